@@ -16,7 +16,7 @@ from tests.support.checkers.verdict import Inconsistent
 pytestmark = pytest.mark.slow
 
 
-def whole() -> bytes:
+def valid_backup() -> bytes:
     file = io.BytesIO()
     writer = BackupWriter(file)
     writer.write_header(Header(FORMAT, "cluster", 6, 1, "1.0"))
@@ -25,33 +25,33 @@ def whole() -> bytes:
     return file.getvalue()
 
 
-async def test_a_failed_backup_leaves_no_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failed_backup_leaves_no_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backups, "TIMEOUT_S", 0.5)
-    taken = Backups(tmp_path / "backups", lambda: "127.0.0.1:1")
+    runner = Backups(tmp_path / "backups", lambda: "127.0.0.1:1")
     async with kvstore.connect("127.0.0.1:1") as kv:
-        assert not await taken.take(kv)
+        assert not await runner.take(kv)
         with pytest.raises(Inconsistent, match="backup_fails"):
-            await taken.take_final(kv)
-    assert (taken.taken, taken.failed) == (0, 2)
+            await runner.take_final(kv)
+    assert (runner.taken, runner.failed) == (0, 2)
     assert not list((tmp_path / "backups").iterdir())
 
 
-@pytest.mark.parametrize(("name", "cut"), [("1.backup", 0), ("1.backup", 1), ("1.backup.part", 0)])
-def test_a_failed_backup_that_looks_complete_is_a_violation(tmp_path: Path, name: str, cut: int) -> None:
-    left = tmp_path / name
-    left.write_bytes(whole()[: len(whole()) - cut])
+@pytest.mark.parametrize(("name", "missing_bytes"), [("1.backup", 0), ("1.backup", 1), ("1.backup.part", 0)])
+def test_failed_backup_that_looks_complete_is_a_violation(tmp_path: Path, name: str, missing_bytes: int) -> None:
+    leftover = tmp_path / name
+    leftover.write_bytes(valid_backup()[: len(valid_backup()) - missing_bytes])
     with pytest.raises(Inconsistent, match="backup_of_a_failure"):
-        backups._check_leftover(left)
+        backups._check_leftover(leftover)
 
 
-def test_an_incomplete_part_of_a_failed_backup_is_allowed(tmp_path: Path) -> None:
-    left = tmp_path / "1.backup.part"
-    left.write_bytes(whole()[:-1])
-    backups._check_leftover(left)
+def test_failed_backup_may_leave_an_incomplete_part_file(tmp_path: Path) -> None:
+    leftover = tmp_path / "1.backup.part"
+    leftover.write_bytes(valid_backup()[:-1])
+    backups._check_leftover(leftover)
 
 
-def test_a_backup_with_another_digest_is_a_violation() -> None:
-    made = {"digest": b"one".hex(), "revision": 6}
-    backups._check_digest(b"one", made, "n1")
+def test_digest_mismatch_is_a_violation() -> None:
+    summary = {"digest": b"one".hex(), "revision": 6}
+    backups._check_digest(b"one", summary, "n1")
     with pytest.raises(Inconsistent, match="backup_differs"):
-        backups._check_digest(b"two", made, "n1")
+        backups._check_digest(b"two", summary, "n1")

@@ -15,42 +15,42 @@ from tests.support.patience import until
 pytestmark = pytest.mark.slow
 
 
-def kills(*unavailable_s: float) -> list[FaultSpan]:
+def leader_kills(*unavailable_s: float) -> list[FaultSpan]:
     return [
         FaultSpan(number, KillLeader.kind, "n1", 10.0 * number, 10.0 * number + 2, 10.0 * number + 4, gap_s, gap_s)
         for number, gap_s in enumerate(unavailable_s)
     ]
 
 
-def test_fast_recoveries_keep_the_promises() -> None:
-    found = promises(kills(*[0.2] * 29, 1.4), Options(minutes=20))
-    assert [promise.kept for promise in found] == [True, True, True]
+def test_fast_recoveries_meet_all_targets() -> None:
+    results = promises(leader_kills(*[0.2] * 29, 1.4), Options(minutes=20))
+    assert [promise.kept for promise in results] == [True, True, True]
 
 
 @pytest.mark.parametrize(
-    ("unavailable_s", "broken"),
+    ("unavailable_s", "missed"),
     [
         ([0.2] * 29, "at least 30"),
         ([0.2] * 27 + [1.6] * 3, "p95"),
         ([0.2] * 29 + [3.1], "over 3 s"),
     ],
 )
-def test_slow_or_few_recoveries_break_the_promises(unavailable_s: list[float], broken: str) -> None:
-    found = promises(kills(*unavailable_s), Options(minutes=20))
-    (text,) = [promise.text for promise in found if not promise.kept]
-    assert broken in text
+def test_slow_recoveries_or_too_few_kills_miss_a_target(unavailable_s: list[float], missed: str) -> None:
+    results = promises(leader_kills(*unavailable_s), Options(minutes=20))
+    (text,) = [promise.text for promise in results if not promise.kept]
+    assert missed in text
 
 
 @pytest.mark.parametrize("fault", [LeaderDiskHangs, LeaderBitFlip])
 @pytest.mark.parametrize(("gap_s", "kept"), [(4.9, True), (5.1, False)])
-def test_writes_must_resume_soon_beside_a_sick_disk(fault: type[Fault], gap_s: float, kept: bool) -> None:
+def test_writes_must_resume_within_five_seconds_of_a_disk_fault(fault: type[Fault], gap_s: float, kept: bool) -> None:
     span = FaultSpan(1, fault.kind, "n1", 0.0, 10.0, 11.0, gap_s, gap_s)
     assert [promise.kept for promise in promises([span], Options(only="disk"))] == [kept]
 
 
-def test_ten_minutes_fail_if_a_kind_has_never_happened_or_too_much_is_lost(tmp_path: Path) -> None:
+def test_long_campaign_fails_on_missing_event_or_excessive_data_loss(tmp_path: Path) -> None:
     campaign = Chaos(Options(minutes=10), tmp_path)
-    campaign.spans, campaign.digest, campaign.losses_s = kills(*[0.2] * 15), "equal", [0.3]
+    campaign.spans, campaign.digest, campaign.losses_s = leader_kills(*[0.2] * 15), "equal", [0.3]
     campaign.counts.update([*KINDS, SCRUBS])
     assert campaign.passed
     campaign.counts["compact"], campaign.losses_s = 0, [0.3, 2.1]
@@ -58,16 +58,16 @@ def test_ten_minutes_fail_if_a_kind_has_never_happened_or_too_much_is_lost(tmp_p
     assert "| compact | 0 |" in campaign.markdown()
 
 
-def test_every_fault_has_a_place_in_the_round_and_a_name_of_its_own() -> None:
-    def leaves(kind: type[Fault]) -> set[type[Fault]]:
-        below = [each for each in kind.__subclasses__() if each.__module__ == Fault.__module__]
-        return {leaf for each in below for leaf in leaves(each)} if below else {kind}
+def test_every_fault_is_scheduled_and_has_a_unique_name() -> None:
+    def leaf_classes(base: type[Fault]) -> set[type[Fault]]:
+        subclasses = [cls for cls in base.__subclasses__() if cls.__module__ == Fault.__module__]
+        return {leaf for cls in subclasses for leaf in leaf_classes(cls)} if subclasses else {base}
 
-    assert {entry.fault for entry in ROUND} == leaves(Fault)  # type: ignore[type-abstract]
+    assert {entry.fault for entry in ROUND} == leaf_classes(Fault)  # type: ignore[type-abstract]
     assert len({entry.fault.kind for entry in ROUND}) == len(ROUND)
 
 
-async def test_executing_a_repeated_request_again_is_a_violation(tmp_path: Path) -> None:
+async def test_applying_a_retried_request_twice_is_a_violation(tmp_path: Path) -> None:
     options = Options(main="tests.campaigns.chaos.forgetful_main")
     campaign = Chaos(options, tmp_path, plan=plan((ResetClients, 3.0)))
     await campaign.run()
@@ -75,7 +75,7 @@ async def test_executing_a_repeated_request_again_is_a_violation(tmp_path: Path)
     assert violation.rule.startswith(("history: ", "the final histories", "a client got")), violation
 
 
-class _Murder(KillLeader):
+class _UnannouncedKill(KillLeader):
     """Kills a node without the campaign's knowledge, to simulate a crash."""
 
     kind = "unannounced kill"
@@ -101,15 +101,15 @@ class _UnannouncedBitFlip(LeaderBitFlip):
         await until(lambda: False)  # the campaign must cancel this
 
 
-async def test_damage_that_no_fault_has_caused_is_a_violation(tmp_path: Path) -> None:
+async def test_unexpected_damage_is_a_violation(tmp_path: Path) -> None:
     campaign = Chaos(Options(workers=0), tmp_path, plan=plan((_UnannouncedBitFlip, 0.0)))
     await campaign.run()
     (violation,) = campaign.violations
     assert violation.rule == "damage does not spread"
 
 
-async def test_a_process_that_ends_by_itself_is_a_violation(tmp_path: Path) -> None:
-    campaign = Chaos(Options(), tmp_path, plan=plan((_Murder, 5.0)))
+async def test_unexpected_node_exit_is_a_violation(tmp_path: Path) -> None:
+    campaign = Chaos(Options(), tmp_path, plan=plan((_UnannouncedKill, 5.0)))
     await campaign.run()
     (violation,) = campaign.violations
     assert violation.rule == "no node exits unexpectedly"

@@ -18,15 +18,15 @@ from tests.support.stores import embedded_store
 pytestmark = pytest.mark.slow
 
 
-async def test_an_effect_that_is_missing_or_double_and_a_job_that_is_left(tmp_path: Path) -> None:
-    async def do(number: int) -> None:
+async def test_lost_duplicated_and_leftover_jobs_are_violations(tmp_path: Path) -> None:
+    async def run_job(number: int) -> None:
         await kv.run_transaction(lambda txn: pay_with_asyncio(txn, kvstore.TypedJob("id", Payment(number), 1)))
 
     async with embedded_store(tmp_path / "store") as kv:
-        await do(0)
+        await run_job(0)
         with pytest.raises(Violation, match=r"takes effect once.*\(1, 0\)"):
             await check_effects(kv, 2)
-        await do(1)
+        await run_job(1)
         await check_effects(kv, 2)
         await kv.queue(QUEUE_NAME, Payment).put(Payment(0))
         with pytest.raises(Violation, match="no jobs or dead letters remain"):
@@ -34,35 +34,37 @@ async def test_an_effect_that_is_missing_or_double_and_a_job_that_is_left(tmp_pa
         await kv.add(Payment(0).account, 1)
         with pytest.raises(Violation, match="each balance is the sum"):
             await check_effects(kv, 2)
-        await do(1)
+        await run_job(1)
         with pytest.raises(Violation, match=r"takes effect once.*\(1, 2\)"):
             await check_effects(kv, 2)
 
 
-def test_only_a_worker_that_has_lost_its_lease_may_share_or_drop_a_job() -> None:
-    lost = "note renewed 1 0\nnote begun 7 1\nnote renewed 2 6\n"
-    healthy = lost.replace("renewed 2", "renewed 1")
+def test_job_may_overlap_or_be_abandoned_only_after_lease_loss() -> None:
+    lease_lost = "note renewed 1 0\nnote begun 7 1\nnote renewed 2 6\n"
+    healthy = lease_lost.replace("renewed 2", "renewed 1")
     other = parse_runs("other", "note begun 7 5\n", 9, is_killed=True)
-    check_runs(parse_runs("first", lost, 7, is_killed=False) + other)
+    check_runs(parse_runs("first", lease_lost, 7, is_killed=False) + other)
     with pytest.raises(Violation, match="runs concurrently"):
         check_runs(parse_runs("first", healthy, 7, is_killed=True) + other)
     with pytest.raises(Violation, match="finishes the jobs it starts"):
         check_runs(parse_runs("first", healthy, 7, is_killed=False))
 
 
-@pytest.mark.parametrize(("found", "rule"), [("ab", "revoked later"), ("ac", "granted later"), ("", "never revoked")])
-def test_a_restore_with_too_many_or_too_few_keys(found: str, rule: str) -> None:
+@pytest.mark.parametrize(
+    ("restored", "rule"), [("ab", "revoked later"), ("ac", "granted later"), ("", "never revoked")]
+)
+def test_restore_with_extra_or_missing_keys_is_a_violation(restored: str, rule: str) -> None:
     def keys(names: str) -> frozenset[tuple[str, str, bytes]]:
         return frozenset((name, "key", b"") for name in names)
 
     changes = [Change("b", 0, 1, 1, 2, keys("ab"), keys("")), Change("c", 0, 9, 5, 6, keys("ac"), keys("b"))]
     check_grants(keys("a"), changes, 0, 4, RestoreTimes(3, 4, 7))
     with pytest.raises(Violation, match=rule):
-        check_grants(keys(found), changes, 0, 4, RestoreTimes(3, 4, 7))
+        check_grants(keys(restored), changes, 0, 4, RestoreTimes(3, 4, 7))
 
 
 @pytest.mark.parametrize("name", PROTECTIONS)
-def test_each_protection_can_still_be_taken_out(name: str) -> None:
+def test_patch_that_disables_a_protection_still_applies(name: str) -> None:
     patches = Patches()
     PROTECTIONS[name](patches)  # raises Outdated if the patched code has changed
     patches.undo()

@@ -26,7 +26,7 @@ from tests.support.stores import embedded_store
 pytestmark = pytest.mark.slow
 
 
-def shoppers(**changes: Any) -> ShoppersReport:
+def shoppers_report(**changes: Any) -> ShoppersReport:
     fields: dict[str, Any] = {
         "passed": True, "seed": 1, "lasted_s": 600.0, "visits": 3000, "orders_placed": 2000, "orders_read_back": 2000,
         "requests": 50_000, "outcomes": {"delivered": 1}, "problems": {}, "endpoints": [], "errors": 0, "stories": [],
@@ -34,7 +34,7 @@ def shoppers(**changes: Any) -> ShoppersReport:
     return ShoppersReport(**{**fields, **changes})
 
 
-def survived(erasures: int) -> list[OutageResult]:
+def outage_results(erasures: int) -> list[OutageResult]:
     """Return a result for every outage. The last one has `erasures` erasures after the restart."""
     enough = {"sign-ins": 50, "erasures": 5}
     *others, last = OUTAGES
@@ -42,21 +42,21 @@ def survived(erasures: int) -> list[OutageResult]:
     return [*outages, OutageResult(last.name, 30.0, enough, enough | {"erasures": erasures})]
 
 
-def finished(**changes: Any) -> ShopChaos:
+def finished_campaign(**changes: Any) -> ShopChaos:
     """Return a passing campaign, with `changes` applied to its statistics."""
     campaign = ShopChaos(Options(), Path())
     fields: dict[str, Any] = {
         "kills": {"a worker": 50}, "failures": dict.fromkeys(map(str, Failure), 20), "confirmed_after": 50,
-        "outages": survived(5), "ends_arrived": {"erasures": 100, "ended sessions": 100},
-        "shoppers": shoppers(), "audit": {"is_clean": True, "checks": 30, "checked": {"orders": 2000}},
+        "outages": outage_results(5), "ends_arrived": {"erasures": 100, "ended sessions": 100},
+        "shoppers": shoppers_report(), "audit": {"is_clean": True, "checks": 30, "checked": {"orders": 2000}},
         "kinds": {"an invoice": 1}, "sums": {"stripe": (100, 100)},
     }  # fmt: skip
     campaign.stats = Statistics(**{**fields, **changes})
     return campaign
 
 
-def test_a_good_campaign() -> None:
-    campaign = finished()
+def test_campaign_that_meets_all_targets_passes() -> None:
+    campaign = finished_campaign()
     assert campaign.passed
     assert all(promise.kept for promise in campaign.promises())
     assert "PASSED" in campaign.markdown()
@@ -66,11 +66,11 @@ def test_a_good_campaign() -> None:
     ("changes", "missed"),
     [
         ({"kills": {"a worker": 49}}, "at least 50 kills"),
-        ({"shoppers": shoppers(orders_placed=1999)}, "at least 2000 orders"),
+        ({"shoppers": shoppers_report(orders_placed=1999)}, "at least 2000 orders"),
         ({"failures": {**dict.fromkeys(map(str, Failure), 20), "acts_late": 19}}, "each provider failure"),
         ({"failures": {}}, "each provider failure"),
-        ({"outages": survived(4)}, "sign-ins continue while the orders cluster is down"),
-        ({"outages": survived(5)[1:]}, "sales continue while the users service is down"),
+        ({"outages": outage_results(4)}, "sign-ins continue while the orders cluster is down"),
+        ({"outages": outage_results(5)[1:]}, "sales continue while the users service is down"),
         ({"ends_missing": 1}, "all erasures and sign-outs reach"),
         ({"ends_arrived": {"ended sessions": 100}}, "all erasures and sign-outs reach"),
         ({"kinds": {"an invoice": 1, "a credit note": 0}}, "every scenario occurs"),
@@ -78,8 +78,8 @@ def test_a_good_campaign() -> None:
         ({"confirmed_after": 49}, "50 orders confirmed"),
     ],
 )
-def test_a_missed_target_is_in_the_summary(changes: dict[str, Any], missed: str) -> None:
-    campaign = finished(**changes)
+def test_missed_target_fails_the_campaign_and_is_reported(changes: dict[str, Any], missed: str) -> None:
+    campaign = finished_campaign(**changes)
     assert not campaign.passed
     (text,) = [target.text for target in campaign.promises() if not target.kept]
     assert missed in text
@@ -87,29 +87,29 @@ def test_a_missed_target_is_in_the_summary(changes: dict[str, Any], missed: str)
 
 
 @pytest.mark.parametrize("rule", ["unknown dead-letter reason", "jobs are still due", "paid twice"])
-def test_a_violation_is_in_the_summary(rule: str) -> None:
-    campaign = finished()
+def test_violation_fails_the_campaign_and_its_target(rule: str) -> None:
+    campaign = finished_campaign()
     campaign.add_violation(rule, "details")
     assert not campaign.passed
     assert [promise.kept for promise in campaign.promises()].count(False) == 1
 
 
-def test_a_check_that_was_not_made_does_not_count_as_kept() -> None:
-    campaign = finished(shoppers=None, audit=None)
+def test_skipped_check_does_not_count_as_passed() -> None:
+    campaign = finished_campaign(shoppers=None, audit=None)
     assert not campaign.passed
     assert {"not read back", "not audited"} <= {promise.measured for promise in campaign.promises()}
 
 
-def test_every_failure_of_the_provider_has_a_chance() -> None:
+def test_every_provider_failure_has_a_positive_rate() -> None:
     assert {str(kind) for kind in Failure} == {kind for kind, rate in RATES.items() if rate > 0}
 
 
-async def test_due_and_failed_jobs_count_as_under_way(tmp_path: Path) -> None:
+async def test_due_and_failed_jobs_count_as_pending(tmp_path: Path) -> None:
     async with embedded_store(tmp_path / "store") as store:
-        await _is_under_way(store)
+        await _check_pending_jobs(store)
 
 
-async def _is_under_way(store: kvstore.Client) -> None:
+async def _check_pending_jobs(store: kvstore.Client) -> None:
     stores = dict.fromkeys(Service, store)
     later_ms = now_ms() + 3_600_000
     await store.txn(success=[jobs.put(Service.ORDERS, "expire", "1", due_ms=later_ms)])
@@ -122,18 +122,18 @@ async def _is_under_way(store: kvstore.Client) -> None:
     assert await pending_jobs(stores) == ["mail 1-1, attempt 1 [mailer_away]"]
 
 
-async def test_orders_that_were_paid_twice_are_found_in_the_providers_books(tmp_path: Path) -> None:
+async def test_double_charge_is_found_in_the_providers_books(tmp_path: Path) -> None:
     async with Psp(tmp_path) as psp, aiohttp.ClientSession() as session:
         control = ProviderControl(session, psp.url)
         for order, attempt, captured in ((1, 1, True), (2, 1, True), (2, 2, False), (3, 1, True), (3, 2, True)):
-            done = await psp.provider.authorise(an_authorisation(order, attempt))
-            assert isinstance(done, Succeeded)
+            result = await psp.provider.authorise(authorise_request(order, attempt))
+            assert isinstance(result, Succeeded)
             if captured:
                 key = request_key(order, attempt, Operation.CAPTURE)
-                await psp.provider.capture(Capture(key=key, amount=1000, currency="EUR", charge=done.charge.id))
+                await psp.provider.capture(Capture(key=key, amount=1000, currency="EUR", charge=result.charge.id))
         assert await find_double_charges([control.books]) == ["3"]
 
 
-def an_authorisation(order: int, attempt: int, token: str = "tok_ok") -> Authorise:
+def authorise_request(order: int, attempt: int, token: str = "tok_ok") -> Authorise:
     key = request_key(order, attempt, Operation.AUTHORISE)
     return Authorise(key=key, amount=1000, currency="EUR", token=token, reference="Order")

@@ -30,25 +30,25 @@ def use(called: int, returned: int, number: int, *, allowed: bool) -> Entry:
         unknown(31, Use(1, "put")),
     ],
 )
-def test_a_right_may_count_or_not_while_it_changes(entry: Entry) -> None:
+def test_either_outcome_is_valid_while_a_permission_changes(entry: Entry) -> None:
     check_access([FIRST, SECOND, entry])
 
 
-def test_a_request_after_the_removal_of_its_right() -> None:
+def test_detects_request_allowed_after_revocation() -> None:
     with pytest.raises(Inconsistent, match="access_after_removal"):
         check_access([FIRST, SECOND, use(31, 32, 1, allowed=True)])
     check_access([unknown(0, Change(1)), SECOND, use(31, 32, 1, allowed=True)])
     check_access([FIRST, unknown(20, Change(2)), use(31, 32, 1, allowed=True)])
 
 
-def test_a_request_before_its_right() -> None:
+def test_detects_request_allowed_before_grant() -> None:
     check_access([FIRST, use(15, 19, 2, allowed=False), SECOND])
     for entries in ([FIRST, use(15, 19, 2, allowed=True), SECOND], [FIRST, use(15, 19, 2, allowed=True)]):
         with pytest.raises(Inconsistent, match="access_without_right"):
             check_access(entries)
 
 
-def test_a_refusal_although_the_right_is_there() -> None:
+def test_detects_request_denied_despite_permission() -> None:
     with pytest.raises(Inconsistent, match="access_refused"):
         check_access([FIRST, use(11, 12, 1, allowed=False)])
     with pytest.raises(Inconsistent, match="access_refused"):
@@ -56,13 +56,13 @@ def test_a_refusal_although_the_right_is_there() -> None:
     check_access([unknown(0, Change(0)), FIRST, use(11, 12, 1, allowed=False)])
 
 
-def test_a_watch_that_shows_a_change_after_the_removal_of_its_right() -> None:
+def test_detects_watch_event_after_revocation() -> None:
     seen = ok(50, 50, Seen(1, b"x"))
     check_access([FIRST, SECOND, ok(25, 31, Publish(1, b"x")), seen])
     with pytest.raises(Inconsistent, match="access_after_removal"):
         check_access([FIRST, SECOND, ok(31, 32, Publish(1, b"x")), seen])
 
 
-def test_a_watch_that_shows_a_change_without_the_right() -> None:
+def test_detects_watch_event_without_permission() -> None:
     with pytest.raises(Inconsistent, match="access_without_right"):
         check_access([FIRST, ok(11, 12, Publish(2, b"x")), ok(13, 13, Seen(2, b"x"))])

@@ -26,7 +26,7 @@ pytestmark = pytest.mark.slow
 A, B = Record(b"a", b"1", 3, 3, 1), Record(b"b", b"2", 4, 6, 2, 7)
 
 
-def whole(*records: Record) -> tuple[bytes, bytes]:
+def encode_backup(*records: Record) -> tuple[bytes, bytes]:
     file = io.BytesIO()
     writer = BackupWriter(file)
     writer.write_header(Header(FORMAT, "cluster", 6, 1, "1.0"))
@@ -38,86 +38,86 @@ def whole(*records: Record) -> tuple[bytes, bytes]:
 
 
 def backup(*records: Record) -> Backup:
-    data, digest = whole(*records)
+    data, digest = encode_backup(*records)
     return read_verified(data, 6, digest)
 
 
-def bad(rule: str) -> pytest.RaisesExc[Inconsistent]:
+def raises_violation(rule: str) -> pytest.RaisesExc[Inconsistent]:
     return pytest.raises(Inconsistent, match=f"^{rule}:")
 
 
-def test_a_good_backup() -> None:
-    found = backup(A, B)
-    assert (found.revision, found.records, found.leases) == (6, (A, B), frozenset({7}))
-    check_same(found, [A, B], "a scan")
-    check_digest(found, found.digest, "n1")
+def test_valid_backup_passes() -> None:
+    parsed = backup(A, B)
+    assert (parsed.revision, parsed.records, parsed.leases) == (6, (A, B), frozenset({7}))
+    check_same(parsed, [A, B], "a scan")
+    check_digest(parsed, parsed.digest, "n1")
 
 
-def test_a_damaged_backup_or_one_of_another_revision() -> None:
-    data, digest = whole(A, B)
-    with bad("backup_damaged"):
+def test_detects_truncated_backup_and_wrong_revision_or_digest() -> None:
+    data, digest = encode_backup(A, B)
+    with raises_violation("backup_damaged"):
         read_verified(data[:-1], 6, digest)
-    with bad("backup_damaged"):
+    with raises_violation("backup_damaged"):
         read_verified(data, 5, digest)
-    with bad("backup_damaged"):
+    with raises_violation("backup_damaged"):
         read_verified(data, 6, b"another")
 
 
-def test_a_failed_backup_that_can_be_restored() -> None:
-    data, _ = whole(A, B)
+def test_detects_failed_backup_that_is_restorable() -> None:
+    data, _ = encode_backup(A, B)
     check_failed(data[:-1])
     check_failed(b"")
-    with bad("backup_of_a_failure"):
+    with raises_violation("backup_of_a_failure"):
         check_failed(data)
 
 
-def test_a_record_that_is_newer_than_the_backup() -> None:
-    with bad("backup_holds_later"):
+def test_detects_record_newer_than_the_backup() -> None:
+    with raises_violation("backup_holds_later"):
         backup(Record(b"a", b"1", 3, 7, 2))
-    with bad("backup_holds_later"):
+    with raises_violation("backup_holds_later"):
         backup(Record(b"a", b"1", 3, 2, 1))
 
 
-def test_a_record_without_its_lease() -> None:
-    with bad("backup_lease"):
+def test_detects_record_without_its_lease() -> None:
+    with raises_violation("backup_lease"):
         backup(Record(b"a", b"1", 3, 3, 1, 8))
 
 
-def test_other_records_than_a_replica_has() -> None:
-    for others in ([A], [A, B, Record(b"c", b"3", 5, 5, 1)], [A, Record(b"b", b"9", 4, 6, 2, 7)]):
-        with bad("backup_differs"):
-            check_same(backup(A, B), others, "a scan")
-    with bad("backup_differs"):
+def test_detects_backup_that_differs_from_a_replica() -> None:
+    for replica_records in ([A], [A, B, Record(b"c", b"3", 5, 5, 1)], [A, Record(b"b", b"9", 4, 6, 2, 7)]):
+        with raises_violation("backup_differs"):
+            check_same(backup(A, B), replica_records, "a scan")
+    with raises_violation("backup_differs"):
         check_digest(backup(A, B), b"another", "n1")
 
 
-def changed(revision: int, writes: dict[bytes, bytes | None]) -> Entry:
+def ok_change(revision: int, writes: dict[bytes, bytes | None]) -> Entry:
     return ok(revision, revision, Change(writes), revision=revision, changed=True)
 
 
-FIRST, SECOND = changed(3, {b"a": b"1"}), changed(4, {b"b": b"0"})
-LATER = changed(8, {b"a": b"9", b"b": None})
+FIRST, SECOND = ok_change(3, {b"a": b"1"}), ok_change(4, {b"b": b"0"})
+LATER = ok_change(8, {b"a": b"9", b"b": None})
 
 
-def test_a_backup_with_all_changes() -> None:
+def test_backup_with_all_changes_passes() -> None:
     lost = unknown(5, Change({b"b": b"2"}))
     check_changes(backup(A, B), [b"a", b"b", b"c"], [FIRST, SECOND, lost, LATER])
-    check_changes(backup(B), [b"a"], [FIRST, changed(5, {b"a": None}), LATER])
+    check_changes(backup(B), [b"a"], [FIRST, ok_change(5, {b"a": None}), LATER])
     check_changes(backup(B), [b"a"], [FIRST, unknown(5, Change({b"a": None})), LATER])
 
 
 @pytest.mark.parametrize(
-    ("held", "entries"),
+    ("records", "entries"),
     [
         ([B], [FIRST]),
-        ([A], [FIRST, changed(5, {b"a": b"2"})]),
-        ([A], [changed(3, {b"a": b"2"})]),
-        ([A], [FIRST, changed(5, {b"a": None})]),
+        ([A], [FIRST, ok_change(5, {b"a": b"2"})]),
+        ([A], [ok_change(3, {b"a": b"2"})]),
+        ([A], [FIRST, ok_change(5, {b"a": None})]),
         ([A], []),
         ([A], [failed(1, 2, Change({b"a": b"1"}))]),
         ([A], [unknown(1, Change({b"a": b"2"}))]),
     ],
 )
-def test_a_backup_that_lacks_changes(held: list[Record], entries: list[Entry]) -> None:
-    with bad("backup_misses"):
-        check_changes(backup(*held), [b"a"], entries)
+def test_detects_backup_with_missing_changes(records: list[Record], entries: list[Entry]) -> None:
+    with raises_violation("backup_misses"):
+        check_changes(backup(*records), [b"a"], entries)

@@ -26,7 +26,7 @@ pytestmark = pytest.mark.slow
 GRANT = Grant("l1", 10.3)  # guaranteed to last 10 s
 
 
-def at(called: int, operation: Any, result: Any = None) -> Entry:
+def ok_at(called: int, operation: Any, result: Any = None) -> Entry:
     return timed(ok(called, called + 1, operation, result))
 
 
@@ -35,44 +35,51 @@ def timed(entry: Entry) -> Entry:
     return entry
 
 
-def bad(rule: str, *entries: Entry) -> None:
+def assert_violates(rule: str, *entries: Entry) -> None:
     with pytest.raises(Inconsistent) as caught:
         check_lease(list(entries))
     assert caught.value.rule == rule, caught.value
 
 
-BEGIN = [at(0, GRANT), at(2, Attach("l1"))]
-THERE, NOTHING = (lambda called: at(called, Read("l1"), True)), (lambda called: at(called, Read("l1"), False))
+SETUP = [ok_at(0, GRANT), ok_at(2, Attach("l1"))]
+present, absent = (lambda called: ok_at(called, Read("l1"), True)), (lambda called: ok_at(called, Read("l1"), False))
 
 
-def test_a_good_lease() -> None:
+def test_valid_lease_histories_pass() -> None:
     check_lease(
-        [*BEGIN, THERE(4), at(6, KeepAlive("l1")), THERE(14), NOTHING(17), at(19, KeepAlive("l1"), LEASE_NOT_FOUND)]
+        [
+            *SETUP,
+            present(4),
+            ok_at(6, KeepAlive("l1")),
+            present(14),
+            absent(17),
+            ok_at(19, KeepAlive("l1"), LEASE_NOT_FOUND),
+        ]
     )
-    check_lease([*BEGIN, at(4, Revoke("l1")), NOTHING(6), at(8, FinalRead("l1"), False)])
-    check_lease([*BEGIN, timed(unknown(4, Revoke("l1"))), THERE(6), NOTHING(8)])
-    check_lease([*BEGIN, THERE(40), NOTHING(42)])
-    check_lease([at(0, GRANT), NOTHING(2), at(4, Attach("l1"), LEASE_NOT_FOUND)][:2])
+    check_lease([*SETUP, ok_at(4, Revoke("l1")), absent(6), ok_at(8, FinalRead("l1"), False)])
+    check_lease([*SETUP, timed(unknown(4, Revoke("l1"))), present(6), absent(8)])
+    check_lease([*SETUP, present(40), absent(42)])
+    check_lease([ok_at(0, GRANT), absent(2), ok_at(4, Attach("l1"), LEASE_NOT_FOUND)][:2])
 
 
-def test_a_lease_that_ends_too_soon() -> None:
-    bad("lease_ended_early", *BEGIN, NOTHING(8))
-    bad("lease_ended_early", *BEGIN, at(6, KeepAlive("l1")), NOTHING(14))
-    bad("lease_ended_early", *BEGIN, at(8, KeepAlive("l1"), LEASE_NOT_FOUND))
-    bad("lease_ended_early", *BEGIN, NOTHING(6), timed(ok(8, 9, Revoke("l1"))))
-    bad("lease_ended_early", *BEGIN, timed(failed(4, 5, Revoke("l1"))), NOTHING(6))
+def test_detects_early_expiry() -> None:
+    assert_violates("lease_ended_early", *SETUP, absent(8))
+    assert_violates("lease_ended_early", *SETUP, ok_at(6, KeepAlive("l1")), absent(14))
+    assert_violates("lease_ended_early", *SETUP, ok_at(8, KeepAlive("l1"), LEASE_NOT_FOUND))
+    assert_violates("lease_ended_early", *SETUP, absent(6), timed(ok(8, 9, Revoke("l1"))))
+    assert_violates("lease_ended_early", *SETUP, timed(failed(4, 5, Revoke("l1"))), absent(6))
 
 
-def test_a_record_may_be_absent_before_its_put() -> None:
-    check_lease([at(0, GRANT), NOTHING(2), at(4, Attach("l1"))])
-    check_lease([at(0, GRANT), timed(unknown(2, Attach("l1"))), NOTHING(4)])
+def test_record_may_be_absent_before_its_put() -> None:
+    check_lease([ok_at(0, GRANT), absent(2), ok_at(4, Attach("l1"))])
+    check_lease([ok_at(0, GRANT), timed(unknown(2, Attach("l1"))), absent(4)])
 
 
-def test_a_lease_that_comes_back() -> None:
-    bad("lease_came_back", *BEGIN, NOTHING(20), THERE(22))
-    bad("lease_came_back", *BEGIN, NOTHING(20), at(22, KeepAlive("l1")))
-    bad("lease_came_back", *BEGIN, at(4, Revoke("l1")), THERE(6))
+def test_detects_resurrected_lease() -> None:
+    assert_violates("lease_came_back", *SETUP, absent(20), present(22))
+    assert_violates("lease_came_back", *SETUP, absent(20), ok_at(22, KeepAlive("l1")))
+    assert_violates("lease_came_back", *SETUP, ok_at(4, Revoke("l1")), present(6))
 
 
-def test_a_lease_that_never_ends() -> None:
-    bad("lease_outlives_its_time", *BEGIN, at(100, FinalRead("l1"), True))
+def test_detects_lease_that_never_expires() -> None:
+    assert_violates("lease_outlives_its_time", *SETUP, ok_at(100, FinalRead("l1"), True))

@@ -38,137 +38,137 @@ def key(token: int) -> bytes:
     return b"k%015d" % token
 
 
-def place(token: int) -> Waiter:
+def waiter(token: int) -> Waiter:
     return Waiter(key(token), token)
 
 
-def acquired(called: int, token: int, valid_for_s: float = 9.9) -> Entry:
+def acquire(called: int, token: int, valid_for_s: float = 9.9) -> Entry:
     return timed(ok(called, called + 1, Acquire("l", 10.0), Held(key(token), token, valid_for_s)))
 
 
-def wrote(called: int, token: int, number: int, revision: int, before: Write | None, *queue: int) -> Entry:
-    sight = Observation(tuple(map(place, queue)), before, True, 9.9)
-    asked = FencedWrite("l", key(token), token, number)
-    return timed(ok(called, called + 1, asked, sight, revision=revision, changed=True))
+def ok_write(called: int, token: int, number: int, revision: int, before: Write | None, *queue: int) -> Entry:
+    observation = Observation(tuple(map(waiter, queue)), before, True, 9.9)
+    operation = FencedWrite("l", key(token), token, number)
+    return timed(ok(called, called + 1, operation, observation, revision=revision, changed=True))
 
 
-def refused(called: int, token: int, number: int, revision: int, before: Write | None, *queue: int) -> Entry:
-    asked = FencedWrite("l", key(token), token, number)
-    return timed(ok(called, called + 1, asked, Observation(tuple(map(place, queue)), before), revision=revision))
+def rejected_write(called: int, token: int, number: int, revision: int, before: Write | None, *queue: int) -> Entry:
+    operation = FencedWrite("l", key(token), token, number)
+    return timed(ok(called, called + 1, operation, Observation(tuple(map(waiter, queue)), before), revision=revision))
 
 
-def looked(called: int, revision: int, before: Write | None, *queue: int) -> Entry:
+def read_lock(called: int, revision: int, before: Write | None, *queue: int) -> Entry:
     return timed(
-        ok(called, called + 1, ReadLock("l"), Observation(tuple(map(place, queue)), before), revision=revision)
+        ok(called, called + 1, ReadLock("l"), Observation(tuple(map(waiter, queue)), before), revision=revision)
     )
 
 
-def released(called: int, token: int, valid_for_s: float = 9.9) -> Entry:
+def release(called: int, token: int, valid_for_s: float = 9.9) -> Entry:
     return timed(ok(called, called + 1, Release("l", token, valid_for_s)))
 
 
-def doubtful(called: int, operation: Any) -> Entry:
+def unknown_at(called: int, operation: Any) -> Entry:
     return timed(unknown(called, operation))
 
 
-def bad(rule: str, *entries: Entry) -> None:
+def assert_violates(rule: str, *entries: Entry) -> None:
     with pytest.raises(Inconsistent) as caught:
         check_lock(sorted(entries, key=lambda entry: entry.called))
     assert caught.value.rule == rule, caught.value
 
 
-FIRST = acquired(0, 5)
-WRITTEN = wrote(2, 5, 1, 6, None, 5)
+ACQUIRE = acquire(0, 5)
+WRITE = ok_write(2, 5, 1, 6, None, 5)
 W1, W2 = Write(1, 5, 6), Write(2, 8, 9)
 
 
-def test_a_valid_history() -> None:
+def test_valid_lock_histories_pass() -> None:
     check_lock(
         [
-            FIRST,
-            WRITTEN,
-            looked(4, 8, W1, 5, 8),
-            released(6, 5),
-            acquired(8, 8),
-            refused(10, 5, 9, 8, W1, 8),
-            wrote(12, 8, 2, 9, W1, 8),
-            looked(14, 9, W2, 8),
+            ACQUIRE,
+            WRITE,
+            read_lock(4, 8, W1, 5, 8),
+            release(6, 5),
+            acquire(8, 8),
+            rejected_write(10, 5, 9, 8, W1, 8),
+            ok_write(12, 8, 2, 9, W1, 8),
+            read_lock(14, 9, W2, 8),
         ]
     )
     # An unreleased lock passes to the next client when its lease expires, or slightly earlier because of clock drift.
-    check_lock([FIRST, acquired(10, 8)])
-    check_lock([FIRST, looked(20, 7, None)])
+    check_lock([ACQUIRE, acquire(10, 8)])
+    check_lock([ACQUIRE, read_lock(20, 7, None)])
     # A write with an unknown outcome may or may not have taken effect.
-    check_lock([FIRST, doubtful(2, FencedWrite("l", key(5), 5, 1)), looked(4, 7, W1, 5)])
-    check_lock([FIRST, doubtful(2, FencedWrite("l", key(5), 5, 1)), looked(4, 7, None, 5)])
+    check_lock([ACQUIRE, unknown_at(2, FencedWrite("l", key(5), 5, 1)), read_lock(4, 7, W1, 5)])
+    check_lock([ACQUIRE, unknown_at(2, FencedWrite("l", key(5), 5, 1)), read_lock(4, 7, None, 5)])
 
 
-def test_a_fenced_write_by_a_client_without_the_lock() -> None:
-    bad("lock_fence_open", FIRST, wrote(2, 5, 1, 6, None))
-    bad("lock_fence_open", FIRST, wrote(2, 5, 1, 9, None, 8))
-    bad("lock_fence_open", FIRST, wrote(2, 5, 1, 9, None, 3, 5))
+def test_detects_fenced_write_without_the_lock() -> None:
+    assert_violates("lock_fence_open", ACQUIRE, ok_write(2, 5, 1, 6, None))
+    assert_violates("lock_fence_open", ACQUIRE, ok_write(2, 5, 1, 9, None, 8))
+    assert_violates("lock_fence_open", ACQUIRE, ok_write(2, 5, 1, 9, None, 3, 5))
 
 
-def test_a_refused_write_by_the_holder_of_the_lock() -> None:
-    bad("lock_fence_shut", FIRST, refused(2, 5, 1, 6, None, 5))
+def test_detects_rejected_write_by_the_holder() -> None:
+    assert_violates("lock_fence_shut", ACQUIRE, rejected_write(2, 5, 1, 6, None, 5))
 
 
-def test_an_earlier_holder_that_writes_after_a_later_one() -> None:
-    lost = doubtful(2, FencedWrite("l", key(5), 5, 1))
+def test_detects_earlier_holder_writing_after_a_later_one() -> None:
+    lost = unknown_at(2, FencedWrite("l", key(5), 5, 1))
     late = Write(1, 5, 10)
-    bad(
+    assert_violates(
         "lock_fence_order",
-        FIRST,
+        ACQUIRE,
         lost,
-        released(3, 5),
-        acquired(5, 8),
-        wrote(7, 8, 2, 9, None, 8),
-        looked(9, 10, late, 8),
+        release(3, 5),
+        acquire(5, 8),
+        ok_write(7, 8, 2, 9, None, 8),
+        read_lock(9, 10, late, 8),
     )
 
 
-def test_fenced_writes_that_are_lost_or_that_nobody_made() -> None:
-    bad("lock_writes", FIRST, WRITTEN, looked(4, 7, None, 5))
-    bad("lock_writes", FIRST, looked(4, 7, W1, 5))
-    bad("lock_writes", FIRST, timed(failed(2, 3, FencedWrite("l", key(5), 5, 1))), looked(4, 7, W1, 5))
-    bad("lock_writes", FIRST, WRITTEN, looked(4, 7, Write(1, 4, 6), 5))
-    bad("lock_writes", FIRST, WRITTEN, looked(4, 7, Write(1, 5, 7), 5))
-    bad("lock_writes", FIRST, refused(2, 5, 1, 7, None), looked(4, 7, W1))
+def test_detects_lost_and_phantom_fenced_writes() -> None:
+    assert_violates("lock_writes", ACQUIRE, WRITE, read_lock(4, 7, None, 5))
+    assert_violates("lock_writes", ACQUIRE, read_lock(4, 7, W1, 5))
+    assert_violates("lock_writes", ACQUIRE, timed(failed(2, 3, FencedWrite("l", key(5), 5, 1))), read_lock(4, 7, W1, 5))
+    assert_violates("lock_writes", ACQUIRE, WRITE, read_lock(4, 7, Write(1, 4, 6), 5))
+    assert_violates("lock_writes", ACQUIRE, WRITE, read_lock(4, 7, Write(1, 5, 7), 5))
+    assert_violates("lock_writes", ACQUIRE, rejected_write(2, 5, 1, 7, None), read_lock(4, 7, W1))
 
 
-def test_tokens_that_do_not_grow() -> None:
-    bad("lock_token", FIRST, released(2, 5), acquired(4, 5))
-    bad("lock_token", FIRST, released(2, 5), acquired(4, 3))
+def test_detects_non_increasing_tokens() -> None:
+    assert_violates("lock_token", ACQUIRE, release(2, 5), acquire(4, 5))
+    assert_violates("lock_token", ACQUIRE, release(2, 5), acquire(4, 3))
 
 
-def test_an_earlier_client_that_still_waits() -> None:
-    bad("lock_out_of_order", acquired(0, 5), released(2, 5), looked(4, 7, None, 4))
+def test_detects_overtaken_waiter() -> None:
+    assert_violates("lock_out_of_order", acquire(0, 5), release(2, 5), read_lock(4, 7, None, 4))
 
 
-def test_two_clients_that_hold_a_lock_at_once() -> None:
-    bad("lock_held_twice", FIRST, acquired(5, 8))
-    bad("lock_held_twice", FIRST, wrote(8, 5, 1, 6, None, 5), acquired(14, 8))
-    bad("lock_held_twice", FIRST, released(8, 5), acquired(4, 8))
+def test_detects_two_simultaneous_holders() -> None:
+    assert_violates("lock_held_twice", ACQUIRE, acquire(5, 8))
+    assert_violates("lock_held_twice", ACQUIRE, ok_write(8, 5, 1, 6, None, 5), acquire(14, 8))
+    assert_violates("lock_held_twice", ACQUIRE, release(8, 5), acquire(4, 8))
     # The client that called first acquires the lock last.
-    bad("lock_held_twice", timed(ok(0, 5, Acquire("l", 10.0), Held(key(5), 5, 9.9))), acquired(2, 8))
+    assert_violates("lock_held_twice", timed(ok(0, 5, Acquire("l", 10.0), Held(key(5), 5, 9.9))), acquire(2, 8))
     # The overlap is valid if the first lease was revoked.
-    check_lock([FIRST, timed(ok(2, 3, Evict("l", key(5)))), acquired(5, 8)])
-    check_lock([FIRST, doubtful(2, Evict("l", key(5))), acquired(5, 8)])
-    bad("lock_held_twice", FIRST, timed(failed(2, 3, Evict("l", key(5)))), acquired(5, 8))
+    check_lock([ACQUIRE, timed(ok(2, 3, Evict("l", key(5)))), acquire(5, 8)])
+    check_lock([ACQUIRE, unknown_at(2, Evict("l", key(5))), acquire(5, 8)])
+    assert_violates("lock_held_twice", ACQUIRE, timed(failed(2, 3, Evict("l", key(5)))), acquire(5, 8))
 
 
-def test_a_holder_that_is_missing_in_the_queue() -> None:
-    bad("lock_lost_early", FIRST, looked(4, 7, None))
-    bad("lock_lost_early", FIRST, looked(4, 7, None, 8))
-    bad("lock_lost_early", FIRST, refused(4, 5, 1, 7, None))
-    check_lock([FIRST, released(3, 5), looked(4, 7, None)])
+def test_detects_holder_missing_from_the_queue() -> None:
+    assert_violates("lock_lost_early", ACQUIRE, read_lock(4, 7, None))
+    assert_violates("lock_lost_early", ACQUIRE, read_lock(4, 7, None, 8))
+    assert_violates("lock_lost_early", ACQUIRE, rejected_write(4, 5, 1, 7, None))
+    check_lock([ACQUIRE, release(3, 5), read_lock(4, 7, None)])
 
 
-def test_a_client_that_gets_the_lock_after_its_lease_has_ended() -> None:
-    bad("lock_entered_lost", acquired(0, 5, valid_for_s=0.0))
+def test_detects_lock_acquired_with_an_expired_lease() -> None:
+    assert_violates("lock_entered_lost", acquire(0, 5, valid_for_s=0.0))
 
 
-class Deaf:
+class DisconnectedClient:
     """A client that cannot reach any node."""
 
     def __getattr__(self, _name: str) -> Any:
@@ -178,10 +178,10 @@ class Deaf:
         return call
 
 
-async def test_a_lock_that_nobody_can_get_at_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_detects_lock_that_cannot_be_acquired_at_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(workload, "FINAL_TIMEOUT_S", 0.01)
     locks = workload.LockWorkload(History(asyncio.get_running_loop().time), timeout_s=0.01, locks=1)
-    await locks.finish(cast(Client, Deaf()))
+    await locks.finish(cast(Client, DisconnectedClient()))
     with pytest.raises(Inconsistent) as caught:
         locks.check()
     assert caught.value.rule == "lock_stays"

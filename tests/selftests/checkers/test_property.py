@@ -43,11 +43,11 @@ _HISTORY = History(lambda: 0.0)
 Orders = Generator[list[Entry], bool, None]
 
 
-class Happened:
+class SerialExecution:
     """A minimal single-register store that applies operations serially, but records overlapping calls."""
 
-    def __init__(self, chance: Random) -> None:
-        self.chance = chance
+    def __init__(self, rng: Random) -> None:
+        self.rng = rng
         self.value: bytes | None = None
         self.revision = 0
         self.mod_revision = 0
@@ -55,20 +55,20 @@ class Happened:
 
     def run(self, operations: Sequence[Any], apply: Callable[[Any], Any], unknown_share: float) -> list[Entry]:
         """Apply operation n at time n, and return a history in which its call and return are spread around that."""
-        moments: list[tuple[float, str, int]] = []
+        events: list[tuple[float, str, int]] = []
         responses: list[Any] = []
         for number, operation in enumerate(operations):
-            reach = self.chance.choice((0.4, 4.0))
-            moments.append((number - self.chance.random() * reach, "call", number))
-            moments.append((number + self.chance.random() * reach, "return", number))
-            is_unknown = self.chance.random() < unknown_share
-            takes_effect = not is_unknown or self.chance.random() < 0.5
+            spread = self.rng.choice((0.4, 4.0))
+            events.append((number - self.rng.random() * spread, "call", number))
+            events.append((number + self.rng.random() * spread, "return", number))
+            is_unknown = self.rng.random() < unknown_share
+            takes_effect = not is_unknown or self.rng.random() < 0.5
             response = apply(operation) if takes_effect else None
             responses.append(None if is_unknown else response)
-        moments.sort()
+        events.sort()
         called: dict[int, int] = {}
-        for event, (_, what, number) in enumerate(moments):
-            if what == "call":
+        for event, (_, kind, number) in enumerate(events):
+            if kind == "call":
                 called[number] = event
                 continue
             operation = operations[number]
@@ -86,7 +86,7 @@ class Happened:
 
     def apply(self, operation: Any) -> tuple[Any, int, bool]:
         before = self.seen()
-        result = self._do(operation, before)
+        result = self._execute(operation, before)
         changed = self.seen() != before
         return result, self.revision, changed
 
@@ -98,68 +98,68 @@ class Happened:
         self.value, self.mod_revision = value, self.revision
         return self.revision
 
-    def _do(self, operation: Any, before: Seen) -> Any:
-        shows = self.chance.random() < 0.5
+    def _execute(self, operation: Any, before: Seen) -> Any:
+        returns_previous = self.rng.random() < 0.5
         if isinstance(operation, Get):
             return before
         if isinstance(operation, Put):
-            return WriteResult(self._set(operation.value), before if shows else None)
+            return WriteResult(self._set(operation.value), before if returns_previous else None)
         if isinstance(operation, Delete):
             if self.value is None:
                 return WriteResult(before=before)
-            return WriteResult(self._set(None), before if shows else None)
+            return WriteResult(self._set(None), before if returns_previous else None)
         if isinstance(operation, Swap):
             if operation.expected is not None:
-                holds = self.value == operation.expected
+                matches = self.value == operation.expected
             else:
-                holds = before.revision == operation.expected_revision
-            seen = before if shows else None
-            return SwapResult(True, seen, self._set(operation.value)) if holds else SwapResult(False, seen)
+                matches = before.revision == operation.expected_revision
+            seen = before if returns_previous else None
+            return SwapResult(True, seen, self._set(operation.value)) if matches else SwapResult(False, seen)
         value = int(self.value or b"0")
         if operation.min is not None and value + operation.delta < operation.min:
             return Rejection("out_of_range")
         return Sum(value + operation.delta, self._set(b"%d" % (value + operation.delta)))
 
 
-def draw_operation(chance: Random, *, numbers: bool) -> Any:
-    kind = chance.randrange(7)
-    value = chance.choice((b"1", b"2", b"3"))
+def draw_operation(rng: Random, *, numbers: bool) -> Any:
+    kind = rng.randrange(7)
+    value = rng.choice((b"1", b"2", b"3"))
     if kind < 2:
         return Get(K)
     if kind == 2 and numbers:
-        return Add(K, chance.choice((1, 1, -1, 2)), chance.choice((None, 0)))
+        return Add(K, rng.choice((1, 1, -1, 2)), rng.choice((None, 0)))
     if kind == 3:
         return Delete(K)
     if kind == 4:
-        return Swap(K, value, chance.choice((b"1", b"2", None)), chance.choice((0, 1, 2)))
+        return Swap(K, value, rng.choice((b"1", b"2", None)), rng.choice((0, 1, 2)))
     return Put(K, value)
 
 
-def draw_register(chance: Random, size: int) -> list[Entry]:
-    numbers = chance.random() < 0.5
-    operations = [draw_operation(chance, numbers=numbers) for _ in range(chance.randint(2, size))]
-    happened = Happened(chance)
-    return happened.run(operations, happened.apply, chance.choice((0.0, 0.4)))
+def draw_register(rng: Random, size: int) -> list[Entry]:
+    numbers = rng.random() < 0.5
+    operations = [draw_operation(rng, numbers=numbers) for _ in range(rng.randint(2, size))]
+    execution = SerialExecution(rng)
+    return execution.run(operations, execution.apply, rng.choice((0.0, 0.4)))
 
 
-def spoil(chance: Random, entries: list[Entry]) -> None:
+def corrupt_register(rng: Random, entries: list[Entry]) -> None:
     """Corrupt one response, or mark a successful write as failed."""
     known = [entry for entry in entries if entry.is_ok]
     if not known:
         return
-    entry = chance.choice(known)
+    entry = rng.choice(known)
     result = entry.result
     if isinstance(result, Seen):
-        entry.result = Seen(chance.choice((None, b"1", b"2", b"3")))
+        entry.result = Seen(rng.choice((None, b"1", b"2", b"3")))
     elif isinstance(result, SwapResult):
         entry.result = SwapResult(not result.succeeded)
     elif isinstance(result, Sum):
-        entry.result = Sum(result.value + chance.choice((-1, 1)))
+        entry.result = Sum(result.value + rng.choice((-1, 1)))
     elif isinstance(result, WriteResult):
         entry.outcome = Outcome.FAILED
 
 
-def without_revisions(entries: list[Entry]) -> None:
+def strip_revisions(entries: list[Entry]) -> None:
     """Remove the revisions, because the brute-force search compares only values."""
     for entry in entries:
         result = entry.result
@@ -186,12 +186,12 @@ def every_order(entries: list[Entry]) -> Orders:
     usable = [entry for entry in entries if not entry.is_failed]
 
     def extend(order: list[Entry]) -> Orders:
-        go_on = yield order
-        if not go_on:
+        should_extend = yield order
+        if not should_extend:
             return
-        left = [entry for entry in usable if entry not in order]
-        bound = min((entry.returned for entry in left), default=NEVER)
-        for entry in left:
+        remaining = [entry for entry in usable if entry not in order]
+        bound = min((entry.returned for entry in remaining), default=NEVER)
+        for entry in remaining:
             if entry.called <= bound:
                 yield from extend([*order, entry])
 
@@ -199,23 +199,23 @@ def every_order(entries: list[Entry]) -> Orders:
     return extend([])
 
 
-def some_order(entries: list[Entry], explains: Callable[[list[Entry]], bool]) -> bool:
+def has_valid_order(entries: list[Entry], explains: Callable[[list[Entry]], bool]) -> bool:
     known = sum(1 for entry in entries if entry.is_ok)
     orders = every_order(entries)
     order = next(orders)
     while True:
-        good = explains(order)
-        if good and sum(1 for entry in order if entry.is_ok) == known:
+        is_valid = explains(order)
+        if is_valid and sum(1 for entry in order if entry.is_ok) == known:
             return True
         try:
-            order = orders.send(good)
+            order = orders.send(is_valid)
         except StopIteration:
             return False
 
 
 def explains_register(order: list[Entry]) -> bool:
     """Return whether executing the operations in this order reproduces their results."""
-    store = Happened(Random(0))
+    store = SerialExecution(Random(0))
     for entry in order:
         before = store.value
         response = store.apply(entry.operation)[0]
@@ -236,142 +236,144 @@ def explains_register(order: list[Entry]) -> bool:
     return True
 
 
-def compare_register(chance: Random) -> bool:
-    entries = draw_register(chance, 6)
+def compare_register(rng: Random) -> bool:
+    entries = draw_register(rng, 6)
     while has_swap_by_revision(entries):
-        entries = draw_register(chance, 6)
-    if chance.random() < 0.6:
-        spoil(chance, entries)
-    without_revisions(entries)
-    expected = some_order(entries, explains_register)
+        entries = draw_register(rng, 6)
+    if rng.random() < 0.6:
+        corrupt_register(rng, entries)
+    strip_revisions(entries)
+    expected = has_valid_order(entries, explains_register)
     possible = [entry for entry in entries if not entry.is_failed]
-    found = find_order(RegisterModel(), possible)
-    assert found.complete is expected, "\n".join(map(str, entries))
+    search = find_order(RegisterModel(), possible)
+    assert search.complete is expected, "\n".join(map(str, entries))
     if not expected:
-        core = shorten(RegisterModel(), possible, found.steps)
-        assert not some_order(core, explains_register), "the shortened history must also be invalid"
+        core = shorten(RegisterModel(), possible, search.steps)
+        assert not has_valid_order(core, explains_register), "the shortened history must also be invalid"
     return expected
 
 
-def test_the_register_checker_agrees_with_trying_every_order() -> None:
+def test_register_checker_agrees_with_brute_force() -> None:
     verdicts = [compare_register(Random(seed)) for seed in range(HISTORIES)]
     assert HISTORIES / 10 < sum(verdicts) < HISTORIES * 9 / 10
 
 
 @given(st.randoms(use_true_random=False))
 @settings(max_examples=length(short=100, long=300), deadline=None)
-def test_many_random_registers_agree_with_trying_every_order(chance: Random) -> None:
-    compare_register(chance)
+def test_register_checker_agrees_with_brute_force_under_hypothesis(rng: Random) -> None:
+    compare_register(rng)
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_history_that_really_happened_is_always_valid(seed: int) -> None:
-    chance = Random(seed)
+def test_long_uncorrupted_histories_are_valid(seed: int) -> None:
+    rng = Random(seed)
     for _ in range(20):
-        entries = draw_register(chance, 80)
+        entries = draw_register(rng, 80)
         check(RegisterModel(), entries)
         check_revisions(entries)
 
 
-def draw_as_the_workload(chance: Random, size: int, *, numbers: bool) -> Iterator[Any]:
+def draw_workload_operations(rng: Random, size: int, *, numbers: bool) -> Iterator[Any]:
     """Draw operations on one key, in the same proportions as `workloads.register`. All values are unique."""
     for number in range(size):
-        kind = chance.random()
+        kind = rng.random()
         value = b"v%d" % number
         if kind < 0.45:
             yield Get(K)
         elif kind < 0.52:
             yield Delete(K)
         elif numbers:
-            delta = chance.choice(DELTAS)
+            delta = rng.choice(DELTAS)
             yield Add(K, delta, 0 if delta < 0 else None)
         elif kind < 0.76:
             yield Put(K, value)
-        elif chance.random() < 0.5:
-            yield Swap(K, value, b"v%d" % max(0, number - chance.randint(1, 8)))
+        elif rng.random() < 0.5:
+            yield Swap(K, value, b"v%d" % max(0, number - rng.randint(1, 8)))
         else:
-            yield Swap(K, value, None, chance.randint(0, number))
+            yield Swap(K, value, None, rng.randint(0, number))
 
 
 @pytest.mark.parametrize("numbers", [False, True])
 @pytest.mark.parametrize("unknown_share", [0.3, 0.5, 0.7, 0.9])
 def test_many_unknown_outcomes_take_few_steps(numbers: bool, unknown_share: float) -> None:
     for seed in range(40):
-        happened = Happened(Random(seed))
-        operations = list(draw_as_the_workload(happened.chance, OPERATIONS_PER_KEY, numbers=numbers))
-        entries = happened.run(operations, happened.apply, unknown_share)
+        execution = SerialExecution(Random(seed))
+        operations = list(draw_workload_operations(execution.rng, OPERATIONS_PER_KEY, numbers=numbers))
+        entries = execution.run(operations, execution.apply, unknown_share)
         assert check(RegisterModel(), entries) < STEPS_MAX / 10
 
 
 # --- list-append ------------------------------------------------------------------------------------------------------
 
 
-class Listed:
+class ListStore:
     """A store of lists that executes transactions serially."""
 
     def __init__(self) -> None:
         self.lists: dict[str, tuple[int, ...]] = {}
 
     def apply(self, operation: Steps) -> tuple[Any, int, bool]:
-        told: list[tuple[int, ...] | None] = []
+        results: list[tuple[int, ...] | None] = []
         for step in operation.steps:
-            held = self.lists.get(step.key, ())
+            current = self.lists.get(step.key, ())
             if isinstance(step, Append):
-                self.lists[step.key] = (*held, step.element)
-                told.append(None)
+                self.lists[step.key] = (*current, step.element)
+                results.append(None)
             else:
-                told.append(held)
-        return Lists(tuple(told)), 0, False
+                results.append(current)
+        return Lists(tuple(results)), 0, False
 
 
-def draw_append(chance: Random) -> list[Entry]:
+def draw_append(rng: Random) -> list[Entry]:
     elements = iter(range(1, 100))
     operations = []
-    for _ in range(chance.randint(2, 5)):
+    for _ in range(rng.randint(2, 5)):
         steps: list[Append | Read] = []
-        for _ in range(chance.randint(1, 3)):
-            key = chance.choice("ab")
-            steps.append(Append(key, next(elements)) if chance.random() < 0.5 else Read(key))
+        for _ in range(rng.randint(1, 3)):
+            key = rng.choice("ab")
+            steps.append(Append(key, next(elements)) if rng.random() < 0.5 else Read(key))
         operations.append(Steps(tuple(steps)))
-    return Happened(chance).run(operations, Listed().apply, chance.choice((0.0, 0.4)))
+    return SerialExecution(rng).run(operations, ListStore().apply, rng.choice((0.0, 0.4)))
 
 
-def spoil_append(chance: Random, entries: list[Entry]) -> None:
+def corrupt_append(rng: Random, entries: list[Entry]) -> None:
     known = [entry for entry in entries if entry.is_ok]
     if not known:
         return
-    entry = chance.choice(known)
-    if chance.random() < 0.1:
+    entry = rng.choice(known)
+    if rng.random() < 0.1:
         entry.outcome = Outcome.FAILED
         return
     lists = list(entry.result.lists)
-    for place, seen in enumerate(lists):
-        if seen is None or chance.random() < 0.5:
+    for index, seen in enumerate(lists):
+        if seen is None or rng.random() < 0.5:
             continue
         changed = list(seen)
-        kind = chance.randrange(4)
+        kind = rng.randrange(4)
         if kind == 0 and changed:
             changed.pop()
         elif kind == 1 and changed:
-            changed.pop(chance.randrange(len(changed)))
+            changed.pop(rng.randrange(len(changed)))
         elif kind == 2:
-            chance.shuffle(changed)
+            rng.shuffle(changed)
         else:
-            changed.append(chance.randint(1, 8))
-        lists[place] = tuple(changed)
+            changed.append(rng.randint(1, 8))
+        lists[index] = tuple(changed)
     entry.result = Lists(tuple(lists))
 
 
 def explains_append(order: list[Entry]) -> bool:
-    store = Listed()
-    return all(not entry.is_ok or told == entry.result for entry in order for told in [store.apply(entry.operation)[0]])
+    store = ListStore()
+    return all(
+        not entry.is_ok or result == entry.result for entry in order for result in [store.apply(entry.operation)[0]]
+    )
 
 
-def compare_append(chance: Random) -> bool:
-    entries = draw_append(chance)
-    if chance.random() < 0.6:
-        spoil_append(chance, entries)
-    expected = some_order(entries, explains_append)
+def compare_append(rng: Random) -> bool:
+    entries = draw_append(rng)
+    if rng.random() < 0.6:
+        corrupt_append(rng, entries)
+    expected = has_valid_order(entries, explains_append)
     try:
         check_append(entries)
         verdict = ""
@@ -381,12 +383,12 @@ def compare_append(chance: Random) -> bool:
     return expected
 
 
-def test_the_list_checker_agrees_with_trying_every_order() -> None:
+def test_append_checker_agrees_with_brute_force() -> None:
     verdicts = [compare_append(Random(seed)) for seed in range(HISTORIES)]
     assert HISTORIES / 10 < sum(verdicts) < HISTORIES * 9 / 10
 
 
 @given(st.randoms(use_true_random=False))
 @settings(max_examples=length(short=100, long=300), deadline=None)
-def test_many_random_lists_agree_with_trying_every_order(chance: Random) -> None:
-    compare_append(chance)
+def test_append_checker_agrees_with_brute_force_under_hypothesis(rng: Random) -> None:
+    compare_append(rng)

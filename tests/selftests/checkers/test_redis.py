@@ -33,9 +33,9 @@ pytestmark = pytest.mark.slow
 ROOT = b"redis/"
 
 
-def broken(judge: Callable[[], object]) -> str:
+def violated_rule(run_check: Callable[[], object]) -> str:
     with pytest.raises(Inconsistent) as caught:
-        judge()
+        run_check()
     return caught.value.rule
 
 
@@ -46,7 +46,7 @@ def block(text: str, *seen: Any) -> Block:
     return Block("g", tuple(tuple(command.encode().split()) for command in text.split(";")), seen)
 
 
-def judge_keys(*entries: Entry) -> None:
+def check_keys(*entries: Entry) -> None:
     check(RedisModel(), entries)
 
 
@@ -64,70 +64,73 @@ def judge_keys(*entries: Entry) -> None:
         ),
     ],
 )
-def test_the_replies_of_commands(commands: str, replies: tuple[Any, ...]) -> None:
-    judge_keys(ok(1, 2, block(commands), replies))
-    for place in range(len(replies)):
-        wrong = (*replies[:place], b"another", *replies[place + 1 :])
-        assert broken(lambda wrong=wrong: judge_keys(ok(1, 2, block(commands), wrong))) == "linearizability"  # type: ignore[misc]
+def test_model_accepts_only_the_correct_replies(commands: str, replies: tuple[Any, ...]) -> None:
+    check_keys(ok(1, 2, block(commands), replies))
+    for index in range(len(replies)):
+        wrong = (*replies[:index], b"another", *replies[index + 1 :])
+        assert violated_rule(lambda wrong=wrong: check_keys(ok(1, 2, block(commands), wrong))) == "linearizability"  # type: ignore[misc]
 
 
-def test_a_block_takes_effect_at_one_moment() -> None:
+def test_block_must_be_atomic() -> None:
     both, first, second = block("INCRBY n 1; INCRBY m 1"), block("GET n"), block("GET m")
-    judge_keys(ok(1, 8, both, (1, 1)), ok(2, 3, first, (None,)), ok(4, 5, second, (b"1",)))
-    halves = ok(1, 8, both, (1, 1)), ok(2, 3, first, (b"1",)), ok(4, 5, second, (None,))
-    assert broken(lambda: judge_keys(*halves)) == "linearizability"
+    check_keys(ok(1, 8, both, (1, 1)), ok(2, 3, first, (None,)), ok(4, 5, second, (b"1",)))
+    torn = ok(1, 8, both, (1, 1)), ok(2, 3, first, (b"1",)), ok(4, 5, second, (None,))
+    assert violated_rule(lambda: check_keys(*torn)) == "linearizability"
 
 
-def test_a_watched_block_only_takes_effect_if_the_key_is_as_it_was_seen() -> None:
+def test_watched_block_takes_effect_only_if_the_key_is_unchanged() -> None:
     change = block("GET n; INCRBY n 1", None)
-    judge_keys(unknown(1, change), ok(2, 3, block("GET n"), (b"1",)))
+    check_keys(unknown(1, change), ok(2, 3, block("GET n"), (b"1",)))
     others = ok(1, 2, block("INCRBY n 5"), (5,)), ok(4, 5, block("GET n"), (b"6",))
-    assert broken(lambda: judge_keys(others[0], unknown(3, change), others[1])) == "linearizability"
+    assert violated_rule(lambda: check_keys(others[0], unknown(3, change), others[1])) == "linearizability"
 
 
 # --- locks ------------------------------------------------------------------------------------------------------------
 
 
-def judge_locks(*entries: Entry) -> None:
+def check_locks(*entries: Entry) -> None:
     check(LockModel(), entries)
 
 
-def take(at: int, token: bytes, value: bool = True) -> Entry:
+def acquire(at: int, token: bytes, value: bool = True) -> Entry:
     """Acquire the lock for 10 s. In these tests, an event's number is also its time in seconds."""
     return ok(at, at + 1, Acquire("l", token, 10.0, at), TimedReply(value, at + 1))
 
 
-def look(at: int, token: bytes | None) -> Entry:
+def read_owner(at: int, token: bytes | None) -> Entry:
     return ok(at, at + 1, ReadOwner("l"), TimedReply(token, at + 1))
 
 
-def test_a_lock_has_one_holder_until_its_time_is_over() -> None:
-    judge_locks(take(1, b"a"), take(3, b"b", False), look(5, b"a"), take(12, b"b"), look(14, b"b"))
-    judge_locks(take(1, b"a"), look(20, b"a"), look(22, None))  # log time may have fallen behind
-    assert broken(lambda: judge_locks(take(1, b"a"), take(3, b"b"))) == "linearizability"
-    assert broken(lambda: judge_locks(take(1, b"a"), look(3, None))) == "linearizability"
+def test_lock_has_one_holder_until_it_expires() -> None:
+    check_locks(acquire(1, b"a"), acquire(3, b"b", False), read_owner(5, b"a"), acquire(12, b"b"), read_owner(14, b"b"))
+    check_locks(acquire(1, b"a"), read_owner(20, b"a"), read_owner(22, None))  # log time may have fallen behind
+    assert violated_rule(lambda: check_locks(acquire(1, b"a"), acquire(3, b"b"))) == "linearizability"
+    assert violated_rule(lambda: check_locks(acquire(1, b"a"), read_owner(3, None))) == "linearizability"
 
 
-def test_a_key_that_was_gone_does_not_come_back() -> None:
-    assert broken(lambda: judge_locks(take(1, b"a"), look(12, None), look(14, b"a"))) == "linearizability"
+def test_expired_lock_must_not_reappear() -> None:
+    assert (
+        violated_rule(lambda: check_locks(acquire(1, b"a"), read_owner(12, None), read_owner(14, b"a")))
+        == "linearizability"
+    )
 
 
-def test_only_the_holder_extends_and_releases() -> None:
+def test_only_the_holder_can_extend_and_release() -> None:
     extend = ok(3, 4, Extend("l", b"a", 10.0, 3), TimedReply(True, 4))
-    judge_locks(take(1, b"a"), extend, look(11, b"a"), look(14, None))
-    assert broken(lambda: judge_locks(take(1, b"a"), extend, look(11, None))) == "linearizability"
+    check_locks(acquire(1, b"a"), extend, read_owner(11, b"a"), read_owner(14, None))
+    assert violated_rule(lambda: check_locks(acquire(1, b"a"), extend, read_owner(11, None))) == "linearizability"
     other = ok(3, 4, Release("l", b"b"), TimedReply(False, 4))
     own = ok(5, 6, Release("l", b"a"), TimedReply(True, 6))
-    judge_locks(take(1, b"a"), other, own, take(7, b"b"))
-    assert broken(lambda: judge_locks(take(1, b"a"), own, look(7, b"a"))) == "linearizability"
+    check_locks(acquire(1, b"a"), other, own, acquire(7, b"b"))
+    assert violated_rule(lambda: check_locks(acquire(1, b"a"), own, read_owner(7, b"a"))) == "linearizability"
     wrong = ok(3, 4, Release("l", b"a"), TimedReply(False, 4))
-    assert broken(lambda: judge_locks(take(1, b"a"), wrong)) == "linearizability"
+    assert violated_rule(lambda: check_locks(acquire(1, b"a"), wrong)) == "linearizability"
 
 
-def test_a_taker_whose_response_was_lost_may_hold_the_lock_later() -> None:
+def test_unknown_acquire_may_take_effect_after_expiry() -> None:
     lost = unknown(2, Acquire("l", b"b", 10.0, 2))
-    judge_locks(take(1, b"a"), lost, look(13, b"b"), look(24, None))
-    assert broken(lambda: judge_locks(take(1, b"a"), lost, look(5, b"b"))) == "linearizability"
+    check_locks(acquire(1, b"a"), lost, read_owner(13, b"b"), read_owner(24, None))
+    assert violated_rule(lambda: check_locks(acquire(1, b"a"), lost, read_owner(5, b"b"))) == "linearizability"
 
 
 # --- raffles ----------------------------------------------------------------------------------------------------------
@@ -136,7 +139,7 @@ TICKETS = frozenset({b"a", b"b"})
 
 
 @pytest.mark.parametrize(
-    ("rule", "standing"),
+    ("rule", "state"),
     [
         ("", RaffleState(frozenset({b"b"}), ((b"1-0", b"a"),), {b"a": b"1-0"})),
         ("raffle_differs", RaffleState(frozenset({b"a", b"b"}), ((b"1-0", b"a"),), {b"a": b"1-0"})),
@@ -146,46 +149,46 @@ TICKETS = frozenset({b"a", b"b"})
         ("lost_draw", RaffleState(TICKETS, (), {})),
     ],
 )
-def test_the_standing_of_a_raffle(rule: str, standing: RaffleState) -> None:
-    entries = [ok(1, 2, Draw("r"), (b"1-0", b"a")), ok(3, 4, ReadRaffle("r"), standing)]
+def test_raffle_state_must_match_the_draws(rule: str, state: RaffleState) -> None:
+    entries = [ok(1, 2, Draw("r"), (b"1-0", b"a")), ok(3, 4, ReadRaffle("r"), state)]
     if rule:
-        assert broken(lambda: check_raffle(entries, TICKETS)) == rule
+        assert violated_rule(lambda: check_raffle(entries, TICKETS)) == rule
     else:
         check_raffle(entries, TICKETS)
 
 
-def test_an_entry_is_read_once() -> None:
+def test_detects_stream_entry_read_twice() -> None:
     entries = [ok(1, 2, ReadNew("r"), (b"1-0",)), ok(3, 4, ReadNew("r"), (b"2-0",))]
     check_raffle(entries, TICKETS)
     entries.append(ok(5, 6, ReadNew("r"), (b"2-0",)))
-    assert broken(lambda: check_raffle(entries, TICKETS)) == "read_twice"
+    assert violated_rule(lambda: check_raffle(entries, TICKETS)) == "read_twice"
 
 
 # --- records ----------------------------------------------------------------------------------------------------------
 
 
-def test_members_belong_to_one_key() -> None:
-    one, other = b"1" * 12, b"2" * 12
+def test_members_must_belong_to_exactly_one_key() -> None:
+    first_id, second_id = b"1" * 12, b"2" * 12
 
     def key(table_id: bytes, count: int) -> bytes:
         return _encode(KeyRecord(2, LargeTable(table_id, count)))
 
     records = {
-        ROOT + b"0/a": key(one, 2),
-        ROOT + b"*members/" + one + b"f": b"",
-        ROOT + b"*members/" + one + b"g": b"",
+        ROOT + b"0/a": key(first_id, 2),
+        ROOT + b"*members/" + first_id + b"f": b"",
+        ROOT + b"*members/" + first_id + b"g": b"",
         b"another": b"",
     }
     check_records(records, ROOT)
     for wrong in (
-        {ROOT + b"0/a": key(one, 3)},
-        {ROOT + b"0/b": key(one, 2)},
-        {ROOT + b"0/b": key(other, 1)},
-        {ROOT + b"*members/" + other + b"f": b""},
+        {ROOT + b"0/a": key(first_id, 3)},
+        {ROOT + b"0/b": key(first_id, 2)},
+        {ROOT + b"0/b": key(second_id, 1)},
+        {ROOT + b"*members/" + second_id + b"f": b""},
     ):
-        assert broken(lambda wrong=wrong: check_records(records | wrong, ROOT)) == "redis_records"  # type: ignore[misc]
+        assert violated_rule(lambda wrong=wrong: check_records(records | wrong, ROOT)) == "redis_records"  # type: ignore[misc]
     assert leftovers(records, ROOT) == []
-    assert leftovers(records | {ROOT + b"*garbage/" + one: b""}, ROOT) == [ROOT + b"*garbage/" + one]
+    assert leftovers(records | {ROOT + b"*garbage/" + first_id: b""}, ROOT) == [ROOT + b"*garbage/" + first_id]
 
 
 # --- the workloads ----------------------------------------------------------------------------------------------------

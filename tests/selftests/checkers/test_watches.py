@@ -24,76 +24,76 @@ def put(revision: int, key: bytes, value: bytes, before: bytes | None = None) ->
     return Event(key, revision, Record(key, value, revision, revision, 1), prev)
 
 
-def gone(revision: int, key: bytes, before: bytes | None = None) -> Event:
+def delete(revision: int, key: bytes, before: bytes | None = None) -> Event:
     return Event(key, revision, None, None if before is None else Record(key, before, 1, 1, 1))
 
 
-def made(revision: int, writes: dict[bytes, bytes | None], *idle: bytes) -> Entry:
-    asked = Change({**writes, **dict.fromkeys(idle)})
-    return ok(revision, revision, asked, writes, revision=revision, changed=True)
+def ok_change(revision: int, writes: dict[bytes, bytes | None], *noop_deletes: bytes) -> Entry:
+    operation = Change({**writes, **dict.fromkeys(noop_deletes)})
+    return ok(revision, revision, operation, writes, revision=revision, changed=True)
 
 
 CHANGES = [
-    made(1, {b"a": b"1"}),
-    made(2, {b"a": b"2", b"b": b"3"}),
+    ok_change(1, {b"a": b"1"}),
+    ok_change(2, {b"a": b"2", b"b": b"3"}),
     unknown(3, Change({b"a": b"4"})),
-    made(5, {b"a": None}, b"c"),
+    ok_change(5, {b"a": None}, b"c"),
     failed(6, 7, Change({b"b": b"5"})),
 ]
 FIRST, SECOND = (put(1, b"a", b"1"),), (put(2, b"a", b"2", b"1"), put(2, b"b", b"3"))
-THIRD, FOURTH = (put(4, b"a", b"4", b"2"),), (gone(5, b"a", b"4"),)
+THIRD, FOURTH = (put(4, b"a", b"4", b"2"),), (delete(5, b"a", b"4"),)
 
 
-def seen(*revisions: tuple[Event, ...], first: int = 1, to: int = 6) -> Segment:
+def segment(*revisions: tuple[Event, ...], first: int = 1, to: int = 6) -> Segment:
     return Segment("w", first, to, list(revisions))
 
 
-def bad(rule: str, *segments: Segment) -> None:
+def assert_violates(rule: str, *segments: Segment) -> None:
     with pytest.raises(Inconsistent) as caught:
         check_watches(CHANGES, segments)
     assert caught.value.rule == rule, caught.value
 
 
-def test_a_valid_history() -> None:
-    check_watches(CHANGES, [seen(FIRST, SECOND, THIRD, FOURTH)])
-    check_watches(CHANGES, [seen(SECOND, first=2, to=4), seen(FIRST, SECOND, THIRD, FOURTH), seen(first=6)])
+def test_valid_watch_histories_pass() -> None:
+    check_watches(CHANGES, [segment(FIRST, SECOND, THIRD, FOURTH)])
+    check_watches(CHANGES, [segment(SECOND, first=2, to=4), segment(FIRST, SECOND, THIRD, FOURTH), segment(first=6)])
     # A change with an unknown outcome need not have happened.
-    check_watches(CHANGES, [seen(FIRST, SECOND, (gone(5, b"a", b"2"),))])
+    check_watches(CHANGES, [segment(FIRST, SECOND, (delete(5, b"a", b"2"),))])
 
 
-def test_a_watcher_that_misses_events() -> None:
-    bad("watch_misses", seen(SECOND, THIRD, FOURTH))
-    bad("watch_misses", seen(FIRST, SECOND[:1], THIRD, FOURTH))
-    bad("watch_misses", seen(FIRST, SECOND, THIRD))
-    check_watches(CHANGES, [seen(SECOND, THIRD, FOURTH, first=2)])
+def test_detects_missed_events() -> None:
+    assert_violates("watch_misses", segment(SECOND, THIRD, FOURTH))
+    assert_violates("watch_misses", segment(FIRST, SECOND[:1], THIRD, FOURTH))
+    assert_violates("watch_misses", segment(FIRST, SECOND, THIRD))
+    check_watches(CHANGES, [segment(SECOND, THIRD, FOURTH, first=2)])
 
 
-def test_events_that_come_out_of_order_or_twice() -> None:
-    bad("watch_order", seen(SECOND, FIRST))
-    bad("watch_order", seen(FIRST, SECOND, SECOND))
-    bad("watch_order", seen(FIRST, (*SECOND, SECOND[1])))
-    bad("watch_order", seen(FIRST, (SECOND[0], THIRD[0])))
-    bad("watch_order", seen(FIRST, SECOND, first=2))
-    bad("watch_order", seen(FIRST, SECOND, to=2))
+def test_detects_reordered_and_duplicate_events() -> None:
+    assert_violates("watch_order", segment(SECOND, FIRST))
+    assert_violates("watch_order", segment(FIRST, SECOND, SECOND))
+    assert_violates("watch_order", segment(FIRST, (*SECOND, SECOND[1])))
+    assert_violates("watch_order", segment(FIRST, (SECOND[0], THIRD[0])))
+    assert_violates("watch_order", segment(FIRST, SECOND, first=2))
+    assert_violates("watch_order", segment(FIRST, SECOND, to=2))
 
 
-def test_events_that_nobody_caused() -> None:
-    bad("watch_invents", seen(FIRST, SECOND, (put(4, b"a", b"9", b"2"),), (gone(5, b"a", b"9"),)))
-    bad("watch_invents", seen(FIRST, SECOND, THIRD, FOURTH, (put(6, b"b", b"5", b"3"),), to=7))
-    bad("watch_invents", seen(FIRST, SECOND, THIRD, FOURTH, (gone(6, b"b", b"3"),), to=7))
-    bad("watch_invents", seen(FIRST, SECOND, (put(3, b"a", b"1", b"2"),), (gone(5, b"a", b"1"),)))
+def test_detects_phantom_events() -> None:
+    assert_violates("watch_invents", segment(FIRST, SECOND, (put(4, b"a", b"9", b"2"),), (delete(5, b"a", b"9"),)))
+    assert_violates("watch_invents", segment(FIRST, SECOND, THIRD, FOURTH, (put(6, b"b", b"5", b"3"),), to=7))
+    assert_violates("watch_invents", segment(FIRST, SECOND, THIRD, FOURTH, (delete(6, b"b", b"3"),), to=7))
+    assert_violates("watch_invents", segment(FIRST, SECOND, (put(3, b"a", b"1", b"2"),), (delete(5, b"a", b"1"),)))
 
 
-def test_an_event_with_a_wrong_previous_record() -> None:
-    bad("watch_prev", seen(FIRST, (put(2, b"a", b"2", b"0"), SECOND[1])))
-    bad("watch_prev", seen(FIRST, SECOND, THIRD, (gone(5, b"a"),)))
+def test_detects_wrong_previous_record() -> None:
+    assert_violates("watch_prev", segment(FIRST, (put(2, b"a", b"2", b"0"), SECOND[1])))
+    assert_violates("watch_prev", segment(FIRST, SECOND, THIRD, (delete(5, b"a"),)))
 
 
-def test_two_watchers_that_saw_different_things() -> None:
-    other = seen(FIRST, SECOND, (put(3, b"a", b"4", b"2"),), to=5)
-    bad("watches_disagree", seen(FIRST, SECOND, THIRD, FOURTH), other)
-    bad("watches_disagree", seen(FIRST, SECOND, to=5), other)
-    check_watches(CHANGES, [seen(FIRST, SECOND, to=3), other])
+def test_detects_watchers_that_disagree() -> None:
+    other = segment(FIRST, SECOND, (put(3, b"a", b"4", b"2"),), to=5)
+    assert_violates("watches_disagree", segment(FIRST, SECOND, THIRD, FOURTH), other)
+    assert_violates("watches_disagree", segment(FIRST, SECOND, to=5), other)
+    check_watches(CHANGES, [segment(FIRST, SECOND, to=3), other])
 
 
 # --- violations that the workload detects -----------------------------------------------------------------------------
@@ -104,15 +104,15 @@ class FakeWatches:
 
     next_revision = 1
 
-    def __init__(self, refusal: Refused | None) -> None:
-        self.refusal = refusal
+    def __init__(self, error: Refused | None) -> None:
+        self.error = error
 
     def watch(self, **_arguments: Any) -> FakeWatches:
         return self
 
     async def standing(self) -> None:
-        if self.refusal is not None:
-            raise self.refusal
+        if self.error is not None:
+            raise self.error
 
     async def revisions(self) -> AsyncIterator[tuple[Event, ...]]:
         await asyncio.Event().wait()
@@ -125,14 +125,14 @@ class FakeWatches:
 
 
 @pytest.mark.parametrize(
-    ("refusal", "rule"),
+    ("error", "rule"),
     [(None, "watch_stalls"), (Refused("Junk was sent", code="bad_request"), "watch_refused")],
 )
-async def test_a_watch_that_stalls_or_is_refused(
-    refusal: Refused | None, rule: str, monkeypatch: pytest.MonkeyPatch
+async def test_detects_stalled_or_rejected_watch(
+    error: Refused | None, rule: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(workload, "CATCH_UP_TIMEOUT_S", 0.01)
-    kv = cast(Client, FakeWatches(refusal))
+    kv = cast(Client, FakeWatches(error))
     watches = workload.WatchWorkload(History(asyncio.get_running_loop().time), timeout_s=1.0)
     await watches.set_up(kv)
     await watches.finish(kv)

@@ -32,13 +32,13 @@ STEPS = 400
 # How long a worker waits before treating a response as lost.
 TIMEOUT_S = 0.05
 # The fake store has no leases and no watches.
-ON_A_FAKE = ("register", "append", "bank", "sale", "counters", "queue")
+FAKE_STORE_WORKLOADS = ("register", "append", "bank", "sale", "counters", "queue")
 
 
-def workloads_named(*names: str, size: int = STEPS, timeout_s: float = 5.0) -> tuple[History, list[Workload]]:
+def build_workloads(*names: str, size: int = STEPS, timeout_s: float = 5.0) -> tuple[History, list[Workload]]:
     history = History(asyncio.get_running_loop().time)
-    made = all_workloads(history, Random(1), size, timeout_s=timeout_s)
-    return history, [workload for workload in made if not names or workload.name in names]
+    workloads = all_workloads(history, Random(1), size, timeout_s=timeout_s)
+    return history, [workload for workload in workloads if not names or workload.name in names]
 
 
 # Each of these operations must occur in some run. The rare ones average about two per run.
@@ -57,11 +57,11 @@ ALL_KINDS = {
 MAX_ROUNDS = 12
 
 
-async def test_on_the_embedded_store_nothing_is_wrong(tmp_path: Path) -> None:
+async def test_workloads_pass_on_the_embedded_store(tmp_path: Path) -> None:
     kinds: set[str] = set()
     for round_number in range(MAX_ROUNDS):
         async with kvstore.open_embedded(str(tmp_path / str(round_number))) as kv:
-            history, workloads = workloads_named()
+            history, workloads = build_workloads()
             await drive([kv] * WORKERS, workloads, Random(round_number), 4 * STEPS)
         for workload in workloads:
             workload.check()
@@ -77,28 +77,28 @@ async def test_on_the_embedded_store_nothing_is_wrong(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
-async def test_with_lost_answers_nothing_is_wrong(seed: int) -> None:
+async def test_workloads_pass_when_responses_are_lost(seed: int) -> None:
     """One request in ten gets no response, and half of those take effect."""
-    chance = Random(seed)
+    rng = Random(seed)
 
     def lossy(node: FakeNode, connection: object, frame: Write | Read) -> None:
-        kind = chance.random()
-        act = swallow if kind < 0.05 else apply_without_reply if kind < 0.10 else respond
-        act(node, connection, frame)  # type: ignore[arg-type]
+        roll = rng.random()
+        handler = swallow if roll < 0.05 else apply_without_reply if roll < 0.10 else respond
+        handler(node, connection, frame)  # type: ignore[arg-type]
 
     async with FakeCluster() as cluster, kvstore.connect(cluster.endpoints) as kv:
-        history, workloads = workloads_named(*ON_A_FAKE, timeout_s=TIMEOUT_S)
+        history, workloads = build_workloads(*FAKE_STORE_WORKLOADS, timeout_s=TIMEOUT_S)
         for workload in workloads:
             await workload.set_up(kv)
         cluster.nodes[0].always = lossy
-        await drive([kv] * WORKERS, [_Ready(workload, cluster) for workload in workloads], chance, STEPS)
+        await drive([kv] * WORKERS, [_PreparedWorkload(workload, cluster) for workload in workloads], rng, STEPS)
     for workload in workloads:
         workload.check()
     assert history.count(Outcome.UNKNOWN) > STEPS / 50
     assert history.count(Outcome.FAILED) > 0
 
 
-class _Ready:
+class _PreparedWorkload:
     """Wraps a workload that is already set up, and stops dropping responses before it finishes."""
 
     def __init__(self, workload: Workload, cluster: FakeCluster) -> None:
@@ -121,14 +121,14 @@ class BuggyStore(FakeStore):
 
     def __init__(self, seed: int) -> None:
         super().__init__()
-        self.chance = Random(seed)
-        self.strikes = 0
+        self.rng = Random(seed)
+        self.trigger_count = 0
 
-    def strikes_now(self, share: float = 0.05) -> bool:
+    def should_trigger(self, probability: float = 0.05) -> bool:
         # Wait until there is some data to lose.
-        struck = self.revision > 20 and self.chance.random() < share
-        self.strikes += struck
-        return struck
+        triggered = self.revision > 20 and self.rng.random() < probability
+        self.trigger_count += triggered
+        return triggered
 
 
 class LosesWrites(BuggyStore):
@@ -137,7 +137,7 @@ class LosesWrites(BuggyStore):
     def apply(self, session: int, seq: int, acked_below: int, request: Mutation) -> Result:
         before = self.records
         result = super().apply(session, seq, acked_below, request)
-        if self.records is not before and self.strikes_now():
+        if self.records is not before and self.should_trigger():
             self.history[-1] = dict(before)
         return result
 
@@ -147,7 +147,7 @@ class RepeatsWrites(BuggyStore):
 
     def apply(self, session: int, seq: int, acked_below: int, request: Mutation) -> Result:
         result = super().apply(session, seq, acked_below, request)
-        if isinstance(request, (Add, Txn)) and self.strikes_now():
+        if isinstance(request, (Add, Txn)) and self.should_trigger():
             self._run_atomically(request)
         return result
 
@@ -155,16 +155,16 @@ class RepeatsWrites(BuggyStore):
 class RepeatsLate(BuggyStore):
     """Applies an acknowledged write again after some later ones."""
 
-    late: Mutation | None = None
+    delayed_write: Mutation | None = None
 
     def apply(self, session: int, seq: int, acked_below: int, request: Mutation) -> Result:
         result = super().apply(session, seq, acked_below, request)
         if isinstance(request, (Put, Delete, Add, Txn)):
-            if self.late is None and self.strikes_now():
-                self.late = request
-            elif self.late is not None and self.chance.random() < 0.2:
-                self._run_atomically(self.late)  # type: ignore[arg-type]
-                self.late = None
+            if self.delayed_write is None and self.should_trigger():
+                self.delayed_write = request
+            elif self.delayed_write is not None and self.rng.random() < 0.2:
+                self._run_atomically(self.delayed_write)  # type: ignore[arg-type]
+                self.delayed_write = None
         return result
 
 
@@ -172,7 +172,7 @@ class ReadsStale(BuggyStore):
     """Serves a read of the latest state from several revisions ago."""
 
     def read(self, request: Range | Txn) -> Result:
-        if (isinstance(request, Range) and request.revision) or not self.strikes_now(0.1):
+        if (isinstance(request, Range) and request.revision) or not self.should_trigger(0.1):
             return super().read(request)
         newest = self.history
         self.history = newest[:-6]
@@ -193,9 +193,9 @@ class TearsTransactions(BuggyStore):
         before = self.records
         result = super().apply(session, seq, acked_below, request)
         changed = sorted(key for key in before.keys() | self.records if before.get(key) != self.records.get(key))
-        if len(changed) > 1 and self.strikes_now():
+        if len(changed) > 1 and self.should_trigger():
             torn = dict(self.records)
-            key = self.chance.choice(changed)
+            key = self.rng.choice(changed)
             if key in before:
                 torn[key] = before[key]
             else:
@@ -204,70 +204,71 @@ class TearsTransactions(BuggyStore):
         return result
 
 
-class ForgetsCompares(BuggyStore):
+class IgnoresCompares(BuggyStore):
     """Ignores a transaction's conditions."""
 
     def _txn(self, txn: Txn, after: dict[bytes, model.Record], written: set[bytes], next_: int) -> TxnResult:
-        if txn.compare and self.strikes_now(0.3):
+        if txn.compare and self.should_trigger(0.3):
             txn = Txn((), txn.success)
         return super()._txn(txn, after, written, next_)
 
 
-class ForgetsBounds(BuggyStore):
+class IgnoresBounds(BuggyStore):
     """Lets an addition go below its minimum."""
 
     def _add(self, add: Add, after: dict[bytes, model.Record], written: set[bytes], next_: int) -> model.AddResult:
         old = after.get(add.key)
         value = int(old.value) if old is not None else 0
-        if add.min is not None and value + add.delta < add.min and self.strikes_now(0.5):
+        if add.min is not None and value + add.delta < add.min and self.should_trigger(0.5):
             add = Add(add.key, add.delta)
         return super()._add(add, after, written, next_)
 
 
-class RefusesTooMuch(BuggyStore):
+class RejectsValidAdditions(BuggyStore):
     """Rejects an addition although the sum is within bounds."""
 
     def _add(self, add: Add, after: dict[bytes, model.Record], written: set[bytes], next_: int) -> model.AddResult:
-        if add.min is not None and self.strikes_now(0.3):
+        if add.min is not None and self.should_trigger(0.3):
             add = Add(add.key, add.delta, min=model.INT64_MAX)
         return super()._add(add, after, written, next_)
 
 
-class DoesWhatItRefused(BuggyStore):
+class AppliesRejectedWrites(BuggyStore):
     """Rejects a write, but applies it anyway."""
 
     def _run_atomically(self, request: model.Operation) -> Result:
         result = super()._run_atomically(request)
-        if isinstance(request, (Txn, Put)) and not isinstance(result, RangeResult) and self.strikes_now():
+        if isinstance(request, (Txn, Put)) and not isinstance(result, RangeResult) and self.should_trigger():
             return model.ErrorResult("invalid_request", "refused for no reason", ())
         return result
 
 
 RUNS_MAX = 10
-CAUGHT = [
+DETECTED_BY = [
     (LosesWrites, ("register", "append", "bank", "sale", "counters", "queue")),
     (RepeatsWrites, ("register", "bank", "sale", "counters")),
     (RepeatsLate, ("register", "bank", "sale", "counters")),
     (ReadsStale, ("register", "append", "bank", "sale", "counters", "queue")),
     (TearsTransactions, ("append", "bank", "sale", "counters", "queue")),
-    (ForgetsCompares, ("register", "append", "bank", "queue")),
-    (ForgetsBounds, ("register", "bank", "sale")),
-    (RefusesTooMuch, ("register", "sale")),
-    (DoesWhatItRefused, ("register", "append", "bank", "sale", "counters", "queue")),
+    (IgnoresCompares, ("register", "append", "bank", "queue")),
+    (IgnoresBounds, ("register", "bank", "sale")),
+    (RejectsValidAdditions, ("register", "sale")),
+    (AppliesRejectedWrites, ("register", "append", "bank", "sale", "counters", "queue")),
 ]
 
 
 @pytest.mark.parametrize(
-    ("bug", "name"), [pytest.param(bug, name, id=f"{bug.__name__}-{name}") for bug, names in CAUGHT for name in names]
+    ("bug", "name"),
+    [pytest.param(bug, name, id=f"{bug.__name__}-{name}") for bug, names in DETECTED_BY for name in names],
 )
-async def test_a_bug_is_caught(bug: type[BuggyStore], name: str) -> None:
+async def test_workload_detects_bug(bug: type[BuggyStore], name: str) -> None:
     """A bug is only detected if the wrong data is read in time, so several seeds are tried."""
     for seed in range(RUNS_MAX):
         store = bug(seed=3 + seed)
         async with FakeCluster(store=store) as cluster, kvstore.connect(cluster.endpoints) as kv:
-            _, (workload,) = workloads_named(name, size=5 * STEPS)
+            _, (workload,) = build_workloads(name, size=5 * STEPS)
             await drive([kv] * WORKERS, [workload], Random(4 + seed), STEPS)
-        assert store.strikes
+        assert store.trigger_count
         with suppress(Inconsistent):
             workload.check()
             continue
@@ -275,10 +276,10 @@ async def test_a_bug_is_caught(bug: type[BuggyStore], name: str) -> None:
     pytest.fail(f"the bug went undetected in {RUNS_MAX} runs")
 
 
-async def test_the_outcome_that_each_error_means() -> None:
+async def test_try_call_maps_errors_to_outcomes() -> None:
     history = History(lambda: 1.5)
 
-    async def raising(error: Exception) -> None:
+    async def fail_with(error: Exception) -> None:
         raise error
 
     outcomes = {
@@ -288,15 +289,15 @@ async def test_the_outcome_that_each_error_means() -> None:
     }
     for error, outcome in outcomes.items():
         entry = history.begin(1, "an operation")
-        assert await try_call(entry, raising(error)) is None
+        assert await try_call(entry, fail_with(error)) is None
         assert entry.outcome is outcome
         assert error.code in str(entry)
-    refusal = kvstore.Refused("no", code="out_of_range")
+    rejection = kvstore.Refused("no", code="out_of_range")
     entry = history.begin(1, "an operation")
-    assert await try_call(entry, raising(refusal), {"out_of_range"}) is refusal
+    assert await try_call(entry, fail_with(rejection), {"out_of_range"}) is rejection
     assert entry.outcome is Outcome.OPEN
     for other in (kvstore.InternalError("a bug"), ZeroDivisionError()):
         entry = history.begin(1, "an operation")
         with pytest.raises(type(other)):
-            await try_call(entry, raising(other))
+            await try_call(entry, fail_with(other))
         assert entry.is_unknown
