@@ -157,10 +157,10 @@ class Chaos(Campaign[Options]):
             try:
                 await load.start()
                 with checking("a fault could not be completed"):
-                    monitors = (self._watch(cluster), self._watch_alarms(cluster), _watch_load(load))
+                    monitors = (self._watch_processes(cluster), self._watch_alarms(cluster), _watch_load(load))
                     await run_concurrently(self._run_faults(cluster, load), background=monitors)
                 self.lasted_s = self.now()
-                await run_concurrently(self._end(cluster, load), background=[self._watch_alarms(cluster)])
+                await run_concurrently(self._run_final_checks(cluster, load), background=[self._watch_alarms(cluster)])
             except Violation as violation:
                 raise Violation(violation.rule, violation.message + self._active_fault_suffix()) from violation
             finally:
@@ -280,7 +280,7 @@ class Chaos(Campaign[Options]):
         except AssertionError as error:
             raise Violation("the cluster recovers", f"{error} ({context})") from None
 
-    async def _watch(self, cluster: ProxiedCluster) -> None:
+    async def _watch_processes(self, cluster: ProxiedCluster) -> None:
         """Raise `Violation` when a node exits unexpectedly."""
         while True:
             for name, node in list(cluster.nodes.items()):
@@ -304,7 +304,7 @@ class Chaos(Campaign[Options]):
 
     # --- final checks -------------------------------------------------------------------------------------------------
 
-    async def _end(self, cluster: ProxiedCluster, load: Load) -> None:
+    async def _run_final_checks(self, cluster: ProxiedCluster, load: Load) -> None:
         self.log("faults finished; checking histories and comparing replicas")
         with checking("the final histories are consistent"):
             async with asyncio.timeout(FINISH_TIMEOUT_S):

@@ -208,7 +208,7 @@ class ShopChaos(Campaign[Options]):
                         self._run_faults(world), background=[leavers.watch(store), late_events.run()]
                     )
                     mail_server.rcpt_reply = lambda: SMTP_OK
-                    await run_concurrently(self._end(world), background=[leavers.watch(store)])
+                    await run_concurrently(self._run_final_checks(world), background=[leavers.watch(store)])
                     await self._check_emails(store, mail_server)
             self.stats.lasted_s = self.now()
             self._check_processes(shop)
@@ -366,7 +366,7 @@ class ShopChaos(Campaign[Options]):
 
     # --- final checks -------------------------------------------------------------------------------------------------
 
-    async def _end(self, world: World) -> None:
+    async def _run_final_checks(self, world: World) -> None:
         """Check everything after the last fault. Raises `Violation`, `RetryTimeout` or `UnexpectedResponse`."""
         shop, store, simulation, leavers, provider, stripe, late_events, mail_server = world
         self.log("faults finished; waiting for pending jobs")

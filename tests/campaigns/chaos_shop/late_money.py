@@ -87,7 +87,7 @@ class LateEvents:
                     provider = "stripe" if refund.provider_id in self._stripe.ledger.objects["refunds"] else "sandbox"
                     is_done = refund.state is RefundState.SUCCEEDED and refund.provider_id.startswith("re_")
                     if is_done and self._sample_once(record.key, _REFUND_FAILURE_RATES[provider]):
-                        group.create_task(self._fail(refund, provider))
+                        group.create_task(self._fail_refund(refund, provider))
 
             await run_concurrently(watch_payments(), watch_refunds(), watch_holds())
 
@@ -123,7 +123,7 @@ class LateEvents:
             await asyncio.sleep(self._rng.uniform(0.0, _DISPUTE_MAX_S))
             await self._sandbox.try_post(f"{path}/chargeback/end", {"won": outcome == "won"})
 
-    async def _fail(self, refund: Refund, provider: str) -> None:
+    async def _fail_refund(self, refund: Refund, provider: str) -> None:
         await asyncio.sleep(self._rng.uniform(0.0, _DELAY_MAX_S))
         self._ledger.refunds_failed[refund.order_id] += refund.amount
         if provider == "stripe":

@@ -213,7 +213,7 @@ async def run_workloads(directory: Path, seed: int) -> History:
 
 
 @pytest.mark.usefixtures("_small_tables")
-async def test_on_the_embedded_store_nothing_is_wrong(tmp_path: Path) -> None:
+async def test_redis_workloads_pass_on_the_embedded_store(tmp_path: Path) -> None:
     for seed in range(length(short=1, long=5)):
         history = await run_workloads(tmp_path, seed)
         assert history.count(Outcome.OK) > STEPS
@@ -233,7 +233,7 @@ async def test_on_the_embedded_store_nothing_is_wrong(tmp_path: Path) -> None:
         "waiting_clients_miss_a_change",
     ][: length(short=1, long=None)],
 )
-async def test_a_fault_is_found(tmp_path: Path, name: str) -> None:
+async def test_redis_workloads_detect_mutant(tmp_path: Path, name: str) -> None:
     """Detection depends on timing, so several seeds are tried."""
     with MUTANTS[name].applied():
         for seed in range(RUNS_MAX):
