@@ -1,11 +1,11 @@
-"""Runs the tests nearest to your change, for about half a minute: `python -m tests.affected`, a part of `make check`.
+"""Run the tests closest to your changes for about 30 seconds. `make check` calls this.
 
-The change is what differs from the last commit. If nothing does, it is what your branch adds to main, or else the last
-commit. Edited test files run first and in full, however long they take. Then come the test modules that import a
-changed module, directly or through others, nearest first, until the time is up. The last lines say what was left out.
+By default it looks at uncommitted changes, falling back to what the branch adds to main and then to the last commit.
+Edited test files run first and always to completion. Test modules that import a changed module, directly or indirectly,
+follow in order of distance until time runs out. Skipped files are listed at the end.
 
-    python -m tests.affected --since HEAD~3        what changed after that commit
-    python -m tests.affected --seconds 300         more tests
+    python -m tests.affected --since HEAD~3        compare against that commit
+    python -m tests.affected --seconds 300         run more tests
 """
 
 from __future__ import annotations
@@ -23,24 +23,26 @@ import pytest
 
 from tests.support.imports import ROOT, imported_modules, modules, relative_path
 
-# The rest of the minute is for ruff, mypy and the start of pytest.
+# `make check` should finish within a minute, including ruff, mypy and pytest's startup.
 SECONDS: Final = 35
-# It takes time to import a test module, also if none of its tests runs.
+# Importing a test module takes time even if none of its tests run.
 MODULES_MAX: Final = 25
-# Each of these tests starts processes or simulates clusters for many seconds. They run only if they were changed.
+# These tests start processes or simulate clusters for many seconds, so they run only when edited.
 SLOW: Final = (
     "tests/cluster/",
     "tests/campaigns/simulation/test_slice.py",
     "tests/campaigns/hardships/",
     "tests/campaigns/fuzz/",
 )
-# It reads all sources, so it is near to every change of one.
+# This test reads every source file, so it depends on all of them.
 LAYERS: Final = "tests.repository.test_layers"
 
 
 def changed_files(since: str = "") -> list[str]:
-    """Return the paths that differ from `since`, new files included. Raises CalledProcessError if git knows no such
-    commit."""
+    """Return the paths changed since the commit `since`, including untracked files.
+
+    Raise CalledProcessError if the commit does not exist.
+    """
     untracked = _git("ls-files", "--others", "--exclude-standard")
     if since:
         return [*_git("diff", "--name-only", since), *untracked]
@@ -60,17 +62,17 @@ def _git(*arguments: str, check: bool = True) -> list[str]:
 
 
 def near_tests(changed: Iterable[str]) -> dict[str, int]:
-    """Return the test modules that a change can reach, the nearest first, each with its distance: 0 if it was changed
-    itself, 1 if it imports a changed module, and so on.
+    """Map each affected test file to its distance from the change, nearest first.
 
-    A file that is not Python counts as imported by the modules of tests that name it in a string. If two test modules
-    are equally near, the one that imports less comes first, because it says more about the change.
+    The distance is 0 for a changed test, 1 for a test that imports a changed module, and so on. A non-Python file
+    counts as imported by any module under tests/ that mentions it in a string. Ties go to the module with fewer
+    imports, which is likely to be more specific.
     """
     known = modules("kvstore", "services", "demo", "bench", "tests")
     needs = {name: imported_modules(path, known) for name, path in known.items()}
     for name in known:
         folder = name.rpartition(".")[0]
-        while folder:  # a conftest.py serves all tests of its folder and below
+        while folder:  # a conftest.py applies to its package and all subpackages
             needs[name] |= {f"{folder}.conftest"} & known.keys() - {name}
             folder = folder.rpartition(".")[0]
     names = {relative_path(path): name for name, path in known.items()}
@@ -92,8 +94,10 @@ def near_tests(changed: Iterable[str]) -> dict[str, int]:
 
 
 class Budget:
-    """A pytest plugin that skips and counts the remaining tests once the time is up, except those in `edited` files.
-    The time begins with the first test. Slow tests run only in `edited` files."""
+    """A pytest plugin that deselects slow tests and skips the remaining tests once time runs out.
+
+    Tests in `edited` files always run. The clock starts with the first test.
+    """
 
     def __init__(self, seconds: float, edited: Container[str]) -> None:
         self._seconds = seconds
@@ -113,7 +117,7 @@ class Budget:
         if self._ends_s is None:
             self._ends_s = time.monotonic() + self._seconds
         if time.monotonic() < self._ends_s or relative_path(item.path) in self._edited:
-            return None  # pytest runs it
+            return None  # let pytest run the test
         self.left_out[relative_path(item.path)] += 1
         return True
 
@@ -122,9 +126,14 @@ def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(
         prog="python -m tests.affected", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--since", default="", metavar="COMMIT", help="what changed after this commit")
-    parser.add_argument("--seconds", type=float, default=SECONDS, help="begin no test after that (%(default)s)")
-    parser.add_argument("--modules", type=int, default=MODULES_MAX, help="most unedited test modules (%(default)s)")
+    parser.add_argument("--since", default="", metavar="COMMIT", help="compare against this commit")
+    parser.add_argument("--seconds", type=float, default=SECONDS, help="time budget (default: %(default)s)")
+    parser.add_argument(
+        "--modules",
+        type=int,
+        default=MODULES_MAX,
+        help="maximum number of unedited test modules (default: %(default)s)",
+    )
     options = parser.parse_args(arguments)
     changed = changed_files(options.since)
     found = near_tests(changed)
@@ -132,20 +141,20 @@ def main(arguments: list[str]) -> int:
     slow = [file for file in found if file not in edited and file.startswith(SLOW)]
     quick = [file for file in found if file not in edited and file not in slow]
     files, further = [*edited, *quick[: options.modules]], quick[options.modules :]
-    print(f"{len(changed)} changed files, {len(found)} test modules that they can reach")
+    print(f"{len(changed)} changed files affect {len(found)} test modules")
     if not files:
-        print("No test is near. `make test` runs all.")
+        print("No tests selected. Run `make test` for the whole suite.")
         return 0
     budget = Budget(options.seconds, edited)
     status = pytest.main(["-q", "-m", "", "-p", "no:xdist", "-p", "no:cacheprovider", *files], plugins=[budget])
     for why, left_out in {
-        f"{options.seconds:g} s are over": list(budget.left_out),
-        "further away": further,
+        f"{options.seconds:g} s budget exhausted": list(budget.left_out),
+        "too far from the change": further,
         "slow": slow,
     }.items():
         if left_out:
             more = f" and {len(left_out) - 3} more" if len(left_out) > 3 else ""
-            print(f"left out ({why}): {' '.join(left_out[:3])}{more}")
+            print(f"skipped ({why}): {' '.join(left_out[:3])}{more}")
     return 0 if status == pytest.ExitCode.NO_TESTS_COLLECTED else int(status)
 
 

@@ -1,1 +1,1 @@
-"""Tests with real node processes, which are killed, partitioned and upgraded. Begin with `test_processes.py`."""
+"""Tests that kill, partition and upgrade real node processes. Start with `faults/test_processes.py`."""

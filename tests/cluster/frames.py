@@ -1,4 +1,4 @@
-"""Requests to one chosen node, without a client that would try the others: see `Cluster.request`."""
+"""Raw frames for `Cluster.request`, which talks to a single node without failover."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from kvstore.protocol import codec, model
 
 
 def write_of(value: bytes) -> codec.Write:
-    """Return a put of the key `k`, without a session."""
+    """Build a sessionless put of the key `k`."""
     return codec.Write(2, 0, 0, 0, Raw(codec.encode_request(model.Put(b"k", value))))
 
 
 def read_of(level: int) -> codec.Read:
-    """Return a read of the key `k`."""
+    """Build a read of the key `k`."""
     return codec.Read(3, level, 0, Raw(codec.encode_request(model.Range(b"k"))))
 
 

@@ -1,17 +1,17 @@
-"""Records what writers tried and which answers they got, and checks whether the data found later can be right.
+"""Record attempted and acknowledged writes, and check the store's contents against them.
 
-`write` makes one random write with a client. It tells a `History` before the write is sent and after it is
-acknowledged. `Ledger` is the history that checks:
+`random_write` reports each write to a `History` before sending it and again once it is acknowledged. `Ledger`
+implements `History` and checks these invariants:
 
-- A key has one writer, which writes each value once, one after the other. The key must hold the last acknowledged
-  value, or one that was tried after it. An older value means that a write was lost, or applied late.
-- A counter may have many writers. Its value must be between the numbers of acknowledged and of tried additions. No two
-  acknowledgements may have the same sum, because then one addition was lost and its sum given to another.
-- `receipts/COUNTER` counts the keys below `receipt/COUNTER/`. Each of them is written in the transaction that counts
-  it. If they differ, a transaction took effect in part.
+- Each key has a single writer, which writes unique values sequentially. The key must hold the last acknowledged value
+  or one attempted after it. An older value means that a write was lost or applied late.
+- A counter may have many writers. Its value must lie between the number of acknowledged and attempted additions. Two
+  additions that return the same sum mean that one was lost.
+- `receipts/COUNTER` must equal the number of keys under `receipt/COUNTER/`. Both are updated in one transaction, so a
+  mismatch means that it was not atomic.
 
-`Ledger.floor` records everything acknowledged at one moment. Data that is read after that can be checked against it,
-while the writers go on.
+`Ledger.floor` takes a snapshot of the acknowledged writes, so that a later read can be checked without stopping the
+writers.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from typing import NamedTuple, Protocol
 
 from kvstore import Add, AddResult, Client, OutcomeUnknown, Put, Unavailable
 
-# Only a few, so that every counter has concurrent writers, and every key is soon overwritten.
+# Kept small, so that counters are contended and keys are overwritten often.
 COUNTERS = 4
 KEYS_PER_WRITER = 8
 
@@ -38,8 +38,7 @@ class History(Protocol):
 
 
 async def write(kv: Client, history: History, writer: bytes, number: int, chance: Random) -> bool:
-    """Do the writer's next write: a put, an addition of one, or a transaction of both. Return
-    whether it was acknowledged."""
+    """Perform a put, an increment, or both in a transaction. Return whether the write was acknowledged."""
     kind, which = chance.randrange(4), chance.randrange(COUNTERS)
     key = counter = b""
     value = b"%s %d" % (writer, number)
@@ -73,23 +72,22 @@ async def write(kv: Client, history: History, writer: bytes, number: int, chance
 
 
 class Floor(NamedTuple):
-    """Everything that was acknowledged at one moment: for each key the place of its value among the
-    tried ones, and the sums."""
+    """Lower bounds for later reads: the index of each key's last acknowledged value, and each counter's sum."""
 
     puts: Mapping[bytes, int]
     sums: Mapping[bytes, int]
 
 
 class _Key:
-    __slots__ = ("acknowledged", "tried")
+    __slots__ = ("acknowledged", "attempted")
 
     def __init__(self) -> None:
-        self.tried: dict[bytes, int] = {}  # value -> its number, from 0
-        self.acknowledged = -1  # the number of the last acknowledged value
+        self.tried: dict[bytes, int] = {}  # value -> index
+        self.acknowledged = -1  # index of the last acknowledged value
 
 
 class _Counter:
-    __slots__ = ("acknowledged", "greatest", "tried")
+    __slots__ = ("acknowledged", "attempted", "max_total")
 
     def __init__(self) -> None:
         self.tried = 0
@@ -98,20 +96,20 @@ class _Counter:
 
 
 class Ledger:
-    """See the module's docstring. Its size grows with the number of writes."""
+    """A history that checks the invariants in the module docstring. It grows with every write."""
 
     def __init__(self) -> None:
         self._keys: dict[bytes, _Key] = {}
         self._counters: dict[bytes, _Counter] = {}
         self._contradictions: list[str] = []
         self.acknowledged = 0
-        """The number of acknowledgements so far, one for each operation of a transaction."""
+        """The number of acknowledged operations. Those in a transaction count individually."""
 
     def try_put(self, key: bytes, value: bytes) -> None:
         if key not in self._keys:
             self._keys[key] = _Key()
         tried = self._keys[key].tried
-        assert value not in tried, "a value is written once"
+        assert value not in tried, "values must be unique"
         tried[value] = len(tried)
 
     def put(self, key: bytes, value: bytes) -> None:
@@ -128,26 +126,25 @@ class Ledger:
         self.acknowledged += 1
         entry = self._counters[counter]
         if total in entry.acknowledged:
-            self._contradictions.append(f"two additions to {counter!r} got the sum {total}")
+            self._contradictions.append(f"two additions to {counter!r} both returned {total}")
         entry.acknowledged.add(total)
         entry.greatest = max(entry.greatest, total)
 
     def floor(self) -> Floor:
         return Floor(
             {key: entry.acknowledged for key, entry in self._keys.items() if entry.acknowledged >= 0},
-            # A sum includes every addition before it. So at least this many were acknowledged.
+            # An acknowledged sum proves that all the additions it includes were applied.
             {key: max(entry.greatest, len(entry.acknowledged)) for key, entry in self._counters.items()},
         )
 
     def judge(self, found: Mapping[bytes, bytes], floor: Floor) -> list[str]:
-        """Return all contradictions. `found` is everything in the store at one revision, read
-        after `floor` was taken."""
+        """Describe each violation in `contents`, a consistent snapshot of the store read after `floor` was taken."""
         wrong: list[str] = []
         for key, place in floor.puts.items():
             value = found.get(key)
             tried = self._keys[key].tried
             if value is None:
-                wrong.append(f"{key!r} is missing, but its value number {place + 1} was acknowledged")
+                wrong.append(f"{key!r} is missing, but write {place + 1} to it was acknowledged")
             elif tried.get(value, place) < place:
                 wrong.append(f"{key!r} holds {value!r}, but a later value was acknowledged")
         for counter, least in floor.sums.items():
@@ -158,9 +155,9 @@ class Ledger:
         for key, value in found.items():
             if key in self._counters:
                 if int(value) > self._counters[key].tried:
-                    wrong.append(f"{key!r} is {int(value)}, but only {self._counters[key].tried} additions were tried")
+                    wrong.append(f"{key!r} is {int(value)} after only {self._counters[key].tried} attempts")
             elif key not in self._keys or value not in self._keys[key].tried:
-                wrong.append(f"{key!r} holds {value!r}, which nobody wrote")
+                wrong.append(f"{key!r} holds {value!r}, which was never written")
             elif key.startswith(b"receipt/"):
                 counter = b"receipts/" + key.split(b"/")[1]
                 receipts[counter] = receipts.get(counter, 0) + 1
@@ -173,6 +170,5 @@ class Ledger:
 
 
 async def everything(kv: Client) -> dict[bytes, bytes]:
-    """Return the whole store at one revision. The read is linearizable, so it shows every write
-    acknowledged before this call."""
+    """Return a linearizable snapshot of the whole store."""
     return {record.key: record.value async for record in kv.scan(prefix=b"")}

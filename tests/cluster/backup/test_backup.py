@@ -1,4 +1,4 @@
-"""The commands backup, restore, verify, recover and inspect, as an operator uses them, with real processes."""
+"""End-to-end tests of the backup, restore, verify, recover and inspect commands."""
 
 from __future__ import annotations
 
@@ -54,7 +54,6 @@ async def test_a_lost_cluster_is_restored_from_a_backup(tmp_path: Path) -> None:
             stop = asyncio.Event()
 
             async def write_elsewhere() -> None:
-                """The backup is taken under load, and has the content of the moment when it began."""
                 while not stop.is_set():
                     await kv.add(b"~later", 1)
 
@@ -89,7 +88,7 @@ async def test_a_lost_cluster_is_restored_from_a_backup(tmp_path: Path) -> None:
             assert [lease async for lease in kv.leases()]
             assert (await kv.status()).ancestors == (old_id,)
             assert (await kv.put(b"more", b"")).revision == made["revision"] + RESTORED_AHEAD + 1
-        cluster.join("n4")  # an empty node receives everything
+        cluster.join("n4")  # an empty node must receive the restored state
         await until_voter(cluster, "n4")
         async with kvstore.connect(cluster.endpoints, cluster_id=old_id) as kv:
             with pytest.raises(Refused) as caught:
@@ -163,7 +162,7 @@ async def test_a_cluster_is_recovered_from_one_surviving_node(tmp_path: Path) ->
         await cluster.leader()
         async with cluster.client() as kv:
             await kv.put(b"after", b"")
-        # If a node of the old cluster comes back after all, every new node refuses it.
+        # A node of the old cluster is rejected if it comes back.
         cluster.nodes["n1"] = lost[0]
         cluster.initialised.add("n1")
         cluster.start("n1")
@@ -171,7 +170,7 @@ async def test_a_cluster_is_recovered_from_one_surviving_node(tmp_path: Path) ->
         async def refused() -> bool:
             return "wrong_cluster" in lost[0].log()
 
-        await until(refused, PATIENCE_S, "the nodes of the new cluster refuse one of the old")
+        await until(refused, PATIENCE_S, "the new cluster to reject the old node")
         cluster.kill("n1")
         cluster.nodes.pop("n1")
         await cluster.converged()
@@ -182,4 +181,4 @@ async def until_voter(cluster: Cluster, name: str) -> None:
         status = await cluster.status("n2")
         return status is not None and any(member.name == name and member.voter for member in status.members)
 
-    await until(has_a_vote, PATIENCE_S, f"{name} has a vote")
+    await until(has_a_vote, PATIENCE_S, f"{name} to become a voter")

@@ -1,4 +1,4 @@
-"""Backups beside other features, with a real node and a real follower: compaction, rights, and disks that go back."""
+"""How backups interact with compaction, permissions and disk rollbacks on a real node."""
 
 from __future__ import annotations
 
@@ -43,11 +43,11 @@ async def test_a_compaction_leaves_no_gap_and_a_narrow_key_keeps_its_lease_in_a_
             with closing(DirectoryWriter(backups, ())) as writer:
                 follower = Follower(kv, writer, Mock(), keep_s=3600, base_every_s=3600)
                 tasks, revision = [asyncio.create_task(follower.run()), asyncio.create_task(write())], 0
-                await until(is_saved, PATIENCE_S, "the follower has a base")
+                await until(is_saved, PATIENCE_S, "the follower to save a base backup")
                 for _ in range(3):
                     revision = (await kv.add(b"count", 1)).revision
                     await kv.compact(revision)
-                await until(is_saved, PATIENCE_S, "the follower has all")
+                await until(is_saved, PATIENCE_S, "the follower to catch up")
                 for task in tasks:
                     task.cancel()
                 await asyncio.wait(tasks)

@@ -1,4 +1,4 @@
-"""All nodes are lost and restored from a backup while the processes of the shop run. The shop goes on by itself."""
+"""The running shop recovers unaided after all nodes are lost and restored from a backup."""
 
 from __future__ import annotations
 
@@ -71,19 +71,19 @@ async def test_the_services_go_on_with_a_restored_store(tmp_path: Path) -> None:
             return found == {200}
 
         async def customers_are_back() -> bool:
-            """First, the user service erases again who was erased since the backup."""
+            """Return whether the user service has reapplied the erasures made since the backup."""
             found = await store.range(shop_keys_key(Service.USERS))
             return not found.is_from_backup(found.records[0])
 
         async def orders_knows() -> bool:
             return any([b"/*" in record.key async for record in store.scan(prefix=ended_prefix(Service.ORDERS))])
 
-        await until(all_are_ready, PATIENCE_S, "the services go on")
+        await until(all_are_ready, PATIENCE_S, "the services to become ready")
         async with cluster.client() as store:
-            await until(customers_are_back, PATIENCE_S, "customers can use their accounts")
-            await until(orders_knows, PATIENCE_S, "the order service learns that all sessions have ended")
+            await until(customers_are_back, PATIENCE_S, "customer accounts to become available")
+            await until(orders_knows, PATIENCE_S, "the order service to revoke all sessions")
         await shop_for_a_while(shop, seed=3)
         assert shop.unexpected_exits() == []
         assert shop.logged_exceptions() == []
-        # A request that was in flight may repeat these words in its error.
+        # Match only the event field, because the error of an in-flight request may contain the same text.
         assert len(re.findall(r'"event":"cluster \w+ has replaced cluster', shop.services["orders 1"].log())) == 1

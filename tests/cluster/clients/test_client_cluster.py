@@ -1,4 +1,4 @@
-"""The client suite with three nodes as processes, and behaviour of the client that needs a real cluster."""
+"""The shared client suites, failover and relaying against a real three-node cluster."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ from tests.support.rig.cluster import Cluster
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """One cluster for all tests. Each test uses its own keys.
+    """Yield a cluster shared by this module's tests, each of which uses its own keys.
 
-    It starts on a loop in a thread of its own, because pytest-asyncio ends the fixtures of a
-    module's loop with each test.
+    It is started on a separate thread's loop, because pytest-asyncio tears down the fixtures of a module-scoped loop
+    after every test.
     """
     cluster = Cluster(tmp_path_factory.mktemp("cluster"))
     with ThreadPoolExecutor(1) as thread:
@@ -63,14 +63,14 @@ async def test_a_killed_leader_causes_a_short_outage_and_no_repeated_write(tmp_p
                 leader = await cluster.leader()
                 cluster.kill(leader)
                 before = len(acknowledged)
-                while len(acknowledged) <= before + 16:  # more than the writes that were already on their way
+                while len(acknowledged) <= before + 16:  # up to 16 writes were already in flight
                     await asyncio.sleep(0.005)
                 cluster.start(leader)
                 await cluster.leader()
         finally:
             stop.set()
             await asyncio.gather(*writers)
-        # Every addition was acknowledged once and applied once: the sums have no gaps and no duplicates.
+        # No gaps or duplicates in the sums means that every addition was applied exactly once.
         assert sorted(acknowledged) == list(range(1, len(acknowledged) + 1))
         record = await kv.get(b"n")
         assert record is not None
@@ -90,7 +90,7 @@ async def test_a_paused_leader_is_given_up(tmp_path: Path) -> None:
 
 
 class OneWay(TcpConnector):
-    """Reaches one address, like a client behind a tunnel."""
+    """A connector that can reach only one address, like a client behind a tunnel."""
 
     def __init__(self, address: str) -> None:
         super().__init__(asyncio.get_running_loop(), itertools.count(1_000_000).__next__)
@@ -100,7 +100,7 @@ class OneWay(TcpConnector):
         if address == self._reachable:
             super().connect(address, events)
         else:
-            self._loop.call_soon(events.on_failed, f"{address} is out of reach")
+            self._loop.call_soon(events.on_failed, f"{address} is unreachable")
 
 
 async def test_the_address_of_any_node_is_enough(cluster: Cluster) -> None:

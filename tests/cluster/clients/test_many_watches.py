@@ -1,8 +1,8 @@
-"""Many watches on real nodes during writes: each is complete and in order, and the memory of the nodes stays bounded.
+"""With many watches open, each receives all its events in order and the nodes' memory stays bounded.
 
-Every write matches one narrow watch, which has a prefix of its own, and all broad watches, which match everything. A
-value is the number of the write under its prefix, so a watcher notices an event that is missing, doubled or out of
-order. `make verify NAME=watches` sets `WATCHES`, and also checks that the nodes keep up with the writes.
+Every write matches one narrow watch, which has its own prefix, and all broad watches. Values are per-key sequence
+numbers, so a watcher can detect missing, duplicate and reordered events. `make verify NAME=watches` sets `WATCHES` and
+also checks that the nodes sustain the write rate.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ BROAD, CONNECTIONS = (10, 100) if IS_FULL_RUN else (3, 10)
 WRITES_PER_S, WRITING_S = (2000, 60.0) if IS_FULL_RUN else (300, 4.0)
 GROWTH_MB_MAX = 300 if IS_FULL_RUN else 100
 PREFIX = b"w/"
-_TICK_S = 0.005  # between two batches of writes
-_LAST_EVENTS_S = 20.0  # after the last write
+_TICK_S = 0.005  # interval between write batches
+_LAST_EVENTS_S = 20.0  # time allowed for events to arrive after the last write
 _IN_FLIGHT_MAX = 2000
-_OPENING_MAX = 1000  # watches that are being opened at the same time
+_OPENING_MAX = 1000
 
 
 class Watcher:
-    """Reads one watch. `seen` counts its events by key."""
+    """The consumer of one watch. `seen` counts its events by key."""
 
     def __init__(self, prefix: bytes) -> None:
         self.prefix = prefix
@@ -50,15 +50,15 @@ class Watcher:
             await watch.standing()
         self.is_open = True
         async for event in watch:
-            assert event.record is not None, "nothing is deleted here"
+            assert event.record is not None, "unexpected delete event"
             self.seen[event.key] += 1
-            assert int(event.record.value) == self.seen[event.key], f"the watch of {self.prefix!r}: {event}"
-            assert event.revision >= revision, f"the watch of {self.prefix!r} goes back: {event}"
+            assert int(event.record.value) == self.seen[event.key], f"event out of sequence on {self.prefix!r}: {event}"
+            assert event.revision >= revision, f"revision went backwards on {self.prefix!r}: {event}"
             revision = event.revision
 
 
 async def write(kv: Client) -> Counter[bytes]:
-    """Write at a fixed rate, each time to a random prefix. Return the number of writes to each key."""
+    """Write to random prefixes at a fixed rate, and return the number of writes per key."""
     chance, written, sent = Random(1), Counter[bytes](), 0
     in_flight: set[asyncio.Task[object]] = set()
     began = time.monotonic()
@@ -66,13 +66,13 @@ async def write(kv: Client) -> Counter[bytes]:
         while (elapsed_s := time.monotonic() - began) < WRITING_S:
             while sent < int(elapsed_s * WRITES_PER_S) and len(in_flight) < _IN_FLIGHT_MAX:
                 key = PREFIX + b"%06d/k" % chance.randrange(NARROW)
-                written[key] += 1  # writes to one key may be in flight together: the session keeps their order
+                written[key] += 1  # the session keeps concurrent writes to a key in order
                 put = writes.create_task(kv.put(key, b"%d" % written[key]))
                 in_flight.add(put)
                 put.add_done_callback(in_flight.discard)
                 sent += 1
             await asyncio.sleep(_TICK_S)
-    assert sent >= (0.95 * WRITES_PER_S * WRITING_S if IS_FULL_RUN else 1), "the nodes do not keep up"
+    assert sent >= (0.95 * WRITES_PER_S * WRITING_S if IS_FULL_RUN else 1), "the write rate was not sustained"
     return written
 
 

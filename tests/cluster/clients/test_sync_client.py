@@ -1,4 +1,4 @@
-"""The blocking client with three nodes as processes: its calls, its threads, and forks."""
+"""The blocking client against a real cluster, including its use across threads and forks."""
 
 from __future__ import annotations
 
@@ -81,16 +81,16 @@ def test_a_transaction_runs_in_the_calling_thread(kv: SyncClient, p: bytes) -> N
 
     with ThreadPoolExecutor(8) as pool:
         numbers = list(pool.map(lambda _: kv.run_transaction(add_one), range(40)))
-    assert sorted(numbers) == list(range(1, 41)), "eight threads, and no addition lost"
+    assert sorted(numbers) == list(range(1, 41)), "an increment was lost"
     assert len(threads) > 1
-    with pytest.raises(ZeroDivisionError), kv.transaction() as txn:  # noqa: PT012  # the block is what is tested
+    with pytest.raises(ZeroDivisionError), kv.transaction() as txn:  # noqa: PT012  # the whole block is under test
         txn.put(p + b"n", b"lost")
         _ = 1 // 0
     with kv.transaction() as txn:
         assert txn.range(prefix=p).count == 1
         txn.delete_range(prefix=p)
     assert kv.get(p + b"n") is None
-    with pytest.raises(Refused) as caught, kv.transaction() as txn:  # noqa: PT012  # its end raises
+    with pytest.raises(Refused) as caught, kv.transaction() as txn:  # noqa: PT012  # the commit on exit raises
         txn.get(p + b"n")
         kv.put(p + b"n", b"first")
         txn.put(p + b"n", b"second")
@@ -222,7 +222,7 @@ def test_a_script_ends_without_closing_its_client(endpoints: str, tmp_path: Path
 
 
 WITHOUT_UNIX = """
-import asyncio, os, signal, socket, sys  # the standard library chooses its own imports by sys.platform
+import asyncio, os, signal, socket, sys  # import these first, because on Unix they need what is hidden below
 
 sys.modules.update(dict.fromkeys("fcntl grp pty pwd resource syslog termios tty uvloop".split()))
 for module, names in {

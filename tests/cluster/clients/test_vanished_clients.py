@@ -1,4 +1,4 @@
-"""A client's link is cut without a word to the node. The node must still close the connection."""
+"""A node must close a connection whose network link goes down silently."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.patience import PATIENCE_S
 pytestmark = pytest.mark.may_skip
 
 HERE, THERE = "10.213.7.1", "10.213.7.2"
-CLIENT = "import socket, sys; there = socket.create_connection((sys.argv[1], int(sys.argv[2]))); sys.stdin.read()"
+CLIENT = "import socket, sys; sock = socket.create_connection((sys.argv[1], int(sys.argv[2]))); sys.stdin.read()"
 
 
 def ip(*arguments: str) -> None:
@@ -27,16 +27,16 @@ def ip(*arguments: str) -> None:
 
 @contextmanager
 def another_host(name: str, link: str) -> Iterator[None]:
-    """Create a network namespace `name`, connected with this one by `link`. Skips the test if that is not allowed."""
+    """Create the namespace `name`, connected by the veth device `link`. Skip the test if that is not possible."""
     try:
         ip("netns", "add", name)
     except (OSError, subprocess.CalledProcessError):
-        pytest.skip("only root may make a network of its own")
+        pytest.skip("creating a network namespace requires root")
     try:
         try:
             ip("link", "add", link, "type", "veth", "peer", "name", "there", "netns", name)
         except subprocess.CalledProcessError:
-            pytest.skip("this system has no virtual links")
+            pytest.skip("veth devices are not supported")
         ip("address", "add", f"{HERE}/30", "dev", link)
         ip("link", "set", link, "up")
         ip("-n", name, "address", "add", f"{THERE}/30", "dev", "there")

@@ -1,4 +1,4 @@
-"""Clients that wait for a lock, observe an election or keep a lease alive survive a time without a majority."""
+"""Lock waiters, election observers and lease keep-alives survive a temporary loss of quorum."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvstore.client.coordination.lock import lock_prefix
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import CLI_MODULE, ROOT, Cluster, until
 
-# Calls give up after this time. The outage is several times as long.
+# The outage lasts several times as long as the request timeout.
 TIMEOUT_S, OUTAGE_S = 1.0, 4.0
 TTL_S = 30.0
 
@@ -38,8 +38,8 @@ async def test_an_outage_ends_no_wait_while_the_leases_last(tmp_path: Path) -> N
 
         async with holder.election("job").campaign(b"first", ttl_s=TTL_S) as first:
             observing, waiting = asyncio.ensure_future(observe()), asyncio.ensure_future(wait())
-            await until(in_line, PATIENCE_S, "the waiting client has its place")
-            # Its next keep-alives happen during the outage.
+            await until(in_line, PATIENCE_S, "the second candidate to join the queue")
+            # This TTL makes the next keep-alives fall within the outage.
             lease = (await holder.grant_lease(3 * OUTAGE_S / 2)).lease
             keeper = await asyncio.create_subprocess_exec(
                 sys.executable, "-m", CLI_MODULE, "lease", "keep-alive", str(lease), "--timeout", str(TIMEOUT_S),

@@ -1,12 +1,12 @@
-"""Gives edge values to all options: `python -m tests.cluster.commands.edge_values`, or `make verify NAME=options`.
+"""Try edge values for every command-line option: `make verify NAME=options`.
 
-Each value must work, or be refused with a message. A traceback is a failure, also in the log of a server.
+Each value must either work or be rejected with a message. Any traceback, including one in a server's log, is a failure.
 
-The options, the variables of the environment and the parameters of a URL are found in the code. So a new one is tried
-without a change here. Only if a new command has a required parameter with a new name, add a valid value to `_USUAL`.
+Options, environment variables and URL parameters are discovered from the code, so new ones are covered automatically.
+When a command gains a required parameter with a new name, add a value for it to `_VALID_VALUES`.
 
-Each case runs in a fork of this process, in a directory of its own, against a real node. A command that goes on to
-serve or to wait gets SIGTERM.
+Each case runs against a real node, in a forked process with its own directory. Commands that keep running are stopped
+with SIGTERM.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from tests.support.environment import SECRETS
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import ROOT, Cluster, free_ports
 
-# "\udcff" is the byte 0xff, which is not UTF-8. No system passes a NUL to a program, but a URL may have "%00".
+# "\udcff" stands for the byte 0xff, which is invalid UTF-8. Arguments cannot contain NUL, but a URL can contain "%00".
 TEXTS = ("", " ", "-", "0", "\udcff", "é\n", "%00", "x" * 70_000)
 NUMBERS = ("0", "-1", "nan", "inf", "-inf", "1e308", "1e-320", *map(str, (2**31, 2**63 - 1, 2**63, 2**64)), "9" * 5000)
 PLACES = ("a-directory", "a-file", "a-file/below", "missing/below", "a-loop", "~nobody-at-all/x")
@@ -59,7 +59,7 @@ ADDRESSES = (
 )
 _NOBODY = "127.0.0.1:1"  # nothing listens there
 _SECRET = "a-secret-that-only-this-test-has"
-# Valid values, by the name of the parameter. A command gets those that it requires, and those in `_ALWAYS`.
+# Keyed by parameter name. A command receives its required parameters, plus any in `_ALWAYS_PASSED`.
 _USUAL = {
     "name": "other", "key": "k", "value": "v", "delta": "1", "lease": "7", "seconds": "60", "command": "true",
     "file": "a-backup", "data_dir": "data", "email": "ada@example.com", "source": _NOBODY, "port": "0",
@@ -69,16 +69,17 @@ _ALWAYS = {
     "port", "listen", "products", "users", "nodes", "target", "base_port", "peers", "cluster_token", "peer_listen",
     "client_listen",
 }  # fmt: skip
-_AT_ONCE = 24  # most of the time goes to cases that wait seconds for a store that is not there
+_AT_ONCE = 24  # most of the time is spent waiting for an unreachable store
 _PROGRESS_EVERY = 500
-# A process that sleeps at this many looks is serving or waiting. A process that waits for a processor does not sleep.
+# A process seen sleeping in more polls than this is assumed to be serving or waiting. Counting polls instead of time
+# tolerates a busy machine, where a process is runnable rather than sleeping.
 _LOOK_S, _ASLEEP_LOOKS = 0.02, 20
-_WORK_TICKS_MAX = 100  # a second of CPU time: the value has worked, and only asks for much work
+_WORK_TICKS_MAX = 100  # after a second of CPU time, assume that the value is valid but expensive
 
 
 @dataclass(frozen=True)
 class Case:
-    """One value for one parameter of a command, or for a variable of the environment."""
+    """A value to try for one command parameter or environment variable."""
 
     path: tuple[str, ...]
     command: click.Command
@@ -132,8 +133,10 @@ def values_for(param: click.Parameter) -> tuple[str, ...]:
 
 
 def cases(url: str) -> Iterator[Case]:
-    """Yield the cases of all options, variables and parameters of a URL. If more than two commands share an option, it
-    is tried with the first and the last of them."""
+    """Yield cases for all options, environment variables and URL parameters.
+
+    An option that several commands share is tried only with the first and last of them.
+    """
     found = dict([*commands(kvstore_command.cli, "kvstore"), *commands(services_command, "services")])
     found |= {path: command for path, command in commands(demo_command, "demo") if path[-1] != "run"}
     shared: dict[object, list[tuple[tuple[str, ...], click.Parameter]]] = {}
@@ -145,7 +148,7 @@ def cases(url: str) -> Iterator[Case]:
     for users in shared.values():
         for path, param in dict.fromkeys((users[0], users[-1])):
             yield from (Case(path, found[path], param, value) for value in values_for(param))
-    # An option's variable has the checks of the option. Only the services read others. One of these commands does.
+    # Variables that back an option are validated by that option. Each remaining one is read by one of these commands.
     readers = [("services", name) for name in ("users", "orders", "pages", "create-staff")]
     readers += [("demo", "sandbox-psp"), ("demo", "seed")]
     source = "".join(file.read_text() for folder in ("services", "demo") for file in (ROOT / folder).rglob("*.py"))
@@ -155,7 +158,7 @@ def cases(url: str) -> Iterator[Case]:
     ):
         yield from [Case(path, found[path], None, "", {name: value}) for path in readers for value in (*TEXTS, ".:x")]
     for name in sorted(_PARAMETERS):
-        # The other parameters of TLS only count with a CA.
+        # The other TLS parameters are ignored without a CA.
         start = f"kvstore://{url.rpartition('@')[2]}?{'' if name in ('ca', 'secret_file') else 'ca=../certs/ca.pem&'}"
         yield from [
             Case(path, found[path], None, "", {"KVSTORE_URL": f"{start}{name}={value}"})
@@ -165,7 +168,7 @@ def cases(url: str) -> Iterator[Case]:
 
 
 def is_refused_at_once(case: Case) -> bool:
-    """Return whether the parameter itself refuses the value. Most cases end here, without a process."""
+    """Return whether click rejects the value, in which case no process is needed."""
     if case.param is None or isinstance(case.param.type, (click.Path, click.File)):
         return False
     takes_many = case.param.multiple or case.param.nargs != 1
@@ -177,7 +180,7 @@ def is_refused_at_once(case: Case) -> bool:
 
 
 class Run:
-    """The process of a case."""
+    """A forked process that runs one case."""
 
     def __init__(self, case: Case, root: Path) -> None:
         self.case, self._asleep, self._stopped_at_s = case, 0, 0.0
@@ -218,7 +221,7 @@ class Run:
         sys.stdout.flush()
 
     def output(self) -> str | None:
-        """Return all that the command has printed, or None if it has not ended yet."""
+        """Return the command's output, or None while it is running. Stop it if it is idle or has used its CPU time."""
         state, *numbers = Path(f"/proc/{self._pid}/stat").read_text().rpartition(")")[2].split()
         self._asleep += state == "S"
         if state != "Z":
@@ -232,7 +235,7 @@ class Run:
         os.waitpid(self._pid, 0)
         text = (self._directory / "output").read_text(errors="replace")
         shutil.rmtree(self._directory, ignore_errors=True)
-        return text if state == "Z" else f"{text}\nNo Traceback, but SIGTERM does not end the command"
+        return text if state == "Z" else f"{text}\nNo Traceback, but the command ignored SIGTERM"
 
 
 def failures_of(chosen: list[Case], root: Path) -> Iterator[str]:
@@ -241,7 +244,7 @@ def failures_of(chosen: list[Case], root: Path) -> Iterator[str]:
         while chosen and len(running) < _AT_ONCE:
             running.append(Run(chosen.pop(), root))
             if chosen and not len(chosen) % _PROGRESS_EVERY:
-                print(f"{len(chosen)} cases are left")
+                print(f"{len(chosen)} cases remaining")
         time.sleep(_LOOK_S)
         for run in running.copy():
             if (output := run.output()) is not None:
@@ -251,7 +254,7 @@ def failures_of(chosen: list[Case], root: Path) -> Iterator[str]:
 
 
 def import_everything() -> None:
-    """Import what the commands would import. Otherwise each fork does that again."""
+    """Import all modules up front, so that each fork does not have to."""
     for package in (kvstore, services, demo):
         for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
             importlib.import_module(module.name)
@@ -259,10 +262,10 @@ def import_everything() -> None:
 
 
 @click.command(help=__doc__)
-@click.option("--most", default=10_000, help="Run at most this many of the cases that need a process.")
-@click.option("--seed", default=1, show_default=True, help="The seed that chooses them.")
-@click.option("--only", default="", help="Only the cases whose description matches this regular expression.")
-@click.option("--also", default="$^", help="Run the cases that match this one in addition to --most.")
+@click.option("--most", default=10_000, help="Maximum number of cases to run in a process.")
+@click.option("--seed", default=1, show_default=True, help="Seed for sampling the cases.")
+@click.option("--only", default="", help="Run only cases whose description matches this regular expression.")
+@click.option("--also", default="$^", help="Run cases that match this regular expression even if they are not sampled.")
 def main(most: int, seed: int, only: str, also: str) -> None:
     with tempfile.TemporaryDirectory() as directory:
         root = Path(directory)
@@ -282,7 +285,7 @@ def main(most: int, seed: int, only: str, also: str) -> None:
             left = [case for case in found if not is_refused_at_once(case)]
             chosen = random.Random(seed).sample(left, min(most, len(left)))
             chosen += [case for case in left if re.search(also, str(case))]
-            print(f"{len(found)} cases. {len(left)} need a process, and {len(chosen)} of them are run")
+            print(f"{len(found)} cases, of which {len(left)} need a process; running {len(chosen)}")
             failed = 0
             for failure in failures_of(chosen, root):
                 failed += 1

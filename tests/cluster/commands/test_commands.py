@@ -1,4 +1,4 @@
-"""The client commands with a real node."""
+"""Client commands run against a real node."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ from kvstore.client.coordination.lock import lock_prefix
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import CLI_MODULE, ROOT, Cluster, run_command, until
 
-# Two cores may be shared with much other work.
 
 Run = Callable[..., Awaitable[tuple[int, str, str]]]
 
@@ -143,11 +142,11 @@ async def test_a_command_under_a_lock(kv: Run, tmp_path: Path) -> None:
     first = int(out)
     code, out, _ = await kv("lock", "job", "--", *show)
     assert (code, int(out) > first) == (7, True)
-    # While the lock is held, nobody else gets it. A waiting command gets it afterwards.
+    # Another command can acquire the lock only after the holder releases it.
     until_released = f"echo in; while [ ! -e '{tmp_path}/release' ]; do sleep 0.05; done"
     holding = asyncio.ensure_future(kv("lock", "job", "sh", "-c", until_released))
     code, err = 0, ""
-    while code == 0:  # until the holder has the lock
+    while code == 0:  # poll until the holder has acquired the lock
         code, _, err = await kv("lock", "job", "--wait", "0", "true")
     assert code == 3
     assert "lock_held" in err
@@ -172,14 +171,14 @@ async def test_a_command_ends_when_its_lock_is_lost(kv: Run) -> None:
 
 
 class Locked:
-    """`kvstore lock job -- sh -c SCRIPT` as a process."""
+    """A running `kvstore lock job -- sh -c SCRIPT`."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self.process = process
         self.command_pid = 0
 
     async def running(self) -> None:
-        """Return whether the command runs and has reported its process id."""
+        """Wait for the script to print its process id."""
         assert self.process.stdout is not None
         async with asyncio.timeout(PATIENCE_S):
             self.command_pid = int(await self.process.stdout.readline())
@@ -219,9 +218,9 @@ async def begin(cluster: Cluster) -> AsyncIterator[Begin]:
     for each in begun:
         if each.process.returncode is None:
             each.process.kill()
-        if each.command_pid and not await each.is_command_gone():  # only after a failure
+        if each.command_pid and not await each.is_command_gone():  # left by a failed test
             os.kill(each.command_pid, signal.SIGKILL)
-        await each.end()  # also wait for its output, because the command's files are closed a moment later
+        await each.end()  # also drains stdout, which the command closes slightly later
 
 
 SIGNALS = (signal.SIGTERM, signal.SIGHUP)
@@ -229,7 +228,7 @@ SIGNALS = (signal.SIGTERM, signal.SIGHUP)
 
 async def test_after_a_signal_the_lock_is_released_when_the_command_has_ended(begin: Begin, kv: Run) -> None:
     for number in SIGNALS:
-        # The command takes a while to end, and then reports it.
+        # The script takes half a second to shut down.
         holder = await begin("trap 'sleep 0.5; echo ended; exit 9' TERM HUP; while :; do sleep 0.05; done")
         await holder.running()
         look = f"kill -0 {holder.command_pid} 2>&- || echo alone"
@@ -259,9 +258,9 @@ async def test_after_a_signal_a_waiting_command_leaves_the_queue(begin: Begin, c
 
         for number in SIGNALS:
             waiter = await begin("exec sleep 30")
-            await until(lambda: in_line(2), PATIENCE_S, "the waiting command has its place")
+            await until(lambda: in_line(2), PATIENCE_S, "the waiter to join the queue")
             waiter.process.send_signal(number)
-            assert await waiter.end() == (128 + number, b""), "its command never ran"
+            assert await waiter.end() == (128 + number, b""), "the command must not run"
             assert await in_line(1)
 
 
@@ -269,7 +268,7 @@ async def test_a_command_is_killed_when_kvstore_lock_is_killed(begin: Begin) -> 
     holder = await begin("trap '' TERM HUP; exec sleep 30")
     await holder.running()
     holder.process.kill()
-    await until(holder.is_command_gone, PATIENCE_S, "no command runs without the lock")
+    await until(holder.is_command_gone, PATIENCE_S, "the command to exit")
 
 
 async def test_signals_that_nohup_ignores_stay_ignored(begin: Begin) -> None:
@@ -322,7 +321,7 @@ async def test_without_a_majority_status_and_health_fail(tmp_path: Path) -> None
         async def run(*arguments: str) -> tuple[int, str, str]:
             return await run_command(*arguments, environment={"KVSTORE_ENDPOINTS": cluster.endpoints})
 
-        assert (await run("health", "--timeout", "20"))[0] == 0, "it waits for a cluster that is starting"
+        assert (await run("health", "--timeout", "20"))[0] == 0, "health should wait for the cluster to start"
         cluster.kill("n1")
         code, out, _ = await run("health", "--timeout", "20")
         assert (code, out) == (0, "healthy: 2 of 3 voters responding (not n1)\n")

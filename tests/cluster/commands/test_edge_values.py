@@ -1,4 +1,4 @@
-"""Values at the edges of options and arguments either work, or are refused with a message."""
+"""Edge values for options and arguments must either work or be rejected with a message."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import kvstore
 from tests.support.fakes.server import FakeCluster
 from tests.support.rig.cluster import ROOT
 
-# These have ended with a traceback once.
+# Cases that once caused a traceback.
 KNOWN = r"--election-ms '60000'|import source 'a\.\.b|psp --data-dir '~|redis .*&key=0'"
 NUMBERS = (0, -1, 1e-320, 1e308, float("nan"), float("inf"), 2**63, 2**64, 10**400, True, None, "1", b"1")
 TEXTS = ("", " ", "\0", "\udcff", "\ud800", "é\n", "x" * 70_000, "a..b", ".", "a-file", "a-file/below", None, 1, b"a")
@@ -23,7 +23,7 @@ TEXTS = ("", " ", "\0", "\udcff", "\ud800", "é\n", "x" * 70_000, "a..b", ".", "
 
 @pytest.mark.slow
 def test_a_slice_of_all_options() -> None:
-    """All values pass through the checks of their option. `make verify` also runs all that these accept."""
+    """Parse every value, but run only a sample of the accepted ones. `make verify` runs them all."""
     command = [sys.executable, "-m", "tests.cluster.commands.edge_values", "--most", "50", "--also", KNOWN]
     ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, errors="replace")
     assert ended.returncode == 0, ended.stdout + ended.stderr

@@ -1,4 +1,4 @@
-"""The exit code of a command says what it has done, whatever becomes of its output."""
+"""A command's exit code reflects its outcome even when its output cannot be written."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def shell(
 
 @pytest.fixture
 def unread() -> Iterator[int]:
-    """A pipe whose reader has left."""
+    """Yield the write end of a pipe whose read end is closed."""
     reader, writer = os.pipe()
     os.close(reader)
     yield writer
@@ -75,7 +75,7 @@ def test_a_backup_that_nobody_has_got_fails(endpoints: str, tmp_path: Path, unre
 
 @pytest.mark.parametrize(("line", "code"), [("backup -", 1), ("get large", 7)])
 def test_output_that_is_written_in_part_is_a_failure(endpoints: str, tmp_path: Path, line: str, code: int) -> None:
-    """Many containers set PYTHONUNBUFFERED. Then Python's own stream drops what the system does not take at once."""
+    """With PYTHONUNBUFFERED, which many containers set, Python silently drops the remainder of a short write."""
     with kvstore.connect_sync(endpoints, timeout_s=PATIENCE_S) as kv:
         kv.put(b"large", os.urandom(300_000))
     reader, writer = os.pipe()

@@ -1,4 +1,4 @@
-"""Damaged files under real nodes: the damage is found, does not spread, and is repaired from another replica."""
+"""Real nodes detect damaged files, contain the damage, and repair it from another replica."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, run_command, until
 
 SMALL_LOG = "tests.cluster.programs.small_limits"
-KEY, VALUE = b"record 0 5", b"value of record 0 5."  # among the others, in a block that no start reads
+KEY, VALUE = b"record 0 5", b"value of record 0 5."  # stored in a block that is not read at startup
 REFUSED_TO_START = 5
 
 
@@ -30,7 +30,7 @@ def value_of(key: bytes) -> bytes:
 
 
 async def fill(cluster: Cluster) -> None:
-    """Write `KEY`, and so much after it that the log no longer contains it."""
+    """Write `KEY`, followed by enough data to push it out of the log."""
     async with cluster.client() as client:
         for batch in range(4):
             keys = [b"record %d %d" % (batch, number) for number in range(160)]
@@ -41,7 +41,7 @@ async def fill(cluster: Cluster) -> None:
     async def is_compacted() -> bool:
         return not any((node.data_dir / f"wal/{0:020}.wal").exists() for node in cluster.nodes.values())
 
-    await until(is_compacted, PATIENCE_S, "all nodes have flushed, and deleted the start of their log")
+    await until(is_compacted, PATIENCE_S, "all nodes to flush and delete their first log segment")
 
 
 def state_of(cluster: Cluster, name: str) -> Path:
@@ -50,7 +50,7 @@ def state_of(cluster: Cluster, name: str) -> Path:
 
 
 def flip(cluster: Cluster, name: str, value: bytes = VALUE, pattern: str = "state/state-*/*.sst") -> None:
-    """Flip one bit of `value`, in place."""
+    """Flip one bit of `value` in the first matching file that contains it."""
     for path in cluster.nodes[name].data_dir.glob(pattern):
         if (offset := path.read_bytes().find(value)) >= 0:
             with path.open("r+b") as file:
@@ -68,7 +68,7 @@ async def alarm(cluster: Cluster, name: str, expected: str) -> None:
         status = await cluster.status(name)
         return status is not None and expected in status.alarms
 
-    await until(is_raised, PATIENCE_S, f"{name} serves, and has the alarm {expected}")
+    await until(is_raised, PATIENCE_S, f"{name} to raise the alarm {expected}")
 
 
 async def lead_with_a_cold_cache(cluster: Cluster, name: str) -> None:
@@ -76,10 +76,10 @@ async def lead_with_a_cold_cache(cluster: Cluster, name: str) -> None:
     cluster.start(name)
     await cluster.leader()
 
-    async def leads() -> bool:  # the leader refuses the transfer until it has heard from the node
+    async def leads() -> bool:  # the leader rejects the transfer until it has heard from the node
         return (await run_command("transfer-leader", name, "--endpoints", cluster.endpoints))[0] == 0
 
-    await until(leads, PATIENCE_S, f"{name} leads")
+    await until(leads, PATIENCE_S, f"{name} to become the leader")
 
 
 async def test_a_read_finds_a_flipped_bit_and_the_leader_repairs_itself(tmp_path: Path) -> None:
@@ -89,7 +89,7 @@ async def test_a_read_finds_a_flipped_bit_and_the_leader_repairs_itself(tmp_path
         before = await cluster.status("n1")
         flip(cluster, "n1")
         async with kvstore.connect(cluster.nodes["n1"].client_address, timeout_s=PATIENCE_S) as client:
-            await client.status()  # it learns of the other members
+            await client.status()  # discover the other members
             assert (await client.get(KEY)).value == VALUE
         await asyncio.to_thread(cluster.nodes["n1"].wait_for_log, "the node has recovered")
         await alarm(cluster, "n1", "state_damaged:n1")
@@ -122,7 +122,7 @@ async def test_two_of_three_nodes_are_repaired_at_their_start_without_a_leader(t
         await fill(cluster)
         for name in ("n1", "n2"):
             cluster.kill(name)
-        cluster.initialised.update(cluster.nodes)  # so they must remember their peers
+        cluster.initialised.update(cluster.nodes)  # restart without --peers
         next(state_of(cluster, "n1").glob("*.sst")).unlink()
         shutil.rmtree(cluster.nodes["n2"].data_dir / "state")
         for name in ("n1", "n2"):
@@ -142,7 +142,7 @@ async def test_a_node_is_repaired_by_voters_that_joined_while_it_was_down(tmp_pa
         async def is_voter() -> bool:
             return any(member.name == "n4" and member.voter for member in (await client.status()).members)
 
-        await until(is_voter, PATIENCE_S, "n4 is a voter")
+        await until(is_voter, PATIENCE_S, "n4 to become a voter")
         await cluster.converged()
         for name in ("n1", "n2"):
             cluster.kill(name)
@@ -178,7 +178,7 @@ async def test_revoked_certificates_are_refused_during_and_after_a_repair(tmp_pa
                 await client.put(b"a scrub begins with an entry", b"")
                 return node.has_logged("scrub failed")
 
-            await until(is_repairing, PATIENCE_S, "n3 finds the damage")
+            await until(is_repairing, PATIENCE_S, "n3 to detect the damage")
             cluster.pause("n3")
             await client.certificates_revoke("thief", int(time.time()) + 60)
         cluster.resume("n3")
@@ -230,7 +230,8 @@ async def test_a_refused_start_leaves_every_file_unchanged(tmp_path: Path) -> No
         cluster.stop("n1")
         (manifest,) = state_of(cluster, "n1").glob("MANIFEST-*")
         intact, offset = manifest.read_bytes(), 0
-        while (length := int.from_bytes(intact[offset + 4 : offset + 6], "little")) < 60:  # until it lists a table
+        # Skip to the first record that is long enough to list a table.
+        while (length := int.from_bytes(intact[offset + 4 : offset + 6], "little")) < 60:
             offset += 7 + length
         for damaged in (intact[:offset], intact[: offset + 5] + b"\x40" + intact[offset + 6 :]):
             manifest.write_bytes(damaged)

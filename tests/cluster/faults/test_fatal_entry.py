@@ -1,4 +1,4 @@
-"""The way out of an entry that kills every node, as docs/operate/operations.md describes it."""
+"""Recovery from a log entry that crashes every node, as described in docs/operate/operations.md."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ async def test_a_cluster_goes_on_without_its_fatal_entry(tmp_path: Path) -> None
                 await kv.put(b"fatal", b"", timeout=1)
         assert node.reap() == -signal.SIGKILL
         cluster.start("n1")
-        assert node.reap() == -signal.SIGKILL, "a restart does not help"
+        assert node.reap() == -signal.SIGKILL, "the node should crash again on restart"
 
         recover = ("recover", str(node.data_dir), "--name", "n1", "--yes")
         code, _, told = await run_command(*recover, "--replay", main=WITH_A_BUG)
@@ -37,13 +37,13 @@ async def test_a_cluster_goes_on_without_its_fatal_entry(tmp_path: Path) -> None
         cluster.initialised.add("n1")
         cluster.start("n1")
         await cluster.leader()
-        cluster.join("n2")  # it has the same bug, so it must not get the entry
+        cluster.join("n2")  # n2 has the same bug and would crash if it received the entry
 
         async def has_joined() -> bool:
             status = await cluster.status("n1")
             return status is not None and [member.voter for member in status.members] == [True, True]
 
-        await until(has_joined, PATIENCE_S, "the new node has a vote")
+        await until(has_joined, PATIENCE_S, "n2 to become a voter")
         async with cluster.client() as kv:
             await kv.put(b"after", b"2")
             assert [record.key for record in (await kv.range(prefix=b"")).records] == [b"after", b"before"]

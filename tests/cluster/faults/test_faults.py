@@ -1,4 +1,4 @@
-"""A full disk with real processes. Network faults are in test_partitions.py."""
+"""Real nodes that run out of disk space. For network faults, see test_partitions.py."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def test_a_full_disk_refuses_writes_serves_reads_and_loses_nothing(tmp_pat
         assert isinstance(refused, codec.Failure)
         assert refused.code == "storage_failed"
         flag.unlink()
-        await cluster.converged()  # it comes back by itself
+        await cluster.converged()  # the node recovers without a restart
         status = await cluster.status(full)
         assert status is not None
         assert (status.role, status.storage_error) == ("follower", "")
@@ -54,7 +54,7 @@ async def test_a_full_disk_refuses_writes_serves_reads_and_loses_nothing(tmp_pat
 
 
 async def test_a_node_that_cannot_write_any_file_reports_a_failed_disk(tmp_path: Path) -> None:
-    """Uses the kernel's own limit on file sizes. The node's log line about the failure is lost, but nothing else."""
+    """Use the kernel's file size limit, which also prevents the node from logging the failure."""
     async with ProxiedCluster(tmp_path) as cluster, cluster.client() as client:
         await client.put(b"k", b"v")
         await cluster.converged()
@@ -67,7 +67,7 @@ async def test_a_node_that_cannot_write_any_file_reports_a_failed_disk(tmp_path:
             status = await cluster.status(full)
             return status is not None and status.role == "failed" and "File too large" in status.storage_error
 
-        await until(says_so, PATIENCE_S, "the node reports that its disk has failed")
+        await until(says_so, PATIENCE_S, "the node to report the disk failure")
         local = await cluster.request(full, read_of(codec.ReadLevel.LOCAL), 5)
         assert isinstance(local, codec.Answer)
         assert value_in(local) == b"v"

@@ -1,4 +1,4 @@
-"""Real nodes whose disks hang while they keep responding, and what `kvstore health` says about them."""
+"""What `kvstore health` reports when nodes stay responsive while their disks hang."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ UNAVAILABLE = 3
 async def writing(client: Client) -> AsyncIterator[None]:
     async def write() -> None:
         for number in itertools.count():
-            with suppress(KvError):  # the test takes the quorum away
+            with suppress(KvError):  # expected while there is no quorum
                 await client.put(b"counter", b"%d" % number)
-            await asyncio.sleep(0.01)  # leaves the cores to the nodes
+            await asyncio.sleep(0.01)  # leave CPU time for the nodes
 
     task = asyncio.create_task(write())
     try:
@@ -46,7 +46,7 @@ async def test_health_names_a_leader_whose_disk_hangs_and_another_node_commits(t
         disk = Disk(cluster.nodes[leader].data_dir)
         await disk.hang(IN_A_THREAD)
         await cluster.leader(other_than=leader)
-        await until(lambda: cluster.is_reported_as_stalled(leader), PATIENCE_S, f"an alarm names {leader}")
+        await until(lambda: cluster.is_reported_as_stalled(leader), PATIENCE_S, f"a stall alarm for {leader}")
         code, output = await health(cluster)
         assert code == 0, output
         assert re.search(rf"^alarm (disk|follower)_stalled:{leader}: ", output, re.MULTILINE), output

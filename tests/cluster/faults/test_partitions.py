@@ -1,4 +1,4 @@
-"""Partitions between real processes, made by a proxy: both ways, one way, and half-open connections."""
+"""Two-way partitions, one-way partitions and half-open connections, injected by a proxy between real nodes."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ async def test_a_cut_off_leader_acknowledges_nothing_and_the_majority_goes_on(tm
         old = await cluster.leader()
         others = [name for name in cluster.nodes if name != old]
         await cluster.network.cut(HOLD, [old], others)
-        # The cut-off leader may accept the write, and not know its outcome. But it must not acknowledge it, and must
-        # serve no linearizable read.
+        # The isolated leader may accept the write with an unknown outcome, but it must neither acknowledge it nor serve
+        # a linearizable read.
         write, linearizable, local = await asyncio.gather(
             cluster.request(old, write_of(b"from the cut-off side"), 10),
             cluster.request(old, read_of(codec.ReadLevel.LINEARIZABLE), 10),
@@ -39,7 +39,7 @@ async def test_a_cut_off_leader_acknowledges_nothing_and_the_majority_goes_on(tm
         assert isinstance(local, codec.Answer)
         assert value_in(local) == b"before"
         assert await cluster.leader(other_than=old) != old
-        # A client that can reach all nodes finds those that can serve it. So do linearizable reads through each node.
+        # The client fails over to the majority, where every node serves linearizable reads.
         await client.put(b"k", b"after")
         for name in others:
             response = await cluster.request(name, read_of(codec.ReadLevel.LINEARIZABLE), 10)
@@ -50,7 +50,7 @@ async def test_a_cut_off_leader_acknowledges_nothing_and_the_majority_goes_on(tm
             status = await cluster.status(old)
             return status is not None and status.role != "leader"
 
-        await until(stepped_down, PATIENCE_S, "the cut-off leader steps down")
+        await until(stepped_down, PATIENCE_S, "the isolated leader to step down")
         refused = await cluster.request(old, write_of(b"from the cut-off side again"), 10)
         assert isinstance(refused, codec.Failure)
         assert refused.code in ("not_leader", "no_leader")
@@ -74,7 +74,7 @@ async def test_a_node_that_returns_from_a_partition_does_not_disturb_the_leader(
             status = await cluster.status(follower)
             return status is not None and not any(peer.connected for peer in status.peers)
 
-        await until(alone, PATIENCE_S, "the cut-off node notices that it is alone")
+        await until(alone, PATIENCE_S, "the follower to lose its peer connections")
         await client.put(b"k", b"v")
         await cluster.network.heal()
         await cluster.converged()

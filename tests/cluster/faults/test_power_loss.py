@@ -1,14 +1,13 @@
-"""All nodes lose power at once, and every acknowledged write is still there when the power is back.
+"""Acknowledged writes survive a simultaneous power loss on all nodes.
 
-Written data stays in the memory of a node's process until `fdatasync` returns (`tests/support/fakes/power_loss.py`). So
-a SIGKILL discards exactly the unsynced data. RocksDB's files are not part of this: its state may be ahead of the log,
-and the node must mend that. All rounds use the same data, and the writers never stop. When the power fails, the real
-client sends pending writes again in their session, and they must not take effect twice.
+Written data stays in process memory until `fdatasync` returns (`tests/support/fakes/power_loss.py`), so SIGKILL
+discards exactly the unsynced data. RocksDB's files bypass this, so the state may end up ahead of the log, and the node
+must recover from that. All rounds share the same data and writers. After each outage the client retries its pending
+writes, which must not be applied twice.
 
-There are two controls on disks that acknowledge a sync and do nothing. The same check must find lost writes there.
+Two control tests use disks that ignore syncs, to prove that the check can detect lost writes.
 
-The nodes have small limits (`small_limits.py`), so the power also fails during flushes, and when segments are
-new or the log was cut.
+The nodes run with `small_limits.py`, so power also fails during flushes, segment rotation and log compaction.
 """
 
 from __future__ import annotations
@@ -38,17 +37,16 @@ ROUNDS = length(short=5, long=20)
 CONTROL_ROUNDS = 3
 CLIENTS = 3
 WRITERS_PER_CLIENT = 4
-# The power stays on for at least this many acknowledgements, and then for a random time.
+# Each round lasts for this many acknowledgements, plus a random delay.
 ACKNOWLEDGED_MIN = 30
 ON_MAX_S = 0.25
-# The first disk is fast. On the second, a sync is likely to be interrupted. The last two are so slow that nodes sync in
-# a thread. Then the other nodes may commit, and flush, entries that this disk does not have yet. In each round every
-# node gets another disk.
+# Each node gets one of these latencies per round. The second makes an interrupted sync likely. The last two are slow
+# enough that the node syncs in a thread, so its peers may commit and flush entries that are not yet on its disk.
 SYNCS_S = (0.0, 0.002, 0.008, 0.040)
-# A sole voter waits for no other node. In a cluster, a busy machine must have time left for heartbeats.
+# By cluster size. Larger clusters need a longer timeout, so that heartbeats arrive in time on a busy machine.
 ELECTION_MS = {1: 80, 2: 200, 3: 200}
-# Longer than a power loss and the recovery on a busy machine, so that nearly every write is repeated until it is
-# acknowledged. Shorter than the life of a session.
+# Longer than recovery takes on a busy machine, so that nearly every write is retried until it is acknowledged, but
+# shorter than the session lifetime.
 TIMEOUT_S = 30.0
 
 
@@ -56,12 +54,12 @@ class Lost(Exception):
     """Raised when the data contradicts the acknowledgements."""
 
 
-LOSSES = "was acknowledged"  # in every message of `Ledger.judge` about a lost write
+LOSSES = "was acknowledged"  # part of every lost-write message from `Ledger.find_violations`
 
 
 def check(number: int, wrong: list[str]) -> None:
     if wrong:
-        raise Lost(f"round {number}, {len(wrong)} contradictions, the first of them:\n" + "\n".join(wrong[:10]))
+        raise Lost(f"round {number}: {len(wrong)} violations, starting with:\n" + "\n".join(wrong[:10]))
 
 
 # --- clusters ---------------------------------------------------------------------------------------------------------
@@ -90,7 +88,7 @@ def options_of(path: Path, nodes: int) -> list[ServerOptions]:
 
 @asynccontextmanager
 async def writing(endpoints: str, ledger: Ledger, seed: str) -> AsyncIterator[None]:
-    """Let writers write while the block runs, whatever happens to the nodes."""
+    """Keep writing for the duration of the block, even while the nodes are down."""
     over = False
 
     async def writer(kv: kvstore.Client, name: bytes) -> None:
@@ -112,19 +110,19 @@ async def writing(endpoints: str, ledger: Ledger, seed: str) -> AsyncIterator[No
     finally:
         over = True
         for kv in clients:
-            await kv.close()  # ends the pending calls
+            await kv.close()  # aborts pending calls
         await asyncio.gather(*writers, return_exceptions=True)
 
 
 def _syncs_s(chance: Random) -> Iterator[float]:
-    """Yield the speeds of disks: first each one once, so that a short run has them all, and then random ones."""
+    """Yield each latency once, so that even a short run covers them all, and then yield random ones."""
     yield from chance.sample(SYNCS_S, len(SYNCS_S))
     while True:
         yield chance.choice(SYNCS_S)
 
 
 async def lose_power_of_a_cluster(path: Path, nodes: int, rounds: int, *, sync_does_nothing: bool = False) -> Ledger:
-    """Raises `Lost`."""
+    """Cut the power `rounds` times under load. Raise `DurabilityError` if the data contradicts the ledger."""
     seed = f"power loss of {nodes}"
     chance, ledger, options = Random(seed), Ledger(), options_of(path, nodes)
     endpoints = ",".join(each.client_listen for each in options)
@@ -152,7 +150,7 @@ async def lose_power_of_a_cluster(path: Path, nodes: int, rounds: int, *, sync_d
                 power_on()
                 await look(number)
                 await more_acknowledged(ledger)
-                await asyncio.sleep(chance.uniform(0, ON_MAX_S))  # at a random moment
+                await asyncio.sleep(chance.uniform(0, ON_MAX_S))
                 power_off()
             power_on()
         await look(rounds)
@@ -171,7 +169,7 @@ async def more_acknowledged(ledger: Ledger) -> None:
     async def acknowledged() -> bool:
         return ledger.acknowledged >= enough
 
-    await until(acknowledged, PATIENCE_S, "writes are acknowledged after the power is back", poll_s=0.005)
+    await until(acknowledged, PATIENCE_S, "writes to resume after the power loss", poll_s=0.005)
 
 
 def show_logs(path: Path) -> None:
@@ -191,11 +189,11 @@ async def test_the_check_finds_lost_writes_of_a_cluster_without_syncs(tmp_path: 
         await lose_power_of_a_cluster(tmp_path, 1, CONTROL_ROUNDS, sync_does_nothing=True)
 
 
-# --- an embedded store ------------------------------------------------------------------------------------------------
+# --- embedded stores --------------------------------------------------------------------------------------------------
 
 
 class EmbeddedRun:
-    """One run of an embedded store's process, as seen through its reports."""
+    """A process that runs an embedded store and reports its writes over a pipe."""
 
     def __init__(self, path: Path, number: int, disk: Disk) -> None:
         self._reading, writing = os.pipe()
@@ -206,7 +204,7 @@ class EmbeddedRun:
             os.close(writing)
 
     async def follow(self, ledger: Ledger, number: int, serving: asyncio.Event) -> None:
-        """Read the reports of the process until it is dead. Check the content that it reports before it writes."""
+        """Check the store's initial contents against `ledger`, then record its writes until the process dies."""
         found: dict[bytes, bytes] = {}
         reader = asyncio.StreamReader()
         transport, _ = await asyncio.get_running_loop().connect_read_pipe(
@@ -231,7 +229,10 @@ class EmbeddedRun:
 
 
 async def lose_power_of_an_embedded_store(path: Path, rounds: int, *, sync_does_nothing: bool = False) -> Ledger:
-    """Raises `Lost`. The process of each round checks the rounds before it, so one more than `rounds` is started."""
+    """Cut the power under load. Raise `DurabilityError` if the data contradicts the ledger.
+
+    Each round is checked when the next process starts, so `rounds + 1` processes are needed.
+    """
     chance, ledger = Random("power loss of an embedded store"), Ledger()
     syncs_s = _syncs_s(chance)
     for number in range(rounds + 1):
@@ -244,10 +245,10 @@ async def lose_power_of_an_embedded_store(path: Path, rounds: int, *, sync_does_
                 timeout=PATIENCE_S,
                 return_when=asyncio.FIRST_COMPLETED,
             )
-            assert serving.is_set() or following.done(), "the store was not opened"
+            assert serving.is_set() or following.done(), "the store did not open in time"
             if not following.done():
                 await more_acknowledged(ledger)
-                await asyncio.sleep(chance.uniform(0, ON_MAX_S))  # at a random moment
+                await asyncio.sleep(chance.uniform(0, ON_MAX_S))
         except BaseException:
             show_logs(path)
             raise

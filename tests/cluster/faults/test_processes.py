@@ -1,5 +1,4 @@
-"""Real processes: killed, stopped and paused leaders, signals, members that come and go, and
-nodes that refuse to start."""
+"""The lifecycle of node processes: failover, signals, membership changes, startup errors and `kvstore dev`."""
 
 from __future__ import annotations
 
@@ -42,7 +41,7 @@ async def test_a_stopping_leader_first_hands_leadership_over(tmp_path: Path) -> 
         assert await cluster.leader(other_than=leader) != leader
         assert cluster.nodes[leader].reap() == 0
         _, _, after = cluster.nodes[leader].log().partition('"stopping"')
-        assert '"became follower"' in after, "the others elected a leader only after the old one was gone"
+        assert '"became follower"' in after, "the leader exited without transferring leadership"
         record = await client.get(b"k")
         assert record is not None
         assert record.value == b"v"
@@ -53,10 +52,10 @@ async def test_a_second_sigterm_ends_a_node_at_once(tmp_path: Path) -> None:
         leader = await cluster.leader()
         for name in cluster.nodes:
             if name != leader:
-                cluster.pause(name)  # without the others it cannot hand over, so a clean stop takes its time
+                cluster.pause(name)  # stalls the leadership transfer, and with it the graceful shutdown
         node = cluster.nodes[leader]
         node.signal(signal.SIGTERM)
-        await until(lambda: _has(node.log(), '"stopping"'), PATIENCE_S, "the node reports that it is stopping")
+        await until(lambda: _has(node.log(), '"stopping"'), PATIENCE_S, "the node to start shutting down")
         node.signal(signal.SIGTERM)
         assert node.reap() == 128 + signal.SIGTERM
         for name in cluster.nodes:
@@ -79,7 +78,7 @@ async def test_a_paused_leader_is_replaced_and_serves_no_stale_read_when_it_retu
 
 
 class _Load:
-    """Writers that go on until the test ends them."""
+    """Background writers that run until `stop` is called."""
 
     def __init__(self, client: kvstore.Client, writers: int = 8) -> None:
         self._written: dict[bytes, bytes] = {}
@@ -103,7 +102,7 @@ class _Load:
             number += 1
 
     async def end(self) -> dict[bytes, bytes]:
-        """Return the last acknowledged value of each key. Raises the errors of the writers."""
+        """Stop the writers and return the last acknowledged value of each key. Writer errors propagate."""
         self._over = True
         await asyncio.gather(*self._tasks)
         return self._written
@@ -123,7 +122,7 @@ async def test_a_member_joins_and_another_leaves_under_load(tmp_path: Path) -> N
             members = (await client.status()).members
             return any(member.name == "n4" and member.voter for member in members)
 
-        await until(is_voter, PATIENCE_S, "n4 gets a vote")
+        await until(is_voter, PATIENCE_S, "n4 to become a voter")
         leader = await cluster.leader()
         code, out, err = await run_command("leave", leader, "--endpoints", cluster.endpoints)
         assert code == 0, err
@@ -134,13 +133,13 @@ async def test_a_member_joins_and_another_leaves_under_load(tmp_path: Path) -> N
         async def gone() -> bool:
             return not cluster.nodes[leader].running
 
-        await until(gone, PATIENCE_S, "the removed node ends by itself")
+        await until(gone, PATIENCE_S, "the removed node to exit")
         assert cluster.nodes[leader].reap() == 0
         written = await load.end()
         await cluster.converged()
         found = {record.key: record.value async for record in client.scan(prefix=b"w")}
         assert found == written
-        # The new node can start again with only its directory.
+        # The new node can restart without being told its peers.
         cluster.stop("n4")
         cluster.start("n4")
         await cluster.converged()
@@ -162,14 +161,14 @@ async def test_a_minority_refuses_writes_and_linearizable_reads_and_serves_local
                 await alone.get(b"k")
             with pytest.raises(KvError) as refused:
                 await alone.put(b"k", b"w")
-            assert not isinstance(refused.value, OutcomeUnknown), "no other node could take the write"
+            assert not isinstance(refused.value, OutcomeUnknown), "the write should be rejected outright"
 
 
-# --- refusing to start ------------------------------------------------------------------------------------------------
+# --- startup errors ---------------------------------------------------------------------------------------------------
 
 
 async def refusal(*arguments: str) -> str:
-    """Return the message with which a node refuses to start."""
+    """Run a node that is expected to fail at startup, and return its stderr."""
     code, _, err = await run_command(*arguments)
     assert code == 5, (code, err)
     return err
@@ -190,7 +189,7 @@ async def test_reasons_why_a_node_refuses_to_start(tmp_path: Path) -> None:
         open_to_all = ("--listen", "0.0.0.0:1", "--advertise", peer)
         assert "address_not_loopback" in await refusal(*elsewhere, "--peers", f"n1={peer}/{other}", *open_to_all)
         record = await client.get(b"k")
-        assert record is not None, "the running node was not disturbed"
+        assert record is not None, "the running node should be unaffected"
         cluster.stop("n1")
         assert "data_dir_mismatch" in await refusal(*arguments, "--cluster-token", "another")
         of_another = ["--name", "n9", "--data-dir", str(node.data_dir), "--listen", peer, "--client-listen", other]
@@ -276,7 +275,7 @@ async def test_wrong_usage_is_exit_code_2(arguments: list[str], tmp_path: Path) 
 
 
 def dev(path: Path, *options: str) -> Process:
-    """Return `kvstore dev` with its data in `path / "data"`."""
+    """Return a `kvstore dev` process that keeps its data in `path / "data"`."""
     return Process(path / "dev.log", python("kvstore.cli.main", "dev", "--data-dir", str(path / "data"), *options))
 
 
@@ -300,7 +299,7 @@ async def test_dev_runs_a_cluster_restarts_dead_nodes_and_stops_all(tmp_path: Pa
                 node = next(node for node in now["nodes"] if node["name"] == leader)
                 return node["pid"] not in (None, victim["pid"]) and node["starts"] == 2
 
-            await until(restarted, PATIENCE_S, "the killed node is started again")
+            await until(restarted, PATIENCE_S, "the killed node to restart")
 
             async def caught_up() -> bool:
                 with suppress(KvError):
@@ -308,7 +307,7 @@ async def test_dev_runs_a_cluster_restarts_dead_nodes_and_stops_all(tmp_path: Pa
                     return own.applied_index >= (await client.status()).commit_index
                 return False
 
-            await until(caught_up, PATIENCE_S, "the killed node catches up")
+            await until(caught_up, PATIENCE_S, "the killed node to catch up")
         pids = [node["pid"] for node in json.loads(cluster_json.read_text())["nodes"]]
         assert await process.terminate() == 0
         assert not any(_is_alive(pid) for pid in pids)
@@ -321,11 +320,11 @@ async def test_a_second_dev_leaves_the_first_one_s_directory_and_ports_alone(tmp
     base = str(free_base_port())
     with dev(tmp_path, "--nodes", "1", "--base-port", base) as process:
         cluster_json = tmp_path / "data" / "cluster.json"
-        await until(lambda: _exists(cluster_json), PATIENCE_S, "the node is started")
+        await until(lambda: _exists(cluster_json), PATIENCE_S, "the node to start")
         before = cluster_json.read_bytes()
         async with kvstore.connect(json.loads(before)["endpoints"], timeout_s=20) as client:
             await client.put(b"k", b"v")
-        # The same directory with other ports.
+        # Same directory, different ports.
         elsewhere = str(free_base_port())
         code, out, err = await run_command(
             "dev", "--nodes", "1", "--data-dir", str(tmp_path / "data"), "--base-port", elsewhere
@@ -333,13 +332,13 @@ async def test_a_second_dev_leaves_the_first_one_s_directory_and_ports_alone(tmp
         assert (code, out) == (5, "")
         assert "data_dir_in_use" in err
         assert cluster_json.read_bytes() == before
-        # The same ports with another directory: the cluster that answers there is not announced as this one.
+        # Same ports, different directory. The first cluster responds there and must not be mistaken for the new one.
         code, out, err = await run_command(
             "dev", "--nodes", "1", "--data-dir", str(tmp_path / "other"), "--base-port", base
         )
         assert code == 5, err
         last = out.splitlines()[-1]
-        assert "n1 failed to start: [address_in_use]" in last, "the reason comes last"
+        assert "n1 failed to start: [address_in_use]" in last, "the cause should be printed last"
         assert last.endswith("stop it or choose another port: use --base-port")
         assert "nodes, leader" not in out
         assert "KVSTORE_URL" not in out
@@ -351,14 +350,14 @@ async def test_a_second_dev_leaves_the_first_one_s_directory_and_ports_alone(tmp
 async def test_the_nodes_of_a_killed_kvstore_dev_also_end(tmp_path: Path) -> None:
     cluster_json = tmp_path / "data" / "cluster.json"
     with dev(tmp_path, "--nodes", "1", "--base-port", str(free_base_port())) as process:
-        await until(lambda: _exists(cluster_json), PATIENCE_S, "the node is started")
+        await until(lambda: _exists(cluster_json), PATIENCE_S, "the node to start")
         (pid,) = (node["pid"] for node in json.loads(cluster_json.read_text())["nodes"])
         process.kill()
 
     async def gone() -> bool:
         return not _is_alive(pid)
 
-    await until(gone, PATIENCE_S, "the node ends")
+    await until(gone, PATIENCE_S, "the node to exit")
 
 
 async def _has(text: str, part: str) -> bool:

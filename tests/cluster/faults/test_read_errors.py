@@ -1,4 +1,4 @@
-"""Reads fail with EIO for a while, but no byte is damaged: the nodes recover without an operator."""
+"""Nodes recover automatically from transient read errors (EIO) that leave the data intact."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ OUTAGE_S = 3.0
 async def assert_recovers(cluster: Cluster) -> None:
     async def is_healthy() -> bool:
         for name, node in cluster.nodes.items():
-            assert node.exit_code not in FINAL_EXIT_CODES, f"{name} needs an operator"
+            assert node.exit_code not in FINAL_EXIT_CODES, f"{name} exited with a permanent error"
         statuses = [await cluster.status(name) for name in cluster.nodes]
         return all(status and status.leader and not status.alarms and not status.storage_error for status in statuses)
 
-    await until(is_healthy, patience.PATIENCE_S, "all nodes serve without an alarm")
+    await until(is_healthy, patience.PATIENCE_S, "all nodes to become healthy")
     async with cluster.client() as client:
         assert (await client.get(KEY)).value == VALUE
         await client.put(b"after the errors", b"")

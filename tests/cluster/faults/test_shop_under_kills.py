@@ -1,7 +1,7 @@
-"""The whole shop with kills and a provider that fails: a short version of `make verify NAME=chaos-shop`.
+"""A short version of `make verify NAME=chaos-shop`, with process kills and payment provider failures.
 
-`tests.campaigns.chaos_shop.campaign` checks the result: everything that was acknowledged is still true, orders are
-confirmed after the last fault, and the auditor finds nothing. There are no outages here, because they take too long.
+`tests.campaigns.chaos_shop.campaign` checks that acknowledged changes survive, that new orders are confirmed after the
+last fault, and that the audit is clean. Outages are omitted because they take too long.
 """
 
 from __future__ import annotations

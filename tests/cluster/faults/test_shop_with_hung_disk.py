@@ -1,4 +1,4 @@
-"""A shop on three nodes whose leader's disk hangs. `make chaos` measures how soon writes resume."""
+"""The shop keeps selling while the leader's disk hangs. `make chaos` measures how quickly writes resume."""
 
 from __future__ import annotations
 
@@ -27,20 +27,20 @@ SALES = 5
 
 
 async def sell(simulation: Simulation) -> None:
-    """Wait until some orders that do not exist yet are placed and paid."""
+    """Wait until `SALES` new orders have been placed and paid."""
     orders = simulation.ledger.orders
     earlier = set(orders)
     await patience.until(lambda: sum(orders[new].captured > 0 for new in orders.keys() - earlier) >= SALES)
 
 
 async def outlast_a_lock(kv: Client) -> None:
-    """Wait until a lock that nobody renews would have expired."""
+    """Wait long enough for an unrenewed lock to expire."""
 
     async def has_expired() -> bool:
         return await kv.get(b"hourglass") is None
 
     await kv.put(b"hourglass", b"", ttl=LOCK_TTL_S)
-    await until(has_expired, PATIENCE_S, "the key expires", poll_s=0.2)
+    await until(has_expired, PATIENCE_S, "the key to expire", poll_s=0.2)
 
 
 async def hang_the_leader(cluster: Cluster, simulation: Simulation, where: str) -> None:
@@ -50,7 +50,7 @@ async def hang_the_leader(cluster: Cluster, simulation: Simulation, where: str) 
         disk = hanging_disk.Disk(cluster.nodes[leader].data_dir)
         await disk.hang(where)
         await sell(simulation)
-        await until(lambda: cluster.is_reported_as_stalled(leader), PATIENCE_S, f"an alarm names {leader}")
+        await until(lambda: cluster.is_reported_as_stalled(leader), PATIENCE_S, f"a stall alarm for {leader}")
         await outlast_a_lock(kv)
         await sell(simulation)
         assert not lock.lost
@@ -62,7 +62,7 @@ async def hang_the_leader(cluster: Cluster, simulation: Simulation, where: str) 
 
 @pytest.mark.parametrize("where", [hanging_disk.IN_A_THREAD, hanging_disk.ON_THE_LOOP])
 async def test_the_shop_keeps_selling_while_the_disk_of_the_leader_hangs(tmp_path: Path, where: str) -> None:
-    """If the sync hangs in a thread, the leader still sends heartbeats, so it has to step aside by itself."""
+    """A leader whose sync hangs in a thread still sends heartbeats, so it must step down voluntarily."""
     async with open_shop(
         tmp_path, pay_within_minutes=10, seed=1, rates={}, shares_cluster=True, node_main=hanging_disk.MAIN
     ) as shop:

@@ -1,4 +1,4 @@
-"""Nodes that may open only a few files: with many idle clients, and when the limit is reached all the same."""
+"""Nodes that run short of file descriptors."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ async def test_a_thousand_idle_connections_do_not_stop_nodes_with_256_descriptor
             for node in cluster.nodes.values():
                 stack.enter_context(idle_connections(node.client_address, 1000))
                 stack.enter_context(idle_connections(node.peer_address, 200))
-            # Enough for new segments of the log and for flushes, which open files.
+            # Write enough to trigger new log segments and flushes, both of which open files.
             async with cluster.client(timeout_s=PATIENCE_S) as client:
                 for round_number in range(20):
                     await asyncio.gather(*(client.put(b"%d" % key, bytes(1000)) for key in range(50)))
-                    if round_number == 10:  # a node that comes back must also get its connections
+                    if round_number == 10:  # a restarted node must still be able to reconnect
                         leader = await cluster.leader()
                         follower = next(name for name in cluster.nodes if name != leader)
                         cluster.kill(follower)
@@ -44,7 +44,7 @@ async def test_a_node_without_a_descriptor_left_comes_back_by_itself(tmp_path: P
         pid = node.pid
         soft, hard = resource.prlimit(pid, resource.RLIMIT_NOFILE)
         async with cluster.client(timeout_s=PATIENCE_S) as client:
-            added = (await client.add(b"n", 1)).value  # from now on the client is connected with the leader
+            added = (await client.add(b"n", 1)).value  # connect to the leader before lowering its limit
             resource.prlimit(pid, resource.RLIMIT_NOFILE, (3, hard))
 
             async def stopped() -> bool:
@@ -54,7 +54,7 @@ async def test_a_node_without_a_descriptor_left_comes_back_by_itself(tmp_path: P
                 await client.put(b"k", bytes(10_000))
                 return "is leaving consensus" in node.log()
 
-            await until(stopped, PATIENCE_S, "a node cannot open a file")
+            await until(stopped, PATIENCE_S, "the node to run out of descriptors")
             assert "Too many open files" in node.log()
             resource.prlimit(pid, resource.RLIMIT_NOFILE, (soft, hard))
             await cluster.converged()

@@ -1,14 +1,12 @@
-"""SIGKILL for a while: a cluster of three loses one node after the other, mostly the leader, under full load.
+"""Repeatedly kill nodes of a three-node cluster, usually the leader, under full load.
 
-During that time, a linearizable read through any node must include everything that was acknowledged before it
-began. At the end, every acknowledged write is there, nothing took effect twice (see `histories.py`), and all three
-nodes have the same state.
+Throughout the run, a linearizable read through any node must reflect every write acknowledged before it started. At the
+end, no acknowledged write may be lost or applied twice (see `histories.py`), and the replicas must be identical.
 
-The nodes have small limits (`small_limits.py`). So they flush, cut their logs, and send snapshots to nodes that
-were unavailable for too long.
+The nodes run with `small_limits.py`, so they flush, compact their logs and send snapshots to lagging peers.
 
-The seed decides who is killed and when, but the machine's speed also matters. With `pytest -s`, figures are printed:
-kills, throughput, and for each killed leader the time until a write that began after the kill was acknowledged.
+The kill schedule is seeded, but also depends on the machine's speed. `pytest -s` prints the number of kills, the
+throughput and the failover times.
 """
 
 from __future__ import annotations
@@ -34,21 +32,21 @@ LASTS_S = length(short=10, long=90)
 KILLS_MIN = length(short=5, long=30)
 CLIENTS = 8
 WRITERS_PER_CLIENT = 4
-# A kill every two seconds if the cluster recovers fast. Otherwise the campaign goes on until there are enough.
+# About one kill every two seconds. If recovery is slow, the run is extended until it reaches `KILLS_MIN`.
 BETWEEN_KILLS_S = (1.4, 2.8)
 RESTART_AFTER_S = (0.2, 1.2)
-# Longer than any outage here, so that nearly every write is repeated until it is acknowledged. Shorter than the
-# minute that a session lives.
+# Longer than any expected outage, so that nearly every write is retried until it is acknowledged, but shorter than the
+# one-minute session lifetime.
 TIMEOUT_S = 30.0
-# A busy machine may need long to start a node or to elect a leader. If it takes longer than this, something is wrong.
+# Allows for slow restarts and elections on a busy machine.
 OUTAGE_MAX_S = 30.0
-# A reader's pause between two reads. Readers must notice every kill, but must not be the main load.
+# Readers must observe every kill without dominating the load.
 READ_PAUSE_S = 0.005
 REGISTER = b"put/register"
 
 
 class Register:
-    """A key that one writer counts up, and the values that a read of it may return."""
+    """A key that a single writer increments, with the bounds on what a read may return."""
 
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
@@ -66,14 +64,14 @@ class Register:
         self.acknowledged = int(value)
 
     def check(self, least: int, value: bytes | None, who: str) -> int:
-        """Check the value of a read. `least` had been acknowledged or read when it began."""
+        """Check and return a read's value. `minimum` was already acknowledged or read when the read started."""
         got = int(value or b"0")
-        assert least <= got <= self.tried, f"{who} read {got}, but {least} had been acknowledged or read before"
+        assert least <= got <= self.tried, f"{who} read {got} after {least} was acknowledged or read"
         return got
 
 
 class NodeReader:
-    """Makes linearizable reads through one chosen node. The client would send them to the leader."""
+    """Sends linearizable reads to a specific node, whereas the real client would send them to the leader."""
 
     def __init__(self, name: str, address: str) -> None:
         self.name = name
@@ -84,7 +82,7 @@ class NodeReader:
         self.reads = 0
 
     async def read(self, key: bytes) -> bytes | None:
-        """Read the key. Raises OSError or EOFError while the node is down, and `Unavailable` while it cannot answer."""
+        """Read `key`. Raise OSError or EOFError if the node is down, or `Unavailable` if it rejects the read."""
         if self._streams is None:
             self._streams = await asyncio.open_connection(self._host, self._port)
             self._streams[1].write(codec.encode_frame(codec.Hello(1, codec.PROTOCOL_VERSION)))
@@ -110,7 +108,7 @@ class NodeReader:
 
 
 class Campaign:
-    """Chooses the nodes to kill, starts them again, and measures the outages."""
+    """Kills and restarts nodes, and measures the resulting outages."""
 
     def __init__(self, cluster: Cluster, ledger: Ledger) -> None:
         self._cluster = cluster
@@ -119,7 +117,7 @@ class Campaign:
         self._restarts: dict[str, asyncio.Task[None]] = {}
         self.kills = self.leader_kills = self.double_kills = 0
         self.outages_s: list[float] = []
-        """The outages after kills of a leader while both followers were up."""
+        """Failover times for leaders that were killed while both followers were up."""
 
     async def run(self) -> None:
         loop = asyncio.get_running_loop()
@@ -138,7 +136,7 @@ class Campaign:
         cluster, chance = self._cluster, self._chance
         up = [name for name in cluster.nodes if name not in self._restarts]
         for name in up:
-            assert cluster.nodes[name].running, f"{name} ended by itself"
+            assert cluster.nodes[name].running, f"{name} exited unexpectedly"
         if not up:
             await asyncio.wait(self._restarts.values(), return_when=asyncio.FIRST_COMPLETED)
             return
@@ -146,7 +144,7 @@ class Campaign:
         leader = leader_of([response for response in responses if response is not None])
         victim = leader if leader and chance.random() < 0.5 else chance.choice(up)
         victims = [victim]
-        is_due = self.kills >= 2 and not self.double_kills  # also a short run kills two nodes at once
+        is_due = self.kills >= 2 and not self.double_kills  # even a short run needs one
         if len(up) > 1 and (chance.random() < 0.2 or is_due):
             victims.append(chance.choice([name for name in up if name != victim]))
             self.double_kills += 1
@@ -171,7 +169,7 @@ class Campaign:
 
 
 def leader_of(statuses: list[NodeStatus]) -> str:
-    """Return the leader in the newest term that has one, or "" if no node names one."""
+    """Return the name of the leader with the highest term, or "" if there is none."""
     leaders = [status for status in statuses if status.role == "leader"]
     return max(leaders, key=lambda status: status.term).name if leaders else ""
 
@@ -197,7 +195,7 @@ async def test_nothing_acknowledged_is_lost_to_sigkill(tmp_path: Path) -> None:
             try:
                 record = await kv.get(REGISTER)
             except Unavailable:
-                continue  # the client's own timeout has passed
+                continue  # the request timed out
             register.check(least, record.value if record else None, "a client")
             await asyncio.sleep(READ_PAUSE_S)
 
@@ -213,7 +211,7 @@ async def test_nothing_acknowledged_is_lost_to_sigkill(tmp_path: Path) -> None:
                 except Unavailable:
                     pass
                 except TimeoutError:
-                    raise AssertionError(f"{node.name} left a read unanswered for {OUTAGE_MAX_S:g} s") from None
+                    raise AssertionError(f"{node.name} did not answer a read within {OUTAGE_MAX_S:g} s") from None
                 except (OSError, EOFError):
                     node.close()
                 await asyncio.sleep(READ_PAUSE_S)
@@ -237,7 +235,7 @@ async def test_nothing_acknowledged_is_lost_to_sigkill(tmp_path: Path) -> None:
         began = time.monotonic()
         killing = asyncio.create_task(campaign.run())
         try:
-            # If one of these ends before the campaign, it has failed.
+            # A task that finishes before the campaign has failed.
             await asyncio.wait([killing, *tasks], return_when=asyncio.FIRST_COMPLETED)
             for task in (killing, *tasks):
                 if task.done():
@@ -248,7 +246,7 @@ async def test_nothing_acknowledged_is_lost_to_sigkill(tmp_path: Path) -> None:
             async with cluster.client(OUTAGE_MAX_S) as kv:
                 floor = ledger.floor()
                 wrong = ledger.judge(await everything(kv), floor)
-            assert not wrong, f"{len(wrong)} contradictions:\n" + "\n".join(wrong[:20])
+            assert not wrong, f"{len(wrong)} violations:\n" + "\n".join(wrong[:20])
             assert all(node.running for node in cluster.nodes.values())
             await cluster.converged()
         finally:
@@ -264,7 +262,7 @@ async def test_nothing_acknowledged_is_lost_to_sigkill(tmp_path: Path) -> None:
             f"SIGKILL: {campaign.kills} kills in {took_s:.0f} s, {campaign.leader_kills} of a leader, "
             f"{campaign.double_kills} of two nodes at once; {ledger.acknowledged / took_s:.0f} operations/s; "
             f"{snapshots} snapshots installed; reads through {reads}\n"
-            f"no write for, after a leader's kill ({len(campaign.outages_s)}): "
+            f"failover time ({len(campaign.outages_s)} samples): "
             f"median {statistics.median(outages_s):.2f} s, max {max(outages_s):.2f} s"
         )
         assert campaign.kills >= KILLS_MIN

@@ -1,8 +1,7 @@
-"""Faults of processes and members under load: a short version of `make chaos`.
+"""A short version of `make chaos`, with process faults and membership changes under load.
 
-`tests.campaigns.chaos.campaign` checks the results: each fault ends within its time limits, no process ends by
-itself, the histories of all clients are strictly serializable, every acknowledged write is there at the
-end, and the replicas are equal.
+`tests.campaigns.chaos.campaign` checks that the cluster recovers from each fault in time, no process exits
+unexpectedly, client histories are strictly serializable, no acknowledged write is lost, and the replicas are identical.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ async def test_processes_and_members_change_under_load_and_nothing_is_lost(
 
 @pytest.mark.slow
 async def test_jobs_and_a_restore_are_exact_after_kills_of_worker_backup_and_leader(tmp_path: Path) -> None:
-    pytest.importorskip("pyrage")  # a client alone works without it
+    pytest.importorskip("pyrage")  # an optional dependency
     only = "kill a worker,kill the backup,remove a key,restore to a revision"
     campaign = Chaos(
         Options(only=only, pace=0.02, workers=0, pause_s=0.2), tmp_path, plan=plan((faults.KillLeader, 0.0))
