@@ -24,18 +24,18 @@ import pytest
 from tests.support.imports import ROOT, imported_modules, modules, relative_path
 
 # `make check` should finish within a minute, including ruff, mypy and pytest's startup.
-SECONDS: Final = 35
+BUDGET_S: Final = 35
 # Importing a test module takes time even if none of its tests run.
 MODULES_MAX: Final = 25
 # These tests start processes or simulate clusters for many seconds, so they run only when edited.
-SLOW: Final = (
+SLOW_PATHS: Final = (
     "tests/cluster/",
     "tests/campaigns/simulation/test_slice.py",
     "tests/campaigns/hardships/",
     "tests/campaigns/fuzz/",
 )
 # This test reads every source file, so it depends on all of them.
-LAYERS: Final = "tests.repository.test_layers"
+LAYERS_TEST: Final = "tests.repository.test_layers"
 
 
 def changed_files(since: str = "") -> list[str]:
@@ -57,43 +57,45 @@ def changed_files(since: str = "") -> list[str]:
 
 def _git(*arguments: str, check: bool = True) -> list[str]:
     command = ["git", "-c", "core.quotePath=false", *arguments]
-    ran = subprocess.run(command, cwd=ROOT, check=check, stdout=subprocess.PIPE, text=True)
-    return ran.stdout.splitlines()
+    result = subprocess.run(command, cwd=ROOT, check=check, stdout=subprocess.PIPE, text=True)
+    return result.stdout.splitlines()
 
 
-def near_tests(changed: Iterable[str]) -> dict[str, int]:
+def affected_tests(changed: Iterable[str]) -> dict[str, int]:
     """Map each affected test file to its distance from the change, nearest first.
 
     The distance is 0 for a changed test, 1 for a test that imports a changed module, and so on. A non-Python file
     counts as imported by any module under tests/ that mentions it in a string. Ties go to the module with fewer
     imports, which is likely to be more specific.
     """
-    known = modules("kvstore", "services", "demo", "bench", "tests")
-    needs = {name: imported_modules(path, known) for name, path in known.items()}
-    for name in known:
-        folder = name.rpartition(".")[0]
-        while folder:  # a conftest.py applies to its package and all subpackages
-            needs[name] |= {f"{folder}.conftest"} & known.keys() - {name}
-            folder = folder.rpartition(".")[0]
-    names = {relative_path(path): name for name, path in known.items()}
-    reached = {names.get(file, file) for file in changed}
-    needs[LAYERS] |= reached & known.keys()
-    texts = {file.rpartition("/")[2]: file for file in reached - known.keys()}
-    if texts:
-        pattern = re.compile(rf'["/]({"|".join(map(re.escape, texts))})"')
-        for name, path in known.items():
+    module_paths = modules("kvstore", "services", "demo", "bench", "tests")
+    imports = {name: imported_modules(path, module_paths) for name, path in module_paths.items()}
+    for name in module_paths:
+        package = name.rpartition(".")[0]
+        while package:  # a conftest.py applies to its package and all subpackages
+            imports[name] |= {f"{package}.conftest"} & module_paths.keys() - {name}
+            package = package.rpartition(".")[0]
+    names = {relative_path(path): name for name, path in module_paths.items()}
+    frontier = {names.get(file, file) for file in changed}
+    imports[LAYERS_TEST] |= frontier & module_paths.keys()
+    data_files = {file.rpartition("/")[2]: file for file in frontier - module_paths.keys()}
+    if data_files:
+        pattern = re.compile(rf'["/]({"|".join(map(re.escape, data_files))})"')
+        for name, path in module_paths.items():
             if name.startswith("tests."):
-                needs[name] |= {texts[found] for found in pattern.findall(path.read_text(encoding="utf-8"))}
+                imports[name] |= {
+                    data_files[filename] for filename in pattern.findall(path.read_text(encoding="utf-8"))
+                }
     distances: dict[str, int] = {}
-    while reached:
-        distances |= dict.fromkeys(reached, max(distances.values(), default=-1) + 1)
-        reached = {name for name in known.keys() - distances.keys() if needs[name] & reached}
+    while frontier:
+        distances |= dict.fromkeys(frontier, max(distances.values(), default=-1) + 1)
+        frontier = {name for name in module_paths.keys() - distances.keys() if imports[name] & frontier}
     tests = [name for name in distances if name.rpartition(".")[2].startswith("test_")]
-    tests.sort(key=lambda name: (distances[name], name == LAYERS, len(needs[name]), name))
-    return {relative_path(known[name]): distances[name] for name in tests}
+    tests.sort(key=lambda name: (distances[name], name == LAYERS_TEST, len(imports[name]), name))
+    return {relative_path(module_paths[name]): distances[name] for name in tests}
 
 
-class Budget:
+class TimeBudget:
     """A pytest plugin that deselects slow tests and skips the remaining tests once time runs out.
 
     Tests in `edited` files always run. The clock starts with the first test.
@@ -102,8 +104,8 @@ class Budget:
     def __init__(self, seconds: float, edited: Container[str]) -> None:
         self._seconds = seconds
         self._edited = edited
-        self._ends_s: float | None = None
-        self.left_out: Counter[str] = Counter()
+        self._deadline_s: float | None = None
+        self.skipped: Counter[str] = Counter()
 
     def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
         slow = [
@@ -114,11 +116,11 @@ class Budget:
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_protocol(self, item: pytest.Item) -> bool | None:
-        if self._ends_s is None:
-            self._ends_s = time.monotonic() + self._seconds
-        if time.monotonic() < self._ends_s or relative_path(item.path) in self._edited:
+        if self._deadline_s is None:
+            self._deadline_s = time.monotonic() + self._seconds
+        if time.monotonic() < self._deadline_s or relative_path(item.path) in self._edited:
             return None  # let pytest run the test
-        self.left_out[relative_path(item.path)] += 1
+        self.skipped[relative_path(item.path)] += 1
         return True
 
 
@@ -127,7 +129,7 @@ def main(arguments: list[str]) -> int:
         prog="python -m tests.affected", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--since", default="", metavar="COMMIT", help="compare against this commit")
-    parser.add_argument("--seconds", type=float, default=SECONDS, help="time budget (default: %(default)s)")
+    parser.add_argument("--seconds", type=float, default=BUDGET_S, help="time budget (default: %(default)s)")
     parser.add_argument(
         "--modules",
         type=int,
@@ -136,25 +138,25 @@ def main(arguments: list[str]) -> int:
     )
     options = parser.parse_args(arguments)
     changed = changed_files(options.since)
-    found = near_tests(changed)
-    edited = [file for file, distance in found.items() if distance == 0]
-    slow = [file for file in found if file not in edited and file.startswith(SLOW)]
-    quick = [file for file in found if file not in edited and file not in slow]
-    files, further = [*edited, *quick[: options.modules]], quick[options.modules :]
-    print(f"{len(changed)} changed files affect {len(found)} test modules")
+    distances = affected_tests(changed)
+    edited = [file for file, distance in distances.items() if distance == 0]
+    slow = [file for file in distances if file not in edited and file.startswith(SLOW_PATHS)]
+    quick = [file for file in distances if file not in edited and file not in slow]
+    files, distant = [*edited, *quick[: options.modules]], quick[options.modules :]
+    print(f"{len(changed)} changed files affect {len(distances)} test modules")
     if not files:
         print("No tests selected. Run `make test` for the whole suite.")
         return 0
-    budget = Budget(options.seconds, edited)
+    budget = TimeBudget(options.seconds, edited)
     status = pytest.main(["-q", "-m", "", "-p", "no:xdist", "-p", "no:cacheprovider", *files], plugins=[budget])
-    for why, left_out in {
-        f"{options.seconds:g} s budget exhausted": list(budget.left_out),
-        "too far from the change": further,
+    for reason, skipped in {
+        f"{options.seconds:g} s budget exhausted": list(budget.skipped),
+        "too far from the change": distant,
         "slow": slow,
     }.items():
-        if left_out:
-            more = f" and {len(left_out) - 3} more" if len(left_out) > 3 else ""
-            print(f"skipped ({why}): {' '.join(left_out[:3])}{more}")
+        if skipped:
+            more = f" and {len(skipped) - 3} more" if len(skipped) > 3 else ""
+            print(f"skipped ({reason}): {' '.join(skipped[:3])}{more}")
     return 0 if status == pytest.ExitCode.NO_TESTS_COLLECTED else int(status)
 
 

@@ -7,18 +7,18 @@ from msgspec import Raw
 from kvstore.protocol import codec, model
 
 
-def write_of(value: bytes) -> codec.Write:
+def write_frame(value: bytes) -> codec.Write:
     """Build a sessionless put of the key `k`."""
     return codec.Write(2, 0, 0, 0, Raw(codec.encode_request(model.Put(b"k", value))))
 
 
-def read_of(level: int) -> codec.Read:
+def read_frame(level: int) -> codec.Read:
     """Build a read of the key `k`."""
     return codec.Read(3, level, 0, Raw(codec.encode_request(model.Range(b"k"))))
 
 
-def value_in(answer: codec.Answer) -> bytes:
-    result = codec.decode_result(answer.result)
+def decode_value(response: codec.Answer) -> bytes:
+    result = codec.decode_result(response.result)
     assert isinstance(result, model.RangeResult)
     (record,) = result.records
     return record.value

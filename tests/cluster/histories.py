@@ -37,17 +37,17 @@ class History(Protocol):
     def add(self, counter: bytes, total: int) -> None: ...
 
 
-async def write(kv: Client, history: History, writer: bytes, number: int, chance: Random) -> bool:
+async def random_write(kv: Client, history: History, writer: bytes, number: int, rng: Random) -> bool:
     """Perform a put, an increment, or both in a transaction. Return whether the write was acknowledged."""
-    kind, which = chance.randrange(4), chance.randrange(COUNTERS)
+    kind, counter_id = rng.randrange(4), rng.randrange(COUNTERS)
     key = counter = b""
     value = b"%s %d" % (writer, number)
     if kind < 2:
         key = b"put/%s/%d" % (writer, number % KEYS_PER_WRITER)
     elif kind == 2:
-        counter = b"sums/%d" % which
+        counter = b"sums/%d" % counter_id
     else:
-        counter, key = b"receipts/%d" % which, b"receipt/%d/%s/%d" % (which, writer, number)
+        counter, key = b"receipts/%d" % counter_id, b"receipt/%d/%s/%d" % (counter_id, writer, number)
     if key:
         history.try_put(key, value)
     if counter:
@@ -82,7 +82,7 @@ class _Key:
     __slots__ = ("acknowledged", "attempted")
 
     def __init__(self) -> None:
-        self.tried: dict[bytes, int] = {}  # value -> index
+        self.attempted: dict[bytes, int] = {}  # value -> index
         self.acknowledged = -1  # index of the last acknowledged value
 
 
@@ -90,9 +90,9 @@ class _Counter:
     __slots__ = ("acknowledged", "attempted", "max_total")
 
     def __init__(self) -> None:
-        self.tried = 0
+        self.attempted = 0
         self.acknowledged: set[int] = set()
-        self.greatest = 0
+        self.max_total = 0
 
 
 class Ledger:
@@ -101,74 +101,74 @@ class Ledger:
     def __init__(self) -> None:
         self._keys: dict[bytes, _Key] = {}
         self._counters: dict[bytes, _Counter] = {}
-        self._contradictions: list[str] = []
+        self._violations: list[str] = []
         self.acknowledged = 0
         """The number of acknowledged operations. Those in a transaction count individually."""
 
     def try_put(self, key: bytes, value: bytes) -> None:
         if key not in self._keys:
             self._keys[key] = _Key()
-        tried = self._keys[key].tried
-        assert value not in tried, "values must be unique"
-        tried[value] = len(tried)
+        attempted = self._keys[key].attempted
+        assert value not in attempted, "values must be unique"
+        attempted[value] = len(attempted)
 
     def put(self, key: bytes, value: bytes) -> None:
         self.acknowledged += 1
         entry = self._keys[key]
-        entry.acknowledged = max(entry.acknowledged, entry.tried[value])
+        entry.acknowledged = max(entry.acknowledged, entry.attempted[value])
 
     def try_add(self, counter: bytes) -> None:
         if counter not in self._counters:
             self._counters[counter] = _Counter()
-        self._counters[counter].tried += 1
+        self._counters[counter].attempted += 1
 
     def add(self, counter: bytes, total: int) -> None:
         self.acknowledged += 1
         entry = self._counters[counter]
         if total in entry.acknowledged:
-            self._contradictions.append(f"two additions to {counter!r} both returned {total}")
+            self._violations.append(f"two additions to {counter!r} both returned {total}")
         entry.acknowledged.add(total)
-        entry.greatest = max(entry.greatest, total)
+        entry.max_total = max(entry.max_total, total)
 
     def floor(self) -> Floor:
         return Floor(
             {key: entry.acknowledged for key, entry in self._keys.items() if entry.acknowledged >= 0},
             # An acknowledged sum proves that all the additions it includes were applied.
-            {key: max(entry.greatest, len(entry.acknowledged)) for key, entry in self._counters.items()},
+            {key: max(entry.max_total, len(entry.acknowledged)) for key, entry in self._counters.items()},
         )
 
-    def judge(self, found: Mapping[bytes, bytes], floor: Floor) -> list[str]:
+    def find_violations(self, contents: Mapping[bytes, bytes], floor: Floor) -> list[str]:
         """Describe each violation in `contents`, a consistent snapshot of the store read after `floor` was taken."""
-        wrong: list[str] = []
-        for key, place in floor.puts.items():
-            value = found.get(key)
-            tried = self._keys[key].tried
+        violations: list[str] = []
+        for key, index in floor.puts.items():
+            value = contents.get(key)
+            attempted = self._keys[key].attempted
             if value is None:
-                wrong.append(f"{key!r} is missing, but write {place + 1} to it was acknowledged")
-            elif tried.get(value, place) < place:
-                wrong.append(f"{key!r} holds {value!r}, but a later value was acknowledged")
-        for counter, least in floor.sums.items():
-            total = int(found.get(counter, b"0"))
-            if total < least:
-                wrong.append(f"{counter!r} is {total}, but {least} was acknowledged")
+                violations.append(f"{key!r} is missing, but write {index + 1} to it was acknowledged")
+            elif attempted.get(value, index) < index:
+                violations.append(f"{key!r} holds {value!r}, but a later value was acknowledged")
+        for counter, minimum in floor.sums.items():
+            total = int(contents.get(counter, b"0"))
+            if total < minimum:
+                violations.append(f"{counter!r} is {total}, but {minimum} was acknowledged")
         receipts: dict[bytes, int] = {}
-        for key, value in found.items():
+        for key, value in contents.items():
             if key in self._counters:
-                if int(value) > self._counters[key].tried:
-                    wrong.append(f"{key!r} is {int(value)} after only {self._counters[key].tried} attempts")
-            elif key not in self._keys or value not in self._keys[key].tried:
-                wrong.append(f"{key!r} holds {value!r}, which was never written")
+                if int(value) > self._counters[key].attempted:
+                    violations.append(f"{key!r} is {int(value)} after only {self._counters[key].attempted} attempts")
+            elif key not in self._keys or value not in self._keys[key].attempted:
+                violations.append(f"{key!r} holds {value!r}, which was never written")
             elif key.startswith(b"receipt/"):
                 counter = b"receipts/" + key.split(b"/")[1]
                 receipts[counter] = receipts.get(counter, 0) + 1
         for counter in self._counters:
-            if counter.startswith(b"receipts/") and int(found.get(counter, b"0")) != receipts.get(counter, 0):
-                wrong.append(
-                    f"{counter!r} is {found.get(counter)!r}, but there are {receipts.get(counter, 0)} receipts"
+            if counter.startswith(b"receipts/") and int(contents.get(counter, b"0")) != receipts.get(counter, 0):
+                violations.append(
+                    f"{counter!r} is {contents.get(counter)!r}, but there are {receipts.get(counter, 0)} receipts"
                 )
-        return wrong + self._contradictions
+        return violations + self._violations
 
 
-async def everything(kv: Client) -> dict[bytes, bytes]:
+async def read_all(kv: Client) -> dict[bytes, bytes]:
     """Return a linearizable snapshot of the whole store."""
     return {record.key: record.value async for record in kv.scan(prefix=b"")}

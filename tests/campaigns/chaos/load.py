@@ -29,7 +29,7 @@ from tests.campaigns.chaos.backups import Backups
 from tests.campaigns.chaos.features.base import Feature
 from tests.campaigns.chaos.meter import Meter
 from tests.campaigns.runner import checking, run_concurrently
-from tests.cluster.histories import Ledger, everything, write
+from tests.cluster.histories import Ledger, random_write, read_all
 from tests.support.checkers.history import History
 from tests.support.patience import PATIENCE_S
 from tests.support.workloads import all_workloads
@@ -72,12 +72,14 @@ class LedgerWorkload:
 
     async def step(self, kv: Client, worker: int, rng: Random) -> None:
         self._numbers[worker] += 1
-        await write(kv, self._ledger, b"w%d" % worker, self._numbers[worker], rng)
+        await random_write(kv, self._ledger, b"w%d" % worker, self._numbers[worker], rng)
 
     async def finish(self, kv: Client) -> None:
         floor = self._ledger.floor()
-        records = await everything(kv)
-        self._errors = self._ledger.judge({k: v for k, v in records.items() if k.startswith(self._PREFIXES)}, floor)
+        records = await read_all(kv)
+        self._errors = self._ledger.find_violations(
+            {k: v for k, v in records.items() if k.startswith(self._PREFIXES)}, floor
+        )
 
     def check(self) -> None:
         assert not self._errors, f"{len(self._errors)} inconsistencies:\n" + "\n".join(self._errors[:20])

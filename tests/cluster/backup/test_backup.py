@@ -24,57 +24,57 @@ from tests.support.rig.cluster import Cluster, run_command, until
 RECORDS = 3000
 
 
-async def fill(kv: Client, chance: Random) -> None:
+async def fill(kv: Client, rng: Random) -> None:
     lease = (await kv.grant_lease(3600.0)).lease
     for start in range(0, RECORDS, 100):
         keys = range(start, start + 100)
-        await kv.txn(success=[Put(b"%06d" % key, chance.randbytes(100), lease if key % 50 == 0 else 0) for key in keys])
+        await kv.txn(success=[Put(b"%06d" % key, rng.randbytes(100), lease if key % 50 == 0 else 0) for key in keys])
     for key in range(0, RECORDS, 7):
         await kv.put(b"%06d" % key, b"changed")
 
 
-async def command(cluster: Cluster, *arguments: str, expect: int = 0) -> Any:
+async def run_json(cluster: Cluster, *arguments: str, expected_code: int = 0) -> Any:
     environment = {"KVSTORE_ENDPOINTS": cluster.endpoints}
     code, out, err = await run_command(*arguments, "-o", "json", environment=environment)
-    assert code == expect, err
+    assert code == expected_code, err
     return json.loads(out)
 
 
-async def verified(cluster: Cluster) -> Any:
-    found = await command(cluster, "verify")
-    (digest,) = {replica["digest"] for replica in found["replicas"]}
-    return digest, found["revision"]
+async def verify_replicas(cluster: Cluster) -> Any:
+    report = await run_json(cluster, "verify")
+    (digest,) = {replica["digest"] for replica in report["replicas"]}
+    return digest, report["revision"]
 
 
-async def test_a_lost_cluster_is_restored_from_a_backup(tmp_path: Path) -> None:
+async def test_lost_cluster_is_restored_from_backup(tmp_path: Path) -> None:
     file = str(tmp_path / "shop.backup")
     async with Cluster(tmp_path) as cluster:
         async with cluster.client() as kv:
             await fill(kv, Random(1))
             stop = asyncio.Event()
 
-            async def write_elsewhere() -> None:
+            async def generate_load() -> None:
                 while not stop.is_set():
                     await kv.add(b"~later", 1)
 
-            writer = asyncio.ensure_future(write_elsewhere())
-            under_load = await command(cluster, "backup", file)
+            writer = asyncio.ensure_future(generate_load())
+            under_load = await run_json(cluster, "backup", file)
             stop.set()
             await writer
             assert RECORDS <= under_load["records"] <= RECORDS + 1
             code, _, err = await run_command("backup", file, environment={"KVSTORE_ENDPOINTS": cluster.endpoints})
             assert code == 2
             assert "--force" in err
-            made = await command(cluster, "backup", file, "--force")
-            assert (made["digest"], made["revision"]) == await verified(cluster)
+            backup = await run_json(cluster, "backup", file, "--force")
+            assert (backup["digest"], backup["revision"]) == await verify_replicas(cluster)
         old_id = cluster.cluster_id
         for name, node in cluster.nodes.items():
             cluster.kill(name)
             shutil.rmtree(node.data_dir)
         for name, node in cluster.nodes.items():
             restore = ("restore", file, "--name", name, "--data-dir", str(node.data_dir), "--peers", cluster.peers)
-            restored = await command(cluster, *restore)
-            assert restored["digest"] == made["digest"]
+            restored = await run_json(cluster, *restore)
+            assert restored["digest"] == backup["digest"]
             assert restored["ancestors"] == [old_id]
             code, _, err = await run_command(*restore)
             assert code == 5
@@ -84,12 +84,12 @@ async def test_a_lost_cluster_is_restored_from_a_backup(tmp_path: Path) -> None:
             cluster.start(name)
         await cluster.leader()
         async with cluster.client() as kv:
-            assert await verified(cluster) == (made["digest"], made["revision"] + RESTORED_AHEAD)
+            assert await verify_replicas(cluster) == (backup["digest"], backup["revision"] + RESTORED_AHEAD)
             assert [lease async for lease in kv.leases()]
             assert (await kv.status()).ancestors == (old_id,)
-            assert (await kv.put(b"more", b"")).revision == made["revision"] + RESTORED_AHEAD + 1
+            assert (await kv.put(b"more", b"")).revision == backup["revision"] + RESTORED_AHEAD + 1
         cluster.join("n4")  # an empty node must receive the restored state
-        await until_voter(cluster, "n4")
+        await wait_until_voter(cluster, "n4")
         async with kvstore.connect(cluster.endpoints, cluster_id=old_id) as kv:
             with pytest.raises(Refused) as caught:
                 await kv.get(b"more")
@@ -98,7 +98,7 @@ async def test_a_lost_cluster_is_restored_from_a_backup(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_verify_names_a_damaged_replica_and_the_revision(tmp_path: Path) -> None:
+async def test_verify_reports_damaged_replica_and_revision(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         async with cluster.client() as kv:
             await fill(kv, Random(2))
@@ -117,13 +117,13 @@ async def test_verify_names_a_damaged_replica_and_the_revision(tmp_path: Path) -
             storage.close()
             cluster.start(victim)
             await cluster.leader()
-        found = await command(cluster, "verify", expect=1)
-        assert {replica["name"] for replica in found["replicas"] if replica["status"] == "same"} == {
+        report = await run_json(cluster, "verify", expected_code=1)
+        assert {replica["name"] for replica in report["replicas"] if replica["status"] == "same"} == {
             name for name in cluster.nodes if name != victim
         }
-        differs = {replica["name"]: replica["differs_since_revision"] for replica in found["replicas"]}
-        assert differs.pop(victim) == record.mod_revision
-        assert set(differs.values()) == {None}
+        diverged_at = {replica["name"]: replica["differs_since_revision"] for replica in report["replicas"]}
+        assert diverged_at.pop(victim) == record.mod_revision
+        assert set(diverged_at.values()) == {None}
         cluster.kill(victim)
         code, out, _ = await run_command(
             "verify", "--timeout", "2", environment={"KVSTORE_ENDPOINTS": cluster.endpoints}
@@ -133,15 +133,15 @@ async def test_verify_names_a_damaged_replica_and_the_revision(tmp_path: Path) -
 
 
 @pytest.mark.slow
-async def test_a_cluster_is_recovered_from_one_surviving_node(tmp_path: Path) -> None:
+async def test_cluster_is_recovered_from_one_surviving_node(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         async with cluster.client() as kv:
             await fill(kv, Random(3))
-        digest, _ = await verified(cluster)
+        digest, _ = await verify_replicas(cluster)
         survivor = cluster.nodes["n2"]
         for name in cluster.nodes:
             cluster.kill(name)
-        inspected = await command(cluster, "inspect", str(survivor.data_dir))
+        inspected = await run_json(cluster, "inspect", str(survivor.data_dir))
         assert len(inspected["members"]) == 3
         code, out, _ = await run_command("inspect", str(survivor.data_dir), "--digest")
         assert code == 0
@@ -149,36 +149,36 @@ async def test_a_cluster_is_recovered_from_one_surviving_node(tmp_path: Path) ->
         code, _, err = await run_command("recover", str(survivor.data_dir), "--name", "n2", stdin=b"n3\n")
         assert code == 1
         assert "not confirmed" in err
-        recovered = await command(cluster, "recover", str(survivor.data_dir), "--name", "n2", "--yes")
+        recovered = await run_json(cluster, "recover", str(survivor.data_dir), "--name", "n2", "--yes")
         assert recovered["lost_members"] == ["n1", "n3"]
-        lost = [cluster.nodes.pop(name) for name in ("n1", "n3")]
+        lost_nodes = [cluster.nodes.pop(name) for name in ("n1", "n3")]
         cluster.initialised.add("n2")
         cluster.start("n2")
         await cluster.leader()
-        assert (await verified(cluster))[0] == digest
+        assert (await verify_replicas(cluster))[0] == digest
         for name in ("n4", "n5"):
             cluster.join(name)
-            await until_voter(cluster, name)
+            await wait_until_voter(cluster, name)
         await cluster.leader()
         async with cluster.client() as kv:
             await kv.put(b"after", b"")
         # A node of the old cluster is rejected if it comes back.
-        cluster.nodes["n1"] = lost[0]
+        cluster.nodes["n1"] = lost_nodes[0]
         cluster.initialised.add("n1")
         cluster.start("n1")
 
-        async def refused() -> bool:
-            return "wrong_cluster" in lost[0].log()
+        async def is_rejected() -> bool:
+            return "wrong_cluster" in lost_nodes[0].log()
 
-        await until(refused, PATIENCE_S, "the new cluster to reject the old node")
+        await until(is_rejected, PATIENCE_S, "the new cluster to reject the old node")
         cluster.kill("n1")
         cluster.nodes.pop("n1")
         await cluster.converged()
 
 
-async def until_voter(cluster: Cluster, name: str) -> None:
-    async def has_a_vote() -> bool:
+async def wait_until_voter(cluster: Cluster, name: str) -> None:
+    async def is_voter() -> bool:
         status = await cluster.status("n2")
         return status is not None and any(member.name == name and member.voter for member in status.members)
 
-    await until(has_a_vote, PATIENCE_S, f"{name} to become a voter")
+    await until(is_voter, PATIENCE_S, f"{name} to become a voter")

@@ -17,7 +17,7 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, run_command, until
 
 
-async def test_a_compaction_leaves_no_gap_and_a_narrow_key_keeps_its_lease_in_a_restore(tmp_path: Path) -> None:
+async def test_backup_survives_compaction_and_preserves_lease_ownership(tmp_path: Path) -> None:
     backups, file = str(tmp_path / "backups"), str(tmp_path / "file")
     async with Cluster(tmp_path, nodes=1) as cluster:
         node = cluster.nodes["n1"]
@@ -78,7 +78,7 @@ async def test_a_compaction_leaves_no_gap_and_a_narrow_key_keeps_its_lease_in_a_
                 assert await app.get(b"a/held") is None
 
 
-async def test_a_client_that_runs_through_a_rollback_is_told_and_goes_on(tmp_path: Path) -> None:
+async def test_client_detects_rollback_and_keeps_working(tmp_path: Path) -> None:
     async with Cluster(tmp_path, nodes=1) as cluster, cluster.client() as kv, cluster.client() as reader:
         data_dir, copy = cluster.nodes["n1"].data_dir, tmp_path / "copy"
 

@@ -25,17 +25,17 @@ from tests.support.rig.shop import (
 pytestmark = pytest.mark.slow
 
 
-async def shop_for_a_while(shop: Shop, seed: int) -> None:
-    code, told = await command(
+async def run_shoppers(shop: Shop, seed: int) -> None:
+    code, output = await command(
         "shoppers", "--endpoints", shop.clusters[Service.USERS].endpoints, "--users-url", shop.url("users"),
         "--orders-url", shop.url("orders 1"), "--minutes", "0.03", "--shoppers", "4", "--accounts", "3",
         "--hot-products", "3", "--seed", str(seed), "--json", main="demo",
     )  # fmt: skip
-    assert code == 0, told
-    assert json.loads(told)["orders_placed"] > 0
+    assert code == 0, output
+    assert json.loads(output)["orders_placed"] > 0
 
 
-async def test_the_services_go_on_with_a_restored_store(tmp_path: Path) -> None:
+async def test_services_resume_after_store_is_restored(tmp_path: Path) -> None:
     file = str(tmp_path / "shop.backup")
     async with (
         open_shop(tmp_path, pay_within_minutes=5.0, seed=1, rates={}, shares_cluster=True) as shop,
@@ -47,10 +47,10 @@ async def test_the_services_go_on_with_a_restored_store(tmp_path: Path) -> None:
             async with session.get(f"{shop.url(name)}/readyz") as response:
                 return response.status
 
-        await shop_for_a_while(shop, seed=1)
+        await run_shoppers(shop, seed=1)
         code, _, err = await run_command("backup", file, environment={"KVSTORE_ENDPOINTS": cluster.endpoints})
         assert code == 0, err
-        await shop_for_a_while(shop, seed=2)  # these changes are lost
+        await run_shoppers(shop, seed=2)  # these changes are lost
         for name, node in cluster.nodes.items():
             cluster.kill(name)
             shutil.rmtree(node.data_dir)
@@ -66,23 +66,23 @@ async def test_the_services_go_on_with_a_restored_store(tmp_path: Path) -> None:
             cluster.start(name)
 
         async def all_are_ready() -> bool:
-            found = set(await asyncio.gather(*(readiness(name) for name in ("users", "orders 1", "orders 2"))))
-            assert found <= {200, 503}, found
-            return found == {200}
+            statuses = set(await asyncio.gather(*(readiness(name) for name in ("users", "orders 1", "orders 2"))))
+            assert statuses <= {200, 503}, statuses
+            return statuses == {200}
 
-        async def customers_are_back() -> bool:
+        async def accounts_are_available() -> bool:
             """Return whether the user service has reapplied the erasures made since the backup."""
-            found = await store.range(shop_keys_key(Service.USERS))
-            return not found.is_from_backup(found.records[0])
+            result = await store.range(shop_keys_key(Service.USERS))
+            return not result.is_from_backup(result.records[0])
 
-        async def orders_knows() -> bool:
+        async def sessions_are_revoked() -> bool:
             return any([b"/*" in record.key async for record in store.scan(prefix=ended_prefix(Service.ORDERS))])
 
         await until(all_are_ready, PATIENCE_S, "the services to become ready")
         async with cluster.client() as store:
-            await until(customers_are_back, PATIENCE_S, "customer accounts to become available")
-            await until(orders_knows, PATIENCE_S, "the order service to revoke all sessions")
-        await shop_for_a_while(shop, seed=3)
+            await until(accounts_are_available, PATIENCE_S, "customer accounts to become available")
+            await until(sessions_are_revoked, PATIENCE_S, "the order service to revoke all sessions")
+        await run_shoppers(shop, seed=3)
         assert shop.unexpected_exits() == []
         assert shop.logged_exceptions() == []
         # Match only the event field, because the error of an in-flight request may contain the same text.

@@ -34,7 +34,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     cluster.kill_all()
 
 
-class TestOnACluster(LeaseSuite, WatchSuite, LockSuite):
+class TestRealCluster(LeaseSuite, WatchSuite, LockSuite):
     @pytest.fixture
     async def kv_factory(self, cluster: Cluster) -> AsyncIterator[KvFactory]:
         clients: list[Client] = []
@@ -48,7 +48,7 @@ class TestOnACluster(LeaseSuite, WatchSuite, LockSuite):
             await client.close()
 
 
-async def test_a_killed_leader_causes_a_short_outage_and_no_repeated_write(tmp_path: Path) -> None:
+async def test_writes_are_applied_exactly_once_across_leader_kills(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster, cluster.client() as kv:
         acknowledged: list[int] = []
         stop = asyncio.Event()
@@ -77,7 +77,7 @@ async def test_a_killed_leader_causes_a_short_outage_and_no_repeated_write(tmp_p
         assert int(record.value) == len(acknowledged)
 
 
-async def test_a_paused_leader_is_given_up(tmp_path: Path) -> None:
+async def test_client_fails_over_from_paused_leader(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster, cluster.client() as kv:
         await kv.put(b"a", b"1")
         leader = await cluster.leader()
@@ -89,7 +89,7 @@ async def test_a_paused_leader_is_given_up(tmp_path: Path) -> None:
         assert record.value == b"2"
 
 
-class OneWay(TcpConnector):
+class SingleAddressConnector(TcpConnector):
     """A connector that can reach only one address, like a client behind a tunnel."""
 
     def __init__(self, address: str) -> None:
@@ -103,19 +103,19 @@ class OneWay(TcpConnector):
             self._loop.call_soon(events.on_failed, f"{address} is unreachable")
 
 
-async def test_the_address_of_any_node_is_enough(cluster: Cluster) -> None:
+async def test_client_works_when_only_one_node_is_reachable(cluster: Cluster) -> None:
     for name, node in cluster.nodes.items():
         address = node.client_address
-        async with Client((address,), connector=OneWay(address)) as kv:
+        async with Client((address,), connector=SingleAddressConnector(address)) as kv:
             await asyncio.gather(*(kv.add(b"relayed/" + name.encode(), 1) for _ in range(100)))
             record = await kv.get(b"relayed/" + name.encode())
             assert record is not None
             assert record.value == b"100"
-            others = [(await kv.status(other.client_address)).name for other in cluster.nodes.values()]
-            assert others == list(cluster.nodes)
+            names = [(await kv.status(other.client_address)).name for other in cluster.nodes.values()]
+            assert names == list(cluster.nodes)
 
 
-async def test_a_cluster_of_another_id_is_refused(cluster: Cluster) -> None:
+async def test_wrong_cluster_id_is_rejected(cluster: Cluster) -> None:
     async with kvstore.connect(cluster.endpoints, cluster_id="another") as kv:
         with pytest.raises(kvstore.Refused) as caught:
             await kv.get(b"a")

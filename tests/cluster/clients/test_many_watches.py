@@ -25,15 +25,15 @@ from tests.support.rig.cluster import Cluster
 pytestmark = pytest.mark.slow
 
 IS_FULL_RUN = "WATCHES" in os.environ
-NARROW = int(os.environ.get("WATCHES", 500))
-BROAD, CONNECTIONS = (10, 100) if IS_FULL_RUN else (3, 10)
-WRITES_PER_S, WRITING_S = (2000, 60.0) if IS_FULL_RUN else (300, 4.0)
+NARROW_WATCHES = int(os.environ.get("WATCHES", 500))
+BROAD_WATCHES, CONNECTIONS = (10, 100) if IS_FULL_RUN else (3, 10)
+WRITES_PER_S, DURATION_S = (2000, 60.0) if IS_FULL_RUN else (300, 4.0)
 GROWTH_MB_MAX = 300 if IS_FULL_RUN else 100
 PREFIX = b"w/"
 _TICK_S = 0.005  # interval between write batches
-_LAST_EVENTS_S = 20.0  # time allowed for events to arrive after the last write
+_DRAIN_TIMEOUT_S = 20.0  # time allowed for events to arrive after the last write
 _IN_FLIGHT_MAX = 2000
-_OPENING_MAX = 1000
+_CONCURRENT_OPENS_MAX = 1000
 
 
 class Watcher:
@@ -44,9 +44,9 @@ class Watcher:
         self.seen: Counter[bytes] = Counter()
         self.is_open = False
 
-    async def read(self, kv: Client, opening: asyncio.Semaphore) -> None:
+    async def read(self, kv: Client, open_slots: asyncio.Semaphore) -> None:
         watch, revision = kv.watch(prefix=self.prefix), 0
-        async with opening:
+        async with open_slots:
             await watch.standing()
         self.is_open = True
         async for event in watch:
@@ -59,20 +59,20 @@ class Watcher:
 
 async def write(kv: Client) -> Counter[bytes]:
     """Write to random prefixes at a fixed rate, and return the number of writes per key."""
-    chance, written, sent = Random(1), Counter[bytes](), 0
+    rng, written, sent = Random(1), Counter[bytes](), 0
     in_flight: set[asyncio.Task[object]] = set()
-    began = time.monotonic()
+    started = time.monotonic()
     async with asyncio.TaskGroup() as writes:
-        while (elapsed_s := time.monotonic() - began) < WRITING_S:
+        while (elapsed_s := time.monotonic() - started) < DURATION_S:
             while sent < int(elapsed_s * WRITES_PER_S) and len(in_flight) < _IN_FLIGHT_MAX:
-                key = PREFIX + b"%06d/k" % chance.randrange(NARROW)
+                key = PREFIX + b"%06d/k" % rng.randrange(NARROW_WATCHES)
                 written[key] += 1  # the session keeps concurrent writes to a key in order
                 put = writes.create_task(kv.put(key, b"%d" % written[key]))
                 in_flight.add(put)
                 put.add_done_callback(in_flight.discard)
                 sent += 1
             await asyncio.sleep(_TICK_S)
-    assert sent >= (0.95 * WRITES_PER_S * WRITING_S if IS_FULL_RUN else 1), "the write rate was not sustained"
+    assert sent >= (0.95 * WRITES_PER_S * DURATION_S if IS_FULL_RUN else 1), "the write rate was not sustained"
     return written
 
 
@@ -82,19 +82,24 @@ def resident_mb(cluster: Cluster) -> list[float]:
 
 
 async def test_each_watch_is_complete_and_in_order(tmp_path: Path) -> None:
-    narrow = [Watcher(PREFIX + b"%06d/" % number) for number in range(NARROW)]
-    broad = [Watcher(PREFIX) for _ in range(BROAD)]
-    watchers, opening = [*narrow, *broad], asyncio.Semaphore(_OPENING_MAX)
+    narrow = [Watcher(PREFIX + b"%06d/" % number) for number in range(NARROW_WATCHES)]
+    broad = [Watcher(PREFIX) for _ in range(BROAD_WATCHES)]
+    watchers, open_slots = [*narrow, *broad], asyncio.Semaphore(_CONCURRENT_OPENS_MAX)
     async with Cluster(tmp_path) as cluster, AsyncExitStack() as stack, asyncio.TaskGroup() as group:
         before_mb = resident_mb(cluster)
         writer, *clients = [await stack.enter_async_context(cluster.client()) for _ in range(1 + CONNECTIONS)]
-        reading = [group.create_task(one.read(clients[at % CONNECTIONS], opening)) for at, one in enumerate(watchers)]
-        await until(lambda: all(one.is_open for one in watchers))
+        readers = [
+            group.create_task(watcher.read(clients[index % CONNECTIONS], open_slots))
+            for index, watcher in enumerate(watchers)
+        ]
+        await until(lambda: all(watcher.is_open for watcher in watchers))
         written = await write(writer)
-        events = (1 + BROAD) * written.total()
-        await until(lambda: sum(one.seen.total() for one in watchers) >= events, _LAST_EVENTS_S)
+        expected_events = (1 + BROAD_WATCHES) * written.total()
+        await until(lambda: sum(watcher.seen.total() for watcher in watchers) >= expected_events, _DRAIN_TIMEOUT_S)
         assert max(now - before for now, before in zip(resident_mb(cluster), before_mb, strict=True)) <= GROWTH_MB_MAX
-        for task in reading:
+        for task in readers:
             task.cancel()
-    assert [one.seen for one in broad] == [written] * BROAD
-    assert [one.seen for one in narrow] == [Counter({one.prefix + b"k": written[one.prefix + b"k"]}) for one in narrow]
+    assert [watcher.seen for watcher in broad] == [written] * BROAD_WATCHES
+    assert [watcher.seen for watcher in narrow] == [
+        Counter({watcher.prefix + b"k": written[watcher.prefix + b"k"]}) for watcher in narrow
+    ]

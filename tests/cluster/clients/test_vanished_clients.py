@@ -17,8 +17,8 @@ from tests.support.patience import PATIENCE_S
 
 pytestmark = pytest.mark.may_skip
 
-HERE, THERE = "10.213.7.1", "10.213.7.2"
-CLIENT = "import socket, sys; sock = socket.create_connection((sys.argv[1], int(sys.argv[2]))); sys.stdin.read()"
+LOCAL_IP, REMOTE_IP = "10.213.7.1", "10.213.7.2"
+CLIENT_SCRIPT = "import socket, sys; sock = socket.create_connection((sys.argv[1], int(sys.argv[2]))); sys.stdin.read()"
 
 
 def ip(*arguments: str) -> None:
@@ -26,7 +26,7 @@ def ip(*arguments: str) -> None:
 
 
 @contextmanager
-def another_host(name: str, link: str) -> Iterator[None]:
+def network_namespace(name: str, link: str) -> Iterator[None]:
     """Create the namespace `name`, connected by the veth device `link`. Skip the test if that is not possible."""
     try:
         ip("netns", "add", name)
@@ -37,9 +37,9 @@ def another_host(name: str, link: str) -> Iterator[None]:
             ip("link", "add", link, "type", "veth", "peer", "name", "there", "netns", name)
         except subprocess.CalledProcessError:
             pytest.skip("veth devices are not supported")
-        ip("address", "add", f"{HERE}/30", "dev", link)
+        ip("address", "add", f"{LOCAL_IP}/30", "dev", link)
         ip("link", "set", link, "up")
-        ip("-n", name, "address", "add", f"{THERE}/30", "dev", "there")
+        ip("-n", name, "address", "add", f"{REMOTE_IP}/30", "dev", "there")
         ip("-n", name, "link", "set", "there", "up")
         yield
         ip("link", "delete", link)
@@ -47,33 +47,33 @@ def another_host(name: str, link: str) -> Iterator[None]:
         ip("netns", "delete", name)
 
 
-class Accepted(asyncio.Protocol):
+class RecordingProtocol(asyncio.Protocol):
     def __init__(self) -> None:
-        self.made, self.lost = asyncio.Event(), asyncio.Event()
+        self.connected, self.disconnected = asyncio.Event(), asyncio.Event()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.made.set()
+        self.connected.set()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self.lost.set()
+        self.disconnected.set()
 
 
-async def test_a_connection_ends_when_its_link_is_cut(monkeypatch: pytest.MonkeyPatch) -> None:
-    quick = {"TCP_KEEPIDLE": 1, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 2, "TCP_USER_TIMEOUT": 2000}
-    monkeypatch.setattr(sockets, "_OPTIONS", tuple((name, quick.get(name, 1)) for name, _ in sockets._OPTIONS))
+async def test_connection_is_closed_when_link_goes_down(monkeypatch: pytest.MonkeyPatch) -> None:
+    overrides = {"TCP_KEEPIDLE": 1, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 2, "TCP_USER_TIMEOUT": 2000}
+    monkeypatch.setattr(sockets, "_OPTIONS", tuple((name, overrides.get(name, 1)) for name, _ in sockets._OPTIONS))
     name, link = f"kv-{os.getpid()}", f"kv{os.getpid()}"
-    with another_host(name, link):
-        connection = Accepted()
-        listener = await TcpNetwork(asyncio.get_running_loop()).listen(f"{HERE}:0", lambda: connection)
+    with network_namespace(name, link):
+        connection = RecordingProtocol()
+        listener = await TcpNetwork(asyncio.get_running_loop()).listen(f"{LOCAL_IP}:0", lambda: connection)
         port = listener.address.rpartition(":")[2]
         client = subprocess.Popen(
-            ["ip", "netns", "exec", name, sys.executable, "-c", CLIENT, HERE, port], stdin=subprocess.PIPE
+            ["ip", "netns", "exec", name, sys.executable, "-c", CLIENT_SCRIPT, LOCAL_IP, port], stdin=subprocess.PIPE
         )
         try:
             async with asyncio.timeout(PATIENCE_S):
-                await connection.made.wait()
+                await connection.connected.wait()
                 ip("link", "set", link, "down")
-                await connection.lost.wait()
+                await connection.disconnected.wait()
         finally:
             client.kill()
             client.communicate()

@@ -17,7 +17,7 @@ TIMEOUT_S, OUTAGE_S = 1.0, 4.0
 TTL_S = 30.0
 
 
-async def test_an_outage_ends_no_wait_while_the_leases_last(tmp_path: Path) -> None:
+async def test_waiters_survive_outage_shorter_than_their_leases(tmp_path: Path) -> None:
     async with (
         Cluster(tmp_path) as cluster,
         cluster.client() as holder,
@@ -33,38 +33,38 @@ async def test_an_outage_ends_no_wait_while_the_leases_last(tmp_path: Path) -> N
             async with waiter.election("job").campaign(b"second", ttl_s=TTL_S) as lock:
                 return lock
 
-        async def in_line() -> bool:
+        async def is_queued() -> bool:
             return (await holder.range(prefix=lock_prefix("job"), count_only=True)).count == 2
 
         async with holder.election("job").campaign(b"first", ttl_s=TTL_S) as first:
-            observing, waiting = asyncio.ensure_future(observe()), asyncio.ensure_future(wait())
-            await until(in_line, PATIENCE_S, "the second candidate to join the queue")
+            observe_task, wait_task = asyncio.ensure_future(observe()), asyncio.ensure_future(wait())
+            await until(is_queued, PATIENCE_S, "the second candidate to join the queue")
             # This TTL makes the next keep-alives fall within the outage.
             lease = (await holder.grant_lease(3 * OUTAGE_S / 2)).lease
-            keeper = await asyncio.create_subprocess_exec(
+            keep_alive = await asyncio.create_subprocess_exec(
                 sys.executable, "-m", CLI_MODULE, "lease", "keep-alive", str(lease), "--timeout", str(TIMEOUT_S),
                 cwd=ROOT, env={**os.environ, "KVSTORE_ENDPOINTS": cluster.endpoints},
                 stdout=asyncio.subprocess.PIPE,
             )  # fmt: skip
-            assert keeper.stdout is not None
+            assert keep_alive.stdout is not None
             async with asyncio.timeout(PATIENCE_S):
-                assert b"renewed for" in await keeper.stdout.readline()
+                assert b"renewed for" in await keep_alive.stdout.readline()
             paused = list(cluster.nodes)[:2]
             for name in paused:
                 cluster.pause(name)
             await asyncio.sleep(OUTAGE_S)
-            assert not waiting.done(), waiting
-            assert not observing.done(), observing
+            assert not wait_task.done(), wait_task
+            assert not observe_task.done(), observe_task
             for name in paused:
                 cluster.resume(name)
             async with asyncio.timeout(PATIENCE_S):
-                assert b"renewed for" in await keeper.stdout.readline()
+                assert b"renewed for" in await keep_alive.stdout.readline()
             assert not first.lost
         async with asyncio.timeout(PATIENCE_S):
-            await waiting
+            await wait_task
             while leaders != [b"first", b"second", None]:
-                assert not observing.done(), observing
+                assert not observe_task.done(), observe_task
                 await asyncio.sleep(0.02)
-        observing.cancel()
-        keeper.terminate()
-        await keeper.wait()
+        observe_task.cancel()
+        keep_alive.terminate()
+        await keep_alive.wait()

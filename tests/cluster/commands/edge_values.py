@@ -44,9 +44,9 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import ROOT, Cluster, free_ports
 
 # "\udcff" stands for the byte 0xff, which is invalid UTF-8. Arguments cannot contain NUL, but a URL can contain "%00".
-TEXTS = ("", " ", "-", "0", "\udcff", "é\n", "%00", "x" * 70_000)
+STRINGS = ("", " ", "-", "0", "\udcff", "é\n", "%00", "x" * 70_000)
 NUMBERS = ("0", "-1", "nan", "inf", "-inf", "1e308", "1e-320", *map(str, (2**31, 2**63 - 1, 2**63, 2**64)), "9" * 5000)
-PLACES = ("a-directory", "a-file", "a-file/below", "missing/below", "a-loop", "~nobody-at-all/x")
+PATHS = ("a-directory", "a-file", "a-file/below", "missing/below", "a-loop", "~nobody-at-all/x")
 ADDRESSES = (
     "a..b:1",
     f"{'x' * 64}:1",
@@ -57,24 +57,24 @@ ADDRESSES = (
     "http://a..b",
     "http://x:99999",
 )
-_NOBODY = "127.0.0.1:1"  # nothing listens there
+_DEAD_ADDRESS = "127.0.0.1:1"  # nothing listens there
 _SECRET = "a-secret-that-only-this-test-has"
 # Keyed by parameter name. A command receives its required parameters, plus any in `_ALWAYS_PASSED`.
-_USUAL = {
+_VALID_VALUES = {
     "name": "other", "key": "k", "value": "v", "delta": "1", "lease": "7", "seconds": "60", "command": "true",
-    "file": "a-backup", "data_dir": "data", "email": "ada@example.com", "source": _NOBODY, "port": "0",
-    "listen": "127.0.0.1:0", "products": "1", "users": "1", "nodes": "1", "target": _NOBODY,
+    "file": "a-backup", "data_dir": "data", "email": "ada@example.com", "source": _DEAD_ADDRESS, "port": "0",
+    "listen": "127.0.0.1:0", "products": "1", "users": "1", "nodes": "1", "target": _DEAD_ADDRESS,
 }  # fmt: skip
-_ALWAYS = {
+_ALWAYS_PASSED = {
     "port", "listen", "products", "users", "nodes", "target", "base_port", "peers", "cluster_token", "peer_listen",
     "client_listen",
 }  # fmt: skip
-_AT_ONCE = 24  # most of the time is spent waiting for an unreachable store
+_CONCURRENCY = 24  # most of the time is spent waiting for an unreachable store
 _PROGRESS_EVERY = 500
 # A process seen sleeping in more polls than this is assumed to be serving or waiting. Counting polls instead of time
 # tolerates a busy machine, where a process is runnable rather than sleeping.
-_LOOK_S, _ASLEEP_LOOKS = 0.02, 20
-_WORK_TICKS_MAX = 100  # after a second of CPU time, assume that the value is valid but expensive
+_POLL_S, _IDLE_POLLS_MAX = 0.02, 20
+_CPU_TICKS_MAX = 100  # after a second of CPU time, assume that the value is valid but expensive
 
 
 @dataclass(frozen=True)
@@ -88,24 +88,24 @@ class Case:
     variables: dict[str, str] = field(default_factory=dict)
 
     def __str__(self) -> str:
-        what = f"{self.param.opts[0]} {self.value[:80]!r}" if self.param else f"{self.variables!r:.160}"
-        return f"{' '.join(self.path)} {what}"
+        setting = f"{self.param.opts[0]} {self.value[:80]!r}" if self.param else f"{self.variables!r:.160}"
+        return f"{' '.join(self.path)} {setting}"
 
     def arguments(self) -> list[str]:
         peer, client, base = free_ports(3)
-        usual = {**_USUAL, "base_port": str(base), "cluster_token": "t", "peer_listen": f"127.0.0.1:{peer}"}
-        usual |= {"client_listen": f"127.0.0.1:{client}", "peers": f"other=127.0.0.1:{peer}/127.0.0.1:{client}"}
+        valid = {**_VALID_VALUES, "base_port": str(base), "cluster_token": "t", "peer_listen": f"127.0.0.1:{peer}"}
+        valid |= {"client_listen": f"127.0.0.1:{client}", "peers": f"other=127.0.0.1:{peer}/127.0.0.1:{client}"}
         if self.path[-1] == "backup":
-            usual["file"] = "new-backup"
+            valid["file"] = "new-backup"
         options, arguments = [], []
         for param in self.command.params:
             name = str(param.name)
             if param is self.param:
                 value = self.value
             elif param.opts[0].endswith(("users-url", "orders-url")):
-                value = f"http://{_NOBODY}"
-            elif param.required or name in _ALWAYS or (name, self.path[-1]) == ("name", "restore"):
-                value = usual.get(name, "other")
+                value = f"http://{_DEAD_ADDRESS}"
+            elif param.required or name in _ALWAYS_PASSED or (name, self.path[-1]) == ("name", "restore"):
+                value = valid.get(name, "other")
             else:
                 continue
             if isinstance(param, click.Option):
@@ -115,21 +115,21 @@ class Case:
         return [*self.path[1:], *options, *(["--", *arguments] if arguments else [])]
 
 
-def commands(command: click.Command, *path: str) -> Iterator[tuple[tuple[str, ...], click.Command]]:
+def walk_commands(command: click.Command, *path: str) -> Iterator[tuple[tuple[str, ...], click.Command]]:
     yield path, command
     if isinstance(command, click.Group):
         context = click.Context(command)
         for name in command.list_commands(context):
-            yield from commands(command.get_command(context, name) or command, *path, name)
+            yield from walk_commands(command.get_command(context, name) or command, *path, name)
 
 
 def values_for(param: click.Parameter) -> tuple[str, ...]:
     if param.type.name.split()[0] in ("integer", "float", "number", "size"):
         bounds = (getattr(param.type, name, None) for name in ("min", "max", "_minimum", "_maximum"))
-        return tuple(dict.fromkeys((*TEXTS, *NUMBERS, *(str(bound) for bound in bounds if bound is not None))))
+        return tuple(dict.fromkeys((*STRINGS, *NUMBERS, *(str(bound) for bound in bounds if bound is not None))))
     if isinstance(param.type, (click.Path, click.File)):
-        return (*TEXTS, *PLACES)
-    return (*TEXTS, *PLACES[:2], *ADDRESSES, ".:x")
+        return (*STRINGS, *PATHS)
+    return (*STRINGS, *PATHS[:2], *ADDRESSES, ".:x")
 
 
 def cases(url: str) -> Iterator[Case]:
@@ -137,37 +137,45 @@ def cases(url: str) -> Iterator[Case]:
 
     An option that several commands share is tried only with the first and last of them.
     """
-    found = dict([*commands(kvstore_command.cli, "kvstore"), *commands(services_command, "services")])
-    found |= {path: command for path, command in commands(demo_command, "demo") if path[-1] != "run"}
-    shared: dict[object, list[tuple[tuple[str, ...], click.Parameter]]] = {}
-    for path, command in found.items():
+    commands_by_path = dict(
+        [*walk_commands(kvstore_command.cli, "kvstore"), *walk_commands(services_command, "services")]
+    )
+    commands_by_path |= {path: command for path, command in walk_commands(demo_command, "demo") if path[-1] != "run"}
+    uses_by_option: dict[object, list[tuple[tuple[str, ...], click.Parameter]]] = {}
+    for path, command in commands_by_path.items():
         for param in command.params:
             if not getattr(param, "is_flag", False):
-                same = path[0], param.opts[0], getattr(param, "help", None) or path
-                shared.setdefault(same, []).append((path, param))
-    for users in shared.values():
-        for path, param in dict.fromkeys((users[0], users[-1])):
-            yield from (Case(path, found[path], param, value) for value in values_for(param))
+                option_key = path[0], param.opts[0], getattr(param, "help", None) or path
+                uses_by_option.setdefault(option_key, []).append((path, param))
+    for uses in uses_by_option.values():
+        for path, param in dict.fromkeys((uses[0], uses[-1])):
+            yield from (Case(path, commands_by_path[path], param, value) for value in values_for(param))
     # Variables that back an option are validated by that option. Each remaining one is read by one of these commands.
     readers = [("services", name) for name in ("users", "orders", "pages", "create-staff")]
     readers += [("demo", "sandbox-psp"), ("demo", "seed")]
-    source = "".join(file.read_text() for folder in ("services", "demo") for file in (ROOT / folder).rglob("*.py"))
+    source = "".join(file.read_text() for package in ("services", "demo") for file in (ROOT / package).rglob("*.py"))
     for name in sorted(
         set(re.findall(r'(?:secret\(|variable\(|environ.get\(|: Final = )"([A-Z]+(?:_[A-Z]+)+)"', source))
         | {*MASTER_KEY.values(), *KEY_SERVICE.values()}
     ):
-        yield from [Case(path, found[path], None, "", {name: value}) for path in readers for value in (*TEXTS, ".:x")]
+        yield from [
+            Case(path, commands_by_path[path], None, "", {name: value})
+            for path in readers
+            for value in (*STRINGS, ".:x")
+        ]
     for name in sorted(_PARAMETERS):
         # The other TLS parameters are ignored without a CA.
-        start = f"kvstore://{url.rpartition('@')[2]}?{'' if name in ('ca', 'secret_file') else 'ca=../certs/ca.pem&'}"
+        base_url = (
+            f"kvstore://{url.rpartition('@')[2]}?{'' if name in ('ca', 'secret_file') else 'ca=../certs/ca.pem&'}"
+        )
         yield from [
-            Case(path, found[path], None, "", {"KVSTORE_URL": f"{start}{name}={value}"})
+            Case(path, commands_by_path[path], None, "", {"KVSTORE_URL": f"{base_url}{name}={value}"})
             for path in (("kvstore", "status"), ("kvstore", "redis"), ("services", "worker"))
-            for value in (*TEXTS, "%ff", "a..b", *PLACES)
+            for value in (*STRINGS, "%ff", "a..b", *PATHS)
         ]
 
 
-def is_refused_at_once(case: Case) -> bool:
+def is_rejected_by_parser(case: Case) -> bool:
     """Return whether click rejects the value, in which case no process is needed."""
     if case.param is None or isinstance(case.param.type, (click.Path, click.File)):
         return False
@@ -179,24 +187,24 @@ def is_refused_at_once(case: Case) -> bool:
     return False
 
 
-class Run:
+class CaseProcess:
     """A forked process that runs one case."""
 
     def __init__(self, case: Case, root: Path) -> None:
-        self.case, self._asleep, self._stopped_at_s = case, 0, 0.0
+        self.case, self._idle_polls, self._stopped_at_s = case, 0, 0.0
         self._directory = Path(tempfile.mkdtemp(dir=root))
         sys.stdout.flush()
         self._pid = os.fork()
         if not self._pid:
             try:
-                self._be_the_command()
+                self._run_in_child()
             except BaseException:
                 traceback.print_exc()
             finally:
                 sys.stderr.flush()
                 os._exit(0)
 
-    def _be_the_command(self) -> None:
+    def _run_in_child(self) -> None:
         os.setsid()
         os.chdir(self._directory)
         Path("a-directory").mkdir()
@@ -220,12 +228,12 @@ class Run:
             ](arguments)
         sys.stdout.flush()
 
-    def output(self) -> str | None:
+    def poll(self) -> str | None:
         """Return the command's output, or None while it is running. Stop it if it is idle or has used its CPU time."""
-        state, *numbers = Path(f"/proc/{self._pid}/stat").read_text().rpartition(")")[2].split()
-        self._asleep += state == "S"
+        state, *fields = Path(f"/proc/{self._pid}/stat").read_text().rpartition(")")[2].split()
+        self._idle_polls += state == "S"
         if state != "Z":
-            if not self._stopped_at_s and (self._asleep > _ASLEEP_LOOKS or int(numbers[10]) > _WORK_TICKS_MAX):
+            if not self._stopped_at_s and (self._idle_polls > _IDLE_POLLS_MAX or int(fields[10]) > _CPU_TICKS_MAX):
                 self._stopped_at_s = time.monotonic()
                 os.kill(self._pid, signal.SIGTERM)
             if not self._stopped_at_s or time.monotonic() < self._stopped_at_s + PATIENCE_S:
@@ -238,19 +246,19 @@ class Run:
         return text if state == "Z" else f"{text}\nNo Traceback, but the command ignored SIGTERM"
 
 
-def failures_of(chosen: list[Case], root: Path) -> Iterator[str]:
-    running: list[Run] = []
-    while chosen or running:
-        while chosen and len(running) < _AT_ONCE:
-            running.append(Run(chosen.pop(), root))
-            if chosen and not len(chosen) % _PROGRESS_EVERY:
-                print(f"{len(chosen)} cases remaining")
-        time.sleep(_LOOK_S)
-        for run in running.copy():
-            if (output := run.output()) is not None:
-                running.remove(run)
+def find_failures(pending: list[Case], root: Path) -> Iterator[str]:
+    running: list[CaseProcess] = []
+    while pending or running:
+        while pending and len(running) < _CONCURRENCY:
+            running.append(CaseProcess(pending.pop(), root))
+            if pending and not len(pending) % _PROGRESS_EVERY:
+                print(f"{len(pending)} cases remaining")
+        time.sleep(_POLL_S)
+        for process in running.copy():
+            if (output := process.poll()) is not None:
+                running.remove(process)
                 if "Traceback" in output or "bug in kvstore" in output:
-                    yield f"FAILED {run.case}\n{output[-1000:]}"
+                    yield f"FAILED {process.case}\n{output[-1000:]}"
 
 
 def import_everything() -> None:
@@ -276,18 +284,20 @@ def main(most: int, seed: int, only: str, also: str) -> None:
         try:
             import_everything()
             url = f"kvstore://admin:{_SECRET}@{cluster.endpoints}"
-            os.environ.update(SECRETS, KVSTORE_URL=url, STAFF_PASSWORD=_SECRET, SANDBOX_PSP_URL=f"http://{_NOBODY}")
+            os.environ.update(
+                SECRETS, KVSTORE_URL=url, STAFF_PASSWORD=_SECRET, SANDBOX_PSP_URL=f"http://{_DEAD_ADDRESS}"
+            )
             os.environ["PAYMENT_PROVIDERS"] = PROVIDERS[0]
             os.chdir(root)
             for line in (f"access add other --timeout {PATIENCE_S}", "backup a-backup", "certs init"):
                 assert kvstore_command.run(line.split()) == 0
-            found = [case for case in cases(url) if re.search(only, str(case))]
-            left = [case for case in found if not is_refused_at_once(case)]
-            chosen = random.Random(seed).sample(left, min(most, len(left)))
-            chosen += [case for case in left if re.search(also, str(case))]
-            print(f"{len(found)} cases, of which {len(left)} need a process; running {len(chosen)}")
+            matching = [case for case in cases(url) if re.search(only, str(case))]
+            accepted = [case for case in matching if not is_rejected_by_parser(case)]
+            selected = random.Random(seed).sample(accepted, min(most, len(accepted)))
+            selected += [case for case in accepted if re.search(also, str(case))]
+            print(f"{len(matching)} cases, of which {len(accepted)} need a process; running {len(selected)}")
             failed = 0
-            for failure in failures_of(chosen, root):
+            for failure in find_failures(selected, root):
                 failed += 1
                 print(failure)
             assert "Traceback" not in cluster.nodes["n1"].log(), cluster.nodes["n1"].log()[-3000:]

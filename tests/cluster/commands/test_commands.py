@@ -17,7 +17,6 @@ from kvstore.client.coordination.lock import lock_prefix
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import CLI_MODULE, ROOT, Cluster, run_command, until
 
-
 Run = Callable[..., Awaitable[tuple[int, str, str]]]
 
 
@@ -120,9 +119,9 @@ async def test_leases(kv: Run) -> None:
     assert (await kv("lease", "grant", "60", "--id", "7"))[0] == 1
     assert (await kv("put", "a", "1", "--lease", "7"))[:2] == (0, "revision 1\n")
     code, out, _ = await kv("lease", "show", "7", "--keys", "-o", "json")
-    shown = json.loads(out)
-    assert (code, shown["keys"], shown["key_count"]) == (0, ["a"], 1)
-    assert 0 < shown["remaining_ms"] <= 60_000
+    lease = json.loads(out)
+    assert (code, lease["keys"], lease["key_count"]) == (0, ["a"], 1)
+    assert 0 < lease["remaining_ms"] <= 60_000
     assert (await kv("lease", "list"))[:2] == (0, "7\n")
     code, out, _ = await kv("lease", "keep-alive", "7", "--once")
     assert code == 0
@@ -135,16 +134,16 @@ async def test_leases(kv: Run) -> None:
 
 
 @pytest.mark.slow
-async def test_a_command_under_a_lock(kv: Run, tmp_path: Path) -> None:
-    show = ("sh", "-c", "echo $KVSTORE_LOCK_TOKEN; exit 7")
-    code, out, _ = await kv("lock", "job", *show)
+async def test_lock_runs_command_exclusively_and_returns_its_exit_code(kv: Run, tmp_path: Path) -> None:
+    print_token = ("sh", "-c", "echo $KVSTORE_LOCK_TOKEN; exit 7")
+    code, out, _ = await kv("lock", "job", *print_token)
     assert code == 7
-    first = int(out)
-    code, out, _ = await kv("lock", "job", "--", *show)
-    assert (code, int(out) > first) == (7, True)
+    first_token = int(out)
+    code, out, _ = await kv("lock", "job", "--", *print_token)
+    assert (code, int(out) > first_token) == (7, True)
     # Another command can acquire the lock only after the holder releases it.
     until_released = f"echo in; while [ ! -e '{tmp_path}/release' ]; do sleep 0.05; done"
-    holding = asyncio.ensure_future(kv("lock", "job", "sh", "-c", until_released))
+    holder = asyncio.ensure_future(kv("lock", "job", "sh", "-c", until_released))
     code, err = 0, ""
     while code == 0:  # poll until the holder has acquired the lock
         code, _, err = await kv("lock", "job", "--wait", "0", "true")
@@ -152,44 +151,44 @@ async def test_a_command_under_a_lock(kv: Run, tmp_path: Path) -> None:
     assert "lock_held" in err
     (tmp_path / "release").touch()
     assert (await kv("lock", "job", "true"))[0] == 0
-    assert (await holding)[:2] == (0, "in\n")
+    assert (await holder)[:2] == (0, "in\n")
     code, _, err = await kv("lock", "job", "no-such-command")
     assert code == 1
     assert "cannot run" in err
     assert (await kv("lock", "job", "sh", "-c", "kill -9 $$"))[0] == 137
 
 
-async def test_a_command_ends_when_its_lock_is_lost(kv: Run) -> None:
-    holding = asyncio.ensure_future(kv("lock", "job", "--ttl", "1", "sleep", "20"))
+async def test_command_is_stopped_when_lock_is_lost(kv: Run) -> None:
+    holder = asyncio.ensure_future(kv("lock", "job", "--ttl", "1", "sleep", "20"))
     leases: list[int] = []
     while not leases:
         leases = json.loads((await kv("lease", "list", "-o", "json"))[1])
     assert (await kv("lease", "revoke", str(leases[0])))[0] == 0
-    code, _, err = await holding
+    code, _, err = await holder
     assert code == 3
     assert "lock_lost" in err
 
 
-class Locked:
+class LockProcess:
     """A running `kvstore lock job -- sh -c SCRIPT`."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self.process = process
         self.command_pid = 0
 
-    async def running(self) -> None:
+    async def wait_for_start(self) -> None:
         """Wait for the script to print its process id."""
         assert self.process.stdout is not None
         async with asyncio.timeout(PATIENCE_S):
             self.command_pid = int(await self.process.stdout.readline())
 
-    async def end(self) -> tuple[int, bytes]:
+    async def wait_for_exit(self) -> tuple[int, bytes]:
         async with asyncio.timeout(PATIENCE_S):
-            said, _ = await self.process.communicate()
+            output, _ = await self.process.communicate()
         assert self.process.returncode is not None
-        return self.process.returncode, said
+        return self.process.returncode, output
 
-    async def is_command_gone(self) -> bool:
+    async def has_command_exited(self) -> bool:
         try:
             state = Path(f"/proc/{self.command_pid}/stat").read_text().rpartition(")")[2].split()[0]
         except FileNotFoundError:
@@ -197,93 +196,93 @@ class Locked:
         return state == "Z"
 
 
-Begin = Callable[..., Awaitable[Locked]]
+StartLock = Callable[..., Awaitable[LockProcess]]
 
 
 @pytest.fixture
-async def begin(cluster: Cluster) -> AsyncIterator[Begin]:
-    begun: list[Locked] = []
+async def start_lock(cluster: Cluster) -> AsyncIterator[StartLock]:
+    locks: list[LockProcess] = []
 
-    async def begin(script: str, under: tuple[str, ...] = ()) -> Locked:
+    async def start_lock(script: str, wrapper: tuple[str, ...] = ()) -> LockProcess:
         process = await asyncio.create_subprocess_exec(
-            *under, sys.executable, "-m", CLI_MODULE, "lock", "job", "--ttl", "2",
+            *wrapper, sys.executable, "-m", CLI_MODULE, "lock", "job", "--ttl", "2",
             "--", "sh", "-c", f"echo $$; {script}",
             cwd=ROOT, env={**os.environ, "KVSTORE_ENDPOINTS": cluster.endpoints},
             stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE,
         )  # fmt: skip
-        begun.append(Locked(process))
-        return begun[-1]
+        locks.append(LockProcess(process))
+        return locks[-1]
 
-    yield begin
-    for each in begun:
-        if each.process.returncode is None:
-            each.process.kill()
-        if each.command_pid and not await each.is_command_gone():  # left by a failed test
-            os.kill(each.command_pid, signal.SIGKILL)
-        await each.end()  # also drains stdout, which the command closes slightly later
+    yield start_lock
+    for lock in locks:
+        if lock.process.returncode is None:
+            lock.process.kill()
+        if lock.command_pid and not await lock.has_command_exited():  # left by a failed test
+            os.kill(lock.command_pid, signal.SIGKILL)
+        await lock.wait_for_exit()  # also drains stdout, which the command closes slightly later
 
 
 SIGNALS = (signal.SIGTERM, signal.SIGHUP)
 
 
-async def test_after_a_signal_the_lock_is_released_when_the_command_has_ended(begin: Begin, kv: Run) -> None:
-    for number in SIGNALS:
+async def test_signalled_lock_is_held_until_command_exits(start_lock: StartLock, kv: Run) -> None:
+    for signum in SIGNALS:
         # The script takes half a second to shut down.
-        holder = await begin("trap 'sleep 0.5; echo ended; exit 9' TERM HUP; while :; do sleep 0.05; done")
-        await holder.running()
-        look = f"kill -0 {holder.command_pid} 2>&- || echo alone"
-        waiting = asyncio.ensure_future(kv("lock", "job", "--", "sh", "-c", look))
+        holder = await start_lock("trap 'sleep 0.5; echo ended; exit 9' TERM HUP; while :; do sleep 0.05; done")
+        await holder.wait_for_start()
+        probe = f"kill -0 {holder.command_pid} 2>&- || echo alone"
+        waiter = asyncio.ensure_future(kv("lock", "job", "--", "sh", "-c", probe))
         await asyncio.sleep(0.2)
-        holder.process.send_signal(number)
-        assert await holder.end() == (9, b"ended\n")
-        assert (await waiting)[:2] == (0, "alone\n")
+        holder.process.send_signal(signum)
+        assert await holder.wait_for_exit() == (9, b"ended\n")
+        assert (await waiter)[:2] == (0, "alone\n")
 
 
-async def test_kvstore_lock_exits_with_the_code_of_its_signalled_command(begin: Begin) -> None:
-    for number in SIGNALS:
-        holder = await begin("exec sleep 30")
-        await holder.running()
-        holder.process.send_signal(number)
-        assert await holder.end() == (128 + number, b"")
-        assert await holder.is_command_gone()
+async def test_lock_exits_with_code_of_signalled_command(start_lock: StartLock) -> None:
+    for signum in SIGNALS:
+        holder = await start_lock("exec sleep 30")
+        await holder.wait_for_start()
+        holder.process.send_signal(signum)
+        assert await holder.wait_for_exit() == (128 + signum, b"")
+        assert await holder.has_command_exited()
 
 
-async def test_after_a_signal_a_waiting_command_leaves_the_queue(begin: Begin, cluster: Cluster) -> None:
-    holder = await begin("exec sleep 30")
-    await holder.running()
+async def test_signalled_waiter_leaves_queue(start_lock: StartLock, cluster: Cluster) -> None:
+    holder = await start_lock("exec sleep 30")
+    await holder.wait_for_start()
     async with cluster.client() as client:
 
-        async def in_line(count: int) -> bool:
+        async def has_queue_length(count: int) -> bool:
             return (await client.range(prefix=lock_prefix("job"), count_only=True)).count == count
 
-        for number in SIGNALS:
-            waiter = await begin("exec sleep 30")
-            await until(lambda: in_line(2), PATIENCE_S, "the waiter to join the queue")
-            waiter.process.send_signal(number)
-            assert await waiter.end() == (128 + number, b""), "the command must not run"
-            assert await in_line(1)
+        for signum in SIGNALS:
+            waiter = await start_lock("exec sleep 30")
+            await until(lambda: has_queue_length(2), PATIENCE_S, "the waiter to join the queue")
+            waiter.process.send_signal(signum)
+            assert await waiter.wait_for_exit() == (128 + signum, b""), "the command must not run"
+            assert await has_queue_length(1)
 
 
-async def test_a_command_is_killed_when_kvstore_lock_is_killed(begin: Begin) -> None:
-    holder = await begin("trap '' TERM HUP; exec sleep 30")
-    await holder.running()
+async def test_command_is_killed_when_lock_process_is_killed(start_lock: StartLock) -> None:
+    holder = await start_lock("trap '' TERM HUP; exec sleep 30")
+    await holder.wait_for_start()
     holder.process.kill()
-    await until(holder.is_command_gone, PATIENCE_S, "the command to exit")
+    await until(holder.has_command_exited, PATIENCE_S, "the command to exit")
 
 
-async def test_signals_that_nohup_ignores_stay_ignored(begin: Begin) -> None:
-    for under, ignored in (((), 0), (("nohup",), 1)):
-        holder = await begin("exec sleep 30", under)
-        await holder.running()
+async def test_sighup_stays_ignored_under_nohup(start_lock: StartLock) -> None:
+    for wrapper, ignored in (((), 0), (("nohup",), 1)):
+        holder = await start_lock("exec sleep 30", wrapper)
+        await holder.wait_for_start()
         status = Path(f"/proc/{holder.process.pid}/status").read_text()
         mask = next(line.split()[1] for line in status.splitlines() if line.startswith("SigIgn:"))
         assert int(mask, 16) >> (signal.SIGHUP - 1) & 1 == ignored
         holder.process.terminate()
-        assert await holder.end() == (128 + signal.SIGTERM, b"")
+        assert await holder.wait_for_exit() == (128 + signal.SIGTERM, b"")
 
 
 @pytest.mark.slow
-async def test_the_watch_command_prints_changes(kv: Run) -> None:
+async def test_watch_prints_changes(kv: Run) -> None:
     await kv("put", "a/1", "one")
     await kv("put", "a/1", "two")
     await kv("del", "a/1")
@@ -315,7 +314,7 @@ async def test_the_watch_command_prints_changes(kv: Run) -> None:
 
 
 @pytest.mark.slow
-async def test_without_a_majority_status_and_health_fail(tmp_path: Path) -> None:
+async def test_status_and_health_fail_without_quorum(tmp_path: Path) -> None:
     async with Cluster(tmp_path, nodes=3) as cluster:
 
         async def run(*arguments: str) -> tuple[int, str, str]:

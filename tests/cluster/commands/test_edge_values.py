@@ -16,35 +16,42 @@ from tests.support.fakes.server import FakeCluster
 from tests.support.rig.cluster import ROOT
 
 # Cases that once caused a traceback.
-KNOWN = r"--election-ms '60000'|import source 'a\.\.b|psp --data-dir '~|redis .*&key=0'"
+REGRESSIONS = r"--election-ms '60000'|import source 'a\.\.b|psp --data-dir '~|redis .*&key=0'"
 NUMBERS = (0, -1, 1e-320, 1e308, float("nan"), float("inf"), 2**63, 2**64, 10**400, True, None, "1", b"1")
-TEXTS = ("", " ", "\0", "\udcff", "\ud800", "é\n", "x" * 70_000, "a..b", ".", "a-file", "a-file/below", None, 1, b"a")
+STRINGS = ("", " ", "\0", "\udcff", "\ud800", "é\n", "x" * 70_000, "a..b", ".", "a-file", "a-file/below", None, 1, b"a")
 
 
 @pytest.mark.slow
-def test_a_slice_of_all_options() -> None:
+def test_sampled_edge_values_cause_no_traceback() -> None:
     """Parse every value, but run only a sample of the accepted ones. `make verify` runs them all."""
-    command = [sys.executable, "-m", "tests.cluster.commands.edge_values", "--most", "50", "--also", KNOWN]
-    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, errors="replace")
-    assert ended.returncode == 0, ended.stdout + ended.stderr
+    command = [sys.executable, "-m", "tests.cluster.commands.edge_values", "--most", "50", "--also", REGRESSIONS]
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, errors="replace")
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 @pytest.mark.idle_clock
 @pytest.mark.parametrize(
-    ("make", "name"),
-    [(make, name) for make in (kvstore.connect, kvstore.open_embedded) for name in inspect.signature(make).parameters],
+    ("factory", "name"),
+    [
+        (factory, name)
+        for factory in (kvstore.connect, kvstore.open_embedded)
+        for name in inspect.signature(factory).parameters
+    ],
 )
-async def test_an_argument_works_or_is_refused(
-    make: Callable[..., kvstore.Client], name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+async def test_client_argument_works_or_is_rejected(
+    factory: Callable[..., kvstore.Client], name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "a-file").write_bytes(b"\xff")
     monkeypatch.chdir(tmp_path)
-    first, *_ = parameters = inspect.signature(make).parameters
+    first, *_ = parameters = inspect.signature(factory).parameters
     async with FakeCluster(1) as cluster:
-        for value in NUMBERS if isinstance(parameters[name].default, (int, float)) else TEXTS:
-            arguments: dict[str, Any] = {first: cluster.endpoints if make is kvstore.connect else "data", name: value}
+        for value in NUMBERS if isinstance(parameters[name].default, (int, float)) else STRINGS:
+            arguments: dict[str, Any] = {
+                first: cluster.endpoints if factory is kvstore.connect else "data",
+                name: value,
+            }
             try:
-                client = make(**arguments)
+                client = factory(**arguments)
             except (ValueError, TypeError, kvstore.KvError):
                 continue
             try:

@@ -31,15 +31,15 @@ def shell(
 ) -> subprocess.CompletedProcess[str]:
     command = f'kvstore() {{ "{sys.executable}" -m kvstore.cli.main "$@"; }}; set -o pipefail; {line}'
     environment = {**os.environ, "KVSTORE_URL": endpoints, "PYTHONPATH": str(ROOT)}
-    ended = subprocess.run(
+    result = subprocess.run(
         ["bash", "-c", command], cwd=directory, env=environment, stdout=stdout, stderr=subprocess.PIPE, text=True
     )
-    assert "Traceback" not in ended.stderr
-    return ended
+    assert "Traceback" not in result.stderr
+    return result
 
 
 @pytest.fixture
-def unread() -> Iterator[int]:
+def broken_pipe() -> Iterator[int]:
     """Yield the write end of a pipe whose read end is closed."""
     reader, writer = os.pipe()
     os.close(reader)
@@ -48,33 +48,35 @@ def unread() -> Iterator[int]:
 
 
 @pytest.mark.parametrize("is_encrypted", [False, True])
-def test_a_backup_goes_through_a_pipe(endpoints: str, tmp_path: Path, is_encrypted: bool) -> None:
+def test_backup_can_be_piped_to_restore(endpoints: str, tmp_path: Path, is_encrypted: bool) -> None:
     with kvstore.connect_sync(endpoints, timeout_s=PATIENCE_S) as kv:
         kv.put(b"large", value := os.urandom(300_000))
     identity = pyrage.x25519.Identity.generate()
     (tmp_path / "key").touch(0o600)
     (tmp_path / "key").write_text(str(identity))
-    write, read = (
+    backup_args, restore_args = (
         ("--write-key $(kvstore backup --print-write-key key)", "--identity key") if is_encrypted else ("", "")
     )
-    line = f"kvstore backup - {write} --timeout 120 | gzip | gunzip | kvstore restore - --data-dir d {read}"
-    ended = shell(line, endpoints, tmp_path)
-    assert ended.returncode == 0, ended.stderr
+    line = (
+        f"kvstore backup - {backup_args} --timeout 120 | gzip | gunzip | kvstore restore - --data-dir d {restore_args}"
+    )
+    result = shell(line, endpoints, tmp_path)
+    assert result.returncode == 0, result.stderr
     assert sorted(os.listdir(tmp_path)) == ["d", "key"]
     with kvstore.open_embedded_sync(tmp_path / "d", timeout_s=PATIENCE_S) as kv:
         assert [record.value for record in kv.range(b"large").records] == [value]
 
 
-def test_a_backup_that_nobody_has_got_fails(endpoints: str, tmp_path: Path, unread: int) -> None:
-    for ended in (
-        shell("kvstore backup - --timeout 120", endpoints, tmp_path, unread),
+def test_backup_to_unwritable_stdout_fails(endpoints: str, tmp_path: Path, broken_pipe: int) -> None:
+    for result in (
+        shell("kvstore backup - --timeout 120", endpoints, tmp_path, broken_pipe),
         shell("kvstore backup - --timeout 120 > /dev/full", endpoints, tmp_path),
     ):
-        assert (ended.returncode, "cannot write standard output" in ended.stderr) == (1, True)
+        assert (result.returncode, "cannot write standard output" in result.stderr) == (1, True)
 
 
 @pytest.mark.parametrize(("line", "code"), [("backup -", 1), ("get large", 7)])
-def test_output_that_is_written_in_part_is_a_failure(endpoints: str, tmp_path: Path, line: str, code: int) -> None:
+def test_partial_output_is_a_failure(endpoints: str, tmp_path: Path, line: str, code: int) -> None:
     """With PYTHONUNBUFFERED, which many containers set, Python silently drops the remainder of a short write."""
     with kvstore.connect_sync(endpoints, timeout_s=PATIENCE_S) as kv:
         kv.put(b"large", os.urandom(300_000))
@@ -85,7 +87,7 @@ def test_output_that_is_written_in_part_is_a_failure(endpoints: str, tmp_path: P
 
 
 @pytest.mark.parametrize("output", ["> /dev/full", ">&-"])
-def test_a_change_whose_output_is_lost_is_not_reported_as_refused(endpoints: str, tmp_path: Path, output: str) -> None:
+def test_write_with_lost_output_is_not_reported_as_rejected(endpoints: str, tmp_path: Path, output: str) -> None:
     assert shell(f"kvstore add {tmp_path} 1 --timeout 120 {output}", endpoints, tmp_path).returncode == 7
     with kvstore.connect_sync(endpoints, timeout_s=PATIENCE_S) as kv:
         assert kv.add(bytes(tmp_path), 0).value == 1
@@ -94,12 +96,12 @@ def test_a_change_whose_output_is_lost_is_not_reported_as_refused(endpoints: str
 @pytest.mark.parametrize(
     ("line", "code"), [("get nothing -o json", 6), ("access add anybody --admin; kvstore access add ops", 7)]
 )
-def test_a_reader_that_has_left_hides_no_failure(
-    endpoints: str, tmp_path: Path, unread: int, line: str, code: int
+def test_broken_pipe_does_not_hide_failure(
+    endpoints: str, tmp_path: Path, broken_pipe: int, line: str, code: int
 ) -> None:
-    assert shell(f"kvstore {line} --timeout 120", endpoints, tmp_path, unread).returncode == code
+    assert shell(f"kvstore {line} --timeout 120", endpoints, tmp_path, broken_pipe).returncode == code
 
 
-def test_a_dash_is_not_taken_for_the_name_of_a_file(capsys: pytest.CaptureFixture[str]) -> None:
+def test_dash_is_rejected_as_data_directory(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["dev", "--data-dir", "-"]) == 2
     assert "write ./-" in capsys.readouterr().err

@@ -22,10 +22,10 @@ from tests.support.rig.cluster import Cluster, run_command, until
 
 SMALL_LOG = "tests.cluster.programs.small_limits"
 KEY, VALUE = b"record 0 5", b"value of record 0 5."  # stored in a block that is not read at startup
-REFUSED_TO_START = 5
+EXIT_STARTUP_ERROR = 5
 
 
-def value_of(key: bytes) -> bytes:
+def value_for(key: bytes) -> bytes:
     return VALUE if key == KEY else (b"value of %s." % key).ljust(1000)
 
 
@@ -34,7 +34,7 @@ async def fill(cluster: Cluster) -> None:
     async with cluster.client() as client:
         for batch in range(4):
             keys = [b"record %d %d" % (batch, number) for number in range(160)]
-            await client.txn(success=[kvstore.Put(key, value_of(key)) for key in keys])
+            await client.txn(success=[kvstore.Put(key, value_for(key)) for key in keys])
         await asyncio.gather(*(client.put(b"more %d" % number, b"") for number in range(300)))  # causes a flush
     await cluster.converged()
 
@@ -44,12 +44,12 @@ async def fill(cluster: Cluster) -> None:
     await until(is_compacted, PATIENCE_S, "all nodes to flush and delete their first log segment")
 
 
-def state_of(cluster: Cluster, name: str) -> Path:
+def state_dir(cluster: Cluster, name: str) -> Path:
     directory = cluster.nodes[name].data_dir / "state"
     return directory / (directory / "CURRENT").read_text().split()[0]
 
 
-def flip(cluster: Cluster, name: str, value: bytes = VALUE, pattern: str = "state/state-*/*.sst") -> None:
+def flip_bit(cluster: Cluster, name: str, value: bytes = VALUE, pattern: str = "state/state-*/*.sst") -> None:
     """Flip one bit of `value` in the first matching file that contains it."""
     for path in cluster.nodes[name].data_dir.glob(pattern):
         if (offset := path.read_bytes().find(value)) >= 0:
@@ -59,11 +59,11 @@ def flip(cluster: Cluster, name: str, value: bytes = VALUE, pattern: str = "stat
     raise AssertionError("no file contains the value")
 
 
-def contents(directory: Path) -> dict[Path, bytes]:
+def read_files(directory: Path) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
 
-async def alarm(cluster: Cluster, name: str, expected: str) -> None:
+async def wait_for_alarm(cluster: Cluster, name: str, expected: str) -> None:
     async def is_raised() -> bool:
         status = await cluster.status(name)
         return status is not None and expected in status.alarms
@@ -71,69 +71,69 @@ async def alarm(cluster: Cluster, name: str, expected: str) -> None:
     await until(is_raised, PATIENCE_S, f"{name} to raise the alarm {expected}")
 
 
-async def lead_with_a_cold_cache(cluster: Cluster, name: str) -> None:
+async def make_leader_with_cold_cache(cluster: Cluster, name: str) -> None:
     cluster.stop(name)
     cluster.start(name)
     await cluster.leader()
 
-    async def leads() -> bool:  # the leader rejects the transfer until it has heard from the node
+    async def try_transfer() -> bool:  # the leader rejects the transfer until it has heard from the node
         return (await run_command("transfer-leader", name, "--endpoints", cluster.endpoints))[0] == 0
 
-    await until(leads, PATIENCE_S, f"{name} to become the leader")
+    await until(try_transfer, PATIENCE_S, f"{name} to become the leader")
 
 
-async def test_a_read_finds_a_flipped_bit_and_the_leader_repairs_itself(tmp_path: Path) -> None:
+async def test_leader_repairs_itself_when_read_finds_flipped_bit(tmp_path: Path) -> None:
     async with Cluster(tmp_path, main=SMALL_LOG) as cluster:
         await fill(cluster)
-        await lead_with_a_cold_cache(cluster, "n1")
+        await make_leader_with_cold_cache(cluster, "n1")
         before = await cluster.status("n1")
-        flip(cluster, "n1")
+        flip_bit(cluster, "n1")
         async with kvstore.connect(cluster.nodes["n1"].client_address, timeout_s=PATIENCE_S) as client:
             await client.status()  # discover the other members
             assert (await client.get(KEY)).value == VALUE
         await asyncio.to_thread(cluster.nodes["n1"].wait_for_log, "the node has recovered")
-        await alarm(cluster, "n1", "state_damaged:n1")
+        await wait_for_alarm(cluster, "n1", "state_damaged:n1")
         await cluster.converged()
         assert (await cluster.status("n1")).node_id == before.node_id
 
         code, output, _ = await run_command("health", "--endpoints", cluster.endpoints)
         assert (code, "alarm state_damaged:n1" in output) == (0, True)
-        kept = cluster.nodes["n1"].data_dir / "state/damaged-1"
-        assert "checksum mismatch" in (kept / "DAMAGED").read_text()
-        assert list(kept.glob("state-*/*.sst"))
-        shutil.rmtree(kept)
+        quarantine = cluster.nodes["n1"].data_dir / "state/damaged-1"
+        assert "checksum mismatch" in (quarantine / "DAMAGED").read_text()
+        assert list(quarantine.glob("state-*/*.sst"))
+        shutil.rmtree(quarantine)
         assert "state_damaged:n1" not in (await cluster.status("n1")).alarms
 
 
-async def test_a_snapshot_does_not_spread_a_flipped_bit(tmp_path: Path) -> None:
+async def test_snapshot_does_not_spread_flipped_bit(tmp_path: Path) -> None:
     async with Cluster(tmp_path, main=SMALL_LOG) as cluster:
         await fill(cluster)
         leader = await cluster.leader()
-        flip(cluster, leader)
+        flip_bit(cluster, leader)
         cluster.join("n4")
-        await alarm(cluster, leader, f"state_damaged:{leader}")
+        await wait_for_alarm(cluster, leader, f"state_damaged:{leader}")
         await cluster.converged()
         assert [name for name, node in cluster.nodes.items() if node.has_logged("is damaged")] == [leader]
         assert all(node.running for node in cluster.nodes.values())
 
 
-async def test_two_of_three_nodes_are_repaired_at_their_start_without_a_leader(tmp_path: Path) -> None:
+async def test_two_of_three_nodes_are_repaired_at_startup_without_leader(tmp_path: Path) -> None:
     async with Cluster(tmp_path, main=SMALL_LOG) as cluster:
         await fill(cluster)
         for name in ("n1", "n2"):
             cluster.kill(name)
         cluster.initialised.update(cluster.nodes)  # restart without --peers
-        next(state_of(cluster, "n1").glob("*.sst")).unlink()
+        next(state_dir(cluster, "n1").glob("*.sst")).unlink()
         shutil.rmtree(cluster.nodes["n2"].data_dir / "state")
         for name in ("n1", "n2"):
             cluster.start(name)
         for name in ("n1", "n2"):
-            await alarm(cluster, name, f"state_damaged:{name}")
+            await wait_for_alarm(cluster, name, f"state_damaged:{name}")
         await cluster.leader()
         await cluster.converged()
 
 
-async def test_a_node_is_repaired_by_voters_that_joined_while_it_was_down(tmp_path: Path) -> None:
+async def test_node_is_repaired_by_voter_that_joined_while_it_was_down(tmp_path: Path) -> None:
     async with Cluster(tmp_path, main=SMALL_LOG) as cluster, cluster.client() as client:
         await fill(cluster)
         cluster.stop("n3")
@@ -146,12 +146,12 @@ async def test_a_node_is_repaired_by_voters_that_joined_while_it_was_down(tmp_pa
         await cluster.converged()
         for name in ("n1", "n2"):
             cluster.kill(name)
-        next(state_of(cluster, "n3").glob("*.sst")).unlink()
+        next(state_dir(cluster, "n3").glob("*.sst")).unlink()
         cluster.start("n3")
         await asyncio.to_thread(cluster.nodes["n3"].wait_for_log, "the state is repaired")
 
 
-async def test_revoked_certificates_are_refused_during_and_after_a_repair(tmp_path: Path) -> None:
+async def test_revoked_certificate_is_rejected_during_and_after_repair(tmp_path: Path) -> None:
     (tmp_path / "certs").mkdir()
     pki = Pki(tmp_path / "certs")
     pki.write("thief", issue(pki.authority, "thief", None))
@@ -159,19 +159,19 @@ async def test_revoked_certificates_are_refused_during_and_after_a_repair(tmp_pa
     async with Cluster(tmp_path, main=SMALL_LOG, arguments=arguments, certificates=pki.files("shop")) as cluster:
         node = cluster.nodes["n3"]
 
-        async def refuses_the_thief() -> None:
+        async def assert_thief_is_rejected() -> None:
             files = pki.files("thief")
             async with kvstore.connect(node.client_address, ca=files.ca, certificate=files.certificate) as thief:
-                with pytest.raises(kvstore.KvError) as refusal:
+                with pytest.raises(kvstore.KvError) as caught:
                     await thief.status()
-            assert refusal.value.code == "certificate_revoked"
+            assert caught.value.code == "certificate_revoked"
 
         await fill(cluster)
         cluster.stop("n3")
         cluster.arguments += ("--scrub-interval", "1")
         cluster.start("n3")
         await cluster.converged()
-        flip(cluster, "n3")
+        flip_bit(cluster, "n3")
         async with cluster.client() as client:
 
             async def is_repairing() -> bool:
@@ -184,125 +184,125 @@ async def test_revoked_certificates_are_refused_during_and_after_a_repair(tmp_pa
         cluster.resume("n3")
         await asyncio.to_thread(node.wait_for_log, "the node has recovered")
         await cluster.converged()
-        await refuses_the_thief()
+        await assert_thief_is_rejected()
 
         cluster.kill_all()
-        shutil.rmtree(state_of(cluster, "n3"))
+        shutil.rmtree(state_dir(cluster, "n3"))
         cluster.start("n3")
         await asyncio.to_thread(node.wait_for_log, "repairing")
-        await refuses_the_thief()
+        await assert_thief_is_rejected()
 
 
-async def test_a_scrub_finds_latent_damage_and_repairs_stop_when_it_recurs(tmp_path: Path) -> None:
+async def test_scrub_repairs_latent_damage_until_it_recurs_too_often(tmp_path: Path) -> None:
     async with Cluster(tmp_path, main=SMALL_LOG, arguments=("--scrub-interval", "1")) as cluster:
         await fill(cluster)
         node = cluster.nodes["n3"]
         for repairs in (1, 2):
-            flip(cluster, "n3")
+            flip_bit(cluster, "n3")
             await asyncio.to_thread(node.wait_for_log, "the node has recovered", repairs)
-        flip(cluster, "n3")
+        flip_bit(cluster, "n3")
         await asyncio.to_thread(node.wait_for_log, "the damage recurs after 2 repairs")
-        await alarm(cluster, "n3", "state_damaged:n3")
-        assert not any("replicas differ" in one.log() for one in cluster.nodes.values())
+        await wait_for_alarm(cluster, "n3", "state_damaged:n3")
+        assert not any("replicas differ" in replica.log() for replica in cluster.nodes.values())
 
 
-async def test_replicas_that_merely_differ_raise_an_alarm_and_are_left_alone(tmp_path: Path) -> None:
+async def test_diverged_replicas_raise_alarm_but_are_not_repaired(tmp_path: Path) -> None:
     async with Cluster(tmp_path, main=SMALL_LOG, arguments=("--scrub-interval", "1")) as cluster:
         await fill(cluster)
         cluster.stop("n3")
-        with closing(RocksStorage(str(state_of(cluster, "n3")))) as storage:
+        with closing(RocksStorage(str(state_dir(cluster, "n3")))) as storage:
             batch = storage.batch()
             batch.put(layout.CURRENT + KEY, storage.get(layout.CURRENT + KEY).replace(VALUE, VALUE.upper()))
             storage.write(batch)
             storage.flush()
         cluster.start("n3")
         for name in cluster.nodes:
-            await alarm(cluster, name, "replicas_differ")
+            await wait_for_alarm(cluster, name, "replicas_differ")
         _, output, _ = await run_command("health", "--endpoints", cluster.endpoints, "--output", "json")
         assert json.loads(output)["alarms"] == ["replicas_differ"]
         assert not any(node.has_logged("repairing") for node in cluster.nodes.values())
 
 
-async def test_a_refused_start_leaves_every_file_unchanged(tmp_path: Path) -> None:
+async def test_failed_startup_leaves_files_unchanged(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1, main=SMALL_LOG) as cluster:
         await fill(cluster)
         node = cluster.nodes["n1"]
         cluster.stop("n1")
-        (manifest,) = state_of(cluster, "n1").glob("MANIFEST-*")
+        (manifest,) = state_dir(cluster, "n1").glob("MANIFEST-*")
         intact, offset = manifest.read_bytes(), 0
         # Skip to the first record that is long enough to list a table.
         while (length := int.from_bytes(intact[offset + 4 : offset + 6], "little")) < 60:
             offset += 7 + length
         for damaged in (intact[:offset], intact[: offset + 5] + b"\x40" + intact[offset + 6 :]):
             manifest.write_bytes(damaged)
-            before = contents(node.data_dir)
+            before = read_files(node.data_dir)
             cluster.start("n1")
-            assert await asyncio.to_thread(node.reap) == REFUSED_TO_START
-            assert contents(node.data_dir) == before
+            assert await asyncio.to_thread(node.reap) == EXIT_STARTUP_ERROR
+            assert read_files(node.data_dir) == before
         assert f"restore a backup. First preserve the damaged directory with `mv {node.data_dir} " in node.log()
 
 
-async def test_a_node_that_cannot_know_its_peers_does_not_claim_to_have_the_only_copy(tmp_path: Path) -> None:
+async def test_node_with_unknown_peers_does_not_assume_it_has_the_only_copy(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 2, main=SMALL_LOG) as cluster:
         await fill(cluster)
         node = cluster.nodes["n1"]
         cluster.kill("n1")
         cluster.initialised.add("n1")
         (node.data_dir / "MEMBERS").write_bytes(b"damaged")
-        (state_of(cluster, "n1") / "CURRENT").write_bytes(b"damaged")
+        (state_dir(cluster, "n1") / "CURRENT").write_bytes(b"damaged")
         cluster.start("n1")
-        assert await asyncio.to_thread(node.reap) == REFUSED_TO_START
+        assert await asyncio.to_thread(node.reap) == EXIT_STARTUP_ERROR
         assert "Use a backup only if no node is intact" in node.log()
         assert "restore a backup" not in node.log()
 
 
-async def test_three_nodes_with_different_damaged_records_serve_all_records(tmp_path: Path) -> None:
+async def test_all_records_are_served_when_each_node_has_different_damage(tmp_path: Path) -> None:
     keys = {"n1": b"record 0 50", "n2": b"record 1 50", "n3": b"record 2 50"}
     async with Cluster(tmp_path, main=SMALL_LOG) as cluster:
         await fill(cluster)
         cluster.kill_all()
         cluster.arguments += ("--scrub-interval", "1")
         for name, key in keys.items():
-            flip(cluster, name, value_of(key))
+            flip_bit(cluster, name, value_for(key))
             cluster.start(name)
         for name in keys:
-            await alarm(cluster, name, f"state_damaged:{name}")
+            await wait_for_alarm(cluster, name, f"state_damaged:{name}")
         async with cluster.client() as client:
             with pytest.raises(kvstore.KvError, match=r"storage_failed|export_ended"):
                 await client.backup(tmp_path / "backup")
             await client.put(b"new", b"")
             for key in keys.values():
-                assert (await client.get(key)).value == value_of(key)
-                assert (await client.get(key, level="local")).value == value_of(key)
+                assert (await client.get(key)).value == value_for(key)
+                assert (await client.get(key, level="local")).value == value_for(key)
         assert not list(tmp_path.rglob("damaged-*"))
 
 
-async def test_a_single_node_serves_with_a_lasting_alarm_if_a_deleted_record_is_damaged(tmp_path: Path) -> None:
+async def test_single_node_with_damaged_deleted_record_serves_with_alarm(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1, main=SMALL_LOG) as cluster, cluster.client() as client:
         await fill(cluster)
         await client.txn(success=[kvstore.Delete(b"record 0 %d" % number) for number in range(160)])
         cluster.stop("n1")
-        flip(cluster, "n1")
+        flip_bit(cluster, "n1")
         for interval in ("1", "0"):
             cluster.arguments = ("--scrub-interval", interval)
             cluster.start("n1")
-            await alarm(cluster, "n1", "state_damaged:n1")
+            await wait_for_alarm(cluster, "n1", "state_damaged:n1")
             for _ in range(10):  # enough flushes for a compaction, which would read the damaged block
                 await asyncio.gather(*(client.put(b"more %d" % number, b"") for number in range(160)))
-            assert (await client.get(b"record 2 50")).value == value_of(b"record 2 50")
+            assert (await client.get(b"record 2 50")).value == value_for(b"record 2 50")
             assert cluster.stop("n1") == 0
 
 
-async def test_a_damaged_first_record_fails_only_the_requests_that_name_it(tmp_path: Path) -> None:
+async def test_damaged_first_record_fails_only_requests_for_it(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1, main=SMALL_LOG) as cluster, cluster.client(timeout_s=PATIENCE_S) as client:
-        await client.txn(success=[kvstore.Put(b"a%d" % number, value_of(b"a%d" % number)) for number in range(9)])
+        await client.txn(success=[kvstore.Put(b"a%d" % number, value_for(b"a%d" % number)) for number in range(9)])
         await fill(cluster)
         cluster.stop("n1")
-        flip(cluster, "n1", value_of(b"a0"))
+        flip_bit(cluster, "n1", value_for(b"a0"))
         assert "checksum mismatch" in (await run_command("inspect", str(cluster.nodes["n1"].data_dir)))[1]
         cluster.arguments = ("--scrub-interval", "1")
         cluster.start("n1")
-        await alarm(cluster, "n1", "state_damaged:n1")
+        await wait_for_alarm(cluster, "n1", "state_damaged:n1")
         with pytest.raises(kvstore.Unavailable, match=r"^this node cannot read"):
             await client.get(b"a0")
         with pytest.raises((kvstore.Unavailable, kvstore.OutcomeUnknown)):
@@ -311,25 +311,25 @@ async def test_a_damaged_first_record_fails_only_the_requests_that_name_it(tmp_p
 
 
 @pytest.mark.parametrize("found_by", ["start", "scrub"])
-async def test_all_nodes_restart_despite_a_damaged_applied_log_entry_on_each(tmp_path: Path, found_by: str) -> None:
+async def test_cluster_restarts_with_damaged_applied_entry_in_every_log(tmp_path: Path, found_by: str) -> None:
     arguments = ("--scrub-interval", "1" if found_by == "scrub" else "0")
     async with Cluster(tmp_path, main=SMALL_LOG, arguments=arguments) as cluster, cluster.client() as client:
         for name in (*cluster.nodes, "last"):
-            await client.put(name.encode(), value_of(name.encode()))
+            await client.put(name.encode(), value_for(name.encode()))
         await cluster.converged()
         for name in cluster.nodes:
-            flip(cluster, name, value_of(name.encode()), "wal/*.wal")
+            flip_bit(cluster, name, value_for(name.encode()), "wal/*.wal")
         for name in cluster.nodes if found_by == "scrub" else ():
-            await alarm(cluster, name, f"state_damaged:{name}")
+            await wait_for_alarm(cluster, name, f"state_damaged:{name}")
         for action in (cluster.stop, cluster.start):
             for name in cluster.nodes:
                 action(name)
         for name in cluster.nodes:
-            await alarm(cluster, name, f"state_damaged:{name}")
-            assert (await client.get(name.encode())).value == value_of(name.encode())
+            await wait_for_alarm(cluster, name, f"state_damaged:{name}")
+            assert (await client.get(name.encode())).value == value_for(name.encode())
 
 
-async def test_a_truncated_log_is_refused_so_that_no_acknowledged_write_is_lost(tmp_path: Path) -> None:
+async def test_node_with_truncated_log_fails_to_start_and_no_write_is_lost(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         leader = await cluster.leader()
         second, third = sorted(cluster.nodes.keys() - {leader})
@@ -344,7 +344,7 @@ async def test_a_truncated_log_is_refused_so_that_no_acknowledged_write_is_lost(
         cluster.pause(leader)
         for name in (second, third):
             cluster.start(name)
-        assert await asyncio.to_thread(cluster.nodes[second].reap) == REFUSED_TO_START
+        assert await asyncio.to_thread(cluster.nodes[second].reap) == EXIT_STARTUP_ERROR
         assert "wal_damaged" in cluster.nodes[second].log()
         cluster.resume(leader)
         async with cluster.client() as client:
@@ -352,13 +352,13 @@ async def test_a_truncated_log_is_refused_so_that_no_acknowledged_write_is_lost(
 
 
 @pytest.mark.parametrize("can_open", [False, True])
-async def test_a_node_that_waits_for_its_repair_says_so_and_can_be_stopped(tmp_path: Path, can_open: bool) -> None:
+async def test_node_awaiting_repair_reports_it_and_stops_cleanly(tmp_path: Path, can_open: bool) -> None:
     async with Cluster(tmp_path, 2, main=SMALL_LOG) as cluster:
         await fill(cluster)
         node = cluster.nodes["n1"]
         cluster.stop("n1")
         cluster.kill("n2")
-        flip(cluster, "n1") if can_open else next(state_of(cluster, "n1").glob("*.sst")).unlink()
+        flip_bit(cluster, "n1") if can_open else next(state_dir(cluster, "n1").glob("*.sst")).unlink()
         cluster.start("n1")
         await asyncio.to_thread(node.wait_for_port, int(node.client_address.rpartition(":")[2]))
         async with kvstore.connect(node.client_address, timeout_s=1.0) as client:

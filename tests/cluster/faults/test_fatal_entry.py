@@ -11,11 +11,11 @@ from kvstore import KvError
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, run_command, until
 
-WITH_A_BUG = "tests.cluster.programs.fatal_main"
+BUGGY_MAIN = "tests.cluster.programs.fatal_main"
 
 
-async def test_a_cluster_goes_on_without_its_fatal_entry(tmp_path: Path) -> None:
-    async with Cluster(tmp_path, 1, main=WITH_A_BUG) as cluster:
+async def test_cluster_recovers_after_skipping_fatal_entry(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, 1, main=BUGGY_MAIN) as cluster:
         node = cluster.nodes["n1"]
         async with cluster.client() as kv:
             await kv.put(b"before", b"1")
@@ -26,13 +26,13 @@ async def test_a_cluster_goes_on_without_its_fatal_entry(tmp_path: Path) -> None
         assert node.reap() == -signal.SIGKILL, "the node should crash again on restart"
 
         recover = ("recover", str(node.data_dir), "--name", "n1", "--yes")
-        code, _, told = await run_command(*recover, "--replay", main=WITH_A_BUG)
+        code, _, err = await run_command(*recover, "--replay", main=BUGGY_MAIN)
         assert code == -signal.SIGKILL
-        index = told.split()[-1]
-        code, _, told = await run_command(*recover, "--skip-entry", "999", main=WITH_A_BUG)
-        assert (code, "no entry 999" in told) == (1, True)
-        code, _, told = await run_command(*recover, "--skip-entry", index, main=WITH_A_BUG)
-        assert (code, f"skipping entry {index}" in told) == (0, True)
+        index = err.split()[-1]
+        code, _, err = await run_command(*recover, "--skip-entry", "999", main=BUGGY_MAIN)
+        assert (code, "no entry 999" in err) == (1, True)
+        code, _, err = await run_command(*recover, "--skip-entry", index, main=BUGGY_MAIN)
+        assert (code, f"skipping entry {index}" in err) == (0, True)
 
         cluster.initialised.add("n1")
         cluster.start("n1")

@@ -16,11 +16,11 @@ from tests.cluster.programs.hanging_disk import IN_A_THREAD, MAIN, Disk
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, run_command, until
 
-UNAVAILABLE = 3
+EXIT_UNAVAILABLE = 3
 
 
 @asynccontextmanager
-async def writing(client: Client) -> AsyncIterator[None]:
+async def background_writes(client: Client) -> AsyncIterator[None]:
     async def write() -> None:
         for number in itertools.count():
             with suppress(KvError):  # expected while there is no quorum
@@ -40,8 +40,8 @@ async def health(cluster: Cluster, timeout_s: float = PATIENCE_S) -> tuple[int, 
     return code, output
 
 
-async def test_health_names_a_leader_whose_disk_hangs_and_another_node_commits(tmp_path: Path) -> None:
-    async with Cluster(tmp_path, main=MAIN) as cluster, cluster.client() as client, writing(client):
+async def test_leader_with_hung_disk_is_replaced_and_reported_by_health(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, main=MAIN) as cluster, cluster.client() as client, background_writes(client):
         leader = await cluster.leader()
         disk = Disk(cluster.nodes[leader].data_dir)
         await disk.hang(IN_A_THREAD)
@@ -55,12 +55,12 @@ async def test_health_names_a_leader_whose_disk_hangs_and_another_node_commits(t
 
 @pytest.mark.slow
 async def test_health_fails_if_all_nodes_respond_but_no_write_commits(tmp_path: Path) -> None:
-    async with Cluster(tmp_path, main=MAIN) as cluster, cluster.client() as client, writing(client):
+    async with Cluster(tmp_path, main=MAIN) as cluster, cluster.client() as client, background_writes(client):
         leader = await cluster.leader()
         disks = [Disk(node.data_dir) for name, node in cluster.nodes.items() if name != leader]
         await asyncio.gather(*(disk.hang(IN_A_THREAD) for disk in disks))
         code, output = await health(cluster, timeout_s=2)
-        assert (code, output.startswith("not healthy: cannot commit a write")) == (UNAVAILABLE, True), output
+        assert (code, output.startswith("not healthy: cannot commit a write")) == (EXIT_UNAVAILABLE, True), output
         for disk in disks:
             disk.recover()
         assert (await health(cluster))[0] == 0

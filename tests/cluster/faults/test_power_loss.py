@@ -26,7 +26,7 @@ import kvstore
 from kvstore.protocol.model import Member
 from kvstore.raft.membership.bootstrap import bootstrap_hash
 from kvstore.server.node import ServerOptions
-from tests.cluster.histories import Ledger, everything, write
+from tests.cluster.histories import Ledger, random_write, read_all
 from tests.cluster.programs.power_loss_node import Disk, Report, StartEmbedded, StartNode, kill_together, start_process
 from tests.support.length import length
 from tests.support.patience import PATIENCE_S
@@ -39,10 +39,10 @@ CLIENTS = 3
 WRITERS_PER_CLIENT = 4
 # Each round lasts for this many acknowledgements, plus a random delay.
 ACKNOWLEDGED_MIN = 30
-ON_MAX_S = 0.25
+POWER_OFF_DELAY_MAX_S = 0.25
 # Each node gets one of these latencies per round. The second makes an interrupted sync likely. The last two are slow
 # enough that the node syncs in a thread, so its peers may commit and flush entries that are not yet on its disk.
-SYNCS_S = (0.0, 0.002, 0.008, 0.040)
+SYNC_LATENCIES_S = (0.0, 0.002, 0.008, 0.040)
 # By cluster size. Larger clusters need a longer timeout, so that heartbeats arrive in time on a busy machine.
 ELECTION_MS = {1: 80, 2: 200, 3: 200}
 # Longer than recovery takes on a busy machine, so that nearly every write is retried until it is acknowledged, but
@@ -50,26 +50,30 @@ ELECTION_MS = {1: 80, 2: 200, 3: 200}
 TIMEOUT_S = 30.0
 
 
-class Lost(Exception):
+class DurabilityError(Exception):
     """Raised when the data contradicts the acknowledgements."""
 
 
-LOSSES = "was acknowledged"  # part of every lost-write message from `Ledger.find_violations`
+LOST_WRITE_PATTERN = "was acknowledged"  # part of every lost-write message from `Ledger.find_violations`
 
 
-def check(number: int, wrong: list[str]) -> None:
-    if wrong:
-        raise Lost(f"round {number}: {len(wrong)} violations, starting with:\n" + "\n".join(wrong[:10]))
+def raise_on_violations(round_number: int, violations: list[str]) -> None:
+    if violations:
+        raise DurabilityError(
+            f"round {round_number}: {len(violations)} violations, starting with:\n" + "\n".join(violations[:10])
+        )
 
 
 # --- clusters ---------------------------------------------------------------------------------------------------------
 
 
-def options_of(path: Path, nodes: int) -> list[ServerOptions]:
+def build_server_options(path: Path, nodes: int) -> list[ServerOptions]:
     ports = free_ports(2 * nodes)
     addresses = [f"127.0.0.1:{port}" for port in ports]
     names = [f"n{number + 1}" for number in range(nodes)]
-    members = tuple(Member(*each, "", True) for each in zip(names, addresses[:nodes], addresses[nodes:], strict=True))
+    members = tuple(
+        Member(*fields, "", True) for fields in zip(names, addresses[:nodes], addresses[nodes:], strict=True)
+    )
     return [
         ServerOptions(
             name=member.name,
@@ -87,73 +91,73 @@ def options_of(path: Path, nodes: int) -> list[ServerOptions]:
 
 
 @asynccontextmanager
-async def writing(endpoints: str, ledger: Ledger, seed: str) -> AsyncIterator[None]:
+async def background_writes(endpoints: str, ledger: Ledger, seed: str) -> AsyncIterator[None]:
     """Keep writing for the duration of the block, even while the nodes are down."""
-    over = False
+    stopping = False
 
     async def writer(kv: kvstore.Client, name: bytes) -> None:
-        chance, number = Random(f"{seed}/{name!r}"), 0
-        while not over:
-            await write(kv, ledger, name, number, chance)
+        rng, number = Random(f"{seed}/{name!r}"), 0
+        while not stopping:
+            await random_write(kv, ledger, name, number, rng)
             number += 1
 
     clients = [kvstore.connect(endpoints, timeout_s=TIMEOUT_S) for _ in range(CLIENTS)]
     writers = [
-        asyncio.create_task(writer(kv, b"w%d.%d" % (at, number)))
-        for at, kv in enumerate(clients)
+        asyncio.create_task(writer(kv, b"w%d.%d" % (index, number)))
+        for index, kv in enumerate(clients)
         for number in range(WRITERS_PER_CLIENT)
     ]
     try:
         yield
-        over = True
+        stopping = True
         await asyncio.gather(*writers)
     finally:
-        over = True
+        stopping = True
         for kv in clients:
             await kv.close()  # aborts pending calls
         await asyncio.gather(*writers, return_exceptions=True)
 
 
-def _syncs_s(chance: Random) -> Iterator[float]:
+def _sync_latencies(rng: Random) -> Iterator[float]:
     """Yield each latency once, so that even a short run covers them all, and then yield random ones."""
-    yield from chance.sample(SYNCS_S, len(SYNCS_S))
+    yield from rng.sample(SYNC_LATENCIES_S, len(SYNC_LATENCIES_S))
     while True:
-        yield chance.choice(SYNCS_S)
+        yield rng.choice(SYNC_LATENCIES_S)
 
 
-async def lose_power_of_a_cluster(path: Path, nodes: int, rounds: int, *, sync_does_nothing: bool = False) -> Ledger:
+async def power_cycle_cluster(path: Path, nodes: int, rounds: int, *, sync_does_nothing: bool = False) -> Ledger:
     """Cut the power `rounds` times under load. Raise `DurabilityError` if the data contradicts the ledger."""
     seed = f"power loss of {nodes}"
-    chance, ledger, options = Random(seed), Ledger(), options_of(path, nodes)
-    endpoints = ",".join(each.client_listen for each in options)
+    rng, ledger, options = Random(seed), Ledger(), build_server_options(path, nodes)
+    endpoints = ",".join(node.client_listen for node in options)
     processes: list[Fork] = []
-    syncs_s = _syncs_s(chance)
+    latencies = _sync_latencies(rng)
 
     def power_on() -> None:
-        for each in options:
-            disk = Disk(sync_s=next(syncs_s), sync_does_nothing=sync_does_nothing)
-            processes.append(start_process(StartNode(each, disk), path / f"{each.name}.log"))
+        for node in options:
+            disk = Disk(sync_s=next(latencies), sync_does_nothing=sync_does_nothing)
+            processes.append(start_process(StartNode(node, disk), path / f"{node.name}.log"))
 
     def power_off() -> None:
-        gone = chance.sample(processes, len(processes))
+        victims = rng.sample(processes, len(processes))
         processes.clear()
-        kill_together(gone)
+        kill_together(victims)
 
-    async def look(number: int) -> None:
+    async def check_data(number: int) -> None:
         async with kvstore.connect(endpoints, timeout_s=PATIENCE_S) as reader:
             floor = ledger.floor()
-            check(number, ledger.judge(await everything(reader), floor))
+            raise_on_violations(number, ledger.find_violations(await read_all(reader), floor))
 
     try:
-        async with writing(endpoints, ledger, seed):
+        async with background_writes(endpoints, ledger, seed):
             for number in range(rounds):
                 power_on()
-                await look(number)
-                await more_acknowledged(ledger)
-                await asyncio.sleep(chance.uniform(0, ON_MAX_S))
+                await check_data(number)
+                await wait_for_writes(ledger)
+                await asyncio.sleep(rng.uniform(0, POWER_OFF_DELAY_MAX_S))
                 power_off()
             power_on()
-        await look(rounds)
+        await check_data(rounds)
         return ledger
     except BaseException:
         if not sync_does_nothing:
@@ -163,13 +167,13 @@ async def lose_power_of_a_cluster(path: Path, nodes: int, rounds: int, *, sync_d
         power_off()
 
 
-async def more_acknowledged(ledger: Ledger) -> None:
-    enough = ledger.acknowledged + ACKNOWLEDGED_MIN
+async def wait_for_writes(ledger: Ledger) -> None:
+    target = ledger.acknowledged + ACKNOWLEDGED_MIN
 
-    async def acknowledged() -> bool:
-        return ledger.acknowledged >= enough
+    async def is_reached() -> bool:
+        return ledger.acknowledged >= target
 
-    await until(acknowledged, PATIENCE_S, "writes to resume after the power loss", poll_s=0.005)
+    await until(is_reached, PATIENCE_S, "writes to resume after the power loss", poll_s=0.005)
 
 
 def show_logs(path: Path) -> None:
@@ -178,15 +182,15 @@ def show_logs(path: Path) -> None:
 
 
 @pytest.mark.parametrize("nodes", [pytest.param(1, marks=pytest.mark.slow), pytest.param(2, marks=pytest.mark.slow), 3])
-async def test_a_cluster_keeps_acknowledged_writes_after_a_power_loss(tmp_path: Path, nodes: int) -> None:
-    began = time.monotonic()
-    ledger = await lose_power_of_a_cluster(tmp_path, nodes, ROUNDS)
-    say(f"{nodes} nodes", ledger, began)
+async def test_cluster_keeps_acknowledged_writes_after_power_loss(tmp_path: Path, nodes: int) -> None:
+    started = time.monotonic()
+    ledger = await power_cycle_cluster(tmp_path, nodes, ROUNDS)
+    print_summary(f"{nodes} nodes", ledger, started)
 
 
-async def test_the_check_finds_lost_writes_of_a_cluster_without_syncs(tmp_path: Path) -> None:
-    with pytest.raises(Lost, match=LOSSES):
-        await lose_power_of_a_cluster(tmp_path, 1, CONTROL_ROUNDS, sync_does_nothing=True)
+async def test_check_detects_lost_writes_in_cluster_without_syncs(tmp_path: Path) -> None:
+    with pytest.raises(DurabilityError, match=LOST_WRITE_PATTERN):
+        await power_cycle_cluster(tmp_path, 1, CONTROL_ROUNDS, sync_does_nothing=True)
 
 
 # --- embedded stores --------------------------------------------------------------------------------------------------
@@ -196,27 +200,27 @@ class EmbeddedRun:
     """A process that runs an embedded store and reports its writes over a pipe."""
 
     def __init__(self, path: Path, number: int, disk: Disk) -> None:
-        self._reading, writing = os.pipe()
+        self._read_fd, write_fd = os.pipe()
         try:
             command = StartEmbedded(str(path / "data"), f"round{number}", disk)
-            self.process = start_process(command, path / "embedded.log", writing)
+            self.process = start_process(command, path / "embedded.log", write_fd)
         finally:
-            os.close(writing)
+            os.close(write_fd)
 
-    async def follow(self, ledger: Ledger, number: int, serving: asyncio.Event) -> None:
+    async def read_reports(self, ledger: Ledger, number: int, serving: asyncio.Event) -> None:
         """Check the store's initial contents against `ledger`, then record its writes until the process dies."""
-        found: dict[bytes, bytes] = {}
+        contents: dict[bytes, bytes] = {}
         reader = asyncio.StreamReader()
         transport, _ = await asyncio.get_running_loop().connect_read_pipe(
-            lambda: asyncio.StreamReaderProtocol(reader), os.fdopen(self._reading, "rb")
+            lambda: asyncio.StreamReaderProtocol(reader), os.fdopen(self._read_fd, "rb")
         )
         try:
             async for line in reader:
                 report = Report.parse(line)
                 if report.kind == "holds":
-                    found[report.key] = report.value
+                    contents[report.key] = report.value
                 elif report.kind == "serves":
-                    check(number, ledger.judge(found, ledger.floor()))
+                    raise_on_violations(number, ledger.find_violations(contents, ledger.floor()))
                     serving.set()
                 elif report.kind in ("put", "try_put"):
                     getattr(ledger, report.kind)(report.key, report.value)
@@ -228,48 +232,50 @@ class EmbeddedRun:
             transport.close()
 
 
-async def lose_power_of_an_embedded_store(path: Path, rounds: int, *, sync_does_nothing: bool = False) -> Ledger:
+async def power_cycle_embedded_store(path: Path, rounds: int, *, sync_does_nothing: bool = False) -> Ledger:
     """Cut the power under load. Raise `DurabilityError` if the data contradicts the ledger.
 
     Each round is checked when the next process starts, so `rounds + 1` processes are needed.
     """
-    chance, ledger = Random("power loss of an embedded store"), Ledger()
-    syncs_s = _syncs_s(chance)
+    rng, ledger = Random("power loss of an embedded store"), Ledger()
+    latencies = _sync_latencies(rng)
     for number in range(rounds + 1):
-        disk = Disk(sync_s=next(syncs_s), sync_does_nothing=sync_does_nothing)
+        disk = Disk(sync_s=next(latencies), sync_does_nothing=sync_does_nothing)
         run, serving = EmbeddedRun(path, number, disk), asyncio.Event()
-        following = asyncio.create_task(run.follow(ledger, number, serving))
+        report_task = asyncio.create_task(run.read_reports(ledger, number, serving))
         try:
             await asyncio.wait(
-                [following, asyncio.ensure_future(serving.wait())],
+                [report_task, asyncio.ensure_future(serving.wait())],
                 timeout=PATIENCE_S,
                 return_when=asyncio.FIRST_COMPLETED,
             )
-            assert serving.is_set() or following.done(), "the store did not open in time"
-            if not following.done():
-                await more_acknowledged(ledger)
-                await asyncio.sleep(chance.uniform(0, ON_MAX_S))
+            assert serving.is_set() or report_task.done(), "the store did not open in time"
+            if not report_task.done():
+                await wait_for_writes(ledger)
+                await asyncio.sleep(rng.uniform(0, POWER_OFF_DELAY_MAX_S))
         except BaseException:
             show_logs(path)
             raise
         finally:
             kill_together([run.process])
-            await asyncio.wait([following])
-        following.result()
+            await asyncio.wait([report_task])
+        report_task.result()
     return ledger
 
 
-async def test_an_embedded_store_keeps_acknowledged_writes_after_a_power_loss(tmp_path: Path) -> None:
-    began = time.monotonic()
-    ledger = await lose_power_of_an_embedded_store(tmp_path, ROUNDS)
-    say("embedded", ledger, began)
+async def test_embedded_store_keeps_acknowledged_writes_after_power_loss(tmp_path: Path) -> None:
+    started = time.monotonic()
+    ledger = await power_cycle_embedded_store(tmp_path, ROUNDS)
+    print_summary("embedded", ledger, started)
 
 
-async def test_the_check_finds_lost_writes_of_a_store_without_syncs(tmp_path: Path) -> None:
-    with pytest.raises(Lost, match=LOSSES):
-        await lose_power_of_an_embedded_store(tmp_path, CONTROL_ROUNDS, sync_does_nothing=True)
+async def test_check_detects_lost_writes_in_embedded_store_without_syncs(tmp_path: Path) -> None:
+    with pytest.raises(DurabilityError, match=LOST_WRITE_PATTERN):
+        await power_cycle_embedded_store(tmp_path, CONTROL_ROUNDS, sync_does_nothing=True)
 
 
-def say(what: str, ledger: Ledger, began: float) -> None:
-    took_s = time.monotonic() - began
-    print(f"power loss, {what}: {ROUNDS} rounds in {took_s:.1f} s, {ledger.acknowledged} acknowledgements, none lost")
+def print_summary(label: str, ledger: Ledger, started: float) -> None:
+    elapsed_s = time.monotonic() - started
+    print(
+        f"power loss, {label}: {ROUNDS} rounds in {elapsed_s:.1f} s, {ledger.acknowledged} acknowledgements, none lost"
+    )

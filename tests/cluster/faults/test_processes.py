@@ -20,7 +20,7 @@ from tests.support.rig.cluster import Cluster, free_base_port, free_ports, run_c
 from tests.support.rig.process import Process, python
 
 
-async def test_a_killed_leader_is_replaced_and_catches_up_when_it_returns(tmp_path: Path) -> None:
+async def test_killed_leader_is_replaced_and_catches_up_after_restart(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster, cluster.client() as client:
         for number in range(50):
             await client.put(b"before/%d" % number, b"x")
@@ -33,21 +33,21 @@ async def test_a_killed_leader_is_replaced_and_catches_up_when_it_returns(tmp_pa
         assert await cluster.leader() != leader
 
 
-async def test_a_stopping_leader_first_hands_leadership_over(tmp_path: Path) -> None:
+async def test_leader_transfers_leadership_before_stopping(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster, cluster.client() as client:
         await client.put(b"k", b"v")
         leader = await cluster.leader()
         cluster.nodes[leader].signal(signal.SIGTERM)
         assert await cluster.leader(other_than=leader) != leader
         assert cluster.nodes[leader].reap() == 0
-        _, _, after = cluster.nodes[leader].log().partition('"stopping"')
-        assert '"became follower"' in after, "the leader exited without transferring leadership"
+        _, _, shutdown_log = cluster.nodes[leader].log().partition('"stopping"')
+        assert '"became follower"' in shutdown_log, "the leader exited without transferring leadership"
         record = await client.get(b"k")
         assert record is not None
         assert record.value == b"v"
 
 
-async def test_a_second_sigterm_ends_a_node_at_once(tmp_path: Path) -> None:
+async def test_second_sigterm_stops_node_immediately(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         leader = await cluster.leader()
         for name in cluster.nodes:
@@ -55,7 +55,7 @@ async def test_a_second_sigterm_ends_a_node_at_once(tmp_path: Path) -> None:
                 cluster.pause(name)  # stalls the leadership transfer, and with it the graceful shutdown
         node = cluster.nodes[leader]
         node.signal(signal.SIGTERM)
-        await until(lambda: _has(node.log(), '"stopping"'), PATIENCE_S, "the node to start shutting down")
+        await until(lambda: _contains(node.log(), '"stopping"'), PATIENCE_S, "the node to start shutting down")
         node.signal(signal.SIGTERM)
         assert node.reap() == 128 + signal.SIGTERM
         for name in cluster.nodes:
@@ -63,15 +63,15 @@ async def test_a_second_sigterm_ends_a_node_at_once(tmp_path: Path) -> None:
                 cluster.resume(name)
 
 
-async def test_a_paused_leader_is_replaced_and_serves_no_stale_read_when_it_returns(tmp_path: Path) -> None:
+async def test_paused_leader_is_replaced_and_serves_no_stale_read(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster, cluster.client() as client:
         await client.put(b"k", b"old")
         leader = await cluster.leader()
         cluster.pause(leader)
         await client.put(b"k", b"new")
         cluster.resume(leader)
-        async with kvstore.connect(cluster.nodes[leader].client_address) as returned:
-            record = await returned.get(b"k")
+        async with kvstore.connect(cluster.nodes[leader].client_address) as direct_client:
+            record = await direct_client.get(b"k")
         assert record is not None
         assert record.value == b"new"
         await cluster.converged()
@@ -82,7 +82,7 @@ class _Load:
 
     def __init__(self, client: kvstore.Client, writers: int = 8) -> None:
         self._written: dict[bytes, bytes] = {}
-        self._over = False
+        self._stopping = False
         self._tasks = [asyncio.create_task(self._write(client, number)) for number in range(writers)]
 
     async def __aenter__(self) -> _Load:
@@ -95,30 +95,30 @@ class _Load:
 
     async def _write(self, client: kvstore.Client, writer: int) -> None:
         number = 0
-        while not self._over:
+        while not self._stopping:
             key, value = b"w%d/%d" % (writer, number % 100), b"%d" % number
             await client.put(key, value)
             self._written[key] = value
             number += 1
 
-    async def end(self) -> dict[bytes, bytes]:
+    async def stop(self) -> dict[bytes, bytes]:
         """Stop the writers and return the last acknowledged value of each key. Writer errors propagate."""
-        self._over = True
+        self._stopping = True
         await asyncio.gather(*self._tasks)
         return self._written
 
 
 @pytest.mark.slow
-async def test_a_member_joins_and_another_leaves_under_load(tmp_path: Path) -> None:
+async def test_members_join_and_leave_under_load(tmp_path: Path) -> None:
     async with (
         Cluster(tmp_path) as cluster,
         cluster.client() as client,
         _Load(client) as load,
     ):
-        joined = cluster.join("n4")
+        new_node = cluster.join("n4")
 
         async def is_voter() -> bool:
-            assert joined.running, joined.log()
+            assert new_node.running, new_node.log()
             members = (await client.status()).members
             return any(member.name == "n4" and member.voter for member in members)
 
@@ -130,74 +130,76 @@ async def test_a_member_joins_and_another_leaves_under_load(tmp_path: Path) -> N
         members = {member.name for member in (await client.status()).members}
         assert members == {"n1", "n2", "n3", "n4"} - {leader}
 
-        async def gone() -> bool:
+        async def has_exited() -> bool:
             return not cluster.nodes[leader].running
 
-        await until(gone, PATIENCE_S, "the removed node to exit")
+        await until(has_exited, PATIENCE_S, "the removed node to exit")
         assert cluster.nodes[leader].reap() == 0
-        written = await load.end()
+        written = await load.stop()
         await cluster.converged()
-        found = {record.key: record.value async for record in client.scan(prefix=b"w")}
-        assert found == written
+        stored = {record.key: record.value async for record in client.scan(prefix=b"w")}
+        assert stored == written
         # The new node can restart without being told its peers.
         cluster.stop("n4")
         cluster.start("n4")
         await cluster.converged()
 
 
-async def test_a_minority_refuses_writes_and_linearizable_reads_and_serves_local_ones(tmp_path: Path) -> None:
+async def test_minority_serves_only_local_reads(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster, cluster.client() as client:
         await client.put(b"k", b"v")
         await cluster.converged()
         leader = await cluster.leader()
-        left = next(name for name in cluster.nodes if name != leader)
+        survivor = next(name for name in cluster.nodes if name != leader)
         for name in cluster.nodes:
-            if name != left:
+            if name != survivor:
                 cluster.kill(name)
-        async with kvstore.connect(cluster.nodes[left].client_address, timeout_s=2) as alone:
-            record = await alone.get(b"k", level="local")
+        async with kvstore.connect(cluster.nodes[survivor].client_address, timeout_s=2) as direct_client:
+            record = await direct_client.get(b"k", level="local")
             assert record is not None
             with pytest.raises(KvError):
-                await alone.get(b"k")
-            with pytest.raises(KvError) as refused:
-                await alone.put(b"k", b"w")
-            assert not isinstance(refused.value, OutcomeUnknown), "the write should be rejected outright"
+                await direct_client.get(b"k")
+            with pytest.raises(KvError) as caught:
+                await direct_client.put(b"k", b"w")
+            assert not isinstance(caught.value, OutcomeUnknown), "the write should be rejected outright"
 
 
 # --- startup errors ---------------------------------------------------------------------------------------------------
 
 
-async def refusal(*arguments: str) -> str:
+async def startup_error(*arguments: str) -> str:
     """Run a node that is expected to fail at startup, and return its stderr."""
     code, _, err = await run_command(*arguments)
     assert code == 5, (code, err)
     return err
 
 
-async def test_reasons_why_a_node_refuses_to_start(tmp_path: Path) -> None:
+async def test_startup_errors_report_their_cause(tmp_path: Path) -> None:
     async with Cluster(tmp_path, nodes=1) as cluster, cluster.client() as client:
         await client.put(b"k", b"v" * 100)
         node = cluster.nodes["n1"]
         arguments = cluster.serve_arguments("n1")
-        assert "data_dir_in_use" in await refusal(*arguments)
-        elsewhere = ["serve", "--name", "n1", "--data-dir", str(tmp_path / "other"), "--cluster-token", "t"]
+        assert "data_dir_in_use" in await startup_error(*arguments)
+        second_node = ["serve", "--name", "n1", "--data-dir", str(tmp_path / "other"), "--cluster-token", "t"]
         peer, other = (f"127.0.0.1:{port}" for port in free_ports(2))
-        taken = await refusal(*elsewhere, "--peers", f"n1={peer}/{node.client_address}")
-        assert "address_in_use" in taken
-        assert node.client_address in taken
-        assert "address_in_use" in await refusal(*elsewhere, "--peers", f"n1={node.peer_address}/{other}")
-        open_to_all = ("--listen", "0.0.0.0:1", "--advertise", peer)
-        assert "address_not_loopback" in await refusal(*elsewhere, "--peers", f"n1={peer}/{other}", *open_to_all)
+        error = await startup_error(*second_node, "--peers", f"n1={peer}/{node.client_address}")
+        assert "address_in_use" in error
+        assert node.client_address in error
+        assert "address_in_use" in await startup_error(*second_node, "--peers", f"n1={node.peer_address}/{other}")
+        public_listen = ("--listen", "0.0.0.0:1", "--advertise", peer)
+        assert "address_not_loopback" in await startup_error(
+            *second_node, "--peers", f"n1={peer}/{other}", *public_listen
+        )
         record = await client.get(b"k")
         assert record is not None, "the running node should be unaffected"
         cluster.stop("n1")
-        assert "data_dir_mismatch" in await refusal(*arguments, "--cluster-token", "another")
-        of_another = ["--name", "n9", "--data-dir", str(node.data_dir), "--listen", peer, "--client-listen", other]
-        assert "data_dir_mismatch" in await refusal("serve", *of_another)
+        assert "data_dir_mismatch" in await startup_error(*arguments, "--cluster-token", "another")
+        wrong_name = ["--name", "n9", "--data-dir", str(node.data_dir), "--listen", peer, "--client-listen", other]
+        assert "data_dir_mismatch" in await startup_error("serve", *wrong_name)
         meta = node.data_dir / "META"
         before = meta.read_bytes()
         meta.write_bytes(before.replace(b'"format":%d' % DATA_FORMAT, b'"format":%d' % (DATA_FORMAT + 1)))
-        assert "data_format_newer" in await refusal(*arguments)
+        assert "data_format_newer" in await startup_error(*arguments)
         meta.write_bytes(before)
         cluster.start("n1")
         await cluster.leader()
@@ -206,15 +208,15 @@ async def test_reasons_why_a_node_refuses_to_start(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_after_a_first_start_that_failed_a_corrected_one_succeeds(tmp_path: Path) -> None:
+async def test_failed_first_start_can_be_retried_with_other_options(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, nodes=1)
     node = cluster.nodes["n1"]
     arguments = [*cluster.serve_arguments("n1"), "--cluster-token", "a mistyped token"]
     for address in (node.peer_address, node.client_address):
         with socket.create_server(("127.0.0.1", int(address.rpartition(":")[2]))):
-            said = await refusal(*arguments)
-        assert "address_in_use" in said
-        assert address in said
+            error = await startup_error(*arguments)
+        assert "address_in_use" in error
+        assert address in error
         assert not (node.data_dir / "META").exists()
     async with cluster, cluster.client() as client:
         await client.put(b"k", b"v")
@@ -223,15 +225,15 @@ async def test_after_a_first_start_that_failed_a_corrected_one_succeeds(tmp_path
         assert status.cluster_id == cluster.cluster_id
 
 
-async def test_a_node_whose_log_is_gone_refuses_to_start(tmp_path: Path) -> None:
+async def test_node_with_missing_log_fails_to_start(tmp_path: Path) -> None:
     async with Cluster(tmp_path, nodes=1) as cluster, cluster.client() as client:
         await client.put(b"k", b"v")
         cluster.kill("n1")
         wal = cluster.nodes["n1"].data_dir / "wal"
         wal.rename(tmp_path / "elsewhere")
-        said = await refusal(*cluster.serve_arguments("n1"))
-        assert "wal_damaged" in said
-        assert str(wal) in said
+        error = await startup_error(*cluster.serve_arguments("n1"))
+        assert "wal_damaged" in error
+        assert str(wal) in error
         (tmp_path / "elsewhere").rename(wal)
         cluster.start("n1")
         await cluster.leader()
@@ -239,7 +241,7 @@ async def test_a_node_whose_log_is_gone_refuses_to_start(tmp_path: Path) -> None
         assert record is not None
 
 
-async def test_a_node_with_a_damaged_log_refuses_to_start_and_names_the_place(tmp_path: Path) -> None:
+async def test_node_with_damaged_log_fails_to_start_and_names_segment(tmp_path: Path) -> None:
     async with Cluster(tmp_path, nodes=1) as cluster, cluster.client() as client:
         for number in range(20):
             await client.put(b"k%d" % number, b"v" * 1000)
@@ -248,9 +250,9 @@ async def test_a_node_with_a_damaged_log_refuses_to_start_and_names_the_place(tm
         content = bytearray(segment.read_bytes())
         content[4000] ^= 0xFF
         segment.write_bytes(content)
-        said = await refusal(*cluster.serve_arguments("n1"))
-        assert "wal_damaged" in said
-        assert segment.name in said
+        error = await startup_error(*cluster.serve_arguments("n1"))
+        assert "wal_damaged" in error
+        assert segment.name in error
 
 
 @pytest.mark.slow
@@ -265,8 +267,10 @@ async def test_a_node_with_a_damaged_log_refuses_to_start_and_names_the_place(tm
         ["txn", "--endpoints", "127.0.0.1:1", "-"],
     ],
 )
-async def test_wrong_usage_is_exit_code_2(arguments: list[str], tmp_path: Path) -> None:
-    code, _, err = await run_command(*[str(tmp_path / a) if a == "d" else a for a in arguments], stdin=b"{nonsense")
+async def test_usage_error_exits_with_code_2(arguments: list[str], tmp_path: Path) -> None:
+    code, _, err = await run_command(
+        *[str(tmp_path / arg) if arg == "d" else arg for arg in arguments], stdin=b"{nonsense"
+    )
     assert code == 2, err
     assert "Traceback" not in err
 
@@ -274,14 +278,16 @@ async def test_wrong_usage_is_exit_code_2(arguments: list[str], tmp_path: Path) 
 # --- kvstore dev ------------------------------------------------------------------------------------------------------
 
 
-def dev(path: Path, *options: str) -> Process:
+def dev_process(path: Path, *options: str) -> Process:
     """Return a `kvstore dev` process that keeps its data in `path / "data"`."""
     return Process(path / "dev.log", python("kvstore.cli.main", "dev", "--data-dir", str(path / "data"), *options))
 
 
 @pytest.mark.slow
-async def test_dev_runs_a_cluster_restarts_dead_nodes_and_stops_all(tmp_path: Path) -> None:
-    with dev(tmp_path, "--nodes", "3", "--base-port", str(free_base_port()), "--restart-after", "0.5") as process:
+async def test_dev_restarts_dead_nodes_and_stops_all_on_exit(tmp_path: Path) -> None:
+    with dev_process(
+        tmp_path, "--nodes", "3", "--base-port", str(free_base_port()), "--restart-after", "0.5"
+    ) as process:
         process.wait_for_log("\nexport KVSTORE_URL=")
         endpoints = next(line.split("=", 1)[1].strip() for line in process.log().splitlines() if "KVSTORE_URL" in line)
         cluster_json = tmp_path / "data" / "cluster.json"
@@ -295,39 +301,39 @@ async def test_dev_runs_a_cluster_restarts_dead_nodes_and_stops_all(tmp_path: Pa
             await client.put(b"k", b"w")
 
             async def restarted() -> bool:
-                now = json.loads(cluster_json.read_text())
-                node = next(node for node in now["nodes"] if node["name"] == leader)
+                current = json.loads(cluster_json.read_text())
+                node = next(node for node in current["nodes"] if node["name"] == leader)
                 return node["pid"] not in (None, victim["pid"]) and node["starts"] == 2
 
             await until(restarted, PATIENCE_S, "the killed node to restart")
 
             async def caught_up() -> bool:
                 with suppress(KvError):
-                    own = await client.status(victim["client_address"], timeout=1)
-                    return own.applied_index >= (await client.status()).commit_index
+                    status = await client.status(victim["client_address"], timeout=1)
+                    return status.applied_index >= (await client.status()).commit_index
                 return False
 
             await until(caught_up, PATIENCE_S, "the killed node to catch up")
         pids = [node["pid"] for node in json.loads(cluster_json.read_text())["nodes"]]
         assert await process.terminate() == 0
         assert not any(_is_alive(pid) for pid in pids)
-        made = [tmp_path / "data", *(tmp_path / "data").iterdir(), cluster_json]
-        assert [path.name for path in made if path.exists() and path.stat().st_mode & 0o077] == []
+        created_paths = [tmp_path / "data", *(tmp_path / "data").iterdir(), cluster_json]
+        assert [path.name for path in created_paths if path.exists() and path.stat().st_mode & 0o077] == []
 
 
 @pytest.mark.slow
-async def test_a_second_dev_leaves_the_first_one_s_directory_and_ports_alone(tmp_path: Path) -> None:
+async def test_second_dev_on_same_directory_or_ports_fails_harmlessly(tmp_path: Path) -> None:
     base = str(free_base_port())
-    with dev(tmp_path, "--nodes", "1", "--base-port", base) as process:
+    with dev_process(tmp_path, "--nodes", "1", "--base-port", base) as process:
         cluster_json = tmp_path / "data" / "cluster.json"
         await until(lambda: _exists(cluster_json), PATIENCE_S, "the node to start")
         before = cluster_json.read_bytes()
         async with kvstore.connect(json.loads(before)["endpoints"], timeout_s=20) as client:
             await client.put(b"k", b"v")
         # Same directory, different ports.
-        elsewhere = str(free_base_port())
+        other_base = str(free_base_port())
         code, out, err = await run_command(
-            "dev", "--nodes", "1", "--data-dir", str(tmp_path / "data"), "--base-port", elsewhere
+            "dev", "--nodes", "1", "--data-dir", str(tmp_path / "data"), "--base-port", other_base
         )
         assert (code, out) == (5, "")
         assert "data_dir_in_use" in err
@@ -337,9 +343,9 @@ async def test_a_second_dev_leaves_the_first_one_s_directory_and_ports_alone(tmp
             "dev", "--nodes", "1", "--data-dir", str(tmp_path / "other"), "--base-port", base
         )
         assert code == 5, err
-        last = out.splitlines()[-1]
-        assert "n1 failed to start: [address_in_use]" in last, "the cause should be printed last"
-        assert last.endswith("stop it or choose another port: use --base-port")
+        last_line = out.splitlines()[-1]
+        assert "n1 failed to start: [address_in_use]" in last_line, "the cause should be printed last"
+        assert last_line.endswith("stop it or choose another port: use --base-port")
         assert "nodes, leader" not in out
         assert "KVSTORE_URL" not in out
         assert cluster_json.read_bytes() == before
@@ -347,20 +353,20 @@ async def test_a_second_dev_leaves_the_first_one_s_directory_and_ports_alone(tmp
         assert not cluster_json.exists()
 
 
-async def test_the_nodes_of_a_killed_kvstore_dev_also_end(tmp_path: Path) -> None:
+async def test_nodes_exit_when_dev_is_killed(tmp_path: Path) -> None:
     cluster_json = tmp_path / "data" / "cluster.json"
-    with dev(tmp_path, "--nodes", "1", "--base-port", str(free_base_port())) as process:
+    with dev_process(tmp_path, "--nodes", "1", "--base-port", str(free_base_port())) as process:
         await until(lambda: _exists(cluster_json), PATIENCE_S, "the node to start")
         (pid,) = (node["pid"] for node in json.loads(cluster_json.read_text())["nodes"])
         process.kill()
 
-    async def gone() -> bool:
+    async def has_exited() -> bool:
         return not _is_alive(pid)
 
-    await until(gone, PATIENCE_S, "the node to exit")
+    await until(has_exited, PATIENCE_S, "the node to exit")
 
 
-async def _has(text: str, part: str) -> bool:
+async def _contains(text: str, part: str) -> bool:
     return part in text
 
 

@@ -35,7 +35,7 @@ async def assert_recovers(cluster: Cluster) -> None:
     assert not list(cluster.path.glob("n?/state/damaged-*")), "an intact state was replaced"
 
 
-async def test_a_single_node_continues_after_a_failed_read(tmp_path: Path) -> None:
+async def test_single_node_recovers_from_failed_read(tmp_path: Path) -> None:
     errors = ReadErrors(tmp_path)
     async with Cluster(tmp_path, 1, main=SMALL_LOG, environment=errors.environment) as cluster, supervised(cluster):
         await fill(cluster)
@@ -50,7 +50,7 @@ async def test_a_single_node_continues_after_a_failed_read(tmp_path: Path) -> No
         await assert_recovers(cluster)
 
 
-async def test_three_nodes_recover_from_an_outage_of_their_shared_storage(tmp_path: Path) -> None:
+async def test_cluster_recovers_from_shared_storage_outage(tmp_path: Path) -> None:
     errors, acknowledged = ReadErrors(tmp_path), []
     cluster = Cluster(tmp_path, main=SMALL_LOG, arguments=("--scrub-interval", "1"), environment=errors.environment)
 

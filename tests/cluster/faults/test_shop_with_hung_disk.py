@@ -26,14 +26,14 @@ pytestmark = pytest.mark.slow
 SALES = 5
 
 
-async def sell(simulation: Simulation) -> None:
+async def wait_for_sales(simulation: Simulation) -> None:
     """Wait until `SALES` new orders have been placed and paid."""
     orders = simulation.ledger.orders
     earlier = set(orders)
-    await patience.until(lambda: sum(orders[new].captured > 0 for new in orders.keys() - earlier) >= SALES)
+    await patience.until(lambda: sum(orders[order_id].captured > 0 for order_id in orders.keys() - earlier) >= SALES)
 
 
-async def outlast_a_lock(kv: Client) -> None:
+async def wait_for_lock_ttl(kv: Client) -> None:
     """Wait long enough for an unrenewed lock to expire."""
 
     async def has_expired() -> bool:
@@ -43,25 +43,25 @@ async def outlast_a_lock(kv: Client) -> None:
     await until(has_expired, PATIENCE_S, "the key to expire", poll_s=0.2)
 
 
-async def hang_the_leader(cluster: Cluster, simulation: Simulation, where: str) -> None:
+async def hang_leader_disk(cluster: Cluster, simulation: Simulation, where: str) -> None:
     async with cluster.client() as kv, kv.lock("reports") as lock:
-        await sell(simulation)
+        await wait_for_sales(simulation)
         leader = await cluster.leader()
         disk = hanging_disk.Disk(cluster.nodes[leader].data_dir)
         await disk.hang(where)
-        await sell(simulation)
+        await wait_for_sales(simulation)
         await until(lambda: cluster.is_reported_as_stalled(leader), PATIENCE_S, f"a stall alarm for {leader}")
-        await outlast_a_lock(kv)
-        await sell(simulation)
+        await wait_for_lock_ttl(kv)
+        await wait_for_sales(simulation)
         assert not lock.lost
         assert (await kv.txn(compare=[lock.held], success=[Put(b"report", b"")])).succeeded
         disk.recover()
-        await sell(simulation)
+        await wait_for_sales(simulation)
     simulation.close()
 
 
 @pytest.mark.parametrize("where", [hanging_disk.IN_A_THREAD, hanging_disk.ON_THE_LOOP])
-async def test_the_shop_keeps_selling_while_the_disk_of_the_leader_hangs(tmp_path: Path, where: str) -> None:
+async def test_shop_keeps_selling_while_leader_disk_hangs(tmp_path: Path, where: str) -> None:
     """A leader whose sync hangs in a thread still sends heartbeats, so it must step down voluntarily."""
     async with open_shop(
         tmp_path, pay_within_minutes=10, seed=1, rates={}, shares_cluster=True, node_main=hanging_disk.MAIN
@@ -72,7 +72,7 @@ async def test_the_shop_keeps_selling_while_the_disk_of_the_leader_hangs(tmp_pat
             shoppers=8, accounts=4, hot_products=4, patience_s=5.0,
         )  # fmt: skip
         async with Simulation.open(options, await create_staff_account(cluster.endpoints)) as simulation:
-            await run_concurrently(simulation.run(math.inf), hang_the_leader(cluster, simulation, where))
+            await run_concurrently(simulation.run(math.inf), hang_leader_disk(cluster, simulation, where))
             await simulation.read_back()
         assert not simulation.tally.error_messages
         code, output = await command(

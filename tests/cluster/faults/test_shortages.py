@@ -15,7 +15,7 @@ from tests.support.rig.cluster import Cluster, until
 
 
 @pytest.mark.slow
-async def test_a_thousand_idle_connections_do_not_stop_nodes_with_256_descriptors(tmp_path: Path) -> None:
+async def test_idle_connections_do_not_exhaust_descriptors(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, main="tests.cluster.programs.small_limits")
     for node in cluster.nodes.values():
         node.descriptors_max = 256
@@ -37,27 +37,27 @@ async def test_a_thousand_idle_connections_do_not_stop_nodes_with_256_descriptor
         assert not any("is leaving consensus" in node.log() for node in cluster.nodes.values())
 
 
-async def test_a_node_without_a_descriptor_left_comes_back_by_itself(tmp_path: Path) -> None:
+async def test_node_recovers_from_descriptor_exhaustion(tmp_path: Path) -> None:
     async with Cluster(tmp_path, main="tests.cluster.programs.small_limits") as cluster:
         name = await cluster.leader()
         node = cluster.nodes[name]
         pid = node.pid
         soft, hard = resource.prlimit(pid, resource.RLIMIT_NOFILE)
         async with cluster.client(timeout_s=PATIENCE_S) as client:
-            added = (await client.add(b"n", 1)).value  # connect to the leader before lowering its limit
+            total = (await client.add(b"n", 1)).value  # connect to the leader before lowering its limit
             resource.prlimit(pid, resource.RLIMIT_NOFILE, (3, hard))
 
-            async def stopped() -> bool:
-                nonlocal added
-                added += 1
-                assert (await client.add(b"n", 1)).value == added
+            async def has_left_consensus() -> bool:
+                nonlocal total
+                total += 1
+                assert (await client.add(b"n", 1)).value == total
                 await client.put(b"k", bytes(10_000))
                 return "is leaving consensus" in node.log()
 
-            await until(stopped, PATIENCE_S, "the node to run out of descriptors")
+            await until(has_left_consensus, PATIENCE_S, "the node to run out of descriptors")
             assert "Too many open files" in node.log()
             resource.prlimit(pid, resource.RLIMIT_NOFILE, (soft, hard))
             await cluster.converged()
             assert "has recovered" in node.log()
             assert node.pid == pid
-            assert (await client.add(b"n", 0)).value == added
+            assert (await client.add(b"n", 0)).value == total

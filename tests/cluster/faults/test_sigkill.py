@@ -23,17 +23,17 @@ import kvstore
 from kvstore import Client, OutcomeUnknown, Range, RangeResult, Unavailable
 from kvstore.protocol import codec
 from kvstore.unstable import NodeStatus
-from tests.cluster.histories import Ledger, everything, write
+from tests.cluster.histories import Ledger, random_write, read_all
 from tests.support.length import length
 from tests.support.rig.cluster import Cluster
 
 SEED = 20_261_122
-LASTS_S = length(short=10, long=90)
+DURATION_S = length(short=10, long=90)
 KILLS_MIN = length(short=5, long=30)
 CLIENTS = 8
 WRITERS_PER_CLIENT = 4
 # About one kill every two seconds. If recovery is slow, the run is extended until it reaches `KILLS_MIN`.
-BETWEEN_KILLS_S = (1.4, 2.8)
+KILL_INTERVAL_S = (1.4, 2.8)
 RESTART_AFTER_S = (0.2, 1.2)
 # Longer than any expected outage, so that nearly every write is retried until it is acknowledged, but shorter than the
 # one-minute session lifetime.
@@ -41,7 +41,7 @@ TIMEOUT_S = 30.0
 # Allows for slow restarts and elections on a busy machine.
 OUTAGE_MAX_S = 30.0
 # Readers must observe every kill without dominating the load.
-READ_PAUSE_S = 0.005
+READ_INTERVAL_S = 0.005
 REGISTER = b"put/register"
 
 
@@ -50,11 +50,11 @@ class Register:
 
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
-        self.tried = self.acknowledged = 0
+        self.attempted = self.acknowledged = 0
 
-    async def count_up(self, kv: Client) -> None:
-        self.tried += 1
-        value = b"%d" % self.tried
+    async def increment(self, kv: Client) -> None:
+        self.attempted += 1
+        value = b"%d" % self.attempted
         self._ledger.try_put(REGISTER, value)
         try:
             await kv.put(REGISTER, value)
@@ -63,11 +63,11 @@ class Register:
         self._ledger.put(REGISTER, value)
         self.acknowledged = int(value)
 
-    def check(self, least: int, value: bytes | None, who: str) -> int:
+    def check(self, minimum: int, value: bytes | None, reader: str) -> int:
         """Check and return a read's value. `minimum` was already acknowledged or read when the read started."""
-        got = int(value or b"0")
-        assert least <= got <= self.tried, f"{who} read {got} after {least} was acknowledged or read"
-        return got
+        actual = int(value or b"0")
+        assert minimum <= actual <= self.attempted, f"{reader} read {actual} after {minimum} was acknowledged or read"
+        return actual
 
 
 class NodeReader:
@@ -113,7 +113,7 @@ class Campaign:
     def __init__(self, cluster: Cluster, ledger: Ledger) -> None:
         self._cluster = cluster
         self._ledger = ledger
-        self._chance = Random(SEED)
+        self._rng = Random(SEED)
         self._restarts: dict[str, asyncio.Task[None]] = {}
         self.kills = self.leader_kills = self.double_kills = 0
         self.outages_s: list[float] = []
@@ -121,38 +121,38 @@ class Campaign:
 
     async def run(self) -> None:
         loop = asyncio.get_running_loop()
-        until = loop.time() + LASTS_S
+        deadline = loop.time() + DURATION_S
         try:
             async with self._cluster.client(OUTAGE_MAX_S) as probe:
-                while loop.time() < until or self.kills < KILLS_MIN or not (self.leader_kills and self.double_kills):
+                while loop.time() < deadline or self.kills < KILLS_MIN or not (self.leader_kills and self.double_kills):
                     await self._kill(probe)
-                    await asyncio.sleep(self._chance.uniform(*BETWEEN_KILLS_S))
+                    await asyncio.sleep(self._rng.uniform(*KILL_INTERVAL_S))
             await asyncio.gather(*self._restarts.values())
         finally:
             for restart in self._restarts.values():
                 restart.cancel()
 
     async def _kill(self, probe: Client) -> None:
-        cluster, chance = self._cluster, self._chance
-        up = [name for name in cluster.nodes if name not in self._restarts]
-        for name in up:
+        cluster, rng = self._cluster, self._rng
+        alive = [name for name in cluster.nodes if name not in self._restarts]
+        for name in alive:
             assert cluster.nodes[name].running, f"{name} exited unexpectedly"
-        if not up:
+        if not alive:
             await asyncio.wait(self._restarts.values(), return_when=asyncio.FIRST_COMPLETED)
             return
-        responses = await asyncio.gather(*(cluster.status(name) for name in up))
-        leader = leader_of([response for response in responses if response is not None])
-        victim = leader if leader and chance.random() < 0.5 else chance.choice(up)
+        responses = await asyncio.gather(*(cluster.status(name) for name in alive))
+        leader = current_leader([response for response in responses if response is not None])
+        victim = leader if leader and rng.random() < 0.5 else rng.choice(alive)
         victims = [victim]
-        is_due = self.kills >= 2 and not self.double_kills  # even a short run needs one
-        if len(up) > 1 and (chance.random() < 0.2 or is_due):
-            victims.append(chance.choice([name for name in up if name != victim]))
+        force_double_kill = self.kills >= 2 and not self.double_kills  # even a short run needs one
+        if len(alive) > 1 and (rng.random() < 0.2 or force_double_kill):
+            victims.append(rng.choice([name for name in alive if name != victim]))
             self.double_kills += 1
         followers_up = len(responses) == 3 and None not in responses and len(victims) == 1
-        began = time.monotonic()
+        started = time.monotonic()
         for name in victims:
             cluster.kill(name)
-            self._restarts[name] = asyncio.create_task(self._restart(name, chance.uniform(*RESTART_AFTER_S)))
+            self._restarts[name] = asyncio.create_task(self._restart(name, rng.uniform(*RESTART_AFTER_S)))
         self.kills += len(victims)
         self.leader_kills += leader in victims
         key, value = b"put/probe", b"%d" % self.kills
@@ -160,7 +160,7 @@ class Campaign:
         await probe.put(key, value)
         self._ledger.put(key, value)
         if victim == leader and followers_up:
-            self.outages_s.append(time.monotonic() - began)
+            self.outages_s.append(time.monotonic() - started)
 
     async def _restart(self, name: str, after_s: float) -> None:
         await asyncio.sleep(after_s)
@@ -168,53 +168,53 @@ class Campaign:
         del self._restarts[name]
 
 
-def leader_of(statuses: list[NodeStatus]) -> str:
+def current_leader(statuses: list[NodeStatus]) -> str:
     """Return the name of the leader with the highest term, or "" if there is none."""
     leaders = [status for status in statuses if status.role == "leader"]
     return max(leaders, key=lambda status: status.term).name if leaders else ""
 
 
-async def test_nothing_acknowledged_is_lost_to_sigkill(tmp_path: Path) -> None:
+async def test_acknowledged_writes_survive_sigkill(tmp_path: Path) -> None:
     ledger = Ledger()
     register = Register(ledger)
-    over = asyncio.Event()
+    stop = asyncio.Event()
 
     async def keep_writing(kv: Client, name: bytes) -> None:
-        chance, number = Random(f"{SEED}/{name!r}"), 0
-        while not over.is_set():
-            await write(kv, ledger, name, number, chance)
+        rng, number = Random(f"{SEED}/{name!r}"), 0
+        while not stop.is_set():
+            await random_write(kv, ledger, name, number, rng)
             number += 1
 
     async def keep_counting(kv: Client) -> None:
-        while not over.is_set():
-            await register.count_up(kv)
+        while not stop.is_set():
+            await register.increment(kv)
 
     async def keep_reading(kv: Client) -> None:
-        while not over.is_set():
-            least = register.acknowledged
+        while not stop.is_set():
+            minimum = register.acknowledged
             try:
                 record = await kv.get(REGISTER)
             except Unavailable:
                 continue  # the request timed out
-            register.check(least, record.value if record else None, "a client")
-            await asyncio.sleep(READ_PAUSE_S)
+            register.check(minimum, record.value if record else None, "a client")
+            await asyncio.sleep(READ_INTERVAL_S)
 
     async def keep_reading_through(node: NodeReader) -> None:
-        least = 0
+        minimum = 0
         try:
-            while not over.is_set():
-                least = max(least, register.acknowledged)
+            while not stop.is_set():
+                minimum = max(minimum, register.acknowledged)
                 try:
                     async with asyncio.timeout(OUTAGE_MAX_S):
                         value = await node.read(REGISTER)
-                    least = register.check(least, value, f"a client of {node.name}")
+                    minimum = register.check(minimum, value, f"a client of {node.name}")
                 except Unavailable:
                     pass
                 except TimeoutError:
                     raise AssertionError(f"{node.name} did not answer a read within {OUTAGE_MAX_S:g} s") from None
                 except (OSError, EOFError):
                     node.close()
-                await asyncio.sleep(READ_PAUSE_S)
+                await asyncio.sleep(READ_INTERVAL_S)
         finally:
             node.close()
 
@@ -224,43 +224,43 @@ async def test_nothing_acknowledged_is_lost_to_sigkill(tmp_path: Path) -> None:
         campaign = Campaign(cluster, ledger)
         tasks = [
             *(
-                asyncio.create_task(keep_writing(kv, b"w%d.%d" % (at, number)))
-                for at, kv in enumerate(clients)
+                asyncio.create_task(keep_writing(kv, b"w%d.%d" % (index, number)))
+                for index, kv in enumerate(clients)
                 for number in range(WRITERS_PER_CLIENT)
             ),
             asyncio.create_task(keep_counting(clients[0])),
             asyncio.create_task(keep_reading(clients[1])),
             *(asyncio.create_task(keep_reading_through(node)) for node in node_readers),
         ]
-        began = time.monotonic()
-        killing = asyncio.create_task(campaign.run())
+        started = time.monotonic()
+        campaign_task = asyncio.create_task(campaign.run())
         try:
             # A task that finishes before the campaign has failed.
-            await asyncio.wait([killing, *tasks], return_when=asyncio.FIRST_COMPLETED)
-            for task in (killing, *tasks):
+            await asyncio.wait([campaign_task, *tasks], return_when=asyncio.FIRST_COMPLETED)
+            for task in (campaign_task, *tasks):
                 if task.done():
                     task.result()
-            took_s = time.monotonic() - began
-            over.set()
+            elapsed_s = time.monotonic() - started
+            stop.set()
             await asyncio.gather(*tasks)
             async with cluster.client(OUTAGE_MAX_S) as kv:
                 floor = ledger.floor()
-                wrong = ledger.judge(await everything(kv), floor)
-            assert not wrong, f"{len(wrong)} violations:\n" + "\n".join(wrong[:20])
+                violations = ledger.find_violations(await read_all(kv), floor)
+            assert not violations, f"{len(violations)} violations:\n" + "\n".join(violations[:20])
             assert all(node.running for node in cluster.nodes.values())
             await cluster.converged()
         finally:
-            over.set()
-            killing.cancel()
+            stop.set()
+            campaign_task.cancel()
             for kv in clients:
                 await kv.close()
-            await asyncio.gather(killing, *tasks, return_exceptions=True)
+            await asyncio.gather(campaign_task, *tasks, return_exceptions=True)
         outages_s = campaign.outages_s or [float("nan")]
         snapshots = sum(node.log().count("installing a snapshot") for node in cluster.nodes.values())
         reads = ", ".join(f"{node.name}: {node.reads}" for node in node_readers)
         print(
-            f"SIGKILL: {campaign.kills} kills in {took_s:.0f} s, {campaign.leader_kills} of a leader, "
-            f"{campaign.double_kills} of two nodes at once; {ledger.acknowledged / took_s:.0f} operations/s; "
+            f"SIGKILL: {campaign.kills} kills in {elapsed_s:.0f} s, {campaign.leader_kills} of a leader, "
+            f"{campaign.double_kills} of two nodes at once; {ledger.acknowledged / elapsed_s:.0f} operations/s; "
             f"{snapshots} snapshots installed; reads through {reads}\n"
             f"failover time ({len(campaign.outages_s)} samples): "
             f"median {statistics.median(outages_s):.2f} s, max {max(outages_s):.2f} s"

@@ -27,19 +27,19 @@ _MEMBERS = ((faults.JoinAndLeave, 0.0), (faults.Replace, 0.0), (faults.KillLeade
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("slice_", [_PAUSES + _CLIENTS, _RESTARTS, _MEMBERS], ids=["delays", "restarts", "members"])
-async def test_processes_and_members_change_under_load_and_nothing_is_lost(
-    slice_: tuple[tuple[type[Fault], float], ...], tmp_path: Path
+@pytest.mark.parametrize("steps", [_PAUSES + _CLIENTS, _RESTARTS, _MEMBERS], ids=["delays", "restarts", "members"])
+async def test_faults_under_load_cause_no_violations(
+    steps: tuple[tuple[type[Fault], float], ...], tmp_path: Path
 ) -> None:
-    campaign = Chaos(Options(), tmp_path, plan=plan(*slice_))
+    campaign = Chaos(Options(), tmp_path, plan=plan(*steps))
     await campaign.run()
     assert not campaign.violations
-    assert [span.kind for span in campaign.spans] == [fault.kind for fault, _ in slice_]
+    assert [span.kind for span in campaign.spans] == [fault.kind for fault, _ in steps]
     assert campaign.checked_histories.keys() >= {"ledger", "register", "append", "bank", "sale", "counters"}
 
 
 @pytest.mark.slow
-async def test_jobs_and_a_restore_are_exact_after_kills_of_worker_backup_and_leader(tmp_path: Path) -> None:
+async def test_jobs_and_backups_survive_worker_backup_and_leader_kills(tmp_path: Path) -> None:
     pytest.importorskip("pyrage")  # an optional dependency
     only = "kill a worker,kill the backup,remove a key,restore to a revision"
     campaign = Chaos(
@@ -47,4 +47,4 @@ async def test_jobs_and_a_restore_are_exact_after_kills_of_worker_backup_and_lea
     )
     await campaign.run()
     assert not campaign.violations
-    assert all(campaign.counts[what] for what in (*only.split(","), "jobs done once"))
+    assert all(campaign.counts[event] for event in (*only.split(","), "jobs done once"))

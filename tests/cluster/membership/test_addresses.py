@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from tests.cluster.faults.test_processes import refusal
+from tests.cluster.faults.test_processes import startup_error
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import free_base_port, free_ports, run_command, until
 from tests.support.rig.process import Process, python
@@ -64,7 +64,7 @@ async def test_peers_without_a_token_only_tell_the_addresses(tmp_path: Path) -> 
     ):
         await client.put(b"k", b"v", timeout=PATIENCE_S)
     moved = ["--peers", f"n1=127.0.0.1:{third}/127.0.0.1:{fourth},n2=127.0.0.1:{first}/127.0.0.1:{second}"]
-    assert "omit --cluster-token " in await refusal(*serve, *moved, "--cluster-token", "t")
+    assert "omit --cluster-token " in await startup_error(*serve, *moved, "--cluster-token", "t")
     async with running(tmp_path, *serve, *moved), kvstore.connect(f"127.0.0.1:{fourth}") as client:
         found = await client.get(b"k", timeout=PATIENCE_S)
         assert found is not None

@@ -10,7 +10,7 @@ import pytest
 import kvstore
 from kvstore.protocol import codec
 from kvstore.protocol.errors import Refused
-from tests.cluster.faults.test_processes import refusal
+from tests.cluster.faults.test_processes import startup_error
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, run_command, until
 
@@ -92,7 +92,7 @@ async def test_data_without_meta_does_not_count_as_empty_and_can_be_recovered(tm
         node = cluster.nodes["n1"]
         node.kill()
         (node.data_dir / "META").unlink()
-        assert "but no META" in await refusal(
+        assert "but no META" in await startup_error(
             *cluster.serve_arguments("n1"), "--peers", f"{cluster.peers},n2=127.0.0.1:1"
         )
         code, _, err = await run_command("recover", str(node.data_dir), "--name", "n1", "--yes")

@@ -39,7 +39,7 @@ class Load:
             self._last = now
             await asyncio.sleep(REST_S)
 
-    async def end(self) -> None:
+    async def stop(self) -> None:
         self._stop.set()
         await asyncio.gather(*self._tasks)
 
@@ -91,7 +91,7 @@ async def test_a_cluster_grows_and_shrinks_under_load(tmp_path: Path) -> None:
         del cluster.nodes[lost]
         await joined(cluster, lost)
 
-        await load.end()
+        await load.stop()
         assert load.longest_pause_s < PAUSE_MAX_S
         assert min(load.acknowledged) > 0
         for writer, count in enumerate(load.acknowledged):

@@ -27,7 +27,7 @@ from kvstore.cli.shared.logs import server_log
 from kvstore.embedded import EmbeddedClient
 from kvstore.server.node import ServerOptions
 from kvstore.system.env import Environment, File, Files, LoopScheduler, SystemClock, TcpNetwork
-from tests.cluster.histories import everything, write
+from tests.cluster.histories import random_write, read_all
 from tests.cluster.programs.small_limits import use_small_limits
 from tests.support.fakes.power_loss import PowerLossFile, PowerLossFiles
 from tests.support.patience import PATIENCE_S
@@ -181,14 +181,14 @@ class _Reporter:
 async def _write_embedded(command: StartEmbedded, files: Files, fd: int) -> None:
     reporter = _Reporter(fd)
     async with _PowerLossEmbedded(command.path, files) as kv:
-        for key, value in (await everything(kv)).items():
+        for key, value in (await read_all(kv)).items():
             reporter.report(Report("holds", key, value))
         reporter.report(Report("serves"))
 
         async def writer(name: bytes) -> None:
-            chance, number = Random(name), 0
+            rng, number = Random(name), 0
             while True:
-                assert await write(kv, reporter, name, number, chance), "an embedded store is always available"
+                assert await random_write(kv, reporter, name, number, rng), "an embedded store is always available"
                 number += 1
 
         names = [f"{command.name}.{number}".encode() for number in range(EMBEDDED_WRITERS)]
