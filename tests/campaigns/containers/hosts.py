@@ -123,16 +123,8 @@ def _host(name: str) -> Iterator[tuple[int, Terminal]]:
             for file in (*group.glob("cpuset.cpus"), *group.glob("cpuset.mems")):  # initially empty
                 file.write_text((group.parent / file.name).read_text())
         namespaces = ["--net", "--mount", "--pid", "--uts", "--ipc", "--cgroup", "--fork", "--kill-child"]
-        command = [
-            *_cgroup_prefix(groups),
-            "unshare",
-            *namespaces,
-            "bash",
-            _HERE / "host.sh",
-            CACHE,
-            name,
-            *CONTROLLERS,
-        ]
+        init = ["bash", _HERE / "host.sh", CACHE, name, *CONTROLLERS]
+        command = [*_cgroup_prefix(groups), "unshare", *namespaces, *init]
         process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
         stack.callback(process.kill)
         assert process.stdout

@@ -73,7 +73,7 @@ class Visitors:
             time.sleep(0.5)
 
     def pay_for_first_order(self, products_csv: str) -> None:
-        """Follow the "The first order" section of deploy.md in a browser."""
+        """Follow "The first order" from deploy.md in a browser."""
         expect.set_options(timeout=PATIENCE_S * 1000)
         self.call("pages", "GET", "/readyz")
         options = ["--host-resolver-rules=MAP * 127.0.0.1"]

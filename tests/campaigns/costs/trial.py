@@ -67,7 +67,7 @@ def run_in_child(job: Callable[[], Any]) -> Any:
 
 
 def populate(path: Path, scale: float) -> bool:
-    """Create the store that every trial starts from. Anonymous clients can access all but some leased records."""
+    """Create the store that every trial starts from. Restricted clients are denied some of the leased records."""
     machine = open_machine(RocksStorage, str(path))
     prefixes = (b"redis/", b"small/", b"fat/", b"hot/", b"gone/", b"leased/1", *[b"%d" % n for n in range(10)])
     grants = [model.SetAccess(name, True, prefixes, prefixes) for name in (model.ANYBODY, "narrow")]

@@ -44,7 +44,7 @@ class Order(NamedTuple):
 
 
 class Waits(NamedTuple):
-    """The longest gap between any two orders, and the highest latency of a single order."""
+    """The longest gap between consecutive orders, and the highest latency of a single order."""
 
     gap_s: float
     latency_s: float

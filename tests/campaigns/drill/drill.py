@@ -86,10 +86,8 @@ class Drill(Campaign[Options]):
 
     async def _seed(self, shop: Deployment) -> None:
         """Load test data, and register its personal data for the leak search."""
-        seed, users = (
-            ("seed", f"--users={_SEED_USERS}", "--products=20", "--json"),
-            shop.store_url("users", cluster=Service.USERS),
-        )
+        seed = ("seed", f"--users={_SEED_USERS}", "--products=20", "--json")
+        users = shop.store_url("users", cluster=Service.USERS)
         await shop.command(*seed, key="orders", main="demo", KVSTORE_USERS_URL=users)
         for number in range(1, _SEED_USERS + 1):
             person = generate_user(1, number, shop.secrets["SEED_PASSWORD"])
@@ -98,7 +96,7 @@ class Drill(Campaign[Options]):
             self._traces.add("postal address", *(address.line1 for address in person.addresses))
             self._traces.add("phone number", *(address.phone for address in person.addresses if address.phone))
 
-    # --- events -------------------------------------------------------------------------------------------------------
+    # --- operations ---------------------------------------------------------------------------------------------------
 
     async def _run_operations(self, shop: Deployment, buyers: Buyers) -> None:
         """Run each operation in turn, and check how long buyers had to wait."""
@@ -108,7 +106,7 @@ class Drill(Campaign[Options]):
             await buyers.wait_for_orders(BUYERS)
             await buyers.check_sign_out()
 
-        events: tuple[tuple[str, Callable[[], Awaitable[object]]], ...] = (
+        operations: tuple[tuple[str, Callable[[], Awaitable[object]]], ...] = (
             ("all certificates are renewed", lambda: self._renew(shop)),
             ("an access key is rotated", shop.rotate_key),
             ("only the user service is upgraded", lambda: shop.upgrade(Service.USERS, newer, check_services)),
@@ -120,7 +118,7 @@ class Drill(Campaign[Options]):
             ("the leader is killed and restarted", shop.kill_leader),
             ("the leader's machine loses power and is replaced", shop.replace_machine),
         )
-        for description, operation in events:
+        for description, operation in operations:
             started_s = monotonic()
             await operation()
             ended_s = monotonic()
@@ -128,8 +126,7 @@ class Drill(Campaign[Options]):
             longest = longest_waits(buyers.orders, started_s, ended_s)
             self.log(
                 f"{description}: {ended_s - started_s:.1f} s "
-                f"(longest gap between orders {longest.gap_s:.1f} s, slowest order "
-                f"{longest.latency_s:.1f} s)"
+                f"(longest gap between orders {longest.gap_s:.1f} s, slowest order {longest.latency_s:.1f} s)"
             )
             if max(longest) > FAILOVER_S:
                 self.add_violation(f"buyers waited longer than {FAILOVER_S:g} s", description)
@@ -187,7 +184,8 @@ class Drill(Campaign[Options]):
         for customer, should_exist in ((buyers.customers[0], True), (erased, False)):
             if await buyers.can_sign_in(users_url, customer) != should_exist:
                 self.add_violation(
-                    "after a restore", f"the account of {customer.name} {'is missing' if should_exist else 'is back'}"
+                    "after a restore",
+                    f"the account of {customer.name} {'is missing' if should_exist else 'was not erased again'}",
                 )
         self.log("the restore recovered the accounts, except the erased one")
 

@@ -421,9 +421,10 @@ class Deployment:
         counts: Counter[str] = Counter()
         for url in urls:
             text = (await self._fetch(f"{url}/metrics")).decode()
-            samples = [sample for family in text_string_to_metric_families(text) for sample in family.samples]
-            assert any(sample.name == metric for sample in samples), f"{url} does not export the request counter"
-            for sample in (one for one in samples if one.name == metric):
+            families = text_string_to_metric_families(text)
+            samples = [sample for family in families for sample in family.samples if sample.name == metric]
+            assert samples, f"{url} does not export {metric}"
+            for sample in samples:
                 counts[sample.labels[label]] += int(sample.value)
         return counts
 

@@ -144,6 +144,6 @@ async def coverage_gaps(shop: FuzzedShop, service: str) -> tuple[list[str], list
     requested = {(method, path) for method, path, _ in counts}
     succeeded = {(method, path) for method, path, status in counts if status < 400}
     documented = [(method.upper(), path) for path, methods in document["paths"].items() for method in methods]
-    return [" ".join(endpoint) for endpoint in documented if endpoint not in requested], [
-        " ".join(endpoint) for endpoint in documented if endpoint not in succeeded
-    ]
+    never_requested = [" ".join(endpoint) for endpoint in documented if endpoint not in requested]
+    never_succeeded = [" ".join(endpoint) for endpoint in documented if endpoint not in succeeded]
+    return never_requested, never_succeeded

@@ -97,7 +97,7 @@ def migrate_with_power_cuts(machine: Machine) -> None:
         assert "deploy/server.sh" in machine.run(f"timeout 120 {_MAKE_SHOP}", fails=True)
     assert "Warning: the backups are on the same disk as the shop" in machine.run(command)
     Visitors(machine, re.findall(r"with the password (\S+)", output)[0]).buy()
-    log("migrated a `make shop` shop and its data, despite three power cuts during installation")
+    log("migrated from `make shop` with all data, despite three power cuts during installation")
 
 
 def check_invalid_configuration(machine: Machine, visitors: Visitors) -> None:

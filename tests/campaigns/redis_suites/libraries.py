@@ -66,10 +66,8 @@ async def run_flow(python: Path, name: str, port: int, database: int, killer: Le
     assert process.stdin is not None
     assert process.stdout is not None
     read_task = asyncio.create_task(process.stdout.read())
-    exited, kills_done = (
-        asyncio.create_task(process.wait()),
-        asyncio.create_task(killer.wait_for_kills(_KILLS.get(name, 1))),
-    )
+    exited = asyncio.create_task(process.wait())
+    kills_done = asyncio.create_task(killer.wait_for_kills(_KILLS.get(name, 1)))
     try:
         await asyncio.wait([exited, kills_done], return_when=asyncio.FIRST_COMPLETED)
         process.stdin.close()  # asks the flow to stop after its current round

@@ -81,9 +81,8 @@ async def test_dispute_counts_as_chargeback_while_funds_are_withdrawn(
     }
     events = next(exchange for exchange in reversed(fake.exchanges) if exchange.path == "/v1/events").response["data"]
     event = next(item for item in events if item["type"] == "charge.dispute.created")
-    assert [change.key for change in (await provider.verify(*signed_webhook(event), time.time())).events] == [
-        lookup.key
-    ]
+    verified = await provider.verify(*signed_webhook(event), time.time())
+    assert [change.key for change in verified.events] == [lookup.key]
     dispute = event["data"]["object"]["id"]
     await fake.post_upstream(f"/v1/disputes/{dispute}", {"evidence[uncategorized_text]": evidence, "submit": "true"})
     assert await _charged_back(fake, lookup) == final_amount

@@ -1,6 +1,6 @@
 """The append-only history of `make verify`, in JSON Lines format.
 
-A run is recorded as unfinished when it starts and updated when it ends, so even a killed run leaves a trace.
+A run is recorded as unfinished when it starts, and recorded again when it ends, so even a killed run leaves a trace.
 """
 
 from __future__ import annotations

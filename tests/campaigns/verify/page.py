@@ -31,7 +31,10 @@ def render(root: Path, campaigns: Sequence[Campaign]) -> str:
     rows, failing = [], set()
     for run in recent:
         if run.result != "passed" or run.campaign in failing:
-            (failing.discard if run.result == "passed" else failing.add)(run.campaign)
+            if run.result == "passed":
+                failing.discard(run.campaign)
+            else:
+                failing.add(run.campaign)
             rows.append([*_cells(run, units.get(run.campaign, "")), f"`{run.replay}`"])
     return f"""# Campaign results
 

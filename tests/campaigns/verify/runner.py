@@ -59,10 +59,8 @@ def verify(root: Path, campaigns: Sequence[Campaign], overrides: Overrides) -> i
         names.setdefault(result, []).append(campaign.name)
         if result == "unfinished":
             if len(campaigns) > 1:
-                print(
-                    "To continue: make verify NAME="
-                    + shlex.quote(" ".join(pending.name for pending in campaigns[index:]))
-                )
+                remaining = " ".join(pending.name for pending in campaigns[index:])
+                print(f"To continue: make verify NAME={shlex.quote(remaining)}")
             break
     print("; ".join(f"{result}: {', '.join(group)}" for result, group in names.items()))
     return INTERRUPTED if "unfinished" in names else 1 if "failed" in names else NOT_RUN if "not run" in names else 0
