@@ -1,4 +1,4 @@
-"""Settings for all tests. They run on uvloop, as the product does. A failing property test reports its cause soon."""
+"""Configuration and fixtures shared by all tests. Async tests run on uvloop, as the product does."""
 
 from __future__ import annotations
 
@@ -26,26 +26,25 @@ if TYPE_CHECKING:
     from tests.support.fakes.pki import Pki
     from tests.support.rig.cluster import Cluster
 
-# When a property test fails, Hypothesis looks for a smaller example. Without a limit this takes up to five minutes, so
-# the test would reach its own time limit and count as flaky. The next run goes on from the smallest example so far.
+# By default Hypothesis shrinks a failing example for up to five minutes, so the test would time out and be reported as
+# flaky. The next run resumes from the smallest example so far.
 engine.MAX_SHRINKING_SECONDS = 10
-# Report the first cause by itself, not in a group with its consequences.
+# Report a single failure instead of an exception group with follow-on errors.
 hypothesis.settings.register_profile("kvstore", report_multiple_bugs=False, max_examples=length(short=40, long=100))
 hypothesis.settings.load_profile("kvstore")
 os.environ.update(SECRETS)
 use_small_stores()
-if length(short=True, long=False):  # the long form also tests real imports, and nodes with different hash seeds
+if length(short=True, long=False):  # long runs skip forking, to exercise real imports and distinct hash seeds
     forks.enable()
-# No test needs a public authority. Each process that imports aiohttp would take a tenth of a second to read them all.
-# httpx refuses an empty file.
+# No test needs the public CAs, and loading them costs 0.1 s in every process that imports aiohttp. Use a dummy
+# certificate, because httpx rejects an empty file.
 os.environ["SSL_CERT_FILE"] = str(Path(__file__).parent / "support/fakes/nobody.crt")
-# To draw one traceback with rich, with the variables of all its frames, takes a quarter of a second.
+# Rendering a rich traceback with all its local variables takes 0.25 s.
 structlog.dev.ConsoleRenderer.get_active().exception_formatter = structlog.dev.plain_traceback
-# These helpers contain assertions, and pytest must show the compared values.
+# Show the compared values when an assertion in these helpers fails.
 pytest.register_assert_rewrite("tests.kvstore.state.access.access_rights", "tests.services.orders")
 
-# The files that take longest, each more than about 20 s. In a parallel run they begin first, so that one worker
-# is not still busy with them when all others have finished.
+# Files that take over about 20 s. Parallel runs start them first, so that the workers finish at about the same time.
 _LONGEST = (
     "test_in_chromium.py",
     "test_slice.py",
@@ -71,7 +70,7 @@ _LONGEST = (
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None]:
-    """Modules and tests live as long as the process. So the garbage collector need not look at them again and again."""
+    """Exempt the collected modules and tests from garbage collection, since they live as long as the process."""
     gc.disable()
     try:
         return (yield)
@@ -82,7 +81,7 @@ def pytest_collection() -> Generator[None]:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if not hasattr(config, "workerinput"):  # a serial run keeps the order of its arguments, which `make check` needs
+    if not hasattr(config, "workerinput"):  # serial runs keep the argument order, which `make check` relies on
         return
     rank = {name: place for place, name in enumerate(_LONGEST)}
     items.sort(key=lambda item: rank.get(item.path.name, len(rank)))
@@ -100,7 +99,7 @@ def _outside_the_checkout() -> Iterator[None]:
 
 @pytest.fixture(scope="session")
 def pki(tmp_path_factory: pytest.TempPathFactory) -> Pki:
-    """Certificates of every kind, also wrong ones."""
+    """Return a set of valid and invalid certificates."""
     from tests.support.fakes.pki import Pki  # slow to import, and few tests need it
 
     return Pki(tmp_path_factory.mktemp("pki"))
@@ -110,8 +109,7 @@ def pki(tmp_path_factory: pytest.TempPathFactory) -> Pki:
 def tls_cluster(
     request: pytest.FixtureRequest, pki: Pki, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Cluster]:
-    """A running cluster that needs TLS. It has one node, or as many as `python -m tests.campaigns.security` wants to
-    attack."""
+    """Yield a running cluster that requires TLS. It has one node unless the security campaign asks for more."""
     from tests.campaigns.security.effort import get_effort
     from tests.support.rig.cluster import Cluster
 

@@ -1,12 +1,10 @@
-"""Reads a page as a newcomer who tries out its examples in their order: `python -m tests.reader PAGE`.
+"""Run the examples of a documentation page in order, as a reader would: `python -m tests.reader PAGE`.
 
-The working directory is theirs: files are saved there. There are three kinds of examples:
+There are three kinds of code block:
 
-- ```python, beginning with a comment that is a file name: it is saved as that file.
-- ```python: it is pasted into one interactive Python session.
-- ```sh: it is run in a shell. If it says that it goes on "until Ctrl-C", it does, until the page ends.
-
-`expected` gives the lines that the page says are printed.
+- A Python block that starts with a file name in a comment is saved under that name in the working directory.
+- Any other Python block is pasted into a shared interactive session.
+- An `sh` block runs in a shell. If it contains "until Ctrl-C", it keeps running until the end of the page.
 """
 
 from __future__ import annotations
@@ -26,7 +24,7 @@ from tests.support.patience import PATIENCE_S
 _EXAMPLE: Final = re.compile(r"^```(python|sh)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 _FILE: Final = re.compile(r"# (\w+\.py)\n")
 _PRINTED: Final = re.compile(r"^ *print\(.*\)  # (.*)$", re.MULTILINE)
-# A command that goes on writes this when it can be used.
+# What each long-running command prints once it is ready.
 _READY: Final = {"kvstore dev": "export KVSTORE_URL=", "kvstore redis": "can connect", "kvstore serve": "serving"}
 
 
@@ -41,13 +39,13 @@ def examples(page: str) -> Iterator[Example]:
 
 
 def expected(page: str) -> list[str]:
-    """The lines that the page prints, as the comments behind its `print` calls tell them."""
+    """Return the output that the page documents in the comments after its `print` calls."""
     return [line for example in examples(page) for line in _PRINTED.findall(example.text)]
 
 
 def read(path: Path) -> None:
     session = InteractiveConsole()
-    sys.displayhook = lambda value: None  # only what is printed counts
+    sys.displayhook = lambda value: None  # do not echo the values of expressions
     with ExitStack() as running:
         for language, text in examples(path.read_text(encoding="utf-8")):
             file = _FILE.match(text)
@@ -60,7 +58,7 @@ def read(path: Path) -> None:
 
 
 def _paste(text: str, session: InteractiveConsole) -> None:
-    """An error is shown on stderr, as a session does."""
+    """Feed `text` to the session line by line. Errors are printed to stderr instead of being raised."""
     for line in [*text.splitlines(), ""]:
         session.push(line)
 

@@ -1,7 +1,7 @@
-"""This program takes over the directories and the backups of three nodes of an earlier release.
+"""Upgrading the data directories and backups of a three-node cluster from an earlier release.
 
-That release is `programs/previous_version.py`, or with KVSTORE_PREVIOUS=DIRECTORY the checkout there (`make verify`).
-The test with a shop needs such a checkout.
+`programs/previous_version.py` simulates that release, unless KVSTORE_PREVIOUS points to a real checkout, as it does
+under `make verify`. The shop test requires the checkout.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def run_old(process: NodeProcess, *arguments: str, url: str = "") -> None:
 
 
 async def old_command(cluster: Cluster, *arguments: str, endpoints: str = "") -> tuple[int | None, str]:
-    """Run a command of the earlier release to its end. Return its exit code and its output."""
+    """Run a command of the earlier release, and return its exit code and output."""
     process = NodeProcess("command", cluster.path, 0, 0)
     process.log_path.unlink(missing_ok=True)
     run_old(process, *arguments, "--timeout", str(PATIENCE_S), url=endpoints or cluster.endpoints)
@@ -55,7 +55,7 @@ async def until_all_applied(cluster: Cluster) -> None:
         indexes = {look[name] for look in looks for name in ("applied_index", "last_index")}
         return len(indexes) == 1 and len(looks) == sum(node.running for node in cluster.nodes.values())
 
-    await until(is_applied, PATIENCE_S, "all running nodes have applied the same entry")
+    await until(is_applied, PATIENCE_S, "all running nodes to apply the same entries")
 
 
 @pytest.fixture
@@ -69,7 +69,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 
 
 async def stop_cleanly(cluster: Cluster) -> None:
-    """Stop the running nodes as docs/operate/operations.md says."""
+    """Stop the running nodes as described in docs/operate/operations.md."""
     await until_all_applied(cluster)
     running = [node for node in cluster.nodes.values() if node.running]
     for node in running:
@@ -79,7 +79,7 @@ async def stop_cleanly(cluster: Cluster) -> None:
 
 @asynccontextmanager
 async def old_follower(cluster: Cluster) -> AsyncIterator[None]:
-    """Follow the cluster into `backups`. The block begins when the base is saved, and ends when all changes are."""
+    """Run the old `backup --follow`, waiting for the base backup on entry and for all changes on exit."""
     backups, follower = cluster.path / "backups", NodeProcess("follower", cluster.path, 0, 0)
 
     async def until_saved() -> None:
@@ -90,7 +90,7 @@ async def old_follower(cluster: Cluster) -> AsyncIterator[None]:
             spans = DirectoryReader(str(backups), None, ()).spans if (backups / "MANIFEST").exists() else []
             return bool(spans) and spans[-1].last_revision >= revision
 
-        await until(is_saved, PATIENCE_S, f"the follower has saved revision {revision}")
+        await until(is_saved, PATIENCE_S, f"the follower to save revision {revision}")
 
     run_old(follower, "backup", "--follow", str(backups), url=cluster.endpoints)
     try:
@@ -102,7 +102,7 @@ async def old_follower(cluster: Cluster) -> AsyncIterator[None]:
 
 
 async def restored(cluster: Cluster) -> Path:
-    """Restore the follower's backup with this program, and return the new data directory."""
+    """Restore the follower's backup with the current version, and return the new data directory."""
     path = cluster.path / "restored"
     code, _, error = await run_command("restore", str(cluster.path / "backups"), "--data-dir", str(path))
     assert code == 0, error
@@ -121,7 +121,7 @@ async def keys_of(kv: kvstore.Client) -> list[bytes]:
 
 @pytest.mark.slow
 async def test_a_cluster_that_was_stopped_cleanly_goes_on_and_its_backup_restores(cluster: Cluster) -> None:
-    """n3 stops two writes before the others. It must get a snapshot, because nobody can replay these writes."""
+    """n3 misses the last two writes. It needs a snapshot, because the new version cannot replay old entries."""
     await write(cluster, "a")
     async with old_follower(cluster):
         await write(cluster, "b")
@@ -136,7 +136,7 @@ async def test_a_cluster_that_was_stopped_cleanly_goes_on_and_its_backup_restore
     async def is_kept_out() -> bool:
         return "version_mismatch" in cluster.nodes["n3"].log()
 
-    await until(is_kept_out, PATIENCE_S, "the old node is refused")
+    await until(is_kept_out, PATIENCE_S, "the old node to be rejected")
     assert cluster.stop("n3") == 0
     cluster.start("n2")
     cluster.start("n3")
@@ -147,7 +147,7 @@ async def test_a_cluster_that_was_stopped_cleanly_goes_on_and_its_backup_restore
         async def is_raised() -> bool:
             return (await kv.status()).cluster_version == versions.VERSION
 
-        await until(is_raised, PATIENCE_S, "the cluster version is raised")
+        await until(is_raised, PATIENCE_S, "the cluster version to increase")
     await cluster.converged()
     assert "installing a snapshot" in cluster.nodes["n3"].log()
     assert (await run_command("verify", "--endpoints", cluster.endpoints))[0] == 0
@@ -161,7 +161,7 @@ async def test_a_cluster_that_was_stopped_cleanly_goes_on_and_its_backup_restore
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not CHECKOUT, reason="`make verify NAME=upgrade` runs it")
+@pytest.mark.skipif(not CHECKOUT, reason="run with `make verify NAME=upgrade`")
 async def test_a_shop_goes_on_and_its_backup_has_all_records(cluster: Cluster) -> None:
     path, store, (users_port, orders_port) = cluster.path, cluster.endpoints, free_ports(2)
     users_url, orders_url = (f"http://127.0.0.1:{port}" for port in (users_port, orders_port))
@@ -178,7 +178,7 @@ async def test_a_shop_goes_on_and_its_backup_has_all_records(cluster: Cluster) -
         )
         shop.add("orders", ServiceProcess("orders", store, path, *of_orders, port=orders_port))
         shop.add("worker", WorkerProcess(store, path))
-        if checkout:  # it has the former name of this option
+        if checkout:  # the old release uses the option's former name
             users = shop.services["users"]
             users.command = [word.replace("--email-directory", "--mail-directory") for word in users.command]
         return shop
@@ -218,9 +218,9 @@ async def test_a_shop_goes_on_and_its_backup_has_all_records(cluster: Cluster) -
 async def test_a_log_with_unapplied_requests_is_refused_and_stays_as_it_was(cluster: Cluster) -> None:
     await write(cluster, "a")
     await until_all_applied(cluster)
-    await write(cluster, "b")  # a new cluster flushes for its membership, and that flush may include the first write
+    await write(cluster, "b")  # the first write may have been flushed along with the initial membership
     await until_all_applied(cluster)
-    cluster.kill_all()  # the states were not flushed
+    cluster.kill_all()  # leaves the state unflushed
     node = cluster.nodes["n1"]
 
     def files() -> dict[Path, bytes]:

@@ -16,7 +16,7 @@ from tests.support.rig.cluster import Cluster, free_ports, until
 
 
 class HttpCluster(Cluster):
-    """Three nodes, each with an http listener."""
+    """A three-node cluster with an HTTP listener on each node."""
 
     def __init__(self, path: Path, arguments: tuple[str, ...] = ()) -> None:
         super().__init__(path, arguments=arguments)
@@ -63,7 +63,7 @@ async def test_health_and_metrics(tmp_path: Path) -> None:
             assert found[(f"kvstore_{name}_seconds_sum",)] > 0
         assert {key[1] for key in found if key[0] == "kvstore_peer_lag_entries"} == set(cluster.nodes) - {leader}
         assert found[("kvstore_sessions",)] == 1
-        # Junk is counted by the reason why it was refused.
+        # Invalid input is counted by rejection reason.
         host, port = cluster.nodes[leader].client_address.split(":")
         _, writer = await asyncio.open_connection(host, int(port))
         writer.write(b"\x00\x00\x00\x02\xc1\xc1")
@@ -71,7 +71,7 @@ async def test_health_and_metrics(tmp_path: Path) -> None:
         async def counted() -> bool:
             return ("kvstore_refused_input_total", "malformed_frame") in await cluster.metrics(leader)
 
-        await until(counted, PATIENCE_S, "junk is counted")
+        await until(counted, PATIENCE_S, "the malformed frame to be counted")
         writer.close()
 
         for path, text in (("/livez", "ok\n"), ("/readyz", "ok\n")):
@@ -101,19 +101,19 @@ async def test_a_full_store_accepts_deletions_and_then_writes_again(tmp_path: Pa
         async def alarm(lasts: bool) -> bool:
             return (await cluster.metrics(leader))[("kvstore_alarm", "quota")] == lasts
 
-        await until(lambda: alarm(True), PATIENCE_S, "the alarm is shown")
+        await until(lambda: alarm(True), PATIENCE_S, "the quota alarm to be raised")
         assert (await cluster.get(leader, "/readyz"))[0] == 200
         assert await cluster.get(leader, "/health") == (503, '{"health": "false", "reason": "alarm: quota"}')
         status = await cluster.status(leader)
         assert status is not None
         assert status.alarms == ("quota",)
         assert (await kv.get(b"0", level="linearizable")) is not None
-        # Deletions only move records into the history. Compaction removes them from there.
+        # Deleted records remain in the history, and count towards the quota, until they are compacted.
         deleted = await kv.delete(b"", b"")
         with pytest.raises(Refused):
             await kv.put(b"still", value)
         await kv.compact(deleted.revision)
-        await until(lambda: alarm(False), PATIENCE_S, "the alarm ends")
+        await until(lambda: alarm(False), PATIENCE_S, "the quota alarm to clear")
         await kv.put(b"again", value)
         assert (await cluster.get(leader, "/health"))[0] == 200
 
@@ -128,7 +128,7 @@ async def test_a_node_without_a_majority_is_alive_but_not_ready(tmp_path: Path) 
         async def not_ready() -> bool:
             return (await cluster.get(left, "/readyz"))[0] == 503
 
-        await until(not_ready, PATIENCE_S, "the last node is not ready")
+        await until(not_ready, PATIENCE_S, "the readiness check to fail")
         assert "no leader" in (await cluster.get(left, "/readyz"))[1]
         status, text = await cluster.get(left, "/health")
         assert (status, json.loads(text)["health"]) == (503, "false")

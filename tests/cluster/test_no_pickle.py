@@ -1,9 +1,8 @@
-"""Nothing is ever unpickled, from disk or network. A cluster goes through its whole life in processes in which
-unpickling writes a mark.
+"""Nodes never unpickle anything, whether it comes from disk or from the network.
 
-There are writes, membership changes, the loss of a leader, restarts from disk, a snapshot to a node that was
-unavailable, and pickles from peers and clients. `tests/kvstore/raft/test_engine.py` checks which private names of
-pysyncobj are used.
+The nodes write a marker file on any attempt to unpickle. The test covers bootstrapping, writes, failover, restarts,
+snapshot transfer, and pickles sent to the peer and client ports. `tests/kvstore/raft/test_engine.py` checks which
+private names of pysyncobj are used.
 """
 
 from __future__ import annotations
@@ -24,8 +23,7 @@ from tests.cluster.programs.no_pickle_node import MARKER
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import ROOT, Cluster, until
 
-# Enough for several flushes. After each, the log is cut, so with small limits a node that was unavailable needs a
-# snapshot.
+# Enough for several flushes, each of which compacts the log, so that the killed node needs a snapshot.
 MISSED_WAVES, MISSED_PUTS, MISSED_BYTES = 20, 50, 1000
 
 
@@ -48,7 +46,7 @@ async def test_nothing_is_ever_unpickled(tmp_path: Path) -> None:
         async def installed() -> bool:
             return "installing a snapshot" in cluster.nodes[leader].log()
 
-        await until(installed, PATIENCE_S, "the node that was away gets a snapshot")
+        await until(installed, PATIENCE_S, "the restarted node to receive a snapshot")
         for name in cluster.nodes:
             cluster.stop(name)
         for name in cluster.nodes:
@@ -61,7 +59,7 @@ async def test_nothing_is_ever_unpickled(tmp_path: Path) -> None:
 
 
 class Exploit:
-    """Creates a file when it is unpickled, whether unpickling was replaced or not."""
+    """Creates a file when unpickled, which exposes any unpickler that was not patched."""
 
     def __init__(self, path: Path) -> None:
         self._path = str(path)
@@ -71,7 +69,7 @@ class Exploit:
 
 
 async def send_pickles(cluster: Cluster, marker: Path) -> None:
-    """Send pickles to every port of every node, bare and in the frames of pysyncobj's own transport."""
+    """Send length-prefixed pickles to every port of every node, both plain and compressed as pysyncobj sends them."""
     pickled = pickle.dumps(Exploit(marker))
     compressed = zlib.compress(pickled)
     for node in cluster.nodes.values():
@@ -82,7 +80,7 @@ async def send_pickles(cluster: Cluster, marker: Path) -> None:
 
 
 async def send(address: str, content: bytes) -> None:
-    """Send the data. Then wait until the node has closed the connection, or a moment has passed."""
+    """Send `content`, then wait until the node closes the connection or the timeout expires."""
     host, port = address.split(":")
     reader, writer = await asyncio.open_connection(host, int(port))
     try:
@@ -111,7 +109,9 @@ async def send(address: str, content: bytes) -> None:
 )
 def test_each_way_to_unpickle_writes_the_mark(tmp_path: Path, code: str) -> None:
     marker = tmp_path / "unpickled"
-    setup = f"import tests.cluster.programs.no_pickle_node as node; node.poison(); data = {pickle.dumps(1)!r}"
+    setup = (
+        f"import tests.cluster.programs.no_pickle_node as node; node.forbid_unpickling(); data = {pickle.dumps(1)!r}"
+    )
     done = subprocess.run(
         [sys.executable, "-c", f"{setup}; {code}"],
         cwd=ROOT,

@@ -1,5 +1,7 @@
-"""Rolling upgrades: to the next cluster version, which `programs/next_version.py` pretends, and from the real code of
-earlier releases, which `make verify NAME=upgrade` provides in KVSTORE_2_0_0 and KVSTORE_3_0_0."""
+"""Rolling upgrades to a simulated next version (`programs/next_version.py`) and from real earlier releases.
+
+`make verify NAME=upgrade` checks out those releases and passes their paths in KVSTORE_2_0_0 and KVSTORE_3_0_0.
+"""
 
 from __future__ import annotations
 
@@ -28,12 +30,12 @@ RELEASE_VERSION = 13
 LATEST_RELEASE = os.environ.get("KVSTORE_3_0_0", "")
 SCRUB_S = 1
 WRITERS = 4
-# Between two writes. Without it, the writers take all cores.
+# Keeps the writers from saturating the CPU.
 REST_S = length(short=0.01, long=0.0)
 
 
 class MixedCluster(Cluster):
-    """A cluster that begins with this version on all nodes."""
+    """A cluster whose `upgraded` nodes run the next version, while the rest run the current one."""
 
     def __init__(self, path: Path) -> None:
         super().__init__(path)
@@ -49,19 +51,21 @@ class MixedCluster(Cluster):
         await self.converging(name)
 
     async def converging(self, name: str) -> None:
-        """Wait until a node has applied everything that is committed now."""
+        """Wait until the node has applied everything committed so far."""
         commit = max([look.commit_index for look in [await self.status(each) for each in self.nodes] if look])
 
         async def applied() -> bool:
             look = await self.status(name)
             return look is not None and look.applied_index >= commit
 
-        await until(applied, PATIENCE_S, f"{name} has caught up")
+        await until(applied, PATIENCE_S, f"{name} to catch up")
 
 
 class ReleaseCluster(MixedCluster):
-    """A cluster that begins with 2.0.0, and whose new nodes run this program. All nodes keep only a short log. The new
-    ones scrub all the time, so they have messages to send that 2.0.0 cannot read."""
+    """A cluster whose `upgraded` nodes run the current version, while the rest run the release in `checkout`.
+
+    All nodes keep a short log. Upgraded nodes scrub continuously, which involves messages that 2.0.0 cannot decode.
+    """
 
     release = RELEASE
 
@@ -77,11 +81,11 @@ class ReleaseCluster(MixedCluster):
             try:
                 await kv.transfer_leader(name)
             except Unavailable as error:
-                if error.code != "transfer_failed":  # it leads already, or the machine is too busy
+                if error.code != "transfer_failed":  # expected if it already leads, or on a busy machine
                     raise
             return await self.leader() == name
 
-        await until(leads, PATIENCE_S, f"{name} leads")
+        await until(leads, PATIENCE_S, f"{name} to become the leader")
 
     async def restart_from_snapshot(self, kv: Client, name: str, *, new: bool, sender: str) -> None:
         """Restart a node after `sender` has dropped the entries that it needs."""
@@ -98,8 +102,8 @@ class ReleaseCluster(MixedCluster):
             lines = self.nodes[name].log()[logged:].splitlines()
             return any("installing a snapshot" in line and sender in line for line in lines)
 
-        # A busy machine may elect another leader meanwhile.
-        await until(is_installed, PATIENCE_S, f"{name} installs a snapshot from {sender}")
+        # Retry, because the leader may change on a busy machine.
+        await until(is_installed, PATIENCE_S, f"{name} to install a snapshot from {sender}")
 
 
 async def cluster_versions(cluster: Cluster) -> set[int]:
@@ -111,11 +115,11 @@ async def until_version(cluster: Cluster, version: int) -> None:
     async def is_reached() -> bool:
         return await cluster_versions(cluster) == {version}
 
-    await until(is_reached, PATIENCE_S, f"all nodes are at cluster version {version}")
+    await until(is_reached, PATIENCE_S, f"all nodes to reach cluster version {version}")
 
 
 class Load:
-    """Writes keys of its own, until it is stopped."""
+    """Background writers that put unique keys until stopped."""
 
     def __init__(self, kv: Client) -> None:
         self._kv = kv
@@ -139,16 +143,16 @@ class Load:
     async def check(self) -> None:
         found = {record.key: record.value async for record in self._kv.scan(prefix=b"load/", level="linearizable")}
         lost = [number for number in self.acknowledged if found.get(b"load/%d" % number) != b"%d" % number]
-        assert not lost, f"{len(lost)} of {len(self.acknowledged)} acknowledged writes are lost"
+        assert not lost, f"{len(lost)} of {len(self.acknowledged)} acknowledged writes were lost"
 
 
 async def new_requests_wait(kv: Client) -> None:
     async def refused() -> bool:
         with pytest.raises((Unavailable, OutcomeUnknown)) as caught:
             await kv.certificates_revoke("gone", 1, timeout=0.5)
-        return caught.value.code == "upgrade_pending"  # a busy machine may also not answer in time
+        return caught.value.code == "upgrade_pending"  # on a busy machine, the request may time out instead
 
-    await until(refused, PATIENCE_S, "the request waits for the new version")
+    await until(refused, PATIENCE_S, "the request to fail with upgrade_pending")
 
 
 @pytest.mark.slow
@@ -157,12 +161,12 @@ async def test_members_are_upgraded_one_after_the_other_under_load(tmp_path: Pat
         load = Load(kv)
         first, second, third = cluster.nodes
         await cluster.restart_as(first, new=True)
-        # And back again, because nothing of the new version has been used yet.
+        # A downgrade is still possible, because the cluster version has not increased.
         await cluster.restart_as(first, new=False)
         await cluster.restart_as(first, new=True)
         await cluster.restart_as(second, new=True)
         leader = await cluster.leader()
-        if leader == third:  # in the mixed cluster, one member of each version leads in turn
+        if leader == third:  # make sure that an upgraded node leads the mixed cluster
             await kv.transfer_leader(first)
             await cluster.leader(other_than=third)
         await new_requests_wait(kv)
@@ -175,7 +179,7 @@ async def test_members_are_upgraded_one_after_the_other_under_load(tmp_path: Pat
         await load.check()
         await cluster.converged()
 
-        # Now a member cannot go back to the old version. It reports that, and the others go on.
+        # A downgraded node now fails to start, while the others keep serving.
         assert cluster.stop(first) == 0
         cluster.new.discard(first)
         cluster.start(first)
@@ -185,7 +189,7 @@ async def test_members_are_upgraded_one_after_the_other_under_load(tmp_path: Pat
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not RELEASE, reason="`make verify NAME=upgrade` runs it")
+@pytest.mark.skipif(not RELEASE, reason="run with `make verify NAME=upgrade`")
 async def test_a_cluster_of_2_0_0_is_upgraded_node_by_node_under_load(tmp_path: Path) -> None:
     async with ReleaseCluster(tmp_path) as cluster, cluster.client() as kv:
         load = Load(kv)
@@ -195,14 +199,15 @@ async def test_a_cluster_of_2_0_0_is_upgraded_node_by_node_under_load(tmp_path: 
 
         damage = TableDamage(cluster, "n2", Random(1), SCRUB_S)
         await damage.flip()
-        await damage.wait_for_repair()  # although n3 knows nothing of repairs
+        await damage.wait_for_repair()  # even though n3's version does not support repairs
 
-        # While n3 is old, a node can go back with the files that this program has written, and lead.
+        # Until n3 is upgraded, a node can be downgraded, open the files that the new version wrote, and lead.
         await cluster.restart_as("n1", new=False)
         await cluster.restart_from_snapshot(kv, "n2", new=True, sender="n1")
         await cluster.restart_as("n1", new=True)
         await cluster.make_leader(kv, "n1")
-        assert await cluster_versions(cluster) == {RELEASE_VERSION}  # it never falls, so it has not risen before
+        # The cluster version never decreases, so this covers all the steps above.
+        assert await cluster_versions(cluster) == {RELEASE_VERSION}
 
         await cluster.restart_as("n3", new=True)
         await until_version(cluster, versions.VERSION)
@@ -224,7 +229,7 @@ async def test_a_cluster_of_2_0_0_is_upgraded_node_by_node_under_load(tmp_path: 
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not LATEST_RELEASE, reason="`make verify NAME=upgrade` runs it")
+@pytest.mark.skipif(not LATEST_RELEASE, reason="run with `make verify NAME=upgrade`")
 async def test_a_cluster_of_3_0_0_is_upgraded_node_by_node_under_load(tmp_path: Path) -> None:
     cluster = ReleaseCluster(tmp_path)
     cluster.release = LATEST_RELEASE
@@ -233,7 +238,7 @@ async def test_a_cluster_of_3_0_0_is_upgraded_node_by_node_under_load(tmp_path: 
         await cluster.restart_from_snapshot(kv, "n1", new=True, sender="n3")
         damage = TableDamage(cluster, "n1", Random(1), SCRUB_S)
         await damage.flip()
-        await damage.wait_for_repair()  # by an old node
+        await damage.wait_for_repair()  # repaired from an old node
         await cluster.restart_from_snapshot(kv, "n3", new=False, sender="n1")
         for name in ("n2", "n3"):
             await cluster.restart_as(name, new=True)
@@ -243,8 +248,7 @@ async def test_a_cluster_of_3_0_0_is_upgraded_node_by_node_under_load(tmp_path: 
 
 
 async def test_an_older_program_does_not_join(tmp_path: Path) -> None:
-    """Otherwise it would get a vote and stop at the next write. A cluster that has grown from one node
-    would then have no quorum."""
+    """Otherwise it would become a voter and exit on the next write, leaving a two-node cluster without a quorum."""
     async with Cluster(tmp_path, nodes=1, main=NEXT) as cluster, cluster.client() as kv:
         await until_version(cluster, NEXT_VERSION)
         cluster._main = CLI_MODULE
@@ -258,7 +262,7 @@ async def test_an_older_program_does_not_join(tmp_path: Path) -> None:
 async def test_an_older_program_refuses_a_log_that_raises_the_version(tmp_path: Path) -> None:
     async with Cluster(tmp_path, nodes=1, main=NEXT) as cluster:
         await until_version(cluster, NEXT_VERSION)
-        cluster.kill("n1")  # its state on the disk is older
+        cluster.kill("n1")  # the new version is in the log, but not yet in the flushed state
         cluster._main = CLI_MODULE
         cluster.start("n1")
         assert await asyncio.to_thread(cluster.nodes["n1"].reap) == 5
@@ -278,7 +282,7 @@ async def test_members_restored_by_two_versions_form_one_cluster(tmp_path: Path)
         writer.write_record(Record(b"k", b"v", 7, 7, 1))
         writer.write_leases(())
         writer.finish()
-    cluster = MixedCluster(tmp_path)  # each node runs the program that has restored its directory
+    cluster = MixedCluster(tmp_path)  # each node runs the version that restored its directory
     cluster.new.add("n1")
     for name, node in cluster.nodes.items():
         code, _, err = await run_command(

@@ -1,13 +1,13 @@
-"""The archive of a release: the data of a small shop, as that version wrote them.
+"""Release archives, which contain the data of a small shop as written by that release.
 
-| in the archive | holds |
+| path | contents |
 |---|---|
-| `store/` | the data directory of a store with one node |
-| `shop.backup` | a backup of this store |
+| `store/` | the data directory of a single-node store |
+| `shop.backup` | a backup of that store |
 | `backups/`, `age.key` | since 3.0.0: a follower's signed backups of another store, and their private key |
-| `erased-accounts` | the user service's list |
-| `psp/` | the books of the sandbox payment provider |
-| `facts.json` | `Facts` |
+| `erased-accounts` | the user service's list of erased accounts |
+| `psp/` | the sandbox payment provider's records |
+| `facts.json` | the serialised `Facts` |
 """
 
 from __future__ import annotations
@@ -25,20 +25,21 @@ RELEASES: Final = Path(__file__).parent / "releases"
 
 
 class Facts(Struct, frozen=True):
-    """The secrets of the shop, and the data that a later version must find. The keys and the password are made for
-    this archive, and protect nothing else.
+    """The archived shop's credentials, and the data that later versions must find.
 
-    - `secrets`: the master keys, by the names of their variables.
-    - `admin`, `customer`, `erased`: emails. All these accounts have the `password`.
-    - `orders`: ids, by what has happened to the order.
-    - `answers`: what the order service has answered the admin, by path. None of them changes with time.
-      Of an order's overview, only the grants, the balance and the withdrawals are kept.
-    - `own_responses`: what the user service has answered the customer.
-    - `redis`: commands, each with its reply.
-    - `second_factors`: the secret of the authenticator app, by the email of staff who have one.
-    - `stock`: the figures that staff saw, by SKU. 1.0.0 has them in its records.
-    - `api_key`: the secret of a key that may read orders. 1.0.0 has none.
-    - `images`: the SHA-256 of uploaded images as the shop served them, by path. Since 3.0.0.
+    The keys and password protect nothing but this archive.
+
+    - `secrets`: the master keys, by environment variable.
+    - `admin`, `customer`, `erased`: email addresses of accounts, which all use `password`.
+    - `orders`: order ids, by scenario.
+    - `answers`: the order service's responses to the admin, by path. None depends on the current time. Order overviews
+      are reduced to their grants, balance and withdrawals.
+    - `own_responses`: the user service's responses to the customer, by path.
+    - `redis`: replies, by command.
+    - `second_factors`: TOTP secrets, by staff email address.
+    - `stock`: stock levels, by SKU. Empty for 1.0.0, whose levels are read from its records.
+    - `api_key`: the secret of an API key that can read orders. Empty for 1.0.0.
+    - `images`: SHA-256 digests of the uploaded images as served, by path. Since 3.0.0.
     - `devices`: the values of the keys `("devices", UUID)`, by UUID. Since 3.0.0.
     """
 
@@ -59,9 +60,11 @@ class Facts(Struct, frozen=True):
 
 
 def pack(directory: Path, facts: Facts, archive: Path) -> None:
-    """Write the facts and all that is in the directory into an archive, apart from the diagnostic log of RocksDB.
+    """Archive `facts` and the contents of `directory`, except for RocksDB's diagnostic logs.
 
-    The store's log ends with megabytes of zeros. So each file loses its last zeros, and has its size as a comment."""
+    The store's log ends in megabytes of zeros, so trailing zeros are stripped and each file's size is saved in its
+    comment.
+    """
     (directory / "facts.json").write_bytes(msgspec.json.encode(facts))
     archive.parent.mkdir(exist_ok=True)
     with zipfile.ZipFile(archive, "w") as file:
@@ -73,7 +76,7 @@ def pack(directory: Path, facts: Facts, archive: Path) -> None:
 
 
 def unpack(archive: Path, directory: Path) -> Facts:
-    """Write the files of an archive into a directory, private as they were. Return its facts."""
+    """Extract an archive into `directory` with owner-only permissions, and return its facts."""
     with zipfile.ZipFile(archive) as file:
         for entry in file.infolist():
             os.truncate(file.extract(entry, directory), int(entry.comment))

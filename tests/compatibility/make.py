@@ -1,4 +1,4 @@
-"""Writes the archive of this version: `python -m tests.compatibility.make`. CONTRIBUTING.md says when."""
+"""Create the current version's archive: `python -m tests.compatibility.make`. See CONTRIBUTING.md for when to run it."""
 
 from __future__ import annotations
 
@@ -48,15 +48,15 @@ from tests.support.shop.psp import API_KEY
 from tests.support.shop.shop import PASSWORD, Outbox, Person, sync_erased_list
 from tests.support.stores import embedded_store
 
-# The shop lives on this day. So its data are old for each test, and no test behaves differently when they get older.
+# The data is backdated, so that tests behave the same however old the archive gets.
 _LONG_AGO: Final = datetime(2025, 2, 1, tzinfo=UTC)
 _IMAGE: Final = (ROOT / "docs" / "cup.webp").read_bytes()
 _SHIRTS: Final = ("SHIRT S/blue", "衬衫 M")
 _COUNTED: Final = ("cup", "pot", "leaflet", "bowl", "tea", "mug", _SHIRTS[0])
 _UPLOADS: Final = ("/v1/shop/logo", "/v1/shop/banner", "/v1/shop/guarantee-notices/de")
-# The second UUID contains the bytes that a key has to escape.
+# The second UUID contains bytes that must be escaped in a key.
 _DEVICES: Final = {UUID("f81d4fae-7dec-11d0-a765-00a0c91e6bf6"): "till", UUID(int=0x0001_00FF): "scanner"}
-# Each write, and a read that shows it. No key ends within a thousand years.
+# Maps each write to a read that verifies it. The only expiry is over a thousand years away.
 _REDIS: Final = {
     "SET text hello PXAT 40000000000000": "PEXPIRETIME text",
     "APPEND text !": "GET text",
@@ -69,17 +69,17 @@ _REDIS: Final = {
 
 
 @click.command()
-@click.option("--replace", is_flag=True, help="Replace the archive. Do that only before the version is released.")
+@click.option("--replace", is_flag=True, help="Overwrite an existing archive. Never use this after the release.")
 def main(replace: bool) -> None:
-    """Fill a new shop, and write its data directory and a backup into tests/compatibility/releases."""
+    """Populate a new shop, and archive its data directory and a backup in tests/compatibility/releases."""
     archive = RELEASES / f"{kvstore.__version__}.zip"
     if archive.exists() and not replace:
-        raise click.ClickException(f"{archive} exists. If this version is not released yet, add --replace")
+        raise click.ClickException(f"{archive} already exists. If this version is unreleased, pass --replace")
     keys = {name: secrets.token_urlsafe(32) for name in MASTER_KEY.values()}
     os.environ.update(keys)
     with tempfile.TemporaryDirectory() as directory, chdir(working_directory()), time_machine.travel(_LONG_AGO):
         pack(Path(directory), uvloop.run(_make(Path(directory), keys)), archive)
-    click.echo(f"{archive.relative_to(ROOT)} has {archive.stat().st_size:,} bytes")
+    click.echo(f"Wrote {archive.relative_to(ROOT)} ({archive.stat().st_size:,} bytes)")
 
 
 async def _make(directory: Path, keys: dict[str, str]) -> Facts:
@@ -147,7 +147,7 @@ async def _make(directory: Path, keys: dict[str, str]) -> Facts:
 
 
 async def _sign_backups(directory: Path) -> None:
-    """Write a follower's encrypted and signed backups of a store with one record: a base, and a later change."""
+    """Write an encrypted, signed continuous backup of a single record, with a base and one later change."""
     write_key = new_write_key(directory / "age.key")
     async with embedded_store(working_directory() / "followed") as store:
         for value in (b"in the base", b"in a change"):
@@ -156,7 +156,7 @@ async def _sign_backups(directory: Path) -> None:
 
 
 async def _set_up(paid: PaidShop) -> list[str]:
-    """Give the shop its settings, and a product with variants. Return the paths that show them."""
+    """Add settings and a product with variants. Return the API paths that read them back."""
     settings = {
         "/v1/shop": {"name": "Tea & Linen 茶", "colour": "#1f5c4d", "shows_name": True},
         "/v1/shop/texts/terms/en": {"text": "We deliver.\nYou pay."},
@@ -207,7 +207,7 @@ async def _set_up(paid: PaidShop) -> list[str]:
 
 
 async def _add_tea(paid: PaidShop) -> list[str]:
-    """Add a product with a unit price, a price history and a manufacturer. Return the paths that show them."""
+    """Add a product with a unit price, a price history and a manufacturer. Return the API paths that read them back."""
     variant = {"sku": "tea", "price": 1000, "net_quantity": "250 g"}
     tea = {"name": "Green tea", "currency": "EUR", "brand": "Hill", "safety_information": "Contains caffeine."}
     created = await paid.post_ok(paid.staff, "/v1/catalogue/products", {**tea, "variants": [variant]})
@@ -263,8 +263,10 @@ async def _sell(paid: PaidShop) -> dict[str, int]:
 
 
 async def _sell_tea(paid: PaidShop) -> dict[str, int]:
-    """Add a pickup, an express order that staff have released, and a transfer without a reservation. Then count
-    less tea than the orders hold. Return their ids."""
+    """Add a pickup order, a held and released express order, and an unreserved bank transfer. Return their ids.
+
+    A final stock count leaves the tea oversold.
+    """
     orders = {"unreserved": await paid.place_order({"tea": 12})}
     await paid.pay(orders["unreserved"], "", provider="bank_transfer")
     await paid.wait_for_payment(orders["unreserved"], "requires_action")
@@ -284,8 +286,11 @@ async def _sell_tea(paid: PaidShop) -> dict[str, int]:
 
 
 async def _grant(paid: PaidShop) -> dict[str, int]:
-    """Add an order whose failed refunds staff have resolved in three ways, and one whose grant is set off against a
-    refund in the provider's dashboard. Return their ids."""
+    """Add two orders with grants, and return their ids.
+
+    The first has failed refunds that staff resolve in three different ways. The second has a grant that is offset by a
+    refund made in the provider's dashboard.
+    """
     order = await paid.place_order({"pot": 1})
     path = f"/v1/orders/{order['id']}"
     await paid.pay(order, "tok_refund_fails")
@@ -315,8 +320,7 @@ async def _grant(paid: PaidShop) -> dict[str, int]:
 
 
 async def _withdraw(paid: PaidShop, unpaid_id: int) -> int:
-    """Add withdrawals in each state and from each source, and one that matches no order. Return the id of the paid
-    order that has most of them."""
+    """Add withdrawals in every state and from every source, plus an unmatched one. Return the new paid order's id."""
     part = {"name": "Ada", "lines": [{"sku": "tea", "quantity": 1}]}
     assert (await paid.post_ok(paid.buyer, f"/v1/orders/{unpaid_id}/withdrawals", part))["state"] == "open"
     body = {"lines": [{"sku": "cup", "quantity": 3}], "ship_to": ADDRESS, "contact": {"email": paid.buyer.email}}
@@ -337,7 +341,7 @@ async def _withdraw(paid: PaidShop, unpaid_id: int) -> int:
     await paid.post_ok(paid.staff, f"{path}/withdrawals/2/close", {"note": "not from the customer"})
     await _declare(paid, str(order["number"]), paid.buyer.email)
     await until(are_matched, PATIENCE_S, "a matched withdrawal")
-    # Its lease of 90 days could expire as soon as a test opens the archive, so the record is kept without one.
+    # Detach the record from its 90-day lease, which could expire as soon as a test opens the archive.
     (unmatched,) = (await paid.shop.store.range(prefix=DECLARATIONS)).records
     await paid.shop.store.put(unmatched.key, unmatched.value)
     return int(order["id"])
@@ -349,7 +353,7 @@ async def _declare(paid: PaidShop, number: str, email: str) -> None:
 
 
 async def _dispute(paid: PaidShop) -> int:
-    """Add an order with an open grant, a return for nothing, and an open dispute. Return its id."""
+    """Add an order with an open grant, a return with no refund, and an open dispute. Return its id."""
     order = await paid.place_order({"pot": 2})
     path, lines = f"/v1/orders/{order['id']}", [{"sku": "pot", "quantity": 1}]
     await paid.pay(order, "tok_refund_fails")
@@ -369,7 +373,7 @@ async def _dispute(paid: PaidShop) -> int:
 
 
 async def _hand_over(paid: PaidShop) -> dict[str, int]:
-    """Add an order at the warehouse whose cancellation waits for staff. Return its id."""
+    """Add an order that is handed over to the warehouse and has a pending cancellation request. Return its id."""
     order = await paid.place_order({"cup": 1})
     await paid.pay(order)
     await paid.wait_for_order(order, payment_status="paid")
@@ -379,7 +383,7 @@ async def _hand_over(paid: PaidShop) -> dict[str, int]:
 
 
 async def _replace_and_return(paid: PaidShop) -> dict[str, int]:
-    """Add an order with a free replacement, and a return that staff refund in part, as store credit. Return its id."""
+    """Add an order with a free replacement and a return that is partly refunded as store credit. Return its id."""
     order = await paid.place_order({"cup": 1})
     path, lines = f"/v1/orders/{order['id']}", [{"sku": "cup", "quantity": 1}]
     await paid.pay(order)
@@ -397,7 +401,7 @@ async def _replace_and_return(paid: PaidShop) -> dict[str, int]:
 
 
 async def _wait_for_stock(paid: PaidShop) -> dict[str, int]:
-    """Add unreserved cash on delivery, and a transfer that arrived after its goods were gone. Return their ids."""
+    """Add an unreserved cash-on-delivery order and a transfer paid after its goods sold out. Return their ids."""
     await paid.shop.stock(paid.staff, "mug", 8)
     body = {"lines": [{"sku": "mug", "quantity": 6}], "ship_to": ADDRESS, "payment": {"provider": "cash_on_delivery"}}
     cash = await paid.post_ok(await paid.shop.customer(is_verified=True), "/v1/orders?wait=10", body)
@@ -412,17 +416,17 @@ async def _wait_for_stock(paid: PaidShop) -> dict[str, int]:
 
 
 async def _correct_email(paid: PaidShop, order_id: int) -> None:
-    """Correct a guest's email address, and wait until the user service has recorded that."""
+    """Correct a guest's email address, and wait for the user service to record the change."""
 
     async def is_reported() -> bool:
         return not (await paid.shop.store.range(prefix=UNREPORTED)).records
 
     await paid.post_ok(paid.staff, f"/v1/orders/{order_id}/email", {"email": "guest@example.org"})
-    await until(is_reported, PATIENCE_S, "the report of the correction")
+    await until(is_reported, PATIENCE_S, "the correction to be reported")
 
 
 async def _erase_somebody(paid: PaidShop) -> tuple[str, int]:
-    """Let a customer buy, cancel, and erase the account. Return the email, and the id of the order."""
+    """Add a customer who orders, cancels and then erases their account. Return their email address and order id."""
     person = await paid.shop.register()
     order = await (await paid.shop.order(person, {"cup": 1}, ship_to=ADDRESS)).json()
     path = f"/v1/orders/{order['id']}"
@@ -432,7 +436,8 @@ async def _erase_somebody(paid: PaidShop) -> tuple[str, int]:
     await _until(paid, path, "state", "cancelled")
     await _at_users(paid, person, "POST", "/v1/users/me/erasure", {"password": PASSWORD})
     await paid.shop.wait_for_user_events()
-    # The order service's own job waits until the account's tokens have ended. It stays in the archive.
+    # The order service's own job is delayed until the account's tokens expire, and stays in the archive. Queue another
+    # that runs now.
     job = jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(person.id), by_ms=now_ms())
     await paid.shop.store.txn(success=[job])
     await _until(paid, f"{path}/details", "ship_to", None)
@@ -440,7 +445,7 @@ async def _erase_somebody(paid: PaidShop) -> tuple[str, int]:
 
 
 async def _enrol_somebody(paid: PaidShop) -> dict[str, str]:
-    """Add staff with a second factor. Return its secret by the email."""
+    """Add a staff member with a second factor. Return {email address: secret}."""
     person, path = await paid.shop.register(Role.STAFF), "/v1/users/me/second-factor"
     secret = (await _at_users(paid, person, "POST", path, {"password": PASSWORD}))["secret"]
     await _at_users(paid, person, "POST", f"{path}/confirmation", {"code": pyotp.TOTP(secret).now()})
@@ -461,7 +466,7 @@ async def _as_staff(paid: PaidShop, method: str, path: str, **body: Any) -> None
 
 
 async def _at_provider(paid: PaidShop, order: dict[str, Any], path: str, body: object) -> None:
-    """Send a POST to the provider. The order's charge replaces `{}` in the path."""
+    """POST to the provider, replacing `{}` in `path` with the id of the order's charge."""
     (charge,) = (one.charge.id for one in await paid.books.charges() if one.key == f"{order['id']}:1:authorise")
     headers = {"Authorization": f"Bearer {API_KEY}", "Idempotency-Key": secrets.token_hex(8)}
     async with paid.session.post(paid.psp.make_url(path.format(charge)), json=body, headers=headers) as response:

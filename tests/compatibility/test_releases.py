@@ -1,7 +1,7 @@
-"""This version goes on with the shop of each release, from its data directory and from its backup.
+"""The current version can run the shop of every release, from both its data directory and its backup.
 
-The shop in an archive has been closed for long. Its unpaid orders expire when a worker starts, and its sessions and the
-entries of its audit logs may end. So nothing here looks at those.
+The archived data is old. Unpaid orders expire as soon as a worker starts, and sessions and audit log entries may expire
+too, so the tests do not rely on them surviving.
 """
 
 from __future__ import annotations
@@ -44,7 +44,8 @@ from tests.support.stores import embedded_store
 
 _ARCHIVES = sorted(RELEASES.glob("*.zip"))
 _BEFORE_3 = ("1.0.0", "2.0.0")
-# Granted, paid out, pending and owed. The disputed order has two failed refunds of one goodwill, and a return for 0.
+# [granted, paid out, pending, owed] by scenario. The disputed order has one goodwill grant whose refund failed twice,
+# and a return with no refund.
 _OWED = {
     "returned": [2500, 2500, 0, 0],
     "cancelled": [1250, 1250, 0, 0],
@@ -104,7 +105,7 @@ async def test_the_shop_of_a_release_goes_on(
             if facts.api_key:
                 listed = await paid.shop.orders.get("/v1/orders", headers={"Authorization": f"Bearer {facts.api_key}"})
                 assert listed.status == (401 if source == "backup" else 200)
-            # An import has set this stock, and nothing has changed it. A later import sees that from the revisions.
+            # Later imports compare these revisions to detect that the stock is unchanged since it was imported.
             (imported,) = (await store.range(prefix=adjustments_prefix("bowl"))).records
             assert revision_of(await store.get(on_hand_key("bowl"))) == imported.mod_revision
             await paid.shop.wait_for_user_events()
@@ -129,14 +130,15 @@ async def test_the_signed_backups_of_a_release_are_restored(archive: Path, tmp_p
 
 
 async def _stock_of_first_release(store: kvstore.Client) -> dict[str, dict[str, int]]:
-    """Return the figures of the stock by SKU, as 1.0.0 has stored them."""
+    """Read the stock levels by SKU from records in the format of 1.0.0."""
     stock: dict[str, dict[str, int]] = {}
     async for record in store.scan(prefix=b"orders/stock/"):
         sku, name = record.key.decode().split("/")[2:4]
         if name != "adjustment":
             stock.setdefault(unquote(sku), {"on_hand": 0, "reserved": 0, "allocated": 0})[name] = int(record.value)
     states = {decode_order(one.value).state async for one in store.scan(prefix=b"orders/order/")}
-    assert states == set(OrderState) - {OrderState.CANCELLING, OrderState.EXPIRED}  # `_ends_orders` makes these
+    # `_check_cancel_and_expiry` covers the two missing states.
+    assert states == set(OrderState) - {OrderState.CANCELLING, OrderState.EXPIRED}
     return stock
 
 
@@ -146,17 +148,17 @@ async def _has_stock(paid: PaidShop, stock: dict[str, dict[str, int]]) -> None:
 
 
 async def _ends_orders(paid: PaidShop, facts: Facts, stock: dict[str, dict[str, int]]) -> None:
-    """Cancel a paid order of the release, and let an unpaid one expire. Their units are on hand again."""
+    """Cancel an archived paid order and let an unpaid one expire, then check that their stock is released."""
     cancelled, expired = ({"id": facts.orders[name]} for name in ("guest", "transfer"))
     response = await paid.post_ok(paid.staff, f"/v1/orders/{cancelled['id']}/cancel", {"reason": "no"})
     assert response["state"] == "cancelling"
     await _has_stock(paid, stock)
     paid.start_patient_worker()
     await paid.wait_for_order(expired, state="expired")
-    if "unreserved" in facts.orders:  # since 3.0.0, which also left a refund for the worker to send
+    if "unreserved" in facts.orders:  # archives since 3.0.0, which also contain a pending refund
         await paid.wait_for_order({"id": facts.orders["unreserved"]}, state="expired")
         await paid.wait_for_order({"id": facts.orders["express"]}, refunded=1290)
-    buyer, paid.buyer = paid.buyer, paid.staff  # who may read the order of a guest
+    buyer, paid.buyer = paid.buyer, paid.staff  # staff can read a guest's order
     await paid.wait_for_order(cancelled, state="cancelled")
     paid.buyer = buyer
     await paid.stop_workers()
@@ -172,13 +174,15 @@ async def _ends_orders(paid: PaidShop, facts: Facts, stock: dict[str, dict[str, 
 
 
 async def _with_unknown_fields(store: kvstore.Client) -> dict[bytes, list[str]]:
-    """Return the records whose fields no type of record has any more, each with these fields. A decoder would not
-    notice: it skips a field that was renamed, and takes the default for the new name."""
+    """Return, by key, the stored fields that the closest matching record type does not define.
+
+    Decoding alone would miss a renamed field, because it ignores the old name and uses the default for the new one.
+    """
     known = [{"v", *one.__struct_encode_fields__} for one in _below(msgspec.Struct) if one.__struct_config__.tag_field]
     found = {}
     async for record in store.scan(b"orders/", kvstore.prefix_end(b"users/")):
         if record.value.startswith(b'{"v":'):
-            fields = msgspec.json.decode(record.value).keys() - {"sealed"}  # it has the encrypted fields
+            fields = msgspec.json.decode(record.value).keys() - {"sealed"}  # contains the encrypted fields
             if unknown := min((fields - one for one in known), key=len):
                 found[record.key] = sorted(unknown)
     return found
@@ -201,7 +205,7 @@ async def test_the_jobs_queued_by_3_0_0_still_run(tmp_path: Path, monkeypatch: p
         worker = Worker(store, queue, OrderJobs(store).handlers)
         for record in records:
             run = create_job_run(store, Service.ORDERS, record)
-            # Jobs that need the payment provider get as far as looking for it.
+            # No payment provider is configured, so jobs that need one stop there.
             assert (await worker.attempt(run))[1] in ("", PROVIDER_MISSING), run.job
 
 
@@ -240,7 +244,7 @@ async def _has_all_data(paid: PaidShop, facts: Facts, *, has_old_names: bool) ->
 
 
 async def _sells(paid: PaidShop, facts: Facts) -> None:
-    """Ship an order of the release. Then sell the same goods again, with an invoice after all earlier ones."""
+    """Ship an archived order, then order the same goods again and check that invoice numbering continues."""
     old = await paid.get(f"/v1/orders/{facts.orders['to ship']}")
     goods = {line["sku"]: line["quantity"] for line in old["lines"]}
     lines = [{"sku": sku, "quantity": quantity} for sku, quantity in goods.items()]
@@ -257,7 +261,7 @@ async def _sells(paid: PaidShop, facts: Facts) -> None:
 
 
 async def _in_old_names(paid: PaidShop, path: str) -> Any:
-    """Return a response with the fields that 3.0.0 has moved from refunds to their grants, or has renamed."""
+    """Fetch `path`, restoring the fields that 3.0.0 renamed or moved from refunds to grants."""
     now = await paid.get(path, paid.staff)
     if path.endswith("/refunds"):
         grants = path.removesuffix("refunds") + "grants"
@@ -266,7 +270,7 @@ async def _in_old_names(paid: PaidShop, path: str) -> Any:
 
 
 def _as_then(now: Any, then: Any) -> Any:
-    """Return a response without the fields that were added since the release."""
+    """Return `actual` without the fields that `archived` lacks, recursively."""
     if isinstance(now, dict) and isinstance(then, dict):
         return {name: _as_then(value, then[name]) for name, value in now.items() if name in then}
     if isinstance(now, list) and isinstance(then, list) and len(now) == len(then):

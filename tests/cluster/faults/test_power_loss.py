@@ -217,9 +217,9 @@ class EmbeddedRun:
         try:
             async for line in reader:
                 report = Report.parse(line)
-                if report.kind == "holds":
+                if report.kind == "record":
                     contents[report.key] = report.value
-                elif report.kind == "serves":
+                elif report.kind == "ready":
                     raise_on_violations(number, ledger.find_violations(contents, ledger.floor()))
                     serving.set()
                 elif report.kind in ("put", "try_put"):

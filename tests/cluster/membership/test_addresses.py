@@ -1,4 +1,4 @@
-"""Real nodes that come back at other addresses, or whose names are slow to look up."""
+"""Real nodes that restart at different addresses."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.rig.process import Process, python
 
 @asynccontextmanager
 async def running(path: Path, *arguments: str) -> AsyncIterator[None]:
-    """Run a command until the block ends. It must then end without an error."""
+    """Run a command for the duration of the block, then check that it shuts down cleanly."""
     with Process(path / "command.log", python("kvstore.cli.main", *arguments)) as process:
         yield
         assert await process.terminate() == 0
@@ -27,7 +27,7 @@ async def running(path: Path, *arguments: str) -> AsyncIterator[None]:
 
 @pytest.mark.slow
 async def test_a_cluster_goes_on_after_all_ports_have_changed(tmp_path: Path) -> None:
-    """Like `docker compose down` and `up`: no node is at the address that the others know."""
+    """Every node changes its address, as can happen after `docker compose down` and `up`."""
     data = tmp_path / "data"
 
     async def started() -> bool:
@@ -37,21 +37,21 @@ async def test_a_cluster_goes_on_after_all_ports_have_changed(tmp_path: Path) ->
     for start in (1, 2):
         base = free_base_port(other_than=base)
         async with running(tmp_path, "dev", "--nodes", "3", "--data-dir", str(data), "--base-port", str(base)):
-            await until(started, PATIENCE_S, "all nodes are started")
+            await until(started, PATIENCE_S, "all nodes to start")
             endpoints = json.loads((data / "cluster.json").read_text())["endpoints"]
             async with kvstore.connect(endpoints, timeout_s=30) as client:
                 assert (await client.add(b"starts", 1)).value == start
-                await until(partial(knows, client, endpoints), PATIENCE_S, "clients learn the new addresses")
+                await until(partial(knows, client, endpoints), PATIENCE_S, "the new addresses to be advertised")
 
 
 async def knows(client: kvstore.Client, endpoints: str) -> bool:
-    """Return whether the cluster tells clients these addresses of its members."""
+    """Return whether the cluster lists `endpoints` as its members' client addresses."""
     return ",".join(member.client_address for member in (await client.status()).members) == endpoints
 
 
 @pytest.mark.slow
 async def test_peers_without_a_token_only_tell_the_addresses(tmp_path: Path) -> None:
-    """The cluster's id follows from the names and the token, and the names may have changed since then."""
+    """With a token, the names must match the founding members, but the membership may have changed since."""
     first, second, third, fourth = free_ports(4)
     data = str(tmp_path / "data")
     serve = ["serve", "--name", "n1", "--data-dir", data]

@@ -1,4 +1,4 @@
-"""Nodes come back with empty disks and their usual line. No second cluster may get the identity of the first."""
+"""Nodes restarted with empty disks and unchanged options must never form a new cluster with the old identity."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def until_it_says(cluster: Cluster, name: str, words: str) -> None:
         response = await cluster.request(name, codec.StatusRequest(2), PATIENCE_S)
         return isinstance(response, codec.Failure) and words in response.message
 
-    await until(says, PATIENCE_S, f"{name} says {words!r}")
+    await until(says, PATIENCE_S, f"{name} to report {words!r}")
 
 
 async def test_an_empty_majority_waits_and_the_survivor_keeps_the_data(tmp_path: Path) -> None:
@@ -45,7 +45,7 @@ async def test_an_empty_majority_waits_and_the_survivor_keeps_the_data(tmp_path:
             await until_it_says(cluster, name, "waiting for n1:")
         cluster.start("n1")
         await until_it_says(cluster, "n2", f"n1 belongs to cluster {first}")
-        assert cluster.stop("n2") == 0, "a signal ends a node that waits"
+        assert cluster.stop("n2") == 0, "a waiting node should stop cleanly"
         assert not (cluster.nodes["n2"].data_dir / "META").exists()
 
         cluster.stop("n1")
@@ -54,7 +54,7 @@ async def test_an_empty_majority_waits_and_the_survivor_keeps_the_data(tmp_path:
         cluster.initialised.add("n1")
         cluster.start("n1")
         record = await kv.get(b"order", timeout=PATIENCE_S)
-        assert record is not None, "the program follows the recovered cluster"
+        assert record is not None, "the client should follow the recovered cluster"
         status = await kv.status(timeout=PATIENCE_S)
         assert status.ancestors == (first,)
         assert file.read_text() == f"{status.cluster_id}\n"
@@ -65,7 +65,7 @@ async def test_an_empty_majority_waits_and_the_survivor_keeps_the_data(tmp_path:
             response = await cluster.request(joined.name, codec.StatusRequest(2), PATIENCE_S)
             return isinstance(response, codec.StatusAnswer) and response.status.ancestors == (first,)
 
-        await until(knows_the_ancestor, PATIENCE_S, "a node that joins names the ancestor as well")
+        await until(knows_the_ancestor, PATIENCE_S, "the new node to report the ancestor cluster")
 
 
 async def test_empty_disks_of_all_founders_give_another_cluster_which_programs_refuse(tmp_path: Path) -> None:

@@ -1,5 +1,4 @@
-"""A cluster grows from 1 to 3 and 5 nodes and shrinks to 3 while clients write. Nothing is lost, and no
-client waits for long."""
+"""A cluster grows from one node to five and shrinks to three without losing writes or stalling clients."""
 
 from __future__ import annotations
 
@@ -14,11 +13,11 @@ from tests.support.rig.cluster import Cluster, run_command, until
 
 WRITERS = 8
 PAUSE_MAX_S = 3.0
-REST_S = length(short=0.01, long=0.0)  # between two writes. Without it, the writers take all cores
+REST_S = length(short=0.01, long=0.0)  # keeps the writers from saturating the CPU
 
 
 class Load:
-    """Writers that count, each on a key of its own and on a common one, and the longest time without a response."""
+    """Background writers that each increment their own key, and track the longest gap between responses."""
 
     def __init__(self, kv: Client) -> None:
         self._kv = kv
@@ -33,7 +32,7 @@ class Load:
         while not self._stop.is_set():
             count = (await self._kv.add(b"%d" % writer, 1, timeout=PATIENCE_S)).value
             self.acknowledged[writer] += 1
-            assert count == self.acknowledged[writer], "an addition was lost, or took effect twice"
+            assert count == self.acknowledged[writer], "an addition was lost or applied twice"
             now = self._loop.time()
             self.longest_pause_s = max(self.longest_pause_s, now - self._last)
             self._last = now
@@ -57,17 +56,17 @@ async def joined(cluster: Cluster, name: str) -> None:
         status = await cluster.status(name)
         return status is not None and any(member.name == name and member.voter for member in status.members)
 
-    await until(has_a_vote, PATIENCE_S, f"{name} has a vote")
+    await until(has_a_vote, PATIENCE_S, f"{name} to become a voter")
 
 
 async def gone(cluster: Cluster, name: str) -> None:
-    """The node was removed. Wait until its process ends by itself."""
+    """Wait for a removed node to exit, and drop it from `cluster`."""
     node = cluster.nodes[name]
 
     async def ended() -> bool:
         return not node.running
 
-    await until(ended, PATIENCE_S, f"{name} ends")
+    await until(ended, PATIENCE_S, f"{name} to exit")
     assert node.reap() == 0
     del cluster.nodes[name]
 
@@ -111,7 +110,7 @@ async def test_a_learner_serves_reads_and_is_promoted_when_asked(tmp_path: Path)
             status = await cluster.status("n4")
             return status is not None and status.revision == 1 and status.role == "learner"
 
-        await until(caught_up, PATIENCE_S, "n4 has caught up")
+        await until(caught_up, PATIENCE_S, "n4 to catch up")
         async with cluster.client() as reader:
             found = await reader.digest(revision=1, address=cluster.nodes["n4"].client_address)
             assert found.count == 1

@@ -1,5 +1,4 @@
-"""When `join`, `leave`, `transfer-leader` or `member` is refused, nothing changes. And a member's responses come
-only from that member."""
+"""Rejected membership changes have no effect, and no node can respond on behalf of another."""
 
 from __future__ import annotations
 
@@ -67,7 +66,7 @@ async def test_a_join_that_is_refused_leaves_everything_as_it_was(cluster: Clust
     for name, directory, options, expected, text in cases:
         code, _, err = await ran(cluster, "join", "--name", name, "--data-dir", str(directory), *options)
         assert (code, text in " ".join(err.split())) == (expected, True), err
-    assert not new.exists(), "a corrected join must find nothing in its way"
+    assert not new.exists(), "a rejected join must not leave a directory behind"
     assert [path.name for path in filled.iterdir()] == ["wal"]
     async with cluster.client() as kv:
         assert [member.name for member in (await kv.status()).members] == ["n1", "n2", "n3"]
@@ -100,7 +99,7 @@ async def test_an_unreachable_member_gets_no_vote_and_no_other_node_answers_for_
         assert (code, refusal in err) == (1, True), err
     assert await cluster.leader() == leader
 
-    # Then n2 moves to the address that belongs to p4.
+    # Move n2 to the address registered for p4.
     cluster.stop("n2")
     cluster.initialised.add("n2")
     n2.peer_address, n2.client_address = peer, client
@@ -108,14 +107,14 @@ async def test_an_unreachable_member_gets_no_vote_and_no_other_node_answers_for_
 
     errors: dict[str, Any] = {}
 
-    async def there() -> bool:  # the command gives a node one second for its response, which a busy machine may need
+    async def there() -> bool:  # polled, because a busy node may miss the command's one-second timeout
         _, out, _ = await ran(cluster, "status", "-o", "json")
         shown = json.loads(out)
         errors.update({node["member"]["name"]: node["error"] for node in shown})
         addresses = {node["member"]["name"]: node["member"]["client_address"] for node in shown}
         return addresses["n2"] == client and not any(errors[name] for name in ("n1", "n2", "n3"))
 
-    await until(there, PATIENCE_S, "n2 answers at its new address")
+    await until(there, PATIENCE_S, "n2 to respond at its new address")
     assert errors["p4"]["code"] == "wrong_node"
     code, out, _ = await ran(cluster, "status")
     assert (code, "another node" in out) == (0, True)

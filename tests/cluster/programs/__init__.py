@@ -1,1 +1,1 @@
-"""Variants of the `kvstore` command that tests start as nodes: with faults, small limits or another version."""
+"""Variants of the `kvstore` command with injected faults, small limits or a different version."""

@@ -1,7 +1,7 @@
-"""The `kvstore` command with a disk that a test can fill. The environment variable KVSTORE_TEST_FAULTS names a
-directory. While that has a file `full.NAME`, the disk of node NAME is full.
+"""The `kvstore` command with a simulated full disk.
 
-Power loss is in `tests/support/fakes/power_loss.py`, and network faults are in `tests/campaigns/chaos/proxy.py`.
+The disk of node NAME is full while the file `$KVSTORE_TEST_FAULTS/full.NAME` exists. See
+`tests/support/fakes/power_loss.py` for power loss and `tests/campaigns/chaos/proxy.py` for network faults.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class _FullFile:
 
 
 class FullFiles(SystemFiles):
-    """The real files. The disk is full while `flag` exists."""
+    """Real files whose writes fail with ENOSPC while `flag` exists."""
 
     def __init__(self, flag: Path) -> None:
         self._flag = flag

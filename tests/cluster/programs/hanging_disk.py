@@ -1,13 +1,12 @@
-"""A node whose disk a test can hang. It runs the module that KVSTORE_TEST_MAIN names, by default the
-`kvstore` command.
+"""A node whose disk can be made to hang. It runs the module in KVSTORE_TEST_MAIN, or else the `kvstore` command.
 
     disk = Disk(cluster.nodes["n1"].data_dir)
-    await disk.hang(IN_A_THREAD)  # the node still responds; ON_THE_LOOP blocks all of it
+    await disk.hang(IN_A_THREAD)  # the node stays responsive; ON_THE_LOOP would freeze it
     ...
     disk.recover()
 
-The test controls the disk through files beside the node's data directory. They affect every fsync that Python calls and
-every flush of the state, but not the compactions that RocksDB runs in its own threads.
+The test controls the disk through flag files next to the node's data directory. They affect every fsync from Python and
+every state flush, but not RocksDB's background compactions.
 """
 
 from __future__ import annotations
@@ -26,23 +25,26 @@ from tests.support.patience import until
 
 MAIN = "tests.cluster.programs.hanging_disk"
 ON_THE_LOOP, IN_A_THREAD = "on the loop", "in a thread"
-# Twice the duration from which a node moves its syncs to a thread, but too short to start an election.
+# Twice the latency at which a node moves its syncs to a thread, but too short to trigger an election.
 _SLOW_SYNC_S, _SLOW_SYNCS = 0.1, 10
-# A node returns its syncs to the loop after a few dozen fast ones.
+# A node moves its syncs back to the event loop after a few dozen fast ones.
 _LOOP_SYNC_WITHIN_S = 10.0
 _POLL_S = 0.01
 _P = ParamSpec("_P")
 
 
 class Disk:
-    """The disk of the node with this data directory. A delayed sync notes in the flag file where it runs."""
+    """Controls a node's disk. Each delayed sync records in the flag file whether it ran on the loop or in a thread."""
 
     def __init__(self, data_dir: Path) -> None:
         self._slow, self._armed, self._hung = map(data_dir.with_suffix, (".slow", ".armed", ".hung"))
 
     async def hang(self, where: str) -> str:
-        """Block all syncs until `recover`, beginning with one `ON_THE_LOOP` or `IN_A_THREAD`. The node must be under
-        load. Returns where the first one is really blocked, because a node with a slow disk never syncs on its loop."""
+        """Block all syncs until `recover` is called, starting with one that runs `ON_THE_LOOP` or `IN_A_THREAD`.
+
+        The node must be under load. Return where the first sync actually blocked, which may differ from `where` because
+        a node with a slow disk never syncs on its loop.
+        """
         if where == IN_A_THREAD:
             self._slow.touch()
             await until(lambda: len(self._slow.read_text().splitlines()) >= _SLOW_SYNCS)
@@ -59,7 +61,7 @@ class Disk:
             flag.unlink(missing_ok=True)
 
     def delayed(self, sync: Callable[_P, None]) -> Callable[_P, None]:
-        """Return `sync` as it behaves on this disk. For the node's process."""
+        """Wrap `sync` so that it obeys the flag files. This is called in the node's process."""
 
         def delayed_sync(*args: _P.args, **kwargs: _P.kwargs) -> None:
             where = ON_THE_LOOP if threading.current_thread() is threading.main_thread() else IN_A_THREAD
@@ -76,7 +78,7 @@ class Disk:
 
 
 def _append(flag: Path, line: str) -> bool:
-    """Append a line to a flag file. Returns False if there is no such file."""
+    """Append a line to a flag file. Return False if the file does not exist."""
     try:
         fd = os.open(flag, os.O_WRONLY | os.O_APPEND)
     except FileNotFoundError:

@@ -1,5 +1,4 @@
-"""`python -m tests.cluster.programs.next_version …`: the `kvstore` command of a pretended next cluster version, in
-which `RevokeCertificates` is new."""
+"""The `kvstore` command, simulating a future cluster version that introduces `RevokeCertificates`."""
 
 import sys
 

@@ -1,10 +1,9 @@
-"""The `kvstore` command in a process in which unpickling writes a mark and fails. It has the same arguments.
+"""The `kvstore` command, patched so that any attempt to unpickle writes a marker file and fails.
 
     KVSTORE_TEST_PICKLE_MARKER=FILE python -m tests.cluster.programs.no_pickle_node serve …
 
-Every function of Python and pysyncobj that unpickles is replaced. This happens after the import of pysyncobj, which
-looks into the unpickler's table, and before anything else runs. The process also has small limits, so that
-snapshots are soon needed.
+The patches are applied after importing pysyncobj, which inspects the unpickler's dispatch table, but before anything
+else runs. Small limits ensure that snapshots are exercised too.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ MARKER = "KVSTORE_TEST_PICKLE_MARKER"
 
 
 class Unpickled(Exception):
-    """Raised when something would have been unpickled."""
+    """Raised on any attempt to unpickle."""
 
 
 def _refuse(what: str) -> NoReturn:

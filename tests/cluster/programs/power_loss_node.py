@@ -1,7 +1,7 @@
-"""Processes for which a SIGKILL is a power loss. Tests call `start_process` and `kill_together`.
+"""Processes for which SIGKILL simulates a power loss. Tests use `start_process` and `kill_together`.
 
-A node is the real one (`run_node`) with `PowerLossFiles`. An embedded store is opened, reports all its content, and
-then writes until it is killed. It reports each write before it tries it, and again after the acknowledgement.
+A node process runs the real `run_node` on `PowerLossFiles`. An embedded store reports its contents and then writes
+until it is killed, reporting each write before the attempt and again after the acknowledgement.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ EMBEDDED_WRITERS = 8
 
 
 class Disk(Struct, frozen=True, kw_only=True):
-    """The behaviour of a process's disk. `sync_s`: the time that each sync takes. Only then is its data durable."""
+    """Settings for a simulated disk. Each sync takes `sync_s` seconds before its data becomes durable."""
 
     sync_does_nothing: bool = False
     sync_s: float = 0.0
@@ -52,18 +52,18 @@ class StartNode(Struct, frozen=True, tag=True):
 
 
 class StartEmbedded(Struct, frozen=True, tag=True):
-    """`name` must be new for this store, because the keys of the process contain it."""
+    """`name` becomes part of the written keys, so it must differ for every run on the same store."""
 
     path: str
     name: str
     disk: Disk
 
 
-# --- the side of the test ---------------------------------------------------------------------------------------------
+# --- parent process ---------------------------------------------------------------------------------------------------
 
 
 def start_process(command: StartNode | StartEmbedded, log_path: Path, report: int | None = None) -> Fork:
-    """Start a process that logs to a file. An embedded store writes its reports to the descriptor `report`."""
+    """Start a process that logs to `log_path`. An embedded store writes its reports to `report_fd`."""
     arguments = python(__name__, msgspec.json.encode(command).decode())
     with log_path.open("ab") as log, open(os.devnull, "rb") as empty:
         stdout = log.fileno() if report is None else report
@@ -71,15 +71,15 @@ def start_process(command: StartNode | StartEmbedded, log_path: Path, report: in
 
 
 def kill_together(processes: Sequence[Fork]) -> None:
-    """Kill the processes in this order and wait for them. Raises AssertionError if one had already exited."""
-    # Nothing happens between the signals, so that the last node has no time to finish a sync.
+    """Kill the processes in order and wait for them. Raise AssertionError if any had already exited."""
+    # Send the signals back to back, so that the last node has no time to finish a sync.
     for pid in [process.pid for process in processes if process.poll() is None]:
         os.kill(pid, signal.SIGKILL)
     codes = [process.wait(PATIENCE_S) for process in processes]
-    assert codes == [-signal.SIGKILL] * len(processes), "a process ended before it was killed"
+    assert codes == [-signal.SIGKILL] * len(processes), "a process exited before it was killed"
 
 
-# --- in the children --------------------------------------------------------------------------------------------------
+# --- child processes --------------------------------------------------------------------------------------------------
 
 
 def main() -> None:
@@ -97,12 +97,12 @@ def main() -> None:
 
 class _SlowFile(PowerLossFile):
     def sync(self) -> None:
-        time.sleep(self._files.sync_s)  # type: ignore[attr-defined]  # a disk that takes its time
+        time.sleep(self._files.sync_s)  # type: ignore[attr-defined]
         super().sync()
 
 
 class _SlowFiles(PowerLossFiles):
-    """With long syncs, a power loss often happens during one. Its data is not durable before its time is over."""
+    """Files with slow syncs, which a power loss is likely to interrupt."""
 
     def __init__(self, sync_s: float) -> None:
         super().__init__()
@@ -138,8 +138,11 @@ class _PowerLossEmbedded(EmbeddedClient):
 
 
 class Report(Struct, frozen=True, array_like=True):
-    """One line in the report of an embedded store. `kind` is the name of a `History` method, `holds` (a record that was
-    found), or `serves` (all records were reported)."""
+    """One line of an embedded store's report.
+
+    `kind` is the name of a `History` method, "record" for a record found at startup, or "ready" once all of those have
+    been reported.
+    """
 
     kind: str
     key: bytes = b""
@@ -155,7 +158,7 @@ class Report(Struct, frozen=True, array_like=True):
 
 
 class _Reporter:
-    """The history of an embedded store. Each line is a single write to the pipe, so a kill leaves only whole lines."""
+    """A `History` that reports to a pipe. Each line is written atomically, so a kill cannot truncate it."""
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
@@ -163,7 +166,7 @@ class _Reporter:
     def report(self, report: Report) -> None:
         line = report.line()
         written = os.write(self._fd, line)
-        assert written == len(line), "up to 4 KiB are written to a pipe in one piece"
+        assert written == len(line), "pipe writes of up to 4 KiB should be atomic"
 
     def try_put(self, key: bytes, value: bytes) -> None:
         self.report(Report("try_put", key, value))
@@ -182,13 +185,15 @@ async def _write_embedded(command: StartEmbedded, files: Files, fd: int) -> None
     reporter = _Reporter(fd)
     async with _PowerLossEmbedded(command.path, files) as kv:
         for key, value in (await read_all(kv)).items():
-            reporter.report(Report("holds", key, value))
-        reporter.report(Report("serves"))
+            reporter.report(Report("record", key, value))
+        reporter.report(Report("ready"))
 
         async def writer(name: bytes) -> None:
             rng, number = Random(name), 0
             while True:
-                assert await random_write(kv, reporter, name, number, rng), "an embedded store is always available"
+                assert await random_write(kv, reporter, name, number, rng), (
+                    "an embedded store should always be available"
+                )
                 number += 1
 
         names = [f"{command.name}.{number}".encode() for number in range(EMBEDDED_WRITERS)]

@@ -1,6 +1,6 @@
-"""`python -m tests.cluster.programs.previous_version …`: the `kvstore` command, with the numbers of an earlier release.
+"""The `kvstore` command, patched to use the version numbers of an earlier release.
 
-`make verify NAME=upgrade` runs the same tests with the real code of such a release instead.
+`make verify NAME=upgrade` runs the same tests against the real release instead.
 """
 
 import sys

@@ -1,9 +1,8 @@
-"""Small limits, with which a node flushes, changes segments and cuts its log even in a short test.
+"""Limits small enough that even a short test exercises flushes, segment rotation, log compaction and snapshots.
 
-With the real limits, a test of a few seconds would see none of that, and no node would need a snapshot. Call
-`use_small_limits` before a node is created. `python -m tests.cluster.programs.small_limits serve …` is the `kvstore`
-command with a somewhat longer log: a node that was unavailable for a moment catches up from the log, and after a longer
-time it needs a snapshot.
+Call `use_small_limits` before creating a node, or run this module in place of the `kvstore` command. The command keeps
+a somewhat longer log, so that a node catches up from the log after a brief outage and needs a snapshot after a long
+one.
 """
 
 from __future__ import annotations
@@ -21,9 +20,9 @@ from kvstore.state import machine, sessions
 FLUSH_REQUESTS = 150
 SEGMENT_BYTES = 32 * 1024
 LOG_TAIL_BYTES = 64 * 1024
-# After this many entries a session is written completely, and its outcomes are deleted soon after.
+# A session is persisted in full after this many entries, and its outcomes are deleted soon afterwards.
 UNWRITTEN_ENTRIES = 50
-# The log of about one second under full load.
+# About one second's worth of log entries under full load.
 COMMAND_LOG_TAIL_BYTES = 160 * 1024
 
 
@@ -43,7 +42,7 @@ def use_small_limits(log_tail_bytes: int = LOG_TAIL_BYTES) -> None:
 
 
 def _replace(module: ModuleType, name: str, value: object) -> None:
-    assert hasattr(module, name), f"{name} has moved out of {module.__name__}"
+    assert hasattr(module, name), f"{module.__name__} no longer defines {name}"
     setattr(module, name, value)
 
 
