@@ -45,7 +45,7 @@ structlog.dev.ConsoleRenderer.get_active().exception_formatter = structlog.dev.p
 pytest.register_assert_rewrite("tests.kvstore.state.access.access_rights", "tests.services.orders")
 
 # Files that take over about 20 s. Parallel runs start them first, so that the workers finish at about the same time.
-_LONGEST = (
+_SLOWEST_FILES = (
     "test_in_chromium.py",
     "test_slice.py",
     "test_damage.py",
@@ -83,7 +83,7 @@ def pytest_collection() -> Generator[None]:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if not hasattr(config, "workerinput"):  # serial runs keep the argument order, which `make check` relies on
         return
-    rank = {name: place for place, name in enumerate(_LONGEST)}
+    rank = {name: index for index, name in enumerate(_SLOWEST_FILES)}
     items.sort(key=lambda item: rank.get(item.path.name, len(rank)))
 
 

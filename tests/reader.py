@@ -34,23 +34,23 @@ class Example(NamedTuple):
 
 
 def examples(page: str) -> Iterator[Example]:
-    for found in _EXAMPLE.finditer(page):
-        yield Example(found[1], found[2])
+    for match in _EXAMPLE.finditer(page):
+        yield Example(match[1], match[2])
 
 
-def expected(page: str) -> list[str]:
+def expected_output(page: str) -> list[str]:
     """Return the output that the page documents in the comments after its `print` calls."""
     return [line for example in examples(page) for line in _PRINTED.findall(example.text)]
 
 
-def read(path: Path) -> None:
+def run_page(path: Path) -> None:
     session = InteractiveConsole()
     sys.displayhook = lambda value: None  # do not echo the values of expressions
-    with ExitStack() as running:
+    with ExitStack() as cleanup:
         for language, text in examples(path.read_text(encoding="utf-8")):
             file = _FILE.match(text)
             if language == "sh":
-                _run(text, running)
+                _run_shell(text, cleanup)
             elif file is not None:
                 Path(file[1]).write_text(text, encoding="utf-8")
             else:
@@ -63,15 +63,15 @@ def _paste(text: str, session: InteractiveConsole) -> None:
         session.push(line)
 
 
-def _run(text: str, running: ExitStack) -> None:
+def _run_shell(text: str, cleanup: ExitStack) -> None:
     log_path = Path("shell.log")
     with log_path.open("w") as log:
         process = subprocess.Popen(["bash", "-ec", text], stdout=log, stderr=log)
     if "until Ctrl-C" not in text:
         assert process.wait(PATIENCE_S) == 0, f"{text}\n{log_path.read_text()}"
         return
-    running.callback(process.wait, PATIENCE_S)
-    running.callback(process.terminate)
+    cleanup.callback(process.wait, PATIENCE_S)
+    cleanup.callback(process.terminate)
     ready = next(ready for command, ready in _READY.items() if command in text)
     deadline = time.monotonic() + PATIENCE_S
     while ready not in log_path.read_text():
@@ -81,4 +81,4 @@ def _run(text: str, running: ExitStack) -> None:
 
 
 if __name__ == "__main__":
-    read(Path(sys.argv[1]))
+    run_page(Path(sys.argv[1]))

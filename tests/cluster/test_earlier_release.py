@@ -35,25 +35,25 @@ from tests.support.rig.shop import (
 CHECKOUT = os.environ.get("KVSTORE_PREVIOUS", "")
 
 
-def run_old(process: NodeProcess, *arguments: str, url: str = "") -> None:
+def start_old(process: NodeProcess, *arguments: str, url: str = "") -> None:
     main = "kvstore.cli.main" if CHECKOUT else "tests.cluster.programs.previous_version"
     process.run(main, list(arguments), {"KVSTORE_URL": url} if url else {}, Path(CHECKOUT or ROOT))
 
 
-async def old_command(cluster: Cluster, *arguments: str, endpoints: str = "") -> tuple[int | None, str]:
+async def run_old_command(cluster: Cluster, *arguments: str, endpoints: str = "") -> tuple[int | None, str]:
     """Run a command of the earlier release, and return its exit code and output."""
     process = NodeProcess("command", cluster.path, 0, 0)
     process.log_path.unlink(missing_ok=True)
-    run_old(process, *arguments, "--timeout", str(PATIENCE_S), url=endpoints or cluster.endpoints)
+    start_old(process, *arguments, "--timeout", str(PATIENCE_S), url=endpoints or cluster.endpoints)
     return await asyncio.to_thread(process.reap), process.log()
 
 
-async def until_all_applied(cluster: Cluster) -> None:
+async def wait_until_applied(cluster: Cluster) -> None:
     async def is_applied() -> bool:
-        code, output = await old_command(cluster, "status", "--output", "json")
-        looks = [node["status"] for node in json.loads(output) if node["status"]] if code == 0 else []
-        indexes = {look[name] for look in looks for name in ("applied_index", "last_index")}
-        return len(indexes) == 1 and len(looks) == sum(node.running for node in cluster.nodes.values())
+        code, output = await run_old_command(cluster, "status", "--output", "json")
+        statuses = [node["status"] for node in json.loads(output) if node["status"]] if code == 0 else []
+        indexes = {status[name] for status in statuses for name in ("applied_index", "last_index")}
+        return len(indexes) == 1 and len(statuses) == sum(node.running for node in cluster.nodes.values())
 
     await until(is_applied, PATIENCE_S, "all running nodes to apply the same entries")
 
@@ -62,7 +62,7 @@ async def until_all_applied(cluster: Cluster) -> None:
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
     cluster = Cluster(tmp_path)
     for name, node in cluster.nodes.items():
-        run_old(node, *cluster.serve_arguments(name))
+        start_old(node, *cluster.serve_arguments(name))
     yield cluster
     cluster.show_logs()
     cluster.kill_all()
@@ -70,7 +70,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 
 async def stop_cleanly(cluster: Cluster) -> None:
     """Stop the running nodes as described in docs/operate/operations.md."""
-    await until_all_applied(cluster)
+    await wait_until_applied(cluster)
     running = [node for node in cluster.nodes.values() if node.running]
     for node in running:
         node.signal(signal.SIGTERM)
@@ -82,8 +82,8 @@ async def old_follower(cluster: Cluster) -> AsyncIterator[None]:
     """Run the old `backup --follow`, waiting for the base backup on entry and for all changes on exit."""
     backups, follower = cluster.path / "backups", NodeProcess("follower", cluster.path, 0, 0)
 
-    async def until_saved() -> None:
-        nodes = json.loads((await old_command(cluster, "status", "--output", "json"))[1])
+    async def wait_until_saved() -> None:
+        nodes = json.loads((await run_old_command(cluster, "status", "--output", "json"))[1])
         revision = max(node["status"]["revision"] for node in nodes if node["status"])
 
         async def is_saved() -> bool:
@@ -92,16 +92,16 @@ async def old_follower(cluster: Cluster) -> AsyncIterator[None]:
 
         await until(is_saved, PATIENCE_S, f"the follower to save revision {revision}")
 
-    run_old(follower, "backup", "--follow", str(backups), url=cluster.endpoints)
+    start_old(follower, "backup", "--follow", str(backups), url=cluster.endpoints)
     try:
-        await until_saved()
+        await wait_until_saved()
         yield
-        await until_saved()
+        await wait_until_saved()
     finally:
         follower.stop()
 
 
-async def restored(cluster: Cluster) -> Path:
+async def restore_backup(cluster: Cluster) -> Path:
     """Restore the follower's backup with the current version, and return the new data directory."""
     path = cluster.path / "restored"
     code, _, error = await run_command("restore", str(cluster.path / "backups"), "--data-dir", str(path))
@@ -111,58 +111,58 @@ async def restored(cluster: Cluster) -> Path:
 
 async def write(cluster: Cluster, *keys: str) -> None:
     for key in keys:
-        code, output = await old_command(cluster, "put", key, key)
+        code, output = await run_old_command(cluster, "put", key, key)
         assert code == 0, output
 
 
-async def keys_of(kv: kvstore.Client) -> list[bytes]:
+async def written_keys(kv: kvstore.Client) -> list[bytes]:
     return [record.key async for record in kv.scan(prefix=b"") if record.value == record.key]
 
 
 @pytest.mark.slow
-async def test_a_cluster_that_was_stopped_cleanly_goes_on_and_its_backup_restores(cluster: Cluster) -> None:
+async def test_cleanly_stopped_cluster_upgrades_and_its_backup_restores(cluster: Cluster) -> None:
     """n3 misses the last two writes. It needs a snapshot, because the new version cannot replay old entries."""
     await write(cluster, "a")
     async with old_follower(cluster):
         await write(cluster, "b")
-        await until_all_applied(cluster)
+        await wait_until_applied(cluster)
         assert cluster.stop("n3") == 0
         await write(cluster, "c", "d")
     await stop_cleanly(cluster)
 
     cluster.start("n1")
-    run_old(cluster.nodes["n3"], *cluster.serve_arguments("n3"))
+    start_old(cluster.nodes["n3"], *cluster.serve_arguments("n3"))
 
-    async def is_kept_out() -> bool:
+    async def is_rejected() -> bool:
         return "version_mismatch" in cluster.nodes["n3"].log()
 
-    await until(is_kept_out, PATIENCE_S, "the old node to be rejected")
+    await until(is_rejected, PATIENCE_S, "the old node to be rejected")
     assert cluster.stop("n3") == 0
     cluster.start("n2")
     cluster.start("n3")
     async with cluster.client() as kv:
         await kv.put("e", "e")
-        assert await keys_of(kv) == [b"a", b"b", b"c", b"d", b"e"]
+        assert await written_keys(kv) == [b"a", b"b", b"c", b"d", b"e"]
 
-        async def is_raised() -> bool:
+        async def is_upgraded() -> bool:
             return (await kv.status()).cluster_version == versions.VERSION
 
-        await until(is_raised, PATIENCE_S, "the cluster version to increase")
+        await until(is_upgraded, PATIENCE_S, "the cluster version to increase")
     await cluster.converged()
     assert "installing a snapshot" in cluster.nodes["n3"].log()
     assert (await run_command("verify", "--endpoints", cluster.endpoints))[0] == 0
-    for key in ("", f"kvstore://shop:{'s' * 43}@"):
-        code, output = await old_command(cluster, "get", "a", endpoints=key + cluster.endpoints)
+    for url_prefix in ("", f"kvstore://shop:{'s' * 43}@"):
+        code, output = await run_old_command(cluster, "get", "a", endpoints=url_prefix + cluster.endpoints)
         assert code, output
         assert "speaks protocol 2, but the client speaks 1" in output
 
-    async with kvstore.open_embedded(await restored(cluster), timeout_s=PATIENCE_S) as kv:
-        assert await keys_of(kv) == [b"a", b"b", b"c", b"d"]
+    async with kvstore.open_embedded(await restore_backup(cluster), timeout_s=PATIENCE_S) as kv:
+        assert await written_keys(kv) == [b"a", b"b", b"c", b"d"]
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(not CHECKOUT, reason="run with `make verify NAME=upgrade`")
-async def test_a_shop_goes_on_and_its_backup_has_all_records(cluster: Cluster) -> None:
+async def test_shop_upgrades_and_its_backup_contains_all_records(cluster: Cluster) -> None:
     path, store, (users_port, orders_port) = cluster.path, cluster.endpoints, free_ports(2)
     users_url, orders_url = (f"http://127.0.0.1:{port}" for port in (users_port, orders_port))
     shoppers = [
@@ -170,25 +170,25 @@ async def test_a_shop_goes_on_and_its_backup_has_all_records(cluster: Cluster) -
         "--shoppers=4", "--accounts=3", "--hot-products=3", "--json",
     ]  # fmt: skip
 
-    def shop_of(checkout: Path | None, variables: dict[str, str]) -> Shop:
+    def build_shop(checkout: Path | None, variables: dict[str, str]) -> Shop:
         shop, unlimited = Shop({}, variables, checkout), "--customer-kib-per-day=0"
-        of_orders = (f"--users-url={users_url}", "--declined-cards=0", unlimited)
+        orders_args = (f"--users-url={users_url}", "--declined-cards=0", unlimited)
         shop.add(
             "users", ServiceProcess("users", store, path, f"--orders-url={orders_url}", unlimited, port=users_port)
         )
-        shop.add("orders", ServiceProcess("orders", store, path, *of_orders, port=orders_port))
+        shop.add("orders", ServiceProcess("orders", store, path, *orders_args, port=orders_port))
         shop.add("worker", WorkerProcess(store, path))
         if checkout:  # the old release uses the option's former name
             users = shop.services["users"]
             users.command = [word.replace("--email-directory", "--mail-directory") for word in users.command]
         return shop
 
-    async def records_of(kv: kvstore.Client) -> dict[bytes, bytes]:
+    async def unleased_records(kv: kvstore.Client) -> dict[bytes, bytes]:
         return {record.key: record.value async for record in kv.scan(prefix=b"") if not record.lease}
 
     await write(cluster, "a")
     async with SandboxProcess(path, orders_port=orders_port) as provider:
-        async with old_follower(cluster), shop_of(Path(CHECKOUT), {"SANDBOX_PSP_URL": provider.url}) as shop:
+        async with old_follower(cluster), build_shop(Path(CHECKOUT), {"SANDBOX_PSP_URL": provider.url}) as shop:
             with Process(path / "shoppers.log", python("services", *shoppers), directory=Path(CHECKOUT)) as old:
                 assert await asyncio.to_thread(old.reap, 2 * PATIENCE_S) == 0
             assert json.loads(old.log())["orders_placed"] > 0
@@ -196,9 +196,9 @@ async def test_a_shop_goes_on_and_its_backup_has_all_records(cluster: Cluster) -
         await stop_cleanly(cluster)
 
         async with cluster, cluster.client() as kv:
-            async with kvstore.open_embedded(await restored(cluster), timeout_s=PATIENCE_S) as backup:
-                assert await records_of(backup) == await records_of(kv)
-            async with shop_of(None, sandbox_variables(provider.url)) as shop:
+            async with kvstore.open_embedded(await restore_backup(cluster), timeout_s=PATIENCE_S) as backup:
+                assert await unleased_records(backup) == await unleased_records(kv)
+            async with build_shop(None, sandbox_variables(provider.url)) as shop:
                 code, output = await command(*shoppers, "--seed=2", main="demo")
                 assert code == 0, output
                 assert json.loads(output)["orders_placed"] > 0
@@ -215,19 +215,19 @@ async def test_a_shop_goes_on_and_its_backup_has_all_records(cluster: Cluster) -
             await cluster.converged()
 
 
-async def test_a_log_with_unapplied_requests_is_refused_and_stays_as_it_was(cluster: Cluster) -> None:
+async def test_log_with_unapplied_requests_is_rejected_and_left_unchanged(cluster: Cluster) -> None:
     await write(cluster, "a")
-    await until_all_applied(cluster)
+    await wait_until_applied(cluster)
     await write(cluster, "b")  # the first write may have been flushed along with the initial membership
-    await until_all_applied(cluster)
+    await wait_until_applied(cluster)
     cluster.kill_all()  # leaves the state unflushed
     node = cluster.nodes["n1"]
 
-    def files() -> dict[Path, bytes]:
+    def read_files() -> dict[Path, bytes]:
         return {path: path.read_bytes() for path in node.data_dir.rglob("*") if path.is_file()}
 
-    before = files()
+    before = read_files()
     cluster.start("n1")
     assert await asyncio.to_thread(node.reap) == 5
     assert "was not stopped cleanly" in node.log()
-    assert files() == before
+    assert read_files() == before

@@ -20,13 +20,13 @@ class HttpCluster(Cluster):
 
     def __init__(self, path: Path, arguments: tuple[str, ...] = ()) -> None:
         super().__init__(path, arguments=arguments)
-        self.http = dict(zip(self.nodes, free_ports(3), strict=True))
+        self.http_ports = dict(zip(self.nodes, free_ports(3), strict=True))
 
     def serve_arguments(self, name: str) -> list[str]:
-        return [*super().serve_arguments(name), "--http-listen", f"127.0.0.1:{self.http[name]}"]
+        return [*super().serve_arguments(name), "--http-listen", f"127.0.0.1:{self.http_ports[name]}"]
 
     async def get(self, name: str, path: str, method: str = "GET") -> tuple[int, str]:
-        url = f"http://127.0.0.1:{self.http[name]}{path}"
+        url = f"http://127.0.0.1:{self.http_ports[name]}{path}"
         async with ClientSession() as session, session.request(method, url) as response:
             return response.status, await response.text()
 
@@ -49,29 +49,29 @@ async def test_health_and_metrics(tmp_path: Path) -> None:
             await kv.add(b"n", -1, min=0)
         async with kv.watch(prefix=b"", from_revision=1) as watch:
             await anext(watch)
-            looks = [await cluster.metrics(name) for name in cluster.nodes]
-            assert sum(look[("kvstore_watches",)] for look in looks) == 1
-        found = await cluster.metrics(leader)
-        assert found[("kvstore_role", "leader")] == 1
-        assert found[("kvstore_requests_total", "write", "ok")] >= 50
-        assert found[("kvstore_requests_total", "write", "refused")] == 1
-        assert found[("kvstore_revision",)] == 50
-        assert found[("kvstore_proposed_requests_total",)] >= 51
+            scrapes = [await cluster.metrics(name) for name in cluster.nodes]
+            assert sum(scrape[("kvstore_watches",)] for scrape in scrapes) == 1
+        metrics = await cluster.metrics(leader)
+        assert metrics[("kvstore_role", "leader")] == 1
+        assert metrics[("kvstore_requests_total", "write", "ok")] >= 50
+        assert metrics[("kvstore_requests_total", "write", "refused")] == 1
+        assert metrics[("kvstore_revision",)] == 50
+        assert metrics[("kvstore_proposed_requests_total",)] >= 51
         for name in ("commit", "fsync", "apply"):
-            assert found[(f"kvstore_{name}_seconds_count",)] > 0
-            assert found[(f"kvstore_{name}_seconds_bucket", "+Inf")] == found[(f"kvstore_{name}_seconds_count",)]
-            assert found[(f"kvstore_{name}_seconds_sum",)] > 0
-        assert {key[1] for key in found if key[0] == "kvstore_peer_lag_entries"} == set(cluster.nodes) - {leader}
-        assert found[("kvstore_sessions",)] == 1
+            assert metrics[(f"kvstore_{name}_seconds_count",)] > 0
+            assert metrics[(f"kvstore_{name}_seconds_bucket", "+Inf")] == metrics[(f"kvstore_{name}_seconds_count",)]
+            assert metrics[(f"kvstore_{name}_seconds_sum",)] > 0
+        assert {key[1] for key in metrics if key[0] == "kvstore_peer_lag_entries"} == set(cluster.nodes) - {leader}
+        assert metrics[("kvstore_sessions",)] == 1
         # Invalid input is counted by rejection reason.
         host, port = cluster.nodes[leader].client_address.split(":")
         _, writer = await asyncio.open_connection(host, int(port))
         writer.write(b"\x00\x00\x00\x02\xc1\xc1")
 
-        async def counted() -> bool:
+        async def is_counted() -> bool:
             return ("kvstore_refused_input_total", "malformed_frame") in await cluster.metrics(leader)
 
-        await until(counted, PATIENCE_S, "the malformed frame to be counted")
+        await until(is_counted, PATIENCE_S, "the malformed frame to be counted")
         writer.close()
 
         for path, text in (("/livez", "ok\n"), ("/readyz", "ok\n")):
@@ -81,7 +81,7 @@ async def test_health_and_metrics(tmp_path: Path) -> None:
         assert (await cluster.get(leader, "/metrics", "POST"))[0] == 405
 
 
-async def test_a_full_store_accepts_deletions_and_then_writes_again(tmp_path: Path) -> None:
+async def test_full_store_accepts_writes_after_delete_and_compaction(tmp_path: Path) -> None:
     async with HttpCluster(tmp_path, ("--quota", "1MiB")) as cluster, cluster.client() as kv:
         leader = await cluster.leader()
         value = b"v" * 50_000
@@ -98,10 +98,10 @@ async def test_a_full_store_accepts_deletions_and_then_writes_again(tmp_path: Pa
         assert caught.value.code == "quota_exceeded"
         assert 15 <= written <= 22
 
-        async def alarm(lasts: bool) -> bool:
-            return (await cluster.metrics(leader))[("kvstore_alarm", "quota")] == lasts
+        async def quota_alarm_is(active: bool) -> bool:
+            return (await cluster.metrics(leader))[("kvstore_alarm", "quota")] == active
 
-        await until(lambda: alarm(True), PATIENCE_S, "the quota alarm to be raised")
+        await until(lambda: quota_alarm_is(True), PATIENCE_S, "the quota alarm to be raised")
         assert (await cluster.get(leader, "/readyz"))[0] == 200
         assert await cluster.get(leader, "/health") == (503, '{"health": "false", "reason": "alarm: quota"}')
         status = await cluster.status(leader)
@@ -113,24 +113,24 @@ async def test_a_full_store_accepts_deletions_and_then_writes_again(tmp_path: Pa
         with pytest.raises(Refused):
             await kv.put(b"still", value)
         await kv.compact(deleted.revision)
-        await until(lambda: alarm(False), PATIENCE_S, "the quota alarm to clear")
+        await until(lambda: quota_alarm_is(False), PATIENCE_S, "the quota alarm to clear")
         await kv.put(b"again", value)
         assert (await cluster.get(leader, "/health"))[0] == 200
 
 
-async def test_a_node_without_a_majority_is_alive_but_not_ready(tmp_path: Path) -> None:
+async def test_node_without_quorum_is_live_but_not_ready(tmp_path: Path) -> None:
     async with HttpCluster(tmp_path) as cluster:
-        left = await cluster.leader()
+        survivor = await cluster.leader()
         for name in cluster.nodes:
-            if name != left:
+            if name != survivor:
                 cluster.kill(name)
 
         async def not_ready() -> bool:
-            return (await cluster.get(left, "/readyz"))[0] == 503
+            return (await cluster.get(survivor, "/readyz"))[0] == 503
 
         await until(not_ready, PATIENCE_S, "the readiness check to fail")
-        assert "no leader" in (await cluster.get(left, "/readyz"))[1]
-        status, text = await cluster.get(left, "/health")
+        assert "no leader" in (await cluster.get(survivor, "/readyz"))[1]
+        status, text = await cluster.get(survivor, "/health")
         assert (status, json.loads(text)["health"]) == (503, "false")
-        assert (await cluster.get(left, "/livez"))[0] == 200
-        assert (await cluster.metrics(left))[("kvstore_has_leader",)] == 0
+        assert (await cluster.get(survivor, "/livez"))[0] == 200
+        assert (await cluster.metrics(survivor))[("kvstore_has_leader",)] == 0

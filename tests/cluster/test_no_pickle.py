@@ -24,7 +24,7 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import ROOT, Cluster, until
 
 # Enough for several flushes, each of which compacts the log, so that the killed node needs a snapshot.
-MISSED_WAVES, MISSED_PUTS, MISSED_BYTES = 20, 50, 1000
+BATCHES, PUTS_PER_BATCH, VALUE_BYTES = 20, 50, 1000
 
 
 async def test_nothing_is_ever_unpickled(tmp_path: Path) -> None:
@@ -37,21 +37,21 @@ async def test_nothing_is_ever_unpickled(tmp_path: Path) -> None:
         await send_pickles(cluster, marker)
 
         cluster.kill(leader)
-        for wave in range(MISSED_WAVES):
-            keys = (b"missed/%d/%d" % (wave, number) for number in range(MISSED_PUTS))
-            await asyncio.gather(*(client.put(key, b"x" * MISSED_BYTES) for key in keys))
+        for batch in range(BATCHES):
+            keys = (b"missed/%d/%d" % (batch, number) for number in range(PUTS_PER_BATCH))
+            await asyncio.gather(*(client.put(key, b"x" * VALUE_BYTES) for key in keys))
         cluster.start(leader)
         await cluster.converged()
 
-        async def installed() -> bool:
+        async def has_received_snapshot() -> bool:
             return "installing a snapshot" in cluster.nodes[leader].log()
 
-        await until(installed, PATIENCE_S, "the restarted node to receive a snapshot")
+        await until(has_received_snapshot, PATIENCE_S, "the restarted node to receive a snapshot")
         for name in cluster.nodes:
             cluster.stop(name)
         for name in cluster.nodes:
             cluster.start(name)
-        assert (await client.range(prefix=b"", count_only=True)).count == 50 + MISSED_WAVES * MISSED_PUTS
+        assert (await client.range(prefix=b"", count_only=True)).count == 50 + BATCHES * PUTS_PER_BATCH
         await cluster.converged()
         await send_pickles(cluster, marker)
         await client.put(b"after", b"x")
@@ -74,9 +74,9 @@ async def send_pickles(cluster: Cluster, marker: Path) -> None:
     compressed = zlib.compress(pickled)
     for node in cluster.nodes.values():
         for address in (node.peer_address, node.client_address):
-            for order in ("<I", ">I"):
+            for length_format in ("<I", ">I"):
                 for content in (pickled, compressed):
-                    await send(address, struct.pack(order, len(content)) + content)
+                    await send(address, struct.pack(length_format, len(content)) + content)
 
 
 async def send(address: str, content: bytes) -> None:
@@ -107,17 +107,17 @@ async def send(address: str, content: bytes) -> None:
         "import pysyncobj.syncobj; pysyncobj.syncobj.pickle.loads(data)",
     ],
 )
-def test_each_way_to_unpickle_writes_the_mark(tmp_path: Path, code: str) -> None:
+def test_every_way_to_unpickle_writes_marker(tmp_path: Path, code: str) -> None:
     marker = tmp_path / "unpickled"
     setup = (
         f"import tests.cluster.programs.no_pickle_node as node; node.forbid_unpickling(); data = {pickle.dumps(1)!r}"
     )
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", f"{setup}; {code}"],
         cwd=ROOT,
         env={**os.environ, MARKER: str(marker)},
         capture_output=True,
         check=False,
     )
-    assert b"Unpickled" in done.stderr
+    assert b"Unpickled" in result.stderr
     assert marker.exists()

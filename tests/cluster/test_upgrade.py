@@ -23,15 +23,15 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import CLI_MODULE, Cluster, run_command, until
 from tests.support.rig.damage import TableDamage
 
-NEXT = "tests.cluster.programs.next_version"
+NEXT_MAIN = "tests.cluster.programs.next_version"
 NEXT_VERSION = versions.VERSION + 1
-RELEASE = os.environ.get("KVSTORE_2_0_0", "")
-RELEASE_VERSION = 13
-LATEST_RELEASE = os.environ.get("KVSTORE_3_0_0", "")
-SCRUB_S = 1
+CHECKOUT_2_0_0 = os.environ.get("KVSTORE_2_0_0", "")
+CLUSTER_VERSION_2_0_0 = 13
+CHECKOUT_3_0_0 = os.environ.get("KVSTORE_3_0_0", "")
+SCRUB_INTERVAL_S = 1
 WRITERS = 4
 # Keeps the writers from saturating the CPU.
-REST_S = length(short=0.01, long=0.0)
+WRITE_INTERVAL_S = length(short=0.01, long=0.0)
 
 
 class MixedCluster(Cluster):
@@ -39,26 +39,28 @@ class MixedCluster(Cluster):
 
     def __init__(self, path: Path) -> None:
         super().__init__(path)
-        self.new: set[str] = set()
+        self.upgraded: set[str] = set()
 
     def start(self, name: str) -> None:
-        self.nodes[name].run(NEXT if name in self.new else CLI_MODULE, self.serve_arguments(name), {})
+        self.nodes[name].run(NEXT_MAIN if name in self.upgraded else CLI_MODULE, self.serve_arguments(name), {})
 
     async def restart_as(self, name: str, *, new: bool) -> None:
         assert self.stop(name) == 0
-        (self.new.add if new else self.new.discard)(name)
+        (self.upgraded.add if new else self.upgraded.discard)(name)
         self.start(name)
-        await self.converging(name)
+        await self.wait_until_caught_up(name)
 
-    async def converging(self, name: str) -> None:
+    async def wait_until_caught_up(self, name: str) -> None:
         """Wait until the node has applied everything committed so far."""
-        commit = max([look.commit_index for look in [await self.status(each) for each in self.nodes] if look])
+        commit_index = max(
+            [status.commit_index for status in [await self.status(member) for member in self.nodes] if status]
+        )
 
-        async def applied() -> bool:
-            look = await self.status(name)
-            return look is not None and look.applied_index >= commit
+        async def has_caught_up() -> bool:
+            status = await self.status(name)
+            return status is not None and status.applied_index >= commit_index
 
-        await until(applied, PATIENCE_S, f"{name} to catch up")
+        await until(has_caught_up, PATIENCE_S, f"{name} to catch up")
 
 
 class ReleaseCluster(MixedCluster):
@@ -67,17 +69,17 @@ class ReleaseCluster(MixedCluster):
     All nodes keep a short log. Upgraded nodes scrub continuously, which involves messages that 2.0.0 cannot decode.
     """
 
-    release = RELEASE
+    checkout = CHECKOUT_2_0_0
 
     def start(self, name: str) -> None:
         main, arguments = "tests.cluster.programs.small_limits", self.serve_arguments(name)
-        if name in self.new:
-            self.nodes[name].run(main, [*arguments, f"--scrub-interval={SCRUB_S}"], {})
+        if name in self.upgraded:
+            self.nodes[name].run(main, [*arguments, f"--scrub-interval={SCRUB_INTERVAL_S}"], {})
         else:
-            self.nodes[name].run(main, arguments, {}, Path(self.release))
+            self.nodes[name].run(main, arguments, {}, Path(self.checkout))
 
     async def make_leader(self, kv: Client, name: str) -> None:
-        async def leads() -> bool:
+        async def try_transfer() -> bool:
             try:
                 await kv.transfer_leader(name)
             except Unavailable as error:
@@ -85,7 +87,7 @@ class ReleaseCluster(MixedCluster):
                     raise
             return await self.leader() == name
 
-        await until(leads, PATIENCE_S, f"{name} to become the leader")
+        await until(try_transfer, PATIENCE_S, f"{name} to become the leader")
 
     async def restart_from_snapshot(self, kv: Client, name: str, *, new: bool, sender: str) -> None:
         """Restart a node after `sender` has dropped the entries that it needs."""
@@ -95,11 +97,11 @@ class ReleaseCluster(MixedCluster):
             assert self.stop(name) == 0
             for _ in range(40):  # several times the length of the log, and several flushes
                 await asyncio.gather(*(kv.put(b"ballast/%d" % key, bytes(1000)) for key in range(20)))
-            logged = len(self.nodes[name].log())
-            (self.new.add if new else self.new.discard)(name)
+            log_offset = len(self.nodes[name].log())
+            (self.upgraded.add if new else self.upgraded.discard)(name)
             self.start(name)
-            await self.converging(name)
-            lines = self.nodes[name].log()[logged:].splitlines()
+            await self.wait_until_caught_up(name)
+            lines = self.nodes[name].log()[log_offset:].splitlines()
             return any("installing a snapshot" in line and sender in line for line in lines)
 
         # Retry, because the leader may change on a busy machine.
@@ -111,7 +113,7 @@ async def cluster_versions(cluster: Cluster) -> set[int]:
     return {status.cluster_version if status else 0 for status in statuses}
 
 
-async def until_version(cluster: Cluster, version: int) -> None:
+async def wait_for_version(cluster: Cluster, version: int) -> None:
     async def is_reached() -> bool:
         return await cluster_versions(cluster) == {version}
 
@@ -132,31 +134,31 @@ class Load:
             number = next(self._numbers)
             await self._kv.put(b"load/%d" % number, b"%d" % number, timeout=PATIENCE_S)
             self.acknowledged.append(number)
-            await asyncio.sleep(REST_S)
+            await asyncio.sleep(WRITE_INTERVAL_S)
 
     async def stop(self) -> None:
         for task in self.tasks:
             task.cancel()
-        ended = await asyncio.gather(*self.tasks, return_exceptions=True)
-        assert all(isinstance(each, asyncio.CancelledError) for each in ended), ended
+        results = await asyncio.gather(*self.tasks, return_exceptions=True)
+        assert all(isinstance(result, asyncio.CancelledError) for result in results), results
 
     async def check(self) -> None:
-        found = {record.key: record.value async for record in self._kv.scan(prefix=b"load/", level="linearizable")}
-        lost = [number for number in self.acknowledged if found.get(b"load/%d" % number) != b"%d" % number]
+        stored = {record.key: record.value async for record in self._kv.scan(prefix=b"load/", level="linearizable")}
+        lost = [number for number in self.acknowledged if stored.get(b"load/%d" % number) != b"%d" % number]
         assert not lost, f"{len(lost)} of {len(self.acknowledged)} acknowledged writes were lost"
 
 
-async def new_requests_wait(kv: Client) -> None:
-    async def refused() -> bool:
+async def assert_upgrade_pending(kv: Client) -> None:
+    async def is_rejected() -> bool:
         with pytest.raises((Unavailable, OutcomeUnknown)) as caught:
             await kv.certificates_revoke("gone", 1, timeout=0.5)
         return caught.value.code == "upgrade_pending"  # on a busy machine, the request may time out instead
 
-    await until(refused, PATIENCE_S, "the request to fail with upgrade_pending")
+    await until(is_rejected, PATIENCE_S, "the request to fail with upgrade_pending")
 
 
 @pytest.mark.slow
-async def test_members_are_upgraded_one_after_the_other_under_load(tmp_path: Path) -> None:
+async def test_rolling_upgrade_to_next_version_under_load(tmp_path: Path) -> None:
     async with MixedCluster(tmp_path) as cluster, cluster.client() as kv:
         load = Load(kv)
         first, second, third = cluster.nodes
@@ -169,10 +171,10 @@ async def test_members_are_upgraded_one_after_the_other_under_load(tmp_path: Pat
         if leader == third:  # make sure that an upgraded node leads the mixed cluster
             await kv.transfer_leader(first)
             await cluster.leader(other_than=third)
-        await new_requests_wait(kv)
-        await until_version(cluster, versions.VERSION)
+        await assert_upgrade_pending(kv)
+        await wait_for_version(cluster, versions.VERSION)
         await cluster.restart_as(third, new=True)
-        await until_version(cluster, NEXT_VERSION)
+        await wait_for_version(cluster, NEXT_VERSION)
         await kv.certificates_revoke("gone", 1)
         await patience.until(lambda: len(load.acknowledged) > 100)
         await load.stop()
@@ -181,7 +183,7 @@ async def test_members_are_upgraded_one_after_the_other_under_load(tmp_path: Pat
 
         # A downgraded node now fails to start, while the others keep serving.
         assert cluster.stop(first) == 0
-        cluster.new.discard(first)
+        cluster.upgraded.discard(first)
         cluster.start(first)
         assert await asyncio.to_thread(cluster.nodes[first].reap) == 5
         assert "data_format_newer" in cluster.nodes[first].log()
@@ -189,15 +191,15 @@ async def test_members_are_upgraded_one_after_the_other_under_load(tmp_path: Pat
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not RELEASE, reason="run with `make verify NAME=upgrade`")
-async def test_a_cluster_of_2_0_0_is_upgraded_node_by_node_under_load(tmp_path: Path) -> None:
+@pytest.mark.skipif(not CHECKOUT_2_0_0, reason="run with `make verify NAME=upgrade`")
+async def test_rolling_upgrade_from_2_0_0_under_load(tmp_path: Path) -> None:
     async with ReleaseCluster(tmp_path) as cluster, cluster.client() as kv:
         load = Load(kv)
         await cluster.restart_from_snapshot(kv, "n1", new=True, sender="n3")  # from old to new
         await cluster.restart_as("n2", new=True)
         await cluster.restart_from_snapshot(kv, "n3", new=False, sender="n1")  # from new to old
 
-        damage = TableDamage(cluster, "n2", Random(1), SCRUB_S)
+        damage = TableDamage(cluster, "n2", Random(1), SCRUB_INTERVAL_S)
         await damage.flip()
         await damage.wait_for_repair()  # even though n3's version does not support repairs
 
@@ -207,10 +209,10 @@ async def test_a_cluster_of_2_0_0_is_upgraded_node_by_node_under_load(tmp_path: 
         await cluster.restart_as("n1", new=True)
         await cluster.make_leader(kv, "n1")
         # The cluster version never decreases, so this covers all the steps above.
-        assert await cluster_versions(cluster) == {RELEASE_VERSION}
+        assert await cluster_versions(cluster) == {CLUSTER_VERSION_2_0_0}
 
         await cluster.restart_as("n3", new=True)
-        await until_version(cluster, versions.VERSION)
+        await wait_for_version(cluster, versions.VERSION)
         written = len(load.acknowledged)
         await patience.until(lambda: len(load.acknowledged) > written + 100)
         await load.stop()
@@ -218,25 +220,25 @@ async def test_a_cluster_of_2_0_0_is_upgraded_node_by_node_under_load(tmp_path: 
         await cluster.converged()
         assert not await cluster.alarms()
         for node in cluster.nodes.values():
-            for complaint in ("malformed", "replicas_differ", "Traceback"):
-                assert complaint not in node.log()
+            for error in ("malformed", "replicas_differ", "Traceback"):
+                assert error not in node.log()
 
         assert cluster.stop("n1") == 0
-        cluster.new.discard("n1")
+        cluster.upgraded.discard("n1")
         cluster.start("n1")
         assert await asyncio.to_thread(cluster.nodes["n1"].reap) == 5
         assert "data_format_newer" in cluster.nodes["n1"].log()
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not LATEST_RELEASE, reason="run with `make verify NAME=upgrade`")
-async def test_a_cluster_of_3_0_0_is_upgraded_node_by_node_under_load(tmp_path: Path) -> None:
+@pytest.mark.skipif(not CHECKOUT_3_0_0, reason="run with `make verify NAME=upgrade`")
+async def test_rolling_upgrade_from_3_0_0_under_load(tmp_path: Path) -> None:
     cluster = ReleaseCluster(tmp_path)
-    cluster.release = LATEST_RELEASE
+    cluster.checkout = CHECKOUT_3_0_0
     async with cluster, cluster.client() as kv:
         load = Load(kv)
         await cluster.restart_from_snapshot(kv, "n1", new=True, sender="n3")
-        damage = TableDamage(cluster, "n1", Random(1), SCRUB_S)
+        damage = TableDamage(cluster, "n1", Random(1), SCRUB_INTERVAL_S)
         await damage.flip()
         await damage.wait_for_repair()  # repaired from an old node
         await cluster.restart_from_snapshot(kv, "n3", new=False, sender="n1")
@@ -247,10 +249,10 @@ async def test_a_cluster_of_3_0_0_is_upgraded_node_by_node_under_load(tmp_path: 
         await cluster.converged()
 
 
-async def test_an_older_program_does_not_join(tmp_path: Path) -> None:
+async def test_older_version_cannot_join(tmp_path: Path) -> None:
     """Otherwise it would become a voter and exit on the next write, leaving a two-node cluster without a quorum."""
-    async with Cluster(tmp_path, nodes=1, main=NEXT) as cluster, cluster.client() as kv:
-        await until_version(cluster, NEXT_VERSION)
+    async with Cluster(tmp_path, nodes=1, main=NEXT_MAIN) as cluster, cluster.client() as kv:
+        await wait_for_version(cluster, NEXT_VERSION)
         cluster._main = CLI_MODULE
         node = cluster.join("n2")
         assert await asyncio.to_thread(node.reap) == 5
@@ -259,19 +261,19 @@ async def test_an_older_program_does_not_join(tmp_path: Path) -> None:
         await kv.put(b"on", b"")
 
 
-async def test_an_older_program_refuses_a_log_that_raises_the_version(tmp_path: Path) -> None:
-    async with Cluster(tmp_path, nodes=1, main=NEXT) as cluster:
-        await until_version(cluster, NEXT_VERSION)
+async def test_older_version_rejects_log_that_raises_cluster_version(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, nodes=1, main=NEXT_MAIN) as cluster:
+        await wait_for_version(cluster, NEXT_VERSION)
         cluster.kill("n1")  # the new version is in the log, but not yet in the flushed state
         cluster._main = CLI_MODULE
         cluster.start("n1")
         assert await asyncio.to_thread(cluster.nodes["n1"].reap) == 5
         assert "[data_format_newer]" in cluster.nodes["n1"].log()
         assert "bug" not in cluster.nodes["n1"].log()
-        cluster._main = NEXT
+        cluster._main = NEXT_MAIN
         cluster.start("n1")
         await cluster.leader()
-        await until_version(cluster, NEXT_VERSION)
+        await wait_for_version(cluster, NEXT_VERSION)
 
 
 @pytest.mark.slow
@@ -283,15 +285,15 @@ async def test_members_restored_by_two_versions_form_one_cluster(tmp_path: Path)
         writer.write_leases(())
         writer.finish()
     cluster = MixedCluster(tmp_path)  # each node runs the version that restored its directory
-    cluster.new.add("n1")
+    cluster.upgraded.add("n1")
     for name, node in cluster.nodes.items():
         code, _, err = await run_command(
             "restore", str(tmp_path / "backup"), "--name", name, "--data-dir", str(node.data_dir),
-            "--peers", cluster.peers, main=NEXT if name in cluster.new else CLI_MODULE,
+            "--peers", cluster.peers, main=NEXT_MAIN if name in cluster.upgraded else CLI_MODULE,
         )  # fmt: skip
         assert code == 0, err
         cluster.initialised.add(name)
     async with cluster, cluster.client() as kv:
         await kv.put(b"on", b"")
         await cluster.converged()
-        await until_version(cluster, versions.VERSION)
+        await wait_for_version(cluster, versions.VERSION)

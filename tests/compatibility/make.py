@@ -49,10 +49,10 @@ from tests.support.shop.shop import PASSWORD, Outbox, Person, sync_erased_list
 from tests.support.stores import embedded_store
 
 # The data is backdated, so that tests behave the same however old the archive gets.
-_LONG_AGO: Final = datetime(2025, 2, 1, tzinfo=UTC)
+_ARCHIVE_DATE: Final = datetime(2025, 2, 1, tzinfo=UTC)
 _IMAGE: Final = (ROOT / "docs" / "cup.webp").read_bytes()
-_SHIRTS: Final = ("SHIRT S/blue", "衬衫 M")
-_COUNTED: Final = ("cup", "pot", "leaflet", "bowl", "tea", "mug", _SHIRTS[0])
+_SHIRT_SKUS: Final = ("SHIRT S/blue", "衬衫 M")
+_COUNTED_SKUS: Final = ("cup", "pot", "leaflet", "bowl", "tea", "mug", _SHIRT_SKUS[0])
 _UPLOADS: Final = ("/v1/shop/logo", "/v1/shop/banner", "/v1/shop/guarantee-notices/de")
 # The second UUID contains bytes that must be escaped in a key.
 _DEVICES: Final = {UUID("f81d4fae-7dec-11d0-a765-00a0c91e6bf6"): "till", UUID(int=0x0001_00FF): "scanner"}
@@ -77,13 +77,13 @@ def main(replace: bool) -> None:
         raise click.ClickException(f"{archive} already exists. If this version is unreleased, pass --replace")
     keys = {name: secrets.token_urlsafe(32) for name in MASTER_KEY.values()}
     os.environ.update(keys)
-    with tempfile.TemporaryDirectory() as directory, chdir(working_directory()), time_machine.travel(_LONG_AGO):
-        pack(Path(directory), uvloop.run(_make(Path(directory), keys)), archive)
+    with tempfile.TemporaryDirectory() as directory, chdir(working_directory()), time_machine.travel(_ARCHIVE_DATE):
+        pack(Path(directory), uvloop.run(_populate(Path(directory), keys)), archive)
     click.echo(f"Wrote {archive.relative_to(ROOT)} ({archive.stat().st_size:,} bytes)")
 
 
-async def _make(directory: Path, keys: dict[str, str]) -> Facts:
-    await _sign_backups(directory)
+async def _populate(directory: Path, keys: dict[str, str]) -> Facts:
+    await _write_signed_backups(directory)
     async with (
         embedded_store(directory / "store") as store,
         with_programs(store),
@@ -93,15 +93,19 @@ async def _make(directory: Path, keys: dict[str, str]) -> Facts:
         await create_staff(store, "owner@example.com", PASSWORD, "Owner", 0, Role.ADMIN, replace=False)
         paid.staff, paid.buyer = await paid.shop.sign_in("owner@example.com"), await paid.shop.register()
         orders = await run_scenarios(paid)
-        paths = await _set_up(paid) + await _add_tea(paid)
-        orders |= await _sell(paid) | await _sell_tea(paid) | await _grant(paid)
-        orders["withdrawn"] = await _withdraw(paid, orders["unreserved"])
-        orders["disputed"] = await _dispute(paid)
-        decided = await _hand_over(paid) | await _replace_and_return(paid) | await _wait_for_stock(paid)
-        orders |= decided
+        paths = await _configure_shop(paid) + await _add_tea(paid)
+        orders |= await _add_orders(paid) | await _add_tea_orders(paid) | await _add_grants(paid)
+        orders["withdrawn"] = await _add_withdrawals(paid, orders["unreserved"])
+        orders["disputed"] = await _add_disputed_order(paid)
+        special_orders = (
+            await _add_handed_over_order(paid)
+            | await _add_replaced_order(paid)
+            | await _add_orders_awaiting_stock(paid)
+        )
+        orders |= special_orders
         await _correct_email(paid, orders["guest"])
-        erased, orders["erased"] = await _erase_somebody(paid)
-        factors = await _enrol_somebody(paid)
+        erased, orders["erased"] = await _add_erased_customer(paid)
+        factors = await _add_staff_with_totp(paid)
         key = await paid.post_ok(paid.staff, "/v1/api-keys", {"name": "Warehouse", "scopes": ["orders:read"]})
         await paid.stop_workers()
         await paid.post_ok(paid.staff, f"/v1/orders/{orders['express']}/refunds", {"shipping": 1290, "reason": "late"})
@@ -117,12 +121,17 @@ async def _make(directory: Path, keys: dict[str, str]) -> Facts:
             "pickup",
             "grants",
             "withdrawn",
-            *decided,
+            *special_orders,
         ):
             order = f"/v1/orders/{orders[name]}"
             paths += [f"{order}/{part}" for part in ("ship-to", "contact", "shipments", "returns", "refunds", "notes")]
-            paths += [f"{order}/documents/{one['number']}" for one in await paid.get(f"{order}/documents", paid.staff)]
-        paths += [f"/v1/orders/{orders[name]}" for name in ("returned", "pickup", "express", "unreserved", *decided)]
+            paths += [
+                f"{order}/documents/{document['number']}"
+                for document in await paid.get(f"{order}/documents", paid.staff)
+            ]
+        paths += [
+            f"/v1/orders/{orders[name]}" for name in ("returned", "pickup", "express", "unreserved", *special_orders)
+        ]
         paths += ["/v1/withdrawals", "/v1/products/tea/stock/adjustments"]
         responses = {path: await paid.get(path, paid.staff) for path in paths}
         for order_id in orders.values():
@@ -130,11 +139,13 @@ async def _make(directory: Path, keys: dict[str, str]) -> Facts:
             if overview["grants"] or overview["withdrawals"]:
                 responses[path] = {part: overview[part] for part in ("grants", "balance", "withdrawals")}
         images = {path: sha256(await (await paid.shop.orders.get(path)).read()).hexdigest() for path in _UPLOADS}
-        await store.txn(success=[kvstore.Put(("devices", one), name.encode()) for one, name in _DEVICES.items()])
-        levels = [await paid.get(f"/v1/products/{quote_segment(sku)}/stock", paid.staff) for sku in _COUNTED]
+        await store.txn(
+            success=[kvstore.Put(("devices", device_id), name.encode()) for device_id, name in _DEVICES.items()]
+        )
+        levels = [await paid.get(f"/v1/products/{quote_segment(sku)}/stock", paid.staff) for sku in _COUNTED_SKUS]
         stock = {level.pop("sku"): level for level in levels}
-        own = ("/v1/users/me", "/v1/users/me/addresses", "/v1/users/me/credit")
-        own_responses = {path: await _at_users(paid, paid.buyer, "GET", path) for path in own}
+        account_paths = ("/v1/users/me", "/v1/users/me/addresses", "/v1/users/me/credit")
+        own_responses = {path: await _users_request(paid, paid.buyer, "GET", path) for path in account_paths}
         with InProcessGateway(store, Random(1)).connected() as redis:
             await redis.run(*(write.encode().split() for write in _REDIS))
             replies = {read: repr(*await redis.run(read.encode().split())) for read in _REDIS.values()}
@@ -142,11 +153,11 @@ async def _make(directory: Path, keys: dict[str, str]) -> Facts:
         assert report.is_clean, report.violations
         await store.backup(directory / "shop.backup")
         emails = (paid.staff.email, paid.buyer.email, erased)
-        seen = (responses, own_responses, replies)
-        return Facts(keys, PASSWORD, *emails, orders, *seen, factors, stock, key["secret"], images, _DEVICES)
+        recorded = (responses, own_responses, replies)
+        return Facts(keys, PASSWORD, *emails, orders, *recorded, factors, stock, key["secret"], images, _DEVICES)
 
 
-async def _sign_backups(directory: Path) -> None:
+async def _write_signed_backups(directory: Path) -> None:
     """Write an encrypted, signed continuous backup of a single record, with a base and one later change."""
     write_key = new_write_key(directory / "age.key")
     async with embedded_store(working_directory() / "followed") as store:
@@ -155,7 +166,7 @@ async def _sign_backups(directory: Path) -> None:
             await Site(store, directory).catch_up(write_key)
 
 
-async def _set_up(paid: PaidShop) -> list[str]:
+async def _configure_shop(paid: PaidShop) -> list[str]:
     """Add settings and a product with variants. Return the API paths that read them back."""
     settings = {
         "/v1/shop": {"name": "Tea & Linen 茶", "colour": "#1f5c4d", "shows_name": True},
@@ -166,11 +177,11 @@ async def _set_up(paid: PaidShop) -> list[str]:
         "/v1/coupons/FIVE": COUPONS["FIVE"],
     }
     for path, body in settings.items():
-        await _as_staff(paid, "PUT", path, json=body)
-    await _as_staff(paid, "PUT", "/v1/coupons/TEN", json={"percent": 10, "limit": 10})
+        await _staff_request(paid, "PUT", path, json=body)
+    await _staff_request(paid, "PUT", "/v1/coupons/TEN", json={"percent": 10, "limit": 10})
     for path in _UPLOADS:
-        await _as_staff(paid, "PUT", path, data=_IMAGE)
-    await _as_staff(paid, "POST", "/v1/shop/test-mail", json={"email": paid.staff.email})
+        await _staff_request(paid, "PUT", path, data=_IMAGE)
+    await _staff_request(paid, "POST", "/v1/shop/test-mail", json={"email": paid.staff.email})
     await paid.post_ok(paid.staff, "/v1/subscriptions", {"name": "Books", "types": ["order.*"]})
     parent = await paid.post_ok(paid.staff, "/v1/categories", {"name": "Home & Garden"})
     category = await paid.post_ok(paid.staff, "/v1/categories", {"name": "Men's", "parent_id": parent["id"]})
@@ -178,22 +189,22 @@ async def _set_up(paid: PaidShop) -> list[str]:
         "name": "Linen shirt", "currency": "EUR", "description": "<p>Pure <b>linen</b></p>", "brand": "Flax",
         "tags": ["summer"], "category_ids": [category["id"]], "options": ["Size"], "metadata": {"erp_id": "A-17"},
         "variants": [
-            {"sku": _SHIRTS[0], "options": ["S"], "price": 3900, "former_price": 4900, "weight_g": 200},
-            {"sku": _SHIRTS[1], "options": ["M"], "price": 4200, "is_counted": False, "barcode": "4006381333931"},
+            {"sku": _SHIRT_SKUS[0], "options": ["S"], "price": 3900, "former_price": 4900, "weight_g": 200},
+            {"sku": _SHIRT_SKUS[1], "options": ["M"], "price": 4200, "is_counted": False, "barcode": "4006381333931"},
         ],
     }  # fmt: skip
     product_id = (await paid.post_ok(paid.staff, "/v1/catalogue/products", shirt))["id"]
     product = f"/v1/catalogue/products/{product_id}"
-    await _as_staff(paid, "POST", f"{product}/pictures", data=_IMAGE)
+    await _staff_request(paid, "POST", f"{product}/pictures", data=_IMAGE)
     await paid.post_ok(paid.staff, "/v1/products/SHIRT%20S%2Fblue/stock", {"delta": 9, "reason": "received"})
     revision = (await paid.get("/v1/catalogue/prior-prices", paid.staff))["revision"]
     confirmation = {"revision": revision, "product_id": product_id}
     assert (await paid.post_ok(paid.staff, "/v1/catalogue/prior-prices", confirmation))["products"] == 1
     home = {"headline": "Slow days", "intro": "For home", "product_ids": [product_id], "category_ids": [category["id"]]}
-    await _as_staff(paid, "PUT", "/v1/shop/home", json=home)
-    file = "SKU,Name,Regular price,Stock\nbowl,Bowl 1.5 l + lid ä,9.50,5\nbad,Bad,none,5\n"
-    await _as_staff(paid, "POST", "/v1/imports?currency=EUR", data=file.encode())
-    await _until(paid, "/v1/imports/latest", "state", "done")
+    await _staff_request(paid, "PUT", "/v1/shop/home", json=home)
+    csv_text = "SKU,Name,Regular price,Stock\nbowl,Bowl 1.5 l + lid ä,9.50,5\nbad,Bad,none,5\n"
+    await _staff_request(paid, "POST", "/v1/imports?currency=EUR", data=csv_text.encode())
+    await _wait_for_field(paid, "/v1/imports/latest", "state", "done")
     return [
         "/v1/products/bowl",
         "/v1/catalogue/handles/bowl-1-5-l-lid-ae",
@@ -221,14 +232,14 @@ async def _add_tea(paid: PaidShop) -> list[str]:
     maker = {"name": "Hill Tea", "address": "1 Hill Road", "country": "CN", "electronic_address": "hill@example.com"}
     importer = {"name": "Import", "address": "2 Quay", "country": "DE", "electronic_address": "import@example.com"}
     manufacturer = "/v1/catalogue/manufacturer?brand=Hill"
-    await _as_staff(paid, "PUT", manufacturer, json={**maker, "responsible_person": importer})
+    await _staff_request(paid, "PUT", manufacturer, json={**maker, "responsible_person": importer})
     return [product, "/v1/products/tea", manufacturer]
 
 
-async def _sell(paid: PaidShop) -> dict[str, int]:
+async def _add_orders(paid: PaidShop) -> dict[str, int]:
     """Add orders with variants, a coupon, a guest, store credit and a bank transfer. Return their ids."""
-    await _at_users(paid, paid.buyer, "POST", "/v1/users/me/addresses", ADDRESS)
-    lines = [{"sku": sku, "quantity": 1} for sku in _SHIRTS]
+    await _users_request(paid, paid.buyer, "POST", "/v1/users/me/addresses", ADDRESS)
+    lines = [{"sku": sku, "quantity": 1} for sku in _SHIRT_SKUS]
     to_ship = await paid.post_ok(paid.buyer, "/v1/orders", {"lines": lines, "ship_to": ADDRESS, "coupon": "FIVE"})
     await paid.pay(to_ship)
     await paid.wait_for_order(to_ship, payment_status="paid")
@@ -253,16 +264,18 @@ async def _sell(paid: PaidShop) -> dict[str, int]:
     response = await paid.shop.orders.post(
         "/v1/guest-orders", json=body, headers={"Idempotency-Key": secrets.token_hex()}
     )
-    of_guest = await response.json()
+    guest_checkout = await response.json()
     await paid.post_ok(
-        Person(0, "", of_guest["token"]), f"/v1/orders/{of_guest['order']['id']}/payments", {"token": "tok_ok"}
+        Person(0, "", guest_checkout["token"]),
+        f"/v1/orders/{guest_checkout['order']['id']}/payments",
+        {"token": "tok_ok"},
     )
-    await _until(paid, f"/v1/orders/{of_guest['order']['id']}", "payment_status", "paid")
+    await _wait_for_field(paid, f"/v1/orders/{guest_checkout['order']['id']}", "payment_status", "paid")
     orders = {"to ship": to_ship, "credited": credited, "by credit": by_credit, "transfer": transfer}
-    return {name: order["id"] for name, order in {**orders, "guest": of_guest["order"]}.items()}
+    return {name: order["id"] for name, order in {**orders, "guest": guest_checkout["order"]}.items()}
 
 
-async def _sell_tea(paid: PaidShop) -> dict[str, int]:
+async def _add_tea_orders(paid: PaidShop) -> dict[str, int]:
     """Add a pickup order, a held and released express order, and an unreserved bank transfer. Return their ids.
 
     A final stock count leaves the tea oversold.
@@ -285,7 +298,7 @@ async def _sell_tea(paid: PaidShop) -> dict[str, int]:
     return {name: order["id"] for name, order in orders.items()}
 
 
-async def _grant(paid: PaidShop) -> dict[str, int]:
+async def _add_grants(paid: PaidShop) -> dict[str, int]:
     """Add two orders with grants, and return their ids.
 
     The first has failed refunds that staff resolve in three different ways. The second has a grant that is offset by a
@@ -295,34 +308,34 @@ async def _grant(paid: PaidShop) -> dict[str, int]:
     path = f"/v1/orders/{order['id']}"
     await paid.pay(order, "tok_refund_fails")
     await paid.wait_for_order(order, payment_status="paid")
-    endings = (
+    resolutions = (
         ("pay", {"via": "outside", "note": "in cash"}),
         ("pay", {"via": "store_credit"}),
         ("withdraw", {"note": "granted by mistake"}),
     )
-    for number, (action, body) in enumerate(endings, 1):
+    for number, (action, body) in enumerate(resolutions, 1):
         await paid.post_ok(
             paid.staff, f"{path}/refunds", {"amount": 100 * number, "reason": "late", "in_addition": True}
         )
-        await _until(paid, f"{path}/grants/{number}", "state", "open")
+        await _wait_for_field(paid, f"{path}/grants/{number}", "state", "open")
         await paid.post_ok(paid.staff, f"{path}/grants/{number}/{action}", body)
     await paid.wait_for_order(order, refunded=300)
 
-    set_off = await paid.place_order({"pot": 2})
-    await paid.pay(set_off)
-    await paid.wait_for_order(set_off, payment_status="paid")
-    await _at_provider(paid, set_off, "/v1/charges/{}/refunds", {"amount": 1000, "currency": "EUR"})
-    await paid.wait_for_order(set_off, refunded=1000)
+    offset_order = await paid.place_order({"pot": 2})
+    await paid.pay(offset_order)
+    await paid.wait_for_order(offset_order, payment_status="paid")
+    await _post_to_provider(paid, offset_order, "/v1/charges/{}/refunds", {"amount": 1000, "currency": "EUR"})
+    await paid.wait_for_order(offset_order, refunded=1000)
     cancellation = {"lines": [{"sku": "pot", "quantity": 1}], "reason": "dropped"}
-    await paid.post_ok(paid.staff, f"/v1/orders/{set_off['id']}/cancel-lines", cancellation)
-    await paid.wait_for_order(set_off, refunded=4000)
-    return {"grants": order["id"], "set off": set_off["id"]}
+    await paid.post_ok(paid.staff, f"/v1/orders/{offset_order['id']}/cancel-lines", cancellation)
+    await paid.wait_for_order(offset_order, refunded=4000)
+    return {"grants": order["id"], "set off": offset_order["id"]}
 
 
-async def _withdraw(paid: PaidShop, unpaid_id: int) -> int:
+async def _add_withdrawals(paid: PaidShop, unpaid_id: int) -> int:
     """Add withdrawals in every state and from every source, plus an unmatched one. Return the new paid order's id."""
-    part = {"name": "Ada", "lines": [{"sku": "tea", "quantity": 1}]}
-    assert (await paid.post_ok(paid.buyer, f"/v1/orders/{unpaid_id}/withdrawals", part))["state"] == "open"
+    partial = {"name": "Ada", "lines": [{"sku": "tea", "quantity": 1}]}
+    assert (await paid.post_ok(paid.buyer, f"/v1/orders/{unpaid_id}/withdrawals", partial))["state"] == "open"
     body = {"lines": [{"sku": "cup", "quantity": 3}], "ship_to": ADDRESS, "contact": {"email": paid.buyer.email}}
     order = await paid.post_ok(paid.buyer, "/v1/orders", body)
     path = f"/v1/orders/{order['id']}"
@@ -336,10 +349,10 @@ async def _withdraw(paid: PaidShop, unpaid_id: int) -> int:
         return len((await paid.shop.store.range(prefix=DECLARATIONS)).records) == 1
 
     for number, email in (("unknown", "eve@example.net"), (order["number"], "eve@example.net")):
-        await _declare(paid, str(number), email)
+        await _declare_withdrawal(paid, str(number), email)
     await until(are_matched, PATIENCE_S, "a matched withdrawal")
     await paid.post_ok(paid.staff, f"{path}/withdrawals/2/close", {"note": "not from the customer"})
-    await _declare(paid, str(order["number"]), paid.buyer.email)
+    await _declare_withdrawal(paid, str(order["number"]), paid.buyer.email)
     await until(are_matched, PATIENCE_S, "a matched withdrawal")
     # Detach the record from its 90-day lease, which could expire as soon as a test opens the archive.
     (unmatched,) = (await paid.shop.store.range(prefix=DECLARATIONS)).records
@@ -347,32 +360,32 @@ async def _withdraw(paid: PaidShop, unpaid_id: int) -> int:
     return int(order["id"])
 
 
-async def _declare(paid: PaidShop, number: str, email: str) -> None:
+async def _declare_withdrawal(paid: PaidShop, number: str, email: str) -> None:
     body = {"order": number, "name": "Ada", "email": email, "items": "the blue cup"}
     assert (await paid.post(paid.buyer, "/v1/withdrawals", body)).status == 202
 
 
-async def _dispute(paid: PaidShop) -> int:
+async def _add_disputed_order(paid: PaidShop) -> int:
     """Add an order with an open grant, a return with no refund, and an open dispute. Return its id."""
     order = await paid.place_order({"pot": 2})
     path, lines = f"/v1/orders/{order['id']}", [{"sku": "pot", "quantity": 1}]
     await paid.pay(order, "tok_refund_fails")
     await paid.wait_for_order(order, payment_status="paid")
     await paid.post_ok(paid.staff, f"{path}/refunds", {"amount": 100, "reason": "late"})
-    await _until(paid, f"{path}/refunds/1", "state", "failed")
+    await _wait_for_field(paid, f"{path}/refunds/1", "state", "failed")
     await paid.post_ok(paid.staff, f"{path}/grants/1/pay", {"via": "provider"})
-    await _until(paid, f"{path}/refunds/2", "state", "failed")
+    await _wait_for_field(paid, f"{path}/refunds/2", "state", "failed")
     await paid.post_ok(paid.staff, f"{path}/shipments", {})
     await paid.post_ok(paid.staff, f"{path}/shipments/1/deliver")
     await paid.post_ok(paid.buyer, f"{path}/returns", {"lines": lines, "reason": "too small"})
     await paid.post_ok(paid.staff, f"{path}/returns/1/approve", {"note": "send it"})
     await paid.post_ok(paid.staff, f"{path}/returns/1/receive", {"note": "it is broken", "refund_amount": 0})
-    await _at_provider(paid, order, "/control/charges/{}/chargeback", {})
-    await _until(paid, f"{path}/overview", "disputes", {"open": order["total"]})
+    await _post_to_provider(paid, order, "/control/charges/{}/chargeback", {})
+    await _wait_for_field(paid, f"{path}/overview", "disputes", {"open": order["total"]})
     return int(order["id"])
 
 
-async def _hand_over(paid: PaidShop) -> dict[str, int]:
+async def _add_handed_over_order(paid: PaidShop) -> dict[str, int]:
     """Add an order that is handed over to the warehouse and has a pending cancellation request. Return its id."""
     order = await paid.place_order({"cup": 1})
     await paid.pay(order)
@@ -382,7 +395,7 @@ async def _hand_over(paid: PaidShop) -> dict[str, int]:
     return {"handed over": order["id"]}
 
 
-async def _replace_and_return(paid: PaidShop) -> dict[str, int]:
+async def _add_replaced_order(paid: PaidShop) -> dict[str, int]:
     """Add an order with a free replacement and a return that is partly refunded as store credit. Return its id."""
     order = await paid.place_order({"cup": 1})
     path, lines = f"/v1/orders/{order['id']}", [{"sku": "cup", "quantity": 1}]
@@ -396,11 +409,11 @@ async def _replace_and_return(paid: PaidShop) -> dict[str, int]:
     await paid.post_ok(
         paid.staff, f"{path}/returns/1/receive", {"note": "used", "refund_amount": 500, "to_credit": True}
     )
-    await _until(paid, f"{path}/refunds/1", "state", "succeeded")
+    await _wait_for_field(paid, f"{path}/refunds/1", "state", "succeeded")
     return {"replaced": order["id"]}
 
 
-async def _wait_for_stock(paid: PaidShop) -> dict[str, int]:
+async def _add_orders_awaiting_stock(paid: PaidShop) -> dict[str, int]:
     """Add an unreserved cash-on-delivery order and a transfer paid after its goods sold out. Return their ids."""
     await paid.shop.stock(paid.staff, "mug", 8)
     body = {"lines": [{"sku": "mug", "quantity": 6}], "ship_to": ADDRESS, "payment": {"provider": "cash_on_delivery"}}
@@ -425,56 +438,56 @@ async def _correct_email(paid: PaidShop, order_id: int) -> None:
     await until(is_reported, PATIENCE_S, "the correction to be reported")
 
 
-async def _erase_somebody(paid: PaidShop) -> tuple[str, int]:
+async def _add_erased_customer(paid: PaidShop) -> tuple[str, int]:
     """Add a customer who orders, cancels and then erases their account. Return their email address and order id."""
     person = await paid.shop.register()
     order = await (await paid.shop.order(person, {"cup": 1}, ship_to=ADDRESS)).json()
     path = f"/v1/orders/{order['id']}"
     await paid.post_ok(person, f"{path}/payments", {"token": "tok_ok"})
-    await _until(paid, path, "payment_status", "paid")
+    await _wait_for_field(paid, path, "payment_status", "paid")
     await paid.post_ok(person, f"{path}/cancel", {"reason": "call me at 030 123456"})
-    await _until(paid, path, "state", "cancelled")
-    await _at_users(paid, person, "POST", "/v1/users/me/erasure", {"password": PASSWORD})
+    await _wait_for_field(paid, path, "state", "cancelled")
+    await _users_request(paid, person, "POST", "/v1/users/me/erasure", {"password": PASSWORD})
     await paid.shop.wait_for_user_events()
     # The order service's own job is delayed until the account's tokens expire, and stays in the archive. Queue another
     # that runs now.
     job = jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(person.id), by_ms=now_ms())
     await paid.shop.store.txn(success=[job])
-    await _until(paid, f"{path}/details", "ship_to", None)
+    await _wait_for_field(paid, f"{path}/details", "ship_to", None)
     return person.email, order["id"]
 
 
-async def _enrol_somebody(paid: PaidShop) -> dict[str, str]:
+async def _add_staff_with_totp(paid: PaidShop) -> dict[str, str]:
     """Add a staff member with a second factor. Return {email address: secret}."""
     person, path = await paid.shop.register(Role.STAFF), "/v1/users/me/second-factor"
-    secret = (await _at_users(paid, person, "POST", path, {"password": PASSWORD}))["secret"]
-    await _at_users(paid, person, "POST", f"{path}/confirmation", {"code": pyotp.TOTP(secret).now()})
+    secret = (await _users_request(paid, person, "POST", path, {"password": PASSWORD}))["secret"]
+    await _users_request(paid, person, "POST", f"{path}/confirmation", {"code": pyotp.TOTP(secret).now()})
     await paid.shop.wait_for_user_events()
     return {person.email: secret}
 
 
-async def _until(paid: PaidShop, path: str, field: str, value: object) -> None:
-    async def is_so() -> bool:
+async def _wait_for_field(paid: PaidShop, path: str, field: str, value: object) -> None:
+    async def has_value() -> bool:
         return bool((await paid.get(path, paid.staff))[field] == value)
 
-    await until(is_so, PATIENCE_S, f"{field} = {value} at {path}", poll_s=0.2)
+    await until(has_value, PATIENCE_S, f"{field} = {value} at {path}", poll_s=0.2)
 
 
-async def _as_staff(paid: PaidShop, method: str, path: str, **body: Any) -> None:
+async def _staff_request(paid: PaidShop, method: str, path: str, **body: Any) -> None:
     response = await paid.shop.orders.request(method, path, headers=paid.staff.headers, **body)
     assert response.ok, await response.text()
 
 
-async def _at_provider(paid: PaidShop, order: dict[str, Any], path: str, body: object) -> None:
+async def _post_to_provider(paid: PaidShop, order: dict[str, Any], path: str, body: object) -> None:
     """POST to the provider, replacing `{}` in `path` with the id of the order's charge."""
-    (charge,) = (one.charge.id for one in await paid.books.charges() if one.key == f"{order['id']}:1:authorise")
+    (charge,) = (entry.charge.id for entry in await paid.books.charges() if entry.key == f"{order['id']}:1:authorise")
     headers = {"Authorization": f"Bearer {API_KEY}", "Idempotency-Key": secrets.token_hex(8)}
     async with paid.session.post(paid.psp.make_url(path.format(charge)), json=body, headers=headers) as response:
         assert response.ok, await response.text()
 
 
-async def _at_users(paid: PaidShop, who: Person, method: str, path: str, body: object = None) -> Any:
-    response = await paid.shop.users.request(method, path, json=body, headers=who.account_headers)
+async def _users_request(paid: PaidShop, person: Person, method: str, path: str, body: object = None) -> Any:
+    response = await paid.shop.users.request(method, path, json=body, headers=person.account_headers)
     assert response.ok, await response.text()
     return await response.json()
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.reader import examples, expected
+from tests.reader import examples, expected_output
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import free_base_port, free_ports
 
@@ -46,7 +46,7 @@ def run(arguments: list[str], directory: Path) -> str:
 def test_the_ten_lines_of_the_readme_print_the_shown_output(tmp_path: Path) -> None:
     ((_, example),) = examples(README)
     assert len([line for line in example.splitlines() if line]) <= 10
-    assert run(["-c", example], tmp_path).splitlines() == expected(README) != []
+    assert run(["-c", example], tmp_path).splitlines() == expected_output(README) != []
 
 
 @pytest.mark.parametrize("text", [GUIDE, REDIS], ids=["guide", "redis"])
@@ -65,4 +65,4 @@ def test_the_examples_of_a_page_print_the_shown_output(text: str, tmp_path: Path
     page = page.replace("kvstore redis", gateway).replace("Redis(", f"Redis(port={redis_port}, ")
     path = tmp_path / "page.md"
     path.write_text(page, encoding="utf-8")
-    assert run(["-m", "tests.reader", str(path)], tmp_path).splitlines() == expected(text)
+    assert run(["-m", "tests.reader", str(path)], tmp_path).splitlines() == expected_output(text)

@@ -26,7 +26,7 @@ async def running(path: Path, *arguments: str) -> AsyncIterator[None]:
 
 
 @pytest.mark.slow
-async def test_a_cluster_goes_on_after_all_ports_have_changed(tmp_path: Path) -> None:
+async def test_cluster_restarts_with_all_ports_changed(tmp_path: Path) -> None:
     """Every node changes its address, as can happen after `docker compose down` and `up`."""
     data = tmp_path / "data"
 
@@ -41,16 +41,16 @@ async def test_a_cluster_goes_on_after_all_ports_have_changed(tmp_path: Path) ->
             endpoints = json.loads((data / "cluster.json").read_text())["endpoints"]
             async with kvstore.connect(endpoints, timeout_s=30) as client:
                 assert (await client.add(b"starts", 1)).value == start
-                await until(partial(knows, client, endpoints), PATIENCE_S, "the new addresses to be advertised")
+                await until(partial(advertises, client, endpoints), PATIENCE_S, "the new addresses to be advertised")
 
 
-async def knows(client: kvstore.Client, endpoints: str) -> bool:
+async def advertises(client: kvstore.Client, endpoints: str) -> bool:
     """Return whether the cluster lists `endpoints` as its members' client addresses."""
     return ",".join(member.client_address for member in (await client.status()).members) == endpoints
 
 
 @pytest.mark.slow
-async def test_peers_without_a_token_only_tell_the_addresses(tmp_path: Path) -> None:
+async def test_peers_without_token_only_supplies_addresses(tmp_path: Path) -> None:
     """With a token, the names must match the founding members, but the membership may have changed since."""
     first, second, third, fourth = free_ports(4)
     data = str(tmp_path / "data")
@@ -66,5 +66,5 @@ async def test_peers_without_a_token_only_tell_the_addresses(tmp_path: Path) -> 
     moved = ["--peers", f"n1=127.0.0.1:{third}/127.0.0.1:{fourth},n2=127.0.0.1:{first}/127.0.0.1:{second}"]
     assert "omit --cluster-token " in await startup_error(*serve, *moved, "--cluster-token", "t")
     async with running(tmp_path, *serve, *moved), kvstore.connect(f"127.0.0.1:{fourth}") as client:
-        found = await client.get(b"k", timeout=PATIENCE_S)
-        assert found is not None
+        record = await client.get(b"k", timeout=PATIENCE_S)
+        assert record is not None

@@ -22,29 +22,29 @@ def wipe(cluster: Cluster, *names: str) -> None:
         shutil.rmtree(cluster.nodes[name].data_dir)
 
 
-async def until_it_says(cluster: Cluster, name: str, words: str) -> None:
-    async def says() -> bool:
+async def wait_for_status_error(cluster: Cluster, name: str, message: str) -> None:
+    async def reports_error() -> bool:
         response = await cluster.request(name, codec.StatusRequest(2), PATIENCE_S)
-        return isinstance(response, codec.Failure) and words in response.message
+        return isinstance(response, codec.Failure) and message in response.message
 
-    await until(says, PATIENCE_S, f"{name} to report {words!r}")
+    await until(reports_error, PATIENCE_S, f"{name} to report {message!r}")
 
 
-async def test_an_empty_majority_waits_and_the_survivor_keeps_the_data(tmp_path: Path) -> None:
+async def test_wiped_majority_waits_and_survivor_keeps_data(tmp_path: Path) -> None:
     file = tmp_path / "cluster-id"
     async with Cluster(tmp_path) as cluster, kvstore.connect(cluster.endpoints, cluster_file=str(file)) as kv:
         await kv.put(b"order", b"1", timeout=PATIENCE_S)
         await cluster.converged()
-        first = cluster.cluster_id
-        assert file.read_text() == f"{first}\n"
+        original_id = cluster.cluster_id
+        assert file.read_text() == f"{original_id}\n"
         cluster.kill("n1")
         wipe(cluster, "n2", "n3")
         cluster.start("n2")
         cluster.start("n3")
         for name in ("n2", "n3"):
-            await until_it_says(cluster, name, "waiting for n1:")
+            await wait_for_status_error(cluster, name, "waiting for n1:")
         cluster.start("n1")
-        await until_it_says(cluster, "n2", f"n1 belongs to cluster {first}")
+        await wait_for_status_error(cluster, "n2", f"n1 belongs to cluster {original_id}")
         assert cluster.stop("n2") == 0, "a waiting node should stop cleanly"
         assert not (cluster.nodes["n2"].data_dir / "META").exists()
 
@@ -56,29 +56,29 @@ async def test_an_empty_majority_waits_and_the_survivor_keeps_the_data(tmp_path:
         record = await kv.get(b"order", timeout=PATIENCE_S)
         assert record is not None, "the client should follow the recovered cluster"
         status = await kv.status(timeout=PATIENCE_S)
-        assert status.ancestors == (first,)
+        assert status.ancestors == (original_id,)
         assert file.read_text() == f"{status.cluster_id}\n"
 
-        joined = cluster.join("n4")
+        new_node = cluster.join("n4")
 
-        async def knows_the_ancestor() -> bool:
-            response = await cluster.request(joined.name, codec.StatusRequest(2), PATIENCE_S)
-            return isinstance(response, codec.StatusAnswer) and response.status.ancestors == (first,)
+        async def reports_ancestor() -> bool:
+            response = await cluster.request(new_node.name, codec.StatusRequest(2), PATIENCE_S)
+            return isinstance(response, codec.StatusAnswer) and response.status.ancestors == (original_id,)
 
-        await until(knows_the_ancestor, PATIENCE_S, "the new node to report the ancestor cluster")
+        await until(reports_ancestor, PATIENCE_S, "the new node to report the ancestor cluster")
 
 
-async def test_empty_disks_of_all_founders_give_another_cluster_which_programs_refuse(tmp_path: Path) -> None:
+async def test_wiping_all_nodes_creates_new_cluster_that_clients_reject(tmp_path: Path) -> None:
     file = tmp_path / "cluster-id"
     async with Cluster(tmp_path, nodes=1) as cluster:
-        first = cluster.cluster_id
+        original_id = cluster.cluster_id
         async with kvstore.connect(cluster.endpoints, cluster_file=str(file), timeout_s=PATIENCE_S) as kv:
             await kv.put(b"order", b"1")
             wipe(cluster, "n1")
             cluster.start("n1")
             await cluster.leader()
-            assert cluster.cluster_id != first
-            async with kvstore.connect(cluster.endpoints, cluster_id=first, timeout_s=PATIENCE_S) as pinned:
+            assert cluster.cluster_id != original_id
+            async with kvstore.connect(cluster.endpoints, cluster_id=original_id, timeout_s=PATIENCE_S) as pinned:
                 for client in (pinned, kv):
                     with pytest.raises(Refused) as caught:
                         await client.get(b"order")
@@ -86,7 +86,7 @@ async def test_empty_disks_of_all_founders_give_another_cluster_which_programs_r
             assert f"echo {cluster.cluster_id} > {file}" in caught.value.message
 
 
-async def test_data_without_meta_does_not_count_as_empty_and_can_be_recovered(tmp_path: Path) -> None:
+async def test_directory_without_meta_is_rejected_but_recoverable(tmp_path: Path) -> None:
     async with Cluster(tmp_path, nodes=1) as cluster, cluster.client() as kv:
         await kv.put(b"order", b"1")
         node = cluster.nodes["n1"]

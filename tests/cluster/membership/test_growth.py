@@ -12,8 +12,8 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, run_command, until
 
 WRITERS = 8
-PAUSE_MAX_S = 3.0
-REST_S = length(short=0.01, long=0.0)  # keeps the writers from saturating the CPU
+STALL_MAX_S = 3.0
+WRITE_INTERVAL_S = length(short=0.01, long=0.0)  # keeps the writers from saturating the CPU
 
 
 class Load:
@@ -23,9 +23,9 @@ class Load:
         self._kv = kv
         self._loop = asyncio.get_running_loop()
         self._stop = asyncio.Event()
-        self._last = self._loop.time()
+        self._last_response_at = self._loop.time()
         self.acknowledged = [0] * WRITERS
-        self.longest_pause_s = 0.0
+        self.longest_stall_s = 0.0
         self._tasks = [self._loop.create_task(self._write(writer)) for writer in range(WRITERS)]
 
     async def _write(self, writer: int) -> None:
@@ -34,64 +34,64 @@ class Load:
             self.acknowledged[writer] += 1
             assert count == self.acknowledged[writer], "an addition was lost or applied twice"
             now = self._loop.time()
-            self.longest_pause_s = max(self.longest_pause_s, now - self._last)
-            self._last = now
-            await asyncio.sleep(REST_S)
+            self.longest_stall_s = max(self.longest_stall_s, now - self._last_response_at)
+            self._last_response_at = now
+            await asyncio.sleep(WRITE_INTERVAL_S)
 
     async def stop(self) -> None:
         self._stop.set()
         await asyncio.gather(*self._tasks)
 
 
-async def command(cluster: Cluster, *arguments: str) -> str:
+async def run_cli(cluster: Cluster, *arguments: str) -> str:
     code, out, err = await run_command(*arguments, environment={"KVSTORE_ENDPOINTS": cluster.endpoints})
     assert code == 0, err
     return out
 
 
-async def joined(cluster: Cluster, name: str) -> None:
+async def join_as_voter(cluster: Cluster, name: str) -> None:
     cluster.join(name)
 
-    async def has_a_vote() -> bool:
+    async def is_voter() -> bool:
         status = await cluster.status(name)
         return status is not None and any(member.name == name and member.voter for member in status.members)
 
-    await until(has_a_vote, PATIENCE_S, f"{name} to become a voter")
+    await until(is_voter, PATIENCE_S, f"{name} to become a voter")
 
 
-async def gone(cluster: Cluster, name: str) -> None:
+async def wait_for_exit(cluster: Cluster, name: str) -> None:
     """Wait for a removed node to exit, and drop it from `cluster`."""
     node = cluster.nodes[name]
 
-    async def ended() -> bool:
+    async def has_exited() -> bool:
         return not node.running
 
-    await until(ended, PATIENCE_S, f"{name} to exit")
+    await until(has_exited, PATIENCE_S, f"{name} to exit")
     assert node.reap() == 0
     del cluster.nodes[name]
 
 
-async def test_a_cluster_grows_and_shrinks_under_load(tmp_path: Path) -> None:
+async def test_cluster_grows_and_shrinks_under_load(tmp_path: Path) -> None:
     async with Cluster(tmp_path, nodes=1) as cluster, cluster.client() as kv:
         load = Load(kv)
         for name in ("n2", "n3", "n4", "n5"):
-            await joined(cluster, name)
+            await join_as_voter(cluster, name)
         leader = await cluster.leader()
         for name in (leader, next(name for name in ("n4", "n5") if name != leader)):
-            await command(cluster, "leave", name)
-            await gone(cluster, name)
+            await run_cli(cluster, "leave", name)
+            await wait_for_exit(cluster, name)
         leader = await cluster.leader()
 
         # A node loses its disk, and is replaced under the same name.
-        lost = next(name for name in cluster.nodes if name != leader)
-        cluster.kill(lost)
-        shutil.rmtree(cluster.nodes[lost].data_dir)
-        await command(cluster, "member", "remove", lost)
-        del cluster.nodes[lost]
-        await joined(cluster, lost)
+        victim = next(name for name in cluster.nodes if name != leader)
+        cluster.kill(victim)
+        shutil.rmtree(cluster.nodes[victim].data_dir)
+        await run_cli(cluster, "member", "remove", victim)
+        del cluster.nodes[victim]
+        await join_as_voter(cluster, victim)
 
         await load.stop()
-        assert load.longest_pause_s < PAUSE_MAX_S
+        assert load.longest_stall_s < STALL_MAX_S
         assert min(load.acknowledged) > 0
         for writer, count in enumerate(load.acknowledged):
             record = await kv.get(b"%d" % writer)
@@ -101,7 +101,7 @@ async def test_a_cluster_grows_and_shrinks_under_load(tmp_path: Path) -> None:
         await cluster.converged()
 
 
-async def test_a_learner_serves_reads_and_is_promoted_when_asked(tmp_path: Path) -> None:
+async def test_learner_serves_reads_and_is_promoted_on_request(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster, cluster.client() as kv:
         await kv.put(b"a", b"1")
         cluster.join("n4", "--learner")
@@ -112,10 +112,10 @@ async def test_a_learner_serves_reads_and_is_promoted_when_asked(tmp_path: Path)
 
         await until(caught_up, PATIENCE_S, "n4 to catch up")
         async with cluster.client() as reader:
-            found = await reader.digest(revision=1, address=cluster.nodes["n4"].client_address)
-            assert found.count == 1
+            digest = await reader.digest(revision=1, address=cluster.nodes["n4"].client_address)
+            assert digest.count == 1
         assert sum(member.voter for member in (await kv.status()).members) == 3
-        assert "n4 is now a voter" in await command(cluster, "member", "promote", "n4")
+        assert "n4 is now a voter" in await run_cli(cluster, "member", "promote", "n4")
         assert sum(member.voter for member in (await kv.status()).members) == 4
         code, _, err = await run_command(
             "member", "promote", "n4", environment={"KVSTORE_ENDPOINTS": cluster.endpoints}

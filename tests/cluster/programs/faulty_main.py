@@ -29,14 +29,14 @@ class _FullFile:
         self.size, self.read_at, self.close = file.size, file.read_at, file.close
 
     def write_at(self, offset: int, buffers: Sequence[bytes | bytearray | memoryview]) -> None:
-        self._check()
+        self._raise_if_full()
         self._file.write_at(offset, buffers)
 
     def allocate(self, size_bytes: int) -> None:
-        self._check()
+        self._raise_if_full()
         self._file.allocate(size_bytes)
 
-    def _check(self) -> None:
+    def _raise_if_full(self) -> None:
         if self._is_full():
             raise OSError(errno.ENOSPC, "No space left on device")
 

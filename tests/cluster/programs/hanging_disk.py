@@ -60,7 +60,7 @@ class Disk:
         for flag in (self._slow, self._armed, self._hung):
             flag.unlink(missing_ok=True)
 
-    def delayed(self, sync: Callable[_P, None]) -> Callable[_P, None]:
+    def wrap_sync(self, sync: Callable[_P, None]) -> Callable[_P, None]:
         """Wrap `sync` so that it obeys the flag files. This is called in the node's process."""
 
         def delayed_sync(*args: _P.args, **kwargs: _P.kwargs) -> None:
@@ -90,6 +90,6 @@ def _append(flag: Path, line: str) -> bool:
 
 if __name__ == "__main__":
     disk = Disk(Path(sys.argv[sys.argv.index("--data-dir") + 1]))
-    os.fsync, os.fdatasync = disk.delayed(os.fsync), disk.delayed(os.fdatasync)
-    RocksStorage.flush = disk.delayed(RocksStorage.flush)  # type: ignore[method-assign]
+    os.fsync, os.fdatasync = disk.wrap_sync(os.fsync), disk.wrap_sync(os.fdatasync)
+    RocksStorage.flush = disk.wrap_sync(RocksStorage.flush)  # type: ignore[method-assign]
     runpy.run_module(os.environ.get("KVSTORE_TEST_MAIN", "kvstore.cli.main"), run_name="__main__")

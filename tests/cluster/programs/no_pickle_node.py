@@ -26,37 +26,37 @@ class Unpickled(Exception):
     """Raised on any attempt to unpickle."""
 
 
-def _refuse(what: str) -> NoReturn:
+def _record_and_raise(name: str) -> NoReturn:
     with open(os.environ[MARKER], "a") as marker:
-        marker.write(f"{what}\n")
-    raise Unpickled(what)
+        marker.write(f"{name}\n")
+    raise Unpickled(name)
 
 
-def _refusing(what: str) -> Any:
-    def refuse(*_arguments: object, **_named: object) -> NoReturn:
-        _refuse(what)
+def _failing_stub(name: str) -> Any:
+    def stub(*_args: object, **_kwargs: object) -> NoReturn:
+        _record_and_raise(name)
 
-    return refuse
-
-
-class _RefusingUnpickler:
-    def __init__(self, *_arguments: object, **_named: object) -> None:
-        _refuse("Unpickler")
+    return stub
 
 
-def poison() -> None:
+class _FailingUnpickler:
+    def __init__(self, *_args: object, **_kwargs: object) -> None:
+        _record_and_raise("Unpickler")
+
+
+def forbid_unpickling() -> None:
     modules: list[Any] = [pickle, _pickle, pysyncobj.pickle, pysyncobj.journal]
     for module in modules:
         for name in ("load", "loads", "_load", "_last_started"):
             if hasattr(module, name):
-                setattr(module, name, _refusing(f"{module.__name__}.{name}"))
+                setattr(module, name, _failing_stub(f"{module.__name__}.{name}"))
         for name in ("Unpickler", "_Unpickler"):
             if hasattr(module, name):
-                setattr(module, name, _RefusingUnpickler)
+                setattr(module, name, _FailingUnpickler)
 
 
 def main() -> NoReturn:
-    poison()
+    forbid_unpickling()
     use_small_limits()
     from kvstore.cli.main import run
 

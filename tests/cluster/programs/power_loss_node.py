@@ -62,12 +62,12 @@ class StartEmbedded(Struct, frozen=True, tag=True):
 # --- parent process ---------------------------------------------------------------------------------------------------
 
 
-def start_process(command: StartNode | StartEmbedded, log_path: Path, report: int | None = None) -> Fork:
+def start_process(command: StartNode | StartEmbedded, log_path: Path, report_fd: int | None = None) -> Fork:
     """Start a process that logs to `log_path`. An embedded store writes its reports to `report_fd`."""
     arguments = python(__name__, msgspec.json.encode(command).decode())
-    with log_path.open("ab") as log, open(os.devnull, "rb") as empty:
-        stdout = log.fileno() if report is None else report
-        return Fork(arguments, cwd=ROOT, env=os.environ, stdin=empty.fileno(), stdout=stdout, stderr=log.fileno())
+    with log_path.open("ab") as log, open(os.devnull, "rb") as devnull:
+        stdout = log.fileno() if report_fd is None else report_fd
+        return Fork(arguments, cwd=ROOT, env=os.environ, stdin=devnull.fileno(), stdout=stdout, stderr=log.fileno())
 
 
 def kill_together(processes: Sequence[Fork]) -> None:
@@ -88,7 +88,7 @@ def main() -> None:
     gc.set_threshold(*GC_THRESHOLDS)
     if command.disk.small_limits:
         use_small_limits()
-    files = _files(command.disk)
+    files = _create_files(command.disk)
     if isinstance(command, StartNode):
         uvloop.run(_serve(command.options, files))
     else:
@@ -109,12 +109,12 @@ class _SlowFiles(PowerLossFiles):
         self.sync_s = sync_s
 
     def open(self, path: str, create: bool = False) -> File:
-        opened = super().open(path, create)
-        assert isinstance(opened, PowerLossFile)
-        return _SlowFile(self, opened._inode)
+        file = super().open(path, create)
+        assert isinstance(file, PowerLossFile)
+        return _SlowFile(self, file._inode)
 
 
-def _files(disk: Disk) -> Files:
+def _create_files(disk: Disk) -> Files:
     if disk.sync_does_nothing:
         return PowerLossFiles(sync_does_nothing=True)
     return _SlowFiles(disk.sync_s) if disk.sync_s else PowerLossFiles()
@@ -149,7 +149,7 @@ class Report(Struct, frozen=True, array_like=True):
     value: bytes = b""
     total: int = 0
 
-    def line(self) -> bytes:
+    def encode(self) -> bytes:
         return base64.b64encode(msgspec.msgpack.encode(self)) + b"\n"
 
     @staticmethod
@@ -164,7 +164,7 @@ class _Reporter:
         self._fd = fd
 
     def report(self, report: Report) -> None:
-        line = report.line()
+        line = report.encode()
         written = os.write(self._fd, line)
         assert written == len(line), "pipe writes of up to 4 KiB should be atomic"
 

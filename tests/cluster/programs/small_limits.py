@@ -21,7 +21,7 @@ FLUSH_REQUESTS = 150
 SEGMENT_BYTES = 32 * 1024
 LOG_TAIL_BYTES = 64 * 1024
 # A session is persisted in full after this many entries, and its outcomes are deleted soon afterwards.
-UNWRITTEN_ENTRIES = 50
+SESSION_DIRTY_ENTRIES = 50
 # About one second's worth of log entries under full load.
 COMMAND_LOG_TAIL_BYTES = 160 * 1024
 
@@ -33,15 +33,15 @@ class SmallWal(Wal):
 
 
 def use_small_limits(log_tail_bytes: int = LOG_TAIL_BYTES) -> None:
-    _replace(machine, "FLUSH_REQUESTS", FLUSH_REQUESTS)
-    _replace(flush, "LOG_TAIL_BYTES", log_tail_bytes)
-    _replace(raft_node, "Wal", SmallWal)
-    _replace(repair, "Wal", SmallWal)
-    _replace(sessions, "_DIRTY_ENTRIES_MAX", UNWRITTEN_ENTRIES)
-    _replace(sessions, "_TRIM_ENTRIES", UNWRITTEN_ENTRIES)
+    _patch(machine, "FLUSH_REQUESTS", FLUSH_REQUESTS)
+    _patch(flush, "LOG_TAIL_BYTES", log_tail_bytes)
+    _patch(raft_node, "Wal", SmallWal)
+    _patch(repair, "Wal", SmallWal)
+    _patch(sessions, "_DIRTY_ENTRIES_MAX", SESSION_DIRTY_ENTRIES)
+    _patch(sessions, "_TRIM_ENTRIES", SESSION_DIRTY_ENTRIES)
 
 
-def _replace(module: ModuleType, name: str, value: object) -> None:
+def _patch(module: ModuleType, name: str, value: object) -> None:
     assert hasattr(module, name), f"{module.__name__} no longer defines {name}"
     setattr(module, name, value)
 
