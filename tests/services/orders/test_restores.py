@@ -86,9 +86,8 @@ async def test_nothing_ships_or_expires_until_an_admin_confirms_the_restore(tmp_
 
     async with restored_shop(tmp_path / "first") as paid:
         first_restore = await paid.get("/v1/restore", paid.staff)
-        assert (
-            parse_timestamp(transfer["created_at"]) <= parse_timestamp(first_restore["orders"]["since"]) <= backed_up_ms
-        )  # type: ignore[operator]
+        since_ms = parse_timestamp(first_restore["orders"]["since"])
+        assert parse_timestamp(transfer["created_at"]) <= since_ms <= backed_up_ms  # type: ignore[operator]
         assert "restored" in str(await paid.get("/v1/shop/alarms", paid.staff))
         await place_paid_order(paid, paid.buyer)
         assert await ids_to_pack(paid) == []
