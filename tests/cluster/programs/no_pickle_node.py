@@ -47,7 +47,7 @@ class _FailingUnpickler:
 def forbid_unpickling() -> None:
     modules: list[Any] = [pickle, _pickle, pysyncobj.pickle, pysyncobj.journal]
     for module in modules:
-        for name in ("load", "loads", "_load", "_last_started"):
+        for name in ("load", "loads", "_load", "_loads"):
             if hasattr(module, name):
                 setattr(module, name, _failing_stub(f"{module.__name__}.{name}"))
         for name in ("Unpickler", "_Unpickler"):
