@@ -223,9 +223,12 @@ class CaseProcess:
         sys.argv = [self.case.path[0], *arguments]
         sys.orig_argv = [sys.executable, "-m", "kvstore.cli.main" if is_kvstore else self.case.path[0], *arguments]
         with contextlib.suppress(SystemExit):
-            kvstore_command.main() if is_kvstore else {"services": services_command, "demo": demo_command}[
-                self.case.path[0]
-            ](arguments)
+            if is_kvstore:
+                kvstore_command.main()
+            elif self.case.path[0] == "services":
+                services_command(arguments)
+            else:
+                demo_command(arguments)
         sys.stdout.flush()
 
     def poll(self) -> str | None:
@@ -270,11 +273,11 @@ def import_everything() -> None:
 
 
 @click.command(help=__doc__)
-@click.option("--most", default=10_000, help="Maximum number of cases to run in a process.")
+@click.option("--most", "max_cases", default=10_000, help="Maximum number of cases to run in a process.")
 @click.option("--seed", default=1, show_default=True, help="Seed for sampling the cases.")
 @click.option("--only", default="", help="Run only cases whose description matches this regular expression.")
 @click.option("--also", default="$^", help="Run cases that match this regular expression even if they are not sampled.")
-def main(most: int, seed: int, only: str, also: str) -> None:
+def main(max_cases: int, seed: int, only: str, also: str) -> None:
     with tempfile.TemporaryDirectory() as directory:
         root = Path(directory)
         (root / "admin").touch(0o600)
@@ -293,7 +296,7 @@ def main(most: int, seed: int, only: str, also: str) -> None:
                 assert kvstore_command.run(line.split()) == 0
             matching = [case for case in cases(url) if re.search(only, str(case))]
             accepted = [case for case in matching if not is_rejected_by_parser(case)]
-            selected = random.Random(seed).sample(accepted, min(most, len(accepted)))
+            selected = random.Random(seed).sample(accepted, min(max_cases, len(accepted)))
             selected += [case for case in accepted if re.search(also, str(case))]
             print(f"{len(matching)} cases, of which {len(accepted)} need a process; running {len(selected)}")
             failed = 0

@@ -358,7 +358,10 @@ async def test_node_awaiting_repair_reports_it_and_stops_cleanly(tmp_path: Path,
         node = cluster.nodes["n1"]
         cluster.stop("n1")
         cluster.kill("n2")
-        flip_bit(cluster, "n1") if can_open else next(state_dir(cluster, "n1").glob("*.sst")).unlink()
+        if can_open:
+            flip_bit(cluster, "n1")
+        else:
+            next(state_dir(cluster, "n1").glob("*.sst")).unlink()
         cluster.start("n1")
         await asyncio.to_thread(node.wait_for_port, int(node.client_address.rpartition(":")[2]))
         async with kvstore.connect(node.client_address, timeout_s=1.0) as client:
