@@ -39,8 +39,6 @@ class Backups:
         self._number = 0
         self.taken = 0
         self.failed = 0
-        self.compared = 0
-        """The number of backups that could be compared with a replica."""
 
     async def take(self, kv: Client) -> bool:
         """Take a backup and return whether it succeeded. It is allowed to fail during a fault."""
@@ -51,7 +49,6 @@ class Backups:
         address = next((member.client_address for member in await _members(kv)), "")
         digest = await _digest(kv, summary["revision"], address)
         if digest is not None:
-            self.compared += 1
             _check_digest(digest, summary, address)
         file.unlink()
         self.taken += 1
@@ -76,7 +73,6 @@ class Backups:
             _check_digest(digest, summary, "the restored store")
         shutil.rmtree(restored)
         self.taken += 1
-        self.compared += 1
 
     async def _backup(self) -> tuple[Path, Any]:
         """Run `kvstore backup`. Return the file's path and the JSON summary, which is None on failure."""
@@ -107,11 +103,7 @@ class Backups:
                 "backup_damaged", f"{file} was reported as complete, but cannot be restored: {err[-2000:]}"
             )
         restored = json.loads(out)
-        if (restored["digest"], restored["revision"], restored["records"]) != (
-            summary["digest"],
-            summary["revision"],
-            summary["records"],
-        ):
+        if any(restored[field] != summary[field] for field in ("digest", "revision", "records")):
             raise Inconsistent("backup_damaged", f"{file} was reported as {summary}, but restored as {restored}")
         return directory
 

@@ -112,8 +112,8 @@ class Chaos(Campaign[Options]):
     def __init__(self, options: Options, out: Path, plan: Sequence[PlannedFault] | None = None) -> None:
         """Create a campaign that follows the seeded schedule, or `plan` if one is given.
 
-        A plan runs to completion, without targets for unavailability. Only events that `options.only` names occur, once
-        each.
+        A plan runs to completion, without targets for unavailability. Each event selected by `options.only` occurs
+        once, and no others do.
         """
         super().__init__(options, out)
         self._plan = plan
@@ -142,7 +142,8 @@ class Chaos(Campaign[Options]):
             environment = {"WITHOUT": options.without}
         cluster = ProxiedCluster(
             self.path, options.nodes, seed=options.seed, main=hanging_disk.MAIN,
-            arguments=("--scrub-interval", f"{SCRUB_INTERVAL_S:g}"), environment={**environment, "KVSTORE_TEST_MAIN": main},
+            arguments=("--scrub-interval", f"{SCRUB_INTERVAL_S:g}"),
+            environment={**environment, "KVSTORE_TEST_MAIN": main},
         )  # fmt: skip
         context = FeatureContext(
             self.path, lambda: cluster.endpoints, command, environment, options.seed, options.pace, self.counts
@@ -174,19 +175,16 @@ class Chaos(Campaign[Options]):
         """Return the features that the selected faults and events need, each with its sequence of events."""
         rights = Rights(context)
         features = [feature for feature in (Jobs(context), Gateway(context)) if set(feature.events) & set(self._events)]
-        if set(self._events) & {*Rights.events, *Restores.events} or any(
-            issubclass(f, Disaster) for f in self._fault_types
-        ):
+        has_disaster = any(issubclass(fault, Disaster) for fault in self._fault_types)
+        if has_disaster or set(self._events) & {*Rights.events, *Restores.events}:
             features[:0] = rights, Restores(context, rights, self.losses_s)
         return {feature: self._schedule_events(feature) for feature in features}
 
     def _schedule_events(self, feature: Feature) -> Iterator[str]:
         per_round = {event: 1 for event in feature.events if event in self._events}
-        return (
-            shuffled_rounds(Random(f"{self.options.seed}/{per_round}"), per_round)
-            if per_round and self._plan is None
-            else iter(per_round)
-        )
+        if per_round and self._plan is None:
+            return shuffled_rounds(Random(f"{self.options.seed}/{per_round}"), per_round)
+        return iter(per_round)
 
     @property
     def _fault_types(self) -> list[type[Fault]]:
@@ -335,7 +333,7 @@ class Chaos(Campaign[Options]):
             )
             results.append(Promise(SCRUBS, f"{self.counts[SCRUBS]} times", self.counts[SCRUBS] > 0))
         if self._plan is None and self.losses_s:
-            text, lost_s = f"losing all nodes loses at most {LOSS_MAX_S:g} s of writes", max(self.losses_s)
+            text, lost_s = f"at most {LOSS_MAX_S:g} s of writes are lost if all nodes fail", max(self.losses_s)
             results.append(Promise(text, f"{lost_s:.2f} s", lost_s <= LOSS_MAX_S))
         return [
             *results,

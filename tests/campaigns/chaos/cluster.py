@@ -75,7 +75,7 @@ class ProxiedCluster(Cluster):
         return [*super().serve_arguments(name), *self._address_options(name)]
 
     def _address_options(self, name: str) -> list[str]:
-        """Return a node's listen and advertise options, which override any earlier on the command line."""
+        """Return a node's listen and advertise options, which override earlier ones on the command line."""
         node = self.nodes[name]
         peer, client = self._listener_addresses(name)
         return [
@@ -131,14 +131,6 @@ class ProxiedCluster(Cluster):
     def fresh_name(self) -> str:
         """Return a node name that has never been used."""
         return f"m{next(self._name_counter)}"
-
-    async def is_voter(self, name: str) -> bool:
-        """Return whether the leader of a majority says that this node is a voter."""
-        for node in list(self.nodes.values()):
-            status = await self.status(node.name) if node.running else None
-            if status is not None and status.role == "leader":
-                return any(member.name == name and member.voter for member in status.members)
-        return False
 
     # --- waiting ------------------------------------------------------------------------------------------------------
 

@@ -266,13 +266,13 @@ class FollowerOneWay(_NetworkFault):
     kind = "one-way: a follower is not heard, or hears nothing"
 
     async def inject(self) -> None:
-        victim, others = self.rng.choice(self.followers), self.others
+        victim = self.rng.choice(self.followers)
         if self.rng.random() < 0.5:
             self.record_start(f"{victim} outbound")
-            await self.network.cut_one_way(HOLD, [victim], others(victim))
+            await self.network.cut_one_way(HOLD, [victim], self.others(victim))
         else:
             self.record_start(f"{victim} inbound")
-            await self.network.cut_one_way(HOLD, others(victim), [victim])
+            await self.network.cut_one_way(HOLD, self.others(victim), [victim])
 
 
 class HalfOpen(_NetworkFault):

@@ -75,7 +75,7 @@ class Throughput(msgspec.Struct, frozen=True):
 
 
 class Latency(msgspec.Struct, frozen=True):
-    """Latency in windows of `LATENCY_WINDOW_S`, grouped by response time. Empty windows are None."""
+    """Latency in windows of `LATENCY_WINDOW_S`, grouped by completion time. Empty windows are None."""
 
     p50_ms: list[float | None]
     p99_ms: list[float | None]

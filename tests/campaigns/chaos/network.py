@@ -32,7 +32,7 @@ from tests.support.patience import PATIENCE_S
 _ROOT = Path(__file__).parents[3]
 # Allows for interpreter startup on a busy machine. A command takes about a millisecond.
 _RESPONSE_TIMEOUT_S = 20.0
-# About 1,000 times the size of a command that covers all few dozen pairs.
+# About 1,000 times the size of the largest command, which lists a few dozen pairs.
 _LINE_BYTES_MAX = 1024 * 1024
 
 
@@ -98,11 +98,6 @@ class Network:
         except TimeoutError:
             process.kill()
             await process.wait()
-
-    @property
-    def pid(self) -> int:
-        assert self._process is not None, "not started"
-        return self._process.pid
 
     async def open(self, listener: Listener) -> None:
         await self._send(_Open(listener))

@@ -177,7 +177,8 @@ class Proxy:
         self.counts.open_connections += 1
 
     def unregister(self, tunnel: _Tunnel) -> None:
-        if self._tunnels.pop(tunnel, tunnel) is None:
+        if tunnel in self._tunnels:
+            del self._tunnels[tunnel]
             self.counts.open_connections -= 1
 
     def dial(self, tunnel: _Tunnel) -> None:

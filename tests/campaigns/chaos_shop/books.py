@@ -19,9 +19,8 @@ async def find_double_charges(all_books: Sequence[Books], ignored_charges: Conta
     captures: Counter[str] = Counter()
     for books in all_books:
         async for entry in _charges(books):
-            captures[entry.key.partition(":")[0]] += (
-                entry.charge.captured > 0 and entry.charge.id not in ignored_charges
-            )
+            if entry.charge.captured > 0 and entry.charge.id not in ignored_charges:
+                captures[entry.key.partition(":")[0]] += 1
     return [order for order, count in captures.items() if count > 1]
 
 

@@ -190,10 +190,8 @@ class ShopChaos(Campaign[Options]):
             provider = ProviderControl(session, shop.url("psp"))
             rng = random.Random(options.seed)
             mail_server.rcpt_reply = lambda: "451 try again later" if rng.random() < _EMAIL_FAILURE_RATE else SMTP_OK
-            shoppers, staff = (
-                self._shopper_options(shop),
-                await create_staff_account(shop.clusters[Service.USERS].endpoints),
-            )
+            shoppers = self._shopper_options(shop)
+            staff = await create_staff_account(shop.clusters[Service.USERS].endpoints)
             stripe.shop_urls = shoppers.orders_urls
             with self.collecting("wrong responses from the services"):
                 async with Simulation.open(shoppers, staff) as simulation:
@@ -238,15 +236,15 @@ class ShopChaos(Campaign[Options]):
         """Run the shoppers and the faults until the last shopper has finished. Raises `Violation`."""
         options = self.options
         shop, simulation, leavers, provider = world.shop, world.simulation, world.leavers, world.provider
-        self.log(f"starting {options.shoppers} shoppers and the kills")
+        self.log(f"starting {options.shoppers} shoppers and fault injection")
         duration_s = 60 * options.minutes
         lanes = (
             kill_schedule(options.seed, SERVICE_ROUND, options.service_pause_s),
             kill_schedule(options.seed, STORE_ROUND, options.store_pause_s),
         )
         faults = [
-            self._run_kills(shop, provider, *lane_and_lock, duration_s)
-            for lane_and_lock in zip(lanes, self._lane_locks, strict=True)
+            self._run_kills(shop, provider, kills, lock, duration_s)
+            for kills, lock in zip(lanes, self._lane_locks, strict=True)
         ]
         faults.append(self._email_outage(world.mails, duration_s))
         if options.has_outages:
@@ -538,7 +536,8 @@ class ShopChaos(Campaign[Options]):
     def status(self) -> str:
         simulation = self.simulation
         orders, errors = (len(simulation.ledger.orders), simulation.tally.error_count) if simulation else (0, 0)
-        return f"of {format_duration(60 * self.options.minutes)}  {orders} orders  {self.processes_killed} kills  {errors} errors"
+        duration = format_duration(60 * self.options.minutes)
+        return f"of {duration}  {orders} orders  {self.processes_killed} kills  {errors} errors"
 
     def promises(self) -> list[Promise]:
         minutes, stats = self.options.minutes, self.stats

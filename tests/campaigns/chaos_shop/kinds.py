@@ -45,14 +45,15 @@ async def count_scenarios(store: kvstore.Client, outcomes: Mapping[str, int]) ->
     grants = [decode_grant(record.value) async for record in store.scan(prefix=b"orders/grant/")]
     documents = Counter([decode_summary(record.value).kind async for record in store.scan(prefix=SUMMARIES)])
     providers = {(payment.order_id, payment.attempt): payment.provider for payment in payments}
-    sales, captured = [one for one in orders if one.captured], [one for one in payments if one.captured]
+    sales = [order for order in orders if order.captured]
+    captured = [payment for payment in payments if payment.captured]
     paid_out = [refund for refund in refunds if refund.state in _PAID_OUT_STATES]
     refunds_by_provider = Counter(
         providers[refund.order_id, refund.attempt] for refund in paid_out if not refund.to_credit
     )
     # A refund only gets a provider id once it has succeeded.
     failed_later = Counter(
-        providers[refund.order_id, refund.attempt] == "stripe"
+        providers[refund.order_id, refund.attempt]
         for refund in refunds
         if refund.provider_id and refund.state is not RefundState.SUCCEEDED
     )
@@ -80,10 +81,9 @@ async def count_scenarios(store: kvstore.Client, outcomes: Mapping[str, int]) ->
             for count in Counter((refund.order_id, refund.grant) for refund in refunds if refund.grant).values()
         ),
         "a Stripe refund": refunds_by_provider["stripe"],
-        "a refund of a transfer or of cash": refunds_by_provider["bank_transfer"]
-        + refunds_by_provider["cash_on_delivery"],
-        "a sandbox refund succeeds and later fails": failed_later[False],
-        "a Stripe refund succeeds and later fails": failed_later[True],
+        "a transfer or cash refund": refunds_by_provider["bank_transfer"] + refunds_by_provider["cash_on_delivery"],
+        "a sandbox refund succeeds and later fails": failed_later.total() - failed_later["stripe"],
+        "a Stripe refund succeeds and later fails": failed_later["stripe"],
         "a dispute is opened": sum(bool(order.disputes.taken or order.disputes.won) for order in orders),
         "a dispute is won": sum(bool(order.disputes.won) for order in orders),
         "a dispute is lost": sum(bool(order.disputes.lost) for order in orders),

@@ -50,7 +50,7 @@ class Revocation(NamedTuple):
 
 
 class Leavers:
-    """Runs these users. `counts` tallies their acknowledged requests, and `pending` holds unpropagated revocations."""
+    """Departing users. `counts` tallies their acknowledged requests, and `pending` holds unpropagated revocations."""
 
     def __init__(
         self, session: aiohttp.ClientSession, users_url: str, orders_urls: Sequence[str], tally: Tally, seed: int
@@ -127,9 +127,8 @@ class Leavers:
     async def watch(self, store: kvstore.Client) -> None:
         """Remove revocations from `pending` as they reach the orders store, until cancelled."""
         while True:
-            with suppress(
-                kvstore.Unavailable, RetryTimeout, UnexpectedResponse
-            ):  # the order service is down, or the error is already in the tally
+            # Either the order service is down, or the error is already in the tally.
+            with suppress(kvstore.Unavailable, RetryTimeout, UnexpectedResponse):
                 for revocation in list(self.pending):
                     if await self._has_propagated(store, revocation):
                         self.pending.remove(revocation)

@@ -135,10 +135,9 @@ class FailingStripe(FakeStripe):
         super()._emit(kind, subject)
         if self._should_inject(WEBHOOK_LOST):
             return
-        for _ in range(1 + self._should_inject(WEBHOOK_DUPLICATED)):
-            task = asyncio.create_task(
-                self._deliver(self.events[-1], _WEBHOOK_DELAY_S if self._should_inject(WEBHOOK_LATE) else 0.0)
-            )
+        for _ in range(2 if self._should_inject(WEBHOOK_DUPLICATED) else 1):
+            delay_s = _WEBHOOK_DELAY_S if self._should_inject(WEBHOOK_LATE) else 0.0
+            task = asyncio.create_task(self._deliver(self.events[-1], delay_s))
             self.deliveries.add(task)
             task.add_done_callback(self.deliveries.discard)
 

@@ -36,6 +36,7 @@ _POLL_S = 0.2
 _WRITE_TIMEOUT_S = 2.5  # for a write that may fail; long enough for an election
 _READ_ERRORS_S = 3.0
 _EXIT_STARTUP_ERROR = 5
+_AWAITING_REPAIR = "waiting for a snapshot from a healthy voter"  # logged by kvstore/raft/snapshot/repair.py
 
 
 class Trial:
@@ -192,7 +193,7 @@ class Trial:
         is_readable, status = await self._read(name), await self._cluster.status(name)
         if status is None or status.storage_error:
             since_serving = node.output().rpartition("raft started")[2].rpartition("state is repaired")[2]
-            return "waiting" if "waiting for a snapshot" in since_serving else "busy"
+            return "waiting" if _AWAITING_REPAIR in since_serving else "busy"
         if quarantined and is_readable:  # deleting these clears the alarm, unless damage remains
             self._outcome = "repaired itself"
             for directory in quarantined:
@@ -216,7 +217,7 @@ class Trial:
     def _advice(self, name: str) -> str:
         node = self._nodes[name]
         assert node.exit_code in (None, _EXIT_STARTUP_ERROR), f"advice: {name} exited with {node.exit_code}"
-        advice = re.findall(r"(?m)^.*waiting for a snapshot.*|^error \[[\s\S]*", node.output())[-1]
+        advice = re.findall(rf"(?m)^.*{_AWAITING_REPAIR}.*|^error \[[\s\S]*", node.output())[-1]
         if len(self._nodes) > 1:
             assert not re.search("no other copy|(has|holds) the only copy", advice), (
                 f"advice: other copies exist: {advice}"

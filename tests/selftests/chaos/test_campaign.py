@@ -72,7 +72,7 @@ async def test_applying_a_retried_request_twice_is_a_violation(tmp_path: Path) -
     campaign = Chaos(options, tmp_path, plan=plan((ResetClients, 3.0)))
     await campaign.run()
     (violation,) = campaign.violations
-    assert violation.rule.startswith(("history: ", "the final histories", "a client got")), violation
+    assert violation.rule.startswith(("history: ", "the final histories")), violation
 
 
 class _UnannouncedKill(KillLeader):

@@ -59,9 +59,8 @@ def parse_runs(worker: str, log: str, exited_at: float, is_killed: bool) -> list
 
 def check_runs(runs: list[Run]) -> None:
     for first, second in itertools.permutations(runs, 2):
-        if first.number == second.number and first.started_at <= second.started_at < min(
-            first.ended_at, first.healthy_until
-        ):
+        exclusive_until = min(first.ended_at, first.healthy_until)
+        if first.number == second.number and first.started_at <= second.started_at < exclusive_until:
             raise Violation("no job runs concurrently on two healthy workers", f"{first} and {second}")
     for run in runs:
         if run.is_cancelled and run.ended_at < run.healthy_until:
@@ -81,11 +80,8 @@ async def check_effects(kv: Client, job_count: int) -> None:
         raise Violation("each balance is the sum of its jobs", f"cents missing: {+owed}, in excess: {-owed}")
     if any(counts := await kv.queue(QUEUE_NAME, Payment).counts()):
         raise Violation("no jobs or dead letters remain", str(counts))
-    if markers := [
-        record.key
-        async for record in kv.scan(prefix=_STARTED_PREFIX)
-        if b"/" in record.key.removeprefix(_STARTED_PREFIX)
-    ]:
+    keys = [record.key async for record in kv.scan(prefix=_STARTED_PREFIX)]
+    if markers := [key for key in keys if b"/" in key.removeprefix(_STARTED_PREFIX)]:
         raise Violation("no markers of started jobs remain", str(markers[:10]))
 
 

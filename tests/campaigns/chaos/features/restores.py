@@ -219,7 +219,8 @@ class Restores(Feature):
     async def restore_to_a_revision(self) -> bool:
         era, span = await self._random_chain()
         revision = self.rng.randint(span.first_revision, span.last_revision)
-        restored = await self._restore(era, "--revision", str(revision), *(["--chain", str(era + 1)] * bool(self._era)))
+        chain_option = ["--chain", str(era + 1)] if self._era else []
+        restored = await self._restore(era, "--revision", str(revision), *chain_option)
         assert restored in (None, revision), f"--revision {revision} restored revision {restored}"
         return restored is not None
 
@@ -230,12 +231,9 @@ class Restores(Feature):
         if revision is None:
             return False
         target_s, written = at_ms / 1000, [stamp for stamp in self._written if stamp.era == era]
-        missing = [
-            stamp for stamp in written if stamp.ended_at < target_s - _TIME_SLACK_S and stamp.revision > revision
-        ]
-        too_new = [
-            stamp for stamp in written if stamp.started_at > target_s + _TIME_SLACK_S and stamp.revision <= revision
-        ]
+        earliest, latest = target_s - _TIME_SLACK_S, target_s + _TIME_SLACK_S
+        missing = [stamp for stamp in written if stamp.ended_at < earliest and stamp.revision > revision]
+        too_new = [stamp for stamp in written if stamp.started_at > latest and stamp.revision <= revision]
         if missing or too_new:
             raise Violation(
                 "a restore matches the requested time",

@@ -70,9 +70,8 @@ async def read_grants(kv: Client) -> Grants:
 def check_grants(restored: Grants, changes: list[Change], era: int, revision: int, times: RestoreTimes) -> None:
     """Raise `Violation` unless the `restored` grants are valid for this era and revision."""
     changes = [change for change in changes if change.era >= era]
-    if revived := restored & frozenset().union(
-        *(change.revoked for change in changes if change.ended_at < times.saved_at)
-    ):
+    revoked = frozenset().union(*(change.revoked for change in changes if change.ended_at < times.saved_at))
+    if revived := restored & revoked:
         raise Violation("a restore contains no permission that was revoked later", str(sorted(revived)))
     granted = frozenset().union(
         *(change.grants for change in changes if change.era == era and change.started_at < times.passed_at)
