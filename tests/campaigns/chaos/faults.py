@@ -518,17 +518,17 @@ class LogBitFlip(DiskFault):
     async def heal(self) -> None:
         if not self.index:
             return
-        quarantine = self.cluster.nodes[self.name].data_dir / "state/damaged-files"
+        marker = self.cluster.nodes[self.name].data_dir / "state/damaged-files"
 
         async def is_rewriting() -> bool:
-            return quarantine.exists()
+            return marker.exists()
 
         with checking("a damaged node repairs itself"):
             await until(is_rewriting, PATIENCE_S, f"{self.name} rewrites its log", 0.002)
             self.cluster.kill(self.name)
             self.cluster.start(self.name)
             await self.cluster.wait_until_healthy()
-            await clear_alarm(self.cluster, self.name, quarantine)
+            await clear_alarm(self.cluster, self.name, marker)
 
 
 # --- membership -------------------------------------------------------------------------------------------------------

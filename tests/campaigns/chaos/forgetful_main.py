@@ -9,13 +9,13 @@ from kvstore.state.sessions import Session, Sessions
 _admit = Sessions.admit
 
 
-def _admit_without_deduplication(self: Sessions, item: BatchItem, owner: int, has_share: bool) -> Session | bytes:
+def _admit_uncached(self: Sessions, item: BatchItem, owner: int, enforce_share: bool) -> Session | bytes:
     session = self.by_id.get(item.session)
     if session is not None:
         session.responses.pop(item.seq, None)
-    return _admit(self, item, owner, has_share)
+    return _admit(self, item, owner, enforce_share)
 
 
 if __name__ == "__main__":
-    Sessions.admit = _admit_without_deduplication  # type: ignore[method-assign]
+    Sessions.admit = _admit_uncached  # type: ignore[method-assign]
     command.main()

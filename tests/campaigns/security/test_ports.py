@@ -152,7 +152,9 @@ def test_tampered_tls_handshake_never_delivers_forged_data(pki: Pki, cases: Case
         world = test_tls.World(pki.tls("n1"))
         chunk_count, target_chunk = 0, rng.randrange(8)
 
-        def corrupt(_here: str, _there: str, data: bytes, rng: Random = rng, target_chunk: int = target_chunk) -> bytes:
+        def corrupt(
+            _source: str, _dest: str, data: bytes, rng: Random = rng, target_chunk: int = target_chunk
+        ) -> bytes:
             nonlocal chunk_count
             chunk_count += 1
             return mutate(data, rng) or b"\0" if chunk_count == target_chunk + 1 else data
@@ -164,7 +166,7 @@ def test_tampered_tls_handshake_never_delivers_forged_data(pki: Pki, cases: Case
         world.time.advance(HANDSHAKE_S + 1)
         assert all(b"hello".startswith(server.received) for server in world.accepted)
         assert client.received == b""
-        world.network.corrupt = lambda _here, _there, data: data
+        world.network.corrupt = lambda _source, _dest, data: data
         honest, _ = world.dial(pki.tls("n2"))
         assert honest.stream is not None
 

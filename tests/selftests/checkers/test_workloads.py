@@ -207,30 +207,34 @@ class TearsTransactions(BuggyStore):
 class IgnoresCompares(BuggyStore):
     """Ignores a transaction's conditions."""
 
-    def _txn(self, txn: Txn, after: dict[bytes, model.Record], written: set[bytes], next_: int) -> TxnResult:
+    def _txn(self, txn: Txn, staged: dict[bytes, model.Record], written: set[bytes], next_revision: int) -> TxnResult:
         if txn.compare and self.should_trigger(0.3):
             txn = Txn((), txn.success)
-        return super()._txn(txn, after, written, next_)
+        return super()._txn(txn, staged, written, next_revision)
 
 
 class IgnoresBounds(BuggyStore):
     """Lets an addition go below its minimum."""
 
-    def _add(self, add: Add, after: dict[bytes, model.Record], written: set[bytes], next_: int) -> model.AddResult:
-        old = after.get(add.key)
+    def _add(
+        self, add: Add, staged: dict[bytes, model.Record], written: set[bytes], next_revision: int
+    ) -> model.AddResult:
+        old = staged.get(add.key)
         value = int(old.value) if old is not None else 0
         if add.min is not None and value + add.delta < add.min and self.should_trigger(0.5):
             add = Add(add.key, add.delta)
-        return super()._add(add, after, written, next_)
+        return super()._add(add, staged, written, next_revision)
 
 
 class RejectsValidAdditions(BuggyStore):
     """Rejects an addition although the sum is within bounds."""
 
-    def _add(self, add: Add, after: dict[bytes, model.Record], written: set[bytes], next_: int) -> model.AddResult:
+    def _add(
+        self, add: Add, staged: dict[bytes, model.Record], written: set[bytes], next_revision: int
+    ) -> model.AddResult:
         if add.min is not None and self.should_trigger(0.3):
             add = Add(add.key, add.delta, min=model.INT64_MAX)
-        return super()._add(add, after, written, next_)
+        return super()._add(add, staged, written, next_revision)
 
 
 class AppliesRejectedWrites(BuggyStore):
