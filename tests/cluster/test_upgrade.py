@@ -95,7 +95,7 @@ class ReleaseCluster(MixedCluster):
         async def is_installed() -> bool:
             await self.make_leader(kv, sender)
             assert self.stop(name) == 0
-            for _ in range(40):  # several times the length of the log, and several flushes
+            for _ in range(40):  # enough to flush and compact the log several times
                 await asyncio.gather(*(kv.put(b"ballast/%d" % key, bytes(1000)) for key in range(20)))
             log_offset = len(self.nodes[name].log())
             (self.upgraded.add if new else self.upgraded.discard)(name)

@@ -1,4 +1,4 @@
-"""Release archives, which contain the data of a small shop as written by that release.
+"""Each release has an archive that contains the data of a small shop, as written by that release.
 
 | path | contents |
 |---|---|

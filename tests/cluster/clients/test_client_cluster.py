@@ -70,7 +70,7 @@ async def test_writes_are_applied_exactly_once_across_leader_kills(tmp_path: Pat
         finally:
             stop.set()
             await asyncio.gather(*writers)
-        # No gaps or duplicates in the sums means that every addition was applied exactly once.
+        # Consecutive sums prove that every addition was applied exactly once.
         assert sorted(acknowledged) == list(range(1, len(acknowledged) + 1))
         record = await kv.get(b"n")
         assert record is not None

@@ -235,15 +235,15 @@ for module, names in {
 
 import kvstore
 
-endpoints, folder = sys.argv[1:]
-with kvstore.connect_sync(endpoints, cluster_file=f"{folder}/state/cluster") as kv:
+endpoints, directory = sys.argv[1:]
+with kvstore.connect_sync(endpoints, cluster_file=f"{directory}/state/cluster") as kv:
     with kv.lock("a"), kv.watch("b") as changes:
         kv.run_transaction(lambda txn: txn.put("b", "written"))
         print(next(changes).record.text)
-    print(open(f"{folder}/state/cluster").read().strip() == kv.status().cluster_id)
-    for unix_only in (lambda: kv.backup(f"{folder}/backup"), lambda: kvstore.open_embedded_sync(folder).get("a")):
+    print(open(f"{directory}/state/cluster").read().strip() == kv.status().cluster_id)
+    for call in (lambda: kv.backup(f"{directory}/backup"), lambda: kvstore.open_embedded_sync(directory).get("a")):
         try:
-            unix_only()
+            call()
         except kvstore.StartupError as error:
             print("only on Unix" in error.message)
 """

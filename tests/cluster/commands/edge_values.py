@@ -71,8 +71,8 @@ _ALWAYS_PASSED = {
 }  # fmt: skip
 _CONCURRENCY = 24  # most of the time is spent waiting for an unreachable store
 _PROGRESS_EVERY = 500
-# A process seen sleeping in more polls than this is assumed to be serving or waiting. Counting polls instead of time
-# tolerates a busy machine, where a process is runnable rather than sleeping.
+# A process found sleeping more than `_IDLE_POLLS_MAX` times is assumed to be serving or waiting. A busy machine does
+# not affect this, because waiting for a CPU does not count as sleeping.
 _POLL_S, _IDLE_POLLS_MAX = 0.02, 20
 _CPU_TICKS_MAX = 100  # after a second of CPU time, assume that the value is valid but expensive
 
@@ -232,7 +232,7 @@ class CaseProcess:
         sys.stdout.flush()
 
     def poll(self) -> str | None:
-        """Return the command's output, or None while it is running. Stop it if it is idle or has used its CPU time."""
+        """Return the command's output, or None while it is running. Terminate idle or long-running commands."""
         state, *fields = Path(f"/proc/{self._pid}/stat").read_text().rpartition(")")[2].split()
         self._idle_polls += state == "S"
         if state != "Z":

@@ -235,7 +235,7 @@ async def test_acknowledged_writes_survive_sigkill(tmp_path: Path) -> None:
         started = time.monotonic()
         campaign_task = asyncio.create_task(campaign.run())
         try:
-            # A task that finishes before the campaign has failed.
+            # Readers and writers finish early only if they fail.
             await asyncio.wait([campaign_task, *tasks], return_when=asyncio.FIRST_COMPLETED)
             for task in (campaign_task, *tasks):
                 if task.done():

@@ -1,4 +1,4 @@
-"""A node whose disk can be made to hang. It runs the module in KVSTORE_TEST_MAIN, or else the `kvstore` command.
+"""Run the `kvstore` command, or the module in KVSTORE_TEST_MAIN, on a disk that can be made to hang.
 
     disk = Disk(cluster.nodes["n1"].data_dir)
     await disk.hang(IN_A_THREAD)  # the node stays responsive; ON_THE_LOOP would freeze it
