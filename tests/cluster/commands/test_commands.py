@@ -225,7 +225,7 @@ async def start_lock(cluster: Cluster) -> AsyncIterator[StartLock]:
 SIGNALS = (signal.SIGTERM, signal.SIGHUP)
 
 
-async def test_signalled_lock_is_held_until_command_exits(start_lock: StartLock, kv: Run) -> None:
+async def test_lock_is_held_after_signal_until_command_exits(start_lock: StartLock, kv: Run) -> None:
     for signum in SIGNALS:
         # The script takes half a second to shut down.
         holder = await start_lock("trap 'sleep 0.5; echo ended; exit 9' TERM HUP; while :; do sleep 0.05; done")

@@ -50,7 +50,7 @@ async def advertises(client: kvstore.Client, endpoints: str) -> bool:
 
 
 @pytest.mark.slow
-async def test_peers_without_token_only_supplies_addresses(tmp_path: Path) -> None:
+async def test_peers_option_without_token_only_sets_addresses(tmp_path: Path) -> None:
     """With a token, the names must match the founding members, but the membership may have changed since."""
     first, second, third, fourth = free_ports(4)
     data = str(tmp_path / "data")
