@@ -1,4 +1,4 @@
-"""Create the current version's archive: `python -m tests.compatibility.make`. See CONTRIBUTING.md for when to run it."""
+"""Create the current version's archive: `python -m tests.compatibility.make`. See CONTRIBUTING.md."""
 
 from __future__ import annotations
 
