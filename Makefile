@@ -1,9 +1,9 @@
-# Needs python3 (3.11 or newer), python3-venv and make. Everything else goes into .venv, at the versions of
-# constraints.txt, and is installed again only when that file or pyproject.toml changes.
-# macOS has GNU make 3.81 and the tools of BSD: use nothing newer, and no option that only GNU's tools have.
+# Requires python3 (3.11 or newer), python3-venv and make. Everything else is installed into .venv at the versions
+# pinned in constraints.txt, and reinstalled only when that file or pyproject.toml changes.
+# macOS ships GNU make 3.81 and the BSD tools, so avoid newer features and GNU-only options.
 
-# A Python that was compiled without optimizations, as pyenv does by default, is much slower. So if the system has the same
-# version, that one is used. PYTHON=... chooses another.
+# An unoptimised Python build (pyenv's default) is much slower, so prefer the system Python if it is the same version.
+# Override with PYTHON=...
 SLOW_VERSION = python3 -c 'import sys, sysconfig; \
     print("--enable-optimizations" in sysconfig.get_config_var("CONFIG_ARGS") or sys.version_info[:2])'
 SYSTEM_VERSION = /usr/bin/python3 -c 'import ensurepip, sys; print(sys.version_info[:2])' 2> /dev/null
@@ -11,12 +11,12 @@ PYTHON ?= $(shell test "$$($(SLOW_VERSION))" = "$$($(SYSTEM_VERSION) || echo non
 VENV := .venv
 BIN := $(VENV)/bin
 .DEFAULT_GOAL := help
-# Many container images set this. Then each of the hundreds of processes that the tests start would compile the project.
+# Many container images set this, which would force hundreds of test subprocesses to recompile the project.
 unexport PYTHONDONTWRITEBYTECODE
 .PHONY: help run shop check test lint docs verify sim chaos bench browser-deps bench-deps clean _clusters _compile-tests
 
 help:
-	@echo "Every day"
+	@echo "Common tasks"
 	@echo "  make run              start three nodes and the demo shop at http://127.0.0.1:8000"
 	@echo "  make shop             start your own shop in ./my-shop. On the first run: make shop EMAIL=you@example.com"
 	@echo "  make shop RESTORE=DIR restore ./my-shop from its backups. Add KEYS=FILE, and optionally AT=2030-01-31T13:00:00Z"
@@ -41,14 +41,14 @@ help:
 
 # Installs the store and the dependency groups named in $(1). pip's output is shown only when it fails.
 # The pinned pip is installed first, because the one that comes with Python 3.11 does not support --group.
-# pysyncobj comes as source, and is built in an environment of its own.
-# pip would compile the packages on one core, which is half of its time. compileall uses all cores, and
-# leaves out large folders of which little or nothing is imported.
+# pysyncobj is distributed as source and built in an isolated environment, hence --build-constraint.
+# pip would spend half its time byte-compiling on one core. compileall uses every core, and skips large directories that
+# are rarely imported.
 PIP := PIP_DISABLE_PIP_VERSION_CHECK=1 $(BIN)/python -m pip install --constraint constraints.txt --no-compile
 UNCOMPILED := /(tests?|geodata|carrierdata|typeshed|pip|mypyc?|stripe|fontTools|setuptools)/
 define install
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
-	    || { echo "$(PYTHON) is too old: Python 3.11 or newer is needed (PYTHON=... chooses another)"; exit 1; }
+	    || { echo "$(PYTHON) is too old: Python 3.11 or newer is required. Select an interpreter with PYTHON=..."; exit 1; }
 	@test -x $(BIN)/python || { echo "Creating the virtual environment $(VENV) with $(PYTHON)"; $(PYTHON) -m venv $(VENV); } \
 	    || { rm -rf $(VENV); echo "Install python3-venv, then try again"; exit 1; }
 	@echo "Installing the store and the dependencies of $(1) into $(VENV)"
@@ -74,20 +74,20 @@ $(VENV)/installed-for-invoices: $(VENV)/installed-to-test
 $(VENV)/installed-for-peers: $(VENV)/installed-to-test
 	$(call install,oscar)
 
-# `exec` lets a SIGTERM for make reach the shop. Without it, only the shell ends, and all processes stay.
+# `exec` lets a SIGTERM sent to make reach the shop. Otherwise only the shell would exit, orphaning its children.
 run: $(VENV)/installed-to-run
 	@PATH="$(CURDIR)/$(BIN):$$PATH" exec $(BIN)/python -m demo run --stores $(or $(STORES),1)
 
 shop: $(VENV)/installed-to-run
 ifneq ($(filter-out 1,$(TRIAL)),)
-	@echo "TRIAL can only be 1. For the real shop, leave it out" >&2; exit 2
+	@echo "TRIAL must be 1. Omit it to run the real shop" >&2; exit 2
 else ifeq ($(origin RESTORE),command line)
 	@exec $(BIN)/python -m services.admin.own_shop.restore --from "$$RESTORE" \
 	    --keys "$${KEYS:-my-shop/backup-keys}" $(if $(AT),--at "$$AT") $(if $(REVISION),--revision "$$REVISION") \
 	    $(if $(filter 1,$(ALLOW_UNAUTHENTICATED)),--allow-unauthenticated) \
 	    $(if $(filter 1,$(ALLOW_OLDER_FILES)),--allow-older-files) $(if $(TRIAL),--trial)
 else ifeq ($(origin TRIAL),command line)
-	@echo "TRIAL=1 needs RESTORE=DIR. To start a trial that you have restored, type: make shop" >&2; exit 2
+	@echo "TRIAL=1 requires RESTORE=DIR. To start a trial that is already restored, run: make shop" >&2; exit 2
 else
 	@exec $(BIN)/python -m services.admin.own_shop --email "$$EMAIL"
 endif
@@ -100,28 +100,27 @@ lint: $(VENV)/installed-to-test
 	@echo "mypy --strict"
 	@$(BIN)/mypy kvstore services demo bench examples tests/kvstore/client/collection_types.py
 
-# NEAR='--since HEAD~3 --seconds 300' looks at more, which `python -m tests.affected --help` explains.
+# NEAR='--since HEAD~3 --seconds 300' selects more tests. See `python -m tests.affected --help`.
 check: lint
 	@echo "python -m tests.affected $(NEAR)"
 	@$(BIN)/python -m tests.affected $(NEAR)
 
-# Most tests wait a good deal of their time (for a disk, an election, an end of a lease), so there are more of them at
-# once than cores.
-# If tests/support/time_limits.py ends a worker, the run ends. A new worker would begin with the same test, and hang again.
+# Use more workers than cores, because tests spend much of their time waiting for disks, elections and lease expiry.
+# Never restart a worker killed by tests/support/time_limits.py, because it would hang on the same test again.
 SELECTED := $(if $(LONG_TESTS),-m '')
 SHARED := --dist loadfile --no-loadscope-reorder --max-worker-restart 0 $(SELECTED) $(PYTEST_OPTIONS)
 test: $(VENV)/installed-to-test
 	@$(MAKE) --no-print-directory -j 3 lint _compile-tests _clusters
-	@echo "pytest, four at a time: what is quick, and the pages in a browser"
+	@echo "pytest (4 workers): fast tests and browser tests"
 	@TMPDIR="$$($(BIN)/python -m tests.support.in_memory)" \
 	    $(BIN)/python -m pytest -n 4 $(SHARED) --ignore=tests/cluster --ignore=tests/campaigns/simulation
-	@test -n "$(LONG_TESTS)" || echo "Tests marked slow have not run. To run all: make verify NAME=test-long"
+	@test -n "$(LONG_TESTS)" || echo "Slow tests were not run. To include them: make verify NAME=test-long"
 
 _clusters:
-	@echo "pytest, four at a time: clusters and simulation. Meanwhile: lint"
+	@echo "pytest (4 workers): cluster and simulation tests, in parallel with lint"
 	@$(BIN)/python -m pytest -n 4 $(SHARED) tests/cluster tests/campaigns/simulation
 
-# Without this, each worker of pytest would compile all tests.
+# Compile the tests once, instead of in every pytest worker.
 _compile-tests:
 	@$(BIN)/python -m pytest --collect-only -qq $(SELECTED) > $(VENV)/collect.log 2>&1 || { cat $(VENV)/collect.log; exit 1; }
 
@@ -131,7 +130,7 @@ docs: $(VENV)/installed-to-test
 	@echo "open build/site/index.html"
 
 # tests/campaigns/verify/campaigns.py lists the campaigns.
-# These variables count only on the command line: some systems have a NAME of their own.
+# Accept these variables only from the command line, because some systems set NAME in the environment.
 NAME :=
 SIZE :=
 OPTIONS :=
@@ -139,8 +138,8 @@ verify: $(VENV)/installed-to-test
 	@exec $(BIN)/python -m tests.campaigns.verify $(NAME) $(if $(SIZE),--size $(SIZE)) $(if $(SEED),--seed $(SEED)) \
 	    --options='$(subst ','\'',$(OPTIONS))'
 
-# SEED=123 replays one run, SEEDS=1000 is a campaign; NODES=3 or 5 instead of both by turns; SIM='--shrink 123' or any
-# other options of the command, which `python -m tests.campaigns.simulation --help` lists.
+# SEED=123 replays one run, and SEEDS=1000 runs a campaign. NODES=3 or 5 fixes the cluster size, which otherwise
+# alternates. SIM='--shrink 123' passes other options; see `python -m tests.campaigns.simulation --help`.
 SEEDS ?= 1000
 NODES ?= both
 SIM ?= $(if $(SEED),--seed $(SEED),--seeds $(SEEDS)) --nodes $(NODES)
@@ -148,23 +147,23 @@ sim: $(VENV)/installed-to-test
 	@echo "python -m tests.campaigns.simulation $(SIM)"
 	@$(BIN)/python -m tests.campaigns.simulation $(SIM)
 
-# The other Stripe needs Python 3.14, so it has an environment of its own. If there is no such Python, micromamba gets one.
+# The Stripe emulator has its own environment because it needs Python 3.14, which micromamba installs if necessary.
 STRIPE_PYTHON ?= python3.14
 STRIPE_WORLD := build/stripe/venv
 $(STRIPE_WORLD)/installed: tests/campaigns/stripe_world/requirements.txt
-	@echo "Installing a Stripe for tests into build/stripe"
+	@echo "Installing the Stripe emulator into build/stripe"
 	@rm -rf build/stripe
 	@if $(STRIPE_PYTHON) -c '' 2> /dev/null; then $(STRIPE_PYTHON) -m venv $(STRIPE_WORLD); \
 	elif command -v micromamba > /dev/null; then \
 	    micromamba create -y -q -p "$(CURDIR)/build/stripe/python" -c conda-forge python=3.14 \
 	    && build/stripe/python/bin/python -m venv $(STRIPE_WORLD); \
-	else echo "Install Python 3.14 (STRIPE_PYTHON=... names it) or micromamba, then try again"; exit 1; fi
+	else echo "Install micromamba or Python 3.14 (select it with STRIPE_PYTHON=...), then try again"; exit 1; fi
 	@PIP_DISABLE_PIP_VERSION_CHECK=1 $(STRIPE_WORLD)/bin/python -m pip install -q -r $<
 	@touch $@
 
 MINUTES ?= 20
 CHAOS_ALL := --minutes $(MINUTES) --seed $(or $(SEED),1) --out build/chaos $(CHAOS)
-# CHAOS='--limits product --nodes 5' adds options, which `python -m tests.campaigns.chaos --help` lists.
+# CHAOS='--limits product --nodes 5' passes extra options. See `python -m tests.campaigns.chaos --help`.
 chaos: $(VENV)/installed-to-test
 	@echo "python -m tests.campaigns.chaos $(CHAOS_ALL)"
 	@$(BIN)/python -m tests.campaigns.chaos $(CHAOS_ALL)
@@ -187,7 +186,7 @@ browser-deps:
 
 bench-deps: $(VENV)/installed-for-peers
 	$(call apt_install,$(BENCH_PACKAGES))
-	@echo "Debian may have started these as services. The benchmarks never touch them, but they take CPU: stop them first"
+	@echo "Debian may have started these as services. Stop them before benchmarking: they are not used, but compete for CPU"
 
 clean:
 	@echo "Removing $(VENV), caches and ./data"

@@ -32,7 +32,7 @@ jobs:
           || (github.event_name == 'push' || github.event_name == 'pull_request') && '[""]'
           || '["sim", "chaos", "costs", "security", "quotes", "chaos-shop", "fuzz", "test-long"]') }}
     steps:
-      - name: Install Debian's packages
+      - name: Install Debian packages
         run: |
           apt-get update -q
           apt-get install -q -y --no-install-recommends ca-certificates curl git make openssl procps python3-venv
@@ -48,7 +48,7 @@ jobs:
         run: .ci/run
       - if: ${{ matrix.campaign }}
         run: make verify NAME=${{ matrix.campaign }}
-      - name: Keep the logs and the seed of a failed campaign
+      - name: Upload the logs and seed of a failed campaign
         if: ${{ failure() && matrix.campaign }}
         uses: actions/upload-artifact@v4
         with:

@@ -3,19 +3,19 @@
 #     docker compose --file deploy/container/compose.yaml up --build --detach
 #     curl --insecure https://orders.localhost:8443/v1/products
 #
-# This is for tests and for a look at how the parts fit together. One machine is not a safe place for three replicas:
-# docs/operate/deploy.md tells how to use three. Each container sees only its own folder of the volume `certs`, with its own key
-# and its own secrets.
+# For testing and evaluation only, because three replicas on one machine can fail together. See docs/operate/deploy.md
+# for a three-machine deployment. Each container mounts only the subdirectories of the `certs` volume that hold its own
+# key and secrets.
 name: shop
 
-# All processes of the store and the shop.
+# Defaults for all store and shop processes.
 x-process: &process
   image: kvstore
-  # The service `certs` builds the image. In a public registry, this name belongs to somebody else.
+  # The `certs` service builds the image. A public image with this name would be unrelated.
   pull_policy: never
-  # Also after a restart of the machine. A node that refuses to start does so again and again, and changes nothing.
+  # This covers reboots too. A node that refuses to start is retried indefinitely, which is harmless.
   restart: unless-stopped
-  # A second signal would end a process at once, with requests under way.
+  # Let in-flight requests finish before the process is killed.
   stop_grace_period: 30s
   read_only: true
   tmpfs: [/tmp]
@@ -43,14 +43,14 @@ x-node: &node
 
 x-service: &service
   <<: *process
-  # So that a service finds its secrets in /data/secrets.
+  # Services then find their secrets in /data/secrets.
   working_dir: /
-  # The store refuses a program until its access key exists.
+  # The store rejects a client until its access key exists.
   depends_on:
     access: {condition: service_completed_successfully}
 
 services:
-  # Makes the certificates and the secrets at the first start.
+  # Generates the certificates and secrets on first start.
   certs:
     <<: *process
     build: {context: ../.., dockerfile: deploy/container/Containerfile}
@@ -88,7 +88,7 @@ services:
         secret STORE_CREDIT_SECRET users orders worker
         secret PAGES_SECRET pages
 
-  # Gives each program an access key, which its certificate proves. At later starts, the keys already exist.
+  # Creates a certificate-authenticated access key for each program, unless it already exists.
   access:
     <<: *process
     restart: on-failure
@@ -126,13 +126,13 @@ services:
       - {type: volume, source: certs, target: /certs, read_only: true, volume: {subpath: for/n3}}
       - n3:/data
 
-  # Saves every change in its volume. With BACKUP_WRITE_KEYS, the files are encrypted and signed.
+  # Continuous backup. Set BACKUP_WRITE_KEYS to encrypt and sign the files.
   backup:
     <<: *service
     environment:
       KVSTORE_URL: kvstore://n1:7421,n2:7421,n3:7421?ca=/certs/ca.pem&certificate=/certs/backup.pem
       KVSTORE_WRITE_KEYS: ${BACKUP_WRITE_KEYS:-}
-      RECIPIENT: ${BACKUP_RECIPIENT:-}  # of 2.0.0. With it, a missing write key is an error
+      RECIPIENT: ${BACKUP_RECIPIENT:-}  # legacy (2.0.0): if set, a missing write key is an error
     volumes:
       - {type: volume, source: certs, target: /certs, read_only: true, volume: {subpath: for/backup}}
       - backup:/data
@@ -140,7 +140,7 @@ services:
       - sh
       - -c
       - exec kvstore backup --follow /data/store --keep 7d $${RECIPIENT:+--recipient "$$RECIPIENT"}
-  # https://localhost:7400. Its certificate is only for browsers: each visitor signs in with their own access key.
+  # https://localhost:7400. The certificate is only presented to browsers; users sign in with their own access keys.
   console:
     <<: *service
     environment:
@@ -149,7 +149,7 @@ services:
       - {type: volume, source: certs, target: /certs, read_only: true, volume: {subpath: for/console}}
     ports: ["127.0.0.1:7400:7400"]
     command: kvstore console --listen 0.0.0.0:7400 --certificate /certs/console.pem
-  # For Redis programs: rediss://NAME:SECRET@localhost:6380, or @redis:6379 from a container. Each needs an access key.
+  # Redis clients connect with an access key: rediss://NAME:SECRET@localhost:6380, or @redis:6379 from a container.
   redis: &redis
     <<: *service
     environment:
@@ -163,7 +163,7 @@ services:
       test: [CMD, curl, --fail, --silent, "http://127.0.0.1:7442/readyz"]
       interval: 10s
       start_period: 30s
-  # Programs use this gateway only while the other one is unavailable: @localhost:6381, or @redis-standby:6379.
+  # Use this gateway only while the active one is unavailable: @localhost:6381, or @redis-standby:6379.
   redis-standby:
     <<: *redis
     volumes:
@@ -216,7 +216,7 @@ services:
     healthcheck:
       test: [CMD, curl, --fail, --silent, "http://localhost:8002/readyz?exclude=writes"]
       interval: 10s
-      start_period: 5m  # a new process first reads all products
+      start_period: 5m  # the whole catalogue is loaded at startup
   worker:
     <<: *service
     image: ${ORDERS_IMAGE:-kvstore}
@@ -256,7 +256,7 @@ services:
   proxy:
     # Before 1.29.8, compressed HTTP/2 headers can exhaust the memory (CVE-2026-49975).
     image: nginxinc/nginx-unprivileged:1.30
-    # The user of the other containers, because the key of the certificate is theirs.
+    # The same user as the other containers, because it owns the TLS key.
     user: "10001"
     sysctls:
       net.ipv4.ip_unprivileged_port_start: 0
@@ -265,7 +265,7 @@ services:
     tmpfs: ["/tmp:mode=1777"]
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
-    # Not on a service: if one is down, the proxy serves the others.
+    # No dependency on the services, so that the proxy still serves the others when one is down.
     depends_on:
       certs: {condition: service_completed_successfully}
     ports: ["8443:443"]
@@ -281,7 +281,7 @@ services:
 networks:
   default:
     ipam:
-      # Containers without an address of their own get one from `ip_range`. So none takes that of a trusted proxy.
+      # Dynamic addresses come from `ip_range`, so no container can be assigned a trusted proxy's address.
       config: [{subnet: 172.30.74.0/24, ip_range: 172.30.74.128/25}]
 
 volumes:

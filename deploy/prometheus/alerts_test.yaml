@@ -1,6 +1,6 @@
 # promtool test rules alerts_test.yaml
 #
-# Each alert has a story. It is silent at first, and on at the end.
+# Each test checks that an alert is inactive at first and firing by the end.
 rule_files: [alerts.yaml]
 evaluation_interval: 15s
 tests:
@@ -16,7 +16,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, instance: "10.0.0.1:7441", job: kvstore}
             exp_annotations:
-              summary: "10.0.0.1:7441 does not respond. One more lost node, and the cluster may stand still"
+              summary: "10.0.0.1:7441 is not responding. The cluster may lose quorum if another node fails"
   - name: KvstoreNoLeader
     interval: 15s
     input_series:
@@ -29,7 +29,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, instance: "10.0.0.1:7441", job: kvstore}
             exp_annotations:
-              summary: "10.0.0.1:7441 knows no leader: no majority can be reached"
+              summary: "10.0.0.1:7441 has no leader and cannot reach a quorum"
   - name: KvstoreStorageFailed
     interval: 15s
     input_series:
@@ -42,7 +42,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, instance: "10.0.0.1:7441", job: kvstore}
             exp_annotations:
-              summary: "The disk of 10.0.0.1:7441 is full or broken"
+              summary: "The disk on 10.0.0.1:7441 is full or has failed"
   - name: KvstoreQuota
     interval: 15s
     input_series:
@@ -55,7 +55,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, instance: "10.0.0.1:7441", job: kvstore, alarm: quota}
             exp_annotations:
-              summary: "The store has reached its quota, and takes no new records"
+              summary: "The store has reached its quota and is rejecting new records"
   - name: KvstoreQuotaSoon
     interval: 15s
     input_series:
@@ -72,7 +72,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, instance: "10.0.0.1:7441"}
             exp_annotations:
-              summary: "The store has 12.11GiB. At its quota, it takes no new records"
+              summary: "The store holds 12.11GiB and will reject new records when it reaches its quota"
   - name: KvstoreElections
     interval: 15s
     input_series:
@@ -85,7 +85,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, job: kvstore}
             exp_annotations:
-              summary: "The leader changes again and again: a machine or a network pauses"
+              summary: "Frequent leader changes: check for machine or network stalls"
   - name: KvstorePeerLags
     interval: 15s
     input_series:
@@ -98,7 +98,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, instance: "10.0.0.1:7441", job: kvstore, peer: n2}
             exp_annotations:
-              summary: "n2 is 12000 entries behind: it is slow or cut off"
+              summary: "n2 is 12000 entries behind: it is slow or unreachable"
   - name: KvstorePeerCannotCatchUp
     interval: 15s
     input_series:
@@ -111,7 +111,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, instance: "10.0.0.1:7441", job: kvstore, alarm: follower_too_slow}
             exp_annotations:
-              summary: "A node cannot catch up (follower_too_slow). `kvstore status` names it"
+              summary: "A node cannot catch up (follower_too_slow). Run `kvstore status` to identify it"
   - name: KvstoreNodeStalled
     interval: 15s
     input_series:
@@ -124,7 +124,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, instance: "10.0.0.1:7441", job: kvstore, alarm: disk_stalled}
             exp_annotations:
-              summary: "A node makes no progress (disk_stalled). `kvstore health` names it"
+              summary: "A node has stalled (disk_stalled). Run `kvstore health` to identify it"
   - name: KvstoreDamage
     interval: 15s
     input_series:
@@ -137,7 +137,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, instance: "10.0.0.1:7441", job: kvstore, alarm: state_damaged}
             exp_annotations:
-              summary: "Data on a node was damaged or lost (state_damaged). `kvstore health` says what to do"
+              summary: "Data on a node was damaged or lost (state_damaged). Run `kvstore health` for instructions"
   - name: KvstoreWritesWait
     interval: 15s
     input_series:
@@ -150,7 +150,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, instance: "10.0.0.1:7441", job: kvstore, queue: writes}
             exp_annotations:
-              summary: "More is written than 10.0.0.1:7441 can take"
+              summary: "10.0.0.1:7441 cannot keep up with the write load"
   - name: KvstoreWatchesLag
     interval: 15s
     input_series:
@@ -163,7 +163,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, instance: "10.0.0.1:7441", job: kvstore}
             exp_annotations:
-              summary: "2 watches on 10.0.0.1:7441 are slower than the changes"
+              summary: "2 watches on 10.0.0.1:7441 are lagging"
   - name: KvstoreCostlyKey
     interval: 15s
     input_series:
@@ -176,7 +176,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, instance: "10.0.0.1:7441", job: kvstore, key: reports}
             exp_annotations:
-              summary: "The access key reports takes too much time of 10.0.0.1:7441, and is slowed down"
+              summary: "Access key reports is being throttled for using too much time on 10.0.0.1:7441"
   - name: KvstoreStrangers
     interval: 15s
     input_series:
@@ -189,7 +189,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, instance: "10.0.0.1:7441", reason: malformed_frame}
             exp_annotations:
-              summary: "Something that is not a client talks to 10.0.0.1:7441 (malformed_frame)"
+              summary: "10.0.0.1:7441 is receiving invalid traffic (malformed_frame)"
   - name: KvstoreCertificateExpires
     interval: 15s
     input_series:
@@ -202,7 +202,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, instance: "10.0.0.1:7441", job: kvstore}
             exp_annotations:
-              summary: "The certificate of 10.0.0.1:7441 is valid for another 29d 23h 59m 15s"
+              summary: "The certificate of 10.0.0.1:7441 expires in 29d 23h 59m 15s"
   - name: KvstoreCertificateExpiresNow
     interval: 15s
     input_series:
@@ -215,7 +215,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, instance: "10.0.0.1:7441", job: kvstore}
             exp_annotations:
-              summary: "Others refuse 10.0.0.1:7441 in 2d 23h 59m 15s: renew its certificate"
+              summary: "The certificate of 10.0.0.1:7441 expires in 2d 23h 59m 15s: renew it now"
   - name: KvstoreDiskSoonFull
     interval: 15s
     input_series:
@@ -230,7 +230,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, instance: "10.0.0.1:7441", job: kvstore, cluster: shop}
             exp_annotations:
-              summary: "Less than a fifth of the disk of 10.0.0.1:7441 is free"
+              summary: "10.0.0.1:7441 has less than 20% free disk space"
   - name: KvstoreDiskAlmostFull
     interval: 15s
     input_series:
@@ -243,7 +243,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, instance: "10.0.0.1:7441", job: kvstore, cluster: shop}
             exp_annotations:
-              summary: "Less than 1 GiB of the disk of 10.0.0.1:7441 is free"
+              summary: "10.0.0.1:7441 has less than 1 GiB of free disk space"
   - name: KvstoreMemory
     interval: 15s
     input_series:
@@ -256,7 +256,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, instance: "10.0.0.1:7441", job: kvstore, cluster: shop}
             exp_annotations:
-              summary: "10.0.0.1:7441 uses more than 3 GiB of memory"
+              summary: "10.0.0.1:7441 is using more than 3 GiB of memory"
   - name: KvstoreCompactionsLag
     interval: 15s
     input_series:
@@ -269,7 +269,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, instance: "10.0.0.1:7441", job: kvstore, cluster: shop}
             exp_annotations:
-              summary: "RocksDB on 10.0.0.1:7441 slows down writes: the disk or the CPU is too slow"
+              summary: "RocksDB on 10.0.0.1:7441 is throttling writes: the disk or CPU is too slow"
   - name: KvstoreSnapshotsRepeat
     interval: 15s
     input_series:
@@ -282,7 +282,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, instance: "10.0.0.1:7441", job: kvstore, cluster: shop}
             exp_annotations:
-              summary: "10.0.0.1:7441 falls behind again and again, and needs snapshots"
+              summary: "10.0.0.1:7441 keeps falling so far behind that it needs a snapshot"
   - name: KvstoreBackupFailed
     interval: 15s
     input_series:
@@ -295,7 +295,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, cluster: shop}
             exp_annotations:
-              summary: "A backup of shop has failed, or has a gap. The console has the reason"
+              summary: "A backup of shop has failed or has a gap. See the console for details"
   - name: KvstoreBackupLate
     interval: 15s
     input_series:
@@ -310,7 +310,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, cluster: shop}
             exp_annotations:
-              summary: "The follower of backups of shop is dead or behind: new changes are not saved"
+              summary: "The continuous backup of shop is down or lagging: recent changes are not backed up"
   - name: KvstoreBackupNotFollowed
     interval: 15s
     input_series:
@@ -323,7 +323,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, cluster: shop}
             exp_annotations:
-              summary: "No follower of backups has ever saved shop"
+              summary: "shop has never had a continuous backup"
   - name: KvstoreBackupOld
     interval: 15s
     input_series:
@@ -338,7 +338,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, cluster: shop}
             exp_annotations:
-              summary: "shop has no backup of the last 26 hours"
+              summary: "shop has not been backed up in the last 26 hours"
   - name: ShopDown
     interval: 15s
     input_series:
@@ -351,7 +351,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, instance: "10.0.0.1:7442", job: shop, service: users}
             exp_annotations:
-              summary: "users on 10.0.0.1:7442 does not respond"
+              summary: "users on 10.0.0.1:7442 is not responding"
   - name: ShopErrors
     interval: 15s
     input_series:
@@ -369,7 +369,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, service: orders}
             exp_annotations:
-              summary: "More than 2 % of the requests to orders fail"
+              summary: "More than 2% of requests to orders are failing"
   - name: ShopJobsLate
     interval: 15s
     input_series:
@@ -382,7 +382,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page}
             exp_annotations:
-              summary: "Payments and refunds wait: there are too few workers, or none works"
+              summary: "Payments and refunds are delayed: the workers are overloaded or down"
   - name: ShopJobsLate
     interval: 15s
     input_series:
@@ -395,7 +395,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page}
             exp_annotations:
-              summary: "Payments and refunds wait: there are too few workers, or none works"
+              summary: "Payments and refunds are delayed: the workers are overloaded or down"
   - name: ShopOrdersBehindUsers
     interval: 15s
     input_series:
@@ -408,7 +408,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page}
             exp_annotations:
-              summary: "Orders does not take the events of users: check --orders-url and USERS_EVENTS_SECRET"
+              summary: "User events are not reaching the order service: check --orders-url and USERS_EVENTS_SECRET"
   - name: ShopSubscriberLags
     interval: 15s
     input_series:
@@ -434,7 +434,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, service: orders, subscriber: "7"}
             exp_annotations:
-              summary: "Events for subscription 7 of orders were given up"
+              summary: "Events for subscription 7 of orders could not be delivered"
   - name: ShopCreditStopped
     interval: 15s
     input_series:
@@ -447,7 +447,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, reason: daily_limit}
             exp_annotations:
-              summary: "The user service stops store credit: daily_limit. See docs/shop/store-credit.md"
+              summary: "The user service is rejecting store credit requests: daily_limit. See docs/shop/store-credit.md"
   - name: ShopJobsParked
     interval: 15s
     input_series:
@@ -460,4 +460,4 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, kind: pay, code: provider_unknown}
             exp_annotations:
-              summary: "A job pay needs a person: provider_unknown"
+              summary: "A job (pay) was dead-lettered and needs attention: provider_unknown"

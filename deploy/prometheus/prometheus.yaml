@@ -1,4 +1,4 @@
-# Prometheus for the three machines of docs/operate/deploy.md: /etc/prometheus/prometheus.yml, or a part of it.
+# Scrapes the three machines in docs/operate/deploy.md. Install as /etc/prometheus/prometheus.yml, or merge it in.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
@@ -8,7 +8,7 @@ rule_files: [alerts.yaml]
 scrape_configs:
   - job_name: kvstore
     scheme: https
-    # Every certificate of a node also has the name kvstore.
+    # Every node certificate is also valid for the name "kvstore".
     tls_config:
       server_name: kvstore
       ca_file: certs/ca.pem
@@ -18,10 +18,10 @@ scrape_configs:
       - targets: ["10.0.0.1:7441", "10.0.0.2:7441", "10.0.0.3:7441"]
         labels: {cluster: shop}
 
-  # If the user service has a cluster of its own, repeat the job above under another name, with the certificates of that
-  # cluster, its machines, and `labels: {job: kvstore, cluster: users}`.
+  # If the user service has its own cluster, copy the job above under another name, with that cluster's certificates and
+  # targets, and `labels: {job: kvstore, cluster: users}`.
 
-  # Through ../nginx/metrics.conf.
+  # Scraped through ../nginx/metrics.conf.
   - job_name: shop
     scheme: https
     tls_config:

@@ -1,12 +1,12 @@
 #!/bin/sh
-# Installs this checkout on Debian 12 or 13, beside any earlier version. Needs the package python3-venv. Run it as root:
+# Installs this checkout on Debian 12 or 13, alongside any earlier version. Requires python3-venv. Run as root:
 #
 #     deploy/systemd/install.sh           # all parts
-#     deploy/systemd/install.sh users     # only some of: store users orders pages
+#     deploy/systemd/install.sh users     # any of: store users orders pages
 #
-# Each part has a link to its version: /opt/kvstore for the store, and /opt/shop-users and so on for the services. The
-# other parts keep their version, also if they restart. Restart the parts that you have named. To go back, let the link
-# lead to the earlier directory again. Existing settings in /etc/kvstore stay as they are.
+# A symlink selects each part's version: /opt/kvstore for the store, and /opt/shop-users etc. for the services. Restart
+# the parts that you installed; the others keep their version even if restarted. To roll back, point the symlink at the
+# earlier directory. Existing settings in /etc/kvstore are preserved.
 set -eu
 umask 022
 cd "$(dirname "$0")/../.."
@@ -19,7 +19,7 @@ units_for() {
             kvstore-backup.service kvstore-backup-check.service kvstore-backup-check.timer ;;
         users | pages) echo "kvstore-shop-$1.service" ;;
         orders) echo kvstore-shop-orders.service kvstore-shop-worker.service ;;
-        *) echo "There is no part $1. Choose from: store users orders pages" >&2 && return 2 ;;
+        *) echo "Unknown part: $1. Choose from: store users orders pages" >&2 && return 2 ;;
     esac
 }
 units=$(for part; do units_for "$part" || exit; done)
@@ -28,7 +28,7 @@ test "$*" != store || groups=
 
 mkdir -p "$version"
 cp -r README.md LICENSE pyproject.toml constraints.txt kvstore services deploy "$version"
-chmod -R go+rX "$version"  # the checkout may be private
+chmod -R go+rX "$version"  # the checkout may not be world-readable
 python3 -m venv "$version/.venv"
 pip_install() { "$version/.venv/bin/pip" install --quiet --constraint constraints.txt "$@"; }
 pip_install pip  # Debian 12's pip does not support --group

@@ -1,6 +1,6 @@
-# Saves every change of the store on a volume of its own. The secret `backup` has KVSTORE_URL, and KVSTORE_WRITE_KEYS,
-# which encrypts and signs the backups. If it still has the RECIPIENT of 2.0.0, a missing write key is an error.
-# There are no probes: the nodes raise an alarm if the backup is late or has failed.
+# Continuous backup to a dedicated volume. The `backup` Secret contains KVSTORE_URL and KVSTORE_WRITE_KEYS, which
+# encrypts and signs the backups. If it still sets RECIPIENT (from 2.0.0), a missing write key is an error.
+# No probes are needed, because the nodes raise an alarm if the backup lags or fails.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -15,7 +15,7 @@ spec:
       labels: {app: backup}
     spec:
       affinity:
-        # If there is a machine without a node, the backup should be there.
+        # Prefer a machine that runs no store node.
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 100
@@ -45,8 +45,8 @@ spec:
     - metadata:
         name: data
       spec:
-        # Give it a storageClassName whose disks do not fail together with those of the nodes.
+        # Set a storageClassName whose disks fail independently of the nodes' disks.
         accessModes: [ReadWriteOnce]
-        # Nine bases of a store at its quota (16 GiB), and some room for the changes of eight days.
+        # Nine base backups of a store at its quota (16 GiB), plus room for eight days of changes.
         resources:
           requests: {storage: 200Gi}

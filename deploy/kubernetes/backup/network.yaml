@@ -1,4 +1,4 @@
-# No pod reaches this one.
+# Deny all ingress.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

@@ -1,6 +1,6 @@
-# The cluster in a browser: kubectl --namespace shop port-forward deployment/console 7400
+# The web console: kubectl --namespace shop port-forward deployment/console 7400
 #
-# The secret `console` has KVSTORE_URL, and `console-certs` has only ca.pem. Each visitor signs in with their own key.
+# The `console` Secret contains KVSTORE_URL, and `console-certs` only ca.pem. Users sign in with their own access keys.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

@@ -1,4 +1,4 @@
-# No pod reaches this one. `kubectl port-forward` does.
+# Deny all ingress. `kubectl port-forward` still works.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

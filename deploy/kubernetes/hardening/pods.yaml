@@ -1,4 +1,4 @@
-# For every pod: it does not run as root, changes only its volumes, and cannot ask Kubernetes for anything.
+# Every pod runs as a non-root user, with a read-only root file system and no Kubernetes API credentials.
 - op: add
   path: /spec/template/spec/securityContext
   value:

@@ -7,7 +7,7 @@ spec:
   ports:
     - {name: http, port: 80, targetPort: http}
 ---
-# Let your Ingress controller accept bodies of 65 MiB, for images and imports.
+# Configure your Ingress controller to accept 65 MiB request bodies, for images and imports.
 apiVersion: networking.k8s.io/v1
 kind: Ingress
 metadata:
@@ -58,7 +58,7 @@ spec:
             matchLabels: {kubernetes.io/metadata.name: monitoring}
       ports: [{port: metrics}]
 ---
-# An Ingress cannot refuse a path. But it can lead it to a Service that has no pods.
+# An Ingress cannot deny a path, so internal paths are routed to this Service, which has no pods.
 apiVersion: v1
 kind: Service
 metadata:

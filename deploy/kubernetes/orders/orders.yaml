@@ -1,7 +1,7 @@
-# The order service. The secret `orders` is its environment: KVSTORE_URL, ORDERS_MASTER_KEY, USERS_EVENTS_SECRET, and
-# BANK_TRANSFER_INSTRUCTIONS or what another payment provider needs (docs/shop/payments.md).
-# For emails about orders, it also has MAIL_URL (docs/shop/emails.md).
-# The ConfigMap `cluster` has the id of its store: a new pod remembers nothing, and would otherwise accept any cluster.
+# The order service. The `orders` Secret supplies its environment: KVSTORE_URL, ORDERS_MASTER_KEY, USERS_EVENTS_SECRET,
+# and BANK_TRANSFER_INSTRUCTIONS or another payment provider's settings (docs/shop/payments.md).
+# Add MAIL_URL to send order emails (docs/shop/emails.md).
+# The `cluster` ConfigMap pins the store's cluster ID. Pods are stateless and would otherwise accept any cluster.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

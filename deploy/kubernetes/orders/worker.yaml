@@ -1,6 +1,6 @@
-# The workers of the order service. The secret `worker` has KVSTORE_URL, and what your payment provider needs.
-# The master key comes from the secret `orders`.
-# If a worker ends, another one continues its jobs within about six seconds.
+# The order service's workers. The `worker` Secret contains KVSTORE_URL and your payment provider's settings.
+# The master key comes from the `orders` Secret.
+# If a worker dies, another takes over its jobs within about six seconds.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

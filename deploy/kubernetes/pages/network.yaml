@@ -7,8 +7,8 @@ spec:
   ports:
     - {name: http, port: 80, targetPort: http}
 ---
-# Let your Ingress controller accept bodies of 65 MiB, for images and imports. For the cart of a guest, let it
-# accept headers of 24 KiB, in requests and in responses. With ingress-nginx, these settings are
+# Configure your Ingress controller to accept 65 MiB request bodies (images and imports) and 24 KiB request and response
+# headers (guest cart cookies). With ingress-nginx, the header settings are
 # `large-client-header-buffers: 4 24k` and `proxy-buffer-size: 24k`.
 apiVersion: networking.k8s.io/v1
 kind: Ingress

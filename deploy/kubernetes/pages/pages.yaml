@@ -1,4 +1,4 @@
-# The pages for browsers. The secret `pages` is their environment: KVSTORE_URL and PAGES_SECRET.
+# The storefront and back office. The `pages` Secret supplies the environment: KVSTORE_URL and PAGES_SECRET.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -28,7 +28,7 @@ spec:
             httpGet: {path: /livez, port: http}
             timeoutSeconds: 5
             failureThreshold: 6
-          # All pods share one Service `orders`. If it is down, they stay to say so, and to serve the accounts.
+          # An order service outage affects all pods alike, so they stay ready to serve error and account pages.
           readinessProbe:
             httpGet: {path: "/readyz?exclude=orders", port: http}
             periodSeconds: 5

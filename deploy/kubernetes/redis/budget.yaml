@@ -1,4 +1,4 @@
-# Maintenance of the machines leaves one of the two gateways running.
+# Keep one of the two gateways running during maintenance.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

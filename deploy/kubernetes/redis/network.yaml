@@ -1,4 +1,4 @@
-# Pods with the label `redis-client: "true"` reach the gateways.
+# Only pods labelled `redis-client: "true"` can reach the gateways.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

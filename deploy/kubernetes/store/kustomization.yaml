@@ -3,7 +3,7 @@ kind: Kustomization
 namespace: shop
 resources: [store.yaml, network.yaml]
 components: [../hardening]
-# Where you have pushed the image of deploy/container/Containerfile. A new tag upgrades only this part.
+# Point this at your build of deploy/container/Containerfile. Changing the tag upgrades only this component.
 images:
   - name: kvstore
     newName: registry.example/kvstore

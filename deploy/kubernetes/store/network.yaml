@@ -1,4 +1,4 @@
-# Only nodes, the programs that use this cluster, its backup, its console, and Prometheus reach the store.
+# Only the nodes, their clients (including the backup and console) and Prometheus can reach the store.
 # Your own pods need the label `kvstore-client: "true"`.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy

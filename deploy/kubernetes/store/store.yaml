@@ -1,6 +1,6 @@
-# The store: three nodes, kvstore-0 to kvstore-2, each with a disk of its own.
+# The store: three nodes, kvstore-0 to kvstore-2, each with its own volume.
 
-# Gives each node a name that stays: kvstore-0.kvstore.
+# Gives each node a stable DNS name, such as kvstore-0.kvstore.
 apiVersion: v1
 kind: Service
 metadata:
@@ -16,7 +16,7 @@ spec:
     - {name: clients, port: 7421}
     - {name: metrics, port: 7441}
 ---
-# Maintenance takes one node at a time. Otherwise the cluster could lose its majority.
+# Evict one node at a time, so that the cluster keeps its quorum.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -26,7 +26,7 @@ spec:
   selector:
     matchLabels: {app: kvstore}
 ---
-# Nodes that join the running cluster after losing their disk, such as "kvstore-2". Empty it when they have joined.
+# Lists nodes that must rejoin after losing their disk, such as "kvstore-2". Clear it once they have joined.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -41,9 +41,9 @@ metadata:
 spec:
   serviceName: kvstore
   replicas: 3
-  # The first node is ready only when it has found another one. So they start together.
+  # Start the pods together, because none becomes ready without a quorum.
   podManagementPolicy: Parallel
-  # An update goes on to the next node when this one has been ready for a moment.
+  # Let each node settle before a rolling update moves on to the next.
   minReadySeconds: 10
   selector:
     matchLabels: {app: kvstore}
@@ -51,7 +51,7 @@ spec:
     metadata:
       labels: {app: kvstore}
     spec:
-      # A node that stops transfers its leadership and finishes its requests, in less than 10 s.
+      # A graceful shutdown transfers leadership and drains requests in under 10 s.
       terminationGracePeriodSeconds: 30
       affinity:
         podAntiAffinity:
@@ -72,7 +72,7 @@ spec:
             - sh
             - -c
             - |
-              # The name of the StatefulSet, and its first three nodes. These stay as they are when others join.
+              # The initial members are the StatefulSet's first three pods, even after others join.
               set=${NAME%-*} peers=
               for node in $set-0 $set-1 $set-2; do peers=$peers,$node=$node.$set:7411/$node.$set:7421; done
               case " $JOIN " in
@@ -88,7 +88,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: JOIN
               valueFrom: {configMapKeyRef: {name: kvstore, key: JOIN}}
-            # The URL of an admin key, only while a node joins.
+            # A URL with an admin key, needed only while a node joins.
             - name: KVSTORE_URL
               valueFrom: {secretKeyRef: {name: kvstore-join, key: url, optional: true}}
             - name: KVSTORE_CLUSTER_TOKEN
@@ -97,7 +97,7 @@ spec:
             - {name: peers, containerPort: 7411}
             - {name: clients, containerPort: 7421}
             - {name: metrics, containerPort: 7441}
-          # A node that reads a long log at its start responds after minutes.
+          # Replaying a long log at startup can take minutes.
           startupProbe:
             httpGet: {path: /livez, port: metrics, scheme: HTTPS}
             periodSeconds: 5
@@ -110,7 +110,7 @@ spec:
             httpGet: {path: /readyz, port: metrics, scheme: HTTPS}
             periodSeconds: 5
             timeoutSeconds: 5
-          # No limit for the CPU: a node that has to pause loses its leadership.
+          # No CPU limit, because a throttled leader can lose its leadership.
           resources:
             requests: {cpu: "1", memory: 2Gi}
             limits: {memory: 4Gi}
@@ -125,6 +125,6 @@ spec:
         name: data
       spec:
         accessModes: [ReadWriteOnce]
-        # Three times the quota of the store (--quota, 16 GiB): for the log, and for the data that a backup still reads.
+        # Three times the store's --quota (16 GiB), leaving room for the log and for data pinned by a running backup.
         resources:
           requests: {storage: 50Gi}

@@ -1,6 +1,6 @@
-# The user service. The secret `users` is its environment: KVSTORE_URL, USERS_MASTER_KEY, USERS_EVENTS_SECRET, and
-# MAIL_URL (docs/shop/emails.md). Without MAIL_URL, emails are only files in /tmp/mail, which are lost with the pod.
-# The ConfigMap `cluster` has the id of its store: a new pod remembers nothing, and would otherwise accept any cluster.
+# The user service. The `users` Secret supplies its environment: KVSTORE_URL, USERS_MASTER_KEY, USERS_EVENTS_SECRET and
+# MAIL_URL (docs/shop/emails.md). Without MAIL_URL, emails are written to /tmp/mail and lost with the pod.
+# The `cluster` ConfigMap pins the store's cluster ID. Pods are stateless and would otherwise accept any cluster.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -16,7 +16,7 @@ spec:
       containers:
         - name: users
           image: kvstore
-          # --trusted-proxy: the network of the pods, where the Ingress controller runs.
+          # --trusted-proxy is the pod network, where the Ingress controller runs.
           command: [python, -m, services.users, --host, 0.0.0.0, --insecure, --trusted-proxy, 10.0.0.0/8,
             --metrics-host, 0.0.0.0, --metrics-port, "8005", --erased-list, /erased/accounts,
             --orders-url, "http://orders", --shop-url, "https://shop.example", --email-directory, /tmp/mail]
@@ -31,12 +31,12 @@ spec:
             httpGet: {path: /livez, port: http}
             timeoutSeconds: 5
             failureThreshold: 6
-          # If the store is full, customers can still read and cancel. That is not a reason to take all pods away.
+          # Stay ready when the store is full, because customers can still read and cancel.
           readinessProbe:
             httpGet: {path: "/readyz?exclude=writes", port: http}
             periodSeconds: 5
             timeoutSeconds: 5
-          # Meanwhile, the proxies learn that this pod ends.
+          # Give the proxies time to stop routing to this pod.
           lifecycle:
             preStop:
               exec: {command: [sleep, "5"]}
@@ -50,7 +50,7 @@ spec:
       volumes:
         - name: cluster
           configMap: {name: cluster, optional: true}
-        # Each pod has the list of erased accounts, for the time after a restore. A new pod reads it from the store.
+        # Each pod keeps the list of erased accounts, to reapply after a restore. A new pod copies it from the store.
         - name: erased
           emptyDir: {}
         - name: certs

@@ -1,13 +1,13 @@
-# The gateway for Redis programs (docs/store/redis.md): rediss://NAME:SECRET@redis:6379, with an access key of the cluster.
+# The Redis gateway (docs/store/redis.md). Clients connect with an access key: rediss://NAME:SECRET@redis:6379.
 #
-# The secret `redis` has KVSTORE_URL. `redis-certs` has ca.pem, the certificate `redis` that the gateways show to the
-# nodes, and the certificate `redis-server` that they show to programs.
+# The `redis` Secret contains KVSTORE_URL. `redis-certs` contains ca.pem, the client certificate `redis` (presented to
+# the nodes) and the server certificate `redis-server` (presented to Redis clients).
 apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: redis
 spec:
-  # A scan needs the gateway at which it began, and scripts on the same keys are slower through several gateways.
+  # Scan cursors are local to a gateway, and scripts that share keys are slower across several gateways.
   replicas: 1
   selector:
     matchLabels: {app: redis, role: active}
@@ -16,7 +16,7 @@ spec:
       labels: {app: redis, role: active}
     spec:
       terminationGracePeriodSeconds: 30
-      # A gateway holds no data. If its machine is lost, it need not wait for the usual five minutes to start elsewhere.
+      # A gateway holds no data, so reschedule it after a machine failure without the default five-minute wait.
       tolerations:
         - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 10}
         - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 10}
@@ -29,7 +29,7 @@ spec:
       containers:
         - name: redis
           image: kvstore
-          # Behind a sidecar, every client seems to be on this machine. With --auth, it needs an access key all the same.
+          # Behind a sidecar every client appears to be local. --auth requires an access key even then.
           command: [kvstore, redis, --listen, "0.0.0.0:6379", --certificate, /certs/redis-server.pem, --auth, --http-listen, "0.0.0.0:7442"]
           envFrom:
             - secretRef: {name: redis}
@@ -48,8 +48,8 @@ spec:
           lifecycle:
             preStop:
               exec: {command: [sleep, "5"]}
-          # Connections may hold 1 GiB together, and so may each of the 8 processes for scripts. Usual ones need far less.
-          # With a lower limit, the clients of one access key could get the whole pod killed.
+          # In the worst case, connections use 1 GiB in total and each of the 8 script processes another 1 GiB. With a
+          # lower limit, a single access key could get the pod OOM-killed.
           resources:
             requests: {cpu: 500m, memory: 512Mi}
             limits: {memory: 10Gi}
