@@ -1,4 +1,4 @@
-"""The checks that fail a benchmark when the shop loses or duplicates an order can detect these violations."""
+"""Tests for the checks that fail a benchmark, such as when the shop loses or duplicates an order."""
 
 from __future__ import annotations
 

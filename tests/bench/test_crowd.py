@@ -1,4 +1,4 @@
-"""The visitors of `python -m bench crowd` obey the waiting page, and its counts detect a lost confirmation."""
+"""Tests for the simulated visitors and the statistics of `python -m bench crowd`."""
 
 from __future__ import annotations
 
@@ -21,14 +21,16 @@ pytestmark = pytest.mark.slow
 _FIELDS = "".join(f'<input name="{name}">' for name in ("name", "line1", "postal_code", "city", "email"))
 _BUTTONS = {"/product": "Add to cart", "/cart": "Go to checkout", "/checkout": "Order and pay"}
 _NEXT = {"/product": "/cart", "/cart": "/checkout", "/checkout": "/orders/7"}
-_REQUESTS = 7  # of a purchase: four pages and three forms
+_REQUESTS = 7  # per purchase: four pages and three forms
 
 
 async def buy(
     retry_after_s: int, patience_s: float, *, is_hammerer: bool, closes_in_s: float = math.inf
 ) -> tuple[Visitor, Observations]:
-    """Buy in a shop that serves a request only when it is repeated unchanged, with the waiting page's cookie.
-    Only the order's stream shows the payment, and the idle connection is closed just as the cart is requested."""
+    """Buy from a fake shop that serves a request only when it is retried unchanged with the waiting page's cookie.
+
+    The payment appears only in the order's event stream, and the first request for the cart loses its connection.
+    """
     refused: list[object] = []
     to_close = ["/cart"]
 

@@ -38,7 +38,7 @@ Results = Callable[[str], Path]
 
 def bench(directory: Path, arguments: str) -> str:
     """Run `python -m bench` with all its files in `directory`, assert that it succeeds, and return its output."""
-    # pytest-benchmark measures nothing if it believes that it runs in a worker of xdist.
+    # pytest-benchmark disables timing if it detects an xdist worker.
     environment = {"TMPDIR": str(directory), "PYTEST_XDIST_WORKER": None}
     command = python("bench", *arguments.split())
     process = Process(directory / "bench.log", command, environment=environment, directory=directory).start()

@@ -1,4 +1,4 @@
-"""The tests of the demo use the store and the shop that the tests of the services have."""
+"""Reuse the store and shop fixtures of the service tests."""
 
 from tests.services.conftest import attacked, cheap_hashes, shop, store
 

@@ -1,4 +1,4 @@
-"""Runs the demo of `make run` twice on the same data, with the processes that `make run` starts."""
+"""Tests for the demo scenario and the process runner behind `make run`."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.support.rig.shop import (
     sandbox_variables,
 )
 
-KILL_TO_ORDER_MS_MAX = 3000  # the promise is a median of half of that, which a single run cannot prove
+KILL_TO_ORDER_MS_MAX = 3000  # twice the promised median, which a single run cannot verify
 
 
 @asynccontextmanager
@@ -60,7 +60,7 @@ async def demo(path: Path, users: str, orders: str, psp: str) -> dict[str, objec
 
 
 async def everything_printed_works(statistics: dict[str, object], users_store: str) -> None:
-    """The printed addresses answer, and the printed lines work in a shell outside the virtual environment."""
+    """Check that the printed URLs respond and the printed commands work outside the virtual environment."""
     addresses, commands = statistics["addresses"], statistics["commands"]
     assert isinstance(addresses, list)
     assert isinstance(commands, list)
@@ -95,8 +95,10 @@ async def everything_printed_works(statistics: dict[str, object], users_store: s
 
 @pytest.mark.slow
 async def test_the_demo_passes_on_real_processes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each service has its own store. The second time, each process needs an access key, as with `make run`.
-    The short form has only the second time."""
+    """Run twice on the same data, with one store per service.
+
+    The second run requires access keys, as `make run` does. Short mode skips the first run.
+    """
     base_port = free_base_port()
     orders_port, psp_port = free_ports(2)
     for name, value in sandbox_variables(f"http://127.0.0.1:{psp_port}").items():
@@ -106,7 +108,7 @@ async def test_the_demo_passes_on_real_processes(tmp_path: Path, monkeypatch: py
         directory.mkdir()
     users_port = free_base_port(other_than=base_port)
     for has_keys in length(short=(True,), long=(False, True)):
-        # Before the demo has created the keys in the store, no service is ready.
+        # No service becomes ready until the demo has created the access keys.
         wait_for = "/livez" if has_keys else "/readyz"
         async with (
             dev_cluster(data, base_port, has_keys) as first,
@@ -156,12 +158,12 @@ def test_an_invalid_cluster_file_is_an_error(tmp_path: Path, content: str | None
     if content is not None:
         (tmp_path / "cluster.json").write_text(content)
     with pytest.raises(DemoFailed):
-        LocalCluster(None, str(tmp_path)).read()  # type: ignore[arg-type]  # reading the file asks no store
+        LocalCluster(None, str(tmp_path)).read()  # type: ignore[arg-type]  # reading the file needs no store
 
 
 @asynccontextmanager
 async def running(path: Path, procfile: str, *arguments: str) -> AsyncIterator[asyncio.subprocess.Process]:
-    """Run the processes of `make run` with another Procfile."""
+    """Start the process runner of `make run` with a custom Procfile."""
     (path / "Procfile").write_text(procfile)
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "demo", "run", *arguments,
@@ -185,7 +187,7 @@ async def test_only_the_demo_writes_to_the_terminal_until_ctrl_c(tmp_path: Path)
         assert await process.stdout.readline() == "✓ 1\n".encode()
         assert (tmp_path / "data/logs/store.log").read_bytes() == b"GET /\n"
         process.send_signal(signal.SIGINT)
-        rest = await process.stdout.read()  # the output ends when all processes have ended
+        rest = await process.stdout.read()  # EOF arrives once every process has exited
         assert await process.wait() == 0
     assert rest.decode().strip() == "Stopped. `make run` continues with the same data. `rm -r data` deletes it."
 

@@ -1,4 +1,4 @@
-"""The buttons of `make run`: the flash sale, and the killing of a node."""
+"""Tests for the demo controls that start a flash sale and kill a node."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ async def test_a_sale_sells_exactly_its_stock(store: kvstore.Client, tmp_path: P
 def test_the_result_comes_from_the_orders(
     orders: dict[int, int], left: int, sold: int, oversold: int, failure: str
 ) -> None:
-    """`orders` has the user of each order. User 7 is a buyer, who was told of the orders 1 and 2."""
+    """`orders` maps order IDs to user IDs. User 7 is a buyer whose orders 1 and 2 were acknowledged."""
     rest: dict[str, Any] = {"state": "confirmed", "captured": 1, "lines": [{"sku": "a", "quantity": 2, "cancelled": 0}]}
     bodies = [{"id": order, "user_id": user, **rest} for order, user in orders.items()]
     sale = reconcile(Sale("a", units=4, left=left), bodies, {1: 2, 2: 2}, {7})

@@ -1,4 +1,4 @@
-"""The sandbox provider: its rules, failures on demand, webhooks, and its books after kills."""
+"""Tests for the sandbox payment provider's API, idempotency and fault injection."""
 
 from __future__ import annotations
 
@@ -39,7 +39,6 @@ ACTED_ON = (Failure.TIMEOUT_AFTER, Failure.ERROR_AFTER, Failure.RESET_AFTER)
 
 
 async def found(provider: SandboxProvider, key: str) -> Result:
-    """Wait for the result of a request that will be carried out soon."""
     results: list[Result] = []
 
     async def there() -> bool:
@@ -47,7 +46,7 @@ async def found(provider: SandboxProvider, key: str) -> Result:
         results.extend([result] if result is not None else [])
         return bool(results)
 
-    await until(there, PATIENCE_S, f"{key} is carried out", poll_s=0.01)
+    await until(there, PATIENCE_S, f"the result of {key}", poll_s=0.01)
     return results[0]
 
 
@@ -162,7 +161,7 @@ async def test_operations_that_the_state_does_not_allow(tmp_path: Path) -> None:
         await refused(refund(3, 1, "USD"), "currency_mismatch")
         await refund(4, 700)
         await refused(refund(5, 1), "amount_too_large")
-        # A refused request stays refused: a delayed copy does nothing, even if the request would be allowed by now.
+        # Rejections are replayed too, so a delayed duplicate has no effect even if the state has since changed.
         await refused(refund(1, 1), "charge_state")
         nobody = Void(key=operation_key(payment, Operation.VOID, 2), charge="ch_0000000009")
         await refused(psp.provider.void(nobody), "not_found")
@@ -188,7 +187,7 @@ async def test_the_address_to_which_the_customer_returns(tmp_path: Path) -> None
             assert guess.status == 404
 
 
-# --- one charge for one key -------------------------------------------------------------------------------------------
+# --- idempotency ------------------------------------------------------------------------------------------------------
 
 
 async def test_copies_of_a_payment_make_only_one_charge(tmp_path: Path) -> None:
@@ -206,7 +205,7 @@ async def test_copies_of_a_payment_make_only_one_charge(tmp_path: Path) -> None:
         assert len({response for response, _ in responses}) == 1
         assert Counter(replayed for _, replayed in responses) == {False: 1, True: 50}
         assert (await psp.counts("books")) == {"charges": 1, "refunds": 0, "operations": 1}
-        # Copies of later requests get their own responses. The response to the first request stays the same.
+        # Later operations replay their own responses, and leave the first response unchanged.
         charge = json.loads(responses[0][0])["charge"]["id"]
         capture = Capture(key=operation_key(payment, Operation.CAPTURE), charge=charge, amount=400, currency="EUR")
         refund = Refund(key=operation_key(payment, Operation.REFUND), charge=charge, amount=300, currency="EUR")
@@ -232,7 +231,7 @@ async def test_a_key_belongs_to_one_request(tmp_path: Path) -> None:
         assert (entry.charge.authorised, entry.charge.captured) == (1000, 0)
 
 
-# --- failures by token ------------------------------------------------------------------------------------------------
+# --- failures triggered by a token ------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("failure", [*NOT_ACTED_ON, *ACTED_ON])
@@ -278,7 +277,7 @@ async def test_failing_answers_to_later_operations(tmp_path: Path, operation: Op
 
 
 async def test_a_request_can_be_carried_out_after_its_caller_gave_up(tmp_path: Path) -> None:
-    """An empty look-up does not prove that the request will never be carried out. Sending it again shows the truth."""
+    """An empty lookup does not prove that the request will never take effect. Only a retry settles the outcome."""
     async with Psp(tmp_path, late_ms=600) as psp:
         alone, with_copy = payment_request("tok_acts_late"), payment_request("tok_acts_late")
         for payment in (alone, with_copy):
@@ -303,7 +302,7 @@ async def test_a_slow_response(tmp_path: Path) -> None:
         assert time.monotonic() - started >= 0.05
 
 
-# --- failures by chance -----------------------------------------------------------------------------------------------
+# --- random failures --------------------------------------------------------------------------------------------------
 
 
 async def test_failures_are_set_and_read(tmp_path: Path) -> None:
@@ -358,12 +357,11 @@ def test_the_seed_decides_the_failures() -> None:
     assert drawn(1, keys) == drawn(1, keys[::-1])
     assert drawn(1, keys) != drawn(2, keys)
     counts = Counter(one for three in drawn(1, keys).values() for one in three)
-    # 3,000 draws with probability 0.1 have a standard deviation of 16. Five of them are allowed.
+    # Allow five standard deviations, each about 16 for 3,000 draws with probability 0.1.
     assert all(abs(counts[failure] - 300) < 82 for failure in REQUEST_FAILURES), counts
 
 
 async def test_with_all_failures_there_is_still_one_charge_per_key(tmp_path: Path) -> None:
-    """The caller follows the rules: it asks again until it gets a response."""
     rates = dict.fromkeys(REQUEST_FAILURES, 0.08) | {"decline": 0.2}
     async with Psp(tmp_path, seed=3, rates=rates, hold_ms=20, late_ms=20, slow_ms=20) as psp:
 
@@ -389,7 +387,7 @@ async def test_with_all_failures_there_is_still_one_charge_per_key(tmp_path: Pat
 async def test_thousands_of_slow_answers_wait_at_once() -> None:
     faults = ConnectionFaults()
     held = [asyncio.create_task(faults.pause(600_000)) for _ in range(3000)]
-    await faults.pause(0)  # the others have begun before this one ends
+    await faults.pause(0)  # lets the other tasks start
     assert not any(one.done() for one in held)
     await faults.close(web.Application())
     await asyncio.gather(*held)

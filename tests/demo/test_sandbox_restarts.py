@@ -1,4 +1,4 @@
-"""The sandbox provider's books after restarts, kills, torn writes and disk failures. Also its process."""
+"""Tests for the sandbox provider's process, and its durability across restarts, kills and disk failures."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ async def test_a_restart_keeps_the_books(tmp_path: Path) -> None:
             f"{psp.url}/actions/{action.url.rpartition('/')[2]}", data={"decision": "approve"}
         ) as response:
             assert response.status == 200
-        # Pending work goes on: the delayed webhook, and pending payments.
+        # The delayed webhook and the pending payments resume.
         await psp.merchant.wait_for_deliveries(3)
         assert {key for _, key in psp.merchant.events} == {late.key, thinking.key, pending.key}
         assert (await psp.authorise(payment_request())).id == "ch_0000000005"
@@ -85,7 +85,7 @@ async def test_a_torn_line_is_cut_off_and_damage_is_not(tmp_path: Path) -> None:
     path = tmp_path / FILE_NAME
 
     async def records(*more: bytes) -> list[bytes]:
-        """Return the records before more are written."""
+        """Append `new_records`, and return the records that the journal held before."""
         read: list[bytes] = []
         journal = Journal(tmp_path, read.append)
         for record in more:
@@ -158,13 +158,12 @@ async def test_after_a_failed_write_nothing_is_answered(tmp_path: Path, monkeypa
 
 
 async def test_the_provider_recovers_from_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The caller does not know the outcome of a request made meanwhile. When there is space again, it is in
-    the books exactly once."""
+    """Requests have an unknown outcome while the disk is full, and succeed when retried afterwards."""
     write = os.write
 
     def half(file: int, data: bytes | memoryview) -> int:
         if not isinstance(data, memoryview):
-            return write(file, data)  # a file of somebody else
+            return write(file, data)  # not a journal write
         if len(data) < 20:
             raise OSError(errno.ENOSPC, "No space left on device")
         return write(file, data[: len(data) // 2])
@@ -185,8 +184,7 @@ async def test_the_provider_recovers_from_a_full_disk(tmp_path: Path, monkeypatc
 
 
 async def test_there_is_one_charge_per_key_even_after_a_kill(tmp_path: Path) -> None:
-    """Many payments are sent several times at once, with `kill -9` in the middle. Then all of
-    them are sent once more."""
+    """Kill the provider during a burst of duplicated payments, then restart it and resend them all."""
     payments = [payment_request() for _ in range(100)]
     psp = SandboxProcess(tmp_path)
     answered: dict[str, str] = {}
@@ -203,17 +201,17 @@ async def test_there_is_one_charge_per_key_even_after_a_kill(tmp_path: Path) -> 
                 return
             assert isinstance(result, Succeeded)
             assert answered.setdefault(payment.key, result.charge.id) == result.charge.id
-            if len(answered) == 40 and not killed:  # in the second round there may also be 40 for a while
+            if len(answered) == 40 and not killed:  # the count can still be 40 after the restart
                 killed.append(psp.pid)
                 os.kill(psp.pid, signal.SIGKILL)
 
         async with psp:
             await asyncio.gather(*(pay(payment) for payment in payments for _ in range(3)))
             assert len(answered) >= 40
-            assert unknown - set(answered), "the kill came too late to cut anything off"
+            assert unknown - set(answered), "the kill came too late to interrupt any request"
         before = dict(answered)
         with (tmp_path / "psp" / FILE_NAME).open("ab") as journal:
-            journal.write(b'0a1b2c3d {"charge":{"id":"ch_00')  # a write that was cut in two by the kill
+            journal.write(b'0a1b2c3d {"charge":{"id":"ch_00')  # simulate a torn write
         async with psp:
             for key, charge in before.items():
                 result = await provider.find(Lookup(key))
@@ -249,7 +247,7 @@ def test_the_process_refuses_invalid_options(tmp_path: Path) -> None:
 
 
 async def test_the_real_process_also_resets_and_holds_connections(tmp_path: Path) -> None:
-    """The real process resets connections and holds them open. Its end waits for none of them."""
+    """Shutdown must not wait for held connections."""
     psp = SandboxProcess(tmp_path)
     async with psp, aiohttp.ClientSession() as session:
         impatient = SandboxProvider(session, psp.url, API_KEY, [WEBHOOK_SECRET], timeout_s=0.3)

@@ -1,5 +1,4 @@
-"""The sandbox provider's webhooks. Each change is sent with a signature, repeated until it is
-accepted, and fails on demand."""
+"""Tests for the signing, retries and injected failures of the sandbox provider's webhooks."""
 
 from __future__ import annotations
 
@@ -33,7 +32,7 @@ async def test_each_change_has_a_webhook(tmp_path: Path) -> None:
         async with psp.session.post(action.url, data={"decision": "refuse"}):
             pass
         await psp.wait_for_webhooks(delivered=7)
-        # Copies of requests send no further webhooks.
+        # A duplicate request sends no further webhook.
         await psp.provider.authorise(payment)
         assert Counter(psp.merchant.events) == Counter(
             {

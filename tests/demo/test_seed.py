@@ -1,4 +1,4 @@
-"""The data that `python -m demo seed` creates. The command can be repeated, interrupted, and run twice at once."""
+"""Tests for `python -m demo seed`, which must be safe to repeat, interrupt and run concurrently."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ PASSWORD = "walk-the-shop-42"
 
 
 def ignore(count: int) -> None:
-    """A progress callback that does nothing."""
+    """Discard a progress update."""
 
 
 async def keys(store: kvstore.Client, prefix: bytes) -> list[bytes]:
@@ -182,7 +182,7 @@ async def test_users_sign_in_and_have_their_addresses(shop: Shop) -> None:
 
 
 async def test_loading_again_changes_no_existing_records(store: kvstore.Client) -> None:
-    """An interrupted run has simply loaded less."""
+    """The first, smaller load stands in for an interrupted run."""
     await load_products(store, 1, 35, ignore)
     await load_users(store, 1, 35, PASSWORD, ignore)
     products, users = (

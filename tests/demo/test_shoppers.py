@@ -1,4 +1,4 @@
-"""Tests the checks of the simulated shoppers: which answers count as errors, and which do not."""
+"""Tests for which responses the simulated shoppers count as errors."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def problem(code: str) -> web.Response:
     return problem_response(Problem(code, "so it is"), "/", "1")
 
 
-# --- answers ----------------------------------------------------------------------------------------------------------
+# --- responses --------------------------------------------------------------------------------------------------------
 
 
 async def test_a_request_is_sent_again_with_its_key_until_there_is_a_response() -> None:
@@ -130,7 +130,7 @@ def order_body(order_id: int = 7, **changes: Any) -> dict[str, Any]:
 
 
 class Told:
-    """A ledger that knows one order, and fake services that answer as the test wants."""
+    """A ledger that tracks one order of one account."""
 
     def __init__(self, wire: ServiceClient) -> None:
         self.tally = Tally()
@@ -213,9 +213,7 @@ async def test_an_order_that_is_not_listed_is_lost() -> None:
 
 async def test_an_order_that_nobody_placed_is_an_error() -> None:
     async with told([order_body(9), order_body(8), order_body()]) as it:
-        it.ledger.record_request(
-            it.account, {"cup": 2}
-        )  # and got no response, so one of the two orders may be its result
+        it.ledger.record_request(it.account, {"cup": 2})  # an unanswered request explains one extra order
         await it.ledger.read_back([it.account])
         assert [story.partition(":")[0] for story in it.tally.error_messages] == ["order_unasked"]
 
@@ -236,7 +234,7 @@ async def test_an_acknowledged_payment_that_is_missing_is_an_error() -> None:
         assert it.note.states[WHOLE_ORDER] == "pending_payment"
 
 
-# --- counts, and the order of visits ----------------------------------------------------------------------------------
+# --- statistics and whole runs ----------------------------------------------------------------------------------------
 
 
 def test_percentiles_are_off_by_a_twentieth_at_most() -> None:

@@ -1,4 +1,4 @@
-"""The programs in `examples/`, started as their docstrings say."""
+"""Tests that run the programs in `examples/` with the commands in their docstrings."""
 
 from __future__ import annotations
 
@@ -27,18 +27,18 @@ from tests.support.rig.process import Process
 from tests.support.stores import embedded_store
 
 EXAMPLES = ROOT / "examples"
-HUGE_PRIME = 2**127 - 1  # the search for its factors never ends
+HUGE_PRIME = 2**127 - 1  # too large for the example to factorise
 
 
 def command(example: str, starts_with: str) -> list[str]:
-    """The words of the first line in an example's docstring that starts so."""
+    """Return the argv of the first line in `example` that starts with `prefix`."""
     lines = (line.strip() for line in (EXAMPLES / example).read_text(encoding="utf-8").splitlines())
     found = next(line for line in lines if line.startswith(starts_with)).partition("#")[0]
     return shlex.split(found.replace("examples", str(EXAMPLES)))
 
 
 def started(words: list[str], folder: Path, **environment: str) -> Process:
-    """Return a command that runs in `folder` during a `with` block."""
+    """Return a process that runs in `directory` for the duration of a `with` block."""
     environment["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     return Process(folder / f"{free_ports(1)[0]}.log", words, environment=environment, directory=folder)
 
@@ -50,7 +50,7 @@ async def answers(url: str) -> None:
                 return (await client.get(url)).is_success
         return False
 
-    await until(asked, PATIENCE_S, f"an answer from {url}")
+    await until(asked, PATIENCE_S, f"a response from {url}")
 
 
 # --- a wallet ---------------------------------------------------------------------------------------------------------
@@ -136,7 +136,7 @@ async def test_short_links_start_with_uvicorn(tmp_path: Path) -> None:
         await answers(f"{url}/links")
         async with httpx2.AsyncClient(base_url=url) as client:
             link = {"url": "https://www.python.org/", "days": 30}
-            for _ in range(2):  # sent again, it is the same link
+            for _ in range(2):  # the request is idempotent
                 assert (await client.put("/links/py", json=link)).json() == link
             assert (await client.put("/links/py", json=link | {"days": None})).status_code == 409
             assert (await client.get("/py")).headers["location"] == link["url"]
@@ -145,7 +145,7 @@ async def test_short_links_start_with_uvicorn(tmp_path: Path) -> None:
             assert (await client.get("/pie")).status_code == 404
 
 
-# --- a program for Redis ----------------------------------------------------------------------------------------------
+# --- a Redis application ----------------------------------------------------------------------------------------------
 
 
 async def test_a_program_for_redis_runs_on_a_gateway(tmp_path: Path) -> None:
@@ -167,7 +167,7 @@ async def test_a_program_for_redis_runs_on_a_gateway(tmp_path: Path) -> None:
         await gateway.stop()
 
 
-# --- programs that several processes run ------------------------------------------------------------------------------
+# --- multi-process examples -------------------------------------------------------------------------------------------
 
 
 @pytest.fixture

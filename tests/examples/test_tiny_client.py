@@ -1,4 +1,4 @@
-"""The client that needs only msgpack and a socket."""
+"""Tests for the minimal example client, which needs only msgpack and a socket."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ CLOSE_SESSION = [17]
 
 
 class Unlucky(Client):
-    """Loses the response to its next transaction that takes effect, and then calls `meanwhile`."""
+    """A client that, if `on_loss` is set, calls it and drops the next transaction result."""
 
     meanwhile: Any = None
 
@@ -33,7 +33,7 @@ class Unlucky(Client):
         if self.meanwhile and response[0] == ANSWER and response[2][0] == TXN:  # a result has the tag of its request
             meanwhile, self.meanwhile = self.meanwhile, None
             meanwhile()
-            raise TimeoutError("the answer is lost")
+            raise TimeoutError("the response was lost")
         return response
 
 
@@ -56,7 +56,7 @@ async def test_a_write_counts_once_although_its_response_is_lost_and_the_leader_
     def use(cluster: Cluster, follower: str) -> None:
         with closing(Unlucky(follower)) as kv:
             kv.timeout_s = PATIENCE_S
-            assert kv.put(b"cups", b"3") == 1  # the follower has named the leader
+            assert kv.put(b"cups", b"3") == 1  # the follower redirects to the leader
             (leader,) = (node.name for node in cluster.nodes.values() if node.client_address == kv.addresses[0])
             kv.meanwhile = lambda: cluster.kill(leader)
             assert kv.txn([], [[ADD, b"cups", -1, 0]])
@@ -81,7 +81,7 @@ async def test_refusals_access_keys_and_the_end_of_a_session(tmp_path: Path) -> 
             assert kv.get(b"order") is None
             kv.write(CLOSE_SESSION)
             kv.meanwhile = lambda: kv.write(CLOSE_SESSION)
-            with pytest.raises(Error, match="outcome_unknown"):  # it opens a new session, but not after the doubt
+            with pytest.raises(Error, match="outcome_unknown"):  # retrying in a new session could apply the write twice
                 kv.txn([], [[ADD, b"my/cups", 10]])
             assert kv.get(b"my/cups") == b"12"
 

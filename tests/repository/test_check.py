@@ -1,4 +1,4 @@
-"""`make check` runs each edited test file first, however little time it has."""
+"""`make check` runs every edited test file first, regardless of its time budget."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from tests.campaigns.verify.history import git
 from tests.repository.test_verify import commit
 from tests.support.imports import ROOT
 
-# `tests/conftest.py` knows this name as that of a slow file.
+# `tests/conftest.py` lists this file name as slow.
 NEAR = "tests/test_demo.py"
-# Tests in this folder are left out unless they were edited.
+# Tests in this directory are selected only if they were edited.
 EDITED = "tests/cluster/test_edited.py"
 SLOW = "import pytest\n@pytest.mark.slow\n"
 

@@ -1,6 +1,6 @@
-"""The files in deploy/ fit the program: its options, its exit codes, its metrics, the paths of its services.
+"""Tests that the files in deploy/ match the code's options, exit codes, metrics and URL paths.
 
-Some tests need a program that not every machine has. They are skipped there, and say how to get it.
+Tests that need an external program are skipped if it is not installed.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ ALERTS = DEPLOY / "prometheus" / "alerts.yaml"
 PAGE = ROOT / "docs/operate/deploy.md"
 MANIFESTS = sorted(DEPLOY.glob("kubernetes/**/*.yaml"))
 COMPOSE = DEPLOY / "container" / "compose.yaml"
-# The secrets of each program. It must have these, and no others.
+# The exact set of secrets that each program receives.
 SECRETS = {
     "users": {"USERS_MASTER_KEY", "USERS_EVENTS_SECRET", "STORE_CREDIT_SECRET"},
     "orders": {"ORDERS_MASTER_KEY", "USERS_EVENTS_SECRET", "STORE_CREDIT_SECRET"},
@@ -57,7 +57,7 @@ SECRETS = {
 
 
 def tool(name: str, package: str) -> str:
-    """Return the path of a program. Without it, the test is skipped."""
+    """Return the path of a program, or skip the test if it is not installed."""
     found = shutil.which(name)
     if found is None:
         pytest.skip(f"{name} is not installed: apt install {package}")
@@ -65,7 +65,7 @@ def tool(name: str, package: str) -> str:
 
 
 def run(*command: str | Path, cwd: Path) -> str:
-    """Return the errors and warnings that the command prints."""
+    """Run a command, assert that it succeeds, and return its stderr."""
     ran = subprocess.run(command, cwd=cwd, capture_output=True, text=True)
     assert ran.returncode == 0, ran.stdout + ran.stderr
     return ran.stderr
@@ -85,10 +85,10 @@ def rules() -> list[dict[str, Any]]:
 
 
 def calls(text: str) -> Iterator[tuple[list[str], set[str]]]:
-    """Find the calls of `kvstore` and of the services. Return the words after the program, and the options."""
+    """Yield the command words and the options of each `kvstore` or `services` invocation in `text`."""
     text = re.sub(r"^\s*#.*|^Description=.*", "", text, flags=re.M)
-    text = re.sub(r"\\\n\s*", " ", text)  # continued lines
-    text = re.sub(r"\[([^][]*)\]", lambda found: re.sub(r",\s*", " ", found[1]), text)  # lists of YAML
+    text = re.sub(r"\\\n\s*", " ", text)  # line continuations
+    text = re.sub(r"\[([^][]*)\]", lambda found: re.sub(r",\s*", " ", found[1]), text)  # YAML lists
     text = (
         re.sub(r"\n +--", " --", text)
         .replace("-m services.admin", "-m services")
@@ -102,16 +102,16 @@ def calls(text: str) -> Iterator[tuple[list[str], set[str]]]:
 
 
 def commands(words: list[str]) -> list[click.Command]:
-    """Return the commands that are called. A variable may be any of several."""
+    """Return the commands that `words` may invoke. A shell variable can stand for several."""
     group: click.Group = exit_codes.cli if words[0] == "kvstore" else services
     names = {"$START": ["serve", "join"], "$start": ["serve", "join"]}
     found = []
     for name in names.get(words[1], [words[1]]):
         command = group.get_command(click.Context(group), name)
-        assert command is not None, f"there is no command {' '.join(words)}"
+        assert command is not None, f"unknown command: {' '.join(words)}"
         if isinstance(command, click.Group) and (words[2:] == ["worker"] or not command.invoke_without_command):
             command = command.get_command(click.Context(command), words[2])
-            assert command is not None, f"there is no command {' '.join(words)}"
+            assert command is not None, f"unknown command: {' '.join(words)}"
         found.append(command)
     return found
 
@@ -121,7 +121,7 @@ def options_of(command: click.Command) -> set[str]:
 
 
 def texts() -> Iterator[tuple[str, str]]:
-    """Return all files with commands. The options of a unit are in its file of settings."""
+    """Yield the name and text of each file that contains commands, rewriting options in .env files as commands."""
     for path in (*UNITS.glob("*.service"), *DEPLOY.glob("container/*"), *MANIFESTS, PAGE):
         yield path.name, path.read_text()
     settings = {path.stem: path.read_text() for path in UNITS.glob("*.env")}
@@ -170,7 +170,7 @@ def test_everything_has_time_to_stop() -> None:
         r"(?:TimeoutStopSec=|stop_grace_period: |terminationGracePeriodSeconds: ?\D*)(\d+)", "\n".join(texts)
     )
     assert len(times) >= 4
-    # Requests have GRACE_S, and several processes of one service 5 s more.
+    # Requests get GRACE_S to finish, and a multi-process service needs another 5 s.
     assert min(map(int, times)) >= GRACE_S + 10
 
 
@@ -181,7 +181,7 @@ def test_systemd_accepts_the_units(tmp_path: Path) -> None:
     analyze = tool("systemd-analyze", "systemd")
     shutil.copytree(UNITS, tmp_path / "etc/systemd/system")
     units = {path.name: path.read_text() for path in UNITS.iterdir() if path.suffix in (".service", ".timer")}
-    # It looks for the target that all units need, and for their programs.
+    # systemd-analyze requires sysinit.target and the units' executables to exist.
     (tmp_path / "etc/systemd/system/sysinit.target").write_text("[Unit]\n")
     for path in re.findall(r"^ExecStart=/(\S+)", "\n".join(units.values()), re.M):
         program = tmp_path / path
@@ -243,7 +243,7 @@ def test_pods_share_no_secret() -> None:
     for name, spec in specs("Deployment", "StatefulSet").items():
         secrets = re.findall(r'"(?:secretName|secret(?:Key)?Ref": \{[^}]*"name)": "([\w-]+)', json.dumps(spec))
         assert len(secrets) >= 2
-        own = ("worker", "orders") if name == "worker" else name  # a worker is a part of the order service
+        own = ("worker", "orders") if name == "worker" else name  # the worker belongs to the order service
         assert all(secret.startswith(own) for secret in secrets), secrets
 
 
@@ -258,7 +258,7 @@ def test_pages_that_share_one_order_service_stay_available_without_it() -> None:
 
 
 async def test_nginx_leads_each_name_to_its_service_and_hides_the_inbox(tmp_path: Path) -> None:
-    """nginx also plays the services: each answers with its name."""
+    """nginx also stands in for the services, each of which responds with its name."""
     nginx = tool("nginx", "nginx")
     for words in (["init"], ["server", "proxy"], ["server", "metrics"]):
         code, _, error = await run_command("certs", *words, "--certs", str(tmp_path))
@@ -282,7 +282,7 @@ async def test_nginx_leads_each_name_to_its_service_and_hides_the_inbox(tmp_path
     process = await asyncio.create_subprocess_exec(nginx, "-c", settings, "-e", "stderr")
 
     async def listens() -> bool:
-        assert process.returncode is None, "nginx has refused the files"
+        assert process.returncode is None, "nginx rejected the configuration"
         return (tmp_path / "pid").exists()
 
     async def answer(host: str, path: str) -> str | int:
@@ -312,7 +312,7 @@ async def test_nginx_leads_each_name_to_its_service_and_hides_the_inbox(tmp_path
 
 
 class Node:
-    """A node that has something of everything that metrics show."""
+    """A node that reports a value for every metric."""
 
     leader_changes = 1
 
@@ -352,7 +352,7 @@ class Node:
 
 
 def known_metrics() -> dict[str, set[str]]:
-    """Return the labels of each metric. Prometheus itself adds some."""
+    """Return each metric's label names, including those that Prometheus adds."""
     shop = CollectorRegistry()
     web = Metrics(shop)
     web.record_start()
@@ -372,7 +372,7 @@ def known_metrics() -> dict[str, set[str]]:
 
 
 def check_query(query: str, known: dict[str, set[str]]) -> set[str]:
-    """Check that the metrics of a query exist, and have the labels that it names. Return their names."""
+    """Check that the metrics and labels in `query` exist, and return the metric names."""
     selectors = " ".join(re.findall(r"\{([^}]*)\}", query))
     labels = set(re.findall(r"(\w+) *(?:=~|!=|!~|=)", selectors))
     for group in re.findall(r"\b(?:by|without|on) *\(([^)]*)\)", query):
@@ -433,6 +433,6 @@ def test_the_stories_of_the_alerts_come_true() -> None:
 
 @pytest.mark.parametrize("name", ["backup", "redis"])
 def test_programs_beside_the_shop_remember_their_cluster(name: str) -> None:
-    """Otherwise the backups of an empty cluster would push out the last good ones."""
+    """Otherwise backups of a new, empty cluster would displace the last good ones."""
     assert f"cluster_file=/var/lib/kvstore-{name}/" in (UNITS / f"{name}.env").read_text()
     assert f"StateDirectory=kvstore-{name}\n" in (UNITS / f"kvstore-{name}.service").read_text()

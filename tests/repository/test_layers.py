@@ -1,4 +1,4 @@
-"""Checks the layers of docs/architecture.md: which package imports which, and how code reaches the outside world."""
+"""Tests that enforce the import layers and I/O boundaries of docs/architecture.md."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ SERVICES = {
     "admin": BASE | {"users", "orders", "pages"},
     "__main__": BASE | {"users", "orders", "pages", "admin"},
 }
-# The layers of services/orders/. All that is not named here is a feature.
+# The layers of services/orders/. Anything not listed is in the feature layer.
 FEATURES = 3
 ORDERS = {"records": 1, "providers.provider": 1, "rules": 2, "api": 4}
 ORDERS |= dict.fromkeys(("app", "worker", "jobs", "user_events", "command", "__main__"), 5)
@@ -95,7 +95,7 @@ def test_a_package_imports_only_from_lower_layers(root: str, layers: dict[str, s
 
 @pytest.mark.parametrize(("root", "packages"), [("kvstore", KVSTORE), ("services", SERVICES)])
 def test_the_page_shows_the_layers(root: str, packages: dict[str, set[str]]) -> None:
-    """In the tables of docs/architecture.md, all that a package may import stands in lower layers."""
+    """docs/architecture.md must list each package in a higher layer than everything it may import."""
     page = (ROOT / "docs" / "architecture.md").read_text(encoding="utf-8")
     table = page.partition(f"### {root}/")[2].partition("\n#")[0]
     layers = {
@@ -110,10 +110,11 @@ def test_the_page_shows_the_layers(root: str, packages: dict[str, set[str]]) -> 
 
 
 def circle(root: str, *, of_folders: bool = True) -> list[str]:
-    """Return modules or folders that import each other in a circle, or an empty list.
+    """Return modules or directories that form an import cycle, or an empty list.
 
-    An import counts between the two entries of the folder where the paths part: if `a/b/x.py` imports `a/c/d/y.py`,
-    then `a/b` needs `a/c`. Imports for the type checker count, except in the simulation, whose parts name its world.
+    With `by_directory`, an import links the entries at which the two paths diverge: if `a/b/x.py` imports `a/c/d/y.py`,
+    then `a/b` depends on `a/c`. Type-only imports count, except in the simulation, whose components refer back to the
+    world that owns them.
     """
     known, graph = modules(root), TopologicalSorter[str]()
     for name, path in known.items():
@@ -130,7 +131,7 @@ def circle(root: str, *, of_folders: bool = True) -> list[str]:
 
 @pytest.mark.parametrize("root", ["kvstore", "services", "demo", "bench", "tests/support", "tests"])
 def test_no_files_or_folders_import_each_other_in_a_circle(root: str) -> None:
-    """Among all tests only files count: campaigns and tests borrow each other's helpers."""
+    """Across tests/, only cycles between files count, because campaigns and tests share helpers."""
     assert circle(root, of_folders=root != "tests") == []
 
 
@@ -162,8 +163,7 @@ def test_no_layer_of_orders_imports_a_higher_one() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("service", ["users", "orders", "pages"])
 def test_a_service_loads_no_other_one(service: str) -> None:
-    """The test of the layers reads all import statements. This one runs the command and loads each module. It also
-    looks for the name of another service in a text, by which code could import it later."""
+    """Check the imports at run time, and look for module names in strings that could be imported later."""
     own = [name for name in modules(f"services/{service}") if not name.endswith("__main__")]
     others = tuple(f"services.{name}" for name in ("users", "orders", "pages", "admin") if name != service)
     program = f"""

@@ -37,7 +37,7 @@ ONLY_LINUX = {
     fcntl: "F_SETPIPE_SZ F_GETPIPE_SZ F_SETLEASE F_NOTIFY",
     time: "CLOCK_BOOTTIME CLOCK_TAI pthread_getcpuclockid",
 }
-# Only these files may name such a call. They choose by what the system has.
+# Only these files may use such calls, because they check what the platform supports.
 CHOOSERS = {"kvstore/system/files/disk.py", "services/shared/private_files.py"}
 
 

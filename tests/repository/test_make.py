@@ -1,4 +1,4 @@
-"""Pages, comments and messages name only targets of the Makefile, and campaigns of `make verify`, that exist."""
+"""Every Makefile target and campaign mentioned in docs, comments or messages must exist."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.campaigns.verify.campaigns import CAMPAIGNS, GROUPS
 from tests.campaigns.verify.history import git
 from tests.support.imports import ROOT
 
-# A command stands in backticks or quotes, at the start of a line, after a colon, or after a part of a shell command.
+# Matches a command in backticks or quotes, at the start of a line, after a colon, or within a shell command.
 _COMMAND = re.compile(r"""(?:[`"']|^ *|: |\|\| |&& |exec |busy |=1 )make ([a-z][a-z-]*)(?=[`"']| +#| +[A-Z]+=|$)""")
 _NAMES = re.compile(r"make verify NAME=(?:'([^']*)'|([\w-]+))")
 
@@ -20,7 +20,7 @@ def mentions() -> list[str]:
 def test_each_named_target_exists() -> None:
     targets = set(re.findall(r"^([a-z][a-z-]*):", (ROOT / "Makefile").read_text(), re.MULTILINE))
     assert [one for one in mentions() if set(_COMMAND.findall(one.split(":", 2)[2])) - targets] == []
-    assert len(targets) <= 14, "a campaign belongs in tests/campaigns/verify/campaigns.py, and needs no target"
+    assert len(targets) <= 14, "add campaigns to tests/campaigns/verify/campaigns.py, not to the Makefile"
 
 
 def test_each_named_campaign_exists() -> None:

@@ -1,4 +1,4 @@
-"""The installed package: the wheel has only `kvstore`, and the client needs only two other packages."""
+"""Tests for the wheel's contents, its declared dependencies and client-only installations."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ EXTRAS, GROUPS = PROJECT["optional-dependencies"], PYPROJECT["dependency-groups"
 CLIENT = {"click", "msgspec"}
 DEBIAN_12_PYTHON = "3.11.2"
 
-# Run `code` as if only the client's packages were installed.
+# A preamble that hides all third-party packages except the client's dependencies.
 ALONE = f"""
 import importlib.abc, sys
 
@@ -53,7 +53,7 @@ def alone(code: str, folder: Path) -> subprocess.CompletedProcess[str]:
 
 
 def packages(requirements: Iterable[str]) -> set[str]:
-    """Return the names of the packages in requirements, in the form that pip compares."""
+    """Return the normalised package names in `requirements`."""
     return {re.split(r"[^\w.-]", each, maxsplit=1)[0].lower().replace("_", "-") for each in requirements}
 
 
@@ -97,7 +97,7 @@ def test_the_program_in_the_description_runs(tmp_path: Path) -> None:
 
 def test_neither_the_services_nor_a_deployment_name_the_demo() -> None:
     named = ["git", "grep", "-IinE", "(^|[^a-z])demo([^a-z]|$)|sandbox", "--", "services", "deploy", ".dockerignore"]
-    named.append(":!services/shared/overlay.py")  # its sandbox is Jinja's, and not the demo's payment provider
+    named.append(":!services/shared/overlay.py")  # mentions Jinja's sandbox, not the payment provider
     found = subprocess.run(named, cwd=ROOT, capture_output=True, text=True)
     assert (found.stdout, found.returncode) == ("", 1)
 
@@ -183,13 +183,13 @@ print(run(["dev", "--data-dir", "d"]), run(["backup", "file"]), run(["inspect", 
     assert (first, serve, others) == ("not_installed", "5", "5 5 5"), ran.stderr
     assert ran.stderr.count("error [not_installed]") == 4
     assert ran.stderr.count("pip install '.[server]'") == ran.stderr.count("pip install 'kvstore-raft[server]'") == 4
-    assert list(tmp_path.iterdir()) == [], "no file was created"
+    assert list(tmp_path.iterdir()) == [], "no file should have been created"
 
 
 def test_nothing_advises_to_fetch_kvstore_from_an_index() -> None:
-    """In the public index, the name belongs to another project. Ours is kvstore-raft."""
+    """On PyPI, `kvstore` is an unrelated project. Ours is kvstore-raft."""
     installs = r"\b(?:pip3?|pipx|uv|uvx|poetry|pdm|conda)\b[^\n`]{0,40}?\b(?:install|add|download|run)\b"
-    options = r"""(?:[\s\\"'#]+[\w=<>.-]+){0,6}?[\s\\"'#]+"""  # also other packages, and the end of a line
+    options = r"""(?:[\s\\"'#]+[\w=<>.-]+){0,6}?[\s\\"'#]+"""  # also spans other packages and line breaks
     advice = re.compile(rf"{installs}{options}kvstore(?![\w/-]|\.\w)|(?<![\w./-])kvstore\[[a-z$]|\buvx kvstore")
     for bad in (
         "pip install -U kvstore",
@@ -205,7 +205,7 @@ def test_nothing_advises_to_fetch_kvstore_from_an_index() -> None:
 
 
 def test_the_services_name_the_packages_that_they_need(tmp_path: Path) -> None:
-    """Once, `python3 -m services` showed a traceback outside the virtual environment."""
+    """Outside the virtual environment, `python3 -m services` must not print a traceback."""
     ran = alone('import runpy\nrunpy.run_module("services", run_name="__main__")', tmp_path)
     assert ran.returncode == 1
     assert ran.stderr.startswith("error [not_installed]: the package ")
@@ -213,8 +213,7 @@ def test_the_services_name_the_packages_that_they_need(tmp_path: Path) -> None:
 
 
 def test_the_get_command_does_not_import_the_server(tmp_path: Path) -> None:
-    """Each imported module costs a `get` some milliseconds. Once, half of its time went into
-    imports that it did not need."""
+    """Unnecessary imports can double the time that `kvstore get` takes."""
     ran = alone(
         """
 from kvstore.cli.main import run

@@ -1,4 +1,4 @@
-"""docs/store/protocol.md says what the code does."""
+"""Tests that docs/store/protocol.md matches the implementation."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ def test_the_keys_the_first_frame_and_the_codes_are_those_of_the_code() -> None:
 
 
 async def test_a_node_answers_as_in_the_conversation(tmp_path: Path) -> None:
-    """Only the address and the id of the session differ."""
+    """Only the address and the session ID may differ."""
     lines = re.findall(r"^[<>] (\[.*\])  ", TEXT, re.MULTILINE)
     assert len(lines) == 12
     async with served(tmp_path) as cluster, cluster.client() as kv, asyncio.timeout(PATIENCE_S):
-        await kv.get("cups")  # now the node leads
+        await kv.get("cups")  # waits until the node is the leader
         host, _, port = cluster.address.rpartition(":")
         reader, writer = await asyncio.open_connection(host, int(port))
         session = shown = "196608"

@@ -1,6 +1,7 @@
-"""Caddy and nginx, with the shipped configurations, protect a substitute for the pages.
+"""Tests for the shipped Caddy and nginx configurations, in front of a fake storefront.
 
-Only addresses, paths, delays and the size of the lanes are changed."""
+Only addresses, paths, delays and lane sizes are changed.
+"""
 
 from __future__ import annotations
 
@@ -26,11 +27,14 @@ from tests.support.rig.process import Process
 LANE = 2
 HOLD_S = 0.3
 BUSY = (DEPLOY / "nginx/busy.html").read_text()
-only_nginx = pytest.mark.parametrize("front", ["nginx"], indirect=True)
+only_nginx = pytest.mark.parametrize("harness", ["nginx"], indirect=True)
 
 
 class Front:
-    """A proxy, and pages that echo the body. The query says what else they do, and which headers they send."""
+    """A proxy and a fake storefront that echoes the request body.
+
+    Query parameters trigger other behaviour, and are echoed as response headers.
+    """
 
     def __init__(self, name: str, directory: Path, stack: AsyncExitStack) -> None:
         self.name, self.directory, self._stack = name, directory, stack
@@ -103,7 +107,7 @@ class Front:
         async def has_seen() -> bool:
             return len(self.seen) >= count
 
-        await until(has_seen, PATIENCE_S, f"{count} requests reach the pages")
+        await until(has_seen, PATIENCE_S, f"{count} requests to reach the storefront")
 
 
 @pytest.fixture(params=["caddy", "nginx"])

@@ -1,4 +1,4 @@
-"""The examples of the README, of the guide and of docs/store/redis.md do what the pages say."""
+"""Tests that run the examples in the README, the guide and docs/store/redis.md."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ REDIS = (ROOT / "docs/store/redis.md").read_text(encoding="utf-8")
 
 
 def run(arguments: list[str], directory: Path) -> str:
-    """Run Python, and return the text that it prints. It must print no error and no warning."""
+    """Run Python, assert that stderr is empty, and return stdout."""
     search = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     process = subprocess.Popen(
         [sys.executable, "-W", "error", *arguments],
@@ -38,7 +38,7 @@ def run(arguments: list[str], directory: Path) -> str:
         printed, errors = process.communicate(timeout=3 * PATIENCE_S)
     finally:
         with suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)  # also processes that it started and did not end
+            os.killpg(process.pid, signal.SIGKILL)  # includes any leftover child processes
     assert errors == ""
     return printed
 

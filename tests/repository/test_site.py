@@ -1,4 +1,4 @@
-"""The pages, and the site that `make docs` builds from them."""
+"""Tests for the Markdown documentation and the site that `make docs` builds from it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import kvstore
 from tests.campaigns.verify.history import git
 from tests.support.imports import ROOT
 
-# Files that commands write, and a file of the reader.
+# Generated files, and files in the reader's own project.
 NOT_OURS = ("build/", "myapp/")
 
 
@@ -22,18 +22,18 @@ def tracked(pattern: str) -> list[str]:
 
 
 def test_the_pages_name_only_files_that_exist() -> None:
-    """A page may leave out the first folders: `raft/guard.py`."""
+    """Leading directories may be omitted, as in `raft/guard.py`."""
     ends = {name[at:] for name in tracked("*") for at in (0, *(slash.end() for slash in re.finditer("/", name)))}
     for page in tracked("*.md"):
         text = (ROOT / page).read_text(encoding="utf-8")
         named = set(re.findall(r"`([\w./-]+\.(?:py|toml|md|svg))\b[^`]*`", text))
         missing = {name for name in named - ends if not name.startswith(NOT_OURS)}
-        assert missing == set(), f"{page} names files that are not there"
+        assert missing == set(), f"{page} mentions files that do not exist"
 
 
 @pytest.mark.slow
 def test_the_site_has_all_pages_and_needs_no_network(tmp_path: Path) -> None:
-    """The build itself fails if a link is broken, a table cannot be made, or a page is missing in docs/README.md."""
+    """The build itself fails on a broken link, a table it cannot generate, or a page missing from docs/README.md."""
     pytest.importorskip("sphinx", reason="`make` installs it")
     command = [sys.executable, "-m", "sphinx", "-q", "--fail-on-warning", "--keep-going", "-c", "docs/site", "."]
     built = subprocess.run([*command, str(tmp_path)], cwd=ROOT, capture_output=True, text=True)

@@ -1,4 +1,4 @@
-"""No test, benchmark or campaign runs the shop in the checkout, where `data/` and `my-shop/` belong to a person."""
+"""Nothing may run the shop in the checkout, where `data/` and `my-shop/` hold the developer's own data."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from tests.support.imports import ROOT
 from tests.support.rig.cluster import run_command
 from tests.support.rig.process import Process
 
-# A file that imports the shop or starts one of its programs, and a program that is started in the checkout.
+# These match code that imports or starts the shop, and code that uses the checkout as a working directory.
 _HAS_THE_SHOP = re.compile(r"""^from (tests\.)?services\b|["']services["'.]""", re.MULTILINE)
 _IN_THE_CHECKOUT = re.compile(r"(cwd=|directory ?= ?|chdir\()(_?ROOT|CHECKOUT|Path\(__file__\)\S*)[,)\s]")
-# They only look at the imports of the shop, or list the files of the repository.
+# These files only inspect the shop's imports or list the repository's files.
 _RUN_NO_SHOP = {
     "tests/repository/test_layers.py",
     "tests/repository/test_package.py",
@@ -30,7 +30,7 @@ def test_tests_run_outside_the_checkout() -> None:
 
 
 async def test_the_rigs_leave_the_checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Once, a command of the drill read `data/users-cluster-id` of `make run`, and refused the drill's cluster."""
+    """Otherwise a command could read the `data/users-cluster-id` left by `make run`, and reject the test cluster."""
     folders: list[str] = []
 
     class Looking(Campaign[msgspec.Struct]):
@@ -54,4 +54,4 @@ def test_no_file_starts_the_shop_in_the_checkout() -> None:
         if path != Path(__file__)
     }
     found = {name for name, text in texts.items() if _HAS_THE_SHOP.search(text) and _IN_THE_CHECKOUT.search(text)}
-    assert found <= _RUN_NO_SHOP, "give the program cwd=working_directory(), from tests/support/environment.py"
+    assert found <= _RUN_NO_SHOP, "pass cwd=working_directory(), from tests/support/environment.py"
