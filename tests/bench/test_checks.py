@@ -20,31 +20,31 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize(
-    "wrong", [{"paid": 49}, {"orders": 51}, {"charges on the books": 51}, {"jobs due": 52}, {"jobs parked": 1}]
+    "discrepancy", [{"paid": 49}, {"orders": 51}, {"charges on the books": 51}, {"jobs due": 52}, {"jobs parked": 1}]
 )
-def test_a_clean_audit_is_not_enough_if_an_order_is_unpaid_or_work_is_left(wrong: dict[str, int]) -> None:
+def test_unpaid_order_or_leftover_work_fails_despite_clean_audit(discrepancy: dict[str, int]) -> None:
     def check(counts: dict[str, int]) -> None:
         check_counts(Report(1, True, 71, counts, {}, [], True, 0, 1, 0.0), counts["paid"], sales=50)
 
-    right = {"paid": 50, "orders": 50, "charges on the books": 50, "jobs due": 2, "jobs parked": 0}
-    check(right)
+    consistent = {"paid": 50, "orders": 50, "charges on the books": 50, "jobs due": 2, "jobs parked": 0}
+    check(consistent)
     with pytest.raises(BenchError, match="the buyers saw 50 sales"):
-        check(right | wrong)
+        check(consistent | discrepancy)
 
 
-def test_a_published_ratio_compares_like_with_like_in_five_rounds_and_has_its_range() -> None:
+def test_published_ratio_needs_five_rounds_and_shows_its_range() -> None:
     def ratios(rounds: int) -> list[str]:
         rates = {"ours, cache on": [80, 90, 100, 110, 60], "peer, cache on": [10, 10, 10, 10, 5]}
         rates |= {"ours, cache off": [2] * 5, "peer, cache off": [4, 4, 4, 1, 6]}
-        measured = [
+        measurements = [
             Measurement(
                 system=system, workload="", connections=1, seconds=1, operations=1, per_second=rate,
                 cpu_us_per_op={"leader": 1} if system.startswith("ours") else {},
             )
-            for system, some in rates.items()
-            for rate in some[:rounds]
+            for system, system_rates in rates.items()
+            for rate in system_rates[:rounds]
         ]  # fmt: skip
-        run = Comparison(machine=Mock(), command="", measurements=measured)
+        run = Comparison(machine=Mock(), command="", measurements=measurements)
         return [row[3] for row in tables._shop_rows("visits", run, ROUNDS_MIN)]
 
     assert ratios(5) == ["10.0 (8.00 to 12.0) times as fast", "**2.00 (0.50 to 3.00) times slower**"]
@@ -52,8 +52,8 @@ def test_a_published_ratio_compares_like_with_like_in_five_rounds_and_has_its_ra
         ratios(4)
 
 
-def test_the_readme_shows_the_medians_of_this_trees_crowds_unless_an_audit_failed() -> None:
-    def readme(*, is_clean: bool) -> str:
+def test_readme_shows_crowd_medians_unless_an_audit_failed() -> None:
+    def render_readme(*, is_clean: bool) -> str:
         runs = [(TREE, "ample:2", value) for value in (50, 61, 90)] + [("old", "ample:2", 1), (TREE, "scarce:10", 1)]
         results = [
             Result(
@@ -65,6 +65,6 @@ def test_the_readme_shows_the_medians_of_this_trees_crowds_unless_an_audit_faile
         table = tables._crowd(Crowds(machine=Mock(), command="", results=results))
         return tables.with_table((ROOT / "README.md").read_text(encoding="utf-8"), "crowd", table)
 
-    assert f"| {GOODPUT} | 61 | |" in " ".join(readme(is_clean=True).split())
+    assert f"| {GOODPUT} | 61 | |" in " ".join(render_readme(is_clean=True).split())
     with pytest.raises(BenchError, match="failed an audit"):
-        readme(is_clean=False)
+        render_readme(is_clean=False)

@@ -31,7 +31,7 @@ async def buy(
 
     The payment appears only in the order's event stream, and the first request for the cart loses its connection.
     """
-    refused: list[object] = []
+    rejected: list[object] = []
     to_close = ["/cart"]
 
     async def respond(request: web.Request) -> web.StreamResponse:
@@ -47,11 +47,11 @@ async def buy(
             for chunk in (b":\n\ndata: <dt>Pa", b"id</dt>\n\n"):
                 await stream.write(chunk)
             return stream
-        sent = request.method, request.path, await request.read()
-        if refused[-1:] != [sent] or request.cookies["ticket"] != str(len(refused)):
-            refused.append(sent)
+        signature = request.method, request.path, await request.read()
+        if rejected[-1:] != [signature] or request.cookies["ticket"] != str(len(rejected)):
+            rejected.append(signature)
             headers = {"Retry-After": str(retry_after_s), "Shop-Queue": "waiting"}
-            return web.Response(status=503, text="Wait", headers=headers | {"Set-Cookie": f"ticket={len(refused)}"})
+            return web.Response(status=503, text="Wait", headers=headers | {"Set-Cookie": f"ticket={len(rejected)}"})
         if request.method == "POST":
             assert request.headers["Sec-Fetch-Site"] == "same-origin"
             assert request.headers["Origin"] == f"http://{request.host}"
@@ -60,40 +60,40 @@ async def buy(
             return web.Response(text=f'<form method="post">{_FIELDS}<button>{_BUTTONS[request.path]}</button></form>')
         return web.Response(text='<p class="stream-lost" data-shown-event="3">')
 
-    app, seen = web.Application(), Observations()
+    app, observations = web.Application(), Observations()
     app.router.add_route("*", "/{path:.*}", respond)
     async with TestServer(app) as server:
         assert server.port is not None
-        visitor = Visitor(server.port, Habits(0, patience_s, reading_s=0), seen, is_hammerer=is_hammerer)
-        seen.closing_s = time.monotonic() + closes_in_s
+        visitor = Visitor(server.port, Habits(0, patience_s, reading_s=0), observations, is_hammerer=is_hammerer)
+        observations.closing_s = time.monotonic() + closes_in_s
         await visitor.buy("/product")
-    return visitor, seen
+    return visitor, observations
 
 
 @pytest.mark.parametrize(("retry_after_s", "is_hammerer"), [(0, False), (3600, True)])
-async def test_a_buyer_repeats_each_request_until_it_is_admitted(retry_after_s: int, is_hammerer: bool) -> None:
-    visitor, seen = await buy(retry_after_s, PATIENCE_S, is_hammerer=is_hammerer)
+async def test_buyer_retries_each_request_until_admitted(retry_after_s: int, is_hammerer: bool) -> None:
+    visitor, observations = await buy(retry_after_s, PATIENCE_S, is_hammerer=is_hammerer)
     assert (visitor.outcome, visitor.order_id, visitor.has_waited) == (COMPLETED, 7, True)
-    assert [seen.responses[kind] for kind in ("waiting", "error", "streamed page")] == [_REQUESTS, 0, 1]
-    assert len(seen.latencies_s) == _REQUESTS
+    assert [observations.responses[kind] for kind in ("waiting", "error", "streamed page")] == [_REQUESTS, 0, 1]
+    assert len(observations.latencies_s) == _REQUESTS
 
 
 @pytest.mark.parametrize(("patience_s", "closes_in_s"), [(0.2, math.inf), (3600, 0.2)])
-async def test_a_patient_buyer_obeys_retry_after_and_gives_up(patience_s: float, closes_in_s: float) -> None:
-    visitor, seen = await buy(3600, patience_s, is_hammerer=False, closes_in_s=closes_in_s)
+async def test_patient_buyer_obeys_retry_after_and_gives_up(patience_s: float, closes_in_s: float) -> None:
+    visitor, observations = await buy(3600, patience_s, is_hammerer=False, closes_in_s=closes_in_s)
     assert (visitor.outcome, visitor.order_id) == (GAVE_UP, 0)
-    assert seen.responses["waiting"] <= 1
+    assert observations.responses["waiting"] <= 1
 
 
-def test_the_figures_of_a_sale_in_which_a_bot_jumps_the_queue() -> None:
-    seen = Observations()
+def test_sale_figures_when_a_bot_jumps_the_queue() -> None:
+    observations = Observations()
     visits = [(5, 6, COMPLETED), (0, 2, COMPLETED), (1, 14, COMPLETED), (2, 30, GAVE_UP), (3, 20, SOLD_OUT)]
-    for begun_s, ended_s, outcome in visits:
-        buyer = Visitor(0, Habits(0, 0), seen)
-        buyer.begun_s, buyer.queued_until_s, buyer.ended_s, buyer.outcome = begun_s, ended_s, ended_s, outcome
-    assert figures.goodput(seen.visitors, 1, 0, 10) == ({figures.GOODPUT: 20, figures.DRAINING: 5}, [20, 10, 0])
-    assert round(figures.outcomes(seen)[figures.EARLIEST]) == 67
-    assert figures.sellout(seen.visitors, seen.visitors[:1], 0) == {
+    for started_s, ended_s, outcome in visits:
+        buyer = Visitor(0, Habits(0, 0), observations)
+        buyer.begun_s, buyer.queued_until_s, buyer.ended_s, buyer.outcome = started_s, ended_s, ended_s, outcome
+    assert figures.goodput(observations.visitors, 1, 0, 10) == ({figures.GOODPUT: 20, figures.DRAINING: 5}, [20, 10, 0])
+    assert round(figures.outcomes(observations)[figures.EARLIEST]) == 67
+    assert figures.sellout(observations.visitors, observations.visitors[:1], 0) == {
         "last sale, s": 14,
         "bots' wins": 1,
         "bots' proportional share of the wins": 0.6,
@@ -103,7 +103,7 @@ def test_the_figures_of_a_sale_in_which_a_bot_jumps_the_queue() -> None:
     }
 
 
-def test_each_charge_needs_a_confirmation_of_its_own() -> None:
+def test_each_charge_needs_its_own_confirmation() -> None:
     assert count_unconfirmed(Counter([1, 2]), {1, 2}) == 0
     assert count_unconfirmed(Counter([1, 2]), {1}) == 1
     assert count_unconfirmed(Counter([1, 1]), {1}) == 1

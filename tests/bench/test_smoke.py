@@ -23,7 +23,7 @@ from tests.support.rig.process import Process, python
 pytestmark = pytest.mark.slow
 
 _TIMEOUT_S = 600.0  # shorter than the time limit of a test, so that a hanging command is reported with its output
-_SMALLEST = {
+_MINIMAL_OPTIONS = {
     "core": "--quick --brief --peers none --keys 50 --window 0.5",
     "sale": "--buyers 4 --window 0.5",
     "visit": "--products 10 --visitors 4 --window 0.5",
@@ -36,7 +36,7 @@ _SMALLEST = {
 Results = Callable[[str], Path]
 
 
-def bench(directory: Path, arguments: str) -> str:
+def run_bench(directory: Path, arguments: str) -> str:
     """Run `python -m bench` with all its files in `directory`, assert that it succeeds, and return its output."""
     # pytest-benchmark disables timing if it detects an xdist worker.
     environment = {"TMPDIR": str(directory), "PYTEST_XDIST_WORKER": None}
@@ -62,7 +62,7 @@ def needs_cgroups() -> pytest.MarkDecorator:
     return pytest.mark.skipif(False, reason="")
 
 
-def read(path: Path) -> Any:
+def read_json(path: Path) -> Any:
     return json.loads(path.read_bytes())
 
 
@@ -73,7 +73,7 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> Results:
     @functools.cache
     def run(command: str) -> Path:
         directory = tmp_path_factory.mktemp(command)
-        bench(directory, f"{command} {_SMALLEST[command]} --rounds 1 --json results.json")
+        run_bench(directory, f"{command} {_MINIMAL_OPTIONS[command]} --rounds 1 --json results.json")
         return directory / "results.json"
 
     return run
@@ -90,37 +90,37 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> Results:
     ],
 )
 def test_throughput_is_measured(results: Results, command: str) -> None:
-    rates = [one["per_second"] for one in read(results(command))["measurements"]]
+    rates = [measurement["per_second"] for measurement in read_json(results(command))["measurements"]]
     assert min(rates, default=0) > 0
 
 
 @needs("caddy")
 def test_crowd_counts_buyers_and_other_visitors(results: Results) -> None:
-    scarce, *beside_others = (one["figures"] for one in read(results("crowd"))["results"])
+    scarce, *mixed_traffic = (result["figures"] for result in read_json(results("crowd"))["results"])
     assert (scarce["buyers"], scarce["buyers confirmed"], scarce["buyers who gave up"]) == (11, 3, 0)
     assert scarce["**charged without confirmation**"] == 0
-    assert [(one["buyers confirmed"], one["of these, served"]) for one in beside_others] == [(1, 2), (1, 2)]
+    assert [(figures["buyers confirmed"], figures["of these, served"]) for figures in mixed_traffic] == [(1, 2), (1, 2)]
     assert (results("crowd").parent / "build/bench/crowd.png").exists()
 
 
 @needs("cc", "redis-server", "redis-cli")
 def test_redis_measures_the_gateway_and_redis(tmp_path: Path) -> None:
-    output = bench(tmp_path, "redis --tests incr --connections 4 --rounds 1 --window 0.5")
+    output = run_bench(tmp_path, "redis --tests incr --connections 4 --rounds 1 --window 0.5")
     assert len(re.findall(r" [1-9][\d,]*/s ", output)) == 2, output
 
 
 def test_catalogue_measures_a_restart_and_each_page(tmp_path: Path) -> None:
-    output = bench(tmp_path, "catalogue --products 10 --idle 0.5")
+    output = run_bench(tmp_path, "catalogue --products 10 --idle 0.5")
     assert all(row in output for row in ("| the home page works", "| /staff/export", "| all")), output
 
 
 def test_micro_times_a_function(tmp_path: Path) -> None:
     # `make test` runs all of bench/micro, but without timing.
-    bench(
+    run_bench(
         tmp_path, "micro -k test_decode_put -p no:cacheprovider --benchmark-max-time=0.01 --benchmark-json=micro.json"
     )
-    (timed,) = read(tmp_path / "micro.json")["benchmarks"]
-    assert timed["stats"]["ops"] > 0
+    (benchmark,) = read_json(tmp_path / "micro.json")["benchmarks"]
+    assert benchmark["stats"]["ops"] > 0
 
 
 @needs("caddy")
@@ -128,7 +128,7 @@ def test_report_presents_the_results_of_other_commands(results: Results, tmp_pat
     # Without `--from-json`, it would repeat these commands at sizes that take several minutes.
     for command, name in {"core": "core", "visit": "visit", "sale": "sale-whole"}.items():
         shutil.copy(results(command), tmp_path / f"{name}.json")
-    bench(tmp_path, "report --from-json . --out .")
+    run_bench(tmp_path, "report --from-json . --out .")
     page = (tmp_path / "report.md").read_text(encoding="utf-8")
     for row in ("visits", "whole sales", "store alone: put, 256"):
         (rate,) = re.findall(rf"^\| \**{row}[^|]*\| +([\d,.]+)/s", page, re.MULTILINE)

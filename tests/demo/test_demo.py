@@ -47,7 +47,7 @@ async def dev_cluster(path: Path, base_port: int, has_keys: bool, nodes: int = 3
         assert await dev.terminate() == 0
 
 
-async def demo(path: Path, users: str, orders: str, psp: str) -> dict[str, object]:
+async def run_scenario(path: Path, users: str, orders: str, psp: str) -> dict[str, object]:
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "demo", "scenario", "--json", "--users-url", users,
         "--orders-url", orders, "--psp-url", psp, "--data-dir", str(path / "data"),
@@ -59,7 +59,7 @@ async def demo(path: Path, users: str, orders: str, psp: str) -> dict[str, objec
     return statistics
 
 
-async def everything_printed_works(statistics: dict[str, object], users_store: str) -> None:
+async def check_printed_urls_and_commands(statistics: dict[str, object], users_store: str) -> None:
     """Check that the printed URLs respond and the printed commands work outside the virtual environment."""
     addresses, commands = statistics["addresses"], statistics["commands"]
     assert isinstance(addresses, list)
@@ -94,7 +94,7 @@ async def everything_printed_works(statistics: dict[str, object], users_store: s
 
 
 @pytest.mark.slow
-async def test_the_demo_passes_on_real_processes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_demo_passes_on_real_processes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Run twice on the same data, with one store per service.
 
     The second run requires access keys, as `make run` does. Short mode skips the first run.
@@ -111,11 +111,11 @@ async def test_the_demo_passes_on_real_processes(tmp_path: Path, monkeypatch: py
         # No service becomes ready until the demo has created the access keys.
         wait_for = "/livez" if has_keys else "/readyz"
         async with (
-            dev_cluster(data, base_port, has_keys) as first,
-            dev_cluster(data / USERS_STORE, users_port, has_keys, nodes=1) as second,
+            dev_cluster(data, base_port, has_keys) as orders_store,
+            dev_cluster(data / USERS_STORE, users_port, has_keys, nodes=1) as users_store,
             ServiceProcess(
                 "users",
-                second.url("users"),
+                users_store.url("users"),
                 tmp_path / "users",
                 f"--orders-url=http://127.0.0.1:{orders_port}",
                 wait_for=wait_for,
@@ -123,15 +123,15 @@ async def test_the_demo_passes_on_real_processes(tmp_path: Path, monkeypatch: py
             SandboxProcess(tmp_path, orders_port=orders_port, port=psp_port) as psp,
             ServiceProcess(
                 "orders",
-                first.url("orders"),
+                orders_store.url("orders"),
                 tmp_path,
                 f"--users-url={users.url}",
                 port=orders_port,
                 wait_for=wait_for,
             ) as orders,
-            WorkerProcess(first.url("worker"), tmp_path) as worker,
+            WorkerProcess(orders_store.url("worker"), tmp_path) as worker,
         ):
-            statistics = await demo(tmp_path, users.url, orders.url, psp.url)
+            statistics = await run_scenario(tmp_path, users.url, orders.url, psp.url)
             assert statistics["passed"] is True
             killed.append(statistics["killed"])
             assert statistics["new_leader"] != statistics["killed"]
@@ -140,13 +140,13 @@ async def test_the_demo_passes_on_real_processes(tmp_path: Path, monkeypatch: py
             steps = statistics["steps"]
             assert isinstance(steps, list)
             assert len(steps) == 22 + has_keys
-            await everything_printed_works(statistics, second.url("users"))
+            await check_printed_urls_and_commands(statistics, users_store.url("users"))
             for process in (worker, orders, psp, users):
                 assert await process.terminate() == 0
     assert all(killed)
 
 
-def test_only_a_kvstore_process_is_recognised_as_one() -> None:
+def test_unrelated_pid_is_not_recognised_as_kvstore() -> None:
     assert not _is_kvstore_process(None)
     assert not _is_kvstore_process(os.getpid())
     assert not _is_kvstore_process(1)
@@ -154,7 +154,7 @@ def test_only_a_kvstore_process_is_recognised_as_one() -> None:
 
 
 @pytest.mark.parametrize("content", [None, "", "[]", '{"cluster_id":"x"}', '{"cluster_id":"x","nodes":[{"name":1}]}'])
-def test_an_invalid_cluster_file_is_an_error(tmp_path: Path, content: str | None) -> None:
+def test_invalid_cluster_file_is_an_error(tmp_path: Path, content: str | None) -> None:
     if content is not None:
         (tmp_path / "cluster.json").write_text(content)
     with pytest.raises(DemoFailed):
@@ -162,7 +162,7 @@ def test_an_invalid_cluster_file_is_an_error(tmp_path: Path, content: str | None
 
 
 @asynccontextmanager
-async def running(path: Path, procfile: str, *arguments: str) -> AsyncIterator[asyncio.subprocess.Process]:
+async def running_procfile(path: Path, procfile: str, *arguments: str) -> AsyncIterator[asyncio.subprocess.Process]:
     """Start the process runner of `make run` with a custom Procfile."""
     (path / "Procfile").write_text(procfile)
     process = await asyncio.create_subprocess_exec(
@@ -181,7 +181,7 @@ async def running(path: Path, procfile: str, *arguments: str) -> AsyncIterator[a
 async def test_only_the_demo_writes_to_the_terminal_until_ctrl_c(tmp_path: Path) -> None:
     store = "store: echo GET /; exec sleep 600"
     demo = "demo: until test -s data/logs/store.log; do sleep 0.1; done; echo '✓ 1'; exec sleep 600"
-    async with running(tmp_path, f"{store}\n{demo}\n") as process:
+    async with running_procfile(tmp_path, f"{store}\n{demo}\n") as process:
         assert process.stdout is not None
         assert (await process.stdout.readline()).startswith(b"Starting")
         assert await process.stdout.readline() == "✓ 1\n".encode()
@@ -192,27 +192,29 @@ async def test_only_the_demo_writes_to_the_terminal_until_ctrl_c(tmp_path: Path)
     assert rest.decode().strip() == "Stopped. `make run` continues with the same data. `rm -r data` deletes it."
 
 
-async def test_the_process_that_ends_first_is_named_with_the_end_of_its_log(tmp_path: Path) -> None:
+async def test_first_process_to_exit_is_reported_with_its_log_tail(tmp_path: Path) -> None:
     procfile = "users: seq 20; echo 'Error: 127.0.0.1:8001 is in use'; exit 3\ndemo: exec sleep 600\n"
-    async with running(tmp_path, procfile) as process:
+    async with running_procfile(tmp_path, procfile) as process:
         _, err = await process.communicate()
         assert process.returncode == 3
-    said = err.decode()
-    assert "The process users exited unexpectedly" in said
-    assert "data/logs/users.log" in said
-    assert "\n20\nError: 127.0.0.1:8001 is in use\n" in said
-    assert "\n10\n" not in said
+    message = err.decode()
+    assert "The process users exited unexpectedly" in message
+    assert "data/logs/users.log" in message
+    assert "\n20\nError: 127.0.0.1:8001 is in use\n" in message
+    assert "\n10\n" not in message
 
 
 @pytest.mark.slow
-async def test_data_that_do_not_fit_are_refused_in_one_sentence(tmp_path: Path) -> None:
-    async def said(stores: int) -> str:
-        async with running(tmp_path, "demo: true\nusers-store: exec sleep 600\n", f"--stores={stores}") as process:
+async def test_incompatible_data_directory_gives_one_line_error(tmp_path: Path) -> None:
+    async def startup_error(stores: int) -> str:
+        async with running_procfile(
+            tmp_path, "demo: true\nusers-store: exec sleep 600\n", f"--stores={stores}"
+        ) as process:
             return (await process.communicate())[1].decode()
 
-    assert await said(2) == ""
+    assert await startup_error(2) == ""
     (tmp_path / "data.old1").mkdir()
-    anew = "move it aside with `mv data data.old2`.\n"
-    assert await said(1) == f"./data was created with STORES=2: use that setting again, or {anew}"
+    hint = "move it aside with `mv data data.old2`.\n"
+    assert await startup_error(1) == f"./data was created with STORES=2: use that setting again, or {hint}"
     (tmp_path / "data/stores").unlink()
-    assert await said(2) == f"./data is from an earlier shop, whose records this one cannot read: {anew}"
+    assert await startup_error(2) == f"./data is from an earlier shop, whose records this one cannot read: {hint}"

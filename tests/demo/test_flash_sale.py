@@ -20,24 +20,24 @@ from tests.support.rig.cluster import Cluster, until
 from tests.support.shop.paid_shop import PaidShop
 
 
-async def test_a_sale_sells_exactly_its_stock(store: kvstore.Client, tmp_path: Path) -> None:
+async def test_sale_sells_exactly_its_stock(store: kvstore.Client, tmp_path: Path) -> None:
     async with PaidShop(store, tmp_path, with_users=True) as paid:
-        shop, told = paid.shop, list[Sale]()
+        shop, updates = paid.shop, list[Sale]()
         await shop.stock(paid.staff, "flash-sale-interrupted", 5)
         urls = str(shop.users.make_url("")), str(shop.orders.make_url(""))
         options = SaleOptions(users_url=urls[0], orders_url=urls[1], units=12, seconds=0.05)
-        sale = await FlashSale(shop.users_store, paid.session, options, told.append).run()
+        sale = await FlashSale(shop.users_store, paid.session, options, updates.append).run()
 
         assert (sale.state, sale.failure) == ("done", "")
         assert (sale.sold, sale.paid, sale.left, sale.oversold) == (12, 12, 0, 0)
         assert 0 < sale.refused < sale.buyers
-        assert (told[0].state, told[-1], sale.stock[-1][1]) == ("preparing", sale, 0)
+        assert (updates[0].state, updates[-1], sale.stock[-1][1]) == ("preparing", sale, 0)
         assert await shop.on_hand(sale.sku) == await shop.reserved(sale.sku) == 0
         assert (await (await shop.orders.get("/v1/products")).json())["data"] == []
 
 
 @pytest.mark.parametrize(
-    ("orders", "left", "sold", "oversold", "failure"),
+    ("orders", "remaining", "sold", "oversold", "failure"),
     [
         ({1: 7, 2: 7}, 0, 4, 0, ""),
         ({1: 7, 2: 7, 3: 8}, -2, 6, 2, "the stock went from 4 to -2"),
@@ -46,42 +46,46 @@ async def test_a_sale_sells_exactly_its_stock(store: kvstore.Client, tmp_path: P
         ({1: 7}, 0, 2, 0, "are missing"),
     ],
 )
-def test_the_result_comes_from_the_orders(
-    orders: dict[int, int], left: int, sold: int, oversold: int, failure: str
+def test_sale_result_is_reconciled_with_orders(
+    orders: dict[int, int], remaining: int, sold: int, oversold: int, failure: str
 ) -> None:
     """`orders` maps order IDs to user IDs. User 7 is a buyer whose orders 1 and 2 were acknowledged."""
-    rest: dict[str, Any] = {"state": "confirmed", "captured": 1, "lines": [{"sku": "a", "quantity": 2, "cancelled": 0}]}
-    bodies = [{"id": order, "user_id": user, **rest} for order, user in orders.items()]
-    sale = reconcile(Sale("a", units=4, left=left), bodies, {1: 2, 2: 2}, {7})
+    common: dict[str, Any] = {
+        "state": "confirmed",
+        "captured": 1,
+        "lines": [{"sku": "a", "quantity": 2, "cancelled": 0}],
+    }
+    bodies = [{"id": order, "user_id": user, **common} for order, user in orders.items()]
+    sale = reconcile(Sale("a", units=4, left=remaining), bodies, {1: 2, 2: 2}, {7})
     assert (sale.state, sale.sold, sale.oversold) == ("failed" if failure else "done", sold, oversold)
     assert failure in sale.failure
 
 
-async def code_of(controls: DemoControls, name: str) -> str:
+async def try_kill(controls: DemoControls, name: str) -> str:
     try:
         await controls.kill(name)
-    except ControlRefused as refused:
-        return refused.code
+    except ControlRefused as error:
+        return error.code
     return ""
 
 
-async def test_of_two_clicks_only_one_kills_a_node(tmp_path: Path) -> None:
+async def test_concurrent_kill_requests_kill_only_one_node(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster, cluster.client() as store:
         controls = DemoControls(store, str(tmp_path), "", "")
-        assert await code_of(controls, "n1") == "unknown_node"
+        assert await try_kill(controls, "n1") == "unknown_node"
         nodes = tuple(
             DevNode(node.name, node.process.pid, node.peer_address, node.client_address)
             for node in cluster.nodes.values()
             if node.process is not None
         )
         (tmp_path / "cluster.json").write_bytes(msgspec.json.encode(DevCluster(cluster.cluster_id, nodes)))
-        codes = await asyncio.gather(*(code_of(controls, name) for name in ("n1", "n2", "n1", "n4")))
+        codes = await asyncio.gather(*(try_kill(controls, name) for name in ("n1", "n2", "n1", "n4")))
         assert codes == ["", "would_lose_quorum", "node_down", "unknown_node"]
         assert cluster.nodes["n1"].reap() == -signal.SIGKILL
         assert cluster.nodes["n2"].running
 
 
-async def test_a_sale_that_cannot_start_fails_and_says_why(tmp_path: Path) -> None:
+async def test_sale_that_cannot_start_reports_the_reason(tmp_path: Path) -> None:
     async with kvstore.connect("127.0.0.1:1") as store:
         controls = DemoControls(store, str(tmp_path), "", "")
         assert await controls.sale() is None

@@ -48,12 +48,12 @@ def test_every_process_uses_the_launcher() -> None:
         assert command.startswith("python -m demo.launch ")
 
 
-def test_the_launcher_provides_keys_and_defaults_and_hides_other_stores(tmp_path: Path) -> None:
+def test_launcher_provides_keys_and_defaults_and_unsets_store_url(tmp_path: Path) -> None:
     variables = {"PYTHONPATH": str(ROOT), "STORES": "2", "KVSTORE_URL": "other:1", "PAYMENT_PROVIDERS": "stripe"}
     script = 'echo "${KVSTORE_URL-unset} $PAYMENT_PROVIDERS $BANK_TRANSFER_INSTRUCTIONS"'
     command = python("demo.launch", "--if-two-stores", "sh", "-c", script)
-    printed = subprocess.check_output(command, cwd=tmp_path, env=os.environ | variables, timeout=PATIENCE_S)
-    assert printed.startswith(b"unset stripe Linden & Lark")
+    output = subprocess.check_output(command, cwd=tmp_path, env=os.environ | variables, timeout=PATIENCE_S)
+    assert output.startswith(b"unset stripe Linden & Lark")
     for key in ("access/admin", "access/redis", "users-store/access/admin"):
         assert (tmp_path / "data" / key).is_file()
 
@@ -63,14 +63,14 @@ def test_honcho_sells_with_new_and_existing_data(tmp_path: Path) -> None:
     output = tmp_path / "output.txt"
     with isolated_shell(tmp_path) as shell:
         for reserved in (3, 6):  # each run leaves unpaid orders for three cups
-            printed = run_scenario(shell, "KVSTORE_URL=other:1 honcho start", output)
-            assert f"on hand, {reserved} reserved: two orders" in printed
+            log = run_scenario(shell, "KVSTORE_URL=other:1 honcho start", output)
+            assert f"on hand, {reserved} reserved: two orders" in log
             run(shell, "kill $pid; wait", output)
     assert not (tmp_path / "data/users-store").exists()
 
 
 @pytest.mark.slow
-def test_the_scenario_passes_with_the_optional_features_enabled(tmp_path: Path) -> None:
+def test_scenario_passes_with_optional_features_enabled(tmp_path: Path) -> None:
     output, spans = tmp_path / "output.txt", tmp_path / "spans.txt"
     variables = shlex.join(f"{name}={value}" for name, value in OPTIONAL_FEATURES.items())
     count_emails = """python -c 'import smtplib; print(int(smtplib.SMTP("127.0.0.1", 2525, "test").noop()[1]))'"""

@@ -16,18 +16,18 @@ from services.orders.providers.provider import Capture, Operation, Refund, Requi
 from tests.support.shop.psp import WEBHOOK_SECRET, Psp, operation_key, payment_request
 
 
-async def test_each_change_has_a_webhook(tmp_path: Path) -> None:
+async def test_each_change_sends_one_webhook(tmp_path: Path) -> None:
     async with Psp(tmp_path) as psp:
         payment, declined, voided = payment_request(), payment_request("tok_declined"), payment_request()
-        thinking = payment_request("tok_requires_action")
+        needs_action = payment_request("tok_requires_action")
         charge = await psp.authorise(payment)
-        money: dict[str, Any] = {"charge": charge.id, "currency": "EUR"}
-        await psp.provider.capture(Capture(key=operation_key(payment, Operation.CAPTURE), amount=600, **money))
-        await psp.provider.refund(Refund(key=operation_key(payment, Operation.REFUND), amount=600, **money))
+        fields: dict[str, Any] = {"charge": charge.id, "currency": "EUR"}
+        await psp.provider.capture(Capture(key=operation_key(payment, Operation.CAPTURE), amount=600, **fields))
+        await psp.provider.refund(Refund(key=operation_key(payment, Operation.REFUND), amount=600, **fields))
         await psp.provider.authorise(declined)
         other = await psp.authorise(voided)
         await psp.provider.void(Void(key=operation_key(voided, Operation.VOID), charge=other.id))
-        action = await psp.provider.authorise(thinking)
+        action = await psp.provider.authorise(needs_action)
         assert isinstance(action, RequiresAction)
         async with psp.session.post(action.url, data={"decision": "refuse"}):
             pass
@@ -42,13 +42,13 @@ async def test_each_change_has_a_webhook(tmp_path: Path) -> None:
                 ("charge.declined", declined.key): 1,
                 ("charge.authorised", voided.key): 1,
                 ("charge.voided", operation_key(voided, Operation.VOID)): 1,
-                ("charge.declined", thinking.key): 1,
+                ("charge.declined", needs_action.key): 1,
             }
         )
         assert (await psp.counts("webhooks"))["delivered"] == 7
 
 
-async def test_a_refused_webhook_is_repeated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_rejected_webhook_is_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(webhooks, "BACKOFF_MIN_S", 0.01)
     async with Psp(tmp_path) as psp:
         psp.merchant.statuses = [500, 302, 404]
@@ -59,7 +59,7 @@ async def test_a_refused_webhook_is_repeated(tmp_path: Path, monkeypatch: pytest
             Webhook(WEBHOOK_SECRET).verify(body, dict(headers))
 
 
-async def test_a_webhook_that_is_always_refused_is_given_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_webhook_is_abandoned_after_max_attempts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(webhooks, "BACKOFF_MIN_S", 0.001)
     monkeypatch.setattr(webhooks, "ATTEMPTS_MAX", 3)
     async with Psp(tmp_path) as psp:
@@ -71,7 +71,7 @@ async def test_a_webhook_that_is_always_refused_is_given_up(tmp_path: Path, monk
         assert psp.merchant.deliveries == []
 
 
-async def test_the_number_of_waiting_webhooks_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_webhook_queue_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(webhooks, "WAITING_MAX", 2)
     async with Psp(tmp_path, late_ms=600_000) as psp:
         for _ in range(3):
@@ -79,21 +79,21 @@ async def test_the_number_of_waiting_webhooks_is_bounded(tmp_path: Path, monkeyp
         await psp.wait_for_webhooks(waiting=2, overflown=1)
 
 
-async def test_duplicated_and_lost_webhooks(tmp_path: Path) -> None:
+async def test_tokens_can_duplicate_or_drop_webhooks(tmp_path: Path) -> None:
     async with Psp(tmp_path) as psp:
         await psp.authorise(payment_request("tok_webhook_lost"))
-        twice = payment_request("tok_webhook_duplicate")
-        await psp.authorise(twice)
+        duplicated = payment_request("tok_webhook_duplicate")
+        await psp.authorise(duplicated)
         await psp.merchant.wait_for_deliveries(2)
         await psp.wait_for_webhooks(delivered=1, lost=1)
-        assert psp.merchant.events == [("charge.authorised", twice.key)] * 2
+        assert psp.merchant.events == [("charge.authorised", duplicated.key)] * 2
         assert len({json.loads(body)["id"] for _, body in psp.merchant.deliveries}) == 1
         assert await psp.counts("failures") == {"webhook_lost": 1, "webhook_duplicate": 1}
 
 
-async def test_late_and_reordered_webhooks(tmp_path: Path) -> None:
+async def test_tokens_can_delay_or_reorder_webhooks(tmp_path: Path) -> None:
     async with Psp(tmp_path, late_ms=400) as psp:
-        overtaken, late, next_one = (
+        overtaken, late, normal = (
             payment_request("tok_webhook_reordered"),
             payment_request("tok_webhook_late"),
             payment_request(),
@@ -102,13 +102,13 @@ async def test_late_and_reordered_webhooks(tmp_path: Path) -> None:
         for payment in (overtaken, late):
             await psp.authorise(payment)
         await psp.wait_for_webhooks(waiting=2)
-        await psp.authorise(next_one)
+        await psp.authorise(normal)
         await psp.merchant.wait_for_deliveries(3)
-        assert [key for _, key in psp.merchant.events] == [next_one.key, overtaken.key, late.key]
+        assert [key for _, key in psp.merchant.events] == [normal.key, overtaken.key, late.key]
         assert time.monotonic() - started >= 0.4
 
 
-async def test_a_reordered_webhook_is_sent_even_if_no_other_follows(tmp_path: Path) -> None:
+async def test_reordered_webhook_is_sent_even_if_none_follows(tmp_path: Path) -> None:
     async with Psp(tmp_path, late_ms=20) as psp:
         await psp.authorise(payment_request("tok_webhook_reordered"))
         await psp.merchant.wait_for_deliveries(1)

@@ -24,7 +24,7 @@ Respond = Callable[[web.Request], Awaitable[web.Response]]
 
 
 @asynccontextmanager
-async def wire_to(respond: Respond, patience_s: float = 5.0) -> AsyncIterator[tuple[ServiceClient, Tally]]:
+async def client_for(respond: Respond, patience_s: float = 5.0) -> AsyncIterator[tuple[ServiceClient, Tally]]:
     app = web.Application()
     app.router.add_route("*", "/{tail:.*}", respond)
     tally = Tally()
@@ -39,7 +39,7 @@ def problem(code: str) -> web.Response:
 # --- responses --------------------------------------------------------------------------------------------------------
 
 
-async def test_a_request_is_sent_again_with_its_key_until_there_is_a_response() -> None:
+async def test_request_is_retried_with_same_idempotency_key() -> None:
     keys: list[str] = []
 
     async def respond(request: web.Request) -> web.Response:
@@ -51,41 +51,41 @@ async def test_a_request_is_sent_again_with_its_key_until_there_is_a_response() 
             request.transport.close()
         return web.json_response({"id": 1}, status=201)
 
-    async with wire_to(respond, patience_s=20.0) as (wire, tally):
-        response = await wire.send("POST", "/v1/orders", key="k", body={})
+    async with client_for(respond, patience_s=20.0) as (client, tally):
+        response = await client.send("POST", "/v1/orders", key="k", body={})
     assert (response.status, response.body, response.attempts) == (201, {"id": 1}, 3)
     assert keys == ["k"] * 3
-    (figures,) = tally.endpoints()
-    assert figures.responses == {"store_unavailable": 1, "connection_lost": 1, "201": 1}
+    (stats,) = tally.endpoints()
+    assert stats.responses == {"store_unavailable": 1, "connection_lost": 1, "201": 1}
     assert tally.error_count == 0
 
 
-async def test_a_shopper_gives_up() -> None:
+async def test_retry_timeout_is_not_counted_as_an_error() -> None:
     async def respond(_: web.Request) -> web.Response:
         return problem("overloaded")
 
-    async with wire_to(respond, patience_s=0.1) as (wire, tally):
+    async with client_for(respond, patience_s=0.1) as (client, tally):
         with pytest.raises(RetryTimeout):
-            await wire.send("GET", "/v1/orders")
+            await client.send("GET", "/v1/orders")
     assert tally.error_count == 0
 
 
-async def test_an_expected_problem_does_not_count_as_an_error() -> None:
+async def test_expected_problem_is_not_counted_as_an_error() -> None:
     async def respond(_: web.Request) -> web.Response:
         return problem("insufficient_stock")
 
-    async with wire_to(respond) as (wire, tally):
-        with pytest.raises(Refused) as refused:
-            await wire.send("POST", "/v1/orders", allowed=("insufficient_stock",))
-        assert refused.value.code == "insufficient_stock"
+    async with client_for(respond) as (client, tally):
+        with pytest.raises(Refused) as caught:
+            await client.send("POST", "/v1/orders", allowed=("insufficient_stock",))
+        assert caught.value.code == "insufficient_stock"
         assert tally.error_count == 0
         with pytest.raises(UnexpectedResponse, match="not expected here"):
-            await wire.send("POST", "/v1/orders")
+            await client.send("POST", "/v1/orders")
         assert tally.error_count == 1
 
 
 @pytest.mark.parametrize(
-    ("response", "why"),
+    ("response", "message"),
     [
         (lambda: problem("internal"), "internal"),
         (lambda: web.Response(status=500, text="oops"), "without a known problem"),
@@ -96,22 +96,22 @@ async def test_an_expected_problem_does_not_count_as_an_error() -> None:
         (lambda: web.Response(status=302, headers={"Location": "/x/"}), "without a known problem"),
     ],
 )
-async def test_any_other_answer_is_an_error(response: Callable[[], web.Response], why: str) -> None:
+async def test_unexpected_response_is_an_error(response: Callable[[], web.Response], message: str) -> None:
     async def respond(_: web.Request) -> web.Response:
         return response()
 
-    async with wire_to(respond) as (wire, tally):
+    async with client_for(respond) as (client, tally):
         with pytest.raises(UnexpectedResponse):
-            await wire.send("GET", "/v1/orders", allowed=("not_found",))
-        assert why in tally.error_messages[0]
+            await client.send("GET", "/v1/orders", allowed=("not_found",))
+        assert message in tally.error_messages[0]
 
 
-async def test_a_gap_in_a_stream_of_events_is_an_error() -> None:
+async def test_gap_in_event_stream_is_an_error() -> None:
     async def respond(_: web.Request) -> web.Response:
         return web.Response(body=b"id: 1\nevent: a\ndata: {}\n\nid: 3\nevent: b\ndata: {}\n\n")
 
-    async with wire_to(respond) as (wire, tally):
-        events = wire.stream("/v1/orders/{}/events/stream", 1, token="t", after=0)
+    async with client_for(respond) as (client, tally):
+        events = client.stream("/v1/orders/{}/events/stream", 1, token="t", after=0)
         assert (await anext(events)).seq == 1
         with pytest.raises(UnexpectedResponse, match="received event 3, expected 2"):
             await anext(events)
@@ -129,25 +129,27 @@ def order_body(order_id: int = 7, **changes: Any) -> dict[str, Any]:
     return {**body, **changes}
 
 
-class Told:
+class LedgerHarness:
     """A ledger that tracks one order of one account."""
 
-    def __init__(self, wire: ServiceClient) -> None:
+    def __init__(self, client: ServiceClient) -> None:
         self.tally = Tally()
         self.ledger = Ledger(self.tally)
-        self.account = Account(1, "a@example.com", "a password", wire, wire, Random(1))
+        self.account = Account(1, "a@example.com", "a password", client, client, Random(1))
         self.account.user_id = 1
         placement = self.ledger.record_request(self.account, {"cup": 2})
-        self.note: TrackedOrder = self.ledger.record_order(placement, order_body())
+        self.order: TrackedOrder = self.ledger.record_order(placement, order_body())
 
-    def saw(self, **changes: Any) -> str:
-        self.ledger.check_order(self.note, self.note.snapshot(), order_body(**changes))
-        return " ".join(story.partition(":")[0] for story in self.tally.error_messages)
+    def observe(self, **changes: Any) -> str:
+        self.ledger.check_order(self.order, self.order.snapshot(), order_body(**changes))
+        return " ".join(message.partition(":")[0] for message in self.tally.error_messages)
 
 
 @asynccontextmanager
-async def told(listed: list[dict[str, Any]] | None = None, parts: list[Any] | None = None) -> AsyncIterator[Told]:
-    listed = [order_body()] if listed is None else listed
+async def ledger_harness(
+    orders: list[dict[str, Any]] | None = None, parts: list[Any] | None = None
+) -> AsyncIterator[LedgerHarness]:
+    orders = [order_body()] if orders is None else orders
 
     async def respond(request: web.Request) -> web.Response:
         path = request.path
@@ -156,25 +158,25 @@ async def told(listed: list[dict[str, Any]] | None = None, parts: list[Any] | No
                 {"access_token": "a", "account_token": "u", "expires_in": 600, "refresh_token": "r", "user_id": 1}
             )
         if path == "/v1/orders":
-            return web.json_response({"data": listed, "has_more": False, "next_cursor": None})
+            return web.json_response({"data": orders, "has_more": False, "next_cursor": None})
         if path.count("/") == 3:
-            found = [body for body in listed if str(body["id"]) == path.rpartition("/")[2]]
-            return web.json_response(found[0]) if found else problem("not_found")
+            matches = [body for body in orders if str(body["id"]) == path.rpartition("/")[2]]
+            return web.json_response(matches[0]) if matches else problem("not_found")
         return web.json_response(parts or [])
 
-    async with wire_to(respond) as (wire, _):
-        yield Told(wire)
+    async with client_for(respond) as (client, _):
+        yield LedgerHarness(client)
 
 
-async def test_a_normal_order_is_not_an_error() -> None:
-    async with told(
+async def test_normal_order_is_not_an_error() -> None:
+    async with ledger_harness(
         [order_body(state="completed", captured=10, refunded=3)], [{"attempt": 1, "state": "captured"}]
-    ) as it:
-        assert it.saw(state="confirmed", captured=10) == ""
-        it.ledger.check_state(it.note, it.note.snapshot(), ("payment", 1), "authorising")
-        assert await it.ledger.read_back([it.account]) == 1
-        assert it.tally.error_messages == []
-        assert it.note.state == "completed"
+    ) as harness:
+        assert harness.observe(state="confirmed", captured=10) == ""
+        harness.ledger.check_state(harness.order, harness.order.snapshot(), ("payment", 1), "authorising")
+        assert await harness.ledger.read_back([harness.account]) == 1
+        assert harness.tally.error_messages == []
+        assert harness.order.state == "completed"
 
 
 @pytest.mark.parametrize(
@@ -189,55 +191,55 @@ async def test_a_normal_order_is_not_an_error() -> None:
         ({"state": "cancelled", "lines": [{"sku": "cup", "quantity": 1}]}, "order_differs"),
     ],
 )
-async def test_an_acknowledged_state_must_not_be_lost(changes: dict[str, Any], code: str) -> None:
-    async with told() as it:
-        assert it.saw(state="cancelled", captured=10, refunded=10) == ""
-        assert it.saw(**{"captured": 10, "refunded": 10, **changes}) == code
+async def test_regressed_or_altered_order_is_an_error(changes: dict[str, Any], code: str) -> None:
+    async with ledger_harness() as harness:
+        assert harness.observe(state="cancelled", captured=10, refunded=10) == ""
+        assert harness.observe(**{"captured": 10, "refunded": 10, **changes}) == code
 
 
-async def test_an_overtaken_answer_is_not_an_error() -> None:
-    async with told() as it:
-        before = it.note.snapshot()
-        it.saw(state="completed")
-        it.ledger.check_order(it.note, before, order_body())
-        assert it.tally.error_messages == []
-        assert it.note.state == "completed"
+async def test_out_of_order_response_is_not_an_error() -> None:
+    async with ledger_harness() as harness:
+        before = harness.order.snapshot()
+        harness.observe(state="completed")
+        harness.ledger.check_order(harness.order, before, order_body())
+        assert harness.tally.error_messages == []
+        assert harness.order.state == "completed"
 
 
-async def test_an_order_that_is_not_listed_is_lost() -> None:
-    async with told([]) as it:
+async def test_unlisted_order_is_reported_as_lost() -> None:
+    async with ledger_harness([]) as harness:
         with pytest.raises(ExceptionGroup):
-            await it.ledger.read_back([it.account])
-        assert it.tally.error_messages[0].startswith("order_lost")
+            await harness.ledger.read_back([harness.account])
+        assert harness.tally.error_messages[0].startswith("order_lost")
 
 
-async def test_an_order_that_nobody_placed_is_an_error() -> None:
-    async with told([order_body(9), order_body(8), order_body()]) as it:
-        it.ledger.record_request(it.account, {"cup": 2})  # an unanswered request explains one extra order
-        await it.ledger.read_back([it.account])
-        assert [story.partition(":")[0] for story in it.tally.error_messages] == ["order_unasked"]
+async def test_unrequested_order_is_an_error() -> None:
+    async with ledger_harness([order_body(9), order_body(8), order_body()]) as harness:
+        harness.ledger.record_request(harness.account, {"cup": 2})  # an unanswered request explains one extra order
+        await harness.ledger.read_back([harness.account])
+        assert [message.partition(":")[0] for message in harness.tally.error_messages] == ["order_unasked"]
 
 
 async def test_orders_from_before_the_run_are_ignored() -> None:
-    async with told([order_body(), order_body(6)]) as it:
-        it.account.baseline_order_id = 6
-        await it.ledger.read_back([it.account])
-        assert it.tally.error_messages == []
+    async with ledger_harness([order_body(), order_body(6)]) as harness:
+        harness.account.baseline_order_id = 6
+        await harness.ledger.read_back([harness.account])
+        assert harness.tally.error_messages == []
 
 
-async def test_an_acknowledged_payment_that_is_missing_is_an_error() -> None:
-    async with told(parts=[{"attempt": 1, "state": "captured"}]) as it:
+async def test_missing_acknowledged_payment_is_an_error() -> None:
+    async with ledger_harness(parts=[{"attempt": 1, "state": "captured"}]) as harness:
         for attempt in (1, 2):
-            it.ledger.check_state(it.note, it.note.snapshot(), ("payment", attempt), "created")
-        await it.ledger.read_back([it.account])
-        assert it.tally.error_messages == ["part_lost: order 7 has no payment 2"]
-        assert it.note.states[WHOLE_ORDER] == "pending_payment"
+            harness.ledger.check_state(harness.order, harness.order.snapshot(), ("payment", attempt), "created")
+        await harness.ledger.read_back([harness.account])
+        assert harness.tally.error_messages == ["part_lost: order 7 has no payment 2"]
+        assert harness.order.states[WHOLE_ORDER] == "pending_payment"
 
 
 # --- statistics and whole runs ----------------------------------------------------------------------------------------
 
 
-def test_percentiles_are_off_by_a_twentieth_at_most() -> None:
+def test_percentiles_are_accurate_to_five_percent() -> None:
     histogram = Histogram()
     assert histogram.percentile_ms(0.5) == 0.0
     for latency_ms in range(1, 1001):
@@ -250,7 +252,7 @@ def test_percentiles_are_off_by_a_twentieth_at_most() -> None:
     assert histogram.longest_ms == 1e9
 
 
-async def test_a_run_fails_if_the_services_give_wrong_answers() -> None:
+async def test_run_fails_on_unexpected_responses() -> None:
     async def respond(_: web.Request) -> web.Response:
         return web.Response(status=500)
 
@@ -263,9 +265,9 @@ async def test_a_run_fails_if_the_services_give_wrong_answers() -> None:
         assert simulation.tally.error_count == 1
 
 
-async def test_a_parcel_that_comes_back_is_not_an_error() -> None:
-    async with told() as it:
+async def test_parcel_returned_to_sender_is_not_an_error() -> None:
+    async with ledger_harness() as harness:
         for state in ("shipped", "returned_to_sender"):
-            it.ledger.check_state(it.note, it.note.snapshot(), ("shipment", 1), state)
-        assert it.tally.error_messages == []
-        assert it.note.states["shipment", 1] == "returned_to_sender"
+            harness.ledger.check_state(harness.order, harness.order.snapshot(), ("shipment", 1), state)
+        assert harness.tally.error_messages == []
+        assert harness.order.states["shipment", 1] == "returned_to_sender"

@@ -30,33 +30,33 @@ EXAMPLES = ROOT / "examples"
 HUGE_PRIME = 2**127 - 1  # too large for the example to factorise
 
 
-def command(example: str, starts_with: str) -> list[str]:
+def documented_command(example: str, prefix: str) -> list[str]:
     """Return the argv of the first line in `example` that starts with `prefix`."""
     lines = (line.strip() for line in (EXAMPLES / example).read_text(encoding="utf-8").splitlines())
-    found = next(line for line in lines if line.startswith(starts_with)).partition("#")[0]
-    return shlex.split(found.replace("examples", str(EXAMPLES)))
+    command = next(line for line in lines if line.startswith(prefix)).partition("#")[0]
+    return shlex.split(command.replace("examples", str(EXAMPLES)))
 
 
-def started(words: list[str], folder: Path, **environment: str) -> Process:
+def example_process(argv: list[str], directory: Path, **environment: str) -> Process:
     """Return a process that runs in `directory` for the duration of a `with` block."""
     environment["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    return Process(folder / f"{free_ports(1)[0]}.log", words, environment=environment, directory=folder)
+    return Process(directory / f"{free_ports(1)[0]}.log", argv, environment=environment, directory=directory)
 
 
-async def answers(url: str) -> None:
-    async def asked() -> bool:
+async def wait_for_url(url: str) -> None:
+    async def responds() -> bool:
         with suppress(httpx2.TransportError):
             async with httpx2.AsyncClient() as client:
                 return (await client.get(url)).is_success
         return False
 
-    await until(asked, PATIENCE_S, f"a response from {url}")
+    await until(responds, PATIENCE_S, f"a response from {url}")
 
 
 # --- a wallet ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_wallet_takes_forty_lines(
+def test_wallet_works_and_fits_in_forty_lines(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     text = (EXAMPLES / "wallet.py").read_text(encoding="utf-8")
@@ -81,11 +81,11 @@ def test_a_wallet_takes_forty_lines(
 # --- a ticket sale with Flask -----------------------------------------------------------------------------------------
 
 
-async def test_a_ticket_sale_starts_with_flask(tmp_path: Path) -> None:
+async def test_ticket_sale_runs_under_flask(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     url = f"http://127.0.0.1:{port}/orders"
-    with started([*command("tickets.py", "flask"), "--port", str(port)], tmp_path):
-        await answers(url)
+    with example_process([*documented_command("tickets.py", "flask"), "--port", str(port)], tmp_path):
+        await wait_for_url(url)
         async with httpx2.AsyncClient() as client:
             assert (await client.put(f"{url}/A17", data={"buyer": "Ada"})).status_code == 201
             assert (await client.get(url)).json() == {"orders": [{"number": "A17", "buyer": "Ada"}], "next": None}
@@ -105,21 +105,21 @@ def test_no_ticket_is_sold_twice(tmp_path: Path) -> None:
         pages = [client.get("/orders").get_json()]
         while pages[-1]["next"] is not None:
             pages.append(client.get("/orders", query_string={"cursor": pages[-1]["next"]}).get_json())
-        listed = [int(order["number"]) for page in pages for order in page["orders"]]
+        order_numbers = [int(order["number"]) for page in pages for order in page["orders"]]
         assert client.get("/orders?cursor=nonsense").status_code == 400
-        assert listed == [number for number, code in enumerate(codes) if code == 201]
+        assert order_numbers == [number for number, code in enumerate(codes) if code == 201]
 
 
-def test_an_order_whose_response_was_lost_is_sent_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_order_retried_after_lost_response_sells_one_ticket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with kvstore.open_embedded_sync(tmp_path / "data") as kv:
         client, txn = tickets.create_app(kv).test_client(), kv.txn
 
-        def lost(**arguments: list[kvstore.Operation]) -> None:
+        def lose_response(**arguments: list[kvstore.Operation]) -> None:
             txn(**arguments)  # type: ignore[arg-type]
             raise kvstore.OutcomeUnknown("no response in time")
 
         with monkeypatch.context() as patched:
-            patched.setattr(kv, "txn", lost)
+            patched.setattr(kv, "txn", lose_response)
             assert client.put("/orders/A17", data={"buyer": "Ada"}).status_code == 503
         assert client.put("/orders/A17", data={"buyer": "Ada"}).status_code == 200
         assert client.put("/orders/A17", data={"buyer": "Grace"}).status_code == 409
@@ -129,11 +129,11 @@ def test_an_order_whose_response_was_lost_is_sent_again(tmp_path: Path, monkeypa
 # --- short links with FastAPI -----------------------------------------------------------------------------------------
 
 
-async def test_short_links_start_with_uvicorn(tmp_path: Path) -> None:
+async def test_short_links_run_under_uvicorn(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     url = f"http://127.0.0.1:{port}"
-    with started([*command("links.py", "uvicorn"), "--port", str(port)], tmp_path):
-        await answers(f"{url}/links")
+    with example_process([*documented_command("links.py", "uvicorn"), "--port", str(port)], tmp_path):
+        await wait_for_url(f"{url}/links")
         async with httpx2.AsyncClient(base_url=url) as client:
             link = {"url": "https://www.python.org/", "days": 30}
             for _ in range(2):  # the request is idempotent
@@ -148,7 +148,7 @@ async def test_short_links_start_with_uvicorn(tmp_path: Path) -> None:
 # --- a Redis application ----------------------------------------------------------------------------------------------
 
 
-async def test_a_program_for_redis_runs_on_a_gateway(tmp_path: Path) -> None:
+async def test_redis_application_runs_against_gateway(tmp_path: Path) -> None:
     redis_port, port = free_ports(2)
     url = f"http://127.0.0.1:{port}"
     async with embedded_store(tmp_path / "data") as kv:
@@ -157,9 +157,9 @@ async def test_a_program_for_redis_runs_on_a_gateway(tmp_path: Path) -> None:
         with gateway.connected() as redis:
             await redis.run((b"HSET", b"user:1", b"name", b"Ada", b"city", b"London"))
             await redis.run((b"HSET", b"order:7", b"user", b"1"))
-        flask = [*command("plain_redis.py", "flask"), "--port", str(port)]
-        with started(flask, tmp_path, REDIS_PORT=str(redis_port)):
-            await answers(f"{url}/user/1")
+        flask = [*documented_command("plain_redis.py", "flask"), "--port", str(port)]
+        with example_process(flask, tmp_path, REDIS_PORT=str(redis_port)):
+            await wait_for_url(f"{url}/user/1")
             async with httpx2.AsyncClient(base_url=url) as client:
                 assert (await client.get("/user/1")).json() == {"name": "Ada", "city": "London"}
                 assert (await client.get("/order/7")).json() == {"user": "1"}
@@ -176,18 +176,20 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
         yield cluster
 
 
-async def test_a_worker_does_its_jobs_and_gives_them_up_when_it_is_terminated(cluster: Cluster, tmp_path: Path) -> None:
-    at = {"KVSTORE_URL": cluster.endpoints}
-    work, add, show = (command("worker.py", f"python examples/worker.py {word}") for word in ("work", "add", "show"))
+async def test_worker_processes_jobs_and_releases_them_on_sigterm(cluster: Cluster, tmp_path: Path) -> None:
+    environment = {"KVSTORE_URL": cluster.endpoints}
+    work, add, show = (
+        documented_command("worker.py", f"python examples/worker.py {word}") for word in ("work", "add", "show")
+    )
 
-    async def output(*words: str) -> str:
+    async def run_python(*arguments: str) -> str:
         run = partial(subprocess.run, capture_output=True, text=True, check=True, timeout=PATIENCE_S)
-        return (await asyncio.to_thread(run, [sys.executable, *words], env=os.environ | at)).stdout
+        return (await asyncio.to_thread(run, [sys.executable, *arguments], env=os.environ | environment)).stdout
 
     async with cluster.client() as kv:
         numbers = kv.queue("numbers", int)
-        with started(work, tmp_path, **at) as process:
-            await output(*add[1:], "0", str(HUGE_PRIME))
+        with example_process(work, tmp_path, **environment) as process:
+            await run_python(*add[1:], "0", str(HUGE_PRIME))
 
             async def only_the_prime_is_left() -> bool:
                 return await numbers.counts() == (1, 0, 1)
@@ -195,7 +197,7 @@ async def test_a_worker_does_its_jobs_and_gives_them_up_when_it_is_terminated(cl
             await until(only_the_prime_is_left, PATIENCE_S, "two results and a dead letter")
             assert await process.terminate() == 0
         assert (await kv.range(prefix="_queue/numbers/worker/")).count == 0
-    assert (await output(*show[1:])).splitlines() == [
+    assert (await run_python(*show[1:])).splitlines() == [
         "360 = 2 * 2 * 2 * 3 * 3 * 5",
         "600851475143 = 71 * 839 * 1471 * 6857",
         "0 has failed: Only numbers from 2 on have prime factors",
@@ -203,20 +205,20 @@ async def test_a_worker_does_its_jobs_and_gives_them_up_when_it_is_terminated(cl
     ]
 
 
-async def test_another_leader_goes_on_when_one_dies(cluster: Cluster, tmp_path: Path) -> None:
-    def campaign(name: str) -> list[str]:
-        return [*command("leader.py", "python")[:2], name]
+async def test_new_leader_takes_over_when_leader_dies(cluster: Cluster, tmp_path: Path) -> None:
+    def candidate_command(name: str) -> list[str]:
+        return [*documented_command("leader.py", "python")[:2], name]
 
     async with cluster.client() as kv, kv.watch(b"clock/now") as clock:
 
-        async def ticks_by(name: bytes) -> None:
+        async def wait_for_tick_from(name: bytes) -> None:
             async with asyncio.timeout(PATIENCE_S):
                 async for tick in clock:
                     if tick.record is not None and tick.record.value.endswith(b" by " + name):
                         return
 
-        with started(campaign("ada"), tmp_path, KVSTORE_URL=cluster.endpoints) as ada:
-            await ticks_by(b"ada")
-            with started(campaign("grace"), tmp_path, KVSTORE_URL=cluster.endpoints):
+        with example_process(candidate_command("ada"), tmp_path, KVSTORE_URL=cluster.endpoints) as ada:
+            await wait_for_tick_from(b"ada")
+            with example_process(candidate_command("grace"), tmp_path, KVSTORE_URL=cluster.endpoints):
                 ada.kill()
-                await ticks_by(b"grace")
+                await wait_for_tick_from(b"grace")

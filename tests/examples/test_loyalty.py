@@ -56,18 +56,18 @@ async def redeem(http: Http, key: str, points: object, user_id: str = "7") -> in
     return (await http.post("/redemptions", json={"points": points}, headers=headers)).status
 
 
-async def test_an_order_confirmed_twice_earns_points_once(loyalty: Loyalty, http: Http) -> None:
+async def test_order_confirmed_twice_earns_points_once(loyalty: Loyalty, http: Http) -> None:
     for order_id in (1, 2, 1):
         await deliver(loyalty, "order.confirmed", ORDER | {"order_id": order_id})
     assert await (await http.get("/points")).json() == {"points": 50}
 
 
-@pytest.mark.parametrize("ending", ["order.cancelled", "order.expired"])
-async def test_an_order_that_falls_through_loses_its_points(loyalty: Loyalty, http: Http, ending: str) -> None:
+@pytest.mark.parametrize("event_type", ["order.cancelled", "order.expired"])
+async def test_cancelled_or_expired_order_loses_its_points(loyalty: Loyalty, http: Http, event_type: str) -> None:
     await deliver(loyalty, "order.confirmed", ORDER)
     assert await redeem(http, "a", 10) == 201
     for order_id in (1, 1, 2):
-        await deliver(loyalty, ending, {"order_id": order_id, "user_id": 7})
+        await deliver(loyalty, event_type, {"order_id": order_id, "user_id": 7})
     assert await loyalty.balances.get(7) == -10
     await deliver(loyalty, "order.confirmed", ORDER)  # a late transfer
     assert await loyalty.balances.get(7) == 15
@@ -79,7 +79,7 @@ async def test_guests_other_currencies_and_old_events_earn_nothing(loyalty: Loya
     assert await loyalty.balances.get(7) is None
 
 
-async def test_a_late_order_does_not_recreate_an_erased_balance(loyalty: Loyalty) -> None:
+async def test_late_order_does_not_recreate_erased_balance(loyalty: Loyalty) -> None:
     await deliver(loyalty, "order.confirmed", ORDER)
     await deliver(loyalty, "account.erased", {"user_id": 7})
     await deliver(loyalty, "order.confirmed", ORDER | {"order_id": 2})
@@ -121,7 +121,7 @@ async def test_tokens_are_accepted_only_while_revocations_are_current(loyalty: L
     assert await redeem(http, "a", 1) == 503
 
 
-async def test_a_replaced_signing_key_is_fetched_after_a_second(loyalty: Loyalty) -> None:
+async def test_replaced_signing_key_is_fetched_after_a_second(loyalty: Loyalty) -> None:
     key_ids = ["new", "old"]
 
     async def serve_keys(request: web.BaseRequest) -> web.Response:
@@ -161,9 +161,9 @@ async def test_outages_return_503(loyalty: Loyalty, http: Http) -> None:
         assert (await http.get("/points")).status == 503
 
 
-async def test_racing_followers_apply_events_once_and_stop_at_an_expired_cursor(loyalty: Loyalty) -> None:
+async def test_racing_followers_apply_events_once_and_stop_at_expired_cursor(loyalty: Loyalty) -> None:
     events = [{"id": name, "type": "order.confirmed"} for name in "abc"]
-    outages, both_asked = [503, 429], asyncio.Barrier(2)
+    outages, both_polling = [503, 429], asyncio.Barrier(2)
     handled = loyalty.kv.collection("handled", str)
 
     async def serve_events(request: web.BaseRequest) -> web.Response:
@@ -171,7 +171,7 @@ async def test_racing_followers_apply_events_once_and_stop_at_an_expired_cursor(
             return web.Response(status=outages.pop())
         if "starting_after" in request.query:
             return web.Response(status=410)
-        await both_asked.wait()
+        await both_polling.wait()
         return web.json_response({"data": events, "next_cursor": "d", "has_more": True})
 
     async def handle(txn: kvstore.Transaction, event: Event) -> None:

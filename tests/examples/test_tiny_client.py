@@ -23,21 +23,21 @@ PATH = Path(tiny_client.__file__)
 CLOSE_SESSION = [17]
 
 
-class Unlucky(Client):
+class LossyClient(Client):
     """A client that, if `on_loss` is set, calls it and drops the next transaction result."""
 
-    meanwhile: Any = None
+    on_loss: Any = None
 
     def exchange(self, frame: list[Any]) -> Any:
         response = super().exchange(frame)
-        if self.meanwhile and response[0] == ANSWER and response[2][0] == TXN:  # a result has the tag of its request
-            meanwhile, self.meanwhile = self.meanwhile, None
-            meanwhile()
+        if self.on_loss and response[0] == ANSWER and response[2][0] == TXN:  # a result has the tag of its request
+            on_loss, self.on_loss = self.on_loss, None
+            on_loss()
             raise TimeoutError("the response was lost")
         return response
 
 
-def test_after_an_interrupt_no_request_takes_the_response_to_an_earlier_one() -> None:
+def test_interrupt_closes_connection_to_discard_pending_response() -> None:
     with closing(Client("127.0.0.1:1")) as kv:
         kv.socket = connection = Mock(**{"makefile.side_effect": KeyboardInterrupt})
         with pytest.raises(KeyboardInterrupt):
@@ -46,19 +46,19 @@ def test_after_an_interrupt_no_request_takes_the_response_to_an_earlier_one() ->
         assert kv.socket is None
 
 
-def test_it_is_short_and_stands_alone() -> None:
+def test_client_is_short_and_self_contained() -> None:
     assert len(PATH.read_text().splitlines()) <= 100
     assert {name.partition(".")[0] for name in imports(PATH)} == {"msgpack", "socket", "sys", "time", "typing"}
     assert tiny_client.TRY_AGAIN | tiny_client.NOT_FINAL <= CODES
 
 
-async def test_a_write_counts_once_although_its_response_is_lost_and_the_leader_dies(tmp_path: Path) -> None:
-    def use(cluster: Cluster, follower: str) -> None:
-        with closing(Unlucky(follower)) as kv:
+async def test_write_applies_once_despite_lost_response_and_leader_failure(tmp_path: Path) -> None:
+    def run_client(cluster: Cluster, follower: str) -> None:
+        with closing(LossyClient(follower)) as kv:
             kv.timeout_s = PATIENCE_S
             assert kv.put(b"cups", b"3") == 1  # the follower redirects to the leader
             (leader,) = (node.name for node in cluster.nodes.values() if node.client_address == kv.addresses[0])
-            kv.meanwhile = lambda: cluster.kill(leader)
+            kv.on_loss = lambda: cluster.kill(leader)
             assert kv.txn([], [[ADD, b"cups", -1, 0]])
             assert not cluster.nodes[leader].running
             assert (kv.get(b"cups"), kv.get(b"plates")) == (b"2", None)
@@ -66,21 +66,21 @@ async def test_a_write_counts_once_although_its_response_is_lost_and_the_leader_
     async with Cluster(tmp_path) as cluster:
         leader = await cluster.leader()
         follower = next(node.client_address for node in cluster.nodes.values() if node.name != leader)
-        await asyncio.to_thread(use, cluster, follower)
+        await asyncio.to_thread(run_client, cluster, follower)
 
 
-async def test_refusals_access_keys_and_the_end_of_a_session(tmp_path: Path) -> None:
-    def use(address: str) -> None:
-        with closing(Client(address, "ops", "x" * 32)) as stranger, pytest.raises(Error, match="unauthenticated"):
-            stranger.get(b"my/cups")
-        with closing(Unlucky(address, "ops", SECRET)) as kv:
+async def test_client_handles_rejections_access_keys_and_session_expiry(tmp_path: Path) -> None:
+    def run_client(address: str) -> None:
+        with closing(Client(address, "ops", "x" * 32)) as impostor, pytest.raises(Error, match="unauthenticated"):
+            impostor.get(b"my/cups")
+        with closing(LossyClient(address, "ops", SECRET)) as kv:
             kv.timeout_s = PATIENCE_S
             with pytest.raises(Error, match="out_of_range"):
                 kv.txn([], [[PUT, b"order", b""], [ADD, b"my/cups", -3, 0]])
             assert not kv.txn([[b"my/cups", 2, 0, 0]], [[PUT, b"order", b""]])
             assert kv.get(b"order") is None
             kv.write(CLOSE_SESSION)
-            kv.meanwhile = lambda: kv.write(CLOSE_SESSION)
+            kv.on_loss = lambda: kv.write(CLOSE_SESSION)
             with pytest.raises(Error, match="outcome_unknown"):  # retrying in a new session could apply the write twice
                 kv.txn([], [[ADD, b"my/cups", 10]])
             assert kv.get(b"my/cups") == b"12"
@@ -89,4 +89,4 @@ async def test_refusals_access_keys_and_the_end_of_a_session(tmp_path: Path) -> 
         arguments = (sys.executable, PATH, cluster.address, "ops", SECRET)
         process = await asyncio.create_subprocess_exec(*arguments, stdout=asyncio.subprocess.PIPE)
         assert (await process.communicate())[0] == b"b'2'\n"
-        await asyncio.to_thread(use, cluster.address)
+        await asyncio.to_thread(run_client, cluster.address)

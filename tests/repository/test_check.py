@@ -15,7 +15,7 @@ from tests.repository.test_verify import commit
 from tests.support.imports import ROOT
 
 # `tests/conftest.py` lists this file name as slow.
-NEAR = "tests/test_demo.py"
+AFFECTED = "tests/test_demo.py"
 # Tests in this directory are selected only if they were edited.
 EDITED = "tests/cluster/test_edited.py"
 SLOW = "import pytest\n@pytest.mark.slow\n"
@@ -25,13 +25,13 @@ SLOW = "import pytest\n@pytest.mark.slow\n"
 @pytest.mark.parametrize(
     ("options", "is_committed", "expected"),
     [
-        ([], False, [f"FAILED {EDITED}::test_broken", f"PASSED {EDITED}::test_good", f"PASSED {NEAR}::test_near"]),
+        ([], False, [f"FAILED {EDITED}::test_broken", f"PASSED {EDITED}::test_good", f"PASSED {AFFECTED}::test_near"]),
         (["--seconds", "0"], False, [f"FAILED {EDITED}::test_broken", f"PASSED {EDITED}::test_good"]),
         (["--modules", "0"], True, [f"FAILED {EDITED}::test_broken", f"PASSED {EDITED}::test_good"]),
     ],
     ids=["default", "no time", "no modules, and committed"],
 )
-def test_a_broken_test_file_fails_the_check(
+def test_broken_test_file_fails_the_check(
     tmp_path: Path, options: list[str], is_committed: bool, expected: list[str]
 ) -> None:
     shutil.copytree(ROOT / "tests/support", tmp_path / "tests/support")
@@ -41,7 +41,7 @@ def test_a_broken_test_file_fails_the_check(
         (tmp_path / name).parent.mkdir()
         (tmp_path / name).touch()
     (tmp_path / EDITED).write_text("def test_good(): pass\n")
-    (tmp_path / NEAR).write_text(f"import tests.helper\ndef test_near(): pass\n{SLOW}def test_slow(): pass\n")
+    (tmp_path / AFFECTED).write_text(f"import tests.helper\ndef test_near(): pass\n{SLOW}def test_slow(): pass\n")
     git(tmp_path, "init", "-q")
     commit(tmp_path)
 
@@ -51,8 +51,8 @@ def test_a_broken_test_file_fails_the_check(
         commit(tmp_path)
         (tmp_path / "notes.txt").touch()
     command = ["env", "PYTEST_ADDOPTS=-vv", sys.executable, "-m", "tests.affected", *options]
-    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
 
-    ran = re.findall(r"^(\S+::\w+)\S* (PASSED|FAILED)", ended.stdout, re.MULTILINE)
-    assert [f"{outcome} {test}" for test, outcome in ran] == expected, ended.stdout + ended.stderr
-    assert ended.returncode == 1
+    outcomes = re.findall(r"^(\S+::\w+)\S* (PASSED|FAILED)", result.stdout, re.MULTILINE)
+    assert [f"{outcome} {test}" for test, outcome in outcomes] == expected, result.stdout + result.stderr
+    assert result.returncode == 1

@@ -56,39 +56,39 @@ SECRETS = {
 }
 
 
-def tool(name: str, package: str) -> str:
+def require_program(name: str, package: str) -> str:
     """Return the path of a program, or skip the test if it is not installed."""
-    found = shutil.which(name)
-    if found is None:
+    path = shutil.which(name)
+    if path is None:
         pytest.skip(f"{name} is not installed: apt install {package}")
-    return found
+    return path
 
 
 def run(*command: str | Path, cwd: Path) -> str:
     """Run a command, assert that it succeeds, and return its stderr."""
-    ran = subprocess.run(command, cwd=cwd, capture_output=True, text=True)
-    assert ran.returncode == 0, ran.stdout + ran.stderr
-    return ran.stderr
+    result = subprocess.run(command, cwd=cwd, capture_output=True, text=True)
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stderr
 
 
-def specs(*kinds: str) -> dict[str, Any]:
+def kubernetes_specs(*kinds: str) -> dict[str, Any]:
     """Return the specifications of the Kubernetes objects of these kinds, by name."""
-    documents = [one for path in MANIFESTS for one in yaml.safe_load_all(path.read_text()) if isinstance(one, dict)]
-    return {one["metadata"]["name"]: one["spec"] for one in documents if one["kind"] in kinds}
+    documents = [doc for path in MANIFESTS for doc in yaml.safe_load_all(path.read_text()) if isinstance(doc, dict)]
+    return {doc["metadata"]["name"]: doc["spec"] for doc in documents if doc["kind"] in kinds}
 
 
-def rules() -> list[dict[str, Any]]:
+def alert_rules() -> list[dict[str, Any]]:
     return [rule for group in yaml.safe_load(ALERTS.read_text())["groups"] for rule in group["rules"]]
 
 
 # --- options and exit codes ------------------------------------------------------------------------------------------
 
 
-def calls(text: str) -> Iterator[tuple[list[str], set[str]]]:
+def find_invocations(text: str) -> Iterator[tuple[list[str], set[str]]]:
     """Yield the command words and the options of each `kvstore` or `services` invocation in `text`."""
     text = re.sub(r"^\s*#.*|^Description=.*", "", text, flags=re.M)
     text = re.sub(r"\\\n\s*", " ", text)  # line continuations
-    text = re.sub(r"\[([^][]*)\]", lambda found: re.sub(r",\s*", " ", found[1]), text)  # YAML lists
+    text = re.sub(r"\[([^][]*)\]", lambda match: re.sub(r",\s*", " ", match[1]), text)  # YAML lists
     text = (
         re.sub(r"\n +--", " --", text)
         .replace("-m services.admin", "-m services")
@@ -101,26 +101,26 @@ def calls(text: str) -> Iterator[tuple[list[str], set[str]]]:
         yield [program.removeprefix("-m "), *names], options
 
 
-def commands(words: list[str]) -> list[click.Command]:
+def resolve_commands(words: list[str]) -> list[click.Command]:
     """Return the commands that `words` may invoke. A shell variable can stand for several."""
     group: click.Group = exit_codes.cli if words[0] == "kvstore" else services
     names = {"$START": ["serve", "join"], "$start": ["serve", "join"]}
-    found = []
+    commands = []
     for name in names.get(words[1], [words[1]]):
         command = group.get_command(click.Context(group), name)
         assert command is not None, f"unknown command: {' '.join(words)}"
         if isinstance(command, click.Group) and (words[2:] == ["worker"] or not command.invoke_without_command):
             command = command.get_command(click.Context(command), words[2])
             assert command is not None, f"unknown command: {' '.join(words)}"
-        found.append(command)
-    return found
+        commands.append(command)
+    return commands
 
 
-def options_of(command: click.Command) -> set[str]:
-    return {"--help", *(option for each in command.params for option in (*each.opts, *each.secondary_opts))}
+def option_names(command: click.Command) -> set[str]:
+    return {"--help", *(option for param in command.params for option in (*param.opts, *param.secondary_opts))}
 
 
-def texts() -> Iterator[tuple[str, str]]:
+def command_sources() -> Iterator[tuple[str, str]]:
     """Yield the name and text of each file that contains commands, rewriting options in .env files as commands."""
     for path in (*UNITS.glob("*.service"), *DEPLOY.glob("container/*"), *MANIFESTS, PAGE):
         yield path.name, path.read_text()
@@ -138,47 +138,49 @@ def texts() -> Iterator[tuple[str, str]]:
 
 
 def test_every_command_and_option_exists() -> None:
-    found = [(name, words, options) for name, text in texts() for words, options in calls(text)]
-    assert len(found) > 30
-    for name, words, options in found:
-        for command in commands(words):
-            assert options <= options_of(command), f"{name}: {' '.join(words)}"
-
-
-def test_each_service_knows_the_other_and_demands_the_second_factor() -> None:
-    needed = {"users": {"--orders-url"}, "orders": {"--users-url"}, "pages": {"--users-url", "--orders-url"}}
-    found = [
-        (words[1], options)
-        for name, text in texts()
-        for words, options in calls(text)
-        if len(words) == 2 and words[1] in needed and name.endswith((".service", ".yaml"))
+    invocations = [
+        (name, words, options) for name, text in command_sources() for words, options in find_invocations(text)
     ]
-    assert len(found) == 3 * len(needed)  # systemd, containers, Kubernetes
-    assert all(needed[service] <= options for service, options in found)
+    assert len(invocations) > 30
+    for name, words, options in invocations:
+        for command in resolve_commands(words):
+            assert options <= option_names(command), f"{name}: {' '.join(words)}"
+
+
+def test_services_have_peer_urls_and_require_second_factor() -> None:
+    required = {"users": {"--orders-url"}, "orders": {"--users-url"}, "pages": {"--users-url", "--orders-url"}}
+    invocations = [
+        (words[1], options)
+        for name, text in command_sources()
+        for words, options in find_invocations(text)
+        if len(words) == 2 and words[1] in required and name.endswith((".service", ".yaml"))
+    ]
+    assert len(invocations) == 3 * len(required)  # systemd, containers, Kubernetes
+    assert all(required[service] <= options for service, options in invocations)
     assert not [path for path in DEPLOY.rglob("*.*") if path.is_file() and "no-second-factor" in path.read_text()]
 
 
-def test_a_node_that_refused_to_start_is_not_started_again() -> None:
+def test_node_that_refused_to_start_is_not_restarted() -> None:
     unit = (UNITS / "kvstore-node.service").read_text()
     usage = click.UsageError.exit_code
     assert f"RestartPreventExitStatus={exit_codes.REFUSED} {usage} {exit_codes.STARTUP}\n" in unit
 
 
-def test_everything_has_time_to_stop() -> None:
+def test_stop_timeouts_allow_graceful_shutdown() -> None:
     texts = [path.read_text() for path in (*UNITS.glob("*.service"), *UNITS.glob("*/*.conf"), COMPOSE, *MANIFESTS)]
-    times = re.findall(
+    timeouts = re.findall(
         r"(?:TimeoutStopSec=|stop_grace_period: |terminationGracePeriodSeconds: ?\D*)(\d+)", "\n".join(texts)
     )
-    assert len(times) >= 4
+    assert len(timeouts) >= 4
     # Requests get GRACE_S to finish, and a multi-process service needs another 5 s.
-    assert min(map(int, times)) >= GRACE_S + 10
+    assert min(map(int, timeouts)) >= GRACE_S + 10
 
 
 # --- units, containers, manifests ------------------------------------------------------------------------------------
 
 
 def test_systemd_accepts_the_units(tmp_path: Path) -> None:
-    analyze = tool("systemd-analyze", "systemd")
+    analyze = require_program("systemd-analyze", "systemd")
     shutil.copytree(UNITS, tmp_path / "etc/systemd/system")
     units = {path.name: path.read_text() for path in UNITS.iterdir() if path.suffix in (".service", ".timer")}
     # systemd-analyze requires sysinit.target and the units' executables to exist.
@@ -199,16 +201,16 @@ def test_each_program_has_its_own_user_ports_and_secrets(name: str) -> None:
     assert f"User=shop-{name}\nEnvironmentFile=/etc/kvstore/{name}.env\n" in unit
     assert f"u shop-{name} " in (UNITS / "sysusers.conf").read_text()
     assert re.findall(r"SocketBindAllow=(\d+)", unit) == re.findall(r"-port (\d+)", unit)
-    plain = {"KVSTORE_URL", "OPTIONS", *(["SHOP_URL"] if name == "orders" else [])}
-    assert set(re.findall(r"^(\w+)=", settings, re.M)) == plain | SECRETS[name]
+    non_secrets = {"KVSTORE_URL", "OPTIONS", *(["SHOP_URL"] if name == "orders" else [])}
+    assert set(re.findall(r"^(\w+)=", settings, re.M)) == non_secrets | SECRETS[name]
     assert re.findall(r"certificate=\S+/(\w+).pem", settings) == [name]
 
     compose = COMPOSE.read_text()
-    given = {secret for secret, names in re.findall(r"^ +secret ([A-Z_]+) (.*)", compose, re.M) if name in names}
-    assert given == SECRETS[name]
+    granted = {secret for secret, names in re.findall(r"^ +secret ([A-Z_]+) (.*)", compose, re.M) if name in names}
+    assert granted == SECRETS[name]
     volumes = yaml.safe_load(compose)["services"][name]["volumes"]
-    seen = {volume if isinstance(volume, str) else volume["volume"]["subpath"] for volume in volumes}
-    assert seen == {f"for/{name}", f"secrets/{name}", f"{name}:/data"}
+    mounts = {volume if isinstance(volume, str) else volume["volume"]["subpath"] for volume in volumes}
+    assert mounts == {f"for/{name}", f"secrets/{name}", f"{name}:/data"}
 
 
 def test_network_policies_admit_only_the_pods_that_need_access() -> None:
@@ -227,7 +229,7 @@ def test_network_policies_admit_only_the_pods_that_need_access() -> None:
             if "podSelector" in source
             for name in names(source["podSelector"])
         }
-        for policy in specs("NetworkPolicy").values()
+        for policy in kubernetes_specs("NetworkPolicy").values()
     }
     assert callers == {
         "kvstore": {*callers, "kvstore-client"},
@@ -236,18 +238,18 @@ def test_network_policies_admit_only_the_pods_that_need_access() -> None:
         "redis": {"redis-client"},
         **{name: set() for name in ("worker", "pages", "backup", "console")},
     }
-    assert set(callers) == set(specs("Deployment", "StatefulSet"))
+    assert set(callers) == set(kubernetes_specs("Deployment", "StatefulSet"))
 
 
 def test_pods_share_no_secret() -> None:
-    for name, spec in specs("Deployment", "StatefulSet").items():
+    for name, spec in kubernetes_specs("Deployment", "StatefulSet").items():
         secrets = re.findall(r'"(?:secretName|secret(?:Key)?Ref": \{[^}]*"name)": "([\w-]+)', json.dumps(spec))
         assert len(secrets) >= 2
-        own = ("worker", "orders") if name == "worker" else name  # the worker belongs to the order service
-        assert all(secret.startswith(own) for secret in secrets), secrets
+        prefixes = ("worker", "orders") if name == "worker" else name  # the worker belongs to the order service
+        assert all(secret.startswith(prefixes) for secret in secrets), secrets
 
 
-def test_pages_that_share_one_order_service_stay_available_without_it() -> None:
+def test_storefront_stays_ready_without_order_service() -> None:
     deployment = next(yaml.safe_load_all((DEPLOY / "kubernetes/pages/pages.yaml").read_text()))
     (pages,) = deployment["spec"]["template"]["spec"]["containers"]
     assert pages["livenessProbe"]["httpGet"]["path"] == "/livez"
@@ -257,9 +259,9 @@ def test_pages_that_share_one_order_service_stay_available_without_it() -> None:
     )
 
 
-async def test_nginx_leads_each_name_to_its_service_and_hides_the_inbox(tmp_path: Path) -> None:
+async def test_nginx_routes_by_host_name_and_hides_internal_paths(tmp_path: Path) -> None:
     """nginx also stands in for the services, each of which responds with its name."""
-    nginx = tool("nginx", "nginx")
+    nginx = require_program("nginx", "nginx")
     for words in (["init"], ["server", "proxy"], ["server", "metrics"]):
         code, _, error = await run_command("certs", *words, "--certs", str(tmp_path))
         assert code == 0, error
@@ -269,10 +271,10 @@ async def test_nginx_leads_each_name_to_its_service_and_hides_the_inbox(tmp_path
         port = re.findall(r"--port (\d+)", (UNITS / f"kvstore-shop-{name}.service").read_text())[0]
         text += f"server {{ listen 127.0.0.1:{port}; return 200 {name}; }}\n"
     text = re.sub(r"listen \[::\].*", "", text).replace("listen 127.0.0.1:", "listen ")
-    used = re.findall(r"listen (\d+)", text)
-    ports = dict(zip(used, free_ports(len(used)), strict=True))
+    shipped_ports = re.findall(r"listen (\d+)", text)
+    ports = dict(zip(shipped_ports, free_ports(len(shipped_ports)), strict=True))
     text = re.sub(
-        r"(listen |server 127.0.0.1:)(\d+)", lambda found: f"{found[1].split()[0]} 127.0.0.1:{ports[found[2]]}", text
+        r"(listen |server 127.0.0.1:)(\d+)", lambda match: f"{match[1].split()[0]} 127.0.0.1:{ports[match[2]]}", text
     )
     text += "".join(f"{kind}_temp_path {tmp_path};" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
     settings = tmp_path / "nginx.conf"
@@ -281,27 +283,27 @@ async def test_nginx_leads_each_name_to_its_service_and_hides_the_inbox(tmp_path
     )
     process = await asyncio.create_subprocess_exec(nginx, "-c", settings, "-e", "stderr")
 
-    async def listens() -> bool:
+    async def is_listening() -> bool:
         assert process.returncode is None, "nginx rejected the configuration"
         return (tmp_path / "pid").exists()
 
-    async def answer(host: str, path: str) -> str | int:
+    async def post(host: str, path: str) -> str | int:
         url = yarl.URL(f"https://127.0.0.1:{ports['443']}{path}", encoded=True)
-        async with aiohttp.ClientSession() as session, session.post(url, headers={"Host": host}, ssl=False) as got:
-            return await got.text() if got.ok else got.status
+        async with aiohttp.ClientSession() as session, session.post(url, headers={"Host": host}, ssl=False) as reply:
+            return await reply.text() if reply.ok else reply.status
 
     try:
-        await until(listens, PATIENCE_S, "nginx listens")
+        await until(is_listening, PATIENCE_S, "nginx listens")
         for host, name in (
             ("users.shop.example", "users"),
             ("orders.shop.example", "orders"),
             ("shop.example", "pages"),
         ):
-            assert await answer(host, "/v1/events") == name
+            assert await post(host, "/v1/events") == name
         for path in (INBOX_PATH, f"/{INBOX_PATH}?x", INBOX_PATH.replace("-", "%2d"), f"/v1/..{INBOX_PATH}"):
-            assert await answer("orders.shop.example", path) == 404
-        assert await answer("users.shop.example", REQUESTS_PATH) == 404
-        assert await answer("users.shop.example", ERASED_CONTACTS_PATH) == 404
+            assert await post("orders.shop.example", path) == 404
+        assert await post("users.shop.example", REQUESTS_PATH) == 404
+        assert await post("users.shop.example", ERASED_CONTACTS_PATH) == 404
     finally:
         if process.returncode is None:
             process.kill()
@@ -311,7 +313,7 @@ async def test_nginx_leads_each_name_to_its_service_and_hides_the_inbox(tmp_path
 # --- metrics ---------------------------------------------------------------------------------------------------------
 
 
-class Node:
+class FakeNode:
     """A node that reports a value for every metric."""
 
     leader_changes = 1
@@ -359,16 +361,16 @@ def known_metrics() -> dict[str, set[str]]:
     web.record_end("GET", "/", 200, 0.0)
     web.publish()
     WorkMetrics(shop, ["pay"], ["code"])
-    sent, lag = delivery_metrics(shop)
-    sent.labels("orders", "delivered")
+    deliveries, lag = delivery_metrics(shop)
+    deliveries.labels("orders", "delivered")
     lag.labels("orders")
     shop.register(stopped_metric())
-    found: dict[str, set[str]] = {"up": set()}
-    for registry in (create_registry(cast(Any, Node()), LoopPauses(VirtualTime(), VirtualTime())), shop):
+    metrics: dict[str, set[str]] = {"up": set()}
+    for registry in (create_registry(cast(Any, FakeNode()), LoopPauses(VirtualTime(), VirtualTime())), shop):
         for family in registry.collect():
             for sample in family.samples:
-                found.setdefault(sample.name, set()).update(sample.labels)
-    return {name: {*labels, "job", "instance", "service", "cluster"} for name, labels in found.items()}
+                metrics.setdefault(sample.name, set()).update(sample.labels)
+    return {name: {*labels, "job", "instance", "service", "cluster"} for name, labels in metrics.items()}
 
 
 def check_query(query: str, known: dict[str, set[str]]) -> set[str]:
@@ -385,54 +387,52 @@ def check_query(query: str, known: dict[str, set[str]]) -> set[str]:
     return names
 
 
-def queries(panels: Iterable[dict[str, Any]]) -> list[str]:
+def panel_queries(panels: Iterable[dict[str, Any]]) -> list[str]:
     return [target["expr"] for panel in panels for target in panel.get("targets", ())]
 
 
 async def test_alerts_and_dashboard_use_metrics_that_exist() -> None:
     known = known_metrics()
     (dashboard,) = (json.loads(path.read_text()) for path in DEPLOY.glob("grafana/*.json"))
-    shown = queries(dashboard["panels"])
-    assert len(shown) >= 20
-    for query in (*shown, *(rule["expr"] for rule in rules())):
+    queries = panel_queries(dashboard["panels"])
+    assert len(queries) >= 20
+    for query in (*queries, *(rule["expr"] for rule in alert_rules())):
         check_query(query, known)
 
 
-def test_the_panels_of_the_dashboard_have_a_place_each() -> None:
+def test_dashboard_panels_fit_the_grid_without_overlap() -> None:
     (dashboard,) = (json.loads(path.read_text()) for path in DEPLOY.glob("grafana/*.json"))
-    taken: set[tuple[int, int]] = set()
+    occupied: set[tuple[int, int]] = set()
     for panel in dashboard["panels"]:
-        place = panel["gridPos"]
-        cells = {(place["x"] + x, place["y"] + y) for x in range(place["w"]) for y in range(place["h"])}
-        assert not cells & taken
+        box = panel["gridPos"]
+        cells = {(box["x"] + x, box["y"] + y) for x in range(box["w"]) for y in range(box["h"])}
+        assert not cells & occupied
         assert max(x for x, _ in cells) < 24
-        taken |= cells
+        occupied |= cells
 
 
-async def test_each_alarm_of_the_operations_page_has_an_alert() -> None:
+async def test_each_documented_alarm_has_an_alert() -> None:
     page = (ROOT / "docs/operate/operations.md").read_text()
     table = page.partition("| alarm | what it means, and what to do |")[2].partition("\n\n")[0]
-    alarms = {found[1] for line in table.splitlines() if (found := re.match(r"\| `(kvstore_\w+)", line))}
+    alarms = {match[1] for line in table.splitlines() if (match := re.match(r"\| `(kvstore_\w+)", line))}
     assert len(alarms) >= 8
     known = known_metrics()
-    assert alarms <= set().union(*(check_query(rule["expr"], known) for rule in rules()))
+    assert alarms <= set().union(*(check_query(rule["expr"], known) for rule in alert_rules()))
 
 
-def test_each_alert_has_a_story_that_ends_with_it() -> None:
-    stories = yaml.safe_load((DEPLOY / "prometheus/alerts_test.yaml").read_text())["tests"]
-    shown = {check["alertname"] for story in stories for check in story["alert_rule_test"] if check.get("exp_alerts")}
-    silent = {
-        check["alertname"] for story in stories for check in story["alert_rule_test"] if not check.get("exp_alerts")
-    }
-    assert shown == silent == {rule["alert"] for rule in rules()}
+def test_each_alert_is_tested_both_silent_and_firing() -> None:
+    cases = yaml.safe_load((DEPLOY / "prometheus/alerts_test.yaml").read_text())["tests"]
+    firing = {check["alertname"] for case in cases for check in case["alert_rule_test"] if check.get("exp_alerts")}
+    silent = {check["alertname"] for case in cases for check in case["alert_rule_test"] if not check.get("exp_alerts")}
+    assert firing == silent == {rule["alert"] for rule in alert_rules()}
 
 
-def test_the_stories_of_the_alerts_come_true() -> None:
-    run(tool("promtool", "prometheus"), "test", "rules", "alerts_test.yaml", cwd=ALERTS.parent)
+def test_alert_rule_tests_pass() -> None:
+    run(require_program("promtool", "prometheus"), "test", "rules", "alerts_test.yaml", cwd=ALERTS.parent)
 
 
 @pytest.mark.parametrize("name", ["backup", "redis"])
-def test_programs_beside_the_shop_remember_their_cluster(name: str) -> None:
+def test_backup_and_gateway_pin_their_cluster_id(name: str) -> None:
     """Otherwise backups of a new, empty cluster would displace the last good ones."""
     assert f"cluster_file=/var/lib/kvstore-{name}/" in (UNITS / f"{name}.env").read_text()
     assert f"StateDirectory=kvstore-{name}\n" in (UNITS / f"kvstore-{name}.service").read_text()

@@ -21,12 +21,12 @@ TRANSLATION = (ROOT / "docs/design.zh.md").read_text(encoding="utf-8")
 
 def examples(page: str) -> list[tuple[str, str]]:
     """Return each block of commands with its expected output."""
-    found = re.findall(r"^```sh\n(.*?)^```\n(?:\n```text\n(.*?)^```\n)?", page, re.MULTILINE | re.DOTALL)
-    assert len(found) == page.count("```sh") > 0
-    return found
+    blocks = re.findall(r"^```sh\n(.*?)^```\n(?:\n```text\n(.*?)^```\n)?", page, re.MULTILINE | re.DOTALL)
+    assert len(blocks) == page.count("```sh") > 0
+    return blocks
 
 
-def test_the_translation_has_the_same_commands_and_names_the_same_code() -> None:
+def test_translation_has_same_commands_and_code_spans() -> None:
     def code_spans(page: str) -> list[str]:
         return sorted(re.findall(r"`([^`\n]+)`", page))
 
@@ -35,15 +35,15 @@ def test_the_translation_has_the_same_commands_and_names_the_same_code() -> None
 
 
 @pytest.mark.slow
-def test_the_commands_print_the_shown_output(tmp_path: Path) -> None:
+def test_commands_print_documented_output(tmp_path: Path) -> None:
     output = tmp_path / "output.txt"
     with isolated_shell(tmp_path, "curl", "jq") as shell:
         run(shell, "python -m demo run >&2 &", output)  # the recipe of `make run`
         wait_until("the demo", lambda: shell.has_logged("Open the shop"), [shell], within_s=5 * PATIENCE_S)
-        for commands, shown in examples(PAGE):
-            pattern = re.escape(shown.strip()).replace("…", ".+")
+        for commands, expected in examples(PAGE):
+            pattern = re.escape(expected.strip()).replace("…", ".+")
             if "--level local" in commands:  # a replica may lag
                 wait_until(commands, lambda: re.fullmatch(pattern, run(shell, commands, output).strip()))  # noqa: B023
             else:
-                printed = run(shell, commands, output).strip()
-                assert re.fullmatch(pattern, printed), f"{commands}printed\n{printed}\ninstead of\n{shown}"
+                actual = run(shell, commands, output).strip()
+                assert re.fullmatch(pattern, actual), f"{commands}printed\n{actual}\ninstead of\n{expected}"

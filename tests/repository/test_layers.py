@@ -17,8 +17,8 @@ from tests.support.imports import ROOT, imported_modules, imports, modules, rela
 # The packages that each package may import, besides itself. A file directly in kvstore/ or services/ counts as one.
 # A single module of a package can be listed as "package.module".
 LOWEST = {"protocol", "shares", "work"}
-OUTSIDE = {f"system.{name}" for name in ("env", "rate_limited_log", "shortage", "tls.transport")}
-OUTSIDE |= {f"system.timing.{name}" for name in ("backoff", "countdown", "meters", "throttle")}
+SYSTEM_INTERFACES = {f"system.{name}" for name in ("env", "rate_limited_log", "shortage", "tls.transport")}
+SYSTEM_INTERFACES |= {f"system.timing.{name}" for name in ("backoff", "countdown", "meters", "throttle")}
 CERTIFICATES = {f"system.tls.{name}" for name in ("certificates", "trust", "x509")}
 KVSTORE = {
     "protocol": set(),
@@ -27,12 +27,15 @@ KVSTORE = {
     "system": {"protocol"},
     "state": LOWEST
     | {f"system.{name}" for name in ("checkpoint", "compactor", "damage_note", "files.disk", "manifest", "shortage")},
-    "raft": LOWEST | OUTSIDE,
+    "raft": LOWEST | SYSTEM_INTERFACES,
     "backup": {"protocol", "system", "state"},
     "client": {"protocol", "system", "backup"},
     "redis": LOWEST | {"system", "state", "raft.clocks", "client"},
     "console": {"protocol", "system", "client"},
-    "server": LOWEST | OUTSIDE | CERTIFICATES | {"system.pauses", "state", "raft", "backup", "redis.node.extension"},
+    "server": LOWEST
+    | SYSTEM_INTERFACES
+    | CERTIFICATES
+    | {"system.pauses", "state", "raft", "backup", "redis.node.extension"},
     "embedded": {"protocol", "system", "raft", "server", "client"},
     "cli": {"protocol", "system", "state", "raft", "backup", "server", "client", "console", "redis", ""},
     "unstable": {"protocol", "client", "system.tls.certificates", "system.tls.https"},
@@ -49,11 +52,11 @@ SERVICES = {
     "__main__": BASE | {"users", "orders", "pages", "admin"},
 }
 # The layers of services/orders/. Anything not listed is in the feature layer.
-FEATURES = 3
+FEATURE_LAYER = 3
 ORDERS = {"records": 1, "providers.provider": 1, "rules": 2, "api": 4}
 ORDERS |= dict.fromkeys(("app", "worker", "jobs", "user_events", "command", "__main__"), 5)
 
-OUTSIDE_WORLD = {
+NONDETERMINISTIC_MODULES = {
     "_thread",
     "concurrent",
     "datetime",
@@ -77,11 +80,11 @@ OUTSIDE_WORLD = {
     "time",
     "uuid",
 }
-PICKLES = {"pickle", "_pickle", "cPickle", "cloudpickle", "dill", "marshal", "shelve"}
+PICKLE_MODULES = {"pickle", "_pickle", "cPickle", "cloudpickle", "dill", "marshal", "shelve"}
 
 
 @pytest.mark.parametrize(("root", "layers"), [("kvstore", KVSTORE), ("services", SERVICES)])
-def test_a_package_imports_only_from_lower_layers(root: str, layers: dict[str, set[str]]) -> None:
+def test_package_imports_only_from_lower_layers(root: str, layers: dict[str, set[str]]) -> None:
     known = modules(root)
     packages = {name.split(".")[1] if "." in name else "" for name in known}
     assert packages - {""} <= set(layers), f"these packages have no layer yet: {sorted(packages - set(layers))}"
@@ -94,7 +97,7 @@ def test_a_package_imports_only_from_lower_layers(root: str, layers: dict[str, s
 
 
 @pytest.mark.parametrize(("root", "packages"), [("kvstore", KVSTORE), ("services", SERVICES)])
-def test_the_page_shows_the_layers(root: str, packages: dict[str, set[str]]) -> None:
+def test_architecture_page_matches_layers(root: str, packages: dict[str, set[str]]) -> None:
     """docs/architecture.md must list each package in a higher layer than everything it may import."""
     page = (ROOT / "docs" / "architecture.md").read_text(encoding="utf-8")
     table = page.partition(f"### {root}/")[2].partition("\n#")[0]
@@ -102,14 +105,14 @@ def test_the_page_shows_the_layers(root: str, packages: dict[str, set[str]]) -> 
         name.removesuffix(".py"): int(layer) for layer, name in re.findall(r"^\| (\d+) \| `(\S+)` \|", table, re.M)
     }
     assert set(layers) == {package or "__init__" for package in packages}
-    for package, below in packages.items():
+    for package, dependencies in packages.items():
         layer = layers.get(package or "__init__", 1)
-        for name in below:
+        for name in dependencies:
             lower = layers.get(name.partition(".")[0] or "__init__", 1)
             assert lower < layer, f"the page does not show {name} below {package}"
 
 
-def circle(root: str, *, of_folders: bool = True) -> list[str]:
+def find_import_cycle(root: str, *, by_directory: bool = True) -> list[str]:
     """Return modules or directories that form an import cycle, or an empty list.
 
     With `by_directory`, an import links the entries at which the two paths diverge: if `a/b/x.py` imports `a/c/d/y.py`,
@@ -119,9 +122,9 @@ def circle(root: str, *, of_folders: bool = True) -> list[str]:
     known, graph = modules(root), TopologicalSorter[str]()
     for name, path in known.items():
         for module in imported_modules(path, known, with_types="tests.campaigns.simulation" not in name):
-            ours, theirs = relative_path(path).split("/"), relative_path(known[module]).split("/")
-            depth = next(n for n in count(1) if ours[:n] != theirs[:n]) if of_folders else None
-            graph.add("/".join(ours[:depth]), "/".join(theirs[:depth]))
+            source, target = relative_path(path).split("/"), relative_path(known[module]).split("/")
+            depth = next(n for n in count(1) if source[:n] != target[:n]) if by_directory else None
+            graph.add("/".join(source[:depth]), "/".join(target[:depth]))
     try:
         graph.prepare()
     except CycleError as error:
@@ -130,29 +133,31 @@ def circle(root: str, *, of_folders: bool = True) -> list[str]:
 
 
 @pytest.mark.parametrize("root", ["kvstore", "services", "demo", "bench", "tests/support", "tests"])
-def test_no_files_or_folders_import_each_other_in_a_circle(root: str) -> None:
+def test_no_import_cycles(root: str) -> None:
     """Across tests/, only cycles between files count, because campaigns and tests share helpers."""
-    assert circle(root, of_folders=root != "tests") == []
+    assert find_import_cycle(root, by_directory=root != "tests") == []
 
 
-@pytest.mark.parametrize("around", ["", "if TYPE_CHECKING: ", "def late(): "])
-@pytest.mark.parametrize(("back", "found"), [("x", {"a/b/c", "a/b/d"}), ("z", {"a/b/c", "a/b/d"}), ("none", set())])
-def test_a_circle_is_found(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, around: str, back: str, found: set[str]
+@pytest.mark.parametrize("prefix", ["", "if TYPE_CHECKING: ", "def late(): "])
+@pytest.mark.parametrize(
+    ("imported", "expected"), [("x", {"a/b/c", "a/b/d"}), ("z", {"a/b/c", "a/b/d"}), ("none", set())]
+)
+def test_import_cycle_is_detected(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, prefix: str, imported: str, expected: set[str]
 ) -> None:
     monkeypatch.setattr("tests.support.imports.ROOT", tmp_path)
-    for name, text in {"c/x": "import a.b.d.y", "c/z": "", "d/y": f"{around}from a.b.c import {back}"}.items():
+    for name, text in {"c/x": "import a.b.d.y", "c/z": "", "d/y": f"{prefix}from a.b.c import {imported}"}.items():
         path = tmp_path / f"a/b/{name}.py"
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
-    assert set(circle("a")) == found
-    assert bool(circle("a", of_folders=False)) is (back == "x")
+    assert set(find_import_cycle("a")) == expected
+    assert bool(find_import_cycle("a", by_directory=False)) is (imported == "x")
 
 
 def test_no_layer_of_orders_imports_a_higher_one() -> None:
     def layer(module: str) -> int:
         name = module.removeprefix("services.orders.")
-        return ORDERS.get(name, ORDERS.get(top_package(name), FEATURES))
+        return ORDERS.get(name, ORDERS.get(top_package(name), FEATURE_LAYER))
 
     known = modules("services/orders")
     for name, path in known.items():
@@ -162,9 +167,9 @@ def test_no_layer_of_orders_imports_a_higher_one() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("service", ["users", "orders", "pages"])
-def test_a_service_loads_no_other_one(service: str) -> None:
+def test_service_loads_no_other_service(service: str) -> None:
     """Check the imports at run time, and look for module names in strings that could be imported later."""
-    own = [name for name in modules(f"services/{service}") if not name.endswith("__main__")]
+    own_modules = [name for name in modules(f"services/{service}") if not name.endswith("__main__")]
     others = tuple(f"services.{name}" for name in ("users", "orders", "pages", "admin") if name != service)
     program = f"""
 import contextlib, importlib, runpy, sys
@@ -172,18 +177,20 @@ for module, arguments in (("services.{service}", []), ("services", ["{service}"]
     sys.argv[1:] = [*arguments, "--help"]
     with contextlib.suppress(SystemExit):
         runpy.run_module(module, run_name="__main__")
-for name in {own}:
+for name in {own_modules}:
     importlib.import_module(name)
 print([name for name in sys.modules if name.startswith({others})])
 """
-    said = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=True).stdout
-    assert (said.count("Usage:"), said.splitlines()[-1]) == (2, "[]")
+    output = subprocess.run(
+        [sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=True
+    ).stdout
+    assert (output.count("Usage:"), output.splitlines()[-1]) == (2, "[]")
     for path in sources(f"services/{service}", "services/shared", "services/contracts"):
         assert "a dynamic import" not in imports(path), relative_path(path)
         assert not any(f'"{other}' in path.read_text() for other in others), relative_path(path)
 
 
-def test_examples_use_only_the_stable_api_and_services_also_kvstore_unstable() -> None:
+def test_examples_and_services_import_only_exported_api() -> None:
     for path in sources("services", "examples"):
         for module in imports(path):
             if top_package(module) != "kvstore" or module == "kvstore":
@@ -196,7 +203,7 @@ def test_examples_use_only_the_stable_api_and_services_also_kvstore_unstable() -
             assert not is_module, f"{relative_path(path)} imports {module}; it may only `import kvstore`"
 
 
-def test_kvstore_knows_nothing_of_services_and_neither_knows_demo_tests_or_bench() -> None:
+def test_top_level_packages_do_not_import_their_dependants() -> None:
     for path in sources("kvstore", "services"):
         for module in imports(path):
             assert top_package(module) not in {"demo", "tests", "bench"}, f"{relative_path(path)} imports {module}"
@@ -204,15 +211,15 @@ def test_kvstore_knows_nothing_of_services_and_neither_knows_demo_tests_or_bench
                 assert top_package(module) != "services", f"{relative_path(path)} imports {module}"
 
 
-def test_raft_server_and_state_reach_the_outside_only_through_env() -> None:
+def test_raft_server_and_state_do_io_only_through_env() -> None:
     for path in sources("kvstore/raft", "kvstore/server", "kvstore/state"):
         for module in imports(path):
-            assert top_package(module) not in OUTSIDE_WORLD, (
+            assert top_package(module) not in NONDETERMINISTIC_MODULES, (
                 f"{relative_path(path)} imports {module}; use kvstore/system/env.py"
             )
 
 
-def test_raft_and_server_open_no_file_themselves() -> None:
+def test_raft_server_and_state_never_call_open() -> None:
     for path in sources("kvstore/raft", "kvstore/server", "kvstore/state"):
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.Call) and isinstance(node.func, ast.Name):
@@ -221,7 +228,7 @@ def test_raft_and_server_open_no_file_themselves() -> None:
                 )
 
 
-def test_the_state_machine_is_pure() -> None:
+def test_state_machine_is_pure() -> None:
     for path in sources("kvstore/state"):
         for module in imports(path):
             assert top_package(module) not in {"asyncio", "uvloop"}, f"{relative_path(path)} imports {module}"
@@ -231,7 +238,7 @@ def test_the_state_machine_is_pure() -> None:
                 )
 
 
-def test_only_the_engine_meets_pysyncobj() -> None:
+def test_only_the_engine_uses_pysyncobj() -> None:
     engine = ROOT / "kvstore/raft/engine.py"
     for path in sources("kvstore", "services"):
         if path == engine:
@@ -246,10 +253,10 @@ def test_only_the_engine_meets_pysyncobj() -> None:
 def test_nothing_is_pickled() -> None:
     for path in sources("kvstore", "services", "demo", "bench"):
         for module in imports(path):
-            assert top_package(module) not in PICKLES, f"{relative_path(path)} imports {module}"
+            assert top_package(module) not in PICKLE_MODULES, f"{relative_path(path)} imports {module}"
 
 
-def test_redis_is_named_only_where_it_is_plugged_in_and_in_the_types_of_the_wire() -> None:
-    outside = [path for path in sources("kvstore") if path.relative_to(ROOT).parts[1] not in ("redis", "cli")]
-    naming = {str(path.relative_to(ROOT / "kvstore")) for path in outside if "redis" in path.read_text().lower()}
-    assert naming <= {"server/assembly.py", "state/extension.py", "protocol/model.py"}
+def test_core_mentions_redis_only_in_extension_points_and_wire_types() -> None:
+    core_files = [path for path in sources("kvstore") if path.relative_to(ROOT).parts[1] not in ("redis", "cli")]
+    mentions = {str(path.relative_to(ROOT / "kvstore")) for path in core_files if "redis" in path.read_text().lower()}
+    assert mentions <= {"server/assembly.py", "state/extension.py", "protocol/model.py"}

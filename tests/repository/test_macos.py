@@ -24,7 +24,7 @@ from tests.support.imports import relative_path, sources
 
 F_FULLFSYNC = 51
 # Prefixes of the names that macOS lacks.
-ONLY_LINUX = {
+LINUX_ONLY = {
     os: "fdatasync posix_fallocate posix_fadvise POSIX_FADV_ sched_getaffinity sched_setaffinity sched_getparam "
     "sched_setparam sched_getscheduler sched_setscheduler SCHED_BATCH SCHED_IDLE pipe2 eventfd memfd_create pidfd_open "
     "copy_file_range splice getrandom getxattr setxattr listxattr removexattr getresuid setresuid unshare setns "
@@ -38,7 +38,7 @@ ONLY_LINUX = {
     time: "CLOCK_BOOTTIME CLOCK_TAI pthread_getcpuclockid",
 }
 # Only these files may use such calls, because they check what the platform supports.
-CHOOSERS = {"kvstore/system/files/disk.py", "services/shared/private_files.py"}
+PLATFORM_AWARE_FILES = {"kvstore/system/files/disk.py", "services/shared/private_files.py"}
 
 
 def test_writes_backups_and_secrets_get_a_full_sync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -81,26 +81,24 @@ def test_rejected_descriptor_limit_falls_back_to_open_max(monkeypatch: pytest.Mo
     setrlimit.assert_called_with(resource.RLIMIT_NOFILE, (10_240, resource.RLIM_INFINITY))
 
 
-def test_no_other_file_names_a_call_that_macos_lacks_or_that_is_not_durable_there() -> None:
-    modules = {module.__name__: module for module in ONLY_LINUX}
-    words = ["fsync", *" ".join(ONLY_LINUX.values()).split()]
+def test_only_platform_aware_files_use_fsync_or_linux_only_calls() -> None:
+    modules = {module.__name__: module for module in LINUX_ONLY}
+    words = ["fsync", *" ".join(LINUX_ONLY.values()).split()]
     for path in sources("kvstore", "services", "examples"):
         text = path.read_text(encoding="utf-8")
-        if relative_path(path) in CHOOSERS or not any(word in text for word in words):
+        if relative_path(path) in PLATFORM_AWARE_FILES or not any(word in text for word in words):
             continue
         for node in ast.walk(ast.parse(text)):
             if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id in modules:
-                prefixes = tuple(ONLY_LINUX[modules[node.value.id]].split())
-                is_wrong = node.attr == "fsync" or (node.attr.startswith(prefixes) and node.attr != "O_DIRECTORY")
-                assert not is_wrong, (
+                prefixes = tuple(LINUX_ONLY[modules[node.value.id]].split())
+                is_unportable = node.attr == "fsync" or (node.attr.startswith(prefixes) and node.attr != "O_DIRECTORY")
+                assert not is_unportable, (
                     f"{relative_path(path)}:{node.lineno} uses {node.attr}: see kvstore/system/files/disk.py"
                 )
 
 
 @pytest.mark.parametrize("sync", [disk.sync, disk.sync_data, sync_file])
-def test_fsync_stands_in_for_a_full_sync_only_if_the_file_system_has_none(
-    sync: object, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_full_sync_falls_back_to_fsync_only_if_unsupported(sync: object, monkeypatch: pytest.MonkeyPatch) -> None:
     assert callable(sync)
     errors, synced = [errno.EIO, errno.ENOTSUP], []
 
@@ -117,7 +115,7 @@ def test_fsync_stands_in_for_a_full_sync_only_if_the_file_system_has_none(
     assert synced == [8]
 
 
-def test_without_fallocate_a_file_grows_only_if_there_is_room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_allocate_without_fallocate_checks_free_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(os, "posix_fallocate", raising=False)
     path = tmp_path / "file"
     path.write_bytes(b"abc")

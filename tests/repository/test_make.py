@@ -17,12 +17,12 @@ def mentions() -> list[str]:
     return [line for line in git(ROOT, "grep", "-InE", r"\bmake [a-z]").splitlines() if "CHANGELOG.md:" not in line]
 
 
-def test_each_named_target_exists() -> None:
+def test_each_mentioned_target_exists() -> None:
     targets = set(re.findall(r"^([a-z][a-z-]*):", (ROOT / "Makefile").read_text(), re.MULTILINE))
-    assert [one for one in mentions() if set(_COMMAND.findall(one.split(":", 2)[2])) - targets] == []
+    assert [line for line in mentions() if set(_COMMAND.findall(line.split(":", 2)[2])) - targets] == []
     assert len(targets) <= 14, "add campaigns to tests/campaigns/verify/campaigns.py, not to the Makefile"
 
 
-def test_each_named_campaign_exists() -> None:
+def test_each_mentioned_campaign_exists() -> None:
     names = {*CAMPAIGNS, *GROUPS, "--help"}
-    assert [one for one in mentions() for found in _NAMES.findall(one) if set("".join(found).split()) - names] == []
+    assert [line for line in mentions() for match in _NAMES.findall(line) if set("".join(match).split()) - names] == []

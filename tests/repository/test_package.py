@@ -28,78 +28,78 @@ from tests.support.imports import ROOT, imports, relative_path, sources, top_pac
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PROJECT, BACKEND = PYPROJECT["project"], PYPROJECT["build-system"]["build-backend"]
 EXTRAS, GROUPS = PROJECT["optional-dependencies"], PYPROJECT["dependency-groups"]
-CLIENT = {"click", "msgspec"}
+CLIENT_DEPENDENCIES = {"click", "msgspec"}
 DEBIAN_12_PYTHON = "3.11.2"
 
 # A preamble that hides all third-party packages except the client's dependencies.
-ALONE = f"""
+HIDE_EXTRAS = f"""
 import importlib.abc, sys
 
 class Hidden(importlib.abc.MetaPathFinder):
     def find_spec(self, name, path, target=None):
         top = name.partition(".")[0]
-        if top not in sys.stdlib_module_names and top not in {CLIENT | {"kvstore", "services"}}:
+        if top not in sys.stdlib_module_names and top not in {CLIENT_DEPENDENCIES | {"kvstore", "services"}}:
             raise ModuleNotFoundError(f"No module named {{name!r}}", name=name)
 
 sys.meta_path.insert(0, Hidden())
 """
 
 
-def alone(code: str, folder: Path) -> subprocess.CompletedProcess[str]:
+def run_without_extras(code: str, directory: Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, "-c", ALONE + code],
-        cwd=folder, env=os.environ | {"PYTHONPATH": str(ROOT)}, capture_output=True, text=True,
+        [sys.executable, "-c", HIDE_EXTRAS + code],
+        cwd=directory, env=os.environ | {"PYTHONPATH": str(ROOT)}, capture_output=True, text=True,
     )  # fmt: skip
 
 
-def packages(requirements: Iterable[str]) -> set[str]:
+def package_names(requirements: Iterable[str]) -> set[str]:
     """Return the normalised package names in `requirements`."""
-    return {re.split(r"[^\w.-]", each, maxsplit=1)[0].lower().replace("_", "-") for each in requirements}
+    return {re.split(r"[^\w.-]", spec, maxsplit=1)[0].lower().replace("_", "-") for spec in requirements}
 
 
-def test_the_wheel_contains_only_kvstore(tmp_path: Path) -> None:
+def test_wheel_contains_only_kvstore(tmp_path: Path) -> None:
     source, out = tmp_path / "source", tmp_path / "out"
     for name in ("kvstore", "services"):
         shutil.copytree(ROOT / name, source / name, ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("pyproject.toml", "LICENSE"):
         shutil.copy(ROOT / name, source / name)
-    for left in ("services/__init__.py", "kvstore/gone.py"):  # left over from an earlier build
-        path = source / "build" / "lib" / left
+    for stale_file in ("services/__init__.py", "kvstore/gone.py"):  # left over from an earlier build
+        path = source / "build" / "lib" / stale_file
         path.parent.mkdir(parents=True)
         path.touch()
     out.mkdir()
     build = f"import {BACKEND}; {BACKEND}.build_wheel({str(out)!r})"
     subprocess.run([sys.executable, "-c", build], cwd=source, check=True, capture_output=True)
     (wheel,) = out.iterdir()
-    with zipfile.ZipFile(wheel) as opened:
-        names = opened.namelist()
-        about = Parser().parsestr(opened.read(next(name for name in names if name.endswith("/METADATA"))).decode())
-    assert {name.partition("/")[0] for name in names} == {"kvstore", f"kvstore_raft-{about['Version']}.dist-info"}
-    assert about["Version"] == kvstore.__version__
-    assert about.get_all("Provides-Extra") == ["otel", "server"], "code outside the wheel uses a dependency group"
-    assert not re.search(r"\]\((?!https://)", str(about.get_payload())), "PyPI cannot resolve a relative link"
+    with zipfile.ZipFile(wheel) as archive:
+        names = archive.namelist()
+        info = Parser().parsestr(archive.read(next(name for name in names if name.endswith("/METADATA"))).decode())
+    assert {name.partition("/")[0] for name in names} == {"kvstore", f"kvstore_raft-{info['Version']}.dist-info"}
+    assert info["Version"] == kvstore.__version__
+    assert info.get_all("Provides-Extra") == ["otel", "server"], "code outside the wheel uses a dependency group"
+    assert not re.search(r"\]\((?!https://)", str(info.get_payload())), "PyPI cannot resolve a relative link"
     assert {name for name in names if name.startswith("kvstore/")} == {
         path.relative_to(ROOT).as_posix()
         for path in (ROOT / "kvstore").rglob("*")
         if path.is_file() and path.suffix != ".pyc"
     }
-    needed = about.get_all("Requires-Dist", [])
-    assert packages(each for each in needed if "extra ==" not in each) == CLIENT
-    assert f'pysyncobj=={PYSYNCOBJ_VERSION} ; extra == "server"' in needed
+    requirements = info.get_all("Requires-Dist", [])
+    assert package_names(spec for spec in requirements if "extra ==" not in spec) == CLIENT_DEPENDENCIES
+    assert f'pysyncobj=={PYSYNCOBJ_VERSION} ; extra == "server"' in requirements
 
 
-def test_the_program_in_the_description_runs(tmp_path: Path) -> None:
+def test_example_in_package_description_runs(tmp_path: Path) -> None:
     (program,) = re.findall(r"```python\n(.*?)```", PROJECT["readme"]["text"], re.DOTALL)
-    with chdir(tmp_path), redirect_stdout(io.StringIO()) as printed:
+    with chdir(tmp_path), redirect_stdout(io.StringIO()) as output:
         exec(program, {})
-    assert printed.getvalue() == "2\n"
+    assert output.getvalue() == "2\n"
 
 
-def test_neither_the_services_nor_a_deployment_name_the_demo() -> None:
-    named = ["git", "grep", "-IinE", "(^|[^a-z])demo([^a-z]|$)|sandbox", "--", "services", "deploy", ".dockerignore"]
-    named.append(":!services/shared/overlay.py")  # mentions Jinja's sandbox, not the payment provider
-    found = subprocess.run(named, cwd=ROOT, capture_output=True, text=True)
-    assert (found.stdout, found.returncode) == ("", 1)
+def test_services_and_deploy_files_do_not_mention_the_demo() -> None:
+    command = ["git", "grep", "-IinE", "(^|[^a-z])demo([^a-z]|$)|sandbox", "--", "services", "deploy", ".dockerignore"]
+    command.append(":!services/shared/overlay.py")  # mentions Jinja's sandbox, not the payment provider
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    assert (result.stdout, result.returncode) == ("", 1)
 
 
 def pinned_versions() -> dict[str, str]:
@@ -108,40 +108,42 @@ def pinned_versions() -> dict[str, str]:
     return dict(line.lower().replace("_", "-").split("==") for line in lines if "==" in line)
 
 
-def test_pinned_versions_can_be_installed_with_the_python_of_debian_12() -> None:
+def test_pinned_versions_support_debian_12_python() -> None:
     pinned = pinned_versions()
-    refusing = [
-        f"{one.name} {one.version} needs Python {needed}"
-        for one in metadata.distributions()
-        if packages([one.name]) <= set(pinned)
-        and DEBIAN_12_PYTHON not in SpecifierSet(needed := one.metadata.get("Requires-Python", ""))
+    incompatible = [
+        f"{dist.name} {dist.version} needs Python {required}"
+        for dist in metadata.distributions()
+        if package_names([dist.name]) <= set(pinned)
+        and DEBIAN_12_PYTHON not in SpecifierSet(required := dist.metadata.get("Requires-Python", ""))
     ]
-    assert not refusing, "choose older versions in constraints.txt"
+    assert not incompatible, "choose older versions in constraints.txt"
 
 
-def test_pinned_versions_are_the_tested_ones() -> None:
-    tested = pinned_versions()
-    assert packages(chain(PROJECT["dependencies"], *EXTRAS.values(), *GROUPS.values())) <= set(tested)
-    assert f"pysyncobj=={tested['pysyncobj']}" in EXTRAS["server"]
+def test_every_declared_dependency_is_pinned() -> None:
+    pinned = pinned_versions()
+    assert package_names(chain(PROJECT["dependencies"], *EXTRAS.values(), *GROUPS.values())) <= set(pinned)
+    assert f"pysyncobj=={pinned['pysyncobj']}" in EXTRAS["server"]
 
 
 @pytest.mark.parametrize(
-    ("folder", "named"),
+    ("directory", "requirements"),
     [("kvstore", EXTRAS["server"] + EXTRAS["otel"]), ("services", GROUPS["shop"] + GROUPS["traces"])],
 )
-def test_each_imported_package_is_a_declared_dependency(folder: str, named: list[str]) -> None:
-    listed = packages([*PROJECT["dependencies"], *named])
-    comes_from = metadata.packages_distributions()
-    for path in sources(folder):
+def test_each_imported_package_is_a_declared_dependency(directory: str, requirements: list[str]) -> None:
+    declared = package_names([*PROJECT["dependencies"], *requirements])
+    distributions = metadata.packages_distributions()
+    for path in sources(directory):
         for module in imports(path):
             name = top_package(module)
-            if name in sys.stdlib_module_names or name in {"kvstore", "services"} or name not in comes_from:
+            if name in sys.stdlib_module_names or name in {"kvstore", "services"} or name not in distributions:
                 continue
-            assert packages(comes_from[name]) & listed, f"{relative_path(path)} imports {name}, which is not declared"
+            assert package_names(distributions[name]) & declared, (
+                f"{relative_path(path)} imports {name}, which is not declared"
+            )
 
 
-def test_the_client_and_its_commands_need_no_extra(tmp_path: Path) -> None:
-    ran = alone(
+def test_client_and_its_commands_need_no_extra(tmp_path: Path) -> None:
+    result = run_without_extras(
         """
 import kvstore
 from kvstore.cli.main import run
@@ -156,11 +158,11 @@ for command in (["get", "k"], ["range"], ["status"], ["lease", "list"]):
 """,
         tmp_path,
     )
-    assert ran.stdout.split() == ["timeout", "3", "3", "3", "3"], ran.stderr
+    assert result.stdout.split() == ["timeout", "3", "3", "3", "3"], result.stderr
 
 
-def test_the_error_about_a_missing_extra_has_the_command_to_install_it(tmp_path: Path) -> None:
-    ran = alone(
+def test_missing_extra_error_shows_install_command(tmp_path: Path) -> None:
+    result = run_without_extras(
         """
 import asyncio, kvstore
 from kvstore.cli.main import run
@@ -179,42 +181,44 @@ print(run(["dev", "--data-dir", "d"]), run(["backup", "file"]), run(["inspect", 
 """,
         tmp_path,
     )
-    first, *_, serve, others = ran.stdout.splitlines()
-    assert (first, serve, others) == ("not_installed", "5", "5 5 5"), ran.stderr
-    assert ran.stderr.count("error [not_installed]") == 4
-    assert ran.stderr.count("pip install '.[server]'") == ran.stderr.count("pip install 'kvstore-raft[server]'") == 4
+    first, *_, serve, others = result.stdout.splitlines()
+    assert (first, serve, others) == ("not_installed", "5", "5 5 5"), result.stderr
+    assert result.stderr.count("error [not_installed]") == 4
+    assert (
+        result.stderr.count("pip install '.[server]'") == result.stderr.count("pip install 'kvstore-raft[server]'") == 4
+    )
     assert list(tmp_path.iterdir()) == [], "no file should have been created"
 
 
-def test_nothing_advises_to_fetch_kvstore_from_an_index() -> None:
+def test_install_instructions_never_use_the_wrong_package_name() -> None:
     """On PyPI, `kvstore` is an unrelated project. Ours is kvstore-raft."""
     installs = r"\b(?:pip3?|pipx|uv|uvx|poetry|pdm|conda)\b[^\n`]{0,40}?\b(?:install|add|download|run)\b"
     options = r"""(?:[\s\\"'#]+[\w=<>.-]+){0,6}?[\s\\"'#]+"""  # also spans other packages and line breaks
     advice = re.compile(rf"{installs}{options}kvstore(?![\w/-]|\.\w)|(?<![\w./-])kvstore\[[a-z$]|\buvx kvstore")
-    for bad in (
+    for example in (
         "pip install -U kvstore",
         "uv add a 'kvstore==2'",
         'pip install "\n  "kvstore',
         "`kvstore[server]`",
     ):
-        assert advice.search(bad), bad
+        assert advice.search(example), example
     names = subprocess.run(["git", "ls-files"], cwd=ROOT, check=True, capture_output=True, text=True).stdout
     paths = [path for name in names.splitlines() if (path := ROOT / name).is_file() and path != Path(__file__)]
     texts = ((path, path.read_text(errors="replace")) for path in paths)
-    assert [f"{path}: {found[0]}" for path, text in texts for found in advice.finditer(text)] == []
+    assert [f"{path}: {match[0]}" for path, text in texts for match in advice.finditer(text)] == []
 
 
-def test_the_services_name_the_packages_that_they_need(tmp_path: Path) -> None:
+def test_services_report_missing_dependencies(tmp_path: Path) -> None:
     """Outside the virtual environment, `python3 -m services` must not print a traceback."""
-    ran = alone('import runpy\nrunpy.run_module("services", run_name="__main__")', tmp_path)
-    assert ran.returncode == 1
-    assert ran.stderr.startswith("error [not_installed]: the package ")
-    assert "pip install --editable . --group shop" in ran.stderr
+    result = run_without_extras('import runpy\nrunpy.run_module("services", run_name="__main__")', tmp_path)
+    assert result.returncode == 1
+    assert result.stderr.startswith("error [not_installed]: the package ")
+    assert "pip install --editable . --group shop" in result.stderr
 
 
-def test_the_get_command_does_not_import_the_server(tmp_path: Path) -> None:
+def test_get_command_does_not_import_the_server(tmp_path: Path) -> None:
     """Unnecessary imports can double the time that `kvstore get` takes."""
-    ran = alone(
+    result = run_without_extras(
         """
 from kvstore.cli.main import run
 run(["get", "k", "--endpoints", "127.0.0.1:1", "--timeout", "0.01"])
@@ -222,7 +226,7 @@ print([name for name in sys.modules if name.startswith("kvstore.")])
 """,
         tmp_path,
     )
-    loaded = ast.literal_eval(ran.stdout)
+    loaded = ast.literal_eval(result.stdout)
     assert not {part for name in loaded for part in name.split(".")[1:3]} & {"backup", "raft", "server", "state"}
     assert {name for name in loaded if name.startswith("kvstore.cli.")} <= {
         f"kvstore.cli.{name}"

@@ -20,16 +20,16 @@ PAGE = ROOT / "docs/store/protocol.md"
 TEXT = PAGE.read_text(encoding="utf-8")
 
 
-def test_the_keys_the_first_frame_and_the_codes_are_those_of_the_code() -> None:
+def test_documented_keys_hello_frame_and_error_codes_are_correct() -> None:
     keys = re.findall(r"^\| `(\(.*\))` \| `(.*)` \|$", TEXT, re.MULTILINE)
     assert len(keys) == 3
-    assert [key_bytes(ast.literal_eval(key)).hex(" ") for key, _ in keys] == [shown for _, shown in keys]
+    assert [key_bytes(ast.literal_eval(key)).hex(" ") for key, _ in keys] == [encoding for _, encoding in keys]
     assert f"`{codec.encode_frame(codec.Hello(1, codec.PROTOCOL_VERSION)).hex(' ')}`" in TEXT
-    unsettled = set(re.findall(r"`(\w+)`", TEXT.partition("one of these codes:")[2].partition(".")[0]))
-    assert unsettled == _PRE_LOG_REJECTIONS | {"session_expired", "stale_sequence"}
+    inconclusive_codes = set(re.findall(r"`(\w+)`", TEXT.partition("one of these codes:")[2].partition(".")[0]))
+    assert inconclusive_codes == _PRE_LOG_REJECTIONS | {"session_expired", "stale_sequence"}
 
 
-async def test_a_node_answers_as_in_the_conversation(tmp_path: Path) -> None:
+async def test_node_responds_as_in_documented_exchange(tmp_path: Path) -> None:
     """Only the address and the session ID may differ."""
     lines = re.findall(r"^[<>] (\[.*\])  ", TEXT, re.MULTILINE)
     assert len(lines) == 12
@@ -37,15 +37,15 @@ async def test_a_node_answers_as_in_the_conversation(tmp_path: Path) -> None:
         await kv.get("cups")  # waits until the node is the leader
         host, _, port = cluster.address.rpartition(":")
         reader, writer = await asyncio.open_connection(host, int(port))
-        session = shown = "196608"
+        session = documented_session = "196608"
         try:
-            for sent, expected in zip(lines[::2], lines[1::2], strict=True):
-                body = msgpack.packb(ast.literal_eval(sent.replace(shown, session)))
+            for request, expected in zip(lines[::2], lines[1::2], strict=True):
+                body = msgpack.packb(ast.literal_eval(request.replace(documented_session, session)))
                 writer.write(len(body).to_bytes(4) + body)
                 response = msgpack.unpackb(await reader.readexactly(int.from_bytes(await reader.readexactly(4))))
-                if shown in expected:
+                if documented_session in expected:
                     session = str(response[2][1])
-                expected = expected.replace(shown, session).replace(
+                expected = expected.replace(documented_session, session).replace(
                     "127.0.0.1:7421", cluster.node.status().leader_client_address
                 )
                 assert response == ast.literal_eval(expected)

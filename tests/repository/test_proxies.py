@@ -19,18 +19,18 @@ from aiohttp import web
 
 from bench.common import proxy
 from services.pages.visitor.cookie import HEADER_BYTES_MAX
-from tests.repository.test_deploy import DEPLOY, tool
+from tests.repository.test_deploy import DEPLOY, require_program
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import free_ports, until
 from tests.support.rig.process import Process
 
-LANE = 2
+LANE_SIZE = 2
 HOLD_S = 0.3
-BUSY = (DEPLOY / "nginx/busy.html").read_text()
+BUSY_PAGE = (DEPLOY / "nginx/busy.html").read_text()
 only_nginx = pytest.mark.parametrize("harness", ["nginx"], indirect=True)
 
 
-class Front:
+class ProxyHarness:
     """A proxy and a fake storefront that echoes the request body.
 
     Query parameters trigger other behaviour, and are echoed as response headers.
@@ -39,15 +39,15 @@ class Front:
     def __init__(self, name: str, directory: Path, stack: AsyncExitStack) -> None:
         self.name, self.directory, self._stack = name, directory, stack
         self.port, self._pages_port = free_ports(2)
-        self.seen: list[web.BaseRequest] = []
+        self.requests: list[web.BaseRequest] = []
         self.unblocked = asyncio.Event()
 
     async def start_proxy(self, **changes: dict[str, str]) -> None:
         """Start the proxy, after replacing the patterns that `changes` lists under its name."""
-        config, program = self.directory / "config", tool(self.name, self.name)
+        config, program = self.directory / "config", require_program(self.name, self.name)
         if self.name == "caddy":
             text = proxy.adapted(proxy.CADDYFILE.read_text(), {"pages": self._pages_port})
-            patterns = {"lane 128": f"lane {LANE}", "interval [12]s": "interval 50ms"}
+            patterns = {"lane 128": f"lane {LANE_SIZE}", "interval [12]s": "interval 50ms"}
             command = [program, "run", f"--config={config}", "--adapter=caddyfile"]
         else:
             text = "".join((DEPLOY / name).read_text() for name in ("nginx/services.conf", "nginx/shop.conf"))
@@ -59,7 +59,7 @@ class Front:
                 "listen 80": f"listen 127.0.0.1:{free_ports(1)[0]}",
                 "listen 443 ssl http2": f"listen 127.0.0.1:{self.port}",
                 ":8000": f":{self._pages_port}",
-                "max_conns=128": f"max_conns={LANE}",
+                "max_conns=128": f"max_conns={LANE_SIZE}",
             }
             command = [program, "-c", str(config), "-e", "stderr", "-g", "daemon off; master_process off;"]
         for pattern, replacement in (patterns | changes.get(self.name, {})).items():
@@ -82,7 +82,7 @@ class Front:
 
     async def _respond(self, request: web.BaseRequest) -> web.Response:
         if request.raw_path != "/livez?quiet":
-            self.seen.append(request)
+            self.requests.append(request)
         body = await request.read() if request.method == "POST" else b""
         if "block" in request.query:
             await self.unblocked.wait()
@@ -103,118 +103,120 @@ class Front:
         self._stack.callback(writer.close)  # also keeps the reader alive, without which asyncio would discard the data
         writer.write(f"{line} HTTP/1.1\r\nHost: 127.0.0.1\r\n{rest}".encode())
 
-    async def until_seen(self, count: int) -> None:
-        async def has_seen() -> bool:
-            return len(self.seen) >= count
+    async def wait_for_requests(self, count: int) -> None:
+        async def have_arrived() -> bool:
+            return len(self.requests) >= count
 
-        await until(has_seen, PATIENCE_S, f"{count} requests to reach the storefront")
+        await until(have_arrived, PATIENCE_S, f"{count} requests to reach the storefront")
 
 
 @pytest.fixture(params=["caddy", "nginx"])
-async def front(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Front]:
+async def harness(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[ProxyHarness]:
     async with AsyncExitStack() as stack:
-        yield Front(request.param, tmp_path, stack)
+        yield ProxyHarness(request.param, tmp_path, stack)
 
 
-async def assert_busy(front: Front, path: str, after_s: float, form: str | None) -> None:
+async def assert_busy(harness: ProxyHarness, path: str, after_s: float, form: str | None) -> None:
     started_s = time.monotonic()
-    status, text, headers = await front.send(path, form)
-    assert (status, text, headers["Content-Type"][:9]) == (503, BUSY, "text/html")
+    status, text, headers = await harness.send(path, form)
+    assert (status, text, headers["Content-Type"][:9]) == (503, BUSY_PAGE, "text/html")
     assert (headers["Shop-Queue"], headers["Retry-After"], headers["Cache-Control"]) == ("waiting", "5", "no-store")
     assert headers.get("Refresh") == (None if form else "5")
     assert time.monotonic() - started_s > after_s * 0.9
 
 
-async def test_headers_have_room_for_the_largest_cart_and_little_more(front: Front) -> None:
-    await front.start()
-    assert (await front.send("/cart", Cookie="x" * (HEADER_BYTES_MAX - len("Cookie: \r\n"))))[0] == 200
-    assert (await front.send("/cart", Cookie="x" * 40_000))[0] in (400, 431)
+async def test_header_limit_just_fits_the_largest_cart(harness: ProxyHarness) -> None:
+    await harness.start()
+    assert (await harness.send("/cart", Cookie="x" * (HEADER_BYTES_MAX - len("Cookie: \r\n"))))[0] == 200
+    assert (await harness.send("/cart", Cookie="x" * 40_000))[0] in (400, 431)
 
 
-async def test_forms_survive_a_restart_but_are_never_sent_twice(front: Front) -> None:
-    await front.start_proxy(nginx={"delay 3s": "delay 500ms"})
-    forms = [(path, f"{number}{{env.HOME}}" * 2000) for number, path in enumerate(["/checkout", "/products/a"] * LANE)]
-    sent = []
+async def test_forms_survive_a_restart_but_are_never_sent_twice(harness: ProxyHarness) -> None:
+    await harness.start_proxy(nginx={"delay 3s": "delay 500ms"})
+    forms = [
+        (path, f"{number}{{env.HOME}}" * 2000) for number, path in enumerate(["/checkout", "/products/a"] * LANE_SIZE)
+    ]
+    tasks = []
     for path, form in forms:
-        sent.append(asyncio.create_task(front.send(path, form)))
-        assert not (await asyncio.wait(sent, timeout=0.05))[0]
-    await front.start_pages()
-    assert [(await task)[:2] for task in sent] == [(200, form) for _, form in forms]
+        tasks.append(asyncio.create_task(harness.send(path, form)))
+        assert not (await asyncio.wait(tasks, timeout=0.05))[0]
+    await harness.start_pages()
+    assert [(await task)[:2] for task in tasks] == [(200, form) for _, form in forms]
 
     for path in ("/checkout", "/products/a"):
-        assert (await front.send(f"{path}?crash=1&token=SECRET", "a=1", Referer="/?token=SECRET"))[0] == 502
-    assert len(front.seen) == len(forms) + 2
-    logs = "".join(path.read_text() for path in front.directory.glob("*.log"))
+        assert (await harness.send(f"{path}?crash=1&token=SECRET", "a=1", Referer="/?token=SECRET"))[0] == 502
+    assert len(harness.requests) == len(forms) + 2
+    logs = "".join(path.read_text() for path in harness.directory.glob("*.log"))
     assert re.search(r'"status":502|"502"', logs)
     assert "SECRET" not in logs
 
 
-async def test_newcomers_overflow_while_everybody_else_proceeds(front: Front) -> None:
-    caddy = {f"lane {LANE} 2s": f"lane {LANE} 400ms", "duration 10s": "duration 300ms"}
-    await front.start(caddy=caddy, nginx={"delay 3s": "delay 100ms"})
-    crowd = [asyncio.create_task(front.send("/?block=1")) for _ in range(LANE + 1)]
-    await front.until_seen(LANE)
-    if front.name == "caddy":
-        await asyncio.to_thread(front.process.wait_for_log, "HTTP request failed")
-    await asyncio.gather(*(assert_busy(front, "/products/a", 0.3, form) for form in (None, "a=1")))
-    assert len(front.seen) == LANE
+async def test_full_newcomer_lane_does_not_block_other_requests(harness: ProxyHarness) -> None:
+    caddy = {f"lane {LANE_SIZE} 2s": f"lane {LANE_SIZE} 400ms", "duration 10s": "duration 300ms"}
+    await harness.start(caddy=caddy, nginx={"delay 3s": "delay 100ms"})
+    crowd = [asyncio.create_task(harness.send("/?block=1")) for _ in range(LANE_SIZE + 1)]
+    await harness.wait_for_requests(LANE_SIZE)
+    if harness.name == "caddy":
+        await asyncio.to_thread(harness.process.wait_for_log, "HTTP request failed")
+    await asyncio.gather(*(assert_busy(harness, "/products/a", 0.3, form) for form in (None, "a=1")))
+    assert len(harness.requests) == LANE_SIZE
     for cookie in ("queue=1", "a=1; __Host-shop=1"):
-        assert (await front.send("/products/a", Cookie=cookie))[0] == 200
+        assert (await harness.send("/products/a", Cookie=cookie))[0] == 200
     for path in ("/cart", "/checkout", "/orders/1", "/staff", "/readyz"):
-        assert (await front.send(path))[0] == 200
-    front.unblocked.set()
+        assert (await harness.send(path))[0] == 200
+    harness.unblocked.set()
     await asyncio.gather(*crowd)
 
 
-async def test_held_requests_and_slow_clients_occupy_no_lane(front: Front) -> None:
-    await front.start(caddy={"grace_period 3s": "grace_period 1ms"})
-    for count, query in enumerate(["size=0&X-Accel-Redirect=@hold30", "size=12000000"] * LANE, 1):
-        await front.stall(f"GET /?{query}")
-        await front.until_seen(count)
-    for _ in range(LANE):
-        await front.stall("GET /", "Transfer-Encoding: chunked\r\n\r\n1")
-    for framing in ["Content-Length: 9", "Content-Length: 100000", "Transfer-Encoding: chunked"] * LANE:
-        await front.stall("POST /products/a", f"{framing}\r\n\r\n1")
+async def test_held_requests_and_slow_clients_occupy_no_lane(harness: ProxyHarness) -> None:
+    await harness.start(caddy={"grace_period 3s": "grace_period 1ms"})
+    for count, query in enumerate(["size=0&X-Accel-Redirect=@hold30", "size=12000000"] * LANE_SIZE, 1):
+        await harness.stall(f"GET /?{query}")
+        await harness.wait_for_requests(count)
+    for _ in range(LANE_SIZE):
+        await harness.stall("GET /", "Transfer-Encoding: chunked\r\n\r\n1")
+    for framing in ["Content-Length: 9", "Content-Length: 100000", "Transfer-Encoding: chunked"] * LANE_SIZE:
+        await harness.stall("POST /products/a", f"{framing}\r\n\r\n1")
     async with asyncio.timeout(10):
-        assert [(await front.send("/"))[0] for _ in range(3)] == [200] * 3
+        assert [(await harness.send("/"))[0] for _ in range(3)] == [200] * 3
 
 
-async def test_the_proxy_holds_a_request_when_the_pages_ask(front: Front) -> None:
+async def test_proxy_holds_request_when_storefront_asks(harness: ProxyHarness) -> None:
     delay = f"{HOLD_S * 1000:.0f}ms"
-    await front.start(caddy={r"\{args.0\}s": delay}, nginx={r"delay \d+s": f"delay {delay}"})
+    await harness.start(caddy={r"\{args.0\}s": delay}, nginx={r"delay \d+s": f"delay {delay}"})
     paths = [f"/cart?size=0&X-Accel-Redirect=@hold{seconds}" for seconds in (2, 4, 8, 16, 30)]
     paths.append(paths[0].replace("cart", ""))
-    await asyncio.gather(*(assert_busy(front, path, HOLD_S, form) for path in paths for form in (None, "a=1")))
-    assert [request.headers["Shop-Proxy"] for request in front.seen] == ["holds"] * 2 * len(paths)
+    await asyncio.gather(*(assert_busy(harness, path, HOLD_S, form) for path in paths for form in (None, "a=1")))
+    assert [request.headers["Shop-Proxy"] for request in harness.requests] == ["holds"] * 2 * len(paths)
 
 
 @only_nginx
-async def test_an_address_with_many_requests_gets_the_static_page(front: Front) -> None:
-    await front.start(nginx={"lane_clients 64": "lane_clients 1", "delay 2s": "delay 200ms"})
-    await front.stall("GET /?block=1")
-    await front.until_seen(1)
-    assert ((await front.send("/products/a", "a=1"))[0], len(front.seen)) == (503, 1)
+async def test_address_over_connection_limit_gets_busy_page(harness: ProxyHarness) -> None:
+    await harness.start(nginx={"lane_clients 64": "lane_clients 1", "delay 2s": "delay 200ms"})
+    await harness.stall("GET /?block=1")
+    await harness.wait_for_requests(1)
+    assert ((await harness.send("/products/a", "a=1"))[0], len(harness.requests)) == (503, 1)
 
 
 @only_nginx
-async def test_only_public_pages_are_cached_and_only_for_anonymous_visitors(front: Front) -> None:
-    async def misses(path: str, **headers: str) -> int:
-        front.seen.clear()
-        assert [(await front.send(path, **headers))[0] for _ in range(4)] == [200] * 4
-        return len(front.seen)
+async def test_only_public_pages_are_cached_and_only_for_anonymous_visitors(harness: ProxyHarness) -> None:
+    async def count_misses(path: str, **headers: str) -> int:
+        harness.requests.clear()
+        assert [(await harness.send(path, **headers))[0] for _ in range(4)] == [200] * 4
+        return len(harness.requests)
 
-    await front.start()
+    await harness.start()
     public = "?Cache-Control=public, max-age=0, s-maxage=5&Vary=Accept-Language"
-    assert await misses(f"/products/a{public}") == 2
-    assert await misses(f"/products/a{public}", **{"Accept-Language": "de"}) in (1, 2)
-    assert await misses(f"/products/a{public}", Cookie="shop-cart-0=a:1") == 4
-    assert await misses(f"/products/a{public}", Authorization="Bearer a") == 4
-    assert await misses("/products/a?Cache-Control=max-age=5") == 4
-    assert await misses(f"/pictures/a/small{public}") == 4
+    assert await count_misses(f"/products/a{public}") == 2
+    assert await count_misses(f"/products/a{public}", **{"Accept-Language": "de"}) in (1, 2)
+    assert await count_misses(f"/products/a{public}", Cookie="shop-cart-0=a:1") == 4
+    assert await count_misses(f"/products/a{public}", Authorization="Bearer a") == 4
+    assert await count_misses("/products/a?Cache-Control=max-age=5") == 4
+    assert await count_misses(f"/pictures/a/small{public}") == 4
 
 
 def test_compose_has_the_same_lanes_and_cache() -> None:
-    def settings(folder: str) -> list[str]:
-        return re.sub(r"#.*|[\d.]+:|/\S+", "", (DEPLOY / folder / "services.conf").read_text()).split()
+    def settings(directory: str) -> list[str]:
+        return re.sub(r"#.*|[\d.]+:|/\S+", "", (DEPLOY / directory / "services.conf").read_text()).split()
 
     assert settings("container") == settings("nginx")

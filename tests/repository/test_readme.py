@@ -22,47 +22,47 @@ GUIDE = (ROOT / "docs/store/guide.md").read_text(encoding="utf-8")
 REDIS = (ROOT / "docs/store/redis.md").read_text(encoding="utf-8")
 
 
-def run(arguments: list[str], directory: Path) -> str:
+def run_python(arguments: list[str], directory: Path) -> str:
     """Run Python, assert that stderr is empty, and return stdout."""
-    search = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    search_path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     process = subprocess.Popen(
         [sys.executable, "-W", "error", *arguments],
         cwd=directory,
-        env=os.environ | {"PYTHONPATH": str(ROOT), "PATH": search},
+        env=os.environ | {"PYTHONPATH": str(ROOT), "PATH": search_path},
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
         start_new_session=True,
     )
     try:
-        printed, errors = process.communicate(timeout=3 * PATIENCE_S)
+        output, errors = process.communicate(timeout=3 * PATIENCE_S)
     finally:
         with suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)  # includes any leftover child processes
     assert errors == ""
-    return printed
+    return output
 
 
-def test_the_ten_lines_of_the_readme_print_the_shown_output(tmp_path: Path) -> None:
+def test_readme_example_is_short_and_prints_documented_output(tmp_path: Path) -> None:
     ((_, example),) = examples(README)
     assert len([line for line in example.splitlines() if line]) <= 10
-    assert run(["-c", example], tmp_path).splitlines() == expected_output(README) != []
+    assert run_python(["-c", example], tmp_path).splitlines() == expected_output(README) != []
 
 
 @pytest.mark.parametrize("text", [GUIDE, REDIS], ids=["guide", "redis"])
-def test_the_examples_of_a_page_print_the_shown_output(text: str, tmp_path: Path) -> None:
+def test_page_examples_print_documented_output(text: str, tmp_path: Path) -> None:
     base, (redis_port,) = free_base_port(), free_ports(1)
-    others: dict[str, str] = {}
+    other_addresses: dict[str, str] = {}
 
-    def free(port: re.Match[str]) -> str:
-        offset = int(port[1]) - 7411  # the page uses the default ports of `kvstore dev`
+    def remap_address(match: re.Match[str]) -> str:
+        offset = int(match[1]) - 7411  # the page uses the default ports of `kvstore dev`
         if offset < 20:
             return f"127.0.0.1:{base + offset}"
-        return others.setdefault(port[0], f"127.0.0.1:{free_ports(1)[0]}")
+        return other_addresses.setdefault(match[0], f"127.0.0.1:{free_ports(1)[0]}")
 
     gateway = f"kvstore redis --listen 127.0.0.1:{redis_port} --endpoints 127.0.0.1:{base + 10}"
-    page = re.sub(r"127\.0\.0\.1:(\d+)", free, text).replace("kvstore dev", f"kvstore dev --base-port {base}")
+    page = re.sub(r"127\.0\.0\.1:(\d+)", remap_address, text).replace("kvstore dev", f"kvstore dev --base-port {base}")
     page = page.replace("kvstore redis", gateway).replace("Redis(", f"Redis(port={redis_port}, ")
     path = tmp_path / "page.md"
     path.write_text(page, encoding="utf-8")
-    assert run(["-m", "tests.reader", str(path)], tmp_path).splitlines() == expected_output(text)
+    assert run_python(["-m", "tests.reader", str(path)], tmp_path).splitlines() == expected_output(text)

@@ -31,12 +31,12 @@ def commit(root: Path) -> None:
     git(root, "-c", "user.name=A", "-c", "user.email=a@example.com", "commit", "-qm.", "--no-gpg-sign", "--allow-empty")
 
 
-def rows(root: Path) -> list[list[str]]:
+def report_rows(root: Path) -> list[list[str]]:
     """Return the cells of the latest result, followed by those of each failure."""
     return [row.split(" | ") for row in re.findall(r"^\| `flaky` \| (.*) \|$", page.render(root, [FLAKY]), re.M)]
 
 
-def test_a_failure_and_the_pass_after_it_are_both_on_the_page(root: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_report_shows_failure_and_later_pass(root: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert verify(root, [FLAKY], Overrides()) == 1
     (root / ".verify/fixed").touch()
     assert verify(root, [FLAKY], Overrides()) == 0
@@ -48,33 +48,33 @@ def test_a_failure_and_the_pass_after_it_are_both_on_the_page(root: Path, capsys
     replay = f"make verify NAME={FLAKY.name} SIZE=10 SEED={failure.seed}"
     head = git(root, "rev-parse", "--short=8", "HEAD")
     assert replay in capsys.readouterr().out
-    assert [(row[0], row[1], row[4], row[-1]) for row in rows(root)] == [
+    assert [(row[0], row[1], row[4], row[-1]) for row in report_rows(root)] == [
         ("passed", head, str(success.seed), "**1** of 2"),
         ("**failed**: exit code 1", head, str(failure.seed), f"`{replay}`"),
         ("passed", head, str(success.seed), f"`{success.replay}`"),
     ]
 
 
-def test_a_partial_or_skipped_run_does_not_replace_a_failure(root: Path) -> None:
+def test_partial_or_skipped_run_does_not_replace_failure(root: Path) -> None:
     (root / "uncommitted").touch()
     verify(root, [FLAKY], Overrides(seed=7))
     (root / ".verify/fixed").touch()
     assert verify(root, [FLAKY], Overrides(size=1)) == verify(root, [FLAKY], Overrides(options="# fewer faults")) == 0
     assert verify(root, [FLAKY._replace(needs=("no-such-program",))], Overrides()) == NOT_RUN
-    result, tested, _, _, seed, _, failed_runs = rows(root)[0]
+    result, tested_commit, _, _, seed, _, failed_runs = report_rows(root)[0]
     assert (result, seed, failed_runs) == ("**failed**: exit code 1", "7", "**1** of 3")
-    assert tested.endswith(" with changes")
-    assert [row[0] for row in rows(root)[1:]] == ["**failed**: exit code 1", "a partial run passed"]
+    assert tested_commit.endswith(" with changes")
+    assert [row[0] for row in report_rows(root)[1:]] == ["**failed**: exit code 1", "a partial run passed"]
 
 
-def test_a_run_that_is_killed_stays_on_the_page(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_killed_run_is_reported_as_unfinished(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
         patch.setattr(runner, "_execute", lambda *_: sys.exit())
         with pytest.raises(SystemExit):
             verify(root, [FLAKY], Overrides())
     (root / ".verify/fixed").touch()
     verify(root, [FLAKY], Overrides())
-    assert [row[0] for row in rows(root)] == ["passed", "unfinished", "passed"]
+    assert [row[0] for row in report_rows(root)] == ["passed", "unfinished", "passed"]
 
 
 def test_failures_are_listed_until_the_next_release(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -82,9 +82,9 @@ def test_failures_are_listed_until_the_next_release(root: Path, monkeypatch: pyt
     monkeypatch.setenv("GIT_COMMITTER_DATE", "2090-01-01T00:00:00Z")
     commit(root)
     git(root, "tag", "--no-sign", f"v{kvstore.__version__}")
-    assert len(rows(root)) == 2
+    assert len(report_rows(root)) == 2
     monkeypatch.setattr(kvstore, "__version__", "99.0.0")
-    assert [row[-1] for row in rows(root)] == ["0 of 0"]
+    assert [row[-1] for row in report_rows(root)] == ["0 of 0"]
 
 
 def test_each_campaign_names_a_module_that_exists() -> None:

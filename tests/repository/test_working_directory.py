@@ -14,10 +14,10 @@ from tests.support.rig.cluster import run_command
 from tests.support.rig.process import Process
 
 # These match code that imports or starts the shop, and code that uses the checkout as a working directory.
-_HAS_THE_SHOP = re.compile(r"""^from (tests\.)?services\b|["']services["'.]""", re.MULTILINE)
-_IN_THE_CHECKOUT = re.compile(r"(cwd=|directory ?= ?|chdir\()(_?ROOT|CHECKOUT|Path\(__file__\)\S*)[,)\s]")
+_USES_SHOP = re.compile(r"""^from (tests\.)?services\b|["']services["'.]""", re.MULTILINE)
+_RUNS_IN_CHECKOUT = re.compile(r"(cwd=|directory ?= ?|chdir\()(_?ROOT|CHECKOUT|Path\(__file__\)\S*)[,)\s]")
 # These files only inspect the shop's imports or list the repository's files.
-_RUN_NO_SHOP = {
+_EXEMPT_FILES = {
     "tests/repository/test_layers.py",
     "tests/repository/test_package.py",
     "tests/affected.py",
@@ -29,21 +29,23 @@ def test_tests_run_outside_the_checkout() -> None:
     assert Path.cwd() != ROOT
 
 
-async def test_the_rigs_leave_the_checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_campaigns_and_subprocesses_run_outside_the_checkout(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Otherwise a command could read the `data/users-cluster-id` left by `make run`, and reject the test cluster."""
-    folders: list[str] = []
+    directories: list[str] = []
 
-    class Looking(Campaign[msgspec.Struct]):
+    class RecordingCampaign(Campaign[msgspec.Struct]):
         async def play(self) -> None:
-            folders.append(str(Path.cwd()))
+            directories.append(str(Path.cwd()))
 
     monkeypatch.chdir(ROOT)  # as under `make`
-    await Looking(msgspec.Struct(), tmp_path / "out").run()
-    folders.append((await run_command(wrapper=("sh", "-c", "pwd; cat")))[1].strip())
+    await RecordingCampaign(msgspec.Struct(), tmp_path / "out").run()
+    directories.append((await run_command(wrapper=("sh", "-c", "pwd; cat")))[1].strip())
     process = Process(tmp_path / "log", ["sh", "-c", "pwd"])
     process.start().reap()
-    folders.append(process.log().strip())
-    assert [Path(folder).is_absolute() and not Path(folder).samefile(ROOT) for folder in folders] == [True] * 3
+    directories.append(process.log().strip())
+    assert [Path(path).is_absolute() and not Path(path).samefile(ROOT) for path in directories] == [True] * 3
 
 
 def test_no_file_starts_the_shop_in_the_checkout() -> None:
@@ -53,5 +55,5 @@ def test_no_file_starts_the_shop_in_the_checkout() -> None:
         for path in (ROOT / top).rglob("*.py")
         if path != Path(__file__)
     }
-    found = {name for name, text in texts.items() if _HAS_THE_SHOP.search(text) and _IN_THE_CHECKOUT.search(text)}
-    assert found <= _RUN_NO_SHOP, "pass cwd=working_directory(), from tests/support/environment.py"
+    matches = {name for name, text in texts.items() if _USES_SHOP.search(text) and _RUNS_IN_CHECKOUT.search(text)}
+    assert matches <= _EXEMPT_FILES, "pass cwd=working_directory(), from tests/support/environment.py"
