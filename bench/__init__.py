@@ -1,6 +1,6 @@
-"""Benchmarks of kvstore: a load generator for the native protocol, other stores to compare with, and micro-benchmarks.
+"""Benchmarks of the store and the shop. README.md explains each figure.
 
-Begin in `commands/`; README.md explains each figure. The load comes from `store/`, `sale/` and `visit/`, and
-`peers/` has the systems that we compare with. Nodes and shops are started with `tests/support/rig`. The product never
-imports this package.
+`commands/` contains the entry points. `store/`, `sale/`, `visit/` and `crowd/` generate the load, and `peers/` runs the
+systems that we compare against. Nodes and shops are started with `tests/support/rig`. The product never imports this
+package.
 """

@@ -18,40 +18,42 @@ from bench.store.workloads import Kind
 
 
 def main() -> int:
-    """Return the exit code. 0: done. 2: the run was not possible."""
+    """Run a benchmark and return the exit code, which is 2 if the run failed."""
     parser = argparse.ArgumentParser(prog="python -m bench", description="Benchmarks of kvstore; see bench/README.md.")
     commands = parser.add_subparsers(dest="command", required=True)
-    one = commands.add_parser("core", help="load three nodes, then etcd, and compare")
-    one.add_argument("--quick", action="store_true", help="windows of 4 s instead of 10")
+    one = commands.add_parser("core", help="compare a three-node cluster with etcd")
+    one.add_argument("--quick", action="store_true", help="measure for 4 s instead of 10 s")
     one.add_argument(
         "--peers", choices=("etcd", "none"), default="etcd", help="the store to compare with (default: %(default)s)"
     )
     one.add_argument("--brief", action="store_true", help="measure only what the README needs")
-    one.add_argument("--endpoints", default="", help="load these nodes, host:port,…, instead of starting three")
-    one.add_argument("--workloads", default=",".join(Kind), help="some of %(default)s")
-    one.add_argument("--rounds", type=int, default=ROUNDS_MIN, help="of each system (default: %(default)s)")
-    one.add_argument("--window", type=float, help="seconds measured for each figure")
-    one.add_argument("--keys", type=int, default=2000, help="number of keys (default: %(default)s)")
-    one.add_argument("--generators", type=int, default=1, help="processes that send requests (default: %(default)s)")
     one.add_argument(
-        "--scratch", type=absolute, help="directory for the data; its disk is measured (default: temporary)"
+        "--endpoints", default="", help="use these running nodes (host:port,…) instead of starting a cluster"
     )
+    one.add_argument("--workloads", default=",".join(Kind), help="any of %(default)s")
+    one.add_argument("--rounds", type=int, default=ROUNDS_MIN, help="rounds per system (default: %(default)s)")
+    one.add_argument("--window", type=float, help="seconds per measurement")
+    one.add_argument("--keys", type=int, default=2000, help="number of keys (default: %(default)s)")
+    one.add_argument("--generators", type=int, default=1, help="load generator processes (default: %(default)s)")
+    one.add_argument("--scratch", type=absolute, help="data directory, on the disk to measure (default: temporary)")
     one.add_argument("--json", type=Path, help="also write all results to this file")
-    redis_gateway.add_arguments(commands.add_parser("redis", help="`kvstore redis` and a Redis server, alternately"))
-    sale.add_arguments(commands.add_parser("sale", help="paid sales a second, and what one costs each process"))
-    visit.add_arguments(commands.add_parser("visit", help="visits a second through the pages, and what one costs"))
-    crowd.add_arguments(commands.add_parser("crowd", help="more visitors than the shop can serve, through a proxy"))
-    catalogue.add_arguments(commands.add_parser("catalogue", help="100,000 products: a restart, each page, memory"))
-    scale_out.add_arguments(commands.add_parser("scale-out", help="throughput with 1, 2 and 4 slow processes"))
-    compare.add_arguments(commands.add_parser("compare", help="the working tree and a commit, alternately"))
-    summary.add_arguments(commands.add_parser("report", help="the store, visits and sales in one report, with plots"))
-    commands.add_parser("micro", help="pytest-benchmark of the hot functions; other arguments go to pytest")
+    redis_gateway.add_arguments(commands.add_parser("redis", help="compare the Redis gateway with a Redis server"))
+    sale.add_arguments(commands.add_parser("sale", help="measure paid sales per second and their CPU cost"))
+    visit.add_arguments(commands.add_parser("visit", help="measure storefront visits per second and their CPU cost"))
+    crowd.add_arguments(commands.add_parser("crowd", help="overload the shop with visitors, through its proxy"))
+    catalogue.add_arguments(commands.add_parser("catalogue", help="measure a shop with 100,000 products"))
+    scale_out.add_arguments(
+        commands.add_parser("scale-out", help="measure scaling over 1, 2 and 4 throttled processes")
+    )
+    compare.add_arguments(commands.add_parser("compare", help="compare the working tree with a commit"))
+    summary.add_arguments(commands.add_parser("report", help="run core, visit and sale, and write a report with plots"))
+    commands.add_parser("micro", help="run the micro-benchmarks; other arguments are passed to pytest")
     options, others = parser.parse_known_args()
     if options.command == "micro":
         return micro.run(others)
     if others:
         parser.error(f"unrecognized arguments: {' '.join(others)}")
-    # In a file or a pipe, the table keeps the width that it needs.
+    # Use a wide console when the output is redirected, so that tables are not wrapped.
     console = Console() if sys.stdout.isatty() else Console(width=180)
     runs = {
         "redis": redis_gateway.run,
@@ -80,7 +82,7 @@ def main() -> int:
             json=options.json,
         )
         if min(chosen.rounds, chosen.keys, chosen.generators) < 1 or not 0.5 <= chosen.window_s <= 600:
-            raise ValueError("rounds, keys and generators must be at least 1, and a window 0.5 to 600 seconds")
+            raise ValueError("--rounds, --keys and --generators must be at least 1, and --window between 0.5 and 600")
     except ValueError as error:
         parser.error(str(error))
 

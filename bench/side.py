@@ -1,9 +1,9 @@
-"""One measurement of one source tree, for `python -m bench compare`.
+"""Runs a single measurement in one source tree, for `python -m bench compare`.
 
     python -P side.py WORKLOAD CONNECTIONS WARMUP_S WINDOW_S SCRATCH
 
-Each tree runs its own copy of this file, because only that one knows the modules, options and records of the tree. So
-keep the file's path, its arguments, the names of the workloads, and the form of its result, SCRATCH/result.json.
+Each tree runs its own copy of this file, which matches that tree's modules, options and records. The file's path, its
+arguments, the workload names and the format of SCRATCH/result.json must therefore stay compatible.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from bench.sale.shop import OurShop
 from bench.store import load, workloads
 from bench.visit import measure as visit
 
-# The options of each kind of sale.
+# The `Run` flags that each sale workload enables.
 _SALES = {"paid sales": (), PRICED_SALES: ("is_priced",), SALES_WITH_DOCUMENTS: ("is_priced", "has_documents")}
 
 
 def check_imports(tree: Path) -> None:
-    """Raise BenchError if a module of the project does not come from `tree`. Child processes have the same path."""
+    """Raise BenchError if a project module was imported from outside `tree`. Child processes inherit the same path."""
     for name, module in list(sys.modules.items()):
         package, file = name.partition(".")[0], getattr(module, "__file__", None)
         if (
@@ -36,7 +36,7 @@ def check_imports(tree: Path) -> None:
             and file
             and not Path(file).is_relative_to(tree / package)
         ):
-            raise BenchError(f"{name} comes from {file}, not from {tree}. Choose a commit that has this module")
+            raise BenchError(f"{name} was imported from {file}, outside {tree}. Choose a commit that contains it")
 
 
 def _measure(workload: str, connections: int, warmup_s: float, window_s: float, scratch: Path) -> Measurement:

@@ -1,11 +1,11 @@
-"""A leader election. Of all processes that run this program, one leads, and writes the time into the store.
+"""Leader election: of all the processes that run this program, only the leader writes the time to the store.
 
-    kvstore dev --nodes 3 --data-dir data      # in a terminal of its own; it prints a line to paste into the others
-    python examples/leader.py ada              # each in a terminal of its own
+    kvstore dev --nodes 3 --data-dir data      # prints a line to paste into the other terminals
+    python examples/leader.py ada              # run each command in its own terminal
     python examples/leader.py grace
     kvstore watch clock/now
 
-Kill the leader, and another one goes on within seconds. Press Ctrl-C, and it goes on at once.
+If you kill the leader, another process takes over within seconds. After Ctrl-C, it takes over immediately.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from contextlib import suppress
 import kvstore
 
 CLOCK = "clock/now"
-TERM_S = 3.0  # the others wait this long for a leader that died, and a second or two more
+TERM_S = 3.0  # failover after a crash takes this long, plus a second or two
 
 
 async def main(name: str) -> None:
@@ -27,24 +27,24 @@ async def main(name: str) -> None:
         while True:
             try:
                 await lead(kv, name)
-            except kvstore.KvError as error:  # the store is unavailable, or this process was for too long
+            except kvstore.KvError as error:  # the store is unavailable, or the lease has expired
                 print(f"{name}: {error}", file=sys.stderr)
                 await asyncio.sleep(1.0)
 
 
 async def lead(kv: kvstore.Client, name: str) -> None:
-    """Wait until nobody else leads. Then tick until somebody else does."""
+    """Wait to be elected, then write the time every second until leadership is lost."""
     async with kv.election("clock").campaign(name, ttl_s=TERM_S) as term:
         while True:
             now = f"{time.strftime('%H:%M:%S')} by {name}"
-            # A leader that was paused may have lost the election without knowing it. Then this changes nothing.
+            # A paused process may have lost leadership without noticing. The condition fences off its write.
             if not await kv.txn(compare=[term.held], success=[kvstore.Put(CLOCK, now)]):
                 return
             await asyncio.sleep(1.0)
 
 
 async def show(kv: kvstore.Client) -> None:
-    """Print who leads, now and after each change."""
+    """Print the current leader and every change of leader."""
     async for leader in kv.election("clock").observe():
         print(f"{leader.text} leads" if leader is not None else "nobody leads", flush=True)
 

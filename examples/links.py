@@ -1,12 +1,12 @@
-"""Short links with FastAPI. A link leads to a long address, counts its visits, and can expire.
+"""A URL shortener with FastAPI. Links count their visits and can expire.
 
     uvicorn --app-dir examples links:app
     curl -X PUT localhost:8000/links/py --json '{"url": "https://www.python.org/", "days": 30}'
     curl -i localhost:8000/py
     curl localhost:8000/links
 
-The data is in the folder links.data, which one process at a time can open. To run several processes, start a cluster
-and set KVSTORE_URL.
+Data is stored in the links.data directory, which only one process can open at a time. To run several processes, start a
+cluster and set KVSTORE_URL.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from fastapi.responses import JSONResponse, RedirectResponse
 
 import kvstore
 
-PAGE = 50  # links
+PAGE = 50
 
 
 @dataclass
@@ -46,26 +46,26 @@ app = FastAPI(lifespan=lifespan)
 
 @app.put("/links/{name}")
 async def make(name: str, link: Link) -> Link:
-    """Make a link. A caller that gets no response retries it."""
+    """Create a link. The request is idempotent, so it is safe to retry."""
     if link.days is not None and not 1 <= link.days <= 3650:
-        raise HTTPException(422, "A link can expire after 1 to 3650 days.")
+        raise HTTPException(422, "days must be between 1 and 3650.")
     ttl = link.days * 24 * 3600 if link.days else None
     made = await kv.txn(
         compare=[links.absent(name)],
         success=[links.put_op(name, link, ttl=ttl), visits.put_op(name, 0, ttl=ttl)],
     )
     if not made and await links.get(name) != link:
-        raise HTTPException(409, "This name leads to another address.")
+        raise HTTPException(409, "This name is already taken.")
     return link
 
 
 @app.get("/links")
 async def listed(cursor: str | None = None) -> dict[str, object]:
-    """List a page of links. `?cursor=…` with the `next` of a page gives the page after it."""
+    """Return a page of links. Pass its `next` value as `?cursor=` to get the following page."""
     try:
         page = await links.page(limit=PAGE, cursor=cursor)
     except ValueError:
-        raise HTTPException(400, "This is not the cursor of a page.") from None
+        raise HTTPException(400, "Invalid cursor.") from None
     return {"links": {item.key: item.value for item in page.records}, "next": page.cursor}
 
 
@@ -73,8 +73,8 @@ async def listed(cursor: str | None = None) -> dict[str, object]:
 async def visit(name: str) -> RedirectResponse:
     link = await links.get(name)
     if link is None:
-        raise HTTPException(404, "There is no such link.")
-    # The link may have expired since. Without the condition, a new counter would stay for ever.
+        raise HTTPException(404, "Link not found.")
+    # The link may have just expired. The condition avoids recreating its counter without a TTL.
     await kv.txn(compare=[visits.present(name)], success=[visits.add_op(name, 1)])
     return RedirectResponse(link.url)
 

@@ -1,4 +1,4 @@
-"""Users and orders in Redis hashes, with Flask. The program knows nothing of kvstore: `kvstore redis` is its Redis.
+"""An ordinary Flask application that serves users and orders from Redis hashes. It runs unchanged on `kvstore redis`.
 
     kvstore dev --data-dir cluster
     kvstore redis
@@ -6,7 +6,7 @@
     redis-cli HSET user:1 name Ada
     curl localhost:5000/user/1
 
-If a node dies, the store needs some seconds to go on. Meanwhile requests wait, and none of them fails.
+If a node dies, requests wait a few seconds for the failover, but do not fail.
 """
 
 from __future__ import annotations
@@ -32,6 +32,6 @@ def order(number: str) -> ResponseReturnValue:
 
 
 def fields_of(key: str) -> ResponseReturnValue:
-    """Return a hash as JSON, or status 404 if there is none."""
+    """Return a hash as JSON, or a 404 if it does not exist."""
     fields = redis.hgetall(key)
     return jsonify(fields) if fields else ({"problem": f"There is no {key}."}, 404)

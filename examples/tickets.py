@@ -1,11 +1,11 @@
-"""A ticket sale with Flask. It never sells more tickets than there are, and an order that is sent twice counts once.
+"""A ticket sale with Flask. It never oversells, and orders are idempotent.
 
     flask --app examples/tickets.py run
     curl -X PUT localhost:5000/orders/A17 -d buyer=Ada
     curl localhost:5000/orders
 
-The data is in the folder tickets.data, which one process at a time can open. To sell from several processes, start a
-cluster and set KVSTORE_URL.
+Data is stored in the tickets.data directory, which only one process can open at a time. To sell from several processes,
+start a cluster and set KVSTORE_URL.
 """
 
 from __future__ import annotations
@@ -18,19 +18,19 @@ from flask.typing import ResponseReturnValue
 import kvstore
 
 TICKETS = 100
-PAGE = 20  # orders
+PAGE = 20
 SOLD = "tickets/sold"
 
 
 def create_app(store: kvstore.SyncClient | None = None) -> Flask:
-    """Return the application. A test passes a store of its own."""
+    """Create the application. Tests can pass their own store."""
     kv = store if store is not None else open_store()
-    buyers = kv.collection("buyers", str)  # by the number of the order
+    buyers = kv.collection("buyers", str)  # by order number
     app = Flask(__name__)
 
     @app.put("/orders/<number>")
     def buy(number: str) -> ResponseReturnValue:
-        """Sell one ticket. The buyer chooses the order's number, and retries if no response comes."""
+        """Sell one ticket. The buyer chooses the order number, which makes retries safe."""
         buyer = request.form["buyer"]
         try:
             sale = kv.txn(
@@ -38,20 +38,20 @@ def create_app(store: kvstore.SyncClient | None = None) -> Flask:
                 success=[kvstore.Add(SOLD, 1, max=TICKETS), buyers.put_op(number, buyer)],
             )
         except kvstore.OutOfRange:
-            return {"problem": "All tickets are sold."}, 409
+            return {"problem": "Tickets are sold out."}, 409
         if sale:
             return {"number": number, "buyer": buyer}, 201
         if buyers.get(number) != buyer:
-            return {"problem": "Somebody else has an order with this number."}, 409
+            return {"problem": "This order number is already taken."}, 409
         return {"number": number, "buyer": buyer}, 200
 
     @app.get("/orders")
     def orders() -> ResponseReturnValue:
-        """List a page of orders. `?cursor=…` with the `next` of a page gives the page after it."""
+        """Return a page of orders. Pass its `next` value as `?cursor=` to get the following page."""
         try:
             page = buyers.page(limit=PAGE, cursor=request.args.get("cursor"))
         except ValueError:
-            return {"problem": "This is not the cursor of a page."}, 400
+            return {"problem": "Invalid cursor."}, 400
         return {"orders": [{"number": item.key, "buyer": item.value} for item in page.records], "next": page.cursor}
 
     @app.errorhandler(kvstore.OutcomeUnknown)
@@ -64,7 +64,7 @@ def create_app(store: kvstore.SyncClient | None = None) -> Flask:
 
 
 def open_store() -> kvstore.SyncClient:
-    """Return a client of the cluster that KVSTORE_URL names, or otherwise of a store in this process."""
+    """Connect to the cluster at KVSTORE_URL, or open an embedded store if it is not set."""
     if "KVSTORE_URL" in os.environ:
         return kvstore.connect_sync()
     return kvstore.open_embedded_sync("tickets.data")

@@ -1,4 +1,4 @@
-"""A client that needs only `msgpack` and a socket: a model for other languages. docs/store/protocol.md explains it."""
+"""A minimal client to port to other languages, using only `msgpack` and a socket. See docs/store/protocol.md."""
 
 import socket
 import sys
@@ -7,19 +7,19 @@ from typing import Any
 
 import msgpack
 
-HELLO, WRITE, READ, WELCOME, ANSWER, FAILURE = 12, 2, 3, 1, 2, 3  # the tags of frames
-PUT, RANGE, ADD, TXN, OPEN_SESSION, ERROR_RESULT = 1, 3, 4, 5, 16, 127  # the tags of requests, and of a refusal
+HELLO, WRITE, READ, WELCOME, ANSWER, FAILURE = 12, 2, 3, 1, 2, 3  # frame tags
+PUT, RANGE, ADD, TXN, OPEN_SESSION, ERROR_RESULT = 1, 3, 4, 5, 16, 127  # request tags, and the error result's tag
 TRY_AGAIN = {"not_leader", "no_leader", "unavailable", "overloaded", "shutting_down", "storage_failed", "timeout"}
 TRY_AGAIN |= {"closed", "upgrade_pending", "session_full", "outcome_unknown"}
 NOT_FINAL = {"session_expired", "stale_sequence", "unauthenticated", "access_denied", "quota_exceeded"}
 
 
 class Error(Exception):
-    """The arguments are a code and a message. Only after "outcome_unknown" may a write have taken effect."""
+    """Raised with (code, message). A failed write may have taken effect only if the code is "outcome_unknown"."""
 
 
 class Client:
-    """Retries a request for up to `timeout_s`. A write takes effect at most once. Make one for each thread."""
+    """Retries each request for up to `timeout_s`. Writes take effect at most once. Not thread-safe."""
 
     def __init__(self, endpoints: str, name: str = "", secret: str = "") -> None:
         self.addresses, self.key, self.timeout_s = endpoints.split(","), [name, secret] if name else [], 10.0
@@ -34,17 +34,17 @@ class Client:
         return int(self.write([PUT, key, value])[1])  # the revision
 
     def txn(self, compare: list[Any], success: list[Any]) -> bool:
-        return bool(self.write([TXN, compare, success, []])[2])  # whether the compares held
+        return bool(self.write([TXN, compare, success, []])[2])  # whether the conditions held
 
     def write(self, request: list[Any], may_reopen: bool = True) -> Any:
         self.session = self.session or self.call([WRITE, 1, 0, 0, 0, [OPEN_SESSION]])[1]
-        self.seq += 1  # all attempts carry this number, so the store applies only one of them
+        self.seq += 1  # retries reuse this number, so the store applies the write only once
         try:
             return self.call([WRITE, 1, self.session, self.seq, self.seq, request], changes=True)
         except Error as error:
             if error.args[0] != "session_expired" or not may_reopen:
                 raise
-        self.session = self.seq = 0  # the session was idle for too long, and no attempt has taken effect
+        self.session = self.seq = 0  # the session expired while idle, and the write was not applied
         return self.write(request, may_reopen=False)
 
     def call(self, frame: list[Any], changes: bool = False) -> Any:
@@ -55,8 +55,8 @@ class Client:
                 if is_sent := bool(self.socket) or (response := self.connect())[0] == WELCOME:
                     response = self.exchange(frame)
             except OSError as error:
-                response = [FAILURE, 0, "closed", str(error), ""]  # id 0: the connection has ended
-            except BaseException:  # such as Ctrl-C: the next request must not take the response to this one
+                response = [FAILURE, 0, "closed", str(error), ""]  # id 0 means that the connection was lost
+            except BaseException:  # such as Ctrl-C; the next request must not read this one's response
                 self.close()
                 raise
             if response[0] == ANSWER and response[2][0] != ERROR_RESULT:
@@ -76,15 +76,15 @@ class Client:
         host, _, port = self.addresses[0].rpartition(":")
         self.socket = socket.create_connection((host.strip("[]"), int(port)), timeout=2.0)
         response = self.exchange([HELLO, 1, 2, self.cluster_id, *self.key])
-        self.cluster_id = response[3] if response[0] == WELCOME else self.cluster_id  # a session is for one cluster
+        self.cluster_id = response[3] if response[0] == WELCOME else self.cluster_id  # sessions belong to one cluster
         return response
 
     def exchange(self, frame: list[Any]) -> Any:
         self.socket.sendall(len(body := msgpack.packb(frame)).to_bytes(4, "big") + body)
-        with self.socket.makefile("rb") as stream:  # only one response is under way, so this reads no other
+        with self.socket.makefile("rb") as stream:  # only one response is in flight, so buffering is safe
             size = int.from_bytes(head := stream.read(4), "big")
             if len(head) < 4 or len(body := stream.read(size)) < size:
-                raise ConnectionError("the node has closed the connection")
+                raise ConnectionError("the node closed the connection")
         return msgpack.unpackb(body)
 
     def close(self) -> None:

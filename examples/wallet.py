@@ -1,4 +1,4 @@
-"""A wallet: transfers, a statement in the order of commits, and a watcher. Run `python examples/wallet.py`."""
+"""A wallet with transfers, statements in commit order, and a watcher. Run `python examples/wallet.py`."""
 
 from dataclasses import dataclass
 from itertools import islice
@@ -18,9 +18,9 @@ entries = kv.collection("entries", Entry)
 
 
 def transfer(payer: str, payee: str, cents: int) -> None:
-    """Move money, and note it in both statements. If the payer has too little, raise `kvstore.OutOfRange`."""
+    """Transfer money and record it in both statements. Raise `kvstore.OutOfRange` if funds are insufficient."""
     if cents <= 0:
-        raise ValueError("a transfer needs at least one cent")
+        raise ValueError("the amount must be positive")
     with kv.transaction() as txn:  # all four writes take effect, or none
         balances.within(txn).add(payer, -cents, min=0)
         balances.within(txn).add(payee, cents)
@@ -33,7 +33,7 @@ with kv:
     with balances.watch(prefix="grace") as changes:
         transfer("ada", "grace", 300)
         transfer("grace", "ada", 50)
-        for change in islice(changes, 2):  # without islice, it waits for more
+        for change in islice(changes, 2):  # a watch never ends by itself
             print(f"{change.key!r} now has {change.value} cents")
     for item in entries.scan(prefix="ada"):
         print(item.value)

@@ -1,9 +1,9 @@
-"""A warehouse: it follows the shop's events, reads the addresses of paid orders, and ships them.
+"""A warehouse that follows the shop's events and ships paid orders.
 
     API_KEY=kvapi_… python3 examples/warehouse.py http://127.0.0.1:8002
 
-The key needs the scopes events:read, orders:read and orders:ship (docs/shop/programs.md). Events only say when to look,
-and the shop's packing list says what to ship. So this program stores nothing, and you can kill it at any moment.
+The key needs the scopes events:read, orders:read and orders:ship (docs/shop/programs.md). Events only trigger a check
+of the shop's packing list, which determines what to ship. The program is stateless, so you can kill it at any time.
 """
 
 import json
@@ -19,11 +19,13 @@ from urllib.request import Request, urlopen
 
 
 def call(path: str, body: object = None, version: str = "", **query: str | None) -> Any:
-    """Send a GET, or a POST if there is a body. Return the response. Retry while the shop is unavailable, or limits
-    our requests. Raises `HTTPError` if a retry would not help."""
+    """Send a GET, or a POST if there is a body, and return the decoded response.
+
+    Outages and rate limits are retried. Raises `HTTPError` for permanent errors.
+    """
     url = f"{sys.argv[1].rstrip('/')}{path}?{urlencode({name: value for name, value in query.items() if value})}"
     headers = {"Authorization": f"Bearer {os.environ['API_KEY'].strip()}"}
-    if body:  # If-Match refuses the request if the order was held, changed or shipped since we read it
+    if body:  # If-Match fails the request if the order was put on hold, changed or shipped since we read it
         headers |= {"Content-Type": "application/json", "Idempotency-Key": uuid.uuid4().hex, "If-Match": version}
     request = Request(url, json.dumps(body).encode() if body else None, headers)  # noqa: S310
     while True:
@@ -33,7 +35,7 @@ def call(path: str, body: object = None, version: str = "", **query: str | None)
         except (OSError, HTTPException) as error:
             if isinstance(error, HTTPError) and error.code < 429:
                 raise
-            print(f"trying again: {error}", file=sys.stderr)
+            print(f"retrying: {error}", file=sys.stderr)
             time.sleep(5)
 
 
@@ -50,7 +52,7 @@ def ship(order_id: int, version: str) -> None:
 
 
 def ship_all() -> None:
-    """Ship the packing list. An order on hold joins it when staff release it."""
+    """Ship every order on the packing list. Orders on hold appear there once staff release them."""
     page: Any = {"has_more": True, "next_cursor": None}
     while page["has_more"]:
         page = call("/v1/staff-orders", waits_for="shipment", oldest_first="true", starting_after=page["next_cursor"])
@@ -67,7 +69,7 @@ try:
         cursor, due_s = events["next_cursor"], 0.0 if events["data"] else due_s
         if not events["has_more"] and time.monotonic() > due_s:
             ship_all()
-            due_s = time.monotonic() + 60  # for the rare other reasons, such as a lost parcel
+            due_s = time.monotonic() + 60  # also check periodically, for example for lost parcels
         time.sleep(0 if events["has_more"] else 1)
-except HTTPError as refusal:  # such as for a revoked key
+except HTTPError as refusal:  # for example, the key was revoked
     sys.exit(refusal.read().decode())

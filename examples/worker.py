@@ -1,11 +1,11 @@
-"""A queue whose jobs are all done, once each. Kill workers, restart them, stop the store: it goes on by itself.
+"""A queue whose jobs take effect exactly once, even if you kill workers or restart the store.
 
-    kvstore dev --nodes 3 --data-dir data      # in a terminal of its own; it prints a line to paste into the others
+    kvstore dev --nodes 3 --data-dir data      # prints a line to paste into the other terminals
     python examples/worker.py work             # in as many terminals as you like
     python examples/worker.py add 360 600851475143
     python examples/worker.py show
 
-A job is a number, and its result is the list of its prime factors. `add 0` makes a dead letter.
+Each job computes the prime factors of a number. `add 0` produces a dead letter.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ import kvstore
 
 
 def factorize(txn: kvstore.SyncTransaction, job: kvstore.TypedJob[int]) -> None:
-    """Do one job. The writes of `txn` are committed together with the job's deletion, so each job is counted once."""
+    """Process one job. The writes in `txn` commit atomically with the job's deletion, so each job is counted once."""
     if job.value < 2:
-        raise kvstore.Park("too_small", "Only numbers from 2 on have prime factors")
+        raise kvstore.Park("too_small", "The number must be at least 2")
     txn.put(("factors", job.value), " * ".join(map(str, factors(job.value))))
     txn.add("numbers done", 1)
 
@@ -40,7 +40,7 @@ def main(command: str = "show", *arguments: str) -> None:
     with kvstore.connect_sync() as kv:
         numbers = kv.queue("numbers", int)
         if command == "work":
-            numbers.work(factorize, stop_s=2)  # after Ctrl-C or `kill`, running jobs get this long
+            numbers.work(factorize, stop_s=2)  # the grace period for running jobs after Ctrl-C or SIGTERM
         elif command == "add":
             for number in arguments:
                 numbers.put(int(number))

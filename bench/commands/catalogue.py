@@ -1,5 +1,4 @@
-"""`python -m bench catalogue`: a shop with a large catalogue. It measures a restart of the order service, the CPU time
-of each page, and the memory and the writes of the idle shop."""
+"""`python -m bench catalogue`: restart time, CPU time per page and idle cost of a shop with a large catalogue."""
 
 from __future__ import annotations
 
@@ -39,22 +38,22 @@ from services.shared.store.ids import Ids, now_ms
 from services.users.service import create_staff
 from tests.support.rig.cluster import until
 
-_PUTS_AT_ONCE = 1000  # a transaction has at most 1,024 operations
-_HANGS_S = 600.0  # ten times what the export of 100,000 products takes
+_PUTS_AT_ONCE = 1000  # a transaction is limited to 1,024 operations
+_HANGS_S = 600.0  # ten times as long as exporting 100,000 products
 _ADDRESS = "198.18.0.1"  # reserved for benchmarks (RFC 2544)
 _Say = Callable[[str], None]
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
-    parser.description = "A restart, the CPU time of each page, and the idle shop. bench/README.md has the details."
-    add("--products", type=between(10, 1_000_000), default=100_000, help="in the catalogue (default: %(default)s)")
+    parser.description = "Measure restart time, CPU time per page and idle cost. See bench/README.md."
+    add("--products", type=between(10, 1_000_000), default=100_000, help="catalogue size (default: %(default)s)")
     add("--idle", type=between(0.5, 3600, float), default=15, help="seconds without requests (default: %(default)s)")
     add("--scratch", type=absolute, help="directory for the data (default: temporary)")
 
 
 def run(options: argparse.Namespace, console: Console) -> int:
-    """Measure, print and return 0. Raises BenchError if a page fails."""
+    """Run the benchmark and print the results. Raises BenchError if a page fails."""
     shop, say = LargeShop(options.products), partial(console.out, highlight=False)
     with (
         tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as scratch,
@@ -66,8 +65,10 @@ def run(options: argparse.Namespace, console: Console) -> int:
 
 
 class LargeShop(ShopWithPages):
-    """The products have stock, but no images, stock history or events, which would take most of the time to write.
-    The page cache is off, so that it cannot hide a failure or a cost."""
+    """A shop whose products have stock, but no images, stock history or events, which are slow to write.
+
+    The page cache is disabled so that it cannot hide failures or costs.
+    """
 
     def __init__(self, products: int) -> None:
         super().__init__(Catalogue(10), customers=0, has_cache=False)
@@ -106,12 +107,12 @@ class LargeShop(ShopWithPages):
         return markdown.table(("after a restart", "seconds", "CPU seconds, all processes"), rows)
 
     async def _cost(self, session: aiohttp.ClientSession, path: str, headers: dict[str, str]) -> tuple[str, str, str]:
-        """Return the row of a page. It is requested once, so the figure includes whatever a first request builds."""
+        """Request a page once and return its table row, which therefore includes any first-request costs."""
         before, size = self._cpu_s(), 0
         url = f"http://127.0.0.1:{self._setup.port if path.startswith('/v1/') else self.port}{path}"
         async with session.get(url, headers=headers, allow_redirects=False) as response:
             if response.status != 200:
-                raise BenchError(f"{path} got the status {response.status}")
+                raise BenchError(f"{path} returned status {response.status}")
             async for part in response.content.iter_any():
                 size += len(part)
         return path, f"{(self._cpu_s() - before) * 1000:,.0f}", f"{size / 1000:,.0f}"
@@ -137,14 +138,14 @@ class LargeShop(ShopWithPages):
         memory = {role: sum(map(_memory_bytes, pids)) for role, pids in roles.items() if role != "mail server"}
         rows = [(role, f"{size / 1e6:,.0f}") for role, size in (*memory.items(), ("all", sum(memory.values())))]
         table = markdown.table(("process", "memory, MB"), rows)
-        return f"{table}\n\nThe idle shop writes {entries / idle_s:.1f} log entries a second."
+        return f"{table}\n\nThe idle shop writes {entries / idle_s:.1f} log entries per second."
 
     def _cpu_s(self) -> float:
         return sum(self.cpu_seconds().values())
 
     async def _fill(self) -> None:
         [orders] = self._roles["orders"]
-        orders.stop()  # or it would index each product, only to be restarted
+        orders.stop()  # it would waste time indexing each product before the restart
         async with kvstore.connect(self._url(ADMIN)) as store:
             await load_prices(store)
             categories = Categories(store)
@@ -154,7 +155,7 @@ class LargeShop(ShopWithPages):
                 while batch := list(islice(puts, _PUTS_AT_ONCE)):
                     await store.txn(success=[*batch, kvstore.Put(PRODUCTS_CHANGED, b"")])
 
-            await asyncio.gather(write(), write())  # one prepares a batch while the store writes that of the other
+            await asyncio.gather(write(), write())  # one builds a batch while the other waits for the store
         orders.start()
 
     async def _register(self) -> None:
@@ -163,7 +164,7 @@ class LargeShop(ShopWithPages):
 
 
 def _puts(count: int, category_ids: dict[tuple[str, ...], int]) -> Iterator[kvstore.Put]:
-    """Yield the records of the seed's first `count` products."""
+    """Yield the records of the first `count` seed products."""
     ids = Ids()
     for seeded in (generate_product(SEED, number) for number in range(1, count + 1)):
         given = replace(seeded.product, category_ids=(category_ids[seeded.category],))
@@ -175,5 +176,5 @@ def _puts(count: int, category_ids: dict[tuple[str, ...], int]) -> Iterator[kvst
 
 
 def _memory_bytes(pid: int) -> int:
-    """Return the proportional set size of a process, in which shared libraries count only in part."""
+    """Return a process's proportional set size (PSS)."""
     return int(Path(f"/proc/{pid}/smaps_rollup").read_text().split("\nPss:")[1].split()[0]) * 1024

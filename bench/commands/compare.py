@@ -1,7 +1,7 @@
-"""`python -m bench compare COMMIT`: is the working tree faster than a commit?
+"""`python -m bench compare COMMIT`: compare the speed of the working tree with that of a commit.
 
-The speed of a machine changes from minute to minute. So both trees are measured directly after each other, workload by
-workload, and their order alternates. Each round gives one ratio. The median of these ratios counts.
+Because machine speed drifts, each workload runs on both trees back to back, in alternating order. Each round yields one
+ratio, and the median is reported.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ _WORKLOADS = {
     "get": (Kind.GET, 64, ""),
 }
 _USUAL = [name for name in _WORKLOADS if not name.startswith("sale-") and name != "visit"]
-# One measurement takes a minute at most, and its start some seconds. After this time, something hangs.
+# A measurement takes at most a minute, plus start-up time.
 _HANGS_S = 300.0
 
 # Starts a system with its data in a directory, measures it, and stops it.
@@ -57,7 +57,7 @@ _Measure = Callable[[Path], Measurement]
 class Comparison(Struct, frozen=True, kw_only=True):
     machine: Machine
     command: str
-    switched_on: str = ""  # what our first shop does, for the row of the README's table
+    switched_on: str = ""  # the features enabled in our first shop, as shown in the README's table
     measurements: list[Measurement]
 
 
@@ -70,17 +70,17 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("commit", help="the commit to compare with, for example HEAD")
     add(
         "--workloads", type=some_of(_WORKLOADS), default=",".join(_USUAL),
-        help=f"some of {','.join(_WORKLOADS)} (default: %(default)s)",
+        help=f"any of {','.join(_WORKLOADS)} (default: %(default)s)",
     )  # fmt: skip
-    add("--peers", type=some_of(_PEERS), default=",".join(_PEERS), help="other systems: some of %(default)s; or none")
-    add("--rounds", type=between(1, 100), default=3, help="how often each is measured (default: %(default)s)")
-    add("--window", type=between(1, 60), default=3, help="seconds measured for each figure (default: %(default)s)")
-    add("--scratch", type=absolute, help="directory for the data; its disk is measured (default: temporary)")
+    add("--peers", type=some_of(_PEERS), default=",".join(_PEERS), help="other systems to measure: %(default)s or none")
+    add("--rounds", type=between(1, 100), default=3, help="rounds per system (default: %(default)s)")
+    add("--window", type=between(1, 60), default=3, help="seconds per measurement (default: %(default)s)")
+    add("--scratch", type=absolute, help="data directory, on the disk to measure (default: temporary)")
     add("--json", type=Path, help="also write all results to this file")
 
 
 def run(options: argparse.Namespace, console: Console) -> int:
-    """Measure, print and return 0. Raises BenchError if the commit is unknown or a measurement fails."""
+    """Run the comparison and print the results. Raises BenchError if the commit is unknown or a measurement fails."""
     with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as name:
         scratch = Path(name).resolve()
         commit = extract(options.commit, scratch / "source")
@@ -104,7 +104,7 @@ def run(options: argparse.Namespace, console: Console) -> int:
 
 
 def rows(measurements: Sequence[Measurement]) -> Iterator[tuple[str, ...]]:
-    """Yield one row for each figure that the working tree and another system both have."""
+    """Yield a table row for each figure that was measured for both the working tree and another system."""
     rounds: dict[tuple[str, str], list[dict[str, float]]] = {}
     for one in measurements:
         rounds.setdefault((f"{one.workload} at {one.connections}", one.system), []).append(_figures(one))
@@ -126,13 +126,13 @@ def _figures(one: Measurement) -> dict[str, float]:
 
 
 def spread(values: Sequence[float]) -> str:
-    """Return the median with the lowest and the highest value, as text."""
+    """Format the values as "median (minimum to maximum)"."""
     middle, lowest, highest = map(markdown.number, (median(values), min(values), max(values)))
     return f"{middle} ({lowest} to {highest})" if len(values) > 1 else middle
 
 
 def extract(commit: str, tree: Path) -> str:
-    """Write the source of a commit into the new directory `tree`, and return its short hash. Raises BenchError."""
+    """Extract a commit into the new directory `tree`, and return its short hash. Raises BenchError."""
     git, archive = ["git", "-C", str(ROOT)], f"{tree}.tar"
     short = run_tool([*git, "rev-parse", "--verify", "--short", f"{commit}^{{commit}}"], timeout_s=_HANGS_S).strip()
     run_tool([*git, "archive", "--output", archive, short], timeout_s=_HANGS_S)
@@ -145,7 +145,7 @@ def extract(commit: str, tree: Path) -> str:
 
 
 def _turns(options: argparse.Namespace, trees: dict[str, Path]) -> Iterator[tuple[int, str, _Measure]]:
-    """Yield the round, the system and the function of each measurement, in their order."""
+    """Yield (round, system, function) for each measurement, in running order."""
     durations = Durations(KEYS, min(2, options.window), options.window)
     for turn in range(options.rounds):
         for name in options.workloads:
@@ -158,12 +158,12 @@ def _turns(options: argparse.Namespace, trees: dict[str, Path]) -> Iterator[tupl
 
 def _tree(system: str, tree: Path, workload: str, connections: int, durations: Durations, data: Path) -> Measurement:
     arguments = (workload, connections, durations.warmup_s, durations.window_s, data)
-    # -P keeps the script's directory out of the path. PYTHONPATH comes before an installed kvstore.
+    # -P keeps the script's directory off sys.path, and PYTHONPATH takes precedence over an installed kvstore.
     command = [sys.executable, "-P", str(tree / "bench/side.py"), *map(str, arguments)]
     child = Process(data / "side.log", command, environment={"PYTHONPATH": str(tree)}, directory=tree).start()
     try:
         if child.reap(_HANGS_S) != 0:
-            raise BenchError(f"{workload} of {system} failed:\n{child.describe()}")
+            raise BenchError(f"{workload} failed on {system}:\n{child.describe()}")
     finally:
         child.stop()
     return msgspec.json.decode((data / "result.json").read_bytes(), type=Measurement)

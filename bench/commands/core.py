@@ -1,7 +1,7 @@
-"""`python -m bench core`: kvstore and etcd on one machine in one run, one store at a time.
+"""`python -m bench core`: measure kvstore and etcd on the same machine, one at a time.
 
-Each round starts every store anew, and every second round reverses their order. The first round measures everything.
-The other rounds measure only what the README's table needs, which shows the median and the range of all rounds.
+Each round starts fresh clusters, in alternating order. The first round measures the full matrix, and later rounds
+repeat only the main points.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from bench.store.workloads import Kind
 from tests.support.rig.cluster import ROOT, free_ports
 from tests.support.rig.process import Process, python, wait_until
 
-# Every round measures these for kvstore, including the rows of the README's table.
+# The kvstore points that every round measures, including those in the README's table.
 _EVERY_ROUND = (
     Point(kind=Kind.PUT, connections=1),
     Point(kind=Kind.PUT, connections=256),
@@ -49,8 +49,6 @@ _CEILING = (Point(kind=Kind.PUT, connections=256), Point(kind=Kind.ORDER_HOT, co
 
 
 class Options(Struct, frozen=True, kw_only=True):
-    """The options of the command line."""
-
     peers: tuple[str, ...]
     endpoints: tuple[str, ...] = ()
     rounds: int = ROUNDS_MIN
@@ -65,7 +63,7 @@ class Options(Struct, frozen=True, kw_only=True):
 
 
 def run(options: Options, console: Console) -> Report:
-    """Measure and print. Raises BenchError if a store is not installed, a request is refused or a node ends."""
+    """Run the benchmark and print the report. Raises BenchError if etcd is missing, a request fails or a node exits."""
     durations = Durations(options.keys, options.warmup_s, options.window_s, options.generators)
     peers = {"etcd": Etcd(durations)} if "etcd" in options.peers else {}
     started = datetime.now(UTC).strftime("%Y-%m-%d %H:%M UTC")
@@ -93,7 +91,7 @@ def run(options: Options, console: Console) -> Report:
 def _commit() -> str:
     try:
         return run_tool(["git", "-C", str(ROOT), "describe", "--always", "--dirty"], timeout_s=30.0).strip()
-    except (BenchError, OSError):  # the source came without git
+    except (BenchError, OSError):  # not a git checkout
         return "unknown"
 
 
@@ -110,12 +108,12 @@ class _Runner:
             generators=options.generators,
             scratch=scratch,
         )
-        # Order ids contain the number of the run, so runs on one store do not collide. A given store may have seen
-        # other runs, so start at a random number there.
+        # Order ids include the run number to avoid collisions. An existing cluster may contain orders from earlier
+        # runs, so its numbering starts at random.
         self._runs = count(secrets.randbelow(9000) if options.endpoints else 0)
 
     def ceiling(self) -> Iterator[Measurement]:
-        """Measure how many requests the generator can send, so that a reader sees whether it is the limit."""
+        """Measure the generator's maximum request rate, to show whether it is the bottleneck."""
         (port,) = free_ports(1)
         with Process(self._scratch / "answerer.log", python("bench.store.answerer", str(port))) as server:
             server.wait_for_port(port)

@@ -1,4 +1,4 @@
-"""The command line of `python -m bench crowd`, its rounds, and its tables."""
+"""`python -m bench crowd`: options, rounds and result tables."""
 
 from __future__ import annotations
 
@@ -49,20 +49,22 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         parser.add_argument(name, type=kind, default=default, help=f"{text} (default: %(default)s)")
 
     add("--scenarios", _scenarios, _SCENARIOS, "such as ample:5, ample:10:120s or scarce:900people; or none")
-    add("--capacity", between(0, 10_000, float), 0, "purchases a second; 0 measures it in each round")
+    add("--capacity", between(0, 10_000, float), 0, "purchases per second; 0 measures it in each round")
     add("--window", between(0.5, 600, float), 15, "seconds for which the capacity is measured")
     add("--arrivals", between(0.5, 600, float), 60, "seconds for which visitors arrive")
-    add("--drain", between(0, 3600, float), 60, "seconds after that until those who are still queuing leave")
-    add("--patience", between(0.5, 3600, float), 600, "seconds until they give up, before and again after typing")
-    add("--typing", between(0, 600, float), 2, "seconds for the checkout form")
+    add("--drain", between(0, 3600, float), 60, "further seconds until visitors who are still queuing leave")
+    add(
+        "--patience", between(0.5, 3600, float), 600, "seconds a buyer waits for the checkout, and for the confirmation"
+    )
+    add("--typing", between(0, 600, float), 2, "seconds spent filling in the checkout form")
     add("--provider", between(0, 60, float), 0, "seconds until the payment provider responds")
-    add("--units", between(1, 100_000), 500, "the stock in the scenario `scarce`")
-    add("--bots", between(0, 10_000), 100, "late buyers with prepared carts in the scenario `scarce`")
+    add("--units", between(1, 100_000), 500, "units in stock in the `scarce` scenario")
+    add("--bots", between(0, 10_000), 100, "late buyers with prepared carts in the `scarce` scenario")
     add("--hammerers", between(0, 100), 20, "percentage of the visitors who keep reloading")
-    add("--products", between(10, 99_999), 1000, "in the catalogue")
-    add("--page-processes", between(1, 64), 1, "processes of the pages")
+    add("--products", between(10, 99_999), 1000, "catalogue size")
+    add("--page-processes", between(1, 64), 1, "storefront processes")
     add("--cores", between(1, 64), 1, "cores that the shop and its proxy share")
-    add("--rounds", between(1, 100), 1, "how often each scenario is run")
+    add("--rounds", between(1, 100), 1, "rounds per scenario")
     add("--plot", absolute, "build/bench/crowd.png", "file for the plot")
     parser.add_argument("--proxy", choices=PROXIES, default="caddy", help="(default: %(default)s)")
     parser.add_argument("--against", metavar="COMMIT", help="also measure this commit, alternately")
@@ -71,7 +73,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace, console: Console) -> int:
-    """Measure, print and return 0. Raises BenchError if a run fails, or at the end if an audit found something."""
+    """Run the benchmark and print the results. Raises BenchError if a run fails, or afterwards if an audit failed."""
     from bench.commands import plots  # matplotlib is slow to import, and most commands do not need it
 
     say = partial(console.out, highlight=False)
@@ -98,7 +100,8 @@ def run(options: argparse.Namespace, console: Console) -> int:
         if options.against:
             tree = scratch / "source"
             systems[compare.extract(options.against, tree)] = partial(_measure_tree, tree)
-            # Both trees must face the same crowd. Only proxy.py stays, because it belongs to the tree's Caddyfile.
+            # Both trees must run the same benchmark code. The exception is proxy.py, which depends on the tree's
+            # Caddyfile.
             shutil.copytree(
                 ROOT / "bench", tree / "bench", ignore=shutil.ignore_patterns("proxy.py"), dirs_exist_ok=True
             )
@@ -113,14 +116,14 @@ def run(options: argparse.Namespace, console: Console) -> int:
     if plotted := [result for result in crowds.results if result.timelines]:
         options.plot.parent.mkdir(parents=True, exist_ok=True)
         plots.crowds(plotted).savefig(options.plot)
-        say(f"\nthe plot is in {options.plot}")
+        say(f"\nplot saved to {options.plot}")
     if not all(one.is_clean for one in crowds.results):
-        raise BenchError("an audit has failed. Its findings are above, with the progress of its round")
+        raise BenchError("an audit failed. See the progress output above for its findings")
     return 0
 
 
 def describe(results: Sequence[Result]) -> Iterator[str]:
-    """Yield two tables in Markdown for each system, with the totals and the timelines, and then the warnings."""
+    """Yield Markdown tables of the totals and timelines for each system, followed by any warnings."""
     for system in dict.fromkeys(one.system for one in results):
         columns: dict[str, list[Result]] = {}
         for one in results:
@@ -148,7 +151,7 @@ def describe(results: Sequence[Result]) -> Iterator[str]:
 
 
 def median_of(rounds: Sequence[Result], name: str) -> str:
-    """Return the median of a figure as text, which is empty if no round measured it."""
+    """Format the median of a figure, or return an empty string if no round measured it."""
     values = [one.figures[name] for one in rounds if name in one.figures]
     if not values:
         return ""
@@ -157,7 +160,7 @@ def median_of(rounds: Sequence[Result], name: str) -> str:
 
 
 def _measure_tree(tree: Path, data: Path, say: Callable[[str], None]) -> list[Result]:
-    """Run one round with the product and the proxy configuration of another source tree, and our options."""
+    """Run one round with the current options, using another source tree's shop and proxy configuration."""
     results = data / "results.json"
     overrides = ("--against=", "--rounds=1", f"--json={results}", f"--plot={data / 'plot.png'}", f"--scratch={data}")
     command = python("bench", *sys.argv[1:], *overrides)
@@ -167,7 +170,7 @@ def _measure_tree(tree: Path, data: Path, say: Callable[[str], None]) -> list[Re
     finally:
         child.stop()
     if not results.exists():
-        raise BenchError(f"the other commit ended with code {code}. It may be too old:\n{child.describe()}")
+        raise BenchError(f"the other commit exited with code {code}. It may be too old:\n{child.describe()}")
     for line in child.log().partition("written to")[0].splitlines():
         say(line.removeprefix(f"round 1, {compare.TREE}: "))
     return msgspec.json.decode(results.read_bytes(), type=Crowds).results
@@ -177,7 +180,9 @@ def _scenarios(text: str) -> list[Scenario]:
     scenarios = []
     for name in () if text == "none" else text.split(","):
         if not (match := _SCENARIO.fullmatch(name)):
-            raise argparse.ArgumentTypeError(f"{name} is not like ample:2. The kinds are {', '.join(KINDS)}")
+            raise argparse.ArgumentTypeError(
+                f"invalid scenario {name}: expected KIND:MULTIPLE, where KIND is one of {', '.join(KINDS)}"
+            )
         kind, multiple, people, seconds = match.groups("0")
         scenarios.append(Scenario(name, kind, between(0, 100, float)(multiple), int(people), int(seconds)))
     return scenarios

@@ -1,4 +1,4 @@
-"""The plots of `python -m bench report` and `python -m bench crowd`. Each function returns one figure."""
+"""Plots for `python -m bench report` and `python -m bench crowd`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _WIDTH_INCHES = 10
 def throughput(measurements: Sequence[Measurement]) -> Figure:
     """Draw one panel for each workload of the store, with one line for each system."""
     figure = Figure((_WIDTH_INCHES, 6), layout="constrained")
-    figure.suptitle("Throughput over connections, one request in flight on each")
+    figure.suptitle("Throughput by number of connections, without pipelining")
     plain = sorted((one for one in measurements if one.pipeline == 1), key=lambda one: one.connections)
     ticks = sorted({one.connections for one in plain})
     colors: dict[str, str] = {}
@@ -41,11 +41,11 @@ def throughput(measurements: Sequence[Measurement]) -> Figure:
 
 
 def cpu_time(measurements: Sequence[Measurement]) -> Figure:
-    """Draw one bar for each workload and system at 64 connections, divided by process. Leaves out the generator."""
+    """Draw a bar for each workload and system at 64 connections, stacked by process, excluding the generator."""
     shown = [one for one in measurements if (one.connections, one.pipeline) == (64, 1) and one.cpu_us_per_op]
     shown.sort(key=lambda one: one.workload)
     figure = Figure((_WIDTH_INCHES, 1.5 + 0.3 * len(shown)), layout="constrained")
-    axes = figure.add_subplot(title="CPU time for each operation, 64 connections", xlabel="µs")
+    axes = figure.add_subplot(title="CPU time per operation, 64 connections", xlabel="µs")
     names, totals = [f"{one.workload}: {one.system}" for one in shown], [0.0] * len(shown)
     for part in dict.fromkeys(part for one in shown for part in one.cpu_us_per_op if part != "generator"):
         widths = [one.cpu_us_per_op.get(part, 0.0) for one in shown]

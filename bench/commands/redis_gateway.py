@@ -1,8 +1,8 @@
-"""`python -m bench redis`: `kvstore redis` beside a Redis server that is about as safe.
+"""`python -m bench redis`: compare the gateway with a Redis server of similar durability.
 
-Ours: three nodes that sync every write, and some gateways in front of them. Theirs: Redis with two replicas,
-`appendfsync always`, and a WAIT for one replica after each write. Both run all the time, and are measured alternately,
-by the same generator (`redis_load.c`), with the commands of `redis-benchmark`.
+kvstore runs as three nodes that sync every write, behind one or more gateways. Redis runs with two replicas,
+`appendfsync always`, and a WAIT for one replica after each write. Both stay up throughout, and `redis_load.c` loads
+them alternately with the commands that `redis-benchmark` uses.
 """
 
 from __future__ import annotations
@@ -48,15 +48,15 @@ class Measured(Struct):
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--gateways", type=int, default=1, help="processes of `kvstore redis` (default: %(default)s)")
-    parser.add_argument("--rounds", type=int, default=3, help="how often both are measured (default: %(default)s)")
-    parser.add_argument("--window", type=float, default=3.0, help="seconds for each figure (default: %(default)s)")
-    parser.add_argument("--connections", type=int, default=256, help="in all (default: %(default)s)")
+    parser.add_argument("--gateways", type=int, default=1, help="gateway processes (default: %(default)s)")
+    parser.add_argument("--rounds", type=int, default=3, help="rounds per system (default: %(default)s)")
+    parser.add_argument("--window", type=float, default=3.0, help="seconds per measurement (default: %(default)s)")
+    parser.add_argument("--connections", type=int, default=256, help="total connections (default: %(default)s)")
     parser.add_argument("--tests", default=",".join(_COMMANDS), help="as for redis-benchmark -t (default: %(default)s)")
 
 
 def run(options: argparse.Namespace, console: Console) -> int:
-    """Measure, print and return 0. Raises BenchError."""
+    """Run the benchmark and print the results. Raises BenchError."""
     tests = options.tests.split(",")
     with contextlib.ExitStack() as ends:
         scratch = Path(ends.enter_context(tempfile.TemporaryDirectory(prefix="kvstore-bench-")))
@@ -66,7 +66,7 @@ def run(options: argparse.Namespace, console: Console) -> int:
         cluster = ends.enter_context(MeasuredCluster(scratch))
         gateways = [_start_gateway(cluster, scratch, ends) for _ in range(options.gateways)]
         redis = _redis_with_replicas(scratch, ends)
-        table = Table("command", "kvstore redis", "p50 / p99 ms", "Redis", "p50 / p99 ms", "ratio of throughput")
+        table = Table("command", "kvstore redis", "p50 / p99 ms", "Redis", "p50 / p99 ms", "throughput ratio")
         for test in tests:
             ours, theirs = [], []
             for _ in range(options.rounds):
@@ -85,13 +85,13 @@ def _shown(measured: list[Measured]) -> tuple[str, str]:
 
 
 def _together(load: Path, ports: list[int], options: argparse.Namespace, test: str, *, replicas: int) -> Measured:
-    """Load all ports at the same time, and return the total throughput."""
+    """Load all ports concurrently, and return the total throughput and the worst latencies."""
     arguments = [str(options.connections // len(ports)), str(options.window), str(replicas), *_COMMANDS[test]]
     log = load.with_suffix(f".{test}.log")
     log.unlink(missing_ok=True)
     running = [Process(log, [str(load), str(port), *arguments]).start() for port in ports]
     if {one.reap(options.window + 60) for one in running} != {0}:
-        raise BenchError(f"the load has failed:\n{running[0].describe()}")
+        raise BenchError(f"the load generator failed:\n{running[0].describe()}")
     parts = [msgspec.json.decode(line, type=Measured) for line in log.read_text().splitlines()]
     return Measured(
         sum(part.per_second for part in parts), max(part.p50_ms for part in parts), max(part.p99_ms for part in parts)

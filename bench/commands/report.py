@@ -1,4 +1,4 @@
-"""The printed report of a run."""
+"""Console output for benchmark results."""
 
 from __future__ import annotations
 
@@ -16,10 +16,9 @@ _WORKLOADS = ("put", "get", "get-local", "order-hot", "order-1000")
 
 
 def show(report: Report, console: Console) -> None:
-    """Print a report."""
     console.print(
-        f"\n{machine_line(report.machine)}\n"
-        f"{report.started}: {report.command}; windows of {report.window_s:g} s after {report.warmup_s:g} s",
+        f"\n{machine_line(report.machine)}\n{report.started}: {report.command}; {report.window_s:g} s windows, "
+        f"{report.warmup_s:g} s warm-up",
         highlight=False,
     )
     merged = merge_rounds(report.measurements)
@@ -28,11 +27,11 @@ def show(report: Report, console: Console) -> None:
         cpu = one.cpu_us_per_op["generator"]
         console.print(
             f"generator alone ({one.workload}, {one.connections} x {one.pipeline}): {one.per_second:,.0f}/s against a "
-            f"server that only responds, {cpu:.1f} µs of CPU each: one core of it would send {1e6 / cpu:,.0f}/s",
+            f"stub server, {cpu:.1f} µs of CPU per request, or {1e6 / cpu:,.0f}/s per core",
             highlight=False,
         )
     if warning := noise(merged):
-        console.print(f"[yellow]{warning} They are marked *.[/yellow]", highlight=False)
+        console.print(f"[yellow]{warning} They are marked with *.[/yellow]", highlight=False)
 
 
 def machine_line(machine: Machine) -> str:
@@ -44,21 +43,21 @@ def machine_line(machine: Machine) -> str:
 
 
 def noise(measurements: Sequence[Measurement]) -> str:
-    """Return a warning if other processes have disturbed a measurement, otherwise ""."""
+    """Return a warning if other processes disturbed any measurement, or an empty string."""
     noisy = [one.others_cores for one in measurements if one.others_cores is not None and one.others_cores > 0.1]
     if not noisy:
         return ""
     return (
-        f"Other processes used up to {max(noisy):.2f} cores during {len(noisy)} of {len(measurements)} points: "
-        "their throughput is too low."
+        f"Other processes used up to {max(noisy):.2f} cores during {len(noisy)} of {len(measurements)} measurements, "
+        "which understate the throughput."
     )
 
 
 def _table(merged: Sequence[Measurement]) -> Table:
-    table = Table(title="One window per line; the median one if there were several rounds", title_justify="left")
+    table = Table(title="Each row shows the round with the median throughput", title_justify="left")
     for column in ("workload", "conns", "system"):
         table.add_column(column, no_wrap=True)
-    for column in ("per second", "ours is", "p50 ms", "p99 ms", "p99.9 ms"):
+    for column in ("per second", "speed-up", "p50 ms", "p99 ms", "p99.9 ms"):
         table.add_column(column, justify="right", no_wrap=True)
     table.add_column("CPU µs per operation")
     ours = {(one.workload, one.connections, one.pipeline): one for one in merged if one.system == OURS}

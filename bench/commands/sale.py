@@ -1,4 +1,4 @@
-"""The command line of `python -m bench sale`: which shops are measured, their rounds, and the table."""
+"""`python -m bench sale`: options, shop variants, rounds and the result table."""
 
 from __future__ import annotations
 
@@ -27,13 +27,12 @@ from bench.sale.system import SaleSystem
 from services.contracts.orders import LINES_MAX
 
 OURS = "ours"
-# While the provider takes its time, more buyers are needed to keep the shop busy. These do it up to 3,000 sales a
-# second.
+# A slow provider requires more buyers to keep the shop busy. This is enough for 3,000 sales per second.
 _BUYERS_PER_PROVIDER_MS = 3
 
 
 class Variant(Struct, frozen=True):
-    """One of the things that are measured alternately."""
+    """A shop and the load to measure it with."""
 
     name: str
     run: Run
@@ -42,41 +41,41 @@ class Variant(Struct, frozen=True):
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add, usual = parser.add_argument, Run()
-    parser.description = "Buyers order, pay, and wait until the money is captured. bench/README.md has the details."
-    add("--provider-ms", type=between(0, 2000), default=0, help="how long the provider takes for a call (default: 0)")
-    add("--workers", type=between(1, 64), default=1, help="processes that do the jobs (default: 1)")
-    add("--two-requests", action="store_true", help="first order, then pay; otherwise one request does both")
-    add("--poll", action="store_true", help="buyers poll their order; otherwise they wait for the payment")
+    parser.description = "Buyers order, pay, and wait until the payment is captured. See bench/README.md."
+    add("--provider-ms", type=between(0, 2000), default=0, help="latency of each payment provider call (default: 0)")
+    add("--workers", type=between(1, 64), default=1, help="worker processes (default: 1)")
+    add("--two-requests", action="store_true", help="order and pay in separate requests")
+    add("--poll", action="store_true", help="poll the order instead of waiting for the payment in the request")
     add("--bare", action="store_true", help="sell without tax, shipping, coupon, invoice and emails, as the peers do")
-    add("--priced", action="store_true", help="with --bare: each sale still has tax, shipping costs and a coupon")
-    add("--documents", action="store_true", help="with --bare: each sale still has an invoice and an email")
+    add("--priced", action="store_true", help="with --bare: keep tax, shipping costs and the coupon")
+    add("--documents", action="store_true", help="with --bare: keep the invoice and the email")
     add("--aged", type=between(0, 10**7), default=0, metavar="SALES", help="start from a shop with this many sales")
     add(
         "--retention", type=between(0, 3600), default=0, metavar="SECONDS",
-        help="the steady state: delete MVCC history, idempotency records and events after this time",
+        help="measure the steady state by deleting MVCC history, idempotency records and events after this time",
     )  # fmt: skip
-    add("--keep", type=Path, metavar="DIRECTORY", help="keep the aged shop here, or take it from here")
-    add("--each", action="store_true", help="compare each given option by itself with a shop that has none of them")
-    add("--peers", type=some_of(peer.SYSTEMS), default=(), help=f"with --bare: also {','.join(peer.SYSTEMS)}")
-    add("--replay", type=Path, metavar="FILE", help="place the orders of this file, each once")
+    add("--keep", type=Path, metavar="DIRECTORY", help="save the aged shop here, and reuse it in later runs")
+    add("--each", action="store_true", help="measure each option separately, against a shop without any")
+    add("--peers", type=some_of(peer.SYSTEMS), default=(), help=f"with --bare: any of {','.join(peer.SYSTEMS)}")
+    add("--replay", type=Path, metavar="FILE", help="replay the orders in this CSV file")
     add(
         "--buyers", type=between(1, 10_000),
-        help=f"buyers at a time (default: {BUYERS}, and {_BUYERS_PER_PROVIDER_MS} for each ms of the provider)",
+        help=f"concurrent buyers (default: {BUYERS}, plus {_BUYERS_PER_PROVIDER_MS} per ms of provider latency)",
     )  # fmt: skip
-    add("--rounds", type=between(0, 100), help="how often each is measured (default: 3, and 1 for a replay)")
+    add("--rounds", type=between(0, 100), help="rounds per shop (default: 3, or 1 for a replay)")
     add("--window", type=between(0.5, 600, float), default=usual.window_s, help="seconds (default: %(default)s)")
-    add("--no-audit", action="store_true", help="skip the final audit, which takes long in an aged shop")
-    add("--scratch", type=absolute, help="directory for the data; its disk is measured (default: temporary)")
+    add("--no-audit", action="store_true", help="skip the final audit, which is slow in an aged shop")
+    add("--scratch", type=absolute, help="data directory, on the disk to measure (default: temporary)")
     add("--json", type=Path, help="also write all results to this file")
 
 
 def variants(options: argparse.Namespace, sales: int = 0) -> list[Variant]:
-    """Return what the options ask to measure. The others are compared with the first. Raises BenchError."""
-    # The deletions may be half a retention behind at the end. That must be a small part of the window.
+    """Return the variants that the options select, starting with the baseline. Raises BenchError."""
+    # Deletions may lag by half the retention period, which must be small compared with the window.
     if 3 * options.retention > options.window or (options.retention and sales):
-        raise BenchError("the steady state needs a --window of at least 3 times --retention, and cannot be a replay")
+        raise BenchError("--retention requires a --window at least 3 times as long, and cannot be used with --replay")
     if options.peers and not options.bare:
-        raise BenchError("a peer has no tax, invoices or emails, so it would do less than our shop: add --bare")
+        raise BenchError("--peers requires --bare, because the peers have no tax, invoices or emails")
     plain = Run(warmup_s=min(Run().warmup_s, options.window), window_s=options.window, sales=sales)
     plain = replace(plain, is_priced=not options.bare, has_documents=not options.bare)
     asked = {
@@ -87,7 +86,7 @@ def variants(options: argparse.Namespace, sales: int = 0) -> list[Variant]:
         "tax, shipping and a coupon": {"is_priced": options.priced or plain.is_priced},
         "invoices and emails": {"has_documents": options.documents or plain.has_documents},
     }
-    # An aged shop and its retention are one change. The window begins when the first new records are deleted.
+    # Age and retention form a single variant. The warm-up lasts until the first new records are deleted.
     age = [f"after {options.aged:,} sales"] if options.aged else []
     age += [f"retention of {options.retention} s"] if options.retention else []
     warmup_s = plain.warmup_s + options.retention
@@ -102,27 +101,27 @@ def variants(options: argparse.Namespace, sales: int = 0) -> list[Variant]:
         Variant(name, replace(run, buyers=options.buyers or BUYERS + _BUYERS_PER_PROVIDER_MS * run.provider_ms))
         for name, run in runs.items()
     ]
-    # A peer is new, and has no `?wait=`, no tax and no documents.
+    # Peers start empty, and do not support `?wait=`, tax or documents.
     load = replace(ours[0].run, aged=0, retention_s=0, polls=True, is_priced=False, has_documents=False)
     return ours + [Variant(name, load, system) for name, system in map(peer.SYSTEMS.__getitem__, options.peers)]
 
 
 def run(options: argparse.Namespace, console: Console) -> int:
-    """Measure, print and return 0. Raises BenchError if a run fails or an audit finds something."""
+    """Run the benchmark and print the results. Raises BenchError if a run or an audit fails."""
     say = partial(console.out, highlight=False)
     if options.replay and options.aged:
-        raise BenchError("an aged shop does not have the products of a replay: leave out --aged or --replay")
+        raise BenchError("--aged cannot be used with --replay, because an aged shop has different products")
     demand = orders.read(options.replay, LINES_MAX) if options.replay else orders.made_up()
     if demand.is_real:
         left_out = "; ".join(f"{count:,} {why}" for why, count in demand.left_out.items()) or "none"
-        say(f"{len(demand.orders):,} orders of {len(demand.products):,} products. Invoices left out: {left_out}")
+        say(f"{len(demand.orders):,} orders for {len(demand.products):,} products. Invoices skipped: {left_out}")
     chosen = variants(options, len(demand.orders) if demand.is_real else 0)
     if not options.bare:
-        say("Each sale has tax, shipping costs, a coupon, an invoice and emails. --bare leaves them out.")
+        say("Each sale includes tax, shipping costs, a coupon, an invoice and emails. Use --bare to omit them.")
     rounds = (1 if demand.is_real else 3) if options.rounds is None else options.rounds
     with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as name:
         scratch = Path(name).resolve()
-        scratch.chmod(0o711)  # PostgreSQL runs as another user, and must reach its own directory below this one
+        scratch.chmod(0o711)  # PostgreSQL runs as another user, and needs access to its subdirectory
         result = compare.Comparison(
             machine=machine.describe(scratch),
             command=report.command_line(sys.argv[1:]),
@@ -137,7 +136,7 @@ def run(options: argparse.Namespace, console: Console) -> int:
                 with tempfile.TemporaryDirectory(dir=scratch) as data:
                     if variant.run.aged:
                         shutil.copytree(aged, data, dirs_exist_ok=True)
-                        os.sync()  # otherwise the copy is written during the window
+                        os.sync()  # keep the copy's writeback out of the measurement
                     os.chmod(data, 0o711)
                     load = replace(variant.run, is_audited=turn == rounds - 1 and not options.no_audit)
                     tell = partial(say, f"round {turn + 1}, {variant.name}:")
@@ -159,12 +158,12 @@ def _switched_on(run: Run, demand: orders.Demand) -> str:
 
 
 def rows(measurements: Sequence[Measurement]) -> Iterator[tuple[str, str, str, str]]:
-    """Yield the figures of each shop. A ratio is a figure divided by that of the first shop in the same round."""
+    """Yield a table row for each shop and figure. Ratios are relative to the first shop in the same round."""
     shops: dict[str, list[dict[str, float]]] = {}
     for one in measurements:
         figures = {f"CPU µs, {role}": used for role, used in one.cpu_us_per_op.items()}
         figures["CPU µs, all"] = sum(one.cpu_us_per_op.values())
-        shops.setdefault(one.system, []).append({"sales a second": one.per_second, **figures})
+        shops.setdefault(one.system, []).append({"sales per second": one.per_second, **figures})
     first = shops[measurements[0].system]
     for shop, rounds in shops.items():
         for figure in rounds[0]:
@@ -175,7 +174,7 @@ def rows(measurements: Sequence[Measurement]) -> Iterator[tuple[str, str, str, s
 
 
 def _age(aged: Path, run: Run, demand: orders.Demand, say: Callable[..., None]) -> None:
-    """Make the directory of a shop and its provider after the sales of `run`. It appears only when complete."""
+    """Run the sales, then atomically move the shop's and the provider's data to `destination`."""
     aged.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=aged.parent) as name:
         data = Path(name, "data")

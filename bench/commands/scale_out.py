@@ -1,4 +1,4 @@
-"""The command line of `python -m bench scale-out`, its rounds, and its tables."""
+"""`python -m bench scale-out`: options, rounds and result tables."""
 
 from __future__ import annotations
 
@@ -22,31 +22,31 @@ from bench.scale_out.curves import CURVES, Curve, Settings
 from bench.scale_out.quota import SHARE_MIN, Quota
 from bench.visit.measure import Run
 
-# Four order services with this share keep about half of two cores busy, with the nodes, the provider and the load.
+# At this share, four order services plus the nodes, the provider and the load use about half of a two-core machine.
 _SHARE = 0.08
 _COUNTS = (1, 2, 4, 8, 16)  # a queue has 16 partitions, so further workers would get no jobs
-_FULL = 0.85  # of a machine, a core or a share. Above this, requests wait for it
+_FULL = 0.85  # the utilisation of a machine or a quota above which requests start to queue
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     parser.description = (
-        "Throughput with 1, 2 and 4 processes, each limited to a small share of a core. It needs the right to make "
-        "cgroups. docs/operate/scale.md has the details."
+        "Measure throughput with 1, 2 and 4 processes, each limited to a small share of a core. Requires permission "
+        "to create cgroups. See docs/operate/scale.md."
     )
-    add("--curves", type=some_of(CURVES), default=tuple(CURVES), help=f"some of {','.join(CURVES)} (default: all)")
-    add("--share", type=between(SHARE_MIN, 1, float), default=_SHARE, help="of a core (default: %(default)s)")
-    add("--up-to", type=int, choices=_COUNTS[1:], default=4, help="processes (default: %(default)s)")
-    add("--rounds", type=between(1, 100), default=3, help="how often each point is measured (default: %(default)s)")
-    add("--window", type=between(0.5, 600, float), help="seconds (default: 3 to 10, by the curve)")
-    add("--products", type=between(10, 99_999), default=Run().products, help="for visits (default: %(default)s)")
-    add("--bare", action="store_true", help="sales have no tax, shipping costs, coupon, invoice or emails")
-    add("--scratch", type=absolute, help="directory for the data; its disk is measured (default: temporary)")
+    add("--curves", type=some_of(CURVES), default=tuple(CURVES), help=f"any of {','.join(CURVES)} (default: all)")
+    add("--share", type=between(SHARE_MIN, 1, float), default=_SHARE, help="cores per process (default: %(default)s)")
+    add("--up-to", type=int, choices=_COUNTS[1:], default=4, help="maximum number of processes (default: %(default)s)")
+    add("--rounds", type=between(1, 100), default=3, help="rounds per point (default: %(default)s)")
+    add("--window", type=between(0.5, 600, float), help="seconds (default: 3 to 10, depending on the curve)")
+    add("--products", type=between(10, 99_999), default=Run().products, help="catalogue size (default: %(default)s)")
+    add("--bare", action="store_true", help="sell without tax, shipping, coupon, invoice or emails")
+    add("--scratch", type=absolute, help="data directory, on the disk to measure (default: temporary)")
     add("--json", type=Path, help="also write all results to this file")
 
 
 def run(options: argparse.Namespace, console: Console) -> int:
-    """Measure, print and return 0. Raises BenchError if a run fails or an audit finds something."""
+    """Run the benchmark and print the results. Raises BenchError if a run or an audit fails."""
     say, quota = partial(console.out, highlight=False), Quota(options.share)
     counts = [count for count in _COUNTS if count <= options.up_to]
     with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as name:
@@ -82,8 +82,10 @@ def run(options: argparse.Namespace, console: Console) -> int:
 
 
 def describe(curve: Curve, points: dict[int, list[Measurement]], share: float, cores: int) -> str:
-    """Return a curve as Markdown, with its warnings. `points` has the rounds for each number of processes. A ratio is a
-    throughput divided by that of one process in the same round."""
+    """Format a curve and its warnings as Markdown.
+
+    `points` maps each process count to its rounds. Ratios are relative to a single process in the same round.
+    """
     used = {count: _cores_used(rounds) for count, rounds in points.items()}
     roles = list(used[max(used)])
     limited = [role for role in roles if role.partition(" ")[0] in curve.limited]
@@ -102,15 +104,15 @@ def describe(curve: Curve, points: dict[int, list[Measurement]], share: float, c
 
     def warnings(count: int) -> Iterator[str]:
         if (busy := max(map(_machine_cores, points[count]))) > _FULL * cores:
-            yield f"the machine was full ({busy:.2f} of {cores} cores), so the throughput is too low. Lower --share"
+            yield f"the machine was saturated ({busy:.2f} of {cores} cores), which limited throughput. Lower --share"
         if max(used[count].get(role, 0) for role in limited) < _FULL * share:
-            yield "no limited process used up its share, so something else was the limit"
+            yield "no throttled process used its full quota, so the bottleneck was elsewhere"
 
-    names = ["a second", "**ratio to one**", "p50 ms", "p99 ms", *(f"{role}: of its share" for role in limited)]
-    names += [*(f"{role}: cores" for role in others), f"whole machine: of {cores} cores"]
+    names = ["per second", "**speed-up**", "p50 ms", "p99 ms", *(f"{role}: quota used" for role in limited)]
+    names += [*(f"{role}: cores" for role in others), f"whole machine: cores, out of {cores}"]
     table = markdown.table(("", *map(str, points)), zip(names, *map(column, points), strict=True))
     limits = f"Limited to {share:g} of a core each: {', '.join(limited)}. No other process was limited."
-    warned = [f"**Warning:** with {count}, {text}." for count in points for text in warnings(count)]
+    warned = [f"**Warning:** at a process count of {count}, {text}." for count in points for text in warnings(count)]
     return "\n\n".join((f"**{curve.title}.** {limits}", table, *warned))
 
 

@@ -1,6 +1,6 @@
-"""`python -m bench report`: runs `core`, `visit` and `sale`, and makes one page.
+"""`python -m bench report`: run `core`, `visit` and `sale`, and combine their results.
 
-Each part writes its figures into a JSON file. The page, the plots and the README's tables are made from these alone.
+Each benchmark writes a JSON file. The report, its plots and the README's tables are generated from those files alone.
 """
 
 from __future__ import annotations
@@ -24,23 +24,28 @@ _PEERS = ("etcd", "fastapi", "oscar")
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
-        "Measure the store, visits and paid sales against other systems (the peers). "
-        "Write one report with plots. It takes long, and needs `make bench-deps`."
+        "Measure the store, visits and paid sales against other systems (the peers), and write a report with plots. "
+        "This is slow, and requires `make bench-deps`."
     )
     add = parser.add_argument
     add("--quick", action="store_true", help="one round with short windows")
-    add("--peers", type=some_of(_PEERS), default=",".join(_PEERS), help="some of %(default)s; or none")
-    add("--rounds", type=between(1, 100), help="how often each system is measured (default: 5; quick: 1)")
-    add("--window", type=between(1, 60), help="seconds measured for each figure (default: 10; quick: 2)")
-    add("--replay", type=Path, metavar="FILE", help="also place the real orders of this file, with tax and documents")
-    add("--scratch", type=absolute, help="directory for the data; its disk is measured (default: temporary)")
+    add("--peers", type=some_of(_PEERS), default=",".join(_PEERS), help="any of %(default)s, or none")
+    add("--rounds", type=between(1, 100), help="rounds per system (default: 5, or 1 with --quick)")
+    add("--window", type=between(1, 60), help="seconds per measurement (default: 10, or 2 with --quick)")
+    add("--replay", type=Path, metavar="FILE", help="also replay the orders in this CSV file, with tax and documents")
+    add("--scratch", type=absolute, help="data directory, on the disk to measure (default: temporary)")
     add("--out", type=Path, default=Path("build/bench"), help="directory for the report (default: %(default)s)")
-    add("--from-json", type=Path, metavar="DIRECTORY", help="do not measure; draw the report from these JSON files")
-    add("--docs", action="store_true", help="also write the tables of README.md")
+    add(
+        "--from-json",
+        type=Path,
+        metavar="DIRECTORY",
+        help="build the report from existing JSON files, without measuring",
+    )
+    add("--docs", action="store_true", help="also update the tables in README.md")
 
 
 def run(options: argparse.Namespace, console: Console) -> int:
-    """Write the report and return 0. Raises BenchError."""
+    """Write the report. Raises BenchError."""
     options.out.mkdir(parents=True, exist_ok=True)
     if options.from_json is None:
         _measure(options, console)
@@ -52,15 +57,15 @@ def run(options: argparse.Namespace, console: Console) -> int:
         file = ROOT / "README.md"
         for name, table in tables.readme_tables(summary):
             file.write_text(tables.with_table(file.read_text(encoding="utf-8"), name, table), encoding="utf-8")
-            console.print(f"the table '{name}' is written to {file.name}", highlight=False)
+            console.print(f"updated the '{name}' table in {file.name}", highlight=False)
     return 0
 
 
 def _measure(options: argparse.Namespace, console: Console) -> None:
-    """Write the results after each part. So a late failure does not lose the earlier parts."""
+    """Run each benchmark and save its results immediately, so that a later failure does not lose them."""
     files = {name: options.out / f"{name}.json" for name in ("core", *tables.SHOPS)}
     for file in files.values():
-        file.unlink(missing_ok=True)  # otherwise a failure would leave the parts of two runs
+        file.unlink(missing_ok=True)  # a failure must not leave a mix of old and new results
     window_s = options.window or (2 if options.quick else 10)
     stores = core.Options(
         peers=("etcd",) if "etcd" in options.peers else (),
@@ -87,7 +92,7 @@ def _measure(options: argparse.Namespace, console: Console) -> None:
 
 
 def _paragraphs(summary: Summary, out: Path) -> Iterator[str]:
-    """Yield the paragraphs of the page, and write its plots into `out`."""
+    """Yield the report's paragraphs, and save its plots in `out`."""
     from bench.commands import plots  # matplotlib is slow to import, and the other commands do not need it
 
     merged = merge_rounds(summary.store.measurements)
@@ -95,13 +100,13 @@ def _paragraphs(summary: Summary, out: Path) -> Iterator[str]:
     yield tables.overview(summary)
     yield "`bench/README.md` explains each figure."
     sections = [
-        ("Throughput over connections", "throughput.svg", plots.throughput(merged)),
-        ("CPU time for each operation", "cpu.svg", plots.cpu_time(merged)),
+        ("Throughput by number of connections", "throughput.svg", plots.throughput(merged)),
+        ("CPU time per operation", "cpu.svg", plots.cpu_time(merged)),
     ]
     for title, file, figure in sections:
         figure.savefig(out / file)
         yield f"## {title}\n\n![{title}]({file})"
-    yield "## All measurements\n\nEach line is the round with the median throughput."
+    yield "## All measurements\n\nEach row shows the round with the median throughput."
     yield markdown.table(
         ("workload", "connections x in flight", "system", "per second", "p50 ms", "p99 ms", "p99.9 ms", "CPU µs"),
         [

@@ -1,4 +1,4 @@
-"""The tables of the README, made from the JSON files of the benchmarks. Nobody types their figures."""
+"""Generates the README's tables from the benchmarks' JSON files."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _T = TypeVar("_T")
 
 
 class Summary(Struct, kw_only=True):
-    """The results of all parts that have run. `shops` has each run of visits or sales, by the name of its file."""
+    """The results of all benchmarks. `shops` maps file names, without the suffix, to sale and visit runs."""
 
     store: Report
     shops: dict[str, Comparison] = {}
@@ -40,7 +40,7 @@ class _Row(Struct, frozen=True):
     is_latency: bool = False
 
 
-# The README's table begins with the runs in these files, and goes on with the rows of the store.
+# File name -> row title, in table order. These rows follow the store's.
 SHOPS = {"visit": "visits", "sale-whole": "whole sales", "sale-real": "real orders", "sale-bare": "bare sales"}
 _STORE_ROWS = (
     _Row("linearizable get, 64 connections", "get", 64),
@@ -59,7 +59,7 @@ def read(directory: Path) -> Summary:
         try:
             return msgspec.json.decode(file.read_bytes(), type=kind)
         except (OSError, msgspec.DecodeError) as error:
-            raise BenchError(f"cannot read the results {file}: {error}") from None
+            raise BenchError(f"cannot read results from {file}: {error}") from None
 
     def optional(name: str, kind: type[_T]) -> _T | None:
         return part(directory / name, kind) if (directory / name).exists() else None
@@ -79,23 +79,25 @@ def readme_tables(summary: Summary) -> Iterator[tuple[str, str]]:
 
 
 def with_table(page: str, name: str, table: str) -> str:
-    """Return the page with the table between the two marks of this name. Raises BenchError if a mark is missing."""
+    """Return the page with `table` between the markers for `name`. Raises BenchError if a marker is missing."""
     begin, end = f"<!-- {name}: begin -->", f"<!-- {name}: end -->"
     before, _, rest = page.partition(begin)
     _, found, after = rest.partition(end)
     if not found:
-        raise BenchError(f"a page has no place for its table. Add the lines {begin} and {end}")
+        raise BenchError(f"the table's markers are missing. Add the lines {begin} and {end}")
     return f"{before}{begin}\n\n{table}\n\n{end}{after}"
 
 
 def overview(summary: Summary, rounds_min: int = 1) -> str:
-    """Return the main figures in Markdown, with the machine that they come from. Raises BenchError if a ratio has fewer
-    than `rounds_min` rounds."""
+    """Format the main figures and a description of the machine as Markdown.
+
+    Raises BenchError if a ratio is based on fewer than `rounds_min` rounds.
+    """
     runs = {title: summary.shops[name] for name, title in SHOPS.items() if name in summary.shops}
     points = [run.measurements for run in runs.values()] + [list(summary.store.measurements)]
     origin = (
         f"Commit {summary.store.commit}, {summary.store.started}: {report.machine_line(summary.store.machine)}. "
-        "Three nodes, fsync on. A ratio is the median of alternating rounds, with the lowest and the highest. "
+        "Three nodes, fsync on. Each ratio is the median of alternating rounds, followed by their range. "
         f"{report.noise([one for some in points for one in merge_rounds(some)])}"
     )
     rows = [row for title, run in runs.items() for row in _shop_rows(title, run, rounds_min)]
@@ -109,8 +111,10 @@ def overview(summary: Summary, rounds_min: int = 1) -> str:
 
 
 def _crowd(run: crowd.Crowds) -> str:
-    """Return the main figures of this tree for each crowd of buyers with ample stock. Raises BenchError if there is no
-    such crowd, or if an audit failed."""
+    """Format the working tree's main figures for each `ample` scenario.
+
+    Raises BenchError if there is no such scenario, or if an audit failed.
+    """
     columns: dict[str, list[Result]] = {}
     for one in run.results:
         kind, _, multiple = one.scenario.partition(":")
@@ -139,8 +143,10 @@ def _of(measurements: Sequence[Measurement], system: str) -> list[Measurement]:
 
 
 def _shop_rows(name: str, run: Comparison, rounds_min: int) -> Iterator[tuple[str, str, str, str]]:
-    """Yield a row for each of our shops, beside the fastest peer of the same variant, such as ", cache off". A peer is
-    a shop without a leader."""
+    """Yield a row for each of our shops, compared with the fastest peer of the same variant, such as ", cache off".
+
+    Peers are recognised by the absence of a leader process.
+    """
     shops = {one.system: _of(run.measurements, one.system) for one in run.measurements}
     for system, ours in shops.items():
         if system.startswith(sale.OURS):
@@ -153,7 +159,7 @@ def _shop_rows(name: str, run: Comparison, rounds_min: int) -> Iterator[tuple[st
 def _cells(
     name: str, ours: list[Measurement], theirs: list[Measurement], rounds_min: int, is_latency: bool = False
 ) -> tuple[str, str, str, str]:
-    """Return a row of the README's table. Each ratio compares two figures of the same round. Raises BenchError."""
+    """Build a table row, computing one ratio per round. Raises BenchError if there are too few rounds."""
     unit = " ms" if is_latency else "/s"
     own, other = ([(one.p50_ms or 0.0) if is_latency else one.per_second for one in some] for some in (ours, theirs))
     if not theirs:

@@ -1,4 +1,4 @@
-"""The command line of `python -m bench visit`, and its tables."""
+"""`python -m bench visit`: options, rounds and result tables."""
 
 from __future__ import annotations
 
@@ -27,28 +27,28 @@ _CACHE = {"on": True, "off": False}
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add, usual = parser.add_argument, Run()
-    parser.description = "Visitors browse the shop's pages, and a few of them buy. bench/README.md has the details."
-    # The seed's SKUs have five digits. Each visitor signs in before the run, which takes some 50 ms.
-    add("--products", type=between(10, 99_999), default=usual.products, help="in the catalogue (default: %(default)s)")
-    add("--visitors", type=between(1, 1000), default=usual.visitors, help="at a time (default: %(default)s)")
+    parser.description = "Visitors browse the storefront, and a few of them buy. See bench/README.md."
+    # Seed SKUs have five digits. Visitors are limited because each signs in before the run, which takes about 50 ms.
+    add("--products", type=between(10, 99_999), default=usual.products, help="catalogue size (default: %(default)s)")
+    add("--visitors", type=between(1, 1000), default=usual.visitors, help="concurrent visitors (default: %(default)s)")
     add("--cache", type=some_of(_CACHE), default="on", help="each shop's page cache: on (default), off, or on,off")
-    add("--without-file-cache", action="store_true", help="also measure our shop with images served by the pages")
+    add("--without-file-cache", action="store_true", help="also measure our shop with the storefront serving images")
     add("--peers", type=some_of(["oscar"]), default=(), help="oscar: also measure django-oscar")
-    add("--rounds", type=between(1, 100), default=1, help="how often each shop is measured (default: %(default)s)")
+    add("--rounds", type=between(1, 100), default=1, help="rounds per shop (default: %(default)s)")
     add("--window", type=between(0.5, 600, float), default=usual.window_s, help="seconds (default: %(default)s)")
-    add("--scratch", type=absolute, help="directory for the data; its disk is measured (default: temporary)")
+    add("--scratch", type=absolute, help="data directory, on the disk to measure (default: temporary)")
     add("--json", type=Path, help="also write all results to this file")
 
 
 def run(options: argparse.Namespace, console: Console) -> int:
-    """Measure, print and return 0. Raises BenchError if a response is wrong or the audit finds something."""
+    """Run the benchmark and print the results. Raises BenchError if a response is wrong or the audit fails."""
     say, warmup_s = partial(console.out, highlight=False), min(Run().warmup_s, options.window)
     if not options.cache:
         raise BenchError("--cache must be on, off, or on,off")
     load = Run(products=options.products, visitors=options.visitors, warmup_s=warmup_s, window_s=options.window)
     with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as name, ExitStack() as stack:
         scratch = Path(name).resolve()
-        scratch.chmod(0o711)  # PostgreSQL runs as another user, and must reach its own directory below this one
+        scratch.chmod(0o711)  # PostgreSQL runs as another user, and needs access to its subdirectory
         result = compare.Comparison(
             machine=machine.describe(scratch),
             command=report.command_line(sys.argv[1:]),
@@ -90,7 +90,7 @@ def _ours(load: Run, scratch: Path, say: _Say) -> Measurement:
 
 
 def rates(measurements: Sequence[Measurement]) -> str:
-    """Return the throughput of each shop as Markdown. A ratio is that of the first shop divided by it, in one round."""
+    """Format each shop's throughput as Markdown, with the first shop's speed-up over it in the same round."""
     shops: dict[str, list[float]] = {}
     for one in measurements:
         shops.setdefault(one.system, []).append(one.per_second)
@@ -99,17 +99,17 @@ def rates(measurements: Sequence[Measurement]) -> str:
         (shop, compare.spread(own), compare.spread([our / their for our, their in zip(first, own, strict=True)]))
         for shop, own in shops.items()
     ]
-    return markdown.table(("shop", "visits a second", "the first is"), rows)
+    return markdown.table(("shop", "visits per second", "first shop's speed-up"), rows)
 
 
 def tables(one: Measurement) -> str:
-    """Return the throughput, the latencies and the CPU times as Markdown."""
+    """Format a shop's throughput, latencies and CPU times as Markdown."""
     latencies = [(kind, number(p50), number(p99)) for kind, (p50, p99) in one.latencies_ms.items()]
     latencies.append(("all pages", number(one.p50_ms), number(one.p99_ms)))
     used = {**one.cpu_us_per_op, "all": sum(one.cpu_us_per_op.values())}
     parts = (
-        f"{one.system}: {number(one.per_second)} visits a second",
+        f"{one.system}: {number(one.per_second)} visits per second",
         markdown.table(("request", "p50 ms", "p99 ms"), latencies),
-        markdown.table(("process", "CPU ms for a visit"), [(role, number(us / 1000)) for role, us in used.items()]),
+        markdown.table(("process", "CPU ms per visit"), [(role, number(us / 1000)) for role, us in used.items()]),
     )
     return "\n\n".join(parts)

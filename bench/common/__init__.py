@@ -1,1 +1,1 @@
-"""Parts of all benchmarks: results as data (`results.py`), the measured cluster, the machine, and option types."""
+"""Code shared by all benchmarks: result types, the cluster under test, machine statistics and argument types."""

@@ -1,4 +1,4 @@
-"""Types of command-line arguments. With them, argparse refuses a wrong value before anything is started."""
+"""Argument types for argparse, which reject invalid values before any server is started."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ from pathlib import Path
 
 
 def between(lowest: float, highest: float, kind: Callable[[str], float] = int) -> Callable[[str], float]:
-    """Return a parser of a number from `lowest` to `highest`."""
+    """Return a parser for numbers between `lowest` and `highest`, inclusive."""
 
     def number(text: str) -> float:
         if not lowest <= kind(text) <= highest:
-            raise ArgumentTypeError(f"must be from {lowest:,} to {highest:,}")
+            raise ArgumentTypeError(f"must be between {lowest:,} and {highest:,}")
         return kind(text)
 
     return number
 
 
 def some_of(known: Collection[str]) -> Callable[[str], tuple[str, ...]]:
-    """Return a parser of names with commas between them. `none` is the empty list."""
+    """Return a parser for a comma-separated list of choices. `none` stands for the empty list."""
 
     def names(text: str) -> tuple[str, ...]:
         chosen = () if text == "none" else tuple(dict.fromkeys(text.split(",")))
@@ -31,5 +31,5 @@ def some_of(known: Collection[str]) -> Callable[[str], tuple[str, ...]]:
 
 
 def absolute(text: str) -> Path:
-    """Parse a path for child processes, which have another working directory."""
+    """Resolve a path so that it stays valid in child processes with a different working directory."""
     return Path(text).resolve()

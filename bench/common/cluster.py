@@ -1,4 +1,4 @@
-"""The cluster that is measured: three nodes of the tests' rig, with default settings and fsync on."""
+"""The cluster under test: three nodes with default settings and fsync enabled."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from tests.support.rig.cluster import Cluster
 from tests.support.rig.process import wait_until
 
 NODES = 3
-# A node on this machine responds within milliseconds. After this time, something hangs.
+# A local node normally responds within milliseconds.
 _RESPONSE_S = 10.0
 _PUTS_AT_ONCE = 500
 
 
 class MeasuredCluster(Cluster):
-    """`with MeasuredCluster(scratch) as cluster` starts the nodes, and waits for a leader.
+    """A context manager that starts the nodes and waits for a leader. Use it outside an event loop.
 
-    Use it outside an event loop. `url` is for our own requests. If the nodes ask for an access key, add one to it.
+    Status requests go to `url`, which must include an access key if the cluster requires one.
     """
 
     def __init__(self, path: Path, ports: Sequence[int] = (), arguments: Sequence[str] = ()) -> None:
@@ -34,7 +34,7 @@ class MeasuredCluster(Cluster):
         try:
             for name in self.nodes:
                 self.start(name)
-            # A new cluster takes requests of the newest version only when its leader has seen all members.
+            # A new cluster reaches the latest cluster version only after its leader has heard from all members.
             self.leader_address = wait_until(
                 "a leader", lambda: leader_of(self.url, versions.VERSION), self.nodes.values()
             )
@@ -44,7 +44,7 @@ class MeasuredCluster(Cluster):
         return self
 
     def __exit__(self, *error: object) -> None:
-        """Stop the nodes cleanly, because the directories of an aged shop are used again."""
+        """Stop the nodes cleanly, because an aged shop's data directories are reused."""
         try:
             for name in self.nodes:
                 self.stop(name)
@@ -58,7 +58,7 @@ class MeasuredCluster(Cluster):
         return {"leader": [pids.pop(self.leader_address)], "followers": list(pids.values())}
 
     def check(self) -> None:
-        """Raise an error if a node has ended or the leader has changed. Then the figures mix two situations."""
+        """Raise an error if a node has exited or the leader has changed, which would invalidate the results."""
         for node in self.nodes.values():
             node.check()
         if (leader := leader_of(self.url)) != self.leader_address:
@@ -66,8 +66,10 @@ class MeasuredCluster(Cluster):
 
 
 def leader_of(url: str, version: int = 0) -> str:
-    """Return the leader's address for clients. Empty if no node responds, or if the cluster has no leader or a version
-    below `version`."""
+    """Return the leader's client address.
+
+    The result is empty if no node responds, there is no leader, or the cluster version is below `version`.
+    """
 
     async def ask() -> str:
         async with kvstore.connect(url, timeout_s=_RESPONSE_S) as kv:

@@ -1,4 +1,4 @@
-"""How every command of the benchmarks ends."""
+"""Error reporting and exit codes for the benchmark commands."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from tests.support.rig.process import ProcessError
 
 
 def exit_code(measure: Callable[[], int], console: Console) -> int:
-    """Return the result of `measure`. If it fails, print why and return 2. Return 130 after Ctrl-C or SIGTERM."""
+    """Call `measure` and return its exit code, or 2 after printing an error, or 130 on Ctrl-C or SIGTERM."""
     try:
-        # Treat SIGTERM like Ctrl-C, so that the started processes are always stopped first.
+        # Treat SIGTERM like Ctrl-C, so that child processes are always stopped.
         signal.signal(signal.SIGTERM, _interrupted)
         return measure()
     except (BenchError, KvError, ProcessError) as error:

@@ -1,7 +1,4 @@
-"""The machine under a run: its hardware, the speed of its disk, and who used its CPU. For Linux, from /proc.
-
-Figures from a shared machine mean little by themselves. With this, a reader can judge them.
-"""
+"""Hardware details, disk latency and CPU usage, which put benchmark results in context. Linux only."""
 
 from __future__ import annotations
 
@@ -18,7 +15,7 @@ _TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 
 
 def describe(scratch: Path) -> Machine:
-    """Return the description for the report. Takes about a tenth of a second, to measure the disk."""
+    """Describe this machine. Probing the disk under `scratch` takes about 0.1 s."""
     return Machine(
         cpu=_cpu_model(),
         cores=len(os.sched_getaffinity(0)),
@@ -31,7 +28,7 @@ def describe(scratch: Path) -> Machine:
 
 
 def cpu_seconds(pids: Iterable[int]) -> float:
-    """Return the user and system time of these processes, and of the children that they have waited for."""
+    """Return the total user and system time of these processes and their reaped children."""
     ticks = 0
     for pid in pids:
         ticks += sum(int(field) for field in _stat_fields(pid)[11:15])
@@ -39,24 +36,24 @@ def cpu_seconds(pids: Iterable[int]) -> float:
 
 
 def tree_seconds(pid: int) -> float:
-    """Return the CPU time of a process and its direct children, both living and ended ones."""
-    for _ in range(20):  # a turn fails if a child ends during it; no server ends children that often
+    """Return the CPU time of a process and its direct children, including those that have exited."""
+    for _ in range(20):  # retry if a child exits while we are reading
         try:
             return cpu_seconds([pid, *children(pid)])
         except (FileNotFoundError, ProcessLookupError):
             continue
-    raise BenchError(f"process {pid} has ended, or its children end too fast to be measured")
+    raise BenchError(f"process {pid} has exited, or its children exit too often to be measured")
 
 
 def children(pid: int) -> list[int]:
-    """Return the living direct children of a process."""
+    """Return the ids of a process's direct children."""
     found = []
     for entry in os.listdir("/proc"):
         if entry.isdigit():
             try:
                 if int(_stat_fields(int(entry))[1]) == pid:
                     found.append(int(entry))
-            except (FileNotFoundError, ProcessLookupError):  # it ended after the listing
+            except (FileNotFoundError, ProcessLookupError):  # it exited after the listing
                 continue
     return found
 
@@ -70,19 +67,19 @@ def pin(pids: Iterable[int], cores: Collection[int]) -> None:
     """Restrict all threads of these processes, and their future children, to these cores."""
     for pid in pids:
         for thread in os.listdir(f"/proc/{pid}/task"):
-            with suppress(ProcessLookupError):  # it ended after the listing
+            with suppress(ProcessLookupError):  # it exited after the listing
                 os.sched_setaffinity(int(thread), cores)
 
 
 def busy_seconds() -> float:
-    """Return the CPU time that all processes of this machine have used since it started."""
+    """Return the total CPU time used on this machine since boot."""
     with open("/proc/stat") as file:
         user, nice, system, _idle, _iowait, irq, softirq = (int(field) for field in file.readline().split()[1:8])
     return (user + nice + system + irq + softirq) / _TICKS_PER_SECOND
 
 
 def _stat_fields(pid: int) -> list[str]:
-    """Return the fields of /proc/PID/stat from the third one on. The second one, the name, may hold spaces."""
+    """Return the fields of /proc/PID/stat that follow the command name, which may contain spaces."""
     with open(f"/proc/{pid}/stat") as file:
         return file.read().rpartition(") ")[2].split()
 
@@ -96,7 +93,7 @@ def _cpu_model() -> str:
 
 
 def _filesystem(path: Path) -> str:
-    """Return the type of the file system that holds `path`. It is the one with the longest mount point above it."""
+    """Return the type of the file system that contains `path`, by finding the longest matching mount point."""
     resolved = str(path.resolve())
     best, kind = "", "unknown"
     with open("/proc/mounts") as file:
@@ -109,7 +106,7 @@ def _filesystem(path: Path) -> str:
 
 
 def _fdatasync_p50_ms(scratch: Path, size_bytes: int) -> float:
-    """Append to a preallocated file as a write-ahead log does, 200 times, and return the median time of a sync."""
+    """Return the median time to append to a preallocated file and sync it, as a write-ahead log does."""
     path = scratch / "fdatasync-probe"
     fd = os.open(path, os.O_CREAT | os.O_RDWR, 0o600)
     try:

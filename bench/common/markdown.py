@@ -1,4 +1,4 @@
-"""Tables in Markdown. Their columns are aligned, so the same text serves in a terminal and in a page."""
+"""Markdown tables with aligned columns, which are also readable in a terminal."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 
 def number(value: float | None) -> str:
-    """Return a figure with about three digits, or more for a large one. Return "" for None."""
+    """Format a number with about three digits, keeping all those before the point. None becomes an empty string."""
     if value is None:
         return ""
     return f"{value:,.{0 if value >= 100 else 1 if value >= 10 else 2}f}"

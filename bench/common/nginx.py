@@ -1,4 +1,4 @@
-"""nginx in front of a shop, with the configuration that we ship. Addresses and paths differ, and TLS is off."""
+"""Runs nginx with the shipped configuration, adapted to local addresses and paths, and without TLS."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _TEMPORARY = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
 
 @contextmanager
 def running(directory: Path, port: int, upstreams: Mapping[str, int]) -> Iterator[Process]:
-    """Run nginx as a single process, with the arguments of `proxy.running`. Raises BenchError or ProcessError."""
+    """Run nginx as a single process. See `proxy.running` for the arguments. Raises BenchError or ProcessError."""
     site = (_SHIPPED / "services.conf").read_text() + (_SHIPPED / "shop.conf").read_text()
     changes = {
         **{rf"127\.0\.0\.1:{shipped}\b": f"127.0.0.1:{upstreams.get(name, 1)}" for name, shipped in _PORTS.items()},
@@ -38,7 +38,7 @@ def running(directory: Path, port: int, upstreams: Mapping[str, int]) -> Iterato
     paths = "".join(f"{name}_temp_path {name}_temp;\n" for name in _TEMPORARY)
     (directory / "nginx.conf").write_text(
         "daemon off; master_process off; pid nginx.pid;\n"
-        f"events {{ worker_connections {descriptors * 9 // 10}; }}\n"  # the rest is for cached files
+        f"events {{ worker_connections {descriptors * 9 // 10}; }}\n"  # leave some descriptors for cached files
         f"http {{\naccess_log off;\n{paths}{site}}}\n"
     )
     command = [require("nginx", "nginx", ["/usr/sbin"]), "-p", str(directory), "-c", "nginx.conf", "-e", "stderr"]

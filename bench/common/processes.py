@@ -1,4 +1,4 @@
-"""Finds and runs the programs of the peers. Servers are a `Process` of the tests' rig."""
+"""Helpers for locating and running the peers' command-line tools."""
 
 from __future__ import annotations
 
@@ -15,21 +15,19 @@ def require(peer: str, program: str, directories: Sequence[str] = ()) -> str:
         path = shutil.which(candidate)
         if path is not None:
             return path
-    raise BenchError(
-        f"peer {peer} is missing: there is no `{program}` on this machine. Install the peers: make bench-deps"
-    )
+    raise BenchError(f"{peer} is not installed: `{program}` was not found. Run `make bench-deps`")
 
 
 def run_tool(command: Sequence[str], *, environment: dict[str, str] | None = None, timeout_s: float) -> str:
-    """Run a program to its end and return its standard output. Raises BenchError if it fails."""
+    """Run a program and return its standard output. Raises BenchError if it fails or times out."""
     try:
         done = subprocess.run(
             command, env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=timeout_s
         )
     except subprocess.TimeoutExpired:
-        raise BenchError(f"{command[0]} did not end within {timeout_s:.0f} s") from None
+        raise BenchError(f"{command[0]} timed out after {timeout_s:.0f} s") from None
     if done.returncode != 0:
         raise BenchError(
-            f"{' '.join(command)} ended with code {done.returncode}:\n{done.stdout[-800:]}{done.stderr[-800:]}"
+            f"{' '.join(command)} exited with code {done.returncode}:\n{done.stdout[-800:]}{done.stderr[-800:]}"
         )
     return done.stdout

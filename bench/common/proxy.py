@@ -1,4 +1,4 @@
-"""Caddy in front of a shop, with the Caddyfile that we ship. Only its addresses differ, and it serves plain HTTP."""
+"""Runs Caddy with the shipped Caddyfile, adapted to local addresses and plain HTTP."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.rig.cluster import ROOT
 from tests.support.rig.process import Process
 
 CADDYFILE = ROOT / "deploy/one-machine/Caddyfile"
-# The text in front of each service's port in that file, and the port.
+# Service -> the text that precedes its port in the Caddyfile, and that port.
 _UPSTREAMS = {"pages": ("127.0.0.1:", 8000), "users": ("api users ", 8001), "orders": ("api orders ", 8002)}
 
 
@@ -22,8 +22,9 @@ def running(
 ) -> Iterator[Process]:
     """Run Caddy on 127.0.0.1:`port` during the block, with its files in `directory`.
 
-    `upstreams` contains the ports of "pages", "users" and "orders". Requests for an omitted one fail. `environment`
-    sets further variables of the Caddyfile. Raises BenchError or ProcessError."""
+    `upstreams` maps "pages", "users" and "orders" to their ports. Requests for an omitted service fail. `environment`
+    sets additional Caddyfile variables. Raises BenchError or ProcessError.
+    """
     config = directory / "Caddyfile"
     config.write_text(adapted(CADDYFILE.read_text(), upstreams))
     folders = dict.fromkeys(("XDG_CONFIG_HOME", "XDG_DATA_HOME"), str(directory))
@@ -38,10 +39,10 @@ def running(
 
 
 def adapted(caddyfile: str, upstreams: Mapping[str, int]) -> str:
-    """Return the Caddyfile with these ports, listening on loopback only. Raises BenchError if its form has changed."""
+    """Rewrite the Caddyfile to use these ports and bind to loopback. Raises BenchError if expected text is missing."""
     changes = {"admin off": "admin off\n\tdefault_bind 127.0.0.1", "/opt/kvstore": str(ROOT)}
     for name, (prefix, shipped) in _UPSTREAMS.items():
-        # Port 1 is closed. The shipped port may belong to a real shop on this machine.
+        # Fall back to a closed port, because the default one may belong to a real shop on this machine.
         changes[f"{prefix}{shipped}"] = f"{prefix}{upstreams.get(name, 1)}"
     for old, new in changes.items():
         if old not in caddyfile:

@@ -1,7 +1,7 @@
-"""The results of a run, as data. The tables and the JSON files all use these types.
+"""Result types shared by the tables and the JSON files.
 
-Latencies are in milliseconds, from the sender's point of view. CPU is in microseconds per operation. None means that
-the load's tool does not report the value.
+Latencies are measured by the client, in milliseconds. CPU time is in microseconds per operation. None means that the
+value was not measured.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ import msgspec
 from msgspec import Struct
 from rich.console import Console
 
-ROUNDS_MIN = 5  # for a ratio in the README. etcd's throughput alone varies by half between runs
+ROUNDS_MIN = 5  # for ratios in the README, because etcd's throughput varies by 50 % between runs
 
 
 class BenchError(Exception):
-    """The run is not possible, or its results do not count. The message says why, and what to do."""
+    """A benchmark cannot run, or its results are invalid."""
 
 
 class Measurement(Struct, frozen=True, kw_only=True):
@@ -35,11 +35,11 @@ class Measurement(Struct, frozen=True, kw_only=True):
     p50_ms: float | None = None
     p99_ms: float | None = None
     p999_ms: float | None = None
-    # The p50 and the p99 of each kind of request, if the workload has several kinds.
+    # (p50, p99) by kind of request, for mixed workloads.
     latencies_ms: dict[str, tuple[float, float]] = {}
-    # By process: "leader", "followers", "generator" and others. Empty if the processes are not ours.
+    # By role, such as "leader", "followers" or "generator". Covers only the processes that the benchmark started.
     cpu_us_per_op: dict[str, float] = {}
-    # The cores that other processes on this machine used meanwhile. Above a few hundredths, the figure is too low.
+    # Cores used by unrelated processes during the window. More than a few hundredths reduces the throughput.
     others_cores: float | None = None
 
 
@@ -65,7 +65,7 @@ class Report(Struct, frozen=True, kw_only=True):
 
 
 def percentile(ordered: Sequence[int] | Sequence[float], share: float) -> float:
-    """Return the smallest value such that at least `share` of all values are not larger. `ordered` is ascending."""
+    """Return the nearest-rank percentile of an ascending sequence. `fraction` is between 0 and 1."""
     return float(ordered[max(0, math.ceil(share * len(ordered)) - 1)])
 
 
@@ -80,7 +80,7 @@ def pick(
 
 
 def merge_rounds(measurements: Iterable[Measurement]) -> list[Measurement]:
-    """Return one measurement for each point: the round with the median throughput, or the lower of two middle ones."""
+    """Return the round with the median throughput for each point, using the lower median for an even count."""
     points: dict[tuple[str, str, int, int], list[Measurement]] = {}
     for one in measurements:
         points.setdefault((one.system, one.workload, one.connections, one.pipeline), []).append(one)
@@ -88,7 +88,7 @@ def merge_rounds(measurements: Iterable[Measurement]) -> list[Measurement]:
 
 
 def write_json(path: Path | None, report: object, console: Console) -> None:
-    """Write the whole report as JSON. Does nothing if `path` is None."""
+    """Write the report as JSON, unless `path` is None."""
     if path is not None:
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(msgspec.json.format(msgspec.json.encode(report, enc_hook=str), indent=2) + b"\n")

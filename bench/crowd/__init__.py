@@ -1,1 +1,1 @@
-"""`python -m bench crowd`: more visitors arrive than the shop can serve, and they keep arriving."""
+"""`python -m bench crowd`: an open-loop benchmark in which more visitors arrive than the shop can serve."""

@@ -1,4 +1,4 @@
-"""Computes the rows of the report from what the buyers saw. bench/README.md defines them."""
+"""Computes the report's figures from the buyers' observations. bench/README.md defines them."""
 
 from __future__ import annotations
 
@@ -11,16 +11,18 @@ GOODPUT, DRAINING = "goodput while people arrive, %", "goodput while the queue d
 UNCONFIRMED, P99 = "**charged without confirmation**", "p99 of admitted requests, s"
 EARLIEST, WAITED = "winners who arrived earliest, %", "buyers who saw a waiting page"
 LONGEST_WAIT = "longest wait for a confirmation, s"
-STEP_S = 10  # of the figures over time
-_DRAIN_MIN_S = 5.0  # a shorter time contains too few purchases for a rate
+STEP_S = 10  # the resolution of the timelines
+_DRAIN_MIN_S = 5.0  # a shorter phase contains too few purchases for a meaningful rate
 _NOTICE_S = 25
 
 
 def goodput(
     buyers: Sequence[Visitor], capacity: float, first_s: float, arrivals_s: float
 ) -> tuple[dict[str, float], list[float]]:
-    """Return the goodput in each phase and in each `STEP_S`, in percent of the capacity, until the queue is empty.
-    `first_s` is the earliest time at which a confirmation is possible."""
+    """Return the goodput per phase and per `STEP_S` until the queue is empty, as a percentage of the capacity.
+
+    `first_s` is the earliest time at which a confirmation is possible.
+    """
     sales_s = [buyer.ended_s - first_s for buyer in buyers if buyer.outcome == COMPLETED]
     end_s = max(arrivals_s, max(buyer.queued_until_s for buyer in buyers) - first_s)
 
@@ -35,14 +37,14 @@ def goodput(
 
 
 def outcomes(seen: Observations) -> dict[str, float]:
-    """Return who bought, and what the buyers had to put up with."""
+    """Summarise the buyers' outcomes, waiting times and errors."""
     buyers = sorted(seen.visitors, key=lambda buyer: buyer.begun_s)
     winners = [buyer for buyer in buyers if buyer.outcome == COMPLETED]
     figures = {
         "buyers": len(buyers),
         "buyers confirmed": len(winners),
         "buyers who gave up": sum(buyer.outcome == GAVE_UP for buyer in buyers),
-        UNCONFIRMED: 0,  # known when the ledger is read, at the end of the round
+        UNCONFIRMED: 0,  # filled in from the provider's ledger at the end of the round
         P99: percentile(sorted(seen.latencies_s) or [0], 0.99),
         WAITED: sum(buyer.has_waited for buyer in buyers),
         "waiting pages for buyers": seen.responses["waiting"],
@@ -60,7 +62,7 @@ def outcomes(seen: Observations) -> dict[str, float]:
 
 
 def sellout(buyers: Sequence[Visitor], bots: Sequence[Visitor], begun_s: float) -> dict[str, float]:
-    """Return how a sale of scarce goods ended. `buyers` includes the bots."""
+    """Summarise the sale of a scarce product. `buyers` includes the bots."""
     sales_s = [buyer.ended_s for buyer in buyers if buyer.outcome == COMPLETED]
     if not sales_s:
         return {}

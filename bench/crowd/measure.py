@@ -1,6 +1,6 @@
-"""One round: start the shop, measure its capacity, let each crowd come, and read the provider's ledger.
+"""Runs one round: start the shop, measure its capacity, run each scenario, and check the provider's ledger.
 
-The shop is idle before each crowd. Each crowd buys a product of its own, to which even a late charge is traced.
+Each scenario starts on an idle shop and uses its own product, so that even late charges can be attributed to it.
 """
 
 from __future__ import annotations
@@ -33,20 +33,23 @@ from bench.visit.visitors import Catalogue
 from demo.sandbox.records import ChargeBody
 
 AMPLE, SCARCE, SIGN_INS, CRAWLER = KINDS = "ample", "scarce", "sign-ins", "crawler"
-_CAPACITY = "capacity, purchases a second"
-_GUESTS_BESIDE = 0.5  # of the capacity, during a storm or a crawl
+_CAPACITY = "capacity, purchases per second"
+_GUESTS_BESIDE = 0.5  # as a fraction of the capacity, in the sign-in and crawler scenarios
 _CLOSED_LOOP_BUYERS = 24  # enough to keep a core busy, and too few to be sent to a waiting page
-_RAMP_S = 3.0  # until as many streams close as open
-_WARMUP_BUYERS = 4  # for each page process, so that each is likely to compile its templates
-_LAG_MAX_S = 0.1  # half of a hammerer's pause
-_OTHERS_MAX = 0.25  # cores. The provider, the mail server and the kernel's networking need a part of this
+_RAMP_S = 3.0  # time for the number of open streams to stabilise
+_WARMUP_BUYERS = 4  # per storefront process, so that each is likely to compile its templates
+_LAG_MAX_S = 0.1  # half of a hammerer's retry delay
+_OTHERS_MAX = 0.25  # allows for the provider, the mail server and kernel networking
 
 _Visit = Callable[[Visitor], Coroutine[None, None, None]]
 
 
 class Scenario(Struct, frozen=True):
-    """`multiple` times the capacity arrive each second, or `people` in all: buyers, or sign-ins or crawler requests
-    alongside some buyers. `arrivals_s` overrides that of the run, unless it is 0."""
+    """A crowd of buyers, or of sign-ins or crawler requests alongside some buyers.
+
+    Its size is either a `multiple` of the capacity or a total number of `people`. A non-zero `arrivals_s` overrides the
+    run's.
+    """
 
     name: str
     kind: str
@@ -56,7 +59,7 @@ class Scenario(Struct, frozen=True):
 
 
 class Run(Struct, frozen=True, kw_only=True):
-    """The options of the command line, whose help describes them."""
+    """The command-line options. See `--help` for their meaning."""
 
     scenarios: Sequence[Scenario]
     habits: Habits
@@ -75,8 +78,8 @@ class Run(Struct, frozen=True, kw_only=True):
 
 
 class Result(Struct, kw_only=True):
-    """One scenario in one round. The keys of `figures` are the rows of the report. `timelines` contains a value for
-    each `STEP_S`."""
+    """The result of one scenario in one round. `figures` is keyed by report row, and `timelines` contains one value per
+    `STEP_S`."""
 
     scenario: str
     figures: dict[str, float]
@@ -93,19 +96,19 @@ class _Charges(Struct):
 
 
 def measure(run: Run, directory: Path, say: Callable[[str], None]) -> list[Result]:
-    """Return the result of each scenario. `say` gets lines on the progress. Raises BenchError or ProcessError."""
+    """Run each scenario and return the results. Raises BenchError or ProcessError."""
     shop = ShopBehindProxy(run.products, run.page_processes, run.proxy, run.cores)
     with sale.running(shop, sale.Run(has_documents=True), (), directory) as (setup, provider):
         try:
             machine.pin([provider.pid], os.sched_getaffinity(0))
             one_round = _Round(run, shop, Connections(provider.port, 1), sale.provider_key(setup), say)
             results, charges = uvloop.run(one_round.run())
-        finally:  # if a process has ended, that is the better message
+        finally:  # a crashed process explains a failure better than its symptoms
             provider.check()
             shop.check()
         try:
             say(f"the audit is clean: {shop.audit(charges)}")
-        except BenchError as error:  # the figures are still worth reporting, and the command fails at its end
+        except BenchError as error:  # still report the figures; the command fails afterwards
             say(f"THE AUDIT FAILED: {error}")
         else:
             for result in results:
@@ -114,8 +117,10 @@ def measure(run: Run, directory: Path, say: Callable[[str], None]) -> list[Resul
 
 
 def count_unconfirmed(charged: Counter[int], confirmed: set[int]) -> int:
-    """Return the number of charges for which nobody saw a confirmation. `charged` counts them by the id of the order.
-    Raises BenchError if a confirmed order was not charged."""
+    """Count the charges whose confirmation no buyer saw.
+
+    `charged` counts the charges per order id. Raises BenchError if a confirmed order was never charged.
+    """
     if unpaid := confirmed - charged.keys():
         raise BenchError(f"buyers saw {len(unpaid)} orders as paid that the provider has not charged: {min(unpaid)}")
     return charged.total() - len(confirmed)
@@ -130,12 +135,12 @@ class _Round:
         self._catalogue = Catalogue(run.products)
 
     async def run(self) -> tuple[list[Result], int]:
-        """Return the results, and the number of all charges."""
+        """Return the results and the total number of charges."""
         with closing(self._provider):
             path = await self._warm_up()
             measured = [] if self._run.capacity else [await self._capacity(path)]
             capacity = self._run.capacity or measured[0].figures[_CAPACITY]
-            self._say(f"the capacity is {capacity:.1f} purchases a second")
+            self._say(f"the capacity is {capacity:.1f} purchases per second")
             if self._run.provider_s:
                 slow = msgspec.json.encode({"rates": {"slow": 1}, "slow_ms": round(self._run.provider_s * 1000)})
                 await self._provider.send(b"PUT /control/failures", self._key, slow)
@@ -161,12 +166,12 @@ class _Round:
 
     async def _settle(self, seen: Observations) -> None:
         if failed := [buyer.outcome for buyer in seen.visitors if buyer.outcome != COMPLETED]:
-            raise BenchError(f"{len(failed)} purchases failed without a crowd. The first: {failed[0]}")
+            raise BenchError(f"{len(failed)} purchases failed without a crowd. First failure: {failed[0]}")
         if not await self._shop.until_idle(self._provider):
             raise BenchError("the shop did not become idle")
 
     async def _capacity(self, path: str) -> Result:
-        """Measure the purchases a second of a closed loop, and the CPU time of one, with its email and invoice."""
+        """Measure closed-loop purchases per second, and the CPU time per purchase, including its email and invoice."""
         seen, from_s = Observations(), time.monotonic() + _RAMP_S
         to_s = from_s + self._run.window_s
 
@@ -181,17 +186,17 @@ class _Round:
                 for _ in range(_CLOSED_LOOP_BUYERS):
                     group.create_task(one_after_another())
             await self._settle(seen)
-        # The buyers finish in waves, so each purchase counts with the share of its time that lies in the window.
+        # Buyers finish in waves, so weight each purchase by the fraction of its duration that falls within the window.
         shares = (
             max(0, min(buyer.ended_s, to_s) - max(buyer.begun_s, from_s)) / (buyer.ended_s - buyer.begun_s)
             for buyer in seen.visitors
         )
-        costs_ms = {f"CPU ms a purchase: {role}": 1000 * used[role] / len(seen.visitors) for role in self._pids}
+        costs_ms = {f"CPU ms per purchase: {role}": 1000 * used[role] / len(seen.visitors) for role in self._pids}
         figures = {
             _CAPACITY: sum(shares) / self._run.window_s,
-            "**CPU ms a purchase**": sum(costs_ms.values()),
+            "**CPU ms per purchase**": sum(costs_ms.values()),
             **costs_ms,
-            "streamed pages a purchase": seen.responses.pop("streamed page", 0) / len(seen.visitors),
+            "streamed pages per purchase": seen.responses.pop("streamed page", 0) / len(seen.visitors),
         }
         if seen.responses:
             warnings.append(f"some requests were not served, which distorts the figures: {dict(seen.responses)}")
@@ -212,7 +217,7 @@ class _Round:
         of_buyers = _arrivals(_GUESTS_BESIDE * capacity, arrivals_s) if groups else arrivals
         groups.append((self._people(buyers), of_buyers, lambda buyer: buyer.buy(path)))
         bots = await self._bots(sku, path, buyers) if scenario.kind == SCARCE else []
-        # Too late for a fair win, but early enough that units are left for those who jump the queue.
+        # The bots arrive too late to win fairly, but early enough to win by jumping the queue.
         late_s = arrivals[min(2 * run.units, len(arrivals) - 1)]
         groups.append((iter(bots), [late_s + n / len(bots) for n in range(len(bots))], lambda bot: bot.buy(path)))
         memory_mb: list[float] = []
@@ -244,11 +249,11 @@ class _Round:
             figures["of these, served"] = sum(visitor.outcome == COMPLETED for visitor in others.visitors)
         endings = (one.outcome for one in buyers.visitors + others.visitors)
         if unexpected := [one for one in endings if one not in (COMPLETED, GAVE_UP, SOLD_OUT)]:
-            warnings.append(f"{len(unexpected)} visitors left at an unexpected page. The first: {unexpected[0]}")
+            warnings.append(f"{len(unexpected)} visitors reached an unexpected page, such as: {unexpected[0]}")
         if lag_s > _LAG_MAX_S:
-            warnings.append(f"the generator fell behind (by {lag_s:.2f} s at p99), so the crowd was too gentle")
+            warnings.append(f"the generator fell behind by {lag_s:.2f} s at p99, so the load was too light")
         if unsent := (buyers.responses + others.responses)["no descriptor"]:
-            warnings.append(f"{unsent:,} errors are the generator's, which ran out of descriptors. Raise `ulimit -Hn`")
+            warnings.append(f"the generator ran out of file descriptors, causing {unsent:,} errors. Raise `ulimit -Hn`")
         if not await self._shop.until_idle(self._provider):
             warnings.append("the shop did not become idle afterwards, which may have disturbed the next scenario")
         confirmed = {one.order_id for one in buyers.visitors if one.order_id}
@@ -264,7 +269,7 @@ class _Round:
             yield Visitor(self._shop.port, self._run.habits, seen, is_hammerer=number * percent % 100 < percent)
 
     async def _bots(self, sku: str, path: str, seen: Observations) -> list[Visitor]:
-        """Return buyers who already have a cart, hammer, and need no time to type."""
+        """Create buyers who already have a cart, retry aggressively, and fill in forms instantly."""
         other_path, habits = await self._shop.offer(f"decoy-{sku}", STOCK), replace(self._run.habits, typing_s=0)
         bots = [Visitor(self._shop.port, habits, seen, is_hammerer=True) for _ in range(self._run.bots)]
         for bot in bots:
@@ -274,7 +279,7 @@ class _Round:
 
     @contextmanager
     def _metered(self) -> Iterator[tuple[dict[str, float], list[str]]]:
-        """Yield the CPU seconds of each role and a list of warnings, which are both filled when the block ends."""
+        """Yield the CPU seconds by role and a list of warnings. Both are filled in when the block exits."""
         roles, used, warnings = self._pids | {"generator": [os.getpid()]}, dict[str, float](), list[str]()
         gc.collect()
         gc.disable()  # with thousands of visitors, each collection would be a long pause
@@ -287,10 +292,10 @@ class _Round:
         used |= {role: machine.cpu_seconds(pids) - before[role] for role, pids in roles.items()}
         cores = (machine.busy_seconds() - busy_s - sum(used.values())) / (time.monotonic() - begun_s)
         if cores > _OTHERS_MAX:
-            warnings.append(f"other processes, with the provider and the mail server, used {cores:.2f} cores")
+            warnings.append(f"other processes, including the provider and the mail server, used {cores:.2f} cores")
 
     async def _ledger(self) -> Counter[str]:
-        """Return the number of the provider's captured charges for each reference."""
+        """Count the provider's captured charges by reference."""
         charges: list[ChargeBody] = []
         page = _Charges([], has_more=True)
         while page.has_more:
@@ -301,7 +306,7 @@ class _Round:
 
 
 def _arrivals(per_second: float, seconds: float) -> list[float]:
-    """Return the times of independent arrivals, at least one. They are the same in each run with this rate."""
+    """Return sorted random arrival times, at least one. The same arguments always produce the same times."""
     chance = random.Random(round(per_second * seconds))
     return sorted(chance.uniform(0, seconds) for _ in range(max(1, round(per_second * seconds))))
 
@@ -309,7 +314,7 @@ def _arrivals(per_second: float, seconds: float) -> list[float]:
 async def _arrive(
     begun_s: float, seen: Observations, visitors: Iterator[Visitor], arrivals: Sequence[float], visit: _Visit
 ) -> None:
-    """Start a visitor at each of these times, however slow the shop is, and wait until all have left."""
+    """Start a visitor at each arrival time, regardless of the shop's speed, and wait for all of them to leave."""
     async with asyncio.TaskGroup() as group:
         for after_s in arrivals:
             await seen.pause_until(begun_s + after_s)

@@ -1,6 +1,6 @@
-"""`python -m bench.crowd.pages pages …`: the pages with a test card at the checkout, in any number of processes.
+"""`python -m bench.crowd.pages pages …`: run the storefront with a test card, in any number of processes.
 
-The product offers test cards only through `--extension`, which is limited to one process.
+The shop itself offers test cards only through `--extension`, which is limited to one process.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Our shop under `python -m bench crowd`: that of `sale`, with the user service and the pages, behind a proxy."""
+"""The shop for `python -m bench crowd`, which adds the user service, the storefront and a proxy to `OurShop`."""
 
 from __future__ import annotations
 
@@ -33,15 +33,16 @@ from tests.support.rig.shop import ServiceProcess
 PROXIES = ("caddy", "nginx")
 _CADDY_UNIT = proxy.CADDYFILE.parent / "caddy.service.d/own-shop.conf"
 _AS_DEPLOYED = ("--no-access-log", "--trusted-proxy=127.0.0.1")
-_TICK_S = 0.25  # /proc counts CPU time in steps of 10 ms, so a shorter time cannot show that the shop is idle
-_IDLE_CORES = 0.25  # an idle shop uses much less, and one with requests in flight a core or more
-_IDLE_WITHIN_S = 60.0  # several times as long as a payment that has timed out waits for its retry
+_TICK_S = 0.25  # /proc reports CPU time in 10 ms ticks, so a shorter interval is too coarse to detect idleness
+_IDLE_CORES = 0.25  # an idle shop uses far less, and a busy one at least a full core
+_IDLE_WITHIN_S = 60.0  # several times the retry delay of a timed-out payment
 
 
 class ShopBehindProxy(OurShop):
-    """The proxy listens on `port`. The catalogue contains the first `products` products of the seed, without images.
+    """A shop with the first `products` seed products, without images, behind a proxy that listens on `port`.
 
-    The shop and its proxy are pinned to `cores`. Until `stop`, this process is pinned to the other cores, if any."""
+    The shop and the proxy are pinned to `cores` cores. Until `stop`, this process is pinned to any remaining ones.
+    """
 
     def __init__(self, products: int, page_processes: int, proxy_name: str, cores: int) -> None:
         super().__init__()
@@ -58,7 +59,7 @@ class ShopBehindProxy(OurShop):
         return roles
 
     def check(self) -> None:
-        """Raise ProcessError if a process has ended. A new leader is no error here, because overload may cause one."""
+        """Raise ProcessError if a process has exited. Leader changes are tolerated, because overload can cause them."""
         for processes in (self._cluster.nodes.values(), *self._roles.values()):
             for process in processes:
                 process.check()
@@ -74,12 +75,12 @@ class ShopBehindProxy(OurShop):
         return f"/products/{sku}"
 
     async def register(self, customers: int) -> None:
-        """Create the seed's first accounts, unless they exist."""
+        """Create the first `customers` seed accounts, unless they already exist."""
         async with kvstore.connect(self._url(ADMIN)) as store:
             await load_users(store, SEED, customers, PASSWORD, lambda _: None)
 
     async def until_idle(self, provider: Connections) -> bool:
-        """Wait until the last request, payment, webhook, invoice and email are done. Return False if the time is up."""
+        """Wait for all requests, payments, webhooks, invoices and emails to finish. Return False on timeout."""
         pids, end_s = [pid for some in self.pids().values() for pid in some], time.monotonic() + _IDLE_WITHIN_S
         unpaid = STATE_INDEX + f"{OrderState.PENDING_PAYMENT}/".encode()
         async with kvstore.connect(self._url(ADMIN)) as store, self.backlog() as backlog:
@@ -96,7 +97,7 @@ class ShopBehindProxy(OurShop):
         return False
 
     async def orders(self) -> Mapping[str, Mapping[int, str]]:
-        """Return the orders of each SKU: their ids, with the references under which the provider knows them."""
+        """Map each SKU to its orders, as {order id: the provider's reference}."""
         found = defaultdict[str, dict[int, str]](dict)
         async with kvstore.connect(self._url(ADMIN)) as store:
             async for record in store.scan(prefix=ORDERS):
@@ -106,9 +107,9 @@ class ShopBehindProxy(OurShop):
         return found
 
     def _check_counts(self, report: Report, paid: int, sales: int) -> None:
-        """Raise BenchError unless each charge has paid one order. Unpaid orders are allowed, because buyers give up."""
+        """Raise BenchError unless each charge paid for one order. Unpaid orders are expected, because buyers give up."""
         if paid != sales or report.checked["jobs parked"]:
-            raise BenchError(f"{sales:,} charges have paid {paid:,} orders. The auditor found {report.checked}")
+            raise BenchError(f"found {sales:,} charges and {paid:,} paid orders. Audit counts: {report.checked}")
 
     def _open(self, is_new: bool) -> None:
         setup, (self.port, pages_port, users_port) = self._setup, free_ports(3)
@@ -128,7 +129,7 @@ class ShopBehindProxy(OurShop):
         upstreams = {"pages": pages_port, "users": users_port, "orders": setup.port}
         cores = sorted(os.sched_getaffinity(0))
         self._ends.callback(machine.pin, [os.getpid()], cores)
-        # The proxy inherits its cores from us, because Caddy chooses its number of threads when it starts.
+        # Pin this process first so that the proxy inherits the affinity: Caddy chooses its thread count at start-up.
         machine.pin([os.getpid(), *(pid for pids in self.pids().values() for pid in pids)], cores[-self._cores :])
         if self._proxy_name == "nginx":
             running = nginx.running(setup.directory, self.port, upstreams)

@@ -1,4 +1,4 @@
-"""A connection whose last request may be a stream of server-sent events."""
+"""An HTTP connection whose last response may be a stream of server-sent events."""
 
 from __future__ import annotations
 
@@ -12,8 +12,10 @@ class StreamingConnection(Connection):
     _stream: asyncio.StreamReader | None = None
 
     async def events(self, port: int, request: bytes) -> AsyncGenerator[bytes, None]:
-        """Send a request, and yield each event that contains data. Close the connection at the end.
-        Raises OSError or EOFError if the stream is rejected or breaks."""
+        """Send a request, yield each event that contains data, and close the connection.
+
+        Raises OSError or EOFError if the stream is rejected or interrupted.
+        """
         if self.transport is None:
             await self.open(port)
         if self.transport is None:

@@ -1,4 +1,4 @@
-"""The people of a crowd: what they click, how they react to a waiting page or an error, and when they give up."""
+"""Simulated visitors: what they click, how they react to a waiting page or an error, and when they give up."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ from services.pages.presentation.wording import LINE_PROBLEMS, REFUSALS
 
 COMPLETED, GAVE_UP, SOLD_OUT = "completed", "gave up", "sold out"
 _HAMMER_S = 0.2
-_RETRY_S = 2.0  # a person reads an error page, and then presses its button
-_RELOAD_S = 1.0  # of an order's page that has no stream, while the payment is pending
+_RETRY_S = 2.0  # time to read an error page and click its button
+_RELOAD_S = 1.0  # for an order page without a live stream, while the payment is pending
 _RECONNECT_S = (0.5, 1, 2, 5)  # as in live.js
-_SPARE_DESCRIPTORS = 2000  # for requests in flight, which idle connections must not use up
+_SPARE_DESCRIPTORS = 2000  # reserved for requests in flight, at the expense of idle connections
 _LIVE = b"stream-lost"  # live.js opens a stream if the page contains this class
 _SHOWN_EVENT = re.compile(rb'data-shown-event="(\d+)"')
 _PAID = b"<dt>Paid</dt>"
-_REDIRECTS_MAX = 5  # a form needs one
+_REDIRECTS_MAX = 5  # submitting a form takes one
 _ADDRESS = {"name": "Anna Weber", "line1": "Lindenstraße 1", "postal_code": "10115", "city": "Berlin"}
 _SORTS = ("", "name", "price", "newest")
 _RETRY_AFTER = re.compile(rb"\r\nretry-after: *(\d+)", re.IGNORECASE)
@@ -41,29 +41,34 @@ _WAITING = re.compile(rb"\r\nshop-queue: *waiting", re.IGNORECASE)
 _LOCATION = re.compile(rb"\r\nlocation: *([^\r]+)", re.IGNORECASE)
 _NO_STOCK_TEXTS = ('class="badge">Sold out<', LINE_PROBLEMS["insufficient_stock"], REFUSALS["insufficient_stock"])
 _NO_STOCK = re.compile("|".join(map(re.escape, _NO_STOCK_TEXTS)).encode())
-# Only these tags decide what a form sends. Parsing the others would be most of the generator's work.
+# Only these tags affect what a form submits. Parsing the others would dominate the generator's CPU time.
 _CONTROLS = re.compile(rb"<(?:/?form|input|select|/?textarea|option [^>]*selected)\b[^>]*>|<button\b[^>]*>[^<]*")
-# Each visitor is a new client for the shop's limits, also in a later scenario.
+# Addresses are not reused across scenarios, so the shop's rate limits treat each visitor as a new client.
 _sources = map(client_address, itertools.count())
 
 
 class Habits(Struct, frozen=True):
-    """A buyer types for `typing_s` at the checkout. A visitor waits up to `patience_s` for the checkout or a sign-in,
-    and a buyer as long again for the confirmation, which then stays open for `reading_s`."""
+    """A visitor's timing.
+
+    - `typing_s`: time spent on the checkout form.
+    - `patience_s`: the longest wait for the checkout or a sign-in, and again for the confirmation.
+    - `reading_s`: how long the confirmation page stays open.
+    """
 
     typing_s: float
     patience_s: float
-    reading_s: float = 3.0  # long enough for the invoice to change the page
+    reading_s: float = 3.0  # long enough for the invoice to appear on the page
 
 
 class Observations:
-    """What a group of visitors has seen.
+    """Measurements collected from a group of visitors.
 
-    - `latencies_s`: of each request that got neither a waiting page nor 429. An abandoned one counts until then.
-    - `responses`: the number of waiting pages ("waiting"), of 429s ("limited"), and of 5xx or resets ("error").
-      Streams add "streamed page" and "stream failed", and the generator's own limit adds "no descriptor".
-    - `lags_s`: how late the generator was after each pause.
-    - `closing_s`: when the observation ends, and all who have not reached the checkout leave."""
+    - `latencies_s`: excludes waiting pages and 429s. An abandoned request counts up to the time it was abandoned.
+    - `responses`: counts waiting pages ("waiting"), 429s ("limited"), 5xx and resets ("error"), stream events
+      ("streamed page", "stream failed"), and the generator's own failures ("no descriptor").
+    - `lags_s`: how late the generator woke from each sleep.
+    - `closing_s`: the time at which visitors who have not reached the checkout leave.
+    """
 
     def __init__(self) -> None:
         self.visitors: list[Visitor] = []
@@ -73,21 +78,23 @@ class Observations:
         self.closing_s = math.inf
 
     async def pause_until(self, due_s: float) -> None:
-        if (left_s := due_s - time.monotonic()) > 0:  # otherwise only one person could arrive in each turn of the loop
+        if (left_s := due_s - time.monotonic()) > 0:  # always sleeping would allow only one arrival per iteration
             await asyncio.sleep(left_s)
         self.lags_s.append(time.monotonic() - due_s)
 
 
 class _Left(Exception):
-    """The visitor leaves. The message is the outcome."""
+    """Ends a visit early. The message is the outcome."""
 
 
 class Visitor(Browser):
-    """One person, whose browser loads no images. A hammerer ignores `Retry-After`.
+    """A visitor whose browser loads no images. A hammerer ignores `Retry-After`.
 
-    After `buy`, `sign_in` or `crawl`, `outcome` is `COMPLETED`, `GAVE_UP`, `SOLD_OUT`, or the description of an
-    unexpected page. `has_ended` is set as soon as that is known, at `ended_s`. `order_id` is 0 unless a confirmation
-    was shown. A buyer reached the checkout or left at `queued_until_s`, and submitted the order at `ordered_s`."""
+    After `buy`, `sign_in` or `crawl`, `outcome` is `COMPLETED`, `GAVE_UP`, `SOLD_OUT`, or a description of an
+    unexpected page. `has_ended` and `ended_s` are set as soon as the outcome is known. `order_id` is 0 unless a
+    confirmation was shown. `queued_until_s` is when a buyer reached the checkout or left, and `ordered_s` is when they
+    submitted the order.
+    """
 
     _connection: StreamingConnection
 
@@ -102,7 +109,7 @@ class Visitor(Browser):
         seen.visitors.append(self)
 
     async def prepare(self, other_path: str, product_path: str) -> None:
-        """Do what a bot does before a sale: put another product into the cart, and load the form of the wanted one."""
+        """Prepare for a sale as a bot would: add another product to the cart, then open the target product's page."""
         async with asyncio.timeout(self._habits.patience_s):
             await self.open("product", other_path)
             await self.press("cart", "Add to cart")
@@ -116,33 +123,33 @@ class Visitor(Browser):
         await self._attempt(asyncio.wait_for(self._sign_in(), self._patience_s()))
 
     async def crawl(self, catalogue: Catalogue) -> None:
-        """Request one list that is in no cache, and never retry."""
+        """Request one uncached product list, without retrying."""
         chance = random.Random(self._number)
         words = search_words(chance.choice(catalogue.products), is_narrow=False) if self._number % 2 else ""
         query = {"q": words, "sort": chance.choice(_SORTS), "currency": "EUR", "max_price": 50 + self._number}
         await self._attempt(asyncio.wait_for(self._crawl(f"/?{urlencode(query)}"), self._patience_s()))
 
     async def open(self, kind: str, path: str, form: bytes | None = None) -> None:
-        """Get a page or post a form, and follow redirects. Repeat each request until the shop serves it."""
+        """Get a page or post a form, and follow redirects. Retry each request until the shop serves it."""
         for _ in range(_REDIRECTS_MAX):
             status, head = await self._load(path, form)
-            while _is_refusal(status):  # the visitor's patience ends this
+            while _is_refusal(status):  # bounded by the caller's timeout
                 after = _RETRY_AFTER.search(head)
                 await self._pause(_HAMMER_S if self.is_hammerer else int(after[1]) if after else _RETRY_S)
                 status, head = await self._load(path, form)
             if not (location := _LOCATION.search(head)):
                 break
             path, form = self._resolved(path, location[1].decode()), form if status == 307 else None
-        if kind != "sign in" and _NO_STOCK.search(self.page):  # a sign-in leads to a list of other products
+        if kind != "sign in" and _NO_STOCK.search(self.page):  # signing in leads to a list of other products
             raise _Left(SOLD_OUT)
         if status != 200:
-            raise self._failure(f"got the status {status}")
+            raise self._failure(f"returned status {status}")
 
     async def press(self, kind: str, button: str, typed: Mapping[str, str] = {}, page: bytes = b"") -> None:
         await super().press(kind, button, typed, b"".join(_CONTROLS.findall(page or self.page)))
 
     async def _attempt(self, steps: Awaitable[None]) -> None:
-        with closing(self._connection):  # whoever gives up closes the tab
+        with closing(self._connection):  # like closing the tab
             try:
                 await steps
                 self._end(COMPLETED)
@@ -182,7 +189,7 @@ class Visitor(Browser):
                 await self._follow_order(leaving)
 
     def _read_order(self, leaving: asyncio.Timeout) -> None:
-        """Record the first confirmation, and leave `reading_s` later."""
+        """Record the first confirmation, and schedule the visitor to leave `reading_s` later."""
         if _PAID not in self.page:
             self.expect(b'role="alert"', is_shown=False)
         elif not self.order_id:
@@ -216,7 +223,7 @@ class Visitor(Browser):
         if _is_refusal(status):
             raise _Left(GAVE_UP)
         if status != 200:
-            raise self._failure(f"got the status {status}")
+            raise self._failure(f"returned status {status}")
 
     async def _pause(self, seconds: float) -> None:
         if (transport := self._connection.transport) and not transport.is_closing():
@@ -227,7 +234,7 @@ class Visitor(Browser):
         await self._seen.pause_until(time.monotonic() + seconds)
 
     async def _request(self, path: str, accept: str, form: bytes | None) -> tuple[int, bytes, bytes]:
-        """Repeat the request once if the proxy closes a reused connection, as browsers do."""
+        """Retry once if the proxy closes a reused connection, as browsers do."""
         if self._connection.transport is not None:
             try:
                 return await super()._request(path, accept, form)
@@ -237,7 +244,7 @@ class Visitor(Browser):
         return await super()._request(path, accept, form)
 
     async def _load(self, path: str, form: bytes | None) -> tuple[int, bytes]:
-        """Send one request, show its response, and return the status and the head. A broken connection is a 502."""
+        """Send one request, update the page, and return the status and head. A broken connection counts as a 502."""
         seen, begun_s, kind = self._seen, time.monotonic(), ""
         try:
             try:

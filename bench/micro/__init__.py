@@ -1,6 +1,6 @@
-"""Micro-benchmarks of the functions that every request passes through, by pytest-benchmark.
+"""Micro-benchmarks of the request hot path, using pytest-benchmark.
 
-`python -m bench micro` measures them. `make test` runs each of them once without measuring, so that they keep working.
+`python -m bench micro` times them. `make test` runs each one once, untimed, to keep them working.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from pathlib import Path
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Measure all functions. `arguments` go to pytest (`-k wal`, `--benchmark-json FILE`). Return its exit code."""
+    """Run the micro-benchmarks with extra pytest `arguments`, such as `-k wal`, and return pytest's exit code."""
     columns = "--benchmark-columns=min,median,mean,stddev,ops,rounds"
-    # A new process, because pytest refuses plugins that the other benchmarks have imported already.
+    # Use a subprocess, because pytest rejects plugins that the other benchmarks have already imported.
     command = [sys.executable, "-m", "pytest", str(Path(__file__).parent), "--benchmark-enable", columns, *arguments]
     return subprocess.run(command).returncode

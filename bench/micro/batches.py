@@ -1,4 +1,4 @@
-"""Input for several micro-benchmarks: encoded requests, batches of them, and log entries for a state machine."""
+"""Shared input for the micro-benchmarks: encoded requests, batches and log entries."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def encoded_requests(kind: Kind, count: int) -> list[bytes]:
 
 
 def encoded_batch(kind: Kind, count: int) -> bytes:
-    """Return the payload of a log entry with `count` requests, each from another session."""
+    """Return the payload of a log entry with `count` requests, each from a different session."""
     items = [
         codec.RawBatchItem(1000 + turn, 5, 5, Raw(request))
         for turn, request in enumerate(encoded_requests(kind, count))
@@ -30,7 +30,7 @@ def encoded_batch(kind: Kind, count: int) -> bytes:
 
 
 class Entries:
-    """Makes log entries for a machine, one after another, each with the next index."""
+    """Builds consecutive log entries for a state machine."""
 
     def __init__(self, machine: Machine) -> None:
         self.machine = machine

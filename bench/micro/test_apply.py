@@ -1,6 +1,6 @@
-"""The cost of the state machine: one log entry with 256 puts or 64 orders, each request in its own session.
+"""The cost of applying a log entry with 256 puts or 64 orders, each in its own session.
 
-Every node does this for every entry. It includes writing the batch to RocksDB, whose own log is off.
+Every node pays this for every entry. It includes the write to RocksDB, whose own WAL is disabled.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from kvstore.server.assembly import open_machine
 from kvstore.state.storage.storage import RocksStorage
 
 KEYS = 2000
-# Rounds of each benchmark. A node applies about 200 x 256 requests between two flushes.
+# A node applies about 200 x 256 requests between flushes.
 ROUNDS = 200
 
 
 @pytest.fixture
 def entries(tmp_path: Path) -> Iterator[Entries]:
-    """A machine with the data that the workloads need."""
+    """Yield an entry builder whose state machine contains the workloads' initial records."""
     machine = open_machine(RocksStorage, str(tmp_path / "state"))
     entries = Entries(machine)
     entries.apply([codec.RawBatchItem(0, 0, 0, Raw(codec.encode_request(one))) for one in workloads.preparation(KEYS)])

@@ -1,4 +1,4 @@
-"""The cost of the codec, for each frame and each batch. One order is a Txn with one Add and three Puts."""
+"""The cost of encoding and decoding frames and batches. An order is a Txn with one Add and three Puts."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_encode_response(benchmark: BenchmarkFixture) -> None:
 
 
 def test_cut_frames(benchmark: BenchmarkFixture) -> None:
-    """Cut 16 frames out of the data of one socket read."""
+    """Split a single socket read into 16 frames."""
     (request,) = encoded_requests(Kind.PUT, 1)
     data = codec.encode_frame(codec.Write(70_000, 123_456, 77, 76, Raw(request))) * 16
     reader = codec.FrameReader()

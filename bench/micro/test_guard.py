@@ -1,4 +1,4 @@
-"""The cost of the guard for each message: an append at a follower, and an acknowledgement at the leader."""
+"""The guard's cost per message, for appends on a follower and acknowledgements on the leader."""
 
 from __future__ import annotations
 

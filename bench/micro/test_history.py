@@ -1,7 +1,7 @@
-"""Does the history of a key slow down reads of its current value? Read a range of keys that were each written once, and
-one whose keys were each written a thousand times, without compaction. Both come from the storage, not from the cache.
+"""The effect of a key's history on reads of its current value, without compaction or the cache.
 
-Replaced records are stored in another place (`state/storage/layout.py`), so both reads should cost the same.
+Superseded versions are stored separately (`state/storage/layout.py`), so reading keys with one version or with a
+thousand should cost the same.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ KEYS = 100
 EVERYTHING = Range(b"k/", b"k0")
 
 
-@pytest.mark.benchmark(group="a range of 100 keys, by how often each was written")
+@pytest.mark.benchmark(group="range of 100 keys, by versions per key")
 @pytest.mark.parametrize("versions", [1, 1000])
 def test_range_of_what_holds_now(benchmark: BenchmarkFixture, tmp_path: Path, versions: int) -> None:
     machine = open_machine(RocksStorage, str(tmp_path / "state"))

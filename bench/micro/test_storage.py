@@ -17,8 +17,7 @@ KEYS = 10_000
 
 @pytest.fixture
 def storage(tmp_path: Path) -> Iterator[RocksStorage]:
-    """A storage with 10,000 flushed records of 100 bytes. So reads come from its files, as in a store that
-    runs for long."""
+    """Yield storage with 10,000 records, flushed so that reads come from files as in a long-running store."""
     opened = RocksStorage(str(tmp_path / "storage"))
     batch = opened.batch()
     for number in range(KEYS):
@@ -40,7 +39,6 @@ def test_storage_get_of_what_is_not_there(benchmark: BenchmarkFixture, storage: 
 
 
 def test_storage_write_of_256(benchmark: BenchmarkFixture, storage: RocksStorage) -> None:
-    """Write 256 records in one atomic batch."""
     records = [(b"k" + workloads.key_of(number), workloads.value_of(number)) for number in range(256)]
 
     def write() -> None:

@@ -1,4 +1,4 @@
-"""The cost of the write-ahead log: an append alone, and an append with its fdatasync, with sizes of real batches."""
+"""The cost of appending to the write-ahead log, with and without fdatasync, at realistic batch sizes."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_wal_append_and_sync(benchmark: BenchmarkFixture, wal: Wal, size_bytes: 
         index = next(indexes)
         wal.append(payload, index, 1)
         wal.sync()
-        # A node also does this after a flush. Otherwise this benchmark would need gigabytes of memory.
+        # Drop old entries, as a node does after a flush. Otherwise this benchmark would need gigabytes of memory.
         wal.drop_before(index, 1 << 20)
 
     benchmark(append_and_sync)
@@ -37,8 +37,7 @@ def test_wal_append_and_sync(benchmark: BenchmarkFixture, wal: Wal, size_bytes: 
 
 
 def test_wal_append_of_256(benchmark: BenchmarkFixture, tmp_path: Path) -> None:
-    """Append 256 entries of 200 bytes without a sync. Each round has a new log, because unsynced data
-    stays in memory."""
+    """Append without syncing. Each round uses a new log, because unsynced data stays in memory."""
     payload = bytes(200)
     numbers = count()
 

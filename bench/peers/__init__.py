@@ -1,6 +1,5 @@
-"""Other stores and shops, to compare ours with. Each store is started from its Debian package, loaded, and stopped.
+"""Other stores and shops to compare against. The servers come from Debian packages.
 
-Each has its data in the run's scratch directory, its own loopback ports, and the default durability of its package: a
-response means that the write is synced. A server that already runs on this machine is never touched. If a store is not
-installed, the comparison fails before it measures anything, and names the store.
+Each peer uses the run's scratch directory and its own ports, so servers already running on this machine are unaffected.
+Durability settings keep their defaults: writes are synced before they are acknowledged.
 """

@@ -1,6 +1,6 @@
-"""etcd: three nodes on loopback that sync every write. They are loaded over gRPC, which is etcd's fastest interface.
+"""A local three-node etcd cluster that syncs every write.
 
-The load goes to the leader. It comes from the same generator as ours, with the same keys and values.
+Our generator sends the same keys and values as for kvstore to the leader, over gRPC, which is etcd's fastest interface.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from tests.support.rig.process import Process, wait_until
 
 SYSTEM = "etcd (3 nodes, gRPC)"
 NODES = 3
-# etcd keeps all history unless it is told otherwise, which saves it work. This is the largest quota that it advises.
+# The largest recommended quota. By default etcd never compacts its history, which also saves it work.
 _QUOTA_BYTES = 8 << 30
-# `fill` keeps this many transactions in flight. Each has at most 128 operations, which is etcd's limit.
+# The number of concurrent transactions in `fill`, and etcd's limit on operations per transaction.
 _FILLERS, _TXN_PUTS = 32, 128
 _FILL_RESPONSE_S = 60.0
 
@@ -39,7 +39,7 @@ class _Header(Struct, frozen=True):
 
 class _Status(Struct, frozen=True):
     header: _Header
-    leader: int = 0  # the member id of the leader that this node knows; missing if it knows none
+    leader: int = 0  # the leader's member id, omitted if the node does not know of one
 
 
 class _Node(Struct, frozen=True):
@@ -50,7 +50,7 @@ class _Node(Struct, frozen=True):
 
 
 class Durations:
-    """The length of every load, the number of keys and of generator processes; the same for all systems of a run."""
+    """Load settings shared by all systems in a run."""
 
     __slots__ = ("generators", "keys", "warmup_s", "window_s")
 
@@ -94,7 +94,7 @@ class Etcd:
 
     def stop(self) -> None:
         for server in self._servers:
-            server.kill()  # a leader that is asked to end waits seconds for a successor
+            server.kill()  # on a graceful stop, the leader waits seconds for a successor
         self._servers.clear()
 
     def measure(self, everything: bool) -> Iterator[Measurement]:
@@ -105,7 +105,7 @@ class Etcd:
             yield self.measure_one(Point(kind=kind, connections=connections, pipeline=pipeline))
 
     def measure_one(self, point: Point) -> Measurement:
-        """Load one point of `put` or `get`. Raises BenchError."""
+        """Measure a single `put` or `get` point. Raises BenchError."""
         settings = Load(
             keys=self._durations.keys,
             warmup_s=self._durations.warmup_s,
@@ -124,7 +124,7 @@ class Etcd:
     def fill(self, records: Iterable[tuple[bytes, bytes]], value_bytes: int) -> None:
         """Write the keys and values in transactions. Raises BenchError."""
         puts = (etcd_grpc.put(key, value) for key, value in records)
-        each = min(_TXN_PUTS, etcd_grpc.MESSAGE_BYTES_MAX // (value_bytes + 40))  # 40: a key and the fields' heads
+        each = min(_TXN_PUTS, etcd_grpc.MESSAGE_BYTES_MAX // (value_bytes + 40))  # 40 for the key and framing
 
         async def write_all() -> None:
             async def write() -> None:
@@ -137,11 +137,11 @@ class Etcd:
         uvloop.run(write_all())
 
     def revision(self) -> int:
-        """Return the store's revision, as etcd's own tool reads it. Each put raises it by one. Raises BenchError."""
+        """Return the revision reported by etcdctl, which each put increments. Raises BenchError."""
         return max(node.status.header.revision for node in self._nodes())
 
     def check(self, revision_before: int, puts: int) -> None:
-        """Raise BenchError if a node has ended, the leader has changed, or etcd has stored fewer puts than counted."""
+        """Raise BenchError if the leader has changed or puts are missing, or ProcessError if a node has exited."""
         for server in self._servers:
             server.check()
         if self._find_leader() != self.leader:

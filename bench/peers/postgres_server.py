@@ -1,9 +1,7 @@
-"""A PostgreSQL server for one run: one node with fsync and synchronous_commit on, and default settings otherwise.
+"""A temporary PostgreSQL server with fsync and synchronous_commit enabled.
 
-It may have standbys. Then a commit waits until one of them has synced it too.
-
-PostgreSQL refuses to run as root. If we are root, it runs as the user `postgres` or `nobody`. It has its own data
-directory and no TCP port. Clients use a Unix socket, which is faster.
+With standbys, each commit also waits for one of them to sync. Clients connect through a Unix socket, which is faster
+than TCP. PostgreSQL cannot run as root, so under root it runs as `postgres` or `nobody`.
 """
 
 from __future__ import annotations
@@ -21,38 +19,38 @@ from tests.support.rig.process import Process, wait_until
 
 DATABASE = "postgres"
 USER = "bench"
-_PORT = 5432  # only a part of the socket's name
+_PORT = 5432  # used only in the socket's name
 # Debian keeps the server programs of each version in a separate directory.
 _VERSIONS = Path("/usr/lib/postgresql")
 _INITDB_OPTIONS = ["--username", USER, "--auth", "trust", "--encoding", "UTF8", "--locale", "C", "-D"]
 
 
 def program(name: str) -> str:
-    """Return the full path of a PostgreSQL program, of the newest version. Raises BenchError if it is not installed."""
+    """Return the path of a PostgreSQL program from PATH or the newest version. Raises BenchError if it is missing."""
     versions = sorted(_VERSIONS.glob("*/bin"), key=lambda path: float(path.parent.name))
     return require("postgres", name, [str(path) for path in reversed(versions)])
 
 
 class PostgresServer:
     def __init__(self, settings: Sequence[str] = (), standbys: int = 0) -> None:
-        """Each of `settings` is `name=value`."""
+        """Configure the server. Each setting has the form `name=value`."""
         self._settings, self._standbys = settings, standbys
         self._initdb, self._postgres, self._psql = program("initdb"), program("postgres"), program("psql")
         self._user = _unprivileged_user()
-        self._servers: list[Process] = []  # the primary is the first
+        self._servers: list[Process] = []  # the primary comes first
         self.directory = Path()
 
     def start(self, scratch: Path) -> None:
         """Start a server with an empty database in `scratch`, and wait until it responds. Raises BenchError."""
         self.directory = scratch
-        if self._user is not None:  # the server's user must reach the data and the socket. No other user needs to
+        if self._user is not None:  # the server's user needs access to the data and the socket
             os.chown(scratch, self._user.pw_uid, self._user.pw_gid)
         self._run([self._initdb, *_INITDB_OPTIONS, str(scratch / "data")], "initdb")
         self._serve("data", _PORT)
         wait_until("PostgreSQL to respond", self._responses, self._servers)
         settings = self.sql("-c", "SHOW fsync", "-c", "SHOW synchronous_commit").split()
         if settings != ["on", "on"]:
-            raise BenchError(f"PostgreSQL runs with fsync, synchronous_commit {settings}, so it cannot be compared")
+            raise BenchError(f"PostgreSQL must run with fsync and synchronous_commit on, but they are {settings}")
         if self._standbys:
             self._start_standbys()
 
@@ -61,13 +59,13 @@ class PostgresServer:
             self._servers.pop(0).stop(signal.SIGINT)  # the fast shutdown, which does not wait for clients
 
     def check(self) -> None:
-        """Raise BenchError if a server has ended."""
+        """Raise ProcessError if a server has exited."""
         assert self._servers
         for server in self._servers:
             server.check()
 
     def cpu_seconds(self) -> float:
-        """Return the CPU time of the primary's postmaster and its backends, also of those that have ended."""
+        """Return the CPU time of the primary's postmaster and backends, including those that have exited."""
         return machine.tree_seconds(self._servers[0].pid)
 
     def standby_seconds(self) -> float:
@@ -79,8 +77,7 @@ class PostgresServer:
         return ["-h", str(self.directory), "-p", str(_PORT), "-U", USER]
 
     def sql(self, *arguments: str) -> str:
-        """Return the output of psql: one row per line, columns separated by `|`. Raises BenchError if a
-        statement fails."""
+        """Run psql and return its output, with one row per line and `|` between columns. Raises BenchError."""
         command = [self._psql, *self.connection_options(), "-X", "-q", "-t", "-A", "-v", "ON_ERROR_STOP=1", *arguments]
         return run_tool([*command, DATABASE], timeout_s=60.0)
 
@@ -107,13 +104,13 @@ class PostgresServer:
             found = self.sql("-c", "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'")
             return int(found) == self._standbys
 
-        wait_until("the standbys of PostgreSQL to follow", all_follow, self._servers)
+        wait_until("the PostgreSQL standbys to replicate", all_follow, self._servers)
 
     def _run(self, command: list[str], what: str) -> None:
         tool = self._process(command, what).start()
         try:
             if code := tool.reap():
-                raise BenchError(f"{what} ended with code {code}:\n{tool.describe()}")
+                raise BenchError(f"{what} exited with code {code}:\n{tool.describe()}")
         finally:
             tool.stop()
 
@@ -124,13 +121,13 @@ class PostgresServer:
     def _responses(self) -> bool:
         try:
             self.sql("-c", "SELECT 1")
-        except BenchError:  # it refuses while it starts; `wait_until` checks whether it has ended
+        except BenchError:  # still starting; `wait_until` detects a crash
             return False
         return True
 
 
 def _unprivileged_user() -> pwd.struct_passwd | None:
-    """Return the user for PostgreSQL, or None for our own."""
+    """Return the user to run PostgreSQL as, or None for the current user."""
     if os.geteuid() != 0:
         return None
     for name in ("postgres", "nobody"):
@@ -138,4 +135,4 @@ def _unprivileged_user() -> pwd.struct_passwd | None:
             return pwd.getpwnam(name)
         except KeyError:
             continue
-    raise BenchError("PostgreSQL refuses to run as root, and there is no user `postgres` or `nobody`")
+    raise BenchError("PostgreSQL cannot run as root, and there is no `postgres` or `nobody` user")

@@ -1,1 +1,1 @@
-"""`python -m bench sale`: paid sales a second, and what one costs each process. See bench/README.md."""
+"""`python -m bench sale`: paid sales per second, and their CPU cost in each process. See bench/README.md."""

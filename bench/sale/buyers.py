@@ -1,8 +1,7 @@
-"""The buyers. Each one orders with an address, pays, waits until the order is paid, and then orders again.
+"""Closed-loop buyers, each of which places an order, waits until it is paid, and repeats.
 
-A buyer sends `?wait=`, and the shop responds when the payment has a result. If a shop does not offer that, the buyer
-polls the order. The pause before the first poll follows the time that recent sales took. So the number of polls for a
-sale is about the same in a fast shop and in a slow one.
+Buyers long-poll with `?wait=`, or poll the order if the shop does not support that. The delay before the first poll
+adapts to recent latencies, so that fast and slow shops receive about the same number of polls per sale.
 """
 
 from __future__ import annotations
@@ -25,21 +24,21 @@ from services.orders.payments.waiting_requests import WAIT_MAX_S
 from services.shared.auth.tokens import TOKEN_TTL_S, Role
 from services.users.authentication.signing_keys import KeyRing
 
-_FIRST_USER_ID = 10**15  # as long as real ids, and the same in every run: an aged shop knows its customers
+_FIRST_USER_ID = 10**15  # as long as real ids, and fixed so that an aged shop sees the same customers
 _ADDRESS = b'{"name":"Customer %d","line1":"%d Bell Yard","city":"London","postal_code":"WC2A 2JR","country":"GB"}'
 _WAIT = b"?wait=%d" % WAIT_MAX_S
 _PAYMENT = b'{"token":"tok_ok"}'
-# If the first poll finds the order paid, later buyers wait less. If not, this buyer waits longer, and so do later ones.
-# With these factors, about three of four first polls find the order paid.
+# The poll delay shrinks if the first poll finds the order paid, and grows otherwise. With these factors, about three in
+# four first polls succeed.
 _SHORTER, _LONGER = 0.8, 1.5
-_FIRST_GUESS_PER_S = 1000  # sales
-_SALES_TO_ADAPT = 1 / 8  # for each buyer
-_ASK_AGAIN_S = 1.0  # after a wait that ended without a result, as the API asks for
-_PAUSE_MIN_S = 0.005  # no shop is faster under load, and the loop's timers count milliseconds
+_FIRST_GUESS_PER_S = 1000  # sales per second
+_SALES_TO_ADAPT = 1 / 8  # the span of the delay's moving average, in sales per buyer
+_ASK_AGAIN_S = 1.0  # the API asks for this delay after a long poll without a result
+_PAUSE_MIN_S = 0.005  # no shop is faster under load, and event loop timers have millisecond resolution
 
 
 class _Order(Struct, frozen=True):
-    """The part of the shop's response that is needed here."""
+    """The fields of an order response that the buyers use."""
 
     id: int
     state: str
@@ -57,8 +56,10 @@ _decode_payment = msgspec.json.Decoder(_Payment).decode
 
 
 class Buyers:
-    """`paid` counts the orders whose whole price was captured, and `reads` the further requests that asked for that.
-    While `may_order` is not set, no new sale begins."""
+    """State shared by all buyers.
+
+    `paid` counts fully captured orders, and `reads` counts status requests. Clearing `may_order` pauses new sales.
+    """
 
     def __init__(
         self,
@@ -72,10 +73,13 @@ class Buyers:
         coupon: str = "",
         has_contact: bool = False,
     ) -> None:
-        """`count` is how many will call `buy`. Unless they poll, `shop` needs a connection for each of them. With
-        `two_requests`, the payment is not sent with the order."""
+        """Prepare for `count` concurrent calls to `buy`.
+
+        Unless the buyers poll, `shop` needs a connection for each. `two_requests` sends the payment separately from the
+        order.
+        """
         self.paid = self.reads = 0
-        self.latencies_s: list[float] = []  # of each sale, until it was paid
+        self.latencies_s: list[float] = []  # from ordering to capture
         self.may_order = asyncio.Event()
         self.may_order.set()
         self._shop = shop
@@ -92,7 +96,7 @@ class Buyers:
         self._numbers = itertools.count()
 
     def authorization(self, customer: int) -> bytes:
-        """Return the header of a signed-in customer. Make a token if there is none that lasts long enough."""
+        """Return a customer's Authorization header, renewing the token halfway through its lifetime."""
         header, renew_s = self._tokens.get(customer, (b"", 0.0))
         if time.monotonic() >= renew_s:
             token = self._ring.current.sign(_FIRST_USER_ID + customer, Role.CUSTOMER, secrets.token_urlsafe(16))
@@ -101,7 +105,7 @@ class Buyers:
         return header
 
     async def buy(self) -> None:
-        """Be one buyer, until no order is left. Raises BenchError if a request is refused or an order is not paid."""
+        """Place orders until none are left. Raises BenchError if a request is rejected or a payment fails."""
         while await self.may_order.wait() and (order := next(self._orders, None)):
             signed_in, begun_s = self.authorization(order.customer), time.perf_counter()
             placed = await self._order_and_pay(order, signed_in)
@@ -111,12 +115,12 @@ class Buyers:
             self.latencies_s.append(time.perf_counter() - begun_s)
 
     def finish(self) -> None:
-        """Begin no more sales."""
+        """Stop starting new sales."""
         self._orders = iter(())
 
     async def _order_and_pay(self, order: Order, signed_in: bytes) -> _Order:
         address = _ADDRESS % (order.customer, order.customer + 1)
-        if self._has_contact:  # a mailbox for each sale, because one gets only some emails a day
+        if self._has_contact:  # use a new address for each sale, because emails are rate-limited per recipient
             address += b',"contact":{"email":"buyer-%d@example.com"}' % next(self._numbers)
         if self._two_requests:
             body = b'{"lines":%b,"ship_to":%b%b}' % (order.lines, address, self._coupon)
@@ -131,7 +135,7 @@ class Buyers:
 
     async def _wait(self, order: _Order, signed_in: bytes) -> None:
         line = b"GET /v1/orders/%d/payments/1%b" % (order.id, _WAIT)
-        while True:  # `measure.py` ends the run if sales stop
+        while True:  # `measure.py` aborts the run if sales stall
             self.reads += 1
             payment = _decode_payment(await self._shop.send(line, signed_in))
             if payment.captured == order.total:
@@ -141,16 +145,16 @@ class Buyers:
             await asyncio.sleep(_ASK_AGAIN_S)
 
     async def _poll(self, order_id: int, signed_in: bytes) -> None:
-        # Chance keeps the buyers from moving in step.
+        # Jitter keeps the buyers from synchronising.
         waited_s = pause_s = max(_PAUSE_MIN_S, self._pause_s) * random.uniform(0.8, 1.2)
         enough_s = waited_s * _SHORTER
-        while True:  # `measure.py` ends the run if sales stop
+        while True:  # `measure.py` aborts the run if sales stall
             await asyncio.sleep(pause_s)
             self.reads += 1
             order = _decode(await self._shop.send(b"GET /v1/orders/%d" % order_id, signed_in))
             if order.state not in ("pending_payment", "confirmed"):
                 raise BenchError(f"an order was not paid: {order}")
-            if order.captured == order.total:  # an order may be confirmed before that
+            if order.captured == order.total:  # an order can be confirmed before it is captured
                 break
             pause_s = waited_s * (_LONGER - 1)
             enough_s = waited_s = waited_s + pause_s

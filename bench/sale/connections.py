@@ -1,4 +1,4 @@
-"""A minimal HTTP/1.1 client. The load shares the cores with the shop, and aiohttp's client costs several times more."""
+"""A minimal HTTP/1.1 client. The load shares CPU cores with the shop, and aiohttp would cost several times as much."""
 
 from __future__ import annotations
 
@@ -12,21 +12,20 @@ from bench.common.results import BenchError
 
 _LENGTH = re.compile(rb"\r\ncontent-length: *(\d+)", re.IGNORECASE)
 _CODE = re.compile(rb'"code": *"(\w+)"')
-# A client sends a request again if the shop says that it is busy. Together the pauses are half a minute.
+# Backoff after a 503, totalling about half a minute.
 _PAUSES_S = tuple(0.05 * 1.5**turn for turn in range(14))
 
 
 def client_address(number: int) -> str:
-    """Return the loopback address of a client, because the shop has a rate limit for each address."""
+    """Return a distinct loopback address for each client, because the shop applies rate limits per address."""
     return str(IPv4Address("127.1.0.1") + number % 2**22)
 
 
 class Connections:
-    """At most `count` connections to a port of this machine, each from its own address. Requests wait for a free one,
-    as they do in a proxy."""
+    """Up to `count` connections to a local port, each from its own address. Requests wait for a free connection."""
 
     def __init__(self, port: int, count: int) -> None:
-        self.repeated = Counter[str]()  # requests that were retried, by the code of the problem
+        self.repeated = Counter[str]()  # by problem code
         self._port = port
         self._all = [Connection(client_address(number)) for number in range(count)]
         self._free: asyncio.Queue[Connection] = asyncio.Queue()
@@ -34,7 +33,7 @@ class Connections:
             self._free.put_nowait(connection)
 
     async def open(self) -> None:
-        """Open all connections now, and not when they are first used. Raises BenchError."""
+        """Open all connections now instead of on first use. Raises BenchError."""
         try:
             for connection in self._all:
                 await connection.open(self._port)
@@ -42,9 +41,9 @@ class Connections:
             raise BenchError(f"cannot open {len(self._all):,} connections: {error}") from None
 
     async def send(self, line: bytes, headers: bytes, body: bytes = b"") -> bytes:
-        """Send a request such as `GET /path`, and return the body of the response. Each header ends with CRLF.
+        """Send a request such as `GET /path`, and return the response body. Each header must end with CRLF.
 
-        After 503, send it again. Raises BenchError for every other status from 300 on, and if the connection breaks.
+        A 503 is retried with backoff. Raises BenchError if the final status is 300 or above, or the connection fails.
         """
         request = b"%b HTTP/1.1\r\nHost: 127.0.0.1:%d\r\n%b" % (line, self._port, headers)
         if body:
@@ -65,7 +64,7 @@ class Connections:
             code = _CODE.search(response)
             self.repeated[code[1].decode() if code else "503"] += 1
             await asyncio.sleep(pause_s)
-        raise BenchError(f"{line.decode()} got the status {status}: {response[:400]!r}")
+        raise BenchError(f"{line.decode()} returned status {status}: {response[:400]!r}")
 
     def close(self) -> None:
         for connection in self._all:
@@ -73,7 +72,7 @@ class Connections:
 
 
 class Connection(asyncio.Protocol):
-    """Has one request at a time, from the address `source`. It reads only responses with a Content-Length."""
+    """A connection from the address `source`, without pipelining. Responses must be chunked or have a Content-Length."""
 
     def __init__(self, source: str = "127.0.0.1") -> None:
         self._source = source
@@ -82,7 +81,7 @@ class Connection(asyncio.Protocol):
         self._answer: asyncio.Future[tuple[int, bytes, bytes]] | None = None
 
     async def open(self, port: int) -> None:
-        self._received = b""  # an earlier connection may have ended within a response
+        self._received = b""  # the previous connection may have closed mid-response
         await asyncio.get_running_loop().create_connection(
             lambda: self, "127.0.0.1", port, local_addr=(self._source, 0)
         )
@@ -108,7 +107,7 @@ class Connection(asyncio.Protocol):
         if not blank or self._answer is None or self._answer.done():
             return
         length = _LENGTH.search(head)
-        if b"transfer-encoding: chunked" in head.lower():  # a proxy that compresses
+        if b"transfer-encoding: chunked" in head.lower():  # sent by proxies that compress
             if (whole := _unchunked(body)) is not None:
                 self._received = b""
                 self._answer.set_result((int(head[9:12]), head, whole))

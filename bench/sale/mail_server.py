@@ -1,7 +1,7 @@
-"""An SMTP server that counts emails and drops them: `python -m bench.sale.mail_server PORT`.
+"""An SMTP server that counts and discards emails: `python -m bench.sale.mail_server PORT`.
 
-A shop's mail server runs on another machine. This one shares the cores with the shop, so it does as little as it can.
-The shop still sends each command and each byte. The response to `NOOP` has the number of emails so far.
+Unlike a real mail server, it shares CPU cores with the shop, so it does as little as possible. The reply to `NOOP`
+contains the number of emails received.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from typing import Final, cast
 
 import uvloop
 
-_RESPONSES: Final = {b"DATA": b"354 go on\r\n", b"QUIT": b"221 bye\r\n"}
+_RESPONSES: Final = {b"DATA": b"354 send data\r\n", b"QUIT": b"221 bye\r\n"}
 
 
 class _Connection(asyncio.Protocol):
-    """It offers no pipelining, so the client waits for each response."""
+    """An SMTP session. Pipelining is not advertised, so the client waits for each reply."""
 
     mails = 0
 

@@ -1,8 +1,8 @@
-"""One run of one shop: start it with a sandbox provider, let the buyers buy, audit it, and stop it.
+"""Measures one shop: start it with a sandbox provider, run the buyers, audit it, and stop it.
 
-No work can hide in a backlog. A buyer waits until the order is paid. All buyers wait while the provider's webhooks pile
-up. And the CPU time counts from the idle shop before the first sale to the idle shop after the last webhook.
-Only in the steady state is it that of the window, because the sales of the warm-up pay for no deletions.
+No work can hide in a backlog: each buyer waits for the capture, and all buyers pause while webhooks are backed up. CPU
+time is measured from before the first sale until after the last webhook. Steady-state runs use only the window's CPU
+time, because nothing is deleted during the warm-up.
 """
 
 from __future__ import annotations
@@ -37,18 +37,22 @@ from tests.support.rig.shop import (
 
 WORKLOAD = "paid sales"
 BUYERS = 256
-CONNECTIONS = 256  # that buyers share if they poll
+CONNECTIONS = 256  # the size of the pool that polling buyers share
 _TICK_S = 0.05
 _PROGRESS_S = 5.0
-_HANGS_S = 60.0  # without a sale or a webhook
-_PROVIDER_START_S = 300.0  # it reads the books of an aged shop first
+_HANGS_S = 60.0  # the longest time without a sale or a webhook
+_PROVIDER_START_S = 300.0  # for an aged shop, the provider must first load its earlier charges
 
 
 class Run(Struct, frozen=True, kw_only=True):
-    """How to load a shop. With `sales`, the buyers place that many orders, and all of them count. Otherwise the rate
-    is that of a window. `aged` is the number of sales that the directory has already. With `is_priced`, each sale has
-    tax, shipping costs and a coupon. With `has_documents`, it has an invoice and an email, and the buyers wait if the
-    shop falls behind with them. `retention_s` is that of `Setup`."""
+    """Load settings for one run.
+
+    - `is_priced`: each sale includes tax, shipping costs and a coupon.
+    - `has_documents`: each sale produces an invoice and an email. Buyers pause if the shop falls behind with them.
+    - `sales`: if set, measure exactly this many sales instead of a time window.
+    - `aged`: the number of sales already in the data directory.
+    - `retention_s`: see `Setup`.
+    """
 
     buyers: int = BUYERS
     workers: int = 1
@@ -79,7 +83,7 @@ class _Counts(Struct, frozen=True):
 def running(
     system: SaleSystem, run: Run, products: Sequence[Product], directory: Path
 ) -> Iterator[tuple[Setup, SandboxProcess]]:
-    """Start a shop and its provider, and stop them at the end. Raises BenchError or ProcessError."""
+    """Run a shop and its payment provider during the block. Raises BenchError or ProcessError."""
     raise_descriptor_limit()
     port, provider_port = free_ports(2)
     provider = SandboxProcess(directory, orders_port=port, port=provider_port)
@@ -107,19 +111,18 @@ def running(
 
 
 def provider_key(setup: Setup) -> bytes:
-    """Return the header for requests to the provider."""
+    """Return the Authorization header for requests to the provider."""
     return f"Authorization: Bearer {setup.environment['SANDBOX_PSP_API_KEY']}\r\n".encode()
 
 
 async def count_webhooks(provider: Connections, key: bytes) -> Webhooks:
-    """Return the provider's counts of its webhooks. Raises BenchError."""
+    """Fetch the provider's webhook counters. Raises BenchError."""
     counts = await asyncio.wait_for(provider.send(b"GET /control/counts", key), _HANGS_S)
     return msgspec.json.decode(counts, type=_Counts).webhooks
 
 
 def measure(system: SaleSystem, run: Run, demand: Demand, directory: Path, say: Callable[[str], None]) -> Measurement:
-    """Return the figures of a run. `say` gets lines on its progress. Raises BenchError, also if the audit finds
-    something."""
+    """Measure one run. Raises BenchError if the run or its audit fails."""
     with running(system, run, demand.products, directory) as (setup, provider):
 
         def cpu_seconds() -> dict[str, float]:
@@ -135,7 +138,7 @@ def measure(system: SaleSystem, run: Run, demand: Demand, directory: Path, say: 
 
         try:
             measured, sales = uvloop.run(load())
-        finally:  # if a process has ended, that is the better message
+        finally:  # a crashed process explains a failure better than its symptoms
             provider.check()
             system.check()
         if run.retention_s and not run.sales and isinstance(system, OurShop):
@@ -146,7 +149,7 @@ def measure(system: SaleSystem, run: Run, demand: Demand, directory: Path, say: 
 
 
 class _Load:
-    """The buyers of one run, and the clock that counts their sales."""
+    """Runs the buyers and measures their throughput."""
 
     def __init__(
         self,
@@ -174,7 +177,7 @@ class _Load:
             coupon=COUPON if run.is_priced else "",
             has_contact=run.has_documents,
         )
-        for order in demand.orders:  # signing in is not a part of a sale
+        for order in demand.orders:  # sign the tokens before the measurement starts
             self._buyers.authorization(order.customer)
         self._buying: list[asyncio.Task[None]] = []
         self._failures: list[BaseException] = []
@@ -183,7 +186,7 @@ class _Load:
         self._said_s = time.monotonic()
 
     async def run(self, cpu_seconds: Callable[[], dict[str, float]]) -> tuple[Measurement, int]:
-        """Return the figures, and the number of all sales."""
+        """Return the measurement and the total number of sales, including the warm-up."""
         with closing(self._shop), closing(self._provider):
             if self._run.provider_ms:
                 slow = msgspec.json.encode({"rates": {"slow": 1}, "slow_ms": self._run.provider_ms})
@@ -202,11 +205,11 @@ class _Load:
         used = {role: spent - before[role] for role, spent in cpu_seconds().items()}
         busy, whole_s, sales = machine.busy_seconds() - busy_before, time.monotonic() - begun_s, self._buyers.paid
         if self._webhooks.delivered < sales:
-            raise BenchError(f"the shop took only {self._webhooks.delivered:,} webhooks for {sales:,} sales")
+            raise BenchError(f"the shop accepted only {self._webhooks.delivered:,} webhooks for {sales:,} sales")
         repeated = self._shop.repeated + Counter(webhook=self._webhooks.failed_attempts)
         awaited = "webhooks and documents" if self._run.has_documents else "webhooks"
         self._say(
-            f"{sales:,} sales in {whole_s:.1f} s on {sum(used.values()) / whole_s:.2f} cores; for each "
+            f"{sales:,} sales in {whole_s:.1f} s on {sum(used.values()) / whole_s:.2f} cores; per sale, "
             f"{self._buyers.reads / sales:.2f} reads and {self._webhooks.delivered / sales:.2f} webhooks; "
             f"retried: {', '.join(f'{count:,} ({why})' for why, count in repeated.items()) or 'nothing'}; "
             f"buyers waited for {awaited} {self._held_ticks / self._ticks:.0%} of the time"
@@ -234,9 +237,9 @@ class _Load:
             self._failures.append(error)
 
     async def _window(self, cpu_seconds: Callable[[], dict[str, float]]) -> tuple[int, float, dict[str, float]]:
-        """Warm up, and return the sales of the window, its seconds and its CPU seconds. Then let the buyers finish."""
+        """Warm up, measure the window, and stop new sales. Return (sales, seconds, CPU seconds by role)."""
         run, buyers = self._run, self._buyers
-        # All buyers begin at once. After two sales each, they are spread over the steps of a sale.
+        # All buyers start together, and take about two sales each to drift apart.
         warm_s = time.monotonic() + run.warmup_s
         await self._until(lambda: time.monotonic() >= warm_s and buyers.paid >= 2 * run.buyers)
         cpu_before, before, begun_s = cpu_seconds(), buyers.paid, time.monotonic()
@@ -246,7 +249,7 @@ class _Load:
         return buyers.paid - before, seconds, {role: spent - cpu_before[role] for role, spent in cpu_seconds().items()}
 
     async def _until(self, is_done: Callable[[], bool]) -> None:
-        """Watch the buyers and the webhooks until a condition holds. Raises BenchError."""
+        """Apply backpressure to the buyers until `is_done()` is true. Raises BenchError if they fail or stall."""
         progress, progress_s = (0, 0), time.monotonic()
         while True:
             await asyncio.sleep(_TICK_S)
@@ -256,7 +259,7 @@ class _Load:
             self._ticks += 1
             if self._count_backlog is not None:
                 self._backlog = await self._count_backlog()
-            # For each sale, one webhook and three units of the backlog are a part of the normal flow.
+            # Each sale in flight normally accounts for one webhook and three backlog items.
             if self._webhooks.waiting > self._run.buyers or self._backlog > 3 * self._run.buyers:
                 self._held_ticks += 1
                 self._buyers.may_order.clear()

@@ -1,4 +1,4 @@
-"""The orders of the buyers: one product at a time without end, or the real orders of a file."""
+"""The orders that buyers place, either synthetic or replayed from a file."""
 
 from __future__ import annotations
 
@@ -17,22 +17,24 @@ from bench.sale.system import Product
 
 PRICE, CURRENCY = 2995, "EUR"
 STOCK = 10**9  # more than any run sells, because a rejected order fails the run
-# Enough that no row of a peer's stock is a bottleneck.
+# Enough to keep a peer's stock rows from becoming a bottleneck.
 PRODUCTS = 100
-# More than there are buyers by default, so a customer seldom has two unpaid orders.
+# More than the default number of buyers, so that a customer rarely has two unpaid orders.
 CUSTOMERS = 2000
 
 
 class Order(Struct, frozen=True):
-    """`customer` is a number from 0 on, and `lines` is the JSON for the request."""
+    """An order, with a zero-based customer number and JSON-encoded lines."""
 
     customer: int
     lines: bytes
 
 
 class Demand(Struct, frozen=True):
-    """The products, and the orders for them. Orders that are made up are repeated, and real ones are placed once.
-    `left_out` counts the invoices of a file that are not among the orders, by reason."""
+    """A set of products and the orders for them.
+
+    Synthetic orders are repeated, and real ones are placed once. `skipped` counts a file's unusable invoices by reason.
+    """
 
     products: list[Product]
     orders: list[Order]
@@ -41,24 +43,24 @@ class Demand(Struct, frozen=True):
 
 
 def made_up() -> Demand:
-    """Return one order for each customer, with one unit of one product."""
+    """Generate one single-unit order per customer."""
     products = [Product(f"kettle-{number}", f"Kettle no. {number}", PRICE + number) for number in range(PRODUCTS)]
     return Demand(products, [_order(number, {products[number % PRODUCTS].sku: 1}) for number in range(CUSTOMERS)])
 
 
 def read(path: Path, lines_max: int) -> Demand:
-    """Return the orders of a CSV file, which may be packed with xz. Raises BenchError."""
+    """Read orders from a CSV file, optionally compressed with xz. Raises BenchError."""
     try:
         with (lzma.open if path.suffix == ".xz" else open)(path, "rt", encoding="utf-8", newline="") as file:
             return real(csv.DictReader(file), lines_max)
     except (OSError, EOFError, lzma.LZMAError, csv.Error, KeyError, TypeError, ValueError) as error:
-        raise BenchError(f"cannot replay {path}: {error!r}. bench/README.md names the columns") from None
+        raise BenchError(f"cannot replay {path}: {error!r}. See bench/README.md for the expected columns") from None
 
 
 def real(rows: Iterable[Mapping[str, str]], lines_max: int) -> Demand:
-    """Return the orders with at most `lines_max` products, from rows of the data set "Online Retail".
+    """Build orders from rows of the "Online Retail" data set, skipping those with more than `lines_max` products.
 
-    A product costs its most frequent price. An invoice without a customer gets a customer of its own.
+    Each product gets its most frequent price, and each anonymous invoice gets its own customer.
     """
     invoices: defaultdict[str, Counter[str]] = defaultdict(Counter)
     prices: defaultdict[str, Counter[int]] = defaultdict(Counter)
@@ -68,7 +70,7 @@ def real(rows: Iterable[Mapping[str, str]], lines_max: int) -> Demand:
         invoice, quantity, price = row["InvoiceNo"], int(row["Quantity"]), float(row["UnitPrice"])
         lines = invoices[invoice]
         if invoice.isdecimal() and quantity > 0 and price > 0:
-            sku = re.sub(r"[^A-Z0-9]", "-", row["StockCode"].upper())  # the shop does not tell capitals from others
+            sku = re.sub(r"[^A-Z0-9]", "-", row["StockCode"].upper())  # the shop's SKUs are case-insensitive
             lines[sku] += quantity
             prices[sku][max(1, round(price * 100))] += 1
             names.setdefault(sku, row["Description"].strip() or sku)
@@ -79,13 +81,13 @@ def real(rows: Iterable[Mapping[str, str]], lines_max: int) -> Demand:
         if not invoice.isdecimal():
             left_out["credit notes and adjustments"] += 1
         elif not lines:
-            left_out["without a line that has a quantity and a price"] += 1
+            left_out["without a positive quantity and price"] += 1
         elif len(lines) > lines_max:
             left_out[f"with more than {lines_max} products"] += 1
         else:
             orders.append(_order(customers.setdefault(buyers[invoice], len(customers)), lines))
     if not orders:
-        raise ValueError("the file has no order")
+        raise ValueError("the file contains no orders")
     products = [Product(sku, names[sku], counted.most_common(1)[0][0]) for sku, counted in prices.items()]
     return Demand(products, orders, True, dict(left_out))
 

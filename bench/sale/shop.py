@@ -1,7 +1,8 @@
-"""Our shop under `python -m bench sale`: three nodes with fsync on, the order service, and its workers.
+"""The shop for `python -m bench sale`: three nodes with fsync enabled, the order service, and its workers.
 
-As in a deployed shop, each program has its own access key, and addresses are encrypted. No user service runs: the
-order service verifies tokens by itself. The directory has all that the shop needs to start again, also its secrets.
+As in production, each process type has its own access key and addresses are encrypted. The user service is not needed,
+because the order service verifies tokens locally. The data directory contains everything needed for a restart,
+including the secrets.
 """
 
 from __future__ import annotations
@@ -59,19 +60,19 @@ from tests.support.rig.shop import (
 
 ADMIN = "bench"  # the name of our access key
 _PRODUCTS_AT_ONCE = 16
-_JOBS_MAX = 10  # an idle shop has only the few jobs that never end
+_JOBS_MAX = 10  # an idle shop has only a few recurring jobs
 _DELETED = {"idempotency records": responses_prefix(Service.ORDERS), "events": EVENT_LOG.prefix}
-_DELETED_WITHIN = 1.5  # retentions. Deletions come in steps of up to a tenth of one
+_DELETED_WITHIN = 1.5  # in retention periods; deletions run at intervals of up to a tenth of one
 _TABLES = {
     "home": "GB",  # where the buyers live
     "tax_rates": [{"countries": ["GB"], "rate": 20_000}],
     "shipping_rates": [{"countries": ["GB"], "currency": CURRENCY, "price": 495, "weight_max_g": 30_000}],
 }
-_COUPON = {"percent": 10, "limit": 10**9, "customer_limit": 10**9}  # with both limits it costs most
+_COUPON = {"percent": 10, "limit": 10**9, "customer_limit": 10**9}  # checking both limits is the most expensive case
 
 
 class OurShop:
-    """A `SaleSystem`."""
+    """The `SaleSystem` for our own shop."""
 
     _setup: Setup
     _cluster: MeasuredCluster
@@ -83,7 +84,7 @@ class OurShop:
 
     def start(self, setup: Setup) -> None:
         self._setup, directory = setup, setup.directory
-        ports = directory / "ports.json"  # the nodes remember their addresses
+        ports = directory / "ports.json"  # a restarted node must keep its addresses
         is_new = not ports.exists()
         if is_new:
             ports.write_bytes(msgspec.json.encode(free_ports(2 * NODES)))
@@ -109,7 +110,7 @@ class OurShop:
         async with kvstore.connect(self._url(ADMIN)) as store:
 
             async def count() -> int:
-                """Count too many rather than too few: each unread record of the log, and each job as a full batch."""
+                """Estimate the backlog conservatively, counting every unread event, and each job as a full batch."""
                 cursor = await store.get(UNSENT_KEY)
                 start = kvstore.key_after(decode_unsent(cursor.value).after.encode()) if cursor else EVENT_LOG.prefix
                 unread = kvstore.Range(max(start, EVENT_LOG.prefix), EVENT_LOG.end, count_only=True)
@@ -119,7 +120,7 @@ class OurShop:
             yield count
 
     def audit(self, sales: int) -> str:
-        if self._setup.retention_s:  # the auditor reads one revision, for longer than the nodes would keep it
+        if self._setup.retention_s:  # restart without --history-age, or the auditor's revision would be compacted
             self._cluster.arguments = self._cluster.arguments[:-1]
             for name in self._cluster.nodes:
                 self._cluster.stop(name)
@@ -129,7 +130,7 @@ class OurShop:
         environment = os.environ | setup.environment | sandbox_variables(setup.provider_url)
         done = subprocess.run(command, env=environment, cwd=setup.directory, capture_output=True, text=True)
         if done.returncode != 0:
-            raise BenchError(f"the auditor ended with code {done.returncode}:\n{done.stdout[:4000]}{done.stderr}")
+            raise BenchError(f"the auditor exited with code {done.returncode}:\n{done.stdout[:4000]}{done.stderr}")
         report = msgspec.json.decode(done.stdout, type=Report)
         self._check_counts(report, asyncio.run(self._count_paid()), sales)
         if setup.has_documents:
@@ -137,8 +138,10 @@ class OurShop:
         return f"{report.checks} checks of {sales:,} orders and their charges in {report.duration_s:.0f} s"
 
     def check_retention(self) -> str:
-        """Raise BenchError if the deletions have fallen behind, because the throughput would then leave out a part of
-        the work. Return one line on what was checked."""
+        """Check that deletions are keeping up, and return a one-line summary.
+
+        Raises BenchError if they are not, because the throughput would then omit part of the work.
+        """
         age_s = _DELETED_WITHIN * self._setup.retention_s
 
         async def overdue() -> Iterable[str]:
@@ -161,9 +164,9 @@ class OurShop:
 
         if left := asyncio.run(overdue()):
             raise BenchError(
-                f"the deletions fall behind: after {age_s:.0f} s, the store still has {' and '.join(left)}"
+                f"deletions fell behind: the store still contains {' and '.join(left)} older than {age_s:.0f} s"
             )
-        return f"all MVCC history, idempotency records and events that are older than {age_s:.0f} s are deleted"
+        return f"all MVCC history, idempotency records and events older than {age_s:.0f} s were deleted"
 
     def check(self) -> None:
         for process in itertools.chain(*self._roles.values()):
@@ -178,7 +181,7 @@ class OurShop:
         return f"kvstore://{self._cluster.endpoints}?secret_file={secret_file}"
 
     def _open(self, is_new: bool) -> None:
-        """Start the programs on the running store, and give the shop its products and settings."""
+        """Start the services on the running cluster, and create the shop's products and settings."""
         self._start_programs("--users-url=")
         if is_new:
             asyncio.run(self._put_products())
@@ -188,12 +191,12 @@ class OurShop:
             asyncio.run(self._put_invoicing())
 
     def _start_programs(self, *of_orders: str) -> Shop:
-        """Start the workers, and the order service with these further options."""
+        """Start the workers and the order service, passing `orders_options` to the latter."""
         setup = self._setup
         variables = {**setup.environment, **sandbox_variables(setup.provider_url)}
         shop = Shop({Service.ORDERS: self._cluster}, variables, setup.directory)
         self._ends.callback(shop.stop)
-        # Few customers place all orders. So they get no daily limit, and may have many cards open at once.
+        # A few customers place all orders, so lift the limits on daily volume and on card attempts.
         options = ["--no-access-log", "--customer-kib-per-day=0", "--declined-cards=1000000", *of_orders]
         service = ServiceProcess("orders", self._url("orders"), setup.directory, *options, port=setup.port)
         self._roles |= {"orders": [shop.add("orders", service)], "worker": []}
@@ -207,7 +210,7 @@ class OurShop:
         return shop
 
     def _start_email_server(self) -> None:
-        """Start an SMTP server that takes each email and drops it, and name it in the environment of the shop."""
+        """Start an SMTP server that discards all emails, and configure the shop to use it."""
         setup, (port,) = self._setup, free_ports(1)
         server = Process(setup.directory / "mail.log", python("bench.sale.mail_server", str(port)))
         self._ends.callback(server.start().stop)
@@ -220,7 +223,7 @@ class OurShop:
         check_counts(report, paid, sales)
 
     def _check_emails(self) -> None:
-        """Raise BenchError unless the mail server has got an email for each order with a contact."""
+        """Raise BenchError unless the mail server received an email for each order with a contact address."""
 
         async def count_emailed() -> int:
             async with kvstore.connect(self._url(ADMIN)) as store:
@@ -229,7 +232,7 @@ class OurShop:
         with smtplib.SMTP("127.0.0.1", self._email_port, "bench") as server:
             messages, orders = int(server.noop()[1]), asyncio.run(count_emailed())
         if not 0 < orders <= messages:
-            raise BenchError(f"the mail server has got {messages:,} emails for {orders:,} orders")
+            raise BenchError(f"the mail server received {messages:,} emails for {orders:,} orders")
 
     async def _put_invoicing(self) -> None:
         with closing(Connections(self._setup.port, 1)) as service:
@@ -238,10 +241,11 @@ class OurShop:
     async def _prepare_store(self, secret: str, is_new: bool) -> None:
         if is_new:
             async with self._cluster.client() as store:
-                # The auditor wants to see a record of the user service. Its master key is never needed again.
+                # The auditor requires a user service record. The master key that encrypts it is never needed again.
                 os.environ.setdefault(MASTER_KEY[Service.USERS], secrets.token_urlsafe(24))
                 await store.put(SIGNING_KEYS, await personal_data(store, Service.USERS).encode(self._setup.ring, SHOP))
-                with suppress(kvstore.OutcomeUnknown):  # the key locks this client out; the next step fails without it
+                # Adding the key locks this client out; the next step verifies it.
+                with suppress(kvstore.OutcomeUnknown):
                     await store.access_add(ADMIN, admin=True, secret=secret)
             await provision_access_keys(
                 self._url(ADMIN), ("orders", "worker", "audit"), self._setup.directory / "access"
@@ -274,7 +278,7 @@ class OurShop:
         await self._receive([product.sku for product in self._setup.products])
 
     async def _receive(self, skus: Iterable[str]) -> None:
-        """Add so much stock that no run sells it out."""
+        """Add more stock than any run can sell."""
         staff = self._staff()
         received = msgspec.json.encode({"delta": STOCK, "reason": "received"})
 
@@ -287,16 +291,17 @@ class OurShop:
 
 
 async def count_paid(store: kvstore.Client) -> int:
-    """Return the number of orders whose whole price is captured. Raises KvError."""
+    """Count the fully captured orders. Raises KvError."""
     orders = (decode_order(record.value) async for record in store.scan(prefix=ORDERS))
     return sum([order.captured == order.total async for order in orders])
 
 
 def check_counts(report: Report, paid: int, sales: int) -> None:
-    """Raise BenchError unless each sale is one paid order with one charge, and no work is left.
+    """Raise BenchError unless each sale produced one paid order and one charge, and no work remains.
 
-    A clean report does not say that: the auditor allows unpaid orders, declined charges and waiting jobs."""
+    A clean audit is not enough, because the auditor allows unpaid orders, declined charges and pending jobs.
+    """
     checked = report.checked
     found = paid, checked["orders"], checked["charges on the books"] - report.books_unsettled
     if found != (sales, sales, sales) or checked["jobs parked"] or checked["jobs due"] > _JOBS_MAX:
-        raise BenchError(f"the buyers saw {sales:,} sales, but {paid:,} orders are paid. The auditor found {checked}")
+        raise BenchError(f"the buyers saw {sales:,} sales, but {paid:,} orders are paid. Audit counts: {checked}")

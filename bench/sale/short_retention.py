@@ -1,8 +1,8 @@
-"""`python -m bench.sale.short_retention SECONDS orders …`: a program of the shop that keeps its records only briefly.
+"""`python -m bench.sale.short_retention SECONDS orders …`: run a shop process with a short retention period.
 
-A real shop deletes idempotency records after a day, and events after 35 days. From then on, each sale also pays for
-the deletions of an earlier one. With a retention of some seconds, a benchmark gets into this steady state at once.
-The product has no such option, because it would break the promises of the API.
+A real shop deletes idempotency records after a day and events after 35 days. From then on, each sale also bears the
+cost of deleting an earlier one's records. A retention of a few seconds reaches this steady state immediately. The shop
+has no such option, because it would break the API's guarantees.
 """
 
 from __future__ import annotations
@@ -27,6 +27,6 @@ if __name__ == "__main__":
         (delivery, "_SWEEP_EVERY_S"): retention_s / _SWEEPS_IN_A_RETENTION,
     }
     for (module, name), value in short.items():
-        assert hasattr(module, name), f"{module.__name__} has no {name} any more"
+        assert hasattr(module, name), f"{module.__name__} no longer defines {name}"
         setattr(module, name, value)
     main()

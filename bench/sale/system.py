@@ -1,4 +1,4 @@
-"""The interface of a shop under `python -m bench sale`, ours or a peer's."""
+"""The interface that our shop and the peers implement for `python -m bench sale`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ COUPON = "BENCH"
 
 
 class Product(Struct, frozen=True):
-    """`price` is in minor units of `websystem.CURRENCY`. A new shop has `websystem.STOCK` units of each product."""
+    """A product, priced in minor units of `orders.CURRENCY`. Its initial stock is `orders.STOCK`."""
 
     sku: str
     name: str
@@ -23,15 +23,15 @@ class Product(Struct, frozen=True):
 
 
 class Setup(Struct, frozen=True, kw_only=True):
-    """The settings with which a shop starts.
+    """A shop's start-up settings.
 
-    - `directory` is for its data. It is empty, or has the data of an aged shop.
-    - `port` is where it listens on 127.0.0.1, for buyers and for the provider's webhooks.
-    - `ring` has the key that signs the buyers' tokens.
-    - `environment` is added to that of its processes. It has the provider's secrets.
-    - `is_priced`: it charges tax and shipping, and has the coupon `COUPON`. Only our shop can do that.
-    - `has_documents`: it writes an invoice and sends an email for each sale. Only a `WithDocuments` can do that.
-    - `retention_s`: it deletes MVCC history, idempotency records and events after this time. 0: the usual times.
+    - `directory`: the data directory, which is empty unless the shop is aged.
+    - `port`: the loopback port for buyers and for the provider's webhooks.
+    - `ring`: contains the key that signs the buyers' tokens.
+    - `environment`: extra variables for the shop's processes, including the provider's secrets.
+    - `is_priced`: charge tax and shipping, and accept `COUPON`. Only our shop supports this.
+    - `has_documents`: issue an invoice and send an email for each sale. Requires `WithDocuments`.
+    - `retention_s`: delete MVCC history, idempotency records and events after this time. 0 keeps the defaults.
     """
 
     directory: Path
@@ -47,27 +47,29 @@ class Setup(Struct, frozen=True, kw_only=True):
 
 
 class SaleSystem(Protocol):
-    """Call `start` first and `stop` last, even if `start` fails."""
+    """A shop under test. Always call `stop`, even if `start` fails."""
 
     def start(self, setup: Setup) -> None:
-        """Return when the shop is ready to sell. Raises BenchError."""
+        """Start the shop and wait until it is ready to sell. Raises BenchError."""
 
     def cpu_seconds(self) -> Mapping[str, float]:
-        """Return the CPU time of its processes, by their role."""
+        """Return the CPU time of the shop's processes, by role."""
 
     def audit(self, sales: int) -> str:
-        """Check that the shop has exactly this many paid orders, and that the provider's books agree. Return one line
-        on what was checked. Raises BenchError."""
+        """Check that exactly `sales` orders are paid, and that they match the provider's charges.
+
+        Returns a one-line summary. Raises BenchError on any mismatch.
+        """
 
     def check(self) -> None:
-        """Raise BenchError if one of its processes has ended."""
+        """Raise ProcessError if any of the shop's processes has exited."""
 
     def stop(self) -> None: ...
 
 
 @runtime_checkable
 class WithDocuments(Protocol):
-    """A shop that writes invoices and sends emails after a sale."""
+    """A shop that issues invoices and sends emails after a sale."""
 
     def backlog(self) -> AbstractAsyncContextManager[Callable[[], Awaitable[int]]]:
-        """Return a context with a function that counts the invoices and emails that are still to be done."""
+        """Return a context manager that yields a function for counting pending invoices and emails."""

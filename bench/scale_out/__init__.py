@@ -1,1 +1,1 @@
-"""`python -m bench scale-out`: the throughput of 1, 2 and 4 slow processes. Begin with `curves.py`."""
+"""`python -m bench scale-out`: throughput with 1, 2 and 4 throttled processes. Start with `curves.py`."""

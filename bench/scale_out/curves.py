@@ -1,7 +1,7 @@
-"""The three curves: visits, sales and reads. Each is a context that gives a function to measure one point.
+"""Scaling curves for visits, sales and reads. Each is a context manager that yields a function to measure one point.
 
-Only the processes whose number changes are limited, and only while a point is measured. The load grows with their
-number, so each process has the same number of clients at each point. CPU time is reported for each of them.
+Only the scaled processes are throttled, and only during a measurement. The load grows with their number, so that the
+number of clients per process stays constant. CPU time is reported per process.
 """
 
 from __future__ import annotations
@@ -36,17 +36,15 @@ from tests.support.rig.process import Process
 from tests.support.rig.shop import Shop
 
 PAGES, ORDERS, WORKER, REPLICA = "pages", "orders", "worker", "replica"
-# Clients for each limited process: enough to use up its quota, and so few that the window has many requests of each.
+# Clients per throttled process: enough to exhaust its quota, yet few enough that each completes many requests.
 _VISITORS, _BUYERS, _READERS, _READS_IN_FLIGHT = 2, 16, 16, 16
 _KEYS = 2000
 _WARMUP_S = 1.0
-# About the CPU time of an order service for a sale, and for a bare one. They decide only how long a point takes.
+# The order service's approximate CPU time for a full and a bare sale. Used only to choose the number of sales.
 _SALE_S, _BARE_SALE_S = 0.003, 0.001
 
 
 class Settings(Struct, frozen=True, kw_only=True):
-    """`most` is the largest number of processes. `say` gets lines on the progress."""
-
     quota: Quota
     most: int
     window_s: float
@@ -57,11 +55,11 @@ class Settings(Struct, frozen=True, kw_only=True):
 
 
 Point = Callable[[int], Measurement]
-"""Measures with this many processes. Raises BenchError."""
+"""Takes a process count and returns its measurement. Raises BenchError."""
 
 
 class Curve(Struct, frozen=True):
-    """`limited` has the roles of the limited processes. `window_s` is enough for some dozen operations of each."""
+    """A scaling curve. `limited` lists the throttled roles, and `window_s` allows each a few dozen operations."""
 
     title: str
     limited: tuple[str, ...]
@@ -74,7 +72,7 @@ def _numbered(role: str, processes: Sequence[Process]) -> dict[str, list[Process
 
 
 class _Replicated(OurShop):
-    """A shop with several processes of some roles. Each of them becomes a role of its own, such as `pages 2`."""
+    """A shop that runs several copies of a service, each reported under its own role, such as `pages 2`."""
 
     def _replicate(self, role: str, ports: Sequence[int]) -> list[Process]:
         """Start a copy of a service on each port, and return all its processes."""
@@ -96,15 +94,17 @@ class _Replicated(OurShop):
 
 class _ShopOfVisits(ShopWithPages, _Replicated):
     def add_pages(self, count: int) -> dict[int, Process]:
-        """Start this many more processes of the pages, and return all of them by their ports."""
+        """Start `count` more storefront processes, and return all of them by port."""
         ports = free_ports(count)
         return dict(zip([self.port, *ports], self._replicate(PAGES, ports), strict=True))
 
 
 @contextmanager
 def _visits(settings: Settings) -> Iterator[Point]:
-    """All points use one shop, because its catalogue takes long to fill. Processes of the pages share nothing, so an
-    idle one does no work for the others."""
+    """Measure all points on one shop, because its catalogue is slow to populate.
+
+    Storefront processes share nothing, so an idle one does no work for the others.
+    """
     catalogue, visitors = Catalogue(settings.products), _VISITORS * settings.most
     shop, sales = _ShopOfVisits(catalogue, customers=visitors), 0
     with sale.running(shop, sale.Run(has_documents=True), (), settings.directory) as (setup, provider):
@@ -118,7 +118,7 @@ def _visits(settings: Settings) -> Iterator[Point]:
             visits = visit.Load(run, catalogue, ports, settings.say)
             try:
                 measured = uvloop.run(visits.run(cpu_seconds, partial(visit.until_idle, shop, setup, provider.port)))
-            finally:  # if a process has ended, that is the better message
+            finally:  # a crashed process explains a failure better than its symptoms
                 provider.check()
                 shop.check()
             sales += visits.sales
@@ -130,7 +130,7 @@ def _visits(settings: Settings) -> Iterator[Point]:
             with settings.quota.applied(pages[port].pid for port in ports):
                 return send(run, ports)
 
-        # Each process compiles its templates and fills its caches without a limit, with each kind of visit.
+        # Warm up each process unthrottled, so that it compiles its templates and fills its caches.
         for port in pages:
             send(visit.Run(visitors=_VISITORS, warmup_s=0, window_s=0, visits_min=MIX // 2), [port])
         yield point
@@ -141,8 +141,10 @@ def _visits(settings: Settings) -> Iterator[Point]:
 
 
 class _ShopOfSales(_Replicated):
-    """It has as many order services as workers. They share one port, so Linux spreads the connections of the buyers
-    and of the provider's webhooks over them."""
+    """A shop with one order service per worker.
+
+    The services share a port, so the kernel distributes buyer and webhook connections among them.
+    """
 
     def __init__(self, quota: Quota) -> None:
         super().__init__()
@@ -160,10 +162,11 @@ class _ShopOfSales(_Replicated):
 
 @contextmanager
 def _sales(settings: Settings) -> Iterator[Point]:
-    """Each point has a new shop, because an idle process would take a share of the jobs and emails.
+    """Measure each point on a new shop, because spare processes would take a share of the jobs and emails.
 
-    A slow process completes its sales in bursts, so the count in a short window would be a matter of chance. Therefore
-    a point is a number of sales for each process, and lasts until their last webhook, invoice and email are done."""
+    A throttled process completes sales in bursts, which makes a short window unreliable. Each point therefore runs a
+    fixed number of sales per process, until the last webhook, invoice and email are done.
+    """
     is_whole, demand = not settings.is_bare, orders.made_up()
     run = sale.Run(is_priced=is_whole, has_documents=is_whole)
     each = max(_BUYERS, round(settings.window_s * settings.quota.share / (_SALE_S if is_whole else _BARE_SALE_S)))
@@ -183,8 +186,7 @@ def _sales(settings: Settings) -> Iterator[Point]:
 
 @contextmanager
 def _reads(settings: Settings) -> Iterator[Point]:
-    """Learners serve the reads. They have no vote, so an idle one does no work for the others, and the three voters are
-    the same at each point."""
+    """Serve the reads from learners, so that every point has the same three voters and spare nodes do not help."""
     with MeasuredCluster(settings.directory) as cluster:
         voters: Mapping[str, list[int]] = cluster.pids
         prepare(cluster.url, workloads.preparation(_KEYS))
@@ -208,7 +210,7 @@ def _reads(settings: Settings) -> Iterator[Point]:
 
 
 async def _learner(cluster: MeasuredCluster, name: str) -> str:
-    """Add a learner, and return its name when it has all records."""
+    """Add a learner, wait for it to catch up, and return its name."""
     async with cluster.client() as store:
         revision = (await store.range(workloads.key_of(0))).revision
     node = cluster.join(name, "--learner", "--with-parent")
@@ -223,7 +225,7 @@ async def _learner(cluster: MeasuredCluster, name: str) -> str:
 
 
 CURVES = {
-    "visits": Curve("Visits, by processes of the pages", (PAGES,), 10.0, _visits),
-    "sales": Curve("Paid sales, by pairs of an order service and a worker", (ORDERS, WORKER), 7.0, _sales),
-    "reads": Curve("Linearizable reads, by nodes that serve them", (REPLICA,), 3.0, _reads),
+    "visits": Curve("Visits, by number of storefront processes", (PAGES,), 10.0, _visits),
+    "sales": Curve("Paid sales, by number of order services and workers", (ORDERS, WORKER), 7.0, _sales),
+    "reads": Curve("Linearizable reads, by number of serving nodes", (REPLICA,), 3.0, _reads),
 }

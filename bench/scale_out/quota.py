@@ -1,6 +1,6 @@
-"""Limits processes to a share of a core, with the CPU quota of Linux's control groups (cgroup v1 or v2).
+"""Limits processes to a share of a core, using cgroup v1 or v2 CPU quotas.
 
-The processes get new groups. No existing group is changed.
+Each process gets a new cgroup. The settings of existing cgroups are never changed.
 """
 
 from __future__ import annotations
@@ -12,29 +12,29 @@ from pathlib import Path
 
 from bench.common.results import BenchError
 
-# A process that has used its quota stands still for the rest of a period. That must be far below an election timeout.
+# A process that exhausts its quota is suspended for the rest of the period, so keep it far below the election timeout.
 PERIOD_US = 50_000
-SHARE_MIN = 1000 / PERIOD_US  # Linux takes no quota below 1 ms
+SHARE_MIN = 1000 / PERIOD_US  # the kernel's minimum quota is 1 ms
 _HELP = "Run it as root, or with `systemd-run --user --scope --property=Delegate=yes`: see docs/operate/scale.md"
 
 
 class Quota:
-    """Gives processes `share` of a core each. Raises BenchError if this user cannot do that here."""
+    """Limits each process to `share` of a core. Raises BenchError if the current user cannot create CPU cgroups."""
 
     def __init__(self, share: float) -> None:
         self.share = share
         self._home, self._is_v1 = _own_group()
-        # In v2, a group with processes cannot limit its children. So the new groups are children of an ancestor.
+        # In v2, a cgroup that contains processes cannot limit its children, so create the new ones under an ancestor.
         able = (one for one in (self._home, *self._home.parents) if self._is_v1 or _limits_children(one))
         if (parent := next(able, None)) is None:
-            raise BenchError(f"no cgroup above {self._home} has the controller `cpu` for its children. {_HELP}")
+            raise BenchError(f"no ancestor of {self._home} enables the `cpu` controller for its children. {_HELP}")
         self._parent = parent
         if not os.access(parent / "cgroup.procs", os.W_OK):
-            raise BenchError(f"this user may not make a cgroup in {parent}. {_HELP}")
+            raise BenchError(f"no permission to create a cgroup in {parent}. {_HELP}")
 
     @contextmanager
     def applied(self, pids: Iterable[int]) -> Iterator[None]:
-        """Limit children of this process during the block. Then move them back, and remove their groups."""
+        """Throttle these child processes during the block, then move them back and remove their cgroups."""
         with ExitStack() as stack:
             for pid in pids:
                 stack.enter_context(self._limited(pid))
@@ -58,13 +58,13 @@ class Quota:
 
     def _remove(self, group: Path) -> None:
         for pid in (group / "cgroup.procs").read_text().split():
-            with suppress(ProcessLookupError):  # it has just ended, and so left the group
+            with suppress(ProcessLookupError):  # the process has just exited
                 (self._home / "cgroup.procs").write_text(pid)
         group.rmdir()
 
 
 def _own_group() -> tuple[Path, bool]:
-    """Return the directory of this process's group for CPU time, and whether it is one of cgroup v1."""
+    """Return the directory of this process's CPU cgroup, and whether it uses cgroup v1."""
     mounts = [line.split() for line in Path("/proc/self/mounts").read_text().splitlines()]
     groups = [line.split(":", 2) for line in Path("/proc/self/cgroup").read_text().splitlines()]
     for kind, controller in (("cgroup", "cpu"), ("cgroup2", "")):
@@ -72,7 +72,7 @@ def _own_group() -> tuple[Path, bool]:
         paths = [path for _, controllers, path in groups if controller in controllers.split(",")]
         if roots and paths:
             return Path(roots[0] + paths[0]), kind == "cgroup"
-    raise BenchError("this machine has no cgroups for CPU time, so no process can be limited")
+    raise BenchError("cannot throttle processes, because this machine has no CPU cgroups")
 
 
 def _limits_children(group: Path) -> bool:

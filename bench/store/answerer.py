@@ -1,9 +1,7 @@
-"""A server that only responds. It shows how many requests the generator can send at most.
+"""A stub server for measuring the generator's maximum request rate.
 
-It speaks the native protocol, stores nothing, and responds to every request with success. Its figures say
-nothing about kvstore.
-
-`python -m bench.store.answerer PORT` serves on loopback until it is terminated.
+It speaks the native protocol, stores nothing, and replies to every request with success. `python -m
+bench.store.stub_server PORT` serves on loopback until it is terminated.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""A client for etcd's gRPC interface that does only what the benchmarks need: unary calls with small messages.
+"""A minimal gRPC client for etcd, limited to unary calls with small messages.
 
-The load shares its cores with etcd, so a costly client would make etcd look slow. A gRPC library costs several times as
-much as our own generator, and `h2load` sends only one body, which means one key. So this module writes the frames of
-HTTP/2 (RFC 9113) itself, around messages that were encoded beforehand.
+The load shares CPU cores with etcd, so an expensive client would make etcd look slow. A gRPC library costs several
+times as much as our own generator, and `h2load` can send only one body, and hence one key. This module therefore wraps
+pre-encoded messages in HTTP/2 frames (RFC 9113) itself.
 
-It does not decode headers. A unary call that succeeds is answered with one message, and a call that fails with none.
+Response headers are not decoded: a unary call succeeded if its response contains a message.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from bench.common.results import BenchError
 from kvstore.protocol.addresses import split_address
 
 PUT, RANGE, TXN = b"/etcdserverpb.KV/Put", b"/etcdserverpb.KV/Range", b"/etcdserverpb.KV/Txn"
-# A message and its prefix of five bytes go into one frame, and every server takes frames of 16 KiB.
+# A message and its five-byte prefix must fit in one frame, and every server accepts 16 KiB frames.
 MESSAGE_BYTES_MAX = 16_384 - 5
 
 _T = TypeVar("_T")
@@ -28,35 +28,35 @@ _PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 _DATA, _HEADERS, _RST_STREAM, _SETTINGS, _PING, _GOAWAY, _WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 8
 _ACK = _END_STREAM = 1
 _END_HEADERS = 4
-# The head of a frame: its length (three bytes) and type, its flags, its stream.
+# Frame header: length (three bytes) and type, flags, stream id.
 _FRAME = struct.Struct(">IBI")
-# The head of a DATA frame, then gRPC's prefix: not compressed, the length of the message.
+# A DATA frame header followed by the gRPC prefix: compression flag (0) and message length.
 _MESSAGE = struct.Struct(">IBIxI")
 _FIRST_WINDOW_BYTES, _WINDOW_BYTES = 65_535, 1 << 30
-# etcd estimates the bandwidth with pings: it sends the next one with the first request after the response to the last.
-# A late response saves both sides a packet for nearly every request.
+# etcd estimates bandwidth with pings, and sends another on the first request after each acknowledgement. Delaying the
+# acknowledgement saves both sides a packet on nearly every request.
 _PING_RESPONSE_S = 1.0
-# HPACK: POST and http from the static table, then the four headers that the first call has put into the dynamic table.
+# HPACK: POST and http from the static table, then the four headers that the first call added to the dynamic table.
 _KNOWN_HEADERS = bytes((0x83, 0x86, 0xC1, 0xC0, 0xBF, 0xBE))
 
 
 def put(key: bytes, value: bytes) -> bytes:
-    """Return a PutRequest."""
+    """Encode a PutRequest."""
     return _field(1, key) + _field(2, value)
 
 
 def get(key: bytes) -> bytes:
-    """Return a RangeRequest for one key. It is linearizable."""
+    """Encode a linearizable RangeRequest for one key."""
     return _field(1, key)
 
 
 def txn(puts: Iterable[bytes]) -> bytes:
-    """Return a TxnRequest that makes these puts without a condition."""
+    """Encode an unconditional TxnRequest that contains these puts."""
     return b"".join(_field(2, _field(2, one)) for one in puts)
 
 
 def _field(number: int, content: bytes) -> bytes:
-    """Return a protobuf field that holds bytes or a message."""
+    """Encode a length-delimited protobuf field."""
     head, size = bytearray((number << 3 | 2,)), len(content)
     while size > 0x7F:
         head.append(size & 0x7F | 0x80)
@@ -69,9 +69,9 @@ def _frame(kind: int, flags: int, payload: bytes = b"") -> bytes:
 
 
 class Channel(asyncio.Protocol, Generic[_T]):
-    """One connection for calls of one method. Each call has a token of the caller's choice.
+    """A connection for calls to a single method. The caller identifies each call by a token.
 
-    `answered` gets the tokens of calls that have succeeded. `failed` gets a message if a call or the connection fails.
+    `on_success` receives the tokens of successful calls, and `on_failure` a message if a call or the connection fails.
     """
 
     def __init__(self, method: bytes, answered: Callable[[list[_T]], None], failed: Callable[[str], None]) -> None:
@@ -86,7 +86,7 @@ class Channel(asyncio.Protocol, Generic[_T]):
         self._has_message: set[int] = set()
         self._may_send_bytes = _FIRST_WINDOW_BYTES
         self._received_bytes = 0
-        # Acknowledgements wait for the next call. That saves both sides a system call.
+        # Acknowledgements are piggybacked on the next call, which saves both sides a system call.
         self._out = [_PREFACE, _frame(_SETTINGS, 0), _frame(_WINDOW_UPDATE, 0, _WINDOW_BYTES.to_bytes(4, "big"))]
         self._rest = b""
         self._is_closed = False
@@ -109,11 +109,11 @@ class Channel(asyncio.Protocol, Generic[_T]):
         self._transport.close()
 
     def call(self, message: bytes, token: _T) -> None:
-        """Add a call with a message of at most MESSAGE_BYTES_MAX. `flush` sends it."""
+        """Queue a call until the next `flush`. The message must not exceed MESSAGE_BYTES_MAX."""
         self._unsent.append((message, token))
 
     def flush(self) -> None:
-        """Send the calls that flow control allows now. The others follow by themselves."""
+        """Send as many calls as flow control allows. The rest are sent when the window opens."""
         out, unsent = self._out, self._unsent
         while unsent and (size := len(unsent[0][0]) + 5) <= self._may_send_bytes:
             self._may_send_bytes -= size
@@ -143,7 +143,7 @@ class Channel(asyncio.Protocol, Generic[_T]):
             if kind == _HEADERS:
                 if flags & _END_STREAM:
                     if stream not in self._has_message:
-                        self._failed("etcd refused a request")
+                        self._failed("etcd rejected a request")
                         return
                     self._has_message.remove(stream)
                     done.append(self._waiting.pop(stream))
@@ -170,14 +170,14 @@ class Channel(asyncio.Protocol, Generic[_T]):
         elif kind == _PING and not flags & _ACK:
             asyncio.get_running_loop().call_later(_PING_RESPONSE_S, self._out.append, _frame(_PING, _ACK, payload))
         elif kind == _GOAWAY or (kind == _RST_STREAM and stream in self._waiting):
-            self._failed(f"etcd ended a call or a connection: {payload!r}")
+            self._failed(f"etcd reset a stream or the connection: {payload!r}")
 
 
 @asynccontextmanager
 async def connect(address: str, method: bytes, timeout_s: float) -> AsyncIterator[Callable[[bytes], Awaitable[None]]]:
-    """Yield a function that makes one call. The calls share one connection, as those of etcd's own client do.
+    """Yield a function that makes one call. All calls share a connection, as in etcd's own client.
 
-    The function raises BenchError if any call has failed, or if calls have waited `timeout_s` without any response.
+    The function raises BenchError once any call has failed, or if pending calls get no response for `timeout_s`.
     """
     loop = asyncio.get_running_loop()
     waiting: set[asyncio.Future[None]] = set()
@@ -207,7 +207,7 @@ async def connect(address: str, method: bytes, timeout_s: float) -> AsyncIterato
         if not failure:
             waiting.add(response := loop.create_future())
             channel.call(message, response)
-            loop.call_soon(channel.flush)  # the calls of one turn of the loop go out together
+            loop.call_soon(channel.flush)  # send all calls from this loop iteration together
             await response
         if failure:
             raise BenchError(failure)

@@ -1,17 +1,14 @@
-"""The load generator: one process with many connections. Each sends in a closed loop.
+"""A closed-loop load generator that runs many connections in one process.
 
-A connection keeps `pipeline` requests in flight, and sends the next one when a response arrives. If it writes, it opens
-a session first and numbers its writes. So a write costs the store as much as that of a real client. If it reads, any
-node can serve it.
+Each connection keeps `pipeline` requests in flight. Writers use sessions and sequence numbers, so that a write costs
+the store as much as a real client's. Readers need no session and can use any node. etcd gets the same load over gRPC.
 
-This process shares its cores with the nodes that it measures, so it must be cheap. It does not use the client library.
-Requests are encoded beforehand, and a response is read with one `unpack` of a fixed layout. A response with another
-layout is decoded by the codec. Every response but success ends the run with its code and message. etcd gets
-the same load from the same process, over gRPC.
+The generator shares CPU cores with the nodes, so it bypasses the client library: requests are pre-encoded, and
+responses are parsed with a single fixed-layout `unpack`, falling back to the codec. Any error response aborts the run.
 
-`load.py` starts it as a child: `python -m bench.store.generator SPEC`. It connects, prints `ready`, and reads the line
-`START_NS END_NS` (CLOCK_MONOTONIC, which is the same for the parent). It counts the responses between these two
-moments. It writes their latencies in nanoseconds to `spec.samples`, as native 64-bit integers, and prints an `Outcome`.
+`load.py` runs it as `python -m bench.store.generator SPEC`. It connects, prints `ready`, and reads the measurement
+window as a line `START_NS END_NS` (CLOCK_MONOTONIC, shared with the parent). Finally, it writes the window's latencies
+to `spec.samples` as native 64-bit integers in nanoseconds, and prints an `Outcome`.
 """
 
 from __future__ import annotations
@@ -39,9 +36,9 @@ from kvstore.protocol.addresses import split_address
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import CloseSession, ErrorResult, OpenSession, SessionResult
 
-# If a request has no response for this long, the cluster is not serving. Percentiles would not show this.
+# Fail the run if the cluster stops responding, because the percentiles would not reveal it.
 RESPONSE_S = 10.0
-# The first request id. Ids from here on always take five bytes, so the fields of a response have fixed places.
+# Ids from this value on always encode to five bytes, which keeps the response fields at fixed offsets.
 _FIRST_ID = 0x10000
 # length, array(6) and tag 2, uint32 id, uint64 session, uint32 seq, uint32 acked_below; the request follows.
 _WRITE = struct.Struct(">IHBIBQBIBI")
@@ -58,10 +55,10 @@ _now = time.monotonic_ns
 
 
 class Spec(Struct, frozen=True, kw_only=True):
-    """The task of one generator process.
+    """The settings for one generator process.
 
-    - `first_connection`: the number of its first connection among all generators.
-    - `is_etcd`: the address is etcd's. It takes only the kinds `put` and `get`.
+    - `first_connection`: the index of its first connection across all generators.
+    - `is_etcd`: whether the server is etcd, for which only `put` and `get` are supported.
     """
 
     address: str
@@ -111,7 +108,7 @@ class Generator:
         await self._or_failure(asyncio.gather(*(connection.ready for connection in self._open)), RESPONSE_S)
 
     async def run(self, begin_ns: int, end_ns: int) -> None:
-        """Send requests from now on, and count the responses between the two moments. Return when all are answered."""
+        """Send requests until `end_ns`, recording latencies from `start_ns`, and wait for the last response."""
         self.begin_ns, self.end_ns = begin_ns, end_ns
         self._loading = len(self._open)
         for connection in self._open:
@@ -119,7 +116,7 @@ class Generator:
         await self._or_failure(self._idle.wait(), (end_ns - _now()) / 1e9 + RESPONSE_S)
 
     async def close(self) -> None:
-        """End the sessions. Otherwise each run would leave its sessions in the store."""
+        """Close the sessions, which would otherwise accumulate in the store, and then the connections."""
         await self._or_failure(asyncio.gather(*(connection.close_session() for connection in self._open)), RESPONSE_S)
         for connection in self._open:
             connection.close()
@@ -129,7 +126,7 @@ class Generator:
             self._failed.set_exception(BenchError(message))
 
     def finished(self) -> None:
-        """Note that one more connection has all its responses and sends no more."""
+        """Record that a connection has stopped sending and received its last response."""
         self._loading -= 1
         if self._loading == 0:
             self._idle.set()
@@ -158,7 +155,7 @@ class Connection(asyncio.Protocol):
         self._next_request = requests.__next__
         self._level = workloads.READ_LEVELS.get(generator.spec.kind)
         self._tag = workloads.RESULT_TAGS[generator.spec.kind]
-        # Request id -> time of sending, in this order. So the first key is the oldest request without a response.
+        # Request id -> send time. In insertion order, the first key is the oldest pending request.
         self._sent: dict[int, int] = {}
         self._id = _FIRST_ID - 1
         self._session = 0
@@ -168,7 +165,7 @@ class Connection(asyncio.Protocol):
         self.ready: asyncio.Future[None] = loop.create_future()
         self._closed: asyncio.Future[None] = loop.create_future()
 
-    # --- before and after the load ---
+    # --- setup and teardown -------------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop's transports have asyncio's methods but not its base class.
@@ -198,7 +195,7 @@ class Connection(asyncio.Protocol):
     def close(self) -> None:
         self._transport.close()
 
-    # --- the load ---
+    # --- hot path -----------------------------------------------------------------------------------------------------
 
     def _request(self, now: int) -> bytes:
         request = self._next_request()
@@ -207,7 +204,7 @@ class Connection(asyncio.Protocol):
         sent[number] = now
         if self._level is not None:
             return _READ.pack(_READ_BODY_BYTES + len(request), 0x9503, _UINT32, number, self._level, 0) + request
-        # Use the request ids as sequence numbers: these may start anywhere, and only have to rise.
+        # Request ids double as sequence numbers, which may start anywhere and only need to increase.
         return (
             _WRITE.pack(
                 _WRITE_BODY_BYTES + len(request),
@@ -231,7 +228,7 @@ class Connection(asyncio.Protocol):
         at, end = 0, len(data)
         answered = 0
         while end - at >= 4:
-            # This is the shortest response with the fixed layout. The codec decodes shorter frames.
+            # Anything shorter than the fixed layout is left to the codec.
             if end - at >= _RESPONSE.size:
                 size, head, kind, number, _, tag = _RESPONSE.unpack_from(data, at)
             else:
@@ -248,7 +245,7 @@ class Connection(asyncio.Protocol):
             at = after
             sent_at = self._sent.pop(number, None)
             if sent_at is None:
-                self._generator.fail(f"a response arrived for request {number}, which was not waiting for one")
+                self._generator.fail(f"received a response to request {number}, which is not pending")
                 return
             answered += 1
             if self._generator.begin_ns <= now < self._generator.end_ns:
@@ -265,9 +262,9 @@ class Connection(asyncio.Protocol):
                 self._generator.finished()
 
     def _other_frame(self, body: bytes) -> int | None:
-        """Decode another frame with the codec. Return the request's id if it answers a request of the load.
+        """Handle a frame that the fast path cannot parse.
 
-        Return None for responses about sessions, and for everything that fails the run.
+        Returns the request id for a successful workload response, and None for handshakes, sessions and errors.
         """
         try:
             frame = codec.decode_server_frame(body)
@@ -288,7 +285,7 @@ class Connection(asyncio.Protocol):
             if isinstance(frame, codec.Failure):
                 self._refused(frame.code, frame.message)
                 return None
-            self._generator.fail(f"a response arrived that belongs to no request: {frame!r}")
+            self._generator.fail(f"received an unexpected frame: {frame!r}")
         except Refused as error:
             self._generator.fail(f"{self._generator.spec.address} sent an invalid frame: {error}")
         return None
@@ -301,11 +298,11 @@ class Connection(asyncio.Protocol):
             self._closed.set_result(None)
 
     def _refused(self, code: str, message: str) -> None:
-        self._generator.fail(f"a {self._generator.spec.kind} request was refused: {message} [{code}]")
+        self._generator.fail(f"a {self._generator.spec.kind} request was rejected: {message} [{code}]")
 
 
 class EtcdConnection:
-    """One client of etcd. The token of a call is the time when it was sent."""
+    """An etcd client that uses each call's send time as its token."""
 
     def __init__(self, generator: Generator, number: int) -> None:
         spec = generator.spec
@@ -340,10 +337,10 @@ class EtcdConnection:
 
 
 async def generate(spec: Spec) -> array[int]:
-    """Run one generator, as the module's docstring describes. Return the latencies. Raises BenchError and OSError."""
+    """Run the generator and return the latencies in nanoseconds. Raises BenchError or OSError."""
     generator = Generator(spec)
     await generator.connect()
-    # The load makes no reference cycles. The garbage collector would only cause pauses at random moments.
+    # The load creates no reference cycles, so garbage collection would only add random pauses.
     gc.collect()
     gc.disable()
     print("ready", flush=True)

@@ -1,4 +1,4 @@
-"""Starts the generator processes together, and measures the CPU that everything uses within the window."""
+"""Runs the generator processes over a common window, and measures the CPU time that they and the servers use."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from bench.store import generator
 from bench.store.generator import Outcome, Spec
 from bench.store.workloads import Kind
 
-# The time from the start signal until the warm-up begins. The generators only have to read one line.
+# Time for the generators to read the start signal before the warm-up.
 _START_S = 0.05
 
 
@@ -32,7 +32,7 @@ class Point(Struct, frozen=True, kw_only=True):
 
 
 class Load(Struct, frozen=True, kw_only=True):
-    """The settings that are the same for all points. `is_etcd` is that of `Spec`."""
+    """Settings shared by all points. See `Spec` for `is_etcd`."""
 
     keys: int
     warmup_s: float
@@ -45,13 +45,13 @@ class Load(Struct, frozen=True, kw_only=True):
 def measure(
     system: str, address: str, pids: Mapping[str, Sequence[int]], point: Point, load: Load, run: int
 ) -> Measurement:
-    """Load one point and return the figures. Raises BenchError if a request is refused or the server ends.
+    """Measure one point. Raises BenchError if a request is rejected or the server exits.
 
-    `pids`: the processes whose CPU is reported, by their name in the report. If `address` has several, with
-    commas between them, the generators take them in turn.
+    `pids` lists the processes whose CPU time is reported, by role. If `address` is a comma-separated list, the
+    addresses are assigned to the generators round-robin.
     """
     with ExitStack() as stack:
-        # At most one process for each connection. The connections are shared evenly.
+        # Divide the connections evenly, with at least one per generator.
         count = min(load.generators, point.connections)
         shares = [point.connections // count + (turn < point.connections % count) for turn in range(count)]
         children, addresses = [], address.split(",")
@@ -98,13 +98,13 @@ def measure(
         p99_ms=percentile(latencies_ns, 0.99) / 1e6,
         p999_ms=percentile(latencies_ns, 0.999) / 1e6,
         cpu_us_per_op={name: seconds * 1e6 / operations for name, seconds in used.items()},
-        # This is known only if all processes of the servers are.
+        # This can be computed only if the servers' processes are known.
         others_cores=max(0.0, busy_after - busy_before - sum(used.values())) / load.window_s if pids else None,
     )
 
 
 class _Child:
-    """One generator process, and the lines that it exchanges with us."""
+    """A generator subprocess, controlled through its standard input and output."""
 
     def __init__(self, spec: Spec) -> None:
         self._spec = spec
@@ -147,13 +147,13 @@ class _Child:
                 pipe.close()
 
     def _line(self) -> str:
-        # The wait is limited, because the generator fails by itself after its RESPONSE_S.
+        # This cannot block for ever, because the generator enforces RESPONSE_TIMEOUT_S.
         assert self._process.stdout is not None
         return self._process.stdout.readline().strip()
 
     def _outcome(self, line: str) -> Outcome:
         if not line:
-            raise BenchError(f"a generator process ended without a result (code {self._process.wait()})")
+            raise BenchError(f"a generator exited with code {self._process.wait()} without reporting a result")
         outcome = msgspec.json.decode(line, type=Outcome)
         if outcome.error:
             raise BenchError(outcome.error)

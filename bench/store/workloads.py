@@ -1,12 +1,9 @@
-"""The workloads. Their requests are encoded before the measurement, so sending one is cheap.
+"""The store's workloads. Requests are encoded in advance, so that sending them is cheap.
 
-The peers' scripts do the same with the same sizes; README.md says how.
-
-- `put`: write a 100-byte value to one of `keys` keys. Each connection has its own shuffled order.
-- `get`, `get-local`: read one of these keys, linearizable or from the node that is asked.
-- `order-hot`, `order-1000`: a transaction that takes one item from a product's stock, and is refused if there is
-  none. It also writes an order, an entry in the user's order index, and an idempotency record. All orders take from one
-  product, or from 1,000.
+- `put`: write a 100-byte value to one of `keys` keys. Each connection visits them in its own random order.
+- `get`, `get-local`: read one of these keys, linearizably or from the contacted node's state.
+- `order-hot`, `order-1000`: a transaction that takes one unit from stock, and writes an order, an index entry and an
+  idempotency record. The orders are for a single product, or spread over 1,000.
 """
 
 from __future__ import annotations
@@ -22,11 +19,11 @@ from kvstore.protocol.model import Add, Put, Range, Txn
 
 VALUE_BYTES = 100
 PRODUCTS = 1000
-# Far more than any run sells: a refused order fails the run, so the stock must not end.
+# Far more than any run sells, because a rejected order fails the run.
 STOCK = 10**12
-# Stands for an order's id while a request is encoded. It has the same length, and occurs nowhere else in the request.
+# Stands in for the order id during encoding. It is as long as an id, and occurs nowhere else in the request.
 _ID_PLACE = b"@@@@/@@@@@@@@@@"
-# The result tags (`kvstore.protocol.model`) of requests that succeeded.
+# The tags of successful results, from `kvstore.protocol.model`.
 _PUT_RESULT, _RANGE_RESULT, _TXN_RESULT = 1, 3, 5
 
 
@@ -48,9 +45,9 @@ RESULT_TAGS = {
 }
 
 
-@cache  # every connection needs the same values, and to seed a generator for each one takes seconds
+@cache  # all connections use the same values, and regenerating them would take seconds
 def value_of(number: int) -> bytes:
-    """Return a value of VALUE_BYTES, the same for the same number. It compresses about as little as real data."""
+    """Return a deterministic value of VALUE_BYTES that compresses about as poorly as real data."""
     return random.Random(number).randbytes(VALUE_BYTES * 3 // 4).hex().encode()[:VALUE_BYTES]
 
 
@@ -71,10 +68,9 @@ def preparation(keys: int) -> Iterator[Put]:
 
 
 def requests(kind: Kind, keys: int, connection: int, run: int) -> Iterator[bytes]:
-    """Yield the encoded requests of one connection, without end.
+    """Return an endless iterator over one connection's encoded requests.
 
-    `run` is the number of this run on the same store. It keeps the order ids of two runs apart, as long as `run` and
-    `connection` stay below 10,000.
+    `run` keeps order ids unique across runs on the same store. It and `connection` must be below 10,000.
     """
     if kind in (Kind.ORDER_HOT, Kind.ORDER_MANY):
         products = [0] if kind is Kind.ORDER_HOT else list(range(PRODUCTS))
@@ -114,8 +110,7 @@ def _orders(templates: list[list[bytes]], prefix: bytes) -> Iterator[bytes]:
 
 
 def _order_parts(product: int) -> list[bytes]:
-    """Encode an order, and cut it at the places of its id. To make a request, it is enough to join the parts
-    with an id."""
+    """Encode an order and split it around its id, so that `order_id.join(parts)` builds a request."""
     order = b'{"id":"%b","product":%d,"quantity":1,"status":"pending_payment","total":"19.90"}' % (_ID_PLACE, product)
     parts = codec.encode_request(
         Txn(
@@ -127,5 +122,5 @@ def _order_parts(product: int) -> list[bytes]:
             )
         )
     ).split(_ID_PLACE)
-    assert len(parts) == 5, "an order holds its id four times: in its key, its value, and two more keys"
+    assert len(parts) == 5, "the id must occur four times: in three keys and in the order's value"
     return parts

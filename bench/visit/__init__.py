@@ -1,1 +1,1 @@
-"""`python -m bench visit`: visits a second through the pages, and what one costs each process. See bench/README.md."""
+"""`python -m bench visit`: storefront visits per second, and their CPU cost in each process. See bench/README.md."""

@@ -1,7 +1,7 @@
-"""As much of a browser as a visit needs: cookies, redirects, forms, and a cache for images and stylesheets.
+"""A minimal browser with cookies, redirects, forms, and a cache for images and stylesheets, but no scripts.
 
-It knows nothing of our shop. It sends only the cookies that it got and the fields that a form has. So it keeps working
-when the pages change what they remember about a visitor. It runs no scripts.
+It is independent of our shop: it sends only the cookies it received and the fields that a form contains, so it keeps
+working when the storefront changes how it tracks visitors.
 """
 
 from __future__ import annotations
@@ -30,13 +30,14 @@ _COOKIE = re.compile(rb"\r\nset-cookie: *([^=]+)=([^;\r]*)([^\r]*)", re.IGNORECA
 _MAX_AGE = re.compile(rb"; *max-age=(-?\d+)", re.IGNORECASE)
 _LOCATION = re.compile(rb"\r\nlocation: *([^\r]+)", re.IGNORECASE)
 _FORM = re.compile(rb"<form\b.*?</form>", re.DOTALL)
-_REDIRECTS_MAX = 5  # a form needs one, and the renewal of a session one more
+_REDIRECTS_MAX = 5  # a form submission takes one, and a session renewal another
 
 
 class Browser:
-    """One visitor, behind a proxy that names the visitor's `address`. `page` is the HTML that it shows.
+    """One visitor's browser, which sends `address` in X-Forwarded-For. `page` is the current HTML.
 
-    It adds the latency of each step, in seconds, to `latencies`. All methods raise BenchError."""
+    Each step's latency is appended to `latencies`, in seconds. All methods raise BenchError on failure.
+    """
 
     def __init__(
         self,
@@ -53,10 +54,10 @@ class Browser:
             f"Host: 127.0.0.1:{port}\r\nX-Forwarded-For: {address}\r\nAccept-Language: en\r\nAccept-Encoding: gzip\r\n"
         )
         self._cache: set[bytes] = set()
-        self._expiries_s: dict[bytes, float] = {}  # of the cookies
+        self._expiries_s: dict[bytes, float] = {}
 
     async def open(self, kind: str, path: str, form: bytes | None = None) -> None:
-        """Get a page, or post a form to it. Follow redirects, and then fetch the files that the cache lacks."""
+        """Get a page or post a form, follow redirects, and fetch any uncached images and stylesheets."""
         begun_s = time.perf_counter()
         for _ in range(_REDIRECTS_MAX):
             status, head, body = await self._request(path, "text/html", form)
@@ -66,22 +67,21 @@ class Browser:
         self._latencies[kind].append(time.perf_counter() - begun_s)
         self.path, self.page = path, gzip.decompress(body) if b"\r\ncontent-encoding: gzip" in head.lower() else body
         if status != 200:
-            raise self._failure(f"got the status {status}")
+            raise self._failure(f"returned status {status}")
         for file_kind, pattern in _FILES.items():
             for file in pattern.findall(self.page):
                 if file not in self._cache:
                     await self._fetch(file_kind, file)
 
     async def follow(self, kind: str, text: str) -> None:
-        """Open the first link that has this text."""
+        """Follow the first link with this text."""
         link = re.search(rb'<a [^>]*?href="([^"]+)"[^>]*>\s*%b\s*</a>' % re.escape(escape(text).encode()), self.page)
         if link is None:
             raise self._failure(f"has no link {text!r}")
         await self.open(kind, self._resolved(self.path, unescape(link[1].decode())))
 
     async def press(self, kind: str, button: str, typed: Mapping[str, str] = {}, page: bytes = b"") -> None:
-        """Send the form whose button begins with this text. `page` is an earlier page, to which the visitor goes
-        back."""
+        """Submit the form whose button label starts with `button`. Pass `page` to use a form on an earlier page."""
         label = re.compile(rb"<button\b[^>]*>\s*%b" % re.escape(button.encode()))
         for html in _FORM.findall(page or self.page):
             if pressed := label.search(html):
@@ -98,13 +98,13 @@ class Browser:
             await self.open(kind, f"{path.partition('?')[0]}?{fields}")
 
     def expect(self, text: bytes, is_shown: bool = True) -> None:
-        """Check that the page has this HTML, or that it lacks it."""
+        """Check that the page contains this HTML or, if `is_shown` is false, that it does not."""
         if (text in self.page) != is_shown:
             raise self._failure(f"{'lacks' if is_shown else 'has'} {text.decode()!r}")
 
     def _failure(self, what: str) -> BenchError:
         text = re.sub(rb"(?s)(<script\b.*?</script>|<[^>]*>|\s)+", b" ", self.page).decode(errors="replace")
-        return BenchError(f"{self.path} {what}. It says: {text[:600]}")
+        return BenchError(f"{self.path} {what}. Page text: {text[:600]}")
 
     def _resolved(self, base: str, link: str) -> str:
         return urljoin(base, link).removeprefix(self._origin)
@@ -115,7 +115,7 @@ class Browser:
         self._latencies[kind].append(time.perf_counter() - begun_s)
         head = head.lower()
         if status != 200 or not body or _TYPES[kind] not in head:
-            raise BenchError(f"{file.decode()} is no {kind}: {head[:400]!r}")
+            raise BenchError(f"{file.decode()} is not a valid {kind}: {head[:400]!r}")
         if _MAY_BE_KEPT.search(head):
             self._cache.add(file)
 
@@ -152,7 +152,7 @@ class Browser:
 
 
 class _Form(HTMLParser):
-    """The fields that a form sends if nothing is typed. `button` is the tag of the button that is pressed."""
+    """Parses a form's action and default field values. `button` is the HTML of the button that submits it."""
 
     def __init__(self, html: str, button: str) -> None:
         super().__init__()

@@ -1,7 +1,7 @@
-"""One run: start the shop behind Caddy, let the visitors come, audit the shop, and stop it.
+"""Measures one run: start the shop behind Caddy, run the visitors, audit the shop, and stop it.
 
-The measurement begins with an idle shop. It ends when each visit is complete, and the last webhook, invoice and email
-are done. So no work can hide in a backlog.
+The measurement starts on an idle shop, and lasts until the last visit, webhook, invoice and email are done, so that no
+work can hide in a backlog.
 """
 
 from __future__ import annotations
@@ -29,26 +29,25 @@ from bench.visit.visitors import MIX, OUR_PAGES, Catalogue, Storefront, email_of
 from tests.support.rig.cluster import free_ports
 
 WORKLOAD = "visits"
-VISITORS = 32  # they never pause, so a few keep all processes busy. More only wait longer
-_HANGS_S = 120.0  # a visit takes a few seconds, and the work after the last one less
-_TICK_S = 0.02  # it adds less than 1 % to the shortest usual window
+VISITORS = 32  # visitors never pause, so this saturates the shop, and more would only add latency
+_HANGS_S = 120.0  # a visit takes a few seconds, and draining the backlog less
+_TICK_S = 0.02  # adds less than 1 % to the shortest window in normal use
 
 
 class Run(Struct, frozen=True, kw_only=True):
-    """New visits begin until `window_s` has passed and `visits_min` have begun. By default, each kind is among them."""
+    """Load settings. New visits start until `window_s` has elapsed and at least `visits_min` have started."""
 
     products: int = 3000
     visitors: int = VISITORS
     warmup_s: float = 5.0
     window_s: float = 30.0
     visits_min: int = MIX
-    has_cache: bool = True  # of pages
-    has_file_cache: bool = True  # otherwise Caddy passes each request for an image to our pages
+    has_cache: bool = True  # the page cache
+    has_file_cache: bool = True  # otherwise Caddy forwards every image request to the storefront
 
 
 def measure(run: Run, directory: Path, say: Callable[[str], None]) -> Measurement:
-    """Return the figures of a run. `say` gets lines on its progress. Raises BenchError, also if the audit finds
-    something."""
+    """Measure one run. Raises BenchError if the run or its audit fails."""
     catalogue, begun_s = Catalogue(run.products), time.monotonic()
     with ExitStack() as stack:
         files = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm")))  # a tmpfs, as on a server
@@ -57,7 +56,7 @@ def measure(run: Run, directory: Path, say: Callable[[str], None]) -> Measuremen
         setup, provider = stack.enter_context(sale.running(shop, sale.Run(has_documents=True), (), directory))
         (port,) = free_ports(1)
         caddy = stack.enter_context(proxy.running(directory, port, {"pages": shop.port}, {"SHOP_FILES": str(files)}))
-        say(f"the shop has {run.products:,} products after {time.monotonic() - begun_s:.0f} s")
+        say(f"loaded {run.products:,} products in {time.monotonic() - begun_s:.0f} s")
         load = Load(run, catalogue, [port], say)
 
         def cpu_seconds() -> dict[str, float]:
@@ -66,7 +65,7 @@ def measure(run: Run, directory: Path, say: Callable[[str], None]) -> Measuremen
 
         try:
             measured = uvloop.run(load.run(cpu_seconds, partial(until_idle, shop, setup, provider.port)))
-        finally:  # if a process has ended, that is the better message
+        finally:  # a crashed process explains a failure better than its symptoms
             provider.check()
             shop.check()
         say(f"the audit is clean: {shop.audit(load.sales)}")
@@ -74,7 +73,7 @@ def measure(run: Run, directory: Path, say: Callable[[str], None]) -> Measuremen
 
 
 async def until_idle(shop: ShopWithPages, setup: Setup, provider_port: int) -> None:
-    """Return when the last webhook, invoice and email are done."""
+    """Wait until the last webhook, invoice and email are done."""
     with closing(Connections(provider_port, 1)) as control:
         async with shop.backlog() as backlog:
             while True:  # other processes do this work, so there is no event to wait for
@@ -85,7 +84,7 @@ async def until_idle(shop: ShopWithPages, setup: Setup, provider_port: int) -> N
 
 
 class Load:
-    """The visitors of one run, spread over `ports`. `sales` counts their orders, also those of the warm-up."""
+    """Runs the visitors, spread over `ports`. `sales` counts their orders, including those from the warm-up."""
 
     def __init__(
         self,
@@ -97,7 +96,7 @@ class Load:
     ) -> None:
         self.sales, self._shop = 0, shop
         self._run, self._catalogue, self._ports, self._say = run, catalogue, ports, say
-        # Each place has the cookies of one account, so no two visits use an account at the same time.
+        # One cookie jar per visitor slot, so that concurrent visits never share an account.
         self._accounts: list[dict[bytes, bytes]] = [{} for _ in range(run.visitors)]
         self._latencies = defaultdict[str, list[float]](list)
 
@@ -107,19 +106,19 @@ class Load:
         for place, cookies in enumerate(self._accounts):
             with self._browser(place, place, cookies) as browser:
                 await _in_time("a sign-in", self._shop.sign_in(browser, email_of(place)))
-        # The warm-up has numbers below 0. So the measured visits are the same in a fast shop and in a slow one.
+        # Warm-up visits have negative numbers, so that the measured sequence does not depend on the shop's speed.
         await self._visits(-(10**6) * MIX, self._run.warmup_s, 0)
-        await _in_time("the work after the visits", until_idle())
+        await _in_time("the background work", until_idle())
         self._latencies.clear()
         before, busy_before, begun_s = cpu_seconds(), machine.busy_seconds(), time.monotonic()
         visits = await self._visits(0, self._run.window_s, self._run.visits_min)
-        await _in_time("the work after the visits", until_idle())
+        await _in_time("the background work", until_idle())
         used = {role: spent - before[role] for role, spent in cpu_seconds().items()}
         busy, seconds = machine.busy_seconds() - busy_before, time.monotonic() - begun_s
         kinds = {kind: sorted(some) for kind, some in self._latencies.items()}
         pages = sorted(one for kind, some in kinds.items() if kind not in (IMAGE, STYLESHEET) for one in some)
         self._say(
-            f"{visits:,} visits in {seconds:.1f} s on {sum(used.values()) / seconds:.2f} cores; for each "
+            f"{visits:,} visits in {seconds:.1f} s on {sum(used.values()) / seconds:.2f} cores; per visit, "
             f"{len(pages) / visits:.1f} pages and {len(kinds[IMAGE]) / visits:.1f} images"
         )
         return Measurement(
@@ -139,7 +138,7 @@ class Load:
         )
 
     async def _visits(self, first: int, seconds: float, count_min: int) -> int:
-        """Make visits from the number `first` on, and return their count when all are complete."""
+        """Run visits numbered from `first`, wait for them to complete, and return their count."""
         count, end_s = 0, time.monotonic() + seconds
 
         async def one_after_another(place: int) -> None:
@@ -160,7 +159,7 @@ class Load:
 
     @contextmanager
     def _browser(self, place: int, number: int, cookies: dict[bytes, bytes]) -> Iterator[Browser]:
-        """Yield a browser with a new connection from an address of its own."""
+        """Yield a browser with a new connection from its own address."""
         address, port = client_address(number), self._ports[place % len(self._ports)]
         with closing(Connection(address)) as connection:
             yield Browser(connection, port, address, cookies, self._latencies)
@@ -170,4 +169,4 @@ async def _in_time(what: str, work: Awaitable[None]) -> None:
     try:
         await asyncio.wait_for(work, _HANGS_S)
     except TimeoutError:
-        raise BenchError(f"{what} did not end within {_HANGS_S:.0f} s") from None
+        raise BenchError(f"{what} did not finish within {_HANGS_S:.0f} s") from None

@@ -1,4 +1,4 @@
-"""Our shop under `python -m bench visit`: that of `sale`, with the user service, the pages and the seed's catalogue."""
+"""The shop for `python -m bench visit`, which adds the user service, the storefront and seed products to `OurShop`."""
 
 from __future__ import annotations
 
@@ -13,13 +13,15 @@ from services.admin.access_keys import provision_access_keys
 from tests.support.rig.cluster import free_ports
 from tests.support.rig.shop import ServiceProcess
 
-# Caddy is the proxy of the pages, and the pages are the proxy of the services. So limits count for each visitor.
+# Trust the addresses that Caddy and the storefront forward, so that rate limits apply per visitor.
 _BEHIND_A_PROXY = ("--no-access-log", "--trusted-proxy=127.0.0.1")
 
 
 class ShopWithPages(OurShop):
-    """The pages listen on `port`. The first `customers` accounts of the seed exist. If there is a
-    `file_cache`, the pages copy their images into that directory."""
+    """A shop with the first `customers` seed accounts, and a storefront that listens on `port`.
+
+    If `file_cache` is set, the storefront copies the images that it serves into that directory.
+    """
 
     def __init__(
         self, catalogue: Catalogue, customers: int, *, has_cache: bool = True, file_cache: Path | None = None
@@ -38,7 +40,7 @@ class ShopWithPages(OurShop):
         )
         shop = self._start_programs(to_users, *_BEHIND_A_PROXY)
         asyncio.run(self._fill())
-        # The pages start only now, so that they cannot have cached anything of the empty shop.
+        # Start the storefront last, so that it cannot cache pages of the empty shop.
         of_pages = (
             to_users,
             "--extension=bench.visit.card:open_extension",

@@ -1,4 +1,4 @@
-"""The steps of a visit, and the checks of its pages. A visit's number decides all of it, so all runs are alike."""
+"""The steps of a visit and the checks on each page. A visit is determined by its number, so runs are repeatable."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ from demo.seed.products import SeedProduct, generate_product
 
 SEED = 1
 PASSWORD = "a visit needs no secret"
-MIX = 100  # visits, after which their kinds repeat
-# Only 100 products go into carts, because the seed's stock is small, and more needs a request for each product.
+MIX = 100  # the mix of visit types repeats after this many
+# Only this many products are added to carts, because seed stock is low and restocking takes a request per product.
 _BESTSELLERS = 100
 # Ten pages: the home page, a category and its subcategory, two searches, and five products.
 _WAYS_TO_A_PRODUCT = ("category", "link", "search", "link", "search")
 _ADDRESS = {"name": "Anna Weber", "line1": "Lindenstraße 1", "postal_code": "10115", "city": "Berlin"}
 _CART_COUNT, _ACCOUNT_LINK, _PAID = b'<span class="count">', b'href="/account"', b"<dt>Paid</dt>"
-_RELOAD_S = 1.0  # the checkout has waited for the payment already, so this is rare
+_RELOAD_S = 1.0  # rarely needed, because the checkout already waits for the payment
 
 
 class Plan(Struct, frozen=True):
-    """The kind of a visit."""
+    """What a visitor does in addition to browsing."""
 
     number: int
     is_signed_in: bool
@@ -37,16 +37,17 @@ class Plan(Struct, frozen=True):
 
 
 def plan(number: int) -> Plan:
-    """Return the kind of a visit. The kinds are spread evenly, so that a short run has the same shares as a long one.
+    """Return the plan for a visit. Visit types are spread evenly, so that short and long runs have the same mix.
 
-    Of 100 visitors, 20 have a cart and 10 are signed in. Two are both, and one of them is among the 3 buyers."""
+    Of 100 visitors, 20 have a cart, 10 are signed in, and 3 buy. Two signed-in visitors have a cart, and one of them
+    buys.
+    """
     place = number % MIX
     return Plan(number, is_signed_in=place % 11 == 0, has_cart=place % 5 == 0, buys=place % 35 == 0)
 
 
 class Catalogue:
-    """Those of the seed's first `count` products that are for sale. The nth most popular is wanted 1/n as often as the
-    first (Zipf's law)."""
+    """The active products among the first `count` seed products, with popularity following Zipf's law."""
 
     def __init__(self, count: int) -> None:
         self.count = count
@@ -58,7 +59,7 @@ class Catalogue:
         self._weights = list(itertools.accumulate(1 / rank for rank in range(1, len(self.products) + 1)))
 
     def wanted(self, visit: Plan) -> list[tuple[str, SeedProduct]]:
-        """Return the products that a visitor looks at, each with the way to it. The first may go into the cart."""
+        """Return (route, product) for each product that a visitor views. Only the first may be added to the cart."""
         chance, weights = random.Random(visit.number), self._weights
         found = chance.choices(self.products, cum_weights=weights, k=len(_WAYS_TO_A_PRODUCT))
         if visit.has_cart:
@@ -67,26 +68,26 @@ class Catalogue:
 
 
 def search_words(wanted: SeedProduct, is_narrow: bool) -> str:
-    """Return a frequent search, such as "Teapot", or a rare one, which also names the series."""
+    """Return a common search term, such as "Teapot", or a narrow one that also names the series."""
     series = wanted.product.tags[0]
     noun = wanted.product.name.partition(f" {series} ")[2]
     return f"{series} {noun}" if is_narrow else noun
 
 
 def email_of(account: int) -> str:
-    """Return the email of one of the seed's customers, counted from 0."""
+    """Return the email address of a seed customer, by zero-based index."""
     return generate_user(SEED, account + 1, PASSWORD).account.email
 
 
 class Storefront(Struct, frozen=True, kw_only=True):
-    """The addresses, the HTML and the steps in which the pages of two shops differ."""
+    """The URLs, markup and steps that differ between shops."""
 
     home: str
-    product: Callable[[SeedProduct, bool], str]  # its path. The flag says that it will go into the cart
+    product: Callable[[SeedProduct, bool], str]  # takes a product and whether it will be added to the cart
     escape: Callable[[str], str]
     add_button: str
-    # The HTML that marks a list of products, the results of a search for `%b`, a cart that is not empty, one added
-    # unit, and a signed-in visitor.
+    # HTML fragments that identify a product list, the search results for `%b`, a non-empty cart, a newly added unit,
+    # and a signed-in visitor.
     listed: bytes
     searched: bytes
     in_cart: bytes
@@ -104,7 +105,7 @@ async def _sign_in(browser: Browser, email: str) -> None:
 
 
 async def visit(browser: Browser, shop: Storefront, catalogue: Catalogue, kind: Plan) -> None:
-    """Make one visit. Raises BenchError if a page is wrong, also if it shows the cart or account of somebody else."""
+    """Perform one visit. Raises BenchError if a page is wrong, or shows another visitor's cart or account."""
     has_cart, searches = False, 0
 
     def check(*texts: bytes) -> None:
@@ -134,7 +135,7 @@ async def visit(browser: Browser, shop: Storefront, catalogue: Catalogue, kind: 
             check(name, shop.added)
     if kind.buys:
         await shop.buy(browser, kind)
-    elif has_cart and kind.is_signed_in:  # a later visit has the same account, and must begin with an empty cart
+    elif has_cart and kind.is_signed_in:  # later visits reuse the account, and expect an empty cart
         await shop.empty_cart(browser)
         browser.expect(shop.in_cart, is_shown=False)
 
@@ -147,14 +148,14 @@ async def _empty_cart(browser: Browser) -> None:
 async def _buy(browser: Browser, kind: Plan) -> None:
     await browser.open("cart", "/cart")
     await browser.press("checkout", "Go to checkout", {"country": "DE"})
-    if b'name="quoted_country" value="DE"' not in browser.page:  # the checkout proposes a saved address abroad
+    if b'name="quoted_country" value="DE"' not in browser.page:  # the checkout preselected a saved foreign address
         await browser.press("checkout", "Use this country", {"address": "new", "country": "DE"})
-    # A mailbox for each order, because one gets only some emails a day.
+    # Use a new address for each order, because emails are rate-limited per recipient.
     typed = {**_ADDRESS, "email": f"buyer-{kind.number}@example.com"}
     if kind.is_signed_in and b'name="address"' in browser.page:
         typed["address"] = "new"
     await browser.press("order and pay", "Order and pay", typed)
-    while _PAID not in browser.page:  # `measure.py` ends a visit that hangs
+    while _PAID not in browser.page:  # `measure.py` times out a visit that hangs
         browser.expect(b'role="alert"', is_shown=False)
         await asyncio.sleep(_RELOAD_S)
         await browser.open("order and pay", browser.path)

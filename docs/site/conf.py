@@ -1,9 +1,9 @@
-"""The website that `make docs` builds from the Markdown pages of this repository and the docstrings of `kvstore`.
+"""Sphinx configuration for `make docs`, which builds a site from the Markdown pages and the `kvstore` docstrings.
 
-Sphinx reads this file. Each page stays where it is, so that its links also work on a code host.
+Pages are built in place, so their links also work on a code host. The sidebar is generated from docs/README.md.
 
-The sidebar is made from the lists of docs/README.md. A line of a page that ends with `<!-- generated: problems -->` is
-replaced by the table of this name (`PARTS`). On a code host, that line tells the reader where else to look.
+A line that ends with a marker such as `<!-- generated: problems -->` is replaced by that entry of `PARTS`. The rest of
+the line is fallback text for readers on a code host.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from docs.site import order_diagram, protocol_tables, redis_tables, shop_tables 
 
 PARTS = {**shop_tables.PARTS, **protocol_tables.PARTS, **redis_tables.PARTS, "order_states": order_diagram.image}
 
-gc.set_threshold(500_000)  # the trees of the pages are many objects that live until the end
+gc.set_threshold(500_000)  # document trees consist of many long-lived objects
 logging.getLogger("kvstore").setLevel(logging.WARNING)  # `redis_tables` starts an embedded store
 
 project = html_title = "kvstore"
@@ -48,9 +48,9 @@ html_extra_path = ["index.html"]
 
 
 def add_navigation(_app: Any, page: str, text: list[str]) -> None:
-    """Add the table of contents to the start page. It is not in the file, because a code host would show it as text.
+    """Append the table of contents to the root page at build time, because a code host would show it as raw text.
 
-    Each section of docs/README.md becomes a group. The build fails if a page is missing there.
+    Each section of docs/README.md becomes a group. The build fails if a page is not listed there.
     """
     if page != root_doc:
         return
@@ -66,8 +66,10 @@ def add_generated_parts(_app: Any, _page: str, text: list[str]) -> None:
 
 
 def translate_docstring(_app: Any, _kind: str, _name: str, _of: Any, _options: Any, lines: list[str]) -> None:
-    """Translate a docstring from Markdown to reStructuredText, which Sphinx expects. They differ in indented code, in
-    lists, and in names in backticks. A public name becomes a link."""
+    """Convert a docstring's code blocks, lists and inline code from Markdown to reStructuredText.
+
+    Public names become links.
+    """
     parts = re.split(r"((?:^ {4}.*\n+)+)", "\n".join(lines) + "\n", flags=re.MULTILINE)
     for at, part in enumerate(parts):
         if at % 2:
@@ -89,7 +91,7 @@ def _quoted(found: re.Match[str]) -> str:
 
 
 def hide_signature(_app: Any, kind: str, _name: str, of: Any, *_more: Any) -> tuple[str, str] | None:
-    """Show no arguments of classes that a program never makes by itself, such as `Client`, or a protocol."""
+    """Hide the constructor signatures of protocols and of classes that users never instantiate, such as `Client`."""
     if kind == "class" and (of.__module__.startswith("kvstore.client.") or getattr(of, "_is_protocol", False)):
         return "", ""
     return None

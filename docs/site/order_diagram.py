@@ -1,10 +1,8 @@
-"""Draws the diagram of docs/shop/orders.md: the state machines of an order as an SVG, made from their tables.
+"""Renders the order state machines as an SVG for docs/shop/orders.md.
 
-The positions of the states are written here, because a grid made by hand is easier to read than a computed one.
-The states and arrows come from the tables. If a state has no position, or a position has no state, a
-`ValueError` is raised.
-
-The diagram has its own background, and follows the reader's light or dark mode. So it is readable on any page.
+States and arrows come from the transition tables. Positions are set by hand, which reads better than an automatic
+layout, and `ValueError` is raised if they do not match the states. The diagram has its own background and follows the
+reader's light or dark mode.
 """
 
 from __future__ import annotations
@@ -23,7 +21,7 @@ ROW: Final = 92
 MARGIN: Final = 24
 TITLE: Final = 34
 
-# Column and row of each state. The starting point of a machine is to the left of its first state.
+# The column and row of each state. A machine's entry arrow comes from the left of its first state.
 Place = tuple[float, float]
 _ORDER: Final[dict[str, Place]] = {
     "pending_payment": (0.6, 0),
@@ -60,8 +58,8 @@ _RETURN: Final[dict[str, Place]] = {
     "rejected": (0.6, 1.1), "closed": (1.85, 1.1), "partially_received": (3.1, 1.1),
 }  # fmt: skip
 
-# For arrows that cannot go straight from side to side: the sides (l, r, t, b) at which they leave one box and enter the
-# other, each with an offset, and the position of the label along the arrow.
+# Routes for arrows that cannot run straight from left to right: (exit side, exit offset, entry side, entry offset,
+# label position from 0 to 1). The sides are l, r, t and b.
 Bend = tuple[str, float, str, float, float]
 _BENDS: Final[dict[tuple[str, str, str], Bend]] = {
     ("order", "pending_payment", "confirmed"): ("r", -7, "l", -7, 0.3),
@@ -145,7 +143,7 @@ _STYLE: Final = """
 
 
 class Panel(NamedTuple):
-    """One state machine at a place in the diagram."""
+    """A state machine and its position in the diagram."""
 
     machine: StateMachine[Any, Any]
     places: dict[str, Place]
@@ -175,7 +173,7 @@ def draw() -> str:
     """Return the SVG."""
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" role="img" aria-labelledby="title">',
-        '<title id="title">The states of an order and of what belongs to it</title>',
+        '<title id="title">The states of an order and its related records</title>',
         f"<style>{_STYLE}</style>",
         '<defs><marker id="head" viewBox="0 0 8 8" refX="7" refY="4" markerWidth="8" markerHeight="8" orient="auto">'
         '<path class="head" d="M0,0.5 L8,4 L0,7.5 Z"/></marker></defs>',
@@ -190,7 +188,9 @@ def _panel(panel: Panel) -> list[str]:
     machine, places = panel.machine, panel.places
     states = {str(transition.target) for transition in machine.transitions}
     if states != set(places):
-        raise ValueError(f"the diagram of the {machine.noun} has other states than its table: {states ^ set(places)}")
+        raise ValueError(
+            f"the {machine.noun} diagram and its transition table differ in these states: {states ^ set(places)}"
+        )
     events: dict[tuple[str, str], list[str]] = {}
     for transition in machine.transitions:
         events.setdefault((str(transition.source or ""), str(transition.target)), []).append(_label(transition.event))
@@ -223,7 +223,7 @@ def _centre(panel: Panel, place: Place) -> tuple[float, float]:
 
 
 def _arrow(panel: Panel, source: str, target: str) -> tuple[str, tuple[float, float]]:
-    """Return the path of an arrow, and the place of its label."""
+    """Return an arrow's SVG path and the position of its label."""
     there = _centre(panel, panel.places[target])
     if not source and (panel.machine.noun, "", target) in _BENDS:  # from above, because the left side is taken
         (x, y), _ = _side(there, "t", 0)
@@ -236,7 +236,7 @@ def _arrow(panel: Panel, source: str, target: str) -> tuple[str, tuple[float, fl
     (x1, y1), (dx1, dy1) = _side(here, out, out_by)
     (x2, y2), (dx2, dy2) = _side(there, into, into_by)
     pull = max(abs(x2 - x1), abs(y2 - y1)) * 0.45
-    if out == into:  # an arch must not reach the panel above it
+    if out == into:  # keep the arc clear of the panel above
         pull = min(pull, 55)
     c1, c2 = (x1 + dx1 * pull, y1 + dy1 * pull), (x2 + dx2 * pull, y2 + dy2 * pull)
     points = ((x1, y1), c1, c2, (x2, y2))
@@ -247,7 +247,7 @@ def _arrow(panel: Panel, source: str, target: str) -> tuple[str, tuple[float, fl
 
 
 def _side(centre: tuple[float, float], side: str, by: float) -> tuple[tuple[float, float], tuple[float, float]]:
-    """Return a point on the border of a box, and the direction away from the box."""
+    """Return a point on the border of a box, and the outward normal there."""
     x, y = centre
     match side:
         case "l":
@@ -258,7 +258,7 @@ def _side(centre: tuple[float, float], side: str, by: float) -> tuple[tuple[floa
             return (x + by, y - BOX_H / 2), (0, -1)
         case "b":
             return (x + by, y + BOX_H / 2), (0, 1)
-    raise ValueError(f"a box has no side {side}")
+    raise ValueError(f"unknown side: {side}")
 
 
 def _bezier(values: list[float], t: float) -> float:

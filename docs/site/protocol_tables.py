@@ -1,4 +1,4 @@
-"""The reference of docs/store/protocol.md, made from the types of the protocol."""
+"""Generates the reference section of docs/store/protocol.md from the protocol's types."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ _PLAIN = {bytes: "bin", str: "str", int: "int", bool: "bool", float: "float", No
 _UNIONS = {model.Operation: "operation", model.OperationResult: "result", codec.RelayableFrame: "frame"}
 _ONLY_NODES = (model.ExpireSessions, model.ExpireLeases, model.RaiseVersion, model.SkipRevisions)
 _LIMITS = {
-    "bytes of a frame": codec.FRAME_BYTES_MAX,
-    "bytes of a request": model.REQUEST_BYTES_MAX,
-    "bytes of a key": model.KEY_BYTES_MAX,
-    "bytes of a value": model.VALUE_BYTES_MAX,
-    "operations of a transaction": model.TXN_OPERATIONS_MAX,
-    "responses of a session that are not acknowledged": model.RESPONSES_MAX,
+    "bytes per frame": codec.FRAME_BYTES_MAX,
+    "bytes per request": model.REQUEST_BYTES_MAX,
+    "bytes per key": model.KEY_BYTES_MAX,
+    "bytes per value": model.VALUE_BYTES_MAX,
+    "operations per transaction": model.TXN_OPERATIONS_MAX,
+    "unacknowledged responses per session": model.RESPONSES_MAX,
     "smallest `window_bytes`": model.WATCH_WINDOW_BYTES_MIN,
     "largest `window_bytes`": model.WATCH_WINDOW_BYTES_MAX,
 }
 
 
 def _type(kind: Any, parts: dict[Any, None]) -> str:
-    """Return the name of a type on the wire. Adds the structs and enums in it to `parts`."""
+    """Return a type's wire name, and add any structs and enums that it refers to to `nested_types`."""
     kind = get_args(kind)[0] if get_origin(kind) is Annotated else kind
     origin, inner = get_origin(kind), [each for each in get_args(kind) if each is not ...]
     if kind in _PLAIN or kind in _UNIONS:
@@ -46,13 +46,13 @@ def _type(kind: Any, parts: dict[Any, None]) -> str:
 def _default(value: object) -> str:
     if isinstance(value, int):
         return str(value).lower() if isinstance(value, bool) else str(int(value))
-    if value in (NODEFAULT, "", (), b""):  # a list or a dict has a factory instead of a default
+    if value in (NODEFAULT, "", (), b""):  # lists and dicts have a factory instead of a default
         return "empty"
     return "nil" if value is None else str(value)
 
 
 def _fields(struct: type[Struct], parts: dict[Any, None]) -> str:
-    assert struct.__struct_config__.array_like, f"{struct.__name__} is not an array, as the page says"
+    assert struct.__struct_config__.array_like, f"{struct.__name__} is not array-like, contrary to protocol.md"
     return ", ".join(
         f"`{field.name}` {_type(field.type, parts)}" + ("" if field.required else f" = {_default(field.default)}")
         for field in fields(struct)
@@ -75,15 +75,15 @@ def reference() -> Iterator[str]:
             name = f"`{struct.__name__}`" + (f" *{uses}*" if is_request else "")
             yield f"| {struct.__struct_config__.tag} | {name} | {_fields(struct, parts)} |"
 
-    yield "\n### Frames of a client\n\n`[int]` is an array of any number of integers. A default stands after `=`."
+    yield "\n### Client frames\n\n`[int]` is an array of any number of integers. Default values follow `=`."
     yield from table(get_args(codec.ClientFrame))
-    yield "\n### Frames of a node"
+    yield "\n### Server frames"
     yield from table(get_args(codec.ServerFrame))
-    yield "\n### Requests and results\n\nAn *operation* may also stand in a `Txn`."
+    yield "\n### Requests and results\n\nAn *operation* may also appear in a `Txn`."
     requests = model.Read, model.Mutation, intents.IntentRequest
     yield from table([struct for union in requests for struct in get_args(union)], is_request=True)
     yield from table(get_args(model.Result))
-    yield "\n### Parts without a tag\n\n| name | the fields of the array, or the numbers |\n|---|---|"
+    yield "\n### Untagged types\n\n| name | array fields or enum values |\n|---|---|"
     done: set[Any] = set()
     while part := next((each for each in parts if each not in done), None):
         done.add(part)
@@ -92,7 +92,7 @@ def reference() -> Iterator[str]:
         yield f"| `{part.__name__}` | {text} |"
     yield "\n### Limits\n\n| what | limit |\n|---|---:|"
     yield from (f"| {what} | {limit:,} |" for what, limit in _LIMITS.items())
-    yield "\n### Codes\n\nThese are *unavailable*:\n"
+    yield "\n### Codes\n\nThese codes mean *unavailable*:\n"
     yield "```\n" + textwrap.fill(" ".join(sorted(errors.UNAVAILABLE_CODES)), 110) + "\n```\n\n"
 
 

@@ -1,4 +1,4 @@
-"""The tables of docs/store/redis.md, made from a running gateway and from the limits in the code."""
+"""Generates the tables in docs/store/redis.md from a running gateway and the limits in the code."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.support.imports import ROOT
 
 
 def commands() -> str:
-    """Return two tables: the commands that are the same as in Redis, and those that lack subcommands."""
+    """Return tables of the commands that behave as in Redis, and of those that lack subcommands."""
     groups, known, different = command_groups(), asyncio.run(probe_support()), documented_commands("A little different")
     same: dict[str, list[str]] = {group: [] for group in groups.values()}
     incomplete = []
@@ -37,7 +37,7 @@ def commands() -> str:
     return "\n\n".join(
         [
             "### The same as in Redis",
-            _table("about", "commands", [(group, _listed(found)) for group, found in same.items() if found]),
+            _table("group", "commands", [(group, _listed(found)) for group, found in same.items() if found]),
             "### Missing subcommands",
             _table("command", "subcommands", incomplete),
         ]
@@ -45,7 +45,7 @@ def commands() -> str:
 
 
 def _subcommands(name: str, known: dict[str, bool]) -> str:
-    """Say which subcommands a command has, if some are missing. No command has HELP."""
+    """Describe a command's missing subcommands, if any. HELP is ignored, because no command supports it."""
     have: dict[bool, list[str]] = {True: [], False: []}
     for one, is_there in known.items():
         command, _, subcommand = one.partition("|")
@@ -54,8 +54,8 @@ def _subcommands(name: str, known: dict[str, bool]) -> str:
     if not have[False]:
         return ""
     if len(have[True]) < len(have[False]):
-        return f"It has only {' and '.join(have[True])}"
-    return f"It does not have {', '.join(have[False])}"
+        return f"Supports only {' and '.join(have[True])}"
+    return f"Does not support {', '.join(have[False])}"
 
 
 def _listed(found: Iterable[str]) -> str:
@@ -67,29 +67,29 @@ def _table(first: str, second: str, rows: Iterable[tuple[str, str]]) -> str:
 
 
 def limits() -> str:
-    """Return a table of the limits that a program can meet."""
+    """Return a table of the limits that apply to clients."""
     rows = {
-        "the value of a string": f"{STRING_BYTES_MAX:,} bytes",
+        "a string value": f"{STRING_BYTES_MAX:,} bytes",
         "a member of another type, such as a field with its value": f"{VALUE_BYTES_MAX >> 20} MiB",
-        "the name of a key": f"{KEY_NAME_BYTES_MAX:,} bytes",
+        "a key name": f"{KEY_NAME_BYTES_MAX:,} bytes",
         "a command, a whole transaction, or the writes of a script": f"{BLOCK_BYTES_MAX >> 20} MiB, "
         f"{BLOCK_COMMANDS_MAX:,} commands and {BLOCK_ARGUMENTS_MAX:,} arguments",
-        "the work of each of these, if it writes": f"[{WORK_US_MAX / 1e6:g} s of counted work]"
-        "(../develop/bounded-work.md). Most large writes meet this limit first: see below",
-        "what it writes and deletes": f"{BLOCK_RECORDS_MAX:,} records. Each member of a large key is a record. In a "
-        "sorted set, it is two. A time to live is one more",
-        "the bytes of its records": f"{SCANNED_BYTES_MAX >> 20} MiB that it reads, {REPLACED_BYTES_MAX >> 20} MiB that "
-        "it replaces or deletes, and about 50 MiB that it makes and replaces together",
-        "an argument of a script": f"{ARGUMENT_BYTES_MAX >> 20} MiB",
+        "the work done by any of these, if it writes": f"[{WORK_US_MAX / 1e6:g} s of counted work]"
+        "(../develop/bounded-work.md). Most large writes reach this limit first: see below",
+        "the records it writes and deletes": f"{BLOCK_RECORDS_MAX:,} records. Each member of a large key is one record, "
+        "or two in a sorted set. A time to live adds another",
+        "the size of its records": f"{SCANNED_BYTES_MAX >> 20} MiB read, {REPLACED_BYTES_MAX >> 20} MiB "
+        "replaced or deleted, and about 50 MiB created and replaced in total",
+        "a script argument": f"{ARGUMENT_BYTES_MAX >> 20} MiB",
         "a reply": f"{REPLY_BYTES_MAX >> 20} MiB",
-        "a pattern": "about 6,000 bytes. With a member of 1 MiB, about 30 bytes",
-        "a message of `PUBLISH`": "1 MiB with its channel",
+        "a pattern": "about 6,000 bytes, or about 30 bytes against a 1 MiB member",
+        "a `PUBLISH` message": "1 MiB, including the channel name",
     }
     return _table("", "at most", rows.items())
 
 
 def failures() -> str:
-    """Return a table of the tests of Redis and of fakeredis that fail here, or do not run."""
+    """Return a table of the Redis and fakeredis tests that fail or are skipped on the gateway."""
     rows = []
     for suite, file in (("Redis", "tcl.toml"), ("fakeredis", "fakeredis.toml")):
         known = tomllib.loads((ROOT / "tests/campaigns/redis_suites/upstream" / file).read_text(encoding="utf-8"))

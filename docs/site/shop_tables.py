@@ -1,4 +1,4 @@
-"""The tables of the pages in docs/shop/, made from the code of the services."""
+"""Generates the tables in docs/shop/ from the services' code."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def states() -> str:
 
 
 def _endpoints_of(document: dict[str, Any]) -> str:
-    lines = ["| | | for | |", "|---|---|---|---|"]
+    lines = ["| endpoint | summary | access | headers |", "|---|---|---|---|"]
     for tag in document["tags"]:
         for path, operations in document["paths"].items():
             for method in _METHODS:
@@ -63,35 +63,36 @@ def _headers(operation: dict[str, Any]) -> str:
 
 
 def problems() -> str:
-    lines = ["| code | status | | again? |", "|---|---|---|---|"]
+    lines = ["| code | status | title | retryable |", "|---|---|---|---|"]
     for code, kind in sorted(PROBLEMS.items(), key=lambda item: (item[1].status, item[0])):
         lines.append(f"| `{code}` | {kind.status} | {kind.title} | {'yes' if kind.retryable else ''} |")
     return "\n".join(lines)
 
 
 def reasons() -> str:
-    lines = ["| code of a dead letter | |", "|---|---|"]
+    lines = ["| dead letter code | meaning |", "|---|---|"]
     return "\n".join([*lines, *(f"| `{code}` | {meaning} |" for code, meaning in DEAD_LETTER_REASONS.items())])
 
 
 def options(*commands_of_page: str) -> str:
-    """Return a table with each option once, and the commands that have it."""
+    """Return a table that lists each option once, with the commands that accept it."""
     found: dict[str, tuple[click.Option, list[str]]] = {}
     for name in commands_of_page:
         for option in commands.get_command(click.Context(commands), name).params:
             assert isinstance(option, click.Option)
             if not option.hidden:
                 found.setdefault(_spelt(option), (option, []))[1].append(name)
-    lines = ["| option | of | default | |", "|---|---|---|---|"]
+    lines = ["| option | commands | default | description |", "|---|---|---|---|"]
     for spelt, (option, names) in found.items():
         of = "all" if len(names) == len(commands_of_page) else ", ".join(names)
         help_text = option.help or ""
         if option.envvar:
             variables = [option.envvar] if isinstance(option.envvar, str) else option.envvar
-            help_text = f"{help_text} Or {', '.join(f'`{name}`' for name in variables)}.".strip()
+            help_text = f"{help_text} Environment: {', '.join(f'`{name}`' for name in variables)}.".strip()
         lines.append(f"| {spelt} | {of} | {_default(option, names)} | {help_text} |")
     table = "\n".join(lines)
-    return table if len(commands_of_page) > 1 else re.sub(r"(?m)^(\|[^|]*)\|[^|]*", r"\1", table)  # without "of"
+    # Omit the "commands" column for a single command.
+    return table if len(commands_of_page) > 1 else re.sub(r"(?m)^(\|[^|]*)\|[^|]*", r"\1", table)
 
 
 def checks() -> str:
@@ -105,7 +106,7 @@ def _spelt(option: click.Option) -> str:
 
 
 def _default(option: click.Option, names: list[str]) -> str:
-    """Return the default value as each command with this option shows it."""
+    """Format an option's default, listing each distinct value if the commands differ."""
     if isinstance(option.show_default, str):
         return option.show_default
     if option.secondary_opts:
@@ -115,7 +116,7 @@ def _default(option: click.Option, names: list[str]) -> str:
         command = commands.get_command(click.Context(commands), name)
         same = next(one for one in command.params if one.name == option.name)
         value = same.get_default(click.Context(command))
-        if value not in (None, (), False) and not isinstance(value, enum.Enum):  # click's mark for "no default"
+        if value not in (None, (), False) and not isinstance(value, enum.Enum):  # click's "unset" sentinel is an enum
             defaults.append(f"`{value}`")
     return ", ".join(dict.fromkeys(defaults))
 

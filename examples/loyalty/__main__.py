@@ -1,4 +1,4 @@
-"""Runs one copy of the service. All state is in the store, so a copy can be killed at any time."""
+"""Runs one instance of the service. All state is in the store, so an instance can be killed at any time."""
 
 import asyncio
 import os

@@ -34,7 +34,7 @@ class Loyalty:
         balances, erased, rewarded = self.balances.within(txn), self.erased.within(txn), self.rewarded.within(txn)
         match event["type"], event["data"]:
             case "order.confirmed", {"currency": "EUR", "is_guest": False, "order_id": order_id, "user_id": user_id}:
-                if not await rewarded.get(order_id) and not await erased.get(user_id):  # it can be confirmed twice
+                if not await rewarded.get(order_id) and not await erased.get(user_id):  # orders can be reconfirmed
                     points = event["data"]["total"] // 100
                     rewarded.put(order_id, points)
                     balances.add(user_id, points)
@@ -44,7 +44,7 @@ class Loyalty:
                     balances.add(user_id, -points)
             case "account.erased", {"user_id": user_id}:
                 balances.delete(user_id)
-                erased.put(user_id, True)  # events of their orders may still arrive
+                erased.put(user_id, True)  # events for their orders may still arrive
 
     async def show_balance(self, request: web.Request) -> web.Response:
         user_id = await self.sessions.authenticate(request)
@@ -65,7 +65,7 @@ class Loyalty:
             if earlier == points:
                 return
             if earlier is not None:
-                raise web.HTTPUnprocessableEntity(text="This Idempotency-Key was used for another amount")
+                raise web.HTTPUnprocessableEntity(text="This Idempotency-Key was used with a different amount")
             balance = await self.balances.within(txn).get(user_id, default=0)
             if balance < points:
                 raise web.HTTPConflict(text="You do not have enough points")

@@ -1,4 +1,4 @@
-"""What any service needs from the shop: its events and its access tokens. Copy this file unchanged."""
+"""Helpers for following the shop's events and verifying its access tokens. Copy this file unchanged."""
 
 import asyncio
 import logging
@@ -42,7 +42,7 @@ async def follow(
 
     async def advance(old: str, new: str, event: Event | None, txn: kvstore.Transaction) -> None:
         record = await txn.get(cursor_key)
-        if (record.text if record else "") == old:  # otherwise another copy was faster
+        if (record.text if record else "") == old:  # otherwise another instance has already advanced the cursor
             txn.put(cursor_key, new)
             if event:
                 await handle(txn, event)
@@ -54,7 +54,7 @@ async def follow(
             page = await response.json()
         for event in page["data"]:
             if event["type"] == "event.unreadable":
-                logging.error("Event %s of %s is damaged", event["id"], url)
+                logging.error("Event %s from %s is damaged", event["id"], url)
             with tracer.start_as_current_span(event["type"], propagate.extract(event), trace.SpanKind.CONSUMER):
                 await kv.run_transaction(partial(advance, cursor, event["id"], event))
             cursor = event["id"]
@@ -73,7 +73,7 @@ async def follow(
             except Exception as error:
                 if not is_transient(error):
                     raise
-                logging.warning("Retrying the events of %s after %s: %s", url, type(error).__name__, error)
+                logging.warning("Retrying events from %s after %s: %s", url, type(error).__name__, error)
             await asyncio.sleep(1)
 
 

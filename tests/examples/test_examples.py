@@ -200,7 +200,7 @@ async def test_worker_processes_jobs_and_releases_them_on_sigterm(cluster: Clust
     assert (await run_python(*show[1:])).splitlines() == [
         "360 = 2 * 2 * 2 * 3 * 3 * 5",
         "600851475143 = 71 * 839 * 1471 * 6857",
-        "0 has failed: Only numbers from 2 on have prime factors",
+        "0 has failed: The number must be at least 2",
         "2 done, 1 to do",
     ]
 

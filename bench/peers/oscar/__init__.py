@@ -1,1 +1,1 @@
-"""django-oscar, the peer of `python -m bench visit`. `peer.py` starts and visits the Django project in `site/`."""
+"""django-oscar, the peer in `python -m bench visit`. `peer.py` runs and measures the Django project in `site/`."""

@@ -1,4 +1,4 @@
-"""Starts django-oscar with the seed's catalogue, lets the same visitors come, and counts its orders."""
+"""Runs django-oscar with the same catalogue and visitors as our shop, and verifies its orders."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ from tests.support.rig.process import Process, python
 
 SYSTEM = "django-oscar + PostgreSQL (1 node)"
 DIFFERENCES = (
-    "Oscar has the same products, images and visitors. Its buyers do not pay, and its orders have no tax, no invoice "
-    "and one email. Its lists and its search come from PostgreSQL, not from Solr, and have no facets. It caches "
-    "product tiles, and with the cache on also pages for anonymous visitors. bench/README.md has the details."
+    "Oscar gets the same products, images and visitors. Its orders send one email, and involve no payment, tax or "
+    "invoice. Lists and search use PostgreSQL instead of Solr, without facets. Product tiles are always cached, and "
+    "--cache on also caches pages for anonymous visitors. See bench/README.md."
 )
 _SITE = "bench.peers.oscar.site"
 _WORKERS = 2 * len(os.sched_getaffinity(0)) + 1  # as gunicorn's docs advise
 _FILL_S = 1800.0  # the largest catalogue takes minutes
-_IDS_EACH = 100  # for a product and its variants, of which the seed has at most nine
+_IDS_EACH = 100  # covers the product and its variants, of which there are at most nine
 _CADDYFILE = """{
     admin off
     default_bind 127.0.0.1
@@ -55,7 +55,7 @@ http://127.0.0.1:%d {
     reverse_proxy 127.0.0.1:%d
 }
 """
-# Each order has one unit. So each of these counts must be the number of orders.
+# Every order is for one unit, so each of these counts must equal the number of orders.
 _COUNTS = {
     "orders with an address": "SELECT count(shipping_address_id) FROM order_order",
     "ordered units": "SELECT coalesce(sum(quantity), 0) FROM order_line",
@@ -69,12 +69,13 @@ _Say = Callable[[str], None]
 def running(
     run: Run, caches: Iterable[bool], directory: Path, say: _Say
 ) -> Iterator[Callable[[Run, _Say], Measurement]]:
-    """Start the shop, and yield a function that measures one round. Both raise BenchError, also if an order is missing.
+    """Start the shop, and yield a function that measures one round.
 
-    It takes long to fill the shop, so all rounds use the same one. Between its rounds it is idle. It has a gunicorn and
-    a Caddy for each value of `Run.has_cache` in `caches`."""
+    All rounds share one database, because it is slow to populate. Each `Run.has_cache` value in `caches` gets its own
+    gunicorn and Caddy. Raises BenchError if the shop cannot start, or if a round fails or loses an order.
+    """
     if find_spec("oscar") is None:
-        raise BenchError("peer oscar is missing: django-oscar is not installed. Install the peers: make bench-deps")
+        raise BenchError("django-oscar is not installed. Run `make bench-deps`")
     caddy, redis = require("oscar", "caddy"), require("oscar", "redis-server")
     database = PostgresServer(["shared_buffers=512MB", "jit=off"])
     catalogue, begun_s, (redis_port, email_port) = Catalogue(run.products), time.monotonic(), free_ports(2)
@@ -87,7 +88,7 @@ def running(
         "OSCAR_REDIS_URL": f"redis://127.0.0.1:{redis_port}",
         **dict.fromkeys(("XDG_CONFIG_HOME", "XDG_DATA_HOME"), str(directory)),  # for Caddy
     }
-    shops: dict[bool, tuple[int, dict[str, Process]]] = {}  # the port and the servers, with and without the page cache
+    shops: dict[bool, tuple[int, dict[str, Process]]] = {}  # has_cache -> (port, servers)
     sales = 0
 
     def serve(port: int, *command: str, **more: str) -> Process:
@@ -106,7 +107,7 @@ def running(
 
         load = Load(run, catalogue, [port], tell, _PAGES)
         try:
-            measured = uvloop.run(load.run(cpu_seconds, lambda: asyncio.sleep(0)))  # no work follows a response
+            measured = uvloop.run(load.run(cpu_seconds, lambda: asyncio.sleep(0)))  # no background work
         except BenchError as error:
             raise BenchError(f"{error}\n{servers['gunicorn'].describe()}") from None
         sales += load.sales
@@ -114,8 +115,8 @@ def running(
         with smtplib.SMTP("127.0.0.1", email_port, "bench") as server:
             found["emails"] = int(server.noop()[1])
         if set(found.values()) != {sales}:
-            raise BenchError(f"the visitors placed {sales:,} orders, but Oscar has {found}")
-        tell(f"each of the {sales:,} orders so far is stored, has taken its stock, and has its email")
+            raise BenchError(f"the visitors placed {sales:,} orders, but Oscar's counts are {found}")
+        tell(f"verified the records, stock and emails of all {sales:,} orders so far")
         return measured
 
     with ExitStack() as stack:
@@ -135,17 +136,17 @@ def running(
             gunicorn = serve(app_port, *command, OSCAR_PAGE_CACHE_SECONDS=str(ttl_s))
             (directory / "Caddyfile").write_text(_CADDYFILE % (port, app_port))
             shops[has_cache] = port, {"gunicorn": gunicorn, "proxy": serve(port, caddy, "run"), **common}
-        say(f"the shop has {run.products:,} products after {time.monotonic() - begun_s:.0f} s")
+        say(f"loaded {run.products:,} products in {time.monotonic() - begun_s:.0f} s")
         yield measure
 
 
 def _export(catalogue: Catalogue, customers: int, directory: Path) -> Path:
-    """Write the images, and the file for `site/fill.py`. Return the path of that file."""
+    """Write the images and the JSON input for `site/fill.py`, and return the JSON file's path."""
     media, products = directory / "files" / "media", []
     media.mkdir(parents=True)
     for rank, one in enumerate(catalogue.products):
         given, is_bestseller = one.product, rank < len(catalogue.bestsellers)
-        # The small file has 400 pixels, as Oscar's largest thumbnail does.
+        # The small rendition is 400 pixels, like Oscar's largest thumbnail.
         images = map(seed_image, variant_motifs(SEED, _number(one)).values())
         files = {f"{image.hash}.webp": image.files["small"] for image in images}
         for name, content in files.items():
@@ -170,7 +171,7 @@ def _number(one: SeedProduct) -> int:
 
 
 def _product_path(wanted: SeedProduct, is_added: bool) -> str:
-    is_variant = is_added and len(wanted.product.variants) > 1  # then only the page of a variant has the button
+    is_variant = is_added and len(wanted.product.variants) > 1  # a parent product's page has no basket button
     return f"/catalogue/{wanted.sku}_{_number(wanted) * _IDS_EACH + is_variant}/"
 
 

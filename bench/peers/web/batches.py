@@ -1,4 +1,4 @@
-"""Gathers the requests of one process into batches, so that they share a round trip and a commit."""
+"""Batches concurrent requests so that they share a round trip and a commit."""
 
 from __future__ import annotations
 
@@ -9,22 +9,23 @@ from typing import Generic, TypeVar
 T = TypeVar("T")
 R = TypeVar("R")
 
-# A larger batch saves nothing more, and holds its locks for longer.
+# Larger batches gain nothing and hold their locks for longer.
 BATCH_MAX = 256
 
 
 class Batches(Generic[T, R]):
-    """One batch is under way at a time. Items that come meanwhile go into the next one, so nothing waits for a timer.
+    """Writes one batch at a time. Items that arrive in the meantime form the next batch, so no timer is needed.
 
-    `write` returns one result for each item, in their order, or None if there are no results."""
+    `write` returns one result per item, in order, or None if there are no results.
+    """
 
     def __init__(self, write: Callable[[list[T]], Awaitable[Sequence[R] | None]]) -> None:
         self._write = write
-        self._waiting: list[tuple[T, asyncio.Future[R | None]]] = []  # at most one for each open request or job
+        self._waiting: list[tuple[T, asyncio.Future[R | None]]] = []  # at most one per request or job in flight
         self._writer: asyncio.Task[None] | None = None
 
     async def add(self, item: T) -> R | None:
-        """Return the item's result when its batch is written. Raises what `write` raised for the batch."""
+        """Wait until the item's batch is written, and return its result. Errors from `write` are propagated."""
         result: asyncio.Future[R | None] = asyncio.get_running_loop().create_future()
         self._waiting.append((item, result))
         if self._writer is None:

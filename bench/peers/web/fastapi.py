@@ -12,30 +12,30 @@ from services.users.authentication.signing_keys import KeyRing
 from tests.support.rig.process import Process, python, wait_until
 
 SYSTEM = "FastAPI + asyncpg + PostgreSQL (1 node)"
-READY = "Application startup complete"  # each process of uvicorn prints this
+READY = "Application startup complete"  # printed by each uvicorn process
 _PROBE_TIMEOUT_S = 10.0
 _SCHEMA = Path(__file__).with_name("orders.sql")
 
 
 def uvicorn(module: str, port: int, processes: int, scratch: Path, variables: dict[str, str]) -> Process:
-    """Start the application `app` of this module, with these environment variables."""
+    """Serve `module:app` with the given environment variables."""
     command = python("uvicorn", f"{module}:app", "--port", str(port), "--workers", str(processes))
     command += ["--loop", "uvloop", "--http", "httptools", "--no-access-log", "--no-proxy-headers"]
-    command += ["--timeout-keep-alive", "600"]  # the load keeps its connections through its pauses
+    command += ["--timeout-keep-alive", "600"]  # the buyers keep idle connections open
     return Process(scratch / "uvicorn.log", command, environment=variables).start()
 
 
 def wait_ready(server: Process, url: str, message: str, processes: int) -> None:
-    """Wait until every process has printed `message`, and `/readyz` responds with 200. Raises ProcessError.
+    """Wait until every process has printed `message` and `/readyz` returns 200. Raises ProcessError.
 
-    If connections were opened before all processes listen, all of them would go to the first process.
+    Connecting any earlier would send all connections to the first process.
     """
 
     def is_ready() -> bool:
         try:
             with urllib.request.urlopen(f"{url}/readyz", timeout=_PROBE_TIMEOUT_S) as response:
                 return bool(response.status == 200)
-        except OSError:  # not listening or not ready yet; `wait_until` checks whether it has ended
+        except OSError:  # still starting; `wait_until` detects a crash
             return False
 
     server.wait_for_log(message, processes)
@@ -43,13 +43,15 @@ def wait_ready(server: Process, url: str, message: str, processes: int) -> None:
 
 
 def dsn(directory: Path) -> str:
-    """Return the address of the database with its socket in this directory."""
+    """Return the DSN of the database whose socket is in `directory`."""
     return f"postgresql://{postgres_server.USER}@/{postgres_server.DATABASE}?host={directory}"
 
 
 def schema(ring: KeyRing, products: Iterable[tuple[str, str, int]]) -> str:
-    """Return the SQL that makes the tables, the key and the products, each of which is a SKU, a name and a price.
-    Orders do not need accounts, here or in ours."""
+    """Return SQL that creates the tables, the signing key and the products, given as (SKU, name, price).
+
+    As in our shop, orders do not require account records.
+    """
     rows = ", ".join(f"({_quoted(sku)}, {_quoted(name)}, {price}, '{CURRENCY}', 1)" for sku, name, price in products)
     return f"""{_SCHEMA.read_text()}
 INSERT INTO product VALUES {rows};

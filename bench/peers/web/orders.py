@@ -1,7 +1,7 @@
-"""Order placement for the service in `sales.py`, with the same guarantees as ours.
+"""Order placement for the service in `sales.py`, with the same guarantees as our order service.
 
-An order is one round trip to PostgreSQL (`place_order` in `orders.sql`). Product records and verified tokens are cached
-as in ours. `BENCH_POSTGRES` is the address of the database.
+An order takes one round trip to PostgreSQL (`place_order` in `orders.sql`). Products and verified tokens are cached as
+in our service. `BENCH_POSTGRES` contains the database's DSN.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from services.shared.store.ids import Ids, now_ms, order_number, timestamp
 
 DSN = "BENCH_POSTGRES"
 EXPIRY_MS = 30 * 60 * 1000
-# An attempt fails only if staff changed a product after it was cached, or if another process drew the same id.
+# An attempt is retried only if a cached product has changed, or if another process generated the same id.
 _ATTEMPTS_MAX = 8
 _KEY = re.compile(r"\A[!-~]{1,255}\Z")
 _PLACE = "SELECT * FROM place_order($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17)"
@@ -30,7 +30,7 @@ _encode = msgspec.json.Encoder().encode
 
 
 class Wanted(NamedTuple):
-    """An order to place. `lines` are SKUs and quantities. `ship_to` is encrypted. `token` is that of a card."""
+    """An order to place, with (SKU, quantity) lines, an encrypted address and an optional card token."""
 
     lines: list[tuple[str, int]]
     fingerprint: str
@@ -47,14 +47,14 @@ class Product(NamedTuple):
 
 
 class PlainConnection(asyncpg.Connection):  # type: ignore[misc]  # asyncpg comes without types
-    """Sends no reset after each use. The pool would reset the session, but nothing here changes it."""
+    """Skips the pool's session reset, which is unnecessary because no query changes the session's state."""
 
     def get_reset_query(self) -> str:
         return ""
 
 
 class Orders:
-    """The service's state. Each process has one."""
+    """Per-process state of the order service."""
 
     def __init__(self, pool: Any) -> None:
         self._pool = pool
@@ -64,7 +64,7 @@ class Orders:
         self._ids = Ids()
 
     async def caller(self, request: Request) -> Caller:
-        """Return the customer of a request. Raises `Refused`."""
+        """Return the customer who sent the request. Raises `Refused`."""
         if self._check.is_stale():
             async with self._learning:
                 if self._check.is_stale():
@@ -74,7 +74,7 @@ class Orders:
         return self._check.caller(request.headers.get("authorization"))
 
     async def scope(self, request: Request, path: str) -> tuple[int, str] | Response:
-        """Return the customer's id and the name of the idempotency record, or the response that refuses the request."""
+        """Return the customer's id and the idempotency record's key, or an error response."""
         try:
             caller = await self.caller(request)
         except Refused as refusal:
@@ -106,7 +106,7 @@ class Orders:
                     return await self._refuse(scope, fingerprint, 409, error.message)
                 for sku in skus:
                     self._products.pop(sku, None)
-            except asyncpg.UniqueViolationError:  # another process drew the same id: draw again, as ours does
+            except asyncpg.UniqueViolationError:  # id collision: retry with a new id, as our service does
                 continue
         return problem(503, "contended")
 
@@ -151,7 +151,7 @@ class Orders:
         return stored_response(found, wanted.fingerprint, is_replay=True)
 
     async def _store(self, *order: object) -> Any:
-        """Return the earlier response to the request, or None if the order is placed. Raises as `place_order` does."""
+        """Call `place_order`. Return None if the order was placed, or the stored response if this is a replay."""
         return await self._pool.fetchrow(_PLACE, *order)
 
     async def _read(self, skus: list[str]) -> list[Product] | None:
@@ -176,7 +176,7 @@ def fingerprint_of(body: object) -> str:
 
 
 def stored_response(found: Any, fingerprint: str, *, is_replay: bool) -> Response:
-    """Return the response in an idempotency record, unless the record belongs to a request with another body."""
+    """Return the response stored in an idempotency record, or 422 if the key was used with a different body."""
     if found["found_fingerprint"] != fingerprint:
         return problem(422, "idempotency_key_reused")
     headers = {"Location": found["found_location"], **({"Idempotent-Replayed": "true"} if is_replay else {})}
@@ -193,7 +193,7 @@ def problem(status: int, code: str) -> Response:
 
 
 def open_pool(size: int) -> Any:
-    """Return a pool of `size` connections to the database, for `async with`."""
+    """Create a pool of `size` connections, for use with `async with`."""
     return asyncpg.create_pool(os.environ[DSN], min_size=size, max_size=size, connection_class=PlainConnection)
 
 

@@ -1,4 +1,4 @@
-"""The peer of `python -m bench sale`: starts `sales.py`, `worker.py` and their PostgreSQL, and checks their books."""
+"""The peer in `python -m bench sale`: runs `sales.py`, `worker.py` and PostgreSQL, and audits their records."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from services.shared.store.sealing import KEY_BYTES
 from tests.support.rig.process import Process, python
 
 SCHEMA = Path(__file__).with_name("sales.sql")
-_PROCESSES = 1  # of the service, as in ours
-# None of them makes a commit less durable.
+_PROCESSES = 1  # service processes, as in our shop
+# None of these settings reduces durability.
 SETTINGS = (
     "shared_buffers=512MB",
     "max_wal_size=8GB",  # no checkpoint during a run
     "autovacuum_naptime=5s",  # for the job table
-    # Each statement is planned once, while its tables are nearly empty. The plan must also be right for large ones.
+    # Each statement is planned once, while the tables are nearly empty, so force plans that also suit large tables.
     "plan_cache_mode=force_generic_plan",
     "enable_seqscan=off",
     "enable_bitmapscan=off",
@@ -37,7 +37,7 @@ SETTINGS = (
     "enable_mergejoin=off",
     "jit=off",
 )
-# Each kind of fault, and a query that counts its cases.
+# Each kind of inconsistency, with a query that counts its occurrences.
 _FAULTS = {
     "products whose stock does not add up": f"""
         SELECT count(*) FROM (
@@ -48,14 +48,14 @@ _FAULTS = {
                 FROM orders, json_to_recordset(lines) line (sku text, quantity bigint) WHERE state <> 'expired'
             ) moves GROUP BY sku HAVING (sum(taken), sum(reserved), sum(allocated)) <> (0, 0, 0)
         ) wrong""",
-    "orders without their address or their whole history": """
+    "orders with a missing address or an incomplete history": """
         SELECT count(*) FROM orders
         WHERE ship_to IS NULL OR events <> (SELECT count(*) FROM order_event WHERE order_id = id)""",
-    "orders whose state does not fit their payments": """
+    "orders whose state does not match their payments": """
         SELECT count(*) FROM orders
         WHERE (state = 'confirmed')::int <> (SELECT count(*) FROM payment WHERE order_id = id AND state = 'captured')
     """,
-    "jobs of orders that have ended": """
+    "expiry jobs for orders that no longer await payment": """
         SELECT count(*) FROM job JOIN orders ON id = order_id WHERE payment = 0 AND state <> 'pending_payment'""",
 }
 _PAID = """
@@ -65,7 +65,7 @@ FROM orders JOIN payment ON order_id = id WHERE payment.state = 'captured'
 
 
 class FastApiSale:
-    """A `SaleSystem`. With `standbys`, a commit waits until one of that many standbys has synced it too."""
+    """A `SaleSystem`. If there are standbys, each commit also waits for one of them to sync."""
 
     def __init__(self, standbys: int) -> None:
         self._standbys = standbys
@@ -130,15 +130,17 @@ SYSTEMS = {
 
 
 async def audit(database: PostgresServer, books: Books, sales: int) -> str:
-    """Check that there are this many paid orders, that the provider has taken exactly their totals and nothing else,
-    and that the stock adds up. Return one line about it. Raises BenchError."""
+    """Check the number of paid orders, the provider's charges and the stock.
+
+    Returns a one-line summary. Raises BenchError on any mismatch.
+    """
     rows = database.sql(*(f"--command={query}" for query in (*_FAULTS.values(), _PAID))).splitlines()
     for fault, count in zip(_FAULTS, rows, strict=False):
         if int(count):
             raise BenchError(f"the peer has {fault}: {count}")
     paid = rows[len(_FAULTS) :]
     if len(paid) != sales:
-        raise BenchError(f"the buyers have seen {sales} paid orders, but the peer has {len(paid)}")
+        raise BenchError(f"the buyers saw {sales} paid orders, but the peer recorded {len(paid)}")
     charged, after = set(), ""
     try:
         while page := await books.charges(after):
@@ -146,7 +148,7 @@ async def audit(database: PostgresServer, books: Books, sales: int) -> str:
             charged |= {f"{key}|{charge.id}|{charge.captured}|{charge.currency}" for key, charge in held}
             after = page[-1].charge.id
     except ProviderUnknown as error:
-        raise BenchError(f"cannot read the provider's books: {error}") from None
+        raise BenchError(f"cannot list the provider's charges: {error}") from None
     if different := charged.symmetric_difference(paid):
-        raise BenchError(f"{len(different)} charges are only at the peer or only at the provider: {min(different)}")
-    return f"{sales:,} paid orders are exactly the provider's charges, and the stock adds up"
+        raise BenchError(f"{len(different)} charges differ between the peer and the provider, such as {min(different)}")
+    return f"{sales:,} paid orders match the provider's charges, and the stock adds up"

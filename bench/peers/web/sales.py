@@ -1,14 +1,14 @@
-"""The order service of `orders.py`, with addresses and payments: the peer of `python -m bench sale`.
+"""The peer's HTTP service, which extends `orders.py` with addresses and payments.
 
 | request | round trips to PostgreSQL |
 |---|---|
-| `POST /v1/orders`, with or without `payment` | one for a batch of orders |
-| `POST /v1/orders/{id}/payments` | one for a batch of payments |
-| `GET /v1/orders/{id}` | one for a batch of reads |
-| `POST /v1/webhooks/sandbox` | none if the event repeats a response to the worker, otherwise one |
+| `POST /v1/orders`, with or without `payment` | one per batch of orders |
+| `POST /v1/orders/{id}/payments` | one per batch of payments |
+| `GET /v1/orders/{id}` | one per batch of reads |
+| `POST /v1/webhooks/sandbox` | one, or none if the event duplicates a response to the worker |
 
-No request calls the provider: `worker.py` does. The routes are plain ones, and msgspec checks the bodies. That is
-faster than FastAPI's injection of arguments. `BENCH_SHOP_KEY` is the key that encrypts addresses, in hexadecimal.
+Only `worker.py` calls the provider. The routes validate bodies with msgspec, which is faster than FastAPI's dependency
+injection. `BENCH_SHOP_KEY` contains the hex-encoded key that encrypts addresses.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ _LOOK = """
 INSERT INTO job SELECT $3, order_id, attempt FROM payment
 WHERE (order_id, attempt) = ($1, $2) AND state IN ('started', 'waiting')
 """
-# With these, one order of the batch is not a plain new one, and nothing of the batch was stored.
+# These errors roll back the whole batch, after which its orders are placed individually.
 _NOT_PLAIN = (asyncpg.IntegrityConstraintViolationError, asyncpg.RaiseError, asyncpg.DeadlockDetectedError)
 _encode = msgspec.json.Encoder().encode
 
@@ -71,7 +71,7 @@ _decode_payment = msgspec.json.Decoder(_Payment).decode
 
 
 class Sales(Orders):
-    """The service's state. Each process has one."""
+    """Request handlers that batch their database access."""
 
     def __init__(self, pool: Any, key: DataKey, provider: Provider) -> None:
         super().__init__(pool)
@@ -123,7 +123,8 @@ class Sales(Orders):
             webhook = await self._provider.verify(request.headers, await request.body(), time.time())
         except InvalidWebhook:
             return problem(400, "invalid_webhook")
-        # The job that sent a request stays until its response is stored. So a copy of that answer tells nothing new.
+        # A job is retried until the provider's response is stored, so an event that repeats that response can be
+        # ignored.
         for event in webhook.events:
             if event.news is News.ANSWER:
                 continue

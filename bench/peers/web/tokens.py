@@ -1,8 +1,7 @@
 """The peer's access token verification, which follows the rules of `services/shared/auth/tokens.py`.
 
-The algorithm, the audience and the issuer are fixed, and the session must not have ended. A token is verified only
-once, and then remembered until it expires. Keys and ended sessions must be read again every `LOOK_EVERY_S` seconds:
-`is_stale` says when, and `learn` takes them.
+The algorithm, audience and issuer are fixed, and the session must not have ended. Verified tokens are cached until they
+expire. Whenever `is_stale` returns True, reload the keys and ended sessions, and pass them to `refresh`.
 """
 
 from __future__ import annotations
@@ -29,12 +28,10 @@ class Caller(NamedTuple):
 
 
 class Refused(Exception):
-    """The response is 401. The text is the problem's code."""
+    """Authentication failed. The message is the problem code for the 401 response."""
 
 
 class TokenCheck:
-    """The token check of one process."""
-
     def __init__(self, audience: Audience = Audience.SERVICES) -> None:
         self._audience = audience
         self._keys: dict[str, bytes] = {}
@@ -53,7 +50,7 @@ class TokenCheck:
         self._looked_at_s = time.time()
 
     def caller(self, header: str | None) -> Caller:
-        """Return the user of an Authorization header. Raises `Refused`."""
+        """Return the user identified by an Authorization header. Raises `Refused`."""
         if header is None:
             raise Refused("authentication_required")
         scheme, _, token = header.partition(" ")

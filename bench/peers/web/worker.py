@@ -1,11 +1,11 @@
-"""The worker of `sales.py`: `python -m bench.peers.web.worker PROVIDER_URL`. Any number of them may run.
+"""The peer's payment worker: `python -m bench.peers.web.worker PROVIDER_URL`. Several may run concurrently.
 
-It claims jobs in batches (`FOR UPDATE SKIP LOCKED`), calls the provider through our own adapter, and stores the results
-in batches. One call authorises and captures. Each stored intent counts as possibly sent: the same key is sent until the
-provider's response is stored, and until then the order neither expires nor takes another payment.
+It claims jobs in batches (`FOR UPDATE SKIP LOCKED`), authorises and captures in a single call through our provider
+adapter, and stores the results in batches. Any stored intent may already have been sent, so it is retried with the same
+key until the response is stored. Until then, the order cannot expire or accept another payment.
 
-It polls, and does not LISTEN. A commit with NOTIFY takes a lock of the whole database, and under load nearly every poll
-finds jobs.
+The worker polls instead of using LISTEN, because committing a NOTIFY takes a database-wide lock, and under load nearly
+every poll finds jobs.
 """
 
 from __future__ import annotations
@@ -39,11 +39,11 @@ from services.shared.http.connections import create_connector, raise_descriptor_
 from services.shared.serving.serve import tune_gc
 from services.shared.store.ids import now_ms
 
-READY = "the worker runs"
-JOBS_MAX = 2048  # at once. A provider that takes 300 ms then allows 6,800 sales a second
+READY = "worker started"
+JOBS_MAX = 2048  # concurrent jobs; allows 6,800 sales per second at a provider latency of 300 ms
 CLAIM_MS = 30_000  # a job makes at most two calls, of at most 10 s each
-AGAIN_MS = 5_000  # if no webhook comes, the provider is asked this often about a payment that waits
-_POLL_S = 0.01  # a buyer does not notice this, and under load it gathers some ten jobs for one claim
+AGAIN_MS = 5_000  # how often to look up a pending payment if no webhook arrives
+_POLL_S = 0.01  # unnoticeable to buyers, yet collects about ten jobs per claim under load
 _CONNECTIONS = 3  # for claims, results, and expiry
 
 
@@ -55,14 +55,14 @@ class Worker:
         self._running = 0
 
     async def run(self) -> None:
-        """Do jobs for ever. An error of the database ends this, so that a benchmark cannot miss it."""
+        """Process jobs until cancelled. Database errors are fatal, so that a benchmark cannot overlook them."""
         async with asyncio.TaskGroup() as group:
             while True:
                 await self.claim(group, now_ms())
                 await asyncio.sleep(_POLL_S)
 
     async def claim(self, group: asyncio.TaskGroup, at_ms: int) -> None:
-        """Claim the jobs that are due at this moment, and start them in `group`."""
+        """Claim the jobs that are due at `at_ms`, and start them in `group`."""
         jobs = await self._pool.fetch("SELECT * FROM claim_jobs($1, $2, $3)", at_ms, CLAIM_MS, JOBS_MAX - self._running)
         self._running += len(jobs)
         for job in jobs:
@@ -76,12 +76,12 @@ class Worker:
             else:
                 await self._pool.execute("SELECT expire_order($1, $2, $3)", job["due_ms"], job["order_id"], at_ms)
         except ProviderUnknown as error:
-            print(f"order {job['order_id']}: {error}. The job comes again", file=sys.stderr)
+            print(f"order {job['order_id']}: {error}. The job will be retried", file=sys.stderr)
         finally:
             self._running -= 1
 
     async def _settle(self, job: Any, at_ms: int) -> tuple[str, str | None]:
-        """Return the payment's state, and the provider's id of its charge. Raises `ProviderUnknown`."""
+        """Call the provider, and return the payment's new state and its charge id. Raises `ProviderUnknown`."""
         key = request_key(job["order_id"], job["payment"], Operation.AUTHORISE)
         try:
             if job["state"] == "started":
@@ -102,10 +102,10 @@ class Worker:
         if isinstance(result, Declined):
             return "failed", result.charge_id
         if not isinstance(result, Pending | RequiresAction):
-            raise ProviderUnknown("answer_invalid", f"the provider says {result}")
+            raise ProviderUnknown("answer_invalid", f"unexpected response from the provider: {result}")
         if at_ms >= job["expires_ms"]:
             void = Void(request_key(job["order_id"], job["payment"], Operation.VOID), charge=result.charge_id)
-            with suppress(ProviderRefused):  # the charge was decided meanwhile. The next job finds out how
+            with suppress(ProviderRefused):  # the charge has since been settled; the next job looks up its result
                 await self._provider.void(void)
         return "waiting", result.charge_id
 

@@ -1,1 +1,1 @@
-"""The Django project. It runs in processes of its own, and imports nothing of ours."""
+"""The Django project, which runs in separate processes and imports nothing from kvstore or the shop."""

@@ -1,7 +1,7 @@
-"""Caches lists and product pages for anonymous visitors without a basket, for as long as our shop does.
+"""Caches lists and product pages for anonymous visitors without a basket, with the same TTL as our shop.
 
-Django's own page cache would store one copy for each visitor, because these pages contain a CSRF token. So all
-templates get a placeholder, which is replaced in each response. That also allows the product tiles to be cached.
+Django's page cache would store a copy per visitor, because these pages contain a CSRF token. Instead, templates render
+a placeholder that is replaced in each response, which also makes product tiles cacheable.
 """
 
 from django.conf import settings

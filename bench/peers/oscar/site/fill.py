@@ -1,4 +1,4 @@
-"""Creates the tables, and fills them from the JSON file that is named on the command line."""
+"""Creates the tables and populates them from the JSON file named on the command line."""
 
 import json
 import sys
@@ -45,7 +45,7 @@ def fill(given):
                 StockRecord(product=products[-1], partner=partner, partner_sku=sku, price=price, num_in_stock=stock)
             )
     Product.objects.bulk_create(products)
-    # Oscar counts the views of each product. If two first views both create its counter, one of them fails.
+    # Create the view counters in advance, because concurrent first views race to create them and one fails.
     ProductRecord.objects.bulk_create(ProductRecord(product=product) for product in products)
     for model in (ProductCategory, ProductImage, StockRecord):
         model.objects.bulk_create(row for row in others if isinstance(row, model))
@@ -53,7 +53,7 @@ def fill(given):
 
 @transaction.atomic
 def make_thumbnails(products):
-    """Make each thumbnail that the templates will ask for. A shop that has run for a while has them all."""
+    """Generate every thumbnail that the templates use, as a long-running shop would already have done."""
     from sorl.thumbnail import get_thumbnail
 
     for one in products:

@@ -1,4 +1,4 @@
-"""The settings that Oscar needs, and those that its docs and Django's advise for performance in production."""
+"""Oscar's required settings, plus the production tuning that the Oscar and Django docs recommend."""
 
 import os
 from pathlib import Path
@@ -8,11 +8,11 @@ from oscar.defaults import *  # noqa: F403
 
 _DIRECTORY = os.environ["OSCAR_DIRECTORY"]
 
-DEBUG = False  # so Django also caches the compiled templates
+DEBUG = False
 SECRET_KEY = os.environ["OSCAR_SECRET_KEY"]
 ALLOWED_HOSTS = ["127.0.0.1"]
 SITE_ID = 1
-LANGUAGE_CODE = "en-gb"  # the language of its templates
+LANGUAGE_CODE = "en-gb"  # the language of Oscar's templates
 ROOT_URLCONF = "bench.peers.oscar.site.urls"
 INSTALLED_APPS = [*oscar.INSTALLED_APPS, "sorl.thumbnail"]
 MIDDLEWARE = [
@@ -41,9 +41,9 @@ _OURS = [Path(__file__).with_name("templates")]
 TEMPLATES = [{"BACKEND": _ENGINE, "DIRS": _OURS, "APP_DIRS": True, "OPTIONS": {"context_processors": _PROCESSORS}}]
 _DATABASE = {"ENGINE": "django.db.backends.postgresql", "HOST": f"{_DIRECTORY}/postgres", "NAME": "postgres"}
 DATABASES = {"default": {**_DATABASE, "USER": "bench", "ATOMIC_REQUESTS": True, "CONN_MAX_AGE": None}}
-# A list reads the cache for each thumbnail and category, so memory is faster than a server. It holds all of them.
+# Lists read the cache for every thumbnail and category, so use local memory, with room for all of them.
 _CACHE = {"BACKEND": "django.core.cache.backends.locmem.LocMemCache", "OPTIONS": {"MAX_ENTRIES": 100_000}}
-# Pages and product tiles are expensive to make, so all workers share them.
+# Pages and product tiles are expensive to render, so all workers share them.
 _SHARED = {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": os.environ["OSCAR_REDIS_URL"]}
 CACHES = {"default": {**_CACHE, "TIMEOUT": None}, "pages": _SHARED, "template_fragments": _SHARED}
 PAGE_CACHE_SECONDS = int(os.environ.get("OSCAR_PAGE_CACHE_SECONDS", "0"))
@@ -59,6 +59,6 @@ HAYSTACK_SIGNAL_PROCESSOR = "haystack.signals.BaseSignalProcessor"
 OSCAR_ALLOW_ANON_CHECKOUT = True
 OSCAR_DEFAULT_CURRENCY = "EUR"
 OSCAR_PRODUCTS_PER_PAGE = 24  # as in our shop
-# Our shop has none of these, so Oscar does not pay for them.
+# Disabled for fairness, because our shop lacks these features.
 OSCAR_HIDDEN_FEATURES = ["reviews", "wishlists"]
 OSCAR_RECENTLY_VIEWED_PRODUCTS = 0

@@ -1,7 +1,7 @@
-"""Oscar's own pages, except that lists of products come from PostgreSQL.
+"""Oscar's standard URLs, except that product lists are served from PostgreSQL.
 
-For production, Oscar takes them from Solr, which neither Debian nor PyPI has. Its fallback reads all products for each
-list, and cannot filter by category. This view has Oscar's templates and its prefetching, but counts no facets.
+In production Oscar uses Solr, which is not available from Debian or PyPI. Its fallback reads every product for each
+list and cannot filter by category. This view keeps Oscar's templates and prefetching, but computes no facets.
 """
 
 from django.apps import apps
@@ -11,7 +11,7 @@ from django.urls import include, path, re_path
 from django.views.generic import ListView
 from oscar.apps.catalogue.models import Category, Product
 
-WORDS = SearchVector("title", "description", config="english")  # `fill.py` makes an index of them
+WORDS = SearchVector("title", "description", config="english")  # indexed by `fill.py`
 
 
 class Products(ListView):
@@ -20,7 +20,7 @@ class Products(ListView):
 
     def get_queryset(self):
         found = Product.objects.browsable().base_queryset().order_by("title")
-        # The price of a product with variants needs their stock records. The templates need nothing else of these.
+        # The templates need only the variants' stock records, to show the parent's price.
         children = Product.objects.public().prefetch_related("stockrecords")
         found = (
             found.prefetch_related(None).prefetch_related("stockrecords", "images").prefetch_public_children(children)
@@ -36,7 +36,7 @@ class Products(ListView):
     def get_context_data(self):
         context = super().get_context_data()
         for product in context["products"]:
-            product.object = product  # the templates expect the results of a search engine
+            product.object = product  # the templates expect search results
         return {**context, "page": context["page_obj"]}
 
 

@@ -1,4 +1,4 @@
-"""The application for gunicorn. It is loaded before the workers are forked, so each begins with a warm cache."""
+"""The WSGI application. gunicorn loads it before forking, so that each worker starts with a warm cache."""
 
 from django.core.cache import cache
 from django.core.wsgi import get_wsgi_application
