@@ -11,7 +11,7 @@ from rich.console import Console
 from bench import micro
 from bench.commands import catalogue, compare, core, crowd, redis_gateway, sale, scale_out, summary, visit
 from bench.commands.core import Options
-from bench.common.arguments import absolute
+from bench.common.arguments import absolute_path
 from bench.common.exits import exit_code
 from bench.common.results import ROUNDS_MIN, Report
 from bench.store.workloads import Kind
@@ -21,22 +21,26 @@ def main() -> int:
     """Run a benchmark and return the exit code, which is 2 if the run failed."""
     parser = argparse.ArgumentParser(prog="python -m bench", description="Benchmarks of kvstore; see bench/README.md.")
     commands = parser.add_subparsers(dest="command", required=True)
-    one = commands.add_parser("core", help="compare a three-node cluster with etcd")
-    one.add_argument("--quick", action="store_true", help="measure for 4 s instead of 10 s")
-    one.add_argument(
+    core_parser = commands.add_parser("core", help="compare a three-node cluster with etcd")
+    core_parser.add_argument("--quick", action="store_true", help="measure for 4 s instead of 10 s")
+    core_parser.add_argument(
         "--peers", choices=("etcd", "none"), default="etcd", help="the store to compare with (default: %(default)s)"
     )
-    one.add_argument("--brief", action="store_true", help="measure only what the README needs")
-    one.add_argument(
+    core_parser.add_argument("--brief", action="store_true", help="measure only what the README needs")
+    core_parser.add_argument(
         "--endpoints", default="", help="use these running nodes (host:port,…) instead of starting a cluster"
     )
-    one.add_argument("--workloads", default=",".join(Kind), help="any of %(default)s")
-    one.add_argument("--rounds", type=int, default=ROUNDS_MIN, help="rounds per system (default: %(default)s)")
-    one.add_argument("--window", type=float, help="seconds per measurement")
-    one.add_argument("--keys", type=int, default=2000, help="number of keys (default: %(default)s)")
-    one.add_argument("--generators", type=int, default=1, help="load generator processes (default: %(default)s)")
-    one.add_argument("--scratch", type=absolute, help="data directory, on the disk to measure (default: temporary)")
-    one.add_argument("--json", type=Path, help="also write all results to this file")
+    core_parser.add_argument("--workloads", default=",".join(Kind), help="any of %(default)s")
+    core_parser.add_argument("--rounds", type=int, default=ROUNDS_MIN, help="rounds per system (default: %(default)s)")
+    core_parser.add_argument("--window", type=float, help="seconds per measurement")
+    core_parser.add_argument("--keys", type=int, default=2000, help="number of keys (default: %(default)s)")
+    core_parser.add_argument(
+        "--generators", type=int, default=1, help="load generator processes (default: %(default)s)"
+    )
+    core_parser.add_argument(
+        "--scratch", type=absolute_path, help="data directory, on the disk to measure (default: temporary)"
+    )
+    core_parser.add_argument("--json", type=Path, help="also write all results to this file")
     redis_gateway.add_arguments(commands.add_parser("redis", help="compare the Redis gateway with a Redis server"))
     sale.add_arguments(commands.add_parser("sale", help="measure paid sales per second and their CPU cost"))
     visit.add_arguments(commands.add_parser("visit", help="measure storefront visits per second and their CPU cost"))
@@ -48,14 +52,14 @@ def main() -> int:
     compare.add_arguments(commands.add_parser("compare", help="compare the working tree with a commit"))
     summary.add_arguments(commands.add_parser("report", help="run core, visit and sale, and write a report with plots"))
     commands.add_parser("micro", help="run the micro-benchmarks; other arguments are passed to pytest")
-    options, others = parser.parse_known_args()
+    options, extra_arguments = parser.parse_known_args()
     if options.command == "micro":
-        return micro.run(others)
-    if others:
-        parser.error(f"unrecognized arguments: {' '.join(others)}")
+        return micro.run(extra_arguments)
+    if extra_arguments:
+        parser.error(f"unrecognized arguments: {' '.join(extra_arguments)}")
     # Use a wide console when the output is redirected, so that tables are not wrapped.
     console = Console() if sys.stdout.isatty() else Console(width=180)
-    runs = {
+    handlers = {
         "redis": redis_gateway.run,
         "sale": sale.run,
         "visit": visit.run,
@@ -65,10 +69,10 @@ def main() -> int:
         "compare": compare.run,
         "report": summary.run,
     }
-    if options.command in runs:
-        return exit_code(lambda: runs[options.command](options, console), console)
+    if options.command in handlers:
+        return exit_code(lambda: handlers[options.command](options, console), console)
     try:
-        chosen = Options(
+        core_options = Options(
             peers=() if options.peers == "none" else (options.peers,),
             endpoints=tuple(options.endpoints.split(",")) if options.endpoints else (),
             rounds=options.rounds,
@@ -81,12 +85,15 @@ def main() -> int:
             scratch=options.scratch,
             json=options.json,
         )
-        if min(chosen.rounds, chosen.keys, chosen.generators) < 1 or not 0.5 <= chosen.window_s <= 600:
+        if (
+            min(core_options.rounds, core_options.keys, core_options.generators) < 1
+            or not 0.5 <= core_options.window_s <= 600
+        ):
             raise ValueError("--rounds, --keys and --generators must be at least 1, and --window between 0.5 and 600")
     except ValueError as error:
         parser.error(str(error))
 
-    return exit_code(lambda: _done(core.run(chosen, console)), console)
+    return exit_code(lambda: _done(core.run(core_options, console)), console)
 
 
 def _done(_: Report) -> int:

@@ -15,7 +15,7 @@ import msgspec
 from rich.console import Console
 
 from bench.commands.compare import KEYS, PRICED_SALES, SALES_WITH_DOCUMENTS
-from bench.common.cluster import MeasuredCluster, prepare
+from bench.common.cluster import MeasuredCluster, populate
 from bench.common.exits import exit_code
 from bench.common.results import BenchError, Measurement
 from bench.sale import measure, orders
@@ -43,24 +43,24 @@ def _measure(workload: str, connections: int, warmup_s: float, window_s: float, 
     if workload in _SALES:
         run = measure.Run(buyers=connections, warmup_s=warmup_s, window_s=window_s)
         run = msgspec.structs.replace(run, **dict.fromkeys(_SALES[workload], True))
-        measured = measure.measure(OurShop(), run, orders.made_up(), scratch, print)
-        return msgspec.structs.replace(measured, workload=workload)
+        measurement = measure.measure(OurShop(), run, orders.synthetic(), scratch, print)
+        return msgspec.structs.replace(measurement, workload=workload)
     if workload == visit.WORKLOAD:
         return visit.measure(visit.Run(visitors=connections, warmup_s=warmup_s, window_s=window_s), scratch, print)
     with MeasuredCluster(scratch) as cluster:
-        prepare(cluster.url, workloads.preparation(KEYS))
+        populate(cluster.url, workloads.initial_records(KEYS))
         point = load.Point(kind=workloads.Kind(workload), connections=connections)
         settings = load.Load(keys=KEYS, warmup_s=warmup_s, window_s=window_s, generators=1, scratch=scratch)
-        measured = load.measure("kvstore", cluster.leader_address, cluster.pids, point, settings, 0)
+        measurement = load.measure("kvstore", cluster.leader_address, cluster.pids, point, settings, 0)
         cluster.check()
-        return measured
+        return measurement
 
 
 def main() -> int:
     workload, connections, warmup_s, window_s, scratch = sys.argv[1:]
     check_imports(Path.cwd())
-    measured = _measure(workload, int(connections), float(warmup_s), float(window_s), Path(scratch))
-    Path(scratch, "result.json").write_bytes(msgspec.json.encode(measured))
+    measurement = _measure(workload, int(connections), float(warmup_s), float(window_s), Path(scratch))
+    Path(scratch, "result.json").write_bytes(msgspec.json.encode(measurement))
     return 0
 
 

@@ -18,12 +18,12 @@ from contextlib import suppress
 import kvstore
 
 CLOCK = "clock/now"
-TERM_S = 3.0  # failover after a crash takes this long, plus a second or two
+LEASE_S = 3.0  # failover after a crash takes this long, plus a second or two
 
 
 async def main(name: str) -> None:
     async with kvstore.connect() as kv, asyncio.TaskGroup() as tasks:
-        tasks.create_task(show(kv))
+        tasks.create_task(print_leaders(kv))
         while True:
             try:
                 await lead(kv, name)
@@ -34,7 +34,7 @@ async def main(name: str) -> None:
 
 async def lead(kv: kvstore.Client, name: str) -> None:
     """Wait to be elected, then write the time every second until leadership is lost."""
-    async with kv.election("clock").campaign(name, ttl_s=TERM_S) as term:
+    async with kv.election("clock").campaign(name, ttl_s=LEASE_S) as term:
         while True:
             now = f"{time.strftime('%H:%M:%S')} by {name}"
             # A paused process may have lost leadership without noticing. The condition fences off its write.
@@ -43,7 +43,7 @@ async def lead(kv: kvstore.Client, name: str) -> None:
             await asyncio.sleep(1.0)
 
 
-async def show(kv: kvstore.Client) -> None:
+async def print_leaders(kv: kvstore.Client) -> None:
     """Print the current leader and every change of leader."""
     async for leader in kv.election("clock").observe():
         print(f"{leader.text} leads" if leader is not None else "nobody leads", flush=True)

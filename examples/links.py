@@ -21,7 +21,7 @@ from fastapi.responses import JSONResponse, RedirectResponse
 
 import kvstore
 
-PAGE = 50
+PAGE_SIZE = 50
 
 
 @dataclass
@@ -45,25 +45,25 @@ app = FastAPI(lifespan=lifespan)
 
 
 @app.put("/links/{name}")
-async def make(name: str, link: Link) -> Link:
+async def create_link(name: str, link: Link) -> Link:
     """Create a link. The request is idempotent, so it is safe to retry."""
     if link.days is not None and not 1 <= link.days <= 3650:
         raise HTTPException(422, "days must be between 1 and 3650.")
     ttl = link.days * 24 * 3600 if link.days else None
-    made = await kv.txn(
+    created = await kv.txn(
         compare=[links.absent(name)],
         success=[links.put_op(name, link, ttl=ttl), visits.put_op(name, 0, ttl=ttl)],
     )
-    if not made and await links.get(name) != link:
+    if not created and await links.get(name) != link:
         raise HTTPException(409, "This name is already taken.")
     return link
 
 
 @app.get("/links")
-async def listed(cursor: str | None = None) -> dict[str, object]:
+async def list_links(cursor: str | None = None) -> dict[str, object]:
     """Return a page of links. Pass its `next` value as `?cursor=` to get the following page."""
     try:
-        page = await links.page(limit=PAGE, cursor=cursor)
+        page = await links.page(limit=PAGE_SIZE, cursor=cursor)
     except ValueError:
         raise HTTPException(400, "Invalid cursor.") from None
     return {"links": {item.key: item.value for item in page.records}, "next": page.cursor}
@@ -81,5 +81,5 @@ async def visit(name: str) -> RedirectResponse:
 
 @app.exception_handler(kvstore.OutcomeUnknown)
 @app.exception_handler(kvstore.Unavailable)
-async def try_again(_: Request, error: Exception) -> JSONResponse:
+async def handle_outage(_: Request, error: Exception) -> JSONResponse:
     return JSONResponse({"detail": "The store did not respond. Retry the request."}, 503, {"Retry-After": "1"})

@@ -23,15 +23,15 @@ redis = Redis(port=int(os.environ.get("REDIS_PORT", "6379")), decode_responses=T
 
 @app.get("/user/<number>")
 def user(number: str) -> ResponseReturnValue:
-    return fields_of(f"user:{number}")
+    return hash_response(f"user:{number}")
 
 
 @app.get("/order/<number>")
 def order(number: str) -> ResponseReturnValue:
-    return fields_of(f"order:{number}")
+    return hash_response(f"order:{number}")
 
 
-def fields_of(key: str) -> ResponseReturnValue:
+def hash_response(key: str) -> ResponseReturnValue:
     """Return a hash as JSON, or a 404 if it does not exist."""
     fields = redis.hgetall(key)
     return jsonify(fields) if fields else ({"problem": f"There is no {key}."}, 404)

@@ -18,7 +18,7 @@ from flask.typing import ResponseReturnValue
 import kvstore
 
 TICKETS = 100
-PAGE = 20
+PAGE_SIZE = 20
 SOLD = "tickets/sold"
 
 
@@ -49,14 +49,14 @@ def create_app(store: kvstore.SyncClient | None = None) -> Flask:
     def orders() -> ResponseReturnValue:
         """Return a page of orders. Pass its `next` value as `?cursor=` to get the following page."""
         try:
-            page = buyers.page(limit=PAGE, cursor=request.args.get("cursor"))
+            page = buyers.page(limit=PAGE_SIZE, cursor=request.args.get("cursor"))
         except ValueError:
             return {"problem": "Invalid cursor."}, 400
         return {"orders": [{"number": item.key, "buyer": item.value} for item in page.records], "next": page.cursor}
 
     @app.errorhandler(kvstore.OutcomeUnknown)
     @app.errorhandler(kvstore.Unavailable)
-    def try_again(error: kvstore.KvError) -> ResponseReturnValue:
+    def handle_outage(error: kvstore.KvError) -> ResponseReturnValue:
         app.logger.warning("%s", error)
         return {"problem": "The store did not respond. Retry the same order."}, 503, {"Retry-After": "1"}
 

@@ -9,8 +9,8 @@ import msgpack
 
 HELLO, WRITE, READ, WELCOME, ANSWER, FAILURE = 12, 2, 3, 1, 2, 3  # frame tags
 PUT, RANGE, ADD, TXN, OPEN_SESSION, ERROR_RESULT = 1, 3, 4, 5, 16, 127  # request tags, and the error result's tag
-TRY_AGAIN = {"not_leader", "no_leader", "unavailable", "overloaded", "shutting_down", "storage_failed", "timeout"}
-TRY_AGAIN |= {"closed", "upgrade_pending", "session_full", "outcome_unknown"}
+RETRYABLE = {"not_leader", "no_leader", "unavailable", "overloaded", "shutting_down", "storage_failed", "timeout"}
+RETRYABLE |= {"closed", "upgrade_pending", "session_full", "outcome_unknown"}
 NOT_FINAL = {"session_expired", "stale_sequence", "unauthenticated", "access_denied", "quota_exceeded"}
 
 
@@ -40,14 +40,14 @@ class Client:
         self.session = self.session or self.call([WRITE, 1, 0, 0, 0, [OPEN_SESSION]])[1]
         self.seq += 1  # retries reuse this number, so the store applies the write only once
         try:
-            return self.call([WRITE, 1, self.session, self.seq, self.seq, request], changes=True)
+            return self.call([WRITE, 1, self.session, self.seq, self.seq, request], is_write=True)
         except Error as error:
             if error.args[0] != "session_expired" or not may_reopen:
                 raise
         self.session = self.seq = 0  # the session expired while idle, and the write was not applied
         return self.write(request, may_reopen=False)
 
-    def call(self, frame: list[Any], changes: bool = False) -> Any:
+    def call(self, frame: list[Any], is_write: bool = False) -> Any:
         deadline, is_unknown = time.monotonic() + self.timeout_s, False
         while True:
             is_sent = False
@@ -62,11 +62,11 @@ class Client:
             if response[0] == ANSWER and response[2][0] != ERROR_RESULT:
                 return response[2]
             code, message, leader = (*response[2][1:3], "") if response[0] == ANSWER else response[2:5]
-            if response[0] == ANSWER and code not in TRY_AGAIN | NOT_FINAL:
+            if response[0] == ANSWER and code not in RETRYABLE | NOT_FINAL:
                 raise Error(code, message)
-            is_unknown |= changes and (code == "outcome_unknown" or (is_sent and response[1] == 0))
+            is_unknown |= is_write and (code == "outcome_unknown" or (is_sent and response[1] == 0))
             self.close()
-            if code not in TRY_AGAIN or time.monotonic() > deadline:
+            if code not in RETRYABLE or time.monotonic() > deadline:
                 raise Error("outcome_unknown" if is_unknown else code, message)
             first = leader or self.addresses[1 % len(self.addresses)]
             self.addresses = list(dict.fromkeys([first, *self.addresses[1:], self.addresses[0]]))

@@ -56,20 +56,20 @@ def ship_all() -> None:
     page: Any = {"has_more": True, "next_cursor": None}
     while page["has_more"]:
         page = call("/v1/staff-orders", waits_for="shipment", oldest_first="true", starting_after=page["next_cursor"])
-        for listed in page["data"]:
-            ship(listed["order"]["id"], listed["version"])
+        for entry in page["data"]:
+            ship(entry["order"]["id"], entry["version"])
 
 
 if len(sys.argv) != 2 or not sys.argv[1].startswith(("http://", "https://")) or not os.environ.get("API_KEY"):
     sys.exit(__doc__)
-cursor, due_s = None, 0.0
+cursor, next_check_s = None, 0.0
 try:
     while True:
         events = call("/v1/events", type="order.confirmed,order.attended", starting_after=cursor)
-        cursor, due_s = events["next_cursor"], 0.0 if events["data"] else due_s
-        if not events["has_more"] and time.monotonic() > due_s:
+        cursor, next_check_s = events["next_cursor"], 0.0 if events["data"] else next_check_s
+        if not events["has_more"] and time.monotonic() > next_check_s:
             ship_all()
-            due_s = time.monotonic() + 60  # also check periodically, for example for lost parcels
+            next_check_s = time.monotonic() + 60  # also check periodically, for example for lost parcels
         time.sleep(0 if events["has_more"] else 1)
-except HTTPError as refusal:  # for example, the key was revoked
-    sys.exit(refusal.read().decode())
+except HTTPError as error:  # for example, the key was revoked
+    sys.exit(error.read().decode())

@@ -27,13 +27,13 @@ def factorize(txn: kvstore.SyncTransaction, job: kvstore.TypedJob[int]) -> None:
 
 def factors(number: int) -> list[int]:
     """Return the prime factors of a number, smallest first."""
-    found, factor = [], 2
+    primes, factor = [], 2
     while factor * factor <= number:
         while number % factor == 0:
-            found.append(factor)
+            primes.append(factor)
             number //= factor
         factor += 1
-    return [*found, number] if number > 1 else found
+    return [*primes, number] if number > 1 else primes
 
 
 def main(command: str = "show", *arguments: str) -> None:

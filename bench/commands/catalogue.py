@@ -18,14 +18,14 @@ from rich.console import Console
 
 import kvstore
 from bench.common import markdown
-from bench.common.arguments import absolute, between
+from bench.common.arguments import absolute_path, between
 from bench.common.results import BenchError
 from bench.sale import measure as sale
 from bench.sale.connections import Connection
 from bench.sale.shop import ADMIN
 from bench.visit.browser import Browser
-from bench.visit.shop import ShopWithPages
-from bench.visit.visitors import OUR_PAGES, PASSWORD, SEED, Catalogue, email_of
+from bench.visit.shop import ShopWithStorefront
+from bench.visit.visitors import OUR_STOREFRONT, PASSWORD, SEED, Catalogue, customer_email
 from demo.seed.assortment import CATEGORIES
 from demo.seed.load import load_prices
 from demo.seed.products import generate_product
@@ -38,10 +38,10 @@ from services.shared.store.ids import Ids, now_ms
 from services.users.service import create_staff
 from tests.support.rig.cluster import until
 
-_PUTS_AT_ONCE = 1000  # a transaction is limited to 1,024 operations
-_HANGS_S = 600.0  # ten times as long as exporting 100,000 products
+_PUTS_PER_TXN = 1000  # a transaction is limited to 1,024 operations
+_TIMEOUT_S = 600.0  # ten times as long as exporting 100,000 products
 _ADDRESS = "198.18.0.1"  # reserved for benchmarks (RFC 2544)
-_Say = Callable[[str], None]
+_Log = Callable[[str], None]
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -49,22 +49,22 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = "Measure restart time, CPU time per page and idle cost. See bench/README.md."
     add("--products", type=between(10, 1_000_000), default=100_000, help="catalogue size (default: %(default)s)")
     add("--idle", type=between(0.5, 3600, float), default=15, help="seconds without requests (default: %(default)s)")
-    add("--scratch", type=absolute, help="directory for the data (default: temporary)")
+    add("--scratch", type=absolute_path, help="directory for the data (default: temporary)")
 
 
 def run(options: argparse.Namespace, console: Console) -> int:
     """Run the benchmark and print the results. Raises BenchError if a page fails."""
-    shop, say = LargeShop(options.products), partial(console.out, highlight=False)
+    shop, log = LargeShop(options.products), partial(console.out, highlight=False)
     with (
         tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as scratch,
         sale.running(shop, sale.Run(has_documents=True), (), Path(scratch)),
     ):
-        asyncio.run(shop.measure(options.idle, say))
+        asyncio.run(shop.measure(options.idle, log))
         shop.check()
     return 0
 
 
-class LargeShop(ShopWithPages):
+class LargeShop(ShopWithStorefront):
     """A shop whose products have stock, but no images, stock history or events, which are slow to write.
 
     The page cache is disabled so that it cannot hide failures or costs.
@@ -74,21 +74,26 @@ class LargeShop(ShopWithPages):
         super().__init__(Catalogue(10), customers=0, has_cache=False)
         self._products = products
 
-    async def measure(self, idle_s: float, say: _Say) -> None:
+    async def measure(self, idle_s: float, log: _Log) -> None:
         cookies: dict[bytes, bytes] = {}
         connection = Connection()
-        await OUR_PAGES.sign_in(Browser(connection, self.port, _ADDRESS, cookies, defaultdict(list)), email_of(0))
+        await OUR_STOREFRONT.sign_in(
+            Browser(connection, self.port, _ADDRESS, cookies, defaultdict(list)), customer_email(0)
+        )
         connection.close()
         staff = {"Cookie": b"; ".join(map(b"=".join, cookies.items())).decode()}
         proxy = {"X-Forwarded-For": _ADDRESS}
-        async with aiohttp.ClientSession(headers=proxy, timeout=aiohttp.ClientTimeout(_HANGS_S)) as session:
-            say(f"{self._products:,} products\n\n{await self._restart(session)}\n")
-            rows = [await self._cost(session, path, staff if "/staff" in path else {}) for path in await self._paths()]
-        say(markdown.table(("page", "CPU ms, all processes", "KB"), rows))
-        say(f"\n{await self._idle(idle_s)}")
+        async with aiohttp.ClientSession(headers=proxy, timeout=aiohttp.ClientTimeout(_TIMEOUT_S)) as session:
+            log(f"{self._products:,} products\n\n{await self._measure_restart(session)}\n")
+            rows = [
+                await self._measure_page(session, path, staff if "/staff" in path else {})
+                for path in await self._paths()
+            ]
+        log(markdown.table(("page", "CPU ms, all processes", "KB"), rows))
+        log(f"\n{await self._measure_idle(idle_s)}")
 
-    async def _restart(self, session: aiohttp.ClientSession) -> str:
-        async def works(url: str) -> bool:
+    async def _measure_restart(self, session: aiohttp.ClientSession) -> str:
+        async def is_available(url: str) -> bool:
             orders.check()
             async with session.get(url) as response:
                 return response.status == 200
@@ -96,25 +101,27 @@ class LargeShop(ShopWithPages):
         [orders], rows = self._roles["orders"], []
         orders.kill()
         orders.start()
-        begun_s, before = time.monotonic(), self._cpu_s()
+        started_s, before = time.monotonic(), self._cpu_s()
         for name, url in (
             ("the home page works", f"http://127.0.0.1:{self.port}/"),
             ("lists are complete", f"http://127.0.0.1:{self._setup.port}/v1/products"),
             ("the search is complete", f"http://127.0.0.1:{self._setup.port}/readyz"),
         ):
-            await until(partial(works, url), _HANGS_S, name, poll_s=0.1)
-            rows.append((name, f"{time.monotonic() - begun_s:.1f}", f"{self._cpu_s() - before:.1f}"))
+            await until(partial(is_available, url), _TIMEOUT_S, name, poll_s=0.1)
+            rows.append((name, f"{time.monotonic() - started_s:.1f}", f"{self._cpu_s() - before:.1f}"))
         return markdown.table(("after a restart", "seconds", "CPU seconds, all processes"), rows)
 
-    async def _cost(self, session: aiohttp.ClientSession, path: str, headers: dict[str, str]) -> tuple[str, str, str]:
+    async def _measure_page(
+        self, session: aiohttp.ClientSession, path: str, headers: dict[str, str]
+    ) -> tuple[str, str, str]:
         """Request a page once and return its table row, which therefore includes any first-request costs."""
         before, size = self._cpu_s(), 0
         url = f"http://127.0.0.1:{self._setup.port if path.startswith('/v1/') else self.port}{path}"
         async with session.get(url, headers=headers, allow_redirects=False) as response:
             if response.status != 200:
                 raise BenchError(f"{path} returned status {response.status}")
-            async for part in response.content.iter_any():
-                size += len(part)
+            async for chunk in response.content.iter_any():
+                size += len(chunk)
         return path, f"{(self._cpu_s() - before) * 1000:,.0f}", f"{size / 1000:,.0f}"
 
     async def _paths(self) -> list[str]:
@@ -129,12 +136,15 @@ class LargeShop(ShopWithPages):
             "/staff/categories", "/staff/prices", "/staff/import", "/staff/orders", "/staff/export",
         ]  # fmt: skip
 
-    async def _idle(self, idle_s: float) -> str:
+    async def _measure_idle(self, idle_s: float) -> str:
         async with kvstore.connect(self._url(ADMIN)) as store:
-            first = (await store.status()).commit_index
+            first_index = (await store.status()).commit_index
             await asyncio.sleep(idle_s)
-            entries = (await store.status()).commit_index - first
-        roles = {**self._cluster.pids, **{role: [one.pid for one in own] for role, own in self._roles.items()}}
+            entries = (await store.status()).commit_index - first_index
+        roles = {
+            **self._cluster.pids,
+            **{role: [process.pid for process in processes] for role, processes in self._roles.items()},
+        }
         memory = {role: sum(map(_memory_bytes, pids)) for role, pids in roles.items() if role != "mail server"}
         rows = [(role, f"{size / 1e6:,.0f}") for role, size in (*memory.items(), ("all", sum(memory.values())))]
         table = markdown.table(("process", "memory, MB"), rows)
@@ -149,10 +159,12 @@ class LargeShop(ShopWithPages):
         async with kvstore.connect(self._url(ADMIN)) as store:
             await load_prices(store)
             categories = Categories(store)
-            puts = _puts(self._products, {one.path: await categories.ensure(one.path, None) for one in CATEGORIES})
+            puts = _puts(
+                self._products, {category.path: await categories.ensure(category.path, None) for category in CATEGORIES}
+            )
 
             async def write() -> None:
-                while batch := list(islice(puts, _PUTS_AT_ONCE)):
+                while batch := list(islice(puts, _PUTS_PER_TXN)):
                     await store.txn(success=[*batch, kvstore.Put(PRODUCTS_CHANGED, b"")])
 
             await asyncio.gather(write(), write())  # one builds a batch while the other waits for the store
@@ -160,19 +172,19 @@ class LargeShop(ShopWithPages):
 
     async def _register(self) -> None:
         async with kvstore.connect(self._url(ADMIN)) as store:
-            await create_staff(store, email_of(0), PASSWORD, "Ada", 30, Role.ADMIN, replace=False)
+            await create_staff(store, customer_email(0), PASSWORD, "Ada", 30, Role.ADMIN, replace=False)
 
 
 def _puts(count: int, category_ids: dict[tuple[str, ...], int]) -> Iterator[kvstore.Put]:
     """Yield the records of the first `count` seed products."""
     ids = Ids()
     for seeded in (generate_product(SEED, number) for number in range(1, count + 1)):
-        given = replace(seeded.product, category_ids=(category_ids[seeded.category],))
-        for one in product_write(build_product(given, None, ids.next(), now_ms(), 0), None).operations:
-            if isinstance(one, kvstore.Put) and one.key != PRODUCTS_CHANGED:
-                yield one
+        product = replace(seeded.product, category_ids=(category_ids[seeded.category],))
+        for operation in product_write(build_product(product, None, ids.next(), now_ms(), 0), None).operations:
+            if isinstance(operation, kvstore.Put) and operation.key != PRODUCTS_CHANGED:
+                yield operation
         for sku in dict.fromkeys(sku for sku, _, _ in seeded.stock):
-            yield from (kvstore.Put(key_of(sku), b"25") for key_of in (on_hand_key, total_key))
+            yield from (kvstore.Put(build_key(sku), b"25") for build_key in (on_hand_key, total_key))
 
 
 def _memory_bytes(pid: int) -> int:

@@ -22,10 +22,10 @@ from rich.console import Console
 
 from bench.commands import report
 from bench.common import machine
-from bench.common.cluster import MeasuredCluster, leader_of, prepare
+from bench.common.cluster import MeasuredCluster, find_leader, populate
 from bench.common.processes import run_tool
 from bench.common.results import ROUNDS_MIN, BenchError, Measurement, Report, write_json
-from bench.peers.etcd import Durations, Etcd
+from bench.peers.etcd import Etcd, LoadSettings
 from bench.store import load, workloads
 from bench.store.load import Load, Point
 from bench.store.workloads import Kind
@@ -64,18 +64,18 @@ class Options(Struct, frozen=True, kw_only=True):
 
 def run(options: Options, console: Console) -> Report:
     """Run the benchmark and print the report. Raises BenchError if etcd is missing, a request fails or a node exits."""
-    durations = Durations(options.keys, options.warmup_s, options.window_s, options.generators)
-    peers = {"etcd": Etcd(durations)} if "etcd" in options.peers else {}
+    settings = LoadSettings(options.keys, options.warmup_s, options.window_s, options.generators)
+    peers = {"etcd": Etcd(settings)} if "etcd" in options.peers else {}
     started = datetime.now(UTC).strftime("%Y-%m-%d %H:%M UTC")
     with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as name:
         scratch = Path(name)
         runner = _Runner(options, peers, scratch, console)
-        described = machine.describe(scratch)
+        host = machine.describe(scratch)
         ceiling = () if options.is_brief else tuple(runner.ceiling())
         measurements = tuple(runner.rounds())
     result = Report(
-        machine=described,
-        commit=_commit(),
+        machine=host,
+        commit=_current_commit(),
         command=report.command_line(sys.argv[1:]),
         started=started,
         window_s=options.window_s,
@@ -83,12 +83,12 @@ def run(options: Options, console: Console) -> Report:
         generator_ceiling=ceiling,
         measurements=measurements,
     )
-    report.show(result, console)
+    report.print_report(result, console)
     write_json(options.json, result, console)
     return result
 
 
-def _commit() -> str:
+def _current_commit() -> str:
     try:
         return run_tool(["git", "-C", str(ROOT), "describe", "--always", "--dirty"], timeout_s=30.0).strip()
     except (BenchError, OSError):  # not a git checkout
@@ -124,48 +124,48 @@ class _Runner:
     def rounds(self) -> Iterator[Measurement]:
         matrix = [point for point in _MATRIX if point.kind in self._options.kinds]
         repeated = [point for point in _EVERY_ROUND if point.kind in self._options.kinds]
-        for turn in range(self._options.rounds):
-            everything = turn == 0 and not self._options.is_brief
-            stores = [self._ours(turn, matrix if everything else repeated)]
-            stores += [self._peer(turn, name, everything) for name in self._peers]
-            for store in reversed(stores) if turn % 2 else stores:
-                for one in store:
-                    yield self._shown(turn, one)
+        for round_index in range(self._options.rounds):
+            all_points = round_index == 0 and not self._options.is_brief
+            stores = [self._measure_kvstore(round_index, matrix if all_points else repeated)]
+            stores += [self._measure_peer(round_index, name, all_points) for name in self._peers]
+            for store in reversed(stores) if round_index % 2 else stores:
+                for result in store:
+                    yield self._log_and_label(round_index, result)
 
-    def _peer(self, turn: int, name: str, everything: bool) -> Iterator[Measurement]:
-        peer, directory = self._peers[name], self._scratch / f"{name}-{turn}"
+    def _measure_peer(self, round_index: int, name: str, all_points: bool) -> Iterator[Measurement]:
+        peer, directory = self._peers[name], self._scratch / f"{name}-{round_index}"
         directory.mkdir()
         with ExitStack() as stack:
             stack.callback(peer.stop)
             peer.start(directory)
-            yield from peer.measure(everything)
+            yield from peer.measure(all_points)
 
-    def _ours(self, turn: int, points: Sequence[Point]) -> Iterator[Measurement]:
-        records = workloads.preparation(self._options.keys)
-        if given := ",".join(self._options.endpoints):
-            prepare(given, records)
-            leader = wait_until("a leader", lambda: leader_of(given))
+    def _measure_kvstore(self, round_index: int, points: Sequence[Point]) -> Iterator[Measurement]:
+        records = workloads.initial_records(self._options.keys)
+        if endpoints := ",".join(self._options.endpoints):
+            populate(endpoints, records)
+            leader = wait_until("a leader", lambda: find_leader(endpoints))
             for point in points:
-                yield load.measure(report.GIVEN, leader, {}, point, self._load, next(self._runs))
-                if leader_of(given) != leader:
+                yield load.measure(report.EXTERNAL, leader, {}, point, self._load, next(self._runs))
+                if find_leader(endpoints) != leader:
                     raise BenchError("the leader changed during the run")
             return
-        directory = self._scratch / f"kvstore-{turn}"
+        directory = self._scratch / f"kvstore-{round_index}"
         directory.mkdir()
         with MeasuredCluster(directory) as cluster:
-            prepare(cluster.url, records)
+            populate(cluster.url, records)
             for point in points:
                 yield load.measure(
                     report.OURS, cluster.leader_address, cluster.pids, point, self._load, next(self._runs)
                 )
                 cluster.check()
 
-    def _shown(self, turn: int, one: Measurement) -> Measurement:
-        pipeline = f" x {one.pipeline}" if one.pipeline > 1 else ""
+    def _log_and_label(self, round_index: int, result: Measurement) -> Measurement:
+        pipeline = f" x {result.pipeline}" if result.pipeline > 1 else ""
         self._console.print(
-            f"{time.strftime('%H:%M:%S')} round {turn + 1}: {one.system}, {one.workload}, {one.connections}{pipeline}: "
-            f"{one.per_second:,.0f}/s, p50 {one.p50_ms or 0:.2f} ms",
+            f"{time.strftime('%H:%M:%S')} round {round_index + 1}: {result.system}, {result.workload}, {result.connections}{pipeline}: "
+            f"{result.per_second:,.0f}/s, p50 {result.p50_ms or 0:.2f} ms",
             highlight=False,
             style="dim",
         )
-        return msgspec.structs.replace(one, round=turn)
+        return msgspec.structs.replace(result, round=round_index)

@@ -20,7 +20,7 @@ from rich.console import Console
 
 from bench.commands import compare, report
 from bench.common import machine, markdown
-from bench.common.arguments import absolute, between
+from bench.common.arguments import absolute_path, between
 from bench.common.results import BenchError, Machine, write_json
 from bench.crowd.figures import STEP_S
 from bench.crowd.measure import KINDS, Result, Run, Scenario, measure
@@ -31,10 +31,10 @@ from tests.support.rig.process import Process, python
 
 _SCENARIOS = "ample:0.7,ample:2,ample:5,ample:10,scarce:10000people,sign-ins:5,crawler:10"
 _SCENARIO = re.compile(rf"({'|'.join(KINDS)}):(?:([\d.]+)|([1-9]\d*)people)(?::([1-9]\d*)s)?")
-_HANGS_S = 7200.0  # a round with the default options takes a quarter of an hour
+_TIMEOUT_S = 7200.0  # a round with the default options takes a quarter of an hour
 
 
-class Crowds(Struct, frozen=True, kw_only=True):
+class CrowdReport(Struct, frozen=True, kw_only=True):
     machine: Machine
     command: str
     results: list[Result]
@@ -45,10 +45,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "Visitors arrive through Caddy or nginx at a multiple of the shop's capacity. See bench/README.md."
     )
 
-    def add(name: str, kind: Callable[[str], object], default: object, text: str) -> None:
-        parser.add_argument(name, type=kind, default=default, help=f"{text} (default: %(default)s)")
+    def add(name: str, parse: Callable[[str], object], default: object, help_text: str) -> None:
+        parser.add_argument(name, type=parse, default=default, help=f"{help_text} (default: %(default)s)")
 
-    add("--scenarios", _scenarios, _SCENARIOS, "such as ample:5, ample:10:120s or scarce:900people; or none")
+    add("--scenarios", _parse_scenarios, _SCENARIOS, "such as ample:5, ample:10:120s or scarce:900people; or none")
     add("--capacity", between(0, 10_000, float), 0, "purchases per second; 0 measures it in each round")
     add("--window", between(0.5, 600, float), 15, "seconds for which the capacity is measured")
     add("--arrivals", between(0.5, 600, float), 60, "seconds for which visitors arrive")
@@ -65,10 +65,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--page-processes", between(1, 64), 1, "storefront processes")
     add("--cores", between(1, 64), 1, "cores that the shop and its proxy share")
     add("--rounds", between(1, 100), 1, "rounds per scenario")
-    add("--plot", absolute, "build/bench/crowd.png", "file for the plot")
+    add("--plot", absolute_path, "build/bench/crowd.png", "file for the plot")
     parser.add_argument("--proxy", choices=PROXIES, default="caddy", help="(default: %(default)s)")
     parser.add_argument("--against", metavar="COMMIT", help="also measure this commit, alternately")
-    parser.add_argument("--scratch", type=absolute, help="directory for the data (default: temporary)")
+    parser.add_argument("--scratch", type=absolute_path, help="directory for the data (default: temporary)")
     parser.add_argument("--json", type=Path, help="also write all results to this file")
 
 
@@ -76,7 +76,7 @@ def run(options: argparse.Namespace, console: Console) -> int:
     """Run the benchmark and print the results. Raises BenchError if a run fails, or afterwards if an audit failed."""
     from bench.commands import plots  # matplotlib is slow to import, and most commands do not need it
 
-    say = partial(console.out, highlight=False)
+    log = partial(console.out, highlight=False)
     load = Run(
         scenarios=options.scenarios,
         habits=Habits(options.typing, options.patience),
@@ -95,7 +95,7 @@ def run(options: argparse.Namespace, console: Console) -> int:
     )
     with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as name:
         scratch = Path(name).resolve()
-        crowds = Crowds(machine=machine.describe(scratch), command=report.command_line(sys.argv[1:]), results=[])
+        crowds = CrowdReport(machine=machine.describe(scratch), command=report.command_line(sys.argv[1:]), results=[])
         systems = {compare.TREE: partial(measure, load)}
         if options.against:
             tree = scratch / "source"
@@ -105,33 +105,33 @@ def run(options: argparse.Namespace, console: Console) -> int:
             shutil.copytree(
                 ROOT / "bench", tree / "bench", ignore=shutil.ignore_patterns("proxy.py"), dirs_exist_ok=True
             )
-        for turn in range(options.rounds):
-            for system in reversed(systems) if turn % 2 else systems:
+        for round_index in range(options.rounds):
+            for system in reversed(systems) if round_index % 2 else systems:
                 with tempfile.TemporaryDirectory(dir=scratch) as data:
-                    results = systems[system](Path(data), partial(say, f"round {turn + 1}, {system}:"))
-                crowds.results.extend(replace(one, system=system, round=turn) for one in results)
+                    results = systems[system](Path(data), partial(log, f"round {round_index + 1}, {system}:"))
+                crowds.results.extend(replace(result, system=system, round=round_index) for result in results)
                 write_json(options.json, crowds, console)  # a failure in a later round must not lose this one
     heading = f"\n{report.machine_line(crowds.machine)}\n{crowds.command}: the median of the rounds"
-    say(heading, *describe(crowds.results), sep="\n\n")
+    log(heading, *format_results(crowds.results), sep="\n\n")
     if plotted := [result for result in crowds.results if result.timelines]:
         options.plot.parent.mkdir(parents=True, exist_ok=True)
         plots.crowds(plotted).savefig(options.plot)
-        say(f"\nplot saved to {options.plot}")
-    if not all(one.is_clean for one in crowds.results):
+        log(f"\nplot saved to {options.plot}")
+    if not all(result.is_clean for result in crowds.results):
         raise BenchError("an audit failed. See the progress output above for its findings")
     return 0
 
 
-def describe(results: Sequence[Result]) -> Iterator[str]:
+def format_results(results: Sequence[Result]) -> Iterator[str]:
     """Yield Markdown tables of the totals and timelines for each system, followed by any warnings."""
-    for system in dict.fromkeys(one.system for one in results):
+    for system in dict.fromkeys(result.system for result in results):
         columns: dict[str, list[Result]] = {}
-        for one in results:
-            if one.system == system:
-                columns.setdefault(one.scenario, []).append(one)
+        for result in results:
+            if result.system == system:
+                columns.setdefault(result.scenario, []).append(result)
         names = dict.fromkeys(name for result in results for name in result.figures)
-        rows = [(name, *(median_of(rounds, name) for rounds in columns.values())) for name in names]
-        audits = ("clean" if all(one.is_clean for one in rounds) else "**FAILED**" for rounds in columns.values())
+        rows = [(name, *(format_median(rounds, name) for rounds in columns.values())) for name in names]
+        audits = ("clean" if all(result.is_clean for result in rounds) else "**FAILED**" for rounds in columns.values())
         yield markdown.table((system, *columns), [*rows, ("audit, in all rounds", *audits)])
         timelines = {
             f"{scenario}: {name}": [
@@ -144,39 +144,40 @@ def describe(results: Sequence[Result]) -> Iterator[str]:
         if steps := list(zip_longest(*timelines.values(), fillvalue="")):
             rows = [(str(number * STEP_S), *step) for number, step in enumerate(steps)]
             yield markdown.table(("from second", *timelines), rows)
-    for one in results:
+    for result in results:
         yield from (
-            f"**Warning:** {one.system}, round {one.round + 1}, {one.scenario}: {text}" for text in one.warnings
+            f"**Warning:** {result.system}, round {result.round + 1}, {result.scenario}: {text}"
+            for text in result.warnings
         )
 
 
-def median_of(rounds: Sequence[Result], name: str) -> str:
+def format_median(rounds: Sequence[Result], name: str) -> str:
     """Format the median of a figure, or return an empty string if no round measured it."""
-    values = [one.figures[name] for one in rounds if name in one.figures]
+    values = [result.figures[name] for result in rounds if name in result.figures]
     if not values:
         return ""
     middle = median(values)
     return f"{middle:,.0f}" if middle == round(middle) else markdown.number(middle)
 
 
-def _measure_tree(tree: Path, data: Path, say: Callable[[str], None]) -> list[Result]:
+def _measure_tree(tree: Path, data: Path, log: Callable[[str], None]) -> list[Result]:
     """Run one round with the current options, using another source tree's shop and proxy configuration."""
     results = data / "results.json"
     overrides = ("--against=", "--rounds=1", f"--json={results}", f"--plot={data / 'plot.png'}", f"--scratch={data}")
     command = python("bench", *sys.argv[1:], *overrides)
     child = Process(data / "crowd.log", command, environment={"PYTHONPATH": str(tree)}, directory=tree).start()
     try:
-        code = child.reap(_HANGS_S)
+        code = child.reap(_TIMEOUT_S)
     finally:
         child.stop()
     if not results.exists():
         raise BenchError(f"the other commit exited with code {code}. It may be too old:\n{child.describe()}")
     for line in child.log().partition("written to")[0].splitlines():
-        say(line.removeprefix(f"round 1, {compare.TREE}: "))
-    return msgspec.json.decode(results.read_bytes(), type=Crowds).results
+        log(line.removeprefix(f"round 1, {compare.TREE}: "))
+    return msgspec.json.decode(results.read_bytes(), type=CrowdReport).results
 
 
-def _scenarios(text: str) -> list[Scenario]:
+def _parse_scenarios(text: str) -> list[Scenario]:
     scenarios = []
     for name in () if text == "none" else text.split(","):
         if not (match := _SCENARIO.fullmatch(name)):

@@ -19,16 +19,19 @@ def throughput(measurements: Sequence[Measurement]) -> Figure:
     """Draw one panel for each workload of the store, with one line for each system."""
     figure = Figure((_WIDTH_INCHES, 6), layout="constrained")
     figure.suptitle("Throughput by number of connections, without pipelining")
-    plain = sorted((one for one in measurements if one.pipeline == 1), key=lambda one: one.connections)
-    ticks = sorted({one.connections for one in plain})
+    unpipelined = sorted(
+        (measurement for measurement in measurements if measurement.pipeline == 1),
+        key=lambda measurement: measurement.connections,
+    )
+    ticks = sorted({measurement.connections for measurement in unpipelined})
     colors: dict[str, str] = {}
     legend = {}
-    for place, kind in enumerate(Kind, 1):
-        axes = figure.add_subplot(2, 3, place, title=kind, xlabel="connections", ylabel="per second", xscale="log")
+    for position, kind in enumerate(Kind, 1):
+        axes = figure.add_subplot(2, 3, position, title=kind, xlabel="connections", ylabel="per second", xscale="log")
         lines: dict[str, dict[int, float]] = {}
-        for one in plain:
-            if one.workload == kind:
-                lines.setdefault(one.system, {})[one.connections] = one.per_second
+        for measurement in unpipelined:
+            if measurement.workload == kind:
+                lines.setdefault(measurement.system, {})[measurement.connections] = measurement.per_second
         for name, line in lines.items():
             color = colors.setdefault(name, f"C{len(colors)}")
             (legend[name],) = axes.plot(list(line), list(line.values()), "o-", color=color)
@@ -42,14 +45,14 @@ def throughput(measurements: Sequence[Measurement]) -> Figure:
 
 def cpu_time(measurements: Sequence[Measurement]) -> Figure:
     """Draw a bar for each workload and system at 64 connections, stacked by process, excluding the generator."""
-    shown = [one for one in measurements if (one.connections, one.pipeline) == (64, 1) and one.cpu_us_per_op]
-    shown.sort(key=lambda one: one.workload)
-    figure = Figure((_WIDTH_INCHES, 1.5 + 0.3 * len(shown)), layout="constrained")
+    bars = [point for point in measurements if (point.connections, point.pipeline) == (64, 1) and point.cpu_us_per_op]
+    bars.sort(key=lambda bar: bar.workload)
+    figure = Figure((_WIDTH_INCHES, 1.5 + 0.3 * len(bars)), layout="constrained")
     axes = figure.add_subplot(title="CPU time per operation, 64 connections", xlabel="µs")
-    names, totals = [f"{one.workload}: {one.system}" for one in shown], [0.0] * len(shown)
-    for part in dict.fromkeys(part for one in shown for part in one.cpu_us_per_op if part != "generator"):
-        widths = [one.cpu_us_per_op.get(part, 0.0) for one in shown]
-        axes.barh(names, widths, left=totals, label=part)
+    names, totals = [f"{bar.workload}: {bar.system}" for bar in bars], [0.0] * len(bars)
+    for role in dict.fromkeys(role for bar in bars for role in bar.cpu_us_per_op if role != "generator"):
+        widths = [bar.cpu_us_per_op.get(role, 0.0) for bar in bars]
+        axes.barh(names, widths, left=totals, label=role)
         totals = [total + width for total, width in zip(totals, widths, strict=True)]
     for row, total in enumerate(totals):
         axes.text(total, row, f" {total:,.0f}", verticalalignment="center")
@@ -63,17 +66,17 @@ def crowds(results: Sequence[Result]) -> Figure:
     """Draw one panel for each main figure, with a bar for the median of each scenario and system."""
     figure = Figure((_WIDTH_INCHES + 2, 7), layout="constrained")
     figure.suptitle("Crowds at multiples of the capacity: bars are medians, and dots are rounds")
-    scenarios = list(dict.fromkeys(one.scenario for one in results))
-    systems = list(dict.fromkeys(one.system for one in results))
+    scenarios = list(dict.fromkeys(result.scenario for result in results))
+    systems = list(dict.fromkeys(result.system for result in results))
     names = (crowd.GOODPUT, crowd.DRAINING, crowd.EARLIEST, crowd.UNCONFIRMED, crowd.P99, crowd.WAITED)
     width, legend = 0.8 / len(systems), {}
-    for place, name in enumerate(names, 1):
-        axes = figure.add_subplot(2, 3, place, title=name.strip("*"))
+    for position, name in enumerate(names, 1):
+        axes = figure.add_subplot(2, 3, position, title=name.strip("*"))
         rounds: dict[tuple[int, int], list[float]] = {}
-        for one in results:
-            if name in one.figures:
-                bar = scenarios.index(one.scenario), systems.index(one.system)
-                rounds.setdefault(bar, []).append(one.figures[name])
+        for result in results:
+            if name in result.figures:
+                bar = scenarios.index(result.scenario), systems.index(result.system)
+                rounds.setdefault(bar, []).append(result.figures[name])
         for (scenario, system), values in rounds.items():
             x = scenario - 0.4 + (system + 0.5) * width
             (legend[systems[system]],) = axes.bar(x, median(values), width, color=f"C{system}")

@@ -39,7 +39,7 @@ _COMMANDS = {
 }
 
 
-class Measured(Struct):
+class LoadResult(Struct):
     """The output of `redis_load`."""
 
     per_second: float
@@ -58,55 +58,57 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(options: argparse.Namespace, console: Console) -> int:
     """Run the benchmark and print the results. Raises BenchError."""
     tests = options.tests.split(",")
-    with contextlib.ExitStack() as ends:
-        scratch = Path(ends.enter_context(tempfile.TemporaryDirectory(prefix="kvstore-bench-")))
-        load = scratch / "redis_load"
+    with contextlib.ExitStack() as stack:
+        scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="kvstore-bench-")))
+        generator = scratch / "redis_load"
         source = Path(__file__).parent / "redis_load.c"
-        run_tool([require("gcc", "cc"), "-O2", "-o", str(load), str(source)], timeout_s=60)
-        cluster = ends.enter_context(MeasuredCluster(scratch))
-        gateways = [_start_gateway(cluster, scratch, ends) for _ in range(options.gateways)]
-        redis = _redis_with_replicas(scratch, ends)
+        run_tool([require("gcc", "cc"), "-O2", "-o", str(generator), str(source)], timeout_s=60)
+        cluster = stack.enter_context(MeasuredCluster(scratch))
+        gateways = [_start_gateway(cluster, scratch, stack) for _ in range(options.gateways)]
+        redis = _start_redis(scratch, stack)
         table = Table("command", "kvstore redis", "p50 / p99 ms", "Redis", "p50 / p99 ms", "throughput ratio")
         for test in tests:
             ours, theirs = [], []
             for _ in range(options.rounds):
-                ours.append(_together(load, gateways, options, test, replicas=0))
-                theirs.append(_together(load, [redis], options, test, replicas=0 if test == "get" else 1))
-            share = median(our.per_second / their.per_second for our, their in zip(ours, theirs, strict=True))
-            table.add_row(test, *_shown(ours), *_shown(theirs), f"{share:.2f}")
-            console.print(f"{test}: {share:.2f}", highlight=False, style="dim")
+                ours.append(_run_load(generator, gateways, options, test, replicas=0))
+                theirs.append(_run_load(generator, [redis], options, test, replicas=0 if test == "get" else 1))
+            ratio = median(our.per_second / their.per_second for our, their in zip(ours, theirs, strict=True))
+            table.add_row(test, *_format_median(ours), *_format_median(theirs), f"{ratio:.2f}")
+            console.print(f"{test}: {ratio:.2f}", highlight=False, style="dim")
     console.print(table)
     return 0
 
 
-def _shown(measured: list[Measured]) -> tuple[str, str]:
-    middle = sorted(measured, key=lambda one: one.per_second)[len(measured) // 2]
+def _format_median(results: list[LoadResult]) -> tuple[str, str]:
+    middle = sorted(results, key=lambda result: result.per_second)[len(results) // 2]
     return f"{middle.per_second:,.0f}/s", f"{middle.p50_ms:.1f} / {middle.p99_ms:.1f}"
 
 
-def _together(load: Path, ports: list[int], options: argparse.Namespace, test: str, *, replicas: int) -> Measured:
+def _run_load(
+    generator: Path, ports: list[int], options: argparse.Namespace, test: str, *, replicas: int
+) -> LoadResult:
     """Load all ports concurrently, and return the total throughput and the worst latencies."""
     arguments = [str(options.connections // len(ports)), str(options.window), str(replicas), *_COMMANDS[test]]
-    log = load.with_suffix(f".{test}.log")
+    log = generator.with_suffix(f".{test}.log")
     log.unlink(missing_ok=True)
-    running = [Process(log, [str(load), str(port), *arguments]).start() for port in ports]
-    if {one.reap(options.window + 60) for one in running} != {0}:
-        raise BenchError(f"the load generator failed:\n{running[0].describe()}")
-    parts = [msgspec.json.decode(line, type=Measured) for line in log.read_text().splitlines()]
-    return Measured(
+    processes = [Process(log, [str(generator), str(port), *arguments]).start() for port in ports]
+    if {process.reap(options.window + 60) for process in processes} != {0}:
+        raise BenchError(f"the load generator failed:\n{processes[0].describe()}")
+    parts = [msgspec.json.decode(line, type=LoadResult) for line in log.read_text().splitlines()]
+    return LoadResult(
         sum(part.per_second for part in parts), max(part.p50_ms for part in parts), max(part.p99_ms for part in parts)
     )
 
 
-def _start_gateway(cluster: MeasuredCluster, scratch: Path, ends: contextlib.ExitStack) -> int:
+def _start_gateway(cluster: MeasuredCluster, scratch: Path, stack: contextlib.ExitStack) -> int:
     """Start a gateway, and return its port."""
     (port,) = free_ports(1)
     command = python("kvstore.cli.main", "redis", "--listen", f"127.0.0.1:{port}", "--endpoints", cluster.endpoints)
-    ends.enter_context(Process(scratch / f"gateway-{port}.log", command)).wait_for_port(port)
+    stack.enter_context(Process(scratch / f"gateway-{port}.log", command)).wait_for_port(port)
     return port
 
 
-def _redis_with_replicas(scratch: Path, ends: contextlib.ExitStack) -> int:
+def _start_redis(scratch: Path, stack: contextlib.ExitStack) -> int:
     """Start a Redis server with two replicas, and return its port."""
     program, ports = require("redis", "redis-server"), free_ports(3)
     for port in ports:
@@ -116,12 +118,12 @@ def _redis_with_replicas(scratch: Path, ends: contextlib.ExitStack) -> int:
         command += ["--appendonly", "yes", "--appendfsync", "always"]
         if port != ports[0]:
             command += ["--replicaof", f"127.0.0.1 {ports[0]}"]
-        ends.enter_context(Process(directory / "redis.log", command)).wait_for_port(port)
-    tool = require("redis", "redis-cli")
+        stack.enter_context(Process(directory / "redis.log", command)).wait_for_port(port)
+    redis_cli = require("redis", "redis-cli")
 
     def has_replicas() -> bool:
-        told = run_tool([tool, "-p", str(ports[0]), "INFO", "replication"], timeout_s=10)
-        return told.count("state=online") == 2
+        info = run_tool([redis_cli, "-p", str(ports[0]), "INFO", "replication"], timeout_s=10)
+        return info.count("state=online") == 2
 
     wait_until("two replicas", has_replicas)
     return ports[0]

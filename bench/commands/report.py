@@ -11,11 +11,11 @@ from rich.table import Table
 from bench.common.results import Machine, Measurement, Report, merge_rounds
 
 OURS = "kvstore (3 nodes)"
-GIVEN = "kvstore (at the given endpoints)"
+EXTERNAL = "kvstore (at the given endpoints)"
 _WORKLOADS = ("put", "get", "get-local", "order-hot", "order-1000")
 
 
-def show(report: Report, console: Console) -> None:
+def print_report(report: Report, console: Console) -> None:
     console.print(
         f"\n{machine_line(report.machine)}\n{report.started}: {report.command}; {report.window_s:g} s windows, "
         f"{report.warmup_s:g} s warm-up",
@@ -23,14 +23,14 @@ def show(report: Report, console: Console) -> None:
     )
     merged = merge_rounds(report.measurements)
     console.print(_table(merged))
-    for one in report.generator_ceiling:
-        cpu = one.cpu_us_per_op["generator"]
+    for ceiling in report.generator_ceiling:
+        cpu = ceiling.cpu_us_per_op["generator"]
         console.print(
-            f"generator alone ({one.workload}, {one.connections} x {one.pipeline}): {one.per_second:,.0f}/s against a "
+            f"generator alone ({ceiling.workload}, {ceiling.connections} x {ceiling.pipeline}): {ceiling.per_second:,.0f}/s against a "
             f"stub server, {cpu:.1f} µs of CPU per request, or {1e6 / cpu:,.0f}/s per core",
             highlight=False,
         )
-    if warning := noise(merged):
+    if warning := noise_warning(merged):
         console.print(f"[yellow]{warning} They are marked with *.[/yellow]", highlight=False)
 
 
@@ -42,9 +42,11 @@ def machine_line(machine: Machine) -> str:
     )
 
 
-def noise(measurements: Sequence[Measurement]) -> str:
+def noise_warning(measurements: Sequence[Measurement]) -> str:
     """Return a warning if other processes disturbed any measurement, or an empty string."""
-    noisy = [one.others_cores for one in measurements if one.others_cores is not None and one.others_cores > 0.1]
+    noisy = [
+        result.others_cores for result in measurements if result.others_cores is not None and result.others_cores > 0.1
+    ]
     if not noisy:
         return ""
     return (
@@ -60,31 +62,37 @@ def _table(merged: Sequence[Measurement]) -> Table:
     for column in ("per second", "speed-up", "p50 ms", "p99 ms", "p99.9 ms"):
         table.add_column(column, justify="right", no_wrap=True)
     table.add_column("CPU µs per operation")
-    ours = {(one.workload, one.connections, one.pipeline): one for one in merged if one.system == OURS}
-    last = None
-    for one in sorted(merged, key=lambda one: _order(one)):
-        point = (one.workload, one.connections, one.pipeline)
-        if last is not None and point != last:
+    ours = {
+        (result.workload, result.connections, result.pipeline): result for result in merged if result.system == OURS
+    }
+    previous_point = None
+    for result in sorted(merged, key=lambda result: _sort_key(result)):
+        point = (result.workload, result.connections, result.pipeline)
+        if previous_point is not None and point != previous_point:
             table.add_section()
-        last = point
-        mine = ours.get(point)
-        ratio = f"{mine.per_second / one.per_second:.2f}x" if mine is not None and one.system != OURS else ""
+        previous_point = point
+        our_result = ours.get(point)
+        ratio = (
+            f"{our_result.per_second / result.per_second:.2f}x"
+            if our_result is not None and result.system != OURS
+            else ""
+        )
         table.add_row(
-            one.workload,
-            f"{one.connections} x {one.pipeline}" if one.pipeline > 1 else str(one.connections),
-            one.system,
-            f"{one.per_second:,.0f}{'*' if (one.others_cores or 0.0) > 0.1 else ''}",
+            result.workload,
+            f"{result.connections} x {result.pipeline}" if result.pipeline > 1 else str(result.connections),
+            result.system,
+            f"{result.per_second:,.0f}{'*' if (result.others_cores or 0.0) > 0.1 else ''}",
             ratio,
-            *("" if value is None else f"{value:.3f}" for value in (one.p50_ms, one.p99_ms, one.p999_ms)),
-            ", ".join(f"{name} {value:.1f}" for name, value in one.cpu_us_per_op.items()),
-            style="bold" if one.system == OURS else None,
+            *("" if value is None else f"{value:.3f}" for value in (result.p50_ms, result.p99_ms, result.p999_ms)),
+            ", ".join(f"{name} {value:.1f}" for name, value in result.cpu_us_per_op.items()),
+            style="bold" if result.system == OURS else None,
         )
     return table
 
 
-def _order(one: Measurement) -> tuple[int, int, int, bool, str, str]:
-    rank = _WORKLOADS.index(one.workload)
-    return rank, one.pipeline, one.connections, one.system != OURS, one.system, one.workload
+def _sort_key(result: Measurement) -> tuple[int, int, int, bool, str, str]:
+    rank = _WORKLOADS.index(result.workload)
+    return rank, result.pipeline, result.connections, result.system != OURS, result.system, result.workload
 
 
 def command_line(arguments: Sequence[str]) -> str:

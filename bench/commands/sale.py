@@ -17,7 +17,7 @@ from rich.console import Console
 
 from bench.commands import compare, report
 from bench.common import machine, markdown
-from bench.common.arguments import absolute, between, some_of
+from bench.common.arguments import absolute_path, between, subset_of
 from bench.common.results import BenchError, Measurement, write_json
 from bench.peers.web import sale as peer
 from bench.sale import orders
@@ -40,7 +40,7 @@ class Variant(Struct, frozen=True):
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    add, usual = parser.add_argument, Run()
+    add, defaults = parser.add_argument, Run()
     parser.description = "Buyers order, pay, and wait until the payment is captured. See bench/README.md."
     add("--provider-ms", type=between(0, 2000), default=0, help="latency of each payment provider call (default: 0)")
     add("--workers", type=between(1, 64), default=1, help="worker processes (default: 1)")
@@ -56,47 +56,47 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
     add("--keep", type=Path, metavar="DIRECTORY", help="save the aged shop here, and reuse it in later runs")
     add("--each", action="store_true", help="measure each option separately, against a shop without any")
-    add("--peers", type=some_of(peer.SYSTEMS), default=(), help=f"with --bare: any of {','.join(peer.SYSTEMS)}")
+    add("--peers", type=subset_of(peer.SYSTEMS), default=(), help=f"with --bare: any of {','.join(peer.SYSTEMS)}")
     add("--replay", type=Path, metavar="FILE", help="replay the orders in this CSV file")
     add(
         "--buyers", type=between(1, 10_000),
         help=f"concurrent buyers (default: {BUYERS}, plus {_BUYERS_PER_PROVIDER_MS} per ms of provider latency)",
     )  # fmt: skip
     add("--rounds", type=between(0, 100), help="rounds per shop (default: 3, or 1 for a replay)")
-    add("--window", type=between(0.5, 600, float), default=usual.window_s, help="seconds (default: %(default)s)")
+    add("--window", type=between(0.5, 600, float), default=defaults.window_s, help="seconds (default: %(default)s)")
     add("--no-audit", action="store_true", help="skip the final audit, which is slow in an aged shop")
-    add("--scratch", type=absolute, help="data directory, on the disk to measure (default: temporary)")
+    add("--scratch", type=absolute_path, help="data directory, on the disk to measure (default: temporary)")
     add("--json", type=Path, help="also write all results to this file")
 
 
-def variants(options: argparse.Namespace, sales: int = 0) -> list[Variant]:
+def build_variants(options: argparse.Namespace, sales: int = 0) -> list[Variant]:
     """Return the variants that the options select, starting with the baseline. Raises BenchError."""
     # Deletions may lag by half the retention period, which must be small compared with the window.
     if 3 * options.retention > options.window or (options.retention and sales):
         raise BenchError("--retention requires a --window at least 3 times as long, and cannot be used with --replay")
     if options.peers and not options.bare:
         raise BenchError("--peers requires --bare, because the peers have no tax, invoices or emails")
-    plain = Run(warmup_s=min(Run().warmup_s, options.window), window_s=options.window, sales=sales)
-    plain = replace(plain, is_priced=not options.bare, has_documents=not options.bare)
-    asked = {
+    baseline = Run(warmup_s=min(Run().warmup_s, options.window), window_s=options.window, sales=sales)
+    baseline = replace(baseline, is_priced=not options.bare, has_documents=not options.bare)
+    requested = {
         f"provider of {options.provider_ms} ms": {"provider_ms": options.provider_ms},
         f"{options.workers} workers": {"workers": options.workers},
         "two requests": {"two_requests": options.two_requests},
         "polling": {"polls": options.poll},
-        "tax, shipping and a coupon": {"is_priced": options.priced or plain.is_priced},
-        "invoices and emails": {"has_documents": options.documents or plain.has_documents},
+        "tax, shipping and a coupon": {"is_priced": options.priced or baseline.is_priced},
+        "invoices and emails": {"has_documents": options.documents or baseline.has_documents},
     }
     # Age and retention form a single variant. The warm-up lasts until the first new records are deleted.
     age = [f"after {options.aged:,} sales"] if options.aged else []
     age += [f"retention of {options.retention} s"] if options.retention else []
-    warmup_s = plain.warmup_s + options.retention
-    asked[", ".join(age)] = {"aged": options.aged, "retention_s": options.retention, "warmup_s": warmup_s}
-    changes = {name: change for name, change in asked.items() if replace(plain, **change) != plain}
+    warmup_s = baseline.warmup_s + options.retention
+    requested[", ".join(age)] = {"aged": options.aged, "retention_s": options.retention, "warmup_s": warmup_s}
+    changes = {name: change for name, change in requested.items() if replace(baseline, **change) != baseline}
     if options.each:
-        runs = {OURS: plain} | {name: replace(plain, **change) for name, change in changes.items()}
+        runs = {OURS: baseline} | {name: replace(baseline, **change) for name, change in changes.items()}
     else:
-        together = {field: value for change in changes.values() for field, value in change.items()}
-        runs = {", ".join([OURS, *changes]): replace(plain, **together)}
+        combined = {field: value for change in changes.values() for field, value in change.items()}
+        runs = {", ".join([OURS, *changes]): replace(baseline, **combined)}
     ours = [
         Variant(name, replace(run, buyers=options.buyers or BUYERS + _BUYERS_PER_PROVIDER_MS * run.provider_ms))
         for name, run in runs.items()
@@ -108,16 +108,16 @@ def variants(options: argparse.Namespace, sales: int = 0) -> list[Variant]:
 
 def run(options: argparse.Namespace, console: Console) -> int:
     """Run the benchmark and print the results. Raises BenchError if a run or an audit fails."""
-    say = partial(console.out, highlight=False)
+    log = partial(console.out, highlight=False)
     if options.replay and options.aged:
         raise BenchError("--aged cannot be used with --replay, because an aged shop has different products")
-    demand = orders.read(options.replay, LINES_MAX) if options.replay else orders.made_up()
+    demand = orders.read(options.replay, LINES_MAX) if options.replay else orders.synthetic()
     if demand.is_real:
-        left_out = "; ".join(f"{count:,} {why}" for why, count in demand.left_out.items()) or "none"
-        say(f"{len(demand.orders):,} orders for {len(demand.products):,} products. Invoices skipped: {left_out}")
-    chosen = variants(options, len(demand.orders) if demand.is_real else 0)
+        skipped = "; ".join(f"{count:,} {reason}" for reason, count in demand.skipped.items()) or "none"
+        log(f"{len(demand.orders):,} orders for {len(demand.products):,} products. Invoices skipped: {skipped}")
+    variants = build_variants(options, len(demand.orders) if demand.is_real else 0)
     if not options.bare:
-        say("Each sale includes tax, shipping costs, a coupon, an invoice and emails. Use --bare to omit them.")
+        log("Each sale includes tax, shipping costs, a coupon, an invoice and emails. Use --bare to omit them.")
     rounds = (1 if demand.is_real else 3) if options.rounds is None else options.rounds
     with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as name:
         scratch = Path(name).resolve()
@@ -125,33 +125,35 @@ def run(options: argparse.Namespace, console: Console) -> int:
         result = compare.Comparison(
             machine=machine.describe(scratch),
             command=report.command_line(sys.argv[1:]),
-            switched_on=_switched_on(chosen[0].run, demand),
+            switched_on=_describe_features(variants[0].run, demand),
             measurements=[],
         )
         aged = (options.keep or scratch).resolve() / f"after-{options.aged}-sales-retention-{options.retention}"
         if options.aged and not aged.exists():
-            _age(aged, Run(sales=options.aged, retention_s=options.retention, is_audited=False), demand, say)
-        for turn in range(rounds):
-            for variant in reversed(chosen) if turn % 2 else chosen:
+            _create_aged_shop(
+                aged, Run(sales=options.aged, retention_s=options.retention, is_audited=False), demand, log
+            )
+        for round_index in range(rounds):
+            for variant in reversed(variants) if round_index % 2 else variants:
                 with tempfile.TemporaryDirectory(dir=scratch) as data:
                     if variant.run.aged:
                         shutil.copytree(aged, data, dirs_exist_ok=True)
                         os.sync()  # keep the copy's writeback out of the measurement
                     os.chmod(data, 0o711)
-                    load = replace(variant.run, is_audited=turn == rounds - 1 and not options.no_audit)
-                    tell = partial(say, f"round {turn + 1}, {variant.name}:")
-                    one = measure(variant.system(), load, demand, Path(data), tell)
-                tell(f"{one.per_second:,.0f}/s")
-                result.measurements.append(replace(one, system=variant.name, round=turn))
+                    load = replace(variant.run, is_audited=round_index == rounds - 1 and not options.no_audit)
+                    log_round = partial(log, f"round {round_index + 1}, {variant.name}:")
+                    measurement = measure(variant.system(), load, demand, Path(data), log_round)
+                log_round(f"{measurement.per_second:,.0f}/s")
+                result.measurements.append(replace(measurement, system=variant.name, round=round_index))
     if result.measurements:
-        say(f"\n{report.machine_line(result.machine)}\n{result.command}: median (lowest to highest) of the rounds\n")
-        say(markdown.table(("shop", "figure", "value", "ratio"), rows(result.measurements)))
-        say(report.noise(result.measurements))
+        log(f"\n{report.machine_line(result.machine)}\n{result.command}: median (lowest to highest) of the rounds\n")
+        log(markdown.table(("shop", "figure", "value", "ratio"), rows(result.measurements)))
+        log(report.noise_warning(result.measurements))
         write_json(options.json, result, console)
     return 0
 
 
-def _switched_on(run: Run, demand: orders.Demand) -> str:
+def _describe_features(run: Run, demand: orders.Demand) -> str:
     lines = f"{len(demand.orders):,} real orders" if demand.is_real else "one line"
     prices = "tax, shipping and a coupon" if run.is_priced else "no tax"
     return f"{lines}; card; {prices}; {'invoice and emails' if run.has_documents else 'no invoice or emails'}"
@@ -160,24 +162,26 @@ def _switched_on(run: Run, demand: orders.Demand) -> str:
 def rows(measurements: Sequence[Measurement]) -> Iterator[tuple[str, str, str, str]]:
     """Yield a table row for each shop and figure. Ratios are relative to the first shop in the same round."""
     shops: dict[str, list[dict[str, float]]] = {}
-    for one in measurements:
-        figures = {f"CPU µs, {role}": used for role, used in one.cpu_us_per_op.items()}
-        figures["CPU µs, all"] = sum(one.cpu_us_per_op.values())
-        shops.setdefault(one.system, []).append({"sales per second": one.per_second, **figures})
-    first = shops[measurements[0].system]
+    for measurement in measurements:
+        figures = {f"CPU µs, {role}": used for role, used in measurement.cpu_us_per_op.items()}
+        figures["CPU µs, all"] = sum(measurement.cpu_us_per_op.values())
+        shops.setdefault(measurement.system, []).append({"sales per second": measurement.per_second, **figures})
+    baseline = shops[measurements[0].system]
     for shop, rounds in shops.items():
         for figure in rounds[0]:
-            values, ratio = [one[figure] for one in rounds], ""
-            if rounds is not first and all(one.get(figure) for one in first):
-                ratio = compare.spread([value / one[figure] for value, one in zip(values, first, strict=True)])
-            yield shop, figure, compare.spread(values), ratio
+            values, ratio = [sample[figure] for sample in rounds], ""
+            if rounds is not baseline and all(base.get(figure) for base in baseline):
+                ratio = compare.format_spread(
+                    [value / base[figure] for value, base in zip(values, baseline, strict=True)]
+                )
+            yield shop, figure, compare.format_spread(values), ratio
 
 
-def _age(aged: Path, run: Run, demand: orders.Demand, say: Callable[..., None]) -> None:
+def _create_aged_shop(destination: Path, run: Run, demand: orders.Demand, log: Callable[..., None]) -> None:
     """Run the sales, then atomically move the shop's and the provider's data to `destination`."""
-    aged.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=aged.parent) as name:
+    destination.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=destination.parent) as name:
         data = Path(name, "data")
         data.mkdir()
-        measure(OurShop(), run, demand, data, partial(say, "aging:"))
-        data.rename(aged)
+        measure(OurShop(), run, demand, data, partial(log, "aging:"))
+        data.rename(destination)

@@ -15,7 +15,7 @@ from rich.console import Console
 
 from bench.commands import compare, report
 from bench.common import machine, markdown
-from bench.common.arguments import absolute, between, some_of
+from bench.common.arguments import absolute_path, between, subset_of
 from bench.common.markdown import number
 from bench.common.results import Measurement, write_json
 from bench.scale_out.curves import CURVES, Curve, Settings
@@ -25,7 +25,7 @@ from bench.visit.measure import Run
 # At this share, four order services plus the nodes, the provider and the load use about half of a two-core machine.
 _SHARE = 0.08
 _COUNTS = (1, 2, 4, 8, 16)  # a queue has 16 partitions, so further workers would get no jobs
-_FULL = 0.85  # the utilisation of a machine or a quota above which requests start to queue
+_SATURATION = 0.85  # the utilisation of a machine or a quota above which requests start to queue
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -34,54 +34,56 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "Measure throughput with 1, 2 and 4 processes, each limited to a small share of a core. Requires permission "
         "to create cgroups. See docs/operate/scale.md."
     )
-    add("--curves", type=some_of(CURVES), default=tuple(CURVES), help=f"any of {','.join(CURVES)} (default: all)")
+    add("--curves", type=subset_of(CURVES), default=tuple(CURVES), help=f"any of {','.join(CURVES)} (default: all)")
     add("--share", type=between(SHARE_MIN, 1, float), default=_SHARE, help="cores per process (default: %(default)s)")
     add("--up-to", type=int, choices=_COUNTS[1:], default=4, help="maximum number of processes (default: %(default)s)")
     add("--rounds", type=between(1, 100), default=3, help="rounds per point (default: %(default)s)")
     add("--window", type=between(0.5, 600, float), help="seconds (default: 3 to 10, depending on the curve)")
     add("--products", type=between(10, 99_999), default=Run().products, help="catalogue size (default: %(default)s)")
     add("--bare", action="store_true", help="sell without tax, shipping, coupon, invoice or emails")
-    add("--scratch", type=absolute, help="data directory, on the disk to measure (default: temporary)")
+    add("--scratch", type=absolute_path, help="data directory, on the disk to measure (default: temporary)")
     add("--json", type=Path, help="also write all results to this file")
 
 
 def run(options: argparse.Namespace, console: Console) -> int:
     """Run the benchmark and print the results. Raises BenchError if a run or an audit fails."""
-    say, quota = partial(console.out, highlight=False), Quota(options.share)
+    log, quota = partial(console.out, highlight=False), Quota(options.share)
     counts = [count for count in _COUNTS if count <= options.up_to]
     with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as name:
         scratch = Path(name).resolve()
-        described = machine.describe(scratch)
-        result = compare.Comparison(machine=described, command=report.command_line(sys.argv[1:]), measurements=[])
+        host = machine.describe(scratch)
+        result = compare.Comparison(machine=host, command=report.command_line(sys.argv[1:]), measurements=[])
         parts = []
         for name in options.curves:
-            curve, tell = CURVES[name], partial(say, f"{name}:")
+            curve, log_curve = CURVES[name], partial(log, f"{name}:")
             settings = Settings(
                 quota=quota,
-                most=options.up_to,
+                processes_max=options.up_to,
                 window_s=options.window or curve.window_s,
                 products=options.products,
                 is_bare=options.bare,
                 directory=scratch / name,
-                say=tell,
+                log=log_curve,
             )
             settings.directory.mkdir()
             points: dict[int, list[Measurement]] = {count: [] for count in counts}
             with curve.running(settings) as measure:
-                for turn in range(options.rounds):
-                    for count in reversed(counts) if turn % 2 else counts:
-                        one = replace(measure(count), system=f"{count} of {' and '.join(curve.limited)}", round=turn)
-                        tell(f"round {turn + 1}, {one.system}: {number(one.per_second)}/s")
-                        points[count].append(one)
-                        result.measurements.append(one)
-            parts.append(describe(curve, points, quota.share, described.cores))
-    heading = f"\n{report.machine_line(described)}\n{result.command}: median (lowest to highest) of the rounds"
-    say(heading, *parts, report.noise(result.measurements), sep="\n\n")
+                for round_index in range(options.rounds):
+                    for count in reversed(counts) if round_index % 2 else counts:
+                        point = replace(
+                            measure(count), system=f"{count} of {' and '.join(curve.limited)}", round=round_index
+                        )
+                        log_curve(f"round {round_index + 1}, {point.system}: {number(point.per_second)}/s")
+                        points[count].append(point)
+                        result.measurements.append(point)
+            parts.append(format_curve(curve, points, quota.share, host.cores))
+    heading = f"\n{report.machine_line(host)}\n{result.command}: median (lowest to highest) of the rounds"
+    log(heading, *parts, report.noise_warning(result.measurements), sep="\n\n")
     write_json(options.json, result, console)
     return 0
 
 
-def describe(curve: Curve, points: dict[int, list[Measurement]], share: float, cores: int) -> str:
+def format_curve(curve: Curve, points: dict[int, list[Measurement]], share: float, cores: int) -> str:
     """Format a curve and its warnings as Markdown.
 
     `points` maps each process count to its rounds. Ratios are relative to a single process in the same round.
@@ -93,33 +95,37 @@ def describe(curve: Curve, points: dict[int, list[Measurement]], share: float, c
 
     def column(count: int) -> Iterator[str]:
         rounds = points[count]
-        yield compare.spread([one.per_second for one in rounds])
-        yield compare.spread([one.per_second / lone.per_second for one, lone in zip(rounds, points[1], strict=True)])
-        yield number(median(one.p50_ms or 0 for one in rounds))
-        yield number(median(one.p99_ms or 0 for one in rounds))
+        yield compare.format_spread([result.per_second for result in rounds])
+        yield compare.format_spread(
+            [result.per_second / base.per_second for result, base in zip(rounds, points[1], strict=True)]
+        )
+        yield number(median(result.p50_ms or 0 for result in rounds))
+        yield number(median(result.p99_ms or 0 for result in rounds))
         for role in limited:
             yield f"{used[count][role] / share:.0%}" if int(role.partition(" ")[2]) <= count else ""
         yield from (f"{used[count][role]:.2f}" for role in others)
         yield f"{median(map(_machine_cores, rounds)):.2f}"
 
     def warnings(count: int) -> Iterator[str]:
-        if (busy := max(map(_machine_cores, points[count]))) > _FULL * cores:
+        if (busy := max(map(_machine_cores, points[count]))) > _SATURATION * cores:
             yield f"the machine was saturated ({busy:.2f} of {cores} cores), which limited throughput. Lower --share"
-        if max(used[count].get(role, 0) for role in limited) < _FULL * share:
+        if max(used[count].get(role, 0) for role in limited) < _SATURATION * share:
             yield "no throttled process used its full quota, so the bottleneck was elsewhere"
 
     names = ["per second", "**speed-up**", "p50 ms", "p99 ms", *(f"{role}: quota used" for role in limited)]
     names += [*(f"{role}: cores" for role in others), f"whole machine: cores, out of {cores}"]
     table = markdown.table(("", *map(str, points)), zip(names, *map(column, points), strict=True))
     limits = f"Limited to {share:g} of a core each: {', '.join(limited)}. No other process was limited."
-    warned = [f"**Warning:** at a process count of {count}, {text}." for count in points for text in warnings(count)]
-    return "\n\n".join((f"**{curve.title}.** {limits}", table, *warned))
+    warning_lines = [
+        f"**Warning:** at a process count of {count}, {text}." for count in points for text in warnings(count)
+    ]
+    return "\n\n".join((f"**{curve.title}.** {limits}", table, *warning_lines))
 
 
 def _cores_used(rounds: Sequence[Measurement]) -> dict[str, float]:
     roles = rounds[0].cpu_us_per_op
-    return {role: median(one.cpu_us_per_op[role] * one.per_second / 1e6 for one in rounds) for role in roles}
+    return {role: median(result.cpu_us_per_op[role] * result.per_second / 1e6 for result in rounds) for role in roles}
 
 
-def _machine_cores(one: Measurement) -> float:
-    return sum(one.cpu_us_per_op.values()) * one.per_second / 1e6 + (one.others_cores or 0)
+def _machine_cores(result: Measurement) -> float:
+    return sum(result.cpu_us_per_op.values()) * result.per_second / 1e6 + (result.others_cores or 0)

@@ -14,7 +14,7 @@ from rich.console import Console
 from bench.commands import core, sale, tables, visit
 from bench.commands.tables import Summary
 from bench.common import markdown
-from bench.common.arguments import absolute, between, some_of
+from bench.common.arguments import absolute_path, between, subset_of
 from bench.common.markdown import number
 from bench.common.results import ROUNDS_MIN, merge_rounds, write_json
 from tests.support.rig.cluster import ROOT
@@ -29,11 +29,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     add = parser.add_argument
     add("--quick", action="store_true", help="one round with short windows")
-    add("--peers", type=some_of(_PEERS), default=",".join(_PEERS), help="any of %(default)s, or none")
+    add("--peers", type=subset_of(_PEERS), default=",".join(_PEERS), help="any of %(default)s, or none")
     add("--rounds", type=between(1, 100), help="rounds per system (default: 5, or 1 with --quick)")
     add("--window", type=between(1, 60), help="seconds per measurement (default: 10, or 2 with --quick)")
     add("--replay", type=Path, metavar="FILE", help="also replay the orders in this CSV file, with tax and documents")
-    add("--scratch", type=absolute, help="data directory, on the disk to measure (default: temporary)")
+    add("--scratch", type=absolute_path, help="data directory, on the disk to measure (default: temporary)")
     add("--out", type=Path, default=Path("build/bench"), help="directory for the report (default: %(default)s)")
     add(
         "--from-json",
@@ -67,28 +67,31 @@ def _measure(options: argparse.Namespace, console: Console) -> None:
     for file in files.values():
         file.unlink(missing_ok=True)  # a failure must not leave a mix of old and new results
     window_s = options.window or (2 if options.quick else 10)
-    stores = core.Options(
+    core_options = core.Options(
         peers=("etcd",) if "etcd" in options.peers else (),
         rounds=options.rounds or (1 if options.quick else ROUNDS_MIN),
         window_s=window_s,
         warmup_s=1.0 if options.quick else 2.0,
         scratch=options.scratch,
     )
-    write_json(files["core"], core.run(stores, console), console)
-    rounds, floor = f"--rounds={stores.rounds}", "fastapi,fastapi-replicated" if "fastapi" in options.peers else "none"
+    write_json(files["core"], core.run(core_options, console), console)
+    rounds, sale_peers = (
+        f"--rounds={core_options.rounds}",
+        "fastapi,fastapi-replicated" if "fastapi" in options.peers else "none",
+    )
     shops = {
         "visit": (visit, [rounds, "--cache=on,off", f"--peers={'oscar' if 'oscar' in options.peers else 'none'}"]),
         "sale-whole": (sale, [rounds]),
-        "sale-bare": (sale, [rounds, "--bare", f"--peers={floor}"]),
+        "sale-bare": (sale, [rounds, "--bare", f"--peers={sale_peers}"]),
     }
     if options.replay:
         shops["sale-real"] = (sale, [f"--replay={options.replay}"])
     for name, (command, arguments) in shops.items():
         parser = argparse.ArgumentParser()
         command.add_arguments(parser)
-        chosen = parser.parse_args(arguments)
-        vars(chosen).update(window=window_s, scratch=options.scratch, json=files[name])
-        command.run(chosen, console)
+        command_options = parser.parse_args(arguments)
+        vars(command_options).update(window=window_s, scratch=options.scratch, json=files[name])
+        command.run(command_options, console)
 
 
 def _paragraphs(summary: Summary, out: Path) -> Iterator[str]:
@@ -111,12 +114,12 @@ def _paragraphs(summary: Summary, out: Path) -> Iterator[str]:
         ("workload", "connections x in flight", "system", "per second", "p50 ms", "p99 ms", "p99.9 ms", "CPU µs"),
         [
             (
-                one.workload,
-                f"{one.connections} x {one.pipeline}",
-                one.system,
-                *map(number, (one.per_second, one.p50_ms, one.p99_ms, one.p999_ms)),
-                ", ".join(f"{part} {number(used)}" for part, used in one.cpu_us_per_op.items()),
+                result.workload,
+                f"{result.connections} x {result.pipeline}",
+                result.system,
+                *map(number, (result.per_second, result.p50_ms, result.p99_ms, result.p999_ms)),
+                ", ".join(f"{role} {number(used)}" for role, used in result.cpu_us_per_op.items()),
             )
-            for one in sorted(merged, key=lambda one: (one.workload, one.pipeline, one.connections))
+            for result in sorted(merged, key=lambda result: (result.workload, result.pipeline, result.connections))
         ],
     )

@@ -15,7 +15,7 @@ from bench.commands import compare, crowd, report, sale
 from bench.commands.compare import Comparison
 from bench.common import markdown
 from bench.common.markdown import number
-from bench.common.results import ROUNDS_MIN, BenchError, Measurement, Report, merge_rounds, pick
+from bench.common.results import ROUNDS_MIN, BenchError, Measurement, Report, merge_rounds, select_rounds
 from bench.crowd.figures import DRAINING, EARLIEST, GOODPUT, LONGEST_WAIT, UNCONFIRMED
 from bench.crowd.measure import AMPLE, Result
 from bench.peers import etcd
@@ -28,7 +28,7 @@ class Summary(Struct, kw_only=True):
 
     store: Report
     shops: dict[str, Comparison] = {}
-    crowds: crowd.Crowds | None = None
+    crowds: crowd.CrowdReport | None = None
 
 
 class _Row(Struct, frozen=True):
@@ -55,19 +55,19 @@ def read(directory: Path) -> Summary:
     `core.json` is required. `crowd.json` and the files named in `SHOPS` are optional.
     """
 
-    def part(file: Path, kind: type[_T]) -> _T:
+    def load(file: Path, result_type: type[_T]) -> _T:
         try:
-            return msgspec.json.decode(file.read_bytes(), type=kind)
+            return msgspec.json.decode(file.read_bytes(), type=result_type)
         except (OSError, msgspec.DecodeError) as error:
             raise BenchError(f"cannot read results from {file}: {error}") from None
 
-    def optional(name: str, kind: type[_T]) -> _T | None:
-        return part(directory / name, kind) if (directory / name).exists() else None
+    def load_optional(name: str, result_type: type[_T]) -> _T | None:
+        return load(directory / name, result_type) if (directory / name).exists() else None
 
     return Summary(
-        store=part(directory / "core.json", Report),
-        shops={name: run for name in SHOPS if (run := optional(f"{name}.json", Comparison))},
-        crowds=optional("crowd.json", crowd.Crowds),
+        store=load(directory / "core.json", Report),
+        shops={name: run for name in SHOPS if (run := load_optional(f"{name}.json", Comparison))},
+        crowds=load_optional("crowd.json", crowd.CrowdReport),
     )
 
 
@@ -82,8 +82,8 @@ def with_table(page: str, name: str, table: str) -> str:
     """Return the page with `table` between the markers for `name`. Raises BenchError if a marker is missing."""
     begin, end = f"<!-- {name}: begin -->", f"<!-- {name}: end -->"
     before, _, rest = page.partition(begin)
-    _, found, after = rest.partition(end)
-    if not found:
+    _, end_marker, after = rest.partition(end)
+    if not end_marker:
         raise BenchError(f"the table's markers are missing. Add the lines {begin} and {end}")
     return f"{before}{begin}\n\n{table}\n\n{end}{after}"
 
@@ -95,51 +95,52 @@ def overview(summary: Summary, rounds_min: int = 1) -> str:
     """
     runs = {title: summary.shops[name] for name, title in SHOPS.items() if name in summary.shops}
     points = [run.measurements for run in runs.values()] + [list(summary.store.measurements)]
-    origin = (
+    caption = (
         f"Commit {summary.store.commit}, {summary.store.started}: {report.machine_line(summary.store.machine)}. "
         "Three nodes, fsync on. Each ratio is the median of alternating rounds, followed by their range. "
-        f"{report.noise([one for some in points for one in merge_rounds(some)])}"
+        f"{report.noise_warning([point for group in points for point in merge_rounds(group)])}"
     )
     rows = [row for title, run in runs.items() for row in _shop_rows(title, run, rounds_min)]
     for row in _STORE_ROWS:
         ours, theirs = (
-            pick(summary.store.measurements, one, row.workload, row.connections) for one in (report.OURS, etcd.SYSTEM)
+            select_rounds(summary.store.measurements, system, row.workload, row.connections)
+            for system in (report.OURS, etcd.SYSTEM)
         )
         if ours:
             rows.append(_cells(f"store alone: {row.name}", ours, theirs, rounds_min, row.is_latency))
-    return f"{_wrapped(origin)}\n\n{markdown.table(('', 'kvstore', 'peer', 'kvstore is'), rows)}"
+    return f"{_wrap(caption)}\n\n{markdown.table(('', 'kvstore', 'peer', 'kvstore is'), rows)}"
 
 
-def _crowd(run: crowd.Crowds) -> str:
+def _crowd(run: crowd.CrowdReport) -> str:
     """Format the working tree's main figures for each `ample` scenario.
 
     Raises BenchError if there is no such scenario, or if an audit failed.
     """
     columns: dict[str, list[Result]] = {}
-    for one in run.results:
-        kind, _, multiple = one.scenario.partition(":")
-        if one.system == compare.TREE and kind == AMPLE:
-            columns.setdefault(multiple, []).append(one)
-    if not columns or not all(one.is_clean for rounds in columns.values() for one in rounds):
+    for result in run.results:
+        kind, _, multiple = result.scenario.partition(":")
+        if result.system == compare.TREE and kind == AMPLE:
+            columns.setdefault(multiple, []).append(result)
+    if not columns or not all(result.is_clean for rounds in columns.values() for result in rounds):
         raise BenchError(f"`{run.command}` has no `{AMPLE}` scenario, or failed an audit. Measure the crowd again")
     rows = [
-        (name, *(crowd.median_of(rounds, name) for rounds in columns.values()))
+        (name, *(crowd.format_median(rounds, name) for rounds in columns.values()))
         for name in (GOODPUT, DRAINING, EARLIEST, UNCONFIRMED, LONGEST_WAIT)
     ]
-    origin = _wrapped(f"From `{run.command}`, on {run.machine.cpu}. Medians of the rounds.")
-    return f"{origin}\n\n{markdown.table(('buyers, as a multiple of capacity', *columns), rows)}"
+    caption = _wrap(f"From `{run.command}`, on {run.machine.cpu}. Medians of the rounds.")
+    return f"{caption}\n\n{markdown.table(('buyers, as a multiple of capacity', *columns), rows)}"
 
 
-def _rate(one: Measurement) -> float:
-    return one.per_second
+def _rate(measurement: Measurement) -> float:
+    return measurement.per_second
 
 
-def _leader_us(one: Measurement) -> float:
-    return one.cpu_us_per_op.get("leader", 0.0)
+def _leader_us(measurement: Measurement) -> float:
+    return measurement.cpu_us_per_op.get("leader", 0.0)
 
 
-def _of(measurements: Sequence[Measurement], system: str) -> list[Measurement]:
-    return [one for one in measurements if one.system == system]
+def _for_system(measurements: Sequence[Measurement], system: str) -> list[Measurement]:
+    return [measurement for measurement in measurements if measurement.system == system]
 
 
 def _shop_rows(name: str, run: Comparison, rounds_min: int) -> Iterator[tuple[str, str, str, str]]:
@@ -147,12 +148,12 @@ def _shop_rows(name: str, run: Comparison, rounds_min: int) -> Iterator[tuple[st
 
     Peers are recognised by the absence of a leader process.
     """
-    shops = {one.system: _of(run.measurements, one.system) for one in run.measurements}
+    shops = {measurement.system: _for_system(run.measurements, measurement.system) for measurement in run.measurements}
     for system, ours in shops.items():
         if system.startswith(sale.OURS):
             variant = system.removeprefix(sale.OURS)
-            peers = [some for other, some in shops.items() if other.endswith(variant) and not _leader_us(some[0])]
-            fastest = max(peers, key=lambda some: median(map(_rate, some)), default=[])
+            peers = [rounds for other, rounds in shops.items() if other.endswith(variant) and not _leader_us(rounds[0])]
+            fastest = max(peers, key=lambda rounds: median(map(_rate, rounds)), default=[])
             yield _cells(f"**{name}{variant}**: {run.switched_on}", ours, fastest, rounds_min)
 
 
@@ -161,20 +162,22 @@ def _cells(
 ) -> tuple[str, str, str, str]:
     """Build a table row, computing one ratio per round. Raises BenchError if there are too few rounds."""
     unit = " ms" if is_latency else "/s"
-    own, other = ([(one.p50_ms or 0.0) if is_latency else one.per_second for one in some] for some in (ours, theirs))
+    our_values, their_values = (
+        [(result.p50_ms or 0.0) if is_latency else result.per_second for result in rounds] for rounds in (ours, theirs)
+    )
     if not theirs:
-        return name, number(median(own)) + unit, "", ""
+        return name, number(median(our_values)) + unit, "", ""
     if len(theirs) < rounds_min:
         raise BenchError(
             f"'{name}' has {len(theirs)} rounds, too few to publish. Measure it with --rounds {rounds_min}"
         )
-    speeds = [their / our if is_latency else our / their for our, their in zip(own, other, strict=True)]
-    if median(speeds) >= 1:
-        verdict = f"{compare.spread(speeds)} times as fast"
+    speedups = [their / our if is_latency else our / their for our, their in zip(our_values, their_values, strict=True)]
+    if median(speedups) >= 1:
+        verdict = f"{compare.format_spread(speedups)} times as fast"
     else:
-        verdict = f"**{compare.spread([1 / one for one in speeds])} times slower**"
-    return name, number(median(own)) + unit, f"{theirs[0].system}: {number(median(other))}{unit}", verdict
+        verdict = f"**{compare.format_spread([1 / speedup for speedup in speedups])} times slower**"
+    return name, number(median(our_values)) + unit, f"{theirs[0].system}: {number(median(their_values))}{unit}", verdict
 
 
-def _wrapped(text: str) -> str:
+def _wrap(text: str) -> str:
     return textwrap.fill(text, 120, break_long_words=False, break_on_hyphens=False)

@@ -7,29 +7,29 @@ from collections.abc import Callable, Collection
 from pathlib import Path
 
 
-def between(lowest: float, highest: float, kind: Callable[[str], float] = int) -> Callable[[str], float]:
+def between(lowest: float, highest: float, parse: Callable[[str], float] = int) -> Callable[[str], float]:
     """Return a parser for numbers between `lowest` and `highest`, inclusive."""
 
     def number(text: str) -> float:
-        if not lowest <= kind(text) <= highest:
+        if not lowest <= parse(text) <= highest:
             raise ArgumentTypeError(f"must be between {lowest:,} and {highest:,}")
-        return kind(text)
+        return parse(text)
 
     return number
 
 
-def some_of(known: Collection[str]) -> Callable[[str], tuple[str, ...]]:
+def subset_of(choices: Collection[str]) -> Callable[[str], tuple[str, ...]]:
     """Return a parser for a comma-separated list of choices. `none` stands for the empty list."""
 
     def names(text: str) -> tuple[str, ...]:
-        chosen = () if text == "none" else tuple(dict.fromkeys(text.split(",")))
-        if not set(chosen) <= set(known):
-            raise ArgumentTypeError(f"choose from {', '.join(known)}")
-        return chosen
+        selection = () if text == "none" else tuple(dict.fromkeys(text.split(",")))
+        if not set(selection) <= set(choices):
+            raise ArgumentTypeError(f"choose from {', '.join(choices)}")
+        return selection
 
     return names
 
 
-def absolute(text: str) -> Path:
+def absolute_path(text: str) -> Path:
     """Resolve a path so that it stays valid in child processes with a different working directory."""
     return Path(text).resolve()

@@ -15,8 +15,8 @@ from tests.support.rig.process import wait_until
 
 NODES = 3
 # A local node normally responds within milliseconds.
-_RESPONSE_S = 10.0
-_PUTS_AT_ONCE = 500
+_TIMEOUT_S = 10.0
+_PUTS_PER_TXN = 500
 
 
 class MeasuredCluster(Cluster):
@@ -36,7 +36,7 @@ class MeasuredCluster(Cluster):
                 self.start(name)
             # A new cluster reaches the latest cluster version only after its leader has heard from all members.
             self.leader_address = wait_until(
-                "a leader", lambda: leader_of(self.url, versions.VERSION), self.nodes.values()
+                "a leader", lambda: find_leader(self.url, versions.VERSION), self.nodes.values()
             )
         except BaseException:
             self.kill_all()
@@ -61,34 +61,34 @@ class MeasuredCluster(Cluster):
         """Raise an error if a node has exited or the leader has changed, which would invalidate the results."""
         for node in self.nodes.values():
             node.check()
-        if (leader := leader_of(self.url)) != self.leader_address:
+        if (leader := find_leader(self.url)) != self.leader_address:
             raise BenchError(f"the leader changed from {self.leader_address} to {leader or 'none'} during the run")
 
 
-def leader_of(url: str, version: int = 0) -> str:
+def find_leader(url: str, version: int = 0) -> str:
     """Return the leader's client address.
 
     The result is empty if no node responds, there is no leader, or the cluster version is below `version`.
     """
 
-    async def ask() -> str:
-        async with kvstore.connect(url, timeout_s=_RESPONSE_S) as kv:
+    async def query() -> str:
+        async with kvstore.connect(url, timeout_s=_TIMEOUT_S) as kv:
             status = await kv.status()
         return status.leader_client_address if status.leader and status.cluster_version >= version else ""
 
     try:
-        return asyncio.run(ask())
+        return asyncio.run(query())
     except kvstore.Unavailable:
         return ""
 
 
-def prepare(url: str, records: Iterable[kvstore.Put]) -> None:
+def populate(url: str, records: Iterable[kvstore.Put]) -> None:
     """Write the records that a workload needs. Raises KvError."""
     puts = list(records)
 
     async def write() -> None:
-        async with kvstore.connect(url, timeout_s=_RESPONSE_S) as kv:
-            for at in range(0, len(puts), _PUTS_AT_ONCE):
-                await kv.txn(success=puts[at : at + _PUTS_AT_ONCE])
+        async with kvstore.connect(url, timeout_s=_TIMEOUT_S) as kv:
+            for start in range(0, len(puts), _PUTS_PER_TXN):
+                await kv.txn(success=puts[start : start + _PUTS_PER_TXN])
 
     asyncio.run(write())

@@ -17,7 +17,7 @@ def exit_code(measure: Callable[[], int], console: Console) -> int:
     """Call `measure` and return its exit code, or 2 after printing an error, or 130 on Ctrl-C or SIGTERM."""
     try:
         # Treat SIGTERM like Ctrl-C, so that child processes are always stopped.
-        signal.signal(signal.SIGTERM, _interrupted)
+        signal.signal(signal.SIGTERM, _raise_interrupt)
         return measure()
     except (BenchError, KvError, ProcessError) as error:
         console.print(f"[red]bench:[/red] {error}", highlight=False, soft_wrap=True)
@@ -26,5 +26,5 @@ def exit_code(measure: Callable[[], int], console: Console) -> int:
         return 130
 
 
-def _interrupted(_signal: int, _frame: object) -> NoReturn:
+def _raise_interrupt(_signal: int, _frame: object) -> NoReturn:
     raise KeyboardInterrupt

@@ -35,7 +35,7 @@ def cpu_seconds(pids: Iterable[int]) -> float:
     return ticks / _TICKS_PER_SECOND
 
 
-def tree_seconds(pid: int) -> float:
+def tree_cpu_seconds(pid: int) -> float:
     """Return the CPU time of a process and its direct children, including those that have exited."""
     for _ in range(20):  # retry if a child exits while we are reading
         try:
@@ -47,15 +47,15 @@ def tree_seconds(pid: int) -> float:
 
 def children(pid: int) -> list[int]:
     """Return the ids of a process's direct children."""
-    found = []
+    child_pids = []
     for entry in os.listdir("/proc"):
         if entry.isdigit():
             try:
                 if int(_stat_fields(int(entry))[1]) == pid:
-                    found.append(int(entry))
+                    child_pids.append(int(entry))
             except (FileNotFoundError, ProcessLookupError):  # it exited after the listing
                 continue
-    return found
+    return child_pids
 
 
 def resident_bytes(pids: Iterable[int]) -> int:
@@ -95,14 +95,14 @@ def _cpu_model() -> str:
 def _filesystem(path: Path) -> str:
     """Return the type of the file system that contains `path`, by finding the longest matching mount point."""
     resolved = str(path.resolve())
-    best, kind = "", "unknown"
+    best_mount, best_type = "", "unknown"
     with open("/proc/mounts") as file:
         for line in file:
-            mount, kind_here = line.split()[1:3]
-            above = resolved == mount or resolved.startswith(mount.rstrip("/") + "/")
-            if above and len(mount) >= len(best):
-                best, kind = mount, kind_here
-    return kind
+            mount, mount_type = line.split()[1:3]
+            contains_path = resolved == mount or resolved.startswith(mount.rstrip("/") + "/")
+            if contains_path and len(mount) >= len(best_mount):
+                best_mount, best_type = mount, mount_type
+    return best_type
 
 
 def _fdatasync_p50_ms(scratch: Path, size_bytes: int) -> float:
@@ -113,13 +113,13 @@ def _fdatasync_p50_ms(scratch: Path, size_bytes: int) -> float:
         os.posix_fallocate(fd, 0, 200 * size_bytes)
         os.fsync(fd)
         data = os.urandom(size_bytes)
-        taken = []
-        for turn in range(200):
+        durations_ns = []
+        for index in range(200):
             start = time.perf_counter_ns()
-            os.pwrite(fd, data, turn * size_bytes)
+            os.pwrite(fd, data, index * size_bytes)
             os.fdatasync(fd)
-            taken.append(time.perf_counter_ns() - start)
+            durations_ns.append(time.perf_counter_ns() - start)
     finally:
         os.close(fd)
         os.unlink(path)
-    return percentile(sorted(taken), 0.5) / 1e6
+    return percentile(sorted(durations_ns), 0.5) / 1e6

@@ -13,17 +13,17 @@ from bench.common.results import BenchError
 from tests.support.rig.cluster import ROOT
 from tests.support.rig.process import Process
 
-_SHIPPED = ROOT / "deploy/nginx"
+_CONFIG_DIRECTORY = ROOT / "deploy/nginx"
 _PORTS = {"pages": 8000, "users": 8001, "orders": 8002}
-_TEMPORARY = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+_TEMP_PATHS = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
 
 
 @contextmanager
 def running(directory: Path, port: int, upstreams: Mapping[str, int]) -> Iterator[Process]:
     """Run nginx as a single process. See `proxy.running` for the arguments. Raises BenchError or ProcessError."""
-    site = (_SHIPPED / "services.conf").read_text() + (_SHIPPED / "shop.conf").read_text()
+    site = (_CONFIG_DIRECTORY / "services.conf").read_text() + (_CONFIG_DIRECTORY / "shop.conf").read_text()
     changes = {
-        **{rf"127\.0\.0\.1:{shipped}\b": f"127.0.0.1:{upstreams.get(name, 1)}" for name, shipped in _PORTS.items()},
+        **{rf"127\.0\.0\.1:{default}\b": f"127.0.0.1:{upstreams.get(name, 1)}" for name, default in _PORTS.items()},
         r"server \{\s+listen 80 [^}]*\}": "",  # the redirect to https
         r"(?m)^ *(listen \[::\]|ssl_).*": "",
         r"listen 443 ssl( http2)?": f"listen 127.0.0.1:{port}",
@@ -32,10 +32,10 @@ def running(directory: Path, port: int, upstreams: Mapping[str, int]) -> Iterato
     for pattern, replacement in changes.items():
         site, count = re.subn(pattern, replacement, site)
         if not count:
-            raise BenchError(f"{_SHIPPED} no longer contains {pattern!r}. Update bench/common/nginx.py")
-    site = site.replace("/etc/nginx/conf.d", str(_SHIPPED))
+            raise BenchError(f"{_CONFIG_DIRECTORY} no longer contains {pattern!r}. Update bench/common/nginx.py")
+    site = site.replace("/etc/nginx/conf.d", str(_CONFIG_DIRECTORY))
     descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    paths = "".join(f"{name}_temp_path {name}_temp;\n" for name in _TEMPORARY)
+    paths = "".join(f"{name}_temp_path {name}_temp;\n" for name in _TEMP_PATHS)
     (directory / "nginx.conf").write_text(
         "daemon off; master_process off; pid nginx.pid;\n"
         f"events {{ worker_connections {descriptors * 9 // 10}; }}\n"  # leave some descriptors for cached files

@@ -21,13 +21,13 @@ def require(peer: str, program: str, directories: Sequence[str] = ()) -> str:
 def run_tool(command: Sequence[str], *, environment: dict[str, str] | None = None, timeout_s: float) -> str:
     """Run a program and return its standard output. Raises BenchError if it fails or times out."""
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             command, env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=timeout_s
         )
     except subprocess.TimeoutExpired:
         raise BenchError(f"{command[0]} timed out after {timeout_s:.0f} s") from None
-    if done.returncode != 0:
+    if result.returncode != 0:
         raise BenchError(
-            f"{' '.join(command)} exited with code {done.returncode}:\n{done.stdout[-800:]}{done.stderr[-800:]}"
+            f"{' '.join(command)} exited with code {result.returncode}:\n{result.stdout[-800:]}{result.stderr[-800:]}"
         )
-    return done.stdout
+    return result.stdout

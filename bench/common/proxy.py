@@ -26,24 +26,24 @@ def running(
     sets additional Caddyfile variables. Raises BenchError or ProcessError.
     """
     config = directory / "Caddyfile"
-    config.write_text(adapted(CADDYFILE.read_text(), upstreams))
-    folders = dict.fromkeys(("XDG_CONFIG_HOME", "XDG_DATA_HOME"), str(directory))
+    config.write_text(adapt_caddyfile(CADDYFILE.read_text(), upstreams))
+    directories = dict.fromkeys(("XDG_CONFIG_HOME", "XDG_DATA_HOME"), str(directory))
     caddy = Process(
         directory / "caddy.log",
         [require("caddy", "caddy"), "run", "--config", str(config), "--adapter", "caddyfile"],
-        environment={**environment, **folders, "SHOP_URL": f"http://127.0.0.1:{port}"},
+        environment={**environment, **directories, "SHOP_URL": f"http://127.0.0.1:{port}"},
     )
     with caddy:
         caddy.wait_for_port(port)
         yield caddy
 
 
-def adapted(caddyfile: str, upstreams: Mapping[str, int]) -> str:
+def adapt_caddyfile(caddyfile: str, upstreams: Mapping[str, int]) -> str:
     """Rewrite the Caddyfile to use these ports and bind to loopback. Raises BenchError if expected text is missing."""
     changes = {"admin off": "admin off\n\tdefault_bind 127.0.0.1", "/opt/kvstore": str(ROOT)}
-    for name, (prefix, shipped) in _UPSTREAMS.items():
+    for name, (prefix, default_port) in _UPSTREAMS.items():
         # Fall back to a closed port, because the default one may belong to a real shop on this machine.
-        changes[f"{prefix}{shipped}"] = f"{prefix}{upstreams.get(name, 1)}"
+        changes[f"{prefix}{default_port}"] = f"{prefix}{upstreams.get(name, 1)}"
     for old, new in changes.items():
         if old not in caddyfile:
             raise BenchError(f"{CADDYFILE} no longer contains {old!r}. Update bench/common/proxy.py")

@@ -64,27 +64,28 @@ class Report(Struct, frozen=True, kw_only=True):
     measurements: tuple[Measurement, ...]
 
 
-def percentile(ordered: Sequence[int] | Sequence[float], share: float) -> float:
+def percentile(sorted_values: Sequence[int] | Sequence[float], fraction: float) -> float:
     """Return the nearest-rank percentile of an ascending sequence. `fraction` is between 0 and 1."""
-    return float(ordered[max(0, math.ceil(share * len(ordered)) - 1)])
+    return float(sorted_values[max(0, math.ceil(fraction * len(sorted_values)) - 1)])
 
 
-def pick(
+def select_rounds(
     measurements: Iterable[Measurement], system: str, workload: str, connections: int, pipeline: int = 1
 ) -> list[Measurement]:
     return [
-        one
-        for one in measurements
-        if (one.system, one.workload, one.connections, one.pipeline) == (system, workload, connections, pipeline)
+        result
+        for result in measurements
+        if (result.system, result.workload, result.connections, result.pipeline)
+        == (system, workload, connections, pipeline)
     ]
 
 
 def merge_rounds(measurements: Iterable[Measurement]) -> list[Measurement]:
     """Return the round with the median throughput for each point, using the lower median for an even count."""
     points: dict[tuple[str, str, int, int], list[Measurement]] = {}
-    for one in measurements:
-        points.setdefault((one.system, one.workload, one.connections, one.pipeline), []).append(one)
-    return [sorted(rounds, key=lambda one: one.per_second)[(len(rounds) - 1) // 2] for rounds in points.values()]
+    for result in measurements:
+        points.setdefault((result.system, result.workload, result.connections, result.pipeline), []).append(result)
+    return [sorted(rounds, key=lambda result: result.per_second)[(len(rounds) - 1) // 2] for rounds in points.values()]
 
 
 def write_json(path: Path | None, report: object, console: Console) -> None:

@@ -36,21 +36,21 @@ def goodput(
     return phases, [between(start_s, min(start_s + STEP_S, end_s)) for start_s in starts_s]
 
 
-def outcomes(seen: Observations) -> dict[str, float]:
+def outcomes(observations: Observations) -> dict[str, float]:
     """Summarise the buyers' outcomes, waiting times and errors."""
-    buyers = sorted(seen.visitors, key=lambda buyer: buyer.begun_s)
+    buyers = sorted(observations.visitors, key=lambda buyer: buyer.started_s)
     winners = [buyer for buyer in buyers if buyer.outcome == COMPLETED]
     figures = {
         "buyers": len(buyers),
         "buyers confirmed": len(winners),
         "buyers who gave up": sum(buyer.outcome == GAVE_UP for buyer in buyers),
         UNCONFIRMED: 0,  # filled in from the provider's ledger at the end of the round
-        P99: percentile(sorted(seen.latencies_s) or [0], 0.99),
+        P99: percentile(sorted(observations.latencies_s) or [0], 0.99),
         WAITED: sum(buyer.has_waited for buyer in buyers),
-        "waiting pages for buyers": seen.responses["waiting"],
-        "429s for buyers": seen.responses["limited"],
-        "errors for buyers": seen.responses["error"],
-        "streams that failed": seen.responses["stream failed"],
+        "waiting pages for buyers": observations.responses["waiting"],
+        "429s for buyers": observations.responses["limited"],
+        "errors for buyers": observations.responses["error"],
+        "streams that failed": observations.responses["stream failed"],
     }
     if winners:
         figures |= {
@@ -61,23 +61,25 @@ def outcomes(seen: Observations) -> dict[str, float]:
     return figures
 
 
-def sellout(buyers: Sequence[Visitor], bots: Sequence[Visitor], begun_s: float) -> dict[str, float]:
+def sellout(buyers: Sequence[Visitor], bots: Sequence[Visitor], started_s: float) -> dict[str, float]:
     """Summarise the sale of a scarce product. `buyers` includes the bots."""
     sales_s = [buyer.ended_s for buyer in buyers if buyer.outcome == COMPLETED]
     if not sales_s:
         return {}
     last_s = max(sales_s)
     figures = {
-        "last sale, s": last_s - begun_s,
+        "last sale, s": last_s - started_s,
         "bots' wins": sum(bot.outcome == COMPLETED for bot in bots),
         "bots' proportional share of the wins": len(sales_s) * len(bots) / len(buyers),
     }
     if losers := [buyer for buyer in buyers if buyer.outcome != COMPLETED]:
-        waits_s = {loser: max(0, loser.ended_s - max(last_s, loser.begun_s)) for loser in losers}
-        told_s = [wait_s for loser, wait_s in waits_s.items() if loser.outcome == SOLD_OUT]
+        waits_s = {loser: max(0, loser.ended_s - max(last_s, loser.started_s)) for loser in losers}
+        notices_s = [wait_s for loser, wait_s in waits_s.items() if loser.outcome == SOLD_OUT]
         figures |= {
             "p99 of the losers' wait after it, s": percentile(sorted(waits_s.values()), 0.99),
-            f"losers told within {_NOTICE_S} s, %": 100 * sum(wait_s <= _NOTICE_S for wait_s in told_s) / len(losers),
-            "losers never told": len(losers) - len(told_s),
+            f"losers told within {_NOTICE_S} s, %": 100
+            * sum(wait_s <= _NOTICE_S for wait_s in notices_s)
+            / len(losers),
+            "losers never told": len(losers) - len(notices_s),
         }
     return figures

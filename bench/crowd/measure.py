@@ -27,19 +27,19 @@ from bench.crowd.figures import STEP_S, UNCONFIRMED, goodput, outcomes, sellout
 from bench.crowd.shop import ShopBehindProxy
 from bench.crowd.visitors import COMPLETED, GAVE_UP, SOLD_OUT, Habits, Observations, Visitor
 from bench.sale import measure as sale
-from bench.sale.connections import Connections
+from bench.sale.connections import ConnectionPool
 from bench.sale.orders import STOCK
 from bench.visit.visitors import Catalogue
 from demo.sandbox.records import ChargeBody
 
 AMPLE, SCARCE, SIGN_INS, CRAWLER = KINDS = "ample", "scarce", "sign-ins", "crawler"
 _CAPACITY = "capacity, purchases per second"
-_GUESTS_BESIDE = 0.5  # as a fraction of the capacity, in the sign-in and crawler scenarios
+_BACKGROUND_BUYER_LOAD = 0.5  # as a fraction of the capacity, in the sign-in and crawler scenarios
 _CLOSED_LOOP_BUYERS = 24  # enough to keep a core busy, and too few to be sent to a waiting page
 _RAMP_S = 3.0  # time for the number of open streams to stabilise
 _WARMUP_BUYERS = 4  # per storefront process, so that each is likely to compile its templates
 _LAG_MAX_S = 0.1  # half of a hammerer's retry delay
-_OTHERS_MAX = 0.25  # allows for the provider, the mail server and kernel networking
+_OTHER_CORES_MAX = 0.25  # allows for the provider, the mail server and kernel networking
 
 _Visit = Callable[[Visitor], Coroutine[None, None, None]]
 
@@ -95,21 +95,21 @@ class _Charges(Struct):
     has_more: bool
 
 
-def measure(run: Run, directory: Path, say: Callable[[str], None]) -> list[Result]:
+def measure(run: Run, directory: Path, log: Callable[[str], None]) -> list[Result]:
     """Run each scenario and return the results. Raises BenchError or ProcessError."""
     shop = ShopBehindProxy(run.products, run.page_processes, run.proxy, run.cores)
     with sale.running(shop, sale.Run(has_documents=True), (), directory) as (setup, provider):
         try:
             machine.pin([provider.pid], os.sched_getaffinity(0))
-            one_round = _Round(run, shop, Connections(provider.port, 1), sale.provider_key(setup), say)
-            results, charges = uvloop.run(one_round.run())
+            runner = _Round(run, shop, ConnectionPool(provider.port, 1), sale.provider_key(setup), log)
+            results, charges = uvloop.run(runner.run())
         finally:  # a crashed process explains a failure better than its symptoms
             provider.check()
             shop.check()
         try:
-            say(f"the audit is clean: {shop.audit(charges)}")
+            log(f"the audit is clean: {shop.audit(charges)}")
         except BenchError as error:  # still report the figures; the command fails afterwards
-            say(f"THE AUDIT FAILED: {error}")
+            log(f"THE AUDIT FAILED: {error}")
         else:
             for result in results:
                 result.is_clean = True
@@ -128,29 +128,31 @@ def count_unconfirmed(charged: Counter[int], confirmed: set[int]) -> int:
 
 class _Round:
     def __init__(
-        self, run: Run, shop: ShopBehindProxy, provider: Connections, key: bytes, say: Callable[[str], None]
+        self, run: Run, shop: ShopBehindProxy, provider: ConnectionPool, key: bytes, log: Callable[[str], None]
     ) -> None:
         self._run, self._shop, self._pids = run, shop, shop.pids()
-        self._provider, self._key, self._say = provider, key, say
+        self._provider, self._key, self._log = provider, key, log
         self._catalogue = Catalogue(run.products)
 
     async def run(self) -> tuple[list[Result], int]:
         """Return the results and the total number of charges."""
         with closing(self._provider):
             path = await self._warm_up()
-            measured = [] if self._run.capacity else [await self._capacity(path)]
+            measured = [] if self._run.capacity else [await self._measure_capacity(path)]
             capacity = self._run.capacity or measured[0].figures[_CAPACITY]
-            self._say(f"the capacity is {capacity:.1f} purchases per second")
+            self._log(f"the capacity is {capacity:.1f} purchases per second")
             if self._run.provider_s:
-                slow = msgspec.json.encode({"rates": {"slow": 1}, "slow_ms": round(self._run.provider_s * 1000)})
-                await self._provider.send(b"PUT /control/failures", self._key, slow)
+                faults = msgspec.json.encode({"rates": {"slow": 1}, "slow_ms": round(self._run.provider_s * 1000)})
+                await self._provider.send(b"PUT /control/failures", self._key, faults)
             crowds = {
-                f"crowd-{number}": await self._crowd(scenario, f"crowd-{number}", capacity)
+                f"crowd-{number}": await self._run_scenario(scenario, f"crowd-{number}", capacity)
                 for number, scenario in enumerate(self._run.scenarios)
             }
             if measured and crowds and not self._run.provider_s:  # shows how far the machine's speed has drifted
-                measured[0].figures["capacity after the crowds"] = (await self._capacity(path)).figures[_CAPACITY]
-            ledger, orders = await self._ledger(), await self._shop.orders()
+                measured[0].figures["capacity after the crowds"] = (await self._measure_capacity(path)).figures[
+                    _CAPACITY
+                ]
+            ledger, orders = await self._read_ledger(), await self._shop.orders()
         for sku, (result, confirmed) in crowds.items():
             charged = Counter({order_id: ledger[reference] for order_id, reference in orders[sku].items()})
             result.figures[UNCONFIRMED] = count_unconfirmed(+charged, confirmed)
@@ -158,86 +160,90 @@ class _Round:
 
     async def _warm_up(self) -> str:
         """Sell a few units of a new product, and return the path of its page."""
-        path, seen = await self._shop.offer("warm-up", STOCK), Observations()
+        path, observations = await self._shop.add_product("warm-up", STOCK), Observations()
         count, habits = _WARMUP_BUYERS * self._run.page_processes, Habits(0, 60, reading_s=0.2)
-        await asyncio.gather(*(Visitor(self._shop.port, habits, seen).buy(path) for _ in range(count)))
-        await self._settle(seen)
+        await asyncio.gather(*(Visitor(self._shop.port, habits, observations).buy(path) for _ in range(count)))
+        await self._check_and_drain(observations)
         return path
 
-    async def _settle(self, seen: Observations) -> None:
-        if failed := [buyer.outcome for buyer in seen.visitors if buyer.outcome != COMPLETED]:
+    async def _check_and_drain(self, observations: Observations) -> None:
+        if failed := [buyer.outcome for buyer in observations.visitors if buyer.outcome != COMPLETED]:
             raise BenchError(f"{len(failed)} purchases failed without a crowd. First failure: {failed[0]}")
-        if not await self._shop.until_idle(self._provider):
+        if not await self._shop.wait_until_idle(self._provider):
             raise BenchError("the shop did not become idle")
 
-    async def _capacity(self, path: str) -> Result:
+    async def _measure_capacity(self, path: str) -> Result:
         """Measure closed-loop purchases per second, and the CPU time per purchase, including its email and invoice."""
-        seen, from_s = Observations(), time.monotonic() + _RAMP_S
+        observations, from_s = Observations(), time.monotonic() + _RAMP_S
         to_s = from_s + self._run.window_s
 
-        async def one_after_another() -> None:
+        async def buy_in_loop() -> None:
             while time.monotonic() < to_s:
-                buyer = Visitor(self._shop.port, Habits(0, 60), seen, is_hammerer=True)
+                buyer = Visitor(self._shop.port, Habits(0, 60), observations, is_hammerer=True)
                 group.create_task(buyer.buy(path))
                 await buyer.has_ended.wait()  # the stream stays open while the next buyer starts
 
-        with self._metered() as (used, warnings):
+        with self._measure_cpu() as (used, warnings):
             async with asyncio.TaskGroup() as group:
                 for _ in range(_CLOSED_LOOP_BUYERS):
-                    group.create_task(one_after_another())
-            await self._settle(seen)
+                    group.create_task(buy_in_loop())
+            await self._check_and_drain(observations)
         # Buyers finish in waves, so weight each purchase by the fraction of its duration that falls within the window.
         shares = (
-            max(0, min(buyer.ended_s, to_s) - max(buyer.begun_s, from_s)) / (buyer.ended_s - buyer.begun_s)
-            for buyer in seen.visitors
+            max(0, min(buyer.ended_s, to_s) - max(buyer.started_s, from_s)) / (buyer.ended_s - buyer.started_s)
+            for buyer in observations.visitors
         )
-        costs_ms = {f"CPU ms per purchase: {role}": 1000 * used[role] / len(seen.visitors) for role in self._pids}
+        costs_ms = {
+            f"CPU ms per purchase: {role}": 1000 * used[role] / len(observations.visitors) for role in self._pids
+        }
         figures = {
             _CAPACITY: sum(shares) / self._run.window_s,
             "**CPU ms per purchase**": sum(costs_ms.values()),
             **costs_ms,
-            "streamed pages per purchase": seen.responses.pop("streamed page", 0) / len(seen.visitors),
+            "streamed pages per purchase": observations.responses.pop("streamed page", 0) / len(observations.visitors),
         }
-        if seen.responses:
-            warnings.append(f"some requests were not served, which distorts the figures: {dict(seen.responses)}")
+        if observations.responses:
+            warnings.append(
+                f"some requests were not served, which distorts the figures: {dict(observations.responses)}"
+            )
         return Result(scenario="capacity", figures=figures, warnings=warnings)
 
-    async def _crowd(self, scenario: Scenario, sku: str, capacity: float) -> tuple[Result, set[int]]:
+    async def _run_scenario(self, scenario: Scenario, sku: str, capacity: float) -> tuple[Result, set[int]]:
         """Run a scenario, and return its result and the ids of the orders whose confirmation was seen."""
         run, buyers, others = self._run, Observations(), Observations()
-        path = await self._shop.offer(sku, run.units if scenario.kind == SCARCE else STOCK)
+        path = await self._shop.add_product(sku, run.units if scenario.kind == SCARCE else STOCK)
         arrivals_s = scenario.arrivals_s or run.arrivals_s
-        arrivals = _arrivals(scenario.people / arrivals_s or scenario.multiple * capacity, arrivals_s)
+        arrivals = _arrival_times(scenario.people / arrivals_s or scenario.multiple * capacity, arrivals_s)
         groups: list[tuple[Iterator[Visitor], list[float], _Visit]] = []
         if scenario.kind == SIGN_INS:
             await self._shop.register(len(arrivals))
-            groups.append((self._people(others), arrivals, Visitor.sign_in))
+            groups.append((self._visitors(others), arrivals, Visitor.sign_in))
         elif scenario.kind == CRAWLER:
-            groups.append((self._people(others), arrivals, lambda crawler: crawler.crawl(self._catalogue)))
-        of_buyers = _arrivals(_GUESTS_BESIDE * capacity, arrivals_s) if groups else arrivals
-        groups.append((self._people(buyers), of_buyers, lambda buyer: buyer.buy(path)))
-        bots = await self._bots(sku, path, buyers) if scenario.kind == SCARCE else []
+            groups.append((self._visitors(others), arrivals, lambda crawler: crawler.crawl(self._catalogue)))
+        buyer_arrivals = _arrival_times(_BACKGROUND_BUYER_LOAD * capacity, arrivals_s) if groups else arrivals
+        groups.append((self._visitors(buyers), buyer_arrivals, lambda buyer: buyer.buy(path)))
+        bots = await self._prepare_bots(sku, path, buyers) if scenario.kind == SCARCE else []
         # The bots arrive too late to win fairly, but early enough to win by jumping the queue.
         late_s = arrivals[min(2 * run.units, len(arrivals) - 1)]
         groups.append((iter(bots), [late_s + n / len(bots) for n in range(len(bots))], lambda bot: bot.buy(path)))
         memory_mb: list[float] = []
-        with self._metered() as (used, warnings):
-            begun_s = time.monotonic()
-            buyers.closing_s = others.closing_s = begun_s + arrivals_s + run.drain_s
-            crowd = asyncio.gather(*(_arrive(begun_s, buyers, *group) for group in groups))
+        with self._measure_cpu() as (used, warnings):
+            started_s = time.monotonic()
+            buyers.closing_s = others.closing_s = started_s + arrivals_s + run.drain_s
+            crowd = asyncio.gather(*(_start_visitors(started_s, buyers, *group) for group in groups))
             while not crowd.done():
-                await asyncio.wait([crowd], timeout=begun_s + len(memory_mb) + 1 - time.monotonic())
+                await asyncio.wait([crowd], timeout=started_s + len(memory_mb) + 1 - time.monotonic())
                 memory_mb.append(machine.resident_bytes(self._pids["proxy"]) / 1e6)
             await crowd
-        seconds, lag_s = time.monotonic() - begun_s, percentile(sorted(buyers.lags_s + others.lags_s), 0.99)
-        phases, steps = goodput(buyers.visitors, capacity, begun_s + run.habits.typing_s + run.provider_s, arrivals_s)
+        seconds, lag_s = time.monotonic() - started_s, percentile(sorted(buyers.lags_s + others.lags_s), 0.99)
+        phases, steps = goodput(buyers.visitors, capacity, started_s + run.habits.typing_s + run.provider_s, arrivals_s)
         timelines = {
             "goodput, %": steps,
             "proxy, MB": [max(memory_mb[start : start + STEP_S]) for start in range(0, len(memory_mb), STEP_S)],
         }
         figures = {
             _CAPACITY: capacity,
-            **(sellout(buyers.visitors, bots, begun_s) if scenario.kind == SCARCE else phases),
+            **(sellout(buyers.visitors, bots, started_s) if scenario.kind == SCARCE else phases),
             **outcomes(buyers),
             "peak memory of the proxy, MB": max(memory_mb),
             "seconds until the last visitor left": seconds,
@@ -247,54 +253,54 @@ class _Round:
         if others.visitors:
             figures["sign-ins or crawler requests"] = len(others.visitors)
             figures["of these, served"] = sum(visitor.outcome == COMPLETED for visitor in others.visitors)
-        endings = (one.outcome for one in buyers.visitors + others.visitors)
-        if unexpected := [one for one in endings if one not in (COMPLETED, GAVE_UP, SOLD_OUT)]:
+        all_outcomes = (visitor.outcome for visitor in buyers.visitors + others.visitors)
+        if unexpected := [outcome for outcome in all_outcomes if outcome not in (COMPLETED, GAVE_UP, SOLD_OUT)]:
             warnings.append(f"{len(unexpected)} visitors reached an unexpected page, such as: {unexpected[0]}")
         if lag_s > _LAG_MAX_S:
             warnings.append(f"the generator fell behind by {lag_s:.2f} s at p99, so the load was too light")
         if unsent := (buyers.responses + others.responses)["no descriptor"]:
             warnings.append(f"the generator ran out of file descriptors, causing {unsent:,} errors. Raise `ulimit -Hn`")
-        if not await self._shop.until_idle(self._provider):
+        if not await self._shop.wait_until_idle(self._provider):
             warnings.append("the shop did not become idle afterwards, which may have disturbed the next scenario")
-        confirmed = {one.order_id for one in buyers.visitors if one.order_id}
-        self._say(
+        confirmed = {buyer.order_id for buyer in buyers.visitors if buyer.order_id}
+        self._log(
             f"{scenario.name}: {len(confirmed):,} of {len(buyers.visitors):,} buyers confirmed in {seconds:.0f} s; "
-            f"idle after {time.monotonic() - begun_s:.0f} s; goodput {[round(step) for step in steps]}"
+            f"idle after {time.monotonic() - started_s:.0f} s; goodput {[round(step) for step in steps]}"
         )
         return Result(scenario=scenario.name, figures=figures, warnings=warnings, timelines=timelines), confirmed
 
-    def _people(self, seen: Observations) -> Iterator[Visitor]:
+    def _visitors(self, observations: Observations) -> Iterator[Visitor]:
         percent = self._run.hammerers_percent
         for number in itertools.count(1):
-            yield Visitor(self._shop.port, self._run.habits, seen, is_hammerer=number * percent % 100 < percent)
+            yield Visitor(self._shop.port, self._run.habits, observations, is_hammerer=number * percent % 100 < percent)
 
-    async def _bots(self, sku: str, path: str, seen: Observations) -> list[Visitor]:
+    async def _prepare_bots(self, sku: str, path: str, observations: Observations) -> list[Visitor]:
         """Create buyers who already have a cart, retry aggressively, and fill in forms instantly."""
-        other_path, habits = await self._shop.offer(f"decoy-{sku}", STOCK), replace(self._run.habits, typing_s=0)
-        bots = [Visitor(self._shop.port, habits, seen, is_hammerer=True) for _ in range(self._run.bots)]
+        other_path, habits = await self._shop.add_product(f"decoy-{sku}", STOCK), replace(self._run.habits, typing_s=0)
+        bots = [Visitor(self._shop.port, habits, observations, is_hammerer=True) for _ in range(self._run.bots)]
         for bot in bots:
             await bot.prepare(other_path, path)
-        seen.latencies_s.clear()
+        observations.latencies_s.clear()
         return bots
 
     @contextmanager
-    def _metered(self) -> Iterator[tuple[dict[str, float], list[str]]]:
+    def _measure_cpu(self) -> Iterator[tuple[dict[str, float], list[str]]]:
         """Yield the CPU seconds by role and a list of warnings. Both are filled in when the block exits."""
         roles, used, warnings = self._pids | {"generator": [os.getpid()]}, dict[str, float](), list[str]()
         gc.collect()
         gc.disable()  # with thousands of visitors, each collection would be a long pause
         before = {role: machine.cpu_seconds(pids) for role, pids in roles.items()}
-        busy_s, begun_s = machine.busy_seconds(), time.monotonic()
+        busy_s, started_s = machine.busy_seconds(), time.monotonic()
         try:
             yield used, warnings
         finally:
             gc.enable()
         used |= {role: machine.cpu_seconds(pids) - before[role] for role, pids in roles.items()}
-        cores = (machine.busy_seconds() - busy_s - sum(used.values())) / (time.monotonic() - begun_s)
-        if cores > _OTHERS_MAX:
+        cores = (machine.busy_seconds() - busy_s - sum(used.values())) / (time.monotonic() - started_s)
+        if cores > _OTHER_CORES_MAX:
             warnings.append(f"other processes, including the provider and the mail server, used {cores:.2f} cores")
 
-    async def _ledger(self) -> Counter[str]:
+    async def _read_ledger(self) -> Counter[str]:
         """Count the provider's captured charges by reference."""
         charges: list[ChargeBody] = []
         page = _Charges([], has_more=True)
@@ -302,20 +308,20 @@ class _Round:
             line = f"GET /v1/charges?starting_after={charges[-1].id if charges else ''}"
             page = msgspec.json.decode(await self._provider.send(line.encode(), self._key), type=_Charges)
             charges += page.data
-        return Counter(one.reference for one in charges if one.captured)
+        return Counter(charge.reference for charge in charges if charge.captured)
 
 
-def _arrivals(per_second: float, seconds: float) -> list[float]:
+def _arrival_times(per_second: float, seconds: float) -> list[float]:
     """Return sorted random arrival times, at least one. The same arguments always produce the same times."""
-    chance = random.Random(round(per_second * seconds))
-    return sorted(chance.uniform(0, seconds) for _ in range(max(1, round(per_second * seconds))))
+    rng = random.Random(round(per_second * seconds))
+    return sorted(rng.uniform(0, seconds) for _ in range(max(1, round(per_second * seconds))))
 
 
-async def _arrive(
-    begun_s: float, seen: Observations, visitors: Iterator[Visitor], arrivals: Sequence[float], visit: _Visit
+async def _start_visitors(
+    started_s: float, observations: Observations, visitors: Iterator[Visitor], arrivals: Sequence[float], visit: _Visit
 ) -> None:
     """Start a visitor at each arrival time, regardless of the shop's speed, and wait for all of them to leave."""
     async with asyncio.TaskGroup() as group:
-        for after_s in arrivals:
-            await seen.pause_until(begun_s + after_s)
+        for offset_s in arrivals:
+            await observations.sleep_until(started_s + offset_s)
             group.create_task(visit(next(visitors)))

@@ -14,14 +14,14 @@ from services.__main__ import main
 from services.pages import app
 from services.pages.visitor.visit import Site, TestCard
 
-_checked_site = app.load_site
+_original_load_site = app.load_site
 
 
-def _site_with_card(*arguments: Any, **options: Any) -> Site:
+def _load_site_with_card(*arguments: Any, **options: Any) -> Site:
     cards = {CARD.name: [TestCard("tok_ok", "4242", "Payment succeeds")]}
-    return replace(_checked_site(*arguments, **options), test_cards=cards)
+    return replace(_original_load_site(*arguments, **options), test_cards=cards)
 
 
 if __name__ == "__main__":
-    app.load_site = _site_with_card
+    app.load_site = _load_site_with_card
     main()

@@ -17,7 +17,7 @@ import kvstore
 from bench.common import machine, nginx, proxy
 from bench.common.results import BenchError
 from bench.sale import measure as sale
-from bench.sale.connections import Connections
+from bench.sale.connections import ConnectionPool
 from bench.sale.shop import ADMIN, OurShop
 from bench.visit.visitors import PASSWORD, SEED
 from demo.seed.load import load_prices, load_products, load_users
@@ -32,10 +32,10 @@ from tests.support.rig.shop import ServiceProcess
 
 PROXIES = ("caddy", "nginx")
 _CADDY_UNIT = proxy.CADDYFILE.parent / "caddy.service.d/own-shop.conf"
-_AS_DEPLOYED = ("--no-access-log", "--trusted-proxy=127.0.0.1")
+_DEPLOYMENT_OPTIONS = ("--no-access-log", "--trusted-proxy=127.0.0.1")
 _TICK_S = 0.25  # /proc reports CPU time in 10 ms ticks, so a shorter interval is too coarse to detect idleness
 _IDLE_CORES = 0.25  # an idle shop uses far less, and a busy one at least a full core
-_IDLE_WITHIN_S = 60.0  # several times the retry delay of a timed-out payment
+_IDLE_TIMEOUT_S = 60.0  # several times the retry delay of a timed-out payment
 
 
 class ShopBehindProxy(OurShop):
@@ -54,7 +54,7 @@ class ShopBehindProxy(OurShop):
         """Return the processes that would run on the shop's server, by role."""
         roles = {"nodes": [node.pid for node in self._cluster.nodes.values()]}
         for role, processes in self._roles.items():
-            roles[role] = [pid for one in processes for pid in (one.pid, *machine.children(one.pid))]
+            roles[role] = [pid for process in processes for pid in (process.pid, *machine.children(process.pid))]
         del roles["mail server"]
         return roles
 
@@ -64,14 +64,14 @@ class ShopBehindProxy(OurShop):
             for process in processes:
                 process.check()
 
-    async def offer(self, sku: str, units: int) -> str:
+    async def add_product(self, sku: str, units: int) -> str:
         """Create a product with this stock, and return the path of its page. Raises BenchError."""
         product = msgspec.json.encode({"name": sku, "price": 2900, "currency": "EUR"})
-        received = msgspec.json.encode({"delta": units, "reason": "received"})
+        delivery = msgspec.json.encode({"delta": units, "reason": "received"})
         key = f"Idempotency-Key: {secrets.token_hex(16)}\r\n".encode()
-        with closing(Connections(self._setup.port, 1)) as service:
-            await service.send(f"PUT /v1/products/{sku}".encode(), self._staff(), product)
-            await service.send(f"POST /v1/products/{sku}/stock".encode(), self._staff() + key, received)
+        with closing(ConnectionPool(self._setup.port, 1)) as service:
+            await service.send(f"PUT /v1/products/{sku}".encode(), self._staff_auth(), product)
+            await service.send(f"POST /v1/products/{sku}/stock".encode(), self._staff_auth() + key, delivery)
         return f"/products/{sku}"
 
     async def register(self, customers: int) -> None:
@@ -79,12 +79,12 @@ class ShopBehindProxy(OurShop):
         async with kvstore.connect(self._url(ADMIN)) as store:
             await load_users(store, SEED, customers, PASSWORD, lambda _: None)
 
-    async def until_idle(self, provider: Connections) -> bool:
+    async def wait_until_idle(self, provider: ConnectionPool) -> bool:
         """Wait for all requests, payments, webhooks, invoices and emails to finish. Return False on timeout."""
-        pids, end_s = [pid for some in self.pids().values() for pid in some], time.monotonic() + _IDLE_WITHIN_S
+        pids, deadline_s = [pid for group in self.pids().values() for pid in group], time.monotonic() + _IDLE_TIMEOUT_S
         unpaid = STATE_INDEX + f"{OrderState.PENDING_PAYMENT}/".encode()
         async with kvstore.connect(self._url(ADMIN)) as store, self.backlog() as backlog:
-            while time.monotonic() < end_s:  # other processes do this work, so there is no event to wait for
+            while time.monotonic() < deadline_s:  # other processes do this work, so there is no event to wait for
                 before_s = machine.cpu_seconds(pids)
                 await asyncio.sleep(_TICK_S)
                 if not (
@@ -98,45 +98,45 @@ class ShopBehindProxy(OurShop):
 
     async def orders(self) -> Mapping[str, Mapping[int, str]]:
         """Map each SKU to its orders, as {order id: the provider's reference}."""
-        found = defaultdict[str, dict[int, str]](dict)
+        orders_by_sku = defaultdict[str, dict[int, str]](dict)
         async with kvstore.connect(self._url(ADMIN)) as store:
             async for record in store.scan(prefix=ORDERS):
                 order = decode_order(record.value)
                 for line in order.lines:
-                    found[line.sku.lower()][order.id] = f"Order {order.number}"
-        return found
+                    orders_by_sku[line.sku.lower()][order.id] = f"Order {order.number}"
+        return orders_by_sku
 
     def _check_counts(self, report: Report, paid: int, sales: int) -> None:
         """Raise BenchError unless each charge paid for one order. Unpaid orders are expected, because buyers give up."""
         if paid != sales or report.checked["jobs parked"]:
             raise BenchError(f"found {sales:,} charges and {paid:,} paid orders. Audit counts: {report.checked}")
 
-    def _open(self, is_new: bool) -> None:
+    def _set_up_shop(self, is_new: bool) -> None:
         setup, (self.port, pages_port, users_port) = self._setup, free_ports(3)
         asyncio.run(provision_access_keys(self._url(ADMIN), ("users", "pages"), setup.directory / "access"))
         asyncio.run(self._fill())
         setup.environment["SHOP_URL"] = url = f"http://127.0.0.1:{self.port}"
-        to_users = f"--users-url=http://127.0.0.1:{users_port}"
-        common = (*_AS_DEPLOYED, f"--orders-url=http://127.0.0.1:{setup.port}")
-        shop = self._start_programs(to_users, *_AS_DEPLOYED)
-        of_pages = (to_users, f"--public-url={url}", f"--workers={self._page_processes}")
+        users_option = f"--users-url=http://127.0.0.1:{users_port}"
+        common = (*_DEPLOYMENT_OPTIONS, f"--orders-url=http://127.0.0.1:{setup.port}")
+        shop = self._start_services(users_option, *_DEPLOYMENT_OPTIONS)
+        pages_options = (users_option, f"--public-url={url}", f"--workers={self._page_processes}")
         users = ServiceProcess("users", self._url("users"), setup.directory, *common, port=users_port)
-        pages = ServiceProcess("pages", self._url("pages"), setup.directory, *common, *of_pages, port=pages_port)
+        pages = ServiceProcess("pages", self._url("pages"), setup.directory, *common, *pages_options, port=pages_port)
         pages.command[:3] = python("bench.crowd.pages")
         self._roles |= {"users": [shop.add("users", users)], "pages": [shop.add("pages", pages)]}
         asyncio.run(shop.start("users", "pages"))
         pages.wait_for_log('"listening"', self._page_processes)
         upstreams = {"pages": pages_port, "users": users_port, "orders": setup.port}
         cores = sorted(os.sched_getaffinity(0))
-        self._ends.callback(machine.pin, [os.getpid()], cores)
+        self._cleanup.callback(machine.pin, [os.getpid()], cores)
         # Pin this process first so that the proxy inherits the affinity: Caddy chooses its thread count at start-up.
         machine.pin([os.getpid(), *(pid for pids in self.pids().values() for pid in pids)], cores[-self._cores :])
         if self._proxy_name == "nginx":
-            running = nginx.running(setup.directory, self.port, upstreams)
+            proxy_context = nginx.running(setup.directory, self.port, upstreams)
         else:
             go_settings = dict(re.findall(r"\b(GO[A-Z]+)=(\S+)", _CADDY_UNIT.read_text()))
-            running = proxy.running(setup.directory, self.port, upstreams, go_settings)
-        self._roles["proxy"] = [self._ends.enter_context(running)]
+            proxy_context = proxy.running(setup.directory, self.port, upstreams, go_settings)
+        self._roles["proxy"] = [self._cleanup.enter_context(proxy_context)]
         machine.pin([os.getpid(), self._roles["mail server"][0].pid], cores[: -self._cores] or cores)
 
     async def _fill(self) -> None:

@@ -21,7 +21,7 @@ from bench.common.results import BenchError
 from bench.crowd.stream import StreamingConnection
 from bench.sale.connections import client_address
 from bench.visit.browser import Browser
-from bench.visit.visitors import PASSWORD, Catalogue, email_of, search_words
+from bench.visit.visitors import PASSWORD, Catalogue, customer_email, search_words
 from services.pages.presentation.wording import LINE_PROBLEMS, REFUSALS
 
 COMPLETED, GAVE_UP, SOLD_OUT = "completed", "gave up", "sold out"
@@ -77,13 +77,13 @@ class Observations:
         self.lags_s: list[float] = []
         self.closing_s = math.inf
 
-    async def pause_until(self, due_s: float) -> None:
-        if (left_s := due_s - time.monotonic()) > 0:  # always sleeping would allow only one arrival per iteration
-            await asyncio.sleep(left_s)
+    async def sleep_until(self, due_s: float) -> None:
+        if (remaining_s := due_s - time.monotonic()) > 0:  # always sleeping would allow only one arrival per iteration
+            await asyncio.sleep(remaining_s)
         self.lags_s.append(time.monotonic() - due_s)
 
 
-class _Left(Exception):
+class _VisitEnded(Exception):
     """Ends a visit early. The message is the outcome."""
 
 
@@ -98,15 +98,15 @@ class Visitor(Browser):
 
     _connection: StreamingConnection
 
-    def __init__(self, port: int, habits: Habits, seen: Observations, *, is_hammerer: bool = False) -> None:
+    def __init__(self, port: int, habits: Habits, observations: Observations, *, is_hammerer: bool = False) -> None:
         source = next(_sources)
         super().__init__(StreamingConnection(source), port, source, {}, defaultdict(list))
         self.is_hammerer, self.has_waited, self.outcome, self.order_id = is_hammerer, False, "", 0
-        self.begun_s = self.queued_until_s = self.ordered_s = self.ended_s = time.monotonic()
+        self.started_s = self.queued_until_s = self.ordered_s = self.ended_s = time.monotonic()
         self.has_ended = asyncio.Event()
-        self._habits, self._seen, self._mailbox = habits, seen, f"buyer-{source}@example.com"
-        self._number = len(seen.visitors)
-        seen.visitors.append(self)
+        self._habits, self._observations, self._email = habits, observations, f"buyer-{source}@example.com"
+        self._number = len(observations.visitors)
+        observations.visitors.append(self)
 
     async def prepare(self, other_path: str, product_path: str) -> None:
         """Prepare for a sale as a bot would: add another product to the cart, then open the target product's page."""
@@ -116,7 +116,7 @@ class Visitor(Browser):
             await self.open("product", product_path)
 
     async def buy(self, product_path: str) -> None:
-        self.begun_s = time.monotonic()
+        self.started_s = time.monotonic()
         await self._attempt(self._buy(product_path))
 
     async def sign_in(self) -> None:
@@ -124,29 +124,29 @@ class Visitor(Browser):
 
     async def crawl(self, catalogue: Catalogue) -> None:
         """Request one uncached product list, without retrying."""
-        chance = random.Random(self._number)
-        words = search_words(chance.choice(catalogue.products), is_narrow=False) if self._number % 2 else ""
-        query = {"q": words, "sort": chance.choice(_SORTS), "currency": "EUR", "max_price": 50 + self._number}
+        rng = random.Random(self._number)
+        words = search_words(rng.choice(catalogue.products), is_narrow=False) if self._number % 2 else ""
+        query = {"q": words, "sort": rng.choice(_SORTS), "currency": "EUR", "max_price": 50 + self._number}
         await self._attempt(asyncio.wait_for(self._crawl(f"/?{urlencode(query)}"), self._patience_s()))
 
     async def open(self, kind: str, path: str, form: bytes | None = None) -> None:
         """Get a page or post a form, and follow redirects. Retry each request until the shop serves it."""
         for _ in range(_REDIRECTS_MAX):
             status, head = await self._load(path, form)
-            while _is_refusal(status):  # bounded by the caller's timeout
-                after = _RETRY_AFTER.search(head)
-                await self._pause(_HAMMER_S if self.is_hammerer else int(after[1]) if after else _RETRY_S)
+            while _should_retry(status):  # bounded by the caller's timeout
+                retry_after = _RETRY_AFTER.search(head)
+                await self._sleep(_HAMMER_S if self.is_hammerer else int(retry_after[1]) if retry_after else _RETRY_S)
                 status, head = await self._load(path, form)
             if not (location := _LOCATION.search(head)):
                 break
-            path, form = self._resolved(path, location[1].decode()), form if status == 307 else None
+            path, form = self._resolve_url(path, location[1].decode()), form if status == 307 else None
         if kind != "sign in" and _NO_STOCK.search(self.page):  # signing in leads to a list of other products
-            raise _Left(SOLD_OUT)
+            raise _VisitEnded(SOLD_OUT)
         if status != 200:
             raise self._failure(f"returned status {status}")
 
-    async def press(self, kind: str, button: str, typed: Mapping[str, str] = {}, page: bytes = b"") -> None:
-        await super().press(kind, button, typed, b"".join(_CONTROLS.findall(page or self.page)))
+    async def press(self, kind: str, button: str, values: Mapping[str, str] = {}, page: bytes = b"") -> None:
+        await super().press(kind, button, values, b"".join(_CONTROLS.findall(page or self.page)))
 
     async def _attempt(self, steps: Awaitable[None]) -> None:
         with closing(self._connection):  # like closing the tab
@@ -155,7 +155,7 @@ class Visitor(Browser):
                 self._end(COMPLETED)
             except TimeoutError:
                 self._end(GAVE_UP)
-            except (_Left, BenchError) as error:
+            except (_VisitEnded, BenchError) as error:
                 self._end(str(error))
         self.page = b""
 
@@ -165,7 +165,7 @@ class Visitor(Browser):
             self.has_ended.set()
 
     def _patience_s(self) -> float:
-        return min(self._habits.patience_s, self._seen.closing_s - time.monotonic())
+        return min(self._habits.patience_s, self._observations.closing_s - time.monotonic())
 
     async def _buy(self, product_path: str) -> None:
         try:
@@ -176,62 +176,62 @@ class Visitor(Browser):
                 await self.press("checkout", "Go to checkout")
         finally:
             self.queued_until_s = time.monotonic()
-        await self._pause(self._habits.typing_s)
+        await self._sleep(self._habits.typing_s)
         self.ordered_s = time.monotonic()
-        async with asyncio.timeout(self._habits.patience_s) as leaving:
-            await self.press("order", "Order and pay", {**_ADDRESS, "email": self._mailbox})
-            self._read_order(leaving)
+        async with asyncio.timeout(self._habits.patience_s) as deadline:
+            await self.press("order", "Order and pay", {**_ADDRESS, "email": self._email})
+            self._check_confirmation(deadline)
             while not (self.order_id or _LIVE in self.page):
-                await self._pause(_HAMMER_S if self.is_hammerer else _RELOAD_S)
+                await self._sleep(_HAMMER_S if self.is_hammerer else _RELOAD_S)
                 await self.open("order", self.path)
-                self._read_order(leaving)
+                self._check_confirmation(deadline)
             if _LIVE in self.page:
-                await self._follow_order(leaving)
+                await self._follow_order(deadline)
 
-    def _read_order(self, leaving: asyncio.Timeout) -> None:
+    def _check_confirmation(self, deadline: asyncio.Timeout) -> None:
         """Record the first confirmation, and schedule the visitor to leave `reading_s` later."""
         if _PAID not in self.page:
             self.expect(b'role="alert"', is_shown=False)
         elif not self.order_id:
             self.order_id = int(self.path.removeprefix("/orders/").partition("?")[0])
             self._end(COMPLETED)
-            leaving.reschedule(asyncio.get_running_loop().time() + self._habits.reading_s)
+            deadline.reschedule(asyncio.get_running_loop().time() + self._habits.reading_s)
 
-    async def _follow_order(self, leaving: asyncio.Timeout) -> None:
+    async def _follow_order(self, deadline: asyncio.Timeout) -> None:
         """Read the page's stream and reconnect, as live.js does, until the visitor leaves."""
         path = self.path
-        if shown := _SHOWN_EVENT.search(self.page):
-            path += f"{'&' if '?' in path else '?'}shown_event={shown[1].decode()}"
-        for pause_s in itertools.chain(_RECONNECT_S, itertools.repeat(_RECONNECT_S[-1])):
-            request, path = self._encoded(path, "text/event-stream", None), self.path
+        if match := _SHOWN_EVENT.search(self.page):
+            path += f"{'&' if '?' in path else '?'}shown_event={match[1].decode()}"
+        for delay_s in itertools.chain(_RECONNECT_S, itertools.repeat(_RECONNECT_S[-1])):
+            request, path = self._encode_request(path, "text/event-stream", None), self.path
             with suppress(OSError, EOFError):
                 async with aclosing(self._connection.events(self._port, request)) as events:
                     async for event in events:
                         self.page = event
-                        self._seen.responses["streamed page"] += 1
-                        self._read_order(leaving)
-            self._seen.responses["stream failed"] += 1
-            await self._pause(pause_s)
+                        self._observations.responses["streamed page"] += 1
+                        self._check_confirmation(deadline)
+            self._observations.responses["stream failed"] += 1
+            await self._sleep(delay_s)
 
     async def _sign_in(self) -> None:
         await self.open("sign in", "/sign-in")
-        await self.press("sign in", "Sign in", {"email": email_of(self._number), "password": PASSWORD})
+        await self.press("sign in", "Sign in", {"email": customer_email(self._number), "password": PASSWORD})
         self.expect(b'href="/account"')
 
     async def _crawl(self, path: str) -> None:
         status, _ = await self._load(path, None)
-        if _is_refusal(status):
-            raise _Left(GAVE_UP)
+        if _should_retry(status):
+            raise _VisitEnded(GAVE_UP)
         if status != 200:
             raise self._failure(f"returned status {status}")
 
-    async def _pause(self, seconds: float) -> None:
+    async def _sleep(self, seconds: float) -> None:
         if (transport := self._connection.transport) and not transport.is_closing():
             # Linux assigns the lowest free descriptor, so a high one means that few are left.
             limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
             if seconds and transport.get_extra_info("socket").fileno() > max(limit - _SPARE_DESCRIPTORS, limit // 2):
                 self._connection.close()
-        await self._seen.pause_until(time.monotonic() + seconds)
+        await self._observations.sleep_until(time.monotonic() + seconds)
 
     async def _request(self, path: str, accept: str, form: bytes | None) -> tuple[int, bytes, bytes]:
         """Retry once if the proxy closes a reused connection, as browsers do."""
@@ -245,18 +245,18 @@ class Visitor(Browser):
 
     async def _load(self, path: str, form: bytes | None) -> tuple[int, bytes]:
         """Send one request, update the page, and return the status and head. A broken connection counts as a 502."""
-        seen, begun_s, kind = self._seen, time.monotonic(), ""
+        observations, started_s, kind = self._observations, time.monotonic(), ""
         try:
             try:
                 status, head, body = await self._request(path, "text/html", form)
             except BenchError as error:
                 if "too many open files" in str(error).lower():
-                    seen.responses["no descriptor"] += 1
+                    observations.responses["no descriptor"] += 1
                 self._connection.close()
                 status, head, body = 502, b"", b""
-            if _is_refusal(status):
+            if _should_retry(status):
                 kind = "waiting" if _WAITING.search(head) else "limited" if status == 429 else "error"
-                seen.responses[kind] += 1
+                observations.responses[kind] += 1
                 self.has_waited |= kind == "waiting"
             elif b"\r\ncontent-encoding: gzip" in head.lower():
                 body = gzip.decompress(body)
@@ -264,8 +264,8 @@ class Visitor(Browser):
             return status, head
         finally:
             if kind not in ("waiting", "limited"):
-                seen.latencies_s.append(time.monotonic() - begun_s)
+                observations.latencies_s.append(time.monotonic() - started_s)
 
 
-def _is_refusal(status: int) -> bool:
+def _should_retry(status: int) -> bool:
     return status >= 500 or status == 429

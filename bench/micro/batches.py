@@ -12,8 +12,8 @@ from kvstore.protocol import codec, versions
 from kvstore.protocol.model import OpenSession, SessionResult
 from kvstore.state.machine import DATA, Machine
 
-PUTS_A_BATCH = 256
-ORDERS_A_BATCH = 64
+PUTS_PER_BATCH = 256
+ORDERS_PER_BATCH = 64
 
 
 def encoded_requests(kind: Kind, count: int) -> list[bytes]:
@@ -23,8 +23,8 @@ def encoded_requests(kind: Kind, count: int) -> list[bytes]:
 def encoded_batch(kind: Kind, count: int) -> bytes:
     """Return the payload of a log entry with `count` requests, each from a different session."""
     items = [
-        codec.RawBatchItem(1000 + turn, 5, 5, Raw(request))
-        for turn, request in enumerate(encoded_requests(kind, count))
+        codec.RawBatchItem(1000 + index, 5, 5, Raw(request))
+        for index, request in enumerate(encoded_requests(kind, count))
     ]
     return codec.encode_batch(1_700_000_000_000, items, versions.VERSION)
 
@@ -45,7 +45,7 @@ class Entries:
         self._log_time_ms += 1
         return self._index, 1, DATA, codec.encode_batch(self._log_time_ms, items, versions.VERSION)
 
-    def open_sessions(self, number: int) -> list[int]:
-        opening = codec.RawBatchItem(0, 0, 0, Raw(codec.encode_request(OpenSession())))
-        results = [codec.decode_result(result) for result in self.apply([opening] * number)]
+    def open_sessions(self, count: int) -> list[int]:
+        request = codec.RawBatchItem(0, 0, 0, Raw(codec.encode_request(OpenSession())))
+        results = [codec.decode_result(result) for result in self.apply([request] * count)]
         return [result.session for result in results if isinstance(result, SessionResult)]

@@ -13,7 +13,7 @@ import pytest
 from msgspec import Raw
 from pytest_benchmark.fixture import BenchmarkFixture
 
-from bench.micro.batches import ORDERS_A_BATCH, PUTS_A_BATCH, Entries
+from bench.micro.batches import ORDERS_PER_BATCH, PUTS_PER_BATCH, Entries
 from bench.store import workloads
 from bench.store.workloads import Kind
 from kvstore.protocol import codec
@@ -31,13 +31,15 @@ def entries(tmp_path: Path) -> Iterator[Entries]:
     """Yield an entry builder whose state machine contains the workloads' initial records."""
     machine = open_machine(RocksStorage, str(tmp_path / "state"))
     entries = Entries(machine)
-    entries.apply([codec.RawBatchItem(0, 0, 0, Raw(codec.encode_request(one))) for one in workloads.preparation(KEYS)])
+    entries.apply(
+        [codec.RawBatchItem(0, 0, 0, Raw(codec.encode_request(put))) for put in workloads.initial_records(KEYS)]
+    )
     machine.flush()
     yield entries
     machine.close()
 
 
-@pytest.mark.parametrize(("kind", "batch"), [(Kind.PUT, PUTS_A_BATCH), (Kind.ORDER_HOT, ORDERS_A_BATCH)])
+@pytest.mark.parametrize(("kind", "batch"), [(Kind.PUT, PUTS_PER_BATCH), (Kind.ORDER_HOT, ORDERS_PER_BATCH)])
 def test_apply(benchmark: BenchmarkFixture, entries: Entries, kind: Kind, batch: int) -> None:
     sessions = entries.open_sessions(batch)
     requests = workloads.requests(kind, KEYS, 1, 1)
@@ -59,5 +61,5 @@ def test_apply(benchmark: BenchmarkFixture, entries: Entries, kind: Kind, batch:
 
 def test_machine_read(benchmark: BenchmarkFixture, entries: Entries) -> None:
     """Read one key with a Range, as a `get` does."""
-    result = benchmark(entries.machine.read, Range(workloads.key_of(7)))
-    assert workloads.value_of(7) in result
+    result = benchmark(entries.machine.read, Range(workloads.nth_key(7)))
+    assert workloads.nth_value(7) in result

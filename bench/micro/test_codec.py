@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec import Raw
 from pytest_benchmark.fixture import BenchmarkFixture
 
-from bench.micro.batches import ORDERS_A_BATCH, PUTS_A_BATCH, encoded_batch, encoded_requests
+from bench.micro.batches import ORDERS_PER_BATCH, PUTS_PER_BATCH, encoded_batch, encoded_requests
 from bench.store.workloads import Kind
 from kvstore.protocol import codec, model, versions
 
@@ -32,7 +32,7 @@ def test_encode_response(benchmark: BenchmarkFixture) -> None:
     assert benchmark(lambda: codec.encode_frame(codec.Answer(70_000, Raw(result))))
 
 
-def test_cut_frames(benchmark: BenchmarkFixture) -> None:
+def test_split_frames(benchmark: BenchmarkFixture) -> None:
     """Split a single socket read into 16 frames."""
     (request,) = encoded_requests(Kind.PUT, 1)
     data = codec.encode_frame(codec.Write(70_000, 123_456, 77, 76, Raw(request))) * 16
@@ -42,17 +42,17 @@ def test_cut_frames(benchmark: BenchmarkFixture) -> None:
 
 def test_encode_batch_of_puts(benchmark: BenchmarkFixture) -> None:
     items = [
-        codec.RawBatchItem(1000 + turn, 5, 5, Raw(one))
-        for turn, one in enumerate(encoded_requests(Kind.PUT, PUTS_A_BATCH))
+        codec.RawBatchItem(1000 + index, 5, 5, Raw(request))
+        for index, request in enumerate(encoded_requests(Kind.PUT, PUTS_PER_BATCH))
     ]
     assert benchmark(codec.encode_batch, 1_700_000_000_000, items, versions.VERSION)
 
 
 def test_decode_batch_of_puts(benchmark: BenchmarkFixture) -> None:
-    batch = benchmark(codec.decode_batch, encoded_batch(Kind.PUT, PUTS_A_BATCH))
-    assert len(batch.items) == PUTS_A_BATCH
+    batch = benchmark(codec.decode_batch, encoded_batch(Kind.PUT, PUTS_PER_BATCH))
+    assert len(batch.items) == PUTS_PER_BATCH
 
 
 def test_decode_batch_of_orders(benchmark: BenchmarkFixture) -> None:
-    batch = benchmark(codec.decode_batch, encoded_batch(Kind.ORDER_HOT, ORDERS_A_BATCH))
-    assert len(batch.items) == ORDERS_A_BATCH
+    batch = benchmark(codec.decode_batch, encoded_batch(Kind.ORDER_HOT, ORDERS_PER_BATCH))
+    assert len(batch.items) == ORDERS_PER_BATCH

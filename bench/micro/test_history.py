@@ -19,12 +19,12 @@ from kvstore.server.assembly import open_machine
 from kvstore.state.storage.storage import RocksStorage
 
 KEYS = 100
-EVERYTHING = Range(b"k/", b"k0")
+ALL_KEYS = Range(b"k/", b"k0")
 
 
 @pytest.mark.benchmark(group="range of 100 keys, by versions per key")
 @pytest.mark.parametrize("versions", [1, 1000])
-def test_range_of_what_holds_now(benchmark: BenchmarkFixture, tmp_path: Path, versions: int) -> None:
+def test_range_of_current_values(benchmark: BenchmarkFixture, tmp_path: Path, versions: int) -> None:
     machine = open_machine(RocksStorage, str(tmp_path / "state"))
     entries = Entries(machine)
     for version in range(versions):
@@ -32,6 +32,6 @@ def test_range_of_what_holds_now(benchmark: BenchmarkFixture, tmp_path: Path, ve
         entries.apply([codec.RawBatchItem(0, 0, 0, Raw(codec.encode_request(put))) for put in puts])
     machine.flush()
     assert machine.revision == KEYS * versions
-    response = codec.decode_result(benchmark(machine.read, EVERYTHING))
+    response = codec.decode_result(benchmark(machine.read, ALL_KEYS))
     assert [record.version for record in response.records] == [versions] * KEYS  # type: ignore[union-attr]
     machine.close()

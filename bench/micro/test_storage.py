@@ -18,28 +18,28 @@ KEYS = 10_000
 @pytest.fixture
 def storage(tmp_path: Path) -> Iterator[RocksStorage]:
     """Yield storage with 10,000 records, flushed so that reads come from files as in a long-running store."""
-    opened = RocksStorage(str(tmp_path / "storage"))
-    batch = opened.batch()
+    database = RocksStorage(str(tmp_path / "storage"))
+    batch = database.batch()
     for number in range(KEYS):
-        batch.put(b"k" + workloads.key_of(number), workloads.value_of(number))
-    opened.write(batch)
-    opened.flush()
-    yield opened
-    opened.close()
+        batch.put(b"k" + workloads.nth_key(number), workloads.nth_value(number))
+    database.write(batch)
+    database.flush()
+    yield database
+    database.close()
 
 
 def test_storage_get(benchmark: BenchmarkFixture, storage: RocksStorage) -> None:
-    keys = cycle([b"k" + workloads.key_of(number * 7919 % KEYS) for number in range(KEYS)])
+    keys = cycle([b"k" + workloads.nth_key(number * 7919 % KEYS) for number in range(KEYS)])
     assert benchmark(lambda: storage.get(next(keys)))
 
 
-def test_storage_get_of_what_is_not_there(benchmark: BenchmarkFixture, storage: RocksStorage) -> None:
-    keys = cycle([b"k" + workloads.key_of(KEYS + number) for number in range(KEYS)])
+def test_storage_get_missing_key(benchmark: BenchmarkFixture, storage: RocksStorage) -> None:
+    keys = cycle([b"k" + workloads.nth_key(KEYS + number) for number in range(KEYS)])
     assert benchmark(lambda: storage.get(next(keys))) is None
 
 
-def test_storage_write_of_256(benchmark: BenchmarkFixture, storage: RocksStorage) -> None:
-    records = [(b"k" + workloads.key_of(number), workloads.value_of(number)) for number in range(256)]
+def test_storage_write_batch_of_256(benchmark: BenchmarkFixture, storage: RocksStorage) -> None:
+    records = [(b"k" + workloads.nth_key(number), workloads.nth_value(number)) for number in range(256)]
 
     def write() -> None:
         batch = storage.batch()

@@ -15,9 +15,9 @@ from kvstore.system.env import SystemFiles
 
 @pytest.fixture
 def wal(tmp_path: Path) -> Iterator[Wal]:
-    opened = Wal.open(SystemFiles(), str(tmp_path / "wal"), node_id="bench")
-    yield opened
-    opened.close()
+    log = Wal.open(SystemFiles(), str(tmp_path / "wal"), node_id="bench")
+    yield log
+    log.close()
 
 
 @pytest.mark.parametrize("size_bytes", [200, 4_096, 32_768])
@@ -36,12 +36,12 @@ def test_wal_append_and_sync(benchmark: BenchmarkFixture, wal: Wal, size_bytes: 
     assert wal.durable_index == wal.last_index
 
 
-def test_wal_append_of_256(benchmark: BenchmarkFixture, tmp_path: Path) -> None:
+def test_wal_append_256_entries(benchmark: BenchmarkFixture, tmp_path: Path) -> None:
     """Append without syncing. Each round uses a new log, because unsynced data stays in memory."""
     payload = bytes(200)
     numbers = count()
 
-    def fresh() -> tuple[tuple[Wal], dict[str, object]]:
+    def open_wal() -> tuple[tuple[Wal], dict[str, object]]:
         return (Wal.open(SystemFiles(), str(tmp_path / f"wal-{next(numbers)}"), node_id="bench"),), {}
 
     def append(wal: Wal) -> None:
@@ -49,5 +49,5 @@ def test_wal_append_of_256(benchmark: BenchmarkFixture, tmp_path: Path) -> None:
             wal.append(payload, index, 1)
 
     benchmark.pedantic(  # type: ignore[no-untyped-call]
-        append, setup=fresh, teardown=lambda wal: wal.close(), rounds=50
+        append, setup=open_wal, teardown=lambda wal: wal.close(), rounds=50
     )

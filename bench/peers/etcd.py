@@ -28,8 +28,8 @@ NODES = 3
 # The largest recommended quota. By default etcd never compacts its history, which also saves it work.
 _QUOTA_BYTES = 8 << 30
 # The number of concurrent transactions in `fill`, and etcd's limit on operations per transaction.
-_FILLERS, _TXN_PUTS = 32, 128
-_FILL_RESPONSE_S = 60.0
+_FILL_CONCURRENCY, _PUTS_PER_TXN = 32, 128
+_FILL_TIMEOUT_S = 60.0
 
 
 class _Header(Struct, frozen=True):
@@ -49,7 +49,7 @@ class _Node(Struct, frozen=True):
     status: _Status = field(name="Status")
 
 
-class Durations:
+class LoadSettings:
     """Load settings shared by all systems in a run."""
 
     __slots__ = ("generators", "keys", "warmup_s", "window_s")
@@ -62,8 +62,8 @@ class Durations:
 
 
 class Etcd:
-    def __init__(self, durations: Durations) -> None:
-        self._durations = durations
+    def __init__(self, settings: LoadSettings) -> None:
+        self._settings = settings
         self._etcd = require("etcd", "etcd")
         self._etcdctl = require("etcd", "etcdctl")
         self._servers: list[Process] = []
@@ -74,7 +74,7 @@ class Etcd:
         self._scratch = scratch
         ports = free_ports(2 * NODES)
         clients, peers = ports[:NODES], ports[NODES:]
-        names = [f"e{turn + 1}" for turn in range(NODES)]
+        names = [f"e{index + 1}" for index in range(NODES)]
         cluster = ",".join(f"{name}=http://127.0.0.1:{port}" for name, port in zip(names, peers, strict=True))
         # Remove the caller's ETCD_… variables, because they would configure these nodes.
         environment = {name: None for name in os.environ if name.startswith("ETCD_")}
@@ -89,50 +89,52 @@ class Etcd:
             self._servers.append(Process(scratch / f"{name}.log", command, environment=environment).start())
         self._addresses = [f"127.0.0.1:{port}" for port in clients]
         self.leader = wait_until("etcd to elect a leader", self._find_leader, self._servers)
-        numbers = range(self._durations.keys)
-        self.fill(((workloads.key_of(one), workloads.value_of(one)) for one in numbers), workloads.VALUE_BYTES)
+        numbers = range(self._settings.keys)
+        self.fill(
+            ((workloads.nth_key(number), workloads.nth_value(number)) for number in numbers), workloads.VALUE_BYTES
+        )
 
     def stop(self) -> None:
         for server in self._servers:
             server.kill()  # on a graceful stop, the leader waits seconds for a successor
         self._servers.clear()
 
-    def measure(self, everything: bool) -> Iterator[Measurement]:
+    def measure(self, all_points: bool) -> Iterator[Measurement]:
         points = [(Kind.PUT, 1, 1), (Kind.PUT, 256, 1), (Kind.GET, 64, 1)]
-        if everything:
+        if all_points:
             points += [(Kind.PUT, 64, 1), (Kind.PUT, 64, 16), (Kind.GET, 1, 1), (Kind.GET, 64, 16)]
         for kind, connections, pipeline in points:
-            yield self.measure_one(Point(kind=kind, connections=connections, pipeline=pipeline))
+            yield self.measure_point(Point(kind=kind, connections=connections, pipeline=pipeline))
 
-    def measure_one(self, point: Point) -> Measurement:
+    def measure_point(self, point: Point) -> Measurement:
         """Measure a single `put` or `get` point. Raises BenchError."""
-        settings = Load(
-            keys=self._durations.keys,
-            warmup_s=self._durations.warmup_s,
-            window_s=self._durations.window_s,
-            generators=self._durations.generators,
+        etcd_load = Load(
+            keys=self._settings.keys,
+            warmup_s=self._settings.warmup_s,
+            window_s=self._settings.window_s,
+            generators=self._settings.generators,
             scratch=self._scratch,
             is_etcd=True,
         )
         pids = [server.pid for server in self._servers]
         leader = pids.pop(self._addresses.index(self.leader))
         before = self.revision()
-        measured = load.measure(SYSTEM, self.leader, {"leader": [leader], "followers": pids}, point, settings, 0)
-        self.check(before, measured.operations if point.kind is Kind.PUT else 0)
-        return measured
+        measurement = load.measure(SYSTEM, self.leader, {"leader": [leader], "followers": pids}, point, etcd_load, 0)
+        self.check(before, measurement.operations if point.kind is Kind.PUT else 0)
+        return measurement
 
     def fill(self, records: Iterable[tuple[bytes, bytes]], value_bytes: int) -> None:
         """Write the keys and values in transactions. Raises BenchError."""
         puts = (etcd_grpc.put(key, value) for key, value in records)
-        each = min(_TXN_PUTS, etcd_grpc.MESSAGE_BYTES_MAX // (value_bytes + 40))  # 40 for the key and framing
+        batch_size = min(_PUTS_PER_TXN, etcd_grpc.MESSAGE_BYTES_MAX // (value_bytes + 40))  # 40 for the key and framing
 
         async def write_all() -> None:
             async def write() -> None:
-                while message := etcd_grpc.txn(islice(puts, each)):
+                while message := etcd_grpc.txn(islice(puts, batch_size)):
                     await call(message)
 
-            async with etcd_grpc.connect(self.leader, etcd_grpc.TXN, _FILL_RESPONSE_S) as call:
-                await asyncio.gather(*(write() for _ in range(_FILLERS)))
+            async with etcd_grpc.connect(self.leader, etcd_grpc.TXN, _FILL_TIMEOUT_S) as call:
+                await asyncio.gather(*(write() for _ in range(_FILL_CONCURRENCY)))
 
         uvloop.run(write_all())
 
@@ -150,12 +152,12 @@ class Etcd:
             raise BenchError(f"{puts:,} puts were counted, but etcd's revision has grown by only {stored:,}")
 
     def _nodes(self) -> list[_Node]:
-        printed = run_tool(
+        output = run_tool(
             [self._etcdctl, "--endpoints", ",".join(self._addresses), "endpoint", "status", "--write-out", "json"],
             environment={**os.environ, "ETCDCTL_API": "3"},
             timeout_s=20.0,
         )
-        return msgspec.json.decode(printed, type=list[_Node])
+        return msgspec.json.decode(output, type=list[_Node])
 
     def _find_leader(self) -> str | None:
         """Return the leader's address once all nodes agree on it."""

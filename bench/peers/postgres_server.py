@@ -25,7 +25,7 @@ _VERSIONS = Path("/usr/lib/postgresql")
 _INITDB_OPTIONS = ["--username", USER, "--auth", "trust", "--encoding", "UTF8", "--locale", "C", "-D"]
 
 
-def program(name: str) -> str:
+def find_program(name: str) -> str:
     """Return the path of a PostgreSQL program from PATH or the newest version. Raises BenchError if it is missing."""
     versions = sorted(_VERSIONS.glob("*/bin"), key=lambda path: float(path.parent.name))
     return require("postgres", name, [str(path) for path in reversed(versions)])
@@ -35,7 +35,11 @@ class PostgresServer:
     def __init__(self, settings: Sequence[str] = (), standbys: int = 0) -> None:
         """Configure the server. Each setting has the form `name=value`."""
         self._settings, self._standbys = settings, standbys
-        self._initdb, self._postgres, self._psql = program("initdb"), program("postgres"), program("psql")
+        self._initdb, self._postgres, self._psql = (
+            find_program("initdb"),
+            find_program("postgres"),
+            find_program("psql"),
+        )
         self._user = _unprivileged_user()
         self._servers: list[Process] = []  # the primary comes first
         self.directory = Path()
@@ -47,7 +51,7 @@ class PostgresServer:
             os.chown(scratch, self._user.pw_uid, self._user.pw_gid)
         self._run([self._initdb, *_INITDB_OPTIONS, str(scratch / "data")], "initdb")
         self._serve("data", _PORT)
-        wait_until("PostgreSQL to respond", self._responses, self._servers)
+        wait_until("PostgreSQL to respond", self._is_ready, self._servers)
         settings = self.sql("-c", "SHOW fsync", "-c", "SHOW synchronous_commit").split()
         if settings != ["on", "on"]:
             raise BenchError(f"PostgreSQL must run with fsync and synchronous_commit on, but they are {settings}")
@@ -66,11 +70,11 @@ class PostgresServer:
 
     def cpu_seconds(self) -> float:
         """Return the CPU time of the primary's postmaster and backends, including those that have exited."""
-        return machine.tree_seconds(self._servers[0].pid)
+        return machine.tree_cpu_seconds(self._servers[0].pid)
 
     def standby_seconds(self) -> float:
         """Return the CPU time of all standbys."""
-        return sum(machine.tree_seconds(server.pid) for server in self._servers[1:])
+        return sum(machine.tree_cpu_seconds(server.pid) for server in self._servers[1:])
 
     def connection_options(self) -> list[str]:
         """Return the connection options for PostgreSQL's own clients."""
@@ -95,22 +99,27 @@ class PostgresServer:
     def _start_standbys(self) -> None:
         for number in range(1, self._standbys + 1):
             data = f"standby-{number}"
-            copy = [program("pg_basebackup"), *self.connection_options(), "--checkpoint=fast", "--write-recovery-conf"]
+            copy = [
+                find_program("pg_basebackup"),
+                *self.connection_options(),
+                "--checkpoint=fast",
+                "--write-recovery-conf",
+            ]
             self._run([*copy, "-D", str(self.directory / data)], "pg_basebackup")
             self._serve(data, _PORT + number)
         self.sql("-c", "ALTER SYSTEM SET synchronous_standby_names = 'ANY 1 (*)'", "-c", "SELECT pg_reload_conf()")
 
-        def all_follow() -> bool:
-            found = self.sql("-c", "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'")
-            return int(found) == self._standbys
+        def all_replicating() -> bool:
+            count = self.sql("-c", "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'")
+            return int(count) == self._standbys
 
-        wait_until("the PostgreSQL standbys to replicate", all_follow, self._servers)
+        wait_until("the PostgreSQL standbys to replicate", all_replicating, self._servers)
 
-    def _run(self, command: list[str], what: str) -> None:
-        tool = self._process(command, what).start()
+    def _run(self, command: list[str], name: str) -> None:
+        tool = self._process(command, name).start()
         try:
             if code := tool.reap():
-                raise BenchError(f"{what} exited with code {code}:\n{tool.describe()}")
+                raise BenchError(f"{name} exited with code {code}:\n{tool.describe()}")
         finally:
             tool.stop()
 
@@ -118,7 +127,7 @@ class PostgresServer:
         user = self._user.pw_name if self._user else None
         return Process(self.directory / f"{name}.log", command, user=user, directory=self.directory)
 
-    def _responses(self) -> bool:
+    def _is_ready(self) -> bool:
         try:
             self.sql("-c", "SELECT 1")
         except BenchError:  # still starting; `wait_until` detects a crash

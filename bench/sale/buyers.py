@@ -17,7 +17,7 @@ import msgspec
 from msgspec import Struct
 
 from bench.common.results import BenchError
-from bench.sale.connections import Connections
+from bench.sale.connections import ConnectionPool
 from bench.sale.orders import Order
 from services.contracts.states import AWAITING_PROVIDER
 from services.orders.payments.waiting_requests import WAIT_MAX_S
@@ -30,11 +30,11 @@ _WAIT = b"?wait=%d" % WAIT_MAX_S
 _PAYMENT = b'{"token":"tok_ok"}'
 # The poll delay shrinks if the first poll finds the order paid, and grows otherwise. With these factors, about three in
 # four first polls succeed.
-_SHORTER, _LONGER = 0.8, 1.5
-_FIRST_GUESS_PER_S = 1000  # sales per second
+_SHRINK_FACTOR, _GROWTH_FACTOR = 0.8, 1.5
+_INITIAL_RATE_ESTIMATE = 1000  # sales per second
 _SALES_TO_ADAPT = 1 / 8  # the span of the delay's moving average, in sales per buyer
-_ASK_AGAIN_S = 1.0  # the API asks for this delay after a long poll without a result
-_PAUSE_MIN_S = 0.005  # no shop is faster under load, and event loop timers have millisecond resolution
+_RETRY_DELAY_S = 1.0  # the API asks for this delay after a long poll without a result
+_DELAY_MIN_S = 0.005  # no shop is faster under load, and event loop timers have millisecond resolution
 
 
 class _Order(Struct, frozen=True):
@@ -63,7 +63,7 @@ class Buyers:
 
     def __init__(
         self,
-        shop: Connections,
+        shop: ConnectionPool,
         ring: KeyRing,
         orders: Iterator[Order],
         count: int,
@@ -89,7 +89,7 @@ class Buyers:
         self._two_requests = two_requests
         self._has_contact = has_contact
         self._coupon = b',"coupon":"%b"' % coupon.encode() if coupon else b""
-        self._pause_s = count / _FIRST_GUESS_PER_S
+        self._poll_delay_s = count / _INITIAL_RATE_ESTIMATE
         self._weight = min(1.0, 1 / (count * _SALES_TO_ADAPT))
         self._tokens: dict[int, tuple[bytes, float]] = {}
         self._key = b"Idempotency-Key: %b%%012d\r\n" % secrets.token_hex(12).encode()  # as long as a UUID
@@ -107,55 +107,55 @@ class Buyers:
     async def buy(self) -> None:
         """Place orders until none are left. Raises BenchError if a request is rejected or a payment fails."""
         while await self.may_order.wait() and (order := next(self._orders, None)):
-            signed_in, begun_s = self.authorization(order.customer), time.perf_counter()
-            placed = await self._order_and_pay(order, signed_in)
+            auth_header, started_s = self.authorization(order.customer), time.perf_counter()
+            placed = await self._order_and_pay(order, auth_header)
             if placed.captured != placed.total:
-                await (self._poll(placed.id, signed_in) if self._polls else self._wait(placed, signed_in))
+                await (self._poll(placed.id, auth_header) if self._polls else self._wait(placed, auth_header))
             self.paid += 1
-            self.latencies_s.append(time.perf_counter() - begun_s)
+            self.latencies_s.append(time.perf_counter() - started_s)
 
     def finish(self) -> None:
         """Stop starting new sales."""
         self._orders = iter(())
 
-    async def _order_and_pay(self, order: Order, signed_in: bytes) -> _Order:
+    async def _order_and_pay(self, order: Order, auth_header: bytes) -> _Order:
         address = _ADDRESS % (order.customer, order.customer + 1)
         if self._has_contact:  # use a new address for each sale, because emails are rate-limited per recipient
             address += b',"contact":{"email":"buyer-%d@example.com"}' % next(self._numbers)
         if self._two_requests:
             body = b'{"lines":%b,"ship_to":%b%b}' % (order.lines, address, self._coupon)
-            placed = _decode(await self._post(b"POST /v1/orders", signed_in, body))
-            await self._post(b"POST /v1/orders/%d/payments" % placed.id, signed_in, _PAYMENT)
+            placed = _decode(await self._post(b"POST /v1/orders", auth_header, body))
+            await self._post(b"POST /v1/orders/%d/payments" % placed.id, auth_header, _PAYMENT)
             return placed
         body = b'{"lines":%b,"ship_to":%b,"payment":%b%b}' % (order.lines, address, _PAYMENT, self._coupon)
-        return _decode(await self._post(b"POST /v1/orders" + (b"" if self._polls else _WAIT), signed_in, body))
+        return _decode(await self._post(b"POST /v1/orders" + (b"" if self._polls else _WAIT), auth_header, body))
 
-    async def _post(self, line: bytes, signed_in: bytes, body: bytes) -> bytes:
-        return await self._shop.send(line, signed_in + self._key % next(self._numbers), body)
+    async def _post(self, line: bytes, auth_header: bytes, body: bytes) -> bytes:
+        return await self._shop.send(line, auth_header + self._key % next(self._numbers), body)
 
-    async def _wait(self, order: _Order, signed_in: bytes) -> None:
+    async def _wait(self, order: _Order, auth_header: bytes) -> None:
         line = b"GET /v1/orders/%d/payments/1%b" % (order.id, _WAIT)
         while True:  # `measure.py` aborts the run if sales stall
             self.reads += 1
-            payment = _decode_payment(await self._shop.send(line, signed_in))
+            payment = _decode_payment(await self._shop.send(line, auth_header))
             if payment.captured == order.total:
                 return
             if payment.state not in AWAITING_PROVIDER:
                 raise BenchError(f"an order was not paid: {order}, {payment}")
-            await asyncio.sleep(_ASK_AGAIN_S)
+            await asyncio.sleep(_RETRY_DELAY_S)
 
-    async def _poll(self, order_id: int, signed_in: bytes) -> None:
+    async def _poll(self, order_id: int, auth_header: bytes) -> None:
         # Jitter keeps the buyers from synchronising.
-        waited_s = pause_s = max(_PAUSE_MIN_S, self._pause_s) * random.uniform(0.8, 1.2)
-        enough_s = waited_s * _SHORTER
+        waited_s = delay_s = max(_DELAY_MIN_S, self._poll_delay_s) * random.uniform(0.8, 1.2)
+        target_s = waited_s * _SHRINK_FACTOR
         while True:  # `measure.py` aborts the run if sales stall
-            await asyncio.sleep(pause_s)
+            await asyncio.sleep(delay_s)
             self.reads += 1
-            order = _decode(await self._shop.send(b"GET /v1/orders/%d" % order_id, signed_in))
+            order = _decode(await self._shop.send(b"GET /v1/orders/%d" % order_id, auth_header))
             if order.state not in ("pending_payment", "confirmed"):
                 raise BenchError(f"an order was not paid: {order}")
             if order.captured == order.total:  # an order can be confirmed before it is captured
                 break
-            pause_s = waited_s * (_LONGER - 1)
-            enough_s = waited_s = waited_s + pause_s
-        self._pause_s += (enough_s - self._pause_s) * self._weight
+            delay_s = waited_s * (_GROWTH_FACTOR - 1)
+            target_s = waited_s = waited_s + delay_s
+        self._poll_delay_s += (target_s - self._poll_delay_s) * self._weight

@@ -13,7 +13,7 @@ from bench.common.results import BenchError
 _LENGTH = re.compile(rb"\r\ncontent-length: *(\d+)", re.IGNORECASE)
 _CODE = re.compile(rb'"code": *"(\w+)"')
 # Backoff after a 503, totalling about half a minute.
-_PAUSES_S = tuple(0.05 * 1.5**turn for turn in range(14))
+_RETRY_DELAYS_S = tuple(0.05 * 1.5**attempt for attempt in range(14))
 
 
 def client_address(number: int) -> str:
@@ -21,24 +21,24 @@ def client_address(number: int) -> str:
     return str(IPv4Address("127.1.0.1") + number % 2**22)
 
 
-class Connections:
+class ConnectionPool:
     """Up to `count` connections to a local port, each from its own address. Requests wait for a free connection."""
 
     def __init__(self, port: int, count: int) -> None:
-        self.repeated = Counter[str]()  # by problem code
+        self.retries = Counter[str]()  # by problem code
         self._port = port
-        self._all = [Connection(client_address(number)) for number in range(count)]
+        self._connections = [Connection(client_address(number)) for number in range(count)]
         self._free: asyncio.Queue[Connection] = asyncio.Queue()
-        for connection in self._all:
+        for connection in self._connections:
             self._free.put_nowait(connection)
 
     async def open(self) -> None:
         """Open all connections now instead of on first use. Raises BenchError."""
         try:
-            for connection in self._all:
+            for connection in self._connections:
                 await connection.open(self._port)
         except OSError as error:
-            raise BenchError(f"cannot open {len(self._all):,} connections: {error}") from None
+            raise BenchError(f"cannot open {len(self._connections):,} connections: {error}") from None
 
     async def send(self, line: bytes, headers: bytes, body: bytes = b"") -> bytes:
         """Send a request such as `GET /path`, and return the response body. Each header must end with CRLF.
@@ -48,12 +48,12 @@ class Connections:
         request = b"%b HTTP/1.1\r\nHost: 127.0.0.1:%d\r\n%b" % (line, self._port, headers)
         if body:
             request += b"Content-Type: application/json\r\nContent-Length: %d\r\n" % len(body)
-        for pause_s in _PAUSES_S:
+        for delay_s in _RETRY_DELAYS_S:
             connection = await self._free.get()
             try:
                 if connection.transport is None:
                     await connection.open(self._port)
-                status, _, response = await connection.ask(b"%b\r\n%b" % (request, body))
+                status, _, response = await connection.send(b"%b\r\n%b" % (request, body))
             except OSError as error:
                 raise BenchError(f"{line.decode()}: {error}") from None
             self._free.put_nowait(connection)
@@ -62,12 +62,12 @@ class Connections:
             if status != 503:
                 break
             code = _CODE.search(response)
-            self.repeated[code[1].decode() if code else "503"] += 1
-            await asyncio.sleep(pause_s)
+            self.retries[code[1].decode() if code else "503"] += 1
+            await asyncio.sleep(delay_s)
         raise BenchError(f"{line.decode()} returned status {status}: {response[:400]!r}")
 
     def close(self) -> None:
-        for connection in self._all:
+        for connection in self._connections:
             connection.close()
 
 
@@ -78,7 +78,7 @@ class Connection(asyncio.Protocol):
         self._source = source
         self.transport: asyncio.Transport | None = None
         self._received = b""
-        self._answer: asyncio.Future[tuple[int, bytes, bytes]] | None = None
+        self._response: asyncio.Future[tuple[int, bytes, bytes]] | None = None
 
     async def open(self, port: int) -> None:
         self._received = b""  # the previous connection may have closed mid-response
@@ -86,13 +86,13 @@ class Connection(asyncio.Protocol):
             lambda: self, "127.0.0.1", port, local_addr=(self._source, 0)
         )
 
-    def ask(self, request: bytes) -> asyncio.Future[tuple[int, bytes, bytes]]:
+    def send(self, request: bytes) -> asyncio.Future[tuple[int, bytes, bytes]]:
         """Send a request, and return the status, the head and the body of its response. Raises ConnectionError."""
         if self.transport is None:
             raise ConnectionError("the server closed the connection")
-        self._answer = asyncio.get_running_loop().create_future()
+        self._response = asyncio.get_running_loop().create_future()
         self.transport.write(request)
-        return self._answer
+        return self._response
 
     def close(self) -> None:
         if self.transport is not None:
@@ -103,27 +103,27 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._received += data
-        head, blank, body = self._received.partition(b"\r\n\r\n")
-        if not blank or self._answer is None or self._answer.done():
+        head, separator, body = self._received.partition(b"\r\n\r\n")
+        if not separator or self._response is None or self._response.done():
             return
         length = _LENGTH.search(head)
         if b"transfer-encoding: chunked" in head.lower():  # sent by proxies that compress
-            if (whole := _unchunked(body)) is not None:
+            if (content := _decode_chunked(body)) is not None:
                 self._received = b""
-                self._answer.set_result((int(head[9:12]), head, whole))
+                self._response.set_result((int(head[9:12]), head, content))
         elif length is None:
-            self._answer.set_exception(ConnectionError(f"a response has no Content-Length: {head[:400]!r}"))
+            self._response.set_exception(ConnectionError(f"a response has no Content-Length: {head[:400]!r}"))
         elif len(body) >= int(length[1]):
             self._received = b""
-            self._answer.set_result((int(head[9:12]), head, body))
+            self._response.set_result((int(head[9:12]), head, body))
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.transport = None
-        if self._answer is not None and not self._answer.done():
-            self._answer.set_exception(ConnectionError("the server closed the connection"))
+        if self._response is not None and not self._response.done():
+            self._response.set_exception(ConnectionError("the server closed the connection"))
 
 
-def _unchunked(body: bytes) -> bytes | None:
+def _decode_chunked(body: bytes) -> bytes | None:
     """Return the content of a chunked body, or None if it is incomplete."""
     content = b""
     while True:

@@ -18,7 +18,7 @@ _RESPONSES: Final = {b"DATA": b"354 send data\r\n", b"QUIT": b"221 bye\r\n"}
 class _Connection(asyncio.Protocol):
     """An SMTP session. Pipelining is not advertised, so the client waits for each reply."""
 
-    mails = 0
+    email_count = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._write = cast("asyncio.Transport", transport).write
@@ -30,9 +30,9 @@ class _Connection(asyncio.Protocol):
         if not self._received.endswith(b"\r\n.\r\n" if self._is_in_email else b"\r\n"):
             return
         command = b"" if self._is_in_email else self._received[:4].upper()
-        _Connection.mails += self._is_in_email
+        _Connection.email_count += self._is_in_email
         self._received, self._is_in_email = b"", command == b"DATA"
-        self._write(_RESPONSES.get(command) or b"250 %d\r\n" % _Connection.mails)
+        self._write(_RESPONSES.get(command) or b"250 %d\r\n" % _Connection.email_count)
 
 
 async def _serve(port: int) -> None:

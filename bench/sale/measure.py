@@ -23,7 +23,7 @@ from msgspec import Struct
 from bench.common import machine
 from bench.common.results import BenchError, Measurement, percentile
 from bench.sale.buyers import Buyers
-from bench.sale.connections import Connections
+from bench.sale.connections import ConnectionPool
 from bench.sale.orders import Demand, Order
 from bench.sale.shop import OurShop
 from bench.sale.system import COUPON, Product, SaleSystem, Setup, WithDocuments
@@ -40,7 +40,7 @@ BUYERS = 256
 CONNECTIONS = 256  # the size of the pool that polling buyers share
 _TICK_S = 0.05
 _PROGRESS_S = 5.0
-_HANGS_S = 60.0  # the longest time without a sale or a webhook
+_STALL_TIMEOUT_S = 60.0  # the longest time without a sale or a webhook
 _PROVIDER_START_S = 300.0  # for an aged shop, the provider must first load its earlier charges
 
 
@@ -115,13 +115,13 @@ def provider_key(setup: Setup) -> bytes:
     return f"Authorization: Bearer {setup.environment['SANDBOX_PSP_API_KEY']}\r\n".encode()
 
 
-async def count_webhooks(provider: Connections, key: bytes) -> Webhooks:
+async def count_webhooks(provider: ConnectionPool, key: bytes) -> Webhooks:
     """Fetch the provider's webhook counters. Raises BenchError."""
-    counts = await asyncio.wait_for(provider.send(b"GET /control/counts", key), _HANGS_S)
+    counts = await asyncio.wait_for(provider.send(b"GET /control/counts", key), _STALL_TIMEOUT_S)
     return msgspec.json.decode(counts, type=_Counts).webhooks
 
 
-def measure(system: SaleSystem, run: Run, demand: Demand, directory: Path, say: Callable[[str], None]) -> Measurement:
+def measure(system: SaleSystem, run: Run, demand: Demand, directory: Path, log: Callable[[str], None]) -> Measurement:
     """Measure one run. Raises BenchError if the run or its audit fails."""
     with running(system, run, demand.products, directory) as (setup, provider):
 
@@ -130,22 +130,22 @@ def measure(system: SaleSystem, run: Run, demand: Demand, directory: Path, say: 
             return {**system.cpu_seconds(), **others}
 
         async def load() -> tuple[Measurement, int]:
-            async with AsyncExitStack() as watching:
+            async with AsyncExitStack() as stack:
                 backlog = None
                 if run.has_documents and isinstance(system, WithDocuments):
-                    backlog = await watching.enter_async_context(system.backlog())
-                return await _Load(setup, provider.port, run, demand, say, backlog).run(cpu_seconds)
+                    backlog = await stack.enter_async_context(system.backlog())
+                return await _Load(setup, provider.port, run, demand, log, backlog).run(cpu_seconds)
 
         try:
-            measured, sales = uvloop.run(load())
+            measurement, sales = uvloop.run(load())
         finally:  # a crashed process explains a failure better than its symptoms
             provider.check()
             system.check()
         if run.retention_s and not run.sales and isinstance(system, OurShop):
-            say(system.check_retention())
+            log(system.check_retention())
         if run.is_audited:
-            say(f"the audit is clean: {system.audit(run.aged + sales)}")
-        return measured
+            log(f"the audit is clean: {system.audit(run.aged + sales)}")
+        return measurement
 
 
 class _Load:
@@ -157,14 +157,14 @@ class _Load:
         provider_port: int,
         run: Run,
         demand: Demand,
-        say: Callable[[str], None],
+        log: Callable[[str], None],
         backlog: Callable[[], Awaitable[int]] | None = None,
     ) -> None:
         self._run = run
         self._count_backlog, self._backlog = backlog, 0
-        self._say = say
-        self._shop = Connections(setup.port, min(run.buyers, CONNECTIONS) if run.polls else run.buyers)
-        self._provider = Connections(provider_port, 1)
+        self._log = log
+        self._shop = ConnectionPool(setup.port, min(run.buyers, CONNECTIONS) if run.polls else run.buyers)
+        self._provider = ConnectionPool(provider_port, 1)
         self._provider_key = provider_key(setup)
         orders: Iterator[Order] = itertools.islice(itertools.cycle(demand.orders), run.sales or None)
         self._buyers = Buyers(
@@ -179,76 +179,76 @@ class _Load:
         )
         for order in demand.orders:  # sign the tokens before the measurement starts
             self._buyers.authorization(order.customer)
-        self._buying: list[asyncio.Task[None]] = []
+        self._tasks: list[asyncio.Task[None]] = []
         self._failures: list[BaseException] = []
         self._webhooks = Webhooks(0)
-        self._ticks = self._held_ticks = 0
-        self._said_s = time.monotonic()
+        self._ticks = self._paused_ticks = 0
+        self._last_logged_s = time.monotonic()
 
     async def run(self, cpu_seconds: Callable[[], dict[str, float]]) -> tuple[Measurement, int]:
         """Return the measurement and the total number of sales, including the warm-up."""
         with closing(self._shop), closing(self._provider):
             if self._run.provider_ms:
-                slow = msgspec.json.encode({"rates": {"slow": 1}, "slow_ms": self._run.provider_ms})
-                await self._provider.send(b"PUT /control/failures", self._provider_key, slow)
+                faults = msgspec.json.encode({"rates": {"slow": 1}, "slow_ms": self._run.provider_ms})
+                await self._provider.send(b"PUT /control/failures", self._provider_key, faults)
             await self._shop.open()
-            before, busy_before, begun_s = cpu_seconds(), machine.busy_seconds(), time.monotonic()
-            self._buying = [asyncio.create_task(self._buy()) for _ in range(self._run.buyers)]
+            before, busy_before, started_s = cpu_seconds(), machine.busy_seconds(), time.monotonic()
+            self._tasks = [asyncio.create_task(self._buy()) for _ in range(self._run.buyers)]
             try:
-                window = None if self._run.sales else await self._window(cpu_seconds)
-                await self._until(
-                    lambda: all(one.done() for one in self._buying) and not (self._webhooks.waiting or self._backlog)
+                window = None if self._run.sales else await self._measure_window(cpu_seconds)
+                await self._monitor_until(
+                    lambda: all(task.done() for task in self._tasks) and not (self._webhooks.waiting or self._backlog)
                 )
             finally:
-                for one in self._buying:
-                    one.cancel()
+                for task in self._tasks:
+                    task.cancel()
         used = {role: spent - before[role] for role, spent in cpu_seconds().items()}
-        busy, whole_s, sales = machine.busy_seconds() - busy_before, time.monotonic() - begun_s, self._buyers.paid
+        busy, elapsed_s, sales = machine.busy_seconds() - busy_before, time.monotonic() - started_s, self._buyers.paid
         if self._webhooks.delivered < sales:
             raise BenchError(f"the shop accepted only {self._webhooks.delivered:,} webhooks for {sales:,} sales")
-        repeated = self._shop.repeated + Counter(webhook=self._webhooks.failed_attempts)
-        awaited = "webhooks and documents" if self._run.has_documents else "webhooks"
-        self._say(
-            f"{sales:,} sales in {whole_s:.1f} s on {sum(used.values()) / whole_s:.2f} cores; per sale, "
+        retries = self._shop.retries + Counter(webhook=self._webhooks.failed_attempts)
+        backlog_name = "webhooks and documents" if self._run.has_documents else "webhooks"
+        self._log(
+            f"{sales:,} sales in {elapsed_s:.1f} s on {sum(used.values()) / elapsed_s:.2f} cores; per sale, "
             f"{self._buyers.reads / sales:.2f} reads and {self._webhooks.delivered / sales:.2f} webhooks; "
-            f"retried: {', '.join(f'{count:,} ({why})' for why, count in repeated.items()) or 'nothing'}; "
-            f"buyers waited for {awaited} {self._held_ticks / self._ticks:.0%} of the time"
+            f"retried: {', '.join(f'{count:,} ({reason})' for reason, count in retries.items()) or 'nothing'}; "
+            f"buyers waited for {backlog_name} {self._paused_ticks / self._ticks:.0%} of the time"
         )
-        counted, seconds, in_window = window or (sales, whole_s, used)
-        costs, payers = (in_window, counted) if self._run.retention_s else (used, sales)
-        latencies_s = sorted(self._buyers.latencies_s[-counted:])
+        operations, seconds, window_cpu = window or (sales, elapsed_s, used)
+        cpu_s, cpu_sales = (window_cpu, operations) if self._run.retention_s else (used, sales)
+        latencies_s = sorted(self._buyers.latencies_s[-operations:])
         return Measurement(
             system="",
             workload=WORKLOAD,
             connections=self._run.buyers,
             seconds=seconds,
-            operations=counted,
-            per_second=counted / seconds,
+            operations=operations,
+            per_second=operations / seconds,
             p50_ms=percentile(latencies_s, 0.5) * 1000,
             p99_ms=percentile(latencies_s, 0.99) * 1000,
-            cpu_us_per_op={role: spent * 1e6 / payers for role, spent in costs.items()},
-            others_cores=max(0.0, busy - sum(used.values())) / whole_s,
+            cpu_us_per_op={role: spent * 1e6 / cpu_sales for role, spent in cpu_s.items()},
+            others_cores=max(0.0, busy - sum(used.values())) / elapsed_s,
         ), sales
 
     async def _buy(self) -> None:
         try:
             await self._buyers.buy()
-        except Exception as error:  # `_until` raises the first one
+        except Exception as error:  # `_monitor_until` raises the first one
             self._failures.append(error)
 
-    async def _window(self, cpu_seconds: Callable[[], dict[str, float]]) -> tuple[int, float, dict[str, float]]:
+    async def _measure_window(self, cpu_seconds: Callable[[], dict[str, float]]) -> tuple[int, float, dict[str, float]]:
         """Warm up, measure the window, and stop new sales. Return (sales, seconds, CPU seconds by role)."""
         run, buyers = self._run, self._buyers
         # All buyers start together, and take about two sales each to drift apart.
-        warm_s = time.monotonic() + run.warmup_s
-        await self._until(lambda: time.monotonic() >= warm_s and buyers.paid >= 2 * run.buyers)
-        cpu_before, before, begun_s = cpu_seconds(), buyers.paid, time.monotonic()
-        await self._until(lambda: time.monotonic() >= begun_s + run.window_s and buyers.paid > before)
+        warmup_end_s = time.monotonic() + run.warmup_s
+        await self._monitor_until(lambda: time.monotonic() >= warmup_end_s and buyers.paid >= 2 * run.buyers)
+        cpu_before, before, started_s = cpu_seconds(), buyers.paid, time.monotonic()
+        await self._monitor_until(lambda: time.monotonic() >= started_s + run.window_s and buyers.paid > before)
         buyers.finish()
-        seconds = time.monotonic() - begun_s
+        seconds = time.monotonic() - started_s
         return buyers.paid - before, seconds, {role: spent - cpu_before[role] for role, spent in cpu_seconds().items()}
 
-    async def _until(self, is_done: Callable[[], bool]) -> None:
+    async def _monitor_until(self, is_done: Callable[[], bool]) -> None:
         """Apply backpressure to the buyers until `is_done()` is true. Raises BenchError if they fail or stall."""
         progress, progress_s = (0, 0), time.monotonic()
         while True:
@@ -261,7 +261,7 @@ class _Load:
                 self._backlog = await self._count_backlog()
             # Each sale in flight normally accounts for one webhook and three backlog items.
             if self._webhooks.waiting > self._run.buyers or self._backlog > 3 * self._run.buyers:
-                self._held_ticks += 1
+                self._paused_ticks += 1
                 self._buyers.may_order.clear()
             else:
                 self._buyers.may_order.set()
@@ -270,8 +270,8 @@ class _Load:
             now_s, paid = time.monotonic(), self._buyers.paid
             if progress != (paid, self._webhooks.delivered):
                 progress, progress_s = (paid, self._webhooks.delivered), now_s
-            elif now_s > progress_s + _HANGS_S:
-                raise BenchError(f"no order was paid for {_HANGS_S:.0f} s, after {paid:,} sales")
-            if self._run.sales and now_s > self._said_s + _PROGRESS_S:
-                self._said_s = now_s
-                self._say(f"{paid:,} of {self._run.sales:,} sales")
+            elif now_s > progress_s + _STALL_TIMEOUT_S:
+                raise BenchError(f"no order was paid for {_STALL_TIMEOUT_S:.0f} s, after {paid:,} sales")
+            if self._run.sales and now_s > self._last_logged_s + _PROGRESS_S:
+                self._last_logged_s = now_s
+                self._log(f"{paid:,} of {self._run.sales:,} sales")

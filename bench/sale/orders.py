@@ -39,10 +39,10 @@ class Demand(Struct, frozen=True):
     products: list[Product]
     orders: list[Order]
     is_real: bool = False
-    left_out: dict[str, int] = {}
+    skipped: dict[str, int] = {}
 
 
-def made_up() -> Demand:
+def synthetic() -> Demand:
     """Generate one single-unit order per customer."""
     products = [Product(f"kettle-{number}", f"Kettle no. {number}", PRICE + number) for number in range(PRODUCTS)]
     return Demand(products, [_order(number, {products[number % PRODUCTS].sku: 1}) for number in range(CUSTOMERS)])
@@ -52,12 +52,12 @@ def read(path: Path, lines_max: int) -> Demand:
     """Read orders from a CSV file, optionally compressed with xz. Raises BenchError."""
     try:
         with (lzma.open if path.suffix == ".xz" else open)(path, "rt", encoding="utf-8", newline="") as file:
-            return real(csv.DictReader(file), lines_max)
+            return from_rows(csv.DictReader(file), lines_max)
     except (OSError, EOFError, lzma.LZMAError, csv.Error, KeyError, TypeError, ValueError) as error:
         raise BenchError(f"cannot replay {path}: {error!r}. See bench/README.md for the expected columns") from None
 
 
-def real(rows: Iterable[Mapping[str, str]], lines_max: int) -> Demand:
+def from_rows(rows: Iterable[Mapping[str, str]], lines_max: int) -> Demand:
     """Build orders from rows of the "Online Retail" data set, skipping those with more than `lines_max` products.
 
     Each product gets its most frequent price, and each anonymous invoice gets its own customer.
@@ -75,21 +75,21 @@ def real(rows: Iterable[Mapping[str, str]], lines_max: int) -> Demand:
             prices[sku][max(1, round(price * 100))] += 1
             names.setdefault(sku, row["Description"].strip() or sku)
             buyers[invoice] = row["CustomerID"] or f"guest {invoice}"
-    orders, left_out = [], Counter[str]()
+    orders, skipped = [], Counter[str]()
     customers: dict[str, int] = {}
     for invoice, lines in invoices.items():
         if not invoice.isdecimal():
-            left_out["credit notes and adjustments"] += 1
+            skipped["credit notes and adjustments"] += 1
         elif not lines:
-            left_out["without a positive quantity and price"] += 1
+            skipped["without a positive quantity and price"] += 1
         elif len(lines) > lines_max:
-            left_out[f"with more than {lines_max} products"] += 1
+            skipped[f"with more than {lines_max} products"] += 1
         else:
             orders.append(_order(customers.setdefault(buyers[invoice], len(customers)), lines))
     if not orders:
         raise ValueError("the file contains no orders")
-    products = [Product(sku, names[sku], counted.most_common(1)[0][0]) for sku, counted in prices.items()]
-    return Demand(products, orders, True, dict(left_out))
+    products = [Product(sku, names[sku], counts.most_common(1)[0][0]) for sku, counts in prices.items()]
+    return Demand(products, orders, True, dict(skipped))
 
 
 def _order(customer: int, quantities: Mapping[str, int]) -> Order:

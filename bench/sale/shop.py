@@ -23,7 +23,7 @@ import kvstore
 from bench.common import machine
 from bench.common.cluster import NODES, MeasuredCluster
 from bench.common.results import BenchError
-from bench.sale.connections import Connections
+from bench.sale.connections import ConnectionPool
 from bench.sale.orders import CURRENCY, STOCK
 from bench.sale.system import COUPON, Product, Setup
 from demo.seed.prices import INVOICING
@@ -59,11 +59,11 @@ from tests.support.rig.shop import (
 )
 
 ADMIN = "bench"  # the name of our access key
-_PRODUCTS_AT_ONCE = 16
+_SETUP_CONCURRENCY = 16
 _JOBS_MAX = 10  # an idle shop has only a few recurring jobs
-_DELETED = {"idempotency records": responses_prefix(Service.ORDERS), "events": EVENT_LOG.prefix}
-_DELETED_WITHIN = 1.5  # in retention periods; deletions run at intervals of up to a tenth of one
-_TABLES = {
+_EXPIRING_PREFIXES = {"idempotency records": responses_prefix(Service.ORDERS), "events": EVENT_LOG.prefix}
+_DELETION_DEADLINE = 1.5  # in retention periods; deletions run at intervals of up to a tenth of one
+_PRICE_TABLES = {
     "home": "GB",  # where the buyers live
     "tax_rates": [{"countries": ["GB"], "rate": 20_000}],
     "shipping_rates": [{"countries": ["GB"], "currency": CURRENCY, "price": 495, "weight_max_g": 30_000}],
@@ -79,7 +79,7 @@ class OurShop:
     _email_port: int
 
     def __init__(self) -> None:
-        self._ends = ExitStack()
+        self._cleanup = ExitStack()
         self._roles: dict[str, list[Process]] = {}
 
     def start(self, setup: Setup) -> None:
@@ -92,21 +92,21 @@ class OurShop:
         history = [f"--history-age={setup.retention_s}"] if setup.retention_s else []
         self._cluster = cluster = MeasuredCluster(directory, msgspec.json.decode(ports.read_bytes()), history)
         cluster.url = cluster.endpoints if is_new else self._url(ADMIN)
-        self._ends.enter_context(cluster)
+        self._cleanup.enter_context(cluster)
         asyncio.run(self._prepare_store(secret, is_new))
         cluster.url = self._url(ADMIN)
         if setup.has_documents:
             self._start_email_server()
-        self._open(is_new)
+        self._set_up_shop(is_new)
 
     def cpu_seconds(self) -> Mapping[str, float]:
-        programs = {role: [one.pid for one in processes] for role, processes in self._roles.items()}
+        programs = {role: [process.pid for process in processes] for role, processes in self._roles.items()}
         return {role: machine.cpu_seconds(pids) for role, pids in {**self._cluster.pids, **programs}.items()}
 
     @asynccontextmanager
     async def backlog(self) -> AsyncIterator[Callable[[], Awaitable[int]]]:
         prefixes = WAITING, queue_of(Service.ORDERS, EMAIL_JOB).jobs_prefix
-        ranges = [kvstore.Range(one, kvstore.prefix_end(one), count_only=True) for one in prefixes]
+        ranges = [kvstore.Range(prefix, kvstore.prefix_end(prefix), count_only=True) for prefix in prefixes]
         async with kvstore.connect(self._url(ADMIN)) as store:
 
             async def count() -> int:
@@ -128,10 +128,12 @@ class OurShop:
         setup, options = self._setup, ("--json", "--declined-cards=0", SANDBOX_AUDIT_OPTION)
         command = python("services", "audit", "--endpoints", self._url("audit"), *options)
         environment = os.environ | setup.environment | sandbox_variables(setup.provider_url)
-        done = subprocess.run(command, env=environment, cwd=setup.directory, capture_output=True, text=True)
-        if done.returncode != 0:
-            raise BenchError(f"the auditor exited with code {done.returncode}:\n{done.stdout[:4000]}{done.stderr}")
-        report = msgspec.json.decode(done.stdout, type=Report)
+        result = subprocess.run(command, env=environment, cwd=setup.directory, capture_output=True, text=True)
+        if result.returncode != 0:
+            raise BenchError(
+                f"the auditor exited with code {result.returncode}:\n{result.stdout[:4000]}{result.stderr}"
+            )
+        report = msgspec.json.decode(result.stdout, type=Report)
         self._check_counts(report, asyncio.run(self._count_paid()), sales)
         if setup.has_documents:
             self._check_emails()
@@ -142,29 +144,29 @@ class OurShop:
 
         Raises BenchError if they are not, because the throughput would then omit part of the work.
         """
-        age_s = _DELETED_WITHIN * self._setup.retention_s
+        age_s = _DELETION_DEADLINE * self._setup.retention_s
 
-        async def overdue() -> Iterable[str]:
+        async def find_overdue() -> Iterable[str]:
             async with kvstore.connect(self._url(ADMIN)) as store:
                 end = order_key(first_id(now_ms() - round(age_s * 1000)))
-                old = (await store.range(ORDERS, end, limit=1, reverse=True)).records
-                if not old:
+                old_orders = (await store.range(ORDERS, end, limit=1, reverse=True)).records
+                if not old_orders:
                     raise BenchError(f"the run was too short to delete anything: it must last {age_s:.0f} s or more")
-                revision, left = old[0].create_revision, []
-                for name, prefix in _DELETED.items():
-                    if any([one.create_revision <= revision async for one in store.scan(prefix=prefix)]):
-                        left.append(name)
+                revision, remaining = old_orders[0].create_revision, []
+                for name, prefix in _EXPIRING_PREFIXES.items():
+                    if any([record.create_revision <= revision async for record in store.scan(prefix=prefix)]):
+                        remaining.append(name)
                 try:
-                    await store.get(old[0].key, revision=revision)
-                except kvstore.Refused as refusal:
-                    if refusal.code != "revision_compacted":
+                    await store.get(old_orders[0].key, revision=revision)
+                except kvstore.Refused as error:
+                    if error.code != "revision_compacted":
                         raise
-                    return left
-                return [*left, "MVCC history"]
+                    return remaining
+                return [*remaining, "MVCC history"]
 
-        if left := asyncio.run(overdue()):
+        if overdue := asyncio.run(find_overdue()):
             raise BenchError(
-                f"deletions fell behind: the store still contains {' and '.join(left)} older than {age_s:.0f} s"
+                f"deletions fell behind: the store still contains {' and '.join(overdue)} older than {age_s:.0f} s"
             )
         return f"all MVCC history, idempotency records and events older than {age_s:.0f} s were deleted"
 
@@ -174,15 +176,15 @@ class OurShop:
         self._cluster.check()
 
     def stop(self) -> None:
-        self._ends.close()
+        self._cleanup.close()
 
     def _url(self, key: str) -> str:
         secret_file = quote(str(self._setup.directory / "access" / key))
         return f"kvstore://{self._cluster.endpoints}?secret_file={secret_file}"
 
-    def _open(self, is_new: bool) -> None:
+    def _set_up_shop(self, is_new: bool) -> None:
         """Start the services on the running cluster, and create the shop's products and settings."""
-        self._start_programs("--users-url=")
+        self._start_services("--users-url=")
         if is_new:
             asyncio.run(self._put_products())
         if self._setup.is_priced:
@@ -190,14 +192,14 @@ class OurShop:
         if self._setup.has_documents:
             asyncio.run(self._put_invoicing())
 
-    def _start_programs(self, *of_orders: str) -> Shop:
+    def _start_services(self, *orders_options: str) -> Shop:
         """Start the workers and the order service, passing `orders_options` to the latter."""
         setup = self._setup
         variables = {**setup.environment, **sandbox_variables(setup.provider_url)}
         shop = Shop({Service.ORDERS: self._cluster}, variables, setup.directory)
-        self._ends.callback(shop.stop)
+        self._cleanup.callback(shop.stop)
         # A few customers place all orders, so lift the limits on daily volume and on card attempts.
-        options = ["--no-access-log", "--customer-kib-per-day=0", "--declined-cards=1000000", *of_orders]
+        options = ["--no-access-log", "--customer-kib-per-day=0", "--declined-cards=1000000", *orders_options]
         service = ServiceProcess("orders", self._url("orders"), setup.directory, *options, port=setup.port)
         self._roles |= {"orders": [shop.add("orders", service)], "worker": []}
         for name in (f"worker-{number}" for number in range(setup.workers)):
@@ -213,7 +215,7 @@ class OurShop:
         """Start an SMTP server that discards all emails, and configure the shop to use it."""
         setup, (port,) = self._setup, free_ports(1)
         server = Process(setup.directory / "mail.log", python("bench.sale.mail_server", str(port)))
-        self._ends.callback(server.start().stop)
+        self._cleanup.callback(server.start().stop)
         self._roles["mail server"], self._email_port = [server], port
         setup.environment["MAIL_URL"] = f"smtp://127.0.0.1:{port}?from=Shop <shop@shop.example>"
         setup.environment["SHOP_URL"] = "https://shop.example"
@@ -235,8 +237,8 @@ class OurShop:
             raise BenchError(f"the mail server received {messages:,} emails for {orders:,} orders")
 
     async def _put_invoicing(self) -> None:
-        with closing(Connections(self._setup.port, 1)) as service:
-            await service.send(b"PUT /v1/invoicing", self._staff(), msgspec.json.encode(INVOICING))
+        with closing(ConnectionPool(self._setup.port, 1)) as service:
+            await service.send(b"PUT /v1/invoicing", self._staff_auth(), msgspec.json.encode(INVOICING))
 
     async def _prepare_store(self, secret: str, is_new: bool) -> None:
         if is_new:
@@ -257,36 +259,36 @@ class OurShop:
         async with kvstore.connect(self._url(ADMIN)) as store:
             return await count_paid(store)
 
-    def _staff(self) -> bytes:
+    def _staff_auth(self) -> bytes:
         return f"Authorization: Bearer {self._setup.ring.current.sign(1, Role.ADMIN, 'bench')}\r\n".encode()
 
     async def _put_prices(self) -> None:
-        with closing(Connections(self._setup.port, 1)) as service:
-            await service.send(b"PUT /v1/price-tables", self._staff(), msgspec.json.encode(_TABLES))
-            await service.send(b"PUT /v1/coupons/" + COUPON.encode(), self._staff(), msgspec.json.encode(_COUPON))
+        with closing(ConnectionPool(self._setup.port, 1)) as service:
+            await service.send(b"PUT /v1/price-tables", self._staff_auth(), msgspec.json.encode(_PRICE_TABLES))
+            await service.send(b"PUT /v1/coupons/" + COUPON.encode(), self._staff_auth(), msgspec.json.encode(_COUPON))
 
     async def _put_products(self) -> None:
         """Create the products and their stock through the service, as staff do."""
-        staff = self._staff()
+        staff = self._staff_auth()
 
         async def put(product: Product) -> None:
             body = {"name": product.name, "price": product.price, "currency": CURRENCY}
             await service.send(f"PUT /v1/products/{product.sku}".encode(), staff, msgspec.json.encode(body))
 
-        with closing(Connections(self._setup.port, _PRODUCTS_AT_ONCE)) as service:
+        with closing(ConnectionPool(self._setup.port, _SETUP_CONCURRENCY)) as service:
             await asyncio.gather(*map(put, self._setup.products))
-        await self._receive([product.sku for product in self._setup.products])
+        await self._add_stock([product.sku for product in self._setup.products])
 
-    async def _receive(self, skus: Iterable[str]) -> None:
+    async def _add_stock(self, skus: Iterable[str]) -> None:
         """Add more stock than any run can sell."""
-        staff = self._staff()
-        received = msgspec.json.encode({"delta": STOCK, "reason": "received"})
+        staff = self._staff_auth()
+        delivery = msgspec.json.encode({"delta": STOCK, "reason": "received"})
 
         async def receive(sku: str) -> None:
             headers = b"%bIdempotency-Key: %b\r\n" % (staff, secrets.token_hex(16).encode())
-            await service.send(f"POST /v1/products/{quote_segment(sku)}/stock".encode(), headers, received)
+            await service.send(f"POST /v1/products/{quote_segment(sku)}/stock".encode(), headers, delivery)
 
-        with closing(Connections(self._setup.port, _PRODUCTS_AT_ONCE)) as service:
+        with closing(ConnectionPool(self._setup.port, _SETUP_CONCURRENCY)) as service:
             await asyncio.gather(*map(receive, skus))
 
 
@@ -302,6 +304,6 @@ def check_counts(report: Report, paid: int, sales: int) -> None:
     A clean audit is not enough, because the auditor allows unpaid orders, declined charges and pending jobs.
     """
     checked = report.checked
-    found = paid, checked["orders"], checked["charges on the books"] - report.books_unsettled
-    if found != (sales, sales, sales) or checked["jobs parked"] or checked["jobs due"] > _JOBS_MAX:
+    counts = paid, checked["orders"], checked["charges on the books"] - report.books_unsettled
+    if counts != (sales, sales, sales) or checked["jobs parked"] or checked["jobs due"] > _JOBS_MAX:
         raise BenchError(f"the buyers saw {sales:,} sales, but {paid:,} orders are paid. Audit counts: {checked}")

@@ -15,18 +15,18 @@ from services.orders.payments import inbox
 from services.shared.events import delivery, log
 from services.shared.store import idempotency
 
-_SWEEPS_IN_A_RETENTION = 10
+_SWEEPS_PER_RETENTION = 10
 
 if __name__ == "__main__":
     retention_s = int(sys.argv.pop(1))
-    short = {
+    overrides = {
         (idempotency, "_TTL"): kvstore.lease_for(retention_s),
         (inbox, "INBOX_KEPT_S"): retention_s,
         (log, "RETENTION_S"): retention_s,
         (delivery, "_FIRST_SWEEP_S"): 0,
-        (delivery, "_SWEEP_EVERY_S"): retention_s / _SWEEPS_IN_A_RETENTION,
+        (delivery, "_SWEEP_EVERY_S"): retention_s / _SWEEPS_PER_RETENTION,
     }
-    for (module, name), value in short.items():
+    for (module, name), value in overrides.items():
         assert hasattr(module, name), f"{module.__name__} no longer defines {name}"
         setattr(module, name, value)
     main()

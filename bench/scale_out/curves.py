@@ -19,7 +19,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bench.common import machine
-from bench.common.cluster import MeasuredCluster, prepare
+from bench.common.cluster import MeasuredCluster, populate
 from bench.common.results import Measurement
 from bench.sale import measure as sale
 from bench.sale import orders
@@ -28,8 +28,8 @@ from bench.sale.system import Setup
 from bench.scale_out.quota import Quota
 from bench.store import load, workloads
 from bench.visit import measure as visit
-from bench.visit.shop import ShopWithPages
-from bench.visit.visitors import MIX, Catalogue
+from bench.visit.shop import ShopWithStorefront
+from bench.visit.visitors import VISITS_PER_CYCLE, Catalogue
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import free_ports, until
 from tests.support.rig.process import Process
@@ -46,15 +46,15 @@ _SALE_S, _BARE_SALE_S = 0.003, 0.001
 
 class Settings(Struct, frozen=True, kw_only=True):
     quota: Quota
-    most: int
+    processes_max: int
     window_s: float
     products: int
     is_bare: bool
     directory: Path
-    say: Callable[[str], None]
+    log: Callable[[str], None]
 
 
-Point = Callable[[int], Measurement]
+MeasurePoint = Callable[[int], Measurement]
 """Takes a process count and returns its measurement. Raises BenchError."""
 
 
@@ -64,14 +64,14 @@ class Curve(Struct, frozen=True):
     title: str
     limited: tuple[str, ...]
     window_s: float
-    running: Callable[[Settings], AbstractContextManager[Point]]
+    running: Callable[[Settings], AbstractContextManager[MeasurePoint]]
 
 
-def _numbered(role: str, processes: Sequence[Process]) -> dict[str, list[Process]]:
-    return {f"{role} {number}": [one] for number, one in enumerate(processes, 1)}
+def _numbered_roles(role: str, processes: Sequence[Process]) -> dict[str, list[Process]]:
+    return {f"{role} {number}": [process] for number, process in enumerate(processes, 1)}
 
 
-class _Replicated(OurShop):
+class _ReplicatedShop(OurShop):
     """A shop that runs several copies of a service, each reported under its own role, such as `pages 2`."""
 
     def _replicate(self, role: str, ports: Sequence[int]) -> list[Process]:
@@ -82,17 +82,17 @@ class _Replicated(OurShop):
             log = self._setup.directory / f"{role}-copy-{len(processes)}.log"
             command = [*first.command[:-1], str(port)]
             processes.append(Process(log, command, environment=first.environment, directory=first.directory))
-            self._ends.callback(processes[-1].start().stop)
+            self._cleanup.callback(processes[-1].start().stop)
         for process in processes:
             process.wait_for_log('"listening"')
-        self._roles |= _numbered(role, processes)
+        self._roles |= _numbered_roles(role, processes)
         return processes
 
 
 # --- visits -----------------------------------------------------------------------------------------------------------
 
 
-class _ShopOfVisits(ShopWithPages, _Replicated):
+class _VisitShop(ShopWithStorefront, _ReplicatedShop):
     def add_pages(self, count: int) -> dict[int, Process]:
         """Start `count` more storefront processes, and return all of them by port."""
         ports = free_ports(count)
@@ -100,47 +100,49 @@ class _ShopOfVisits(ShopWithPages, _Replicated):
 
 
 @contextmanager
-def _visits(settings: Settings) -> Iterator[Point]:
+def _visits(settings: Settings) -> Iterator[MeasurePoint]:
     """Measure all points on one shop, because its catalogue is slow to populate.
 
     Storefront processes share nothing, so an idle one does no work for the others.
     """
-    catalogue, visitors = Catalogue(settings.products), _VISITORS * settings.most
-    shop, sales = _ShopOfVisits(catalogue, customers=visitors), 0
+    catalogue, visitors = Catalogue(settings.products), _VISITORS * settings.processes_max
+    shop, sales = _VisitShop(catalogue, customers=visitors), 0
     with sale.running(shop, sale.Run(has_documents=True), (), settings.directory) as (setup, provider):
-        pages = shop.add_pages(settings.most - 1)
+        pages = shop.add_pages(settings.processes_max - 1)
 
         def cpu_seconds() -> dict[str, float]:
             return {**shop.cpu_seconds(), "provider": machine.cpu_seconds([provider.pid]), "load": time.process_time()}
 
-        def send(run: visit.Run, ports: Sequence[int]) -> Measurement:
+        def run_visits(run: visit.Run, ports: Sequence[int]) -> Measurement:
             nonlocal sales
-            visits = visit.Load(run, catalogue, ports, settings.say)
+            visits = visit.Load(run, catalogue, ports, settings.log)
             try:
-                measured = uvloop.run(visits.run(cpu_seconds, partial(visit.until_idle, shop, setup, provider.port)))
+                measurement = uvloop.run(
+                    visits.run(cpu_seconds, partial(visit.wait_until_idle, shop, setup, provider.port))
+                )
             finally:  # a crashed process explains a failure better than its symptoms
                 provider.check()
                 shop.check()
             sales += visits.sales
-            return measured
+            return measurement
 
-        def point(count: int) -> Measurement:
+        def measure_point(count: int) -> Measurement:
             run = visit.Run(visitors=_VISITORS * count, warmup_s=_WARMUP_S, window_s=settings.window_s, visits_min=1)
             ports = list(pages)[:count]
-            with settings.quota.applied(pages[port].pid for port in ports):
-                return send(run, ports)
+            with settings.quota.throttle(pages[port].pid for port in ports):
+                return run_visits(run, ports)
 
         # Warm up each process unthrottled, so that it compiles its templates and fills its caches.
         for port in pages:
-            send(visit.Run(visitors=_VISITORS, warmup_s=0, window_s=0, visits_min=MIX // 2), [port])
-        yield point
-        settings.say(f"the audit is clean: {shop.audit(sales)}")
+            run_visits(visit.Run(visitors=_VISITORS, warmup_s=0, window_s=0, visits_min=VISITS_PER_CYCLE // 2), [port])
+        yield measure_point
+        settings.log(f"the audit is clean: {shop.audit(sales)}")
 
 
 # --- sales ------------------------------------------------------------------------------------------------------------
 
 
-class _ShopOfSales(_Replicated):
+class _SaleShop(_ReplicatedShop):
     """A shop with one order service per worker.
 
     The services share a port, so the kernel distributes buyer and webhook connections among them.
@@ -153,66 +155,72 @@ class _ShopOfSales(_Replicated):
     def start(self, setup: Setup) -> None:
         super().start(setup)
         services, workers = self._replicate(ORDERS, [setup.port] * (setup.workers - 1)), self._roles.pop(WORKER)
-        self._roles |= _numbered(WORKER, workers)
-        self._ends.enter_context(self._quota.applied(one.pid for one in (*services, *workers)))
+        self._roles |= _numbered_roles(WORKER, workers)
+        self._cleanup.enter_context(self._quota.throttle(process.pid for process in (*services, *workers)))
 
-    def _start_programs(self, *of_orders: str) -> Shop:
-        return super()._start_programs(*of_orders, "--shared-port")
+    def _start_services(self, *orders_options: str) -> Shop:
+        return super()._start_services(*orders_options, "--shared-port")
 
 
 @contextmanager
-def _sales(settings: Settings) -> Iterator[Point]:
+def _sales(settings: Settings) -> Iterator[MeasurePoint]:
     """Measure each point on a new shop, because spare processes would take a share of the jobs and emails.
 
     A throttled process completes sales in bursts, which makes a short window unreliable. Each point therefore runs a
     fixed number of sales per process, until the last webhook, invoice and email are done.
     """
-    is_whole, demand = not settings.is_bare, orders.made_up()
-    run = sale.Run(is_priced=is_whole, has_documents=is_whole)
-    each = max(_BUYERS, round(settings.window_s * settings.quota.share / (_SALE_S if is_whole else _BARE_SALE_S)))
+    is_full, demand = not settings.is_bare, orders.synthetic()
+    run = sale.Run(is_priced=is_full, has_documents=is_full)
+    sales_per_process = max(
+        _BUYERS, round(settings.window_s * settings.quota.share / (_SALE_S if is_full else _BARE_SALE_S))
+    )
     audited: set[int] = set()
 
-    def point(count: int) -> Measurement:
-        sized = replace(run, sales=each * count, buyers=_BUYERS * count, workers=count, is_audited=count not in audited)
+    def measure_point(count: int) -> Measurement:
+        point_run = replace(
+            run, sales=sales_per_process * count, buyers=_BUYERS * count, workers=count, is_audited=count not in audited
+        )
         audited.add(count)
         with tempfile.TemporaryDirectory(dir=settings.directory) as data:
-            return sale.measure(_ShopOfSales(settings.quota), sized, demand, Path(data), settings.say)
+            return sale.measure(_SaleShop(settings.quota), point_run, demand, Path(data), settings.log)
 
-    yield point
+    yield measure_point
 
 
 # --- reads ------------------------------------------------------------------------------------------------------------
 
 
 @contextmanager
-def _reads(settings: Settings) -> Iterator[Point]:
+def _reads(settings: Settings) -> Iterator[MeasurePoint]:
     """Serve the reads from learners, so that every point has the same three voters and spare nodes do not help."""
     with MeasuredCluster(settings.directory) as cluster:
         voters: Mapping[str, list[int]] = cluster.pids
-        prepare(cluster.url, workloads.preparation(_KEYS))
-        replicas = [asyncio.run(_learner(cluster, f"{REPLICA}-{number + 1}")) for number in range(settings.most)]
+        populate(cluster.url, workloads.initial_records(_KEYS))
+        replicas = [
+            asyncio.run(_add_learner(cluster, f"{REPLICA}-{number + 1}")) for number in range(settings.processes_max)
+        ]
 
-        def point(count: int) -> Measurement:
-            serving = [cluster.nodes[name] for name in replicas[:count]]
-            pids = {role: [one.pid] for role, (one,) in _numbered(REPLICA, serving).items()}
+        def measure_point(count: int) -> Measurement:
+            nodes = [cluster.nodes[name] for name in replicas[:count]]
+            pids = {role: [node.pid] for role, (node,) in _numbered_roles(REPLICA, nodes).items()}
             reads = load.Point(kind=workloads.Kind.GET, connections=_READERS * count, pipeline=_READS_IN_FLIGHT)
-            how = load.Load(
+            load_settings = load.Load(
                 keys=_KEYS, warmup_s=_WARMUP_S, window_s=settings.window_s, generators=count, scratch=settings.directory
             )
-            addresses = ",".join(one.client_address for one in serving)
+            addresses = ",".join(node.client_address for node in nodes)
             try:
-                with settings.quota.applied(one.pid for one in serving):
-                    return load.measure("", addresses, {**pids, **voters}, reads, how, run=0)
+                with settings.quota.throttle(node.pid for node in nodes):
+                    return load.measure("", addresses, {**pids, **voters}, reads, load_settings, run=0)
             finally:
                 cluster.check()
 
-        yield point
+        yield measure_point
 
 
-async def _learner(cluster: MeasuredCluster, name: str) -> str:
+async def _add_learner(cluster: MeasuredCluster, name: str) -> str:
     """Add a learner, wait for it to catch up, and return its name."""
     async with cluster.client() as store:
-        revision = (await store.range(workloads.key_of(0))).revision
+        revision = (await store.range(workloads.nth_key(0))).revision
     node = cluster.join(name, "--learner", "--with-parent")
 
     async def has_caught_up() -> bool:

@@ -23,25 +23,31 @@ class Quota:
 
     def __init__(self, share: float) -> None:
         self.share = share
-        self._home, self._is_v1 = _own_group()
+        self._original_group, self._is_v1 = _current_group()
         # In v2, a cgroup that contains processes cannot limit its children, so create the new ones under an ancestor.
-        able = (one for one in (self._home, *self._home.parents) if self._is_v1 or _limits_children(one))
-        if (parent := next(able, None)) is None:
-            raise BenchError(f"no ancestor of {self._home} enables the `cpu` controller for its children. {_HELP}")
+        candidates = (
+            group
+            for group in (self._original_group, *self._original_group.parents)
+            if self._is_v1 or _limits_children(group)
+        )
+        if (parent := next(candidates, None)) is None:
+            raise BenchError(
+                f"no ancestor of {self._original_group} enables the `cpu` controller for its children. {_HELP}"
+            )
         self._parent = parent
         if not os.access(parent / "cgroup.procs", os.W_OK):
             raise BenchError(f"no permission to create a cgroup in {parent}. {_HELP}")
 
     @contextmanager
-    def applied(self, pids: Iterable[int]) -> Iterator[None]:
+    def throttle(self, pids: Iterable[int]) -> Iterator[None]:
         """Throttle these child processes during the block, then move them back and remove their cgroups."""
         with ExitStack() as stack:
             for pid in pids:
-                stack.enter_context(self._limited(pid))
+                stack.enter_context(self._throttle_process(pid))
             yield
 
     @contextmanager
-    def _limited(self, pid: int) -> Iterator[None]:
+    def _throttle_process(self, pid: int) -> Iterator[None]:
         quota_us = round(self.share * PERIOD_US)
         v1 = {"cpu.cfs_period_us": PERIOD_US, "cpu.cfs_quota_us": quota_us}
         settings = v1 if self._is_v1 else {"cpu.max": f"{quota_us} {PERIOD_US}"}
@@ -59,16 +65,16 @@ class Quota:
     def _remove(self, group: Path) -> None:
         for pid in (group / "cgroup.procs").read_text().split():
             with suppress(ProcessLookupError):  # the process has just exited
-                (self._home / "cgroup.procs").write_text(pid)
+                (self._original_group / "cgroup.procs").write_text(pid)
         group.rmdir()
 
 
-def _own_group() -> tuple[Path, bool]:
+def _current_group() -> tuple[Path, bool]:
     """Return the directory of this process's CPU cgroup, and whether it uses cgroup v1."""
     mounts = [line.split() for line in Path("/proc/self/mounts").read_text().splitlines()]
     groups = [line.split(":", 2) for line in Path("/proc/self/cgroup").read_text().splitlines()]
     for kind, controller in (("cgroup", "cpu"), ("cgroup2", "")):
-        roots = [one[1] for one in mounts if one[2] == kind and controller in ("", *one[3].split(","))]
+        roots = [mount[1] for mount in mounts if mount[2] == kind and controller in ("", *mount[3].split(","))]
         paths = [path for _, controllers, path in groups if controller in controllers.split(",")]
         if roots and paths:
             return Path(roots[0] + paths[0]), kind == "cgroup"

@@ -36,12 +36,12 @@ _RESULTS: dict[type, Result] = {
     OpenSession: SessionResult(7, 60_000),
     CloseSession: SessionResult(7, 60_000),
     Put: PutResult(123_456),
-    Range: RangeResult(123_456, (Record(workloads.key_of(1), workloads.value_of(1), 1, 1, 1),), 1),
+    Range: RangeResult(123_456, (Record(workloads.nth_key(1), workloads.nth_value(1), 1, 1, 1),), 1),
     Txn: TxnResult(123_456, True, tuple(PutResult(123_456) for _ in range(4))),
 }
 
 
-class AnsweringConnection(asyncio.Protocol):
+class StubConnection(asyncio.Protocol):
     def __init__(self, address: str, responses: dict[int, bytes]) -> None:
         self._address = address
         self._responses = responses
@@ -52,19 +52,19 @@ class AnsweringConnection(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)
 
     def data_received(self, data: bytes) -> None:
-        out = []
+        replies = []
         for body in self._reader.feed(data):
             frame = codec.decode_client_frame(body)
             if isinstance(frame, (codec.Write, codec.Read)):
                 # A request is an array whose first item is its tag.
                 result = self._responses[bytes(frame.request)[1]]
-                out.append(codec.encode_frame(codec.Answer(frame.id, Raw(result))))
+                replies.append(codec.encode_frame(codec.Answer(frame.id, Raw(result))))
             elif isinstance(frame, codec.StatusRequest):
-                out.append(codec.encode_frame(codec.StatusAnswer(frame.id, self._status)))
+                replies.append(codec.encode_frame(codec.StatusAnswer(frame.id, self._status)))
             else:
                 welcome = codec.Welcome(frame.id, codec.PROTOCOL_VERSION, "answerer", "answerer", self._address)
-                out.append(codec.encode_frame(welcome))
-        self._transport.write(b"".join(out))
+                replies.append(codec.encode_frame(welcome))
+        self._transport.write(b"".join(replies))
 
 
 async def serve(port: int) -> None:
@@ -73,11 +73,11 @@ async def serve(port: int) -> None:
         tag: int = kind.__struct_config__.tag  # type: ignore[attr-defined]
         responses[tag] = codec.encode_result(result)
     loop = asyncio.get_running_loop()
-    ended = asyncio.Event()
-    loop.add_signal_handler(signal.SIGTERM, ended.set)
+    stopped = asyncio.Event()
+    loop.add_signal_handler(signal.SIGTERM, stopped.set)
     address = f"127.0.0.1:{port}"
-    server = await loop.create_server(partial(AnsweringConnection, address, responses), "127.0.0.1", port, backlog=1024)
-    await ended.wait()
+    server = await loop.create_server(partial(StubConnection, address, responses), "127.0.0.1", port, backlog=1024)
+    await stopped.wait()
     server.close()
 
 

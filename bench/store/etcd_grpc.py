@@ -32,12 +32,12 @@ _END_HEADERS = 4
 _FRAME = struct.Struct(">IBI")
 # A DATA frame header followed by the gRPC prefix: compression flag (0) and message length.
 _MESSAGE = struct.Struct(">IBIxI")
-_FIRST_WINDOW_BYTES, _WINDOW_BYTES = 65_535, 1 << 30
+_INITIAL_WINDOW_BYTES, _WINDOW_BYTES = 65_535, 1 << 30
 # etcd estimates bandwidth with pings, and sends another on the first request after each acknowledgement. Delaying the
 # acknowledgement saves both sides a packet on nearly every request.
-_PING_RESPONSE_S = 1.0
+_PING_ACK_DELAY_S = 1.0
 # HPACK: POST and http from the static table, then the four headers that the first call added to the dynamic table.
-_KNOWN_HEADERS = bytes((0x83, 0x86, 0xC1, 0xC0, 0xBF, 0xBE))
+_INDEXED_HEADERS = bytes((0x83, 0x86, 0xC1, 0xC0, 0xBF, 0xBE))
 
 
 def put(key: bytes, value: bytes) -> bytes:
@@ -52,7 +52,7 @@ def get(key: bytes) -> bytes:
 
 def txn(puts: Iterable[bytes]) -> bytes:
     """Encode an unconditional TxnRequest that contains these puts."""
-    return b"".join(_field(2, _field(2, one)) for one in puts)
+    return b"".join(_field(2, _field(2, request)) for request in puts)
 
 
 def _field(number: int, content: bytes) -> bytes:
@@ -74,21 +74,23 @@ class Channel(asyncio.Protocol, Generic[_T]):
     `on_success` receives the tokens of successful calls, and `on_failure` a message if a call or the connection fails.
     """
 
-    def __init__(self, method: bytes, answered: Callable[[list[_T]], None], failed: Callable[[str], None]) -> None:
-        self._answered, self._failed = answered, failed
+    def __init__(
+        self, method: bytes, on_success: Callable[[list[_T]], None], on_failure: Callable[[str], None]
+    ) -> None:
+        self._on_success, self._on_failure = on_success, on_failure
         headers = {b":path": method, b":authority": b"etcd", b"content-type": b"application/grpc", b"te": b"trailers"}
-        self._headers = _KNOWN_HEADERS[:2] + b"".join(
+        self._headers = _INDEXED_HEADERS[:2] + b"".join(
             b"\x40%c%b%c%b" % (len(name), name, len(value), value) for name, value in headers.items()
         )
         self._stream = -1
         self._unsent: deque[tuple[bytes, _T]] = deque()
         self._waiting: dict[int, _T] = {}
         self._has_message: set[int] = set()
-        self._may_send_bytes = _FIRST_WINDOW_BYTES
+        self._send_window_bytes = _INITIAL_WINDOW_BYTES
         self._received_bytes = 0
         # Acknowledgements are piggybacked on the next call, which saves both sides a system call.
         self._out = [_PREFACE, _frame(_SETTINGS, 0), _frame(_WINDOW_UPDATE, 0, _WINDOW_BYTES.to_bytes(4, "big"))]
-        self._rest = b""
+        self._buffer = b""
         self._is_closed = False
 
     @property
@@ -102,7 +104,7 @@ class Channel(asyncio.Protocol, Generic[_T]):
 
     def connection_lost(self, error: Exception | None) -> None:
         if not self._is_closed:
-            self._failed(f"etcd closed a connection: {error or 'end of stream'}")
+            self._on_failure(f"etcd closed a connection: {error or 'end of stream'}")
 
     def close(self) -> None:
         self._is_closed = True
@@ -115,8 +117,8 @@ class Channel(asyncio.Protocol, Generic[_T]):
     def flush(self) -> None:
         """Send as many calls as flow control allows. The rest are sent when the window opens."""
         out, unsent = self._out, self._unsent
-        while unsent and (size := len(unsent[0][0]) + 5) <= self._may_send_bytes:
-            self._may_send_bytes -= size
+        while unsent and (size := len(unsent[0][0]) + 5) <= self._send_window_bytes:
+            self._send_window_bytes -= size
             self._stream = stream = self._stream + 2
             message, self._waiting[stream] = unsent.popleft()
             out += (
@@ -125,52 +127,52 @@ class Channel(asyncio.Protocol, Generic[_T]):
                 _MESSAGE.pack(size << 8 | _DATA, _END_STREAM, stream, size - 5),
                 message,
             )
-            self._headers = _KNOWN_HEADERS
+            self._headers = _INDEXED_HEADERS
         if out and not self._is_closed:
             self._transport.write(b"".join(out))
             out.clear()
 
     def data_received(self, data: bytes) -> None:
-        if self._rest:
-            data = self._rest + data
-        at, end = 0, len(data)
-        done: list[_T] = []
-        while end - at >= 9:
-            head, flags, stream = _FRAME.unpack_from(data, at)
-            after, kind = at + 9 + (head >> 8), head & 0xFF
-            if after > end:
+        if self._buffer:
+            data = self._buffer + data
+        offset, end = 0, len(data)
+        completed: list[_T] = []
+        while end - offset >= 9:
+            head, flags, stream = _FRAME.unpack_from(data, offset)
+            frame_end, kind = offset + 9 + (head >> 8), head & 0xFF
+            if frame_end > end:
                 break
             if kind == _HEADERS:
                 if flags & _END_STREAM:
                     if stream not in self._has_message:
-                        self._failed("etcd rejected a request")
+                        self._on_failure("etcd rejected a request")
                         return
                     self._has_message.remove(stream)
-                    done.append(self._waiting.pop(stream))
+                    completed.append(self._waiting.pop(stream))
             elif kind == _DATA:
                 self._has_message.add(stream)
                 self._received_bytes += head >> 8
             else:
-                self._control(kind, flags, stream, data[at + 9 : after])
-            at = after
-        self._rest = data[at:]
+                self._handle_control_frame(kind, flags, stream, data[offset + 9 : frame_end])
+            offset = frame_end
+        self._buffer = data[offset:]
         if self._received_bytes > _WINDOW_BYTES // 2:
             self._out.append(_frame(_WINDOW_UPDATE, 0, self._received_bytes.to_bytes(4, "big")))
             self._received_bytes = 0
-        if done:
-            self._answered(done)
+        if completed:
+            self._on_success(completed)
         if self._unsent:
             self.flush()
 
-    def _control(self, kind: int, flags: int, stream: int, payload: bytes) -> None:
+    def _handle_control_frame(self, kind: int, flags: int, stream: int, payload: bytes) -> None:
         if kind == _WINDOW_UPDATE and not stream:
-            self._may_send_bytes += int.from_bytes(payload, "big")
+            self._send_window_bytes += int.from_bytes(payload, "big")
         elif kind == _SETTINGS and not flags & _ACK:
             self._out.append(_frame(_SETTINGS, _ACK))
         elif kind == _PING and not flags & _ACK:
-            asyncio.get_running_loop().call_later(_PING_RESPONSE_S, self._out.append, _frame(_PING, _ACK, payload))
+            asyncio.get_running_loop().call_later(_PING_ACK_DELAY_S, self._out.append, _frame(_PING, _ACK, payload))
         elif kind == _GOAWAY or (kind == _RST_STREAM and stream in self._waiting):
-            self._failed(f"etcd reset a stream or the connection: {payload!r}")
+            self._on_failure(f"etcd reset a stream or the connection: {payload!r}")
 
 
 @asynccontextmanager
@@ -181,27 +183,27 @@ async def connect(address: str, method: bytes, timeout_s: float) -> AsyncIterato
     """
     loop = asyncio.get_running_loop()
     waiting: set[asyncio.Future[None]] = set()
-    failure, answers = "", 0
+    failure, response_count = "", 0
 
-    def answered(calls: list[asyncio.Future[None]]) -> None:
-        nonlocal answers
-        answers += 1
-        for one in calls:
-            waiting.discard(one)
-            if not one.done():
-                one.set_result(None)
+    def on_success(calls: list[asyncio.Future[None]]) -> None:
+        nonlocal response_count
+        response_count += 1
+        for future in calls:
+            waiting.discard(future)
+            if not future.done():
+                future.set_result(None)
 
-    def failed(message: str) -> None:
+    def on_failure(message: str) -> None:
         nonlocal failure
         failure = failure or message
-        answered(list(waiting))
+        on_success(list(waiting))
 
-    async def watch() -> None:
+    async def detect_timeout() -> None:
         while True:
-            before = answers if waiting else None
+            before = response_count if waiting else None
             await asyncio.sleep(timeout_s)
-            if answers == before:
-                failed(f"etcd did not respond within {timeout_s:.0f} s")
+            if response_count == before:
+                on_failure(f"etcd did not respond within {timeout_s:.0f} s")
 
     async def call(message: bytes) -> None:
         if not failure:
@@ -212,11 +214,11 @@ async def connect(address: str, method: bytes, timeout_s: float) -> AsyncIterato
         if failure:
             raise BenchError(failure)
 
-    channel = Channel(method, answered, failed)
+    channel = Channel(method, on_success, on_failure)
     await loop.create_connection(lambda: channel, *split_address(address))
-    watching = loop.create_task(watch())
+    watchdog = loop.create_task(detect_timeout())
     try:
         yield call
     finally:
-        watching.cancel()
+        watchdog.cancel()
         channel.close()

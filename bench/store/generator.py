@@ -37,7 +37,7 @@ from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import CloseSession, ErrorResult, OpenSession, SessionResult
 
 # Fail the run if the cluster stops responding, because the percentiles would not reveal it.
-RESPONSE_S = 10.0
+RESPONSE_TIMEOUT_S = 10.0
 # Ids from this value on always encode to five bytes, which keeps the response fields at fixed offsets.
 _FIRST_ID = 0x10000
 # length, array(6) and tag 2, uint32 id, uint64 session, uint32 seq, uint32 acked_below; the request follows.
@@ -82,12 +82,12 @@ class Generator:
 
     def __init__(self, spec: Spec) -> None:
         self.spec = spec
-        self.begin_ns = self.end_ns = 0
+        self.start_ns = self.end_ns = 0
         self.latencies_ns = array("q")
         self._open: list[Connection | EtcdConnection] = []
         self._loading = 0
         self._idle = asyncio.Event()
-        self._failed: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+        self._failure: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
 
     async def connect(self) -> None:
         """Open all connections and their sessions. Raises BenchError."""
@@ -97,53 +97,55 @@ class Generator:
             if self.spec.is_etcd:
                 etcd = EtcdConnection(self, self.spec.first_connection + number)
                 self._open.append(etcd)
-                await loop.create_connection(partial(_same, etcd.channel), host, port)
+                await loop.create_connection(partial(_identity, etcd.channel), host, port)
                 continue
             stream = workloads.requests(
                 self.spec.kind, self.spec.keys, self.spec.first_connection + number, self.spec.run
             )
             connection = Connection(self, stream)
             self._open.append(connection)
-            await loop.create_connection(partial(_same, connection), host, port)
-        await self._or_failure(asyncio.gather(*(connection.ready for connection in self._open)), RESPONSE_S)
+            await loop.create_connection(partial(_identity, connection), host, port)
+        await self._wait_or_fail(asyncio.gather(*(connection.ready for connection in self._open)), RESPONSE_TIMEOUT_S)
 
-    async def run(self, begin_ns: int, end_ns: int) -> None:
+    async def run(self, start_ns: int, end_ns: int) -> None:
         """Send requests until `end_ns`, recording latencies from `start_ns`, and wait for the last response."""
-        self.begin_ns, self.end_ns = begin_ns, end_ns
+        self.start_ns, self.end_ns = start_ns, end_ns
         self._loading = len(self._open)
         for connection in self._open:
             connection.start()
-        await self._or_failure(self._idle.wait(), (end_ns - _now()) / 1e9 + RESPONSE_S)
+        await self._wait_or_fail(self._idle.wait(), (end_ns - _now()) / 1e9 + RESPONSE_TIMEOUT_S)
 
     async def close(self) -> None:
         """Close the sessions, which would otherwise accumulate in the store, and then the connections."""
-        await self._or_failure(asyncio.gather(*(connection.close_session() for connection in self._open)), RESPONSE_S)
+        await self._wait_or_fail(
+            asyncio.gather(*(connection.close_session() for connection in self._open)), RESPONSE_TIMEOUT_S
+        )
         for connection in self._open:
             connection.close()
 
     def fail(self, message: str) -> None:
-        if not self._failed.done():
-            self._failed.set_exception(BenchError(message))
+        if not self._failure.done():
+            self._failure.set_exception(BenchError(message))
 
-    def finished(self) -> None:
+    def connection_finished(self) -> None:
         """Record that a connection has stopped sending and received its last response."""
         self._loading -= 1
         if self._loading == 0:
             self._idle.set()
 
-    async def _or_failure(self, work: Awaitable[object], timeout_s: float) -> None:
-        waiting: asyncio.Future[Any] = asyncio.ensure_future(work)
-        await asyncio.wait({waiting, self._failed}, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
-        if self._failed.done():
-            waiting.cancel()
-            self._failed.result()
-        if not waiting.done():
-            waiting.cancel()
+    async def _wait_or_fail(self, work: Awaitable[object], timeout_s: float) -> None:
+        task: asyncio.Future[Any] = asyncio.ensure_future(work)
+        await asyncio.wait({task, self._failure}, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+        if self._failure.done():
+            task.cancel()
+            self._failure.result()
+        if not task.done():
+            task.cancel()
             raise BenchError(f"{self.spec.address} did not respond within {timeout_s:.0f} s")
-        waiting.result()
+        task.result()
 
 
-def _same(protocol: asyncio.Protocol) -> asyncio.Protocol:
+def _identity(protocol: asyncio.Protocol) -> asyncio.Protocol:
     return protocol
 
 
@@ -159,7 +161,7 @@ class Connection(asyncio.Protocol):
         self._sent: dict[int, int] = {}
         self._id = _FIRST_ID - 1
         self._session = 0
-        self._rest = b""
+        self._buffer = b""
         self._loading = False
         loop = asyncio.get_running_loop()
         self.ready: asyncio.Future[None] = loop.create_future()
@@ -199,22 +201,22 @@ class Connection(asyncio.Protocol):
 
     def _request(self, now: int) -> bytes:
         request = self._next_request()
-        self._id = number = self._id + 1
+        self._id = request_id = self._id + 1
         sent = self._sent
-        sent[number] = now
+        sent[request_id] = now
         if self._level is not None:
-            return _READ.pack(_READ_BODY_BYTES + len(request), 0x9503, _UINT32, number, self._level, 0) + request
+            return _READ.pack(_READ_BODY_BYTES + len(request), 0x9503, _UINT32, request_id, self._level, 0) + request
         # Request ids double as sequence numbers, which may start anywhere and only need to increase.
         return (
             _WRITE.pack(
                 _WRITE_BODY_BYTES + len(request),
                 0x9602,
                 _UINT32,
-                number,
+                request_id,
                 _UINT64,
                 self._session,
                 _UINT32,
-                number,
+                request_id,
                 _UINT32,
                 next(iter(sent)),
             )
@@ -223,45 +225,45 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         now = _now()
-        if self._rest:
-            data = self._rest + data
-        at, end = 0, len(data)
-        answered = 0
-        while end - at >= 4:
+        if self._buffer:
+            data = self._buffer + data
+        offset, end = 0, len(data)
+        completed = 0
+        while end - offset >= 4:
             # Anything shorter than the fixed layout is left to the codec.
-            if end - at >= _RESPONSE.size:
-                size, head, kind, number, _, tag = _RESPONSE.unpack_from(data, at)
+            if end - offset >= _RESPONSE.size:
+                size, head, kind, request_id, _, tag = _RESPONSE.unpack_from(data, offset)
             else:
-                size, head, kind, number, tag = int.from_bytes(data[at : at + 4], "big"), 0, 0, 0, 0
-            after = at + 4 + size
-            if after > end:
+                size, head, kind, request_id, tag = int.from_bytes(data[offset : offset + 4], "big"), 0, 0, 0, 0
+            frame_end = offset + 4 + size
+            if frame_end > end:
                 break
             if head != _RESPONSE_HEAD or kind != _UINT32 or tag != self._tag or not self._loading:
-                read = self._other_frame(data[at + 4 : after])
-                if read is None:
-                    at = after
+                decoded_id = self._decode_frame(data[offset + 4 : frame_end])
+                if decoded_id is None:
+                    offset = frame_end
                     continue
-                number = read
-            at = after
-            sent_at = self._sent.pop(number, None)
+                request_id = decoded_id
+            offset = frame_end
+            sent_at = self._sent.pop(request_id, None)
             if sent_at is None:
-                self._generator.fail(f"received a response to request {number}, which is not pending")
+                self._generator.fail(f"received a response to request {request_id}, which is not pending")
                 return
-            answered += 1
-            if self._generator.begin_ns <= now < self._generator.end_ns:
+            completed += 1
+            if self._generator.start_ns <= now < self._generator.end_ns:
                 self._generator.latencies_ns.append(now - sent_at)
-        self._rest = data[at:]
-        if answered:
+        self._buffer = data[offset:]
+        if completed:
             if now < self._generator.end_ns:
-                if answered == 1:
+                if completed == 1:
                     self._transport.write(self._request(now))
                 else:
-                    self._transport.write(b"".join([self._request(now) for _ in range(answered)]))
+                    self._transport.write(b"".join([self._request(now) for _ in range(completed)]))
             elif not self._sent:
                 self._loading = False
-                self._generator.finished()
+                self._generator.connection_finished()
 
-    def _other_frame(self, body: bytes) -> int | None:
+    def _decode_frame(self, body: bytes) -> int | None:
         """Handle a frame that the fast path cannot parse.
 
         Returns the request id for a successful workload response, and None for handshakes, sessions and errors.
@@ -275,29 +277,29 @@ class Connection(asyncio.Protocol):
             if isinstance(frame, codec.Answer):
                 result = codec.decode_result(frame.result)
                 if isinstance(result, SessionResult):
-                    self._session_response(result)
+                    self._on_session_response(result)
                     return None
                 if isinstance(result, ErrorResult):
-                    self._refused(result.code, result.message)
+                    self._on_rejection(result.code, result.message)
                     return None
                 if self._loading and frame.id in self._sent and body[-len(bytes(frame.result)) + 1] == self._tag:
                     return frame.id
             if isinstance(frame, codec.Failure):
-                self._refused(frame.code, frame.message)
+                self._on_rejection(frame.code, frame.message)
                 return None
             self._generator.fail(f"received an unexpected frame: {frame!r}")
         except Refused as error:
             self._generator.fail(f"{self._generator.spec.address} sent an invalid frame: {error}")
         return None
 
-    def _session_response(self, result: SessionResult) -> None:
+    def _on_session_response(self, result: SessionResult) -> None:
         if not self.ready.done():
             self._session = result.session
             self.ready.set_result(None)
         elif not self._closed.done():
             self._closed.set_result(None)
 
-    def _refused(self, code: str, message: str) -> None:
+    def _on_rejection(self, code: str, message: str) -> None:
         self._generator.fail(f"a {self._generator.spec.kind} request was rejected: {message} [{code}]")
 
 
@@ -309,7 +311,7 @@ class EtcdConnection:
         self._generator = generator
         self._next_request = workloads.etcd_requests(spec.kind, spec.keys, number).__next__
         method = {Kind.PUT: etcd_grpc.PUT, Kind.GET: etcd_grpc.RANGE}[spec.kind]
-        self.channel = etcd_grpc.Channel(method, self._answered, generator.fail)
+        self.channel = etcd_grpc.Channel(method, self._on_success, generator.fail)
         self.ready: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.ready.set_result(None)  # gRPC has no session to open
 
@@ -324,16 +326,16 @@ class EtcdConnection:
     def close(self) -> None:
         self.channel.close()
 
-    def _answered(self, sent: list[int]) -> None:
+    def _on_success(self, send_times: list[int]) -> None:
         now, generator = _now(), self._generator
         if now < generator.end_ns:
-            for sent_at in sent:
-                if generator.begin_ns <= now:
+            for sent_at in send_times:
+                if generator.start_ns <= now:
                     generator.latencies_ns.append(now - sent_at)
                 self.channel.call(self._next_request(), now)
             self.channel.flush()
         elif self.channel.is_idle:
-            generator.finished()
+            generator.connection_finished()
 
 
 async def generate(spec: Spec) -> array[int]:
@@ -344,8 +346,8 @@ async def generate(spec: Spec) -> array[int]:
     gc.collect()
     gc.disable()
     print("ready", flush=True)
-    begin, end = sys.stdin.readline().split()
-    await generator.run(int(begin), int(end))
+    start, end = sys.stdin.readline().split()
+    await generator.run(int(start), int(end))
     await generator.close()
     return generator.latencies_ns
 

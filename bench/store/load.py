@@ -53,38 +53,38 @@ def measure(
     with ExitStack() as stack:
         # Divide the connections evenly, with at least one per generator.
         count = min(load.generators, point.connections)
-        shares = [point.connections // count + (turn < point.connections % count) for turn in range(count)]
+        shares = [point.connections // count + (index < point.connections % count) for index in range(count)]
         children, addresses = [], address.split(",")
-        for turn, share in enumerate(shares):
+        for index, share in enumerate(shares):
             spec = Spec(
-                address=addresses[turn % len(addresses)],
+                address=addresses[index % len(addresses)],
                 kind=point.kind,
                 connections=share,
                 pipeline=point.pipeline,
                 keys=load.keys,
                 run=run,
-                first_connection=sum(shares[:turn]),
-                samples=str(load.scratch / f"samples-{turn}"),
+                first_connection=sum(shares[:index]),
+                samples=str(load.scratch / f"samples-{index}"),
                 is_etcd=load.is_etcd,
             )
             child = _Child(spec)
-            stack.callback(child.end)
+            stack.callback(child.close)
             children.append(child)
         for child in children:
             child.wait_ready()
-        begin = time.monotonic() + _START_S + load.warmup_s
-        end = begin + load.window_s
+        start = time.monotonic() + _START_S + load.warmup_s
+        end = start + load.window_s
         for child in children:
-            child.go(int(begin * 1e9), int(end * 1e9))
-        watched = {**pids, "generator": [child.pid for child in children]}
-        _sleep_until(begin)
-        before, busy_before = _cpu(watched), machine.busy_seconds()
+            child.start(int(start * 1e9), int(end * 1e9))
+        pids_by_role = {**pids, "generator": [child.pid for child in children]}
+        _sleep_until(start)
+        before, busy_before = _cpu_seconds(pids_by_role), machine.busy_seconds()
         _sleep_until(end)
-        after, busy_after = _cpu(watched), machine.busy_seconds()
+        after, busy_after = _cpu_seconds(pids_by_role), machine.busy_seconds()
         latencies_ns = sorted(latency for child in children for latency in child.finish())
     if not latencies_ns:
         raise BenchError(f"no {point.kind} request completed within {load.window_s:.1f} s")
-    used = {name: after[name] - before[name] for name in watched}
+    used = {name: after[name] - before[name] for name in pids_by_role}
     operations = len(latencies_ns)
     return Measurement(
         system=system,
@@ -121,24 +121,24 @@ class _Child:
         return self._process.pid
 
     def wait_ready(self) -> None:
-        line = self._line()
+        line = self._read_line()
         if line != "ready":
-            self._outcome(line)
+            self._parse_outcome(line)
 
-    def go(self, begin_ns: int, end_ns: int) -> None:
+    def start(self, start_ns: int, end_ns: int) -> None:
         assert self._process.stdin is not None
-        self._process.stdin.write(f"{begin_ns} {end_ns}\n")
+        self._process.stdin.write(f"{start_ns} {end_ns}\n")
         self._process.stdin.flush()
 
     def finish(self) -> array[int]:
-        outcome = self._outcome(self._line())
+        outcome = self._parse_outcome(self._read_line())
         latencies_ns = array("q")
         with open(self._spec.samples, "rb") as file:
             latencies_ns.fromfile(file, outcome.operations)
         self._process.wait()
         return latencies_ns
 
-    def end(self) -> None:
+    def close(self) -> None:
         if self._process.poll() is None:
             self._process.kill()
             self._process.wait()
@@ -146,12 +146,12 @@ class _Child:
             if pipe is not None:
                 pipe.close()
 
-    def _line(self) -> str:
+    def _read_line(self) -> str:
         # This cannot block for ever, because the generator enforces RESPONSE_TIMEOUT_S.
         assert self._process.stdout is not None
         return self._process.stdout.readline().strip()
 
-    def _outcome(self, line: str) -> Outcome:
+    def _parse_outcome(self, line: str) -> Outcome:
         if not line:
             raise BenchError(f"a generator exited with code {self._process.wait()} without reporting a result")
         outcome = msgspec.json.decode(line, type=Outcome)
@@ -160,9 +160,9 @@ class _Child:
         return outcome
 
 
-def _cpu(watched: Mapping[str, Sequence[int]]) -> dict[str, float]:
-    return {name: machine.cpu_seconds(pids) for name, pids in watched.items()}
+def _cpu_seconds(pids_by_role: Mapping[str, Sequence[int]]) -> dict[str, float]:
+    return {name: machine.cpu_seconds(pids) for name, pids in pids_by_role.items()}
 
 
-def _sleep_until(moment: float) -> None:
-    time.sleep(max(0.0, moment - time.monotonic()))
+def _sleep_until(deadline_s: float) -> None:
+    time.sleep(max(0.0, deadline_s - time.monotonic()))

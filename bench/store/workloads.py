@@ -22,7 +22,7 @@ PRODUCTS = 1000
 # Far more than any run sells, because a rejected order fails the run.
 STOCK = 10**12
 # Stands in for the order id during encoding. It is as long as an id, and occurs nowhere else in the request.
-_ID_PLACE = b"@@@@/@@@@@@@@@@"
+_ID_PLACEHOLDER = b"@@@@/@@@@@@@@@@"
 # The tags of successful results, from `kvstore.protocol.model`.
 _PUT_RESULT, _RANGE_RESULT, _TXN_RESULT = 1, 3, 5
 
@@ -46,12 +46,12 @@ RESULT_TAGS = {
 
 
 @cache  # all connections use the same values, and regenerating them would take seconds
-def value_of(number: int) -> bytes:
+def nth_value(number: int) -> bytes:
     """Return a deterministic value of VALUE_BYTES that compresses about as poorly as real data."""
     return random.Random(number).randbytes(VALUE_BYTES * 3 // 4).hex().encode()[:VALUE_BYTES]
 
 
-def key_of(number: int) -> bytes:
+def nth_key(number: int) -> bytes:
     return b"bench/key/%06d" % number
 
 
@@ -59,10 +59,10 @@ def stock_key(product: int) -> bytes:
     return b"bench/stock/%04d" % product
 
 
-def preparation(keys: int) -> Iterator[Put]:
+def initial_records(keys: int) -> Iterator[Put]:
     """Yield the writes that prepare the store for all workloads."""
     for number in range(keys):
-        yield Put(key_of(number), value_of(number))
+        yield Put(nth_key(number), nth_value(number))
     for product in range(PRODUCTS):
         yield Put(stock_key(product), b"%d" % STOCK)
 
@@ -78,16 +78,16 @@ def requests(kind: Kind, keys: int, connection: int, run: int) -> Iterator[bytes
         return _orders([_order_parts(product) for product in products], b"%04d/%04d" % (connection, run))
     numbers = _shuffled(keys, connection)
     if kind is Kind.PUT:
-        return _cycle([codec.encode_request(Put(key_of(number), value_of(number))) for number in numbers])
-    return _cycle([codec.encode_request(Range(key_of(number))) for number in numbers])
+        return _cycle([codec.encode_request(Put(nth_key(number), nth_value(number))) for number in numbers])
+    return _cycle([codec.encode_request(Range(nth_key(number))) for number in numbers])
 
 
 def etcd_requests(kind: Kind, keys: int, connection: int) -> Iterator[bytes]:
     """Yield the same puts or gets as `requests`, encoded for etcd."""
     numbers = _shuffled(keys, connection)
     if kind is Kind.PUT:
-        return _cycle([etcd_grpc.put(key_of(number), value_of(number)) for number in numbers])
-    return _cycle([etcd_grpc.get(key_of(number)) for number in numbers])
+        return _cycle([etcd_grpc.put(nth_key(number), nth_value(number)) for number in numbers])
+    return _cycle([etcd_grpc.get(nth_key(number)) for number in numbers])
 
 
 def _shuffled(keys: int, connection: int) -> list[int]:
@@ -111,16 +111,19 @@ def _orders(templates: list[list[bytes]], prefix: bytes) -> Iterator[bytes]:
 
 def _order_parts(product: int) -> list[bytes]:
     """Encode an order and split it around its id, so that `order_id.join(parts)` builds a request."""
-    order = b'{"id":"%b","product":%d,"quantity":1,"status":"pending_payment","total":"19.90"}' % (_ID_PLACE, product)
+    order = b'{"id":"%b","product":%d,"quantity":1,"status":"pending_payment","total":"19.90"}' % (
+        _ID_PLACEHOLDER,
+        product,
+    )
     parts = codec.encode_request(
         Txn(
             success=(
                 Add(stock_key(product), -1, min=0),
-                Put(b"bench/order/" + _ID_PLACE, order.ljust(VALUE_BYTES)),
-                Put(b"bench/user-order/" + _ID_PLACE, b""),
-                Put(b"bench/idempotency/" + _ID_PLACE, b"%032x" % product),
+                Put(b"bench/order/" + _ID_PLACEHOLDER, order.ljust(VALUE_BYTES)),
+                Put(b"bench/user-order/" + _ID_PLACEHOLDER, b""),
+                Put(b"bench/idempotency/" + _ID_PLACEHOLDER, b"%032x" % product),
             )
         )
-    ).split(_ID_PLACE)
+    ).split(_ID_PLACEHOLDER)
     assert len(parts) == 5, "the id must occur four times: in three keys and in the order's value"
     return parts

@@ -25,7 +25,7 @@ _FILES = {
     STYLESHEET: re.compile(rb'<link rel="stylesheet"[^>]*? href="(/[^"]+)"'),
 }
 _TYPES = {IMAGE: b"\r\ncontent-type: image/", STYLESHEET: b"\r\ncontent-type: text/css"}
-_MAY_BE_KEPT = re.compile(rb"\r\ncache-control:[^\r]*max-age=[1-9]")
+_CACHEABLE = re.compile(rb"\r\ncache-control:[^\r]*max-age=[1-9]")
 _COOKIE = re.compile(rb"\r\nset-cookie: *([^=]+)=([^;\r]*)([^\r]*)", re.IGNORECASE)
 _MAX_AGE = re.compile(rb"; *max-age=(-?\d+)", re.IGNORECASE)
 _LOCATION = re.compile(rb"\r\nlocation: *([^\r]+)", re.IGNORECASE)
@@ -54,17 +54,17 @@ class Browser:
             f"Host: 127.0.0.1:{port}\r\nX-Forwarded-For: {address}\r\nAccept-Language: en\r\nAccept-Encoding: gzip\r\n"
         )
         self._cache: set[bytes] = set()
-        self._expiries_s: dict[bytes, float] = {}
+        self._cookie_expiries_s: dict[bytes, float] = {}
 
     async def open(self, kind: str, path: str, form: bytes | None = None) -> None:
         """Get a page or post a form, follow redirects, and fetch any uncached images and stylesheets."""
-        begun_s = time.perf_counter()
+        started_s = time.perf_counter()
         for _ in range(_REDIRECTS_MAX):
             status, head, body = await self._request(path, "text/html", form)
             if not (location := _LOCATION.search(head)):
                 break
-            path, form = self._resolved(path, location[1].decode()), form if status == 307 else None
-        self._latencies[kind].append(time.perf_counter() - begun_s)
+            path, form = self._resolve_url(path, location[1].decode()), form if status == 307 else None
+        self._latencies[kind].append(time.perf_counter() - started_s)
         self.path, self.page = path, gzip.decompress(body) if b"\r\ncontent-encoding: gzip" in head.lower() else body
         if status != 200:
             raise self._failure(f"returned status {status}")
@@ -78,20 +78,20 @@ class Browser:
         link = re.search(rb'<a [^>]*?href="([^"]+)"[^>]*>\s*%b\s*</a>' % re.escape(escape(text).encode()), self.page)
         if link is None:
             raise self._failure(f"has no link {text!r}")
-        await self.open(kind, self._resolved(self.path, unescape(link[1].decode())))
+        await self.open(kind, self._resolve_url(self.path, unescape(link[1].decode())))
 
-    async def press(self, kind: str, button: str, typed: Mapping[str, str] = {}, page: bytes = b"") -> None:
+    async def press(self, kind: str, button: str, values: Mapping[str, str] = {}, page: bytes = b"") -> None:
         """Submit the form whose button label starts with `button`. Pass `page` to use a form on an earlier page."""
         label = re.compile(rb"<button\b[^>]*>\s*%b" % re.escape(button.encode()))
         for html in _FORM.findall(page or self.page):
-            if pressed := label.search(html):
-                form = _Form(html.decode(), pressed[0].decode())
+            if match := label.search(html):
+                form = _Form(html.decode(), match[0].decode())
                 break
         else:
             raise self._failure(f"has no button {button!r}")
-        if missing := typed.keys() - form.fields.keys():
+        if missing := values.keys() - form.fields.keys():
             raise self._failure(f"has no fields {sorted(missing)}")
-        path, fields = self._resolved(self.path, form.action), urlencode({**form.fields, **typed})
+        path, fields = self._resolve_url(self.path, form.action), urlencode({**form.fields, **values})
         if form.is_post:
             await self.open(kind, path, fields.encode())
         else:
@@ -102,29 +102,29 @@ class Browser:
         if (text in self.page) != is_shown:
             raise self._failure(f"{'lacks' if is_shown else 'has'} {text.decode()!r}")
 
-    def _failure(self, what: str) -> BenchError:
+    def _failure(self, problem: str) -> BenchError:
         text = re.sub(rb"(?s)(<script\b.*?</script>|<[^>]*>|\s)+", b" ", self.page).decode(errors="replace")
-        return BenchError(f"{self.path} {what}. Page text: {text[:600]}")
+        return BenchError(f"{self.path} {problem}. Page text: {text[:600]}")
 
-    def _resolved(self, base: str, link: str) -> str:
+    def _resolve_url(self, base: str, link: str) -> str:
         return urljoin(base, link).removeprefix(self._origin)
 
     async def _fetch(self, kind: str, file: bytes) -> None:
-        begun_s = time.perf_counter()
+        started_s = time.perf_counter()
         status, head, body = await self._request(unescape(file.decode()), "*/*", None)
-        self._latencies[kind].append(time.perf_counter() - begun_s)
+        self._latencies[kind].append(time.perf_counter() - started_s)
         head = head.lower()
         if status != 200 or not body or _TYPES[kind] not in head:
             raise BenchError(f"{file.decode()} is not a valid {kind}: {head[:400]!r}")
-        if _MAY_BE_KEPT.search(head):
+        if _CACHEABLE.search(head):
             self._cache.add(file)
 
     def _drop_expired_cookies(self) -> None:
-        for name, expiry_s in self._expiries_s.items():
+        for name, expiry_s in self._cookie_expiries_s.items():
             if expiry_s <= time.monotonic():
                 self._cookies.pop(name, None)
 
-    def _encoded(self, path: str, accept: str, form: bytes | None) -> bytes:
+    def _encode_request(self, path: str, accept: str, form: bytes | None) -> bytes:
         self._drop_expired_cookies()
         line = f"{'GET' if form is None else 'POST'} {path}"
         site = "same-origin" if self.page else "none"
@@ -140,13 +140,13 @@ class Browser:
         try:
             if self._connection.transport is None:
                 await self._connection.open(self._port)
-            status, head, body = await self._connection.ask(self._encoded(path, accept, form))
+            status, head, body = await self._connection.send(self._encode_request(path, accept, form))
         except OSError as error:
             raise BenchError(f"{path}: {error}") from None
         for name, value, attributes in _COOKIE.findall(head):
             self._cookies[name] = value
             age = _MAX_AGE.search(attributes)
-            self._expiries_s[name] = time.monotonic() + int(age[1]) if age else math.inf
+            self._cookie_expiries_s[name] = time.monotonic() + int(age[1]) if age else math.inf
         self._drop_expired_cookies()
         return status, head, body
 
@@ -162,18 +162,18 @@ class _Form(HTMLParser):
         self.feed(html)
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        given = {name: value or "" for name, value in attrs}
-        name, value = given.get("name", ""), given.get("value", "")
+        attributes = {name: value or "" for name, value in attrs}
+        name, value = attributes.get("name", ""), attributes.get("value", "")
         if tag == "form":
-            self.action, self.is_post = given.get("action", ""), given.get("method", "").lower() == "post"
+            self.action, self.is_post = attributes.get("action", ""), attributes.get("method", "").lower() == "post"
         elif tag == "select":
             self._select = name
-        elif tag == "option" and ("selected" in given or self._select not in self.fields):
+        elif tag == "option" and ("selected" in attributes or self._select not in self.fields):
             self.fields[self._select] = value
-        elif not name or "disabled" in given:
+        elif not name or "disabled" in attributes:
             return
-        elif given.get("type") in ("radio", "checkbox"):
-            if "checked" in given:
+        elif attributes.get("type") in ("radio", "checkbox"):
+            if "checked" in attributes:
                 self.fields[name] = value or "on"
         elif tag != "button" or self._button.startswith(self.get_starttag_text() or ""):
             self.fields[name] = value

@@ -21,16 +21,24 @@ from msgspec import Struct
 from bench.common import machine, proxy
 from bench.common.results import BenchError, Measurement, percentile
 from bench.sale import measure as sale
-from bench.sale.connections import Connection, Connections, client_address
+from bench.sale.connections import Connection, ConnectionPool, client_address
 from bench.sale.system import Setup
 from bench.visit.browser import IMAGE, STYLESHEET, Browser
-from bench.visit.shop import ShopWithPages
-from bench.visit.visitors import MIX, OUR_PAGES, Catalogue, Storefront, email_of, plan, visit
+from bench.visit.shop import ShopWithStorefront
+from bench.visit.visitors import (
+    OUR_STOREFRONT,
+    VISITS_PER_CYCLE,
+    Catalogue,
+    Storefront,
+    customer_email,
+    plan_visit,
+    visit,
+)
 from tests.support.rig.cluster import free_ports
 
 WORKLOAD = "visits"
 VISITORS = 32  # visitors never pause, so this saturates the shop, and more would only add latency
-_HANGS_S = 120.0  # a visit takes a few seconds, and draining the backlog less
+_TIMEOUT_S = 120.0  # a visit takes a few seconds, and draining the backlog less
 _TICK_S = 0.02  # adds less than 1 % to the shortest window in normal use
 
 
@@ -41,40 +49,40 @@ class Run(Struct, frozen=True, kw_only=True):
     visitors: int = VISITORS
     warmup_s: float = 5.0
     window_s: float = 30.0
-    visits_min: int = MIX
+    visits_min: int = VISITS_PER_CYCLE
     has_cache: bool = True  # the page cache
     has_file_cache: bool = True  # otherwise Caddy forwards every image request to the storefront
 
 
-def measure(run: Run, directory: Path, say: Callable[[str], None]) -> Measurement:
+def measure(run: Run, directory: Path, log: Callable[[str], None]) -> Measurement:
     """Measure one run. Raises BenchError if the run or its audit fails."""
-    catalogue, begun_s = Catalogue(run.products), time.monotonic()
+    catalogue, started_s = Catalogue(run.products), time.monotonic()
     with ExitStack() as stack:
         files = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm")))  # a tmpfs, as on a server
         file_cache = files if run.has_file_cache else None
-        shop = ShopWithPages(catalogue, customers=run.visitors, has_cache=run.has_cache, file_cache=file_cache)
+        shop = ShopWithStorefront(catalogue, customers=run.visitors, has_cache=run.has_cache, file_cache=file_cache)
         setup, provider = stack.enter_context(sale.running(shop, sale.Run(has_documents=True), (), directory))
         (port,) = free_ports(1)
         caddy = stack.enter_context(proxy.running(directory, port, {"pages": shop.port}, {"SHOP_FILES": str(files)}))
-        say(f"loaded {run.products:,} products in {time.monotonic() - begun_s:.0f} s")
-        load = Load(run, catalogue, [port], say)
+        log(f"loaded {run.products:,} products in {time.monotonic() - started_s:.0f} s")
+        load = Load(run, catalogue, [port], log)
 
         def cpu_seconds() -> dict[str, float]:
             others = {"proxy": machine.cpu_seconds([caddy.pid]), "provider": machine.cpu_seconds([provider.pid])}
             return {**shop.cpu_seconds(), **others, "load": time.process_time()}
 
         try:
-            measured = uvloop.run(load.run(cpu_seconds, partial(until_idle, shop, setup, provider.port)))
+            measurement = uvloop.run(load.run(cpu_seconds, partial(wait_until_idle, shop, setup, provider.port)))
         finally:  # a crashed process explains a failure better than its symptoms
             provider.check()
             shop.check()
-        say(f"the audit is clean: {shop.audit(load.sales)}")
-        return measured
+        log(f"the audit is clean: {shop.audit(load.sales)}")
+        return measurement
 
 
-async def until_idle(shop: ShopWithPages, setup: Setup, provider_port: int) -> None:
+async def wait_until_idle(shop: ShopWithStorefront, setup: Setup, provider_port: int) -> None:
     """Wait until the last webhook, invoice and email are done."""
-    with closing(Connections(provider_port, 1)) as control:
+    with closing(ConnectionPool(provider_port, 1)) as control:
         async with shop.backlog() as backlog:
             while True:  # other processes do this work, so there is no event to wait for
                 webhooks = await sale.count_webhooks(control, sale.provider_key(setup))
@@ -91,35 +99,37 @@ class Load:
         run: Run,
         catalogue: Catalogue,
         ports: Sequence[int],
-        say: Callable[[str], None],
-        shop: Storefront = OUR_PAGES,
+        log: Callable[[str], None],
+        shop: Storefront = OUR_STOREFRONT,
     ) -> None:
         self.sales, self._shop = 0, shop
-        self._run, self._catalogue, self._ports, self._say = run, catalogue, ports, say
+        self._run, self._catalogue, self._ports, self._log = run, catalogue, ports, log
         # One cookie jar per visitor slot, so that concurrent visits never share an account.
         self._accounts: list[dict[bytes, bytes]] = [{} for _ in range(run.visitors)]
         self._latencies = defaultdict[str, list[float]](list)
 
     async def run(
-        self, cpu_seconds: Callable[[], dict[str, float]], until_idle: Callable[[], Awaitable[None]]
+        self, cpu_seconds: Callable[[], dict[str, float]], wait_until_idle: Callable[[], Awaitable[None]]
     ) -> Measurement:
-        for place, cookies in enumerate(self._accounts):
-            with self._browser(place, place, cookies) as browser:
-                await _in_time("a sign-in", self._shop.sign_in(browser, email_of(place)))
+        for slot, cookies in enumerate(self._accounts):
+            with self._browser(slot, slot, cookies) as browser:
+                await _with_timeout("a sign-in", self._shop.sign_in(browser, customer_email(slot)))
         # Warm-up visits have negative numbers, so that the measured sequence does not depend on the shop's speed.
-        await self._visits(-(10**6) * MIX, self._run.warmup_s, 0)
-        await _in_time("the background work", until_idle())
+        await self._run_visits(-(10**6) * VISITS_PER_CYCLE, self._run.warmup_s, 0)
+        await _with_timeout("the background work", wait_until_idle())
         self._latencies.clear()
-        before, busy_before, begun_s = cpu_seconds(), machine.busy_seconds(), time.monotonic()
-        visits = await self._visits(0, self._run.window_s, self._run.visits_min)
-        await _in_time("the background work", until_idle())
+        before, busy_before, started_s = cpu_seconds(), machine.busy_seconds(), time.monotonic()
+        visits = await self._run_visits(0, self._run.window_s, self._run.visits_min)
+        await _with_timeout("the background work", wait_until_idle())
         used = {role: spent - before[role] for role, spent in cpu_seconds().items()}
-        busy, seconds = machine.busy_seconds() - busy_before, time.monotonic() - begun_s
-        kinds = {kind: sorted(some) for kind, some in self._latencies.items()}
-        pages = sorted(one for kind, some in kinds.items() if kind not in (IMAGE, STYLESHEET) for one in some)
-        self._say(
+        busy, seconds = machine.busy_seconds() - busy_before, time.monotonic() - started_s
+        by_kind = {kind: sorted(samples) for kind, samples in self._latencies.items()}
+        pages = sorted(
+            latency for kind, samples in by_kind.items() if kind not in (IMAGE, STYLESHEET) for latency in samples
+        )
+        self._log(
             f"{visits:,} visits in {seconds:.1f} s on {sum(used.values()) / seconds:.2f} cores; per visit, "
-            f"{len(pages) / visits:.1f} pages and {len(kinds[IMAGE]) / visits:.1f} images"
+            f"{len(pages) / visits:.1f} pages and {len(by_kind[IMAGE]) / visits:.1f} images"
         )
         return Measurement(
             system="",
@@ -131,42 +141,45 @@ class Load:
             p50_ms=percentile(pages, 0.5) * 1000,
             p99_ms=percentile(pages, 0.99) * 1000,
             latencies_ms={
-                kind: (percentile(some, 0.5) * 1000, percentile(some, 0.99) * 1000) for kind, some in kinds.items()
+                kind: (percentile(samples, 0.5) * 1000, percentile(samples, 0.99) * 1000)
+                for kind, samples in by_kind.items()
             },
             cpu_us_per_op={role: spent * 1e6 / visits for role, spent in used.items()},
             others_cores=max(0.0, busy - sum(used.values())) / seconds,
         )
 
-    async def _visits(self, first: int, seconds: float, count_min: int) -> int:
+    async def _run_visits(self, first: int, seconds: float, count_min: int) -> int:
         """Run visits numbered from `first`, wait for them to complete, and return their count."""
         count, end_s = 0, time.monotonic() + seconds
 
-        async def one_after_another(place: int) -> None:
+        async def visit_in_loop(slot: int) -> None:
             nonlocal count
             while count < count_min or time.monotonic() < end_s:
-                kind, count = plan(first + count), count + 1
-                with self._browser(place, kind.number, self._accounts[place] if kind.is_signed_in else {}) as browser:
-                    await _in_time("a visit", visit(browser, self._shop, self._catalogue, kind))
-                self.sales += kind.buys
+                visit_plan, count = plan_visit(first + count), count + 1
+                with self._browser(
+                    slot, visit_plan.number, self._accounts[slot] if visit_plan.is_signed_in else {}
+                ) as browser:
+                    await _with_timeout("a visit", visit(browser, self._shop, self._catalogue, visit_plan))
+                self.sales += visit_plan.buys
 
         try:
             async with asyncio.TaskGroup() as group:
-                for place in range(self._run.visitors):
-                    group.create_task(one_after_another(place))
+                for slot in range(self._run.visitors):
+                    group.create_task(visit_in_loop(slot))
         except ExceptionGroup as failures:
             raise failures.exceptions[0] from None  # the other visits were cancelled
         return count
 
     @contextmanager
-    def _browser(self, place: int, number: int, cookies: dict[bytes, bytes]) -> Iterator[Browser]:
+    def _browser(self, slot: int, number: int, cookies: dict[bytes, bytes]) -> Iterator[Browser]:
         """Yield a browser with a new connection from its own address."""
-        address, port = client_address(number), self._ports[place % len(self._ports)]
+        address, port = client_address(number), self._ports[slot % len(self._ports)]
         with closing(Connection(address)) as connection:
             yield Browser(connection, port, address, cookies, self._latencies)
 
 
-async def _in_time(what: str, work: Awaitable[None]) -> None:
+async def _with_timeout(description: str, work: Awaitable[None]) -> None:
     try:
-        await asyncio.wait_for(work, _HANGS_S)
+        await asyncio.wait_for(work, _TIMEOUT_S)
     except TimeoutError:
-        raise BenchError(f"{what} did not finish within {_HANGS_S:.0f} s") from None
+        raise BenchError(f"{description} did not finish within {_TIMEOUT_S:.0f} s") from None

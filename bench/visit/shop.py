@@ -14,10 +14,10 @@ from tests.support.rig.cluster import free_ports
 from tests.support.rig.shop import ServiceProcess
 
 # Trust the addresses that Caddy and the storefront forward, so that rate limits apply per visitor.
-_BEHIND_A_PROXY = ("--no-access-log", "--trusted-proxy=127.0.0.1")
+_PROXY_OPTIONS = ("--no-access-log", "--trusted-proxy=127.0.0.1")
 
 
-class ShopWithPages(OurShop):
+class ShopWithStorefront(OurShop):
     """A shop with the first `customers` seed accounts, and a storefront that listens on `port`.
 
     If `file_cache` is set, the storefront copies the images that it serves into that directory.
@@ -30,25 +30,25 @@ class ShopWithPages(OurShop):
         self.port, self._file_cache = 0, file_cache
         self._catalogue, self._customers, self._has_cache = catalogue, customers, has_cache
 
-    def _open(self, is_new: bool) -> None:
+    def _set_up_shop(self, is_new: bool) -> None:
         setup, (self.port, users_port) = self._setup, free_ports(2)
         asyncio.run(provision_access_keys(self._url(ADMIN), ("users", "pages"), setup.directory / "access"))
         setup.environment["SHOP_URL"] = f"http://127.0.0.1:{self.port}"
-        to_users, to_orders = (
+        users_option, orders_option = (
             f"--users-url=http://127.0.0.1:{users_port}",
             f"--orders-url=http://127.0.0.1:{setup.port}",
         )
-        shop = self._start_programs(to_users, *_BEHIND_A_PROXY)
+        shop = self._start_services(users_option, *_PROXY_OPTIONS)
         asyncio.run(self._fill())
         # Start the storefront last, so that it cannot cache pages of the empty shop.
-        of_pages = (
-            to_users,
+        pages_options = (
+            users_option,
             "--extension=bench.visit.card:open_extension",
             "--cache" if self._has_cache else "--no-cache",
             *([f"--file-cache={self._file_cache}"] if self._file_cache else []),
         )
-        for name, port, options in (("users", users_port, ()), ("pages", self.port, of_pages)):
-            arguments = (*_BEHIND_A_PROXY, to_orders, *options)
+        for name, port, options in (("users", users_port, ()), ("pages", self.port, pages_options)):
+            arguments = (*_PROXY_OPTIONS, orders_option, *options)
             process = ServiceProcess(name, self._url(name), setup.directory, *arguments, port=port)
             self._roles[name] = [shop.add(name, process)]
         asyncio.run(shop.start("users", "pages"))
@@ -59,7 +59,7 @@ class ShopWithPages(OurShop):
             await load_prices(store)
             await load_products(store, SEED, self._catalogue.count, lambda _: None)
             await load_images(store, SEED, self._catalogue.count, lambda _: None)
-        await self._receive(one.sku for one in self._catalogue.bestsellers)
+        await self._add_stock(product.sku for product in self._catalogue.bestsellers)
 
     async def _register(self) -> None:
         async with kvstore.connect(self._url(ADMIN)) as store:

@@ -17,11 +17,11 @@ from demo.seed.products import SeedProduct, generate_product
 
 SEED = 1
 PASSWORD = "a visit needs no secret"
-MIX = 100  # the mix of visit types repeats after this many
+VISITS_PER_CYCLE = 100  # the mix of visit types repeats after this many
 # Only this many products are added to carts, because seed stock is low and restocking takes a request per product.
 _BESTSELLERS = 100
 # Ten pages: the home page, a category and its subcategory, two searches, and five products.
-_WAYS_TO_A_PRODUCT = ("category", "link", "search", "link", "search")
+_PRODUCT_ROUTES = ("category", "link", "search", "link", "search")
 _ADDRESS = {"name": "Anna Weber", "line1": "Lindenstraße 1", "postal_code": "10115", "city": "Berlin"}
 _CART_COUNT, _ACCOUNT_LINK, _PAID = b'<span class="count">', b'href="/account"', b"<dt>Paid</dt>"
 _RELOAD_S = 1.0  # rarely needed, because the checkout already waits for the payment
@@ -36,14 +36,14 @@ class Plan(Struct, frozen=True):
     buys: bool
 
 
-def plan(number: int) -> Plan:
+def plan_visit(number: int) -> Plan:
     """Return the plan for a visit. Visit types are spread evenly, so that short and long runs have the same mix.
 
     Of 100 visitors, 20 have a cart, 10 are signed in, and 3 buy. Two signed-in visitors have a cart, and one of them
     buys.
     """
-    place = number % MIX
-    return Plan(number, is_signed_in=place % 11 == 0, has_cart=place % 5 == 0, buys=place % 35 == 0)
+    position = number % VISITS_PER_CYCLE
+    return Plan(number, is_signed_in=position % 11 == 0, has_cart=position % 5 == 0, buys=position % 35 == 0)
 
 
 class Catalogue:
@@ -52,29 +52,29 @@ class Catalogue:
     def __init__(self, count: int) -> None:
         self.count = count
         self.products = [
-            one for number in range(1, count + 1) if (one := generate_product(SEED, number)).product.is_active
+            seed for number in range(1, count + 1) if (seed := generate_product(SEED, number)).product.is_active
         ]
         random.Random(SEED).shuffle(self.products)
         self.bestsellers = self.products[:_BESTSELLERS]
         self._weights = list(itertools.accumulate(1 / rank for rank in range(1, len(self.products) + 1)))
 
-    def wanted(self, visit: Plan) -> list[tuple[str, SeedProduct]]:
+    def choose_products(self, plan: Plan) -> list[tuple[str, SeedProduct]]:
         """Return (route, product) for each product that a visitor views. Only the first may be added to the cart."""
-        chance, weights = random.Random(visit.number), self._weights
-        found = chance.choices(self.products, cum_weights=weights, k=len(_WAYS_TO_A_PRODUCT))
-        if visit.has_cart:
-            found[:1] = chance.choices(self.bestsellers, cum_weights=weights[:_BESTSELLERS])
-        return list(zip(_WAYS_TO_A_PRODUCT, found, strict=True))
+        rng, weights = random.Random(plan.number), self._weights
+        products = rng.choices(self.products, cum_weights=weights, k=len(_PRODUCT_ROUTES))
+        if plan.has_cart:
+            products[:1] = rng.choices(self.bestsellers, cum_weights=weights[:_BESTSELLERS])
+        return list(zip(_PRODUCT_ROUTES, products, strict=True))
 
 
-def search_words(wanted: SeedProduct, is_narrow: bool) -> str:
+def search_words(seed: SeedProduct, is_narrow: bool) -> str:
     """Return a common search term, such as "Teapot", or a narrow one that also names the series."""
-    series = wanted.product.tags[0]
-    noun = wanted.product.name.partition(f" {series} ")[2]
+    series = seed.product.tags[0]
+    noun = seed.product.name.partition(f" {series} ")[2]
     return f"{series} {noun}" if is_narrow else noun
 
 
-def email_of(account: int) -> str:
+def customer_email(account: int) -> str:
     """Return the email address of a seed customer, by zero-based index."""
     return generate_user(SEED, account + 1, PASSWORD).account.email
 
@@ -88,11 +88,11 @@ class Storefront(Struct, frozen=True, kw_only=True):
     add_button: str
     # HTML fragments that identify a product list, the search results for `%b`, a non-empty cart, a newly added unit,
     # and a signed-in visitor.
-    listed: bytes
-    searched: bytes
-    in_cart: bytes
-    added: bytes
-    signed_in: bytes
+    list_marker: bytes
+    search_marker: bytes
+    cart_marker: bytes
+    added_marker: bytes
+    signed_in_marker: bytes
     sign_in: Callable[[Browser, str], Awaitable[None]]
     buy: Callable[[Browser, Plan], Awaitable[None]]
     empty_cart: Callable[[Browser], Awaitable[None]]
@@ -104,40 +104,40 @@ async def _sign_in(browser: Browser, email: str) -> None:
     browser.expect(_ACCOUNT_LINK)
 
 
-async def visit(browser: Browser, shop: Storefront, catalogue: Catalogue, kind: Plan) -> None:
+async def visit(browser: Browser, shop: Storefront, catalogue: Catalogue, plan: Plan) -> None:
     """Perform one visit. Raises BenchError if a page is wrong, or shows another visitor's cart or account."""
     has_cart, searches = False, 0
 
-    def check(*texts: bytes) -> None:
-        for text in texts:
-            browser.expect(text)
-        browser.expect(shop.in_cart, has_cart)
-        browser.expect(shop.signed_in, kind.is_signed_in)
+    def check(*fragments: bytes) -> None:
+        for fragment in fragments:
+            browser.expect(fragment)
+        browser.expect(shop.cart_marker, has_cart)
+        browser.expect(shop.signed_in_marker, plan.is_signed_in)
 
     await browser.open("home", shop.home)
-    check(shop.listed)
+    check(shop.list_marker)
     home = browser.page
-    for way, wanted in catalogue.wanted(kind):
-        if way == "category":
-            for category in wanted.category:
-                await browser.follow(way, category)
-                check(f"<h1>{shop.escape(category)}</h1>".encode(), shop.listed)
-        elif way == "search":
-            words, searches = search_words(wanted, is_narrow=searches > 0), searches + 1
-            await browser.press(way, "Search", {"q": words}, page=home)
-            check(shop.searched % shop.escape(words).encode(), shop.listed)
-        await browser.open("product", shop.product(wanted, kind.has_cart and not has_cart))
-        name = shop.escape(wanted.product.name).encode()
+    for route, seed in catalogue.choose_products(plan):
+        if route == "category":
+            for category in seed.category:
+                await browser.follow(route, category)
+                check(f"<h1>{shop.escape(category)}</h1>".encode(), shop.list_marker)
+        elif route == "search":
+            words, searches = search_words(seed, is_narrow=searches > 0), searches + 1
+            await browser.press(route, "Search", {"q": words}, page=home)
+            check(shop.search_marker % shop.escape(words).encode(), shop.list_marker)
+        await browser.open("product", shop.product(seed, plan.has_cart and not has_cart))
+        name = shop.escape(seed.product.name).encode()
         check(b"<h1>%b</h1>" % name, b"<img ")
-        if kind.has_cart and not has_cart:
+        if plan.has_cart and not has_cart:
             await browser.press("add to cart", shop.add_button)
             has_cart = True
-            check(name, shop.added)
-    if kind.buys:
-        await shop.buy(browser, kind)
-    elif has_cart and kind.is_signed_in:  # later visits reuse the account, and expect an empty cart
+            check(name, shop.added_marker)
+    if plan.buys:
+        await shop.buy(browser, plan)
+    elif has_cart and plan.is_signed_in:  # later visits reuse the account, and expect an empty cart
         await shop.empty_cart(browser)
-        browser.expect(shop.in_cart, is_shown=False)
+        browser.expect(shop.cart_marker, is_shown=False)
 
 
 async def _empty_cart(browser: Browser) -> None:
@@ -145,16 +145,16 @@ async def _empty_cart(browser: Browser) -> None:
     await browser.press("cart", "Remove")
 
 
-async def _buy(browser: Browser, kind: Plan) -> None:
+async def _buy(browser: Browser, plan: Plan) -> None:
     await browser.open("cart", "/cart")
     await browser.press("checkout", "Go to checkout", {"country": "DE"})
     if b'name="quoted_country" value="DE"' not in browser.page:  # the checkout preselected a saved foreign address
         await browser.press("checkout", "Use this country", {"address": "new", "country": "DE"})
     # Use a new address for each order, because emails are rate-limited per recipient.
-    typed = {**_ADDRESS, "email": f"buyer-{kind.number}@example.com"}
-    if kind.is_signed_in and b'name="address"' in browser.page:
-        typed["address"] = "new"
-    await browser.press("order and pay", "Order and pay", typed)
+    values = {**_ADDRESS, "email": f"buyer-{plan.number}@example.com"}
+    if plan.is_signed_in and b'name="address"' in browser.page:
+        values["address"] = "new"
+    await browser.press("order and pay", "Order and pay", values)
     while _PAID not in browser.page:  # `measure.py` times out a visit that hangs
         browser.expect(b'role="alert"', is_shown=False)
         await asyncio.sleep(_RELOAD_S)
@@ -162,16 +162,16 @@ async def _buy(browser: Browser, kind: Plan) -> None:
     browser.expect(b"% tax<")
 
 
-OUR_PAGES = Storefront(
+OUR_STOREFRONT = Storefront(
     home="/",
-    product=lambda wanted, _: f"/products/{quote(wanted.product.handle)}",
+    product=lambda seed, _: f"/products/{quote(seed.product.handle)}",
     escape=escape,
     add_button="Add to cart",
-    listed=b'href="/products/',
-    searched="%b”</h1>".encode(),
-    in_cart=_CART_COUNT,
-    added=_CART_COUNT + b"1<",
-    signed_in=_ACCOUNT_LINK,
+    list_marker=b'href="/products/',
+    search_marker="%b”</h1>".encode(),
+    cart_marker=_CART_COUNT,
+    added_marker=_CART_COUNT + b"1<",
+    signed_in_marker=_ACCOUNT_LINK,
     sign_in=_sign_in,
     buy=_buy,
     empty_cart=_empty_cart,

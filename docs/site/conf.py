@@ -62,21 +62,21 @@ def add_navigation(_app: Any, page: str, text: list[str]) -> None:
 
 
 def add_generated_parts(_app: Any, _page: str, text: list[str]) -> None:
-    text[0] = re.sub(r"(?m)^.*<!-- generated: (\w+) -->$", lambda mark: PARTS[mark[1]](), text[0])
+    text[0] = re.sub(r"(?m)^.*<!-- generated: (\w+) -->$", lambda match: PARTS[match[1]](), text[0])
 
 
-def translate_docstring(_app: Any, _kind: str, _name: str, _of: Any, _options: Any, lines: list[str]) -> None:
+def translate_docstring(_app: Any, _kind: str, _name: str, _obj: Any, _options: Any, lines: list[str]) -> None:
     """Convert a docstring's code blocks, lists and inline code from Markdown to reStructuredText.
 
     Public names become links.
     """
     parts = re.split(r"((?:^ {4}.*\n+)+)", "\n".join(lines) + "\n", flags=re.MULTILINE)
-    for at, part in enumerate(parts):
-        if at % 2:
-            parts[at] = f".. code-block:: python\n\n{part}\n"
+    for index, part in enumerate(parts):
+        if index % 2:
+            parts[index] = f".. code-block:: python\n\n{part}\n"
         else:
-            apart = re.sub(r"^(\S.*)\n(?=(?:-|\d+\.) )", _with_blank_line, part, flags=re.MULTILINE)
-            parts[at] = re.sub(r"`([^`]+)`", _quoted, apart)
+            text = re.sub(r"^(\S.*)\n(?=(?:-|\d+\.) )", _with_blank_line, part, flags=re.MULTILINE)
+            parts[index] = re.sub(r"`([^`]+)`", _convert_inline_code, text)
     lines[:] = "".join(parts).split("\n")
 
 
@@ -85,14 +85,14 @@ def _with_blank_line(line: re.Match[str]) -> str:
     return line[0] if re.match(r"(?:-|\d+\.) ", line[1]) else f"{line[0]}\n"
 
 
-def _quoted(found: re.Match[str]) -> str:
-    name = found[1].removeprefix("kvstore.")
-    return f":py:obj:`{name} <kvstore.{name}>`" if name.split(".")[0] in kvstore.__all__ else f"``{found[1]}``"
+def _convert_inline_code(match: re.Match[str]) -> str:
+    name = match[1].removeprefix("kvstore.")
+    return f":py:obj:`{name} <kvstore.{name}>`" if name.split(".")[0] in kvstore.__all__ else f"``{match[1]}``"
 
 
-def hide_signature(_app: Any, kind: str, _name: str, of: Any, *_more: Any) -> tuple[str, str] | None:
+def hide_signature(_app: Any, kind: str, _name: str, obj: Any, *_args: Any) -> tuple[str, str] | None:
     """Hide the constructor signatures of protocols and of classes that users never instantiate, such as `Client`."""
-    if kind == "class" and (of.__module__.startswith("kvstore.client.") or getattr(of, "_is_protocol", False)):
+    if kind == "class" and (obj.__module__.startswith("kvstore.client.") or getattr(obj, "_is_protocol", False)):
         return "", ""
     return None
 

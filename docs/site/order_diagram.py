@@ -22,8 +22,8 @@ MARGIN: Final = 24
 TITLE: Final = 34
 
 # The column and row of each state. A machine's entry arrow comes from the left of its first state.
-Place = tuple[float, float]
-_ORDER: Final[dict[str, Place]] = {
+Position = tuple[float, float]
+_ORDER: Final[dict[str, Position]] = {
     "pending_payment": (0.6, 0),
     "confirmed": (2.6, 0),
     "completed": (4.6, 0),
@@ -31,7 +31,7 @@ _ORDER: Final[dict[str, Place]] = {
     "cancelling": (2.6, 1.2),
     "cancelled": (4.6, 1.2),
 }
-_PAYMENT: Final[dict[str, Place]] = {
+_PAYMENT: Final[dict[str, Position]] = {
     "created": (0.6, 0),
     "authorising": (1.6, 0),
     "unknown": (2.3, 1.15),
@@ -44,16 +44,16 @@ _PAYMENT: Final[dict[str, Place]] = {
     "voiding": (4.4, 2.3),
     "voided": (6.0, 2.3),
 }
-_GRANT: Final[dict[str, Place]] = {
+_GRANT: Final[dict[str, Position]] = {
     "approved": (0.6, 0), "settled": (3.1, 0), "open": (0.6, 1.1), "withdrawn": (3.1, 1.1),
 }  # fmt: skip
-_REFUND: Final[dict[str, Place]] = {
+_REFUND: Final[dict[str, Position]] = {
     "pending": (0.6, 0), "succeeded": (1.85, 0), "failed": (1.85, 1.1), "settled_outside": (0.6, 1.1),
 }  # fmt: skip
-_SHIPMENT: Final[dict[str, Place]] = {
+_SHIPMENT: Final[dict[str, Position]] = {
     "shipped": (0.6, 0), "delivered": (1.85, 0), "returned_to_sender": (0.6, 1.1), "lost": (1.85, 1.1),
 }  # fmt: skip
-_RETURN: Final[dict[str, Place]] = {
+_RETURN: Final[dict[str, Position]] = {
     "requested": (0.6, 0), "approved": (1.85, 0), "received": (3.1, 0),
     "rejected": (0.6, 1.1), "closed": (1.85, 1.1), "partially_received": (3.1, 1.1),
 }  # fmt: skip
@@ -146,7 +146,7 @@ class Panel(NamedTuple):
     """A state machine and its position in the diagram."""
 
     machine: StateMachine[Any, Any]
-    places: dict[str, Place]
+    positions: dict[str, Position]
     x: float
     y: float
 
@@ -180,34 +180,34 @@ def draw() -> str:
         f'<rect class="page" x="0.5" y="0.5" width="{WIDTH - 1}" height="{HEIGHT - 1}" rx="10"/>',
     ]
     for panel in _PANELS:
-        parts += _panel(panel)
+        parts += _draw_panel(panel)
     return "\n".join([*parts, "</svg>", ""])
 
 
-def _panel(panel: Panel) -> list[str]:
-    machine, places = panel.machine, panel.places
+def _draw_panel(panel: Panel) -> list[str]:
+    machine, positions = panel.machine, panel.positions
     states = {str(transition.target) for transition in machine.transitions}
-    if states != set(places):
+    if states != set(positions):
         raise ValueError(
-            f"the {machine.noun} diagram and its transition table differ in these states: {states ^ set(places)}"
+            f"the {machine.noun} diagram and its transition table differ in these states: {states ^ set(positions)}"
         )
     events: dict[tuple[str, str], list[str]] = {}
     for transition in machine.transitions:
         events.setdefault((str(transition.source or ""), str(transition.target)), []).append(_label(transition.event))
-    leading = {source for source, _ in events}
+    non_terminal = {source for source, _ in events}
     parts = [f'<text class="title" x="{panel.x + MARGIN}" y="{panel.y + TITLE}">{machine.noun.capitalize()}</text>']
     arrows, labels = [], []
     for (source, target), names in events.items():
-        path, at = _arrow(panel, source, target)
+        path, anchor = _arrow(panel, source, target)
         arrows.append(f'<path class="arrow" d="{path}" marker-end="url(#head)"/>')
         label = escape(", ".join(names))
-        labels.append(f'<text class="event" x="{at[0]:.0f}" y="{at[1]:.0f}">{label}</text>')
+        labels.append(f'<text class="event" x="{anchor[0]:.0f}" y="{anchor[1]:.0f}">{label}</text>')
     parts += arrows
-    for state, place in places.items():
-        x, y = _centre(panel, place)
-        kind = "box" if state in leading else "end"
+    for state, position in positions.items():
+        x, y = _centre(panel, position)
+        css_class = "box" if state in non_terminal else "end"
         parts.append(
-            f'<rect class="{kind}" x="{x - BOX_W / 2:.0f}" y="{y - BOX_H / 2:.0f}" width="{BOX_W}" height="{BOX_H}" '
+            f'<rect class="{css_class}" x="{x - BOX_W / 2:.0f}" y="{y - BOX_H / 2:.0f}" width="{BOX_W}" height="{BOX_H}" '
             'rx="6"/>'
         )
         parts.append(f'<text class="state" x="{x:.0f}" y="{y + 4:.0f}">{state.replace("_", " ")}</text>')
@@ -218,46 +218,50 @@ def _label(event: StrEnum) -> str:
     return event.removeprefix("be_").replace("_", " ")
 
 
-def _centre(panel: Panel, place: Place) -> tuple[float, float]:
-    return panel.x + MARGIN + BOX_W / 2 + place[0] * COLUMN, panel.y + TITLE + MARGIN + BOX_H / 2 + place[1] * ROW
+def _centre(panel: Panel, position: Position) -> tuple[float, float]:
+    return panel.x + MARGIN + BOX_W / 2 + position[0] * COLUMN, panel.y + TITLE + MARGIN + BOX_H / 2 + position[1] * ROW
 
 
 def _arrow(panel: Panel, source: str, target: str) -> tuple[str, tuple[float, float]]:
     """Return an arrow's SVG path and the position of its label."""
-    there = _centre(panel, panel.places[target])
+    target_centre = _centre(panel, panel.positions[target])
     if not source and (panel.machine.noun, "", target) in _BENDS:  # from above, because the left side is taken
-        (x, y), _ = _side(there, "t", 0)
+        (x, y), _ = _border_point(target_centre, "t", 0)
         return f"M{x:.0f},{y - 40:.0f} L{x:.0f},{y:.0f}", (x + 32, y - 20)
     if not source:
-        x, y = there[0] - BOX_W / 2, there[1]
+        x, y = target_centre[0] - BOX_W / 2, target_centre[1]
         return f"M{x - 80:.0f},{y:.0f} L{x:.0f},{y:.0f}", (x - 42, y - 7)
-    here = _centre(panel, panel.places[source])
-    out, out_by, into, into_by, along = _BENDS.get((panel.machine.noun, source, target), ("r", 0, "l", 0, 0.5))
-    (x1, y1), (dx1, dy1) = _side(here, out, out_by)
-    (x2, y2), (dx2, dy2) = _side(there, into, into_by)
-    pull = max(abs(x2 - x1), abs(y2 - y1)) * 0.45
-    if out == into:  # keep the arc clear of the panel above
-        pull = min(pull, 55)
-    c1, c2 = (x1 + dx1 * pull, y1 + dy1 * pull), (x2 + dx2 * pull, y2 + dy2 * pull)
+    source_centre = _centre(panel, panel.positions[source])
+    exit_side, exit_offset, entry_side, entry_offset, label_t = _BENDS.get(
+        (panel.machine.noun, source, target), ("r", 0, "l", 0, 0.5)
+    )
+    (x1, y1), (dx1, dy1) = _border_point(source_centre, exit_side, exit_offset)
+    (x2, y2), (dx2, dy2) = _border_point(target_centre, entry_side, entry_offset)
+    handle_length = max(abs(x2 - x1), abs(y2 - y1)) * 0.45
+    if exit_side == entry_side:  # keep the arc clear of the panel above
+        handle_length = min(handle_length, 55)
+    c1, c2 = (x1 + dx1 * handle_length, y1 + dy1 * handle_length), (x2 + dx2 * handle_length, y2 + dy2 * handle_length)
     points = ((x1, y1), c1, c2, (x2, y2))
-    x, y = (_bezier([point[axis] for point in points], along) for axis in (0, 1))
-    flat = abs(y2 - y1) < 1
+    x, y = (_bezier([point[axis] for point in points], label_t) for axis in (0, 1))
+    is_horizontal = abs(y2 - y1) < 1
     path = f"M{x1:.0f},{y1:.0f} C{c1[0]:.0f},{c1[1]:.0f} {c2[0]:.0f},{c2[1]:.0f} {x2:.0f},{y2:.0f}"
-    return path, (x, y - 7 if flat else y + 4)
+    return path, (x, y - 7 if is_horizontal else y + 4)
 
 
-def _side(centre: tuple[float, float], side: str, by: float) -> tuple[tuple[float, float], tuple[float, float]]:
+def _border_point(
+    centre: tuple[float, float], side: str, offset: float
+) -> tuple[tuple[float, float], tuple[float, float]]:
     """Return a point on the border of a box, and the outward normal there."""
     x, y = centre
     match side:
         case "l":
-            return (x - BOX_W / 2, y + by), (-1, 0)
+            return (x - BOX_W / 2, y + offset), (-1, 0)
         case "r":
-            return (x + BOX_W / 2, y + by), (1, 0)
+            return (x + BOX_W / 2, y + offset), (1, 0)
         case "t":
-            return (x + by, y - BOX_H / 2), (0, -1)
+            return (x + offset, y - BOX_H / 2), (0, -1)
         case "b":
-            return (x + by, y + BOX_H / 2), (0, 1)
+            return (x + offset, y + BOX_H / 2), (0, 1)
     raise ValueError(f"unknown side: {side}")
 
 

@@ -13,9 +13,9 @@ from msgspec.structs import fields
 
 from kvstore.protocol import codec, errors, intents, model
 
-_PLAIN = {bytes: "bin", str: "str", int: "int", bool: "bool", float: "float", NoneType: "nil", Raw: "array"}
+_PRIMITIVES = {bytes: "bin", str: "str", int: "int", bool: "bool", float: "float", NoneType: "nil", Raw: "array"}
 _UNIONS = {model.Operation: "operation", model.OperationResult: "result", codec.RelayableFrame: "frame"}
-_ONLY_NODES = (model.ExpireSessions, model.ExpireLeases, model.RaiseVersion, model.SkipRevisions)
+_INTERNAL_REQUESTS = (model.ExpireSessions, model.ExpireLeases, model.RaiseVersion, model.SkipRevisions)
 _LIMITS = {
     "bytes per frame": codec.FRAME_BYTES_MAX,
     "bytes per request": model.REQUEST_BYTES_MAX,
@@ -28,22 +28,22 @@ _LIMITS = {
 }
 
 
-def _type(kind: Any, parts: dict[Any, None]) -> str:
+def _format_type(hint: Any, nested_types: dict[Any, None]) -> str:
     """Return a type's wire name, and add any structs and enums that it refers to to `nested_types`."""
-    kind = get_args(kind)[0] if get_origin(kind) is Annotated else kind
-    origin, inner = get_origin(kind), [each for each in get_args(kind) if each is not ...]
-    if kind in _PLAIN or kind in _UNIONS:
-        return _PLAIN.get(kind) or _UNIONS[kind]
+    hint = get_args(hint)[0] if get_origin(hint) is Annotated else hint
+    origin, arguments = get_origin(hint), [argument for argument in get_args(hint) if argument is not ...]
+    if hint in _PRIMITIVES or hint in _UNIONS:
+        return _PRIMITIVES.get(hint) or _UNIONS[hint]
     if origin is None:
-        parts[kind] = None
-        return str(kind.__name__)
-    names = [_type(each, parts) for each in inner]
+        nested_types[hint] = None
+        return str(hint.__name__)
+    names = [_format_type(argument, nested_types) for argument in arguments]
     if origin in (Union, UnionType):
         return " or ".join(names)
     return f"{{{names[0]}: {names[1]}}}" if origin is dict else f"[{', '.join(names)}]"
 
 
-def _default(value: object) -> str:
+def _format_default(value: object) -> str:
     if isinstance(value, int):
         return str(value).lower() if isinstance(value, bool) else str(int(value))
     if value in (NODEFAULT, "", (), b""):  # lists and dicts have a factory instead of a default
@@ -51,20 +51,21 @@ def _default(value: object) -> str:
     return "nil" if value is None else str(value)
 
 
-def _fields(struct: type[Struct], parts: dict[Any, None]) -> str:
+def _format_fields(struct: type[Struct], nested_types: dict[Any, None]) -> str:
     assert struct.__struct_config__.array_like, f"{struct.__name__} is not array-like, contrary to protocol.md"
     return ", ".join(
-        f"`{field.name}` {_type(field.type, parts)}" + ("" if field.required else f" = {_default(field.default)}")
+        f"`{field.name}` {_format_type(field.type, nested_types)}"
+        + ("" if field.required else f" = {_format_default(field.default)}")
         for field in fields(struct)
     )
 
 
 def reference() -> Iterator[str]:
-    parts: dict[Any, None] = {}
+    nested_types: dict[Any, None] = {}
 
     def table(structs: Any, is_request: bool = False) -> Iterator[str]:
         yield "\n| tag | name | fields after the tag |\n|---:|---|---|"
-        for struct in sorted(set(structs) - set(_ONLY_NODES), key=lambda each: each.__struct_config__.tag):
+        for struct in sorted(set(structs) - set(_INTERNAL_REQUESTS), key=lambda cls: cls.__struct_config__.tag):
             kinds = {
                 "intent": intents.IntentRequest,
                 "read": model.Read,
@@ -73,7 +74,7 @@ def reference() -> Iterator[str]:
             }
             uses = ", ".join(use for use, union in kinds.items() if struct in get_args(union))
             name = f"`{struct.__name__}`" + (f" *{uses}*" if is_request else "")
-            yield f"| {struct.__struct_config__.tag} | {name} | {_fields(struct, parts)} |"
+            yield f"| {struct.__struct_config__.tag} | {name} | {_format_fields(struct, nested_types)} |"
 
     yield "\n### Client frames\n\n`[int]` is an array of any number of integers. Default values follow `=`."
     yield from table(get_args(codec.ClientFrame))
@@ -84,14 +85,18 @@ def reference() -> Iterator[str]:
     yield from table([struct for union in requests for struct in get_args(union)], is_request=True)
     yield from table(get_args(model.Result))
     yield "\n### Untagged types\n\n| name | array fields or enum values |\n|---|---|"
-    done: set[Any] = set()
-    while part := next((each for each in parts if each not in done), None):
-        done.add(part)
-        is_enum = issubclass(part, IntEnum)
-        text = ", ".join(f"{each.value} `{each.name}`" for each in part) if is_enum else _fields(part, parts)
-        yield f"| `{part.__name__}` | {text} |"
+    documented: set[Any] = set()
+    while nested := next((cls for cls in nested_types if cls not in documented), None):
+        documented.add(nested)
+        is_enum = issubclass(nested, IntEnum)
+        text = (
+            ", ".join(f"{member.value} `{member.name}`" for member in nested)
+            if is_enum
+            else _format_fields(nested, nested_types)
+        )
+        yield f"| `{nested.__name__}` | {text} |"
     yield "\n### Limits\n\n| what | limit |\n|---|---:|"
-    yield from (f"| {what} | {limit:,} |" for what, limit in _LIMITS.items())
+    yield from (f"| {name} | {limit:,} |" for name, limit in _LIMITS.items())
     yield "\n### Codes\n\nThese codes mean *unavailable*:\n"
     yield "```\n" + textwrap.fill(" ".join(sorted(errors.UNAVAILABLE_CODES)), 110) + "\n```\n\n"
 

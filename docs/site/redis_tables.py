@@ -26,40 +26,44 @@ from tests.support.imports import ROOT
 
 def commands() -> str:
     """Return tables of the commands that behave as in Redis, and of those that lack subcommands."""
-    groups, known, different = command_groups(), asyncio.run(probe_support()), documented_commands("A little different")
-    same: dict[str, list[str]] = {group: [] for group in groups.values()}
+    groups, supported, different = (
+        command_groups(),
+        asyncio.run(probe_support()),
+        documented_commands("A little different"),
+    )
+    identical: dict[str, list[str]] = {group: [] for group in groups.values()}
     incomplete = []
-    for name in sorted(name for name in groups if "|" not in name and known[name]):
-        if text := _subcommands(name, known):
-            incomplete.append((_listed([name]), text))
+    for name in sorted(name for name in groups if "|" not in name and supported[name]):
+        if text := _describe_subcommands(name, supported):
+            incomplete.append((_format_names([name]), text))
         elif name not in different:
-            same[groups[name]].append(name)
+            identical[groups[name]].append(name)
     return "\n\n".join(
         [
             "### The same as in Redis",
-            _table("group", "commands", [(group, _listed(found)) for group, found in same.items() if found]),
+            _table("group", "commands", [(group, _format_names(names)) for group, names in identical.items() if names]),
             "### Missing subcommands",
             _table("command", "subcommands", incomplete),
         ]
     )
 
 
-def _subcommands(name: str, known: dict[str, bool]) -> str:
+def _describe_subcommands(name: str, supported: dict[str, bool]) -> str:
     """Describe a command's missing subcommands, if any. HELP is ignored, because no command supports it."""
-    have: dict[bool, list[str]] = {True: [], False: []}
-    for one, is_there in known.items():
-        command, _, subcommand = one.partition("|")
+    by_support: dict[bool, list[str]] = {True: [], False: []}
+    for full_name, is_supported in supported.items():
+        command, _, subcommand = full_name.partition("|")
         if command == name and subcommand not in ("", "help"):
-            have[is_there].append(f"`{subcommand.upper()}`")
-    if not have[False]:
+            by_support[is_supported].append(f"`{subcommand.upper()}`")
+    if not by_support[False]:
         return ""
-    if len(have[True]) < len(have[False]):
-        return f"Supports only {' and '.join(have[True])}"
-    return f"Does not support {', '.join(have[False])}"
+    if len(by_support[True]) < len(by_support[False]):
+        return f"Supports only {' and '.join(by_support[True])}"
+    return f"Does not support {', '.join(by_support[False])}"
 
 
-def _listed(found: Iterable[str]) -> str:
-    return " ".join(f"`{name.upper()}`" for name in found)
+def _format_names(names: Iterable[str]) -> str:
+    return " ".join(f"`{name.upper()}`" for name in names)
 
 
 def _table(first: str, second: str, rows: Iterable[tuple[str, str]]) -> str:
@@ -92,10 +96,10 @@ def failures() -> str:
     """Return a table of the Redis and fakeredis tests that fail or are skipped on the gateway."""
     rows = []
     for suite, file in (("Redis", "tcl.toml"), ("fakeredis", "fakeredis.toml")):
-        known = tomllib.loads((ROOT / "tests/campaigns/redis_suites/upstream" / file).read_text(encoding="utf-8"))
-        for one in (*known["fails"], *known.get("skipped", ())):
-            tests = ", ".join(f"`{name.partition('::')[2]}`" for name in one["tests"])
-            rows.append((one["reason"], f"{suite}{', sometimes' if one.get('sometimes') else ''}: {tests}"))
+        expected = tomllib.loads((ROOT / "tests/campaigns/redis_suites/upstream" / file).read_text(encoding="utf-8"))
+        for entry in (*expected["fails"], *expected.get("skipped", ())):
+            tests = ", ".join(f"`{name.partition('::')[2]}`" for name in entry["tests"])
+            rows.append((entry["reason"], f"{suite}{', sometimes' if entry.get('sometimes') else ''}: {tests}"))
     return _table("reason", "tests", rows)
 
 

@@ -10,7 +10,7 @@ import click
 
 from services.__main__ import main as commands
 from services.admin.audit.findings import CODES
-from services.admin.audit.run import audit as _declares_them_all  # noqa: F401
+from services.admin.audit.run import audit as _register_checks  # noqa: F401
 from services.contracts.states import MACHINES
 from services.orders.jobs import DEAD_LETTER_REASONS
 from services.shared.problems import PROBLEMS
@@ -23,27 +23,27 @@ def states() -> str:
     parts = []
     for machine in MACHINES:
         lines = ["| from | event | to | only if | in the same transaction |", "|---|---|---|---|---|"]
-        for one in machine.transitions:
-            source = f"`{one.source}`" if one.source is not None else ""
-            event = one.event.replace("_", " ")
-            lines.append(f"| {source} | {event} | `{one.target}` | {one.guard} | {one.effects} |")
+        for transition in machine.transitions:
+            source = f"`{transition.source}`" if transition.source is not None else ""
+            event = transition.event.replace("_", " ")
+            lines.append(f"| {source} | {event} | `{transition.target}` | {transition.guard} | {transition.effects} |")
         parts.append(f"**{machine.noun.capitalize()}**\n\n" + "\n".join(lines))
     return "\n\n".join(parts)
 
 
-def _endpoints_of(document: dict[str, Any]) -> str:
+def _endpoints_table(document: dict[str, Any]) -> str:
     lines = ["| endpoint | summary | access | headers |", "|---|---|---|---|"]
     for tag in document["tags"]:
         for path, operations in document["paths"].items():
             for method in _METHODS:
                 operation = operations.get(method)
                 if operation is not None and tag["name"] in operation["tags"]:
-                    what = f"`{method.upper()} {path}`"
-                    lines.append(f"| {what} | {operation['summary']} | {_who(operation)} | {_headers(operation)} |")
+                    route = f"`{method.upper()} {path}`"
+                    lines.append(f"| {route} | {operation['summary']} | {_access(operation)} | {_headers(operation)} |")
     return "\n".join(lines)
 
 
-def _who(operation: dict[str, Any]) -> str:
+def _access(operation: dict[str, Any]) -> str:
     role = re.search(r"For (staff|admin)\.$", operation.get("description", ""))
     if role is not None:
         return role[1]
@@ -53,13 +53,15 @@ def _who(operation: dict[str, Any]) -> str:
 
 
 def _headers(operation: dict[str, Any]) -> str:
-    found = {one["name"]: one["required"] for one in operation["parameters"] if one["in"] == "header"}
-    said = []
-    if "Idempotency-Key" in found:
-        said.append("key")
-    if "If-Match" in found:
-        said.append("If-Match required" if found["If-Match"] else "If-Match")
-    return ", ".join(said)
+    headers = {
+        parameter["name"]: parameter["required"] for parameter in operation["parameters"] if parameter["in"] == "header"
+    }
+    labels = []
+    if "Idempotency-Key" in headers:
+        labels.append("key")
+    if "If-Match" in headers:
+        labels.append("If-Match required" if headers["If-Match"] else "If-Match")
+    return ", ".join(labels)
 
 
 def problems() -> str:
@@ -74,38 +76,38 @@ def reasons() -> str:
     return "\n".join([*lines, *(f"| `{code}` | {meaning} |" for code, meaning in DEAD_LETTER_REASONS.items())])
 
 
-def options(*commands_of_page: str) -> str:
+def options(*command_names: str) -> str:
     """Return a table that lists each option once, with the commands that accept it."""
-    found: dict[str, tuple[click.Option, list[str]]] = {}
-    for name in commands_of_page:
+    by_flags: dict[str, tuple[click.Option, list[str]]] = {}
+    for name in command_names:
         for option in commands.get_command(click.Context(commands), name).params:
             assert isinstance(option, click.Option)
             if not option.hidden:
-                found.setdefault(_spelt(option), (option, []))[1].append(name)
+                by_flags.setdefault(_format_flags(option), (option, []))[1].append(name)
     lines = ["| option | commands | default | description |", "|---|---|---|---|"]
-    for spelt, (option, names) in found.items():
-        of = "all" if len(names) == len(commands_of_page) else ", ".join(names)
+    for flags, (option, names) in by_flags.items():
+        accepted_by = "all" if len(names) == len(command_names) else ", ".join(names)
         help_text = option.help or ""
         if option.envvar:
             variables = [option.envvar] if isinstance(option.envvar, str) else option.envvar
             help_text = f"{help_text} Environment: {', '.join(f'`{name}`' for name in variables)}.".strip()
-        lines.append(f"| {spelt} | {of} | {_default(option, names)} | {help_text} |")
+        lines.append(f"| {flags} | {accepted_by} | {_format_default(option, names)} | {help_text} |")
     table = "\n".join(lines)
     # Omit the "commands" column for a single command.
-    return table if len(commands_of_page) > 1 else re.sub(r"(?m)^(\|[^|]*)\|[^|]*", r"\1", table)
+    return table if len(command_names) > 1 else re.sub(r"(?m)^(\|[^|]*)\|[^|]*", r"\1", table)
 
 
 def checks() -> str:
     """Return a table of the auditor's checks, sorted by code."""
     lines = ["| code | what must hold |", "|---|---|"]
-    return "\n".join([*lines, *(f"| `{code}` | {proves} |" for code, proves in sorted(CODES.items()))])
+    return "\n".join([*lines, *(f"| `{code}` | {invariant} |" for code, invariant in sorted(CODES.items()))])
 
 
-def _spelt(option: click.Option) -> str:
+def _format_flags(option: click.Option) -> str:
     return " ".join(f"`{name}`" for name in (*option.opts, *option.secondary_opts))
 
 
-def _default(option: click.Option, names: list[str]) -> str:
+def _format_default(option: click.Option, names: list[str]) -> str:
     """Format an option's default, listing each distinct value if the commands differ."""
     if isinstance(option.show_default, str):
         return option.show_default
@@ -114,8 +116,8 @@ def _default(option: click.Option, names: list[str]) -> str:
     defaults = []
     for name in names:
         command = commands.get_command(click.Context(commands), name)
-        same = next(one for one in command.params if one.name == option.name)
-        value = same.get_default(click.Context(command))
+        parameter = next(param for param in command.params if param.name == option.name)
+        value = parameter.get_default(click.Context(command))
         if value not in (None, (), False) and not isinstance(value, enum.Enum):  # click's "unset" sentinel is an enum
             defaults.append(f"`{value}`")
     return ", ".join(dict.fromkeys(defaults))
@@ -126,8 +128,8 @@ PARTS: Final = {
     "checks": checks,
     "states": states,
     "reasons": reasons,
-    "users_endpoints": lambda: _endpoints_of(documents()[0]),
-    "orders_endpoints": lambda: _endpoints_of(documents()[1]),
+    "users_endpoints": lambda: _endpoints_table(documents()[0]),
+    "orders_endpoints": lambda: _endpoints_table(documents()[1]),
     "users_options": lambda: options("users"),
     "orders_options": lambda: options("orders", "worker"),
     "pages_options": lambda: options("pages"),

@@ -61,10 +61,10 @@ class Loyalty:
             raise web.HTTPBadRequest(text=str(error)) from error
 
         async def spend(txn: kvstore.Transaction) -> None:
-            earlier = await self.redemptions.within(txn).get((user_id, key))
-            if earlier == points:
+            redeemed = await self.redemptions.within(txn).get((user_id, key))
+            if redeemed == points:
                 return
-            if earlier is not None:
+            if redeemed is not None:
                 raise web.HTTPUnprocessableEntity(text="This Idempotency-Key was used with a different amount")
             balance = await self.balances.within(txn).get(user_id, default=0)
             if balance < points:

@@ -8,7 +8,7 @@ import pytest
 
 from bench.commands import tables
 from bench.commands.compare import TREE, Comparison
-from bench.commands.crowd import Crowds
+from bench.commands.crowd import CrowdReport
 from bench.common.results import ROUNDS_MIN, BenchError, Measurement
 from bench.crowd.figures import GOODPUT, UNCONFIRMED
 from bench.crowd.measure import Result
@@ -62,7 +62,7 @@ def test_readme_shows_crowd_medians_unless_an_audit_failed() -> None:
             )
             for system, scenario, goodput in runs
         ]  # fmt: skip
-        table = tables._crowd(Crowds(machine=Mock(), command="", results=results))
+        table = tables._run_scenario(CrowdReport(machine=Mock(), command="", results=results))
         return tables.with_table((ROOT / "README.md").read_text(encoding="utf-8"), "crowd", table)
 
     assert f"| {GOODPUT} | 61 | |" in " ".join(render_readme(is_clean=True).split())

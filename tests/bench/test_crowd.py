@@ -90,7 +90,7 @@ def test_sale_figures_when_a_bot_jumps_the_queue() -> None:
     visits = [(5, 6, COMPLETED), (0, 2, COMPLETED), (1, 14, COMPLETED), (2, 30, GAVE_UP), (3, 20, SOLD_OUT)]
     for started_s, ended_s, outcome in visits:
         buyer = Visitor(0, Habits(0, 0), observations)
-        buyer.begun_s, buyer.queued_until_s, buyer.ended_s, buyer.outcome = started_s, ended_s, ended_s, outcome
+        buyer.started_s, buyer.queued_until_s, buyer.ended_s, buyer.outcome = started_s, ended_s, ended_s, outcome
     assert figures.goodput(observations.visitors, 1, 0, 10) == ({figures.GOODPUT: 20, figures.DRAINING: 5}, [20, 10, 0])
     assert round(figures.outcomes(observations)[figures.EARLIEST]) == 67
     assert figures.sellout(observations.visitors, observations.visitors[:1], 0) == {

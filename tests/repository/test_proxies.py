@@ -46,7 +46,7 @@ class ProxyHarness:
         """Start the proxy, after replacing the patterns that `changes` lists under its name."""
         config, program = self.directory / "config", require_program(self.name, self.name)
         if self.name == "caddy":
-            text = proxy.adapted(proxy.CADDYFILE.read_text(), {"pages": self._pages_port})
+            text = proxy.adapt_caddyfile(proxy.CADDYFILE.read_text(), {"pages": self._pages_port})
             patterns = {"lane 128": f"lane {LANE_SIZE}", "interval [12]s": "interval 50ms"}
             command = [program, "run", f"--config={config}", "--adapter=caddyfile"]
         else:

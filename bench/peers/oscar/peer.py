@@ -24,7 +24,7 @@ from bench.peers.postgres_server import PostgresServer
 from bench.sale.orders import STOCK
 from bench.visit.browser import Browser
 from bench.visit.measure import Load, Run
-from bench.visit.visitors import PASSWORD, SEED, Catalogue, Plan, Storefront, email_of
+from bench.visit.visitors import PASSWORD, SEED, Catalogue, Plan, Storefront, customer_email
 from demo.seed.load import seed_image, variant_motifs
 from demo.seed.products import SeedProduct
 from services.pages.visitor.visit import SHARED_TTL_S
@@ -39,8 +39,8 @@ DIFFERENCES = (
 )
 _SITE = "bench.peers.oscar.site"
 _WORKERS = 2 * len(os.sched_getaffinity(0)) + 1  # as gunicorn's docs advise
-_FILL_S = 1800.0  # the largest catalogue takes minutes
-_IDS_EACH = 100  # covers the product and its variants, of which there are at most nine
+_FILL_TIMEOUT_S = 1800.0  # the largest catalogue takes minutes
+_IDS_PER_PRODUCT = 100  # covers the product and its variants, of which there are at most nine
 _CADDYFILE = """{
     admin off
     default_bind 127.0.0.1
@@ -62,13 +62,13 @@ _COUNTS = {
     "allocated units": "SELECT coalesce(sum(num_allocated), 0) FROM partner_stockrecord",
 }
 
-_Say = Callable[[str], None]
+_Log = Callable[[str], None]
 
 
 @contextmanager
 def running(
-    run: Run, caches: Iterable[bool], directory: Path, say: _Say
-) -> Iterator[Callable[[Run, _Say], Measurement]]:
+    run: Run, caches: Iterable[bool], directory: Path, log: _Log
+) -> Iterator[Callable[[Run, _Log], Measurement]]:
     """Start the shop, and yield a function that measures one round.
 
     All rounds share one database, because it is slow to populate. Each `Run.has_cache` value in `caches` gets its own
@@ -78,7 +78,7 @@ def running(
         raise BenchError("django-oscar is not installed. Run `make bench-deps`")
     caddy, redis = require("oscar", "caddy"), require("oscar", "redis-server")
     database = PostgresServer(["shared_buffers=512MB", "jit=off"])
-    catalogue, begun_s, (redis_port, email_port) = Catalogue(run.products), time.monotonic(), free_ports(2)
+    catalogue, started_s, (redis_port, email_port) = Catalogue(run.products), time.monotonic(), free_ports(2)
     variables = {
         "PYTHONPATH": str(ROOT),
         "DJANGO_SETTINGS_MODULE": f"{_SITE}.settings",
@@ -91,40 +91,40 @@ def running(
     shops: dict[bool, tuple[int, dict[str, Process]]] = {}  # has_cache -> (port, servers)
     sales = 0
 
-    def serve(port: int, *command: str, **more: str) -> Process:
-        server = Process(directory / f"{port}.log", command, environment=variables | more, directory=directory)
+    def serve(port: int, *command: str, **overrides: str) -> Process:
+        server = Process(directory / f"{port}.log", command, environment=variables | overrides, directory=directory)
         stack.callback(server.start().stop)
         server.wait_for_port(port)
         return server
 
-    def measure(run: Run, tell: _Say) -> Measurement:
+    def measure(run: Run, log_round: _Log) -> Measurement:
         nonlocal sales
         port, servers = shops[run.has_cache]
 
         def cpu_seconds() -> dict[str, float]:
-            used = {role: machine.tree_seconds(server.pid) for role, server in servers.items()}
+            used = {role: machine.tree_cpu_seconds(server.pid) for role, server in servers.items()}
             return {"database": database.cpu_seconds(), **used, "load": time.process_time()}
 
-        load = Load(run, catalogue, [port], tell, _PAGES)
+        load = Load(run, catalogue, [port], log_round, _PAGES)
         try:
-            measured = uvloop.run(load.run(cpu_seconds, lambda: asyncio.sleep(0)))  # no background work
+            measurement = uvloop.run(load.run(cpu_seconds, lambda: asyncio.sleep(0)))  # no background work
         except BenchError as error:
             raise BenchError(f"{error}\n{servers['gunicorn'].describe()}") from None
         sales += load.sales
-        found = {what: int(database.sql("-c", query)) for what, query in _COUNTS.items()}
+        counts = {name: int(database.sql("-c", query)) for name, query in _COUNTS.items()}
         with smtplib.SMTP("127.0.0.1", email_port, "bench") as server:
-            found["emails"] = int(server.noop()[1])
-        if set(found.values()) != {sales}:
-            raise BenchError(f"the visitors placed {sales:,} orders, but Oscar's counts are {found}")
-        tell(f"verified the records, stock and emails of all {sales:,} orders so far")
-        return measured
+            counts["emails"] = int(server.noop()[1])
+        if set(counts.values()) != {sales}:
+            raise BenchError(f"the visitors placed {sales:,} orders, but Oscar's counts are {counts}")
+        log_round(f"verified the records, stock and emails of all {sales:,} orders so far")
+        return measurement
 
     with ExitStack() as stack:
         (directory / "postgres").mkdir(parents=True)
         stack.callback(database.stop)
         database.start(directory / "postgres")
         fill = [sys.executable, "-m", f"{_SITE}.fill", str(_export(catalogue, run.visitors, directory))]
-        run_tool(fill, environment=os.environ | variables, timeout_s=_FILL_S)
+        run_tool(fill, environment=os.environ | variables, timeout_s=_FILL_TIMEOUT_S)
         common = {
             "redis": serve(redis_port, redis, "--port", str(redis_port), "--bind", "127.0.0.1", "--save", ""),
             "mail server": serve(email_port, *python("bench.sale.mail_server", str(email_port))),
@@ -136,7 +136,7 @@ def running(
             gunicorn = serve(app_port, *command, OSCAR_PAGE_CACHE_SECONDS=str(ttl_s))
             (directory / "Caddyfile").write_text(_CADDYFILE % (port, app_port))
             shops[has_cache] = port, {"gunicorn": gunicorn, "proxy": serve(port, caddy, "run"), **common}
-        say(f"loaded {run.products:,} products in {time.monotonic() - begun_s:.0f} s")
+        log(f"loaded {run.products:,} products in {time.monotonic() - started_s:.0f} s")
         yield measure
 
 
@@ -144,41 +144,44 @@ def _export(catalogue: Catalogue, customers: int, directory: Path) -> Path:
     """Write the images and the JSON input for `site/fill.py`, and return the JSON file's path."""
     media, products = directory / "files" / "media", []
     media.mkdir(parents=True)
-    for rank, one in enumerate(catalogue.products):
-        given, is_bestseller = one.product, rank < len(catalogue.bestsellers)
+    for rank, seed in enumerate(catalogue.products):
+        product, is_bestseller = seed.product, rank < len(catalogue.bestsellers)
         # The small rendition is 400 pixels, like Oscar's largest thumbnail.
-        images = map(seed_image, variant_motifs(SEED, _number(one)).values())
+        images = map(seed_image, variant_motifs(SEED, _product_number(seed)).values())
         files = {f"{image.hash}.webp": image.files["small"] for image in images}
         for name, content in files.items():
             (media / name).write_bytes(content)
-        stock = {each.sku: sum(delta for sku, delta, _ in one.stock if sku == each.sku) for each in given.variants}
-        stock[one.sku] += STOCK * is_bestseller
-        fields = {"pk": _number(one) * _IDS_EACH, "slug": one.sku, "title": given.name}
+        stock = {
+            variant.sku: sum(delta for sku, delta, _ in seed.stock if sku == variant.sku)
+            for variant in product.variants
+        }
+        stock[seed.sku] += STOCK * is_bestseller
+        fields = {"pk": _product_number(seed) * _IDS_PER_PRODUCT, "slug": seed.sku, "title": product.name}
         products.append({
-            "fields": {**fields, "description": given.description},
-            "category": one.category,
+            "fields": {**fields, "description": product.description},
+            "category": seed.category,
             "images": list(files),
-            "variants": [(each.sku, each.price, stock[each.sku]) for each in given.variants],
+            "variants": [(variant.sku, variant.price, stock[variant.sku]) for variant in product.variants],
             "is_bestseller": is_bestseller,
         })  # fmt: skip
-    everything = {"products": products, "customers": list(map(email_of, range(customers))), "password": PASSWORD}
-    (directory / "seed.json").write_bytes(msgspec.json.encode(everything))
+    document = {"products": products, "customers": list(map(customer_email, range(customers))), "password": PASSWORD}
+    (directory / "seed.json").write_bytes(msgspec.json.encode(document))
     return directory / "seed.json"
 
 
-def _number(one: SeedProduct) -> int:
-    return int(one.sku.split("-")[2])
+def _product_number(seed: SeedProduct) -> int:
+    return int(seed.sku.split("-")[2])
 
 
-def _product_path(wanted: SeedProduct, is_added: bool) -> str:
-    is_variant = is_added and len(wanted.product.variants) > 1  # a parent product's page has no basket button
-    return f"/catalogue/{wanted.sku}_{_number(wanted) * _IDS_EACH + is_variant}/"
+def _product_path(seed: SeedProduct, for_cart: bool) -> str:
+    is_variant = for_cart and len(seed.product.variants) > 1  # a parent product's page has no basket button
+    return f"/catalogue/{seed.sku}_{_product_number(seed) * _IDS_PER_PRODUCT + is_variant}/"
 
 
 async def _sign_in(browser: Browser, email: str) -> None:
     await browser.open("sign in", "/accounts/login/")
     await browser.press("sign in", "Log In", {"login-username": email, "login-password": PASSWORD})
-    browser.expect(_PAGES.signed_in)
+    browser.expect(_PAGES.signed_in_marker)
 
 
 async def _empty_cart(browser: Browser) -> None:
@@ -186,11 +189,11 @@ async def _empty_cart(browser: Browser) -> None:
     await browser.press("cart", "Update", {"form-0-quantity": "0"})
 
 
-async def _buy(browser: Browser, kind: Plan) -> None:
+async def _buy(browser: Browser, plan: Plan) -> None:
     await browser.open("cart", "/basket/")
     await browser.follow("checkout", "Proceed to checkout")
-    if not kind.is_signed_in:
-        await browser.press("checkout", "Continue", {"username": f"buyer-{kind.number}@example.com"})
+    if not plan.is_signed_in:
+        await browser.press("checkout", "Continue", {"username": f"buyer-{plan.number}@example.com"})
     address = {"first_name": "Anna", "last_name": "Weber", "line1": "Lindenstraße 1", "line4": "Berlin"}
     await browser.press("checkout", "Continue", {**address, "postcode": "10115"})
     await browser.follow("checkout", "Continue")
@@ -203,11 +206,11 @@ _PAGES = Storefront(
     product=_product_path,
     escape=html.escape,
     add_button="Add to basket",
-    listed=b'class="product_pod"',
-    searched=b'Products matching "%b"',
-    in_cart=b"Total: ",
-    added=b"has been added to your basket",
-    signed_in=b'id="logout_link"',
+    list_marker=b'class="product_pod"',
+    search_marker=b'Products matching "%b"',
+    cart_marker=b"Total: ",
+    added_marker=b"has been added to your basket",
+    signed_in_marker=b'id="logout_link"',
     sign_in=_sign_in,
     buy=_buy,
     empty_cart=_empty_cart,

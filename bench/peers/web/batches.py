@@ -13,7 +13,7 @@ R = TypeVar("R")
 BATCH_MAX = 256
 
 
-class Batches(Generic[T, R]):
+class Batcher(Generic[T, R]):
     """Writes one batch at a time. Items that arrive in the meantime form the next batch, so no timer is needed.
 
     `write` returns one result per item, in order, or None if there are no results.

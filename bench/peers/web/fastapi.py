@@ -17,7 +17,7 @@ _PROBE_TIMEOUT_S = 10.0
 _SCHEMA = Path(__file__).with_name("orders.sql")
 
 
-def uvicorn(module: str, port: int, processes: int, scratch: Path, variables: dict[str, str]) -> Process:
+def start_uvicorn(module: str, port: int, processes: int, scratch: Path, variables: dict[str, str]) -> Process:
     """Serve `module:app` with the given environment variables."""
     command = python("uvicorn", f"{module}:app", "--port", str(port), "--workers", str(processes))
     command += ["--loop", "uvloop", "--http", "httptools", "--no-access-log", "--no-proxy-headers"]
@@ -52,7 +52,7 @@ def schema(ring: KeyRing, products: Iterable[tuple[str, str, int]]) -> str:
 
     As in our shop, orders do not require account records.
     """
-    rows = ", ".join(f"({_quoted(sku)}, {_quoted(name)}, {price}, '{CURRENCY}', 1)" for sku, name, price in products)
+    rows = ", ".join(f"({_quote(sku)}, {_quote(name)}, {price}, '{CURRENCY}', 1)" for sku, name, price in products)
     return f"""{_SCHEMA.read_text()}
 INSERT INTO product VALUES {rows};
 INSERT INTO stock SELECT sku, {STOCK}, 0 FROM product;
@@ -60,5 +60,5 @@ INSERT INTO signing_key VALUES ('{ring.current.kid}', decode('{ring.current.publ
 """
 
 
-def _quoted(text: str) -> str:
+def _quote(text: str) -> str:
     return "'" + text.replace("'", "''") + "'"

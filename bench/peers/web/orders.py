@@ -16,20 +16,20 @@ import asyncpg
 import msgspec
 from fastapi import Request, Response
 
-from bench.peers.web.tokens import Caller, Refused, TokenCheck
+from bench.peers.web.tokens import Caller, Refused, TokenVerifier
 from services.shared.store.ids import Ids, now_ms, order_number, timestamp
 
 DSN = "BENCH_POSTGRES"
 EXPIRY_MS = 30 * 60 * 1000
 # An attempt is retried only if a cached product has changed, or if another process generated the same id.
 _ATTEMPTS_MAX = 8
-_KEY = re.compile(r"\A[!-~]{1,255}\Z")
+_IDEMPOTENCY_KEY = re.compile(r"\A[!-~]{1,255}\Z")
 _PLACE = "SELECT * FROM place_order($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17)"
-_REFUSE = "INSERT INTO idempotency VALUES ($1, $2, $3, '', $4, $5) ON CONFLICT DO NOTHING"
+_STORE_REJECTION = "INSERT INTO idempotency VALUES ($1, $2, $3, '', $4, $5) ON CONFLICT DO NOTHING"
 _encode = msgspec.json.Encoder().encode
 
 
-class Wanted(NamedTuple):
+class OrderRequest(NamedTuple):
     """An order to place, with (SKU, quantity) lines, an encrypted address and an optional card token."""
 
     lines: list[tuple[str, int]]
@@ -46,7 +46,7 @@ class Product(NamedTuple):
     version: int
 
 
-class PlainConnection(asyncpg.Connection):  # type: ignore[misc]  # asyncpg comes without types
+class NoResetConnection(asyncpg.Connection):  # type: ignore[misc]  # asyncpg comes without types
     """Skips the pool's session reset, which is unnecessary because no query changes the session's state."""
 
     def get_reset_query(self) -> str:
@@ -58,60 +58,60 @@ class Orders:
 
     def __init__(self, pool: Any) -> None:
         self._pool = pool
-        self._check = TokenCheck()
-        self._learning = asyncio.Lock()
+        self._verifier = TokenVerifier()
+        self._refresh_lock = asyncio.Lock()
         self._products: dict[str, Product] = {}
         self._ids = Ids()
 
-    async def caller(self, request: Request) -> Caller:
+    async def authenticate(self, request: Request) -> Caller:
         """Return the customer who sent the request. Raises `Refused`."""
-        if self._check.is_stale():
-            async with self._learning:
-                if self._check.is_stale():
+        if self._verifier.is_stale():
+            async with self._refresh_lock:
+                if self._verifier.is_stale():
                     keys = await self._pool.fetch("SELECT kid, public FROM signing_key")
                     ended = await self._pool.fetch("SELECT id FROM ended_session")
-                    self._check.learn({row["kid"]: row["public"] for row in keys}, {row["id"] for row in ended})
-        return self._check.caller(request.headers.get("authorization"))
+                    self._verifier.refresh({row["kid"]: row["public"] for row in keys}, {row["id"] for row in ended})
+        return self._verifier.authenticate(request.headers.get("authorization"))
 
-    async def scope(self, request: Request, path: str) -> tuple[int, str] | Response:
+    async def idempotency_scope(self, request: Request, path: str) -> tuple[int, str] | Response:
         """Return the customer's id and the idempotency record's key, or an error response."""
         try:
-            caller = await self.caller(request)
-        except Refused as refusal:
-            return problem(401, str(refusal))
+            caller = await self.authenticate(request)
+        except Refused as error:
+            return problem(401, str(error))
         key = request.headers.get("idempotency-key")
-        if key is None or not _KEY.match(key):
+        if key is None or not _IDEMPOTENCY_KEY.match(key):
             return problem(400, "invalid_idempotency_key" if key else "idempotency_key_required")
         return caller.user_id, f"{caller.user_id} POST {path} {key}"
 
-    async def _place(self, request: Request, wanted: Wanted) -> Response:
-        allowed = await self.scope(request, "/v1/orders")
-        if isinstance(allowed, Response):
-            return allowed
-        (user_id, scope), fingerprint = allowed, wanted.fingerprint
+    async def _place(self, request: Request, order: OrderRequest) -> Response:
+        scope_or_error = await self.idempotency_scope(request, "/v1/orders")
+        if isinstance(scope_or_error, Response):
+            return scope_or_error
+        (user_id, scope), fingerprint = scope_or_error, order.fingerprint
         demand: dict[str, int] = {}
-        for sku, quantity in wanted.lines:
+        for sku, quantity in order.lines:
             demand[sku] = demand.get(sku, 0) + quantity
         skus = sorted(demand)
         for _ in range(_ATTEMPTS_MAX):
-            products = await self._read(skus)
+            products = await self._load_products(skus)
             if products is None:
-                return await self._refuse(scope, fingerprint, 422, "unknown_product")
+                return await self._reject(scope, fingerprint, 422, "unknown_product")
             if len({product.currency for product in products}) > 1:
-                return await self._refuse(scope, fingerprint, 422, "mixed_currencies")
+                return await self._reject(scope, fingerprint, 422, "mixed_currencies")
             try:
-                return await self._attempt(scope, wanted, user_id, products, demand)
+                return await self._try_place(scope, order, user_id, products, demand)
             except asyncpg.RaiseError as error:
                 if error.message == "insufficient_stock":
-                    return await self._refuse(scope, fingerprint, 409, error.message)
+                    return await self._reject(scope, fingerprint, 409, error.message)
                 for sku in skus:
                     self._products.pop(sku, None)
             except asyncpg.UniqueViolationError:  # id collision: retry with a new id, as our service does
                 continue
         return problem(503, "contended")
 
-    async def _attempt(
-        self, scope: str, wanted: Wanted, user_id: int, products: list[Product], demand: dict[str, int]
+    async def _try_place(
+        self, scope: str, order: OrderRequest, user_id: int, products: list[Product], demand: dict[str, int]
     ) -> Response:
         order_id, now = self._ids.next(), now_ms()
         lines = [
@@ -140,21 +140,21 @@ class Orders:
                 "created_at": timestamp(now),
             }
         )
-        found = await self._store(
-            scope, wanted.fingerprint, location, body.decode(), order_id, number, user_id, currency,
+        record = await self._store(
+            scope, order.fingerprint, location, body.decode(), order_id, number, user_id, currency,
             _encode(lines).decode(), total, [product.sku for product in products],
             [demand[product.sku] for product in products], [product.version for product in products], now,
-            now + EXPIRY_MS, wanted.ship_to, wanted.token,
+            now + EXPIRY_MS, order.ship_to, order.token,
         )  # fmt: skip
-        if found is None:
-            return answer(201, body, {"Location": location})
-        return stored_response(found, wanted.fingerprint, is_replay=True)
+        if record is None:
+            return json_response(201, body, {"Location": location})
+        return stored_response(record, order.fingerprint, is_replay=True)
 
     async def _store(self, *order: object) -> Any:
         """Call `place_order`. Return None if the order was placed, or the stored response if this is a replay."""
         return await self._pool.fetchrow(_PLACE, *order)
 
-    async def _read(self, skus: list[str]) -> list[Product] | None:
+    async def _load_products(self, skus: list[str]) -> list[Product] | None:
         missing = [sku for sku in skus if sku not in self._products]
         if missing:
             rows = await self._pool.fetch(
@@ -162,39 +162,39 @@ class Orders:
             )
             self._products.update({row["sku"]: Product(*row) for row in rows})
         products = [self._products.get(sku) for sku in skus]
-        found = [product for product in products if product is not None]
-        return found if len(found) == len(skus) else None
+        existing = [product for product in products if product is not None]
+        return existing if len(existing) == len(skus) else None
 
-    async def _refuse(self, scope: str, fingerprint: str, status: int, code: str) -> Response:
-        refusal = problem(status, code)
-        await self._pool.execute(_REFUSE, scope, fingerprint, status, bytes(refusal.body).decode(), now_ms())
-        return refusal
+    async def _reject(self, scope: str, fingerprint: str, status: int, code: str) -> Response:
+        response = problem(status, code)
+        await self._pool.execute(_STORE_REJECTION, scope, fingerprint, status, bytes(response.body).decode(), now_ms())
+        return response
 
 
-def fingerprint_of(body: object) -> str:
+def compute_fingerprint(body: object) -> str:
     return hashlib.blake2b(_encode(body), digest_size=16).hexdigest()
 
 
-def stored_response(found: Any, fingerprint: str, *, is_replay: bool) -> Response:
+def stored_response(record: Any, fingerprint: str, *, is_replay: bool) -> Response:
     """Return the response stored in an idempotency record, or 422 if the key was used with a different body."""
-    if found["found_fingerprint"] != fingerprint:
+    if record["found_fingerprint"] != fingerprint:
         return problem(422, "idempotency_key_reused")
-    headers = {"Location": found["found_location"], **({"Idempotent-Replayed": "true"} if is_replay else {})}
-    return answer(found["found_status"], found["found_body"].encode(), headers)
+    headers = {"Location": record["found_location"], **({"Idempotent-Replayed": "true"} if is_replay else {})}
+    return json_response(record["found_status"], record["found_body"].encode(), headers)
 
 
-def answer(status: int, body: bytes, headers: dict[str, str]) -> Response:
+def json_response(status: int, body: bytes, headers: dict[str, str]) -> Response:
     media_type = "application/json" if status < 400 else "application/problem+json"
     return Response(body, status, {"Cache-Control": "no-store", **headers}, media_type=media_type)
 
 
 def problem(status: int, code: str) -> Response:
-    return answer(status, _encode({"type": f"/problems/{code}", "status": status, "code": code}), {})
+    return json_response(status, _encode({"type": f"/problems/{code}", "status": status, "code": code}), {})
 
 
 def open_pool(size: int) -> Any:
     """Create a pool of `size` connections, for use with `async with`."""
-    return asyncpg.create_pool(os.environ[DSN], min_size=size, max_size=size, connection_class=PlainConnection)
+    return asyncpg.create_pool(os.environ[DSN], min_size=size, max_size=size, connection_class=NoResetConnection)
 
 
 async def readyz() -> Response:

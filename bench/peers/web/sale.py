@@ -38,7 +38,7 @@ SETTINGS = (
     "jit=off",
 )
 # Each kind of inconsistency, with a query that counts its occurrences.
-_FAULTS = {
+_AUDIT_QUERIES = {
     "products whose stock does not add up": f"""
         SELECT count(*) FROM (
             SELECT sku FROM (
@@ -76,40 +76,40 @@ class FastApiSale:
     def start(self, setup: Setup) -> None:
         self._setup, directory = setup, setup.directory
         self._database.start(directory)
-        products = [(one.sku, one.name, one.price) for one in setup.products]
+        products = [(product.sku, product.name, product.price) for product in setup.products]
         self._database.run_script("schema.sql", fastapi.schema(setup.ring, products) + SCHEMA.read_text())
         variables = {
             **setup.environment,
             orders.DSN: fastapi.dsn(directory),
             sales.SHOP_KEY: secrets.token_hex(KEY_BYTES),
         }
-        self._servers.append(fastapi.uvicorn(sales.__name__, setup.port, _PROCESSES, directory, variables))
+        self._servers.append(fastapi.start_uvicorn(sales.__name__, setup.port, _PROCESSES, directory, variables))
         for number in range(setup.workers):
             command = python(worker.__name__, setup.provider_url)
             log = directory / f"worker-{number}.log"
             self._servers.append(Process(log, command, environment=variables).start())
         service, *workers = self._servers
         fastapi.wait_ready(service, f"http://127.0.0.1:{setup.port}", fastapi.READY, _PROCESSES)
-        for one in workers:
-            one.wait_for_log(worker.READY)
+        for process in workers:
+            process.wait_for_log(worker.READY)
 
     def cpu_seconds(self) -> Mapping[str, float]:
         service, *workers = self._servers
         return {
             "database": self._database.cpu_seconds(),
             **({"standbys": self._database.standby_seconds()} if self._standbys else {}),
-            "orders": machine.tree_seconds(service.pid),
-            "worker": machine.cpu_seconds([one.pid for one in workers]),
+            "orders": machine.tree_cpu_seconds(service.pid),
+            "worker": machine.cpu_seconds([process.pid for process in workers]),
         }
 
     def audit(self, sales: int) -> str:
-        async def with_provider() -> str:
+        async def run_audit() -> str:
             api_key = self._setup.environment["SANDBOX_PSP_API_KEY"]
             async with aiohttp.ClientSession() as session:
                 provider = SandboxProvider(session, self._setup.provider_url, api_key, [new_secret()])
                 return await audit(self._database, provider, sales)
 
-        return asyncio.run(with_provider())
+        return asyncio.run(run_audit())
 
     def check(self) -> None:
         for server in self._servers:
@@ -134,21 +134,23 @@ async def audit(database: PostgresServer, books: Books, sales: int) -> str:
 
     Returns a one-line summary. Raises BenchError on any mismatch.
     """
-    rows = database.sql(*(f"--command={query}" for query in (*_FAULTS.values(), _PAID))).splitlines()
-    for fault, count in zip(_FAULTS, rows, strict=False):
+    rows = database.sql(*(f"--command={query}" for query in (*_AUDIT_QUERIES.values(), _PAID))).splitlines()
+    for description, count in zip(_AUDIT_QUERIES, rows, strict=False):
         if int(count):
-            raise BenchError(f"the peer has {fault}: {count}")
-    paid = rows[len(_FAULTS) :]
+            raise BenchError(f"the peer has {description}: {count}")
+    paid = rows[len(_AUDIT_QUERIES) :]
     if len(paid) != sales:
         raise BenchError(f"the buyers saw {sales} paid orders, but the peer recorded {len(paid)}")
     charged, after = set(), ""
     try:
         while page := await books.charges(after):
-            held = [(one.key, one.charge) for one in page if one.charge.authorised]
-            charged |= {f"{key}|{charge.id}|{charge.captured}|{charge.currency}" for key, charge in held}
+            authorised = [(entry.key, entry.charge) for entry in page if entry.charge.authorised]
+            charged |= {f"{key}|{charge.id}|{charge.captured}|{charge.currency}" for key, charge in authorised}
             after = page[-1].charge.id
     except ProviderUnknown as error:
         raise BenchError(f"cannot list the provider's charges: {error}") from None
-    if different := charged.symmetric_difference(paid):
-        raise BenchError(f"{len(different)} charges differ between the peer and the provider, such as {min(different)}")
+    if mismatches := charged.symmetric_difference(paid):
+        raise BenchError(
+            f"{len(mismatches)} charges differ between the peer and the provider, such as {min(mismatches)}"
+        )
     return f"{sales:,} paid orders match the provider's charges, and the stock adds up"

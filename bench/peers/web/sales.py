@@ -25,8 +25,17 @@ import msgspec
 from fastapi import FastAPI, Request, Response
 from msgspec import Meta, Struct
 
-from bench.peers.web.batches import Batches
-from bench.peers.web.orders import Orders, Wanted, answer, fingerprint_of, open_pool, problem, readyz, stored_response
+from bench.peers.web.batches import Batcher
+from bench.peers.web.orders import (
+    OrderRequest,
+    Orders,
+    compute_fingerprint,
+    json_response,
+    open_pool,
+    problem,
+    readyz,
+    stored_response,
+)
 from bench.peers.web.tokens import Refused
 from demo.sandbox.adapter import open_sandbox
 from services.contracts.addresses import AddressInput, validate_address
@@ -42,12 +51,12 @@ _CONNECTIONS = 4  # one for each kind of batch, and one for the rest
 _READ = """
 SELECT id, number, user_id, state, currency, lines, total, created_ms, expires_ms FROM orders WHERE id = ANY($1)
 """
-_LOOK = """
+_SCHEDULE_LOOKUP = """
 INSERT INTO job SELECT $3, order_id, attempt FROM payment
 WHERE (order_id, attempt) = ($1, $2) AND state IN ('started', 'waiting')
 """
 # These errors roll back the whole batch, after which its orders are placed individually.
-_NOT_PLAIN = (asyncpg.IntegrityConstraintViolationError, asyncpg.RaiseError, asyncpg.DeadlockDetectedError)
+_BATCH_ERRORS = (asyncpg.IntegrityConstraintViolationError, asyncpg.RaiseError, asyncpg.DeadlockDetectedError)
 _encode = msgspec.json.Encoder().encode
 
 
@@ -77,9 +86,9 @@ class Sales(Orders):
         super().__init__(pool)
         self._key = key
         self._provider = provider
-        self._placed: Batches[tuple[object, ...], None] = Batches(self._place_all)
-        self._paid: Batches[tuple[object, ...], Any] = Batches(self._pay_all)
-        self._reads: Batches[int, Any] = Batches(self._read_all)
+        self._placements: Batcher[tuple[object, ...], None] = Batcher(self._place_all)
+        self._payments: Batcher[tuple[object, ...], Any] = Batcher(self._pay_all)
+        self._reads: Batcher[int, Any] = Batcher(self._read_all)
 
     async def sell(self, request: Request) -> Response:
         try:
@@ -89,26 +98,26 @@ class Sales(Orders):
             return problem(422, "invalid_body")
         lines = [(line.sku, line.quantity) for line in sale.lines]
         token = sale.payment.token if sale.payment else None
-        return await self._place(request, Wanted(lines, fingerprint_of(sale), ship_to, token))
+        return await self._place(request, OrderRequest(lines, compute_fingerprint(sale), ship_to, token))
 
     async def pay(self, request: Request) -> Response:
         order_id = parse_id(request.path_params["id"])
-        allowed = await self.scope(request, f"/v1/orders/{order_id}/payments")
-        if isinstance(allowed, Response):
-            return allowed
+        scope_or_error = await self.idempotency_scope(request, f"/v1/orders/{order_id}/payments")
+        if isinstance(scope_or_error, Response):
+            return scope_or_error
         try:
             payment = _decode_payment(await request.body())
         except msgspec.DecodeError:
             return problem(422, "invalid_body")
-        (user_id, scope), fingerprint = allowed, fingerprint_of(payment)
-        found: Any = await self._paid.add((scope, fingerprint, order_id, user_id, payment.token, now_ms()))
-        return stored_response(found, fingerprint, is_replay=found["is_replay"])
+        (user_id, scope), fingerprint = scope_or_error, compute_fingerprint(payment)
+        record: Any = await self._payments.add((scope, fingerprint, order_id, user_id, payment.token, now_ms()))
+        return stored_response(record, fingerprint, is_replay=record["is_replay"])
 
     async def read(self, request: Request) -> Response:
         try:
-            caller = await self.caller(request)
-        except Refused as refusal:
-            return problem(401, str(refusal))
+            caller = await self.authenticate(request)
+        except Refused as error:
+            return problem(401, str(error))
         row = await self._reads.add(parse_id(request.path_params["id"]) or 0)
         if row is None or row["user_id"] != caller.user_id:
             return problem(404, "not_found")
@@ -116,9 +125,9 @@ class Sales(Orders):
         order["lines"] = msgspec.Raw(order["lines"])
         order["captured"] = order["total"] if order["state"] == "confirmed" else 0
         order["created_at"], order["expires_at"] = map(timestamp, (order.pop("created_ms"), order.pop("expires_ms")))
-        return answer(200, _encode(order), {})
+        return json_response(200, _encode(order), {})
 
-    async def take_webhook(self, request: Request) -> Response:
+    async def handle_webhook(self, request: Request) -> Response:
         try:
             webhook = await self._provider.verify(request.headers, await request.body(), time.time())
         except InvalidWebhook:
@@ -129,13 +138,13 @@ class Sales(Orders):
             if event.news is News.ANSWER:
                 continue
             order_id, attempt, _ = event.key.split(":")
-            await self._pool.execute(_LOOK, int(order_id), int(attempt), now_ms())
+            await self._pool.execute(_SCHEDULE_LOOKUP, int(order_id), int(attempt), now_ms())
         return Response(status_code=204)
 
     async def _store(self, *order: object) -> Any:
         try:
-            return await self._placed.add(order)
-        except _NOT_PLAIN:
+            return await self._placements.add(order)
+        except _BATCH_ERRORS:
             return await super()._store(*order)
 
     async def _place_all(self, batch: list[tuple[object, ...]]) -> None:
@@ -145,14 +154,14 @@ class Sales(Orders):
         return await self._pool.fetch("SELECT * FROM pay_orders($1)", batch)
 
     async def _read_all(self, ids: list[int]) -> list[Any]:
-        found = {row["id"]: row for row in await self._pool.fetch(_READ, ids)}
-        return [found.get(one) for one in ids]
+        rows = {row["id"]: row for row in await self._pool.fetch(_READ, ids)}
+        return [rows.get(order_id) for order_id in ids]
 
 
 def add_routes(application: FastAPI, sales: Sales) -> None:
     application.add_route("/v1/orders/{id}", sales.read, ["GET"])
     application.add_route("/v1/orders", sales.sell, ["POST"])
-    application.add_route("/v1/webhooks/sandbox", sales.take_webhook, ["POST"])
+    application.add_route("/v1/webhooks/sandbox", sales.handle_webhook, ["POST"])
     application.add_route("/v1/orders/{id}/payments", sales.pay, ["POST"])
     application.add_api_route("/readyz", readyz)
 

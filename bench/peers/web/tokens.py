@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from services.shared.auth.public_keys import ALGORITHM
 from services.shared.auth.tokens import CACHED_TOKENS_MAX, ISSUER, Audience
 
-LOOK_EVERY_S = 5.0
+REFRESH_INTERVAL_S = 5.0
 _CLOCK_SKEW_S = 5
 _OPTIONS = {"require": ["exp", "iat", "sub", "aud", "iss"], "verify_exp": False, "verify_iat": False}
 
@@ -31,38 +31,38 @@ class Refused(Exception):
     """Authentication failed. The message is the problem code for the 401 response."""
 
 
-class TokenCheck:
+class TokenVerifier:
     def __init__(self, audience: Audience = Audience.SERVICES) -> None:
         self._audience = audience
         self._keys: dict[str, bytes] = {}
         self._ended: Collection[str] = frozenset()
-        self._looked_at_s = float("-inf")
+        self._refreshed_at_s = float("-inf")
         self._verified: dict[str, tuple[Caller, float]] = {}
 
     def is_stale(self) -> bool:
-        return time.time() - self._looked_at_s >= LOOK_EVERY_S
+        return time.time() - self._refreshed_at_s >= REFRESH_INTERVAL_S
 
-    def learn(self, keys: Mapping[str, bytes], ended: Collection[str]) -> None:
+    def refresh(self, keys: Mapping[str, bytes], ended: Collection[str]) -> None:
         if keys != self._keys:
             self._keys = dict(keys)
             self._verified.clear()
         self._ended = frozenset(ended)
-        self._looked_at_s = time.time()
+        self._refreshed_at_s = time.time()
 
-    def caller(self, header: str | None) -> Caller:
+    def authenticate(self, header: str | None) -> Caller:
         """Return the user identified by an Authorization header. Raises `Refused`."""
         if header is None:
             raise Refused("authentication_required")
         scheme, _, token = header.partition(" ")
         if scheme.lower() != "bearer" or not token:
             raise Refused("invalid_token")
-        seen = self._verified.get(token)
-        if seen is None:
-            seen = self._verify(token)
-        elif time.time() >= seen[1]:
+        entry = self._verified.get(token)
+        if entry is None:
+            entry = self._verify(token)
+        elif time.time() >= entry[1]:
             del self._verified[token]
             raise Refused("token_expired")
-        caller = seen[0]
+        caller = entry[0]
         if caller.session_id in self._ended:
             raise Refused("invalid_token")
         return caller
@@ -79,12 +79,12 @@ class TokenCheck:
                 options=_OPTIONS,  # type: ignore[arg-type]
             )
             caller = Caller(int(claims["sub"]), str(claims["role"]), str(claims.get("sid", "")))
-            good_until_s = float(claims["exp"]) + _CLOCK_SKEW_S
+            expires_s = float(claims["exp"]) + _CLOCK_SKEW_S
         except (jwt.InvalidTokenError, KeyError, TypeError, ValueError):
             raise Refused("invalid_token") from None
-        if time.time() >= good_until_s:
+        if time.time() >= expires_s:
             raise Refused("token_expired")
         if len(self._verified) >= CACHED_TOKENS_MAX:
             self._verified.clear()
-        self._verified[token] = (caller, good_until_s)
-        return caller, good_until_s
+        self._verified[token] = (caller, expires_s)
+        return caller, expires_s

@@ -18,7 +18,7 @@ from typing import Any
 import aiohttp
 import uvloop
 
-from bench.peers.web.batches import Batches
+from bench.peers.web.batches import Batcher
 from bench.peers.web.orders import open_pool
 from demo.sandbox.adapter import open_sandbox
 from services.orders.providers.provider import (
@@ -42,7 +42,7 @@ from services.shared.store.ids import now_ms
 READY = "worker started"
 JOBS_MAX = 2048  # concurrent jobs; allows 6,800 sales per second at a provider latency of 300 ms
 CLAIM_MS = 30_000  # a job makes at most two calls, of at most 10 s each
-AGAIN_MS = 5_000  # how often to look up a pending payment if no webhook arrives
+RECHECK_MS = 5_000  # how often to look up a pending payment if no webhook arrives
 _POLL_S = 0.01  # unnoticeable to buyers, yet collects about ten jobs per claim under load
 _CONNECTIONS = 3  # for claims, results, and expiry
 
@@ -51,7 +51,7 @@ class Worker:
     def __init__(self, pool: Any, provider: Provider) -> None:
         self._pool = pool
         self._provider = provider
-        self._results: Batches[tuple[object, ...], None] = Batches(self._finish_all)
+        self._results: Batcher[tuple[object, ...], None] = Batcher(self._finish_all)
         self._running = 0
 
     async def run(self) -> None:
@@ -66,9 +66,9 @@ class Worker:
         jobs = await self._pool.fetch("SELECT * FROM claim_jobs($1, $2, $3)", at_ms, CLAIM_MS, JOBS_MAX - self._running)
         self._running += len(jobs)
         for job in jobs:
-            group.create_task(self._do(job, at_ms))
+            group.create_task(self._run_job(job, at_ms))
 
-    async def _do(self, job: Any, at_ms: int) -> None:
+    async def _run_job(self, job: Any, at_ms: int) -> None:
         try:
             if job["payment"]:
                 result = await self._settle(job, at_ms)
@@ -93,9 +93,9 @@ class Worker:
                 )  # fmt: skip
             else:
                 result = await self._provider.find(Lookup(key))
-        except ProviderRefused as refusal:
-            if refusal.is_retryable:
-                raise ProviderUnknown(refusal.code, refusal.detail) from None
+        except ProviderRefused as error:
+            if error.is_retryable:
+                raise ProviderUnknown(error.code, error.detail) from None
             return "failed", None
         if isinstance(result, Succeeded) and result.charge.captured == job["total"]:
             return "captured", result.charge.id
@@ -111,7 +111,7 @@ class Worker:
 
     async def _finish_all(self, batch: list[tuple[object, ...]]) -> None:
         now = now_ms()
-        await self._pool.execute("SELECT finish_payments($1, $2, $3)", batch, now, now + AGAIN_MS)
+        await self._pool.execute("SELECT finish_payments($1, $2, $3)", batch, now, now + RECHECK_MS)
 
 
 async def _main(provider_url: str) -> None:

@@ -38,7 +38,7 @@ needs_caddy = pytest.mark.skipif(shutil.which("caddy") is None, reason="caddy is
 @asynccontextmanager
 async def caddy(pages: Pages, files: Path, *wrapper: str) -> AsyncIterator[int]:
     (port,), config = free_ports(1), files.with_name("Caddyfile")
-    config.write_text(proxy.adapted(proxy.CADDYFILE.read_text(), {"pages": pages.server.port or 0}))
+    config.write_text(proxy.adapt_caddyfile(proxy.CADDYFILE.read_text(), {"pages": pages.server.port or 0}))
     variables = {"SHOP_URL": f"http://127.0.0.1:{port}", "SHOP_FILES": str(files), "HOME": str(files.parent)}
     command = [*wrapper, "caddy", "run", f"--config={config}", "--adapter=caddyfile"]
     with Process(files.with_name("caddy.log"), command, environment=variables) as process:

@@ -19,17 +19,17 @@ def token_placeholder(request):
 
 def page_cache(get_response):
     def respond(request):
-        is_shared = (
+        is_cacheable = (
             settings.PAGE_CACHE_SECONDS
             and request.method == "GET"
             and request.path.startswith(("/catalogue/", "/search/"))
             and _PERSONAL_COOKIES.isdisjoint(request.COOKIES)
         )
-        if is_shared and (page := caches["pages"].get(request.get_full_path())):
+        if is_cacheable and (page := caches["pages"].get(request.get_full_path())):
             response = HttpResponse(page)
         else:
             response = get_response(request)
-            if is_shared and response.status_code == 200:
+            if is_cacheable and response.status_code == 200:
                 caches["pages"].set(request.get_full_path(), response.content, settings.PAGE_CACHE_SECONDS)
         response.content = response.content.replace(_PLACEHOLDER.encode(), get_token(request).encode())
         return response

@@ -37,8 +37,8 @@ _PROCESSORS = [
     "bench.peers.oscar.site.caching.token_placeholder",
 ]
 _ENGINE = "django.template.backends.django.DjangoTemplates"
-_OURS = [Path(__file__).with_name("templates")]
-TEMPLATES = [{"BACKEND": _ENGINE, "DIRS": _OURS, "APP_DIRS": True, "OPTIONS": {"context_processors": _PROCESSORS}}]
+_DIRS = [Path(__file__).with_name("templates")]
+TEMPLATES = [{"BACKEND": _ENGINE, "DIRS": _DIRS, "APP_DIRS": True, "OPTIONS": {"context_processors": _PROCESSORS}}]
 _DATABASE = {"ENGINE": "django.db.backends.postgresql", "HOST": f"{_DIRECTORY}/postgres", "NAME": "postgres"}
 DATABASES = {"default": {**_DATABASE, "USER": "bench", "ATOMIC_REQUESTS": True, "CONN_MAX_AGE": None}}
 # Lists read the cache for every thumbnail and category, so use local memory, with room for all of them.

@@ -11,27 +11,29 @@ from django.urls import include, path, re_path
 from django.views.generic import ListView
 from oscar.apps.catalogue.models import Category, Product
 
-WORDS = SearchVector("title", "description", config="english")  # indexed by `fill.py`
+SEARCH_VECTOR = SearchVector("title", "description", config="english")  # indexed by `fill.py`
 
 
-class Products(ListView):
+class ProductListView(ListView):
     paginate_by = settings.OSCAR_PRODUCTS_PER_PAGE
     context_object_name = "products"
 
     def get_queryset(self):
-        found = Product.objects.browsable().base_queryset().order_by("title")
+        products = Product.objects.browsable().base_queryset().order_by("title")
         # The templates need only the variants' stock records, to show the parent's price.
         children = Product.objects.public().prefetch_related("stockrecords")
-        found = (
-            found.prefetch_related(None).prefetch_related("stockrecords", "images").prefetch_public_children(children)
+        products = (
+            products.prefetch_related(None)
+            .prefetch_related("stockrecords", "images")
+            .prefetch_public_children(children)
         )
         self.extra_context = {"summary": "All products", "query": self.request.GET.get("q", "")}
         if "pk" in self.kwargs:
             category = self.extra_context["category"] = Category.objects.get(pk=self.kwargs["pk"])
-            found = found.filter(categories__in=category.get_descendants_and_self())
+            products = products.filter(categories__in=category.get_descendants_and_self())
         if query := self.extra_context["query"]:
-            found = found.alias(words=WORDS).filter(words=SearchQuery(query, config="english"))
-        return found
+            products = products.alias(words=SEARCH_VECTOR).filter(words=SearchQuery(query, config="english"))
+        return products
 
     def get_context_data(self):
         context = super().get_context_data()
@@ -41,8 +43,10 @@ class Products(ListView):
 
 
 urlpatterns = [
-    path("catalogue/", Products.as_view(template_name="oscar/catalogue/browse.html")),
-    re_path(r"^catalogue/category/.*_(?P<pk>\d+)/$", Products.as_view(template_name="oscar/catalogue/category.html")),
-    path("search/", Products.as_view(template_name="oscar/search/results.html")),
+    path("catalogue/", ProductListView.as_view(template_name="oscar/catalogue/browse.html")),
+    re_path(
+        r"^catalogue/category/.*_(?P<pk>\d+)/$", ProductListView.as_view(template_name="oscar/catalogue/category.html")
+    ),
+    path("search/", ProductListView.as_view(template_name="oscar/search/results.html")),
     path("", include(apps.get_app_config("oscar").urls[0])),
 ]
