@@ -1,4 +1,4 @@
-"""Fixtures for the tests of the services: a real embedded store, and both services on it."""
+"""Fixtures that run both services on a real embedded store."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ from tests.support.stores import embedded_store
 
 @pytest.fixture
 def attacked(request: pytest.FixtureRequest) -> Cluster | None:
-    """The running nodes, if `python -m tests.campaigns.security` attacks them."""
+    """Return the cluster under attack by `python -m tests.campaigns.security`, or None in a normal run."""
     return request.getfixturevalue("tls_cluster") if get_effort(request.config).nodes else None
 
 
 @pytest.fixture(autouse=True)
 def _prompt_invoices(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Unlike customers, many tests wait until no job is left."""
+    """Shorten the invoice batch window, because many tests wait for the job queue to drain."""
     monkeypatch.setattr("services.orders.records.invoices._BATCH_WINDOW_MS", 250)
 
 
 @pytest.fixture
 def cheap_hashes() -> Iterator[None]:
-    """Passwords get the cheapest argon2id, which saves 25 ms each. A file about the hashes replaces this fixture."""
+    """Use the cheapest argon2id parameters, saving 25 ms per hash. Tests of hashing override this fixture."""
     cheapest = PasswordHasher(time_cost=1, memory_cost=8, parallelism=1)
     with patch("services.users.authentication.passwords.PasswordHasher", return_value=cheapest):
         yield
@@ -40,7 +40,7 @@ def cheap_hashes() -> Iterator[None]:
 
 @pytest.fixture
 async def store(attacked: Cluster | None, tmp_path: Path, cheap_hashes: None) -> AsyncIterator[kvstore.Client]:
-    """An empty store in this process, or an empty cluster."""
+    """Yield a client for an empty embedded store, or for the emptied cluster under attack."""
     if attacked is not None:
         async with attacked.client() as client:
             await client.delete(b"", b"")
@@ -58,21 +58,21 @@ async def shop(store: kvstore.Client) -> AsyncIterator[Shop]:
 
 @pytest.fixture
 async def quiet_shop(store: kvstore.Client) -> AsyncIterator[Shop]:
-    """For tests that count the user service's requests to the store: it sends no events meanwhile."""
+    """Yield a shop that sends no user events, for tests that count the user service's store requests."""
     async with Shop(store, notifies_orders=False) as both:
         yield both
 
 
 @pytest.fixture
 async def second_store(tmp_path: Path) -> AsyncIterator[kvstore.Client]:
-    """Another empty store in this process."""
+    """Yield a second empty embedded store."""
     async with embedded_store(tmp_path / "second-store") as client, with_programs(client):
         yield client
 
 
 @pytest.fixture
 async def split_shop(store: kvstore.Client, second_store: kvstore.Client) -> AsyncIterator[Shop]:
-    """Both services, each on its own store."""
+    """Yield a shop with a separate store for each service."""
     async with Shop(store, accounts_store=second_store) as both:
         yield both
 

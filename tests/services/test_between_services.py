@@ -1,4 +1,4 @@
-"""The order service learns of ended sessions and erasures by events: also after an outage, and after a restore."""
+"""Tests that session revocations and erasures reach the order service, even after outages and restores."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ async def recovered(survivor: Path) -> Path:
 
 
 def orders_again(shop: Shop, port: int, store: kvstore.Client) -> Shop:
-    """Return a new process of the order service, at the address that the user service of `shop` knows."""
+    """Return a new order service instance on `port`, where the user service of `shop` expects it."""
     listener = socket.create_server(("127.0.0.1", port))
     return Shop(store, accounts_store=shop.accounts_store, with_users=False, orders_socket=listener)
 
@@ -113,7 +113,7 @@ async def jobs_of_guests(store: kvstore.Client) -> list[kvstore.Record]:
 
 
 async def revision_of(store: kvstore.Client) -> int:
-    """Return the revision after the first write of the order service, which a background task makes at its start."""
+    """Return the store's revision once the order service's background write at startup has happened."""
     await read_restore(store)
     return (await store.range(POSITION_KEY)).revision
 
@@ -181,7 +181,7 @@ async def test_events_may_come_twice_out_of_order_and_with_unknown_types(store: 
         assert sorted(await jobs_to_forget(store)) == sorted((str(ada.id), str(bob.id)))
         await problem(await shop.order(ada, {"cup": 1}), 401, "invalid_token")
 
-        # A clock that is far ahead does not lock out those who sign in later.
+        # A timestamp far in the future must not lock out users who sign in later.
         assert (await post(shop, 4, events.ALL_SESSIONS_ENDED, {"ended_ms": 2 * now_ms()})).status == 204
         assert (await shop.order(await shop.customer(), {"cup": 1})).status == 201
 
@@ -212,7 +212,7 @@ async def test_the_end_of_all_sessions_stops_staff_in_processes_that_have_not_he
 async def test_clocks_that_differ_do_not_look_like_a_restore(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Orders has more events than users knows, and the newer ones come from machines whose clocks are behind."""
+    """The order service is ahead of the stored progress, and the newer events have older timestamps."""
 
     async def end(session_id: str, behind_ms: int) -> None:
         with monkeypatch.context() as patch:
@@ -227,7 +227,7 @@ async def test_clocks_that_differ_do_not_look_like_a_restore(
         stored = (await rounds.run_ordered_round(store, EVENTS, Progress(), orders, sending, now_ms)).progress
         await end("b", 30_000)
         await end("c", 60_000)
-        for _ in range(2):  # the process fails before it stores the outcome
+        for _ in range(2):  # as if the process crashed before storing the outcome
             outcome = await rounds.run_ordered_round(store, EVENTS, stored, orders, sending, now_ms)
             assert outcome.counts == {"delivered": 2}
             assert await rounds.ping(store, EVENTS, stored, sending, now_ms()) is None
@@ -235,7 +235,7 @@ async def test_clocks_that_differ_do_not_look_like_a_restore(
 
 @pytest.mark.parametrize("position", [None, b"\xff\n"], ids=["deleted", "damaged"])
 async def test_without_its_position_orders_gets_the_marks_back(shop: Shop, position: bytes | None) -> None:
-    """That is the repair after a worker was taken over (docs/operate/security.md)."""
+    """This is the documented recovery from a compromised worker (docs/operate/security.md)."""
     ada = await shop.register()
     await erase(shop, ada)
     await shop.wait_for_user_events()
@@ -260,7 +260,7 @@ async def test_running_services_take_up_a_new_secret(
     monkeypatch.delenv(USERS_VARIABLE)
     monkeypatch.setattr(unstable, "Reloader", partial(unstable.Reloader, monotonic=count(step=60).__next__))
     secrets = {}
-    for service in Service:  # each on its own machine, and at first with different secrets
+    for service in Service:  # as if on separate machines, initially with different secrets
         monkeypatch.setattr(private_files, "SECRETS", tmp_path / service)
         secrets[service] = users_secrets()
     at_users, at_orders = (tmp_path / service / USERS_VARIABLE for service in (Service.USERS, Service.ORDERS))
@@ -306,7 +306,7 @@ async def test_answers_say_whether_orders_knows_and_it_is_told_later(
         patch.setattr(orders_service, "ACK_TIMEOUT_S", 0.05)
         for response in (
             await set_role(shop, admin, sam.id, "customer"),
-            await set_role(shop, admin, sam.id, "customer"),  # it changes nothing, and must not say that all is well
+            await set_role(shop, admin, sam.id, "customer"),  # a no-op must not report an acknowledgement either
             await block(shop, admin, sam.id),
             await erase(shop, ada),
         ):
@@ -390,9 +390,10 @@ async def test_a_restore_does_not_bring_an_erased_guest_back(
                 ids.append((await placed.json())["order"]["id"])
             _, ended, still_open, _ = ids
             await shop.orders.post(f"/v1/orders/{ended}/cancel", json={"reason": "x"}, headers=admin.command_headers())
-        await store.backup(tmp_path / "backup")  # now it has no lease of a worker, for which the test would wait
+        await store.backup(tmp_path / "backup")  # taken while stopped, so it holds no worker lease to wait out
         async with Shop(store, accounts_store=of_users) as shop:
-            erasure = {"password": PASSWORD, "order_ids": [*ids[:3], 7]}  # also an account's order, and an unknown one
+            # Includes an account's order and an unknown ID.
+            erasure = {"password": PASSWORD, "order_ids": [*ids[:3], 7]}
             await problem(
                 await shop.users.post("/v1/guest-erasures", json=erasure, headers=ada.account_headers), 403, "forbidden"
             )
@@ -446,7 +447,7 @@ async def test_a_restore_of_users_ends_all_sessions_and_repeats_erasures(
         signed_in = await shop.users.post("/v1/sessions", json={"email": bob.email, "password": PASSWORD})
         refresh = {"refresh_token": (await signed_in.json())["refresh_token"]}
         await shop.accounts_store.backup(tmp_path / "backup")
-        eve = await shop.register()  # the backup has never heard of her
+        eve = await shop.register()  # not in the backup
         await shop.orders.close()
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(orders_service, "ACK_TIMEOUT_S", 0.0)
@@ -463,11 +464,11 @@ async def test_a_restore_of_users_ends_all_sessions_and_repeats_erasures(
         await shop.wait_for_user_events()
         assert sorted(await jobs_to_forget(shop.store)) == sorted((str(ada.id), str(eve.id)))
         assert len((await EVENTS.read(shop.accounts_store, "", 9, [events.ALL_SESSIONS_ENDED])).events) == 1
-        restore = await read_restore(shop.store)  # blocks may be lost, so shipping stops
+        restore = await read_restore(shop.store)  # account blocks may have been lost, so shipping is paused
         assert (restore.orders is not None) is is_shared
         assert restore.accounts is not None
         assert 0 < restore.accounts.from_ms < restore.accounts.until_ms
-        # The event alone refuses older tokens, also if the order service still knows their key.
+        # The event alone invalidates older tokens, even if the order service still trusts their signing key.
         older = bearer_header(await shop.signing_key(), iat=int(time.time()) - 60, exp=int(time.time()) + 60, sid="old")
         await problem(await shop.orders.get("/v1/orders", headers={"Authorization": older}), 401, "invalid_token")
         assert (await shop.orders.get("/v1/orders", headers=(await shop.sign_in(bob.email)).headers)).status == 200
@@ -491,11 +492,11 @@ async def test_recoveries_and_restores_of_both_stores_lose_no_erasure(tmp_path: 
     async with running(users, orders) as shop:
         people = [await shop.register() for _ in range(3)]
         await shop.accounts_store.backup(tmp_path / "backup")
-    survivor = shutil.copytree(orders, tmp_path / "survivor")  # it misses all that follows
+    survivor = shutil.copytree(orders, tmp_path / "survivor")  # this copy misses all later writes
     async with running(await recovered(users), orders) as shop:
         await problem(await shop.users.get("/v1/users/me", headers=people[0].account_headers), 401, "invalid_token")
         await erase(shop, await shop.sign_in(people[0].email))
-    # The same backup twice: the two stores use the same revisions for different events.
+    # Restoring the same backup twice reuses revisions for different events.
     async with running(await restored(tmp_path / "backup"), orders) as shop:
         await erase(shop, await shop.sign_in(people[1].email))
     async with running(await restored(tmp_path / "backup"), await recovered(survivor)) as shop:
@@ -505,7 +506,7 @@ async def test_recoveries_and_restores_of_both_stores_lose_no_erasure(tmp_path: 
         assert (await shop.order(await shop.sign_in(people[2].email), {"cup": 1})).status == 201
 
 
-# --- an order service that means harm ---------------------------------------------------------------------------------
+# --- a malicious order service ----------------------------------------------------------------------------------------
 
 
 async def test_the_answers_of_orders_cannot_keep_users_busy_or_fill_its_store(store: kvstore.Client) -> None:

@@ -1,4 +1,7 @@
-"""An erasure hides a paid order's proof until claims have ended, leaves nothing else, and outlasts a restore."""
+"""Tests for erasing an order's personal data, including across restores.
+
+A paid order's proof of delivery is hidden and retained until the claim period ends.
+"""
 
 from __future__ import annotations
 
@@ -22,13 +25,13 @@ from tests.support.shop.psp import API_KEY
 from tests.support.shop.shop import PASSWORD, Person, problem, sync_erased_list
 from tests.support.stores import embedded_store
 
-__all__ = ["quick"]
+__all__ = ["short_intervals"]
 DAY_MS = 24 * 3_600_000
 CUP = [{"sku": "cup", "quantity": 1}]
 
 
 async def ordered(paid: PaidShop, **payment: str) -> str:
-    """Let a guest order, and make the guest the buyer. Return the path of the order."""
+    """Place a guest order, set `paid.buyer` to the guest, and return the order's URL path."""
     body: dict[str, Any] = {"lines": CUP, "ship_to": ADDRESS, "contact": {"email": "ada@example.com"}}
     body |= {"payment": payment} if payment else {}
     key = {"Idempotency-Key": uuid.uuid4().hex}
@@ -58,7 +61,7 @@ async def is_disputed_now(paid: PaidShop, path: str) -> bool:
 
 
 async def days_later(paid: PaidShop, path: str, days: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Run the order's job of erasure with a clock that is ahead."""
+    """Run the order's erasure job with the clock advanced by `days`."""
     for module in ("order.order_store", "payments.payment_jobs"):
         monkeypatch.setattr(f"services.orders.{module}.now_ms", lambda: now_ms() + days * DAY_MS)
     job = jobs.put(Service.ORDERS, "forget-guest", path.rpartition("/")[2])
@@ -126,7 +129,7 @@ async def test_a_return_url_must_lead_to_the_shop(paid: PaidShop) -> None:
 async def test_a_restore_brings_back_no_contact_that_a_guest_has_erased(
     second_store: kvstore.Client, tmp_path: Path, lost: str
 ) -> None:
-    """The backup has the order before it was shipped. Its contact must go all the same."""
+    """The contact must be erased even though the order is still unshipped in the backup."""
     listed = tmp_path / "erased"
     async with embedded_store(tmp_path / "orders") as store:
         of_users = store if lost == "one cluster" else second_store

@@ -32,7 +32,7 @@ URL = {"url": "https://books.example/hook"}
 
 
 class Subscriptions:
-    """Sends requests about subscriptions to one service."""
+    """A client for one service's subscription API."""
 
     def __init__(self, shop: Shop, service: Service = Service.ORDERS) -> None:
         self._is_users = service is Service.USERS
@@ -65,7 +65,7 @@ async def test_a_stolen_session_gets_no_lasting_access(shop: Shop) -> None:
     email = (await shop.register(Role.ADMIN)).email
     stolen = await (await shop.users.post("/v1/sessions", json={"email": email, "password": PASSWORD})).json()
     shop.clock.ahead_s = 0
-    admin = await shop.sign_in(email)  # this does not help the older session
+    admin = await shop.sign_in(email)  # does not count as a recent sign-in for the older session
     new = await (await shop.users.post("/v1/sessions/refresh", json={"refresh_token": stolen["refresh_token"]})).json()
     thief = Person(admin.id, "", new["access_token"], new["account_token"])
     without_claim = Person(7, "", bearer_header(await shop.signing_key()).removeprefix("Bearer "))
@@ -77,8 +77,9 @@ async def test_a_stolen_session_gets_no_lasting_access(shop: Shop) -> None:
     await problem(redirected, 401, "sign_in_too_old")
     for at in (Subscriptions(shop, service) for service in Service):
         await problem(await at.ask(thief, "POST", "", BOOKS, "once"), 401, "sign_in_too_old")
-        path = f"/{(await at.did(admin, 'POST', '', BOOKS, 'once'))['id']}"  # the refusal has not used up the key
-        await problem(await at.ask(thief, "POST", "", BOOKS, "once"), 401, "sign_in_too_old")  # no stored secrets
+        path = f"/{(await at.did(admin, 'POST', '', BOOKS, 'once'))['id']}"  # the idempotency key is still unused
+        # Secrets are not replayed.
+        await problem(await at.ask(thief, "POST", "", BOOKS, "once"), 401, "sign_in_too_old")
         await problem(await at.ask(thief, "POST", f"{path}/rotate", {}), 401, "sign_in_too_old")
         await problem(await at.ask(thief, "PATCH", path, URL), 401, "sign_in_too_old")
         await at.did(thief, "DELETE", path)
@@ -121,7 +122,7 @@ async def test_a_subscription_of_1_0_0_is_suspended_when_any_admin_leaves(shop: 
 
     untouched, overlapping = await old(), await at.rotate(admin, await old())
     same_url, taken_over = [await at.rotate(admin, await old(**more), overlap_s=0) for more in (URL, {})]
-    await shop.register(Role.STAFF)  # a change of a role, but no admin leaves
+    await shop.register(Role.STAFF)  # a role change that demotes no admin
     await shop.wait_for_user_events()
     assert await at.statuses(untouched, overlapping, same_url, taken_over) == [200] * 4
 
@@ -177,13 +178,13 @@ async def test_the_order_service_suspends_subscriptions_as_it_disables_keys(shop
     resumed = await at.rotate(await shop.admin(), lost)
     await publish_user_event(shop, events.ALL_SESSIONS_ENDED, known_until_ms=known_until_ms, ended_ms=ended_ms)
     assert await at.statuses(resumed) == [200]
-    await publish_user_event(shop, events.ROLE_CHANGED, user_id=stayer.id, role="staff")  # the URL is still theirs
+    await publish_user_event(shop, events.ROLE_CHANGED, user_id=stayer.id, role="staff")  # they chose the URL
     assert await at.statuses(resumed) == [401]
 
     leaver = await shop.admin()
     await publish_user_event(
         shop, events.ROLE_CHANGED, user_id=leaver.id, role="staff"
-    )  # `session.ended` is still on its way
+    )  # `session.ended` has not arrived yet
     await problem(await at.ask(leaver, "POST", f"/{kept['id']}/rotate", {}), 401, "invalid_token")
 
 

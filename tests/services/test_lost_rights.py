@@ -1,4 +1,4 @@
-"""Staff who lose their rights lose them at once, also at processes that have not heard of it yet."""
+"""Revoking staff permissions takes effect immediately, even in processes with a stale revocation cache."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.shop.shop import Person, Shop, problem
 
 CUP = {"name": "A cup", "price": 0, "currency": "EUR"}
 MAKER = {"name": "Mine", "address": "1 Road, Berlin", "country": "DE", "electronic_address": "a@b.example"}
-# Changes that are not commands. All others are guarded by `idempotency.py`.
+# Writes that are not commands and must check the session themselves. `idempotency.py` checks all others.
 GUARDED_ALONE = {
     "put_product",
     "create_import",
@@ -62,13 +62,13 @@ GUARDED_ALONE = {
 
 @pytest.fixture
 async def other(shop: Shop) -> AsyncIterator[Shop]:
-    """A second process of each service."""
+    """Yield a second instance of each service."""
     async with Shop(shop.store) as both:
         yield both
 
 
 async def has_heard(other: Shop, person: Person) -> None:
-    """Let the other processes read the list of ended sessions. They read it again after five seconds."""
+    """Have both services of `other` load the revoked sessions, which they cache for five seconds."""
     assert (await other.users.get("/v1/sessions", headers=person.account_headers)).status == 200
     assert (await other.orders.get("/v1/orders", headers=person.headers)).status == 200
 
@@ -133,7 +133,7 @@ async def test_a_former_admin_can_do_nothing_more(shop: Shop, other: Shop) -> No
         await orders.put("/v1/shop/texts/terms/en", json={"text": "Mine"}, headers=mine),
         await orders.delete("/v1/shop/texts/terms/en", headers=mine),
         await orders.post("/v1/shop/test-mail", json={"email": "ada@example.com"}, headers=mine),
-        await orders.put("/v1/products/cup", json={**CUP, "price": 1250}, headers=mine),  # it would change nothing
+        await orders.put("/v1/products/cup", json={**CUP, "price": 1250}, headers=mine),  # a no-op
         await orders.put("/v1/products/cup", json={**CUP, "category": "Mine"}, headers=mine),
         await orders.put(of_cup, json=whole, headers=mine),
         await orders.put(of_category, json={"name": "Mine"}, headers=mine),
@@ -171,7 +171,7 @@ async def test_a_repeated_command_of_former_staff_is_not_answered(shop: Shop, ot
 
 @pytest.fixture
 def endpoints(monkeypatch: pytest.MonkeyPatch) -> dict[str, Endpoint]:
-    """All endpoints of both services, by name."""
+    """Return the endpoints of both services, by name."""
     found: dict[str, Endpoint] = {}
     add = Api.add
 
@@ -187,8 +187,8 @@ def endpoints(monkeypatch: pytest.MonkeyPatch) -> dict[str, Endpoint]:
 
 
 def test_each_change_of_staff_is_guarded(endpoints: dict[str, Endpoint]) -> None:
-    """If you add an endpoint for staff that is not `idempotent`, compare the session in its transaction, and write an
-    entry in the audit log. Then add it here, and to the test above."""
+    """A new staff endpoint that is not `idempotent` must check the session in its transaction and write an audit entry.
+    Add it to `SELF_GUARDED_ENDPOINTS` and `test_demoted_admin_is_rejected_immediately`."""
     for_staff = {name: one for name, one in endpoints.items() if one.access in (Access.STAFF, Access.ADMIN)}
     assert {name for name, one in for_staff.items() if one.method != "GET" and not one.idempotent} == GUARDED_ALONE
 
@@ -217,7 +217,7 @@ def test_each_look_at_a_person_is_recorded(endpoints: dict[str, Endpoint]) -> No
         "list_packing_slips",
         "read_ship_to",
         "read_contact",
-        "read_order_page",  # it has a contact only for the order's own customer
+        "read_order_page",  # includes the contact only for the order's own customer
         "read_order_overview",  # if the order has withdrawals
         "list_unmatched_withdrawals",
         "read_proof",

@@ -1,4 +1,4 @@
-"""The migrations of the shop's records: the runner with a made-up one, and those of the services."""
+"""Tests for the migration runner and the services' record migrations."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ NUMBERS = b"orders/number/"
 
 
 async def add_one(store: kvstore.Client, record: kvstore.Record) -> Conversion:
-    """This is not safe to repeat, so a second conversion would show."""
+    """Increment the value. This is deliberately not idempotent, so that a repeated conversion is visible."""
     return Conversion([kvstore.Put(record.key, b"%d" % (int(record.value) + 1))])
 
 
@@ -217,7 +217,7 @@ async def test_a_restored_user_service_is_closed_until_it_has_unlocked_and_migra
             async def knows_block() -> bool:
                 return bool((await again.range(prefix=b"orders/blocked")).records)
 
-            await until(knows_block, PATIENCE_S, "the order service knows the block")
+            await until(knows_block, PATIENCE_S, "the block to reach the order service")
 
 
 async def test_collected_links_are_deleted_and_other_emails_stay(store: kvstore.Client) -> None:
@@ -269,7 +269,7 @@ async def test_a_damaged_order_is_skipped_and_converted_after_its_repair(paid: P
     await MIGRATIONS.check(store)
     assert Alarm.DAMAGED_RECORD in await recent_alerts(store)
     await store.put(payment.key, payment.value)
-    paid.start_patient_worker()  # it meets the order before the migration does, and must not count the dispute twice
+    paid.start_patient_worker()  # sees the unmigrated order, and must not count the dispute twice
     poll = jobs.put(Service.ORDERS, PAYMENT_JOB, payment_subject(order["id"], 1), once=True)
 
     async def has_polled() -> bool:

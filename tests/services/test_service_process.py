@@ -1,4 +1,4 @@
-"""The services as real processes: they start, refuse to start, and stop. Also the commands of `python -m services`."""
+"""Tests for the startup and shutdown of real service processes, and for the commands of `python -m services`."""
 
 from __future__ import annotations
 
@@ -31,8 +31,7 @@ async def test_sigterm_lets_running_requests_finish(tmp_path: Path) -> None:
             async with session.post(f"{users.url}/v1/users", json=body) as response:
                 return response.status
 
-        # Hashing a password takes about 25 ms. So when the first request is answered, the others
-        # are still being served.
+        # Hashing a password takes about 25 ms, so the other requests are still in flight when the first completes.
         running = [asyncio.ensure_future(register(number)) for number in range(16)]
         await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
         code = await users.terminate()
@@ -110,7 +109,7 @@ async def test_several_workers_on_one_port(tmp_path: Path) -> None:
             counted = [line for line in lines if line.startswith("http_request_seconds_count") and "/livez" in line]
             return any(float(line.split()[-1]) >= 30 for line in counted)
 
-        await until(all_counted, PATIENCE_S, "one worker that answers for all of them")
+        await until(all_counted, PATIENCE_S, "metrics aggregated across workers")
 
         os.kill(first[0], signal.SIGKILL)
 
@@ -118,7 +117,7 @@ async def test_several_workers_on_one_port(tmp_path: Path) -> None:
             now = children_of(parent)
             return len(now) == 3 and first[0] not in now and orders.log().count('"listening"') >= 8
 
-        await until(another, PATIENCE_S, "another worker")
+        await until(another, PATIENCE_S, "a replacement worker")
         second = children_of(parent)
         assert await orders.terminate() == 0
         assert not any(is_alive(pid) for pid in second)
@@ -138,7 +137,7 @@ async def test_workers_end_with_their_supervisor(tmp_path: Path) -> None:
         async def none_left() -> bool:
             return not any(is_alive(pid) for pid in workers)
 
-        await until(none_left, PATIENCE_S, "no worker")
+        await until(none_left, PATIENCE_S, "all workers to exit")
 
 
 @pytest.mark.parametrize(

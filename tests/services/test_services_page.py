@@ -1,4 +1,4 @@
-"""The pages of the services in docs/ agree with the code, and every curl line in them works."""
+"""Tests that the service documentation in docs/shop matches the code, and that its curl examples work."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET
 from tests.support.time_limits import TEST_S
 
 DOCS = ROOT / "docs/shop"
-# Their curl lines run in this order.
+# The curl examples run in this page order.
 PAGES = ("services", "users", "orders", "events", "programs", "prices", "invoices")
 TEXT = "\n".join((DOCS / f"{name}.md").read_text(encoding="utf-8") for name in PAGES)
 needs_curl = pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed: apt install curl")
@@ -59,7 +59,7 @@ async def test_every_curl_line_gets_the_response_that_the_page_shows(
         await shell.run(line)
     assert shell.variables["SAME"] == shell.variables["FIRST"]
     unchanged = await check_every_change_has_its_event(store)
-    assert not unchanged, "the lines change every kind of record that has events"
+    assert not unchanged, "the examples must change every kind of record that has events"
 
 
 def test_the_page_about_events_has_every_type() -> None:
@@ -78,14 +78,14 @@ async def _shell(store: kvstore.Client, paid: PaidShop, tmp_path: Path) -> Shell
 
 
 def _staff_of(page: str) -> Iterator[tuple[str, str, Role]]:
-    """Return the accounts that the page's `create-staff` lines create, as read by the command's own parser."""
+    """Yield the email, password and role from each `create-staff` command in `page`."""
     for found in re.finditer(r"^STAFF_PASSWORD=(\S+) python -m services create-staff (.*)$", page, re.MULTILINE):
         options = create_staff_command.make_context("create-staff", shlex.split(found[2])).params
         yield options["email"], found[1], Role(options["role"])
 
 
 def test_every_reason_code_of_a_job_is_explained() -> None:
-    """These are the codes with which a job can be parked, and those with which an order can need attention."""
+    """This covers the codes for dead-lettered jobs and for orders that need attention."""
     table = TEXT[TEXT.index("## Background work") :].partition("\n## ")[0]
     explained = [*DEAD_LETTER_REASONS, *re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE)]
     assert len(explained) == len(set(explained))
@@ -93,7 +93,7 @@ def test_every_reason_code_of_a_job_is_explained() -> None:
 
 
 def test_an_order_can_keep_every_reason_for_attention() -> None:
-    """No code has to be dropped for another one, not even if another version has a few more."""
+    """The limit must leave room for codes added by other versions."""
     assert len(set(_reason_codes())) * 2 < ATTENTION_CODES_MAX
 
 
@@ -114,7 +114,7 @@ def _reason_codes() -> Iterator[str]:
                     yield str(first.value)
                 elif isinstance(first, ast.Name) and first.id.isupper():
                     yield getattr(import_module(".".join(path.relative_to(ROOT).with_suffix("").parts)), first.id)
-    # These are passed on under other names.
+    # These are passed through variables, so the scan above misses them.
     yield from (
         payment_jobs.VOID_REFUSED,
         payment_jobs.PROVIDER_REFUSED,
@@ -134,7 +134,7 @@ def _reason_codes() -> Iterator[str]:
 
 
 def _plug_in(name: str, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Write the page's example of that module to a place where it can be imported."""
+    """Write the documented example module `name` to `directory` and put it on the import path."""
     example = re.search(rf"^```python\n(# {name}\.py\n.*?)^```$", TEXT, re.MULTILINE | re.DOTALL)
     assert example is not None
     (directory / f"{name}.py").write_text(example[1])

@@ -1,7 +1,7 @@
-"""One program of the shop is taken over. The thief has all its secrets, and sees all that it is sent.
+"""Tests that contain an attacker who has compromised one program, with all its secrets and incoming traffic.
 
-Both services use one store here, because that is the best case for the thief. The store is in this process, also for
-`make verify NAME=security`: the nodes that it starts have no access keys.
+Both services share one store, which is the attacker's best case. The store is embedded even under `make verify
+NAME=security`, whose nodes have no access keys.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ async def records_of(store: kvstore.Client, prefix: bytes = b"") -> list[kvstore
 
 
 async def assert_no_account(shop: Shop, victim: Person, tokens: list[str]) -> None:
-    """Check that no endpoint of the user service takes one of these tokens."""
+    """Assert that no user service endpoint accepts any of `tokens`."""
     paths = (await (await shop.users.get("/openapi.json")).json())["paths"]
     guarded = [
         (method, re.sub(r"\{\w+\}", str(victim.id), path))
@@ -75,7 +75,7 @@ async def assert_no_account(shop: Shop, victim: Person, tokens: list[str]) -> No
     assert ("put", f"/v1/users/{victim.id}/role") in guarded
     assert (await shop.users.get("/v1/users/me", headers=victim.account_headers)).status == 200
     for number, token in enumerate(tokens):
-        # All endpoints share the code that verifies a token. So one token is enough to find an endpoint without it.
+        # All endpoints share the verification code, so one token is enough to find an endpoint that skips it.
         for method, path in guarded if number == 0 else [("get", "/v1/users/me")]:
             response = await shop.users.request(method, path, headers={"Authorization": f"Bearer {token}"})
             assert response.status == 401, (method, path, token)
@@ -97,7 +97,9 @@ async def test_no_key_reads_or_writes_a_record_of_another_service(pages: Pages) 
     await paid.shop.register()
     await paid.pay(await paid.place_order())
     records = await records_of(store)
-    assert {record.key.partition(b"/")[0].decode() for record in records} == set(Service), "each record has an owner"
+    assert {record.key.partition(b"/")[0].decode() for record in records} == set(Service), (
+        "every record must have an owner"
+    )
     one_of_each_kind = {tuple(record.key.split(b"/")[:2]): record for record in records}.values()
     for program, owner in OWNERS.items():
         thief = as_program(store, program)
@@ -109,7 +111,7 @@ async def test_no_key_reads_or_writes_a_record_of_another_service(pages: Pages) 
             for operation in tries:
                 assert await refusal_of(thief.txn(success=[operation])) == "access_denied", (program, operation)
             assert await refusal_of(thief.txn([kvstore.absent(key)])) == "access_denied"
-            if record.lease:  # that of a worker is hidden from other keys, and nobody can revoke that of a TTL
+            if record.lease:  # worker leases are hidden from other keys, and TTL leases cannot be revoked
                 assert await refusal_of(thief.revoke_lease(record.lease)) in ("lease_not_found", "invalid_request")
         assert await refusal_of(thief.range(prefix=b"")) == "access_denied"
         assert await refusal_of(thief.access_add("thief", admin=True)) == "access_denied"
@@ -121,14 +123,14 @@ async def test_the_secrets_of_one_program_give_no_account(pages: Pages, program:
     admin, own_key = await shop.register(Role.ADMIN), SigningKey.new()
     expected = "allowed" if OWNERS[program] else "access_denied"
 
-    # Plant a public key, also under the name of the real one.
+    # Plant a public key, under both its own key ID and the real one.
     real = jwt.get_unverified_header(admin.token)["kid"]
     look_alike = SigningKey(real, own_key.secret, own_key.public)
     planted = encode(KeySet((own_key.as_jwk(), look_alike.as_jwk())))
     assert await refusal_of(thief.put(COPY_KEY, planted)) == expected
     assert await refusal_of(thief.put(b"users/signing-keys", planted)) == "access_denied"
 
-    # Forge tokens: with these keys, with each secret as the key of an HMAC, and without a signature.
+    # Forge tokens with the planted keys, with each known secret as an HMAC key, and with no signature.
     claims = jwt.decode(admin.account_token, options={"verify_signature": False})
     published = [key["x"] for key in (await (await shop.users.get(JWKS_PATH)).json())["keys"]]
     known = [value for name, value in SECRETS.items() if name != MASTER_KEY[Service.USERS]] + [SECRET, *published]
@@ -137,14 +139,14 @@ async def test_the_secrets_of_one_program_give_no_account(pages: Pages, program:
     forged.append(jwt.encode(claims, "", "none", {"kid": real}))
     await assert_no_account(shop, admin, forged)
 
-    # Write a job that emails the admin's code to the thief, or an event that users would believe.
+    # Plant a job that emails the admin's reset code to the attacker, or a forged user event.
     arguments: dict[str, Any] = {"purpose": RESET, "user": admin.id, "secured": 0, "to": "thief@example.com"}
     job = jobs.put(Service.USERS, KIND, "stolen", **arguments)
     assert await refusal_of(thief.txn(success=[job])) == "access_denied"
     assert await refusal_of(thief.put(job.key.replace(b"users/", b"orders/", 1), job.value)) == expected
     assert await refusal_of(thief.txn(success=[kvstore.Append(b"users/events/", b"{}")])) == "access_denied"
 
-    # Ask for the admin's code, and look for it. Even a job that names an address goes to the account's own.
+    # Request the admin's reset code and search for it. It goes to the account's address even if the job names another.
     await shop.store.txn(success=[job])
     assert (await shop.users.post("/v1/password-resets", json={"email": admin.email})).status == 202
     messages = [await shop.outbox.next(RESET) for _ in range(2)]
@@ -152,7 +154,7 @@ async def test_the_secrets_of_one_program_give_no_account(pages: Pages, program:
     stolen_backup = b"".join(record.key + record.value for record in await records_of(pages.store))
     assert not any(message.token.partition(".")[2].encode() in stolen_backup for message in messages)
 
-    # Read the accounts in a backup, with the master key of orders.
+    # Try to decrypt the accounts in a backup with the order service's master key.
     [keys] = await records_of(pages.store, shop_keys_key(Service.USERS))
     with pytest.raises(kvstore.StartupError, match="needs the master key"):
         await load_master_key(Service.ORDERS, create=False).unwrap(decode_shop_keys(keys.value).wrapped)
@@ -187,7 +189,7 @@ async def test_orders_gets_no_account_by_what_it_is_sent_or_answers(pages: Pages
     sent = "\n".join(seen)
     assert not re.search(rf"cookie|password|\b{admin.id}\.[\w-]{{22}}\.", sent, re.IGNORECASE)
     tokens = sorted(set(_TOKEN.findall(sent)))
-    assert tokens, "the order service sees access tokens"
+    assert tokens, "the order service should have received access tokens"
     await assert_no_account(shop, admin, [admin.token, *tokens])
 
 
@@ -228,7 +230,7 @@ async def test_no_key_removes_or_changes_an_entry_of_its_audit_log(pages: Pages,
     owner, thief = OWNERS[program], as_program(pages.store, program)
     assert owner is not None
     log = await records_of(thief, audit_prefix(owner))
-    assert len({record.key.split(b"/")[2] for record in log}) == 2, "the entries, and an index"
+    assert len({record.key.split(b"/")[2] for record in log}) == 2, "expected entries and one index"
     short, long = [(await thief.grant_lease(ttl_s)).lease for ttl_s in (RETENTION_S - 60, RETENTION_S + 3600)]
     for record in log:
         tries = [
@@ -240,7 +242,7 @@ async def test_no_key_removes_or_changes_an_entry_of_its_audit_log(pages: Pages,
         ]
         for one in tries:
             assert await refusal_of(one) in ("access_denied", "record_exists", "lease_not_found")
-        assert await refusal_of(thief.revoke_lease(record.lease)) == "invalid_request"  # it is a shared one
+        assert await refusal_of(thief.revoke_lease(record.lease)) == "invalid_request"  # a shared lease
     for prefix in (audit_prefix(owner), owner.prefix):
         assert await refusal_of(thief.delete_prefix(prefix)) == "access_denied"
     assert await records_of(thief, audit_prefix(owner)) == log

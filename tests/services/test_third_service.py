@@ -1,4 +1,4 @@
-"""Processes of examples/loyalty, with their own cluster and access key, against the real shop."""
+"""Run examples/loyalty against the real shop, with its own cluster and access key."""
 
 import asyncio
 from contextlib import AsyncExitStack
@@ -51,7 +51,7 @@ async def test_two_copies_keep_exact_balances_through_kills_and_continue_the_tra
         balances = kv.collection(("loyalty", "balances"), int)
 
         async def redeem(customer: Person, key: str) -> bool:
-            """Send the same redemption to both copies, and return whether either accepted it."""
+            """Send the same redemption to both instances, and return whether either accepted it."""
             send = partial(paid.session.post, json={"points": 3}, headers=customer.command_headers(key))
             statuses = set()
             for port in ports:
@@ -59,7 +59,7 @@ async def test_two_copies_keep_exact_balances_through_kills_and_continue_the_tra
                     async with send(f"http://127.0.0.1:{port}/redemptions") as response:
                         statuses.add(response.status)
                 except aiohttp.ClientError:
-                    assert port == ports[0], "only the first copy is killed"
+                    assert port == ports[0], "only the first instance is killed"
             assert statuses <= {201, 409, 503}
             return 201 in statuses
 

@@ -1,4 +1,4 @@
-"""The exact numbers of rate limits, throttles and tokens, with a clock that the test owns."""
+"""Tests for the exact boundaries of rate limits, throttles and token lifetimes, using a fake clock."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ OFFICE = "192.0.2.1"
 
 @pytest.fixture
 def cheap_hashes() -> None:
-    """These tests use the real hashes."""
+    """Override the shared fixture, so that these tests use the real hash parameters."""
 
 
 class Clock:
@@ -52,7 +52,7 @@ def test_a_client_is_told_what_is_left_of_its_quota(monkeypatch: pytest.MonkeyPa
         with pytest.raises(Problem, match="Wait 20 s"):
             take("ada")
         take(other)
-    assert take("bob") == '"api";r=2;t=20', "the longest idle client is forgotten"
+    assert take("bob") == '"api";r=2;t=20', "the least recently used client should be evicted"
 
 
 @pytest.mark.parametrize(("user_id", "kib", "wait_s"), [(1, 3, 460_800), (2, 48, 1800)])
@@ -95,7 +95,7 @@ async def test_the_pauses_of_a_throttle_double_and_shrink(
     counters = [AttemptCounter(Rule("test", free=2, leak_s=4.0, pause_s=2.0, pause_max_s=8.0), "ada")]
 
     async def attempt(after_ms: int) -> object:
-        """Return the level and the pause in milliseconds, or the header of the refusal."""
+        """Return the level and the delay in milliseconds, or the headers of the rejection."""
         nonlocal at_ms
         at_ms += after_ms
         try:
@@ -111,7 +111,7 @@ async def test_the_pauses_of_a_throttle_double_and_shrink(
     assert [await attempt(0), await attempt(0)] == [(2, 0), (3, 2000)]
     assert [await attempt(999), await attempt(1000)] == [{"Retry-After": "2"}, {"Retry-After": "1"}]
     assert [await attempt(1), await attempt(8000), await attempt(60_000)] == [(3.5, 2828), (2.5, 1414), (1, 0)]
-    assert await attempt(-60_000) == {"Retry-After": "8"}, "a wrong clock causes at most the longest pause"
+    assert await attempt(-60_000) == {"Retry-After": "8"}, 'clock skew must not exceed the maximum delay"'
     monkeypatch.setattr(throttle, "_CONFLICTS_MAX", 0)
     assert await attempt(0) == {"Retry-After": "1"}
 
