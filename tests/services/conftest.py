@@ -52,15 +52,15 @@ async def store(attacked: Cluster | None, tmp_path: Path, cheap_hashes: None) ->
 
 @pytest.fixture
 async def shop(store: kvstore.Client) -> AsyncIterator[Shop]:
-    async with Shop(store) as both:
-        yield both
+    async with Shop(store) as shop:
+        yield shop
 
 
 @pytest.fixture
 async def quiet_shop(store: kvstore.Client) -> AsyncIterator[Shop]:
     """Yield a shop that sends no user events, for tests that count the user service's store requests."""
-    async with Shop(store, notifies_orders=False) as both:
-        yield both
+    async with Shop(store, notifies_orders=False) as shop:
+        yield shop
 
 
 @pytest.fixture
@@ -73,8 +73,8 @@ async def second_store(tmp_path: Path) -> AsyncIterator[kvstore.Client]:
 @pytest.fixture
 async def split_shop(store: kvstore.Client, second_store: kvstore.Client) -> AsyncIterator[Shop]:
     """Yield a shop with a separate store for each service."""
-    async with Shop(store, accounts_store=second_store) as both:
-        yield both
+    async with Shop(store, accounts_store=second_store) as shop:
+        yield shop
 
 
 @pytest.fixture

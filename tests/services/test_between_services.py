@@ -62,31 +62,31 @@ CUP = {"name": "A cup", "price": 0, "currency": "EUR"}
 
 
 @pytest.fixture(autouse=True)
-def quick(monkeypatch: pytest.MonkeyPatch) -> None:
+def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rounds, "_BACKOFF_S", 0.02)
     monkeypatch.setattr(delivery, "PING_EVERY_S", 0.05)
     monkeypatch.setattr(ended_sessions, "POLL_EVERY_S", 0.0)
 
 
-async def soon(condition: Callable[[], Awaitable[Any]]) -> None:
+async def eventually(condition: Callable[[], Awaitable[Any]]) -> None:
     async def holds() -> bool:
         return bool(await condition())
 
     await until(holds, PATIENCE_S, "the events arrive", poll_s=0.01)
 
 
-async def restored(file: Path) -> Path:
+async def restore_backup(file: Path) -> Path:
     directory = file.with_name(f"{file.name}-{time.monotonic_ns()}")
     assert await asyncio.to_thread(run, ["restore", str(file), "--data-dir", str(directory)]) == 0
     return directory
 
 
-async def recovered(survivor: Path) -> Path:
+async def recover_node(survivor: Path) -> Path:
     assert await asyncio.to_thread(run, ["recover", str(survivor), "--name", EMBEDDED_NODE, "--yes"]) == 0
     return survivor
 
 
-def orders_again(shop: Shop, port: int, store: kvstore.Client) -> Shop:
+def replacement_order_service(shop: Shop, port: int, store: kvstore.Client) -> Shop:
     """Return a new order service instance on `port`, where the user service of `shop` expects it."""
     listener = socket.create_server(("127.0.0.1", port))
     return Shop(store, accounts_store=shop.accounts_store, with_users=False, orders_socket=listener)
@@ -100,19 +100,20 @@ async def stop_orders(shop: Shop) -> int:
     return port
 
 
-async def jobs_to_forget(store: kvstore.Client) -> list[str]:
-    found = (
-        decode_job(one.value) for one in (await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
+async def customers_to_erase(store: kvstore.Client) -> list[str]:
+    queued_jobs = (
+        decode_job(record.value)
+        for record in (await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
     )
-    return [job.subject for job in found if job.kind == FORGET_CUSTOMER]
+    return [job.subject for job in queued_jobs if job.kind == FORGET_CUSTOMER]
 
 
-async def jobs_of_guests(store: kvstore.Client) -> list[kvstore.Record]:
-    found = await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)
-    return [one for one in found.records if decode_job(one.value).kind == FORGET_ORDER]
+async def guest_erasure_jobs(store: kvstore.Client) -> list[kvstore.Record]:
+    page = await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)
+    return [record for record in page.records if decode_job(record.value).kind == FORGET_ORDER]
 
 
-async def revision_of(store: kvstore.Client) -> int:
+async def settled_revision(store: kvstore.Client) -> int:
     """Return the store's revision once the order service's background write at startup has happened."""
     await read_restore(store)
     return (await store.range(POSITION_KEY)).revision
@@ -125,7 +126,7 @@ def event_id(number: int) -> str:
     return f"{number:019d}-0000-000-{number:x}"
 
 
-async def post(
+async def post_event(
     shop: Shop,
     number: int,
     type_: str,
@@ -134,127 +135,132 @@ async def post(
     after: str = "0",
     secret: str = "",
     age_s: float = 0,
-    **changed: Any,
+    **overrides: Any,
 ) -> ClientResponse:
-    name = event_id(number)
-    fields = {"specversion": "1.0", "id": name, "source": "/users", "type": type_, "subject": "users/7"}
-    body = encode({**fields, "time": "2026-01-01T00:00:00.000Z", "sequence": name[:-2], "data": data, **changed})
-    headers = {**sign([secret] if secret else shop.secrets, name, body, time.time() - age_s), "Webhook-After": after}
+    message_id = event_id(number)
+    fields = {"specversion": "1.0", "id": message_id, "source": "/users", "type": type_, "subject": "users/7"}
+    body = encode(
+        {**fields, "time": "2026-01-01T00:00:00.000Z", "sequence": message_id[:-2], "data": data, **overrides}
+    )
+    headers = {
+        **sign([secret] if secret else shop.secrets, message_id, body, time.time() - age_s),
+        "Webhook-After": after,
+    }
     return await shop.orders.post(events.INBOX_PATH, data=body, headers=headers)
 
 
-def erasure(user_id: int) -> dict[str, int]:
+def erasure_data(user_id: int) -> dict[str, int]:
     return {"user_id": user_id, "tokens_gone_ms": now_ms() + 600_000, "addresses_until_ms": now_ms() + 700_000}
 
 
 async def test_forged_and_malformed_events_change_nothing(store: kvstore.Client) -> None:
     async with Shop(store, with_users=False) as shop:
-        before, erased = await revision_of(store), events.ACCOUNT_ERASED
+        before, erased = await settled_revision(store), events.ACCOUNT_ERASED
         for response in (
-            await shop.orders.post(events.INBOX_PATH, json={"type": erased, "data": erasure(7)}),
-            await post(shop, 1, erased, erasure(7), secret=new_secret()),
-            await post(shop, 1, erased, erasure(7), age_s=3600),
-            await post(shop, 1, erased, erasure(7), source="/orders"),
-            await post(shop, 1, erased, erasure(7), id=event_id(2)),
-            await post(shop, 1, erased, erasure(-7)),
-            await post(shop, 1, erased, [7]),
-            await post(shop, 1, events.SESSION_ENDED, {"user_id": 7, "session_id": "*9999999999"}),
+            await shop.orders.post(events.INBOX_PATH, json={"type": erased, "data": erasure_data(7)}),
+            await post_event(shop, 1, erased, erasure_data(7), secret=new_secret()),
+            await post_event(shop, 1, erased, erasure_data(7), age_s=3600),
+            await post_event(shop, 1, erased, erasure_data(7), source="/orders"),
+            await post_event(shop, 1, erased, erasure_data(7), id=event_id(2)),
+            await post_event(shop, 1, erased, erasure_data(-7)),
+            await post_event(shop, 1, erased, [7]),
+            await post_event(shop, 1, events.SESSION_ENDED, {"user_id": 7, "session_id": "*9999999999"}),
         ):
             await problem(response, 400, "invalid_webhook")
-        await problem(await post(shop, 1, erased, {**erasure(7), "more": "x" * 70_000}), 413, "body_too_large")
-        assert await revision_of(store) == before
+        await problem(
+            await post_event(shop, 1, erased, {**erasure_data(7), "more": "x" * 70_000}), 413, "body_too_large"
+        )
+        assert await settled_revision(store) == before
 
 
-async def test_events_may_come_twice_out_of_order_and_with_unknown_types(store: kvstore.Client) -> None:
+async def test_inbox_handles_duplicate_reordered_and_unknown_events(store: kvstore.Client) -> None:
     async with Shop(store, with_users=False) as shop:
         ada, bob, erased = await shop.customer(), await shop.customer(), events.ACCOUNT_ERASED
         await shop.stock(await shop.staff(), "cup", 5)
-        early = await post(shop, 3, erased, erasure(bob.id), after=event_id(2))
+        early = await post_event(shop, 3, erased, erasure_data(bob.id), after=event_id(2))
         await problem(early, 409, "events_missing")
         assert early.headers["Webhook-Rewind"] == "0"
-        assert (await post(shop, 1, erased, erasure(ada.id))).status == 204
-        assert (await post(shop, 2, "account.renamed", {"user_id": "?"}, after=event_id(1))).status == 204
-        assert (await post(shop, 3, erased, erasure(bob.id), after=event_id(2))).status == 204
-        before = await revision_of(store)
-        assert (await post(shop, 1, erased, erasure(ada.id))).status == 204
-        assert await revision_of(store) == before
-        assert sorted(await jobs_to_forget(store)) == sorted((str(ada.id), str(bob.id)))
+        assert (await post_event(shop, 1, erased, erasure_data(ada.id))).status == 204
+        assert (await post_event(shop, 2, "account.renamed", {"user_id": "?"}, after=event_id(1))).status == 204
+        assert (await post_event(shop, 3, erased, erasure_data(bob.id), after=event_id(2))).status == 204
+        before = await settled_revision(store)
+        assert (await post_event(shop, 1, erased, erasure_data(ada.id))).status == 204
+        assert await settled_revision(store) == before
+        assert sorted(await customers_to_erase(store)) == sorted((str(ada.id), str(bob.id)))
         await problem(await shop.order(ada, {"cup": 1}), 401, "invalid_token")
 
         # A timestamp far in the future must not lock out users who sign in later.
-        assert (await post(shop, 4, events.ALL_SESSIONS_ENDED, {"ended_ms": 2 * now_ms()})).status == 204
+        assert (await post_event(shop, 4, events.ALL_SESSIONS_ENDED, {"ended_ms": 2 * now_ms()})).status == 204
         assert (await shop.order(await shop.customer(), {"cup": 1})).status == 201
 
 
-async def test_the_end_of_all_sessions_stops_staff_in_processes_that_have_not_heard_of_it(
+async def test_revoking_all_sessions_stops_staff_in_stale_processes(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ended_sessions, "POLL_EVERY_S", PATIENCE_S)
     monkeypatch.setattr(ended_sessions, "AGE_MAX_S", PATIENCE_S)
-    async with Shop(store, with_users=False) as told, Shop(store, with_users=False) as other:
-        older = bearer_header(
+    async with Shop(store, with_users=False) as notified, Shop(store, with_users=False) as other:
+        old_bearer = bearer_header(
             await other.signing_key(), iat=int(time.time()) - 60, exp=int(time.time()) + 60, sid="old"
         )
-        sam = Person(7, "", older.removeprefix("Bearer "))
+        sam = Person(7, "", old_bearer.removeprefix("Bearer "))
         await other.stock(sam, "cup", 5)
-        assert (await post(told, 1, events.ALL_SESSIONS_ENDED, {"ended_ms": now_ms()})).status == 204
-        received = {"delta": 1, "reason": "received"}
+        assert (await post_event(notified, 1, events.ALL_SESSIONS_ENDED, {"ended_ms": now_ms()})).status == 204
+        adjustment = {"delta": 1, "reason": "received"}
         for response in (
             await other.orders.put("/v1/products/cup", json=CUP, headers=sam.headers),
             await other.orders.put("/v1/products/pot", json=CUP, headers=sam.headers),
-            await other.orders.post("/v1/products/cup/stock", json=received, headers=sam.command_headers()),
+            await other.orders.post("/v1/products/cup/stock", json=adjustment, headers=sam.command_headers()),
             await other.orders.get("/v1/audit", headers=sam.headers),
         ):
             await problem(response, 401, "invalid_token")
         await other.stock(await other.staff(), "cup", 5)
 
 
-async def test_clocks_that_differ_do_not_look_like_a_restore(
-    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_clock_skew_is_not_mistaken_for_a_restore(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """The order service is ahead of the stored progress, and the newer events have older timestamps."""
 
-    async def end(session_id: str, behind_ms: int) -> None:
+    async def end_session(session_id: str, behind_ms: int) -> None:
         with monkeypatch.context() as patch:
             patch.setattr(log, "now_ms", lambda: now_ms() - behind_ms)
-            ended = EVENTS.append((events.SESSION_ENDED, "users/7", {"user_id": 7, "session_id": session_id}))
-        await store.txn(success=[ended])
+            append = EVENTS.append((events.SESSION_ENDED, "users/7", {"user_id": 7, "session_id": session_id}))
+        await store.txn(success=[append])
 
     async with Shop(store, with_users=False) as shop, webhook_session(ALL_NETWORKS) as session:
         orders = orders_service.orders_subscriber(str(shop.orders.make_url("")), shop.secrets.copy)
-        sending = partial(send, session, orders.url, shop.secrets)
-        await end("a", 0)
-        stored = (await rounds.run_ordered_round(store, EVENTS, Progress(), orders, sending, now_ms)).progress
-        await end("b", 30_000)
-        await end("c", 60_000)
+        send_event = partial(send, session, orders.url, shop.secrets)
+        await end_session("a", 0)
+        progress = (await rounds.run_ordered_round(store, EVENTS, Progress(), orders, send_event, now_ms)).progress
+        await end_session("b", 30_000)
+        await end_session("c", 60_000)
         for _ in range(2):  # as if the process crashed before storing the outcome
-            outcome = await rounds.run_ordered_round(store, EVENTS, stored, orders, sending, now_ms)
+            outcome = await rounds.run_ordered_round(store, EVENTS, progress, orders, send_event, now_ms)
             assert outcome.counts == {"delivered": 2}
-            assert await rounds.ping(store, EVENTS, stored, sending, now_ms()) is None
+            assert await rounds.ping(store, EVENTS, progress, send_event, now_ms()) is None
 
 
 @pytest.mark.parametrize("position", [None, b"\xff\n"], ids=["deleted", "damaged"])
-async def test_without_its_position_orders_gets_the_marks_back(shop: Shop, position: bytes | None) -> None:
+async def test_lost_inbox_position_replays_erasures_and_revocations(shop: Shop, position: bytes | None) -> None:
     """This is the documented recovery from a compromised worker (docs/operate/security.md)."""
     ada = await shop.register()
     await erase(shop, ada)
     await shop.wait_for_user_events()
-    marks = [erased_key(Service.ORDERS, ada.id), signed_out_key(Service.ORDERS, _session_of(ada))]
-    lost = kvstore.Delete(POSITION_KEY) if position is None else kvstore.Put(POSITION_KEY, position)
-    await shop.store.txn(success=[*map(kvstore.Delete, marks), lost])
-    for mark in marks:
-        await soon(partial(shop.store.get, mark))
+    markers = [erased_key(Service.ORDERS, ada.id), signed_out_key(Service.ORDERS, _session_id(ada))]
+    lose_position = kvstore.Delete(POSITION_KEY) if position is None else kvstore.Put(POSITION_KEY, position)
+    await shop.store.txn(success=[*map(kvstore.Delete, markers), lose_position])
+    for marker in markers:
+        await eventually(partial(shop.store.get, marker))
 
 
-async def test_a_wrong_line_in_the_list_of_erased_accounts_holds_up_no_event(shop: Shop, tmp_path: Path) -> None:
-    listed = tmp_path / "erased"
-    listed.write_text("".join(f'{{"erased": {user_id}}}\n' for user_id in (0, -1, 2**53, 7)))
-    await sync_erased_list(shop.accounts_store, listed)
+async def test_invalid_line_in_erased_list_does_not_block_events(shop: Shop, tmp_path: Path) -> None:
+    erased_list = tmp_path / "erased"
+    erased_list.write_text("".join(f'{{"erased": {user_id}}}\n' for user_id in (0, -1, 2**53, 7)))
+    await sync_erased_list(shop.accounts_store, erased_list)
     await shop.wait_for_user_events()
-    assert await jobs_to_forget(shop.store) == ["7"]
+    assert await customers_to_erase(shop.store) == ["7"]
 
 
-async def test_running_services_take_up_a_new_secret(
+async def test_running_services_reload_rotated_secret(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv(USERS_VARIABLE)
@@ -263,20 +269,26 @@ async def test_running_services_take_up_a_new_secret(
     for service in Service:  # as if on separate machines, initially with different secrets
         monkeypatch.setattr(private_files, "SECRETS", tmp_path / service)
         secrets[service] = users_secrets()
-    at_users, at_orders = (tmp_path / service / USERS_VARIABLE for service in (Service.USERS, Service.ORDERS))
-    old, new = at_users.read_text(), "n" * 40
+    users_file, orders_file = (tmp_path / service / USERS_VARIABLE for service in (Service.USERS, Service.ORDERS))
+    old, new = users_file.read_text(), "n" * 40
     async with TestServer(create_app(store, settings=Settings(users_secrets=secrets[Service.ORDERS]))) as orders:
         subscriber = orders_service.orders_subscriber(str(orders.make_url("")), secrets[Service.USERS])
-        async with delivering(Delivery(store, EVENTS, [subscriber])) as made:
-            steps = [(at_orders, old), (at_users, old + new), (at_orders, new), (at_users, new), (at_orders, "short")]
+        async with delivering(Delivery(store, EVENTS, [subscriber])) as sender:
+            steps = [
+                (orders_file, old),
+                (users_file, old + new),
+                (orders_file, new),
+                (users_file, new),
+                (orders_file, "short"),
+            ]
             for user_id, (file, text) in enumerate(steps, 1):
                 file.write_text(text)
-                await store.txn(success=[EVENTS.append((events.ACCOUNT_ERASED, "users/7", erasure(user_id)))])
-                assert await made.wait_acknowledged("orders", None, PATIENCE_S)
+                await store.txn(success=[EVENTS.append((events.ACCOUNT_ERASED, "users/7", erasure_data(user_id)))])
+                assert await sender.wait_acknowledged("orders", None, PATIENCE_S)
     assert secrets[Service.ORDERS]() == secrets[Service.USERS]() == [encode_secret(new.encode())]
 
 
-def test_the_file_has_two_secrets_while_one_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_secret_file_holds_two_secrets_during_rotation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(USERS_VARIABLE)
     monkeypatch.setattr(private_files, "SECRETS", tmp_path)
     old = users_secrets()()
@@ -291,7 +303,7 @@ def test_the_file_has_two_secrets_while_one_is_replaced(tmp_path: Path, monkeypa
 # --- outages ----------------------------------------------------------------------------------------------------------
 
 
-async def test_answers_say_whether_orders_knows_and_it_is_told_later(
+async def test_changes_stay_unacknowledged_until_order_service_returns(
     split_shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shop = split_shop
@@ -311,25 +323,25 @@ async def test_answers_say_whether_orders_knows_and_it_is_told_later(
             await erase(shop, ada),
         ):
             assert (await response.json())["orders_acknowledged"] is False
-    assert [one["id"] for one in (await read("/v1/waiting-erasures"))["data"]] == [ada.id]
+    assert [entry["id"] for entry in (await read("/v1/waiting-erasures"))["data"]] == [ada.id]
     assert (await read(f"/v1/erasures/{ada.id}"))["orders_acknowledged"] is False
 
     monkeypatch.setattr(orders_service, "ACK_TIMEOUT_S", PATIENCE_S)
-    async with orders_again(shop, port, shop.store) as back:
+    async with replacement_order_service(shop, port, shop.store) as restarted:
         assert (await (await set_role(shop, admin, sam.id, "customer")).json())["orders_acknowledged"] is True
-        await problem(await back.orders.put("/v1/products/cup", json=CUP, headers=sam.headers), 401, "invalid_token")
-        await problem(await back.order(ada, {"cup": 1}), 401, "invalid_token")
+        await problem(
+            await restarted.orders.put("/v1/products/cup", json=CUP, headers=sam.headers), 401, "invalid_token"
+        )
+        await problem(await restarted.order(ada, {"cup": 1}), 401, "invalid_token")
     assert (await read("/v1/waiting-erasures"))["data"] == []
     assert (await read(f"/v1/erasures/{ada.id}"))["orders_acknowledged"] is True
-    assert await jobs_to_forget(shop.store) == [str(ada.id)]
+    assert await customers_to_erase(shop.store) == [str(ada.id)]
 
 
-async def test_orders_sells_ships_and_restarts_without_users_and_its_store(
-    store: kvstore.Client, tmp_path: Path
-) -> None:
+async def test_order_service_works_without_user_service_or_its_store(store: kvstore.Client, tmp_path: Path) -> None:
     async with AsyncExitStack() as users:
-        of_users = await users.enter_async_context(embedded_store(tmp_path / "users"))
-        async with PaidShop(store, tmp_path, accounts_store=of_users, with_users=True) as paid:
+        users_store = await users.enter_async_context(embedded_store(tmp_path / "users"))
+        async with PaidShop(store, tmp_path, accounts_store=users_store, with_users=True) as paid:
             await paid.shop.stock(paid.staff, "cup", 5)
             settings = Settings(users_url=str(paid.shop.users.make_url("")))
             await paid.shop.users.close()
@@ -348,50 +360,55 @@ async def test_orders_sells_ships_and_restarts_without_users_and_its_store(
 
 
 @pytest.mark.parametrize("age_s", [0, 2 * log.RETENTION_S], ids=["a new backup", "older than the log"])
-async def test_a_restored_order_service_gets_its_events_again(
+async def test_events_are_redelivered_to_restored_order_service(
     second_store: kvstore.Client, tmp_path: Path, cheap_hashes: None, age_s: int
 ) -> None:
     async with embedded_store(tmp_path / "orders") as store, Shop(store, accounts_store=second_store) as shop:
         admin, sam = await shop.register(Role.ADMIN), await shop.register(Role.STAFF)
         ada, bob = await shop.register(), await shop.register()
         await erase(shop, bob)
-        await soon(lambda: store.get(erased_key(Service.ORDERS, bob.id)))
+        await eventually(lambda: store.get(erased_key(Service.ORDERS, bob.id)))
         await store.backup(tmp_path / "backup")
         await erase(shop, ada)
-        await soon(lambda: store.get(erased_key(Service.ORDERS, ada.id)))
+        await eventually(lambda: store.get(erased_key(Service.ORDERS, ada.id)))
         await EVENTS.sweep(second_store, now_ms() + age_s * 1000)
         if not age_s:
             assert (await block(shop, admin, sam.id)).status == 200
         await shop.wait_for_user_events()
         port = await stop_orders(shop)
-        async with embedded_store(await restored(tmp_path / "backup")) as new, orders_again(shop, port, new):
-            await soon(lambda: new.get(erased_key(Service.ORDERS, ada.id)))
-            assert sorted(await jobs_to_forget(new)) == sorted((str(ada.id), str(bob.id)))
+        async with (
+            embedded_store(await restore_backup(tmp_path / "backup")) as new_store,
+            replacement_order_service(shop, port, new_store),
+        ):
+            await eventually(lambda: new_store.get(erased_key(Service.ORDERS, ada.id)))
+            assert sorted(await customers_to_erase(new_store)) == sorted((str(ada.id), str(bob.id)))
             if not age_s:
-                await soon(lambda: new.get(signed_out_key(Service.ORDERS, _session_of(sam))))
+                await eventually(lambda: new_store.get(signed_out_key(Service.ORDERS, _session_id(sam))))
 
 
 @pytest.mark.parametrize("is_shared", [False, True], ids=["two clusters", "one cluster"])
-async def test_a_restore_does_not_bring_an_erased_guest_back(
+async def test_guest_erasure_is_reapplied_after_restore(
     second_store: kvstore.Client, tmp_path: Path, cheap_hashes: None, is_shared: bool
 ) -> None:
-    listed = tmp_path / "erased"
+    erased_list = tmp_path / "erased"
     async with embedded_store(tmp_path / "orders") as store:
-        of_users = store if is_shared else second_store
-        async with Shop(store, accounts_store=of_users) as shop:
+        users_store = store if is_shared else second_store
+        async with Shop(store, accounts_store=users_store) as shop:
             admin, ada = await shop.register(Role.ADMIN), await shop.register()
             await shop.stock(admin, "cup", 9)
-            own = await (await shop.order(ada, {"cup": 1}, ship_to=ADDRESS)).json()
-            ids = [own["id"]]
+            account_order = await (await shop.order(ada, {"cup": 1}, ship_to=ADDRESS)).json()
+            ids = [account_order["id"]]
             for email in ("ended@example.com", "open@example.com", "other@example.com"):
                 body = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": ADDRESS, "contact": {"email": email}}
                 key = {"Idempotency-Key": uuid.uuid4().hex}
                 placed = await shop.orders.post("/v1/guest-orders?wait=15", json=body, headers=key)
                 ids.append((await placed.json())["order"]["id"])
-            _, ended, still_open, _ = ids
-            await shop.orders.post(f"/v1/orders/{ended}/cancel", json={"reason": "x"}, headers=admin.command_headers())
+            _, cancelled, still_open, _ = ids
+            await shop.orders.post(
+                f"/v1/orders/{cancelled}/cancel", json={"reason": "x"}, headers=admin.command_headers()
+            )
         await store.backup(tmp_path / "backup")  # taken while stopped, so it holds no worker lease to wait out
-        async with Shop(store, accounts_store=of_users) as shop:
+        async with Shop(store, accounts_store=users_store) as shop:
             # Includes an account's order and an unknown ID.
             erasure = {"password": PASSWORD, "order_ids": [*ids[:3], 7]}
             await problem(
@@ -401,48 +418,48 @@ async def test_a_restore_does_not_bring_an_erased_guest_back(
                 await shop.users.post("/v1/guest-erasures", json=erasure, headers=admin.account_headers)
             ).status == 204
             await shop.wait_for_user_events()
-            await sync_erased_list(shop.accounts_store, listed)
+            await sync_erased_list(shop.accounts_store, erased_list)
             assert (await audit(store, users_store=shop.accounts_store)).violations == []
     await EVENTS.sweep(second_store, now_ms() + 2 * log.RETENTION_S * 1000)
 
     async with (
-        embedded_store(await restored(tmp_path / "backup")) as store,
+        embedded_store(await restore_backup(tmp_path / "backup")) as store,
         Shop(store, accounts_store=store if is_shared else second_store) as shop,
     ):
-        await sync_erased_list(shop.accounts_store, listed)
+        await sync_erased_list(shop.accounts_store, erased_list)
 
         async def have_arrived() -> bool:
-            return len(await jobs_of_guests(store)) == 4
+            return len(await guest_erasure_jobs(store)) == 4
 
-        await soon(have_arrived)
-        assert await store.get(address_key(ended)) is not None
-        for record in await jobs_of_guests(store):
+        await eventually(have_arrived)
+        assert await store.get(address_key(cancelled)) is not None
+        for record in await guest_erasure_jobs(store):
             await forget_order(store, OrderStore(store), create_job_run(store, Service.ORDERS, record))
-        assert [await store.get(address_key(one)) is not None for one in ids] == [True, False, True, True]
-        assert [decode_job(one.value).subject for one in await jobs_of_guests(store)] == [str(still_open)]
+        assert [await store.get(address_key(order_id)) is not None for order_id in ids] == [True, False, True, True]
+        assert [decode_job(job.value).subject for job in await guest_erasure_jobs(store)] == [str(still_open)]
         staff = await shop.register(Role.STAFF)
         await shop.orders.post(f"/v1/orders/{still_open}/cancel", json={"reason": "x"}, headers=staff.command_headers())
         assert await store.get(address_key(still_open)) is None
 
 
-def _session_of(person: Person) -> str:
+def _session_id(person: Person) -> str:
     return str(jwt.decode(person.token, options={"verify_signature": False})["sid"])
 
 
 @pytest.mark.parametrize("is_shared", [False, True], ids=["two clusters", "one cluster"])
-async def test_a_restore_of_users_ends_all_sessions_and_repeats_erasures(
+async def test_user_store_restore_revokes_sessions_and_reapplies_erasures(
     store: kvstore.Client, tmp_path: Path, is_shared: bool
 ) -> None:
     @asynccontextmanager
-    async def running(directory: Path) -> AsyncIterator[Shop]:
+    async def running_shop(directory: Path) -> AsyncIterator[Shop]:
         async with (
-            embedded_store(directory) as of_users,
-            Shop(of_users if is_shared else store, accounts_store=of_users) as shop,
+            embedded_store(directory) as users_store,
+            Shop(users_store if is_shared else store, accounts_store=users_store) as shop,
         ):
             yield shop
 
-    listed = tmp_path / "erased"
-    async with running(tmp_path / "users") as shop:
+    erased_list = tmp_path / "erased"
+    async with running_shop(tmp_path / "users") as shop:
         ada, bob = await shop.register(), await shop.register()
         signed_in = await shop.users.post("/v1/sessions", json={"email": bob.email, "password": PASSWORD})
         refresh = {"refresh_token": (await signed_in.json())["refresh_token"]}
@@ -453,55 +470,55 @@ async def test_a_restore_of_users_ends_all_sessions_and_repeats_erasures(
             patch.setattr(orders_service, "ACK_TIMEOUT_S", 0.0)
             for person in (ada, eve):
                 assert (await erase(shop, person)).status == 200
-        await sync_erased_list(shop.accounts_store, listed)
+        await sync_erased_list(shop.accounts_store, erased_list)
 
-    async with running(await restored(tmp_path / "backup")) as shop:
+    async with running_shop(await restore_backup(tmp_path / "backup")) as shop:
         await problem(await shop.users.post("/v1/sessions/refresh", json=refresh), 401, "invalid_refresh_token")
         for _ in range(2):
-            await sync_erased_list(shop.accounts_store, listed)
+            await sync_erased_list(shop.accounts_store, erased_list)
         assert (await shop.accounts_store.range(prefix=SESSIONS)).records == ()
         await problem(await shop.users.get("/v1/users/me", headers=bob.account_headers), 401, "invalid_token")
         await shop.wait_for_user_events()
-        assert sorted(await jobs_to_forget(shop.store)) == sorted((str(ada.id), str(eve.id)))
+        assert sorted(await customers_to_erase(shop.store)) == sorted((str(ada.id), str(eve.id)))
         assert len((await EVENTS.read(shop.accounts_store, "", 9, [events.ALL_SESSIONS_ENDED])).events) == 1
         restore = await read_restore(shop.store)  # account blocks may have been lost, so shipping is paused
         assert (restore.orders is not None) is is_shared
         assert restore.accounts is not None
         assert 0 < restore.accounts.from_ms < restore.accounts.until_ms
         # The event alone invalidates older tokens, even if the order service still trusts their signing key.
-        older = bearer_header(await shop.signing_key(), iat=int(time.time()) - 60, exp=int(time.time()) + 60, sid="old")
-        await problem(await shop.orders.get("/v1/orders", headers={"Authorization": older}), 401, "invalid_token")
+        stale = bearer_header(await shop.signing_key(), iat=int(time.time()) - 60, exp=int(time.time()) + 60, sid="old")
+        await problem(await shop.orders.get("/v1/orders", headers={"Authorization": stale}), 401, "invalid_token")
         assert (await shop.orders.get("/v1/orders", headers=(await shop.sign_in(bob.email)).headers)).status == 200
 
 
 async def test_recoveries_and_restores_of_both_stores_lose_no_erasure(tmp_path: Path, cheap_hashes: None) -> None:
-    listed = tmp_path / "erased"
+    erased_list = tmp_path / "erased"
 
     @asynccontextmanager
-    async def running(of_users: Path, of_orders: Path) -> AsyncIterator[Shop]:
+    async def running_shop(users_dir: Path, orders_dir: Path) -> AsyncIterator[Shop]:
         async with (
-            embedded_store(of_users) as users,
-            embedded_store(of_orders) as orders,
+            embedded_store(users_dir) as users,
+            embedded_store(orders_dir) as orders,
             Shop(orders, accounts_store=users) as shop,
         ):
-            await sync_erased_list(users, listed)
+            await sync_erased_list(users, erased_list)
             yield shop
-            await sync_erased_list(users, listed)
+            await sync_erased_list(users, erased_list)
 
     users, orders = tmp_path / "users", tmp_path / "orders"
-    async with running(users, orders) as shop:
+    async with running_shop(users, orders) as shop:
         people = [await shop.register() for _ in range(3)]
         await shop.accounts_store.backup(tmp_path / "backup")
     survivor = shutil.copytree(orders, tmp_path / "survivor")  # this copy misses all later writes
-    async with running(await recovered(users), orders) as shop:
+    async with running_shop(await recover_node(users), orders) as shop:
         await problem(await shop.users.get("/v1/users/me", headers=people[0].account_headers), 401, "invalid_token")
         await erase(shop, await shop.sign_in(people[0].email))
     # Restoring the same backup twice reuses revisions for different events.
-    async with running(await restored(tmp_path / "backup"), orders) as shop:
+    async with running_shop(await restore_backup(tmp_path / "backup"), orders) as shop:
         await erase(shop, await shop.sign_in(people[1].email))
-    async with running(await restored(tmp_path / "backup"), await recovered(survivor)) as shop:
+    async with running_shop(await restore_backup(tmp_path / "backup"), await recover_node(survivor)) as shop:
         await shop.wait_for_user_events()
-        assert sorted(await jobs_to_forget(shop.store)) == sorted(str(one.id) for one in people[:2])
+        assert sorted(await customers_to_erase(shop.store)) == sorted(str(person.id) for person in people[:2])
         await shop.stock(await shop.staff(), "cup", 1)
         assert (await shop.order(await shop.sign_in(people[2].email), {"cup": 1})).status == 201
 
@@ -509,14 +526,14 @@ async def test_recoveries_and_restores_of_both_stores_lose_no_erasure(tmp_path: 
 # --- a malicious order service ----------------------------------------------------------------------------------------
 
 
-async def test_the_answers_of_orders_cannot_keep_users_busy_or_fill_its_store(store: kvstore.Client) -> None:
-    got: list[str] = []
+async def test_endless_rewinds_back_off_and_do_not_block_event_cleanup(store: kvstore.Client) -> None:
+    received: list[str] = []
 
-    async def rewinding(request: web.BaseRequest) -> web.StreamResponse:
-        got.append((await request.json())["type"])
+    async def request_rewind(request: web.BaseRequest) -> web.StreamResponse:
+        received.append((await request.json())["type"])
         return web.Response(status=409, headers={"Webhook-Rewind": "x" * 1000})
 
-    async def rewinds() -> int:
+    async def count_rewinds() -> int:
         record = await store.get(SubscriberKeys(Service.USERS, "orders").progress)
         return decode_progress(record.value).rewinds if record is not None else 0
 
@@ -524,32 +541,32 @@ async def test_the_answers_of_orders_cannot_keep_users_busy_or_fill_its_store(st
     await store.txn(success=[EVENTS.append((events.ACCOUNT_ERASED, "users/7", {}))])
     clock, secret = Clock(), new_secret()
     clock.stop()
-    async with RawTestServer(rewinding) as server:
+    async with RawTestServer(request_rewind) as server:
         subscriber = orders_service.orders_subscriber(str(server.make_url("")), lambda: [secret])
-        made = Delivery(store, EVENTS, [subscriber], clock_ms=clock.now_ms)
-        async with delivering(made):
+        sender = Delivery(store, EVENTS, [subscriber], clock_ms=clock.now_ms)
+        async with delivering(sender):
 
-            async def has_to_wait() -> bool:
-                return await rewinds() == 4
+            async def is_backing_off() -> bool:
+                return await count_rewinds() == 4
 
-            await soon(has_to_wait)
+            await eventually(is_backing_off)
             clock.ahead_s = 2 * log.RETENTION_S
-            await made.sweep()
+            await sender.sweep()
             assert (await store.range(prefix=EVENTS.prefix)).records == ()
-    assert got[:4] == [events.SESSION_ENDED] * 4
-    left = await EVENTS.read_with_archive(store, "", 9, ())
-    assert [event.type for event in left.events] == [events.ACCOUNT_ERASED]
+    assert received[:4] == [events.SESSION_ENDED] * 4
+    remaining = await EVENTS.read_with_archive(store, "", 9, ())
+    assert [event.type for event in remaining.events] == [events.ACCOUNT_ERASED]
 
 
-async def test_a_backlog_of_sessions_without_valid_tokens_is_not_sent(
+async def test_revocations_of_expired_tokens_are_not_delivered(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as patch:
         patch.setattr(log, "now_ms", lambda: now_ms() - 2 * 3_600_000)
-        ended = (events.SESSION_ENDED, "users/7", {"user_id": 7, "session_id": "old"})
+        event = (events.SESSION_ENDED, "users/7", {"user_id": 7, "session_id": "old"})
         for _ in range(3):
-            await store.txn(success=[EVENTS.append(*[ended] * 900)])
-        await store.txn(success=[EVENTS.append((events.ACCOUNT_ERASED, "users/7", erasure(7)))])
+            await store.txn(success=[EVENTS.append(*[event] * 900)])
+        await store.txn(success=[EVENTS.append((events.ACCOUNT_ERASED, "users/7", erasure_data(7)))])
     async with Shop(store):
-        await soon(lambda: store.get(erased_key(Service.ORDERS, 7)))
+        await eventually(lambda: store.get(erased_key(Service.ORDERS, 7)))
     assert await store.get(signed_out_key(Service.ORDERS, "old")) is None

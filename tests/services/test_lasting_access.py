@@ -20,14 +20,14 @@ from services.shared.events.records import SubscriberKeys, subscriptions_prefix
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from tests.services.orders.staff.test_api_keys import KEY_REQUEST, publish_user_event
-from tests.services.test_between_services import restored
+from tests.services.test_between_services import restore_backup
 from tests.services.users.test_administration import set_role
 from tests.support.imports import ROOT
 from tests.support.patience import until
 from tests.support.shop.shop import PASSWORD, Person, Shop, bearer_header, problem
 from tests.support.stores import embedded_store
 
-BOOKS = {"name": "Books"}
+SUBSCRIPTION = {"name": "Books"}
 URL = {"url": "https://books.example/hook"}
 
 
@@ -38,109 +38,115 @@ class Subscriptions:
         self._is_users = service is Service.USERS
         self._client = shop.users if self._is_users else shop.orders
 
-    async def ask(self, admin: Person, method: str, path: str, body: Any = None, key: str = "") -> ClientResponse:
+    async def request(self, admin: Person, method: str, path: str, body: Any = None, key: str = "") -> ClientResponse:
         headers = (admin.account_headers if self._is_users else admin.headers) | {
             "Idempotency-Key": key or uuid.uuid4().hex
         }
         return await self._client.request(method, f"/v1/subscriptions{path}", json=body, headers=headers)
 
-    async def did(self, admin: Person, method: str, path: str, body: Any = None, key: str = "") -> Any:
-        response = await self.ask(admin, method, path, body, key)
+    async def request_ok(self, admin: Person, method: str, path: str, body: Any = None, key: str = "") -> Any:
+        response = await self.request(admin, method, path, body, key)
         assert response.status < 300, await response.text()
         return await response.json()
 
-    async def create(self, admin: Person, **more: str) -> Any:
-        return await self.did(admin, "POST", "", BOOKS | more)
+    async def create(self, admin: Person, **fields: str) -> Any:
+        return await self.request_ok(admin, "POST", "", SUBSCRIPTION | fields)
 
-    async def rotate(self, admin: Person, made: Any, **body: int) -> Any:
-        return await self.did(admin, "POST", f"/{made['id']}/rotate", body)
+    async def rotate(self, admin: Person, subscription: Any, **body: int) -> Any:
+        return await self.request_ok(admin, "POST", f"/{subscription['id']}/rotate", body)
 
-    async def statuses(self, *made: Any) -> list[int]:
-        headers = [{"Authorization": f"Bearer {one['token']}"} for one in made]
-        return [(await self._client.get("/v1/events", headers=one)).status for one in headers]
+    async def statuses(self, *subscriptions: Any) -> list[int]:
+        headers = [{"Authorization": f"Bearer {subscription['token']}"} for subscription in subscriptions]
+        return [(await self._client.get("/v1/events", headers=header)).status for header in headers]
 
 
-async def test_a_stolen_session_gets_no_lasting_access(shop: Shop) -> None:
+async def test_stolen_session_cannot_create_lasting_access(shop: Shop) -> None:
     shop.clock.ahead_s = -RECENT_SIGN_IN_S - 1
     email = (await shop.register(Role.ADMIN)).email
     stolen = await (await shop.users.post("/v1/sessions", json={"email": email, "password": PASSWORD})).json()
     shop.clock.ahead_s = 0
     admin = await shop.sign_in(email)  # does not count as a recent sign-in for the older session
-    new = await (await shop.users.post("/v1/sessions/refresh", json={"refresh_token": stolen["refresh_token"]})).json()
-    thief = Person(admin.id, "", new["access_token"], new["account_token"])
+    tokens = await (
+        await shop.users.post("/v1/sessions/refresh", json={"refresh_token": stolen["refresh_token"]})
+    ).json()
+    attacker = Person(admin.id, "", tokens["access_token"], tokens["account_token"])
     without_claim = Person(7, "", bearer_header(await shop.signing_key()).removeprefix("Bearer "))
-    for who in (thief, without_claim):
-        refused = await shop.orders.post("/v1/api-keys", json=KEY_REQUEST, headers=who.command_headers())
-        await problem(refused, 401, "sign_in_too_old")
-        assert "insufficient_user_authentication" in refused.headers["WWW-Authenticate"]
-    redirected = await shop.orders.put("/v1/shop/owner-mails", json={"email": "a@example.com"}, headers=thief.headers)
+    for caller in (attacker, without_claim):
+        response = await shop.orders.post("/v1/api-keys", json=KEY_REQUEST, headers=caller.command_headers())
+        await problem(response, 401, "sign_in_too_old")
+        assert "insufficient_user_authentication" in response.headers["WWW-Authenticate"]
+    redirected = await shop.orders.put(
+        "/v1/shop/owner-mails", json={"email": "a@example.com"}, headers=attacker.headers
+    )
     await problem(redirected, 401, "sign_in_too_old")
-    for at in (Subscriptions(shop, service) for service in Service):
-        await problem(await at.ask(thief, "POST", "", BOOKS, "once"), 401, "sign_in_too_old")
-        path = f"/{(await at.did(admin, 'POST', '', BOOKS, 'once'))['id']}"  # the idempotency key is still unused
+    for api in (Subscriptions(shop, service) for service in Service):
+        await problem(await api.request(attacker, "POST", "", SUBSCRIPTION, "once"), 401, "sign_in_too_old")
+        path = f"/{(await api.request_ok(admin, 'POST', '', SUBSCRIPTION, 'once'))['id']}"  # the idempotency key is still unused
         # Secrets are not replayed.
-        await problem(await at.ask(thief, "POST", "", BOOKS, "once"), 401, "sign_in_too_old")
-        await problem(await at.ask(thief, "POST", f"{path}/rotate", {}), 401, "sign_in_too_old")
-        await problem(await at.ask(thief, "PATCH", path, URL), 401, "sign_in_too_old")
-        await at.did(thief, "DELETE", path)
+        await problem(await api.request(attacker, "POST", "", SUBSCRIPTION, "once"), 401, "sign_in_too_old")
+        await problem(await api.request(attacker, "POST", f"{path}/rotate", {}), 401, "sign_in_too_old")
+        await problem(await api.request(attacker, "PATCH", path, URL), 401, "sign_in_too_old")
+        await api.request_ok(attacker, "DELETE", path)
 
 
 @pytest.mark.parametrize("service", Service)
-async def test_a_former_admin_keeps_no_subscription(shop: Shop, service: Service) -> None:
-    at, admin, leaver = Subscriptions(shop, service), await shop.register(Role.ADMIN), await shop.register(Role.ADMIN)
-    own, redirected = await at.create(leaver), await at.create(admin)
-    await at.did(leaver, "PATCH", f"/{redirected['id']}", URL)
-    rotated = await at.rotate(leaver, await at.create(admin))
-    overlapping = await at.rotate(admin, await at.create(leaver))
-    same_url = await at.rotate(admin, await at.create(leaver, **URL), overlap_s=0)
-    taken_over = await at.rotate(admin, await at.create(leaver, **URL), overlap_s=0)
-    await at.did(admin, "PATCH", f"/{taken_over['id']}", URL)
-    await at.did(leaver, "PATCH", f"/{taken_over['id']}", {"name": "Ledger"})
+async def test_demoting_admin_suspends_their_subscriptions(shop: Shop, service: Service) -> None:
+    api, admin, leaver = Subscriptions(shop, service), await shop.register(Role.ADMIN), await shop.register(Role.ADMIN)
+    own, redirected = await api.create(leaver), await api.create(admin)
+    await api.request_ok(leaver, "PATCH", f"/{redirected['id']}", URL)
+    rotated = await api.rotate(leaver, await api.create(admin))
+    overlapping = await api.rotate(admin, await api.create(leaver))
+    same_url = await api.rotate(admin, await api.create(leaver, **URL), overlap_s=0)
+    taken_over = await api.rotate(admin, await api.create(leaver, **URL), overlap_s=0)
+    await api.request_ok(admin, "PATCH", f"/{taken_over['id']}", URL)
+    await api.request_ok(leaver, "PATCH", f"/{taken_over['id']}", {"name": "Ledger"})
 
     assert (await set_role(shop, admin, leaver.id, "staff")).status == 200
     await shop.wait_for_user_events()
-    assert await at.statuses(own, redirected, rotated, overlapping, same_url, taken_over) == [401] * 5 + [200]
-    assert [one["is_suspended"] for one in (await at.did(admin, "GET", ""))["data"]] == [True] * 5 + [False]
-    assert not [one for one in (await audit(shop.store)).violations if "subscription" in str(one)]
+    assert await api.statuses(own, redirected, rotated, overlapping, same_url, taken_over) == [401] * 5 + [200]
+    assert [row["is_suspended"] for row in (await api.request_ok(admin, "GET", ""))["data"]] == [True] * 5 + [False]
+    assert not [violation for violation in (await audit(shop.store)).violations if "subscription" in str(violation)]
 
-    resumed = await at.rotate(admin, same_url)
+    resumed = await api.rotate(admin, same_url)
     await shop.confirm_account(leaver.id, Role.CUSTOMER)
     await shop.wait_for_user_events()
-    assert await at.statuses(same_url, resumed) == [401, 200]
+    assert await api.statuses(same_url, resumed) == [401, 200]
 
 
 @pytest.mark.parametrize("service", Service)
-async def test_a_subscription_of_1_0_0_is_suspended_when_any_admin_leaves(shop: Shop, service: Service) -> None:
-    at, admin, leaver = Subscriptions(shop, service), await shop.register(Role.ADMIN), await shop.register(Role.ADMIN)
+async def test_1_0_0_subscription_is_suspended_when_any_admin_leaves(shop: Shop, service: Service) -> None:
+    api, admin, leaver = Subscriptions(shop, service), await shop.register(Role.ADMIN), await shop.register(Role.ADMIN)
 
-    async def old(**more: str) -> Any:
-        made = await at.create(leaver, **more)
-        record = await shop.store.get(SubscriberKeys(service, made["id"]).subscription)
+    async def create_legacy(**options: str) -> Any:
+        subscription = await api.create(leaver, **options)
+        record = await shop.store.get(SubscriberKeys(service, subscription["id"]).subscription)
         fields = {name: value for name, value in json.loads(record.value).items() if not name.endswith("_grant")}
         await shop.store.put(record.key, json.dumps(fields, separators=(",", ":")))
-        return made
+        return subscription
 
-    untouched, overlapping = await old(), await at.rotate(admin, await old())
-    same_url, taken_over = [await at.rotate(admin, await old(**more), overlap_s=0) for more in (URL, {})]
+    untouched, overlapping = await create_legacy(), await api.rotate(admin, await create_legacy())
+    same_url, taken_over = [
+        await api.rotate(admin, await create_legacy(**options), overlap_s=0) for options in (URL, {})
+    ]
     await shop.register(Role.STAFF)  # a role change that demotes no admin
     await shop.wait_for_user_events()
-    assert await at.statuses(untouched, overlapping, same_url, taken_over) == [200] * 4
+    assert await api.statuses(untouched, overlapping, same_url, taken_over) == [200] * 4
 
     assert (await set_role(shop, admin, leaver.id, "staff")).status == 200
     await shop.wait_for_user_events()
-    assert await at.statuses(untouched, overlapping, same_url, taken_over) == [401] * 3 + [200]
+    assert await api.statuses(untouched, overlapping, same_url, taken_over) == [401] * 3 + [200]
 
-    resumed, next_leaver = await at.rotate(admin, same_url), await shop.register(Role.ADMIN)
+    resumed, next_leaver = await api.rotate(admin, same_url), await shop.register(Role.ADMIN)
     assert (await set_role(shop, admin, next_leaver.id, "staff")).status == 200
     await shop.wait_for_user_events()
-    assert await at.statuses(resumed) == [401], "it is still unknown who chose the URL"
+    assert await api.statuses(resumed) == [401], "it is still unknown who chose the URL"
 
 
-async def test_a_former_admin_gets_no_emails_for_the_owner(shop: Shop) -> None:
+async def test_demoted_admin_stops_receiving_owner_emails(shop: Shop) -> None:
     admin, first, last = [await shop.register(Role.ADMIN) for _ in range(3)]
-    for one in (first, last):
-        saved = await shop.orders.put("/v1/shop/owner-mails", json={"email": one.email}, headers=one.headers)
-        assert saved.status == 200
+    for person in (first, last):
+        response = await shop.orders.put("/v1/shop/owner-mails", json={"email": person.email}, headers=person.headers)
+        assert response.status == 200
     for leaver, address, alerts in ((first, last.email, []), (last, "", [Alarm.OWNER_EMAIL_REMOVED])):
         assert (await set_role(shop, admin, leaver.id, "staff")).status == 200
         await shop.wait_for_user_events()
@@ -148,7 +154,7 @@ async def test_a_former_admin_gets_no_emails_for_the_owner(shop: Shop) -> None:
         assert list(await recent_alerts(shop.store)) == alerts
 
 
-async def test_a_restore_removes_the_owners_address_only_if_it_is_newer_than_the_backup(tmp_path: Path) -> None:
+async def test_restore_clears_owner_email_only_if_newer_than_backup(tmp_path: Path) -> None:
     async def save(shop: Shop) -> None:
         admin = await shop.admin()
         assert (await shop.orders.put("/v1/shop/owner-mails", json={"email": "a@b.example"}, headers=admin.headers)).ok
@@ -161,57 +167,57 @@ async def test_a_restore_removes_the_owners_address_only_if_it_is_newer_than_the
         await save(shop)
         await store.backup(tmp_path / "backup")
         assert await address_after_restore(shop) == ""  # only the accounts were restored
-    async with embedded_store(await restored(tmp_path / "backup")) as store, Shop(store) as shop:
+    async with embedded_store(await restore_backup(tmp_path / "backup")) as store, Shop(store) as shop:
         assert await address_after_restore(shop) == "a@b.example"
 
 
-async def test_the_order_service_suspends_subscriptions_as_it_disables_keys(shop: Shop) -> None:
-    at, admin, erased = Subscriptions(shop), await shop.admin(), await shop.admin()
-    kept, of_erased = await at.create(admin), await at.create(erased)
+async def test_user_events_suspend_order_service_subscriptions(shop: Shop) -> None:
+    api, admin, erased = Subscriptions(shop), await shop.admin(), await shop.admin()
+    unaffected, orphaned = await api.create(admin), await api.create(erased)
     await publish_user_event(shop, events.ACCOUNT_ERASED, user_id=erased.id, tokens_gone_ms=1, addresses_until_ms=1)
     known_until_ms = now_ms()
-    lost, ended_ms = await at.create(stayer := await shop.admin(), **URL), now_ms() + 1
+    lost, ended_ms = await api.create(creator := await shop.admin(), **URL), now_ms() + 1
     await until(lambda: now_ms() > ended_ms)
-    before_the_event = await at.create(admin)
+    before_the_event = await api.create(admin)
     await publish_user_event(shop, events.ALL_SESSIONS_ENDED, known_until_ms=known_until_ms, ended_ms=ended_ms)
-    assert await at.statuses(kept, of_erased, lost, before_the_event) == [200, 401, 401, 401]
-    resumed = await at.rotate(await shop.admin(), lost)
+    assert await api.statuses(unaffected, orphaned, lost, before_the_event) == [200, 401, 401, 401]
+    resumed = await api.rotate(await shop.admin(), lost)
     await publish_user_event(shop, events.ALL_SESSIONS_ENDED, known_until_ms=known_until_ms, ended_ms=ended_ms)
-    assert await at.statuses(resumed) == [200]
-    await publish_user_event(shop, events.ROLE_CHANGED, user_id=stayer.id, role="staff")  # they chose the URL
-    assert await at.statuses(resumed) == [401]
+    assert await api.statuses(resumed) == [200]
+    await publish_user_event(shop, events.ROLE_CHANGED, user_id=creator.id, role="staff")  # they chose the URL
+    assert await api.statuses(resumed) == [401]
 
     leaver = await shop.admin()
     await publish_user_event(
         shop, events.ROLE_CHANGED, user_id=leaver.id, role="staff"
     )  # `session.ended` has not arrived yet
-    await problem(await at.ask(leaver, "POST", f"/{kept['id']}/rotate", {}), 401, "invalid_token")
+    await problem(await api.request(leaver, "POST", f"/{unaffected['id']}/rotate", {}), 401, "invalid_token")
 
 
-async def test_a_damaged_subscription_stops_no_other_and_can_be_deleted(shop: Shop) -> None:
-    at, admin = Subscriptions(shop, Service.USERS), await shop.register(Role.ADMIN)
-    damaged, kept = await at.create(admin), await at.create(admin)
+async def test_damaged_subscription_is_isolated_and_can_be_deleted(shop: Shop) -> None:
+    api, admin = Subscriptions(shop, Service.USERS), await shop.register(Role.ADMIN)
+    damaged, intact = await api.create(admin), await api.create(admin)
     await shop.store.put(SubscriberKeys(Service.USERS, damaged["id"]).subscription, b"{")
     leaver = await shop.register(Role.ADMIN)
     assert (await set_role(shop, admin, leaver.id, "staff")).status == 200
     await shop.wait_for_user_events()
-    assert await at.statuses(damaged, kept) == [401, 200]
-    assert [one["is_suspended"] for one in (await at.did(admin, "GET", ""))["data"]] == [True, False]
-    await at.did(admin, "DELETE", f"/{damaged['id']}")
+    assert await api.statuses(damaged, intact) == [401, 200]
+    assert [row["is_suspended"] for row in (await api.request_ok(admin, "GET", ""))["data"]] == [True, False]
+    await api.request_ok(admin, "DELETE", f"/{damaged['id']}")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("service", Service)
-async def test_the_clean_up_after_a_break_in_removes_a_hidden_subscription(shop: Shop, service: Service) -> None:
+async def test_documented_breach_cleanup_removes_hidden_subscription(shop: Shop, service: Service) -> None:
     """An intruder who can write to the store hides a subscription from the API by deleting its progress."""
     page = (ROOT / "docs/operate/security.md").read_text(encoding="utf-8")
-    at, admin = Subscriptions(shop, service), await shop.register(Role.ADMIN)
-    planted = await at.create(admin)
+    api, admin = Subscriptions(shop, service), await shop.register(Role.ADMIN)
+    planted = await api.create(admin)
     await shop.store.delete(SubscriberKeys(service, planted["id"]).progress)
-    assert (await at.did(admin, "GET", ""))["data"] == []
-    assert await at.statuses(planted) == [200]
+    assert (await api.request_ok(admin, "GET", ""))["data"] == []
+    assert await api.statuses(planted) == [200]
 
     prefix = subscriptions_prefix(service)
     assert prefix.decode() in page
     await shop.store.delete(prefix, kvstore.prefix_end(prefix))
-    assert await at.statuses(planted, await at.create(admin)) == [401, 200]
+    assert await api.statuses(planted, await api.create(admin)) == [401, 200]

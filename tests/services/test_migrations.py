@@ -32,7 +32,7 @@ from services.users.records import User, user_key
 from tests.services.orders.fulfilment.test_holds import ids_to_pack, place_paid_order
 from tests.services.orders.payments.test_money_moved import _act_at_provider
 from tests.services.shared.store.test_full_store import QUOTA_BYTES, fill_store, free_space
-from tests.services.test_between_services import restored
+from tests.services.test_between_services import restore_backup
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.old_releases import charge_back_as_in_1_0_0, strip_grants
@@ -49,7 +49,7 @@ async def add_one(store: kvstore.Client, record: kvstore.Record) -> Conversion:
     return Conversion([kvstore.Put(record.key, b"%d" % (int(record.value) + 1))])
 
 
-def adding(convert: Any = add_one) -> Migrations:
+def build_migrations(convert: Any = add_one) -> Migrations:
     return Migrations(Service.ORDERS, Migration(1, "add one", NUMBERS, lambda _: True, convert))
 
 
@@ -58,92 +58,94 @@ async def put_zeros(store: kvstore.Client, count: int) -> None:
         await store.txn(success=[kvstore.Put(b"%b%05d" % (NUMBERS, n), b"0") for n in range(count)[start:][:500]])
 
 
-async def values(store: kvstore.Client) -> set[bytes]:
+async def distinct_values(store: kvstore.Client) -> set[bytes]:
     return {record.value async for record in store.scan(prefix=NUMBERS)}
 
 
-async def test_processes_that_start_at_once_convert_each_record_once(
+async def test_concurrent_processes_convert_each_record_once(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(migrations, "_LOG_EVERY_RECORDS", 1000)
     await put_zeros(store, 2500)
     with patch.object(migrations, "log") as log:
-        await asyncio.gather(*(adding().run(as_program(store, name)) for name in ("orders", "worker", "worker")))
-    assert await values(store) == {b"1"}
+        await asyncio.gather(
+            *(build_migrations().run(as_program(store, name)) for name in ("orders", "worker", "worker"))
+        )
+    assert await distinct_values(store) == {b"1"}
     progress = {(call.args[0], call.kwargs["records"]) for call in log.info.call_args_list}
     assert progress == {("migrating", 1000), ("migrating", 2000), ("migrated", 2500)}
     revision = (await store.range(NUMBERS)).revision
-    await adding().run(store)
+    await build_migrations().run(store)
     assert (await store.range(NUMBERS)).revision == revision
 
 
-async def test_a_batch_of_large_records_fits_into_a_request(store: kvstore.Client) -> None:
+async def test_batch_of_large_records_fits_in_a_request(store: kvstore.Client) -> None:
     async def double(_: kvstore.Client, record: kvstore.Record) -> Conversion:
         return Conversion([kvstore.Put(record.key, record.value * 2)])
 
     for number in range(20):
         await store.put(b"%b%d" % (NUMBERS, number), bytes(100_000))
-    await adding(double).run(store)
-    assert await values(store) == {bytes(200_000)}
+    await build_migrations(double).run(store)
+    assert await distinct_values(store) == {bytes(200_000)}
 
 
-async def test_a_killed_migration_resumes(store: kvstore.Client) -> None:
-    async def killed(store: kvstore.Client, record: kvstore.Record) -> Conversion:
+async def test_interrupted_migration_resumes(store: kvstore.Client) -> None:
+    async def cancel_partway(store: kvstore.Client, record: kvstore.Record) -> Conversion:
         if record.key.endswith(b"00400"):
             raise asyncio.CancelledError
         return await add_one(store, record)
 
     await put_zeros(store, 500)
     with pytest.raises(asyncio.CancelledError):
-        await adding(killed).run(store)
-    assert await values(store) == {b"0", b"1"}
+        await build_migrations(cancel_partway).run(store)
+    assert await distinct_values(store) == {b"0", b"1"}
     with pytest.raises(kvstore.StartupError, match="not migrated yet"):
-        await adding().check(store)
-    await adding().run(store)
-    assert await values(store) == {b"1"}
+        await build_migrations().check(store)
+    await build_migrations().run(store)
+    assert await distinct_values(store) == {b"1"}
 
 
-async def test_a_full_store_delays_a_migration_only_without_a_reserve(tmp_path: Path) -> None:
+async def test_full_store_delays_migration_only_if_reserve_is_full(tmp_path: Path) -> None:
     async with embedded_store(tmp_path / "store", quota_bytes=QUOTA_BYTES) as store:
         await put_zeros(store, 3)
         await fill_store(store)
         await USER_MIGRATIONS.run(store)
         await fill_store(store, reserve=True)
         migrated = asyncio.Event()
-        async with adding().running(store, migrated), asyncio.timeout(PATIENCE_S):
+        async with build_migrations().running(store, migrated), asyncio.timeout(PATIENCE_S):
             assert not migrated.is_set()
             await free_space(store)
             await migrated.wait()
-        assert await values(store) == {b"1"}
+        assert await distinct_values(store) == {b"1"}
 
 
 @pytest.mark.parametrize("newer", [Position(2), Position(1, b"orders/half-way")])
-async def test_records_of_a_newer_version_are_refused(
+async def test_records_from_newer_version_are_rejected(
     store: kvstore.Client, newer: Position, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(migrations, "POLL_S", 0.01)
     signals = asyncio.Queue[int]()
     with patch("signal.raise_signal", signals.put_nowait):
-        async with adding().running(store, asyncio.Event()), asyncio.timeout(PATIENCE_S):
+        async with build_migrations().running(store, asyncio.Event()), asyncio.timeout(PATIENCE_S):
             await store.put(MIGRATIONS.position_key, encode(newer))
             assert await signals.get() == signal.SIGTERM
-    for refused in (adding().check(store), adding().running(store, asyncio.Event()).__aenter__()):
+    for call in (build_migrations().check(store), build_migrations().running(store, asyncio.Event()).__aenter__()):
         with pytest.raises(kvstore.StartupError, match="a newer version") as error:
-            await refused
+            await call
         assert error.value.code == "data_format_newer"
 
 
-async def test_a_damaged_position_does_not_keep_the_shop_closed(store: kvstore.Client) -> None:
+async def test_damaged_position_does_not_prevent_startup(store: kvstore.Client) -> None:
     await store.put(MIGRATIONS.position_key, b"\xff")
     async with Shop(store) as shop:
         assert (await shop.orders.get("/v1/countries")).status == 200
 
 
-async def test_the_stock_is_right_though_a_process_was_faster_than_its_migration(paid: PaidShop) -> None:
+async def test_stock_migration_preserves_writes_made_before_it_ran(paid: PaidShop) -> None:
     store = paid.shop.store
     await paid.shop.stock(paid.staff, "mug", 0)
-    old = {b"on_hand": b"5", b"reserved": b"3", b"allocated": b"2"}
-    await store.txn(success=[kvstore.Put(b"orders/stock/mug/" + name, value) for name, value in old.items()])
+    legacy = {b"on_hand": b"5", b"reserved": b"3", b"allocated": b"2"}
+    await store.txn(success=[kvstore.Put(b"orders/stock/mug/" + name, value) for name, value in legacy.items()])
     await problem(await paid.shop.order(paid.buyer, {"mug": 1}), 409, "insufficient_stock")
     await paid.shop.stock(paid.staff, "mug", 10)
     await paid.place_order({"mug": 1})
@@ -153,52 +155,52 @@ async def test_the_stock_is_right_though_a_process_was_faster_than_its_migration
         assert await paid.stock_levels("mug") == (14, 4, 2)
 
 
-async def test_the_reservations_of_2_0_0_keep_their_goods_and_are_counted_by_product(paid: PaidShop) -> None:
+async def test_2_0_0_reservations_keep_stock_and_are_counted_by_product(paid: PaidShop) -> None:
     store, kinds = paid.shop.store, (b"days", b"days", b"small", b"large", b"minutes")
     await paid.shop.stock(paid.staff, "mug", 10)
     orders = [await paid.place_order({"mug": 2}) for _ in kinds]
-    for one, kind in zip(orders, kinds, strict=True):
-        record = await store.get(order_key(one["id"]))
+    for order, kind in zip(orders, kinds, strict=True):
+        record = await store.get(order_key(order["id"]))
         assert record is not None
         await store.put(record.key, record.value.replace(b'"reservation":"paying"', b'"reservation":"%b"' % kind))
     await store.put(b"orders/budget/count/days", b"4")
     for _ in range(2):
         await store.delete(MIGRATIONS.position_key)
         await MIGRATIONS.run(store)
-        counts = [(one.key, one.value) async for one in store.scan(prefix=b"orders/") if b"/count/" in one.key]
+        counts = [(row.key, row.value) async for row in store.scan(prefix=b"orders/") if b"/count/" in row.key]
         assert counts == [(b"orders/unpaid/count/product/mug", b"4")]
     await paid.post_ok(paid.buyer, f"/v1/orders/{orders[0]['id']}/cancel", {})
     assert await paid.stock_levels("mug") == (2, 8, 0)
     assert not (await audit(store)).violations
 
 
-async def test_a_running_process_migrates_an_old_backup(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_running_process_migrates_restored_old_backup(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(migrations, "POLL_S", 0.01)
 
     async def is_converted() -> bool:
-        return await values(store) == {b"1"}
+        return await distinct_values(store) == {b"1"}
 
-    async with adding().running(store, asyncio.Event()):
+    async with build_migrations().running(store, asyncio.Event()):
         await store.txn(success=[kvstore.Put(NUMBERS, b"0"), kvstore.Delete(MIGRATIONS.position_key)])
         await until(is_converted, PATIENCE_S, "the record is converted")
 
 
-async def test_a_bug_in_a_later_run_is_logged_and_retried(store: kvstore.Client) -> None:
-    steps, migrated = adding(), asyncio.Event()
+async def test_unexpected_error_in_background_run_is_logged_and_retried(store: kvstore.Client) -> None:
+    runner, migrated = build_migrations(), asyncio.Event()
     failures = [kvstore.Unavailable("no leader"), RuntimeError("a bug"), None]
     with (
-        patch.object(steps, "run", side_effect=failures),
+        patch.object(runner, "run", side_effect=failures),
         patch.object(migrations, "log") as log,
         patch.object(migrations, "_RETRY_S", 0.01),
     ):
-        async with steps.running(store, migrated), asyncio.timeout(PATIENCE_S):
+        async with runner.running(store, migrated), asyncio.timeout(PATIENCE_S):
             await migrated.wait()
     log.exception.assert_called_once()
 
 
-async def test_a_restored_user_service_is_closed_until_it_has_unlocked_and_migrated(
-    store: kvstore.Client, tmp_path: Path
-) -> None:
+async def test_restored_user_service_is_unavailable_until_migrated(store: kvstore.Client, tmp_path: Path) -> None:
     erased, personal = tmp_path / "erased", personal_data(store, Service.USERS)
     async with Shop(store, erased_list=erased) as shop:
         ada = await shop.register()
@@ -208,29 +210,29 @@ async def test_a_restored_user_service_is_closed_until_it_has_unlocked_and_migra
     await store.put(record.key, await personal.encode(blocked, ada.id))
     await store.delete(USER_MIGRATIONS.position_key)
     await store.backup(tmp_path / "backup")
-    async with embedded_store(await restored(tmp_path / "backup")) as again:
-        async with Shop(again) as shop:  # without the list of erased accounts, the keys stay locked
+    async with embedded_store(await restore_backup(tmp_path / "backup")) as restored_store:
+        async with Shop(restored_store) as shop:  # without the list of erased accounts, the keys stay locked
             await problem(await shop.users.get("/v1/users/me"), 503, "store_unavailable")
             assert [(await shop.users.get(path)).status for path in ("/readyz", "/livez")] == [503, 200]
-        async with Shop(again, erased_list=erased):
+        async with Shop(restored_store, erased_list=erased):
 
-            async def knows_block() -> bool:
-                return bool((await again.range(prefix=b"orders/blocked")).records)
+            async def block_has_arrived() -> bool:
+                return bool((await restored_store.range(prefix=b"orders/blocked")).records)
 
-            await until(knows_block, PATIENCE_S, "the block to reach the order service")
+            await until(block_has_arrived, PATIENCE_S, "the block to reach the order service")
 
 
-async def test_collected_links_are_deleted_and_other_emails_stay(store: kvstore.Client) -> None:
+async def test_migration_deletes_collected_links_but_keeps_other_emails(store: kvstore.Client) -> None:
     links = jobs.put(Service.ORDERS, jobs.EMAIL_JOB, "order-links-ab", mail="order-links", mailbox="ab")
-    gone = [b"orders/mailbox/ab/collected/7", b"orders/parked/order-mail/order-links-cd"]
-    kept = [jobs.put(Service.ORDERS, jobs.EMAIL_JOB, "order-paid-7"), kvstore.Put(b"orders/mailbox/ab/20000", b"")]
-    await store.txn(success=[links, *kept, *(kvstore.Put(key, b"") for key in gone)])
+    obsolete = [b"orders/mailbox/ab/collected/7", b"orders/parked/order-mail/order-links-cd"]
+    retained = [jobs.put(Service.ORDERS, jobs.EMAIL_JOB, "order-paid-7"), kvstore.Put(b"orders/mailbox/ab/20000", b"")]
+    await store.txn(success=[links, *retained, *(kvstore.Put(key, b"") for key in obsolete)])
     await MIGRATIONS.run(as_program(store, "worker"))
-    left = {record.key async for record in store.scan(prefix=b"orders/")}
-    assert left == {MIGRATIONS.position_key, *(put.key for put in kept)}
+    remaining = {record.key async for record in store.scan(prefix=b"orders/")}
+    assert remaining == {MIGRATIONS.position_key, *(put.key for put in retained)}
 
 
-async def charged_back_in_1_0_0(paid: PaidShop) -> dict[str, Any]:
+async def create_legacy_chargebacks(paid: PaidShop) -> dict[str, Any]:
     """Return an order of 25.00 with two chargebacks of 10.00, as 1.0.0 recorded them. No worker runs afterwards."""
     order = await paid.place_order({"cup": 2})
     await paid.pay(order)
@@ -241,18 +243,18 @@ async def charged_back_in_1_0_0(paid: PaidShop) -> dict[str, Any]:
     return order
 
 
-async def money_of(store: kvstore.Client, order: dict[str, Any]) -> tuple[int, int, int]:
-    found = await OrderStore(store).read(order["id"])
-    assert found is not None
-    return found.order.refunded, found.order.disputes.taken, found.order.refundable
+async def read_amounts(store: kvstore.Client, order: dict[str, Any]) -> tuple[int, int, int]:
+    stored = await OrderStore(store).read(order["id"])
+    assert stored is not None
+    return stored.order.refunded, stored.order.disputes.taken, stored.order.refundable
 
 
-async def test_chargebacks_become_one_dispute_and_the_money_stays_right(paid: PaidShop) -> None:
-    store, order = paid.shop.store, await charged_back_in_1_0_0(paid)
+async def test_chargebacks_become_one_dispute_with_correct_amounts(paid: PaidShop) -> None:
+    store, order = paid.shop.store, await create_legacy_chargebacks(paid)
     for _ in range(2):
         await store.delete(MIGRATIONS.position_key)
         await asyncio.gather(*(MIGRATIONS.run(as_program(store, name)) for name in ("orders", "worker")))
-        assert await money_of(store, order) == (0, 2000, 500)
+        assert await read_amounts(store, order) == (0, 2000, 500)
         assert (await audit(store, paid.books)).violations == []
     paid.start_patient_worker()
     await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
@@ -260,8 +262,8 @@ async def test_chargebacks_become_one_dispute_and_the_money_stays_right(paid: Pa
     assert (await audit(store, paid.books)).violations == []
 
 
-async def test_a_damaged_order_is_skipped_and_converted_after_its_repair(paid: PaidShop) -> None:
-    store, order = paid.shop.store, await charged_back_in_1_0_0(paid)
+async def test_damaged_order_is_skipped_then_converted_once_repaired(paid: PaidShop) -> None:
+    store, order = paid.shop.store, await create_legacy_chargebacks(paid)
     payment = await store.get(part_key("payment", order["id"], 1))
     assert payment is not None
     await store.put(payment.key, b"{")
@@ -277,17 +279,17 @@ async def test_a_damaged_order_is_skipped_and_converted_after_its_repair(paid: P
 
     await store.txn(success=[poll])
     await until(has_polled, PATIENCE_S, "the worker has run the job")
-    assert await money_of(store, order) == (2000, 0, 500)
+    assert await read_amounts(store, order) == (2000, 0, 500)
     assert (await paid.post(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})).status == 503
     await MIGRATIONS.run(store)
-    assert await money_of(store, order) == (0, 2000, 500)
+    assert await read_amounts(store, order) == (0, 2000, 500)
     assert not (await store.range(prefix=b"orders/migration/skipped/")).records
     assert (await audit(store, paid.books)).violations == []
 
 
-@pytest.mark.parametrize(("later", "owed", "code"), [("pot", 1250, "refund_failed"), ("cup", 0, "refund_unclear")])
-async def test_an_old_failed_refund_is_owed_unless_a_later_one_may_have_paid_it(
-    paid: PaidShop, later: str, owed: int, code: str
+@pytest.mark.parametrize(("later_sku", "owed", "code"), [("pot", 1250, "refund_failed"), ("cup", 0, "refund_unclear")])
+async def test_legacy_failed_refund_is_owed_unless_possibly_repaid(
+    paid: PaidShop, later_sku: str, owed: int, code: str
 ) -> None:
     def refund(sku: str, draft: Draft) -> None:
         number = refund_rules.refund(draft, None, "", [RefundLine(sku, 0, 1250)], in_addition=True).number
@@ -302,18 +304,18 @@ async def test_an_old_failed_refund_is_owed_unless_a_later_one_may_have_paid_it(
     await paid.pay(order)
     await paid.wait_for_order(order, payment_status="paid")
     await paid.stop_workers()
-    for sku in ("cup", later):
+    for sku in ("cup", later_sku):
         await OrderStore(store).apply(order["id"], partial(refund, sku))
     await strip_grants(store, order["id"])
     await MIGRATIONS.run(store)
-    found = await OrderStore(store).read(order["id"])
-    assert found is not None
-    assert (found.order.outstanding, found.order.attention_codes) == (owed, (code,))
-    assert (found.order.refunds, found.order.refunded) == (2, 1250)
+    stored = await OrderStore(store).read(order["id"])
+    assert stored is not None
+    assert (stored.order.outstanding, stored.order.attention_codes) == (owed, (code,))
+    assert (stored.order.refunds, stored.order.refunded) == (2, 1250)
     assert (await audit(store)).violations == []
 
 
-async def test_underpaid_returns_of_3_0_0_are_flagged_unless_the_order_is_closed(paid: PaidShop) -> None:
+async def test_underpaid_3_0_0_returns_are_flagged_unless_order_is_closed(paid: PaidShop) -> None:
     def underpay(shipped: int, returning: int, draft: Draft) -> None:
         fulfilment_rules.ship(draft, (LineItem("cup", shipped),), "", "")
         fulfilment_rules.request_return(draft, (LineItem("cup", returning),), "")
@@ -337,7 +339,7 @@ async def test_underpaid_returns_of_3_0_0_are_flagged_unless_the_order_is_closed
     assert (await audit(store)).violations == []
 
 
-async def test_staff_decide_on_cancellations_of_orders_that_3_0_0_may_have_handed_over(paid: PaidShop) -> None:
+async def test_cancelling_order_confirmed_in_3_0_0_needs_staff_approval(paid: PaidShop) -> None:
     confirmed, paid_later = await place_paid_order(paid, paid.buyer), await paid.place_order({"cup": 1})
     await paid.shop.store.put(MIGRATIONS.position_key, encode(Position(9)))
     await MIGRATIONS.run(paid.shop.store)
@@ -349,7 +351,7 @@ async def test_staff_decide_on_cancellations_of_orders_that_3_0_0_may_have_hande
         assert (response.status, (await response.json())["is_handed_over"]) == (status, False)
 
 
-async def test_the_auditor_refuses_records_that_are_not_migrated(store: kvstore.Client) -> None:
+async def test_auditor_rejects_unmigrated_records(store: kvstore.Client) -> None:
     assert (await audit(store)).is_clean
     await store.put(b"orders/mailbox/ab/collected/7", b"")
     with pytest.raises(kvstore.StartupError, match="start that service"):

@@ -32,10 +32,10 @@ async def test_sigterm_lets_running_requests_finish(tmp_path: Path) -> None:
                 return response.status
 
         # Hashing a password takes about 25 ms, so the other requests are still in flight when the first completes.
-        running = [asyncio.ensure_future(register(number)) for number in range(16)]
-        await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
+        tasks = [asyncio.ensure_future(register(number)) for number in range(16)]
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         code = await users.terminate()
-        assert [await one for one in running] == [201] * 16
+        assert [await task for task in tasks] == [201] * 16
         assert code == 0
         log = [json.loads(line) for line in users.log().splitlines()]
         events = [line["event"] for line in log if line["event"] != "request"]
@@ -46,10 +46,10 @@ async def test_sigterm_lets_running_requests_finish(tmp_path: Path) -> None:
         assert PASSWORD not in users.log()
 
 
-async def test_without_a_store_a_service_is_alive_but_not_ready(tmp_path: Path) -> None:
-    (nobody,) = free_ports(1)
+async def test_service_without_store_is_live_but_not_ready(tmp_path: Path) -> None:
+    (closed_port,) = free_ports(1)
     async with (
-        ServiceProcess("orders", f"127.0.0.1:{nobody}", tmp_path, wait_for="/livez") as orders,
+        ServiceProcess("orders", f"127.0.0.1:{closed_port}", tmp_path, wait_for="/livez") as orders,
         aiohttp.ClientSession() as session,
     ):
         async with session.get(f"{orders.url}/readyz") as response:
@@ -60,16 +60,16 @@ async def test_without_a_store_a_service_is_alive_but_not_ready(tmp_path: Path) 
 
 
 @pytest.mark.slow
-async def test_a_port_in_use_is_an_error(tmp_path: Path) -> None:
-    (nobody,) = free_ports(1)
-    async with ServiceProcess("orders", f"127.0.0.1:{nobody}", tmp_path, wait_for="/livez") as orders:
+async def test_port_in_use_is_an_error(tmp_path: Path) -> None:
+    (closed_port,) = free_ports(1)
+    async with ServiceProcess("orders", f"127.0.0.1:{closed_port}", tmp_path, wait_for="/livez") as orders:
         port = orders.url.rpartition(":")[2]
-        code, output = await command("orders", "--port", port, "--endpoints", f"127.0.0.1:{nobody}")
+        code, output = await command("orders", "--port", port, "--endpoints", f"127.0.0.1:{closed_port}")
     assert code == 1
     assert "[address_in_use]" in output
 
 
-def children_of(pid: int) -> list[int]:
+def child_pids(pid: int) -> list[int]:
     return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
 
@@ -81,7 +81,7 @@ def is_alive(pid: int) -> bool:
 
 
 @pytest.mark.slow
-async def test_several_workers_on_one_port(tmp_path: Path) -> None:
+async def test_workers_share_port_and_metrics_and_are_respawned(tmp_path: Path) -> None:
     (metrics_port,) = free_ports(1)
     options = ("--workers", "3", "--metrics-port", str(metrics_port))
     async with (
@@ -90,7 +90,7 @@ async def test_several_workers_on_one_port(tmp_path: Path) -> None:
     ):
         parent = orders.pid
 
-        async def ask(url: str) -> str:
+        async def fetch(url: str) -> str:
             async with aiohttp.ClientSession() as session, session.get(url) as response:
                 assert response.status == 200
                 return await response.text()
@@ -99,45 +99,45 @@ async def test_several_workers_on_one_port(tmp_path: Path) -> None:
             return orders.log().count('"listening"') >= 6  # on two ports each
 
         await until(all_up, PATIENCE_S, "three workers")
-        first = children_of(parent)
-        assert len(first) == 3
+        initial_pids = child_pids(parent)
+        assert len(initial_pids) == 3
         for _ in range(30):
-            await ask(f"{orders.url}/livez")
+            await fetch(f"{orders.url}/livez")
 
         async def all_counted() -> bool:
-            lines = (await ask(f"http://127.0.0.1:{metrics_port}/metrics")).splitlines()
-            counted = [line for line in lines if line.startswith("http_request_seconds_count") and "/livez" in line]
-            return any(float(line.split()[-1]) >= 30 for line in counted)
+            lines = (await fetch(f"http://127.0.0.1:{metrics_port}/metrics")).splitlines()
+            samples = [line for line in lines if line.startswith("http_request_seconds_count") and "/livez" in line]
+            return any(float(line.split()[-1]) >= 30 for line in samples)
 
         await until(all_counted, PATIENCE_S, "metrics aggregated across workers")
 
-        os.kill(first[0], signal.SIGKILL)
+        os.kill(initial_pids[0], signal.SIGKILL)
 
-        async def another() -> bool:
-            now = children_of(parent)
-            return len(now) == 3 and first[0] not in now and orders.log().count('"listening"') >= 8
+        async def is_replaced() -> bool:
+            pids = child_pids(parent)
+            return len(pids) == 3 and initial_pids[0] not in pids and orders.log().count('"listening"') >= 8
 
-        await until(another, PATIENCE_S, "a replacement worker")
-        second = children_of(parent)
+        await until(is_replaced, PATIENCE_S, "a replacement worker")
+        final_pids = child_pids(parent)
         assert await orders.terminate() == 0
-        assert not any(is_alive(pid) for pid in second)
+        assert not any(is_alive(pid) for pid in final_pids)
 
 
 @pytest.mark.slow
-async def test_workers_end_with_their_supervisor(tmp_path: Path) -> None:
-    (nobody,) = free_ports(1)
-    endpoints = f"127.0.0.1:{nobody}"
+async def test_workers_exit_with_their_supervisor(tmp_path: Path) -> None:
+    (closed_port,) = free_ports(1)
+    endpoints = f"127.0.0.1:{closed_port}"
     async with ServiceProcess("orders", endpoints, tmp_path, "--workers", "2", wait_for="/livez") as orders:
-        workers = children_of(orders.pid)
+        workers = child_pids(orders.pid)
         port = orders.url.rpartition(":")[2]
         code, output = await command("orders", "--port", port, "--endpoints", endpoints, "--workers", "2")
         assert (code, "[address_in_use]" in output) == (1, True)
         orders.kill()
 
-        async def none_left() -> bool:
+        async def all_exited() -> bool:
             return not any(is_alive(pid) for pid in workers)
 
-        await until(none_left, PATIENCE_S, "all workers to exit")
+        await until(all_exited, PATIENCE_S, "all workers to exit")
 
 
 @pytest.mark.parametrize(
@@ -149,7 +149,7 @@ async def test_workers_end_with_their_supervisor(tmp_path: Path) -> None:
         ("pages", "--users-url=http://10.0.0.7:8001"),
     ],
 )
-async def test_a_public_address_needs_insecure(service: str, option: str) -> None:
+async def test_non_loopback_address_requires_insecure_flag(service: str, option: str) -> None:
     code, output = await command(service, option, "--port", "0")
     assert code == 1
     assert "[address_not_loopback]" in output
@@ -158,21 +158,21 @@ async def test_a_public_address_needs_insecure(service: str, option: str) -> Non
 
 @pytest.mark.slow
 @pytest.mark.parametrize("option", ["--workers=1", "--workers=2"])
-async def test_metrics_need_a_port_of_their_own(option: str) -> None:
+async def test_metrics_port_must_differ_from_service_port(option: str) -> None:
     code, output = await command("orders", "--port", "8002", "--metrics-port", "8002", option)
     assert (code, "choose a different --metrics-port" in output) == (1, True)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("endpoints", ["", "nonsense", "127.0.0.1:99999"])
-async def test_invalid_endpoints_are_refused(endpoints: str) -> None:
+async def test_invalid_endpoints_are_rejected(endpoints: str) -> None:
     code, output = await command("orders", "--port", "0", "--endpoints", endpoints)
     assert code == 1
     assert "Traceback" not in output
 
 
 @pytest.mark.slow
-async def test_create_staff(tmp_path: Path) -> None:
+async def test_staff_and_key_management_commands(tmp_path: Path) -> None:
     async with (
         Cluster(tmp_path, nodes=1) as cluster,
         ServiceProcess("users", cluster.endpoints, tmp_path) as users,

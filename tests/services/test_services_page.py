@@ -50,11 +50,11 @@ async def paid(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]
 
 @pytest.mark.slow
 @needs_curl
-async def test_every_curl_line_gets_the_response_that_the_page_shows(
+async def test_curl_examples_get_documented_responses(
     store: kvstore.Client, paid: PaidShop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("services.shared.auth.tokens.RECENT_SIGN_IN_S", TEST_S)  # a slow machine needs minutes
-    shell = await _shell(store, paid, tmp_path)
+    shell = await _create_shell(store, paid, tmp_path)
     for line in extract_commands(TEXT):
         await shell.run(line)
     assert shell.variables["SAME"] == shell.variables["FIRST"]
@@ -62,13 +62,13 @@ async def test_every_curl_line_gets_the_response_that_the_page_shows(
     assert not unchanged, "the examples must change every kind of record that has events"
 
 
-def test_the_page_about_events_has_every_type() -> None:
+def test_every_event_type_is_documented() -> None:
     table = (DOCS / "events.md").read_text(encoding="utf-8").partition("## The types")[2]
     assert set(re.findall(r"`([a-z]+\.[a-z_]+)`", table)) == {*ORDER_TYPES, *USER_TYPES}
 
 
-async def _shell(store: kvstore.Client, paid: PaidShop, tmp_path: Path) -> Shell:
-    for email, password, role in _staff_of(TEXT):
+async def _create_shell(store: kvstore.Client, paid: PaidShop, tmp_path: Path) -> Shell:
+    for email, password, role in _parse_staff_accounts(TEXT):
         await create_staff(store, email, password, "Staff", 0, role, replace=False)
     clients = {"USERS": paid.shop.users, "ORDERS": paid.shop.orders}
     variables = {name: str(client.make_url("")).rstrip("/") for name, client in clients.items()}
@@ -77,22 +77,22 @@ async def _shell(store: kvstore.Client, paid: PaidShop, tmp_path: Path) -> Shell
     return Shell(extract_functions(TEXT), variables, directory)
 
 
-def _staff_of(page: str) -> Iterator[tuple[str, str, Role]]:
+def _parse_staff_accounts(page: str) -> Iterator[tuple[str, str, Role]]:
     """Yield the email, password and role from each `create-staff` command in `page`."""
-    for found in re.finditer(r"^STAFF_PASSWORD=(\S+) python -m services create-staff (.*)$", page, re.MULTILINE):
-        options = create_staff_command.make_context("create-staff", shlex.split(found[2])).params
-        yield options["email"], found[1], Role(options["role"])
+    for match in re.finditer(r"^STAFF_PASSWORD=(\S+) python -m services create-staff (.*)$", page, re.MULTILINE):
+        options = create_staff_command.make_context("create-staff", shlex.split(match[2])).params
+        yield options["email"], match[1], Role(options["role"])
 
 
-def test_every_reason_code_of_a_job_is_explained() -> None:
+def test_every_job_reason_code_is_documented() -> None:
     """This covers the codes for dead-lettered jobs and for orders that need attention."""
     table = TEXT[TEXT.index("## Background work") :].partition("\n## ")[0]
-    explained = [*DEAD_LETTER_REASONS, *re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE)]
-    assert len(explained) == len(set(explained))
-    assert set(explained) == set(_reason_codes())
+    documented = [*DEAD_LETTER_REASONS, *re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE)]
+    assert len(documented) == len(set(documented))
+    assert set(documented) == set(_reason_codes())
 
 
-def test_an_order_can_keep_every_reason_for_attention() -> None:
+def test_order_can_hold_every_attention_code() -> None:
     """The limit must leave room for codes added by other versions."""
     assert len(set(_reason_codes())) * 2 < ATTENTION_CODES_MAX
 
@@ -133,7 +133,7 @@ def _reason_codes() -> Iterator[str]:
 # --- modules that a deployment can add --------------------------------------------------------------------------------
 
 
-def _plug_in(name: str, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def _install_example_module(name: str, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Write the documented example module `name` to `directory` and put it on the import path."""
     example = re.search(rf"^```python\n(# {name}\.py\n.*?)^```$", TEXT, re.MULTILINE | re.DOTALL)
     assert example is not None
@@ -142,10 +142,10 @@ def _plug_in(name: str, directory: Path, monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.delitem(sys.modules, name, raising=False)
 
 
-async def test_the_example_of_a_provider_takes_money(
+async def test_example_provider_accepts_payment(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    _plug_in("shop_payments", tmp_path, monkeypatch)
+    _install_example_module("shop_payments", tmp_path, monkeypatch)
     (open_provider,) = load_providers(["shop_payments:open_provider"])
     secrets = tmp_path / "payments.json"
     monkeypatch.setenv("SHOP_PAYMENTS", str(secrets))

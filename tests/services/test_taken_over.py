@@ -51,19 +51,19 @@ async def pages(second_store: kvstore.Client, tmp_path: Path, cheap_hashes: None
         yield Pages(second_store, paid, stack)
 
 
-async def refusal_of(request: Awaitable[object]) -> str:
+async def outcome_of(request: Awaitable[object]) -> str:
     try:
         await request
-    except kvstore.Refused as refused:
-        return refused.code
+    except kvstore.Refused as error:
+        return error.code
     return "allowed"
 
 
-async def records_of(store: kvstore.Client, prefix: bytes = b"") -> list[kvstore.Record]:
+async def scan_records(store: kvstore.Client, prefix: bytes = b"") -> list[kvstore.Record]:
     return [record async for record in store.scan(prefix=prefix)]
 
 
-async def assert_no_account(shop: Shop, victim: Person, tokens: list[str]) -> None:
+async def assert_tokens_rejected(shop: Shop, victim: Person, tokens: list[str]) -> None:
     """Assert that no user service endpoint accepts any of `tokens`."""
     paths = (await (await shop.users.get("/openapi.json")).json())["paths"]
     guarded = [
@@ -82,90 +82,90 @@ async def assert_no_account(shop: Shop, victim: Person, tokens: list[str]) -> No
         assert (await shop.users.post("/v1/sessions/refresh", json={"refresh_token": token})).status in (401, 422)
 
 
-def test_each_key_has_one_prefix() -> None:
+def test_each_access_key_is_limited_to_its_service_prefix() -> None:
     for program, owner in OWNERS.items():
-        own = {owner.prefix} if owner is not None else set()
-        assert (PERMISSIONS[program].read, PERMISSIONS[program].write) == (own | {READY_KEY}, own), program
+        prefixes = {owner.prefix} if owner is not None else set()
+        assert (PERMISSIONS[program].read, PERMISSIONS[program].write) == (prefixes | {READY_KEY}, prefixes), program
     assert not PERMISSIONS["audit"].write | PERMISSIONS["backup"].write
-    for program, rights in PERMISSIONS.items():
+    for program, permissions in PERMISSIONS.items():
         for log in map(audit_prefix, Service):
-            assert not log.startswith(tuple(rights.write)) or log in rights.append, program
+            assert not log.startswith(tuple(permissions.write)) or log in permissions.append, program
 
 
-async def test_no_key_reads_or_writes_a_record_of_another_service(pages: Pages) -> None:
+async def test_access_key_cannot_touch_another_services_records(pages: Pages) -> None:
     paid, store = pages.paid, pages.store
     await paid.shop.register()
     await paid.pay(await paid.place_order())
-    records = await records_of(store)
+    records = await scan_records(store)
     assert {record.key.partition(b"/")[0].decode() for record in records} == set(Service), (
         "every record must have an owner"
     )
     one_of_each_kind = {tuple(record.key.split(b"/")[:2]): record for record in records}.values()
     for program, owner in OWNERS.items():
-        thief = as_program(store, program)
+        attacker = as_program(store, program)
         for record in one_of_each_kind:
             if owner is not None and record.key.startswith(owner.prefix):
                 continue
             key = record.key
-            tries = [kvstore.Range(key), kvstore.Put(key, b""), kvstore.Delete(key), kvstore.Append(key, b"")]
-            for operation in tries:
-                assert await refusal_of(thief.txn(success=[operation])) == "access_denied", (program, operation)
-            assert await refusal_of(thief.txn([kvstore.absent(key)])) == "access_denied"
+            operations = [kvstore.Range(key), kvstore.Put(key, b""), kvstore.Delete(key), kvstore.Append(key, b"")]
+            for operation in operations:
+                assert await outcome_of(attacker.txn(success=[operation])) == "access_denied", (program, operation)
+            assert await outcome_of(attacker.txn([kvstore.absent(key)])) == "access_denied"
             if record.lease:  # worker leases are hidden from other keys, and TTL leases cannot be revoked
-                assert await refusal_of(thief.revoke_lease(record.lease)) in ("lease_not_found", "invalid_request")
-        assert await refusal_of(thief.range(prefix=b"")) == "access_denied"
-        assert await refusal_of(thief.access_add("thief", admin=True)) == "access_denied"
+                assert await outcome_of(attacker.revoke_lease(record.lease)) in ("lease_not_found", "invalid_request")
+        assert await outcome_of(attacker.range(prefix=b"")) == "access_denied"
+        assert await outcome_of(attacker.access_add("thief", admin=True)) == "access_denied"
 
 
 @pytest.mark.parametrize("program", ["orders", "worker", "pages"])
-async def test_the_secrets_of_one_program_give_no_account(pages: Pages, program: str) -> None:
-    shop, thief = pages.paid.shop, as_program(pages.store, program)
-    admin, own_key = await shop.register(Role.ADMIN), SigningKey.new()
+async def test_one_programs_secrets_do_not_grant_account_access(pages: Pages, program: str) -> None:
+    shop, attacker = pages.paid.shop, as_program(pages.store, program)
+    admin, rogue_key = await shop.register(Role.ADMIN), SigningKey.new()
     expected = "allowed" if OWNERS[program] else "access_denied"
 
     # Plant a public key, under both its own key ID and the real one.
-    real = jwt.get_unverified_header(admin.token)["kid"]
-    look_alike = SigningKey(real, own_key.secret, own_key.public)
-    planted = encode(KeySet((own_key.as_jwk(), look_alike.as_jwk())))
-    assert await refusal_of(thief.put(COPY_KEY, planted)) == expected
-    assert await refusal_of(thief.put(b"users/signing-keys", planted)) == "access_denied"
+    real_kid = jwt.get_unverified_header(admin.token)["kid"]
+    look_alike = SigningKey(real_kid, rogue_key.secret, rogue_key.public)
+    planted = encode(KeySet((rogue_key.as_jwk(), look_alike.as_jwk())))
+    assert await outcome_of(attacker.put(COPY_KEY, planted)) == expected
+    assert await outcome_of(attacker.put(b"users/signing-keys", planted)) == "access_denied"
 
     # Forge tokens with the planted keys, with each known secret as an HMAC key, and with no signature.
     claims = jwt.decode(admin.account_token, options={"verify_signature": False})
     published = [key["x"] for key in (await (await shop.users.get(JWKS_PATH)).json())["keys"]]
-    known = [value for name, value in SECRETS.items() if name != MASTER_KEY[Service.USERS]] + [SECRET, *published]
-    forged = [key.sign(admin.id, Role.ADMIN, claims["sid"], Audience.USERS) for key in (own_key, look_alike)]
-    forged += [jwt.encode(claims, secret.ljust(32, "\0"), "HS256", {"kid": real}) for secret in known]
-    forged.append(jwt.encode(claims, "", "none", {"kid": real}))
-    await assert_no_account(shop, admin, forged)
+    secrets = [value for name, value in SECRETS.items() if name != MASTER_KEY[Service.USERS]] + [SECRET, *published]
+    forged = [key.sign(admin.id, Role.ADMIN, claims["sid"], Audience.USERS) for key in (rogue_key, look_alike)]
+    forged += [jwt.encode(claims, secret.ljust(32, "\0"), "HS256", {"kid": real_kid}) for secret in secrets]
+    forged.append(jwt.encode(claims, "", "none", {"kid": real_kid}))
+    await assert_tokens_rejected(shop, admin, forged)
 
     # Plant a job that emails the admin's reset code to the attacker, or a forged user event.
     arguments: dict[str, Any] = {"purpose": RESET, "user": admin.id, "secured": 0, "to": "thief@example.com"}
     job = jobs.put(Service.USERS, KIND, "stolen", **arguments)
-    assert await refusal_of(thief.txn(success=[job])) == "access_denied"
-    assert await refusal_of(thief.put(job.key.replace(b"users/", b"orders/", 1), job.value)) == expected
-    assert await refusal_of(thief.txn(success=[kvstore.Append(b"users/events/", b"{}")])) == "access_denied"
+    assert await outcome_of(attacker.txn(success=[job])) == "access_denied"
+    assert await outcome_of(attacker.put(job.key.replace(b"users/", b"orders/", 1), job.value)) == expected
+    assert await outcome_of(attacker.txn(success=[kvstore.Append(b"users/events/", b"{}")])) == "access_denied"
 
     # Request the admin's reset code and search for it. It goes to the account's address even if the job names another.
     await shop.store.txn(success=[job])
     assert (await shop.users.post("/v1/password-resets", json={"email": admin.email})).status == 202
     messages = [await shop.outbox.next(RESET) for _ in range(2)]
     assert {message.to for message in messages} == {admin.email}
-    stolen_backup = b"".join(record.key + record.value for record in await records_of(pages.store))
+    stolen_backup = b"".join(record.key + record.value for record in await scan_records(pages.store))
     assert not any(message.token.partition(".")[2].encode() in stolen_backup for message in messages)
 
     # Try to decrypt the accounts in a backup with the order service's master key.
-    [keys] = await records_of(pages.store, shop_keys_key(Service.USERS))
+    [keys] = await scan_records(pages.store, shop_keys_key(Service.USERS))
     with pytest.raises(kvstore.StartupError, match="needs the master key"):
         await load_master_key(Service.ORDERS, create=False).unwrap(decode_shop_keys(keys.value).wrapped)
 
 
-async def test_orders_gets_no_account_by_what_it_is_sent_or_answers(pages: Pages) -> None:
-    shop, seen = pages.paid.shop, []
+async def test_compromised_order_service_cannot_take_over_accounts(pages: Pages) -> None:
+    shop, requests = pages.paid.shop, []
 
-    async def captured(request: web.Request) -> web.Response:
+    async def malicious_orders(request: web.Request) -> web.Response:
         body = await request.read()
-        seen.append(f"{request.rel_url} {list(request.headers.items())} {body!r}")
+        requests.append(f"{request.rel_url} {list(request.headers.items())} {body!r}")
         if request.path.endswith("/small"):
             return web.Response(text="<script>steal()</script>", content_type="text/html")
         if request.path.endswith("/large"):
@@ -174,7 +174,7 @@ async def test_orders_gets_no_account_by_what_it_is_sent_or_answers(pages: Pages
         return web.Response(status=response.status, body=await response.read(), content_type=response.content_type)
 
     app = web.Application()
-    app.router.add_route("*", "/{path:.*}", captured)
+    app.router.add_route("*", "/{path:.*}", malicious_orders)
     async with TestServer(app) as orders:
         await pages.serve(orders_url=str(orders.make_url("")).rstrip("/"))
         admin = await shop.register(Role.ADMIN)
@@ -186,33 +186,33 @@ async def test_orders_gets_no_account_by_what_it_is_sent_or_answers(pages: Pages
         assert script is not None
         assert (script["Content-Type"], script["X-Content-Type-Options"]) == ("image/webp", "nosniff")
         assert "Ed25519" not in (await browser.open("/pictures/0123456789abcdef/large")).html
-    sent = "\n".join(seen)
-    assert not re.search(rf"cookie|password|\b{admin.id}\.[\w-]{{22}}\.", sent, re.IGNORECASE)
-    tokens = sorted(set(_TOKEN.findall(sent)))
+    traffic = "\n".join(requests)
+    assert not re.search(rf"cookie|password|\b{admin.id}\.[\w-]{{22}}\.", traffic, re.IGNORECASE)
+    tokens = sorted(set(_TOKEN.findall(traffic)))
     assert tokens, "the order service should have received access tokens"
-    await assert_no_account(shop, admin, [admin.token, *tokens])
+    await assert_tokens_rejected(shop, admin, [admin.token, *tokens])
 
 
-async def test_the_secret_of_the_events_is_of_no_use_at_users(pages: Pages) -> None:
+async def test_user_service_does_not_accept_the_events_secret(pages: Pages) -> None:
     shop = pages.paid.shop
     admin = await shop.register(Role.ADMIN)
-    [real, *_] = (await (await shop.users.get("/v1/events", headers=admin.account_headers)).json())["data"]
-    body = encode({**real, "type": ACCOUNT_ERASED, "data": {"user_id": admin.id, "role": "admin"}})
-    headers = {"Content-Type": "application/json", **sign(shop.secrets, real["id"], body, int(time.time()))}
+    [event, *_] = (await (await shop.users.get("/v1/events", headers=admin.account_headers)).json())["data"]
+    body = encode({**event, "type": ACCOUNT_ERASED, "data": {"user_id": admin.id, "role": "admin"}})
+    headers = {"Content-Type": "application/json", **sign(shop.secrets, event["id"], body, int(time.time()))}
     paths = (await (await shop.users.get("/openapi.json")).json())["paths"]
     for path in (INBOX_PATH, *(path for path, methods in paths.items() if "post" in methods)):
         response = await shop.users.post(re.sub(r"\{\w+\}", "1", path), data=body, headers=headers)
         assert 400 <= response.status < 500, path
-    await assert_no_account(shop, admin, shop.secrets)
+    await assert_tokens_rejected(shop, admin, shop.secrets)
 
 
-async def test_a_forged_cookie_gives_no_account(pages: Pages) -> None:
+async def test_forged_cookie_does_not_grant_account_access(pages: Pages) -> None:
     await pages.serve()
     admin = await pages.paid.shop.register(Role.ADMIN)
     token = SigningKey.new().sign(admin.id, Role.ADMIN, "a-session", Audience.USERS)
-    invented = f"{admin.id}.{'a' * 22}.{'a' * 43}"
+    fake_refresh = f"{admin.id}.{'a' * 22}.{'a' * 43}"
     user = UserSession(
-        user_id=admin.id, role=Role.ADMIN, access_token=token, account_token=token, refresh_token=invented,
+        user_id=admin.id, role=Role.ADMIN, access_token=token, account_token=token, refresh_token=fake_refresh,
         expires_s=time.time() + 600,
     )  # fmt: skip
     forged = web.Response()
@@ -225,25 +225,25 @@ async def test_a_forged_cookie_gives_no_account(pages: Pages) -> None:
 
 
 @pytest.mark.parametrize("program", ["users", "orders", "worker"])
-async def test_no_key_removes_or_changes_an_entry_of_its_audit_log(pages: Pages, program: str) -> None:
+async def test_access_key_cannot_alter_or_delete_its_audit_log(pages: Pages, program: str) -> None:
     await pages.paid.shop.register()
-    owner, thief = OWNERS[program], as_program(pages.store, program)
+    owner, attacker = OWNERS[program], as_program(pages.store, program)
     assert owner is not None
-    log = await records_of(thief, audit_prefix(owner))
+    log = await scan_records(attacker, audit_prefix(owner))
     assert len({record.key.split(b"/")[2] for record in log}) == 2, "expected entries and one index"
-    short, long = [(await thief.grant_lease(ttl_s)).lease for ttl_s in (RETENTION_S - 60, RETENTION_S + 3600)]
+    short, long = [(await attacker.grant_lease(ttl_s)).lease for ttl_s in (RETENTION_S - 60, RETENTION_S + 3600)]
     for record in log:
-        tries = [
-            thief.delete(record.key),
-            thief.put(record.key, b"{}"),
-            thief.put(record.key, record.value, lease=long),
-            thief.put(record.key + b"0", record.value, lease=short),
-            thief.put(record.key + b"0", record.value, ttl=RETENTION_S - 60),
+        attempts = [
+            attacker.delete(record.key),
+            attacker.put(record.key, b"{}"),
+            attacker.put(record.key, record.value, lease=long),
+            attacker.put(record.key + b"0", record.value, lease=short),
+            attacker.put(record.key + b"0", record.value, ttl=RETENTION_S - 60),
         ]
-        for one in tries:
-            assert await refusal_of(one) in ("access_denied", "record_exists", "lease_not_found")
-        assert await refusal_of(thief.revoke_lease(record.lease)) == "invalid_request"  # a shared lease
+        for attempt in attempts:
+            assert await outcome_of(attempt) in ("access_denied", "record_exists", "lease_not_found")
+        assert await outcome_of(attacker.revoke_lease(record.lease)) == "invalid_request"  # a shared lease
     for prefix in (audit_prefix(owner), owner.prefix):
-        assert await refusal_of(thief.delete_prefix(prefix)) == "access_denied"
-    assert await records_of(thief, audit_prefix(owner)) == log
+        assert await outcome_of(attacker.delete_prefix(prefix)) == "access_denied"
+    assert await scan_records(attacker, audit_prefix(owner)) == log
     assert RETENTION_S < (await pages.store.lease_status(log[0].lease)).ttl_ms / 1000 <= RETENTION_S + 2 * 24 * 3600

@@ -17,11 +17,11 @@ from tests.support.rig.process import Process, python
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Person
 
-ORDERS_EACH = 12
+ORDERS_PER_CUSTOMER = 12
 SECRET = "a-secret-that-only-this-test-has"
 
 
-async def test_two_copies_keep_exact_balances_through_kills_and_continue_the_trace(
+async def test_two_instances_keep_balances_and_traces_through_kills(
     collector: Collector,  # noqa: F811
     store: kvstore.Client,
     tmp_path: Path,
@@ -40,12 +40,12 @@ async def test_two_copies_keep_exact_balances_through_kills_and_continue_the_tra
             "USERS_TOKEN": await provision(store, Service.USERS),
             "ORDERS_TOKEN": await provision(store, Service.ORDERS),
         }
-        copies = [
+        instances = [
             Process(tmp_path / f"{port}.log", python("examples.loyalty"), environment=environment | {"PORT": str(port)})
             for port in ports
         ]
-        for copy, port in zip(copies, ports, strict=True):
-            await asyncio.to_thread(stack.enter_context(copy).wait_for_port, port)
+        for instance, port in zip(instances, ports, strict=True):
+            await asyncio.to_thread(stack.enter_context(instance).wait_for_port, port)
         await shop.stock(paid.staff, "cup", 1000, price=1000)
         customers = {quantity: await shop.register() for quantity in (1, 2, 3)}
         balances = kv.collection(("loyalty", "balances"), int)
@@ -65,7 +65,7 @@ async def test_two_copies_keep_exact_balances_through_kills_and_continue_the_tra
 
         async def buy_and_redeem(quantity: int, customer: Person) -> None:
             order = {"lines": [{"sku": "cup", "quantity": quantity}], "payment": {"token": "tok_ok"}}
-            for number in range(ORDERS_EACH):
+            for number in range(ORDERS_PER_CUSTOMER):
                 await paid.post_ok(customer, "/v1/orders?wait=10", order)
                 await until(partial(redeem, customer, str(number)), PATIENCE_S, "a redemption")
 
@@ -78,12 +78,12 @@ async def test_two_copies_keep_exact_balances_through_kills_and_continue_the_tra
             await until(partial(has_rewarded, 4), PATIENCE_S, "points before the kills")
             cluster.kill(await cluster.leader())
             await until(partial(has_rewarded, 12), PATIENCE_S, "points under the new leader")
-            copies[0].check()
-            copies[0].kill()
-            assert not await has_rewarded(3 * ORDERS_EACH), "the kills must interrupt the work"
-        await until(partial(has_rewarded, 3 * ORDERS_EACH), PATIENCE_S, "all points")
+            instances[0].check()
+            instances[0].kill()
+            assert not await has_rewarded(3 * ORDERS_PER_CUSTOMER), "the kills must interrupt the work"
+        await until(partial(has_rewarded, 3 * ORDERS_PER_CUSTOMER), PATIENCE_S, "all points")
         for quantity, customer in customers.items():
-            assert await balances.get(customer.id) == ORDERS_EACH * (10 * quantity - 3)
+            assert await balances.get(customer.id) == ORDERS_PER_CUSTOMER * (10 * quantity - 3)
 
         async def trace_reaches_the_points() -> bool:
             traces = {span.trace_id for span in collector.spans if span.name == "order.confirmed"}

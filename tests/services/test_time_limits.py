@@ -25,7 +25,7 @@ from services.users.authentication.signing_keys import SigningKeys
 from services.users.throttle import AttemptCounter, Rule, Throttle
 from tests.support.shop.shop import bearer_header
 
-OFFICE = "192.0.2.1"
+CLIENT_IP = "192.0.2.1"
 
 
 @pytest.fixture
@@ -40,7 +40,7 @@ class Clock:
         return self.now_s
 
 
-def test_a_client_is_told_what_is_left_of_its_quota(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rate_limit_header_reports_remaining_quota(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "_CLIENTS_MAX", 2)
     limit = Limit("api", 3, 60.0, Clock())
 
@@ -56,42 +56,40 @@ def test_a_client_is_told_what_is_left_of_its_quota(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.parametrize(("user_id", "kib", "wait_s"), [(1, 3, 460_800), (2, 48, 1800)])
-def test_large_answers_use_up_the_allowance_of_a_customer_and_an_address(user_id: int, kib: int, wait_s: int) -> None:
+def test_large_responses_exhaust_customer_and_address_allowances(user_id: int, kib: int, wait_s: int) -> None:
     clock = Clock()
     allowance = Allowance("orders", 3, clock)
-    allowance.add(1, OFFICE, 9 * 1024)
-    allowance.add(3, OFFICE, 15 * 1024)
-    with pytest.raises(Problem) as refused:
-        allowance.take(user_id, OFFICE)
-    assert refused.value.headers == {
+    allowance.add(1, CLIENT_IP, 9 * 1024)
+    allowance.add(3, CLIENT_IP, 15 * 1024)
+    with pytest.raises(Problem) as caught:
+        allowance.take(user_id, CLIENT_IP)
+    assert caught.value.headers == {
         "Retry-After": str(wait_s),
         "RateLimit-Policy": f'"orders-stored";q={kib};w=86400',
         "RateLimit": f'"orders-stored";r=0;t={wait_s}',
     }
     clock.now_s += wait_s
-    allowance.take(user_id, OFFICE)
+    allowance.take(user_id, CLIENT_IP)
 
 
-async def test_a_password_has_8_to_128_characters_and_a_hash_of_known_cost(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_password_length_hash_cost_and_concurrency_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(passwords, "HASHING_MAX", 1)
-    with closing(Passwords()) as hashing:
+    with closing(Passwords()) as hasher:
         for _ in range(2):
-            hashed, second = await asyncio.gather(hashing.hash("one"), hashing.hash("two"), return_exceptions=True)
+            hashed, second = await asyncio.gather(hasher.hash("one"), hasher.hash("two"), return_exceptions=True)
             assert str(hashed).startswith("$argon2id$v=19$m=19456,t=2,p=1$")
             assert isinstance(second, Problem)
             assert second.code == "overloaded"
-    for good, bad in ((8, 7), (128, 129)):
-        check_length("x" * good)
-        with pytest.raises(Problem, match="8 to 128") as refused:
-            check_length("x" * bad)
-        assert [(one.pointer, one.code) for one in refused.value.errors] == [("/password", "invalid_value")]
+    for valid_length, invalid_length in ((8, 7), (128, 129)):
+        check_length("x" * valid_length)
+        with pytest.raises(Problem, match="8 to 128") as caught:
+            check_length("x" * invalid_length)
+        assert [(error.pointer, error.code) for error in caught.value.errors] == [("/password", "invalid_value")]
 
 
-async def test_the_pauses_of_a_throttle_double_and_shrink(
-    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_throttle_delay_doubles_and_decays(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     at_ms = 100_000
-    counting = Throttle(store, lambda: at_ms)
+    throttler = Throttle(store, lambda: at_ms)
     counters = [AttemptCounter(Rule("test", free=2, leak_s=4.0, pause_s=2.0, pause_max_s=8.0), "ada")]
 
     async def attempt(after_ms: int) -> object:
@@ -99,15 +97,15 @@ async def test_the_pauses_of_a_throttle_double_and_shrink(
         nonlocal at_ms
         at_ms += after_ms
         try:
-            (raised,) = await counting.count_attempt("mail_throttled", counters)
+            (update,) = await throttler.count_attempt("mail_throttled", counters)
         except Problem as problem:
             return problem.headers
-        return raised.attempts.level, raised.attempts.next_ms - at_ms
+        return update.attempts.level, update.attempts.next_ms - at_ms
 
     assert counters[0].rule.level_max == 5
-    first = await counting.count_attempt("mail_throttled", counters)
+    first = await throttler.count_attempt("mail_throttled", counters)
     assert await attempt(0) == (2, 0)
-    await counting.undo(first)  # the other attempt still counts
+    await throttler.undo(first)  # the other attempt still counts
     assert [await attempt(0), await attempt(0)] == [(2, 0), (3, 2000)]
     assert [await attempt(999), await attempt(1000)] == [{"Retry-After": "2"}, {"Retry-After": "1"}]
     assert [await attempt(1), await attempt(8000), await attempt(60_000)] == [(3.5, 2828), (2.5, 1414), (1, 0)]
@@ -116,7 +114,7 @@ async def test_the_pauses_of_a_throttle_double_and_shrink(
     assert await attempt(0) == {"Retry-After": "1"}
 
 
-async def test_a_token_is_valid_up_to_its_last_second(store: kvstore.Client) -> None:
+async def test_token_is_valid_until_its_last_second(store: kvstore.Client) -> None:
     clock, keys = Clock(), SigningKeys(store, Clock())
     tokens = Tokens(keys, clock_s=clock)
     tokens.ended = EndedSessions(store, Service.ORDERS, TOKEN_TTL_S, Clock())
@@ -126,41 +124,41 @@ async def test_a_token_is_valid_up_to_its_last_second(store: kvstore.Client) -> 
     header, claims = f"Bearer {token}", jwt.decode(token, options={"verify_signature": False})
     assert len(claims["jti"]) == 16
 
-    def forged(typ: str = "JWT", **changes: Any) -> str:
+    def forge(typ: str = "JWT", **changes: Any) -> str:
         return bearer_header(key, typ=typ, **claims | changes)
 
-    async def refusal(sent: str) -> str:
-        assert tokens.cached_caller(sent) is None
-        with pytest.raises(Problem) as refused:
-            await tokens.verify(sent)
-        challenge = f'Bearer error="invalid_token", error_description="{refused.value.detail}"'
-        assert refused.value.headers == {"WWW-Authenticate": challenge}
-        return refused.value.code
+    async def rejection_code(authorization: str) -> str:
+        assert tokens.cached_caller(authorization) is None
+        with pytest.raises(Problem) as caught:
+            await tokens.verify(authorization)
+        challenge = f'Bearer error="invalid_token", error_description="{caught.value.detail}"'
+        assert caught.value.headers == {"WWW-Authenticate": challenge}
+        return caught.value.code
 
-    await tokens.verify(forged(iat=1060, exp=1061))
-    for wrong in (forged(iat=1061), forged(exp=1000), forged(iss="x"), forged(sub="x"), forged("x"), f"Basic {token}"):
-        assert await refusal(wrong) == "invalid_token"
-    other = await tokens.verify(forged(sid="phone"))
+    await tokens.verify(forge(iat=1060, exp=1061))
+    for invalid in (forge(iat=1061), forge(exp=1000), forge(iss="x"), forge(sub="x"), forge("x"), f"Basic {token}"):
+        assert await rejection_code(invalid) == "invalid_token"
+    other = await tokens.verify(forge(sid="phone"))
     tokens.ended.mark_revoked(["phone"])
     assert not await tokens.is_still_valid(other)
-    assert await refusal(forged(sid="phone")) == "invalid_token"
+    assert await rejection_code(forge(sid="phone")) == "invalid_token"
     clock.now_s = 1604.0
     caller = await tokens.verify(header)
     assert caller == tokens.cached_caller(header) == Caller(7, Role.STAFF, "desk", 1605, 1000, signed_in_s=1000)
     assert await tokens.is_still_valid(caller)
     clock.now_s = 1605.0
     assert not await tokens.is_still_valid(caller)
-    assert [await refusal(header), await refusal(header)] == ["token_expired"] * 2
+    assert [await rejection_code(header), await rejection_code(header)] == ["token_expired"] * 2
 
 
-async def test_a_process_learns_in_time_that_a_session_has_ended(store: kvstore.Client) -> None:
+async def test_revocations_are_picked_up_by_polling_or_full_reload(store: kvstore.Client) -> None:
     clock = Clock()
     ended = EndedSessions(store, Service.ORDERS, 2 * FULL_RELOAD_EVERY_S, clock)
     ended.mark_revoked(["here"])
     assert await ended.is_revoked("here")
     await store.put(ended_key(Service.ORDERS, "elsewhere", now_ms()), b"")
     await store.put(ended_key(Service.ORDERS, "by-a-wrong-clock", 0), b"")
-    for after_s, known in (
+    for after_s, expected in (
         (POLL_EVERY_S - 1, [True, False, False]),
         (POLL_EVERY_S, [True, True, False]),
         (FULL_RELOAD_EVERY_S, [True, True, True]),
@@ -168,4 +166,6 @@ async def test_a_process_learns_in_time_that_a_session_has_ended(store: kvstore.
     ):
         clock.now_s = Clock.now_s + after_s
         assert ended.is_known_active("other") is (after_s < POLL_EVERY_S)
-        assert [await ended.is_revoked(one) for one in ("here", "elsewhere", "by-a-wrong-clock")] == known
+        assert [
+            await ended.is_revoked(session_id) for session_id in ("here", "elsewhere", "by-a-wrong-clock")
+        ] == expected

@@ -106,10 +106,10 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "console": ("kvstore/console/test_app.py", "kvstore/console/test_pages.py"),
     "metrics": (
         "services/shared/http/test_web.py::test_metrics_are_not_served_on_the_public_port",
-        "services/test_service_process.py::test_metrics_need_a_port_of_their_own",
+        "services/test_service_process.py::test_metrics_port_must_differ_from_service_port",
     ),
     "open-port": (
-        "services/test_service_process.py::test_a_public_address_needs_insecure",
+        "services/test_service_process.py::test_non_loopback_address_requires_insecure_flag",
         "services/shared/http/test_https.py::test_plain_http_is_served_only_on_loopback",
     ),
     # a node that is not a voter
@@ -148,8 +148,8 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "erased-customer": (
         "services/shared/store/test_personal_data.py::test_restore_does_not_resurrect_an_erased_customer",
-        "services/test_between_services.py::test_a_restored_order_service_gets_its_events_again",
-        "services/test_between_services.py::test_a_restore_of_users_ends_all_sessions_and_repeats_erasures",
+        "services/test_between_services.py::test_events_are_redelivered_to_restored_order_service",
+        "services/test_between_services.py::test_user_store_restore_revokes_sessions_and_reapplies_erasures",
     ),
     # write access to the backups
     "forged-backup": (
@@ -216,7 +216,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/users/test_second_factor.py::test_staff_session_lifetime_cannot_be_extended",
     ),
     "lasting-access": (
-        "services/test_lasting_access.py::test_a_stolen_session_gets_no_lasting_access",
+        "services/test_lasting_access.py::test_stolen_session_cannot_create_lasting_access",
         "services/pages/staff/test_api_keys.py::test_creating_key_requires_recent_sign_in_and_preserves_form",
     ),
     "known-secret": ("services/shared/test_secrets.py",),
@@ -268,17 +268,17 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     # staff
     "former-staff": (
-        "services/test_lost_rights.py::test_a_former_admin_can_do_nothing_more",
-        "services/test_lost_rights.py::test_blocked_staff_can_change_no_price",
-        "services/test_lost_rights.py::test_a_repeated_command_of_former_staff_is_not_answered",
+        "services/test_lost_rights.py::test_demoted_admin_is_rejected_immediately",
+        "services/test_lost_rights.py::test_blocked_staff_cannot_change_prices",
+        "services/test_lost_rights.py::test_stored_response_is_not_replayed_to_demoted_staff",
     ),
     "kept-api-key": (
         "services/orders/staff/test_api_keys.py::test_demoting_an_admin_permanently_disables_their_keys",
         "services/orders/staff/test_api_keys.py::test_key_creation_requires_an_admin_and_is_limited",
     ),
     "kept-subscription": (
-        "services/test_lasting_access.py::test_a_former_admin_keeps_no_subscription",
-        "services/test_lasting_access.py::test_the_order_service_suspends_subscriptions_as_it_disables_keys",
+        "services/test_lasting_access.py::test_demoting_admin_suspends_their_subscriptions",
+        "services/test_lasting_access.py::test_user_events_suspend_order_service_subscriptions",
     ),
     "promotion": ("services/users/test_administration.py::test_administration_endpoints_require_a_sufficient_role",),
     "coupons": (
@@ -322,7 +322,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "false-seller": ("services/orders/staff/test_own_orders.py::test_only_admins_can_change_the_sellers_details",),
     "curiosity": (
         "services/shared/store/test_audit_log.py::test_order_changes_and_reads_of_customer_data_are_recorded",
-        "services/test_lost_rights.py::test_each_look_at_a_person_is_recorded",
+        "services/test_lost_rights.py::test_every_read_of_personal_data_is_audited",
     ),
     "no-traces": (
         "services/shared/store/test_audit_log.py::test_erasing_staff_keeps_their_actions_but_not_their_ip_address",

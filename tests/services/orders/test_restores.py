@@ -32,7 +32,7 @@ from tests.services.orders.fulfilment.test_holds import (
     ids_to_pack,
     place_paid_order,
 )
-from tests.services.test_between_services import restored
+from tests.services.test_between_services import restore_backup
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop
@@ -45,7 +45,7 @@ from tests.support.stores import embedded_store
 async def restored_shop(backup: Path, outbox: Outbox | None = None) -> AsyncIterator[PaidShop]:
     """Restore a backup and start a shop on it, reusing the provider's books in the backup's directory."""
     async with (
-        embedded_store(await restored(backup)) as store,
+        embedded_store(await restore_backup(backup)) as store,
         PaidShop(store, backup.parent, all_methods=True, mailer=outbox) as paid,
     ):
         yield paid
@@ -282,7 +282,7 @@ async def test_mistyped_email_revived_by_restore_receives_no_link(
         await until(is_reported, PATIENCE_S, "the reports", poll_s=0.02)
         await sync_erased_list(store, erasure_list)
 
-    async with embedded_store(await restored(tmp_path / "backup")) as store:
+    async with embedded_store(await restore_backup(tmp_path / "backup")) as store:
         await sync_erased_list(store, erasure_list)
         async with PaidShop(store, tmp_path, with_users=True, mailer=outbox) as paid:
             old_headers = {"Authorization": f"Bearer {lost['token']}"}
@@ -311,7 +311,7 @@ async def test_restore_from_previous_release_is_detected_but_upgrade_is_not(tmp_
         await personal_data(store, Service.ORDERS).poll()
         await store.backup(tmp_path / "backup")
         assert not (await read_restore(store)).is_open
-    async with embedded_store(await restored(tmp_path / "backup")) as store:
+    async with embedded_store(await restore_backup(tmp_path / "backup")) as store:
         assert all(restore.is_open for restore in await asyncio.gather(read_restore(store), read_restore(store)))
         await store.delete(RESTORE_KEY)
         await personal_data(store, Service.ORDERS).unlock()  # as 1.0.0 did after its own restore

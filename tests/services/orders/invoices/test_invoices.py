@@ -42,7 +42,7 @@ from services.shared.store.records import encode
 from services.shared.work import jobs
 from services.shared.work.worker import Handler
 from tests.services.orders.invoices.random_sales import random_sale
-from tests.services.test_between_services import restored
+from tests.services.test_between_services import restore_backup
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop
@@ -203,7 +203,7 @@ async def test_numbers_are_not_reused_after_a_restore(
     monkeypatch.setattr(issuing, "BATCH_SIZE", 1)
     for now_s in (1_900_000_000, 1_900_000_060):  # restore the same backup twice
         monkeypatch.setattr(issuing, "now_ms", partial(int, now_s * 1000))
-        async with embedded_store(await restored(tmp_path / "backup")) as store:
+        async with embedded_store(await restore_backup(tmp_path / "backup")) as store:
             await issuing.issue_all(store)
             rows = csv.DictReader(io.StringIO((await export(store, 0, 2**50)).decode()))
             expected = [*["000001", "000002"][:in_backup], f"{now_s}-000001", f"{now_s}-000002"]

@@ -44,7 +44,7 @@ from services.shared.serving.app import METRICS
 from services.shared.store.ids import now_ms
 from services.shared.store.records import encode
 from services.users.credit import CreditLedger, LedgerClosed
-from tests.services.test_between_services import restored, soon
+from tests.services.test_between_services import eventually, restore_backup
 from tests.services.users.test_erasure import erase
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import CREDIT_SECRETS, problem
@@ -95,7 +95,7 @@ async def refund(paid: PaidShop, order: dict[str, Any], amount: int, *, to_credi
         full_order = await OrderStore(paid.shop.store).read(order["id"])
         return full_order is not None and not full_order.order.refunds_pending
 
-    await soon(is_settled)
+    await eventually(is_settled)
 
 
 async def test_store_credit_satisfies_the_provider_contract(paid: PaidShop) -> None:
@@ -234,7 +234,7 @@ async def test_credit_is_reconciled_after_either_store_is_restored(paid: PaidSho
     await buy(paid, 3, "store_credit")
     await paid.stop_workers()
 
-    async with embedded_store(await restored(tmp_path / "users")) as old_users:
+    async with embedded_store(await restore_backup(tmp_path / "users")) as old_users:
         ledger, spend = (
             CreditLedger(old_users, now_ms),
             CreditRequest("1:1:authorise", CreditOperation.HOLD, 301, "EUR", user_id),
@@ -243,7 +243,7 @@ async def test_credit_is_reconciled_after_either_store_is_restored(paid: PaidSho
             await ledger.execute(spend)
         assert await reconciled_balance(orders_store, old_users) == (300, 0)
         assert (await ledger.execute(spend)).refusal == "not_enough"
-    async with embedded_store(await restored(tmp_path / "orders")) as old_orders:
+    async with embedded_store(await restore_backup(tmp_path / "orders")) as old_orders:
         assert await reconciled_balance(old_orders, users_store) == (2000, 0)
     assert await reconciled_balance(orders_store, users_store) == (300, 0)  # undoes the run against stale orders
 

@@ -29,7 +29,7 @@ from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.work import jobs
 from tests.services.orders.invoices.test_invoices import run_job
 from tests.services.orders.test_delivery_addresses import order_path, parcel, place_paid_order, run_erasure
-from tests.services.test_between_services import restored
+from tests.services.test_between_services import restore_backup
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import problem
 
@@ -134,7 +134,7 @@ async def test_index_catches_up_after_a_restore(store: kvstore.Client, tmp_path:
     await write_orders(store, range(3, 5))
     await personal_data(store, Service.ORDERS).rewrap()
     await store.backup(tmp_path / "backup")
-    async with kvstore.open_embedded(await restored(tmp_path / "backup")) as restored_store:
+    async with kvstore.open_embedded(await restore_backup(tmp_path / "backup")) as restored_store:
         await write_orders(restored_store, range(5, 7))
         snapshot = await OrderIndex(restored_store).snapshot()
         assert await snapshot.find("smith", None, range(ID_MAX), 9, oldest_first=True) == [1, 2, 3, 4, 5, 6]

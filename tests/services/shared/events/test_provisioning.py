@@ -54,13 +54,13 @@ async def test_subscription_is_audited_survives_demotions_and_stays_revoked(shop
     rotated = await provision(shop.store, service, token, rotate=True)
     assert await api.statuses({"token": token}, {"token": rotated}) == [401, 200]
 
-    (subscription,) = (await api.did(admin, "GET", ""))["data"]
+    (subscription,) = (await api.request_ok(admin, "GET", ""))["data"]
     client, headers = (shop.users, admin.account_headers) if service is Service.USERS else (shop.orders, admin.headers)
     log = await (await client.get(f"/v1/audit?about=subscriptions/{subscription['id']}", headers=headers)).json()
     assert [entry["action"] for entry in log["data"]] == ["rotate_subscription", "create_subscription"]
     assert not (await audit(shop.store)).violations
 
-    await api.did(admin, "DELETE", f"/{subscription['id']}")
+    await api.request_ok(admin, "DELETE", f"/{subscription['id']}")
     with pytest.raises(ValueError, match="--rotate"):
         await provision(shop.store, service, rotated)
     assert await api.statuses({"token": rotated}) == [401]

@@ -17,7 +17,7 @@ from services.shared.store.records import encode
 from services.shared.work import jobs
 from tests.services.shared.events.conftest import Publisher, Receiver
 from tests.services.shared.events.test_reading import get_events
-from tests.services.test_between_services import restored
+from tests.services.test_between_services import restore_backup
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.stores import embedded_store
@@ -43,7 +43,7 @@ async def store(
         await old.put(keys.progress, encode(Progress()))
         await old.txn(success=[EVENT_LOG.append(("order.confirmed", "orders/1", {"n": 1})), JOB])
         await old.backup(tmp_path / "backup")
-    async with embedded_store(await restored(tmp_path / "backup")) as new:
+    async with embedded_store(await restore_backup(tmp_path / "backup")) as new:
         yield new
 
 
