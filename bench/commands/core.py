@@ -115,11 +115,11 @@ class _Runner:
     def ceiling(self) -> Iterator[Measurement]:
         """Measure the generator's maximum request rate, to show whether it is the bottleneck."""
         (port,) = free_ports(1)
-        with Process(self._scratch / "answerer.log", python("bench.store.answerer", str(port))) as server:
+        with Process(self._scratch / "stub.log", python("bench.store.stub_server", str(port))) as server:
             server.wait_for_port(port)
             for point in _CEILING:
-                pids = {"answerer": [server.pid]}
-                yield load.measure("answerer", f"127.0.0.1:{port}", pids, point, self._load, next(self._runs))
+                pids = {"stub": [server.pid]}
+                yield load.measure("stub", f"127.0.0.1:{port}", pids, point, self._load, next(self._runs))
 
     def rounds(self) -> Iterator[Measurement]:
         matrix = [point for point in _MATRIX if point.kind in self._options.kinds]

@@ -1,9 +1,9 @@
-/* Loads a Redis server from many connections, each with one request at a time, and prints a JSON object.
+/* A closed-loop Redis load generator without pipelining. Prints the throughput and latency as JSON.
 
        redis_load PORT CONNECTIONS SECONDS REPLICAS COMMAND ...
 
-   In the command, __rand__ is replaced by a random number with 12 digits, as redis-benchmark does. With REPLICAS above 0,
-   each command is followed by WAIT, and counts when this number of replicas has confirmed it. redis-benchmark cannot do that.
+   __rand__ in the command is replaced by a random 12-digit number, as in redis-benchmark. If REPLICAS is positive,
+   each command is followed by WAIT, which redis-benchmark does not support.
    bench/commands/redis_gateway.py compiles and runs this. */
 
 #include <arpa/inet.h>
@@ -16,21 +16,21 @@
 #include <unistd.h>
 
 #define KEYS 100000
-#define STEP_US 100
-#define STEPS 100000 /* latencies up to ten seconds */
+#define BUCKET_US 100
+#define BUCKETS 100000 /* latencies up to ten seconds */
 
 struct connection {
     int fd;
-    int lines;       /* of the replies that are still missing */
-    char line[2];    /* the beginning of the line that is being read */
+    int replies;     /* still expected */
+    char line[2];    /* the start of the current line */
     int line_size;
     double sent_at;
 };
 
-static unsigned counts[STEPS]; /* of requests, by latency */
+static unsigned histogram[BUCKETS]; /* requests by latency */
 static char request[65536];
 static int request_size;
-static int numbers[64], number_count; /* where random numbers stand in the request */
+static int rand_offsets[64], rand_count; /* positions of __rand__ in the request */
 
 static double now(void) {
     struct timespec t;
@@ -43,15 +43,15 @@ static void fail(const char *what) {
     exit(1);
 }
 
-static void add(const char *word) {
-    const char *place = strstr(word, "__rand__");
-    int size = strlen(word) + (place ? 4 : 0);
-    if (request_size + size + 32 > (int)sizeof request || number_count == 64) exit(2);
+static void add_argument(const char *word) {
+    const char *marker = strstr(word, "__rand__");
+    int size = strlen(word) + (marker ? 4 : 0);
+    if (request_size + size + 32 > (int)sizeof request || rand_count == 64) exit(2);
     request_size += sprintf(request + request_size, "$%d\r\n", size);
-    if (place) {
-        memcpy(request + request_size, word, place - word);
-        numbers[number_count++] = request_size + (place - word);
-        strcpy(request + request_size + (place - word) + 12, place + 8);
+    if (marker) {
+        memcpy(request + request_size, word, marker - word);
+        rand_offsets[rand_count++] = request_size + (marker - word);
+        strcpy(request + request_size + (marker - word) + 12, marker + 8);
     } else {
         strcpy(request + request_size, word);
     }
@@ -61,25 +61,25 @@ static void add(const char *word) {
 
 static void send_next(struct connection *c, int commands) {
     char digits[13];
-    for (int i = 0; i < number_count; i++) {
+    for (int i = 0; i < rand_count; i++) {
         sprintf(digits, "%012d", rand() % KEYS);
-        memcpy(request + numbers[i], digits, 12);
+        memcpy(request + rand_offsets[i], digits, 12);
     }
-    c->lines = commands;
+    c->replies = commands;
     c->sent_at = now();
     if (write(c->fd, request, request_size) != request_size) fail("write");
 }
 
-/* Count the lines of the replies. A string has one more line, which follows its length. */
-static void take(struct connection *c, const char *reply, int size) {
-    for (int at = 0; at < size; at++) {
-        if (c->line_size < 2) c->line[c->line_size++] = reply[at];
-        if (reply[at] != '\n') continue;
+/* Count completed replies. A bulk string takes two lines, the first of which is its length. */
+static void parse_replies(struct connection *c, const char *reply, int size) {
+    for (int pos = 0; pos < size; pos++) {
+        if (c->line_size < 2) c->line[c->line_size++] = reply[pos];
+        if (reply[pos] != '\n') continue;
         if (c->line[0] == '-') {
-            fprintf(stderr, "the server refused the command: %.*s", size, reply);
+            fprintf(stderr, "the server rejected the command: %.*s", size, reply);
             exit(1);
         }
-        if (c->line[0] != '$' || c->line[1] == '-') c->lines--;
+        if (c->line[0] != '$' || c->line[1] == '-') c->replies--;
         c->line_size = 0;
     }
 }
@@ -88,19 +88,19 @@ int main(int argc, char **argv) {
     if (argc < 6) return 2;
     int count = atoi(argv[2]), replicas = atoi(argv[4]), poll = epoll_create1(0), one = 1;
     request_size = sprintf(request, "*%d\r\n", argc - 5);
-    for (int i = 5; i < argc; i++) add(argv[i]);
+    for (int i = 5; i < argc; i++) add_argument(argv[i]);
     if (replicas) {
         request_size += sprintf(request + request_size, "*3\r\n");
-        add("WAIT");
-        add(argv[4]);
-        add("0");
+        add_argument("WAIT");
+        add_argument(argv[4]);
+        add_argument("0");
     }
     struct sockaddr_in address = {.sin_family = AF_INET, .sin_port = htons(atoi(argv[1]))};
     address.sin_addr.s_addr = htonl(INADDR_LOOPBACK);
-    struct connection *all = calloc(count, sizeof *all);
+    struct connection *connections = calloc(count, sizeof *connections);
     struct epoll_event events[256];
     for (int i = 0; i < count; i++) {
-        struct connection *c = &all[i];
+        struct connection *c = &connections[i];
         c->fd = socket(AF_INET, SOCK_STREAM, 0);
         if (connect(c->fd, (struct sockaddr *)&address, sizeof address)) fail("connect");
         setsockopt(c->fd, IPPROTO_TCP, TCP_NODELAY, &one, sizeof one);
@@ -117,21 +117,22 @@ int main(int argc, char **argv) {
             char reply[4096];
             int size = read(c->fd, reply, sizeof reply);
             if (size <= 0) fail("read");
-            take(c, reply, size);
-            if (c->lines > 0) continue;
-            long step = (now() - c->sent_at) * 1e6 / STEP_US;
-            counts[step < STEPS ? step : STEPS - 1]++;
+            parse_replies(c, reply, size);
+            if (c->replies > 0) continue;
+            long bucket = (now() - c->sent_at) * 1e6 / BUCKET_US;
+            histogram[bucket < BUCKETS ? bucket : BUCKETS - 1]++;
             done++;
             send_next(c, replicas ? 2 : 1);
         }
     }
-    double shares[] = {0.5, 0.99}, found_ms[2] = {0};
+    double quantiles[] = {0.5, 0.99}, latency_ms[2] = {0};
     for (int i = 0; i < 2; i++) {
-        unsigned long passed = 0;
-        for (int at = 0; at < STEPS && passed < shares[i] * done; at++) {
-            passed += counts[at];
-            found_ms[i] = (at + 1) * STEP_US / 1000.0;
+        unsigned long cumulative = 0;
+        for (int pos = 0; pos < BUCKETS && cumulative < quantiles[i] * done; pos++) {
+            cumulative += histogram[pos];
+            latency_ms[i] = (pos + 1) * BUCKET_US / 1000.0;
         }
     }
-    printf("{\"per_second\": %.0f, \"p50_ms\": %.1f, \"p99_ms\": %.1f}\n", done / (time - start), found_ms[0], found_ms[1]);
+    printf("{\"per_second\": %.0f, \"p50_ms\": %.1f, \"p99_ms\": %.1f}\n",
+           done / (time - start), latency_ms[0], latency_ms[1]);
 }

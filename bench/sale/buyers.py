@@ -92,7 +92,9 @@ class Buyers:
         self._poll_delay_s = count / _INITIAL_RATE_ESTIMATE
         self._weight = min(1.0, 1 / (count * _SALES_TO_ADAPT))
         self._tokens: dict[int, tuple[bytes, float]] = {}
-        self._key = b"Idempotency-Key: %b%%012d\r\n" % secrets.token_hex(12).encode()  # as long as a UUID
+        self._idempotency_header = (
+            b"Idempotency-Key: %b%%012d\r\n" % secrets.token_hex(12).encode()
+        )  # as long as a UUID
         self._numbers = itertools.count()
 
     def authorization(self, customer: int) -> bytes:
@@ -131,7 +133,7 @@ class Buyers:
         return _decode(await self._post(b"POST /v1/orders" + (b"" if self._polls else _WAIT), auth_header, body))
 
     async def _post(self, line: bytes, auth_header: bytes, body: bytes) -> bytes:
-        return await self._shop.send(line, auth_header + self._key % next(self._numbers), body)
+        return await self._shop.send(line, auth_header + self._idempotency_header % next(self._numbers), body)
 
     async def _wait(self, order: _Order, auth_header: bytes) -> None:
         line = b"GET /v1/orders/%d/payments/1%b" % (order.id, _WAIT)

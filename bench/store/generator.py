@@ -84,7 +84,7 @@ class Generator:
         self.spec = spec
         self.start_ns = self.end_ns = 0
         self.latencies_ns = array("q")
-        self._open: list[Connection | EtcdConnection] = []
+        self._connections: list[Connection | EtcdConnection] = []
         self._loading = 0
         self._idle = asyncio.Event()
         self._failure: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
@@ -96,31 +96,33 @@ class Generator:
         for number in range(self.spec.connections):
             if self.spec.is_etcd:
                 etcd = EtcdConnection(self, self.spec.first_connection + number)
-                self._open.append(etcd)
+                self._connections.append(etcd)
                 await loop.create_connection(partial(_identity, etcd.channel), host, port)
                 continue
             stream = workloads.requests(
                 self.spec.kind, self.spec.keys, self.spec.first_connection + number, self.spec.run
             )
             connection = Connection(self, stream)
-            self._open.append(connection)
+            self._connections.append(connection)
             await loop.create_connection(partial(_identity, connection), host, port)
-        await self._wait_or_fail(asyncio.gather(*(connection.ready for connection in self._open)), RESPONSE_TIMEOUT_S)
+        await self._wait_or_fail(
+            asyncio.gather(*(connection.ready for connection in self._connections)), RESPONSE_TIMEOUT_S
+        )
 
     async def run(self, start_ns: int, end_ns: int) -> None:
         """Send requests until `end_ns`, recording latencies from `start_ns`, and wait for the last response."""
         self.start_ns, self.end_ns = start_ns, end_ns
-        self._loading = len(self._open)
-        for connection in self._open:
+        self._loading = len(self._connections)
+        for connection in self._connections:
             connection.start()
         await self._wait_or_fail(self._idle.wait(), (end_ns - _now()) / 1e9 + RESPONSE_TIMEOUT_S)
 
     async def close(self) -> None:
         """Close the sessions, which would otherwise accumulate in the store, and then the connections."""
         await self._wait_or_fail(
-            asyncio.gather(*(connection.close_session() for connection in self._open)), RESPONSE_TIMEOUT_S
+            asyncio.gather(*(connection.close_session() for connection in self._connections)), RESPONSE_TIMEOUT_S
         )
-        for connection in self._open:
+        for connection in self._connections:
             connection.close()
 
     def fail(self, message: str) -> None:

@@ -177,10 +177,10 @@ def compute_fingerprint(body: object) -> str:
 
 def stored_response(record: Any, fingerprint: str, *, is_replay: bool) -> Response:
     """Return the response stored in an idempotency record, or 422 if the key was used with a different body."""
-    if record["found_fingerprint"] != fingerprint:
+    if record["stored_fingerprint"] != fingerprint:
         return problem(422, "idempotency_key_reused")
-    headers = {"Location": record["found_location"], **({"Idempotent-Replayed": "true"} if is_replay else {})}
-    return json_response(record["found_status"], record["found_body"].encode(), headers)
+    headers = {"Location": record["stored_location"], **({"Idempotent-Replayed": "true"} if is_replay else {})}
+    return json_response(record["stored_status"], record["stored_body"].encode(), headers)
 
 
 def json_response(status: int, body: bytes, headers: dict[str, str]) -> Response:

@@ -46,7 +46,7 @@ class StubConnection(asyncio.Protocol):
         self._address = address
         self._responses = responses
         self._reader = codec.FrameReader()
-        self._status = NodeStatus("answerer", "answerer", "leader", "answerer", address, 1, 1, 1, 1, 1, 1, (), ())
+        self._status = NodeStatus("stub", "stub", "leader", "stub", address, 1, 1, 1, 1, 1, 1, (), ())
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -62,7 +62,7 @@ class StubConnection(asyncio.Protocol):
             elif isinstance(frame, codec.StatusRequest):
                 replies.append(codec.encode_frame(codec.StatusAnswer(frame.id, self._status)))
             else:
-                welcome = codec.Welcome(frame.id, codec.PROTOCOL_VERSION, "answerer", "answerer", self._address)
+                welcome = codec.Welcome(frame.id, codec.PROTOCOL_VERSION, "stub", "stub", self._address)
                 replies.append(codec.encode_frame(welcome))
         self._transport.write(b"".join(replies))
 
@@ -82,6 +82,8 @@ async def serve(port: int) -> None:
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser(prog="python -m bench.store.answerer", description=(__doc__ or "").splitlines()[0])
+    parser = argparse.ArgumentParser(
+        prog="python -m bench.store.stub_server", description=(__doc__ or "").splitlines()[0]
+    )
     parser.add_argument("port", type=int)
     uvloop.run(serve(parser.parse_args().port))
