@@ -41,7 +41,7 @@ class _Row(Struct, frozen=True):
 
 
 # File name -> row title, in table order. These rows follow the store's.
-SHOPS = {"visit": "visits", "sale-whole": "whole sales", "sale-real": "real orders", "sale-bare": "bare sales"}
+SHOPS = {"sale-whole": "whole sales", "sale-real": "real orders", "sale-bare": "bare sales", "visit": "visits"}
 _STORE_ROWS = (
     _Row("linearizable get, 64 connections", "get", 64),
     _Row("put, 256 connections", "put", 256),
@@ -100,7 +100,7 @@ def overview(summary: Summary, rounds_min: int = 1) -> str:
         "Three nodes, fsync on. Each ratio is the median of alternating rounds, followed by their range. "
         f"{report.noise_warning([point for group in points for point in merge_rounds(group)])}"
     )
-    rows = [row for title, run in runs.items() for row in _shop_rows(title, run, rounds_min)]
+    rows = []
     for row in _STORE_ROWS:
         ours, theirs = (
             select_rounds(summary.store.measurements, system, row.workload, row.connections)
@@ -108,6 +108,7 @@ def overview(summary: Summary, rounds_min: int = 1) -> str:
         )
         if ours:
             rows.append(_cells(f"store alone: {row.name}", ours, theirs, rounds_min, row.is_latency))
+    rows += [row for title, run in runs.items() for row in _shop_rows(title, run, rounds_min)]
     return f"{_wrap(caption)}\n\n{markdown.table(('', 'kvstore', 'peer', 'kvstore is'), rows)}"
 
 
