@@ -7,6 +7,7 @@ from random import Random
 
 from kvstore import Client
 from tests.support.workloads.base import Workload, gather_all
+from tests.support.workloads.locks import LockWorkload
 
 
 async def drive(clients: Sequence[Client], workloads: Sequence[Workload], rng: Random, steps: int) -> None:
@@ -28,4 +29,6 @@ async def drive(clients: Sequence[Client], workloads: Sequence[Workload], rng: R
     workers = [work(number, kv, Random(rng.getrandbits(64))) for number, kv in enumerate(clients)]
     await gather_all(workers)
     for workload in workloads:
+        if isinstance(workload, LockWorkload):
+            await workload.drain()
         await workload.finish(clients[0])

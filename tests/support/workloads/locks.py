@@ -108,6 +108,11 @@ class LockWorkload:
         if not task.cancelled():
             self._error = self._error or task.exception()
 
+    async def drain(self) -> None:
+        """Wait a bounded time for the contenders, which `finish` would otherwise cancel mid-operation."""
+        if self._contenders:
+            await asyncio.wait(self._contenders, timeout=FINAL_TIMEOUT_S + self._timeout_s)
+
     async def finish(self, kv: Client) -> None:
         tasks = list(self._contenders)
         for task in tasks:
