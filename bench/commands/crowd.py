@@ -100,8 +100,7 @@ def run(options: argparse.Namespace, console: Console) -> int:
         if options.against:
             tree = scratch / "source"
             systems[compare.extract(options.against, tree)] = partial(_measure_tree, tree)
-            # Both trees must run the same benchmark code. The exception is proxy.py, which depends on the tree's
-            # Caddyfile.
+            # Run the same benchmark code in both trees, except for proxy.py, which depends on the tree's Caddyfile.
             shutil.copytree(
                 ROOT / "bench", tree / "bench", ignore=shutil.ignore_patterns("proxy.py"), dirs_exist_ok=True
             )

@@ -15,7 +15,7 @@ def require(peer: str, program: str, directories: Sequence[str] = ()) -> str:
         path = shutil.which(candidate)
         if path is not None:
             return path
-    raise BenchError(f"{peer} is not installed: `{program}` was not found. Run `make bench-deps`")
+    raise BenchError(f"{peer} needs `{program}`, which is not installed. Run `make bench-deps`")
 
 
 def run_tool(command: Sequence[str], *, environment: dict[str, str] | None = None, timeout_s: float) -> str:

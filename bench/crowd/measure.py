@@ -103,7 +103,7 @@ def measure(run: Run, directory: Path, log: Callable[[str], None]) -> list[Resul
             machine.pin([provider.pid], os.sched_getaffinity(0))
             runner = _Round(run, shop, ConnectionPool(provider.port, 1), sale.provider_key(setup), log)
             results, charges = uvloop.run(runner.run())
-        finally:  # a crashed process explains a failure better than its symptoms
+        finally:  # if a process crashed, report that instead
             provider.check()
             shop.check()
         try:

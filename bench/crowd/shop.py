@@ -107,7 +107,7 @@ class ShopBehindProxy(OurShop):
         return orders_by_sku
 
     def _check_counts(self, report: Report, paid: int, sales: int) -> None:
-        """Raise BenchError unless each charge paid for one order. Unpaid orders are expected, because buyers give up."""
+        """Raise BenchError unless each charge paid for one order. Abandoned, unpaid orders are allowed."""
         if paid != sales or report.checked["jobs parked"]:
             raise BenchError(f"found {sales:,} charges and {paid:,} paid orders. Audit counts: {report.checked}")
 

@@ -1,6 +1,6 @@
 """A local three-node etcd cluster that syncs every write.
 
-Our generator sends the same keys and values as for kvstore to the leader, over gRPC, which is etcd's fastest interface.
+The generator loads the leader over gRPC, etcd's fastest interface, with the same keys and values as for kvstore.
 """
 
 from __future__ import annotations

@@ -92,9 +92,7 @@ class Buyers:
         self._poll_delay_s = count / _INITIAL_RATE_ESTIMATE
         self._weight = min(1.0, 1 / (count * _SALES_TO_ADAPT))
         self._tokens: dict[int, tuple[bytes, float]] = {}
-        self._idempotency_header = (
-            b"Idempotency-Key: %b%%012d\r\n" % secrets.token_hex(12).encode()
-        )  # as long as a UUID
+        self._idempotency_header = b"Idempotency-Key: %b%%012d\r\n" % secrets.token_hex(12).encode()
         self._numbers = itertools.count()
 
     def authorization(self, customer: int) -> bytes:
@@ -117,7 +115,7 @@ class Buyers:
             self.latencies_s.append(time.perf_counter() - started_s)
 
     def finish(self) -> None:
-        """Stop starting new sales."""
+        """Let the sales in flight complete, but start no new ones."""
         self._orders = iter(())
 
     async def _order_and_pay(self, order: Order, auth_header: bytes) -> _Order:

@@ -72,7 +72,7 @@ class ConnectionPool:
 
 
 class Connection(asyncio.Protocol):
-    """A connection from the address `source`, without pipelining. Responses must be chunked or have a Content-Length."""
+    """An unpipelined connection from the address `source`. Responses must be chunked or have a Content-Length."""
 
     def __init__(self, source: str = "127.0.0.1") -> None:
         self._source = source

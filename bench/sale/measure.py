@@ -138,7 +138,7 @@ def measure(system: SaleSystem, run: Run, demand: Demand, directory: Path, log: 
 
         try:
             measurement, sales = uvloop.run(load())
-        finally:  # a crashed process explains a failure better than its symptoms
+        finally:  # if a process crashed, report that instead
             provider.check()
             system.check()
         if run.retention_s and not run.sales and isinstance(system, OurShop):

@@ -120,7 +120,7 @@ def _visits(settings: Settings) -> Iterator[MeasurePoint]:
                 measurement = uvloop.run(
                     visits.run(cpu_seconds, partial(visit.wait_until_idle, shop, setup, provider.port))
                 )
-            finally:  # a crashed process explains a failure better than its symptoms
+            finally:  # if a process crashed, report that instead
                 provider.check()
                 shop.check()
             sales += visits.sales

@@ -1,7 +1,7 @@
 """A stub server for measuring the generator's maximum request rate.
 
-It speaks the native protocol, stores nothing, and replies to every request with success. `python -m
-bench.store.stub_server PORT` serves on loopback until it is terminated.
+`python -m bench.store.stub_server PORT` speaks the native protocol on loopback, stores nothing, and replies to every
+request with success.
 """
 
 from __future__ import annotations

@@ -73,7 +73,7 @@ def measure(run: Run, directory: Path, log: Callable[[str], None]) -> Measuremen
 
         try:
             measurement = uvloop.run(load.run(cpu_seconds, partial(wait_until_idle, shop, setup, provider.port)))
-        finally:  # a crashed process explains a failure better than its symptoms
+        finally:  # if a process crashed, report that instead
             provider.check()
             shop.check()
         log(f"the audit is clean: {shop.audit(load.sales)}")

@@ -29,7 +29,7 @@ _LIMITS = {
 
 
 def _format_type(hint: Any, nested_types: dict[Any, None]) -> str:
-    """Return a type's wire name, and add any structs and enums that it refers to to `nested_types`."""
+    """Return a type's wire name, and collect the structs and enums that it uses in `nested_types`."""
     hint = get_args(hint)[0] if get_origin(hint) is Annotated else hint
     origin, arguments = get_origin(hint), [argument for argument in get_args(hint) if argument is not ...]
     if hint in _PRIMITIVES or hint in _UNIONS:

@@ -40,7 +40,7 @@ def commands() -> str:
             identical[groups[name]].append(name)
     return "\n\n".join(
         [
-            "### The same as in Redis",
+            "### Identical to Redis",
             _table("group", "commands", [(group, _format_names(names)) for group, names in identical.items() if names]),
             "### Missing subcommands",
             _table("command", "subcommands", incomplete),
@@ -80,7 +80,7 @@ def limits() -> str:
         f"{BLOCK_COMMANDS_MAX:,} commands and {BLOCK_ARGUMENTS_MAX:,} arguments",
         "the work done by any of these, if it writes": f"[{WORK_US_MAX / 1e6:g} s of counted work]"
         "(../develop/bounded-work.md). Most large writes reach this limit first: see below",
-        "the records it writes and deletes": f"{BLOCK_RECORDS_MAX:,} records. Each member of a large key is one record, "
+        "records written and deleted": f"{BLOCK_RECORDS_MAX:,} records. Each member of a large key is one record, "
         "or two in a sorted set. A time to live adds another",
         "the size of its records": f"{SCANNED_BYTES_MAX >> 20} MiB read, {REPLACED_BYTES_MAX >> 20} MiB "
         "replaced or deleted, and about 50 MiB created and replaced in total",

@@ -132,8 +132,7 @@ class Sales(Orders):
             webhook = await self._provider.verify(request.headers, await request.body(), time.time())
         except InvalidWebhook:
             return problem(400, "invalid_webhook")
-        # A job is retried until the provider's response is stored, so an event that repeats that response can be
-        # ignored.
+        # Ignore events that duplicate a response, because the job is retried until that response is stored.
         for event in webhook.events:
             if event.news is News.ANSWER:
                 continue
