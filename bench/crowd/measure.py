@@ -101,7 +101,7 @@ def measure(run: Run, directory: Path, log: Callable[[str], None]) -> list[Resul
     with sale.running(shop, sale.Run(has_documents=True), (), directory) as (setup, provider):
         try:
             machine.pin([provider.pid], os.sched_getaffinity(0))
-            runner = _Round(run, shop, ConnectionPool(provider.port, 1), sale.provider_key(setup), log)
+            runner = _Round(run, shop, ConnectionPool(provider.port, 1), sale.provider_auth(setup), log)
             results, charges = uvloop.run(runner.run())
         finally:  # if a process crashed, report that instead
             provider.check()
@@ -131,32 +131,32 @@ class _Round:
         self, run: Run, shop: ShopBehindProxy, provider: ConnectionPool, key: bytes, log: Callable[[str], None]
     ) -> None:
         self._run, self._shop, self._pids = run, shop, shop.pids()
-        self._provider, self._key, self._log = provider, key, log
+        self._provider, self._provider_auth, self._log = provider, key, log
         self._catalogue = Catalogue(run.products)
 
     async def run(self) -> tuple[list[Result], int]:
         """Return the results and the total number of charges."""
         with closing(self._provider):
             path = await self._warm_up()
-            measured = [] if self._run.capacity else [await self._measure_capacity(path)]
-            capacity = self._run.capacity or measured[0].figures[_CAPACITY]
+            baseline = [] if self._run.capacity else [await self._measure_capacity(path)]
+            capacity = self._run.capacity or baseline[0].figures[_CAPACITY]
             self._log(f"the capacity is {capacity:.1f} purchases per second")
             if self._run.provider_s:
                 faults = msgspec.json.encode({"rates": {"slow": 1}, "slow_ms": round(self._run.provider_s * 1000)})
-                await self._provider.send(b"PUT /control/failures", self._key, faults)
+                await self._provider.send(b"PUT /control/failures", self._provider_auth, faults)
             crowds = {
                 f"crowd-{number}": await self._run_scenario(scenario, f"crowd-{number}", capacity)
                 for number, scenario in enumerate(self._run.scenarios)
             }
-            if measured and crowds and not self._run.provider_s:  # shows how far the machine's speed has drifted
-                measured[0].figures["capacity after the crowds"] = (await self._measure_capacity(path)).figures[
+            if baseline and crowds and not self._run.provider_s:  # shows how far the machine's speed has drifted
+                baseline[0].figures["capacity after the crowds"] = (await self._measure_capacity(path)).figures[
                     _CAPACITY
                 ]
             ledger, orders = await self._read_ledger(), await self._shop.orders()
         for sku, (result, confirmed) in crowds.items():
             charged = Counter({order_id: ledger[reference] for order_id, reference in orders[sku].items()})
             result.figures[UNCONFIRMED] = count_unconfirmed(+charged, confirmed)
-        return measured + [result for result, _ in crowds.values()], ledger.total()
+        return baseline + [result for result, _ in crowds.values()], ledger.total()
 
     async def _warm_up(self) -> str:
         """Sell a few units of a new product, and return the path of its page."""
@@ -306,7 +306,7 @@ class _Round:
         page = _Charges([], has_more=True)
         while page.has_more:
             line = f"GET /v1/charges?starting_after={charges[-1].id if charges else ''}"
-            page = msgspec.json.decode(await self._provider.send(line.encode(), self._key), type=_Charges)
+            page = msgspec.json.decode(await self._provider.send(line.encode(), self._provider_auth), type=_Charges)
             charges += page.data
         return Counter(charge.reference for charge in charges if charge.captured)
 

@@ -90,7 +90,7 @@ class ShopBehindProxy(OurShop):
                 if not (
                     machine.cpu_seconds(pids) - before_s > _IDLE_CORES * _TICK_S
                     or (await store.range(unpaid, kvstore.prefix_end(unpaid), limit=1)).records
-                    or (await sale.count_webhooks(provider, sale.provider_key(self._setup))).waiting
+                    or (await sale.count_webhooks(provider, sale.provider_auth(self._setup))).waiting
                     or await backlog()
                 ):
                     return True

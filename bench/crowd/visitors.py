@@ -133,7 +133,7 @@ class Visitor(Browser):
         """Get a page or post a form, and follow redirects. Retry each request until the shop serves it."""
         for _ in range(_REDIRECTS_MAX):
             status, head = await self._load(path, form)
-            while _should_retry(status):  # bounded by the caller's timeout
+            while _is_unavailable(status):  # bounded by the caller's timeout
                 retry_after = _RETRY_AFTER.search(head)
                 await self._sleep(_HAMMER_S if self.is_hammerer else int(retry_after[1]) if retry_after else _RETRY_S)
                 status, head = await self._load(path, form)
@@ -220,7 +220,7 @@ class Visitor(Browser):
 
     async def _crawl(self, path: str) -> None:
         status, _ = await self._load(path, None)
-        if _should_retry(status):
+        if _is_unavailable(status):
             raise _VisitEnded(GAVE_UP)
         if status != 200:
             raise self._failure(f"returned status {status}")
@@ -254,7 +254,7 @@ class Visitor(Browser):
                     observations.responses["no descriptor"] += 1
                 self._connection.close()
                 status, head, body = 502, b"", b""
-            if _should_retry(status):
+            if _is_unavailable(status):
                 kind = "waiting" if _WAITING.search(head) else "limited" if status == 429 else "error"
                 observations.responses[kind] += 1
                 self.has_waited |= kind == "waiting"
@@ -267,5 +267,5 @@ class Visitor(Browser):
                 observations.latencies_s.append(time.monotonic() - started_s)
 
 
-def _should_retry(status: int) -> bool:
+def _is_unavailable(status: int) -> bool:
     return status >= 500 or status == 429

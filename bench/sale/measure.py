@@ -110,7 +110,7 @@ def running(
         yield setup, provider
 
 
-def provider_key(setup: Setup) -> bytes:
+def provider_auth(setup: Setup) -> bytes:
     """Return the Authorization header for requests to the provider."""
     return f"Authorization: Bearer {setup.environment['SANDBOX_PSP_API_KEY']}\r\n".encode()
 
@@ -165,7 +165,7 @@ class _Load:
         self._log = log
         self._shop = ConnectionPool(setup.port, min(run.buyers, CONNECTIONS) if run.polls else run.buyers)
         self._provider = ConnectionPool(provider_port, 1)
-        self._provider_key = provider_key(setup)
+        self._provider_auth = provider_auth(setup)
         orders: Iterator[Order] = itertools.islice(itertools.cycle(demand.orders), run.sales or None)
         self._buyers = Buyers(
             self._shop,
@@ -190,7 +190,7 @@ class _Load:
         with closing(self._shop), closing(self._provider):
             if self._run.provider_ms:
                 faults = msgspec.json.encode({"rates": {"slow": 1}, "slow_ms": self._run.provider_ms})
-                await self._provider.send(b"PUT /control/failures", self._provider_key, faults)
+                await self._provider.send(b"PUT /control/failures", self._provider_auth, faults)
             await self._shop.open()
             before, busy_before, started_s = cpu_seconds(), machine.busy_seconds(), time.monotonic()
             self._tasks = [asyncio.create_task(self._buy()) for _ in range(self._run.buyers)]
@@ -215,7 +215,7 @@ class _Load:
             f"buyers waited for {backlog_name} {self._paused_ticks / self._ticks:.0%} of the time"
         )
         operations, seconds, window_cpu = window or (sales, elapsed_s, used)
-        cpu_s, cpu_sales = (window_cpu, operations) if self._run.retention_s else (used, sales)
+        cpu_s, sale_count = (window_cpu, operations) if self._run.retention_s else (used, sales)
         latencies_s = sorted(self._buyers.latencies_s[-operations:])
         return Measurement(
             system="",
@@ -226,7 +226,7 @@ class _Load:
             per_second=operations / seconds,
             p50_ms=percentile(latencies_s, 0.5) * 1000,
             p99_ms=percentile(latencies_s, 0.99) * 1000,
-            cpu_us_per_op={role: spent * 1e6 / cpu_sales for role, spent in cpu_s.items()},
+            cpu_us_per_op={role: spent * 1e6 / sale_count for role, spent in cpu_s.items()},
             others_cores=max(0.0, busy - sum(used.values())) / elapsed_s,
         ), sales
 
@@ -253,7 +253,7 @@ class _Load:
         progress, progress_s = (0, 0), time.monotonic()
         while True:
             await asyncio.sleep(_TICK_S)
-            self._webhooks = await count_webhooks(self._provider, self._provider_key)
+            self._webhooks = await count_webhooks(self._provider, self._provider_auth)
             if self._failures:
                 raise self._failures[0]
             self._ticks += 1

@@ -185,7 +185,7 @@ async def connect(address: str, method: bytes, timeout_s: float) -> AsyncIterato
     waiting: set[asyncio.Future[None]] = set()
     failure, response_count = "", 0
 
-    def on_success(calls: list[asyncio.Future[None]]) -> None:
+    def wake_callers(calls: list[asyncio.Future[None]]) -> None:
         nonlocal response_count
         response_count += 1
         for future in calls:
@@ -196,7 +196,7 @@ async def connect(address: str, method: bytes, timeout_s: float) -> AsyncIterato
     def on_failure(message: str) -> None:
         nonlocal failure
         failure = failure or message
-        on_success(list(waiting))
+        wake_callers(list(waiting))
 
     async def detect_timeout() -> None:
         while True:
@@ -214,7 +214,7 @@ async def connect(address: str, method: bytes, timeout_s: float) -> AsyncIterato
         if failure:
             raise BenchError(failure)
 
-    channel = Channel(method, on_success, on_failure)
+    channel = Channel(method, wake_callers, on_failure)
     await loop.create_connection(lambda: channel, *split_address(address))
     watchdog = loop.create_task(detect_timeout())
     try:

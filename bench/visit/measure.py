@@ -85,7 +85,7 @@ async def wait_until_idle(shop: ShopWithStorefront, setup: Setup, provider_port:
     with closing(ConnectionPool(provider_port, 1)) as control:
         async with shop.backlog() as backlog:
             while True:  # other processes do this work, so there is no event to wait for
-                webhooks = await sale.count_webhooks(control, sale.provider_key(setup))
+                webhooks = await sale.count_webhooks(control, sale.provider_auth(setup))
                 if not (webhooks.waiting or await backlog()):
                     return
                 await asyncio.sleep(_TICK_S)
