@@ -81,8 +81,9 @@ async def test_stolen_session_cannot_create_lasting_access(shop: Shop) -> None:
     await problem(redirected, 401, "sign_in_too_old")
     for api in (Subscriptions(shop, service) for service in Service):
         await problem(await api.request(attacker, "POST", "", SUBSCRIPTION, "once"), 401, "sign_in_too_old")
-        path = f"/{(await api.request_ok(admin, 'POST', '', SUBSCRIPTION, 'once'))['id']}"  # the idempotency key is still unused
-        # Secrets are not replayed.
+        # The rejected request did not consume the idempotency key.
+        path = f"/{(await api.request_ok(admin, 'POST', '', SUBSCRIPTION, 'once'))['id']}"
+        # The stored response, which contains the secrets, is not replayed either.
         await problem(await api.request(attacker, "POST", "", SUBSCRIPTION, "once"), 401, "sign_in_too_old")
         await problem(await api.request(attacker, "POST", f"{path}/rotate", {}), 401, "sign_in_too_old")
         await problem(await api.request(attacker, "PATCH", path, URL), 401, "sign_in_too_old")

@@ -196,7 +196,7 @@ def test_every_staff_write_checks_the_session(endpoints: dict[str, Endpoint]) ->
 
 
 def test_every_read_of_personal_data_is_audited(endpoints: dict[str, Endpoint]) -> None:
-    """If staff can read a name, an email or an address with a new endpoint, call `AuditLog.look`. Then add it here."""
+    """A new endpoint that shows staff a name, email or address must call `AuditLog.record_view` and be listed here."""
     personal_reads = set()
     for name, spec in endpoints.items():
         body_type, is_own = (

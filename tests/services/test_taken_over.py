@@ -1,7 +1,7 @@
-"""Tests that contain an attacker who has compromised one program, with all its secrets and incoming traffic.
+"""Tests for what an attacker gains from compromising one program, with all its secrets and incoming traffic.
 
-Both services share one store, which is the attacker's best case. The store is embedded even under `make verify
-NAME=security`, whose nodes have no access keys.
+Both services share one store, which is the attacker's best case. The store is embedded even in the security campaign,
+whose nodes have no access keys.
 """
 
 from __future__ import annotations

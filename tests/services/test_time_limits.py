@@ -109,7 +109,7 @@ async def test_throttle_delay_doubles_and_decays(store: kvstore.Client, monkeypa
     assert [await attempt(0), await attempt(0)] == [(2, 0), (3, 2000)]
     assert [await attempt(999), await attempt(1000)] == [{"Retry-After": "2"}, {"Retry-After": "1"}]
     assert [await attempt(1), await attempt(8000), await attempt(60_000)] == [(3.5, 2828), (2.5, 1414), (1, 0)]
-    assert await attempt(-60_000) == {"Retry-After": "8"}, 'clock skew must not exceed the maximum delay"'
+    assert await attempt(-60_000) == {"Retry-After": "8"}, "clock skew must not cause more than the maximum delay"
     monkeypatch.setattr(throttle, "_CONFLICTS_MAX", 0)
     assert await attempt(0) == {"Retry-After": "1"}
 
