@@ -25,7 +25,7 @@ def attacked(request: pytest.FixtureRequest) -> Cluster | None:
 
 
 @pytest.fixture(autouse=True)
-def _prompt_invoices(monkeypatch: pytest.MonkeyPatch) -> None:
+def _short_invoice_window(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the invoice batch window, because many tests wait for the job queue to drain."""
     monkeypatch.setattr("services.orders.records.invoices._BATCH_WINDOW_MS", 250)
 

@@ -92,7 +92,7 @@ def test_each_access_key_is_limited_to_its_service_prefix() -> None:
             assert not log.startswith(tuple(permissions.write)) or log in permissions.append, program
 
 
-async def test_access_key_cannot_touch_another_services_records(pages: Pages) -> None:
+async def test_access_key_cannot_touch_records_of_other_services(pages: Pages) -> None:
     paid, store = pages.paid, pages.store
     await paid.shop.register()
     await paid.pay(await paid.place_order())
@@ -118,7 +118,7 @@ async def test_access_key_cannot_touch_another_services_records(pages: Pages) ->
 
 
 @pytest.mark.parametrize("program", ["orders", "worker", "pages"])
-async def test_one_programs_secrets_do_not_grant_account_access(pages: Pages, program: str) -> None:
+async def test_stolen_secrets_do_not_grant_account_access(pages: Pages, program: str) -> None:
     shop, attacker = pages.paid.shop, as_program(pages.store, program)
     admin, rogue_key = await shop.register(Role.ADMIN), SigningKey.new()
     expected = "allowed" if OWNERS[program] else "access_denied"
