@@ -72,12 +72,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--workloads", type=subset_of(_WORKLOADS), default=",".join(_DEFAULT_WORKLOADS),
         help=f"any of {','.join(_WORKLOADS)} (default: %(default)s)",
     )  # fmt: skip
-    add(
-        "--peers",
-        type=subset_of(_PEERS),
-        default=",".join(_PEERS),
-        help="other systems to measure: %(default)s or none",
-    )
+    add("--peers", type=subset_of(_PEERS), default=",".join(_PEERS), help="%(default)s (default) or none")
     add("--rounds", type=between(1, 100), default=3, help="rounds per system (default: %(default)s)")
     add("--window", type=between(1, 60), default=3, help="seconds per measurement (default: %(default)s)")
     add("--scratch", type=absolute_path, help="data directory, on the disk to measure (default: temporary)")
@@ -115,16 +110,13 @@ def rows(measurements: Sequence[Measurement]) -> Iterator[tuple[str, ...]]:
     """Yield a table row for each figure that was measured for both the working tree and another system."""
     rounds: dict[tuple[str, str], list[dict[str, float]]] = {}
     for measurement in measurements:
-        rounds.setdefault((f"{measurement.workload} at {measurement.connections}", measurement.system), []).append(
-            _figures(measurement)
-        )
+        workload = f"{measurement.workload} at {measurement.connections}"
+        rounds.setdefault((workload, measurement.system), []).append(_figures(measurement))
     for (workload, system), others in rounds.items():
         for figure in rounds[workload, TREE][0]:
             if system != TREE and all(other.get(figure) for other in others):
-                ours, theirs = (
-                    [figures[figure] for figures in rounds[workload, TREE]],
-                    [figures[figure] for figures in others],
-                )
+                ours = [figures[figure] for figures in rounds[workload, TREE]]
+                theirs = [figures[figure] for figures in others]
                 ratios = [our / their for our, their in zip(ours, theirs, strict=True)]
                 yield workload, figure, format_spread(ours), system, format_spread(theirs), format_spread(ratios)
 
@@ -166,11 +158,8 @@ def _schedule(options: argparse.Namespace, trees: dict[str, Path]) -> Iterator[t
         for name in options.workloads:
             workload, connections, peer = _WORKLOADS[name]
             for system in reversed(trees) if round_index % 2 else trees:
-                yield (
-                    round_index,
-                    system,
-                    partial(_measure_tree, system, trees[system], workload, connections, settings),
-                )
+                measure = partial(_measure_tree, system, trees[system], workload, connections, settings)
+                yield round_index, system, measure
             if peer in options.peers:
                 yield round_index, peer, partial(_PEERS[peer], settings)
 

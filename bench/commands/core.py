@@ -163,8 +163,8 @@ class _Runner:
     def _log_and_label(self, round_index: int, result: Measurement) -> Measurement:
         pipeline = f" x {result.pipeline}" if result.pipeline > 1 else ""
         self._console.print(
-            f"{time.strftime('%H:%M:%S')} round {round_index + 1}: {result.system}, {result.workload}, {result.connections}{pipeline}: "
-            f"{result.per_second:,.0f}/s, p50 {result.p50_ms or 0:.2f} ms",
+            f"{time.strftime('%H:%M:%S')} round {round_index + 1}: {result.system}, {result.workload}, "
+            f"{result.connections}{pipeline}: {result.per_second:,.0f}/s, p50 {result.p50_ms or 0:.2f} ms",
             highlight=False,
             style="dim",
         )

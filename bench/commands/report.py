@@ -26,8 +26,9 @@ def print_report(report: Report, console: Console) -> None:
     for ceiling in report.generator_ceiling:
         cpu = ceiling.cpu_us_per_op["generator"]
         console.print(
-            f"generator alone ({ceiling.workload}, {ceiling.connections} x {ceiling.pipeline}): {ceiling.per_second:,.0f}/s against a "
-            f"stub server, {cpu:.1f} µs of CPU per request, or {1e6 / cpu:,.0f}/s per core",
+            f"generator alone ({ceiling.workload}, {ceiling.connections} x {ceiling.pipeline}): "
+            f"{ceiling.per_second:,.0f}/s against a stub server, {cpu:.1f} µs of CPU per request, "
+            f"or {1e6 / cpu:,.0f}/s per core",
             highlight=False,
         )
     if warning := noise_warning(merged):
@@ -66,17 +67,13 @@ def _table(merged: Sequence[Measurement]) -> Table:
         (result.workload, result.connections, result.pipeline): result for result in merged if result.system == OURS
     }
     previous_point = None
-    for result in sorted(merged, key=lambda result: _sort_key(result)):
+    for result in sorted(merged, key=_sort_key):
         point = (result.workload, result.connections, result.pipeline)
         if previous_point is not None and point != previous_point:
             table.add_section()
         previous_point = point
         our_result = ours.get(point)
-        ratio = (
-            f"{our_result.per_second / result.per_second:.2f}x"
-            if our_result is not None and result.system != OURS
-            else ""
-        )
+        ratio = f"{our_result.per_second / result.per_second:.2f}x" if our_result and result.system != OURS else ""
         table.add_row(
             result.workload,
             f"{result.connections} x {result.pipeline}" if result.pipeline > 1 else str(result.connections),

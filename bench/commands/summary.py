@@ -35,12 +35,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--replay", type=Path, metavar="FILE", help="also replay the orders in this CSV file, with tax and documents")
     add("--scratch", type=absolute_path, help="data directory, on the disk to measure (default: temporary)")
     add("--out", type=Path, default=Path("build/bench"), help="directory for the report (default: %(default)s)")
-    add(
-        "--from-json",
-        type=Path,
-        metavar="DIRECTORY",
-        help="build the report from existing JSON files, without measuring",
-    )
+    add("--from-json", type=Path, metavar="DIRECTORY", help="build the report from existing JSON files")
     add("--docs", action="store_true", help="also update the tables in README.md")
 
 
@@ -75,10 +70,8 @@ def _measure(options: argparse.Namespace, console: Console) -> None:
         scratch=options.scratch,
     )
     write_json(files["core"], core.run(core_options, console), console)
-    rounds, sale_peers = (
-        f"--rounds={core_options.rounds}",
-        "fastapi,fastapi-replicated" if "fastapi" in options.peers else "none",
-    )
+    rounds = f"--rounds={core_options.rounds}"
+    sale_peers = "fastapi,fastapi-replicated" if "fastapi" in options.peers else "none"
     shops = {
         "visit": (visit, [rounds, "--cache=on,off", f"--peers={'oscar' if 'oscar' in options.peers else 'none'}"]),
         "sale-whole": (sale, [rounds]),

@@ -30,12 +30,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = "Visitors browse the storefront, and a few of them buy. See bench/README.md."
     # Seed SKUs have five digits. Visitors are limited because each signs in before the run, which takes about 50 ms.
     add("--products", type=between(10, 99_999), default=defaults.products, help="catalogue size (default: %(default)s)")
-    add(
-        "--visitors",
-        type=between(1, 1000),
-        default=defaults.visitors,
-        help="concurrent visitors (default: %(default)s)",
-    )
+    add("--visitors", type=between(1, 1000), default=defaults.visitors, help="concurrency (default: %(default)s)")
     add("--cache", type=subset_of(_CACHE), default="on", help="each shop's page cache: on (default), off, or on,off")
     add("--without-file-cache", action="store_true", help="also measure our shop with the storefront serving images")
     add("--peers", type=subset_of(["oscar"]), default=(), help="oscar: also measure django-oscar")

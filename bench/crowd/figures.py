@@ -75,11 +75,10 @@ def sellout(buyers: Sequence[Visitor], bots: Sequence[Visitor], started_s: float
     if losers := [buyer for buyer in buyers if buyer.outcome != COMPLETED]:
         waits_s = {loser: max(0, loser.ended_s - max(last_s, loser.started_s)) for loser in losers}
         notices_s = [wait_s for loser, wait_s in waits_s.items() if loser.outcome == SOLD_OUT]
+        notified_in_time = sum(wait_s <= _NOTICE_S for wait_s in notices_s)
         figures |= {
             "p99 of the losers' wait after it, s": percentile(sorted(waits_s.values()), 0.99),
-            f"losers told within {_NOTICE_S} s, %": 100
-            * sum(wait_s <= _NOTICE_S for wait_s in notices_s)
-            / len(losers),
+            f"losers told within {_NOTICE_S} s, %": 100 * notified_in_time / len(losers),
             "losers never told": len(losers) - len(notices_s),
         }
     return figures

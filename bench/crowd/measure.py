@@ -149,9 +149,8 @@ class _Round:
                 for number, scenario in enumerate(self._run.scenarios)
             }
             if baseline and crowds and not self._run.provider_s:  # shows how far the machine's speed has drifted
-                baseline[0].figures["capacity after the crowds"] = (await self._measure_capacity(path)).figures[
-                    _CAPACITY
-                ]
+                rerun = await self._measure_capacity(path)
+                baseline[0].figures["capacity after the crowds"] = rerun.figures[_CAPACITY]
             ledger, orders = await self._read_ledger(), await self._shop.orders()
         for sku, (result, confirmed) in crowds.items():
             charged = Counter({order_id: ledger[reference] for order_id, reference in orders[sku].items()})

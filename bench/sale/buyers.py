@@ -92,6 +92,7 @@ class Buyers:
         self._poll_delay_s = count / _INITIAL_RATE_ESTIMATE
         self._weight = min(1.0, 1 / (count * _SALES_TO_ADAPT))
         self._tokens: dict[int, tuple[bytes, float]] = {}
+        # The keys are as long as a UUID.
         self._idempotency_header = b"Idempotency-Key: %b%%012d\r\n" % secrets.token_hex(12).encode()
         self._numbers = itertools.count()
 

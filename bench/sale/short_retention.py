@@ -21,7 +21,7 @@ if __name__ == "__main__":
     retention_s = int(sys.argv.pop(1))
     overrides = {
         (idempotency, "_TTL"): kvstore.lease_for(retention_s),
-        (inbox, "INBOX_KEPT_S"): retention_s,
+        (inbox, "INBOX_TTL_S"): retention_s,
         (log, "RETENTION_S"): retention_s,
         (delivery, "_FIRST_SWEEP_S"): 0,
         (delivery, "_SWEEP_EVERY_S"): retention_s / _SWEEPS_PER_RETENTION,

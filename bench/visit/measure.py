@@ -156,9 +156,8 @@ class Load:
             nonlocal count
             while count < count_min or time.monotonic() < end_s:
                 visit_plan, count = plan_visit(first + count), count + 1
-                with self._browser(
-                    slot, visit_plan.number, self._accounts[slot] if visit_plan.is_signed_in else {}
-                ) as browser:
+                cookies = self._accounts[slot] if visit_plan.is_signed_in else {}
+                with self._browser(slot, visit_plan.number, cookies) as browser:
                     await _with_timeout("a visit", visit(browser, self._shop, self._catalogue, visit_plan))
                 self.sales += visit_plan.buys
 

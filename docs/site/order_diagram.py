@@ -207,8 +207,8 @@ def _draw_panel(panel: Panel) -> list[str]:
         x, y = _centre(panel, position)
         css_class = "box" if state in non_terminal else "end"
         parts.append(
-            f'<rect class="{css_class}" x="{x - BOX_W / 2:.0f}" y="{y - BOX_H / 2:.0f}" width="{BOX_W}" height="{BOX_H}" '
-            'rx="6"/>'
+            f'<rect class="{css_class}" x="{x - BOX_W / 2:.0f}" y="{y - BOX_H / 2:.0f}" width="{BOX_W}" '
+            f'height="{BOX_H}" rx="6"/>'
         )
         parts.append(f'<text class="state" x="{x:.0f}" y="{y + 4:.0f}">{state.replace("_", " ")}</text>')
     return parts + labels

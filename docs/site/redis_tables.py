@@ -26,11 +26,8 @@ from tests.support.imports import ROOT
 
 def commands() -> str:
     """Return tables of the commands that behave as in Redis, and of those that lack subcommands."""
-    groups, supported, different = (
-        command_groups(),
-        asyncio.run(probe_support()),
-        documented_commands("A little different"),
-    )
+    groups, supported = command_groups(), asyncio.run(probe_support())
+    different = documented_commands("A little different")
     identical: dict[str, list[str]] = {group: [] for group in groups.values()}
     incomplete = []
     for name in sorted(name for name in groups if "|" not in name and supported[name]):

@@ -44,10 +44,10 @@ def _endpoints_table(document: dict[str, Any]) -> str:
 
 
 def _access(operation: dict[str, Any]) -> str:
-    role = re.search(r"For (staff|admin)\.$", operation.get("description", ""))
+    role = re.search(r"Requires the (staff|admin) role\.$", operation.get("description", ""))
     if role is not None:
         return role[1]
-    if "token of a subscription" in operation.get("description", ""):
+    if "Requires a subscription token" in operation.get("description", ""):
         return "subscription, admin"
     return "signed in" if operation["security"] and {} not in operation["security"] else "anyone"
 

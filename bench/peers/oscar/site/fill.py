@@ -27,7 +27,7 @@ def fill(seed):
     Country.objects.create(iso_3166_1_a2="DE", printable_name="Germany", is_shipping_country=True)
     for email in seed["customers"]:
         User.objects.create_user(email, email, seed["password"])
-    product_class, partner = ProductClass.objects.create(name="Subtotal"), Partner.objects.create(name="Shop")
+    product_class, partner = ProductClass.objects.create(name="Goods"), Partner.objects.create(name="Shop")
     paths = sorted({tuple(entry["category"]) for entry in seed["products"]})
     categories, products, related_rows = {path: create_from_sequence(path)[-1] for path in paths}, [], []
     for entry in seed["products"]:
