@@ -253,9 +253,6 @@ def test_percentiles_are_accurate_to_five_percent() -> None:
 
 
 async def test_run_fails_on_unexpected_responses() -> None:
-    async def respond(_: web.Request) -> web.Response:
-        return web.Response(status=500)
-
     async with TestServer(web.Application()) as server, aiohttp.ClientSession() as session:
         url = str(server.make_url(""))
         options = Options(users_urls=[url], orders_urls=[url], accounts=1, hot_products=1)
