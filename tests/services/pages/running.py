@@ -55,7 +55,7 @@ def run_shop(path: Path) -> Iterator[RunningShop]:
         process.wait_for_log("Open the shop")
         output = process.log()
         match = re.search(r"sign in as (\S+) with the password (\S+)\n\nOpen the shop.* (\S+)\n\Z", output)
-        console = re.search(r"(http\S+) +sign in with the line in", output)
+        console = re.search(r"(http\S+) +sign in with the key in", output)
         assert match is not None, output
         assert console is not None, output
         expect.set_options(timeout=PATIENCE_S * 1000)

@@ -28,7 +28,7 @@ async def test_staff_can_ship_from_packing_list_and_correct_tracking_number(page
     await staff.open("/staff/packing/slips?" + "&".join(f"order={order['id']}" for order in (old, new, unpaid)))
     assert "already shipped" in staff.text(f"#slip-{old['id']}")
     assert "张伟" in staff.text(f"#slip-{new['id']}")
-    assert f"{unpaid['number']} cannot be shipped" in staff.text()
+    assert f"{unpaid['number']} has no packing slip" in staff.text()
     assert "Select 1 to 50" in (await staff.open("/staff/packing/slips")).text()
 
     await staff.open(f"/staff/orders/{old['id']}")
