@@ -48,7 +48,7 @@ class Move:
         self._workstation = path / "office"
         self._workstation.mkdir()
         self._export = ""  # the command that sets KVSTORE_URL on the workstation
-        (self._health_path,) = re.findall(r"let the load balancer request `(.*?)`", DEPLOY_GUIDE.read_text())
+        (self._health_path,) = re.findall(r"load balancer request `(.*?)`", DEPLOY_GUIDE.read_text())
 
     async def play(self) -> None:
         hosts = ",".join(server.address for server in self._servers)
