@@ -42,7 +42,7 @@ class Polygon(NamedTuple):
 
 
 def parse_drawing(drawing: str) -> list[Polygon]:
-    """Return a drawing's polygons in painting order. Raises `ValueError` on invalid syntax."""
+    """Return a drawing's polygons in painting order."""
     polygons: list[Polygon] = []
     rotation = 1 + 0j
     for part in filter(str.strip, re.split(r"[;\n]", drawing)):

@@ -30,7 +30,7 @@ NAME_CHARS_MAX: Final = 60  # fits on two lines of a phone's page header
 TEXT_CHARS_MAX: Final = 60_000  # about twenty printed pages
 PAGE_NAME: Final = "[a-z0-9][a-z0-9-]{0,59}"  # matches the last segment of a page's URL
 PAGES_MAX: Final = 60  # across all languages; limited because the footer lists them
-SHOP_CACHE_TTL_S: Final = 10.0  # how long a process may show a stale name or logo
+SHOP_CACHE_TTL_S: Final = 10.0  # how often each process refreshes the name and logo
 _REQUEST_TIMEOUT_S: Final = 2.0  # after this, the page or email is rendered without the response
 _BODY_BYTES_MAX: Final = 64 * 1024
 

@@ -32,7 +32,7 @@ def regular_file_opener(path: str, flags: int, dir_fd: int | None = None) -> int
     """Open a file like `private_opener`, but raise `NotRegularFile` unless it is a regular file.
 
     Use this in directories that others can write to, where a link could point anywhere and a named pipe could block
-    indefinitely.
+    indefinitely. Opening a directory for writing raises `IsADirectoryError`.
     """
     try:
         fd = private_opener(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd)

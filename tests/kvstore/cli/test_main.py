@@ -455,7 +455,7 @@ async def test_lock_kills_command_after_grace_period(tmp_path: Path, monkeypatch
     command = ("sh", "-c", f"trap '' TERM; echo $$ > {tmp_path}/pid; exec sleep 30")
     for is_lost in (True, False):
         lost, forwarder = asyncio.Event(), locks._SignalForwarder()
-        forwarder.cancels = None
+        forwarder.waiting_task = None
         task = asyncio.ensure_future(locks._run(command, dict(os.environ), lost, forwarder))
         async with asyncio.timeout(PATIENCE_S):
             while not (tmp_path / "pid").exists() or not (tmp_path / "pid").read_text().endswith("\n"):

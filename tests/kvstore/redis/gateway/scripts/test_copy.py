@@ -165,7 +165,7 @@ def test_hint_for_a_forbidden_key_is_harmless() -> None:
     sandbox.run_to_completion(script(source, "a"))
     sandbox.node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
     sandbox.node.apply(Call(SetAccess(ANYBODY, is_new=True, read=(ROOT + b"0/a",)), actor=NODE))
-    sandbox.hints.expected = lambda calls, db: iter([b"b:more", b"a:more"])  # type: ignore[method-assign]
+    sandbox.hints.predict = lambda calls, db: iter([b"b:more", b"a:more"])  # type: ignore[method-assign]
     assert sandbox.run_to_completion(script(source, "a")).replies == [b"$1\r\n1\r\n"]
 
 
