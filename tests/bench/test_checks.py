@@ -62,7 +62,7 @@ def test_readme_shows_crowd_medians_unless_an_audit_failed() -> None:
             )
             for system, scenario, goodput in runs
         ]  # fmt: skip
-        table = tables._run_scenario(CrowdReport(machine=Mock(), command="", results=results))
+        table = tables._crowd(CrowdReport(machine=Mock(), command="", results=results))
         return tables.with_table((ROOT / "README.md").read_text(encoding="utf-8"), "crowd", table)
 
     assert f"| {GOODPUT} | 61 | |" in " ".join(render_readme(is_clean=True).split())
