@@ -3,7 +3,7 @@
 This module connects the client directly to the server. The server is imported only when a store is opened, so programs
 that just connect to a cluster do not load it.
 
-The node runs on the event loop that opened it, and is closed no later than that loop. Apart from having no listeners,
+The node runs on the event loop that opened it, and is closed if that loop shuts down. Apart from having no listeners,
 it is an ordinary node that forms its own majority: it uses the same state machine and sessions, and syncs its log
 before acknowledging a write.
 
@@ -45,7 +45,7 @@ _ADDRESS = "embedded"
 # A single node has no peers to wait for, so use the shortest timings that the engine accepts. The election timeout must
 # exceed three heartbeats.
 _HEARTBEAT_MS, _ELECTION_MIN_MS, _ELECTION_MAX_MS = 20, 70, 80
-# Matches SQLite's `:memory:`, a URL or `host:port`. Creating a directory with such a name would hide the mistake.
+# Matches paths that were probably not meant as directories: SQLite's `:memory:`, a URL or `host:port`.
 _NOT_A_DIRECTORY = re.compile(r":memory:|\w+://.*|[^/]+:\d+")
 
 # Keyed by the real path of the data directory.

@@ -3,7 +3,7 @@
 Every pool in a node or gateway follows the same rules:
 
 - The last eighth is the **reserve**. Only admins can use it, so that they can always remove an abusive key.
-- Of the remainder, a caller may hold as much as it leaves free. One caller can thus take at most 7/16 of the pool, and
+- Of the remainder, a caller may hold half of what the others are not using. The first caller can thus take 7/16, and
   the next at most half of what is left, so light users find room even when several others take all they can.
 
 Admins may use the whole pool. In a cluster without access keys, every client is an admin.
@@ -11,7 +11,7 @@ Admins may use the whole pool. In a cluster without access keys, every client is
 This is the "dynamic threshold" scheme used for network switch buffers (Choudhury and Hahne, 1998). It needs no tuning
 or knowledge of the number of callers, and is deterministic, so the state machine can use it too.
 
-CPU time is never released, so it is shared differently: see `TimeShares`.
+CPU time cannot be returned to a pool, so it is shared differently: see `TimeShares`.
 """
 
 from __future__ import annotations
@@ -27,26 +27,27 @@ Caller = Hashable
 ADMINS = -1
 """All callers who may use the reserve: admin keys, and the nodes themselves."""
 
-# Under contention, a caller gets a quarter of the time. The others are guaranteed a third of their throughput, which a
-# factor of 3 does not achieve, because callers also cause uncharged work such as the gateway's sweep.
+# Seconds of debt per second of work, so a busy caller gets a quarter of the time under contention. The goal is that the
+# others keep a third of their throughput. A factor of 3 is too low for that, because callers also cause uncharged work,
+# such as the gateway's expiry sweep.
 _DEBT_FACTOR = 4
 # The debt allowed before throttling. It equals 0.2 s of work, enough for a GC pause and a few large requests.
 BURST_S = 0.8
 # The longest wait. Clients time out after about 5 s, and the delayed request still needs time to run.
 DEBT_S_MAX = 3.0
-# No step blocks the loop for longer (`tests.campaigns.costs`). A longer measurement means that the process was
-# suspended, which is not the caller's fault.
+# The maximum charge for one step. No step blocks the loop for longer (`tests.campaigns.costs`), so a longer measurement
+# means that the process was suspended.
 STEP_S_MAX = 0.1
-# A client that sends requests back to back is seen at least once per interval.
+# How often to re-evaluate a throttled caller. A client that sends requests back to back is active in every interval.
 THROTTLE_CHECK_S = 0.01
-# Wrongly forgiving a large debt hurts the others more, so they must first be idle for this fraction of the debt above
-# `BURST_S`. That adds at most a quarter of a second.
+# A debt is forgiven only after the other callers have been idle for this fraction of its excess over the burst
+# allowance, because forgiving a large debt by mistake hurts them more. This adds at most a quarter of a second.
 _IDLE_FRACTION = 0.1
 # Socket reading time per check interval for a throttled caller, enough for a few thousand keep-alives a second.
 _RECEIVE_BUDGET_S = THROTTLE_CHECK_S / 20
 # Reading a change costs at most this multiple of applying it.
 _READ_COST_FACTOR = 2
-# How long a caller's past activity is taken to predict its behaviour.
+# How long a caller continues to count as active, or as costly, after the work that made it so.
 _RECENT_S = 10.0
 # A cluster has at most 1,000 access keys, with two accounts each. Only anonymous clients' addresses can exceed this.
 _ACCOUNTS_MAX = 4096
@@ -149,7 +150,7 @@ class Account:
     seen_at: float = 0.0
     costly_until: float = 0.0
     receive_s: float = 0.0  # remaining socket reading budget while throttled
-    settled_s: float = 0.0  # log entry time that earns no refund: the caller's own, or already refunded
+    settled_s: float = 0.0  # the part of `_entries_s` that is the caller's own or was already refunded
     waiters: dict[Callable[[], object], None] = field(default_factory=dict)
     receivers: dict[Callable[[], object], None] = field(default_factory=dict)
 

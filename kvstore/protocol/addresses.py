@@ -76,7 +76,7 @@ def check_address(address: str) -> None:
             raise _invalid_address(address, "the host is neither a valid name nor an IP address") from None
         return
     if ip.is_unspecified:
-        raise _invalid_address(address, "it is a wildcard address; specify one that they can reach")
+        raise _invalid_address(address, "it is a wildcard address; specify this machine's host name or IP address")
 
 
 def _invalid_address(address: str, reason: str) -> Refused:

@@ -379,14 +379,14 @@ def encode_request(request: model.Mutation | model.Read) -> bytes:
 
 
 def decode_mutation(data: Buffer) -> model.Mutation:
-    """Decode a write request. Raises `Refused`: `invalid_request`, `too_many_operations`."""
+    """Decode a write request. Raises `Refused`: `invalid_request`, `request_too_large`, `too_many_operations`."""
     if len(data) > _PRECHECK_THRESHOLD_BYTES:
         _check_part_count(data)
     return _decode(_mutation_decoder, data, "request", "invalid_request")
 
 
 def decode_read(data: Buffer) -> model.Read:
-    """Decode a read request. Raises `Refused`: `invalid_request`, `too_many_operations`."""
+    """Decode a read request. Raises `Refused`: `invalid_request`, `request_too_large`, `too_many_operations`."""
     if len(data) > _PRECHECK_THRESHOLD_BYTES:
         _check_part_count(data)
     return _decode(_read_decoder, data, "read", "invalid_request")

@@ -19,7 +19,7 @@ def parse_number(value: bytes) -> int:
         except ValueError:
             pass
         else:
-            # int() also accepts spaces, underscores, "+1" and "007", but the store requires the canonical form.
+            # int() also accepts spaces, underscores, "+1" and "007". Allow only the canonical form and "-0".
             if (b"%d" % number == value or value == b"-0") and INT64_MIN <= number <= INT64_MAX:
                 return number
     # Do not reword this message or those in `apply_add`: they are replicated state (see `versions.py`).

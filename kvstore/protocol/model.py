@@ -61,8 +61,8 @@ SCANNED_BYTES_MAX = 64 * 1024 * 1024
 REPLACED_MAX = 25_000
 REPLACED_BYTES_MAX = 32 * 1024 * 1024
 LEASE_BYTES_MAX = REPLACED_BYTES_MAX  # a lease's records, including keys, are deleted together
-# How far past its pages a request may look to compute `RangeResult.count`. This is enough to report "more than a
-# thousand", and takes a millisecond.
+# How many records and bytes beyond the returned page a request may scan to compute `RangeResult.count`. This is enough
+# to report "more than a thousand", and takes a millisecond.
 COUNT_AHEAD_MAX = 1000
 COUNT_AHEAD_BYTES_MAX = 4 * 1024 * 1024
 # A digest page ends once it reaches either limit. Reading and hashing it takes about 10 ms (1 us per record, 2 ms per
@@ -93,7 +93,7 @@ BLOCK_RECORDS_MAX = 250_000
 BLOCKS_MAX = 4_096  # even a skipped block gets a short response, and all responses must fit in one frame
 COMMANDS_ROOT_BYTES_MAX = 64
 DATABASES = 16  # the Redis default
-TXN_DEPTH_MAX = 8  # deeper nesting would only obscure the number of operations
+TXN_DEPTH_MAX = 8  # bounds the recursion for nested transactions
 INT64_MIN, INT64_MAX = -(2**63), 2**63 - 1
 
 # A restored store starts this many revisions after its backup, to skip any revisions used since. At 10,000 writes per

@@ -45,7 +45,7 @@ _WRITTEN_PER_RECORD = 16
 # The cost of reading and processing a record, and of copying its bytes a few times.
 _SCANNED_US = 3
 BYTES_PER_US = 256
-# Ten times the cost of a typical transaction or command.
+# The work limit for a cheap request: ten times the cost of a typical transaction or command.
 _CHEAP_US = 500
 # Once an entry has changed this many records, its remaining requests must be retried. Writing an entry cannot pause,
 # and takes about 50 ms at this size plus one maximal transaction. Only commands can change more, and those changes are

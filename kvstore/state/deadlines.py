@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from heapq import heapify, heappop, heappush, heapreplace
 
-# Removed ids would stay in the heap until their deadline, which may be a year away. They are purged when the heap
+# Removed ids would stay in the heap until their deadline, which may be years away. They are purged when the heap
 # reaches twice its size after the last purge, plus this margin.
 _PURGE_MARGIN = 1024
 

@@ -126,7 +126,7 @@ RENEWALS_PER_PAGE = 20_000
 
 # The work counted for a simple request, including its session and response.
 _REQUEST_US = 5
-# Its total CPU time, including the decoding and storage that `work.py` does not count.
+# The total CPU time of a simple request, including the decoding and storage that `work.py` does not count.
 _REQUEST_TOTAL_US = 20
 
 _OVERLOADED = txn.encode_error(

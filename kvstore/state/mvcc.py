@@ -551,7 +551,8 @@ class Records:
         batches = size_bytes = 0
         retention = self._retention
         current = self.epochs[-1]
-        # The current epoch's last batch came within 1/16 of `age_ms` of its start. It must age out even without writes.
+        # The current epoch must age out even if no write closes it. Its last batch was written at most 1/16 of `age_ms`
+        # after it started.
         if (
             current.batches
             and current.started_ms + retention.age_ms // _RETAINED_EPOCHS + retention.age_ms < log_time_ms

@@ -166,7 +166,8 @@ _MARK_TO_MARK_US, _SKIPPED_PAST_MARKS_MAX = 2500, 256
 _MULTI_GET_KEYS_MAX = 32
 # How many edges (keys just before a gap) to cache. With the longest keys, they take 16 MiB.
 _EDGES_MAX = 4096
-# Wasted time, expressed as the bytes that a compaction could rewrite instead (`Compactor`): about 128 per microsecond.
+# The time that a tombstone, a jump over a gap and a search cost a scan. `Compactor` weighs this against the cost of
+# compacting, so the unit is the bytes that a compaction rewrites in that time (about 128 per microsecond).
 _TOMBSTONE_WORK, _JUMP_WORK, _SEARCH_WORK = 128, 512, 4096
 # Even fully compacted files are up to 20% larger than their contents, because of indexes and filters.
 _SPACE_AMPLIFICATION_MAX = 4 / 3

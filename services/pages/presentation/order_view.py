@@ -131,8 +131,8 @@ async def read_order(visit: Visit, *, with_details: bool = False) -> OrderView:
         fields["contact"] = details.contact
         if with_details:
             fields |= {"attention_codes": details.attention_codes, "is_email_blocked": details.is_email_blocked}
-    # Listing documents also issues the pending ones. That would slow down the confirmation page, which only links to
-    # its invoice.
+    # Listing documents also issues the pending ones, which is slow. Skip it on the confirmation page, which only needs
+    # a link to its one invoice.
     if page.waiting_documents and (with_details or page.waiting_documents + len(page.documents) > 1):
         fields["documents"] = await get(f"{path}/documents", list[Summary])
     names = {line.sku: line.name for line in page.order.lines}

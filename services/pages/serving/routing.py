@@ -143,7 +143,7 @@ class Router:
         self._streams = Streams()
         self._submissions = FormDeduplicator()
         self._page_cache = PageCache(site, backends, self._room)
-        self._uploads = {True: 0, False: 0}  # keyed by `is_staff`, so that former staff cannot block current staff
+        self._uploads = {True: 0, False: 0}  # by `is_staff`, so that signed-out browsers cannot block staff uploads
 
     def routes(self, pages: list[Page]) -> list[web.RouteDef]:
         """Return the routes for `pages`, the stylesheet and a catch-all 404 page."""

@@ -58,7 +58,7 @@ class _Ticket(NamedTuple):
 
 
 class MustWait(Exception):
-    """A request was not admitted. `status` is 503, 429 if its client is over the rate limit, or 409 if sold out."""
+    """A request was not admitted. `status` is 503 (overloaded), 429 (rate-limited) or 409 (sold out)."""
 
     def __init__(self, status: int, retry_s: int, ticket: _Ticket | None, *, is_flood: bool = False) -> None:
         self.status, self.retry_s, self.ticket, self.is_flood = status, retry_s, ticket, is_flood
@@ -112,7 +112,7 @@ class WaitingRoom:
                 keys.remove(key)
 
     async def enter_new_cart(self, visit: Visit) -> None:
-        """Admit a new cart and issue a pass. Sold-out items are reported immediately instead of being queued for."""
+        """Admit a new cart and issue a pass. If the item is sold out, report that without making the visitor queue."""
         request = visit.request
         units = (
             await self._available_units(visit)

@@ -138,9 +138,9 @@ async def show_variant(visit: Visit) -> web.Response:
 async def save(visit: Visit) -> str:
     """Save the whole form, and return the URL of the section that contains the pressed button.
 
-    Stock is adjusted first. If an adjustment or the product is rejected, the form is redisplayed without the
-    adjustments that succeeded. It keeps its `stock_key` until the order service has responded to them, so a lost
-    response cannot add units twice, whatever other errors the form has.
+    The stock of existing variants is adjusted first. If an adjustment or the product is rejected, the form is
+    redisplayed without the adjustments that succeeded. `stock_key` is the idempotency key for the adjustments. It
+    changes only once their outcome is known, so a lost response cannot add units twice.
     """
     is_new = "id" not in visit.request.match_info
     stored = (

@@ -133,7 +133,7 @@ class Reader:
         return format_net_quantity(Decimal(f"{match[1]}.{match[3] or 0}"), match[4])
 
     def unit_price(self, price: int, currency: str, net_quantity: str) -> str:
-        """Return the price per kilogram, litre or metre, such as "€8.00/l"."""
+        """Return the price per base unit, such as "€8.00/l"."""
         amount, unit = price_per_base_unit(price, net_quantity)
         return f"{self.money(amount, currency)}/{_unit_symbol(unit)}"
 

@@ -101,7 +101,9 @@ class Backends:
         self.known_shop = ShopCache(partial(fetch_shop, site.orders_url))
         self.top_categories: list[CategoryCount] = []
         self.page_ttl_s = SHARED_TTL_S if site.has_cache else 0
-        self._lookups = Counter("pages_cache_lookups", "Hits and misses.", ("cache", "result"), registry=registry)
+        self._lookups = Counter(
+            "pages_cache_lookups", "Number of storefront cache hits and misses.", ("cache", "result"), registry=registry
+        )
         self.settings: Cache[Any] = self.new_cache("settings", self.page_ttl_s, _SETTINGS_CACHE_BYTES)
 
     def new_cache(self, name: str, ttl_s: float, region_bytes: int, stale_s: float = 0) -> Cache[Any]:
