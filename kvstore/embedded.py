@@ -46,7 +46,7 @@ _ADDRESS = "embedded"
 # exceed three heartbeats.
 _HEARTBEAT_MS, _ELECTION_MIN_MS, _ELECTION_MAX_MS = 20, 70, 80
 # Matches paths that were probably not meant as directories: SQLite's `:memory:`, a URL or `host:port`.
-_NOT_A_DIRECTORY = re.compile(r":memory:|\w+://.*|[^/]+:\d+")
+_NON_PATH_PATTERN = re.compile(r":memory:|\w+://.*|[^/]+:\d+")
 
 # Keyed by the real path of the data directory.
 _open_stores: dict[str, _Store] = {}
@@ -172,13 +172,13 @@ class EmbeddedClient(DualClient):
         return super()._enter_loop(loop)
 
     def _wrong_loop_error(self) -> RuntimeError:
-        owner_loop = (
+        loop_description = (
             "an event loop that has closed"
             if self._owner_loop and self._owner_loop.is_closed()
             else "another event loop"
         )
         return RuntimeError(
-            f"the store in {self._path} was opened on {owner_loop}: use and close it on a single loop, or open it with "
+            f"the store in {self._path} was opened on {loop_description}: use and close it on a single loop, or open it with "
             "`kvstore.open_embedded_sync`, which works from any thread"
         )
 
@@ -431,7 +431,7 @@ class LibraryLog:
 def _resolve_directory(path: str | os.PathLike[str]) -> str:
     """Return the absolute path. Raises `StartupError` for an address or `:memory:`, unless such a directory exists."""
     directory = absolute_path(path)
-    if _NOT_A_DIRECTORY.fullmatch(os.fsdecode(path)) and not os.path.isdir(directory):
+    if _NON_PATH_PATTERN.fullmatch(os.fsdecode(path)) and not os.path.isdir(directory):
         raise StartupError(  # omit the path, which may be a URL containing a secret
             "an embedded store needs the path of a directory, and has no in-memory mode. To connect to a cluster, "
             "use `kvstore.connect` or `kvstore.connect_sync`"

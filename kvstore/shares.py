@@ -32,7 +32,7 @@ ADMINS = -1
 # such as the gateway's expiry sweep.
 _DEBT_FACTOR = 4
 # The debt allowed before throttling. It equals 0.2 s of work, enough for a GC pause and a few large requests.
-BURST_S = 0.8
+BURST_ALLOWANCE_S = 0.8
 # The longest wait. Clients time out after about 5 s, and the delayed request still needs time to run.
 DEBT_S_MAX = 3.0
 # The maximum charge for one step. No step blocks the loop for longer (`tests.campaigns.costs`), so a longer measurement
@@ -48,7 +48,7 @@ _RECEIVE_BUDGET_S = THROTTLE_CHECK_S / 20
 # Reading a change costs at most this multiple of applying it.
 _READ_COST_FACTOR = 2
 # How long a caller continues to count as active, or as costly, after the work that made it so.
-_RECENT_S = 10.0
+_ACTIVITY_WINDOW_S = 10.0
 # A cluster has at most 1,000 access keys, with two accounts each. Only anonymous clients' addresses can exceed this.
 _ACCOUNTS_MAX = 4096
 
@@ -167,7 +167,7 @@ class TimeShares:
 
     - Each second of work adds `_DEBT_FACTOR` seconds of debt, which drains in real time (a leaky bucket). A caller that
       steadily uses less than a quarter of the time never waits.
-    - Once its debt exceeds `BURST_S`, a caller waits until the debt has drained. The debt is forgiven instead if no
+    - Once its debt exceeds `BURST_ALLOWANCE_S`, a caller waits until the debt has drained. The debt is forgiven instead if no
       caller with less than half as much was recently active, so a caller is not slowed when alone or among equally busy
       ones.
     - The debt is also forgiven if the others go idle during the wait, so occasional requests cost a busy caller little.
@@ -202,14 +202,14 @@ class TimeShares:
         account.used_s += seconds
         account.seen_at = now
         paid_at = account.paid_at = (account.paid_at if account.paid_at > now else now) + seconds * _DEBT_FACTOR
-        if paid_at <= now + BURST_S:
+        if paid_at <= now + BURST_ALLOWANCE_S:
             return
         account.paid_at = min(paid_at, now + DEBT_S_MAX)
-        if seconds * _DEBT_FACTOR > BURST_S:
-            account.costly_until = now + _RECENT_S
+        if seconds * _DEBT_FACTOR > BURST_ALLOWANCE_S:
+            account.costly_until = now + _ACTIVITY_WINDOW_S
         if caller in self.waiting:
             return
-        if self._is_contended(account, now - _RECENT_S, now):
+        if self._is_contended(account, now - _ACTIVITY_WINDOW_S, now):
             self.waiting[caller], account.receive_s = account, _RECEIVE_BUDGET_S
             self._call_later(
                 THROTTLE_CHECK_S, self._check_throttled, caller, now, account.used_s, 0.0, account.paid_at - now
@@ -265,7 +265,7 @@ class TimeShares:
     def is_at_limit(self, caller: Caller) -> bool:
         """Return whether the debt is near its cap. Work in progress should then pause too, or it would go uncharged."""
         account = self.waiting.get(caller)
-        return account is not None and account.paid_at > self.now() + DEBT_S_MAX - BURST_S
+        return account is not None and account.paid_at > self.now() + DEBT_S_MAX - BURST_ALLOWANCE_S
 
     def is_costly(self, caller: Caller) -> bool:
         """Return whether one of the caller's recent steps exceeded the burst allowance on its own.
@@ -300,7 +300,7 @@ class TimeShares:
         is_working = (account.used_s - used_s) * _DEBT_FACTOR >= THROTTLE_CHECK_S
         others_idle = not is_working and not self._is_contended(account, since, now)
         idle_s, debt_s = idle_s + THROTTLE_CHECK_S if others_idle else 0.0, max(debt_s, account.paid_at - now)
-        if others_idle and idle_s > (debt_s - BURST_S) * _IDLE_FRACTION:
+        if others_idle and idle_s > (debt_s - BURST_ALLOWANCE_S) * _IDLE_FRACTION:
             account.paid_at = now
         receivers = account.receivers
         if account.paid_at > now:
@@ -318,8 +318,8 @@ class TimeShares:
 
     def _create_account(self, caller: Caller) -> Account:
         if len(self.accounts) >= _ACCOUNTS_MAX:
-            for old in sorted(self.accounts, key=lambda key: self.accounts[key].seen_at)[: _ACCOUNTS_MAX // 2]:
-                if old not in self.waiting:
-                    del self.accounts[old]
+            for stale_caller in sorted(self.accounts, key=lambda key: self.accounts[key].seen_at)[: _ACCOUNTS_MAX // 2]:
+                if stale_caller not in self.waiting:
+                    del self.accounts[stale_caller]
         account = self.accounts[caller] = Account(settled_s=self._entries_s)
         return account

@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from kvstore.cli.shared.options import BYTES, REDIS_ADDRESS, output_option
 from kvstore.cli.shared.text import as_json, echo, format_bytes, print_json, print_table, progress
-from kvstore.protocol.model import DATABASES
+from kvstore.protocol.model import DATABASE_COUNT
 
 if TYPE_CHECKING:
     from kvstore.redis.importer.transfer import Server, Transfer
@@ -130,7 +130,7 @@ def _plan_transfers(source: _Address, target: _Address, *, replaces: bool) -> li
     if source.open(0).run_id() == target.open(0).run_id():
         raise click.UsageError("the source and the target are the same server; specify the gateway with --to")
     transfers: list[tuple[Transfer, int]] = []
-    for number in range(DATABASES) if source.database is None else (source.database,):
+    for number in range(DATABASE_COUNT) if source.database is None else (source.database,):
         server = source.open(number)
         try:
             size = server.execute_one(("DBSIZE",))

@@ -80,5 +80,5 @@ def check_address(address: str) -> None:
 
 
 def _invalid_address(address: str, reason: str) -> Refused:
-    truncated = address if len(address) <= 100 else f"{address[:100]}…"
-    return Refused(f"other machines cannot connect to {truncated!r}: {reason}", code="invalid_request")
+    short_address = address if len(address) <= 100 else f"{address[:100]}…"
+    return Refused(f"other machines cannot connect to {short_address!r}: {reason}", code="invalid_request")

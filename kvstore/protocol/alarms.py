@@ -8,7 +8,7 @@ REPLICAS_DIFFER = "replicas_differ"
 # Only the leader raises these.
 FOLLOWER_STALLED = "follower_stalled"
 ENTRIES_LOST = "entries_lost"
-TOO_SLOW = "follower_too_slow"
+FOLLOWER_TOO_SLOW = "follower_too_slow"
 SNAPSHOT_FAILED = "snapshot_failed"
 
 ADVICE = {
@@ -19,7 +19,7 @@ ADVICE = {
     FOLLOWER_STALLED: "it is not acknowledging new entries; check that it is running, is reachable and has a working "
     "disk",
     ENTRIES_LOST: "it lost acknowledged entries, which are being resent; check that its disk honours fsync",
-    TOO_SLOW: "it cannot catch up; give it a faster network or disk, or reduce the write load for a while",
+    FOLLOWER_TOO_SLOW: "it cannot catch up; give it a faster network or disk, or reduce the write load for a while",
     SNAPSHOT_FAILED: "it cannot accept a snapshot, usually because its disk is full",
 }
 """What each alarm means, and what to do."""

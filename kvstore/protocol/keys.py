@@ -52,9 +52,9 @@ Key = bytes | str | tuple[KeyPart, ...]
 Value = bytes | str
 """A value: bytes, or a string, which is stored as UTF-8."""
 
-_BYTES, _TEXT, _INTEGER = b"\xf9", b"\xfa", b"\xfb"
-_UUID = _TEXT + b"\xff"
-_ZERO = 0x80
+_BYTES_TAG, _TEXT_TAG, _INTEGER_TAG = b"\xf9", b"\xfa", b"\xfb"
+_UUID_TAG = _TEXT_TAG + b"\xff"
+_LENGTH_BIAS = 0x80
 _END_OF_PART, _SEPARATOR = re.compile(b"\0"), re.compile(b"[/:]")
 POSITION_FORMAT = b"%019d-%04d"
 POSITION_PATTERN = re.compile(rb"([0-9]{19})-([0-9]{4})")
@@ -62,9 +62,9 @@ _LITERAL_STARTS = ("(", 'b"', "b'")
 # Matches one tuple element and its trailing comma. Only the escapes that `repr` produces are allowed.
 _ESCAPE = r"""\\[\\'"nrt]|\\x[0-9a-fA-F]{2}"""
 _WIDE_ESCAPE = rf"{_ESCAPE}|\\u[0-9a-fA-F]{{4}}|\\U[0-9a-fA-F]{{8}}"
-_QUOTED = r"""(?:"(?:[^"\\]|{0})*"|'(?:[^'\\]|{0})*')"""
+_QUOTED_STRING = r"""(?:"(?:[^"\\]|{0})*"|'(?:[^'\\]|{0})*')"""
 _PART_LITERAL = re.compile(
-    rf"\s*(?:(b{_QUOTED.format(_ESCAPE)}|{_QUOTED.format(_WIDE_ESCAPE)}|-?[0-9]+)"
+    rf"\s*(?:(b{_QUOTED_STRING.format(_ESCAPE)}|{_QUOTED_STRING.format(_WIDE_ESCAPE)}|-?[0-9]+)"
     r"|Position\(([0-9]+), *([0-9]+)\)"
     r"""|UUID\(("[-0-9a-fA-F]+"|'[-0-9a-fA-F]+')\))\s*(?:,\s*|\Z)"""
 )
@@ -114,10 +114,10 @@ def part_end(key: bytes, start: int) -> int | None:
     A part is either a tuple element, or text up to and including the next `/` or `:`.
     """
     tag = key[start : start + 1]
-    if tag == _INTEGER:
-        end = start + 2 + abs(key[start + 1] - _ZERO) if start + 1 < len(key) else None
+    if tag == _INTEGER_TAG:
+        end = start + 2 + abs(key[start + 1] - _LENGTH_BIAS) if start + 1 < len(key) else None
         return end if end is not None and end <= len(key) else None
-    match = (_END_OF_PART if tag in (_TEXT, _BYTES) else _SEPARATOR).search(key, start)
+    match = (_END_OF_PART if tag in (_TEXT_TAG, _BYTES_TAG) else _SEPARATOR).search(key, start)
     return None if match is None else match.end()
 
 
@@ -158,18 +158,18 @@ def _encode_utf8(text: str, name: str) -> bytes:
 
 def _encode_part(part: KeyPart, name: str) -> bytes:
     if isinstance(part, str):
-        return _frame(_TEXT, _encode_utf8(part, name))
+        return _frame(_TEXT_TAG, _encode_utf8(part, name))
     if isinstance(part, bytes):
-        return _frame(_BYTES, part)
+        return _frame(_BYTES_TAG, part)
     if isinstance(part, int) and not isinstance(part, bool):
         size = (part.bit_length() + 7) // 8
         if size > INTEGER_BYTES_MAX:
             raise ValueError(f"{name} contains an integer of more than {8 * INTEGER_BYTES_MAX} bits: use bytes")
         if part < 0:
-            return b"%b%c%b" % (_INTEGER, _ZERO - size, (part + 256**size - 1).to_bytes(size))
-        return b"%b%c%b" % (_INTEGER, _ZERO + size, part.to_bytes(size))
+            return b"%b%c%b" % (_INTEGER_TAG, _LENGTH_BIAS - size, (part + 256**size - 1).to_bytes(size))
+        return b"%b%c%b" % (_INTEGER_TAG, _LENGTH_BIAS + size, part.to_bytes(size))
     if isinstance(part, UUID):
-        return _frame(_UUID, part.bytes)
+        return _frame(_UUID_TAG, part.bytes)
     if type(part) is Position:
         data = POSITION_FORMAT % part
         if not POSITION_PATTERN.fullmatch(data):
@@ -189,16 +189,16 @@ def _decode_tuple(key: bytes) -> tuple[KeyPart, ...] | None:
     try:
         while offset < len(key):
             tag = key[offset : offset + 1]
-            if tag in (_TEXT, _BYTES):
+            if tag in (_TEXT_TAG, _BYTES_TAG):
                 end = key.index(0, offset)
                 data = key[offset + 1 : end].replace(b"\1\1", b"\0").replace(b"\1\2", b"\1")
-                if key.startswith(_UUID, offset):
+                if key.startswith(_UUID_TAG, offset):
                     parts.append(UUID(bytes=data[1:]))
                 else:
-                    parts.append(data.decode() if tag == _TEXT else data)
+                    parts.append(data.decode() if tag == _TEXT_TAG else data)
                 offset = end + 1
-            elif tag == _INTEGER:
-                size = key[offset + 1] - _ZERO
+            elif tag == _INTEGER_TAG:
+                size = key[offset + 1] - _LENGTH_BIAS
                 start, offset = offset + 2, offset + 2 + abs(size)
                 parts.append(int.from_bytes(key[start:offset]) - (256**-size - 1 if size < 0 else 0))
             elif parts and (match := POSITION_PATTERN.fullmatch(key, offset)):

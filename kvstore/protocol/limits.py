@@ -191,8 +191,8 @@ def _check_access(request: SetAccess | model.AddSecret) -> None:
         prefixes = (*(request.read or ()), *(request.write or ()), *(request.append or ()))
         if not 0 <= (request.retention_ms or 0) <= model.LEASE_TTL_MS_MAX:
             raise Refused(f"the retention must be from 0 to {model.LEASE_TTL_MS_MAX} ms, not {request.retention_ms}")
-        longest = max(map(len, prefixes), default=0)
-        if len(prefixes) > model.ACCESS_PREFIXES_MAX or longest > model.ACCESS_PREFIX_BYTES_MAX:
+        max_prefix_bytes = max(map(len, prefixes), default=0)
+        if len(prefixes) > model.ACCESS_PREFIXES_MAX or max_prefix_bytes > model.ACCESS_PREFIX_BYTES_MAX:
             raise Refused(
                 f"an access key may have at most {model.ACCESS_PREFIXES_MAX} prefixes of up to "
                 f"{model.ACCESS_PREFIX_BYTES_MAX} bytes each"
@@ -231,12 +231,12 @@ def _check_commands(request: RunCommands) -> None:
             code="too_many_operations",
         )
     for block in request.blocks:
-        if not (0 <= block.database < model.DATABASES and all(block.commands)):
-            raise Refused(f"a block requires non-empty commands and a database from 0 to {model.DATABASES - 1}")
+        if not (0 <= block.database < model.DATABASE_COUNT and all(block.commands)):
+            raise Refused(f"a block requires non-empty commands and a database from 0 to {model.DATABASE_COUNT - 1}")
         if block.protocol not in (2, 3) or not 0 <= block.at_ms <= INT64_MAX or block.seed < 0:
             raise Refused("a block requires protocol 2 or 3, and a non-negative at_ms and seed")
-        if block.watched and not all(0 <= watched.database < model.DATABASES for watched in block.watched):
-            raise Refused(f"the database number must be from 0 to {model.DATABASES - 1}")
+        if block.watched and not all(0 <= watched.database < model.DATABASE_COUNT for watched in block.watched):
+            raise Refused(f"the database number must be from 0 to {model.DATABASE_COUNT - 1}")
 
 
 def _check_lease_or_ttl(lease: int, path: tuple[int, ...]) -> None:

@@ -47,7 +47,7 @@ LEASE_TTL_MS_MIN = 1000  # the leader checks for expired leases once a second
 LEASE_TTL_MS_MAX = 10 * 365 * 24 * 3600 * 1000  # ten years: a record that should live longer needs no lease
 LEASE_KEYS_MAX = 16_384  # all of a lease's records are deleted in one log entry
 LEASE_ID_MAX = 2**63 - 1
-LEASES_LISTED_MAX = 10_000
+LEASES_PER_PAGE_MAX = 10_000
 # The flow control window of a watch: how many bytes of events a node may send before the client consumes them. The
 # maximum bounds the client memory used by an abandoned watch.
 WATCH_WINDOW_BYTES_MIN, WATCH_WINDOW_BYTES_MAX = 64 * 1024, 16 * 1024 * 1024
@@ -92,7 +92,7 @@ BLOCK_ARGUMENTS_MAX = 1_000_000
 BLOCK_RECORDS_MAX = 250_000
 BLOCKS_MAX = 4_096  # even a skipped block gets a short response, and all responses must fit in one frame
 COMMANDS_ROOT_BYTES_MAX = 64
-DATABASES = 16  # the Redis default
+DATABASE_COUNT = 16  # the Redis default
 TXN_DEPTH_MAX = 8  # bounds the recursion for nested transactions
 INT64_MIN, INT64_MAX = -(2**63), 2**63 - 1
 

@@ -16,7 +16,7 @@ from functools import partial
 
 from msgspec import Struct
 
-from kvstore.protocol.alarms import ENTRIES_LOST, FOLLOWER_STALLED, SNAPSHOT_FAILED, STATE_DAMAGED, TOO_SLOW
+from kvstore.protocol.alarms import ENTRIES_LOST, FOLLOWER_STALLED, FOLLOWER_TOO_SLOW, SNAPSHOT_FAILED, STATE_DAMAGED
 from kvstore.protocol.errors import KvError
 from kvstore.raft.engine import Engine
 from kvstore.raft.model.fsm import Checkpoint
@@ -144,7 +144,7 @@ class Replicas:
                 del self._catching_up[peer]
                 self._raise_alarm(
                     peer,
-                    TOO_SLOW,
+                    FOLLOWER_TOO_SLOW,
                     f"it lags by {log_bytes} bytes after a snapshot of {catch_up.snapshot_bytes} bytes: its network "
                     "or disk cannot keep up; upgrade them, or reduce the write rate",
                 )

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from msgspec import Struct
 
-from kvstore.protocol.model import DATABASES, EFFECTS, Block, prefix_end
+from kvstore.protocol.model import DATABASE_COUNT, EFFECTS, Block, prefix_end
 from kvstore.redis.arguments.registry import COMMANDS, ONE_KEY, Args
 from kvstore.redis.internal import effects
 from kvstore.redis.protocol.errors import RequestRefused
@@ -70,12 +70,12 @@ def written_records(root: bytes, block: Block) -> Iterator[bytes]:
         elif command.writes:
             for key in command.keys.extract(args):
                 if command.name in _CROSS_DATABASE_COMMANDS:
-                    yield from [root + b"%d/%b" % (number, key) for number in range(DATABASES)]
+                    yield from [root + b"%d/%b" % (number, key) for number in range(DATABASE_COUNT)]
                 else:
                     yield prefix + key
 
 
-_DATABASES = frozenset(b"%d" % number for number in range(DATABASES))
+_DATABASES = frozenset(b"%d" % number for number in range(DATABASE_COUNT))
 # Commands that may access a database other than the selected one.
 _CROSS_DATABASE_COMMANDS = frozenset(
     {"SELECT", "COPY", "MOVE", "FLUSHALL", "_EXPIRE", "_FLUSHALL", "_NEXT_CHORE", "_SET_EVENTS", "_SWEEP"}

@@ -22,9 +22,9 @@ BACKUP_FAILED, BACKUP_LATE = "backup_failed", "backup_late"
 # A backup follower that misses history recovers with a new base backup, so keep the alarm on long enough to be seen.
 _FAILURE_ALARM_MS_MIN = 3600 * 1000
 # A follower reports every 10 s. Two minutes allows for a reboot of its host.
-_LATE_MS = 120 * 1000
+_FOLLOWER_LATE_AFTER_MS = 120 * 1000
 # A follower that has been silent for a week is assumed to have been stopped deliberately.
-_RETIRED_MS = 7 * 24 * 3600 * 1000
+_FOLLOWER_RETIRED_AFTER_MS = 7 * 24 * 3600 * 1000
 
 
 class BackupNotes(Struct, array_like=True, frozen=True):
@@ -63,13 +63,13 @@ class BackupNotes(Struct, array_like=True, frozen=True):
         has_failed = self.failed_ms and (
             self.saved_ms < self.failed_ms or now_ms - self.failed_ms < _FAILURE_ALARM_MS_MIN
         )
-        is_late = _LATE_MS < now_ms - self.followed_ms < _RETIRED_MS and self.followed_ms
+        is_late = _FOLLOWER_LATE_AFTER_MS < now_ms - self.followed_ms < _FOLLOWER_RETIRED_AFTER_MS and self.followed_ms
         alarms = {BACKUP_FAILED: has_failed, BACKUP_LATE: is_late}
         return tuple(name for name, is_active in alarms.items() if is_active)
 
     def has_active_follower(self, now_ms: int) -> bool:
         """Return whether a backup follower has reported recently."""
-        return bool(self.followed_ms) and now_ms - self.followed_ms <= _LATE_MS
+        return bool(self.followed_ms) and now_ms - self.followed_ms <= _FOLLOWER_LATE_AFTER_MS
 
     def statistics(self, now_ms: int) -> dict[str, float]:
         """Return the backup ages and revision as metrics, omitting those for which no backup exists."""

@@ -36,23 +36,23 @@ Pairs = Iterator[tuple[bytes, bytes]]
 
 # Records accessed by key are counted only if they are at least this large. Smaller ones need no limit, because they add
 # up to at most 0.5 MiB per transaction and about 50 MiB per entry.
-LARGE_BYTES = 512
+LARGE_RECORD_BYTES = 512
 # A range at an older revision also scans history, which differs between replicas and cannot be counted. Each such range
 # is charged a flat cost instead, so that this many use up a transaction's whole budget.
 _PAST_RANGES_MAX = 16
 # A range also checks the keys written by its entry. This many keys cost as much as scanning one record.
-_WRITTEN_PER_RECORD = 16
+_WRITTEN_KEYS_PER_RECORD = 16
 # The cost of reading and processing a record, and of copying its bytes a few times.
-_SCANNED_US = 3
+_SCAN_COST_US = 3
 BYTES_PER_US = 256
 # The work limit for a cheap request: ten times the cost of a typical transaction or command.
-_CHEAP_US = 500
+_CHEAP_REQUEST_US_MAX = 500
 # Once an entry has changed this many records, its remaining requests must be retried. Writing an entry cannot pause,
 # and takes about 50 ms at this size plus one maximal transaction. Only commands can change more, and those changes are
 # written incrementally (`Storage.stage_large_batch`).
 CHANGES_PER_ENTRY_MAX = 16_384
 # For the same reason, a request must be retried if its entry would replace more than 125% of the per-request limit.
-_ENTRY_REPLACED, _ENTRY_REPLACED_BYTES = model.REPLACED_MAX * 5 // 4, model.REPLACED_BYTES_MAX * 5 // 4
+_ENTRY_REPLACED_MAX, _ENTRY_REPLACED_BYTES_MAX = model.REPLACED_MAX * 5 // 4, model.REPLACED_BYTES_MAX * 5 // 4
 
 
 class _Counter:
@@ -110,11 +110,11 @@ class Budget:
         if not self._only_cheap:
             self.work.allow(work.WORK_US_MAX)
         else:
-            self.work.allow(_CHEAP_US if done_us < 3 * work.WORK_US_MAX // 2 else 0)
+            self.work.allow(_CHEAP_REQUEST_US_MAX if done_us < 3 * work.WORK_US_MAX // 2 else 0)
 
     def too_much_work(self) -> Refused | Unavailable:
         """Return the error for a request that raised `TooMuchWork`."""
-        return retry_later() if self._only_cheap else Refused(TooMuchWork.message, code="range_too_large")
+        return retry_later_error() if self._only_cheap else Refused(TooMuchWork.message, code="range_too_large")
 
     def begin(self) -> None:
         """Allocate the current request's budget. Idempotent within a request.
@@ -126,7 +126,7 @@ class Budget:
             return
         self._is_started = True
         if self.is_entry and self.is_exhausted:
-            raise retry_later()
+            raise retry_later_error()
         self._scanned.begin(model.SCANNED_MAX, model.SCANNED_BYTES_MAX)
         self._ahead.begin(model.COUNT_AHEAD_MAX, model.COUNT_AHEAD_BYTES_MAX)
         self._replaced.begin(model.REPLACED_MAX, model.REPLACED_BYTES_MAX)
@@ -159,14 +159,14 @@ class Budget:
             scanned.size_bytes += size_bytes
             if scanned.records > scanned.records_limit or scanned.size_bytes > scanned.bytes_limit:
                 raise _scan_limit_error() if self._limit_records else _byte_limit_error("read", model.SCANNED_BYTES_MAX)
-            spend(_SCANNED_US + size_bytes // BYTES_PER_US)
+            spend(_SCAN_COST_US + size_bytes // BYTES_PER_US)
             yield pair
 
-    def count_scanned(self, records: int, size_bytes: int, each_us: int = _SCANNED_US) -> None:
-        """Count records as scanned, at a cost of `each_us` per record."""
+    def count_scanned(self, records: int, size_bytes: int, record_cost_us: int = _SCAN_COST_US) -> None:
+        """Count records as scanned, at a cost of `record_cost_us` per record."""
         if self._scanned.add(records, size_bytes):
             raise _scan_limit_error() if self._limit_records else _byte_limit_error("read", model.SCANNED_BYTES_MAX)
-        self.work.spend(records * each_us + size_bytes // BYTES_PER_US)
+        self.work.spend(records * record_cost_us + size_bytes // BYTES_PER_US)
 
     def scan_limit_error(self, records: int, size_bytes: int) -> Refused:
         """Count the records, and return the error for exceeding the scan limit."""
@@ -175,7 +175,7 @@ class Budget:
 
     def count_written(self, count: int) -> None:
         """Charge a range for checking `count` keys written by this entry."""
-        self.count_scanned(count // _WRITTEN_PER_RECORD, 0)
+        self.count_scanned(count // _WRITTEN_KEYS_PER_RECORD, 0)
 
     def count_past_range(self) -> None:
         """Charge a transaction for a range at an older revision."""
@@ -216,10 +216,10 @@ class Budget:
                 code="range_too_large",
             )
         replaced = self._replaced
-        is_too_many = self._limit_records and replaced.records > _ENTRY_REPLACED
-        if is_too_many or replaced.size_bytes > _ENTRY_REPLACED_BYTES:
-            raise retry_later()
-        self.work.spend(records * _SCANNED_US + size_bytes // BYTES_PER_US)
+        has_too_many_records = self._limit_records and replaced.records > _ENTRY_REPLACED_MAX
+        if has_too_many_records or replaced.size_bytes > _ENTRY_REPLACED_BYTES_MAX:
+            raise retry_later_error()
+        self.work.spend(records * _SCAN_COST_US + size_bytes // BYTES_PER_US)
 
     def track_replaced(self, pairs: Pairs) -> Pairs:
         """Yield the pairs, which are about to be deleted, and count each as scanned and replaced."""
@@ -232,7 +232,7 @@ class Budget:
         self._replaced.add(records, size_bytes)
 
 
-def retry_later() -> Unavailable:
+def retry_later_error() -> Unavailable:
     return Unavailable("the requests in the same log entry had too much to do; retry", code="overloaded")
 
 

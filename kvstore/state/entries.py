@@ -35,8 +35,10 @@ class ProposedEntries(dict[int, tuple[bytes, DecodedEntry]]):
 
     def decode(self, index: int, payload: bytes | memoryview) -> DecodedEntry:
         """Return the cached entry for this payload, falling back to `decode_entry`."""
-        for proposed, entry in self.values():
-            if len(proposed) == len(payload) and proposed.startswith(payload):  # `==` is slow for a memoryview
+        for proposed_payload, entry in self.values():
+            if len(proposed_payload) == len(payload) and proposed_payload.startswith(
+                payload
+            ):  # `==` is slow for a memoryview
                 return entry
         return decode_entry(index, payload), repeat(None)
 

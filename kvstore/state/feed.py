@@ -41,7 +41,7 @@ _BATCH_CACHE_BYTES = 16 * 1024 * 1024
 # Maximum encoding overhead per change in a page of commits.
 _CHANGE_OVERHEAD_BYTES = 48
 # The cost of looking up a change's record.
-_LOOKUP_US = 10
+_LOOKUP_COST_US = 10
 
 _OFFSET_BITS = 32
 Cursor = int
@@ -132,7 +132,7 @@ class Feed:
             _BATCH_CACHE_BYTES, lambda batch: min(batch.size_bytes, _BATCH_CACHE_BYTES)
         )
 
-    def committed(self, overlay: Overlay, replaced_bytes: int) -> None:
+    def mark_committed(self, overlay: Overlay, replaced_bytes: int) -> None:
         """Cache the changes of an applied entry. `replaced_bytes` is the approximate size of the replaced records."""
         events = overlay.events
         if events:
@@ -252,7 +252,7 @@ class Feed:
                 else:
                     deleted.append(key)
                 cursor = change.after
-                pace(_LOOKUP_US + len(packed) // BYTES_PER_US)
+                pace(_LOOKUP_COST_US + len(packed) // BYTES_PER_US)
         return [
             model.Commit(*header, tuple(records), tuple(deleted)) for header, (records, deleted) in by_commit.items()
         ], cursor

@@ -93,7 +93,7 @@ class Lease(Struct, gc=False):
     owner: int = 0  # access key number
 
 
-def _renewed_ms(lease: Lease) -> int:
+def _renewed_at_ms(lease: Lease) -> int:
     return lease.deadline_ms - lease.ttl_ms
 
 
@@ -116,7 +116,7 @@ class Leases:
             check_format(record.format)
             lease_id = int.from_bytes(key[1:], "big")
             leases.by_id[lease_id] = Lease(lease_id, record.ttl_ms, record.deadline_ms, {}, owner=record.owner)
-        leases.by_id = {lease.id: lease for lease in sorted(leases.by_id.values(), key=_renewed_ms)}
+        leases.by_id = {lease.id: lease for lease in sorted(leases.by_id.values(), key=_renewed_at_ms)}
         # Even an empty scan reads the first block of each table, and damage there would prevent startup.
         for key, _ in storage.scan(ATTACHED, family_end(ATTACHED)) if leases.by_id else ():
             leases.by_id[int.from_bytes(key[1:9], "big")].keys[key[9:]] = None
@@ -130,7 +130,7 @@ class Leases:
         """Return whether any lease has reached its deadline."""
         return self._deadlines.due(log_time_ms) is not None
 
-    def abandoned(self, is_removed: Callable[[int], bool]) -> list[int]:
+    def abandoned_ids(self, is_removed: Callable[[int], bool]) -> list[int]:
         """Return up to `EXPIRED_PER_ENTRY_MAX` sorted ids of empty leases whose access key was removed."""
         owner = min(filter(is_removed, self._empty), default=None)
         return [] if owner is None else nsmallest(EXPIRED_PER_ENTRY_MAX, self._empty[owner])
@@ -152,7 +152,7 @@ class Leases:
         lease = self.by_id.get(lease_id)
         return None if lease is None else lease.deadline_ms
 
-    def expired(self, log_time_ms: int, changes: LeaseChanges) -> Iterator[Lease]:
+    def iter_expired(self, log_time_ms: int, changes: LeaseChanges) -> Iterator[Lease]:
         """Yield expired leases in deadline order, taking the current entry's `changes` into account.
 
         The caller must remove each lease before advancing the iterator.
@@ -168,21 +168,21 @@ class Leases:
         """Return the first `limit` renewals after (`since_ms`, `after_id`), and whether more follow. May pause."""
         # A backup follower polls five times a second, so avoid copying many more leases than it needs.
         leases = list(islice(reversed(self.by_id.values()), 1))
-        if not leases or _renewed_ms(leases[0]) < since_ms:
+        if not leases or _renewed_at_ms(leases[0]) < since_ms:
             return [], False
-        while len(leases) < len(self.by_id) and _renewed_ms(leases[-1]) >= since_ms:
+        while len(leases) < len(self.by_id) and _renewed_at_ms(leases[-1]) >= since_ms:
             leases = list(islice(reversed(self.by_id.values()), 16 * len(leases)))
         leases.reverse()
         # Leases renewed in the same millisecond are not sorted by id, so include all ties at both ends.
-        last = leases[min(bisect_right(leases, since_ms, key=_renewed_ms) + limit, len(leases) - 1)]
+        last = leases[min(bisect_right(leases, since_ms, key=_renewed_at_ms) + limit, len(leases) - 1)]
         start, end = (
-            bisect_left(leases, since_ms, key=_renewed_ms),
-            bisect_right(leases, _renewed_ms(last), key=_renewed_ms),
+            bisect_left(leases, since_ms, key=_renewed_at_ms),
+            bisect_right(leases, _renewed_at_ms(last), key=_renewed_at_ms),
         )
         renewals = paced_sorted(
-            model.Renewal(_renewed_ms(lease), lease.id, lease.ttl_ms, lease.owner)
+            model.Renewal(_renewed_at_ms(lease), lease.id, lease.ttl_ms, lease.owner)
             for lease in paced(leases[start:end], 2)
-            if _renewed_ms(lease) > since_ms or lease.id > after_id
+            if _renewed_at_ms(lease) > since_ms or lease.id > after_id
         )
         return renewals[:limit], len(renewals) > limit
 
@@ -225,7 +225,7 @@ class Leases:
         keys = tuple(sorted(lease.keys)) if request.keys else ()
         return model.LeaseStatus(lease.id, lease.ttl_ms, remaining_ms, len(lease.keys), keys, lease.owner)
 
-    def committed(self, changes: LeaseChanges) -> None:
+    def mark_committed(self, changes: LeaseChanges) -> None:
         """Merge an entry's changes once the batch filled by `prepare` has been written."""
         for lease_id, lease in changes.changed.items():
             if lease_id in self.by_id:
@@ -235,7 +235,7 @@ class Leases:
             else:
                 if lease_id in changes.granted:
                     self._deadlines.add(lease.deadline_ms, lease_id)
-                if lease_id in self.by_id and _renewed_ms(self.by_id[lease_id]) != _renewed_ms(lease):
+                if lease_id in self.by_id and _renewed_at_ms(self.by_id[lease_id]) != _renewed_at_ms(lease):
                     del self.by_id[lease_id]  # move it to the end
                 self.by_id[lease_id] = lease
                 for key, is_attached in changes.attached.get(lease_id, {}).items():
@@ -570,7 +570,7 @@ class LeaseMoves:
 
 def list_leases(storage: Storage, request: model.ListLeases) -> model.LeaseList:
     """Return a page of lease ids, in time proportional to the page size."""
-    limit = min(request.limit or model.LEASES_LISTED_MAX, model.LEASES_LISTED_MAX)
+    limit = min(request.limit or model.LEASES_PER_PAGE_MAX, model.LEASES_PER_PAGE_MAX)
     ids: list[int] = []
     for key, _ in storage.scan(LEASE + pack_u64(request.after + 1), family_end(LEASE)):
         if len(ids) == limit:

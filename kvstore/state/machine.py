@@ -109,7 +109,7 @@ FLUSH_REQUESTS = 50_000
 FLUSH_BYTES = 64 * 1024 * 1024
 # Flush after this many MVCC compactions too. Their range deletes overlap, which costs RocksDB quadratic time and memory
 # until the next flush.
-_FLUSH_COMPACTIONS = 50
+_FLUSH_AFTER_COMPACTIONS = 50
 # The fixed cost of replaying a `RunCommands`, measured in simple requests.
 _COMMANDS_BASE_COST = 8
 
@@ -125,9 +125,9 @@ RESPONSES_BYTES_PER_ENTRY_MAX = 32 * 1024 * 1024
 RENEWALS_PER_PAGE = 20_000
 
 # The work counted for a simple request, including its session and response.
-_REQUEST_US = 5
+_REQUEST_COST_US = 5
 # The total CPU time of a simple request, including the decoding and storage that `work.py` does not count.
-_REQUEST_TOTAL_US = 20
+_REQUEST_TOTAL_COST_US = 20
 
 _OVERLOADED = txn.encode_error(
     Refused("the responses to the requests in the same log entry are too large; retry", code="overloaded")
@@ -376,7 +376,7 @@ class Machine:
         respond = results.append
         size_bytes = retries = 0
         changes = view.changes
-        for item, allowed_by in zip(paced(entry.items, _REQUEST_US), authorized, strict=False):
+        for item, allowed_by in zip(paced(entry.items, _REQUEST_COST_US), authorized, strict=False):
             request = item.request
             kind = type(request)
             if size_bytes > RESPONSES_BYTES_PER_ENTRY_MAX:
@@ -393,7 +393,9 @@ class Machine:
                     account = access.account(actor)
                     if kind is KeepLease:  # charged separately; -1 makes the next request start a new charge
                         actor, account = -1, keep_alive_account(account)
-                    self.charged_work.append((account, view.budget.work.done_us + _REQUEST_TOTAL_US * len(results)))
+                    self.charged_work.append(
+                        (account, view.budget.work.done_us + _REQUEST_TOTAL_COST_US * len(results))
+                    )
             if rights is None:
                 respond(UNAUTHENTICATED)
                 continue
@@ -429,7 +431,7 @@ class Machine:
             size_bytes += len(response)
             respond(response)
         if len(self.charged_work) > 1:
-            self.charged_work.append((0, view.budget.work.done_us + _REQUEST_TOTAL_US * len(results)))
+            self.charged_work.append((0, view.budget.work.done_us + _REQUEST_TOTAL_COST_US * len(results)))
         self._commit(index, term, log_time_ms, entry.clocks, view, None)
         self._stamped_index = index
         self._unflushed_requests += len(results)
@@ -502,12 +504,12 @@ class Machine:
         if members is not None:
             batch.put(M_MEMBERS, members)
         self._storage.write(batch)
-        records.committed(view, epochs, records_bytes)
-        self._leases.committed(view.leases)
-        self._feed.committed(view, replaced_bytes)
+        records.mark_committed(view, epochs, records_bytes)
+        self._leases.mark_committed(view.leases)
+        self._feed.mark_committed(view, replaced_bytes)
         if position.compacted_revision > self._position.compacted_revision:
             self._storage.reclaim(self.size_bytes)  # deleted records occupy space until their history is compacted
-            self._unflushed_requests += FLUSH_REQUESTS // _FLUSH_COMPACTIONS
+            self._unflushed_requests += FLUSH_REQUESTS // _FLUSH_AFTER_COMPACTIONS
         self._position = position
         self._version = view.version
         self._access, self._access_change = view.access, access_change
@@ -531,7 +533,7 @@ class Machine:
                 return TOO_MANY_SESSIONS
             return codec.encode_result(SessionResult(sessions.open(id_bits, owner).id, TTL_MS))
         if isinstance(request, ExpireSessions):
-            abandoned = sessions.abandoned(view.access.is_removed)
+            abandoned = sessions.abandoned_ids(view.access.is_removed)
             return codec.encode_result(DoneResult(view.revision, sessions.expire(abandoned)))
         if isinstance(request, Compact):
             return _compact(view, request.revision)
@@ -589,13 +591,13 @@ class Machine:
         assert isinstance(request, ExpireLeases)
         view.budget.begin()  # may raise, so call it before popping any expired lease
         count = deleted = 0
-        for expired in self._leases.expired(now_ms, view.leases):
+        for expired in self._leases.iter_expired(now_ms, view.leases):
             deleted += txn.end_lease(view, expired.id)
             count += 1
             if count >= EXPIRED_PER_ENTRY_MAX or deleted >= EXPIRED_RECORDS_PER_ENTRY_MAX or view.budget.is_exhausted:
                 break
         if not count:
-            for lease_id in self._leases.abandoned(view.access.is_removed):
+            for lease_id in self._leases.abandoned_ids(view.access.is_removed):
                 if lease_id not in view.leases.changed:  # skip leases that this entry revoked or attached a record to
                     view.leases.remove(lease_id)
                     count += 1
@@ -771,7 +773,7 @@ class Machine:
 
     def lease_expiry_due(self, log_time_ms: int) -> bool:
         """Return whether an ExpireLeases at `log_time_ms` would expire any lease. Cheap enough to poll."""
-        return self._leases.expiry_due(log_time_ms) or bool(self._leases.abandoned(self._access.is_removed))
+        return self._leases.expiry_due(log_time_ms) or bool(self._leases.abandoned_ids(self._access.is_removed))
 
     def log_time_due(self, log_time_ms: int) -> bool:
         """Return whether an idle leader should propose an entry just to record the log time.
@@ -786,7 +788,7 @@ class Machine:
 
     def expiry_due(self, log_time_ms: int) -> bool:
         """Return whether an ExpireSessions at `log_time_ms` would expire any session. Cheap enough to poll."""
-        return self._sessions.expiry_due(log_time_ms) or bool(self._sessions.abandoned(self._access.is_removed))
+        return self._sessions.expiry_due(log_time_ms) or bool(self._sessions.abandoned_ids(self._access.is_removed))
 
     def compaction_due(self, log_time_ms: int) -> int | None:
         """Return the revision for an automatic Compact at `log_time_ms`, or None if there is nothing to compact."""

@@ -9,7 +9,7 @@ the on-disk format.
 
 Rules:
 - Packed records are immutable, so the cache, the overlay and the storage can share them.
-- `Records` changes only in `committed`, after the batch has been written. A failed write does not affect reads.
+- `Records` changes only in `mark_committed`, after the batch has been written. A failed write does not affect reads.
 - Only revisions determine what is readable. Epochs are the units in which a replica deletes history from disk, and
   never affect a response.
 """
@@ -72,7 +72,7 @@ _EVICTION_BATCH_SIZE = 4096
 # once it exceeds the byte limit. Only small records benefit anyway.
 _PREFETCH_BATCH_SIZE, _PREFETCHED_BYTES_MAX = 16, 4 * 1024 * 1024
 # The number of decoded history batches to cache. Reads at an old revision often reuse the same batch.
-_BATCHES_CACHED = 4
+_BATCH_CACHE_SIZE = 4
 
 
 class Retention(Struct, frozen=True):
@@ -90,17 +90,17 @@ class Retention(Struct, frozen=True):
 # a few dozen epochs.
 _RETAINED_EPOCHS = 16
 # After this many versions of one key, a history scan seeks to the next key. A seek costs about eight steps.
-_STEPS_MAX = 8
+_STEPS_BEFORE_SEEK = 8
 
 # The cost of starting a scan, and of looking up an old version of a key.
-_SEEK_US, _PAST_RECORD_US = 20, 100
-_REVERSE_SEEK_US = 2 * _SEEK_US  # the storage first reads the lowest keys of the range
+_SEEK_COST_US, _HISTORY_LOOKUP_COST_US = 20, 100
+_REVERSE_SEEK_COST_US = 2 * _SEEK_COST_US  # the storage first reads the lowest keys of the range
 # Throughput for searching a history batch, and for skipping its changes during a scan.
 _EVENT_SLOTS_PER_US, _HISTORY_BYTES_PER_US = 8, 2
 # For larger writes, re-sorting the changed keys is cheaper than inserting each one.
 _INSORT_KEYS_MAX = 256
 # Larger entries are sorted by key, which halves the time of the uninterruptible storage write.
-_UNSORTED_MAX = 2048
+_UNSORTED_CHANGES_MAX = 2048
 _PACE_INTERVAL_BYTES = 1024 * 1024
 # Updating the cache cannot pause. Beyond this many changes, clearing it is faster.
 _CACHED_CHANGES_MAX = 65_536
@@ -161,7 +161,7 @@ class Records:
         self._cold: dict[bytes, bytes] = {}
         self._hot_bytes = 0
         self.absent: set[bytes] = set()  # prefetched keys without a record; cleared after each entry
-        self._batches: deque[_IndexedBatch] = deque(maxlen=_BATCHES_CACHED)
+        self._batches: deque[_IndexedBatch] = deque(maxlen=_BATCH_CACHE_SIZE)
         self.checksum = self._stored_checksum(self.revision)
         self.records_bytes = position.records_bytes
         if self.records_bytes < 0:
@@ -266,7 +266,7 @@ class Records:
         if revision < self.compacted_revision or (packed is not None and unpack_mod_revision(packed) > revision):
             return True
         for epoch in self._epochs_ending_after(revision):
-            pace(_SEEK_US)
+            pace(_SEEK_COST_US)
             prefix = replaced_prefix(epoch.id) + escape(key)
             for _, entry in self._storage.scan(prefix + TERMINATOR, prefix + AFTER_TERMINATOR, reverse=True):
                 if unpack_version_header(entry)[2] > revision:
@@ -310,7 +310,7 @@ class Records:
 
     def _stored_checksum(self, revision: int) -> int:
         for _, encoded in self._storage.scan(HISTORY, HISTORY + pack_u64(revision + 1), reverse=True):
-            pace(_SEEK_US + len(encoded) // BYTES_PER_US)
+            pace(_SEEK_COST_US + len(encoded) // BYTES_PER_US)
             batch = layout.decode_batch_checksum(encoded)
             return batch.checksum or batch.log_time_ms
         return 0
@@ -341,10 +341,10 @@ class Records:
         # those outnumber the later revisions, it is cheaper to look up only the keys that the later revisions changed.
         next_index = bisect_right(self._first_revisions, epoch.first_revision)
         last = self._first_revisions[next_index] - 1 if next_index < len(self.epochs) else self.revision
-        skips_left = last - revision + _STEPS_MAX
+        skips_left = last - revision + _STEPS_BEFORE_SEEK
         while True:
             current_escaped, steps, is_resolved = b"", 0, False
-            pace(_SEEK_US)
+            pace(_SEEK_COST_US)
             for entry_key, entry in self._storage.scan(low, high, reverse):
                 pace(3 + len(entry) // BYTES_PER_US)
                 escaped = entry_key[REPLACED_PREFIX_BYTES:-REPLACED_SUFFIX_BYTES]
@@ -356,7 +356,7 @@ class Records:
                         return
                     current_escaped, steps, is_resolved = escaped, 0, False
                 steps += 1
-                if steps > _STEPS_MAX:
+                if steps > _STEPS_BEFORE_SEEK:
                     break
                 if not is_resolved and int.from_bytes(entry_key[-8:], "big") <= revision:
                     key = unescape(current_escaped)
@@ -395,7 +395,7 @@ class Records:
             keys.update(
                 key for key, changed_at in changed if changed_at > revision and start <= key and (not end or key < end)
             )
-        for key in paced(paced_sorted(keys, reverse=reverse), _SEEK_US):
+        for key in paced(paced_sorted(keys, reverse=reverse), _SEEK_COST_US):
             packed = self._get_from_epoch(epoch, key, revision)
             if packed is not None:
                 yield key, packed
@@ -432,7 +432,7 @@ class Records:
     def prepare(self, overlay: Overlay, batch: Batch, log_time_ms: int) -> tuple[list[Epoch], int]:
         """Add an entry's changes to the write batch, without modifying this object.
 
-        Returns the new epochs and `records_bytes`, to be passed to `committed` once the batch is written.
+        Returns the new epochs and `records_bytes`, to be passed to `mark_committed` once the batch is written.
         """
         epochs, records_bytes = self.epochs, self.records_bytes
         first_revision = self.revision + 1
@@ -453,10 +453,10 @@ class Records:
         started_ms = epoch.started_ms if epoch.batches else log_time_ms
 
         put = batch.put
-        replaced = replaced_prefix(epoch.id)
+        epoch_prefix = replaced_prefix(epoch.id)
         size_bytes = 0
         changes: Iterable[tuple[bytes, Change]] = overlay.changes.items()
-        if len(overlay.changes) > _UNSORTED_MAX:
+        if len(overlay.changes) > _UNSORTED_CHANGES_MAX:
             changes = ((key, overlay.changes[key]) for key in paced(paced_sorted(overlay.changes), 4))
         next_pace_bytes = _PACE_INTERVAL_BYTES
         for key, change in changes:
@@ -468,14 +468,14 @@ class Records:
                 batch.delete(CURRENT + key)
             if before is not None:
                 records_bytes -= len(key) + len(before)
-                entry = replaced + escape(key) + TERMINATOR + before[MOD_REVISION]
+                entry = epoch_prefix + escape(key) + TERMINATOR + before[MOD_REVISION]
                 put(entry, pack_version_header(FORMAT, WHOLE_RECORD, first) + before)
                 size_bytes += len(entry) + len(before)
                 if size_bytes > next_pace_bytes:  # only replaced records are copied here
                     next_pace_bytes = size_bytes + _PACE_INTERVAL_BYTES
                     pace(2 * _PACE_INTERVAL_BYTES // BYTES_PER_US)
             if first != change.revision:
-                entry = replaced + escape(key) + TERMINATOR + pack_u64(first)
+                entry = epoch_prefix + escape(key) + TERMINATOR + pack_u64(first)
                 put(entry, pack_version_header(FORMAT, WITHIN_BATCH, change.revision))
         encoded = layout.encode((FORMAT, log_time_ms, events, overlay.checksum))
         put(HISTORY + pack_u64(first_revision), encoded)
@@ -508,7 +508,7 @@ class Records:
                     break
         return epochs
 
-    def committed(self, overlay: Overlay, epochs: list[Epoch], records_bytes: int) -> None:
+    def mark_committed(self, overlay: Overlay, epochs: list[Epoch], records_bytes: int) -> None:
         """Merge an entry's changes once the batch filled by `prepare` has been written."""
         self.absent.clear()
         self.records_bytes = records_bytes
@@ -686,7 +686,7 @@ class Overlay:
         Raises `Refused(range_too_large)` if the scan skips too many deleted records.
         """
         changed: dict[bytes, bytes | None] = {}
-        self.budget.work.spend(_REVERSE_SEEK_US if reverse else _SEEK_US)
+        self.budget.work.spend(_REVERSE_SEEK_COST_US if reverse else _SEEK_COST_US)
         if self.changes:
             if self._sorted is None:
                 self._sorted = self.budget.work.sorted(self.changes)
@@ -707,14 +707,14 @@ class Overlay:
 
     def get_at(self, key: bytes, revision: int) -> bytes | None:
         if revision <= self._base_revision:
-            self.budget.work.spend(_PAST_RECORD_US)
+            self.budget.work.spend(_HISTORY_LOOKUP_COST_US)
             return self._base.get_at(key, revision, self.budget.work.spend)
         changed = self._changes_up_to(revision)
         return changed[key] if key in changed else self._base.get(key)
 
     def is_changed_since(self, key: bytes, revision: int) -> bool:
         """Return whether the key changed after `revision`, which must predate this entry."""
-        self.budget.work.spend(2 * _SEEK_US)
+        self.budget.work.spend(2 * _SEEK_COST_US)
         return key in self.changes or self._base.is_changed_since(key, revision)
 
     def scan_at(self, start: bytes, end: bytes, revision: int, reverse: bool = False) -> Pairs:
@@ -773,7 +773,7 @@ class ReadView(Overlay):
         def get(key: bytes) -> bytes | None:
             if base.revision == revision:
                 return base.get(key)
-            pace(_SEEK_US)
+            pace(_SEEK_COST_US)
             return base.get_at(key, revision)
 
         self.get = get
@@ -781,7 +781,7 @@ class ReadView(Overlay):
     def scan(
         self, start: bytes, end: bytes, reverse: bool = False, pending: dict[bytes, bytes | None] | None = None
     ) -> Pairs:
-        self.budget.work.spend(_REVERSE_SEEK_US if reverse else _SEEK_US)
+        self.budget.work.spend(_REVERSE_SEEK_COST_US if reverse else _SEEK_COST_US)
         base = self._base  # nothing pauses between here and the scan's first step, which pins its snapshot
         if base.revision == self.revision:
             yield from base.scan(start, end, reverse)

@@ -19,13 +19,13 @@ _KEYS_MAX = 4096
 def predict_keys(requests: Iterable[Mutation | Read], extension: Extension) -> list[bytes]:
     """Return the keys that the requests will probably read, in no particular order and possibly with duplicates."""
     keys: list[bytes] = []
-    parts = 0  # limited too, because parts without keys still take time
+    part_count = 0  # limited too, because parts without keys still take time
     for request in requests:
-        if len(keys) >= _KEYS_MAX or parts >= 4 * _KEYS_MAX:
+        if len(keys) >= _KEYS_MAX or part_count >= 4 * _KEYS_MAX:
             break
         kind = type(request)
         if kind is Txn:
-            parts += len(request.compare) + len(request.success)  # type: ignore[union-attr]
+            part_count += len(request.compare) + len(request.success)  # type: ignore[union-attr]
             for compare in request.compare:  # type: ignore[union-attr]
                 if compare.end is None:
                     keys.append(compare.key)
@@ -37,7 +37,7 @@ def predict_keys(requests: Iterable[Mutation | Read], extension: Extension) -> l
         elif kind is RunCommands:
             root = request.root  # type: ignore[union-attr]
             for block in request.blocks:  # type: ignore[union-attr]
-                parts += 1 + len(block.commands)
+                part_count += 1 + len(block.commands)
                 keys += extension.predict_keys(root, block, _KEYS_MAX)
         else:
             _collect_key(keys, request)

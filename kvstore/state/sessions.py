@@ -67,18 +67,18 @@ _DIRTY_ENTRIES_MAX = 4096
 _SNAPSHOTS_PER_ENTRY_MAX = 64
 _SNAPSHOT_BYTES_PER_ENTRY_MAX = 1024 * 1024
 # The number of entries between range deletes of obsolete `o` records.
-_TRIM_ENTRIES = 1024
+_TRIM_INTERVAL_ENTRIES = 1024
 
 SESSION_EXPIRED = encode_error(Refused("the session is unknown or has expired; open a new one", code="session_expired"))
-_STALE = encode_error(Refused("this sequence number was acknowledged before", code="stale_sequence"))
-_FULL = encode_error(
+_STALE_SEQUENCE = encode_error(Refused("this sequence number was acknowledged before", code="stale_sequence"))
+_SESSION_FULL = encode_error(
     Refused(
         f"the session holds {RESPONSES_MAX} responses or {RESPONSES_BYTES_MAX} bytes that are not acknowledged; "
         "acknowledge some first",
         code="session_full",
     )
 )
-_SHARE_FULL = encode_error(
+_FAIR_SHARE_EXCEEDED = encode_error(
     Refused("the sessions of this access key hold too many responses; acknowledge some first", code="session_full")
 )
 TOO_MANY_SESSIONS = encode_error(Refused("too many sessions are open; try later", code="too_many_sessions"))
@@ -175,11 +175,11 @@ class Sessions:
         response = session.responses.get(seq)
         if response is None:
             if seq < session.acked_below:
-                response = _STALE if seq > 0 else _BAD_SEQUENCE
+                response = _STALE_SEQUENCE if seq > 0 else _BAD_SEQUENCE
             elif len(session.responses) >= RESPONSES_MAX or session.size_bytes >= RESPONSES_BYTES_MAX:
-                response = _FULL
+                response = _SESSION_FULL
             elif enforce_share and not self._response_bytes.allows(ALL_RESPONSES_BYTES_MAX, owner):
-                response = _SHARE_FULL
+                response = _FAIR_SHARE_EXCEEDED
             else:
                 return session
         self._outcomes += (item.session, seq, acked_below, None)
@@ -227,7 +227,7 @@ class Sessions:
         self._ended.append(session_id)
         return True
 
-    def abandoned(self, is_removed: Callable[[int], bool]) -> list[int]:
+    def abandoned_ids(self, is_removed: Callable[[int], bool]) -> list[int]:
         """Return up to `EXPIRED_PER_ENTRY_MAX` ids of sessions whose access key was removed, sorted by owner."""
         owners = sorted(filter(is_removed, self._by_owner))
         return list(
@@ -235,7 +235,7 @@ class Sessions:
         )
 
     def expire(self, abandoned: list[int]) -> int:
-        """Remove `abandoned` and expired sessions, up to `EXPIRED_PER_ENTRY_MAX` in total, and return the count."""
+        """Remove `abandoned_ids` and expired sessions, up to `EXPIRED_PER_ENTRY_MAX` in total, and return the count."""
         for session_id in abandoned:
             self._remove(session_id)
         self._ended += abandoned
@@ -256,8 +256,8 @@ class Sessions:
             record = (FORMAT, self.now_ms, self._opened, self._outcomes, self._ended, self._owners)
             batch.put(OUTCOME + pack_u64(index), layout.encode(record))
         dirty = self._dirty
-        written = size_bytes = 0
-        while dirty and written < _SNAPSHOTS_PER_ENTRY_MAX and size_bytes < _SNAPSHOT_BYTES_PER_ENTRY_MAX:
+        snapshot_count = size_bytes = 0
+        while dirty and snapshot_count < _SNAPSHOTS_PER_ENTRY_MAX and size_bytes < _SNAPSHOT_BYTES_PER_ENTRY_MAX:
             session_id = next(iter(dirty))
             if dirty[session_id] > index - _DIRTY_ENTRIES_MAX:
                 break
@@ -268,10 +268,10 @@ class Sessions:
                 FORMAT, index, session.last_ms, session.acked_below, session.responses, session.owner
             )
             batch.put(SESSION + pack_u64(session_id), layout.encode(snapshot))
-            written += 1
+            snapshot_count += 1
             size_bytes += session.size_bytes
         self.outcomes_from = dirty[next(iter(dirty))] if dirty else index + 1
-        if index % _TRIM_ENTRIES == 0:
+        if index % _TRIM_INTERVAL_ENTRIES == 0:
             batch.delete_range(OUTCOME, OUTCOME + pack_u64(self.outcomes_from))
 
     # --- expiry -----------------------------------------------------------------------------------------------------

@@ -18,10 +18,14 @@ def count_page(view: Overlay, request: model.CountSizes) -> model.SizesPage:
     offset = request.prefix_bytes
     groups: dict[bytes, list[int]] = {}
     read_bytes = 0
-    for records, (key, packed) in enumerate(view.scan(request.start, request.end)):
+    for record_count, (key, packed) in enumerate(view.scan(request.start, request.end)):
         end = part_end(key[: offset + _GROUP_BYTES_MAX], offset)
         group = key[offset:end] if end is not None and end < len(key) else b""
-        if records >= model.DIGEST_RECORDS_MAX or read_bytes >= model.DIGEST_BYTES_MAX or len(groups) >= _GROUPS_MAX:
+        if (
+            record_count >= model.DIGEST_RECORDS_MAX
+            or read_bytes >= model.DIGEST_BYTES_MAX
+            or len(groups) >= _GROUPS_MAX
+        ):
             return model.SizesPage(groups, key, group)
         size_bytes = len(key) + len(packed) - HEADER_BYTES
         counts = groups.setdefault(group, [0, 0])

@@ -49,7 +49,7 @@ from kvstore.protocol.model import (
     TxnResult,
     append_key,
 )
-from kvstore.state.budget import BYTES_PER_US, LARGE_BYTES, Budget, Pairs, retry_later
+from kvstore.state.budget import BYTES_PER_US, LARGE_RECORD_BYTES, Budget, Pairs, retry_later_error
 from kvstore.state.leases import SHARED_IDS, LeaseMoves, lease_not_found
 from kvstore.state.mvcc import Overlay
 from kvstore.state.storage.layout import (
@@ -71,7 +71,7 @@ _RECORDS_MAX = model.RESULT_BYTES_MAX // _RECORD_OVERHEAD_BYTES + 1
 _PRUNE_BYTES = 4 * model.RESULT_BYTES_MAX
 _PRUNE_RECORDS = 256
 # The cost of a single-key operation or compare that misses the cache.
-_OPERATION_US = 5
+_OPERATION_COST_US = 5
 # The worst-case time to add this many bytes to a page, which is reached with the smallest records.
 _PACE_INTERVAL_BYTES, _PACE_INTERVAL_US = 16 * 1024, 500
 
@@ -129,7 +129,7 @@ def encode_error(error: Refused | Unavailable) -> bytes:
     return _encode(ErrorResult(error.code, error.message, error.operation))
 
 
-RETRY_LATER = encode_error(retry_later())
+RETRY_LATER = encode_error(retry_later_error())
 
 
 # --- writes ---------------------------------------------------------------------------------------------------------
@@ -156,7 +156,7 @@ def _execute_put(view: Overlay, put: Put) -> PutResult:
     append_only = view.leases.rights.appends.prefixes
     if append_only and (before is not None or put.lease) and key.startswith(append_only):
         view.leases.check_append(before, put.lease)
-    if before is not None and len(before) >= LARGE_BYTES:
+    if before is not None and len(before) >= LARGE_RECORD_BYTES:
         view.budget.next_request()
         count_replaced(view, key, before)
     revision = view.revision + 1
@@ -184,7 +184,7 @@ def end_lease(view: Overlay, lease_id: int) -> int:
     view.budget.begin()
     replaced: Pending = {}
     size_bytes = 0
-    for key in paced(keys, _OPERATION_US):
+    for key in paced(keys, _OPERATION_COST_US):
         before = replaced[key] = view.get(key)
         assert before is not None, f"{key!r} is attached to lease {lease_id}, but does not exist"
         size_bytes += len(key) + len(before)
@@ -233,7 +233,7 @@ class _Executor:
 
     def run_txn(self, txn: Txn) -> TxnResult:
         view = self._view
-        view.budget.work.spend(_OPERATION_US * (1 + len(txn.compare) + len(txn.success) + len(txn.failure)))
+        view.budget.work.spend(_OPERATION_COST_US * (1 + len(txn.compare) + len(txn.success) + len(txn.failure)))
         succeeded = True
         for compare in txn.compare:
             if not evaluate_compare(view, compare):
@@ -264,7 +264,7 @@ class _Executor:
                 elif before is None:
                     packed = pack_header(FORMAT, revision, revision, 1, lease) + operation.value
                 else:
-                    if len(before) >= LARGE_BYTES:
+                    if len(before) >= LARGE_RECORD_BYTES:
                         count_replaced(self._view, key, before)
                     packed = _pack_put(operation, before, revision)
                 if lease > 0 or (not lease and before is not None):
@@ -284,7 +284,7 @@ class _Executor:
                 if key in writes:
                     raise _append_conflict(key)
                 before = replaced[key] = get(key)
-                if before is not None and len(before) >= LARGE_BYTES:
+                if before is not None and len(before) >= LARGE_RECORD_BYTES:
                     count_replaced(self._view, key, before)
                 number = apply_add(operation, None if before is None else before[HEADER_BYTES:])
                 writes[key] = next_record(before, b"%d" % number, revision)
@@ -329,9 +329,9 @@ class _Executor:
         view, revision = self._view, self._revision
         if key.startswith(view.leases.rights.appends.prefixes):
             view.leases.check_append(before, write.lease)
-        if before is not None and len(before) >= LARGE_BYTES:
+        if before is not None and len(before) >= LARGE_RECORD_BYTES:
             count_replaced(view, key, before)
-        view.budget.work.spend(2 * _OPERATION_US)
+        view.budget.work.spend(2 * _OPERATION_COST_US)
         moves = self._lease_moves = self._lease_moves or LeaseMoves(view.leases, view.get)
         lease = moves.write_with_ttl(key, before, -write.lease, HEADER_BYTES + len(write.value), revision)
         return _pack_put(Put(key, write.value, lease), before, revision)
@@ -355,7 +355,7 @@ class _Executor:
                 raise _append_conflict(delete.start)
             # An earlier operation may have deleted the key.
             pairs = [] if before is None or delete.start in writes else [(delete.start, before)]
-            if before is not None and len(before) >= LARGE_BYTES:
+            if before is not None and len(before) >= LARGE_RECORD_BYTES:
                 count_replaced(view, delete.start, before)
         else:
             view.budget.begin()
@@ -468,9 +468,9 @@ def _branch_write_set(branch: tuple[Operation, ...], charge: Callable[[int], Non
     if deletes and writers:
         keys = sorted(writers)
         for start, end, position in deletes:
-            inside = range(bisect_left(keys, start), bisect_left(keys, end) if end else len(keys))
-            charge(1 + len(inside) // 8)
-            for index in inside:
+            indexes_in_range = range(bisect_left(keys, start), bisect_left(keys, end) if end else len(keys))
+            charge(1 + len(indexes_in_range) // 8)
+            for index in indexes_in_range:
                 if writers[keys[index]] != position:
                     raise Refused(
                         f"{keys[index]!r} is written and also deleted in one transaction",
@@ -502,7 +502,7 @@ def evaluate_compare(view: Overlay, compare: Compare) -> bool:
         packed = view.get(compare.key)
         if packed is None:
             return operand == 0
-        if len(packed) < LARGE_BYTES:
+        if len(packed) < LARGE_RECORD_BYTES:
             return operand == unpack_header(packed)[_HEADER_INDEX[target]]
     if isinstance(operand, bytes) is not (target is _VALUE):
         raise Refused("a compare on VALUE takes bytes, any other a number", code="invalid_request")
@@ -521,7 +521,7 @@ def evaluate_compare(view: Overlay, compare: Compare) -> bool:
 
 def count_read(view: Overlay, key: bytes, packed: bytes | None) -> None:
     """Charge the budget for a record read by key, if it is large."""
-    if packed is not None and len(packed) >= LARGE_BYTES:
+    if packed is not None and len(packed) >= LARGE_RECORD_BYTES:
         view.budget.begin()
         view.budget.count_scanned(1, len(key) + len(packed))
 

@@ -72,7 +72,7 @@ from services.shared.telemetry.logs import AccessLog
 from services.shared.time_zone import shop_zone
 
 _SECRET_CHARS_MIN = 24  # anyone can obtain a cookie and brute-force the secret offline
-_STARTUP_POLL_S = 1.0  # short, because the storefront may start before the order service
+_STARTUP_POLL_INTERVAL_S = 1.0  # short, because the storefront may start before the order service
 _PAGE_MODULES = (
     products,
     product,
@@ -201,4 +201,4 @@ async def _poll_shop_details(backends: Backends) -> None:
         is_up = await backends.known_shop.refresh()
         if is_up and (listing := await fetch_public(backends.orders.url, "/v1/products?limit=1", ProductList)):
             backends.top_categories, is_loaded = listing.categories, True
-        await asyncio.sleep(SHOP_CACHE_TTL_S if is_loaded else _STARTUP_POLL_S)
+        await asyncio.sleep(SHOP_CACHE_TTL_S if is_loaded else _STARTUP_POLL_INTERVAL_S)

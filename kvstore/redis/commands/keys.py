@@ -6,7 +6,7 @@ import sys
 from collections.abc import Sequence
 from itertools import islice
 
-from kvstore.protocol.model import DATABASES
+from kvstore.protocol.model import DATABASE_COUNT
 from kvstore.redis.arguments.patterns import build_matcher, literal_prefix
 from kvstore.redis.arguments.registry import ALL_KEYS, NO_KEYS, TWO_KEYS, Args, command
 from kvstore.redis.arguments.scans import paginate, parse_scan_options
@@ -234,7 +234,7 @@ def select(db: Database, args: Args) -> Reply:
 def parse_database_number(text: bytes) -> int:
     """Parse a database number. Raises `CommandError` unless it is between 0 and 15."""
     number = parse_int(text)
-    if not 0 <= number < DATABASES:
+    if not 0 <= number < DATABASE_COUNT:
         raise CommandError("ERR DB index is out of range")
     return number
 
@@ -313,7 +313,7 @@ def _check_flush_args(args: Args) -> None:
 
 
 def _all_databases(db: Database) -> list[Database]:
-    return [db.shared.database(number) for number in range(DATABASES)]
+    return [db.shared.database(number) for number in range(DATABASE_COUNT)]
 
 
 def _flush(databases: Sequence[Database], limit: int = sys.maxsize) -> bool:

@@ -34,7 +34,7 @@ from kvstore.protocol.model import (
     BLOCK_ARGUMENTS_MAX,
     BLOCK_BYTES_MAX,
     BLOCK_COMMANDS_MAX,
-    DATABASES,
+    DATABASE_COUNT,
     REQUEST_BYTES_MAX,
     Block,
     WatchedKey,
@@ -171,7 +171,7 @@ def assemble_block(shared: SharedState, owner: int, name: bytes, digest: bytes, 
                 commands.append(tuple(args))
                 names.add(args[0][:_NAME_BYTES_MAX])
                 args = []
-            elif item is not None and 0 <= item.database < DATABASES:
+            elif item is not None and 0 <= item.database < DATABASE_COUNT:
                 watched.append(item)
             else:
                 raise RequestRefused("ERR an upload has an empty command, or a database that does not exist")

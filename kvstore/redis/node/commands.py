@@ -38,7 +38,7 @@ from kvstore.redis.storage.database import REDIS_ROOT, SharedState, earliest_dea
 from kvstore.redis.storage.view import STEP_US, TimeNotCommitted
 from kvstore.redis.touched import touched_records
 from kvstore.state.access.rights import Rights
-from kvstore.state.budget import BYTES_PER_US, CHANGES_PER_ENTRY_MAX, LARGE_BYTES, Budget
+from kvstore.state.budget import BYTES_PER_US, CHANGES_PER_ENTRY_MAX, LARGE_RECORD_BYTES, Budget
 from kvstore.state.extension import ReadContext
 from kvstore.state.mvcc import Overlay, ReadView
 from kvstore.state.storage.layout import HEADER_BYTES, unpack_mod_revision
@@ -320,7 +320,7 @@ def _check_permissions(rights: Rights, root: bytes, block: Block, work: Work, *,
 def _is_listing_unchanged(shared: SharedState, args: tuple[bytes, ...], rights: Rights) -> bool:
     """Return whether the range in a `_LISTED` command still matches its digest. Raises `RequestRefused`."""
     shared.view.work.spend(_BLOCK_US)
-    if len(args) != 6 or not (args[1].isdigit() and len(args[1]) <= 2 and int(args[1]) < model.DATABASES):
+    if len(args) != 6 or not (args[1].isdigit() and len(args[1]) <= 2 and int(args[1]) < model.DATABASE_COUNT):
         raise RequestRefused(_BAD_INTERNAL_COMMAND)
     database = shared.database(int(args[1]))
     if not (rights.is_admin or rights.reads.contains(database.prefix, model.prefix_end(database.prefix))):
@@ -390,7 +390,7 @@ class _BlockView:
         packed = self._writes[key] if key in self._writes else self._view.get(key)
         if packed is None:
             return None
-        if len(packed) >= LARGE_BYTES:
+        if len(packed) >= LARGE_RECORD_BYTES:
             count_read(self._view, key, packed)
         return packed[HEADER_BYTES:]
 
@@ -412,7 +412,7 @@ class _BlockView:
         get = view.get
         for key, expected_revision in paced(read.items(), 1):
             packed = get(key)
-            if packed is not None and len(packed) >= LARGE_BYTES:
+            if packed is not None and len(packed) >= LARGE_RECORD_BYTES:
                 count_read(view, key, packed)
             if expected_revision != (0 if packed is None else unpack_mod_revision(packed)):
                 return False
@@ -422,7 +422,7 @@ class _BlockView:
             if before is None:
                 writes[key] = None if value is None else new_header + value
                 continue
-            if len(before) >= LARGE_BYTES:
+            if len(before) >= LARGE_RECORD_BYTES:
                 count_replaced(view, key, before)
             writes[key] = None if value is None else next_record(before, value, revision)
         return True
@@ -440,7 +440,7 @@ class _BlockView:
                 if watch.revision:
                     candidates.append(watch)
                 continue
-            if len(packed) >= LARGE_BYTES:
+            if len(packed) >= LARGE_RECORD_BYTES:
                 count_read(self._view, key, packed)
             if (
                 unpack_mod_revision(packed) != watch.revision
@@ -544,6 +544,6 @@ class _BlockView:
         if key in self._before:
             return self._before[key]
         before = self._before[key] = self._view.get(key)
-        if before is not None and len(before) >= LARGE_BYTES:
+        if before is not None and len(before) >= LARGE_RECORD_BYTES:
             count_replaced(self._view, key, before)
         return before

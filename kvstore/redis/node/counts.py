@@ -15,7 +15,7 @@ from collections.abc import Iterable
 
 from msgspec import Struct
 
-from kvstore.protocol.model import DATABASES, prefix_end
+from kvstore.protocol.model import DATABASE_COUNT, prefix_end
 from kvstore.redis.protocol.reply import Reply, encode
 from kvstore.redis.storage.database import EXPIRY, REDIS_ROOT
 from kvstore.state.access.rights import Rights
@@ -24,7 +24,7 @@ from kvstore.work import paced
 
 # Fewer changes than this are processed without yielding.
 _UNPACED_MAX = 2048
-_DATABASE_NUMBERS = b"|".join(b"%d" % number for number in range(DATABASES))
+_DATABASE_NUMBERS = b"|".join(b"%d" % number for number in range(DATABASE_COUNT))
 # Matches a key's own record, or its expiry index record, in which an 8-byte time precedes the database.
 _match_key = re.compile(
     b"%b(%b.{8})?(%b)/" % (re.escape(REDIS_ROOT), re.escape(EXPIRY), _DATABASE_NUMBERS), re.DOTALL
@@ -45,7 +45,7 @@ class RedisCounts(Struct, array_like=True, frozen=True, gc=False):
 def recount(records: Records) -> RedisCounts:
     """Compute the counts by scanning all Redis records."""
     changes = ((key, None, packed) for key, packed in records.scan(REDIS_ROOT, prefix_end(REDIS_ROOT)))
-    return apply_changes(RedisCounts(0, [0] * DATABASES, [0] * DATABASES), changes)
+    return apply_changes(RedisCounts(0, [0] * DATABASE_COUNT, [0] * DATABASE_COUNT), changes)
 
 
 def apply_entry(counts: RedisCounts, view: Overlay) -> RedisCounts:

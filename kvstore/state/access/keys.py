@@ -194,13 +194,13 @@ class Access:
         elif key is None:
             raise Refused(f"there is no access key {request.name!r}", code="access_key_unknown")
         elif isinstance(request, SetAccess):
-            changed = replace(
+            updated_key = replace(
                 key,
                 read=key.read if request.read is None else request.read,
                 write=key.write if request.write is None else request.write,
                 admin=key.admin if request.admin is None else request.admin,
             )
-            by_name[key.name] = _with_append(changed, request)
+            by_name[key.name] = _with_append(updated_key, request)
         elif isinstance(request, AddSecret):
             if len(key.secrets) != 1:
                 raise _rotation_error(key)
@@ -253,8 +253,8 @@ class Access:
     def prepare(self, batch: Batch, before: Access) -> None:
         """Add all changes since `before` to the write batch."""
         # Includes changes reverted within the entry.
-        touched = {name for name, _ in self.changed_at.items() - before.changed_at.items()}
-        for name in sorted(touched.union(self.changed_since(before))):
+        touched_names = {name for name, _ in self.changed_at.items() - before.changed_at.items()}
+        for name in sorted(touched_names.union(self.changed_since(before))):
             key = self.by_name.get(name)
             if key is None:
                 batch.delete(ACCESS + name.encode())

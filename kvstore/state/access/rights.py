@@ -65,7 +65,7 @@ _ALWAYS_ALLOWED = frozenset(
     {OpenSession, CloseSession, KeepSession, KeepLease, RevokeLease, DescribeLease, RunCommands, Report}
 )
 _NEEDS_FULL_READ = frozenset({ListLeases, ListAccess, ListRevoked, Export, ReadChanges, NoteBackup})
-_DENIED = "access_denied"
+_DENIED_CODE = "access_denied"
 # Keys in error messages are truncated to this length.
 _KEY_DISPLAY_BYTES_MAX = 64
 
@@ -173,7 +173,7 @@ class Rights:
             self.check_read(b"", b"")
         elif kind is GrantLease:
             if not self.puts:
-                raise Refused(f"{self.name} may write nothing, so it needs no lease", code=_DENIED)
+                raise Refused(f"{self.name} may write nothing, so it needs no lease", code=_DENIED_CODE)
         elif kind not in _ALWAYS_ALLOWED:
             raise self.admin_required_error()
 
@@ -194,7 +194,7 @@ class Rights:
         return key.startswith(self.writes.prefixes) and not key.startswith(self.appends.prefixes)
 
     def admin_required_error(self) -> Refused:
-        return Refused(f"{self.name} may not do this: it needs an admin key", code=_DENIED)
+        return Refused(f"{self.name} may not do this: it needs an admin key", code=_DENIED_CODE)
 
     def _check_not_reserved(self, key: bytes) -> None:
         if key.startswith(self.appends.prefixes) and has_append_suffix(key):
@@ -230,7 +230,7 @@ class Rights:
             target = "all keys"
         else:
             target = f"all keys from {_short_repr(start)}" + (f" up to {_short_repr(end)}" if end else " on")
-        return Refused(f"{self.name} may not {verb} {target}{detail}", code=_DENIED)
+        return Refused(f"{self.name} may not {verb} {target}{detail}", code=_DENIED_CODE)
 
 
 FULL_ACCESS = Rights(AccessKey("", 0, (), (), True))

@@ -14,7 +14,7 @@ from operator import and_
 # Enough for 25,000 gaps between 50-byte keys. Beyond this, the least recently used gap is evicted.
 BYTES_MAX = 8 * 1024 * 1024
 # Memory per gap, excluding its two keys.
-_GAP_BYTES = 220
+_GAP_OVERHEAD_BYTES = 220
 # Splitting or merging gaps takes a few microseconds per key and cannot pause, so larger writes are tracked coarsely.
 TRACKED_KEYS_MAX = 4096
 
@@ -97,30 +97,32 @@ class Gaps:
     def put(self, keys: Collection[bytes]) -> list[bytes]:
         """Split gaps around newly written keys, and return the keys that fell inside a gap."""
         bounds = self._bounds
-        inside: list[bytes] = []
+        keys_in_gaps: list[bytes] = []
         if not bounds:
-            return inside
+            return keys_in_gaps
         # Few keys fall inside a gap. This filters them lazily, without running Python code for each key.
         is_in_gap = map(and_, map(bisect_right, repeat(bounds), keys), repeat(1))
         last = b""
         for key in compress(keys, is_in_gap):
             index = bisect_right(bounds, key)
             low, after, high = bounds[index - 1], key + b"\0", bounds[index]
-            if len(inside) >= TRACKED_KEYS_MAX:  # drop the part of the gap that the remaining keys could fall into
+            if (
+                len(keys_in_gaps) >= TRACKED_KEYS_MAX
+            ):  # drop the part of the gap that the remaining keys could fall into
                 last = last or max(keys)
                 after = max(after, last + b"\0")
             halves = ([low, key] if low < key else []) + ([after, high] if after < high else [])
             self._replace(index - 1, index + 1, halves)
-            inside.append(key)
-        return inside
+            keys_in_gaps.append(key)
+        return keys_in_gaps
 
-    def _replace(self, first: int, last: int, new: list[bytes]) -> None:
+    def _replace(self, first: int, last: int, new_bounds: list[bytes]) -> None:
         bounds, sizes = self._bounds, self._sizes
         for index in range(first, last, 2):
             self._bytes -= sizes.pop(bounds[index])
-        bounds[first:last] = new
-        for index in range(0, len(new), 2):
-            size = sizes[new[index]] = len(new[index]) + len(new[index + 1]) + _GAP_BYTES
+        bounds[first:last] = new_bounds
+        for index in range(0, len(new_bounds), 2):
+            size = sizes[new_bounds[index]] = len(new_bounds[index]) + len(new_bounds[index + 1]) + _GAP_OVERHEAD_BYTES
             self._bytes += size
         while self._bytes > BYTES_MAX:
             low, size = sizes.popitem(last=False)

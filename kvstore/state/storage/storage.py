@@ -154,21 +154,21 @@ _COMPACTION_BYTES_MAX = 512 * 1024 * 1024
 
 # How many tombstones and old values a scan step skips before consulting the gap cache. A single hot key must not
 # trigger this: RocksDB skips up to 2 * 8 of its values and seeks past the rest.
-_SKIPPED_MAX = 24
+_SCAN_SKIP_LIMIT = 24
 # Probe the gaps around one in this many keys that are deleted or put into a gap, at about 30 us each. This finds gaps
 # before the first scan, even on followers, and evicts gaps without tombstones.
 _PROBE_INTERVAL = 256
 # Probes delay the write, so limit their number and the consecutive tombstones that each one may skip.
-_PROBES_MAX, _PROBE_SKIPPED_MAX = 16, 2048
+_PROBES_MAX, _PROBE_SKIP_LIMIT = 16, 2048
 # The cost of stepping from one mark to the next (`tombstones.py`), and the skip limit for a step over several marks.
-_MARK_TO_MARK_US, _SKIPPED_PAST_MARKS_MAX = 2500, 256
+_MARK_STEP_COST_US, _MULTI_MARK_SKIP_LIMIT = 2500, 256
 # Isolated keys between gaps are cheaper to read in batches. A batch of the largest values takes 32 MiB.
 _MULTI_GET_KEYS_MAX = 32
 # How many edges (keys just before a gap) to cache. With the longest keys, they take 16 MiB.
 _EDGES_MAX = 4096
 # The time that a tombstone, a jump over a gap and a search cost a scan. `Compactor` weighs this against the cost of
 # compacting, so the unit is the bytes that a compaction rewrites in that time (about 128 per microsecond).
-_TOMBSTONE_WORK, _JUMP_WORK, _SEARCH_WORK = 128, 512, 4096
+_TOMBSTONE_COST, _JUMP_COST, _SEARCH_COST = 128, 512, 4096
 # Even fully compacted files are up to 20% larger than their contents, because of indexes and filters.
 _SPACE_AMPLIFICATION_MAX = 4 / 3
 # The minimum wasted space worth a compaction. Even an empty memtable accounts for a few MiB.
@@ -178,7 +178,7 @@ _SMALL_BATCH_KEYS, _SMALL_BATCH_BYTES = 2048, 1024 * 1024
 # The reserved prefix for tombstone marks. Callers never use keys this high.
 _AFTER_ALL_KEYS = b"\xff" * 8
 # The prefix for the undo log of a staged batch (`undo.py`), which sorts after the marks.
-_UNDO = _AFTER_ALL_KEYS + b"\xff"
+_UNDO_PREFIX = _AFTER_ALL_KEYS + b"\xff"
 # RocksDB holds the GIL for up to 2 us per key written, so larger batches are staged in steps.
 UNSTAGED_KEYS_MAX = 16_384
 _STEP_KEYS, _STEP_US_PER_KEY = 1024, 5
@@ -369,13 +369,13 @@ def _build_batch(changes: dict[bytes, bytes | None]) -> _RocksBatch:
 
 
 def _undo_key(step: int) -> bytes:
-    return _UNDO + step.to_bytes(4, "big")
+    return _UNDO_PREFIX + step.to_bytes(4, "big")
 
 
 class _Snapshot:
     """A lazy snapshot of the storage. Its cursors are opened only if a write occurs while scans are using it.
 
-    The `limited` cursor skips at most `_PROBE_SKIPPED_MAX` tombstones, and `unlimited` skips any number. `deletions` is
+    The `limited` cursor skips at most `_PROBE_SKIP_LIMIT` tombstones, and `unlimited` skips any number. `deletions` is
     the value of `RecentDeletions.writes` when they were opened.
     """
 
@@ -459,12 +459,12 @@ class RocksStorage:
         self._snapshot, self._recent = _Snapshot(), RecentDeletions()
         self._deleted = self._splits = 0
         stored = () if read_only else self._db.items(from_key=_AFTER_ALL_KEYS)
-        self._marks = Marks((key.removeprefix(_AFTER_ALL_KEYS), mark) for key, mark in stored if key < _UNDO)
+        self._marks = Marks((key.removeprefix(_AFTER_ALL_KEYS), mark) for key, mark in stored if key < _UNDO_PREFIX)
         self._undo: Undo | None = None
         self._compactor = Compactor(self._db, _compact_options(), is_paused=bool(known_damage))
         for file in [] if read_only else self._db.live_files():
             if file["num_deletions"]:
-                work_bytes = file["num_deletions"] * _TOMBSTONE_WORK
+                work_bytes = file["num_deletions"] * _TOMBSTONE_COST
                 self._compactor.add_debt("deletions", file["start_key"], file["end_key"], work_bytes)
         try:
             self._roll_back_staged(read_only)
@@ -534,7 +534,7 @@ class RocksStorage:
         snapshot, edges, position, jumps = self._snapshot, self._edges, begin, 0
         snapshot.scans += 1
         try:
-            cursor = self._cursor(end, _SKIPPED_MAX)
+            cursor = self._cursor(end, _SCAN_SKIP_LIMIT)
             get_key, get_value, step = cursor.key, cursor.value, cursor.next
             while True:
                 if snapshot is self._snapshot:
@@ -577,7 +577,7 @@ class RocksStorage:
         finally:
             snapshot.scans -= 1
             if jumps:
-                self._compactor.add_debt("scans", begin, position, jumps * _JUMP_WORK)
+                self._compactor.add_debt("scans", begin, position, jumps * _JUMP_COST)
 
     def _scan_down(self, begin: bytes, end: bytes, include_staged: bool = False) -> Iterator[Pair]:
         if self._undo is not None and not include_staged:
@@ -588,7 +588,7 @@ class RocksStorage:
         snapshot = self._snapshot
         snapshot.scans += 1
         try:
-            cursor = self._cursor(end, _SKIPPED_MAX)  # must be opened before the first pause
+            cursor = self._cursor(end, _SCAN_SKIP_LIMIT)  # must be opened before the first pause
             try:
                 lowest = list(islice(self._scan_up(begin, end, True), 2))
             except StorageFailed:  # the caller may stop long before it reaches the damage
@@ -649,7 +649,7 @@ class RocksStorage:
             raise self._wrap_error("scanning", error) from error
         finally:
             if jumps:
-                self._compactor.add_debt("scans", position, end, jumps * _JUMP_WORK)
+                self._compactor.add_debt("scans", position, end, jumps * _JUMP_COST)
 
     def _record_edge(self, key: bytes) -> None:
         if len(self._edges) >= _EDGES_MAX:
@@ -664,7 +664,7 @@ class RocksStorage:
         if cursor is None or (not cursor.valid() and _hit_skip_limit(cursor)):
             pair = self._walk_up(begin, end)
             reached = end if pair is None else pair[0]
-            self._compactor.add_debt("scans", begin, reached, _SEARCH_WORK)
+            self._compactor.add_debt("scans", begin, reached, _SEARCH_COST)
             if snapshot is self._snapshot:
                 return pair
             # Below `reached`, the snapshot can only contain keys that have since been deleted.
@@ -681,35 +681,35 @@ class RocksStorage:
 
         The stride doubles for as long as the tombstones between the marks turn out to have been compacted.
         """
-        marks = 1
+        stride = 1
         while (position := self._gaps.above(position)[0]) < end:
-            high = self._marks.above(position, marks, end)
-            pair = self._probe_gap(position, high, 0 if marks == 1 else _SKIPPED_PAST_MARKS_MAX)
+            high = self._marks.above(position, stride, end)
+            pair = self._probe_gap(position, high, 0 if stride == 1 else _MULTI_MARK_SKIP_LIMIT)
             if pair is not None:
                 return pair
-            if marks == 1 or self._gaps.above(position)[0] >= high:
-                position, marks = high, 2 * marks
+            if stride == 1 or self._gaps.above(position)[0] >= high:
+                position, stride = high, 2 * stride
             else:
-                marks = 1
-                pace(_MARK_TO_MARK_US)
+                stride = 1
+                pace(_MARK_STEP_COST_US)
         return None
 
     def _walk_down(self, floor: bytes, position: bytes) -> bytes:
         """Walk like `_walk_up`, but in reverse, and return the lower bound of the range that was found to be empty."""
-        marks = 1
+        stride = 1
         while True:
             position = max(floor, self._gaps.below(position)[1])
             if self._marks.below(position, 1, floor) == floor:
                 return position
-            low = self._marks.below(position, marks, floor)
-            pair = self._probe_gap(low, position, 0 if marks == 1 else _SKIPPED_PAST_MARKS_MAX)
-            if pair is None and (marks == 1 or self._gaps.above(low)[0] >= position):
-                position, marks = low, 2 * marks
-            elif marks == 1:
+            low = self._marks.below(position, stride, floor)
+            pair = self._probe_gap(low, position, 0 if stride == 1 else _MULTI_MARK_SKIP_LIMIT)
+            if pair is None and (stride == 1 or self._gaps.above(low)[0] >= position):
+                position, stride = low, 2 * stride
+            elif stride == 1:
                 return position
             else:
-                marks = 1
-                pace(_MARK_TO_MARK_US)
+                stride = 1
+                pace(_MARK_STEP_COST_US)
 
     def _search_down(self, snapshot: _Snapshot, floor: bytes, end: bytes) -> Pair:
         """Return the last pair below `end`, however many tombstones follow it.
@@ -735,7 +735,7 @@ class RocksStorage:
         cursor.status()
         key = cursor.key()
         self._gaps.add(key + b"\0", end)
-        self._compactor.add_debt("scans", key, end, _SEARCH_WORK)
+        self._compactor.add_debt("scans", key, end, _SEARCH_COST)
         return key, cursor.value()
 
     def _probe_gap(self, begin: bytes, end: bytes, skipped_max: int = 0) -> Pair | None:
@@ -789,7 +789,7 @@ class RocksStorage:
         try:
             if self._snapshot.scans:
                 snapshot, self._snapshot = self._snapshot, _Snapshot()
-                snapshot.limited, snapshot.unlimited = self._cursor(None, _PROBE_SKIPPED_MAX), self._cursor(None)
+                snapshot.limited, snapshot.unlimited = self._cursor(None, _PROBE_SKIP_LIMIT), self._cursor(None)
                 snapshot.deletions = self._recent.writes
             if batch.deleted or batch.ranges:
                 self._recent.add(batch.deleted, batch.ranges)
@@ -801,12 +801,12 @@ class RocksStorage:
                 gaps.add(begin, end)
             if batch.deleted:
                 gaps.deleted(batch.deleted)
-            inside = gaps.put(batch.written)
+            keys_in_gaps = gaps.put(batch.written)
         except Exception as error:
             raise self._wrap_error("writing", error) from error
         try:
-            if inside:
-                self._probe_splits(inside)
+            if keys_in_gaps:
+                self._probe_splits(keys_in_gaps)
             if batch.deleted:
                 self._probe_deleted(batch.deleted)
         except Exception as error:
@@ -816,14 +816,14 @@ class RocksStorage:
 
     def _probe_deleted(self, keys: list[bytes]) -> None:
         """Look for gaps around a sample of the deleted keys."""
-        self._compactor.add_debt("deletions", min(keys), max(keys), len(keys) * _TOMBSTONE_WORK)
+        self._compactor.add_debt("deletions", min(keys), max(keys), len(keys) * _TOMBSTONE_COST)
         sample = keys[-self._deleted % _PROBE_INTERVAL :: max(_PROBE_INTERVAL, len(keys) // _PROBES_MAX)]
         self._deleted += len(keys)
         for key in sorted(sample, reverse=True):  # so that each probe stops at the gap found by the previous one
-            self._probe_gap(key, _AFTER_ALL_KEYS, _PROBE_SKIPPED_MAX)
+            self._probe_gap(key, _AFTER_ALL_KEYS, _PROBE_SKIP_LIMIT)
             low, high = self._gaps.below(key)
             if low:
-                self._probe_gap(low, high, _PROBE_SKIPPED_MAX)
+                self._probe_gap(low, high, _PROBE_SKIP_LIMIT)
 
     def _probe_splits(self, keys: list[bytes]) -> None:
         """For a sample of the keys that split a gap, evict the adjacent gaps if they contain few tombstones."""
@@ -832,10 +832,10 @@ class RocksStorage:
         for key in sample:
             after = key + b"\0"
             for low, high in ((self._gaps.below(key)[1], key), (after, self._gaps.above(after)[0])):
-                cursor = self._cursor(high, _SKIPPED_MAX)
+                cursor = self._cursor(high, _SCAN_SKIP_LIMIT)
                 cursor.seek(low)
                 if _hit_skip_limit(cursor):
-                    self._compactor.add_debt("scans", low, high, _PROBE_INTERVAL * _TOMBSTONE_WORK)
+                    self._compactor.add_debt("scans", low, high, _PROBE_INTERVAL * _TOMBSTONE_COST)
                 elif low < high:
                     self._gaps.evict(low)
 

@@ -15,7 +15,7 @@ from itertools import islice
 # One in this many deleted keys becomes a mark. Skipping this many tombstones takes about 3 ms.
 MARK_EVERY = 4096
 # Enough for 16 million tombstones. With the longest keys, the marks take 16 MiB.
-_SLOTS = 4096
+_SLOT_COUNT = 4096
 # Covers a few seconds of a busy queue. With the longest keys, this takes 32 MiB.
 RECENT_MAX = 8192
 
@@ -38,7 +38,7 @@ class Marks:
         new_marks = []
         for key in deleted:
             if not hash(key) % MARK_EVERY:
-                slot = (hash(key) // MARK_EVERY % _SLOTS).to_bytes(2, "big")
+                slot = (hash(key) // MARK_EVERY % _SLOT_COUNT).to_bytes(2, "big")
                 if slot in self._by_slot:
                     del self._sorted[bisect_left(self._sorted, self._by_slot[slot])]
                 self._by_slot[slot] = key

@@ -90,8 +90,8 @@ def _step_messages(view: OrderView, reader: Reader) -> Iterator[tuple[Party, str
     if view.disputes and view.disputes.open:
         disputed: dict[str, object] = {"amount": reader.money(view.disputes.open, view.order.currency)}
         yield Party.PROVIDER, N_("The bank is still reviewing the dispute over %(amount)s."), disputed
-    if paused := sum(grant.outstanding for grant in view.grants if grant.state is GrantState.APPROVED):
-        amount: dict[str, object] = {"amount": reader.money(paused, view.order.currency)}
+    if held_amount := sum(grant.outstanding for grant in view.grants if grant.state is GrantState.APPROVED):
+        amount: dict[str, object] = {"amount": reader.money(held_amount, view.order.currency)}
         yield Party.PROVIDER, N_("A refund of %(amount)s is on hold until the dispute is resolved."), amount
 
 

@@ -14,7 +14,7 @@ from msgspec import Struct
 
 WIDTH: Final = 1000
 HEIGHT: Final = 100
-_BAR_SHARE: Final = 0.7  # bar width as a fraction of its slot
+_BAR_WIDTH_FRACTION: Final = 0.7  # bar width as a fraction of its slot
 
 
 class Plot(Struct, frozen=True):
@@ -53,7 +53,7 @@ def curve(
 def bars(values: Sequence[int]) -> Plot:
     """Return a bar chart. `values` must not be empty."""
     top, slot_width = round_up(max(values)), WIDTH / len(values)
-    width = slot_width * _BAR_SHARE
+    width = slot_width * _BAR_WIDTH_FRACTION
     area = "".join(
         f"M{(index + 0.5) * slot_width - width / 2:.0f} {HEIGHT}V{_to_y(value, top):g}h{width:.0f}V{HEIGHT}Z"
         for index, value in enumerate(values)

@@ -4,7 +4,7 @@ The same template therefore works with and without JavaScript, and `static/live.
 is lost between loading a page and opening its stream: the stream either resumes after the event in the `shown_event`
 parameter or starts with the whole page.
 
-A stream ends when the visitor's token expires, when a service fails, or after `LIFETIME_S`. The script then reconnects,
+A stream ends when the visitor's token expires, when a service fails, or after `STREAM_LIFETIME_S`. The script then reconnects,
 and the visitor's permissions are checked again.
 """
 
@@ -30,7 +30,7 @@ from services.shared.http.in_flight import STATE, mark_streaming
 from services.shared.http.responses import add_headers
 from services.shared.http.streams import HEARTBEAT_S, POLL_EVERY_S, is_disconnected, write_event
 
-LIFETIME_S: Final = 120.0  # bounds how long a user keeps receiving updates after losing a role
+STREAM_LIFETIME_S: Final = 120.0  # bounds how long a user keeps receiving updates after losing a role
 STREAMS_MAX: Final = 500  # per process; each uses one connection to the browser and one to the order service
 STREAMS_PER_VISITOR_MAX: Final = 10  # only visible tabs keep a stream open
 
@@ -94,19 +94,21 @@ async def _stream_changes(
     render_event: Callable[[], Awaitable[bytes]],
     changes: AsyncGenerator[None, None],
 ) -> None:
-    started_s = last_sent_s = time.monotonic()
+    started_at = last_sent_at = time.monotonic()
     async with aclosing(changes):
         next_change = asyncio.ensure_future(anext(changes, False))
         try:
             while not (
-                request.app[STATE].stopping or is_disconnected(request) or time.monotonic() - started_s > LIFETIME_S
+                request.app[STATE].stopping
+                or is_disconnected(request)
+                or time.monotonic() - started_at > STREAM_LIFETIME_S
             ):
                 done, _ = await asyncio.wait((next_change,), timeout=POLL_EVERY_S)
                 if done and next_change.result() is False:
                     return
-                if done or time.monotonic() - last_sent_s > HEARTBEAT_S:
+                if done or time.monotonic() - last_sent_at > HEARTBEAT_S:
                     await write_event(response, await render_event() if done else b":\n\n")
-                    last_sent_s = time.monotonic()
+                    last_sent_at = time.monotonic()
                 if done:
                     next_change = asyncio.ensure_future(anext(changes, False))
         finally:

@@ -32,7 +32,7 @@ _PAGE_REGION_BYTES: Final = 32 * 2**20
 _FILE_REGION_BYTES: Final = 128 * 2**20  # both image sizes for about 1,000 products
 # A deleted image must disappear within five minutes, and the proxy's copy may outlive ours by `proxy_files.PERIOD_S`.
 _FILE_TTL_S: Final = 180
-_STALE_S: Final = 30  # allows several attempts to render an expired page again, even on an overloaded machine
+_STALE_TTL_S: Final = 30  # allows several attempts to render an expired page again, even on an overloaded machine
 # Browsers must not reuse the page, because the visitor may have a cart by the next request.
 _CDN_HEADERS: Final = {
     "Cache-Control": f"public, max-age=0, s-maxage={SHARED_TTL_S}",
@@ -56,7 +56,9 @@ class PageCache:
         self._room = room
         self._site = site
         self._backends = backends
-        self._pages: Cache[SharedHtml] = backends.new_cache("pages", backends.page_ttl_s, _PAGE_REGION_BYTES, _STALE_S)
+        self._pages: Cache[SharedHtml] = backends.new_cache(
+            "pages", backends.page_ttl_s, _PAGE_REGION_BYTES, _STALE_TTL_S
+        )
         self._files: Cache[_File] = backends.new_cache("files", _FILE_TTL_S, _FILE_REGION_BYTES)
 
     async def anonymous_response(

@@ -74,7 +74,7 @@ _PARTS_MAX: Final = 1000  # per multipart form; the product editor has 15 varian
 _TEXT_BYTES_MAX: Final = 2**20  # all text fields of a multipart form; a description can reach 400 KB
 _UPLOAD_TIMEOUT_S: Final = 120.0  # enough for the largest image at 70 KB/s
 _UPLOADS_MAX: Final = 8  # concurrent uploads; each buffers up to its page's `upload_bytes_max`
-_SIGN_IN_BYTES: Final = 4096  # space for the sign-in form's fields other than `held`
+_SIGN_IN_FIELDS_BYTES: Final = 4096  # space for the sign-in form's fields other than `held`
 _READ_METHODS: Final = ("GET", "HEAD")
 _AUTH_ERROR_CODES: Final = frozenset({"invalid_token", "token_expired", "authentication_required", "sign_in_too_old"})
 
@@ -495,7 +495,7 @@ def _error_response(visit: Visit, refusal: Refusal) -> web.Response:
     sign_in_url = f"/sign-in?next={quote(visit.link(), safe='/')}"
     if visit.is_form_from_other_user or (refusal.code in _AUTH_ERROR_CODES and visit.typed):
         sealed_form, visit.form = seal_form(visit), {}
-        fits = len(sealed_form) < BODY_BYTES_MAX - _SIGN_IN_BYTES
+        fits = len(sealed_form) < BODY_BYTES_MAX - _SIGN_IN_FIELDS_BYTES
         view = View("shop/sign_in.html" if fits else "shop/sign_in_beside.html", held=sealed_form, sign_in=sign_in_url)
         return view.response(visit, 403)
     if refusal.code in _AUTH_ERROR_CODES:

@@ -39,14 +39,14 @@ from services.shared.problems import Problem
 SLOTS: Final = 32  # keeps a process busy while requests wait for the store; 16 was no fairer under load
 WAITED_FIELD: Final = "waited"  # marks a form whose password was dropped while it was queued
 _TICKET_COOKIE: Final = re.compile(r"(?:^|; ?)queue=([-.0-9]{1,99})_([0-9a-f]{24})")
-_USED_MAX: Final = 100_000  # more tickets or passes than a process can redeem during their lifetime
+_REDEEMED_CACHE_SIZE: Final = 100_000  # more tickets or passes than a process can redeem during their lifetime
 _STOCK_TTL_S: Final = 1.0  # short, because expired reservations put units back in stock
 _CLOCK_SKEW_S: Final = 0.25  # between the machines that issue and check a ticket
 _REDIRECT_HOLD_S: Final = 0.1  # a typical round trip to a browser
 _FAST_RELOAD_LIMIT: Final = 5, 1.0  # (count, seconds): early reloads served without delay, about 1% of a process's time
 _PROXY_DELAYS_S: Final = (2, 4, 8, 16, 30)  # the delays that our proxy configurations support
-_DELAYED_BEHIND_PROXY_MAX: Final = 32  # the proxy has a limited number of upstream connections
-_DELAYED_MAX: Final = 4096  # a delayed request holds only its connection and its form
+_DELAYED_PROXY_REQUESTS_MAX: Final = 32  # the proxy has a limited number of upstream connections
+_DELAYED_REQUESTS_MAX: Final = 4096  # a delayed request holds only its connection and its form
 
 
 class _Ticket(NamedTuple):
@@ -77,11 +77,11 @@ class WaitingRoom:
     def __init__(self, site: Site, limit: Limit | None) -> None:
         self._site = site
         self._limit = limit
-        self._delayed, self._delayed_max = 0, min(_DELAYED_MAX, connections_max() // 4)
+        self._delayed_count, self._delayed_max = 0, min(_DELAYED_REQUESTS_MAX, connections_max() // 4)
         self._stock_lock = asyncio.Lock()
-        self._used_tickets: TTLCache[float, bool] = TTLCache(_USED_MAX, PASS_TTL_S)
+        self._used_tickets: TTLCache[float, bool] = TTLCache(_REDEEMED_CACHE_SIZE, PASS_TTL_S)
         # For each pass, the hashed idempotency keys of the placed and in-flight orders that use it.
-        self._order_keys: TTLCache[float, list[int]] = TTLCache(_USED_MAX, PASS_TTL_S)
+        self._order_keys: TTLCache[float, list[int]] = TTLCache(_REDEEMED_CACHE_SIZE, PASS_TTL_S)
         self._flood_limit = Limit("unadmitted", *FAIR_REQUESTS)
         self._fast_reloads = Limit("prompt reloads", *_FAST_RELOAD_LIMIT)
 
@@ -133,15 +133,15 @@ class WaitingRoom:
         Only SKUs from recent carts are tracked, and only one request at a time refreshes a value.
         """
         sku, now_s = visit.text("sku"), time.monotonic()
-        units, fetched_s = visit.stock.get(sku, (None, now_s))
-        if now_s - fetched_s > _STOCK_TTL_S and not self._stock_lock.locked():
+        units, fetched_at = visit.stock.get(sku, (None, now_s))
+        if now_s - fetched_at > _STOCK_TTL_S and not self._stock_lock.locked():
             async with self._stock_lock:
                 units = 1 if units == 0 else units
                 with suppress(Refusal):  # on failure, the visitor queues and retries soon
                     quote = await visit.orders.send("POST", "/v1/quote", {"lines": [{"sku": sku, "quantity": 1}]})
                     units = quote.decoded(QuoteBody).lines[0].available
                 visit.stock[sku] = units, now_s
-        elif units == 0 and now_s - fetched_s > _STOCK_TTL_S + WAIT_S:
+        elif units == 0 and now_s - fetched_at > _STOCK_TTL_S + WAIT_S:
             return 1  # too stale to report as sold out; low stock makes the visitor retry soon
         return units
 
@@ -178,11 +178,13 @@ class WaitingRoom:
                 await self._delay(request, WAIT_S)
                 raise MustWait(503, min(overload.retry_s, RETRY_GRACE_S // 4), None, is_flood=True) from None
             now_s = time.time()
-            renewed = ticket._replace(
+            renewed_ticket = ticket._replace(
                 due_s=now_s + overload.retry_s, expected_entry_s=now_s + overload.wait_s, ahead=overload.ahead
             )
             is_other_tab = client_ticket is not None and client_ticket.stage == Stage.NEW_CART != stage
-            raise MustWait(503, overload.retry_s, None if stage is Stage.FILE or is_other_tab else renewed) from None
+            raise MustWait(
+                503, overload.retry_s, None if stage is Stage.FILE or is_other_tab else renewed_ticket
+            ) from None
         except Problem as problem:
             await self._delay(request, WAIT_S)  # otherwise a flooding client would retry immediately
             raise MustWait(429, int((problem.headers or {})["Retry-After"]), None, is_flood=True) from None
@@ -234,17 +236,17 @@ class WaitingRoom:
 
     async def _delay(self, request: web.Request, delay_s: float) -> None:
         """Slow down a client that retries immediately. Raises `HoldInProxy` if the proxy should take over."""
-        if self._delayed >= _DELAYED_BEHIND_PROXY_MAX and request.headers.get("Shop-Proxy") == "holds":
+        if self._delayed_count >= _DELAYED_PROXY_REQUESTS_MAX and request.headers.get("Shop-Proxy") == "holds":
             raise HoldInProxy(
                 503, max((hold_s for hold_s in _PROXY_DELAYS_S if hold_s <= delay_s), default=_PROXY_DELAYS_S[0]), None
             )
-        if self._delayed < self._delayed_max:
-            self._delayed += 1
+        if self._delayed_count < self._delayed_max:
+            self._delayed_count += 1
             try:
                 with request.app[STATE].waiting(request):
                     await asyncio.sleep(delay_s)
             finally:
-                self._delayed -= 1
+                self._delayed_count -= 1
 
     def _read_ticket(self, request: web.Request) -> _Ticket | None:
         """Return the request's ticket, or None if it is missing, forged, expired or used."""

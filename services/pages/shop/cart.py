@@ -23,7 +23,7 @@ from services.pages.visitor.cookie import cart_fits
 from services.pages.visitor.visit import Visit
 from services.shared.http.admission import Stage
 
-_COUPON_CODE: Final = re.compile(COUPON_CODE_PATTERN)
+_COUPON_CODE_RE: Final = re.compile(COUPON_CODE_PATTERN)
 _ITEMS_UNAVAILABLE: Final = N_("Some items are no longer available. Please review your cart.")
 
 
@@ -73,7 +73,7 @@ async def _priced_cart(visit: Visit) -> CartBody | QuoteBody | None:
 
 
 async def read_countries(visit: Visit) -> CountriesBody:
-    return await visit.get_shared("/v1/countries", CountriesBody, is_always_cached=not visit.is_staff)
+    return await visit.get_shared("/v1/countries", CountriesBody, force_cache=not visit.is_staff)
 
 
 def served_countries(cart: CartBody | QuoteBody | None, countries: CountriesBody) -> tuple[str, ...]:
@@ -87,7 +87,7 @@ async def apply_coupon(visit: Visit) -> None:
     code = visit.text("coupon").upper()
     if code == visit.memory.coupon:
         return
-    if code and not _COUPON_CODE.fullmatch(code):
+    if code and not _COUPON_CODE_RE.fullmatch(code):
         raise Refusal("coupon_unknown")
     previous, visit.memory.coupon = visit.memory.coupon, code
     cart = await _priced_cart(visit)
@@ -161,13 +161,15 @@ async def update(visit: Visit) -> str | None:
     """Save the whole cart form regardless of which button was pressed, so that no input is lost."""
     cart, is_checkout = await read_user_cart(visit), visit.text("then") == "checkout"
     current = _quantities_by_sku(cart) if cart is not None else dict(visit.memory.guest_cart)
-    changed = {line.sku for line in cart.lines if line.problem is LineProblem.PRODUCT_CHANGED} if cart else set()
+    changed_skus = {line.sku for line in cart.lines if line.problem is LineProblem.PRODUCT_CHANGED} if cart else set()
     requested = {
         sku: 0 if sku == visit.text("remove") else visit.number(f"pieces:{sku}", current[sku]) for sku in current
     }
-    accepted = set() if visit.text("then") or visit.text("remove") else changed
+    accepted_skus = set() if visit.text("then") or visit.text("remove") else changed_skus
     removed = {sku: 0 for sku, quantity in requested.items() if not quantity}
-    updated = {sku: count for sku, count in requested.items() if count and (count != current[sku] or sku in accepted)}
+    updated = {
+        sku: count for sku, count in requested.items() if count and (count != current[sku] or sku in accepted_skus)
+    }
     if visit.memory.checkout_pass is not None:
         visit.memory.checkout_pass.record_removal(current, current.keys() - removed)
     for quantities in filter(None, (removed, updated)):  # removals must apply even if another change is rejected

@@ -173,10 +173,10 @@ async def _place_order(visit: Visit, ship_to: dict[str, str]) -> str:
     memory.checkout_pass = None
     visit.flash(N_("Thank you! Your order has been placed."))
     if _is_new_address(visit) and visit.text("save") and "Idempotent-Replayed" not in reply.headers:
-        saved = None
+        save_reply = None
         with suppress(Refusal):
-            saved = await visit.optional(visit.users, visit.users.send("POST", "/v1/users/me/addresses", ship_to))
-        if saved is None:
+            save_reply = await visit.optional(visit.users, visit.users.send("POST", "/v1/users/me/addresses", ship_to))
+        if save_reply is None:
             visit.flash(N_("Your order has been placed, but we could not save the address to your account."))
     if order.total and order.state is not OrderState.CONFIRMED:
         if "payment" in body:

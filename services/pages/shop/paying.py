@@ -49,7 +49,7 @@ async def payment_options(visit: Visit, amount: int, currency: str, *, as_guest:
         return []
     translate, options, disabled = visit.reader.text, list[PaymentOption](), list[PaymentOption]()
     path = f"/v1/payment-methods?amount={amount}&currency={currency}"
-    for method in await visit.get_shared(path, list[PaymentMethodBody], is_always_cached=True):
+    for method in await visit.get_shared(path, list[PaymentMethodBody], force_cache=True):
         title, cards = visit.reader.translated(method.title), visit.site.test_cards.get(method.provider)
         # Token providers without test cards are skipped, because they need their own form to tokenise a card.
         if cards:
@@ -151,10 +151,10 @@ async def _wait_for_result(
     with suppress(Refusal):  # the payment continues regardless, and the order page shows its state
         reply = await visit.orders.send("GET", path, parameters=query)
         if is_returning and reply.decoded(PaymentBody).state is PaymentState.REQUIRES_ACTION:
-            changed = await visit.orders.send(
+            next_reply = await visit.orders.send(
                 "GET", path, parameters=query, headers={"If-None-Match": reply.headers["ETag"]}
             )
-            reply = changed if changed.body else reply
+            reply = next_reply if next_reply.body else reply
         return reply.decoded(PaymentBody)
     return None
 

@@ -90,9 +90,9 @@ async def show_product(visit: Visit) -> View:
     unpaid = await unpaid_order(visit) if selected.available == 0 else None
     reserves_last_unit = unpaid and not unpaid.is_unreserved and any(line.sku == selected.sku for line in unpaid.lines)
     image_hash = visit.parameter("image") or selected.picture
-    deepest = max(product.categories, key=lambda category: len(category.path), default=None)
+    leaf_category = max(product.categories, key=lambda category: len(category.path), default=None)
     category_path, related = await asyncio.gather(
-        _category_path(visit, deepest), _related_products(visit, product, deepest)
+        _category_path(visit, leaf_category), _related_products(visit, product, leaf_category)
     )
     return View(
         "shop/product.html",
@@ -133,18 +133,18 @@ async def _related_products(visit: Visit, product: ProductBody, category: Catego
     if category is None:
         return []
     query = f"category={category.id}&sort=newest&limit={2 * _RELATED_MAX}&is_active=true&allow_partial=true"
-    search = visit.get_shared(f"/v1/products?{query}", ProductList, is_always_cached=True)
+    search = visit.get_shared(f"/v1/products?{query}", ProductList, force_cache=True)
     results = await visit.optional(None, search)
     others = [other for other in results.data if other.id != product.id] if results else []
     return sorted(others, key=lambda other: other.available == 0)[:_RELATED_MAX]
 
 
-async def _category_path(visit: Visit, deepest: CategoryBody | None) -> list[CategoryBody]:
+async def _category_path(visit: Visit, leaf_category: CategoryBody | None) -> list[CategoryBody]:
     """Return a category and its ancestors, root first."""
-    if deepest is None or not deepest.parent_id:
-        return [deepest] if deepest else []
-    ancestor_paths = {deepest.path[:depth] for depth in range(len(deepest.path))}
-    return [*(category for category in await read_categories(visit) if category.path in ancestor_paths), deepest]
+    if leaf_category is None or not leaf_category.parent_id:
+        return [leaf_category] if leaf_category else []
+    ancestor_paths = {leaf_category.path[:depth] for depth in range(len(leaf_category.path))}
+    return [*(category for category in await read_categories(visit) if category.path in ancestor_paths), leaf_category]
 
 
 async def show_variant(visit: Visit) -> web.Response:

@@ -32,13 +32,13 @@ async def show_recovery(visit: Visit) -> View:
 async def sign_in(visit: Visit) -> str | web.Response:
     credentials = {"email": visit.text("email"), "password": visit.password(), "code": visit.text("code") or None}
     session = (await visit.users.send("POST", "/v1/sessions", credentials)).decoded(SessionBody)
-    guest = visit.memory
+    guest_state = visit.memory
     visit.clear_session()  # rotates the CSRF token, in case someone else knows the guest's
-    visit.memory.checkout_pass = guest.checkout_pass
+    visit.memory.checkout_pass = guest_state.checkout_pass
     visit.store_tokens(session)
-    visit.memory.guest_cart, visit.memory.cart_units = guest.guest_cart, sum(guest.guest_cart.values())
-    visit.memory.country, visit.memory.coupon = guest.country, guest.coupon
-    visit.memory.order_tokens, visit.memory.last_order = guest.order_tokens, guest.last_order
+    visit.memory.guest_cart, visit.memory.cart_units = guest_state.guest_cart, sum(guest_state.guest_cart.values())
+    visit.memory.country, visit.memory.coupon = guest_state.country, guest_state.coupon
+    visit.memory.order_tokens, visit.memory.last_order = guest_state.order_tokens, guest_state.last_order
     with suppress(Refusal):  # a failed cart merge must not fail the sign-in; the cart page retries it
         await visit.optional(visit.orders, read_user_cart(visit))
     next_url = safe_local_url(visit.parameter("next"), "/staff" if visit.is_staff else "/")

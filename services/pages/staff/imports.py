@@ -17,7 +17,7 @@ from services.pages.staff.product import default_currency
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit
 
-_REFRESH_S: Final = 2
+_REFRESH_INTERVAL_S: Final = 2
 _CSV_PRODUCTS_MAX: Final = 10_000  # at up to 6 KB per product, an uncompressed export fits the upload limit
 _FIELD_LABELS: Final = {
     "name": N_("Name"), "description": N_("Description"), "brand": N_("Brand"), "tags": N_("Tags"),
@@ -50,7 +50,7 @@ async def show_import(visit: Visit) -> View | web.Response:
     if not is_running or visit.refusal is not None:
         return view
     response = view.response(visit, 200)
-    response.headers["Refresh"] = str(_REFRESH_S)
+    response.headers["Refresh"] = str(_REFRESH_INTERVAL_S)
     return response
 
 

@@ -24,7 +24,7 @@ from services.shared.work.api import DueJobsBody, ParkedJobBody, WaitingJobBody
 _ORDERS_PER_LIST: Final = 5  # each list links to the rest
 _JOBS_PER_PAGE: Final = 25
 _OVERDUE_AFTER: Final = timedelta(seconds=15)  # a running job still counts as due, and a provider may take ten seconds
-_OVERLOAD_NOTICE_S: Final = 24 * 3600  # long enough for an owner who checks once a day
+_OVERLOAD_NOTICE_TTL_S: Final = 24 * 3600  # long enough for an owner who checks once a day
 _VALID_YEARS: Final = range(2000, 3000)  # avoids overflow in date arithmetic
 
 
@@ -93,12 +93,12 @@ async def show_overview(visit: Visit) -> View:
     revenue: Counter[str] = Counter()
     for interval in statistics.intervals:
         revenue.update(interval.revenue)
-    last_overload_s = visit.request.app[GATE].last_rejection_s
+    last_overload_at = visit.request.app[GATE].last_rejection_s
     return View(
         "staff/overview.html",
         alerts=alerts,
-        queued_at=datetime.fromtimestamp(last_overload_s, UTC).isoformat()
-        if time.time() - last_overload_s < _OVERLOAD_NOTICE_S
+        queued_at=datetime.fromtimestamp(last_overload_at, UTC).isoformat()
+        if time.time() - last_overload_at < _OVERLOAD_NOTICE_TTL_S
         else "",
         restore=restore,
         backup=await visit.orders.get("/v1/shop/backup", BackupBody),

@@ -20,7 +20,7 @@ from services.pages.serving.routing import Access, Page, redirect
 from services.pages.shop.cart import read_sku, sku_path
 from services.pages.shop.product import read_categories
 from services.pages.staff.product_form import (
-    EMPTY_OPTIONS,
+    BLANK_OPTION_COUNT,
     NEW_VARIANT_KEY,
     ProductForm,
     Row,
@@ -85,23 +85,23 @@ async def _show_editor(visit: Visit, product: ProductBody, etag: str) -> View:
     variants = product.variants
     index = next((index for index, variant in enumerate(variants) if variant.sku == visit.parameter("sku")), 0)
     groups = [variants[start : start + _VARIANTS_PER_PAGE] for start in range(0, len(variants), _VARIANTS_PER_PAGE)]
-    visible = groups[index // _VARIANTS_PER_PAGE]
+    visible_variants = groups[index // _VARIANTS_PER_PAGE]
     categories, (stock, adjustments) = await asyncio.gather(
-        read_categories(visit), _read_stock(visit, visible if product.id else (), variants[index].sku)
+        read_categories(visit), _read_stock(visit, visible_variants if product.id else (), variants[index].sku)
     )
     if product.id and visit.form:
         refresh_unedited_fields(visit, product)
     return View(
         "staff/product.html",
-        checksums=checksums(product, visible, visit.reader),
+        checksums=checksums(product, visible_variants, visit.reader),
         product=product,
         etag=etag,
         groups=groups,
-        shown=visible,
+        shown=visible_variants,
         chosen=variants[index],
         key_of=partial(variant_key, product),
         new_key=NEW_VARIANT_KEY,
-        empty_options=EMPTY_OPTIONS,
+        empty_options=BLANK_OPTION_COUNT,
         image_choices=[("", "–"), *((image.hash, str(number)) for number, image in enumerate(product.pictures, 1))],
         stock=stock,
         adjustments=adjustments,

@@ -22,7 +22,7 @@ from services.pages.visitor.localization import Reader
 from services.pages.visitor.visit import Visit, normalise_input
 
 NEW_VARIANT_KEY: Final = "-new"  # the key of the blank row for adding a variant
-EMPTY_OPTIONS: Final = 2  # enough to add size and colour in one save
+BLANK_OPTION_COUNT: Final = 2  # enough to add size and colour in one save
 _TEXT_FIELDS: Final = ("name", "handle", "description", "brand", "currency", "safety_information")
 _VARIANT_FIELDS: Final = ("sku", "barcode", "tax_class", "weight_g", "customer_limit")
 
@@ -217,9 +217,9 @@ class ProductForm:
     def _read_options(self) -> dict[int, str]:
         """Return the option names by form index, and generate variants for new values."""
         visit, stored_count = self._visit, len(self._product.options)
-        names = {option: visit.text(f"option-{option}") for option in range(stored_count + EMPTY_OPTIONS)}
+        names = {option: visit.text(f"option-{option}") for option in range(stored_count + BLANK_OPTION_COUNT)}
         for row in self.rows:
-            row.variant = msgspec.structs.replace(row.variant, options=row.variant.options + ("",) * EMPTY_OPTIONS)
+            row.variant = msgspec.structs.replace(row.variant, options=row.variant.options + ("",) * BLANK_OPTION_COUNT)
         for option, name in names.items():
             values = _distinct(visit.text(f"values-{option}").split("\n"))
             if values and not name:
@@ -263,16 +263,16 @@ class ProductForm:
         stem = self._visit.text("sku") or product.handle or "-".join(self._visit.text("name").lower().split())
         if not product.id and first.variant.options:
             first.variant = msgspec.structs.replace(first.variant, sku="")
-        taken = {row.variant.sku for row in self.rows} | {variant.sku for variant in product.variants}
+        used_skus = {row.variant.sku for row in self.rows} | {variant.sku for variant in product.variants}
         for row in self.rows:
             if not row.variant.sku:
                 parts = (truncate_sku(stem, SKU_CHARS_MAX // 2), *row.variant.options)
                 sku = base_sku = truncate_sku("-".join(filter(None, parts)), 5).strip()
-                for number in range(2, len(taken) + 3):
-                    if sku not in taken:
+                for number in range(2, len(used_skus) + 3):
+                    if sku not in used_skus:
                         break
                     sku = f"{base_sku}-{number}"
-                taken.add(sku)
+                used_skus.add(sku)
                 row.variant = msgspec.structs.replace(row.variant, sku=sku)
 
 

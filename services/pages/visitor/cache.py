@@ -41,7 +41,7 @@ class Entry(NamedTuple, Generic[T]):
     value: T
     size_bytes: int
     region: Region | None
-    expires_s: float = 0.0  # set by the cache
+    expires_at: float = 0.0  # set by the cache
 
 
 class Cache(Generic[T]):
@@ -75,7 +75,7 @@ class Cache(Generic[T]):
         callbacks.
         """
         entry = self.find(key)
-        if entry is not None and (time.monotonic() < entry.expires_s or key in self._loading):
+        if entry is not None and (time.monotonic() < entry.expires_at or key in self._loading):
             self._hits.inc()
             return entry.value
         if admit is not None:  # others must not depend on a request that is still queueing
@@ -109,7 +109,7 @@ class Cache(Generic[T]):
             future.set_result(result)
         if entry.region is not None and _entry_size(entry) * _ENTRIES_MIN <= self._regions[entry.region].maxsize:
             self._discard(key)  # its region may have changed
-            self._regions[entry.region][key] = entry._replace(expires_s=time.monotonic() + self._ttl_s)
+            self._regions[entry.region][key] = entry._replace(expires_at=time.monotonic() + self._ttl_s)
         return entry.value
 
     def _discard(self, key: Hashable) -> None:

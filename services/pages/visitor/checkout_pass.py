@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from services.contracts.carts import CartBody, QuoteBody
 
-_UNPRICED_TTL_S: Final = 20  # enough to follow the redirect to the cart
+_UNPRICED_PASS_TTL_S: Final = 20  # enough to follow the redirect to the cart
 PASS_TTL_S: Final = 900  # enough to sign in and type an address
 
 
@@ -34,7 +34,7 @@ class CheckoutPass(Struct, array_like=True):
 
     @property
     def is_valid(self) -> bool:
-        return time.time() - self.admitted_s < (PASS_TTL_S if self.is_priced else _UNPRICED_TTL_S)
+        return time.time() - self.admitted_s < (PASS_TTL_S if self.is_priced else _UNPRICED_PASS_TTL_S)
 
     def record_priced_cart(self, cart: CartBody | QuoteBody) -> None:
         goods = fingerprint(line.sku for line in cart.lines)

@@ -37,9 +37,9 @@ from services.shared.serving.serve import is_loopback
 
 COOKIE_TTL_S: Final = 30 * 24 * 3600  # matches the lifetime of a refresh token
 _CART_COOKIE_BYTES: Final = 3900  # browsers allow 4,096 bytes per cookie, including its name and attributes
-_CART_COOKIES: Final = 5  # enough for a full cart with alphanumeric SKUs of up to 64 characters
+_CART_COOKIES_MAX: Final = 5  # enough for a full cart with alphanumeric SKUs of up to 64 characters
 _CART_LINE: Final = re.compile(r"([A-Za-z0-9._~%-]+):([1-9][0-9]{0,6})")
-HEADER_BYTES_MAX: Final = 4096 * (1 + _CART_COOKIES)  # a browser sends all cookies in one header
+HEADER_BYTES_MAX: Final = 4096 * (1 + _CART_COOKIES_MAX)  # a browser sends all cookies in one header
 _SHOP_COOKIE: Final = re.compile(r'(?:^|;) ?((?:__Host-)?shop[-a-z0-9]*)="?([^";]*)')
 
 _HOST: Final = re.compile(r"(?:\[([^]]+)\]|([^:]+))(?::[0-9]+)?")
@@ -108,7 +108,8 @@ class Cookies:
         except (InvalidToken, msgspec.DecodeError):
             return None
         values = (
-            cookies.get(_cart_cookie_name(index, is_secure), "")[:_CART_COOKIE_BYTES] for index in range(_CART_COOKIES)
+            cookies.get(_cart_cookie_name(index, is_secure), "")[:_CART_COOKIE_BYTES]
+            for index in range(_CART_COOKIES_MAX)
         )
         lines = "|".join(filter(None, values)).split("|", LINES_MAX)[:LINES_MAX]
         for match in filter(None, map(_CART_LINE.fullmatch, lines)):
@@ -127,7 +128,7 @@ class Cookies:
         payload = msgspec.msgpack.encode(msgspec.structs.replace(memory, guest_cart={}))
         set_cookie(_main_cookie_name(is_secure), cipher(self._secret).encrypt(payload).decode(), max_age=COOKIE_TTL_S)
         values = _encode_cart(memory.guest_cart)
-        for index in range(_CART_COOKIES):
+        for index in range(_CART_COOKIES_MAX):
             name, value = _cart_cookie_name(index, is_secure), values[index] if index < len(values) else ""
             if value or name in existing:
                 set_cookie(name, value, max_age=COOKIE_TTL_S if value else 0)
@@ -167,7 +168,7 @@ def _has_proxy(request: web.Request) -> bool:
 
 def cart_fits(cart: dict[str, int]) -> bool:
     """Return whether a guest cart fits in the cart cookies."""
-    return len(_encode_cart(cart)) <= _CART_COOKIES
+    return len(_encode_cart(cart)) <= _CART_COOKIES_MAX
 
 
 def _encode_cart(cart: dict[str, int]) -> list[str]:

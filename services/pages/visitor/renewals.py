@@ -23,7 +23,7 @@ _RENEWALS_MAX: Final = 4096  # about 10 MB; an entry is retained only if its pag
 
 
 class _Renewal(NamedTuple):
-    started_s: float  # monotonic time
+    started_at: float  # monotonic time
     task: asyncio.Task[SessionBody | Refusal]
 
 
@@ -42,7 +42,7 @@ class Renewals:
         if renewal is None or (renewal.task.done() and isinstance(renewal.task.result(), Refusal)):
             task = asyncio.create_task(_refresh(users, refresh_token))
             renewal = self._renewals[refresh_token] = _Renewal(time.monotonic(), task)
-        remaining_s = None if timeout_s is None else max(renewal.started_s + timeout_s - time.monotonic(), 0)
+        remaining_s = None if timeout_s is None else max(renewal.started_at + timeout_s - time.monotonic(), 0)
         await asyncio.wait([renewal.task], timeout=remaining_s)
         if not renewal.task.done():
             return None
@@ -50,7 +50,7 @@ class Renewals:
         result = renewal.task.result()
         if isinstance(result, Refusal):
             raise result
-        elapsed_s = int(time.monotonic() - renewal.started_s)
+        elapsed_s = int(time.monotonic() - renewal.started_at)
         return msgspec.structs.replace(result, expires_in=result.expires_in - elapsed_s)
 
     async def close(self) -> None:

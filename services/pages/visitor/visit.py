@@ -44,7 +44,7 @@ SHARED_TTL_S: Final = 5
 _STOCK_SKUS_MAX: Final = 10_000  # about 3 MB; a flash sale involves only a few SKUs
 _SETTINGS_CACHE_BYTES: Final = 64 * 2**20  # must be able to hold the largest category tree
 # Refresh an access token this long before it expires, so that it stays valid for all of a page's calls.
-_RENEW_BEFORE_S: Final = 60.0
+_RENEWAL_MARGIN_S: Final = 60.0
 _PATH_SEGMENT: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")  # SKUs, ids and codes, but never `..`
 _INTEGER: Final = re.compile(r"[+-]?[0-9]{1,16}")  # ids have 16 digits
 _ORDER_PATH: Final = re.compile(r"/v1/orders/([0-9]+)")
@@ -170,17 +170,17 @@ class Visit:
         visit.has_cookie, visit.is_anonymous, visit.is_shared = False, True, True
         return visit
 
-    async def get_shared(self, path: str, body_type: type[T], *, is_always_cached: bool = False) -> T:
+    async def get_shared(self, path: str, body_type: type[T], *, force_cache: bool = False) -> T:
         """Fetch an order service resource that is identical for all visitors. Raises `Refusal`.
 
-        Only shared pages use the cache, unless `is_always_cached` is true.
+        Only shared pages use the cache, unless `force_cache` is true.
         """
 
         async def read() -> Entry[T]:
             reply = await self.orders.send("GET", path)
             return Entry(reply.decoded(body_type), len(reply.body), Region.CANONICAL)
 
-        uses_cache = self.is_shared or is_always_cached
+        uses_cache = self.is_shared or force_cache
         return (await self._settings.get(path, read)) if uses_cache else (await read()).value
 
     @property
@@ -257,7 +257,7 @@ class Visit:
 
     @property
     def token_expires_soon(self) -> bool:
-        return self.user is not None and self.user.expires_s - time.time() < _RENEW_BEFORE_S
+        return self.user is not None and self.user.expires_s - time.time() < _RENEWAL_MARGIN_S
 
     async def renew(self, *, is_optional: bool = False) -> bool:
         """Refresh the user's tokens, and return whether new ones were issued. Raises `Refusal`.

@@ -38,7 +38,7 @@ def use_small_limits(log_tail_bytes: int = LOG_TAIL_BYTES) -> None:
     _patch(raft_node, "Wal", SmallWal)
     _patch(repair, "Wal", SmallWal)
     _patch(sessions, "_DIRTY_ENTRIES_MAX", SESSION_DIRTY_ENTRIES)
-    _patch(sessions, "_TRIM_ENTRIES", SESSION_DIRTY_ENTRIES)
+    _patch(sessions, "_TRIM_INTERVAL_ENTRIES", SESSION_DIRTY_ENTRIES)
 
 
 def _patch(module: ModuleType, name: str, value: object) -> None:

@@ -27,7 +27,7 @@ from kvstore.protocol.model import (
     Txn,
 )
 from kvstore.state import feed, txn
-from kvstore.state.budget import LARGE_BYTES
+from kvstore.state.budget import LARGE_RECORD_BYTES
 from kvstore.state.machine import RETRIES_PER_ENTRY_MAX
 from kvstore.state.storage.layout import HEADER_BYTES, HISTORY
 from tests.kvstore.state.model import Call, error_code, sort_value
@@ -162,9 +162,9 @@ def test_deletion_size_is_limited(store: Store, limits: Any, name: str, needed: 
 
 
 def test_replacing_large_record_uses_budget_in_every_operation(store: Store, limits: Any) -> None:
-    large = bytes(LARGE_BYTES - HEADER_BYTES)
+    large = bytes(LARGE_RECORD_BYTES - HEADER_BYTES)
     store.apply(*[Put(b"l%d" % number, large) for number in range(4)], Put(b"n", b"1"))
-    limits(REPLACED_BYTES_MAX=3 * (LARGE_BYTES + 2))
+    limits(REPLACED_BYTES_MAX=3 * (LARGE_RECORD_BYTES + 2))
     replacements = (Put(b"l0", b""), Delete(b"l1"), Put(b"l2", b""))
     error = store.txn(*replacements, Delete(b"l3", b"m"))
     assert (error_code(error), error.operation) == ("range_too_large", (3,))
@@ -176,14 +176,14 @@ def test_replacing_large_record_uses_budget_in_every_operation(store: Store, lim
 
 
 def test_reading_large_record_uses_budget_in_every_operation(store: Store, limits: Any) -> None:
-    store.apply(*[Put(b"l%d" % number, bytes(LARGE_BYTES - HEADER_BYTES)) for number in range(4)])
+    store.apply(*[Put(b"l%d" % number, bytes(LARGE_RECORD_BYTES - HEADER_BYTES)) for number in range(4)])
     compares = tuple(Compare(b"l%d" % number, Target.VERSION, Relation.EQUAL, 1) for number in range(2))
     reads = tuple(Range(b"l%d" % number, keys_only=True) for number in (2, 3))
     small = tuple(Range(b"%d" % number) for number in range(9))
-    limits(SCANNED_BYTES_MAX=4 * (LARGE_BYTES + 2) - 1)
+    limits(SCANNED_BYTES_MAX=4 * (LARGE_RECORD_BYTES + 2) - 1)
     assert error_code(store.txn(*reads, compare=compares)) == "range_too_large"
     assert error_code(store.read(Txn(compares, reads))) == "range_too_large"
-    limits(SCANNED_BYTES_MAX=4 * (LARGE_BYTES + 2))
+    limits(SCANNED_BYTES_MAX=4 * (LARGE_RECORD_BYTES + 2))
     assert error_code(store.txn(*reads, *small, compare=compares)) == ""
     limits(SCANNED_BYTES_MAX=1)
     assert store.read(Range(b"l0")).count == 1
@@ -199,7 +199,7 @@ EXHAUSTING_REQUESTS: dict[str, tuple[tuple[Any, ...], dict[str, int]]] = {
     "replaced": ((Delete(b"0", b"5"), Delete(b"5", b"9")), {"REPLACED_MAX": 6}),
     "replaced bytes": ((Delete(b"0", b"5"), Delete(b"5", b"9")), {"REPLACED_BYTES_MAX": 600}),
     "ended leases": ((RevokeLease(1),), {"REPLACED_MAX": 3}),
-    "large records": ((Put(b"l0", b""), Put(b"l1", b"")), {"REPLACED_BYTES_MAX": LARGE_BYTES + 100}),
+    "large records": ((Put(b"l0", b""), Put(b"l1", b"")), {"REPLACED_BYTES_MAX": LARGE_RECORD_BYTES + 100}),
 }
 BUDGETED_REQUESTS = {
     "counting": COUNT,
@@ -215,7 +215,7 @@ BUDGETED_REQUESTS = {
 def populate(store: Store) -> int:
     """Add lease 1 with three records, an empty lease 2 and three large records, and return a new session's id."""
     store.apply(GrantLease(TTL_MS, 1), GrantLease(TTL_MS, 2), *[Put(b"u%d" % number, b"", 1) for number in range(3)])
-    store.apply(*[Put(b"l%d" % number, bytes(LARGE_BYTES)) for number in range(3)])
+    store.apply(*[Put(b"l%d" % number, bytes(LARGE_RECORD_BYTES)) for number in range(3)])
     session = store.execute(OpenSession()).session
     assert isinstance(session, int)
     return session

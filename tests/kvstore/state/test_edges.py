@@ -41,14 +41,14 @@ from kvstore.redis.node.rights import could_forge, get_redis_access
 from kvstore.redis.storage.database import REDIS_ROOT
 from kvstore.state.access.keys import Access
 from kvstore.state.access.rights import Rights
-from kvstore.state.budget import LARGE_BYTES
+from kvstore.state.budget import LARGE_RECORD_BYTES
 from kvstore.state.storage import layout
 from kvstore.state.storage.layout import FORMAT, HEADER_BYTES, pack_header
 from tests.kvstore.state.node import StateNode
 
 KEYS = (b"a", b"b", b"c")
-VALUE = bytes(LARGE_BYTES - HEADER_BYTES)  # the smallest value of a large record
-STORED_BYTES, RETURNED_BYTES = 1 + LARGE_BYTES, 1 + len(VALUE) + 48  # per record
+VALUE = bytes(LARGE_RECORD_BYTES - HEADER_BYTES)  # the smallest value of a large record
+STORED_BYTES, RETURNED_BYTES = 1 + LARGE_RECORD_BYTES, 1 + len(VALUE) + 48  # per record
 LEASE, TTL_MS = 5, 10_000
 
 
@@ -168,7 +168,7 @@ def test_revoking_lease_uses_entry_budget(monkeypatch: pytest.MonkeyPatch) -> No
 def test_lease_and_key_listings_respect_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     node = populated_node(LEASE)
     node.apply(GrantLease(TTL_MS, 6), GrantLease(TTL_MS, 7))
-    monkeypatch.setattr(model, "LEASES_LISTED_MAX", 2)
+    monkeypatch.setattr(model, "LEASES_PER_PAGE_MAX", 2)
     for limit, ids in ((0, (5, 6)), (1, (5,)), (3, (5, 6))):
         assert node.read(ListLeases(limit=limit)) == LeaseList(ids, True)
     assert node.read(ListLeases(after=5)) == LeaseList((6, 7))

@@ -131,7 +131,7 @@ class Replica(RuleBasedStateMachine):
             (mvcc, "_PREFETCHED_BYTES_MAX", 300),
             (sessions, "_DIRTY_ENTRIES_MAX", 3),
             (sessions, "_SNAPSHOTS_PER_ENTRY_MAX", 2),
-            (sessions, "_TRIM_ENTRIES", 4),
+            (sessions, "_TRIM_INTERVAL_ENTRIES", 4),
         ):
             self.cleanup.enter_context(patch.object(module, name, limit))
         self.model = Model()

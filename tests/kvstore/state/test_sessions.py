@@ -212,7 +212,7 @@ def test_cached_responses_are_limited_by_size(node: Node) -> None:
 
 def test_outcomes_are_deleted_once_sessions_are_snapshotted(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "_DIRTY_ENTRIES_MAX", 10)
-    monkeypatch.setattr(sessions, "_TRIM_ENTRIES", 8)
+    monkeypatch.setattr(sessions, "_TRIM_INTERVAL_ENTRIES", 8)
     idle, busy = node.open(), node.open()
     node.apply(Call(INCREMENT, idle, 1, 1))
     for seq in range(1, 500):
@@ -226,7 +226,7 @@ def test_outcomes_are_deleted_once_sessions_are_snapshotted(node: Node, monkeypa
 
 def test_renewals_on_idle_store_do_not_accumulate_data(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "_DIRTY_ENTRIES_MAX", 10)
-    monkeypatch.setattr(sessions, "_TRIM_ENTRIES", 8)
+    monkeypatch.setattr(sessions, "_TRIM_INTERVAL_ENTRIES", 8)
     session = node.open()
     for _ in range(500):
         node.apply(Call(KeepSession(), session))

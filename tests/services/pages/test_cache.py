@@ -279,7 +279,7 @@ async def test_expired_page_is_served_stale_for_a_limited_time(
     assert await price() == "€12.50"
     harness.unblocked.set()
     assert [await refresh, await price()] == ["€13.00"] * 2
-    harness.now_s += SHARED_TTL_S + page_cache._STALE_S
+    harness.now_s += SHARED_TTL_S + page_cache._STALE_TTL_S
     with overloaded(pages):
         assert await price() == ""
 

@@ -121,7 +121,7 @@ async def test_forged_expired_used_or_stolen_ticket_gives_no_priority(
 async def test_repeated_early_reloads_are_held_by_the_proxy(
     pages: Pages, clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(waiting_room, "_DELAYED_BEHIND_PROXY_MAX", 0)
+    monkeypatch.setattr(waiting_room, "_DELAYED_PROXY_REQUESTS_MAX", 0)
     monkeypatch.setattr(waiting_room, "_FAST_RELOAD_LIMIT", (2, 3600.0))
     await pages.serve()
     ada, holds = await pages.guest(**{"Shop-Proxy": "holds"}), []

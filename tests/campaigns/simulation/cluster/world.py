@@ -156,7 +156,7 @@ def _small_limits(rng: Random, overrides: Mapping[str, int]) -> Iterator[None]:
         # Snapshot sessions often, so that a restart can happen partway through.
         (sessions, "_DIRTY_ENTRIES_MAX", rng.choice([3, 30, 4096])),
         (sessions, "_SNAPSHOTS_PER_ENTRY_MAX", rng.choice([1, 64])),
-        (sessions, "_TRIM_ENTRIES", rng.choice([4, 64])),
+        (sessions, "_TRIM_INTERVAL_ENTRIES", rng.choice([4, 64])),
         # Store the members of even small Redis collections in separate records.
         (redis_table, "SMALL_MEMBERS_MAX", rng.choice([2, 4, 20])),
         # Give their count indexes several levels.

@@ -148,10 +148,10 @@ def test_gap_tracking_does_not_change_scan_results(
 ) -> None:
     """Tiny limits exercise every code path, and some scans stay open across many writes."""
     rng = random.Random(seed)
-    monkeypatch.setattr(storage, "_SKIPPED_MAX", rng.choice([1, 3]))
+    monkeypatch.setattr(storage, "_SCAN_SKIP_LIMIT", rng.choice([1, 3]))
     monkeypatch.setattr(storage, "_PROBE_INTERVAL", rng.choice([1, 5, 1000]))
-    monkeypatch.setattr(storage, "_PROBE_SKIPPED_MAX", 4)
-    monkeypatch.setattr(storage, "_SKIPPED_PAST_MARKS_MAX", 2)
+    monkeypatch.setattr(storage, "_PROBE_SKIP_LIMIT", 4)
+    monkeypatch.setattr(storage, "_MULTI_MARK_SKIP_LIMIT", 2)
     monkeypatch.setattr(tombstones, "MARK_EVERY", 4)
     monkeypatch.setattr(tombstones, "RECENT_MAX", [1000, 10, 1000][seed % 3])
     monkeypatch.setattr(gaps, "TRACKED_KEYS_MAX", [0, 1, 100][seed % 3])
@@ -197,8 +197,8 @@ def test_first_scan_after_restart_skips_tombstones_incrementally(
 ) -> None:
     """The scan must still return keys that are deleted while it is paused."""
     monkeypatch.setattr(tombstones, "MARK_EVERY", 64)
-    monkeypatch.setattr(storage, "_SKIPPED_PAST_MARKS_MAX", 16)
-    monkeypatch.setattr(storage, "_PROBE_SKIPPED_MAX", 64)
+    monkeypatch.setattr(storage, "_MULTI_MARK_SKIP_LIMIT", 16)
+    monkeypatch.setattr(storage, "_PROBE_SKIP_LIMIT", 64)
     monkeypatch.setattr(compactor, "CHECK_INTERVAL_S", 600)
     jobs = [b"q/%05d" % number for number in range(20_000)]
     remaining = jobs[6000:7000:400]
