@@ -74,11 +74,11 @@ class _DisabledPickle:
 
     @staticmethod
     def loads(_data: object) -> Any:
-        raise PickleDisabled("loads")
+        raise PickleDisabled("the engine called pickle.loads(), which is disabled")
 
     @staticmethod
     def dumps(_value: object, _protocol: object = None) -> bytes:
-        raise PickleDisabled("dumps")
+        raise PickleDisabled("the engine called pickle.dumps(), which is disabled")
 
 
 class _Node(str, Node):  # type: ignore[misc]

@@ -43,8 +43,8 @@ def first_flush_share(config: RaftConfig) -> float:
 class StateFlush:
     """Runs a node's state flushes, one at a time.
 
-    `lowest_needed(index)` returns the lowest log index that lagging peers need after a flush at `index`. While that is
-    below `index`, every step polls it, so that the log shrinks even if no further flush happens. `on_error(error)` is
+    `lowest_needed(index)` returns the lowest log index that lagging peers need after a flush at `index`. `step` keeps
+    polling it until the peers catch up, so that compaction need not wait for the next flush. `on_error(error)` is
     called on the loop if a flush fails.
     """
 

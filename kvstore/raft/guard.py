@@ -52,7 +52,8 @@ from kvstore.raft.wire.messages import (
 )
 
 _KINDS = frozenset(int(kind) for kind in EntryKind)
-# Long enough for stale rejections to have arrived. A false positive only costs a resend.
+# How long a peer must keep rejecting entries that it has acknowledged before they are considered lost. Delayed
+# rejections arrive well within this time, and a false positive only costs a resend.
 LOST_AFTER_S = 1.0
 
 

@@ -10,7 +10,7 @@ performs these steps:
 5. Send the acknowledgements and votes that were waiting for the sync.
 6. Apply committed entries and respond. This comes last so that it does not delay acknowledgements.
 
-A node promises nothing that is not on its disk. If the disk fails, the node disconnects from its peers and serves only
+A node never acknowledges unsynced data. If the disk fails, the node disconnects from its peers and serves only
 local reads until the server reopens the log and the state. Damaged files alone do not stop it (see `integrity.py`).
 
 Callers bound the queues: the batcher allows four proposals in flight, and the listeners limit reads.
@@ -141,7 +141,7 @@ class RaftNode:
         self._clocks = Clocks(config.name)
         self._stalls = Stalls()
         self._check_at = -math.inf  # when to next check for stalls and damage
-        self._patience = 1  # see `stalls.py`
+        self._patience = 1  # the multiple of the acceptable disk delay at which a leader steps down
         self._digests = Digests()
         self._applying = Slices()  # an expensive entry spans several iterations
         self._entry_s = self._paused_at = 0.0  # time spent on the current entry, and when it was suspended

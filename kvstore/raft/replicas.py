@@ -1,12 +1,12 @@
 """Replication flow control: decides which peers receive appends, and which need a snapshot.
 
-The engine sends only to peers that are marked as connected. A peer is unmarked while its send queue is full, so that a
-slow peer cannot pull the whole log into memory (fault 20). It is also unmarked while it needs a snapshot, because it
-would reject every append. This module sends it heartbeats instead, to keep it from starting an election.
+The engine sends only to peers that are marked as connected. A peer is marked as disconnected while its send queue is
+full, so that a slow peer cannot pull the whole log into memory (fault 20). The same applies while it needs a snapshot,
+because it would reject every append. This module then sends it heartbeats, to keep it from starting an election.
 
-The entries after a snapshot are retained until the peer has received them, up to the snapshot's size plus a margin. For
-example, if 3 GB are written while a 1 GB snapshot is sent, the peer's link is slower than the write rate, and it can
-never catch up. The leader then drops the entries and raises an alarm.
+The entries after a snapshot are retained until the peer has received them, up to 1.5 times the snapshot's size plus a
+margin. For example, if 3 GB are written while a 1 GB snapshot is sent, the peer's link is slower than the write rate,
+and it can never catch up. The leader then drops the entries and raises an alarm.
 """
 
 from __future__ import annotations

@@ -1,12 +1,13 @@
 """Detects nodes that are alive but make no progress. The caller supplies the time, in monotonic seconds.
 
-A slow sync runs in a thread, so a leader whose disk hangs keeps sending heartbeats while nothing commits. It must
-step down, but only if that helps: when all disks are slow, an election only adds delay. The leader therefore compares
-itself with the other voters, which write the same entries at the same time. One very long sync is enough evidence.
-Shorter ones count only if the same voter is persistently far faster.
+A slow sync runs in a thread, so a leader whose disk hangs keeps sending heartbeats while nothing commits. It must step
+down, but only if that helps: when all disks are slow, an election only adds delay. The leader therefore compares itself
+with the other voters, which write the same entries at the same time. One very long sync is enough evidence. Shorter
+ones count only if the same voter is persistently far faster.
 
-Slow disks vary, so a peer may be faster by luck. A node that leads again before its disk has recovered therefore waits
-twice as long as before: its `patience`. This ends a series of useless transfers after a few rounds.
+The latency of slow disks varies, so a peer may be faster by chance. If a node becomes leader again before its disk has
+recovered, it therefore tolerates twice the delay before stepping down. This ends a series of useless transfers after a
+few rounds.
 """
 
 from __future__ import annotations
@@ -19,13 +20,16 @@ from msgspec import Struct
 
 from kvstore.raft.log.sync import VERY_SLOW_S
 
-# A busy disk can take a few hundred milliseconds. After this time, and a transfer, writes resume within two seconds.
+# A sync counts as stalled after this long; a busy disk can take a few hundred milliseconds. Including the leadership
+# transfer, writes then resume within two seconds.
 SYNC_STALL_S = 1.0
-# Syncs above `VERY_SLOW_S` must persist for `PERSISTENT_S`. Each counts for at most `STEP_S`, so several are needed.
+# A leader whose syncs exceed `VERY_SLOW_SYNC_S` steps down once a voter has been much faster for `SLOW_PERIOD_MIN_S`.
+# Each sync contributes at most `SAMPLE_MAX_S` to that period, so it takes several.
 PERSISTENT_S, STEP_S = 3.0, 0.4
 # A disk counts as slow for this long without new evidence. The alert fires after one minute.
 SLOW_DISK_TTL_S = 300.0
-# An entry that arrives during a sync waits for two syncs. The other factor of two is a margin for equally slow disks.
+# How many times slower than a peer the leader may be. An entry that arrives during a sync waits for two syncs, and a
+# further factor of two allows for variation between equally slow disks.
 SLOWDOWN_MAX = 4
 # Flushing the state normally takes about a second, and several syncs. Writes continue meanwhile, so there is no hurry.
 FLUSH_STALL_S, SYNCS_PER_FLUSH = 10.0, 8

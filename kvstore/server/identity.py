@@ -64,7 +64,7 @@ def _parent(path: str) -> str:
 class Meta(msgspec.Struct, frozen=True, omit_defaults=True):
     """The contents of `META`.
 
-    - `cluster_id`: in a restored directory, `NOT_BOOTSTRAPPED` followed by the founding id until the bootstrap.
+    - `cluster_id`: in a restored directory, `NOT_BOOTSTRAPPED` plus a `bootstrap_hash`, until the bootstrap.
     - `ancestors`: the clusters from which this one was restored or recovered, most recent first.
     - `founders`: the node ids of the initial members, if this node was one of them.
     - `first_members`: set only in a restored directory that is not yet bootstrapped.

@@ -1,7 +1,7 @@
 """`ServerNode` ties together storage, the state machine, Raft and the listeners.
 
 Every request enters through `handle(frame, reply)`, from the native listener or an embedded client. `reply` is called
-exactly once, either immediately or later on the event loop.
+at most once, either immediately or later on the event loop.
 
 - `Hello` goes to the `Authenticator`.
 - Writes are validated in `_write` and go to the `Batcher`. Non-admin writes first pass `AdmissionControl`, which keeps
@@ -16,13 +16,13 @@ exactly once, either immediately or later on the event loop.
 
 An invalid request gets an `ErrorResult`. One that was not accepted, or whose outcome is unknown, gets a `Failure`.
 
-**Startup**: lock the directory, start Raft (which opens the log and state) and open the listeners. The directory is
-claimed only after that, so a failed first start does not block the next one. An initial member of a new cluster opens
+**Startup**: lock the directory, start Raft (which opens the log and state) and open the listeners. A joining node writes
+`META` only after that, so a failed first start does not block the next one. An initial member of a new cluster opens
 its listeners first, so that it can report to clients and probes while it waits for the bootstrap
 (`raft/membership/bootstrap.py`).
 
-**Shutdown**: stop reading, transfer leadership, drain in-flight requests, close the listeners and stop Raft. Each step
-has a timeout.
+**Shutdown**: stop reading, transfer leadership, drain in-flight requests, close the listeners and stop Raft. Each wait
+for clients or peers has a timeout.
 
 After a storage failure, the node reopens its log and state (`recovery.py`) while keeping the directory locked and the
 listeners open. If the state is too damaged to open, or damage stops the node twice at the same entry, it rejects all
@@ -400,13 +400,16 @@ class ServerNode:
 
     @property
     def machine(self) -> Machine:
-        """The state machine. Do not cache it, because installing a snapshot replaces it."""
+        """The state machine. Do not cache it, because it is replaced when the node reopens its storage."""
         return cast(Machine, self._raft.machine)
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
     def handle(self, frame: codec.ClientFrame, reply: Reply, connection: ClientConnection | None = None) -> None:
-        """Respond to `frame` through `reply`, exactly once. Invalid requests never raise."""
+        """Respond to `frame` through `reply`, exactly once. Invalid requests never raise.
+
+        `WatchCredit` and `WatchCancel` frames normally get no response.
+        """
         kind = type(frame)
         if not self._running:
             reply(self._failure(frame.id, self._unavailable_error()))
@@ -574,7 +577,7 @@ class ServerNode:
                 raise Refused(message, code="backup_behind")
             return mutation
         if not isinstance(mutation, model.NoteBackup):
-            raise Refused("only the leader itself may propose this")
+            raise Refused("this request is internal to the cluster, and cannot be sent by a client")
         return msgspec.structs.replace(mutation, clock_ms=self._env.clock.wall_ms())
 
     def _read(self, frame: codec.Read, reply: Reply, connection: ClientConnection | None) -> None:

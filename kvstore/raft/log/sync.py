@@ -25,10 +25,11 @@ from kvstore.system.timing.meters import Meter
 # On the loop, a slow sync noticeably delays other work, and a very slow one delays heartbeats.
 SLOW_S, VERY_SLOW_S = 0.005, 0.05
 # It takes this many fast syncs to offset a slow one. Three slow syncs in quick succession, or one very slow sync, move
-# syncing to a thread. The first long sync only counts as slow, because its CPU wait was not measured.
+# syncing to a thread. If CPU wait was not measured, the disk may not be to blame, so the sync counts as merely slow
+# unless it exceeds `BLOCKING_SYNC_S`.
 SLOW_WEIGHT = 8
 SLOWNESS_MAX = 3 * SLOW_WEIGHT
-# A second sync of this length on the loop could cause an election, so it counts as very slow whatever its cause.
+# Blocking the loop for this long twice in a row could cause an election.
 BLOCKING_S = 0.25
 
 

@@ -360,8 +360,8 @@ class Wal:
     def finish_sync(self) -> None:
         """Record that the batch is durable. Call it on the loop, after the function from `start_sync` has returned."""
         batch, self._batch = self._batch, None
-        assert batch is not None, "no sync is in progress"
-        assert self.failed is None, "the sync failed"
+        assert batch is not None, "finish_sync() was called with no sync in progress"
+        assert self.failed is None, "finish_sync() must not be called after a failed sync"
         if batch.segment is not None:
             self._switch_segment(batch)
         self._end_offset, self._zeroed_until = batch.end_offset, batch.zeroed_until
@@ -389,7 +389,7 @@ class Wal:
         """
         if self._file is None:
             return
-        assert self._batch is None or self.failed is not None, "a sync is in progress"
+        assert self._batch is None or self.failed is not None, "cannot close the log during a sync"
         try:
             if self.failed is None:
                 self.sync()

@@ -60,7 +60,7 @@ class SnapshotHandler(Protocol):
         """Install the verified and synced checkpoint in `path` by switching the `StateDirectory` to it.
 
         Call `finish` exactly once, with None or an error to report to the sender. An `unavailable` error is retried for
-        a while first. Unless the node has switched to the directory, it is then removed.
+        a while first. The directory is then removed, unless the node has switched to it or retained it.
         """
 
 

@@ -1,14 +1,14 @@
 """Replaces a damaged state with a snapshot from another voter.
 
-A node that can still apply entries keeps serving while it sends `SnapshotRequests`. One that cannot runs a `Repair`
-instead of consensus.
+A node that can still apply entries keeps serving while its `SnapshotRequester` asks for a snapshot. Any other node runs
+a `Repair` instead of consensus.
 
 Any voter can send the snapshot, because a state contains only committed entries. The repair therefore needs no leader
 and no majority. The snapshot must include the first entry of this node's log, so that there is no gap between them.
 
 The log is opened read-only, which preserves the term, vote and entries. The damaged files remain in place until their
 replacement is verified and durable, and are then kept for inspection. This follows "Protocol-Aware Recovery for
-Consensus-Based Storage" (Alagappan et al., 2018): repair from redundancy, and never forget what was promised.
+Consensus-Based Storage" (Alagappan et al., 2018).
 """
 
 from __future__ import annotations

@@ -152,7 +152,7 @@ class StateDirectory:
         self._files.sync_dir(self._directory)
 
     def quarantined(self) -> list[str]:
-        """Return the paths of the damaged states that are kept for inspection."""
+        """Return the paths of all quarantine directories: the damaged states, and the record of rewritten files."""
         names = [name for name in self._files.list_dir(self._directory) if name.startswith(_QUARANTINE)]
         self.has_quarantine = bool(names)
         return [f"{self._directory}/{name}" for name in names]

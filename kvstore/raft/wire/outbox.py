@@ -3,8 +3,7 @@
 An append that goes to several peers is encoded only once.
 
 Once a peer's appends reach `PEER_ITERATION_BYTES_MAX` in one iteration, the caller pauses that peer, so that it cannot
-pull the whole log into memory (fault 20). Apart from a follower's few replies, this also bounds what queues up behind a
-slow disk.
+pull the whole log into memory (fault 20).
 """
 
 from __future__ import annotations

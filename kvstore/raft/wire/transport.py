@@ -192,7 +192,7 @@ class Transport:
     @property
     def address(self) -> str:
         """The `host:port` on which this node listens."""
-        assert self._listener is not None, "not started"
+        assert self._listener is not None, "the transport has not been started"
         return self._listener.address
 
     def stop(self) -> None:

@@ -4,12 +4,12 @@ Behind a load balancer, SSH tunnel or published container port, a client may be 
 wraps the request in a `Relayed` frame, and the node that it can reach forwards the request over a peer stream and
 returns the response. Reads and watches need no relay because every node serves them.
 
-- A node's clients share one stream per peer. It opens on first use and closes after `IDLE_CHECKS` idle checks.
+- A node's clients share one stream per peer. It opens on first use and closes after a minute of inactivity.
 - In-flight requests are limited by count and size, with a fair share per access key. Excess requests fail with
   `overloaded`.
 - If the stream never opened, its requests had no effect. If it broke, they fail with `outcome_unknown`, and the client
   retries writes with the same sequence number so that they apply once.
-- After a leader change, the old leader, which may be dead, has `STALE_CHECKS` checks to respond.
+- After a leader change, the old leader, which may be dead, has up to a second to respond.
 - The receiver authorises a request with the original client's permissions. It trusts the claimed identity only if the
   relay is a member, as proven by its certificate. Without TLS, the request must carry the hash of the client's secret
   instead, so that the peer port cannot be used to bypass access control.

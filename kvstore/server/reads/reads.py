@@ -310,7 +310,7 @@ class Reads:
         """Execute a read, send the response, and return the size of the result."""
         request = read.request
         actor = NOBODY if read.connection is None else read.connection.actor
-        is_commands = type(request) is model.RunCommands  # each block is authorised separately
+        is_commands = type(request) is model.RunCommands  # its commands are authorised as they run
         rejection = None if is_commands else self._machine().authorize_read(request, actor)
         if rejection is not None:
             read.reply(codec.Answer(read.id, Raw(rejection)))

@@ -600,7 +600,7 @@ class WatchHub:
         self._revision = revision
 
     def _watched_keys(self, first: int) -> set[bytes] | None:
-        """Return the watched keys that changed from revision `first` on, or None if there are too many keys or ranges.
+        """Return the watched keys that changed from `first` on, or None if there are too many keys or ranges.
 
         This is much cheaper than iterating over the changes, so watches do not slow down writes to other keys. Never
         yields to the event loop.

@@ -36,7 +36,8 @@ from kvstore.system.rate_limited_log import RateLimitedLog
 KEEP_ALIVE_S = 75.0
 # Enough for a few scrapers, probes and users, at about 50 KiB each. The open file limit may lower this cap.
 CONNECTIONS_MAX = 100
-# The timeout for the first request's headers, which usually arrive in one packet. `KEEP_ALIVE_S` covers later requests.
+# The timeout for the first request's headers, which usually arrive in one packet. `KEEP_ALIVE_TIMEOUT_S` covers later
+# requests.
 HEADERS_S = 10.0
 # How long a client may leave responses unread. Even `/metrics` fits in the socket buffers, so this only affects clients
 # that send many requests without reading.
@@ -118,7 +119,7 @@ class HttpListener:
             return "the certificate or one of its CAs has expired; run `kvstore certs show` for details"
         status = self._node.status()
         if status.storage_error:
-            return f"the node has stopped participating: {status.storage_error}"
+            return f"the node is out of service: {status.storage_error}"
         if status.behind:
             return status.behind
         if not status.leader:

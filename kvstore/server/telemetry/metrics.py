@@ -56,7 +56,7 @@ STATISTICS = {
     "disk_total_bytes": "Size of the file system of the data directory.",
     "memory_bytes": "Resident memory of the process. Linux only.",
     "quota_bytes": "Storage quota of this node, or 0 if unlimited.",
-    "rocksdb_files": "Number of table files in the state.",
+    "rocksdb_files": "Number of RocksDB table files.",
     "rocksdb_files_bytes": "Size of the table files, including obsolete ones that a backup is still reading.",
     "rocksdb_level0_files": "Flushed files awaiting compaction. Writes are slowed down at 20 or more.",
     "rocksdb_memtables_bytes": "Memory used by unflushed changes.",
@@ -67,14 +67,14 @@ STATISTICS = {
     "snapshots_failed_total": "Snapshots that this node could not take or send.",
     "snapshots_installed_total": "Snapshots that this node installed.",
     "snapshots_sending": "Peers currently receiving a snapshot from this node.",
-    "snapshot_received_bytes": "Bytes received so far of the incoming snapshot.",
+    "snapshot_received_bytes": "Bytes of the incoming snapshot received so far.",
     "snapshot_receiving_bytes": "Total size of the incoming snapshot.",
     "backup_age_seconds": "Age of the data in the newest backup. Absent if there is no backup.",
     "backup_follower_age_seconds": "Age of the data saved by `kvstore backup --follow`. Absent if it never ran.",
     "backup_revision": "Revision of the newest backup.",
 }
 _HISTOGRAM_HELP = {
-    "commit": "Time from proposing a log entry on this leader to responding.",
+    "commit": "Commit latency on the leader, from proposal to response.",
     "fsync": "Time to sync the log.",
     "apply": "Time spent applying committed entries per loop iteration.",
 }
@@ -90,7 +90,7 @@ class NodeCollector:
     def collect(self) -> Iterator[Any]:
         node = self._node
         knows_leader = node.has_started() and bool(node.status().leader)
-        yield _gauge("kvstore_has_leader", "1 if this node knows a leader.", knows_leader)
+        yield _gauge("kvstore_has_leader", "1 if this node knows the current leader.", knows_leader)
         alarms = node.status().alarms if node.has_started() else node.damage_alarms()
         raised = {alarm.partition(":")[0] for alarm in alarms}
         yield _labelled("kvstore_alarm", "1 while the alarm is active.", ("alarm",),
@@ -101,7 +101,7 @@ class NodeCollector:
         yield _labelled("kvstore_node", "The name, cluster and version of this node.", ("name", "cluster", "version"),
                         [((status.name, status.cluster_id, status.version), 1)])  # fmt: skip
         roles = ("leader", "follower", "candidate", "learner", "removed", "failed")
-        yield _labelled("kvstore_role", "1 for the role of this node.", ("role",),
+        yield _labelled("kvstore_role", "1 for this node's current role, otherwise 0.", ("role",),
                         [((role,), role == status.role) for role in roles])  # fmt: skip
         yield _gauge("kvstore_storage_failed", "1 if a disk failure is blocking writes.", bool(status.storage_error))
         yield _counter("kvstore_leader_changes", "Times this node gained or lost leadership.", node.leader_changes)

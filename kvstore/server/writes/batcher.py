@@ -63,8 +63,9 @@ WAITING_BYTES_HIGH, WAITING_BYTES_LOW = 16 * ENTRY_BYTES_MAX, 8 * ENTRY_BYTES_MA
 # Leave headroom, because each paused connection may still submit up to 256 KiB that it has already read.
 WAITING_REQUESTS_MAX = 4 * WAITING_REQUESTS_HIGH
 WAITING_BYTES_MAX = 64 * ENTRY_BYTES_MAX
-# Above this fraction of the `_HIGH` limits, the longest queue cannot start another entry, even for an admin key, so
-# that one throttled key cannot trigger backpressure for everyone. The remainder fits two maximum-size requests.
+# Once the queues reach this fraction of the `_HIGH` limits, writes that would add an entry to the longest queue are
+# rejected, even for an admin key. This keeps one throttled key from triggering backpressure for everyone. The remaining
+# space fits two maximum-size requests.
 _NEARLY_FULL = 3 / 4
 
 # How long requests wait while the leader cannot propose, during a leadership transfer or until its first entry commits.

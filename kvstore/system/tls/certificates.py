@@ -81,12 +81,12 @@ class NodeContexts(Struct, frozen=True):
 
 
 class Reloader(Generic[T]):
-    """Caches a value loaded from files, and reloads it within a second of any of them changing.
+    """Caches a value loaded from files, and reloads it when any of them changes.
 
         key = Reloader((path,), lambda: validate_key(path), log.error)
         key.get()
 
-    All certificate and secret files are read through this class, so they can be replaced without a restart.
+    `get` checks the files at most once a second by default. Certificates and secrets can thus change without a restart.
     """
 
     def __init__(
@@ -286,7 +286,7 @@ def _self_test(accepting: ssl.SSLContext, dialling: ssl.SSLContext, files: Certi
             f"{files.certificate} or {files.ca} is damaged ({reason}): copy both files again",
             code="certificate_unusable",
         ) from None
-    assert certificate, "the dialler always presents a certificate"
+    assert certificate, "expected the client side of the handshake to present a certificate"
     return certificate
 
 
