@@ -39,7 +39,7 @@ from kvstore.protocol.model import BackupResult, Member
 from kvstore.system.files.private import check_private
 
 if TYPE_CHECKING:
-    from kvstore.server.offline import Restored
+    from kvstore.server.offline import RestoreResult
 
 DIFFERS, NOT_COMPARED = 1, 3
 # Clock skew between machines that is tolerated without a warning.
@@ -485,7 +485,7 @@ def restore(
     print_result(output, document, text)
 
 
-def _print_restore_warnings(restored: Restored) -> None:
+def _print_restore_warnings(restored: RestoreResult) -> None:
     ahead_s = restored.made_ms // 1000 - int(time.time())
     if ahead_s > _CLOCK_SKEW_S_MAX:
         echo(

@@ -19,9 +19,9 @@ TOLERANCE_MS = 25
 # With a longer round trip, a reading is too imprecise to be treated as equal to ours.
 _ROUND_TRIP_MAX_MS = 200
 # Bounds widen by this fraction of their age, which exceeds the drift of any monotonic clock.
-DRIFT = 0.01
+DRIFT_RATE_MAX = 0.01
 # How long an estimate is preferred to newer, less precise ones. A round's first reply may come from a faulty clock.
-_PREFER_PRECISE_MS = 2_500
+_PRECISE_ESTIMATE_TTL_MS = 2_500
 # Estimates expire at this age, because the clocks or the voters may have changed.
 _ESTIMATE_TTL_MS = 5_000
 # Maximum number of rounds awaiting replies. A round starts every second, and on every new connection.
@@ -83,7 +83,8 @@ class Clocks:
         if previous is not None:
             age_ms = at_ms - previous.at_ms
             if age_ms < 0 or (
-                age_ms < _PREFER_PRECISE_MS and high - low > previous.high - previous.low + 2 * DRIFT * age_ms
+                age_ms < _PRECISE_ESTIMATE_TTL_MS
+                and high - low > previous.high - previous.low + 2 * DRIFT_RATE_MAX * age_ms
             ):
                 return
         self._estimate = _Estimate(at_ms, low, high, own_offset)
@@ -98,7 +99,7 @@ class Clocks:
         estimate, now_ms = self._estimate, now * 1000
         if estimate is None or now_ms - estimate.at_ms > _ESTIMATE_TTL_MS:
             return None
-        drift_ms = (now_ms - estimate.at_ms) * DRIFT
+        drift_ms = (now_ms - estimate.at_ms) * DRIFT_RATE_MAX
         low_ms, high_ms = now_ms + estimate.low - drift_ms, now_ms + estimate.high + drift_ms
         if high_ms - TOLERANCE_MS <= wall_ms <= low_ms + TOLERANCE_MS:
             return Bounds(wall_ms, wall_ms)

@@ -40,8 +40,8 @@ class Elections:
 
     def __init__(self, rng: RandomSource, min_s: float, max_s: float, now: float) -> None:
         self._rng = rng
-        self._min_s = min_s
-        self._max_s = max_s
+        self._timeout_min_s = min_s
+        self._timeout_max_s = max_s
         self._started_at = now
         self.heard_at = -math.inf
         self.pre_vote_term = 0  # the term proposed by the current pre-vote, or 0
@@ -56,8 +56,8 @@ class Elections:
 
     def reset_deadline(self, now: float) -> None:
         """Restart the election timer with a new random timeout."""
-        spread_s = self._max_s - self._min_s + 2 * self.sync_s
-        self.deadline = now + self._min_s + 2 * self.sync_s + spread_s * self._rng.random()
+        spread_s = self._timeout_max_s - self._timeout_min_s + 2 * self.sync_s
+        self.deadline = now + self._timeout_min_s + 2 * self.sync_s + spread_s * self._rng.random()
 
     def on_pre_vote_granted(self, next_term: int, now: float) -> None:
         """Give the candidate time to sync, but only once per term, so that it cannot delay this node indefinitely."""
@@ -76,15 +76,15 @@ class Elections:
         If only this node lost the connection, the others still hear from the leader and deny the pre-vote.
         """
         self.heard_at = -math.inf
-        self.deadline = min(self.deadline, now + self._min_s * (0.1 + 0.4 * self._rng.random()))
+        self.deadline = min(self.deadline, now + self._timeout_min_s * (0.1 + 0.4 * self._rng.random()))
 
     def has_leader_contact(self, now: float) -> bool:
         """Return whether a leader has been in contact within the maximum election timeout."""
-        return now - self.heard_at <= self._max_s
+        return now - self.heard_at <= self._timeout_max_s
 
     def sticks_to_leader(self, now: float) -> bool:
         """Return whether to deny votes, because a leader was recently in contact or this node has only just started."""
-        return now - self.heard_at < self._min_s or now - self._started_at < self._min_s
+        return now - self.heard_at < self._timeout_min_s or now - self._started_at < self._timeout_min_s
 
     def start_pre_vote(self, next_term: int, own_name: str, now: float) -> None:
         self.pre_vote_term = next_term

@@ -235,7 +235,7 @@ class Engine:
         self._quorum_check_at = -math.inf  # when a leader must next recompute its commit index and check its quorum
         self._notice_at = -math.inf  # when the latest commit notice is due
         self._sent_index = 0  # the newest entry that was sent to any peer
-        self._fastest: list[Node] = []  # the voters that have acknowledged it, fastest first
+        self._fastest_voters: list[Node] = []  # the voters that have acknowledged it, fastest first
         self._sent_to_all_index = 0
         self._next_broadcast_at = -math.inf  # when to send an entry to all peers again, to find the fastest
         self._deferred_peers: set[Node] = set()  # the peers whose appends are currently deferred
@@ -294,7 +294,7 @@ class Engine:
         last_index = self.wal.last_index
         self._deferred_peers = self._deferrable_peers() if last_index != self._sent_index else set()
         if last_index != self._sent_index:
-            self._sent_index, self._fastest = last_index, []
+            self._sent_index, self._fastest_voters = last_index, []
         connected -= self._deferred_peers
         self._send_to_connected()
         if self._deferred_peers:
@@ -308,7 +308,7 @@ class Engine:
         core, now = self._core, self._clock.monotonic()
         connected, next_indexes = core._SyncObj__connectedNodes, core._SyncObj__raftNextIndex
         acks_needed = (len(core._SyncObj__otherNodes) + 1) // 2
-        fastest = self._fastest[:acks_needed]
+        fastest = self._fastest_voters[:acks_needed]
         if now >= self._next_broadcast_at or not 0 < len(fastest) == acks_needed or not connected.issuperset(fastest):
             self._next_broadcast_at = now + NOTICE_DELAY_S
             return set()
@@ -414,8 +414,8 @@ class Engine:
         if success and next_index > core._SyncObj__raftCommitIndex + 1:
             self._quorum_check_at = -math.inf
         has_newest = success and next_index > self._sent_index
-        if has_newest and node in core._SyncObj__otherNodes and node not in self._fastest:
-            self._fastest.append(node)
+        if has_newest and node in core._SyncObj__otherNodes and node not in self._fastest_voters:
+            self._fastest_voters.append(node)
         may_send = node in core._SyncObj__connectedNodes and node not in self._deferred_peers
         if success and may_send and next_indexes[node] <= self.wal.last_index:
             # The peer is catching up, so send its next batch without waiting for a heartbeat.

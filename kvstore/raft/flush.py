@@ -34,13 +34,13 @@ def background_remover(env: Environment, log: Log) -> Callable[[Callable[[], Non
     return lambda remove: env.scheduler.run_in_thread(remove, on_removed)
 
 
-def first_flush_share(config: RaftConfig) -> float:
+def first_flush_fraction(config: RaftConfig) -> float:
     """Return the fraction of the threshold at which this node first flushes: 1/3, 2/3 or 1 in a cluster of three."""
     names = sorted({config.name, *(member.name for member in config.members)})
     return (names.index(config.name) + 1) / len(names)
 
 
-class StateFlush:
+class StateFlusher:
     """Runs a node's state flushes, one at a time.
 
     `lowest_needed(index)` returns the lowest log index that lagging peers need after a flush at `index`. `step` keeps
@@ -74,7 +74,7 @@ class StateFlush:
         on_error: Callable[[BaseException], None],
     ) -> None:
         self._env = env
-        self._share = self._first_share = first_flush_share(config)
+        self._threshold_fraction = self._initial_fraction = first_flush_fraction(config)
         self._wal = wal
         self._saved_members = saved_members
         self._lowest_needed = lowest_needed
@@ -89,13 +89,15 @@ class StateFlush:
     def step(self, machine: StateMachine) -> None:
         """Start a flush if one is due, and drop retained entries that peers no longer need."""
         if self._compact_to:
-            needed = self._lowest_needed(self._compact_to)
-            if self._has_more_to_drop or needed == self._compact_to:
-                self._has_more_to_drop = self._wal.drop_before(needed, LOG_TAIL_BYTES)
-                if needed == self._compact_to and not self._has_more_to_drop:
+            needed_index = self._lowest_needed(self._compact_to)
+            if self._has_more_to_drop or needed_index == self._compact_to:
+                self._has_more_to_drop = self._wal.drop_before(needed_index, LOG_TAIL_BYTES)
+                if needed_index == self._compact_to and not self._has_more_to_drop:
                     self._compact_to = 0
-        if not self.running and (self.is_requested or machine.flush_due(self._share)):
-            self._share = self._first_share if self.is_requested else 1.0  # stagger again after a requested flush
+        if not self.running and (self.is_requested or machine.flush_due(self._threshold_fraction)):
+            self._threshold_fraction = (
+                self._initial_fraction if self.is_requested else 1.0
+            )  # stagger again after a requested flush
             self.is_requested = False
             self.running, self.started_at = True, self._env.clock.monotonic()
             applied = Checkpoint(machine.applied_index, machine.applied_term, machine.members)
@@ -113,10 +115,10 @@ class StateFlush:
         elif error is not None:
             self._on_error(error)
         else:
-            needed = self._lowest_needed(index)
-            self._has_more_to_drop = self._wal.drop_before(needed, LOG_TAIL_BYTES)
+            needed_index = self._lowest_needed(index)
+            self._has_more_to_drop = self._wal.drop_before(needed_index, LOG_TAIL_BYTES)
             self._wal.unload_before(index)
-            self._compact_to = index if needed < index or self._has_more_to_drop else 0
+            self._compact_to = index if needed_index < index or self._has_more_to_drop else 0
 
     async def finish(self) -> None:
         """Wait for a running flush, and discard its outcome."""

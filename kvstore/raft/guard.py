@@ -29,7 +29,7 @@ from msgspec import Struct
 
 from kvstore.raft.elections import Elections
 from kvstore.raft.engine import Engine
-from kvstore.raft.lag import Lag
+from kvstore.raft.lag import LagTracker
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.model.fsm import EntryKind
 from kvstore.raft.model.members import Configuration, MalformedConfiguration
@@ -54,7 +54,7 @@ from kvstore.raft.wire.messages import (
 _KINDS = frozenset(int(kind) for kind in EntryKind)
 # How long a peer must keep rejecting entries that it has acknowledged before they are considered lost. Delayed
 # rejections arrive well within this time, and a false positive only costs a resend.
-LOST_AFTER_S = 1.0
+LOSS_CONFIRMATION_DELAY_S = 1.0
 
 
 class SafetyViolation(Exception):
@@ -76,12 +76,12 @@ class Deliver(Struct, frozen=True):
 
 
 class DeliverAck(Struct, frozen=True, gc=False):
-    """Deliver an acknowledgement to the engine. `is_news` is false for a replay, which does not prove liveness."""
+    """Deliver an acknowledgement to the engine. `is_fresh` is false for a replay, which does not prove liveness."""
 
     peer: str
     next_index: int
     success: bool
-    is_news: bool = True
+    is_fresh: bool = True
 
 
 class AdoptTerm(Struct, frozen=True, gc=False):
@@ -141,11 +141,11 @@ class Guard:
         self.applied_members = Configuration()
         self.last_applied = (0, 0)
         self.was_member = False
-        self.lag = Lag()
+        self.lag = LagTracker()
         self.dropped: Counter[str] = Counter()
-        self._acked: dict[str, int] = {}  # highest index that each peer has acknowledged in this term
+        self._acked_indexes: dict[str, int] = {}  # highest index that each peer has acknowledged in this term
         self._heard_at: dict[str, float] = {}  # when each peer last responded in this term
-        self._rejected: dict[str, int] = {}  # each peer's lowest rejected index since its last acknowledgement
+        self._rejected_indexes: dict[str, int] = {}  # each peer's lowest rejected index since its last acknowledgement
         self._loss_suspected_at: dict[str, float] = {}  # when each peer started rejecting acknowledged entries
         self._term_leader: tuple[int, str] = (0, "")
         self._handlers: dict[type, Callable[..., list[Action]]] = {
@@ -170,10 +170,10 @@ class Guard:
 
         If a name now belongs to a different node, discard its acknowledgements, because the new log may be empty.
         """
-        for name in self._heard_at.keys() | self._acked.keys() | self._rejected.keys():
+        for name in self._heard_at.keys() | self._acked_indexes.keys() | self._rejected_indexes.keys():
             old, new = self.members.get(name), members.get(name)
             if old is None or new is None or (old.node_id and old.node_id != new.node_id):
-                self._acked.pop(name, None)
+                self._acked_indexes.pop(name, None)
                 self.peer_up(name)
                 self._heard_at.pop(name, None)
         self.members = members
@@ -224,16 +224,16 @@ class Guard:
                     f"{peer} claims conflicting term {request.prev_term} for committed entry {commit}"
                 )
             return self._heartbeat(peer, request, commit, commit + 1, False)
-        matched = 0
+        matched_count = 0
         for term, _ in entries:
-            if log.term_at(prev_index + matched + 1) != term:
+            if log.term_at(prev_index + matched_count + 1) != term:
                 break
-            matched += 1
-        prev_index += matched
-        if matched == len(entries):
+            matched_count += 1
+        prev_index += matched_count
+        if matched_count == len(entries):
             return self._heartbeat(peer, request, prev_index, prev_index + 1, True)
         new_entries = [
-            (payload, prev_index + 1 + offset, term) for offset, (term, payload) in enumerate(entries[matched:])
+            (payload, prev_index + 1 + offset, term) for offset, (term, payload) in enumerate(entries[matched_count:])
         ]
         prev_term = log.term_at(prev_index)
         assert prev_term is not None
@@ -275,7 +275,7 @@ class Guard:
 
     def acked_index(self, peer: str) -> int:
         """Return the last index that a peer has acknowledged in this term, even if the leader has not synced it."""
-        return self._acked.get(peer, 0)
+        return self._acked_indexes.get(peer, 0)
 
     def _append_reply(self, peer: str, reply: AppendReply, now: float) -> list[Action]:
         engine = self.engine
@@ -291,23 +291,23 @@ class Guard:
         if not reply.success:
             if (
                 reply.next_index <= self.acked_index(peer)
-                and now - self._loss_suspected_at.setdefault(peer, now) > LOST_AFTER_S
+                and now - self._loss_suspected_at.setdefault(peer, now) > LOSS_CONFIRMATION_DELAY_S
             ):
-                del self._acked[peer], self._loss_suspected_at[peer]
-                self._rejected[peer] = reply.next_index
+                del self._acked_indexes[peer], self._loss_suspected_at[peer]
+                self._rejected_indexes[peer] = reply.next_index
                 return [ForgetAcks(peer), DeliverAck(peer, reply.next_index, False)]
             # Act on a rejection only if it lowers the index. When the first of several in-flight appends is rejected
             # for a conflict, the rest are rejected for the gap before them, and must not undo the first rejection. A
             # stale rejection never rewinds past entries that the peer has acknowledged.
-            next_index = max(reply.next_index, self._acked.get(peer, 0) + 1)
-            if self._rejected.get(peer, next_index + 1) <= next_index:
+            next_index = max(reply.next_index, self._acked_indexes.get(peer, 0) + 1)
+            if self._rejected_indexes.get(peer, next_index + 1) <= next_index:
                 return [DeliverAck(peer, engine.match_index(peer) + 1, True)]
-            self._rejected[peer] = next_index
+            self._rejected_indexes[peer] = next_index
             return [DeliverAck(peer, next_index, False)]
-        self._rejected.pop(peer, None)
+        self._rejected_indexes.pop(peer, None)
         self._loss_suspected_at.pop(peer, None)
-        acked = max(self._acked.get(peer, 0), reply.next_index - 1)
-        self._acked[peer] = acked
+        acked = max(self._acked_indexes.get(peer, 0), reply.next_index - 1)
+        self._acked_indexes[peer] = acked
         return [DeliverAck(peer, min(acked, self.log.durable_index) + 1, True)]
 
     def replay_capped_acks(self) -> list[Action]:
@@ -316,20 +316,20 @@ class Guard:
             return []
         durable = self.log.durable_index
         return [
-            DeliverAck(peer, min(acked, durable) + 1, True, is_news=False)
-            for peer, acked in self._acked.items()
+            DeliverAck(peer, min(acked, durable) + 1, True, is_fresh=False)
+            for peer, acked in self._acked_indexes.items()
             if min(acked, durable) > self.engine.match_index(peer) and self.members.get(peer) is not None
         ]
 
     def peer_up(self, peer: str) -> None:
         """Forget a reconnected peer's rejections, because our response to the last one may have been lost."""
-        self._rejected.pop(peer, None)
+        self._rejected_indexes.pop(peer, None)
         self._loss_suspected_at.pop(peer, None)
 
     def term_changed(self) -> None:
         """Discard the previous term's acknowledgements."""
-        self._acked.clear()
-        self._rejected.clear()
+        self._acked_indexes.clear()
+        self._rejected_indexes.clear()
         self._loss_suspected_at.clear()
         self._heard_at.clear()
 

@@ -14,7 +14,7 @@ from collections.abc import Callable
 
 from kvstore.protocol.alarms import STATE_DAMAGED
 from kvstore.protocol.errors import StartupError
-from kvstore.raft.flush import StateFlush
+from kvstore.raft.flush import StateFlusher
 from kvstore.raft.log.storage_failure import HEADROOM_BYTES, is_damage_confirmed
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.model.fsm import StateMachine
@@ -23,7 +23,7 @@ from kvstore.system.env import Environment, Log
 from kvstore.system.shortage import exhausted_resource, is_io_error
 
 # The backoff after an I/O error. Each attempt flushes the state, and may read all of it.
-RETRY_MIN_S, RETRY_MAX_S = 1.0, 300.0
+BACKOFF_MIN_S, BACKOFF_MAX_S = 1.0, 300.0
 _ADVICE = (
     "An intact voter repairs it automatically; start one, or promote an intact learner. Until then, disk usage "
     "grows, and the node may not survive a restart. If no node is intact, try `kvstore backup` now. Then stop the "
@@ -31,21 +31,27 @@ _ADVICE = (
 )
 
 
-class Integrity:
+class IntegrityChecker:
     def __init__(
         self,
         env: Environment,
         data_dir: str,
         wal: Wal,
         machine: StateMachine,
-        flush: StateFlush,
+        flusher: StateFlusher,
         snapshots: Snapshots,
-        states: StateDirectory,
+        state_directory: StateDirectory,
         log: Log,
     ) -> None:
         """Load the identity files, so that they can be restored later. Raises OSError."""
         self._env, self._data_dir, self._log = env, data_dir, log
-        self._wal, self._machine, self._flush, self._snapshots, self._states = wal, machine, flush, snapshots, states
+        self._wal, self._machine, self._flush, self._snapshots, self._state_directory = (
+            wal,
+            machine,
+            flusher,
+            snapshots,
+            state_directory,
+        )
         paths = filter(env.files.exists, (f"{data_dir}/META", f"{data_dir}/KEY"))
         self._identity_files = {path: env.files.read(path) for path in paths}
         self.needs_replacement = self._is_running = False
@@ -118,15 +124,15 @@ class Integrity:
         self._verify_at = now + self._backoff_s(now) if retry else math.inf
 
     def _backoff_s(self, now: float) -> float:
-        return min(max(RETRY_MIN_S, now - self._failing_since), RETRY_MAX_S)
+        return min(max(BACKOFF_MIN_S, now - self._failing_since), BACKOFF_MAX_S)
 
     def _restore_metadata_files(self) -> None:
         files = self._env.files
-        for path, content in (*self._identity_files.items(), self._states.pointer()):
+        for path, content in (*self._identity_files.items(), self._state_directory.pointer()):
             if not files.exists(path) or files.read_uncached(path) != content:
                 self._report_rewrite(f"{path} was damaged or missing")
                 files.replace(path, content)
 
     def _report_rewrite(self, damage: str) -> None:
         self._log.error("rewriting a damaged file", alarm=STATE_DAMAGED, reason=damage)
-        self._states.record_rewrite(damage)
+        self._state_directory.record_rewrite(damage)

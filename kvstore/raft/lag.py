@@ -11,7 +11,7 @@ LAG_ENTRIES_MAX = 10_000
 LAG_MAX_S = 5.0
 
 
-class Lag:
+class LagTracker:
     """One node's lag. `awaits_snapshot` is true if the leader has compacted the entries that this node needs."""
 
     __slots__ = ("_commit", "_goal", "_goal_since", "awaits_snapshot")

@@ -32,15 +32,15 @@ from kvstore.raft.clocks import Bounds, Clocks
 from kvstore.raft.digests import Digests
 from kvstore.raft.elections import Elections
 from kvstore.raft.engine import Engine
-from kvstore.raft.flush import StateFlush, background_remover
+from kvstore.raft.flush import StateFlusher, background_remover
 from kvstore.raft.guard import Guard
-from kvstore.raft.integrity import Integrity
-from kvstore.raft.lag import Lag
+from kvstore.raft.integrity import IntegrityChecker
+from kvstore.raft.lag import LagTracker
 from kvstore.raft.log.storage_failure import DiskUnresponsive, StateDamaged, StorageFailure
-from kvstore.raft.log.sync import VERY_SLOW_S, LogSync
+from kvstore.raft.log.sync import VERY_SLOW_SYNC_S, LogSync
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.membership import proofs
-from kvstore.raft.membership.changes import Changes
+from kvstore.raft.membership.changes import MembershipChanges
 from kvstore.raft.membership.roster import Roster, own_identity
 from kvstore.raft.membership.saved import SavedMembers
 from kvstore.raft.model.config import RaftConfig, RaftStatus
@@ -50,9 +50,16 @@ from kvstore.raft.preflight import open_checked
 from kvstore.raft.proposals import ProposalCallback, Proposals
 from kvstore.raft.reads import ReadIndex
 from kvstore.raft.replicas import Replicas
-from kvstore.raft.snapshot.repair import REPAIRS_MAX, RETAINED_LOG_BYTES, TURN_MIN_S, SnapshotRequests
+from kvstore.raft.snapshot.repair import REPAIRS_MAX, REQUEST_TIMEOUT_MIN_S, RETAINED_LOG_BYTES, SnapshotRequester
 from kvstore.raft.snapshot.snapshots import Snapshots, StateDirectory
-from kvstore.raft.stalls import FLUSH_STALL_S, SYNC_HANG_S, SYNC_STALL_S, SYNCS_PER_FLUSH, UNSYNCED_ENTRIES_MAX, Stalls
+from kvstore.raft.stalls import (
+    FLUSH_STALL_S,
+    SYNC_HANG_S,
+    SYNC_STALL_S,
+    SYNCS_PER_FLUSH,
+    UNSYNCED_ENTRIES_MAX,
+    StallDetector,
+)
 from kvstore.raft.timer import ResettableTimer
 from kvstore.raft.wire import messages
 from kvstore.raft.wire.messages import (
@@ -120,46 +127,46 @@ class RaftNode:
         self.machine: StateMachine
         self._wal: Wal
         self._sync: LogSync
-        self._flush: StateFlush
+        self._flush: StateFlusher
         self._saved_members: SavedMembers
         self._engine: Engine
         self._elections: Elections
         self._guard: Guard
         self._reads: ReadIndex
-        self._changes: Changes
+        self._changes: MembershipChanges
         self._replicas: Replicas
         self._transport: Transport
         self._state_directory: StateDirectory
         self._snapshots: Snapshots
-        self._integrity: Integrity
-        self._repair_requests: SnapshotRequests
+        self._integrity: IntegrityChecker
+        self._repair_requests: SnapshotRequester
         self._request_repair_at = -math.inf
         self._repair_min_index = 0  # minimum index of a replacement snapshot, or 0 if none is needed
         self._outbox = Outbox(lambda peer, body: self._transport.send(peer, body))
         self._inbox: list[tuple[str, bytes]] = []
         self._proposals = Proposals()
         self._clocks = Clocks(config.name)
-        self._stalls = Stalls()
+        self._stalls = StallDetector()
         self._check_at = -math.inf  # when to next check for stalls and damage
-        self._patience = 1  # the multiple of the acceptable disk delay at which a leader steps down
+        self._stall_tolerance = 1  # the multiple of the acceptable disk delay at which a leader steps down
         self._digests = Digests()
-        self._applying = Slices()  # an expensive entry spans several iterations
+        self._apply_slices = Slices()  # an expensive entry spans several iterations
         self._entry_s = self._paused_at = 0.0  # time spent on the current entry, and when it was suspended
         self._defer_apply_until = -math.inf  # a busy follower applies nothing before this time
-        self._acks_replayed_at = 0  # the synced position when capped acks were last replayed
+        self._acks_replayed_position = 0  # the synced position when capped acks were last replayed
         self.apply_times, self.sync_times = Meter(), Meter()
         self._installed_count = 0
         self._members = Configuration()
-        self._members_stale = False
-        self._sole_voter = False
+        self._are_members_stale = False
+        self._is_sole_voter = False
         self._roster: Roster
         self._last_rejected: Identity | None = None  # a joining node is rejected until it has been added
         self._key: proofs.NodeKey | None = None  # None if this node accepts no peers
-        self._identities_stale = False  # reported identities may be missing from the configuration
+        self._are_identities_stale = False  # reported identities may be missing from the configuration
         self._is_leading = False  # the engine's role after the last call into it
         self._last_term = 0
         self._timer = ResettableTimer(env, self._wake)
-        self._scheduled = False
+        self._is_scheduled = False
         self._running = False
         self._failure: KvError | None = None
 
@@ -206,18 +213,18 @@ class RaftNode:
         self._wal = open_log(env, f"{self._data_dir}/wal", self.machine, self._log)
         on_error.callback(self._wal.release)
         self._sync = LogSync(env, self._wal, self._wake, self._fail_storage, self.sync_times, self._is_disk_busy)
-        self._flush = StateFlush(env, config, self._wal, saved, self._lowest_needed, self._fail_storage)
+        self._flush = StateFlusher(env, config, self._wal, saved, self._lowest_needed, self._fail_storage)
         identity = own_identity(config, self._wal.node_id, self._key.public if self._key else b"")
         self._roster = Roster(identity, config.members)
         self._transport = Transport(env, identity, config.listen_address, self, self._log)
         self._transport.identity_for, self._transport.on_refused = self._identity_for, self._on_refused
         self._snapshots = Snapshots(env, self.machine, self._state_directory, self._transport, self, self._log)
-        self._integrity = Integrity(
+        self._integrity = IntegrityChecker(
             env, self._data_dir, self._wal, self.machine, self._flush, self._snapshots, self._state_directory, self._log
         )
         if has_damage_marker:
             self._integrity.request()
-        self._repair_requests = SnapshotRequests(self._roster, self._transport, self._snapshots.receiver)
+        self._repair_requests = SnapshotRequester(self._roster, self._transport, self._snapshots.receiver)
         election_s = config.election_min_ms / 1000, config.election_max_ms / 1000
         self._elections = Elections(env.rng, *election_s, env.clock.monotonic())
         self._build_engine()
@@ -240,20 +247,22 @@ class RaftNode:
         heartbeat_s, timeout_s = config.heartbeat_ms / 1000, config.election_max_ms / 1000
         self._reads = ReadIndex(config.name, engine, env.rng, self._send_now, heartbeat_s, timeout_s)
         self._reads.on_applied(self.machine.applied_index)
-        self._changes = Changes(config.name, self, self._wal, self._send_now, self._log, timeout_s, self._certify)
+        self._changes = MembershipChanges(
+            config.name, self, self._wal, self._send_now, self._log, timeout_s, self._certify
+        )
         send, wake = self._send_now, self._wake
         self._replicas = Replicas(
             engine, env, self._transport, self._snapshots, send, wake, self._log, heartbeat_s=heartbeat_s
         )
         self._last_term, self._is_leading = engine.term, False
-        self._members_stale = True
+        self._are_members_stale = True
         self._flush.is_requested |= self.machine.members != self._saved_members.applied.members
 
     async def stop(self) -> None:
         """Leave consensus, fail all pending requests, and release all resources."""
         self._running = False
         self._timer.cancel()
-        self._applying.cancel()
+        self._apply_slices.cancel()
         self._proposals.fail_all("this node is stopping")
         self._reads.fail_all()
         await self._snapshots.finish()
@@ -317,7 +326,7 @@ class RaftNode:
     def committed(self) -> int:
         """The last index that may be applied. For a sole voter, this excludes entries that are not yet durable."""
         commit = self._engine.commit_index
-        return min(commit, self._wal.durable_index) if self._sole_voter else commit
+        return min(commit, self._wal.durable_index) if self._is_sole_voter else commit
 
     def match_index(self, peer: str) -> int:
         """Return the last index that a peer has acknowledged. Only meaningful on the leader."""
@@ -366,11 +375,11 @@ class RaftNode:
         now, sync = self._env.clock.monotonic(), self._sync
         was_stalled = sync.last_s > SYNC_STALL_S and now - sync.slow_at < SYNC_HANG_S  # expires on an idle node
         was_stalled |= self._stalls.update_alarm(now, sync.median_s, sync.ended_at)
-        is_stalled = was_stalled or now - sync.started_at > SYNC_STALL_S or self._flush_delay(now) > 1
+        is_stalled = was_stalled or now - sync.started_at > SYNC_STALL_S or self._flush_delay_ratio(now) > 1
         alarms = []
         if is_stalled:
             alarms.append(f"{DISK_STALLED}:{self.config.name}")
-        if self._digests.differing:
+        if self._digests.diverged_peers:
             alarms.append(REPLICAS_DIFFER)
         if self._has_damage_alarm():
             alarms.append(f"{STATE_DAMAGED}:{self.config.name}")
@@ -419,7 +428,7 @@ class RaftNode:
 
     def poll_clocks(self) -> None:
         """Poll the other voters' wall clocks. Call this regularly to keep `real_time` accurate."""
-        if self._unavailable_error() is not None or self._sole_voter:
+        if self._unavailable_error() is not None or self._is_sole_voter:
             return
         clock = self._env.clock
         request = ClockRequest(self._engine.term, self._clocks.start_round(clock.monotonic(), clock.wall_ms()))
@@ -479,7 +488,7 @@ class RaftNode:
         if rejection is not None:
             self._last_rejected = identity
         if rejection is None and self._roster.record(identity):
-            self._identities_stale = True
+            self._are_identities_stale = True
             self._set_peers()
             self._wake()
         return rejection
@@ -526,12 +535,12 @@ class RaftNode:
     # --- main loop ----------------------------------------------------------------------------------------------------
 
     def _wake(self) -> None:
-        if not self._scheduled and self._running:
-            self._scheduled = True
+        if not self._is_scheduled and self._running:
+            self._is_scheduled = True
             self._env.scheduler.call_soon(self._iterate)
 
     def _iterate(self) -> None:
-        self._scheduled = False
+        self._is_scheduled = False
         if not self._running or self._failure is not None:
             self._inbox.clear()
             return
@@ -550,7 +559,7 @@ class RaftNode:
             self._send()
             if self._sync.run():
                 self._extend_peer_timeouts(now)
-            if self._sole_voter or self._wal.synced_position != self._acks_replayed_at:
+            if self._is_sole_voter or self._wal.synced_position != self._acks_replayed_position:
                 self._after_sync(now)
                 self._send()
             self._outbox.end_iteration()
@@ -563,21 +572,21 @@ class RaftNode:
             # A `SafetyViolation` or a bug. The node's state may be inconsistent, so it must stop.
             self._fail(InternalError(f"this node is stopping because consensus reached an impossible state: {error!r}"))
         else:
-            if self._identities_stale and self._engine.is_leader:
-                self._identities_stale = not self._changes.record_identities(self._roster.seen)
+            if self._are_identities_stale and self._engine.is_leader:
+                self._are_identities_stale = not self._changes.record_identities(self._roster.seen)
             self._flush.step(self.machine)
             self._set_timer()
-            if self._is_leading and self._sync.median_s > VERY_SLOW_S:
+            if self._is_leading and self._sync.median_s > VERY_SLOW_SYNC_S:
                 self._check_disks(now)  # the periodic check is too coarse to time the acknowledgements
 
     def _check_disks(self, now: float) -> bool:
         """Handle stalled disks and followers, and schedule the next check. Return False if this node has failed."""
         self._check_at = now + self.config.heartbeat_ms / 2000
-        wal, sync, flush_delay = self._wal, self._sync, self._flush_delay(now)
+        wal, sync, flush_delay = self._wal, self._sync, self._flush_delay_ratio(now)
         self._elections.sync_s = sync.recent_min_s
         self._stalls.update_alarm(now, sync.median_s, sync.ended_at)
         if now - sync.slow_at > SYNC_HANG_S and now - sync.started_at < SYNC_STALL_S and flush_delay < 1:
-            self._patience = 1
+            self._stall_tolerance = 1
         if now - sync.started_at > SYNC_HANG_S and wal.last_index - wal.durable_index > UNSYNCED_ENTRIES_MAX:
             self._fail(DiskUnresponsive(now - sync.started_at))
         elif self._is_leading:
@@ -590,16 +599,16 @@ class RaftNode:
             log_delay, faster_peer = self._stalls.leader_delay(
                 now, wal.last_index, wal.durable_index, match_indexes, sync.median_s
             )
-            if (faster_peer or max(log_delay, flush_delay) > self._patience) and live_voters and self.accepting:
+            if (faster_peer or max(log_delay, flush_delay) > self._stall_tolerance) and live_voters and self.accepting:
                 self._log.error("giving up leadership because the disk is stalled", alarm=DISK_STALLED)
                 self.transfer(faster_peer, self._on_stall_transfer_done)
         return self._failure is None
 
     def _on_stall_transfer_done(self, error: KvError | None) -> None:
         if error is None:  # otherwise the next check tries again
-            self._patience *= 2
+            self._stall_tolerance *= 2
 
-    def _flush_delay(self, now: float) -> float:
+    def _flush_delay_ratio(self, now: float) -> float:
         """Return the running flush's duration as a multiple of the acceptable duration."""
         return (now - self._flush.started_at) / (FLUSH_STALL_S + SYNCS_PER_FLUSH * self._sync.last_s)
 
@@ -612,12 +621,12 @@ class RaftNode:
 
     def _request_repair(self, now: float) -> None:
         """Request a snapshot to replace the damaged state, and transfer leadership to an intact voter if possible."""
-        self._request_repair_at = now + TURN_MIN_S
+        self._request_repair_at = now + REQUEST_TIMEOUT_MIN_S
         may_repair = self._state_directory.completed_repairs() < REPAIRS_MAX
         if not may_repair:
             message = f"the damage recurs after {REPAIRS_MAX} repairs: replace the machine, or delete state/damaged-*"
             self._limited_log.warning(message, "repair")
-        elif not self._sole_voter:
+        elif not self._is_sole_voter:
             self._repair_min_index = max(self._repair_min_index or self.machine.applied_index, self._wal.first_index)
         self._repair_requests.send(now, self._repair_min_index, wants_snapshot=may_repair)
         for peer in sorted(self._members.voters & self.alive() - {self.config.name}):
@@ -625,8 +634,8 @@ class RaftNode:
             if self.accepting and is_intact and self.match_index(peer) >= self.committed:
                 self.transfer(peer, lambda _error: None)  # the next round tries again
 
-    def _lowest_needed(self, flushed: int) -> int:
-        needed = self._replicas.lowest_needed(flushed)
+    def _lowest_needed(self, flushed_index: int) -> int:
+        needed = self._replicas.lowest_needed(flushed_index)
         is_retained = self._repair_min_index and self._wal.size_bytes < RETAINED_LOG_BYTES
         return min(needed, self._repair_min_index) if is_retained else needed
 
@@ -666,7 +675,7 @@ class RaftNode:
     def _run_actions(self, pending: list[actions.Action], now: float) -> None:
         for action in pending:
             if isinstance(action, actions.DeliverAck):
-                self._engine.deliver_ack(action.peer, action.next_index, action.success, action.is_news)
+                self._engine.deliver_ack(action.peer, action.next_index, action.success, action.is_fresh)
             elif isinstance(action, actions.Deliver):
                 self._engine.deliver(action.peer, action.message)
                 self._after_engine(now)
@@ -719,12 +728,12 @@ class RaftNode:
         return self._flush.running or self._snapshots.is_active or self.machine.is_compacting()
 
     def _must_wait_for_sync(self) -> bool:
-        return self._sole_voter and self._wal.last_index > self._wal.durable_index
+        return self._is_sole_voter and self._wal.last_index > self._wal.durable_index
 
     def _after_engine(self, now: float) -> None:
         """Handle any change of membership, term or role caused by a call into the engine."""
         engine = self._engine
-        if self._members_stale:
+        if self._are_members_stale:
             self._refresh_members()
         if engine.term != self._last_term:
             self._last_term = engine.term
@@ -737,7 +746,7 @@ class RaftNode:
 
     def _on_role_change(self, now: float) -> None:
         self._log.info("became leader" if self._is_leading else "became follower", term=self._engine.term)
-        self._guard.lag = Lag()
+        self._guard.lag = LagTracker()
         self._stalls.role_changed()
         if not self._is_leading:
             self._elections.reset_deadline(now)
@@ -750,12 +759,12 @@ class RaftNode:
         self.on_leadership(self._is_leading)
 
     def _after_sync(self, now: float) -> None:
-        if self._sole_voter:
+        if self._is_sole_voter:
             # Tick without proposals, so that the engine commits exactly what is durable.
             if self._engine.is_leader and self._engine.commit_index < self._wal.durable_index:
                 self._tick(now)
             return
-        self._acks_replayed_at = self._wal.synced_position
+        self._acks_replayed_position = self._wal.synced_position
         acks = self._guard.replay_capped_acks()
         if acks:
             self._run_actions(acks, now)
@@ -808,7 +817,7 @@ class RaftNode:
             if len(raw["entries"]) < len(entries):
                 self._engine.set_next_index(peer, raw["entries"][-1][1] + 1)
                 self._replicas.pause(peer)
-            if not self._outbox.add_append(peer, raw, position if self._sole_voter else 0):
+            if not self._outbox.add_append(peer, raw, position if self._is_sole_voter else 0):
                 self._replicas.pause(peer)
         elif kind == "request_vote":
             is_transfer = self._elections.transfer_term == raw["term"]
@@ -821,7 +830,7 @@ class RaftNode:
             assert kind in ("next_node_idx", "apply_command"), kind
 
     def _apply(self, now: float) -> None:
-        machine, wal, slices = self.machine, self._wal, self._applying
+        machine, wal, slices = self.machine, self._wal, self._apply_slices
         applied, limit = machine.applied_index, self.committed
         if applied >= limit:
             return
@@ -878,15 +887,15 @@ class RaftNode:
     # --- members ------------------------------------------------------------------------------------------------------
 
     def _on_members_changed(self) -> None:
-        self._members_stale = True
+        self._are_members_stale = True
 
     def _refresh_members(self) -> None:
         """Look up the current configuration, and propagate it to all components."""
-        self._members_stale, self._identities_stale = False, True
+        self._are_members_stale, self._are_identities_stale = False, True
         self._members = self._reads.members = self._changes.members = members = self._refresh_roster()
         self._guard.set_members(members)
         self._clocks.voters = members.voters
-        self._sole_voter = members.voters == {self.config.name}
+        self._is_sole_voter = members.voters == {self.config.name}
         self._engine.set_members(members.voters, members.learners)
         self._replicas.set_members(members.voters | members.learners)
         self._digests.set_members(members.voters | members.learners)
@@ -974,7 +983,7 @@ class RaftNode:
             return
         if not self._log_covers(checkpoint):
             self._log.info("installing a snapshot", index=checkpoint.index, term=checkpoint.term, sender=peer)
-            self._applying.cancel()
+            self._apply_slices.cancel()
             try:
                 self.machine.restore(path)
                 self._state_directory.switch(path)

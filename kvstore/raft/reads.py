@@ -68,8 +68,8 @@ class ReadIndex:
         self._waiting: list[IndexCallback] = []  # for the leader's next round
         self._rounds: deque[_Round] = deque()
         self._round_number = 0
-        self._probe_due = 0.0
-        self._to_forward: list[Done] = []  # for the follower's next request
+        self._next_probe_at = 0.0
+        self._reads_to_forward: list[Done] = []  # for the follower's next request
         self._requests: deque[_PendingRequest] = deque()
         self._request_target = ""
         # Start at a random id, so that a reply from before a restart, whose index may be stale, matches no request.
@@ -83,7 +83,7 @@ class ReadIndex:
         if self._engine.is_leader:
             self._waiting.append(lambda index: self._wait_for(index, done))
         else:
-            self._to_forward.append(done)
+            self._reads_to_forward.append(done)
 
     def on_applied(self, index: int) -> None:
         """Release the reads that were waiting for the state machine to reach `index`."""
@@ -101,13 +101,13 @@ class ReadIndex:
     @property
     def is_idle(self) -> bool:
         """True if `step` has nothing to do."""
-        return not (self._waiting or self._rounds or self._to_forward or self._requests)
+        return not (self._waiting or self._rounds or self._reads_to_forward or self._requests)
 
     def step(self, now: float, commit_index: int, commit_term: int | None, can_reach: Callable[[str], bool]) -> None:
         """Send any probes and requests that are due. `commit_term` is the term of the entry at `commit_index`."""
         if self._engine.is_leader:
-            if self._to_forward:  # queued just before this node was elected
-                queued, self._to_forward = self._to_forward, []
+            if self._reads_to_forward:  # queued just before this node was elected
+                queued, self._reads_to_forward = self._reads_to_forward, []
                 for done in queued:
                     self.request(done)
             if self._waiting and len(self._rounds) < ROUNDS_MAX and commit_term == self._engine.term:
@@ -115,14 +115,14 @@ class ReadIndex:
                 self._rounds.append(_Round(self._round_number, commit_index, {self._name}, self._waiting))
                 self._waiting = []
                 self._send_probe(now)
-            elif self._rounds and now >= self._probe_due:
+            elif self._rounds and now >= self._next_probe_at:
                 self._send_probe(now)  # the last probe may have been lost
             self._complete_rounds()
             return
         while self._requests and self._requests[0].deadline <= now:
             self._fail(self._requests.popleft().waiting, "the leader did not respond in time")
-        if self._to_forward:
-            waiting, self._to_forward = self._to_forward, []
+        if self._reads_to_forward:
+            waiting, self._reads_to_forward = self._reads_to_forward, []
             leader = self._engine.leader
             if not leader or not can_reach(leader):
                 self._fail(waiting, "no leader is reachable")
@@ -140,7 +140,7 @@ class ReadIndex:
     def due(self) -> float | None:
         """The deadline for the next call to `step`, or None."""
         if self._rounds:
-            return self._probe_due
+            return self._next_probe_at
         return self._requests[0].deadline if self._requests else None
 
     def receive(self, peer: str, message: ReadAck | ReadRequest | ReadReply) -> None:
@@ -184,9 +184,9 @@ class ReadIndex:
         """Fail all pending reads."""
         self.leadership_lost()
         self.leader_lost()
-        self._fail(self._to_forward, "this node stopped")
+        self._fail(self._reads_to_forward, "this node stopped")
         self._fail([done for _, done in self._awaiting_apply], "this node stopped")
-        self._to_forward = []
+        self._reads_to_forward = []
         self._awaiting_apply = []
 
     def _wait_for(self, index: int, done: Done) -> None:
@@ -202,7 +202,7 @@ class ReadIndex:
         self._send(peer, ReadReply(self._engine.term, request_id, index))
 
     def _send_probe(self, now: float) -> None:
-        self._probe_due = now + self._retry_s
+        self._next_probe_at = now + self._retry_s
         probe = ReadProbe(self._engine.term, self._round_number)
         for voter in self.members.voters:
             if voter != self._name:

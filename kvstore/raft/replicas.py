@@ -26,10 +26,10 @@ from kvstore.raft.wire.transport import Transport
 from kvstore.system.env import Environment, Log
 
 # The backoff after a failed snapshot. Each attempt costs a flush, and a peer with a full disk would only fail again.
-RETRY_S = 5.0
+SNAPSHOT_BACKOFF_S = 5.0
 # While a peer catches up, the log may grow to this multiple of its snapshot's size, plus `LOG_MARGIN_BYTES`. The slack
 # covers the usual log tail, write bursts, and the time that the peer takes to verify the snapshot.
-LOG_PER_SNAPSHOT_BYTE = 1.5
+LOG_TO_SNAPSHOT_RATIO_MAX = 1.5
 LOG_MARGIN_BYTES = 512 * 1024 * 1024
 # How long entries are retained for a peer that disconnects while catching up; long enough for a restart.
 RECONNECT_GRACE_S = 60.0
@@ -37,9 +37,9 @@ RECONNECT_GRACE_S = 60.0
 # in flight.
 _IN_FLIGHT_ALLOWANCE = 16
 # Lost entries are resent almost immediately, so keep the alarm active long enough for an operator to be alerted.
-LOST_ALARM_S = 600.0
+ENTRIES_LOST_ALARM_TTL_S = 600.0
 # A node under repair renews this alarm every few seconds. Afterwards, it reports the alarm itself.
-DAMAGED_ALARM_S = 5.0
+DAMAGE_ALARM_TTL_S = 5.0
 
 
 class _CatchUp(Struct):
@@ -76,36 +76,36 @@ class Replicas:
         self._wake = wake
         self._log = log
         self._heartbeat_s = heartbeat_s
-        self._congested: set[str] = set()  # peers whose send queue is full
+        self._congested_peers: set[str] = set()  # peers whose send queue is full
         self._need_snapshot: set[str] = set()  # peers whose snapshot has not started yet
         self._receiving: set[str] = set()
         self._repairing: set[str] = set()  # peers receiving a repair snapshot, which may still accept appends
         self._catching_up: dict[str, _CatchUp] = {}
         self._alarms: dict[str, str] = {}  # by peer
         self._temporary_alarms: dict[str, dict[str, float]] = {}  # peer -> temporary alarm -> expiry time
-        self._stalled: list[str] = []
-        self._heartbeat_due = 0.0
+        self._stalled_peers: list[str] = []
+        self._next_heartbeat_at = 0.0
         self._retry_at: dict[str, float] = {}  # when each member's failed snapshot may be retried
 
     def update_connected(self, peer: str) -> None:
         """Update whether the engine may send to a peer."""
-        is_ready = peer not in self._congested and peer not in self._receiving and peer not in self._need_snapshot
+        is_ready = peer not in self._congested_peers and peer not in self._receiving and peer not in self._need_snapshot
         self._engine.set_connected(peer, is_ready and self._transport.connected(peer))
 
     def peer_up(self, peer: str) -> None:
-        self._congested.discard(peer)
+        self._congested_peers.discard(peer)
         self.update_connected(peer)
 
     def peer_down(self, peer: str) -> None:
         if peer not in self._alarms:  # a peer reconnects after its repair, and should not face a backoff
             self._retry_at.pop(peer, None)
-        self._congested.discard(peer)
+        self._congested_peers.discard(peer)
         self._engine.set_connected(peer, False)
 
     def on_append_dropped(self, peer: str, first_unsent: int) -> None:
         """Pause a peer whose send queue is full, and resume from `first_unsent` once it drains."""
         if self._transport.connected(peer):
-            self._congested.add(peer)
+            self._congested_peers.add(peer)
         self._engine.set_connected(peer, False)
         self._engine.set_next_index(peer, min(first_unsent, self._engine.next_index(peer)))
 
@@ -125,12 +125,12 @@ class Replicas:
             self._catching_up.pop(peer, None)  # the entries that it needs have been compacted
         self._engine.set_connected(peer, False)
 
-    def lowest_needed(self, flushed: int) -> int:
-        """Return the lowest log index that peers still need after a flush at `flushed`.
+    def lowest_needed(self, flushed_index: int) -> int:
+        """Return the lowest log index that peers still need after a flush at `flushed_index`.
 
         Dropping the entries that follow a peer's snapshot would force it to fetch another snapshot.
         """
-        now, lowest = self._env.clock.monotonic(), flushed
+        now, lowest = self._env.clock.monotonic(), flushed_index
         for peer, catch_up in list(self._catching_up.items()):
             if self._transport.connected(peer):
                 catch_up.connected_at = now
@@ -138,9 +138,9 @@ class Replicas:
             match = 0 if peer in self._receiving else self._engine.match_index(peer)
             peer_index = max(catch_up.index, match)
             log_bytes = self._engine.wal.bytes_from(peer_index) if peer_index else 0
-            if match >= flushed or now > catch_up.connected_at + RECONNECT_GRACE_S:
+            if match >= flushed_index or now > catch_up.connected_at + RECONNECT_GRACE_S:
                 del self._catching_up[peer]
-            elif log_bytes > catch_up.snapshot_bytes * LOG_PER_SNAPSHOT_BYTE + LOG_MARGIN_BYTES:
+            elif log_bytes > catch_up.snapshot_bytes * LOG_TO_SNAPSHOT_RATIO_MAX + LOG_MARGIN_BYTES:
                 del self._catching_up[peer]
                 self._raise_alarm(
                     peer,
@@ -158,7 +158,7 @@ class Replicas:
         now = self._env.clock.monotonic()
         return (
             *(f"{alarm}:{peer}" for peer, alarm in sorted(self._alarms.items())),
-            *(f"{FOLLOWER_STALLED}:{peer}" for peer in self._stalled),
+            *(f"{FOLLOWER_STALLED}:{peer}" for peer in self._stalled_peers),
             *(
                 f"{alarm}:{peer}"
                 for peer, expiries in self._temporary_alarms.items()
@@ -170,20 +170,22 @@ class Replicas:
     def on_entries_lost(self, peer: str) -> None:
         """Stop counting the acknowledgements of a peer whose disk has lost entries, and raise an alarm."""
         self._log.error("peer has lost entries", peer=peer, acknowledged=self._engine.match_index(peer))
-        self._temporary_alarms.setdefault(peer, {})[ENTRIES_LOST] = self._env.clock.monotonic() + LOST_ALARM_S
+        self._temporary_alarms.setdefault(peer, {})[ENTRIES_LOST] = (
+            self._env.clock.monotonic() + ENTRIES_LOST_ALARM_TTL_S
+        )
         self._engine.forget_acks(peer)
 
     def set_stalled(self, peers: list[str]) -> None:
         """Set the stalled peers, ignoring those that are receiving a snapshot or already have an alarm."""
-        previous = self._stalled
-        self._stalled = [peer for peer in peers if peer not in (*self._receiving, *self._alarms)]
-        for peer in self._stalled:
+        previous = self._stalled_peers
+        self._stalled_peers = [peer for peer in peers if peer not in (*self._receiving, *self._alarms)]
+        for peer in self._stalled_peers:
             if peer not in previous:
                 self._log.warning("peer is not making progress", peer=peer, alarm=FOLLOWER_STALLED)
 
     def repair(self, peer: str, now: float, *, send_snapshot: bool) -> None:
         """Raise an alarm for a peer with a damaged state, and optionally send it a snapshot. Also used by followers."""
-        self._temporary_alarms.setdefault(peer, {})[STATE_DAMAGED] = now + DAMAGED_ALARM_S
+        self._temporary_alarms.setdefault(peer, {})[STATE_DAMAGED] = now + DAMAGE_ALARM_TTL_S
         if send_snapshot and peer not in self._receiving | self._repairing and now >= self._retry_at.get(peer, now):
             self._log.info("peer needs a snapshot", peer=peer)
             self._repairing.add(peer)
@@ -202,7 +204,7 @@ class Replicas:
     @property
     def due(self) -> float | None:
         """The deadline for the next call to `step`, or None."""
-        return self._heartbeat_due if self._receiving or self._need_snapshot else None
+        return self._next_heartbeat_at if self._receiving or self._need_snapshot else None
 
     def step(self, now: float) -> None:
         """Start any snapshots that are due, and send heartbeats. The leader calls this once per loop iteration."""
@@ -220,8 +222,8 @@ class Replicas:
             self._log.info("peer needs a snapshot", peer=peer)
             self._receiving.add(peer)
             self._snapshots.send(peer, partial(self._on_snapshot_sent, peer))
-        if now >= self._heartbeat_due:
-            self._heartbeat_due = now + self._heartbeat_s
+        if now >= self._next_heartbeat_at:
+            self._next_heartbeat_at = now + self._heartbeat_s
             for peer, catch_up in self._catching_up.items():
                 if not catch_up.index and (offer := self._snapshots.offer_to(peer)) is not None:
                     catch_up.index, catch_up.snapshot_bytes = offer.index, sum(file.size_bytes for file in offer.files)
@@ -247,7 +249,7 @@ class Replicas:
             self._catching_up.pop(peer, None)
             # "closed" means that this node cancelled the snapshot, so the peer is not at fault.
             if error is not None and error.code != "closed":
-                self._retry_at[peer] = self._env.clock.monotonic() + RETRY_S
+                self._retry_at[peer] = self._env.clock.monotonic() + SNAPSHOT_BACKOFF_S
                 if error.code != "snapshot_declined" and self._engine.is_leader and self._transport.connected(peer):
                     self._raise_alarm(peer, SNAPSHOT_FAILED, str(error))
         self.update_connected(peer)
@@ -266,5 +268,5 @@ class Replicas:
         self._need_snapshot.clear()
         self._catching_up.clear()
         self._alarms.clear()
-        self._stalled.clear()
+        self._stalled_peers.clear()
         self._snapshots.cancel_all()

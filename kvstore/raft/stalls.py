@@ -18,14 +18,14 @@ from collections.abc import Mapping
 
 from msgspec import Struct
 
-from kvstore.raft.log.sync import VERY_SLOW_S
+from kvstore.raft.log.sync import VERY_SLOW_SYNC_S
 
 # A sync counts as stalled after this long; a busy disk can take a few hundred milliseconds. Including the leadership
 # transfer, writes then resume within two seconds.
 SYNC_STALL_S = 1.0
 # A leader whose syncs exceed `VERY_SLOW_SYNC_S` steps down once a voter has been much faster for `SLOW_PERIOD_MIN_S`.
 # Each sync contributes at most `SAMPLE_MAX_S` to that period, so it takes several.
-PERSISTENT_S, STEP_S = 3.0, 0.4
+SLOW_PERIOD_MIN_S, SAMPLE_MAX_S = 3.0, 0.4
 # A disk counts as slow for this long without new evidence. The alert fires after one minute.
 SLOW_DISK_TTL_S = 300.0
 # How many times slower than a peer the leader may be. An entry that arrives during a sync waits for two syncs, and a
@@ -48,12 +48,12 @@ class _UnsyncedEntry(Struct):
     peer_s: dict[str, float]
 
 
-class Stalls:
+class StallDetector:
     """The progress of a node's disk and, while it leads, of its followers. Update it at least once per heartbeat."""
 
     def __init__(self) -> None:
         self._slow_at, self._acceptable_s = -math.inf, math.inf  # when the disk was last too slow, and the limit used
-        self._required_s = PERSISTENT_S  # doubles with each transfer, in case the slowness follows the leadership
+        self._required_s = SLOW_PERIOD_MIN_S  # doubles with each transfer, in case the slowness follows the leadership
         self.role_changed()
 
     def role_changed(self) -> None:
@@ -71,12 +71,12 @@ class Stalls:
         persistently much faster than the leader's typical `sync_s`, or "".
         """
         unsynced, delay, faster_peer = self._unsynced, 0.0, ""
-        if sync_s <= VERY_SLOW_S:
+        if sync_s <= VERY_SLOW_SYNC_S:
             self._faster_for_s.clear()
         elif unsynced and unsynced[0].index <= durable_index:
-            step_s, self._compared_at = min(STEP_S, now - self._compared_at), now
+            step_s, self._compared_at = min(SAMPLE_MAX_S, now - self._compared_at), now
             for peer in sorted(match_indexes):
-                limit_s = max(VERY_SLOW_S, SLOWDOWN_MAX * unsynced[0].peer_s.get(peer, math.inf))
+                limit_s = max(VERY_SLOW_SYNC_S, SLOWDOWN_MAX * unsynced[0].peer_s.get(peer, math.inf))
                 previous_s = self._faster_for_s.get(peer, 0.0)
                 self._faster_for_s[peer] = previous_s + step_s if sync_s > limit_s else previous_s / 2
                 if self._faster_for_s[peer] > self._required_s:
@@ -98,7 +98,7 @@ class Stalls:
     def update_alarm(self, now: float, sync_s: float, synced_at: float) -> bool:
         """Return whether a disk that was too slow for a leader is still slow. Each slow sync extends the alarm."""
         if now - self._slow_at > SLOW_DISK_TTL_S:
-            self._acceptable_s, self._required_s = math.inf, PERSISTENT_S
+            self._acceptable_s, self._required_s = math.inf, SLOW_PERIOD_MIN_S
         if is_slow := sync_s > self._acceptable_s:
             self._slow_at = max(self._slow_at, synced_at)
         return is_slow

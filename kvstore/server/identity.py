@@ -36,7 +36,7 @@ DATA_FORMAT = 4
 # A client that stays offline for more restores than this must be pointed at the new cluster manually.
 ANCESTORS_MAX = 64
 # Placeholder cluster id that prevents a node from starting in a partly restored directory.
-UNFINISHED = "unfinished-restore"
+UNFINISHED_RESTORE_ID = "unfinished-restore"
 # Entries that may exist before the first start writes `META`. `lost+found` is created by the file system.
 _ALLOWED_WITHOUT_META = {"LOCK", "META.tmp", "wal", "state", "lost+found"}
 _ALLOWED_WITHOUT_META |= {name + suffix for name in ("KEY", "MEMBERS", "REVOKED") for suffix in ("", ".tmp")}
@@ -210,7 +210,7 @@ class DataDirectory:
         meta = read_meta_if_exists(self._files, self.path)
         if meta is None:
             return None
-        recorded = meta.cluster_id.removeprefix(NOT_BOOTSTRAPPED)
+        recorded_id = meta.cluster_id.removeprefix(NOT_BOOTSTRAPPED)
         if meta.name == EMBEDDED_NODE != name:
             raise StartupError(
                 f"{self.path} contains a store for `open_embedded`. To run a node, restore a backup with --name {name}",
@@ -221,7 +221,7 @@ class DataDirectory:
                 f"{self.path} belongs to node {meta.name}, not {name}: each node needs its own directory",
                 code="data_dir_mismatch",
             )
-        if recorded == UNFINISHED:
+        if recorded_id == UNFINISHED_RESTORE_ID:
             raise StartupError(
                 f"a restore to {self.path} was interrupted and its data is incomplete: remove META and state from the "
                 "directory, and restore again",
@@ -232,7 +232,7 @@ class DataDirectory:
                 f"{self.path} belongs to cluster {meta.cluster_id}, not {cluster_id}: give this node a new directory",
                 code="data_dir_mismatch",
             )
-        if founding_id and not was_bootstrapped_with(recorded, founding_id):
+        if founding_id and not was_bootstrapped_with(recorded_id, founding_id):
             raise StartupError(
                 f"{self.path} belongs to cluster {meta.cluster_id}: the names in --peers or the cluster token differ "
                 "from those it was created with. If this is the right directory, omit --cluster-token (and "

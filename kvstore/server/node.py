@@ -99,9 +99,9 @@ if TYPE_CHECKING:
     from kvstore.server.telemetry.http import HttpListener
 
 # How long a stopping leader tries to transfer leadership (a few election timeouts) before leaving it to an election.
-TRANSFER_S = 2.0
+TRANSFER_TIMEOUT_S = 2.0
 # How long a stopping node waits for proposed requests to complete.
-DRAIN_S = 2.0
+DRAIN_TIMEOUT_S = 2.0
 
 
 class ServerOptions(Struct, frozen=True, kw_only=True):
@@ -174,7 +174,7 @@ class ServerNode:
         self.options = options
         self._env = env
         self._log = RecentEvents(log, env.clock)
-        self._slow = SlowRequests(env.clock, lambda: self.machine.access)
+        self._slow_requests = SlowRequests(env.clock, lambda: self.machine.access)
         self.time = TimeShares(env.clock.monotonic, env.scheduler.call_later)
         self._open_raft, self._open_storage = open_raft, open_storage
         self._running = False  # whether requests are accepted
@@ -354,7 +354,7 @@ class ServerNode:
         self._scrub.stop()
         self._watches.stop()
         self._intents.release_all(shutdown_error())
-        await self._run_with_timeout(DRAIN_S, self._batcher.stop)
+        await self._run_with_timeout(DRAIN_TIMEOUT_S, self._batcher.stop)
         self._reads.stop()
         self._relay.stop()
         await self._raft.stop()
@@ -386,8 +386,10 @@ class ServerNode:
         if self.listener is not None:
             self.listener.stop_accepting()
         if self._raft.is_leader and sum(member.voter for member in self._raft.members) > 1:
-            await self._run_with_timeout(TRANSFER_S, lambda done: self._raft.transfer("", self._log_transfer(done)))
-        await self._run_with_timeout(DRAIN_S, self._batcher.stop)
+            await self._run_with_timeout(
+                TRANSFER_TIMEOUT_S, lambda done: self._raft.transfer("", self._log_transfer(done))
+            )
+        await self._run_with_timeout(DRAIN_TIMEOUT_S, self._batcher.stop)
         self._reads.stop()
         self._relay.stop()
         await self._close_listeners()
@@ -738,12 +740,12 @@ class ServerNode:
             statistics=values,
             is_admin=permissions.is_admin,
             events=tuple(self._log.events) if permissions.is_admin else (),
-            slowest=self._slow.visible_to(actor),
+            slowest=self._slow_requests.visible_to(actor),
             backup_problem=machine.backups.problem if show_backup_problem else "",
             readable=permissions.reads.prefixes,
         )
 
-    def queues(self) -> dict[str, int]:
+    def queue_lengths(self) -> dict[str, int]:
         """Return the length of each queue."""
         batcher = self._batcher
         return {
@@ -753,7 +755,7 @@ class ServerNode:
             "relayed": self._relay.waiting,
         }
 
-    def times(self) -> dict[str, Meter]:
+    def latency_histograms(self) -> dict[str, Meter]:
         raft = self._raft
         return {"commit": self._batcher.commit_times, "fsync": raft.sync_times, "apply": raft.apply_times}
 
@@ -774,7 +776,7 @@ class ServerNode:
         """Return the numbers of proposed entries and proposed requests."""
         return self._batcher.proposed_entries, self._batcher.proposed_requests
 
-    def watchers(self) -> tuple[int, int]:
+    def watch_counts(self) -> tuple[int, int]:
         """Return the numbers of open watches and lagging watches."""
         return self._watches.count, self._watches.lagging
 
@@ -798,17 +800,17 @@ class ServerNode:
 
     # --- Raft callbacks -----------------------------------------------------------------------------------------------
 
-    def _leadership_changed(self, leading: bool) -> None:
+    def _leadership_changed(self, is_leader: bool) -> None:
         self.leader_changes += 1
         self._log_clock.observe(self.machine.log_time_ms, self.machine.stamped_index)
         self._log_clock.discard_own_stamps()
         self._command_clock.leadership_changed()
-        if leading:
+        if is_leader:
             self._reads.followers.on_elected()
             self._maintenance.on_elected()
         else:
             self._intents.release_all(not_leader_error(self._raft))
-        self._batcher.leadership_changed(leading)
+        self._batcher.leadership_changed(is_leader)
 
     def _charge_entry(self, seconds: float, now: float) -> None:
         """Split the time spent applying an entry among its access keys, in proportion to their counted work.
@@ -838,11 +840,11 @@ class ServerNode:
 
     def _access_changed(self, access: Access) -> None:
         """Close the connections and watches of clients that have lost their access."""
-        changed, self._access = access.changed_since(self._access), access
+        changed_keys, self._access = access.changed_since(self._access), access
         self._apply_revocations()
-        if not changed:
+        if not changed_keys:
             return  # no access key has changed
-        self._log.info("access_changed", keys=changed, index=self.machine.applied_index)
+        self._log.info("access_changed", keys=changed_keys, index=self.machine.applied_index)
         if self.listener is not None:
             self.listener.disconnect_revoked(lambda actor: access.rights(actor) is not None, key_revoked_error())
         self._watches.access_changed()
@@ -920,7 +922,7 @@ class ServerNode:
             self._command_clock,
             self._failure,
             self._set_backpressure,
-            self._slow,
+            self._slow_requests,
             self.time,
         )
         self._admission = AdmissionControl(env, raft, lambda: self.machine, self._batcher, self._failure)
@@ -932,7 +934,7 @@ class ServerNode:
             self._log_clock.now_ms,
             self._command_clock.now_ms,
             self._report,
-            self._slow,
+            self._slow_requests,
             self.time,
             self.options.cluster_id,
         )
@@ -988,7 +990,7 @@ class ServerNode:
     async def _close_listeners(self) -> None:
         if self.listener is not None:
             # The listener also has its own timeout, after which it aborts the connections.
-            await self._run_with_timeout(DRAIN_S, self.listener.close)
+            await self._run_with_timeout(DRAIN_TIMEOUT_S, self.listener.close)
         if self.http is not None:
             await self.http.stop()
 

@@ -28,7 +28,7 @@ from kvstore.raft.preflight import open_checked
 from kvstore.raft.snapshot.state_directory import StateDirectory
 from kvstore.raft.wire.connection import NOT_BOOTSTRAPPED
 from kvstore.server.assembly import EXTENSION, open_machine, open_read_only
-from kvstore.server.identity import UNFINISHED, DataDirectory, Meta, check_name, read_meta
+from kvstore.server.identity import UNFINISHED_RESTORE_ID, DataDirectory, Meta, check_name, read_meta
 from kvstore.server.upgrade import upgrade
 from kvstore.state.access.keys import NODE
 from kvstore.state.machine import Machine
@@ -38,7 +38,7 @@ from kvstore.system.env import Files, RandomSource
 # --- restoring --------------------------------------------------------------------------------------------------------
 
 
-class Restored(Struct, frozen=True):
+class RestoreResult(Struct, frozen=True):
     """The result of a restore.
 
     `ancestors` starts with the backup's cluster. See `RestoredAccess` for `later_keys` and `changed_keys`.
@@ -68,7 +68,7 @@ def restore(
     token: str,
     progress: Callable[[int], object] = lambda records: None,
     trusted: Sequence[WriteKey] = (),
-) -> Restored:
+) -> RestoreResult:
     """Restore a backup into `data_dir`, which must be empty or missing, for the node `name`.
 
     `file` is a single backup, or a base backup with subsequent changes. If `trusted` keys are given, one of them must
@@ -81,7 +81,7 @@ def restore(
     `data_dir_in_use`, …) or OSError. A failed restore removes everything that it created except `LOCK`, or else the
     error lists what to remove.
 
-    A node must never start from an interrupted restore. The directory is therefore marked `UNFINISHED` until the state
+    A node must never start from an interrupted restore. The directory is therefore marked `UNFINISHED_RESTORE_ID` until the state
     is durable, and the log, without which a node will not start in a claimed directory, is created last.
     """
     check_name(name)
@@ -91,7 +91,7 @@ def restore(
     with closing(DataDirectory(files, data_dir)) as directory:
         _check_empty(files, data_dir)
         try:
-            directory.claim(Meta.of(name, UNFINISHED))
+            directory.claim(Meta.of(name, UNFINISHED_RESTORE_ID))
             with closing(open_storage(StateDirectory(files, f"{data_dir}/state").current())) as storage:
                 # RocksDB syncs the files in its directory, but not the directory's own entry.
                 files.sync_dir(f"{data_dir}/state")
@@ -118,7 +118,7 @@ def _check_empty(files: Files, data_dir: str) -> None:
     meta, listing = _try_read_meta(files, data_dir), " and ".join(entries)
     if meta is None or not set(entries) <= {"KEY", "META", "META.tmp", "state", "wal"}:
         problem = f"is not empty ({', '.join(entries[:4])}): restore into a new directory"
-    elif meta.cluster_id == UNFINISHED:
+    elif meta.cluster_id == UNFINISHED_RESTORE_ID:
         problem = f"contains an interrupted restore: remove {listing} from it, and try again"
     else:
         problem = (
@@ -163,19 +163,21 @@ def _command_time(leapt_ms: int | None) -> object:
     return None if leapt_ms is None else EXTENSION.restored_time(leapt_ms)
 
 
-def _load_replay(builder: StateBuilder, replay: Replay, members: bytes, progress: Callable[[int], object]) -> Restored:
-    processed = 0
+def _load_replay(
+    builder: StateBuilder, replay: Replay, members: bytes, progress: Callable[[int], object]
+) -> RestoreResult:
+    processed_count = 0
     with closing(replay.read()) as parts:
         for part in parts:
             if isinstance(part, tuple):
                 builder.add_renewals(part)
                 continue
             builder.apply_changes(part.records, part.deleted)
-            processed += len(part.records) + len(part.deleted)
-            if processed % 1000 < len(part.records) + len(part.deleted):
-                progress(processed)
+            processed_count += len(part.records) + len(part.deleted)
+            if processed_count % 1000 < len(part.records) + len(part.deleted):
+                progress(processed_count)
     hasher, renewals = builder.attach_leases()
-    leases, access = replay.leases(renewals), replay.access(lambda steps: progress(processed + steps))
+    leases, access = replay.leases(renewals), replay.access(lambda steps: progress(processed_count + steps))
     keys = access.keys(replay.log_time_ms)
     builder.add_leases(leases, replay.log_time_ms)
     if keys:
@@ -191,7 +193,7 @@ def _load_replay(builder: StateBuilder, replay: Replay, members: bytes, progress
     )
     if replay.leapt_ms is not None:
         state_hash.update(b"%d" % replay.leapt_ms)
-    return Restored(
+    return RestoreResult(
         replay.ancestors,
         state_hash.digest(),
         replay.revision,
@@ -208,10 +210,10 @@ def _load_replay(builder: StateBuilder, replay: Replay, members: bytes, progress
 
 def _load_backup(
     builder: StateBuilder, chunks: Iterator[backup.Chunk], members: bytes, progress: Callable[[int], object]
-) -> Restored:
+) -> RestoreResult:
     header: backup.Header | None = None
     access_keys: tuple[AccessKey, ...] = ()
-    records = 0
+    record_count = 0
     for chunk in chunks:
         if isinstance(chunk, backup.Header):
             header = chunk
@@ -223,15 +225,15 @@ def _load_backup(
             builder.add_revocations(chunk.before_s)
         elif isinstance(chunk, backup.Records):
             builder.add_records(chunk.records)
-            records += len(chunk.records)
-            progress(records)
+            record_count += len(chunk.records)
+            progress(record_count)
         elif isinstance(chunk, backup.Leases):
             builder.add_leases(chunk.leases, header.made_ms)
         else:
             if access_keys:
                 builder.add_access_keys(access_keys)
             builder.finish(header.revision, header.made_ms, members, _command_time(header.leapt_ms))
-            return Restored(
+            return RestoreResult(
                 (header.cluster_id, *header.ancestors),
                 chunk.sha256,
                 header.revision,
@@ -266,14 +268,14 @@ def _members_and_position(machine: Machine | None) -> tuple[bytes, tuple[int, in
 # --- recovering -------------------------------------------------------------------------------------------------------
 
 
-class Recovered(Struct, frozen=True):
+class RecoveryResult(Struct, frozen=True):
     cluster_id: str
     old_cluster_id: str
     last_index: int
     lost_members: tuple[str, ...]
 
 
-def recover(files: Files, rng: RandomSource, open_storage: OpenStorage, data_dir: str, name: str) -> Recovered:
+def recover(files: Files, rng: RandomSource, open_storage: OpenStorage, data_dir: str, name: str) -> RecoveryResult:
     """Turn the last survivor of a cluster into the sole member of a new one.
 
     Every entry in its log will be committed, even if it was never acknowledged, and entries held only by other nodes
@@ -311,8 +313,8 @@ def recover(files: Files, rng: RandomSource, open_storage: OpenStorage, data_dir
             wal.sync()
             wal.close()
             last_index = wal.last_index
-    lost = tuple(member.name for member in configuration.members if member.name != name)
-    return Recovered(new_id, ancestors[0] if ancestors else "", last_index, lost)
+    lost_members = tuple(member.name for member in configuration.members if member.name != name)
+    return RecoveryResult(new_id, ancestors[0] if ancestors else "", last_index, lost_members)
 
 
 def _skip_revisions_payload() -> bytes:

@@ -22,8 +22,8 @@ from kvstore.system.timing.countdown import Countdown
 
 # Probing is cheap, but recovery costs a log replay and possibly an election, so the interval doubles whenever the node
 # fails again soon after recovering.
-PROBE_S, PROBE_MAX_S = 1.0, 4.0
-RECENT_S = 60.0
+PROBE_INTERVAL_MIN_S, PROBE_INTERVAL_MAX_S = 1.0, 4.0
+BACKOFF_RESET_S = 60.0
 # Errors worth retrying: another program may have taken the port in the meantime, name resolution may fail briefly, or
 # file descriptors may have run out again.
 _TRANSIENT_CODES = ("address_in_use", "startup_failed")
@@ -49,7 +49,7 @@ class Recovery:
         self._probe = probe
         self._reopen = reopen
         self._on_failure = on_failure
-        self._wait_s = PROBE_S
+        self._probe_interval_s = PROBE_INTERVAL_MIN_S
         self._recovered_at = -math.inf
         self._countdown = Countdown(env.scheduler.call_later)
         self._reopen_task: asyncio.Task[None] | None = None
@@ -57,12 +57,14 @@ class Recovery:
 
     @property
     def recovered_recently(self) -> bool:
-        """Whether the node recovered within the last `RECENT_S`."""
-        return self._env.clock.monotonic() - self._recovered_at < RECENT_S
+        """Whether the node recovered within the last `BACKOFF_RESET_S`."""
+        return self._env.clock.monotonic() - self._recovered_at < BACKOFF_RESET_S
 
     def start(self, *, immediately: bool = False) -> None:
         """Start probing. With `immediately`, make the first attempt without waiting or probing."""
-        self._wait_s = min(2 * self._wait_s, PROBE_MAX_S) if self.recovered_recently else PROBE_S
+        self._probe_interval_s = (
+            min(2 * self._probe_interval_s, PROBE_INTERVAL_MAX_S) if self.recovered_recently else PROBE_INTERVAL_MIN_S
+        )
         if immediately:
             self._on_probe_done(None, None)
         else:
@@ -77,7 +79,7 @@ class Recovery:
 
     def _schedule_probe(self) -> None:
         if not self._is_stopped:
-            self._countdown.start(self._wait_s, self._start_probe)
+            self._countdown.start(self._probe_interval_s, self._start_probe)
 
     def _start_probe(self) -> None:
         self._env.scheduler.run_in_thread(self._probe, self._on_probe_done)

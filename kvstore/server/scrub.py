@@ -16,10 +16,10 @@ from kvstore.system.env import Environment, Log
 from kvstore.system.timing.countdown import Countdown
 
 # A page takes about 2 ms, so a scrub uses a tenth of a core and hashes 25,000 records a second.
-PAGE_RECORDS, PAGE_EVERY_S = 500, 0.02
-_POLL_S = 1.0
+PAGE_RECORDS, PAGE_INTERVAL_S = 500, 0.02
+_POLL_INTERVAL_S = 1.0
 # Nodes may share storage, so each starts verifying at a random time within this fraction of the interval.
-_STAGGER = 0.01
+_STAGGER_FRACTION = 0.01
 
 
 class Scrub:
@@ -28,33 +28,33 @@ class Scrub:
         self._countdown = Countdown(env.scheduler.call_later)
 
     def start(self) -> None:
-        self._countdown.start(_POLL_S, self._hash_page, PagedHash())
+        self._countdown.start(_POLL_INTERVAL_S, self._hash_page, PagedHash())
 
     def stop(self) -> None:
         self._countdown.stop()
 
     def _hash_page(self, hasher: PagedHash) -> None:
-        scan, more = self._machine.scrub, None
+        scan, has_more = self._machine.scrub, None
         if scan is not None and scan.records.is_open:  # installing a snapshot closes the scan
             try:
-                records, more = scan.records.page(PAGE_RECORDS)
+                records, has_more = scan.records.page(PAGE_RECORDS)
             except OSError as error:  # the storage layer has already recorded any damage
                 self._log.error("scrub failed", error=str(error))
                 self._raft.verify_files()
-        if scan is None or more is None:
+        if scan is None or has_more is None:
             self._machine.scrub = None
             self.start()
             return
         for record in records:
             hasher.add(record)
-        if more:
-            self._countdown.start(PAGE_EVERY_S, self._hash_page, hasher)
+        if has_more:
+            self._countdown.start(PAGE_INTERVAL_S, self._hash_page, hasher)
             return
         scan.records.close()
         self._machine.scrub = None
         self._raft.compare_digest(scan.index, hasher.digest() + scan.access_digest)
         self._log.info("scrub has hashed all records", index=scan.index, records=hasher.count)
-        self._countdown.start(self._env.rng.random() * _STAGGER * self._machine.scrub_ms / 1000, self._verify)
+        self._countdown.start(self._env.rng.random() * _STAGGER_FRACTION * self._machine.scrub_ms / 1000, self._verify)
 
     def _verify(self) -> None:
         self._raft.verify_files()

@@ -14,13 +14,13 @@ from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 
 # How long a clean-up may delay cancellation. Long enough for a leader election.
-GRACE_S = 5.0
+GRACE_PERIOD_S = 5.0
 
 _cleanup_task: ContextVar[object] = ContextVar("cleaning", default=None)
 
 
 class _GracefulTask(asyncio.Task[object]):
-    """A task that defers cancellation, such as that at the end of `asyncio.run`, by `GRACE_S`.
+    """A task that defers cancellation, such as that at the end of `asyncio.run`, by `GRACE_PERIOD_S`.
 
     This also delays the cancellation of any task that awaits it.
     """
@@ -30,7 +30,7 @@ class _GracefulTask(asyncio.Task[object]):
     def cancel(self, msg: object = None) -> bool:
         if _cleanup_task.get() is self:  # cancelled by its own `asyncio.timeout`
             return super().cancel(msg)
-        self._timer = self._timer or self.get_loop().call_later(GRACE_S, super().cancel, msg)
+        self._timer = self._timer or self.get_loop().call_later(GRACE_PERIOD_S, super().cancel, msg)
         return False
 
 
@@ -43,7 +43,7 @@ def anyio_shield() -> AbstractContextManager[object]:
 async def clean_up(work: Awaitable[object]) -> None:
     """Await `work` in a separate task, and propagate its exceptions.
 
-    If the caller is cancelled, wait up to `GRACE_S` before raising `CancelledError`. Unfinished work then continues in
+    If the caller is cancelled, wait up to `GRACE_PERIOD_S` before raising `CancelledError`. Unfinished work then continues in
     the background.
     """
 
@@ -57,7 +57,7 @@ async def clean_up(work: Awaitable[object]) -> None:
     except asyncio.CancelledError:
         task.add_done_callback(_log_failure)
         with anyio_shield():
-            await _GracefulTask(asyncio.wait([task], timeout=GRACE_S))
+            await _GracefulTask(asyncio.wait([task], timeout=GRACE_PERIOD_S))
         raise
     task.result()
 

@@ -11,11 +11,11 @@ from typing import NamedTuple
 
 # More than a node needs for 10,000 clients and a few hundred files. Some systems allow a billion, but programs that
 # iterate over all possible descriptors when spawning a process would then take minutes.
-LIMIT_MAX = 16_384
+OPEN_FILES_MAX = 16_384
 # macOS reports no hard limit, but may reject values above its OPEN_MAX.
 _MACOS_LIMIT = 10_240
 # For the log and its directory, the event loop, the listeners, seven peers and 64 unidentified connections.
-_RESERVE = 96
+_RESERVED_DESCRIPTORS = 96
 
 
 class Shares(NamedTuple):
@@ -27,12 +27,12 @@ class Shares(NamedTuple):
 
 
 def raise_limit() -> None:
-    """Raise the soft limit on open files (often 1,024) as far as the system allows, up to `LIMIT_MAX`.
+    """Raise the soft limit on open files (often 1,024) as far as the system allows, up to `OPEN_FILES_MAX`.
 
     Call this only from our own executables: a library must not change its host program's limits.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    target = LIMIT_MAX if hard == resource.RLIM_INFINITY else min(hard, LIMIT_MAX)
+    target = OPEN_FILES_MAX if hard == resource.RLIM_INFINITY else min(hard, OPEN_FILES_MAX)
     if soft != resource.RLIM_INFINITY and soft < target:
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (target, hard))
@@ -41,15 +41,15 @@ def raise_limit() -> None:
 
 
 def current_limit() -> int:
-    """Return the soft limit on open files, capped at `LIMIT_MAX`."""
+    """Return the soft limit on open files, capped at `OPEN_FILES_MAX`."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return LIMIT_MAX if soft == resource.RLIM_INFINITY else min(soft, LIMIT_MAX)
+    return OPEN_FILES_MAX if soft == resource.RLIM_INFINITY else min(soft, OPEN_FILES_MAX)
 
 
 def allocate_shares(limit: int) -> Shares:
     """Divide `limit` descriptors among the components. Clients always get at least 16."""
     state_files, scrapers = min(512, limit // 4), min(100, limit // 16)
-    return Shares(state_files, min(10_000, max(16, limit - state_files - scrapers - _RESERVE)), scrapers)
+    return Shares(state_files, min(10_000, max(16, limit - state_files - scrapers - _RESERVED_DESCRIPTORS)), scrapers)
 
 
-DEFAULT_SHARES = allocate_shares(LIMIT_MAX)
+DEFAULT_SHARES = allocate_shares(OPEN_FILES_MAX)

@@ -1,12 +1,12 @@
 """Opens TCP connections for nodes and clients, coping with slow DNS and dead addresses.
 
 - Names are resolved for every connection, because addresses may change. Connections opened during a lookup, or within
-  `FRESH_S` of it, share its result.
+  `LOOKUP_TTL_S` of it, share its result.
 - Each lookup runs in its own daemon thread, so a slow one does not delay the loop, other lookups or process exit. (The
   loop's executor has few threads, and is joined at exit.)
 - The connect timeout starts after the lookup. A lookup runs until the system resolver gives up, although the caller may
   stop waiting earlier.
-- All of a name's addresses are tried, moving on after a failure or after `NEXT_ADDRESS_S` (Happy Eyeballs, RFC 8305).
+- All of a name's addresses are tried, moving on after a failure or after `ATTEMPT_DELAY_S` (Happy Eyeballs, RFC 8305).
   Successive connections rotate through the addresses, so one that accepts connections but never responds is soon
   bypassed.
 """
@@ -25,9 +25,9 @@ from typing import Any
 from kvstore.system.sockets import enable_keepalive
 
 # RFC 8305, section 5: 250 ms is the recommended delay between two attempts.
-NEXT_ADDRESS_S = 0.25
+ATTEMPT_DELAY_S = 0.25
 # Longer than a peer handshake, but short enough to pick up a restarted node's new address quickly.
-FRESH_S = 1.0
+LOOKUP_TTL_S = 1.0
 # Each lookup uses a thread. A cluster has at most 64 members, so more concurrent lookups indicate a mistake.
 LOOKUPS_MAX = 64
 # The number of names whose rotation is remembered. An evicted name restarts at its first address.
@@ -59,7 +59,7 @@ class Dialler:
         """`resolver(host, port)` is called in a separate thread. Tests can substitute a slow one."""
         self._loop = loop
         self._resolver = resolver
-        # Lookups that are in flight, or succeeded less than `FRESH_S` ago.
+        # Lookups that are in flight, or succeeded less than `LOOKUP_TTL_S` ago.
         self._lookups: dict[tuple[str, int], asyncio.Future[Sequence[AddressInfo] | OSError]] = {}
         self._connection_counter = lru_cache(_NAMES_MAX)(lambda _host, _port: itertools.count())
 
@@ -74,7 +74,7 @@ class Dialler:
             offset = next(self._connection_counter(host, port)) % len(addresses)
             addresses = [*addresses[offset:], *addresses[:offset]]
         try:
-            async with asyncio.timeout(timeout_s + NEXT_ADDRESS_S * (len(addresses) - 1)):
+            async with asyncio.timeout(timeout_s + ATTEMPT_DELAY_S * (len(addresses) - 1)):
                 sock = await self._connect_any(addresses)
         except TimeoutError as error:
             raise TimeoutError(errno.ETIMEDOUT, f"no response within {timeout_s:g} s") from error
@@ -95,7 +95,7 @@ class Dialler:
                 if untried:
                     attempts.add(self._loop.create_task(self._connect_socket(untried.pop())))
                 done, attempts = await asyncio.wait(
-                    attempts, timeout=NEXT_ADDRESS_S if untried else None, return_when=asyncio.FIRST_COMPLETED
+                    attempts, timeout=ATTEMPT_DELAY_S if untried else None, return_when=asyncio.FIRST_COMPLETED
                 )
                 for attempt in done:
                     if attempt.exception() is None:
@@ -164,7 +164,7 @@ class Dialler:
         if isinstance(result, OSError):
             del self._lookups[host, port]
         else:
-            self._loop.call_later(FRESH_S, self._lookups.pop, (host, port))
+            self._loop.call_later(LOOKUP_TTL_S, self._lookups.pop, (host, port))
 
 
 def _close_unused(attempt: asyncio.Task[socket.socket]) -> None:

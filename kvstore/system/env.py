@@ -287,7 +287,7 @@ class SystemClock:
             return 0.0
 
 
-_THREADS = 4
+_THREAD_COUNT = 4
 
 
 class LoopScheduler:
@@ -300,15 +300,15 @@ class LoopScheduler:
         self.call_later = loop.call_later
         # There is a thread each for syncs, flushes and checkpoints, so none waits for another. Start them all now, so
         # that the node can still sync its log if the system runs out of threads later.
-        self._threads = ThreadPoolExecutor(max_workers=_THREADS, thread_name_prefix="kvstore")
-        all_started = threading.Barrier(_THREADS)
+        self._threads = ThreadPoolExecutor(max_workers=_THREAD_COUNT, thread_name_prefix="kvstore")
+        all_started = threading.Barrier(_THREAD_COUNT)
         try:
-            for _ in range(_THREADS):
+            for _ in range(_THREAD_COUNT):
                 self._threads.submit(all_started.wait)
         except RuntimeError as error:
             all_started.abort()  # release the threads that did start, or the process could never exit
             raise StartupError(
-                f"cannot start the {_THREADS} threads that a node needs ({error}): raise the process limit (ulimit "
+                f"cannot start the {_THREAD_COUNT} threads that a node needs ({error}): raise the process limit (ulimit "
                 "-u), or stop other processes"
             ) from error
 
@@ -343,7 +343,7 @@ class TcpNetwork:
     def __init__(self, loop: asyncio.AbstractEventLoop, dialler: Dialler | None = None) -> None:
         self._loop = loop
         self._dialler = dialler or Dialler(loop)
-        self._connecting: set[asyncio.Task[None]] = set()
+        self._connect_tasks: set[asyncio.Task[None]] = set()
 
     async def listen(self, address: str, factory: Callable[[], asyncio.Protocol]) -> Listener:
         """Listen on the host's addresses, skipping unavailable ones such as ::1 when IPv6 is disabled."""
@@ -386,8 +386,8 @@ class TcpNetwork:
                 failed(OSError(errno.EINVAL, str(error) or type(error).__name__))
 
         task = self._loop.create_task(open_stream())
-        self._connecting.add(task)
-        task.add_done_callback(self._connecting.discard)
+        self._connect_tasks.add(task)
+        task.add_done_callback(self._connect_tasks.discard)
 
 
 class SystemFile:
@@ -446,8 +446,8 @@ class SystemFiles:
         return self.read(path)
 
     def replace(self, path: str, data: bytes) -> None:
-        temporary = path + ".tmp"
-        fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+        temp_path = path + ".tmp"
+        fd = os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         try:
             view = memoryview(data)
             while view:
@@ -455,7 +455,7 @@ class SystemFiles:
             disk.sync(fd)
         finally:
             os.close(fd)
-        os.replace(temporary, path)
+        os.replace(temp_path, path)
         self.sync_dir(os.path.dirname(path))
 
     def rename(self, old: str, new: str) -> None:

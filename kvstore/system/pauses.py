@@ -1,9 +1,9 @@
 """Measures event loop pauses and attributes them to a cause.
 
-A timer fires every `TICK_S`, and measures how late it is. The operating system reports how long the thread has
+A timer fires every `TICK_INTERVAL_S`, and measures how late it is. The operating system reports how long the thread has
 run and how long it has waited for a CPU since the last tick. The remainder was spent blocked, on the disk or the GIL.
 
-Time before the timer is due is not counted, so pauses are underestimated by up to `TICK_S`.
+Time before the timer is due is not counted, so pauses are underestimated by up to `TICK_INTERVAL_S`.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from kvstore.system.timing.countdown import Countdown
 from kvstore.system.timing.meters import Meter
 
 # A tick takes about 50 us, so this costs 0.25 % of a core.
-TICK_S = 0.02
+TICK_INTERVAL_S = 0.02
 # Long tasks run in slices of up to this length, so shorter delays are normal on a busy node.
 PAUSE_MIN_S = 0.01
 
@@ -31,7 +31,7 @@ class LoopPauses:
         self.by_cause_s = {"blocked": 0.0, "computing": 0.0, "waiting_for_cpu": 0.0}
 
     def start(self) -> None:
-        self._countdown.start(TICK_S, self._tick, self._read_clocks())
+        self._countdown.start(TICK_INTERVAL_S, self._tick, self._read_clocks())
 
     def stop(self) -> None:
         self._countdown.stop()
@@ -41,9 +41,9 @@ class LoopPauses:
 
     def _tick(self, previous: list[float]) -> None:
         now = self._read_clocks()
-        self._countdown.start(TICK_S, self._tick, now)
+        self._countdown.start(TICK_INTERVAL_S, self._tick, now)
         elapsed_s, cpu_s, waited_s = (new - old for new, old in zip(now, previous, strict=True))
-        late_s = elapsed_s - TICK_S
+        late_s = elapsed_s - TICK_INTERVAL_S
         if late_s < PAUSE_MIN_S:
             return
         # Clamp the difference, because a reading is 0 when it fails, for example if no descriptor is free.

@@ -10,13 +10,13 @@ from typing import Any
 
 from kvstore.system.env import Clock, Log
 
-LOG_EVERY_S = 10.0
+LOG_INTERVAL_S = 10.0
 # Codes may come from untrusted input. Beyond this many (event, code) pairs, an event's new codes share one limit.
 KINDS_MAX = 256
 
 
 class RateLimitedLog:
-    """Logs each (event, code) pair at most once per `LOG_EVERY_S`."""
+    """Logs each (event, code) pair at most once per `LOG_INTERVAL_S`."""
 
     def __init__(self, log: Log, clock: Clock) -> None:
         self._log = log
@@ -27,9 +27,9 @@ class RateLimitedLog:
         key, now = (event, code), self._clock.monotonic()
         if key not in self._logged and len(self._logged) >= KINDS_MAX:
             key = (event, "")
-        last, suppressed = self._logged.get(key, (now - LOG_EVERY_S, 0))
-        if now - last < LOG_EVERY_S:
-            self._logged[key] = (last, suppressed + 1)
+        last_logged_at, suppressed = self._logged.get(key, (now - LOG_INTERVAL_S, 0))
+        if now - last_logged_at < LOG_INTERVAL_S:
+            self._logged[key] = (last_logged_at, suppressed + 1)
             return
         self._logged[key] = (now, 0)
         self._log.warning(event, code=code, suppressed=suppressed, **fields)

@@ -19,7 +19,7 @@ KEEP_ALIVE_INTERVAL_S = 5
 KEEP_ALIVE_PROBES = 3
 # No probes are sent while data is unacknowledged, so this sets the same timeout for that case. It also drops a peer
 # that stops reading for this long, which matches the node's own timeout for such clients.
-UNACKNOWLEDGED_MAX_S = 30
+ACK_TIMEOUT_S = 30
 
 # Platforms support different subsets. TCP_KEEPALIVE is the macOS name for TCP_KEEPIDLE.
 _OPTIONS = (
@@ -27,7 +27,7 @@ _OPTIONS = (
     ("TCP_KEEPALIVE", KEEP_ALIVE_IDLE_S),
     ("TCP_KEEPINTVL", KEEP_ALIVE_INTERVAL_S),
     ("TCP_KEEPCNT", KEEP_ALIVE_PROBES),
-    ("TCP_USER_TIMEOUT", 1000 * UNACKNOWLEDGED_MAX_S),
+    ("TCP_USER_TIMEOUT", 1000 * ACK_TIMEOUT_S),
 )
 _SO_PEERNAME = 28  # Linux only; not exposed by the socket module
 _ADDRESS_OFFSETS = {socket.AF_INET: (4, 8), socket.AF_INET6: (8, 24)}  # within a `sockaddr`

@@ -19,7 +19,7 @@ from kvstore.protocol.model import Member
 from kvstore.raft.guard import DeliverAck, Guard
 from kvstore.raft.log.sync import LogSync
 from kvstore.raft.log.wal import Wal
-from kvstore.raft.membership.changes import Changes
+from kvstore.raft.membership.changes import MembershipChanges
 from kvstore.raft.model.fsm import EntryKind
 from kvstore.raft.model.members import Configuration
 from kvstore.raft.node import RaftNode
@@ -378,7 +378,7 @@ def test_detects_leader_counting_itself_before_sync(monkeypatch: pytest.MonkeyPa
     def unclamped_append_reply(self: Guard, peer: str, reply: AppendReply, now: float) -> list[Any]:
         self._heard_at[peer] = now
         if reply.success:
-            self._acked[peer] = reply.next_index - 1
+            self._acked_indexes[peer] = reply.next_index - 1
         return [DeliverAck(peer, reply.next_index, reply.success)]
 
     monkeypatch.setattr(Guard, "_append_reply", unclamped_append_reply)
@@ -820,7 +820,7 @@ def test_detects_engine_with_wrong_voters() -> None:
 
 def test_detects_concurrent_membership_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = start_cluster()
-    monkeypatch.setattr(Changes, "_is_change_blocked", lambda _self: False)
+    monkeypatch.setattr(MembershipChanges, "_is_change_blocked", lambda _self: False)
     cluster.isolate("a")
     for name in ("d", "e"):
         cluster.nodes["a"].add_learner(Member(name, f"{name}:1", "", f"id-{name}", False), Outcome())

@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from msgspec import Struct
 
-from kvstore.system.tls.x509 import BACKDATED_S, OWN_CA_PREFIX
+from kvstore.system.tls.x509 import BACKDATE_PERIOD_S, OWN_CA_PREFIX
 
 # The CA is long-lived because replacing it affects every machine. Other certificates expire sooner, in case of theft.
 CA_DAYS = 10 * 365
@@ -115,7 +115,7 @@ def _builder(
         .issuer_name(issuer)
         .public_key(key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - timedelta(seconds=BACKDATED_S))
+        .not_valid_before(now - timedelta(seconds=BACKDATE_PERIOD_S))
         .not_valid_after(now + timedelta(days=days))
     )
 

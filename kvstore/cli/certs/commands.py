@@ -35,8 +35,8 @@ from kvstore.protocol.errors import KvError, Refused, StartupError
 from kvstore.protocol.limits import is_node_name
 from kvstore.system.files import disk
 from kvstore.system.files.private import make_private_directories, private_opener
-from kvstore.system.tls.transport import HANDSHAKE_S
-from kvstore.system.tls.x509 import BACKDATED_S, OWN_CA_PREFIX, infer_purpose
+from kvstore.system.tls.transport import HANDSHAKE_TIMEOUT_S
+from kvstore.system.tls.x509 import BACKDATE_PERIOD_S, OWN_CA_PREFIX, infer_purpose
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -125,7 +125,7 @@ def _summarize(file: str, cert: x509.Certificate, known: Sequence[x509.Certifica
         else infer_purpose(server_auth=_SERVER_AUTH in usages, client_auth=_CLIENT_AUTH in usages, has_names=has_names),
         _common_name(cert.subject),
         cert.not_valid_before_utc
-        + timedelta(seconds=BACKDATED_S * _common_name(cert.issuer).startswith(OWN_CA_PREFIX)),
+        + timedelta(seconds=BACKDATE_PERIOD_S * _common_name(cert.issuer).startswith(OWN_CA_PREFIX)),
         _expiry(first_to_expire),
         "" if first_to_expire is cert else _common_name(first_to_expire.subject),
         tuple(str(entry.value) for entry in alt_names),
@@ -467,7 +467,7 @@ def revoke(
 async def _has_newer_certificate(address: str, cutoff: datetime) -> bool:
     """Return whether a node is reachable and presents a certificate issued at or after `cutoff`."""
     try:
-        pem = await asyncio.to_thread(ssl.get_server_certificate, split_address(address), timeout=HANDSHAKE_S)
+        pem = await asyncio.to_thread(ssl.get_server_certificate, split_address(address), timeout=HANDSHAKE_TIMEOUT_S)
         return _summarize("", x509.load_pem_x509_certificate(pem.encode()), ()).made >= cutoff
     except (OSError, ValueError):
         return False

@@ -19,7 +19,7 @@ from kvstore.protocol import versions
 from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
 from kvstore.protocol.model import Member, NodeStatus
 from kvstore.raft.model.members import Configuration
-from kvstore.server.identity import UNFINISHED, read_meta_if_exists
+from kvstore.server.identity import UNFINISHED_RESTORE_ID, read_meta_if_exists
 from kvstore.server.node import ServerNode, ServerOptions
 from kvstore.system.env import Log, SystemFiles
 
@@ -83,7 +83,7 @@ def _check_can_join(options: ServerOptions, status: NodeStatus) -> None:
             f"another name, or run `kvstore leave {options.name}` first; nothing was changed",
             code="node_identity_changed",
         )
-    if meta is not None and meta.cluster_id not in (status.cluster_id, UNFINISHED):
+    if meta is not None and meta.cluster_id not in (status.cluster_id, UNFINISHED_RESTORE_ID):
         raise StartupError(
             f"{options.data_dir} belongs to node {meta.name} of cluster {meta.cluster_id}, but the cluster at "
             f"--endpoints is {status.cluster_id}: pass the endpoints of the directory's cluster, or a new directory",

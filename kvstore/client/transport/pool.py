@@ -55,7 +55,7 @@ from kvstore.protocol.errors import HANDSHAKE_CODES, KvError, error_for
 from kvstore.protocol.model import NodeStatus
 from kvstore.system.timing.backoff import backoff_s
 from kvstore.system.timing.countdown import Countdown
-from kvstore.system.tls.certificates import POLL_S
+from kvstore.system.tls.certificates import POLL_INTERVAL_S
 
 # Nodes answer the handshake immediately, so a silent peer is either frozen or not a node.
 HANDSHAKE_TIMEOUT_S = 1.0
@@ -203,13 +203,13 @@ class Link:
         )
         key = self._pool.credentials
         if key is not None and key.file is not None:
-            self._secret_timer.start(POLL_S, self._poll_secret, key, key.current_secret)
+            self._secret_timer.start(POLL_INTERVAL_S, self._poll_secret, key, key.current_secret)
         channel.send(self._pool.hello(), self)
 
     def _poll_secret(self, key: Credentials, sent_secret: str) -> None:
         """Reconnect when the secret file changes, so that no request fails when the old secret expires."""
         if key.current_secret == sent_secret:
-            self._secret_timer.start(POLL_S, self._poll_secret, key, sent_secret)
+            self._secret_timer.start(POLL_INTERVAL_S, self._poll_secret, key, sent_secret)
         else:
             self.close("the access key has a new secret")
 

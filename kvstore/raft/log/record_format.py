@@ -84,7 +84,7 @@ class SegmentHeader(msgspec.Struct, array_like=True, frozen=True):
     allocated_bytes: int = 0  # minimum file size; version 2.0.0 neither writes nor reads this field
 
 
-class Damaged(Exception):
+class SegmentDamaged(Exception):
     """Synced bytes are corrupt or missing at `offset_bytes` in the segment."""
 
     def __init__(self, offset_bytes: int, reason: str) -> None:
@@ -174,7 +174,7 @@ def read_records(
     applied_index: int = 0,
     pause: Callable[[], object] = lambda: None,
 ) -> tuple[list[Record], Tail]:
-    """Return a segment's records and its tail. Raises `Damaged`.
+    """Return a segment's records and its tail. Raises `SegmentDamaged`.
 
     `data` is the whole segment, whose records start at `offset`. `end_position` is the start of the next segment, or
     None for the last one. A damaged payload is tolerated in entries up to `applied_index` (see `Record.damage`).
@@ -201,24 +201,24 @@ def read_records(
                 break
             payload = RESET_PAYLOAD
         if record_header.kind not in _KINDS:
-            raise Damaged(offset, f"unknown record kind {record_header.kind}")
+            raise SegmentDamaged(offset, f"unknown record kind {record_header.kind}")
         records.append(Record(position, record_header.kind, record_header.index, record_header.term, payload, reason))
         position += RECORD_HEADER_BYTES + record_header.payload_bytes
         batch_start = record_header.batch_start
     else:
         if position > synced_until:
-            raise Damaged(position - base_position, "the segment extends past the start of the next one")
+            raise SegmentDamaged(position - base_position, "the segment extends past the start of the next one")
         return records, Tail(position - base_position, position, batch_start, 0)
     offset = position - base_position
     used_bytes = _used_bytes(data)
     if position < synced_until:
         if used_bytes <= offset:
             reason = f"the records end here, {synced_until - position} bytes before the end of the synced part"
-        raise Damaged(offset, reason)
+        raise SegmentDamaged(offset, reason)
     if used_bytes <= offset:
         return records, Tail(offset, position, batch_start, 0)
     if (proof := _find_sync_proof(seed, data, offset, position)) is not None:
-        raise Damaged(offset, f"{reason}, and the record at offset {proof} proves that it had been synced")
+        raise SegmentDamaged(offset, f"{reason}, and the record at offset {proof} proves that it had been synced")
     return records, Tail(offset, position, batch_start, used_bytes - offset)
 
 
@@ -261,18 +261,18 @@ def encode_segment_header(header: SegmentHeader, version: int = FORMAT_VERSION) 
 
 
 def decode_segment_header(data: bytes) -> tuple[SegmentHeader, int]:
-    """Return the header, and the offset of the first record. Raises `Damaged` or `NewerFormat`."""
+    """Return the header, and the offset of the first record. Raises `SegmentDamaged` or `NewerFormat`."""
     if len(data) < SEGMENT_PREAMBLE_BYTES:
-        raise Damaged(0, "the file is too short for a segment header")
+        raise SegmentDamaged(0, "the file is too short for a segment header")
     magic, version, body_bytes = _PREAMBLE.unpack_from(data)
     end = SEGMENT_PREAMBLE_BYTES + body_bytes
     body = data[SEGMENT_PREAMBLE_BYTES:end]
     checksum = crc32c(crc32c(0, data[: _PREAMBLE.size]), body)
     if magic != _SEGMENT_MAGIC or checksum != _CHECKSUM.unpack_from(data, _PREAMBLE.size)[0]:
-        raise Damaged(0, "the segment header fails its checksum")
+        raise SegmentDamaged(0, "the segment header fails its checksum")
     if version > FORMAT_VERSION:
         raise NewerFormat(version)
     try:
         return msgspec.msgpack.decode(body, type=SegmentHeader), end
     except msgspec.MsgspecError as error:
-        raise Damaged(0, f"the segment header is malformed ({error})") from error
+        raise SegmentDamaged(0, f"the segment header is malformed ({error})") from error

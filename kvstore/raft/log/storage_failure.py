@@ -17,12 +17,12 @@ SPARE_DESCRIPTORS = 24
 # Leftover files in this directory are removed at startup.
 _PROBE_PATH = "state/room.tmp"
 # Network storage usually fails over within this time. After that, an I/O error is treated as a bad sector.
-IO_ERROR_S = 10.0
+IO_ERROR_GRACE_S = 10.0
 
 
 def is_damage_confirmed(damage: str, failing_s: float) -> bool:
     """Return whether `damage`, which has recurred for `failing_s` seconds, justifies replacing the files."""
-    return bool(damage) and (not is_io_error(damage) or failing_s >= IO_ERROR_S)
+    return bool(damage) and (not is_io_error(damage) or failing_s >= IO_ERROR_GRACE_S)
 
 
 class StorageFailure(Unavailable):

@@ -23,14 +23,14 @@ from kvstore.system.env import Environment
 from kvstore.system.timing.meters import Meter
 
 # On the loop, a slow sync noticeably delays other work, and a very slow one delays heartbeats.
-SLOW_S, VERY_SLOW_S = 0.005, 0.05
+SLOW_SYNC_S, VERY_SLOW_SYNC_S = 0.005, 0.05
 # It takes this many fast syncs to offset a slow one. Three slow syncs in quick succession, or one very slow sync, move
 # syncing to a thread. If CPU wait was not measured, the disk may not be to blame, so the sync counts as merely slow
 # unless it exceeds `BLOCKING_SYNC_S`.
 SLOW_WEIGHT = 8
 SLOWNESS_MAX = 3 * SLOW_WEIGHT
 # Blocking the loop for this long twice in a row could cause an election.
-BLOCKING_S = 0.25
+BLOCKING_SYNC_S = 0.25
 
 
 class LogSync:
@@ -41,7 +41,7 @@ class LogSync:
 
     - `started_at`: the monotonic start time of the running threaded sync, or infinity.
     - `ended_at`: when the last threaded sync ended.
-    - `slow_at`: when a sync last exceeded `BLOCKING_S`.
+    - `slow_at`: when a sync last exceeded `BLOCKING_SYNC_S`.
     - `last_s`: the duration of the last sync.
     - `recent_min_s`: the shorter of the last two durations, which ignores a single hang.
     - `median_s`: the median of the last five durations, excluding CPU wait.
@@ -82,65 +82,67 @@ class LogSync:
         self._on_error = on_error
         self._meter = meter
         self._is_disk_busy = is_disk_busy
-        self._threaded = False
+        self._uses_thread = False
         self._running = False
         self._slowness = 0
         self.started_at, self.slow_at = math.inf, -math.inf
         self.last_s = self.recent_min_s = self.median_s = self.ended_at = 0.0
-        self._recent_s = deque([0.0] * 5, maxlen=5)
+        self._recent_durations_s = deque([0.0] * 5, maxlen=5)
         self._done: asyncio.Event | None = None
 
     def run(self) -> bool:
         """Sync any pending changes, either inline or in a thread. Raises OSError.
 
-        Return whether the sync blocked the loop for longer than `BLOCKING_S`.
+        Return whether the sync blocked the loop for longer than `BLOCKING_SYNC_S`.
         """
         wal = self._wal
         if self._running or wal.position == wal.synced_position:
             return False
-        if self._threaded or wal.is_sync_costly or self._is_disk_busy():
+        if self._uses_thread or wal.is_sync_costly or self._is_disk_busy():
             self._start_in_thread()
             return False
-        self._record_latency(*self._timed(wal.sync))
-        return self.last_s > BLOCKING_S
+        self._record_latency(*self._measure(wal.sync))
+        return self.last_s > BLOCKING_SYNC_S
 
-    def _timed(self, work: Callable[[], None]) -> tuple[float, float]:
+    def _measure(self, work: Callable[[], None]) -> tuple[float, float]:
         """Run `work`, and return its duration in seconds, with and without CPU wait.
 
-        While syncs are fast, CPU wait is not measured. The second value is then capped at `VERY_SLOW_S`, unless the
-        duration exceeds `BLOCKING_S`.
+        While syncs are fast, CPU wait is not measured. The second value is then capped at `VERY_SLOW_SYNC_S`, unless the
+        duration exceeds `BLOCKING_SYNC_S`.
         """
         clock = self._env.clock
         if not self._slowness:
-            started = clock.monotonic()
+            started_at = clock.monotonic()
             work()
-            elapsed_s = clock.monotonic() - started
-            return elapsed_s, elapsed_s if elapsed_s > BLOCKING_S else min(elapsed_s, VERY_SLOW_S)
-        cpu_wait_before_s, started = clock.cpu_wait_s(), clock.monotonic()
+            elapsed_s = clock.monotonic() - started_at
+            return elapsed_s, elapsed_s if elapsed_s > BLOCKING_SYNC_S else min(elapsed_s, VERY_SLOW_SYNC_S)
+        cpu_wait_before_s, started_at = clock.cpu_wait_s(), clock.monotonic()
         work()
-        elapsed_s = clock.monotonic() - started
+        elapsed_s = clock.monotonic() - started_at
         return elapsed_s, elapsed_s - (clock.cpu_wait_s() - cpu_wait_before_s)
 
     def _record_latency(self, elapsed_s: float, disk_s: float) -> None:
         self._meter.observe(elapsed_s)
         self.recent_min_s, self.last_s = min(self.last_s, elapsed_s), elapsed_s
-        self._recent_s.append(disk_s)
-        self.median_s = sorted(self._recent_s)[2]
-        if elapsed_s > BLOCKING_S:
+        self._recent_durations_s.append(disk_s)
+        self.median_s = sorted(self._recent_durations_s)[2]
+        if elapsed_s > BLOCKING_SYNC_S:
             self.slow_at = self._env.clock.monotonic()
-        if disk_s > SLOW_S:
-            self._slowness = SLOWNESS_MAX if disk_s > VERY_SLOW_S else min(SLOWNESS_MAX, self._slowness + SLOW_WEIGHT)
-            self._threaded = self._threaded or self._slowness == SLOWNESS_MAX
+        if disk_s > SLOW_SYNC_S:
+            self._slowness = (
+                SLOWNESS_MAX if disk_s > VERY_SLOW_SYNC_S else min(SLOWNESS_MAX, self._slowness + SLOW_WEIGHT)
+            )
+            self._uses_thread = self._uses_thread or self._slowness == SLOWNESS_MAX
         elif self._slowness:
             self._slowness -= 1
-            self._threaded = self._threaded and self._slowness > 0
+            self._uses_thread = self._uses_thread and self._slowness > 0
 
     def _start_in_thread(self) -> None:
         work = self._wal.start_sync()
         if work is None:
             return
         self._running, self.started_at = True, self._env.clock.monotonic()
-        self._env.scheduler.run_in_thread(lambda: self._timed(work), self._on_sync_done)
+        self._env.scheduler.run_in_thread(lambda: self._measure(work), self._on_sync_done)
 
     def _on_sync_done(self, durations: tuple[float, float], error: BaseException | None) -> None:
         self._running, self.started_at = False, math.inf

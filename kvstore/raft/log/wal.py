@@ -40,10 +40,10 @@ from kvstore.raft.log.record_format import (
     FORMAT_VERSION,
     RECORD_HEADER_BYTES,
     RESET_PAYLOAD,
-    Damaged,
     NewerFormat,
     Record,
     RecordKind,
+    SegmentDamaged,
     SegmentHeader,
     Tail,
     checksum_seed,
@@ -137,7 +137,7 @@ class Wal:
         self._state_at_batch_start: tuple[int, str | None, int, int] = (0, None, 0, 0)
         self._segments: list[_Segment] = []  # oldest first; the last one is written to
         self._in_thread: Callable[[Callable[[], None]], None] = lambda work: work()
-        self._obsolete: list[str] = []  # paths to remove once the KEEP record in the buffer is durable
+        self._obsolete_paths: list[str] = []  # paths to remove once the KEEP record in the buffer is durable
         self._is_removing = False  # a thread is removing segments
         self._file: File | None = None  # None once closed
         self._end_offset = 0
@@ -187,7 +187,7 @@ class Wal:
             with closing(self._files.open(path)) as file:
                 try:
                     base_offset = decode_segment_header(file.read_at(0, _HEADER_BYTES_MAX))[1] - start
-                except Damaged as error:
+                except SegmentDamaged as error:
                     raise OSError(errno.EIO, f"{path} is damaged: {error.reason}") from error
                 for placeholder, index, term in group:
                     if placeholder[0] != EntryKind.DATA:
@@ -233,11 +233,11 @@ class Wal:
         """Remove all entries from `index` onwards."""
         if not self.entries or index > self.last_index:
             return
-        keep = max(index - self.first_index, 0)
-        self._truncate(keep)
+        keep_count = max(index - self.first_index, 0)
+        self._truncate(keep_count)
         # Record index 0 if no entry remains. Otherwise, reopening the log would bring back compacted entries that are
         # still in the segments.
-        self._write(RecordKind.TRUNCATE, index if keep else 0, 0, b"")
+        self._write(RecordKind.TRUNCATE, index if keep_count else 0, 0, b"")
 
     def set_term(self, term: int, voted_for: str | None) -> None:
         if (term, voted_for) == (self.term, self.voted_for):
@@ -277,19 +277,19 @@ class Wal:
         self.size_bytes = remaining_bytes
         self.member_entries = [entry for entry in self.member_entries if entry[1] >= entries[0][1]]
         segments, first_position = self._segments, self._positions[0]
-        obsolete = 0
-        while obsolete + 1 < len(segments) and segments[obsolete + 1].start_position <= first_position:
-            obsolete += 1
-        if obsolete:
-            self._obsolete += [segment.path for segment in segments[:obsolete]]
-            del segments[:obsolete]
+        obsolete_count = 0
+        while obsolete_count + 1 < len(segments) and segments[obsolete_count + 1].start_position <= first_position:
+            obsolete_count += 1
+        if obsolete_count:
+            self._obsolete_paths += [segment.path for segment in segments[:obsolete_count]]
+            del segments[:obsolete_count]
             self._write(RecordKind.KEEP, segments[0].start_position, 0, b"")
         return count == DROP_BATCH_MAX
 
-    def _truncate(self, keep: int) -> None:
-        """Keep only the oldest `keep` entries in memory."""
-        self.size_bytes -= sum(len(entry[0]) for entry in self.entries[keep:])
-        del self.entries[keep:], self._positions[keep:]
+    def _truncate(self, keep_count: int) -> None:
+        """Keep only the oldest `keep_count` entries in memory."""
+        self.size_bytes -= sum(len(entry[0]) for entry in self.entries[keep_count:])
+        del self.entries[keep_count:], self._positions[keep_count:]
         last = self.last_index
         self.member_entries = [entry for entry in self.member_entries if entry[1] <= last]
         self._loaded_from = min(self._loaded_from, last + 1)
@@ -339,8 +339,8 @@ class Wal:
         if not self._buffer:
             return None
         assert self._file is not None, "the log is closed"
-        batch = _Batch(self._buffer, self.position, self._obsolete)
-        self._buffer, self._obsolete = [], []
+        batch = _Batch(self._buffer, self.position, self._obsolete_paths)
+        self._buffer, self._obsolete_paths = [], []
         batch_bytes = self.position - self._batch_start
         end_offset = self._end_offset + batch_bytes
         if (in_new_segment or end_offset > self._segment_bytes) and self._end_offset > self._body_start:
@@ -486,9 +486,9 @@ class Wal:
                     data = self._files.read_uncached(segment.path)
                     header, body_start = decode_segment_header(data)
                     if len(data) < header.allocated_bytes:
-                        raise Damaged(len(data), "the file is truncated")
+                        raise SegmentDamaged(len(data), "the file is truncated")
                     read_records(data, body_start, header, end_position, pause=pause)
-                except (OSError, Damaged) as error:
+                except (OSError, SegmentDamaged) as error:
                     if exhausted_resource(error):
                         raise
                     if segment in self._segments:  # otherwise it has been compacted in the meantime
@@ -504,7 +504,7 @@ class Wal:
         """
         self.sync()
         entries = self.entries[max(self._loaded_from - self.first_index, 0) :]
-        self._obsolete, self._segments = [segment.path for segment in self._segments], []
+        self._obsolete_paths, self._segments = [segment.path for segment in self._segments], []
         self.truncate_from(0)
         for entry in entries:
             self.append(*entry)
@@ -706,9 +706,11 @@ def _read_segment(files: Files, segment: _Segment, end_position: int | None, app
     try:
         header, body_start = decode_segment_header(data)
         if header.start_position != segment.start_position:
-            raise Damaged(0, f"the segment starts at position {header.start_position}, which does not match its name")
+            raise SegmentDamaged(
+                0, f"the segment starts at position {header.start_position}, which does not match its name"
+            )
         records, tail = read_records(data, body_start, header, end_position, applied_index)
-    except Damaged as error:
+    except SegmentDamaged as error:
         raise _damage_error(path, error.offset_bytes, error.reason) from error
     except NewerFormat as error:
         raise StartupError(

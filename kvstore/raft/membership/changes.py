@@ -35,7 +35,7 @@ Done = Callable[[KvError | None], None]
 
 
 class Leader(Protocol):
-    """The part of the node that `Changes` uses. `alive` returns the leader and the members in contact with it."""
+    """The part of the node that `MembershipChanges` uses. `alive` returns the leader and the members in contact with it."""
 
     @property
     def accepting(self) -> bool: ...
@@ -54,10 +54,10 @@ class _LeadershipTransfer(Struct):
     deadline: float
     done: Done
     sent: bool = False
-    next_tell: float = -math.inf
+    resend_at: float = -math.inf
 
 
-class Changes:
+class MembershipChanges:
     """Carries out membership changes and leadership transfers.
 
     The node keeps `members`, the current configuration, up to date. `contact_timeout_s` is how long a new leader needs
@@ -217,7 +217,7 @@ class Changes:
         transfer = self._transfer
         if transfer is None:
             return None
-        return min(transfer.deadline, transfer.next_tell) if transfer.sent else transfer.deadline
+        return min(transfer.deadline, transfer.resend_at) if transfer.sent else transfer.deadline
 
     def transfer(self, name: str, deadline: float, done: Done) -> None:
         """Transfer leadership to `name` or, if it is empty, to the live voter with the longest log.
@@ -259,8 +259,8 @@ class Changes:
             self._transfer = None
             reason = f"{transfer.target} did not take over in time; leadership is unchanged"
             transfer.done(Unavailable(reason, code="transfer_failed"))
-        elif now >= transfer.next_tell and self._leader.match_index(transfer.target) == self._wal.last_index:
-            transfer.sent, transfer.next_tell = True, now + RESEND_INTERVAL_S
+        elif now >= transfer.resend_at and self._leader.match_index(transfer.target) == self._wal.last_index:
+            transfer.sent, transfer.resend_at = True, now + RESEND_INTERVAL_S
             self._send(transfer.target, TimeoutNow(self._leader.term))
 
     def leadership_lost(self) -> None:

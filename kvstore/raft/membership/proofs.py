@@ -30,7 +30,7 @@ from kvstore.system.env import Files, RandomSource
 KEY_BYTES = 32
 # Chains are trimmed to their newest admissions, so that they fit in a handshake. A node needs more only if it was
 # offline for this many generations of leaders, each promoted by the previous one.
-CHAIN_MAX = 16
+CHAIN_LENGTH_MAX = 16
 
 
 class NodeKey:
@@ -154,7 +154,7 @@ def certify(
         credential = existing or Credential(member.name, reported_keys[member.name])
         if before.number and member.voter and not (existing and before.is_voter(member.name)):
             chain = (*leader.admissions, key.admit(leader.cluster_id, credential.key, number))
-            credential = msgspec.structs.replace(credential, admissions=chain[-CHAIN_MAX:])
+            credential = msgspec.structs.replace(credential, admissions=chain[-CHAIN_LENGTH_MAX:])
         credentials.append(credential)
     certified = Configuration(after.members, before.number, tuple(credentials), leader.cluster_id)
     return before if certified == before else msgspec.structs.replace(certified, number=number)

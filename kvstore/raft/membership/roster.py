@@ -43,7 +43,7 @@ from kvstore.raft.wire.transport import Identity
 
 # The number of non-members to track, which allows for every member having been replaced. Before keys are recorded, and
 # without TLS, an attacker could otherwise make this node dial any number of addresses.
-UNKNOWN_MAX = MEMBERS_MAX
+NON_MEMBERS_MAX = MEMBERS_MAX
 _NO_POSITION = (0, 0)
 # Includes `PreVote`, which is harmless, and which a learner sends to find out whether it was removed.
 _LEARNER_MESSAGES = (AppendReply, ReadAck, ReadRequest, TermNotice, PreVote, SnapshotRequest, StateDigest)
@@ -65,7 +65,7 @@ def own_identity(config: RaftConfig, node_id: str, key: bytes = b"") -> Identity
 
 
 class Roster:
-    """The members, and the last `UNKNOWN_MAX` other nodes accepted since startup.
+    """The members, and the last `NON_MEMBERS_MAX` other nodes accepted since startup.
 
     `voters` contains the voters of both configurations, and the nodes that have proved their admission.
     """
@@ -75,7 +75,7 @@ class Roster:
     def __init__(self, own: Identity, configured: Iterable[Member] = ()) -> None:
         """Create a roster. `configured`, the members in this node's settings, provides fallback addresses."""
         self.own = own
-        self._configured = {member.name: member.peer_address for member in configured}
+        self._configured_addresses = {member.name: member.peer_address for member in configured}
         self._seen: dict[str, Identity] = {}
         self._members = self._committed = Configuration()
         self._members_at = self._committed_at = _NO_POSITION
@@ -157,7 +157,7 @@ class Roster:
         if peer not in self.voters:
             return False
         if self.own.member_at == _NO_POSITION:  # an initial member that never saw its id recorded
-            return code == "not_a_member" and name in self._configured and self._members.is_voter(name)
+            return code == "not_a_member" and name in self._configured_addresses and self._members.is_voter(name)
         # If this node's addition is uncommitted, the entry may have been lost, and the node may join again.
         return code == "removed_from_cluster" and (
             self._committed.has_member(name, node_id) or self._members.is_voter(name)
@@ -170,7 +170,7 @@ class Roster:
         is_new = self._seen.get(identity.name) != identity
         self._seen[identity.name] = identity
         unknown = [name for name in self._seen if self._members.get(name) is None]
-        if len(unknown) > UNKNOWN_MAX:
+        if len(unknown) > NON_MEMBERS_MAX:
             del self._seen[unknown[0]]
         self._update_voters()
         return is_new
@@ -229,6 +229,6 @@ class Roster:
         fallbacks: dict[str, list[str]] = {}
         for name, address in self.addresses().items():
             member = self._members.get(name)
-            candidates = (member.peer_address if member is not None else "", self._configured.get(name, ""))
+            candidates = (member.peer_address if member is not None else "", self._configured_addresses.get(name, ""))
             fallbacks[name] = [candidate for candidate in dict.fromkeys(candidates) if candidate not in ("", address)]
         return fallbacks

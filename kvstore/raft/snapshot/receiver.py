@@ -36,12 +36,12 @@ from kvstore.system.timing.countdown import Countdown
 # Applies backpressure when the disk is slower than the network, which bounds memory use.
 BUFFERED_BYTES_MAX = 4 * 1024 * 1024
 # Sync incrementally, because syncing a gigabyte at the end would stall any log on the same disk for seconds.
-SYNC_BYTES = 2 * 1024 * 1024
+SYNC_INTERVAL_BYTES = 2 * 1024 * 1024
 # How long a partial snapshot is kept. The sender stops trying to reconnect after about 20 s.
 RESUME_TIMEOUT_S = 60.0
 # A node cannot install a snapshot during a flush or a threaded sync, and retrying is far cheaper than resending. After
 # 10 s, which is longer than a normal flush, the error is reported to the sender.
-INSTALL_RETRY_S = 0.2
+INSTALL_RETRY_DELAY_S = 0.2
 INSTALL_ATTEMPTS_MAX = 50
 
 
@@ -307,7 +307,7 @@ class SnapshotReceiver:
                 transfer.positions[file_index] += len(chunk.data)
                 transfer.unsynced.add(file_index)
                 transfer.unsynced_bytes += len(chunk.data)
-                if transfer.unsynced_bytes >= SYNC_BYTES:
+                if transfer.unsynced_bytes >= SYNC_INTERVAL_BYTES:
                     self._sync_written(transfer)
         finally:
             if file is not None:
@@ -425,7 +425,7 @@ class SnapshotReceiver:
             and rejection.code == "unavailable"
             and transfer.install_attempts < INSTALL_ATTEMPTS_MAX
         ):
-            transfer.countdown.start(INSTALL_RETRY_S, self._request_install, transfer)
+            transfer.countdown.start(INSTALL_RETRY_DELAY_S, self._request_install, transfer)
             return
         if rejection is None:
             self._installed_id = transfer.offer.id

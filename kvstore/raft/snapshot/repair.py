@@ -39,17 +39,17 @@ from kvstore.system.timing.countdown import Countdown
 REPAIRS_MAX = 2
 # How long a peer has to start a snapshot before the next peer is asked. The timeout doubles, because each request makes
 # a healthy node read all its data. The minimum is also the interval at which the peers' alarms are renewed.
-TURN_MIN_S, TURN_MAX_S = 2.0, 32.0
+REQUEST_TIMEOUT_MIN_S, REQUEST_TIMEOUT_MAX_S = 2.0, 32.0
 # The time that a sender has to reconnect, which allows six attempts. It is short because no other peer may send until
 # then, and a sender that has crashed never resumes.
-RECONNECT_S = 8.0
+RECONNECT_TIMEOUT_S = 8.0
 # While a serving node waits for a snapshot, it retains up to this much log, to avoid a gap after the snapshot.
 RETAINED_LOG_BYTES = 1024**3
 # After a persistent I/O error, a node retries its own files at this interval, which leaves time to ask three peers.
-REOPEN_S = 10.0
+REOPEN_INTERVAL_S = 10.0
 
 
-class SnapshotRequests:
+class SnapshotRequester:
     """Asks the other voters in turn for a snapshot, and keeps the alarm active on all of them."""
 
     def __init__(self, roster: Roster, transport: Transport, receiver: SnapshotReceiver) -> None:
@@ -58,16 +58,16 @@ class SnapshotRequests:
         self.reset_backoff()
 
     def reset_backoff(self) -> None:
-        self._turn_s, self._turn_ends_at = TURN_MIN_S, -math.inf
+        self._timeout_s, self._deadline = REQUEST_TIMEOUT_MIN_S, -math.inf
 
     def send(self, now: float, min_index: int, *, wants_snapshot: bool) -> None:
-        """Send one round of requests. Call it every `TURN_MIN_S`."""
+        """Send one round of requests. Call it every `REQUEST_TIMEOUT_MIN_S`."""
         roster = self._roster
         peers = [peer for peer in sorted(roster.voters) if roster.version_of(peer, "") >= messages.REPAIR_VERSION]
         peers, target = list(filter(self._transport.connected, peers)), ""
-        if wants_snapshot and peers and now >= self._turn_ends_at and not self._receiver.is_active:
+        if wants_snapshot and peers and now >= self._deadline and not self._receiver.is_active:
             target = self._last_target = next((peer for peer in peers if peer > self._last_target), peers[0])
-            self._turn_ends_at, self._turn_s = now + self._turn_s, min(2 * self._turn_s, TURN_MAX_S)
+            self._deadline, self._timeout_s = now + self._timeout_s, min(2 * self._timeout_s, REQUEST_TIMEOUT_MAX_S)
         for peer in peers:  # all but the target get an unreachable index, so they only raise an alarm
             request = messages.SnapshotRequest(0, min_index if peer == target else messages.NUMBER_MAX - 1)
             self._transport.send(peer, messages.encode(request))
@@ -136,9 +136,9 @@ class Repair:
         self._transport = Transport(env, roster.own, config.listen_address, self, log)
         self._transport.identity_for = lambda peer: key.sign_identity(roster.own, peer)
         self._transport.on_refused = self._on_refused
-        self._receiver = SnapshotReceiver(env, inspect, self._directory.for_repair(), self, log, RECONNECT_S)
+        self._receiver = SnapshotReceiver(env, inspect, self._directory.for_repair(), self, log, RECONNECT_TIMEOUT_S)
         self._transport.accept_streams(Purpose.SNAPSHOT, self._receiver.accept)
-        self._requests = SnapshotRequests(roster, self._transport, self._receiver)
+        self._requests = SnapshotRequester(roster, self._transport, self._receiver)
         self._request_timer = Countdown(env.scheduler.call_later)
         self._repaired: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
@@ -153,12 +153,12 @@ class Repair:
         self._log.error("repairing the damaged state", reason=self.damage, is_confirmed=is_confirmed)
         timeout_s = math.inf
         if is_io_error(self.damage):
-            timeout_s = REOPEN_S if is_confirmed else 0
+            timeout_s = REOPEN_INTERVAL_S if is_confirmed else 0
         try:
             await self._transport.start()
             self._transport.set_peers(self._roster.addresses(), self._roster.fallback_addresses())
             self._request_timer.start(
-                TURN_MIN_S / 4, self._send_requests, is_confirmed, self._env.clock.monotonic() + timeout_s
+                REQUEST_TIMEOUT_MIN_S / 4, self._send_requests, is_confirmed, self._env.clock.monotonic() + timeout_s
             )
             await self._repaired
         finally:
@@ -171,7 +171,7 @@ class Repair:
         self._repaired.cancel()
 
     def _send_requests(self, is_confirmed: bool, deadline: float) -> None:
-        self._request_timer.start(TURN_MIN_S, self._send_requests, is_confirmed, deadline)
+        self._request_timer.start(REQUEST_TIMEOUT_MIN_S, self._send_requests, is_confirmed, deadline)
         now = self._env.clock.monotonic()
         self._requests.send(now, self._first_index, wants_snapshot=is_confirmed)
         if now >= deadline and not self._receiver.is_active:

@@ -47,15 +47,15 @@ class BandwidthLimiter:
         assert bytes_per_s > 0
         self._env = env
         self._bytes_per_s = bytes_per_s
-        self._free_at_s = 0.0
+        self._available_at = 0.0
 
     def wait_s(self) -> float:
         """Return how many seconds to wait before sending more."""
-        return max(0.0, self._free_at_s - self._env.clock.monotonic())
+        return max(0.0, self._available_at - self._env.clock.monotonic())
 
     def consume(self, size_bytes: int) -> None:
         now_s = self._env.clock.monotonic()
-        self._free_at_s = max(now_s, self._free_at_s) + size_bytes / self._bytes_per_s
+        self._available_at = max(now_s, self._available_at) + size_bytes / self._bytes_per_s
 
 
 class _State(Enum):
@@ -92,15 +92,15 @@ class SnapshotSender:
         self._countdown = Countdown(env.scheduler.call_later)
         self._positions: list[int] = []
         self._next_file = 0  # all earlier files have been sent in full
-        self._reading = False
-        self._attempts = 0
-        self._refetches = 0
+        self._is_reading = False
+        self._attempt_count = 0
+        self._refetch_count = 0
         self._confirmed_bytes = 0
         self._outcome: KvError | None = None
 
     def start(self) -> None:
         self._enter(_State.OPENING)
-        self._attempts += 1
+        self._attempt_count += 1
         self._attempt = _Attempt(self)
         self._transport.open_stream(self._peer, Purpose.SNAPSHOT, self._attempt)
 
@@ -133,19 +133,20 @@ class SnapshotSender:
             attempt.detach(error)
 
     def _retry(self, error: KvError) -> None:
-        if self._attempts >= ATTEMPTS_MAX:
+        if self._attempt_count >= ATTEMPTS_MAX:
             self._finish(error)
             return
         jitter = self._env.rng.random()
         self._enter(
-            _State.BACKING_OFF, backoff_s(self._attempts - 1, BACKOFF_MIN_S, BACKOFF_MAX_S, jitter, min_fraction=0.5)
+            _State.BACKING_OFF,
+            backoff_s(self._attempt_count - 1, BACKOFF_MIN_S, BACKOFF_MAX_S, jitter, min_fraction=0.5),
         )
 
     def _finish(self, error: KvError | None) -> None:
         self._end_attempt(error or Unavailable("the snapshot is installed", code="closed"))
         self._enter(_State.FINISHED)
         self._outcome = error
-        if not self._reading:
+        if not self._is_reading:
             self._on_finished(error)
 
     # --- the stream ---------------------------------------------------------------------------------------------------
@@ -180,13 +181,13 @@ class SnapshotSender:
             self._finish(InternalError(f"{self._peer} requested offsets that do not match the snapshot"))
             return
         if self._state is _State.ENDED:
-            self._refetches += 1
-            if self._refetches > REFETCHES_MAX:
-                self._finish(InternalError(f"{self._peer} found the same snapshot damaged {self._refetches} times"))
+            self._refetch_count += 1
+            if self._refetch_count > REFETCHES_MAX:
+                self._finish(InternalError(f"{self._peer} found the same snapshot damaged {self._refetch_count} times"))
                 return
         received_bytes = sum(want.positions)
         if received_bytes > self._confirmed_bytes:
-            self._confirmed_bytes, self._attempts = received_bytes, 1
+            self._confirmed_bytes, self._attempt_count = received_bytes, 1
         self._positions = list(want.positions)
         self._next_file = 0
         self._enter(_State.STREAMING)
@@ -202,7 +203,7 @@ class SnapshotSender:
 
     def _send_next(self) -> None:
         """Send the next block, if the send queue and the rate limit allow it."""
-        if self._state is not _State.STREAMING or self._reading or self._countdown.is_pending:
+        if self._state is not _State.STREAMING or self._is_reading or self._countdown.is_pending:
             return
         assert self._attempt is not None
         assert self._attempt.connection is not None
@@ -219,7 +220,7 @@ class SnapshotSender:
             return
         # Charge the limiter before reading, so that concurrent snapshots see this block too.
         self._limiter.consume(sum(size for _, _, size in blocks))
-        self._reading = True
+        self._is_reading = True
         attempt = self._attempt
         self._env.scheduler.run_in_thread(
             lambda: self._read(blocks), lambda bodies, error: self._read_done(attempt, bodies, error)
@@ -258,7 +259,7 @@ class SnapshotSender:
         return bodies
 
     def _read_done(self, attempt: _Attempt, bodies: list[bytes] | None, error: BaseException | None) -> None:
-        self._reading = False
+        self._is_reading = False
         if self._state is _State.FINISHED:
             self._on_finished(self._outcome)
             return

@@ -28,7 +28,7 @@ from kvstore.system.timing.throttle import Throttle
 __all__ = ["SnapshotHandler", "Snapshots", "StateDirectory"]
 
 # Half the throughput of a gigabit link or a modest disk, which leaves the other half for requests.
-BYTES_PER_S = 64 * 1024 * 1024
+BANDWIDTH_BYTES_PER_S = 64 * 1024 * 1024
 
 T = TypeVar("T")
 Done = Callable[[KvError | None, Checkpoint | None], None]
@@ -46,8 +46,8 @@ class _Recipient(Struct, eq=False):
     """A peer that a snapshot is being sent to."""
 
     done: Done
-    copy: _SharedCheckpoint
-    sending: SnapshotSender | None = None
+    checkpoint: _SharedCheckpoint
+    sender: SnapshotSender | None = None
 
 
 class Snapshots:
@@ -62,7 +62,7 @@ class Snapshots:
         handler: SnapshotHandler,
         log: Log,
         *,
-        bytes_per_s: int = BYTES_PER_S,
+        bytes_per_s: int = BANDWIDTH_BYTES_PER_S,
     ) -> None:
         self._env = env
         self._machine = machine
@@ -73,7 +73,7 @@ class Snapshots:
         self._worker = Worker(env)
         self._recipients: dict[str, _Recipient] = {}
         self._pending_checkpoint: _SharedCheckpoint | None = None
-        self._active_senders = 0  # includes cancelled senders whose last read is still running
+        self._sender_count = 0  # includes cancelled senders whose last read is still running
         self._all_finished: asyncio.Event | None = None
         self._is_stopped = False
         self._sent_count = self._failed_count = 0
@@ -136,7 +136,7 @@ class Snapshots:
     def offer_to(self, peer: str) -> Offer | None:
         """Return the offer being sent to a peer, or None if there is none yet."""
         recipient = self._recipients.get(peer)
-        return None if recipient is None else recipient.copy.offer
+        return None if recipient is None else recipient.checkpoint.offer
 
     @property
     def receiving_bytes(self) -> tuple[int, int]:
@@ -161,10 +161,10 @@ class Snapshots:
             return
         error = Unavailable("the snapshot was cancelled", code="closed")
         self._env.scheduler.call_soon(self._report, recipient, error)
-        if recipient.sending is None:
-            self._release(recipient.copy, peer)
+        if recipient.sender is None:
+            self._release(recipient.checkpoint, peer)
         else:
-            recipient.sending.cancel(error)
+            recipient.sender.cancel(error)
 
     def cancel_all(self) -> None:
         for peer in list(self._recipients):
@@ -179,7 +179,7 @@ class Snapshots:
     async def finish(self) -> None:
         """Stop, and wait until no thread uses the state machine or its files."""
         self.stop()
-        while self._active_senders:
+        while self._sender_count:
             self._all_finished = asyncio.Event()
             await self._all_finished.wait()
         await self._worker.finish()
@@ -214,28 +214,28 @@ class Snapshots:
             self._start(peer, self._recipients[peer], offer)
 
     def _start(self, peer: str, recipient: _Recipient, offer: Offer) -> None:
-        self._active_senders += 1
-        recipient.sending = SnapshotSender(
+        self._sender_count += 1
+        recipient.sender = SnapshotSender(
             self._env,
             self._transport,
             self._limiter,
             peer,
-            recipient.copy.path,
+            recipient.checkpoint.path,
             offer,
             lambda error: self._on_sent(peer, recipient, error),
         )
-        recipient.sending.start()
+        recipient.sender.start()
 
     # --- completion and cleanup ---------------------------------------------------------------------------------------
 
     def _on_sent(self, peer: str, recipient: _Recipient, error: KvError | None) -> None:
-        self._active_senders -= 1
+        self._sender_count -= 1
         if self._all_finished is not None:
             self._all_finished.set()
         is_current = self._recipients.get(peer) is recipient
         if is_current:
             del self._recipients[peer]
-        self._release(recipient.copy, peer)
+        self._release(recipient.checkpoint, peer)
         if is_current:
             self._report(recipient, error)
 
@@ -246,9 +246,9 @@ class Snapshots:
             self._failed_count += error.code not in ("closed", "snapshot_declined")
             recipient.done(error, None)
         else:
-            assert recipient.copy.offer is not None
+            assert recipient.checkpoint.offer is not None
             self._sent_count += 1
-            recipient.done(None, recipient.copy.offer.checkpoint)
+            recipient.done(None, recipient.checkpoint.offer.checkpoint)
 
     def _release(self, checkpoint: _SharedCheckpoint, peer: str) -> None:
         checkpoint.peers.discard(peer)

@@ -24,10 +24,10 @@ from kvstore.system.env import Files
 _POINTER = "CURRENT"
 _MARKER, _REPAIR, _QUARANTINE = "DAMAGED", "repair", "damaged-"
 _INITIAL_STATE = "state-0"
-_STATE = re.compile(r"state-\d{1,15}")
+_STATE_NAME = re.compile(r"state-\d{1,15}")
 # The only files in a state whose creation was interrupted.
 _NON_DATA_FILE = re.compile(r"LOCK|LOG.*|IDENTITY|MANIFEST-0*1|rocksdict-config\.json|.*tmp")
-_NUMBERED = re.compile(r"(?:state|checkpoint)-(\d{1,15})")
+_NUMBERED_NAME = re.compile(r"(?:state|checkpoint)-(\d{1,15})")
 
 
 class StateDirectory:
@@ -39,7 +39,7 @@ class StateDirectory:
         self._current = ""
         self._in_use: set[str] = set()
         self._next_number = 0
-        self._retained = ""
+        self._retained_path = ""
         self.has_quarantine = False  # as of the last call of `quarantined`
 
     def current(self) -> str:
@@ -80,7 +80,7 @@ class StateDirectory:
             # before the log relies on this state, or a power loss could bring back the old pointer.
             files.sync_dir(directory)
             name = _decode(pointer, files.read(pointer))
-        others = [other for other in files.list_dir(directory) if _STATE.fullmatch(other) and other != name]
+        others = [other for other in files.list_dir(directory) if _STATE_NAME.fullmatch(other) and other != name]
         if others and not files.exists(f"{directory}/{name}"):
             raise StartupError(
                 f"{pointer} points to {name}, but the directory only contains {', '.join(others)}. If {name} was "
@@ -99,13 +99,13 @@ class StateDirectory:
 
     def release(self, path: str) -> None:
         """Release a reserved path, so that its contents can be removed."""
-        if path != self._retained:
+        if path != self._retained_path:
             self._in_use.discard(path)
 
     def retain(self, path: str) -> None:
         """Keep a path until the next start, even if it is released."""
         self._in_use.add(path)
-        self._retained = path
+        self._retained_path = path
 
     def switch(self, path: str) -> None:
         """Durably switch to the state in `path`, whose contents must already be synced.
@@ -115,12 +115,12 @@ class StateDirectory:
         """
         directory, _, name = path.rpartition("/")
         assert directory == self._directory
-        assert _STATE.fullmatch(name), f"{path} is not a state path"
+        assert _STATE_NAME.fullmatch(name), f"{path} is not a state path"
         self._files.sync_dir(directory)
         # If the write fails, keep both states until the next startup reads the pointer.
         self.retain(path)
         self._point_to(name)
-        self._retained = ""
+        self._retained_path = ""
         self._in_use.discard(path)
 
     def leftovers(self) -> list[str]:
@@ -180,7 +180,7 @@ class StateDirectory:
         files.rename(path, f"{directory}/{replacement}")
         self.switch(f"{directory}/{replacement}")
         for name in files.list_dir(directory):
-            if name != replacement and _STATE.fullmatch(name):
+            if name != replacement and _STATE_NAME.fullmatch(name):
                 files.rename(f"{directory}/{name}", f"{quarantine}/{name}")
         files.replace(f"{quarantine}/{_MARKER}", damage.encode())
         files.sync_dir(directory)
@@ -188,7 +188,7 @@ class StateDirectory:
 
     def _reserve_path(self, kind: str) -> str:
         self.current()  # sets `_current`: its number is taken even if its directory does not exist yet
-        matches = [_NUMBERED.fullmatch(name) for name in (self._current, *self._files.list_dir(self._directory))]
+        matches = [_NUMBERED_NAME.fullmatch(name) for name in (self._current, *self._files.list_dir(self._directory))]
         self._next_number = max([self._next_number, *(int(match[1]) + 1 for match in matches if match)])
         path = f"{self._directory}/{kind}-{self._next_number}"
         self._next_number += 1
@@ -211,7 +211,7 @@ def _encode(name: str) -> bytes:
 
 def _decode(pointer: str, content: bytes) -> str:
     name = content.decode("ascii", "replace").partition(" ")[0]
-    if not _STATE.fullmatch(name) or content != _encode(name):
+    if not _STATE_NAME.fullmatch(name) or content != _encode(name):
         raise StartupError(
             f"{pointer} is damaged, so the current state directory cannot be determined",
             code="state_damaged",

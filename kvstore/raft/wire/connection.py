@@ -47,7 +47,7 @@ HANDSHAKE_TICKS_MAX = 5
 SILENT_TICKS_MAX = 4
 # Disconnect a peer that sends keepalives but never reads, because its queue would tie up memory.
 STUCK_TICKS_MAX = 10
-TICK_S = 1.0
+TICK_INTERVAL_S = 1.0
 
 _HEADER = struct.Struct(">IB")
 _HEADER_BYTES = _HEADER.size
@@ -360,8 +360,10 @@ class Connection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         if not self._is_closed:
-            lost = Unavailable(f"the connection was lost: {exc or 'closed by the other side'}", code="closed")
-            self._mark_closed(exc if isinstance(exc, KvError) else lost)  # the TLS layer gives a more specific error
+            lost_error = Unavailable(f"the connection was lost: {exc or 'closed by the other side'}", code="closed")
+            self._mark_closed(
+                exc if isinstance(exc, KvError) else lost_error
+            )  # the TLS layer gives a more specific error
         assert self._error is not None
         self._owner.closed(self, self._error)
 
@@ -462,7 +464,7 @@ class Connection(asyncio.Protocol):
     def tick(self) -> None:
         """Close the connection if the peer is silent or not reading, and send a keepalive if idle.
 
-        The owner must call this every `TICK_S`, even while dialling.
+        The owner must call this every `TICK_INTERVAL_S`, even while dialling.
         """
         if self._is_closed or self._stream is None:
             return  # dialling has its own timeout

@@ -24,7 +24,7 @@ class _PendingMessage(Struct, eq=False):
     peer: str
     message: Message | None
     append: AppendEntries | None
-    needs: int
+    required_position: int
 
 
 class Outbox:
@@ -73,7 +73,7 @@ class Outbox:
         first_unsent: dict[str, int] = {}
         remaining: list[_PendingMessage] = []
         for pending in self._pending:
-            if pending.needs > synced_position:
+            if pending.required_position > synced_position:
                 remaining.append(pending)
             elif pending.append is None:
                 assert pending.message is not None

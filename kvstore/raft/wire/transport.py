@@ -32,7 +32,7 @@ from kvstore.protocol.errors import KvError, StartupError, Unavailable, error_fo
 from kvstore.raft.wire.connection import (
     FRAME_BYTES_MAX,
     NOT_BOOTSTRAPPED,
-    TICK_S,
+    TICK_INTERVAL_S,
     Connection,
     Hello,
     Identity,
@@ -48,7 +48,7 @@ __all__ = ["Connection", "Identity", "Purpose", "StreamHandler", "Transport", "T
 
 QUEUE_BYTES_MAX = 16 * 1024 * 1024
 # Reconnect quickly after a peer restarts, but back off while it stays unavailable.
-RECONNECT_MIN_S, RECONNECT_MAX_S = 0.05, 2.0
+RECONNECT_DELAY_MIN_S, RECONNECT_DELAY_MAX_S = 0.05, 2.0
 CONNECT_TIMEOUT_S = 2.0
 # The longest that a normal handshake takes. More recent attempts are not replaced, or two nodes could keep redialling
 # each other forever.
@@ -107,16 +107,16 @@ class StreamHandler(Protocol):
 class _Link(Struct, eq=False):
     """The outgoing connection to one peer, and its reconnection state.
 
-    `addresses` are tried in turn, starting with the primary one, and `at` is the one last dialled.
+    `addresses` are tried in turn, starting with the primary one, and `current_address` is the one last dialled.
     `is_plain` is true while falling back to plaintext.
     """
 
     name: str
     addresses: tuple[str, ...]
-    at: str
-    redial: Countdown
+    current_address: str
+    redial_timer: Countdown
     connection: Connection | None = None
-    delay_s: float = RECONNECT_MIN_S
+    delay_s: float = RECONNECT_DELAY_MIN_S
     dialled_at: float = 0.0
     is_plain: bool = False
 
@@ -158,7 +158,7 @@ class Transport:
         self._tick_timer = Countdown(env.scheduler.call_later)
         self._is_stopped = False
         self._links: dict[str, _Link] = {}
-        self._accepted: dict[tuple[str, Purpose], Connection] = {}
+        self._incoming_connections: dict[tuple[str, Purpose], Connection] = {}
         self._streams: dict[Connection, StreamHandler] = {}
         self._stream_acceptors: dict[Purpose, Callable[[str], StreamHandler]] = {}
         # All live connections, including those with a pending handshake.
@@ -187,7 +187,7 @@ class Transport:
             raise listen_error(self._listen_address, error) from error
         except ValueError as error:
             raise StartupError(f"cannot listen for peers: {error}") from error
-        self._tick_timer.start(TICK_S, self._tick)
+        self._tick_timer.start(TICK_INTERVAL_S, self._tick)
 
     @property
     def address(self) -> str:
@@ -220,7 +220,7 @@ class Transport:
         assert self.identity.name not in peers, "a node cannot be its own peer"
         addresses = {name: (address, *(fallbacks or {}).get(name, ())) for name, address in peers.items()}
         for name, link in list(self._links.items()):
-            if name in peers and peers[name] in (link.addresses[0], link.at):
+            if name in peers and peers[name] in (link.addresses[0], link.current_address):
                 link.addresses = addresses[name]
             else:
                 was_up = self.connected(name)
@@ -247,7 +247,7 @@ class Transport:
 
     def disconnect(self, peer: str, error: KvError) -> None:
         """Abort a peer's incoming message connection, which forces a new handshake."""
-        connection = self._accepted.get((peer, Purpose.MESSAGES))
+        connection = self._incoming_connections.get((peer, Purpose.MESSAGES))
         if connection is not None:
             connection.abort(error)
 
@@ -305,7 +305,7 @@ class Transport:
         self._connect(link, connection)
 
     def _connect(self, link: _Link, connection: Connection) -> None:
-        context = f"cannot reach {link.name} at {link.at}"
+        context = f"cannot reach {link.name} at {link.current_address}"
 
         def on_error(error: OSError | KvError) -> None:
             if isinstance(error, KvError):
@@ -313,27 +313,29 @@ class Transport:
             else:
                 self.closed(connection, Unavailable(f"{context}: {error}"))
 
-        connect(self._env, link.at, lambda: connection, on_error, CONNECT_TIMEOUT_S, is_plain=link.is_plain)
+        connect(
+            self._env, link.current_address, lambda: connection, on_error, CONNECT_TIMEOUT_S, is_plain=link.is_plain
+        )
 
     def _redial_later(self, link: _Link, error: KvError, was_open: bool) -> None:
         link.connection = None
         link.is_plain = error.code == "tls_not_offered" and self._env.tls is not None and self._env.tls.accepts_plain
         if link.is_plain:
-            link.redial.start(RECONNECT_MIN_S, self._dial, link)
+            link.redial_timer.start(RECONNECT_DELAY_MIN_S, self._dial, link)
             return
         if not was_open:
-            index = link.addresses.index(link.at) if link.at in link.addresses else -1
-            link.at = link.addresses[(index + 1) % len(link.addresses)]
-            if link.at != link.addresses[0]:  # back off only after trying every address
-                link.redial.start(RECONNECT_MIN_S, self._dial, link)
+            index = link.addresses.index(link.current_address) if link.current_address in link.addresses else -1
+            link.current_address = link.addresses[(index + 1) % len(link.addresses)]
+            if link.current_address != link.addresses[0]:  # back off only after trying every address
+                link.redial_timer.start(RECONNECT_DELAY_MIN_S, self._dial, link)
                 return
         # Jitter keeps nodes that were disconnected together from redialling in lockstep.
         delay_s = link.delay_s * (0.5 + 0.5 * self._env.rng.random())
-        link.delay_s = min(RECONNECT_MAX_S, link.delay_s * 2)
-        link.redial.start(delay_s, self._dial, link)
+        link.delay_s = min(RECONNECT_DELAY_MAX_S, link.delay_s * 2)
+        link.redial_timer.start(delay_s, self._dial, link)
 
     def _drop_link(self, link: _Link) -> None:
-        link.redial.stop()
+        link.redial_timer.stop()
         if link.connection is not None:
             link.connection.close()
         link.connection = None
@@ -394,8 +396,8 @@ class Transport:
         peer, purpose = connection.peer, connection.purpose
         if not connection.dialled:
             del self._pending_handshakes[connection]
-            older = self._accepted.get((peer, purpose))
-            self._accepted[peer, purpose] = connection
+            older = self._incoming_connections.get((peer, purpose))
+            self._incoming_connections[peer, purpose] = connection
             if older is not None:
                 older.abort(Unavailable(f"{peer} opened a newer connection", code="closed"))
             self._dial_back(peer)
@@ -410,7 +412,7 @@ class Transport:
         if connection.dialled:
             link = self._links[peer]
             assert link.connection is connection, "a dropped link's connection must not open"
-            link.delay_s = RECONNECT_MIN_S
+            link.delay_s = RECONNECT_DELAY_MIN_S
             self._handler.peer_up(peer)
 
     def _dial_back(self, peer: str) -> None:
@@ -421,9 +423,9 @@ class Transport:
         link = self._links.get(peer)
         if link is None:
             return
-        if link.redial.is_pending:
-            link.redial.stop()
-            link.at = link.addresses[0]  # the address that the peer has just reported
+        if link.redial_timer.is_pending:
+            link.redial_timer.stop()
+            link.current_address = link.addresses[0]  # the address that the peer has just reported
             self._dial(link)
         elif (
             link.connection is not None
@@ -431,7 +433,7 @@ class Transport:
             and self._env.clock.monotonic() - link.dialled_at > HANDSHAKE_GRACE_S
         ):
             link.connection.abort(Unavailable(f"redialling {peer}, which has just come online", code="closed"))
-            link.at = link.addresses[0]
+            link.current_address = link.addresses[0]
             self._dial(link)
 
     def drained(self, connection: Connection) -> None:
@@ -450,8 +452,8 @@ class Transport:
         peer = connection.peer
         was_open = connection.was_open
         self._pending_handshakes.pop(connection, None)
-        if self._accepted.get((peer, connection.purpose)) is connection:
-            del self._accepted[peer, connection.purpose]
+        if self._incoming_connections.get((peer, connection.purpose)) is connection:
+            del self._incoming_connections[peer, connection.purpose]
         handler = self._streams.pop(connection, None)
         link = self._links.get(peer)
         if link is not None and link.connection is connection:
@@ -504,7 +506,7 @@ class Transport:
             self._log.warning(event, error.code, peer=peer, message=error.message)
 
     def _tick(self) -> None:
-        self._tick_timer.start(TICK_S, self._tick)
+        self._tick_timer.start(TICK_INTERVAL_S, self._tick)
         for connection in list(self._connections):
             connection.tick()
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvstore.protocol.codec import ClockStamp
-from kvstore.raft.clocks import DRIFT
+from kvstore.raft.clocks import DRIFT_RATE_MAX
 from kvstore.redis.node.time import UNCERTAINTY_MS_MAX, RedisTime
 from kvstore.state.extension import RealTime
 
@@ -54,4 +54,4 @@ class RedisClock:
 
     def _steady_ms(self) -> int:
         """Return the monotonic time, scaled down so that it never runs faster than real time."""
-        return int(self._monotonic() * 1000 * (1 - DRIFT))
+        return int(self._monotonic() * 1000 * (1 - DRIFT_RATE_MAX))

@@ -2,7 +2,7 @@
 
 Anyone with write access to a node's data directory can already change all its data, so a file there is sufficient
 authorisation. `kvstore access rescue` writes the file, which contains only the hash of the secret, and the leader polls
-for it once a second. The file is deleted after use and expires after `RESCUE_VALID_MS`, so that a forgotten file cannot
+for it once a second. The file is deleted after use and expires after `RESCUE_TTL_MS`, so that a forgotten file cannot
 recreate a key that has since been removed.
 """
 
@@ -20,7 +20,7 @@ from kvstore.state.access.keys import Access
 from kvstore.system.env import Clock, Files, Log
 from kvstore.system.shortage import exhausted_resource
 
-RESCUE_VALID_MS = 10 * 60 * 1000
+RESCUE_TTL_MS = 10 * 60 * 1000
 _FILE = "admin-key.json"
 
 
@@ -32,9 +32,9 @@ class _RescueFile(Struct, frozen=True):
     made_ms: int
 
 
-def write_rescue_file(files: Files, data_dir: str, name: str, sha256: bytes, made_ms: int) -> None:
+def write_rescue_file(files: Files, data_dir: str, name: str, sha256: bytes, created_at_ms: int) -> None:
     """Ask the node that uses `data_dir` to create an admin key. Raises OSError."""
-    files.replace(f"{data_dir}/{_FILE}", msgspec.json.encode(_RescueFile(name, sha256.hex(), made_ms)))
+    files.replace(f"{data_dir}/{_FILE}", msgspec.json.encode(_RescueFile(name, sha256.hex(), created_at_ms)))
 
 
 class AdminKeys:
@@ -56,7 +56,7 @@ class AdminKeys:
             if not self._files.exists(self._path):
                 return None
             rescue = msgspec.json.decode(self._files.read(self._path), type=_RescueFile)
-            if abs(self._clock.wall_ms() - rescue.made_ms) > RESCUE_VALID_MS or rescue.name in access.by_name:
+            if abs(self._clock.wall_ms() - rescue.made_ms) > RESCUE_TTL_MS or rescue.name in access.by_name:
                 self._files.remove(self._path)
                 return None
             request = SetAccess(rescue.name, True, admin=True, secret=bytes.fromhex(rescue.sha256))

@@ -10,12 +10,12 @@ from kvstore.system.tls.certificates import CertificateFiles, NodeContexts, Relo
 from kvstore.system.tls.transport import Tls
 
 # A month leaves enough time to notice the warning and renew the certificates of a whole cluster.
-WARN_S = 30 * 86400
+EXPIRY_WARNING_S = 30 * 86400
 _DAY_S = 86400
 
 
 class NodeCertificate:
-    """Holds a node's TLS contexts, and warns daily once the certificate expires within `WARN_S`."""
+    """Holds a node's TLS contexts, and warns daily once the certificate expires within `EXPIRY_WARNING_S`."""
 
     def __init__(self, name: str, files: CertificateFiles, env: Environment, log: Log, *, accepts_plain: bool) -> None:
         """Raises `StartupError` if the files cannot be used."""
@@ -70,7 +70,7 @@ class NodeCertificate:
             self._log.error(
                 "certificate_expired", file=self._files.certificate, message=f"peers and clients reject it: {advice}"
             )
-        elif expires_in_s < WARN_S:
+        elif expires_in_s < EXPIRY_WARNING_S:
             self._log.warning(
                 "certificate_expires", file=self._files.certificate, days=int(expires_in_s // _DAY_S), message=advice
             )

@@ -7,14 +7,14 @@
 - All responses to a connection in one loop iteration are coalesced into a single socket write.
 - Backpressure bounds every buffer. Reading pauses while a connection is at `IN_FLIGHT_MAX` or `IN_FLIGHT_BYTES_MAX`,
   while its responses pile up, or while the node is overloaded. A client that leaves `UNREAD_BYTES_MAX` unread, or stops
-  reading for `STUCK_S`, is disconnected.
+  reading for `WRITE_TIMEOUT_S`, is disconnected.
 - The number of connections is capped to leave file descriptors for the log and peers. At the limit, a new connection
   evicts an old unauthenticated one, or is rejected if there is none.
 - Each access key gets a fair share of connections and buffer memory (`kvstore/shares.py`). Connections beyond that
   share are rejected or closed.
 - Requests that exceed the rate limit are still read, and are queued (`Throttle`) so that keep-alives can overtake them.
   Those that wait too long fail with `overloaded`.
-- One socket read may contain thousands of frames. After `_ITERATION_US` of work, the rest are deferred to the next loop
+- One socket read may contain thousands of frames. After `_ITERATION_BUDGET_US` of work, the rest are deferred to the next loop
   iteration, which serves connections round robin.
 - Processing time is charged to the connection's access key. While the key exceeds its fair share, its connections are
   read just enough for keep-alives (`TimeShares`).
@@ -36,7 +36,7 @@ from msgspec import Struct
 
 from kvstore.protocol import codec
 from kvstore.protocol.errors import KvError, Refused, Unavailable, error_for
-from kvstore.server.listeners.throttle import HOLD_S, Throttle, is_keep_alive_frame
+from kvstore.server.listeners.throttle import QUEUE_TIMEOUT_S, Throttle, is_keep_alive_frame
 from kvstore.server.requests.replies import ClientConnection, Reply, fair_share_error, shutdown_error
 from kvstore.shares import ADMINS, TimeShares, Usage
 from kvstore.state.access.keys import NOBODY
@@ -52,12 +52,12 @@ CONNECTIONS_MAX = 10_000
 IN_FLIGHT_MAX = 4_096
 IN_FLIGHT_BYTES_MAX = 8 * 1024 * 1024
 # A connection with this many unread bytes is congested, and its read requests are postponed.
-CONGESTED_BYTES = 1024 * 1024
+CONGESTION_THRESHOLD_BYTES = 1024 * 1024
 UNREAD_BYTES_MAX = 32 * 1024 * 1024
 # Total buffer memory for non-admin clients. One key can keep a few hundred connections fully busy.
 BUFFERS_BYTES_MAX = 1024 * 1024 * 1024
-STUCK_S = 30.0
-HELLO_S = 10.0
+WRITE_TIMEOUT_S = 30.0
+HELLO_TIMEOUT_S = 10.0
 # Ample for a name, secret and cluster id. With the normal frame limit, unauthenticated clients could tie up 2 MiB per
 # connection.
 _HELLO_BYTES_MAX = 4 * 1024
@@ -65,14 +65,14 @@ _HELLO_BYTES_MAX = 4 * 1024
 _HANDSHAKES_MIN = 16
 # The number of oldest unauthenticated connections to consider for eviction. A flooding host mostly evicts its own.
 _EVICTION_CANDIDATES = 64
-_SWEEP_S = 1.0
+_SWEEP_INTERVAL_S = 1.0
 # How long a closing listener waits for clients to read their last responses.
-_LINGER_S = 1.0
+_LINGER_TIMEOUT_S = 1.0
 # The work budget that all connections share per loop iteration. Each frame is charged the worst case for its size: a
 # status request, or a request that consists of many tiny operations.
-_ITERATION_US = 30_000
-_FRAME_US, _FRAME_BYTES_PER_US = 25, 16
-_MALFORMED = "malformed_frame"
+_ITERATION_BUDGET_US = 30_000
+_FRAME_COST_US, _FRAME_BYTES_PER_US = 25, 16
+_MALFORMED_FRAME = "malformed_frame"
 # The number of timed-out requests to reject per pass, which takes 1 to 2 ms.
 _EXPIRED_PER_PASS = 256
 _TLS_REQUIRED_RESPONSE = codec.encode_frame(
@@ -136,7 +136,7 @@ class NativeListener:
         self._slots = Usage()  # authenticated connections, by access key
         self.buffers = Usage()
         self._sweep_timer = Countdown(env.scheduler.call_later)
-        self.budget_us = _ITERATION_US
+        self.budget_us = _ITERATION_BUDGET_US
         self.waiting: dict[_Connection, None] = {}  # connections with deferred work, in FIFO order
         self._backpressure = False
         self._closing = False
@@ -161,7 +161,7 @@ class NativeListener:
             "client",
             lambda error: codec.encode_frame(codec.Failure(0, error.code, error.message)),
         )
-        self._sweep_timer.start(_SWEEP_S, self._sweep)
+        self._sweep_timer.start(_SWEEP_INTERVAL_S, self._sweep)
 
     @property
     def address(self) -> str:
@@ -202,13 +202,13 @@ class NativeListener:
             connection.reject_throttled(shutdown_error())
 
     def close(self, on_empty: Callable[[], None]) -> None:
-        """Close each connection once its responses are sent, or after `_LINGER_S`, then call `on_empty()`."""
+        """Close each connection once its responses are sent, or after `_LINGER_TIMEOUT_S`, then call `on_empty()`."""
         self._closing = True
         self._sweep_timer.stop()
         self._on_empty = on_empty
         for connection in tuple(self._connections):
             connection.finish()
-        self._env.scheduler.call_later(_LINGER_S, self._abort_all)
+        self._env.scheduler.call_later(_LINGER_TIMEOUT_S, self._abort_all)
         self._check_empty()
 
     # --- called by connections ----------------------------------------------------------------------------------------
@@ -231,7 +231,7 @@ class NativeListener:
             self.call_soon(self._next_iteration)
 
     def _next_iteration(self) -> None:
-        self.budget_us = _ITERATION_US
+        self.budget_us = _ITERATION_BUDGET_US
         while self.waiting and self.budget_us > 0:
             connection = next(iter(self.waiting))
             del self.waiting[connection]
@@ -301,7 +301,7 @@ class NativeListener:
 
     def _sweep(self) -> None:
         """Check the deadlines of all connections, which avoids a timer per connection."""
-        self._sweep_timer.start(_SWEEP_S, self._sweep)
+        self._sweep_timer.start(_SWEEP_INTERVAL_S, self._sweep)
         now = self.now()
         for connection in tuple(self._connections):
             connection.check_deadlines(now)
@@ -362,9 +362,9 @@ class _Connection(asyncio.Protocol):
         self.is_plain = False
         self._in_flight = 0
         self._in_flight_bytes = 0
-        self._sizes: dict[int, int] = {}
-        self._out: list[bytes] = []
-        self._out_bytes = 0
+        self._request_sizes: dict[int, int] = {}
+        self._send_buffer: list[bytes] = []
+        self._send_buffer_bytes = 0
         self._flush_due = False
         self._send_paused = False
         self._unread_bytes = 0
@@ -382,7 +382,7 @@ class _Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        self._transport.set_write_buffer_limits(high=CONGESTED_BYTES)
+        self._transport.set_write_buffer_limits(high=CONGESTION_THRESHOLD_BYTES)
         address = transport.get_extra_info("peername")
         self.peer = f"{address[0]}:{address[1]}" if address else ""
         self.certificate = transport.get_extra_info("certificate")
@@ -396,7 +396,7 @@ class _Connection(asyncio.Protocol):
         self._transport = None
         if self._throttle_timer is not None:
             self._throttle_timer.cancel()
-        self._out.clear()
+        self._send_buffer.clear()
         self._postponed.clear()
         self._update_buffer_usage()
         self._listener.unregister(self)
@@ -404,19 +404,19 @@ class _Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._closing:
             return
-        listener, time = self._listener, self._listener.time
+        listener, time_shares = self._listener, self._listener.time
         if listener.budget_us <= 0:
             self._reader.append(data)
             self._yield_to_loop()
             return
-        if time.waiting and self._pause_if_over_time_share():
+        if time_shares.waiting and self._pause_if_over_time_share():
             self._reader.append(data)
             return
         if self._throttle is not None:
             self._enqueue_throttled(self._throttle, data)
             self._update_buffer_usage()
             return
-        started_at = time.now()
+        started_at = time_shares.now()
         try:
             for body in self._reader.feed(data):
                 if not self._receive(body):
@@ -424,13 +424,15 @@ class _Connection(asyncio.Protocol):
                 if listener.budget_us <= 0:
                     self._yield_to_loop()
                     break
-                if time.waiting and self._pause_if_over_time_share():  # Hello may have identified a throttled key
+                if (
+                    time_shares.waiting and self._pause_if_over_time_share()
+                ):  # Hello may have identified a throttled key
                     break
         except Refused as error:
             self._reject(error)
             return
         finally:
-            time.charge_receiving(self._account, started_at)
+            time_shares.charge_receiving(self._account, started_at)
         self._update_buffer_usage()
         if self._in_flight >= IN_FLIGHT_MAX or self._in_flight_bytes >= IN_FLIGHT_BYTES_MAX:
             self.update_reading()
@@ -469,7 +471,7 @@ class _Connection(asyncio.Protocol):
 
     @property
     def congested(self) -> bool:
-        return self._send_paused or self._out_bytes > CONGESTED_BYTES
+        return self._send_paused or self._send_buffer_bytes > CONGESTION_THRESHOLD_BYTES
 
     def postpone(self, work: Callable[[], object]) -> None:
         # This queue is bounded by the in-flight limit, and is drained by `resume_writing` or the next flush.
@@ -498,32 +500,32 @@ class _Connection(asyncio.Protocol):
         """Handle one frame. Return False if it closed the connection, and raise `Refused` if it is invalid."""
         frame = codec.decode_client_frame(body)
         listener = self._listener
-        listener.spend(_FRAME_US + len(body) // _FRAME_BYTES_PER_US)
+        listener.spend(_FRAME_COST_US + len(body) // _FRAME_BYTES_PER_US)
         if not self._authenticated:
             if not isinstance(frame, codec.Hello):
                 raise Refused(
-                    "the first frame must be Hello, and further frames must wait for Welcome", code=_MALFORMED
+                    "the first frame must be Hello, and further frames must wait for Welcome", code=_MALFORMED_FRAME
                 )
             if self._hello_received:
-                raise Refused("duplicate Hello message", code=_MALFORMED)
+                raise Refused("duplicate Hello message", code=_MALFORMED_FRAME)
             self._hello_received = True
             listener.handle(frame, self._respond_to_hello, self)
             self.update_reading()  # pause until authenticated, because the client may send an early keep-alive
             return not self._closing
         if isinstance(frame, codec.Hello):
-            raise Refused("duplicate Hello message", code=_MALFORMED)
+            raise Refused("duplicate Hello message", code=_MALFORMED_FRAME)
         if frame.id <= 0:
-            raise Refused(f"request id {frame.id} is not positive", code=_MALFORMED)
+            raise Refused(f"request id {frame.id} is not positive", code=_MALFORMED_FRAME)
         listener.requests += 1
         if isinstance(frame, (codec.WatchCredit, codec.WatchCancel)):
             listener.handle(frame, self._send, self)  # these frames have no response
             return True
         size = len(body)
         self._in_flight += 1
-        if size > _SMALL_BYTES:
-            if frame.id in self._sizes:
-                raise Refused(f"request id {frame.id} is already in flight", code=_MALFORMED)
-            self._sizes[frame.id] = size
+        if size > _SMALL_FRAME_BYTES:
+            if frame.id in self._request_sizes:
+                raise Refused(f"request id {frame.id} is already in flight", code=_MALFORMED_FRAME)
+            self._request_sizes[frame.id] = size
             self._in_flight_bytes += size
         kind = type(frame)
         if kind is codec.Write:
@@ -577,16 +579,16 @@ class _Connection(asyncio.Protocol):
             outcome = response.code if type(response) is codec.Failure else "ok"
         self._listener.responses[kind, outcome] += 1
         self._in_flight -= 1
-        if self._sizes:
-            self._in_flight_bytes -= self._sizes.pop(response.id, 0)
+        if self._request_sizes:
+            self._in_flight_bytes -= self._request_sizes.pop(response.id, 0)
         self._send(response)
 
     def _send(self, response: codec.SentFrame) -> None:
         if self._transport is None:
             return
         data = codec.encode_frame(response)
-        self._out.append(data)
-        self._out_bytes += len(data)
+        self._send_buffer.append(data)
+        self._send_buffer_bytes += len(data)
         if not self._flush_due:
             self._flush_due = True
             self._listener.call_soon(self._flush)
@@ -596,13 +598,13 @@ class _Connection(asyncio.Protocol):
         self._flush_due = False
         transport = self._transport
         if transport is None or transport.is_closing():
-            self._out.clear()
+            self._send_buffer.clear()
             return
-        out = self._out
+        out = self._send_buffer
         if out:
             transport.write(out[0] if len(out) == 1 else b"".join(out))
             out.clear()
-            self._out_bytes = 0
+            self._send_buffer_bytes = 0
             unread = transport.get_write_buffer_size()
             if unread > UNREAD_BYTES_MAX:
                 self._close_slow(f"left {unread} bytes unread; the limit is {UNREAD_BYTES_MAX}")
@@ -626,7 +628,7 @@ class _Connection(asyncio.Protocol):
                 frame = codec.decode_client_frame(body)
                 if self._authenticated and frame.id > 0:
                     throttle.add(body, is_keep_alive_frame(frame), now)
-                    self._listener.spend(_FRAME_US)
+                    self._listener.spend(_FRAME_COST_US)
                 elif not self._receive(body):
                     return
                 if self._listener.budget_us <= 0:
@@ -655,9 +657,7 @@ class _Connection(asyncio.Protocol):
             for _ in range(_EXPIRED_PER_PASS):
                 if (body := throttle.pop_expired(now)) is None:
                     break
-                message = (
-                    f"waited {HOLD_S:g} s for the rate limit of {listener.rate} requests per second per connection"
-                )
+                message = f"waited {QUEUE_TIMEOUT_S:g} s for the rate limit of {listener.rate} requests per second per connection"
                 self._reject_request(body, Unavailable(message, code="overloaded"))
         except Refused as error:
             self._reject(error)
@@ -665,7 +665,7 @@ class _Connection(asyncio.Protocol):
         finally:
             listener.time.charge_receiving(self._account, now)
         if throttle.waiting:
-            self._throttle_timer = listener.call_later(throttle.poll_in_s(now), self._serve_throttled)
+            self._throttle_timer = listener.call_later(throttle.poll_delay_s(now), self._serve_throttled)
         self.update_reading()
 
     def reject_throttled(self, error: Unavailable) -> None:
@@ -721,7 +721,7 @@ class _Connection(asyncio.Protocol):
         held_bytes = 0
         if self._transport is not None:
             held_bytes = self._reader.held_bytes + self._transport.get_write_buffer_size()
-            held_bytes += self._in_flight_bytes + _SMALL_BYTES * self._in_flight
+            held_bytes += self._in_flight_bytes + _SMALL_FRAME_BYTES * self._in_flight
             held_bytes += 0 if self._throttle is None else self._throttle.held_bytes
         growth, self._held_bytes = held_bytes - self._held_bytes, held_bytes
         buffers = self._listener.buffers
@@ -745,10 +745,10 @@ class _Connection(asyncio.Protocol):
         self._unread_bytes = unread
         if self._closing:
             return
-        if self._send_paused and now - self._progress_at > STUCK_S:
-            self._close_slow(f"read nothing for {STUCK_S:g} s with {unread} bytes pending")
-        elif not self._authenticated and now - self._progress_at > HELLO_S:
-            self._reject(Refused(f"no Hello within {HELLO_S:g} s", code=_MALFORMED))
+        if self._send_paused and now - self._progress_at > WRITE_TIMEOUT_S:
+            self._close_slow(f"read nothing for {WRITE_TIMEOUT_S:g} s with {unread} bytes pending")
+        elif not self._authenticated and now - self._progress_at > HELLO_TIMEOUT_S:
+            self._reject(Refused(f"no Hello within {HELLO_TIMEOUT_S:g} s", code=_MALFORMED_FRAME))
 
     def finish(self) -> None:
         """Close the connection after sending the buffered responses."""
@@ -777,4 +777,4 @@ class _Connection(asyncio.Protocol):
 
 
 # Frames up to this size are not tracked individually, because IN_FLIGHT_MAX of them fit in IN_FLIGHT_BYTES_MAX.
-_SMALL_BYTES = IN_FLIGHT_BYTES_MAX // IN_FLIGHT_MAX
+_SMALL_FRAME_BYTES = IN_FLIGHT_BYTES_MAX // IN_FLIGHT_MAX

@@ -53,13 +53,13 @@ IN_FLIGHT_MAX = 16_384
 IN_FLIGHT_BYTES_MAX = 8 * 1024 * 1024
 # The same as the limit on a client's unread responses.
 UNSENT_BYTES_MAX = 32 * 1024 * 1024
-CHECK_S = 0.5
+CHECK_INTERVAL_S = 0.5
 # During a leadership transfer the old leader responds within milliseconds, but the first check may run immediately
 # after the change.
-STALE_CHECKS = 2
-IDLE_CHECKS = 120
+STALE_CHECKS_MAX = 2
+IDLE_CHECKS_MAX = 120
 # The delay before retrying an unreachable node.
-RETRY_S = 1.0
+RETRY_DELAY_S = 1.0
 
 _Handle = Callable[[codec.ClientFrame, Reply, ClientConnection | None], None]
 
@@ -101,12 +101,12 @@ class Relay:
         access: Callable[[], Access],
         handle: _Handle,
         failure: Callable[[int, KvError], codec.Failure],
-        time: TimeShares,
+        time_shares: TimeShares,
     ) -> None:
         """`handle` serves a request locally, and `failure(id, error)` builds an error response."""
         self.scheduler = env.scheduler
         self.failure = failure
-        self._time = time
+        self._time = time_shares
         self._now = env.clock.monotonic
         self._raft = raft
         self._name = name
@@ -114,7 +114,7 @@ class Relay:
         self._handle = handle
         self._upstreams: dict[str, _Upstream] = {}
         self._usage = Usage()  # bytes in flight for non-admin clients
-        self._unreachable: dict[str, float] = {}  # peer -> earliest time to retry
+        self._retry_at: dict[str, float] = {}  # peer -> earliest time to retry
         self._check_timer = Countdown(env.scheduler.call_later)
         raft.transport.accept_streams(Purpose.RELAY, lambda _peer: _Downstream(self))
 
@@ -147,8 +147,8 @@ class Relay:
         if peer == self._name:
             self._handle(frame, reply, connection)
         elif not peer:
-            unknown = Unavailable(f"no member has the address {relayed.to}")
-            reply(self.failure(frame.id, unknown if relayed.to else not_leader_error(raft)))
+            unknown_address_error = Unavailable(f"no member has the address {relayed.to}")
+            reply(self.failure(frame.id, unknown_address_error if relayed.to else not_leader_error(raft)))
         elif not self._can_try(peer):
             reply(self.failure(frame.id, Unavailable(f"{self._name} cannot currently forward requests to {peer}")))
         else:
@@ -163,7 +163,7 @@ class Relay:
                 upstream = self._upstreams[peer] = _Upstream(self, peer)
                 raft.transport.open_stream(peer, Purpose.RELAY, upstream)
             if not self._check_timer.is_pending:
-                self._check_timer.start(CHECK_S, self._check_upstreams)
+                self._check_timer.start(CHECK_INTERVAL_S, self._check_upstreams)
             certificate = None if connection is None else connection.certificate
             upstream.send_request(
                 frame, actor, self._access().secret_hash(actor), certificate, reply, is_for_leader=not relayed.to
@@ -174,17 +174,17 @@ class Relay:
         if self._upstreams.get(upstream.peer) is upstream:
             del self._upstreams[upstream.peer]
         if not was_open:
-            self._unreachable[upstream.peer] = self._now() + RETRY_S
+            self._retry_at[upstream.peer] = self._now() + RETRY_DELAY_S
 
     def _can_try(self, peer: str) -> bool:
-        return bool(peer) and self._unreachable.get(peer, 0.0) <= self._now()
+        return bool(peer) and self._retry_at.get(peer, 0.0) <= self._now()
 
     def _check_upstreams(self) -> None:
         leader = self._raft.leader
         for upstream in tuple(self._upstreams.values()):
             upstream.close_if_stale(leader)
         if self._upstreams:
-            self._check_timer.start(CHECK_S, self._check_upstreams)
+            self._check_timer.start(CHECK_INTERVAL_S, self._check_upstreams)
 
     # --- requests from peers ------------------------------------------------------------------------------------------
 
@@ -293,7 +293,7 @@ class _Upstream(_StreamEnd):
         self.in_flight: dict[int, _InFlight] = {}
         self._in_flight_bytes = 0
         self._last_number = 0
-        self._checks = 0  # consecutive checks that found the stream idle or stale
+        self._inactive_check_count = 0  # consecutive checks that found the stream idle or stale
         self._is_closed = False
 
     def send_request(
@@ -310,10 +310,10 @@ class _Upstream(_StreamEnd):
             message = f"{len(self.in_flight)} requests are already waiting for {self.peer}; try again in a moment"
             reply(self._relay.failure(frame.id, Unavailable(message, code="overloaded")))
             return
-        self._checks = 0
+        self._inactive_check_count = 0
         self._last_number = number = self._last_number + 1
-        name, made_s = ("", 0) if certificate is None else (certificate.name, certificate.made_s)
-        size_bytes = self._send(_Request(number, actor, secret, frame, name, made_s))
+        name, issued_at = ("", 0) if certificate is None else (certificate.name, certificate.made_s)
+        size_bytes = self._send(_Request(number, actor, secret, frame, name, issued_at))
         self._in_flight_bytes += size_bytes
         self.in_flight[number] = _InFlight(frame.id, reply, size_bytes, is_for_leader)
 
@@ -332,8 +332,8 @@ class _Upstream(_StreamEnd):
         """Close the stream if it has been idle too long, or if its peer is an unresponsive former leader."""
         is_idle = not self.in_flight
         is_stale = self.peer != leader and any(request.is_for_leader for request in self.in_flight.values())
-        self._checks = self._checks + 1 if is_idle or is_stale else 0
-        if self._checks >= (IDLE_CHECKS if is_idle else STALE_CHECKS):
+        self._inactive_check_count = self._inactive_check_count + 1 if is_idle or is_stale else 0
+        if self._inactive_check_count >= (IDLE_CHECKS_MAX if is_idle else STALE_CHECKS_MAX):
             self.close(Unavailable(f"{self.peer} is no longer the leader and has not responded", code="closed"))
 
     def opened(self, stream: Connection) -> None:

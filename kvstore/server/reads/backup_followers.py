@@ -15,8 +15,8 @@ from kvstore.state.machine import Machine
 from kvstore.system.env import Clock
 
 # Followers poll five times a second, but this timeout also allows for a follower restart or an election.
-ALIVE_S = 10.0
-# A cluster typically has one or two followers, but each restart adds an entry for `ALIVE_S`.
+FOLLOWER_TTL_S = 10.0
+# A cluster typically has one or two followers, but each restart adds an entry for `FOLLOWER_TTL_S`.
 _FOLLOWERS_MAX = 1024
 _UNKNOWN_FOLLOWER = -1
 
@@ -24,8 +24,10 @@ _UNKNOWN_FOLLOWER = -1
 class BackupFollowers:
     def __init__(self, clock: Clock, machine: Callable[[], Machine]) -> None:
         self._clock, self._machine = clock, machine
-        self._next_revisions: TTLCache[int, int] = TTLCache(_FOLLOWERS_MAX, ALIVE_S, clock.monotonic)  # by follower id
-        self._delayed_since = self._last_delayed_at = -ALIVE_S
+        self._next_revisions: TTLCache[int, int] = TTLCache(
+            _FOLLOWERS_MAX, FOLLOWER_TTL_S, clock.monotonic
+        )  # by follower id
+        self._delayed_since = self._last_delayed_at = -FOLLOWER_TTL_S
         self._delayed_revision = 0  # the lowest revision whose compaction is being delayed
 
     def record_poll(self, request: model.ReadChanges) -> None:
@@ -41,13 +43,13 @@ class BackupFollowers:
         """Return whether a compaction up to `revision` must wait.
 
         Returns False after `model.COMPACTION_WAIT_S` regardless of the followers. That timeout restarts if calls are
-        `ALIVE_S` or more apart.
+        `FOLLOWER_TTL_S` or more apart.
         """
         machine, now = self._machine(), self._clock.monotonic()
         is_valid = machine.compacted_revision < revision <= machine.revision  # the state machine rejects others
         if not is_valid or revision < min(self._next_revisions.values(), default=model.INT64_MAX):
             return False
-        if now - self._last_delayed_at >= ALIVE_S or machine.compacted_revision >= self._delayed_revision:
+        if now - self._last_delayed_at >= FOLLOWER_TTL_S or machine.compacted_revision >= self._delayed_revision:
             self._delayed_since, self._delayed_revision = now, revision
         self._last_delayed_at, self._delayed_revision = now, min(revision, self._delayed_revision)
         return now - self._delayed_since < model.COMPACTION_WAIT_S

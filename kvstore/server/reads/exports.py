@@ -1,6 +1,6 @@
 """Exports, through which a backup reads a point-in-time view of all records, page by page.
 
-A client may request a page again if the response was lost. An export closes after its last page, after `IDLE_S` of
+A client may request a page again if the response was lost. An export closes after its last page, after `IDLE_TIMEOUT_S` of
 inactivity, or when a snapshot replaces the node's state. Requests for further pages then fail with `export_ended`, and
 the client starts a new export.
 """
@@ -22,7 +22,7 @@ from kvstore.system.timing.countdown import Countdown
 # Each open export may hold 100 MiB of memory, and as much disk space as the store used when it started.
 EXPORTS_MAX = 4
 # Long enough for a client to write a page to disk and reconnect.
-IDLE_S = 30.0
+IDLE_TIMEOUT_S = 30.0
 # The default page size. Reading a page blocks the event loop for a few milliseconds.
 PAGE_RECORDS = 1_000
 
@@ -58,7 +58,7 @@ class Exports:
             export_id = self._env.rng.getrandbits(62) + 1
             self._cursors[export_id] = _ExportCursor(self._machine().start_export(), now, caller)
             if not self._countdown.is_pending:
-                self._countdown.start(IDLE_S / 2, self._close_idle)
+                self._countdown.start(IDLE_TIMEOUT_S / 2, self._close_idle)
         cursor = self._cursors.get(export_id)
         has_page = cursor is not None and (
             request.page == cursor.page or (request.page == cursor.page + 1 and cursor.export.is_open)
@@ -69,12 +69,12 @@ class Exports:
         cursor.used_at = now
         if request.page != cursor.page:
             export = cursor.export
-            records, more = export.page(request.limit or PAGE_RECORDS)
+            records, has_more = export.page(request.limit or PAGE_RECORDS)
             cursor.response = codec.encode_result(
-                model.ExportPage(export.revision, export_id, export.size_bytes, records, more, export.checksum)
+                model.ExportPage(export.revision, export_id, export.size_bytes, records, has_more, export.checksum)
             )
             cursor.page = request.page
-            if not more:
+            if not has_more:
                 export.close()
         return cursor.response
 
@@ -86,10 +86,10 @@ class Exports:
         self._cursors.clear()
 
     def _close_idle(self) -> None:
-        cutoff = self._env.clock.monotonic() - IDLE_S
+        cutoff = self._env.clock.monotonic() - IDLE_TIMEOUT_S
         for export_id, cursor in list(self._cursors.items()):
             if cursor.used_at <= cutoff:
                 cursor.export.close()
                 del self._cursors[export_id]
         if self._cursors:
-            self._countdown.start(IDLE_S / 2, self._close_idle)
+            self._countdown.start(IDLE_TIMEOUT_S / 2, self._close_idle)

@@ -14,10 +14,10 @@ from kvstore.system.env import Scheduler
 from kvstore.work import Slices, pace
 
 # The minimum work charged per call.
-_CALL_US = 20
+_CALL_COST_US = 20
 
 
-class InOrder:
+class SerialExecutor:
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler
         self._slices = Slices()
@@ -61,11 +61,11 @@ class InOrder:
             calls, self.waiting = list(self.waiting), {}
             for function, *arguments in calls:
                 function(*arguments)
-                pace(_CALL_US)
+                pace(_CALL_COST_US)
 
 
 class _Owner(Protocol):
-    order: InOrder
+    order: SerialExecutor
 
 
 _O = TypeVar("_O", bound=_Owner)

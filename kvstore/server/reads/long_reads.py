@@ -34,9 +34,9 @@ class Job(NamedTuple):
 
 
 class LongReads:
-    def __init__(self, env: Environment, machine: Callable[[], Machine], time: TimeShares) -> None:
+    def __init__(self, env: Environment, machine: Callable[[], Machine], time_shares: TimeShares) -> None:
         self._env = env
-        self._time = time
+        self._time = time_shares
         self._machine = machine
         self._trial, self._running = Slices(), Slices()
         self._queues: dict[object, deque[Job]] = {}  # by connection; the first queue's first job may be running
@@ -83,16 +83,16 @@ class LongReads:
 
     def _select_queue(self) -> bool:
         """Return whether a slice can run now. Between reads, first move an eligible queue to the front."""
-        queues, time = self._queues, self._time
+        queues, time_shares = self._queues, self._time
         if self._job_started:
             # Pausing a running read whenever its key is over its share would make the client time out.
-            if not all(time.is_at_limit(queue[0].caller) for queue in queues.values()):
+            if not all(time_shares.is_at_limit(queue[0].caller) for queue in queues.values()):
                 return True
             self._is_scheduled = True
             self._env.scheduler.call_later(THROTTLE_CHECK_S, self._run_slice)
             return False
         for connection, queue in queues.items():
-            if not time.must_wait(queue[0].caller, self._schedule):
+            if not time_shares.must_wait(queue[0].caller, self._schedule):
                 if connection is not next(iter(queues)):
                     self._queues = {connection: queue} | queues
                 return True

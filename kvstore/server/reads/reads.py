@@ -4,7 +4,7 @@
   (`read_index`). All reads in one loop iteration share a barrier. While `ROUNDS_MAX` barriers are in flight, new reads
   wait for the next one. A read never uses a barrier that started before it arrived.
 - A **local** read is served directly from this replica. If the client has already seen a later revision, the read waits
-  up to `CATCH_UP_S` for the replica to catch up. If even the leader lacks that revision, the disks may have been rolled
+  up to `CATCH_UP_TIMEOUT_S` for the replica to catch up. If even the leader lacks that revision, the disks may have been rolled
   back, and the read is upgraded to linearizable to return the latest state.
 
 A read is authorised against the state that it reads, so a revocation applies to every later linearizable read.
@@ -42,7 +42,7 @@ from kvstore.server.requests.replies import (
     read_error,
     shutdown_error,
 )
-from kvstore.server.requests.slow_requests import SLOW_S, SlowRequests
+from kvstore.server.requests.slow_requests import SLOW_THRESHOLD_S, SlowRequests
 from kvstore.shares import ADMINS, FairQueue, TimeShares, Usage
 from kvstore.state.access.keys import NOBODY
 from kvstore.state.machine import Machine
@@ -53,10 +53,10 @@ from kvstore.system.timing.countdown import Countdown
 # Two allow the next barrier to start while one is in flight. With more, each would serve fewer reads.
 ROUNDS_MAX = 2
 # The in-flight limit of 16 connections, or about 10 MiB.
-WAITING_MAX = 65_536
+PENDING_READS_MAX = 65_536
 # How long a local read waits for a revision. A healthy replica lags by at most one heartbeat (100 ms).
-CATCH_UP_S = 1.0
-_CATCH_UP_POLL_S = 0.05
+CATCH_UP_TIMEOUT_S = 1.0
+_CATCH_UP_POLL_INTERVAL_S = 0.05
 # Each limit is about 5 ms of work: serving reads at 5 to 10 us each, or copying large results.
 SLICE_READS = 512
 SLICE_BYTES = 4 * 1024 * 1024
@@ -102,13 +102,13 @@ class Reads:
         log_time_ms: Callable[[], int],
         command_time_ms: Callable[[], int | None],
         report: Callable[[int], model.NodeReport],
-        slow: SlowRequests,
-        time: TimeShares,
+        slow_requests: SlowRequests,
+        time_shares: TimeShares,
         cluster_id: str = "",
     ) -> None:
         """`log_time_ms` and `command_time_ms` return the current times. `report(actor)` builds the node's report."""
         self._report = report
-        self._slow = slow
+        self._slow_requests = slow_requests
         self._cluster_id = cluster_id
         self._env = env
         self._log_time_ms = log_time_ms
@@ -117,17 +117,17 @@ class Reads:
         self._machine = machine
         self._failure = failure
         self._exports = Exports(env, machine)
-        self.long_reads = LongReads(env, machine, time)
-        self._time = time
+        self.long_reads = LongReads(env, machine, time_shares)
+        self._time = time_shares
         self._throttled: list[PendingRead] = []  # ready, but their keys are over their time share
         self.followers = BackupFollowers(env.clock, machine)
         self._next_round: list[PendingRead] = []
-        self._rounds = 0
+        self._rounds_in_flight = 0
         self._in_flight = 0
-        self._round_due = False
+        self._is_round_scheduled = False
         self._ready: FairQueue[PendingRead] = FairQueue()
         self._usage = Usage()
-        self._serve_due = False
+        self._is_serve_scheduled = False
         self._revision_waiters: list[_RevisionWaiter] = []
         self._lowest_awaited_revision = 0
         self._catch_up_timer = Countdown(env.scheduler.call_later)
@@ -142,8 +142,8 @@ class Reads:
         if self._reject_if_full(read):
             return
         self._next_round.append(read)
-        if not self._round_due and self._rounds < ROUNDS_MAX:
-            self._round_due = True
+        if not self._is_round_scheduled and self._rounds_in_flight < ROUNDS_MAX:
+            self._is_round_scheduled = True
             self._env.scheduler.call_soon(self._start_round)
 
     def local(self, read: PendingRead, min_revision: int) -> None:
@@ -154,13 +154,13 @@ class Reads:
             self._ready.append(read)
             self._serve_soon()
             return
-        deadline = self._env.clock.monotonic() + CATCH_UP_S
+        deadline = self._env.clock.monotonic() + CATCH_UP_TIMEOUT_S
         self._lowest_awaited_revision = (
             min(min_revision, self._lowest_awaited_revision) if self._revision_waiters else min_revision
         )
         self._revision_waiters.append(_RevisionWaiter(read, min_revision, deadline))
         if not self._catch_up_timer.is_pending:
-            self._catch_up_timer.start(_CATCH_UP_POLL_S, self._expire_revision_waiters)
+            self._catch_up_timer.start(_CATCH_UP_POLL_INTERVAL_S, self._expire_revision_waiters)
 
     def applied(self) -> None:
         """Serve the reads whose minimum revision has now been applied."""
@@ -188,20 +188,20 @@ class Reads:
     # --- barriers -----------------------------------------------------------------------------------------------------
 
     def _start_round(self) -> None:
-        self._round_due = False
+        self._is_round_scheduled = False
         if not self._next_round:
             return
         reads, self._next_round = self._next_round, []
-        self._rounds += 1
+        self._rounds_in_flight += 1
         self._in_flight += len(reads)
         started_at = self._env.clock.monotonic()
 
         def on_barrier(error: KvError | None) -> None:
-            self._rounds -= 1
+            self._rounds_in_flight -= 1
             self._in_flight -= len(reads)
             self._record_if_slow(reads[0], started_at, len(reads))
-            if self._next_round and not self._round_due:
-                self._round_due = True
+            if self._next_round and not self._is_round_scheduled:
+                self._is_round_scheduled = True
                 self._env.scheduler.call_soon(self._start_round)
             if error is None:
                 self._enqueue(reads)
@@ -216,14 +216,14 @@ class Reads:
 
     def _enqueue(self, reads: list[PendingRead]) -> None:
         self._ready.extend(reads)
-        if not self._serve_due:
+        if not self._is_serve_scheduled:
             self._serve()
 
     def _serve(self) -> None:
         """Serve ready reads in order, for one time slice."""
-        self._serve_due = False
-        ready, time = self._ready, self._time
-        account, started_at = next(iter(ready)).account if ready else ADMINS, time.now()
+        self._is_serve_scheduled = False
+        ready, time_shares = self._ready, self._time
+        account, started_at = next(iter(ready)).account if ready else ADMINS, time_shares.now()
         deadline = started_at + SLICE_S
         served_bytes = 0
         count = min(len(ready), SLICE_READS)
@@ -231,7 +231,7 @@ class Reads:
             self._prefetch(count)
         for _ in range(count):
             read = ready.popleft()
-            if time.waiting and time.must_wait(read.account, self._release_throttled):
+            if time_shares.waiting and time_shares.must_wait(read.account, self._release_throttled):
                 self._throttled.append(read)
                 continue
             self._usage.add(read.caller, -1)
@@ -239,11 +239,11 @@ class Reads:
                 read.connection.postpone(partial(self._serve_postponed, read))
                 continue
             if read.account != account:
-                account, started_at = read.account, time.charge_step(account, started_at)
+                account, started_at = read.account, time_shares.charge_step(account, started_at)
             served_bytes += self._dispatch(read)
-            if served_bytes >= SLICE_BYTES or time.now() >= deadline:
+            if served_bytes >= SLICE_BYTES or time_shares.now() >= deadline:
                 break
-        time.charge_step(account, started_at)
+        time_shares.charge_step(account, started_at)
         if ready:
             self._serve_soon()
 
@@ -253,8 +253,8 @@ class Reads:
         self._serve_soon()
 
     def _serve_soon(self) -> None:
-        if not self._serve_due:
-            self._serve_due = True
+        if not self._is_serve_scheduled:
+            self._is_serve_scheduled = True
             self._env.scheduler.call_soon(self._serve)
 
     def _prefetch(self, count: int) -> None:
@@ -302,16 +302,16 @@ class Reads:
 
     def _record_if_slow(self, read: PendingRead, started_at: float, batch_size: int = 1) -> None:
         seconds = self._env.clock.monotonic() - started_at
-        if seconds >= SLOW_S:
+        if seconds >= SLOW_THRESHOLD_S:
             actor = NOBODY if read.connection is None else read.connection.actor
-            self._slow.record_read(seconds, read.request, actor, batch_size)
+            self._slow_requests.record_read(seconds, read.request, actor, batch_size)
 
     def _respond(self, read: PendingRead) -> int:
         """Execute a read, send the response, and return the size of the result."""
         request = read.request
         actor = NOBODY if read.connection is None else read.connection.actor
-        is_commands = type(request) is model.RunCommands  # its commands are authorised as they run
-        rejection = None if is_commands else self._machine().authorize_read(request, actor)
+        is_command_batch = type(request) is model.RunCommands  # its commands are authorised as they run
+        rejection = None if is_command_batch else self._machine().authorize_read(request, actor)
         if rejection is not None:
             read.reply(codec.Answer(read.id, Raw(rejection)))
             return len(rejection)
@@ -346,10 +346,10 @@ class Reads:
 
     def _reject_if_full(self, read: PendingRead) -> bool:
         """Reject the read and return True if there is no capacity for it. Otherwise, count it as pending."""
-        if self._usage.allows(WAITING_MAX, read.caller):
+        if self._usage.allows(PENDING_READS_MAX, read.caller):
             self._usage.add(read.caller)
             return False
-        overloaded = Unavailable(f"{WAITING_MAX} reads are already waiting; try again", code="overloaded")
+        overloaded = Unavailable(f"{PENDING_READS_MAX} reads are already waiting; try again", code="overloaded")
         self._reject([read], overloaded if read.caller == ADMINS else fair_share_error("waiting reads"))
         return True
 
@@ -374,4 +374,4 @@ class Reads:
                 )
                 entry.read.reply(self._failure(entry.read.id, Unavailable(message)))
         if self._revision_waiters:
-            self._catch_up_timer.start(_CATCH_UP_POLL_S, self._expire_revision_waiters)
+            self._catch_up_timer.start(_CATCH_UP_POLL_INTERVAL_S, self._expire_revision_waiters)

@@ -26,7 +26,7 @@ listener disconnects a client that stops reading altogether.
 Before a watch opens, this node must have applied every acknowledged write, so pending watches share a `read_index`
 barrier. A watch that starts in the past, or is allowed to start in the future, does not depend on the latest revision
 and skips the barrier. A watch ends with a `Failure` if its history is gone, the node stops, or there has been no leader
-for `LEADERLESS_S`, which the client could not otherwise distinguish from inactivity.
+for `NO_LEADER_TIMEOUT_S`, which the client could not otherwise distinguish from inactivity.
 
 A watch requires read permission on its range. This is checked when it opens and whenever access keys change, before any
 event from that entry or a later one is sent.
@@ -56,7 +56,7 @@ from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.raft.node import RaftNode
 from kvstore.server.access.authentication import key_revoked_error
-from kvstore.server.reads.in_order import InOrder, in_order
+from kvstore.server.reads.in_order import SerialExecutor, in_order
 from kvstore.server.requests.replies import (
     ClientConnection,
     Reply,
@@ -92,15 +92,15 @@ SLICE_S = 0.002
 # keys takes about 2 ms.
 _PREFILTER_RANGES_MAX, _PREFILTER_KEYS_MAX = 32, 4096
 # The cost of opening or closing a watch or searching the ranges, and of sending events (`kvstore/work.py`).
-_WATCH_US, _SENT_BYTES_PER_US = 50, 512
+_WATCH_COST_US, _SENT_BYTES_PER_US = 50, 512
 # The interval between progress notifications, which let an idle watch resume from an uncompacted revision. The same
 # sweep checks for watches that must be closed.
-PROGRESS_S = 1.0
+PROGRESS_INTERVAL_S = 1.0
 # Long enough for several elections, since the first ones may fail.
-LEADERLESS_S = 3.0
+NO_LEADER_TIMEOUT_S = 3.0
 # Sorts after every key, and serves as the end of an unbounded interval.
 _ABOVE_ALL_KEYS = b"\xff" * (KEY_BYTES_MAX + 1)
-_serial_of = attrgetter("serial")
+_get_serial = attrgetter("serial")
 
 
 class _State(IntEnum):
@@ -163,7 +163,7 @@ class _Watch:
         "watcher",
     )
 
-    def __init__(self, frame: codec.Watch, watcher: _Watcher, first: int, serial: int) -> None:
+    def __init__(self, frame: codec.Watch, watcher: _Watcher, first_revision: int, serial: int) -> None:
         self.id = frame.id
         self.watcher = watcher
         self.start = frame.start
@@ -173,7 +173,7 @@ class _Watch:
         self.wants_deletes = frame.deletes
         self.credit = frame.window_bytes
         self.state = _State.BEHIND
-        self.cursor = make_cursor(first)
+        self.cursor = make_cursor(first_revision)
         self.mid_revision = False  # whether the last revision was only partly sent
         self.serial = serial
         self._last_revision = 0
@@ -242,8 +242,8 @@ class _Index:
             if watches is not None:
                 yield from tuple(watches)
         if self._ranges:
-            pace(_WATCH_US)
-            yield from paced_sorted([interval.data for interval in self._ranges.at(key)], key=_serial_of)
+            pace(_WATCH_COST_US)
+            yield from paced_sorted([interval.data for interval in self._ranges.at(key)], key=_get_serial)
 
     def matching_any(self, keys: list[bytes]) -> Iterator[_Watch]:
         """Yield each watch that matches any of `keys`, once. Costs a few dict lookups per key."""
@@ -271,7 +271,7 @@ class _Index:
             prefixes = self._prefixes.setdefault(len(watch.start), {})
             prefixes.setdefault(watch.start, {})[watch] = None
         elif watch.start < (end := watch.end or _ABOVE_ALL_KEYS):
-            pace(_WATCH_US)
+            pace(_WATCH_COST_US)
             self._ranges.addi(watch.start, end, watch)
 
     def remove(self, watch: _Watch) -> None:
@@ -285,7 +285,7 @@ class _Index:
             if not prefixes:
                 del self._prefixes[len(watch.start)]
         elif watch.start < (end := watch.end or _ABOVE_ALL_KEYS):
-            pace(_WATCH_US)
+            pace(_WATCH_COST_US)
             self._ranges.removei(watch.start, end, watch)
 
 
@@ -308,10 +308,10 @@ class WatchHub:
         raft: RaftNode,
         machine: Callable[[], Machine],
         failure: Callable[[int, KvError], codec.Failure],
-        time: TimeShares,
+        time_shares: TimeShares,
     ) -> None:
         self._env = env
-        self._time = time
+        self._time = time_shares
         self._raft = raft
         self._machine = machine
         self._failure = failure
@@ -321,7 +321,7 @@ class WatchHub:
         self._count = 0
         self._usage = Usage()  # watches that are open or waiting for a barrier
         self._behind: dict[_Watch, None] = {}  # in catch-up order
-        self._catch_up_due = False
+        self._is_catch_up_scheduled = False
         self._arriving: _PendingWatches = {}  # waiting for the next barrier
         self._opening: _PendingWatches = {}  # waiting for the barrier in flight
         self._barrier_in_flight = False
@@ -329,7 +329,7 @@ class WatchHub:
         self._leaderless_since: float | None = None
         self._leaderless = False
         self._stopped = self._must_authorize = False
-        self.order = InOrder(env.scheduler)
+        self.order = SerialExecutor(env.scheduler)
         self._sweep_timer = Countdown(env.scheduler.call_later)
 
     @property
@@ -343,7 +343,7 @@ class WatchHub:
         return sum(watch.state is not live for watcher in self._watchers.values() for watch in watcher.watches.values())
 
     def start(self) -> None:
-        self._sweep_timer.start(PROGRESS_S, self._sweep)
+        self._sweep_timer.start(PROGRESS_INTERVAL_S, self._sweep)
 
     def stop(self) -> None:
         """Close all watches, and reject new ones from now on."""
@@ -464,7 +464,7 @@ class WatchHub:
         self._raft.read_index(partial(self.order.run, on_barrier))
 
     def _open_now(self, frame: codec.Watch, reply: Reply, connection: ClientConnection) -> None:
-        pace(_WATCH_US)
+        pace(_WATCH_COST_US)
         try:
             is_lost = frame.fingerprint is not None and self._machine().has_lost(frame.fingerprint)
         except OSError as error:
@@ -512,7 +512,7 @@ class WatchHub:
         first, missed = cursor_revision(watch.cursor), None
         can_use_record = watch.end is None and not watch.mid_revision and first <= self._revision
         if can_use_record and watch.has_room and watch.watcher.account not in self._time.waiting:
-            pace(_WATCH_US)
+            pace(_WATCH_COST_US)
             with suppress(OSError):  # reading the history will report the error
                 missed = self._machine().changes_for_key(watch.start, first)
         if missed is None:
@@ -534,7 +534,7 @@ class WatchHub:
     # --- closing ------------------------------------------------------------------------------------------------------
 
     def _remove(self, watch: _Watch) -> None:
-        pace(_WATCH_US)
+        pace(_WATCH_COST_US)
         watcher = watch.watcher
         del watcher.watches[watch.id]
         if not watcher.watches:
@@ -599,8 +599,8 @@ class WatchHub:
                 self._deliver(changes, _State.LIVE, 0, make_cursor(revision + 1))
         self._revision = revision
 
-    def _watched_keys(self, first: int) -> set[bytes] | None:
-        """Return the watched keys that changed from `first` on, or None if there are too many keys or ranges.
+    def _watched_keys(self, first_revision: int) -> set[bytes] | None:
+        """Return the watched keys that changed from `first_revision` on, or None if there are too many keys or ranges.
 
         This is much cheaper than iterating over the changes, so watches do not slow down writes to other keys. Never
         yields to the event loop.
@@ -608,7 +608,7 @@ class WatchHub:
         if not self._count:
             return set()
         keys = (
-            self._machine().recent_keys(first, _PREFILTER_KEYS_MAX)
+            self._machine().recent_keys(first_revision, _PREFILTER_KEYS_MAX)
             if len(self._index.multi_key) <= _PREFILTER_RANGES_MAX
             else None
         )
@@ -640,8 +640,8 @@ class WatchHub:
         encode = machine.event
         matching = self._index.matching
         touched: dict[_Watch, None] = {}
-        cursor, time = first, self._time
-        started_at, throttled, matched_accounts = time.now(), time.waiting, list[int]()
+        cursor, time_shares = first, self._time
+        started_at, throttled, matched_accounts = time_shares.now(), time_shares.waiting, list[int]()
         for change in changes:
             if isinstance(change, LargeRevision):
                 self._defer_large_revision(change)
@@ -673,9 +673,9 @@ class WatchHub:
             if watch.state is state:
                 watch.flush(cursor)
         if matched_accounts and state is _State.LIVE:
-            now = time.now()
+            now = time_shares.now()
             for account, count in Counter(matched_accounts).items():
-                time.charge(account, min(now - started_at, STEP_S_MAX) * count / len(matched_accounts), now)
+                time_shares.charge(account, min(now - started_at, STEP_S_MAX) * count / len(matched_accounts), now)
         return cursor
 
     def _defer_large_revision(self, large: LargeRevision) -> None:
@@ -744,21 +744,21 @@ class WatchHub:
     # --- catching up --------------------------------------------------------------------------------------------------
 
     def _schedule(self) -> None:
-        if self._behind and not self._catch_up_due:
-            self._catch_up_due = True
+        if self._behind and not self._is_catch_up_scheduled:
+            self._is_catch_up_scheduled = True
             self._env.scheduler.call_soon(self._catch_up)
 
     @in_order
     def _catch_up(self) -> None:
         """Read one slice of history, for the watch that has waited longest and all others within the slice."""
-        self._catch_up_due = False
-        time = self._time
-        if time.waiting:
-            for watch in paced([other for other in self._behind if other.watcher.account in time.waiting], 2):
+        self._is_catch_up_scheduled = False
+        time_shares = self._time
+        if time_shares.waiting:
+            for watch in paced([other for other in self._behind if other.watcher.account in time_shares.waiting], 2):
                 self._pause_watch(watch, watch.cursor)
         if not self._behind:
             return
-        machine, started_at = self._machine(), time.now()
+        machine, started_at = self._machine(), time_shares.now()
         watch = next(iter(self._behind))
         first = watch.cursor
         if cursor_revision(first) <= machine.compacted_revision:
@@ -774,7 +774,7 @@ class WatchHub:
             self._advance(first, cursor)
         else:
             self._advance(first, first)
-        time.charge_step(watch.watcher.account, started_at)
+        time_shares.charge_step(watch.watcher.account, started_at)
         self._schedule()
 
     def _slice(self, watch: _Watch, changes: Iterator[KeyChange]) -> Iterator[KeyChange]:
@@ -814,7 +814,7 @@ class WatchHub:
     def _sweep(self) -> None:
         if self._stopped:
             return
-        self._sweep_timer.start(PROGRESS_S, self._sweep)
+        self._sweep_timer.start(PROGRESS_INTERVAL_S, self._sweep)
         self._check_leader()
         self._close_compacted()
         for watcher in self._watchers.values():
@@ -832,7 +832,7 @@ class WatchHub:
         now = self._env.clock.monotonic()
         if self._leaderless_since is None:
             self._leaderless_since = now
-        elif now - self._leaderless_since >= LEADERLESS_S and not self._leaderless:
+        elif now - self._leaderless_since >= NO_LEADER_TIMEOUT_S and not self._leaderless:
             self._leaderless = True
             self._close_all(_no_leader_error())
 
@@ -857,4 +857,4 @@ def _compacted_error(first: int, compacted: int) -> Refused:
 
 
 def _no_leader_error() -> Unavailable:
-    return Unavailable(f"this node has had no leader for {LEADERLESS_S:g} s; use another node", code="no_leader")
+    return Unavailable(f"this node has had no leader for {NO_LEADER_TIMEOUT_S:g} s; use another node", code="no_leader")

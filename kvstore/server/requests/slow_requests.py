@@ -20,10 +20,10 @@ from kvstore.state.access.keys import NOBODY, NODE, Access
 from kvstore.system.env import Clock
 
 # A healthy cluster responds in a few milliseconds.
-SLOW_S = 0.01
+SLOW_THRESHOLD_S = 0.01
 # Requests are bucketed by minute, so that one slow minute cannot crowd out the others.
-_MINUTES, _PER_MINUTE_MAX = 60, 16
-_REPORTED_MAX = 50
+_RETENTION_MINUTES, _SAMPLES_PER_MINUTE_MAX = 60, 16
+_REPORTED_SAMPLES_MAX = 50
 
 
 class _Sample(NamedTuple):
@@ -35,10 +35,10 @@ class SlowRequests:
     def __init__(self, clock: Clock, access: Callable[[], Access]) -> None:
         self._clock = clock
         self._access = access
-        self._minutes: deque[tuple[int, list[_Sample]]] = deque(maxlen=_MINUTES)  # slowest first in each list
+        self._buckets: deque[tuple[int, list[_Sample]]] = deque(maxlen=_RETENTION_MINUTES)  # slowest first in each list
 
     def record_write(self, seconds: float, items: Sequence[codec.RawBatchItem | codec.RawActorItem]) -> None:
-        """Record a log entry that took at least `SLOW_S`."""
+        """Record a log entry that took at least `SLOW_THRESHOLD_S`."""
         if not self._is_among_slowest(seconds):
             return
         by_size = sorted(items, key=lambda item: len(item.request))
@@ -48,22 +48,22 @@ class SlowRequests:
                 self._record(seconds, codec.decode_mutation(request), len(request), actor, len(items))
 
     def record_read(self, seconds: float, request: model.Read, actor: int, batch_size: int) -> None:
-        """Record a read that took at least `SLOW_S`."""
+        """Record a read that took at least `SLOW_THRESHOLD_S`."""
         if self._is_among_slowest(seconds):
             self._record(seconds, request, len(codec.encode_request(request)), actor, batch_size)
 
     def visible_to(self, actor: int) -> tuple[model.SlowRequest, ...]:
         """Return the slowest requests of the client's own access key, or of all keys for an admin."""
-        access, oldest = self._access(), self._minute() - _MINUTES
+        access, oldest = self._access(), self._minute() - _RETENTION_MINUTES
         permissions, caller = access.rights(actor), access.caller(actor)
         assert permissions is not None, "the read should already have been rejected"
-        recent = (sample for minute, slowest in self._minutes if minute > oldest for sample in slowest)
+        recent = (sample for minute, slowest in self._buckets if minute > oldest for sample in slowest)
         visible = [sample.request for sample in recent if permissions.is_admin or sample.caller == caller]
         visible.sort(key=lambda request: -request.seconds)
         # Programs that share a write-only access key must not see which keys the others write.
         return tuple(
             request if permissions.reads.contains(request.key, None) else replace(request, key=b"")
-            for request in visible[:_REPORTED_MAX]
+            for request in visible[:_REPORTED_SAMPLES_MAX]
         )
 
     def _minute(self) -> int:
@@ -71,10 +71,10 @@ class SlowRequests:
 
     def _is_among_slowest(self, seconds: float) -> bool:
         minute = self._minute()
-        if not self._minutes or self._minutes[-1][0] != minute:
-            self._minutes.append((minute, []))
-        slowest = self._minutes[-1][1]
-        return len(slowest) < _PER_MINUTE_MAX or seconds > slowest[-1].request.seconds
+        if not self._buckets or self._buckets[-1][0] != minute:
+            self._buckets.append((minute, []))
+        slowest = self._buckets[-1][1]
+        return len(slowest) < _SAMPLES_PER_MINUTE_MAX or seconds > slowest[-1].request.seconds
 
     def _record(self, seconds: float, request: object, size_bytes: int, actor: int, batch_size: int) -> None:
         access = self._access()
@@ -84,11 +84,11 @@ class SlowRequests:
         names = (key.name for key in access.by_name.values() if key.number == permissions.number and actor != NODE)
         key = _first_key(request)[: model.ACCESS_PREFIX_BYTES_MAX]  # enough to check read permission
         kind, now_ms = type(request).__name__, self._clock.wall_ms()
-        slow = model.SlowRequest(now_ms, seconds, kind, key, size_bytes, next(names, ""), batch_size)
-        slowest = self._minutes[-1][1]
-        slowest.append(_Sample(slow, access.caller(actor)))
+        slow_request = model.SlowRequest(now_ms, seconds, kind, key, size_bytes, next(names, ""), batch_size)
+        slowest = self._buckets[-1][1]
+        slowest.append(_Sample(slow_request, access.caller(actor)))
         slowest.sort(key=lambda sample: -sample.request.seconds)
-        del slowest[_PER_MINUTE_MAX:]
+        del slowest[_SAMPLES_PER_MINUTE_MAX:]
 
 
 def _first_key(request: object) -> bytes:

@@ -33,16 +33,16 @@ from kvstore.system.pauses import LoopPauses
 from kvstore.system.rate_limited_log import RateLimitedLog
 
 # Long enough for scrapers that poll once a minute. Others reconnect.
-KEEP_ALIVE_S = 75.0
+KEEP_ALIVE_TIMEOUT_S = 75.0
 # Enough for a few scrapers, probes and users, at about 50 KiB each. The open file limit may lower this cap.
 CONNECTIONS_MAX = 100
 # The timeout for the first request's headers, which usually arrive in one packet. `KEEP_ALIVE_TIMEOUT_S` covers later
 # requests.
-HEADERS_S = 10.0
+HEADERS_TIMEOUT_S = 10.0
 # How long a client may leave responses unread. Even `/metrics` fits in the socket buffers, so this only affects clients
 # that send many requests without reading.
-STUCK_S = 30.0
-_CLOSE_S = 1.0
+WRITE_TIMEOUT_S = 30.0
+_SHUTDOWN_TIMEOUT_S = 1.0
 _TLS_REQUIRED_RESPONSE = (
     b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nContent-Length: 23\r\nConnection: close\r\n\r\n"
     b"this port speaks https\n"
@@ -84,7 +84,7 @@ class HttpListener:
             self._socket.close()
         if self._server is not None:
             self._server.pre_shutdown()  # otherwise `shutdown` waits for idle connections
-            await self._server.shutdown(_CLOSE_S)
+            await self._server.shutdown(_SHUTDOWN_TIMEOUT_S)
         for connection in tuple(self._connections):  # any that remain are not reading their responses
             connection.abort()
 
@@ -163,7 +163,7 @@ class _Connection(web.RequestHandler):
     __slots__ = ("_deadline", "_listener", "_stream")
 
     def __init__(self, listener: HttpListener, server: web.Server) -> None:
-        super().__init__(server, loop=asyncio.get_running_loop(), keepalive_timeout=KEEP_ALIVE_S)
+        super().__init__(server, loop=asyncio.get_running_loop(), keepalive_timeout=KEEP_ALIVE_TIMEOUT_S)
         self._listener = listener
         self._deadline: Timer | None = None
         self._stream: asyncio.Transport | None = None
@@ -172,7 +172,7 @@ class _Connection(web.RequestHandler):
         super().connection_made(transport)
         self._stream = cast(asyncio.Transport, transport)
         self._listener.register(self)
-        self._set_timeout(HEADERS_S)
+        self._set_timeout(HEADERS_TIMEOUT_S)
 
     def connection_lost(self, exc: BaseException | None) -> None:
         self._stream = None
@@ -182,7 +182,7 @@ class _Connection(web.RequestHandler):
 
     def pause_writing(self) -> None:
         super().pause_writing()
-        self._set_timeout(STUCK_S)
+        self._set_timeout(WRITE_TIMEOUT_S)
 
     def resume_writing(self) -> None:
         super().resume_writing()

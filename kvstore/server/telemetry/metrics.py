@@ -14,7 +14,7 @@ from kvstore.server.listeners.native import NativeStats
 from kvstore.server.writes.quota import QUOTA
 from kvstore.state.backup_notes import BACKUP_FAILED, BACKUP_LATE
 from kvstore.system.pauses import LoopPauses
-from kvstore.system.timing.meters import BOUNDS_S, Meter
+from kvstore.system.timing.meters import BUCKET_BOUNDS_S, Meter
 
 
 class MetricsSource(Protocol):
@@ -31,15 +31,15 @@ class MetricsSource(Protocol):
     @property
     def leader_changes(self) -> int: ...
 
-    def queues(self) -> dict[str, int]: ...
+    def queue_lengths(self) -> dict[str, int]: ...
 
-    def times(self) -> dict[str, Meter]: ...
+    def latency_histograms(self) -> dict[str, Meter]: ...
 
     def time_by_key(self) -> dict[str, tuple[float, float]]: ...
 
     def proposed(self) -> tuple[int, int]: ...
 
-    def watchers(self) -> tuple[int, int]: ...
+    def watch_counts(self) -> tuple[int, int]: ...
 
     def state(self) -> dict[str, int | str]: ...
 
@@ -92,9 +92,9 @@ class NodeCollector:
         knows_leader = node.has_started() and bool(node.status().leader)
         yield _gauge("kvstore_has_leader", "1 if this node knows the current leader.", knows_leader)
         alarms = node.status().alarms if node.has_started() else node.damage_alarms()
-        raised = {alarm.partition(":")[0] for alarm in alarms}
+        active_alarms = {alarm.partition(":")[0] for alarm in alarms}
         yield _labelled("kvstore_alarm", "1 while the alarm is active.", ("alarm",),
-                        [((alarm,), alarm in raised) for alarm in _ALARMS])  # fmt: skip
+                        [((alarm,), alarm in active_alarms) for alarm in _ALARMS])  # fmt: skip
         if not node.has_started():  # waiting for the cluster bootstrap or a repair
             return
         status = node.status()
@@ -123,20 +123,20 @@ class NodeCollector:
         entries, requests = node.proposed()
         yield _counter("kvstore_proposed_entries", "Log entries that this node proposed.", entries)
         yield _counter("kvstore_proposed_requests", "Requests in the proposed log entries.", requests)
-        for name, meter in node.times().items():
+        for name, meter in node.latency_histograms().items():
             yield _histogram(f"kvstore_{name}_seconds", _HISTOGRAM_HELP[name], meter)
         yield _histogram("kvstore_loop_pause_seconds", "Event loop pauses of 10 ms or more.", self._pauses.lengths)
-        paused = [((cause,), total_s) for cause, total_s in self._pauses.by_cause_s.items()]
-        yield _labelled("kvstore_loop_paused_seconds", "Total event loop pause time, by cause.", ("cause",), paused,
+        pause_totals = [((cause,), total_s) for cause, total_s in self._pauses.by_cause_s.items()]
+        yield _labelled("kvstore_loop_paused_seconds", "Total event loop pause time, by cause.", ("cause",), pause_totals,
                         CounterMetricFamily)  # fmt: skip
         yield _labelled("kvstore_waiting", "Pending requests or entries, by queue.", ("queue",),
-                        [((queue,), depth) for queue, depth in node.queues().items()])  # fmt: skip
+                        [((queue,), depth) for queue, depth in node.queue_lengths().items()])  # fmt: skip
         by_key = node.time_by_key().items()
         yield _labelled("kvstore_key_busy_seconds", "Processing time used by an access key.", ("key",),
                         [((key,), used_s) for key, (used_s, _) in by_key], CounterMetricFamily)  # fmt: skip
         yield _labelled("kvstore_key_held_seconds", "Time a key was throttled for exceeding its share.", ("key",),
                         [((key,), waited_s) for key, (_, waited_s) in by_key], CounterMetricFamily)  # fmt: skip
-        watches, lagging = node.watchers()
+        watches, lagging = node.watch_counts()
         yield _gauge("kvstore_watches", "Watches on this node.", watches)
         yield _gauge("kvstore_watches_lagging", "Watches that are behind or paused.", lagging)
         state = node.state()
@@ -205,7 +205,7 @@ def _labelled(
 def _histogram(name: str, help_text: str, meter: Meter) -> HistogramMetricFamily:
     buckets: list[tuple[str, float]] = []
     cumulative = 0
-    for bound, count in zip((*map(str, BOUNDS_S), "+Inf"), meter.counts, strict=True):
+    for bound, count in zip((*map(str, BUCKET_BOUNDS_S), "+Inf"), meter.counts, strict=True):
         cumulative += count
         buckets.append((bound, cumulative))
     return HistogramMetricFamily(name, help_text, buckets=buckets, sum_value=meter.total_s)

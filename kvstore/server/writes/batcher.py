@@ -32,7 +32,7 @@ from kvstore.protocol import codec, model, versions
 from kvstore.protocol.errors import KvError, Unavailable
 from kvstore.raft.node import RaftNode
 from kvstore.server.requests.replies import Reply, fair_share_error, not_leader_error, shutdown_error
-from kvstore.server.requests.slow_requests import SLOW_S, SlowRequests
+from kvstore.server.requests.slow_requests import SLOW_THRESHOLD_S, SlowRequests
 from kvstore.server.writes.log_clock import LogClock
 from kvstore.shares import ADMINS, TimeShares, keep_alive_account
 from kvstore.state.access.keys import NOBODY, NODE
@@ -66,12 +66,12 @@ WAITING_BYTES_MAX = 64 * ENTRY_BYTES_MAX
 # Once the queues reach this fraction of the `_HIGH` limits, writes that would add an entry to the longest queue are
 # rejected, even for an admin key. This keeps one throttled key from triggering backpressure for everyone. The remaining
 # space fits two maximum-size requests.
-_NEARLY_FULL = 3 / 4
+_LOAD_SHED_FRACTION = 3 / 4
 
 # How long requests wait while the leader cannot propose, during a leadership transfer or until its first entry commits.
 # Longer than a transfer, and shorter than the client's default timeout.
-_HOLD_S = 3.0
-_HOLD_POLL_S = 0.01
+_HOLD_TIMEOUT_S = 3.0
+_HOLD_POLL_INTERVAL_S = 0.01
 
 
 def _count_operations(request: model.Mutation) -> int:
@@ -118,8 +118,8 @@ class Batcher:
         command_clock: CommandClock,
         failure: Callable[[int, KvError], codec.Failure],
         on_pressure: Callable[[bool], None],
-        slow: SlowRequests,
-        time: TimeShares,
+        slow_requests: SlowRequests,
+        time_shares: TimeShares,
     ) -> None:
         """`failure(id, error)` builds an error response, with the leader's address where relevant."""
         self._env = env
@@ -129,21 +129,21 @@ class Batcher:
         self._command_clock = command_clock
         self._failure = failure
         self._on_pressure = on_pressure
-        self._slow = slow
+        self._slow_requests = slow_requests
         self._queues: dict[int, deque[_Entry]] = {}  # by access key; never empty, and writes join the last entry
         self._last_turn: dict[int, int] = {}  # caller -> number of the last entry in which it went first
-        self._time = time
-        self._in_flight_by_caller = time.in_flight  # entry counts
+        self._time = time_shares
+        self._in_flight_by_caller = time_shares.in_flight  # entry counts
         self._in_flight = 0
         self._waiting_requests = 0
         self._waiting_bytes = 0
-        self._requests_in_flight = self._completed = 0  # request counts
-        self._barriers: deque[tuple[int, Callable[[], None]]] = deque()  # (target for `_completed`, callback)
+        self._requests_in_flight = self._completed_count = 0  # request counts
+        self._barriers: deque[tuple[int, Callable[[], None]]] = deque()  # (target for `_completed_count`, callback)
         self._backpressure = False
         self._is_scheduled = False
         self._held_since: float | None = None
         self._hold_timer = Countdown(env.scheduler.call_later)
-        self._stopping: Unavailable | None = None
+        self._shutdown_error: Unavailable | None = None
         self._on_idle: Callable[[], None] | None = None
         self.commit_times = Meter()
         """The time from proposing an entry to responding, whatever the outcome."""
@@ -175,8 +175,8 @@ class Batcher:
         `actor` identifies the sender (`state/access/keys.py`), and `account` selects the queue (`Access.account`).
         `allowed_by` holds the permissions under which the write has already been authorised, if any.
         """
-        if self._stopping is not None:
-            reply(self._failure(write.id, self._stopping))
+        if self._shutdown_error is not None:
+            reply(self._failure(write.id, self._shutdown_error))
             return
         size = len(write.request) + _ITEM_OVERHEAD_BYTES
         if self._waiting_requests >= WAITING_REQUESTS_MAX or self._waiting_bytes + size > WAITING_BYTES_MAX:
@@ -224,26 +224,26 @@ class Batcher:
 
         Stops waiting if only writes from throttled access keys remain.
         """
-        self._barriers.append((self._completed + self._requests_in_flight + self._waiting_requests, work))
+        self._barriers.append((self._completed_count + self._requests_in_flight + self._waiting_requests, work))
         self._record_completed(0)
         self._schedule()
 
     def _record_completed(self, requests: int) -> None:
-        self._completed += requests
-        while self._barriers and self._barriers[0][0] <= self._completed:
+        self._completed_count += requests
+        while self._barriers and self._barriers[0][0] <= self._completed_count:
             self._barriers.popleft()[1]()
 
-    def leadership_changed(self, leading: bool) -> None:
+    def leadership_changed(self, is_leader: bool) -> None:
         """Reject queued requests if leadership was lost. Raft completes those that were already proposed."""
-        if leading:
+        if is_leader:
             self._schedule()
         else:
             self._reject_waiting(not_leader_error(self._raft))
 
     def stop(self, on_idle: Callable[[], None]) -> None:
         """Reject queued and future requests, and call `on_idle()` once no entry is in flight."""
-        self._stopping = shutdown_error()
-        self._reject_waiting(self._stopping)
+        self._shutdown_error = shutdown_error()
+        self._reject_waiting(self._shutdown_error)
         if self._in_flight:
             self._on_idle = on_idle
         else:
@@ -281,9 +281,10 @@ class Batcher:
         return callers
 
     def _is_eligible(self, caller: int) -> bool:
-        time = self._time
+        time_shares = self._time
         return not (
-            time.must_wait(caller, self._schedule) or (caller in self._in_flight_by_caller and time.is_costly(caller))
+            time_shares.must_wait(caller, self._schedule)
+            or (caller in self._in_flight_by_caller and time_shares.is_costly(caller))
         )
 
     def _build_entry(self, callers: list[int]) -> tuple[_Entry, list[int]]:
@@ -291,7 +292,7 @@ class Batcher:
         if len(self._last_turn) > 4 * model.ACCESS_KEYS_MAX:  # most of these keys no longer exist
             self._last_turn.clear()
         self._last_turn[callers[0]] = self.proposed_entries
-        entry, taken = self._pop(callers[0]), callers[:1]
+        entry, included_callers = self._pop(callers[0]), callers[:1]
         for caller in callers[1:]:
             part = self._queues[caller][0]
             size_bytes, operations = entry.size_bytes + part.size_bytes, entry.operations + part.operations
@@ -304,9 +305,9 @@ class Batcher:
             entry.allowed_by += part.allowed_by
             entry.waiters += part.waiters
             entry.size_bytes, entry.operations = size_bytes, operations
-            taken.append(caller)
+            included_callers.append(caller)
         self._subtract_waiting(entry)
-        return entry, taken
+        return entry, included_callers
 
     def _pop(self, caller: int) -> _Entry:
         queue = self._queues[caller]
@@ -339,8 +340,8 @@ class Batcher:
                     del self._in_flight_by_caller[caller]
             now = self._env.clock.monotonic()
             self.commit_times.observe(now - proposed_at)
-            if now - entry.created_at >= SLOW_S:
-                self._slow.record_write(now - entry.created_at, entry.items)
+            if now - entry.created_at >= SLOW_THRESHOLD_S:
+                self._slow_requests.record_write(now - entry.created_at, entry.items)
             self._schedule()
             if error is not None:
                 for request_id, reply in waiters:
@@ -357,23 +358,25 @@ class Batcher:
         self._raft.propose(payload, on_applied)
 
     def _hold(self) -> None:
-        """Retry shortly while the leader cannot propose. Reject queued requests after `_HOLD_S`, or on a follower."""
+        """Retry shortly while the leader cannot propose. Reject queued requests after `_HOLD_TIMEOUT_S`, or on a follower."""
         now = self._env.clock.monotonic()
         if self._held_since is None:
             self._held_since = now
         if not self._raft.is_leader:
             self._reject_waiting(not_leader_error(self._raft))
-        elif now - self._held_since >= _HOLD_S:
-            self._reject_waiting(Unavailable(f"the leader could not accept writes for {_HOLD_S:g} s; try again"))
+        elif now - self._held_since >= _HOLD_TIMEOUT_S:
+            self._reject_waiting(
+                Unavailable(f"the leader could not accept writes for {_HOLD_TIMEOUT_S:g} s; try again")
+            )
         elif not self._hold_timer.is_pending:
-            self._hold_timer.start(_HOLD_POLL_S, self._schedule)
+            self._hold_timer.start(_HOLD_POLL_INTERVAL_S, self._schedule)
 
     # --- queue accounting ---------------------------------------------------------------------------------------------
 
     def _should_shed(self, queue: deque[_Entry]) -> bool:
         """Return whether this is the longest queue and backpressure is imminent."""
         fill_ratio = max(self._waiting_requests / WAITING_REQUESTS_HIGH, self._waiting_bytes / WAITING_BYTES_HIGH)
-        return fill_ratio >= _NEARLY_FULL and len(queue) == max(map(len, self._queues.values()))
+        return fill_ratio >= _LOAD_SHED_FRACTION and len(queue) == max(map(len, self._queues.values()))
 
     def _subtract_waiting(self, entry: _Entry) -> None:
         self._waiting_requests -= len(entry.waiters)

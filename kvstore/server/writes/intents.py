@@ -59,11 +59,11 @@ from kvstore.system.timing.countdown import Countdown
 # An intent counts as at least 1 KiB, so there are at most 1,024. More would not be granted within the default timeout.
 ALL_INTENTS_BYTES_MAX, _INTENT_BYTES_MIN = 1024 * 1024, 1024
 # A write counts as at least 4 KiB, so at most 4,096 are delayed. All of them may resume in one loop iteration.
-HELD_BYTES_MAX, _HELD_BYTES_MIN = 16 * 1024 * 1024, 4096
+DELAYED_BYTES_MAX, _DELAYED_WRITE_BYTES_MIN = 16 * 1024 * 1024, 4096
 # Limits both the ranges that a written key is compared with, and the intents that it waits for.
 GUARDS_MAX = 32
 # Extracting keys from commands cannot yield to the event loop. These limits keep it to about 20 ms.
-_KEYS_MAX, _WORDS_MAX = 10_000, 50_000
+_KEYS_MAX, _ARGUMENTS_MAX = 10_000, 50_000
 # A gateway sends one read for each of its 8 script queues. Reads beyond this limit do not wait, and may be stale.
 _EARLY_READS_MAX = 16
 
@@ -153,11 +153,11 @@ class WriteIntents:
         self._failure = failure
         self._intents: dict[_RequestId, _Intent] = {}
         self._held: dict[_RequestId, _Waiter] = {}
-        self._intents_usage, self._held_usage = Usage(), Usage()
+        self._intents_usage, self._delayed_usage = Usage(), Usage()
         self._readers: dict[bytes, dict[_Intent, None]] = {}  # key -> granted intents that read it
         self._range_readers: dict[_Intent, None] = {}
         # Maps a connection to its early intent and the reads that are waiting for earlier writes.
-        self._early: dict[ClientConnection | None, tuple[_Intent, list[Callable[[], None]]]] = {}
+        self._early_intents: dict[ClientConnection | None, tuple[_Intent, list[Callable[[], None]]]] = {}
         self.granted: set[_Intent] = set()
         """If this is empty, no write has to wait."""
 
@@ -234,18 +234,18 @@ class WriteIntents:
         if not blockers:
             return False
         machine, write_id = self._machine(), (actor, write.session, write.seq)
-        caller, size_bytes = machine.access.caller(actor), max(len(write.request), _HELD_BYTES_MIN)
-        if not self._held_usage.allows(HELD_BYTES_MAX, caller, size_bytes):
+        caller, size_bytes = machine.access.caller(actor), max(len(write.request), _DELAYED_WRITE_BYTES_MIN)
+        if not self._delayed_usage.allows(DELAYED_BYTES_MAX, caller, size_bytes):
             return False
         if machine.authorize_write(mutation, actor) is not None:
             return False  # a delay would reveal to an unauthorised client that the key is in use
 
         def release() -> None:
-            self._held_usage.add(caller, -size_bytes)
+            self._delayed_usage.add(caller, -size_bytes)
             self._held.pop(write_id, None)
             resume()
 
-        self._held_usage.add(caller, size_bytes)
+        self._delayed_usage.add(caller, size_bytes)
         waiter = self._held[write_id] = _Waiter(release, is_intent=False)
         for intent in blockers:
             waiter.wait_for(intent)
@@ -253,7 +253,10 @@ class WriteIntents:
 
     def delays_read(self, connection: ClientConnection | None, resume: Callable[[], None]) -> bool:
         """Return whether a local read must wait for the writes before an early intent. If so, call `resume` later."""
-        if connection not in self._early or len(reads := self._early[connection][1]) >= _EARLY_READS_MAX:
+        if (
+            connection not in self._early_intents
+            or len(reads := self._early_intents[connection][1]) >= _EARLY_READS_MAX
+        ):
             return False
         reads.append(resume)
         return True
@@ -275,13 +278,13 @@ class WriteIntents:
 
     def _conflicting_keys(self, request: model.RunCommands, actor: int) -> Iterator[tuple[int, bytes]]:
         """Yield (block index, key) for each written key that a granted intent reads. Ranges are ignored."""
-        permissions, words, keys = self._machine().access.rights(actor), 0, 0
+        permissions, argument_count, key_count = self._machine().access.rights(actor), 0, 0
         for index, block in enumerate(request.blocks):
-            words += sum(map(len, block.commands))
-            if permissions is None or words > _WORDS_MAX:
+            argument_count += sum(map(len, block.commands))
+            if permissions is None or argument_count > _ARGUMENTS_MAX:
                 return
-            written = list(islice(self._machine().extension.written_keys(request.root, block), _KEYS_MAX - keys))
-            keys += len(written)
+            written = list(islice(self._machine().extension.written_keys(request.root, block), _KEYS_MAX - key_count))
+            key_count += len(written)
             for key in dict.fromkeys(written):
                 if key in self._readers and permissions.writes.contains(key, None):
                     yield index, key
@@ -315,9 +318,9 @@ class WriteIntents:
         if intent.ranges and sum(len(other.ranges) for other in self._range_readers) + len(intent.ranges) <= GUARDS_MAX:
             self._range_readers[intent] = None
         intent.timer.stop()
-        is_early = intent.is_early and intent.connection not in self._early
+        is_early = intent.is_early and intent.connection not in self._early_intents
         if is_early:
-            self._early[intent.connection] = intent, []
+            self._early_intents[intent.connection] = intent, []
         self._batcher.after_earlier_writes(partial(self._start_holding, intent))
         if is_early and self._is_active(intent):
             _respond(intent, True)
@@ -331,8 +334,8 @@ class WriteIntents:
 
     def _resume_reads(self, intent: _Intent) -> None:
         """Resume the reads that were waiting for the writes before this intent."""
-        if intent.connection in self._early and self._early[intent.connection][0] is intent:
-            for resume in self._early.pop(intent.connection)[1]:
+        if intent.connection in self._early_intents and self._early_intents[intent.connection][0] is intent:
+            for resume in self._early_intents.pop(intent.connection)[1]:
                 resume()
 
     def _is_active(self, intent: _Intent) -> bool:

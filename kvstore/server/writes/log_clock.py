@@ -21,7 +21,7 @@ from kvstore.system.env import Clock
 
 # The maximum speed of log time relative to the monotonic clock. This exceeds normal clock drift (crystals are accurate
 # to 0.01 %), but is negligible for a lease.
-_RATE = 1.01
+_CLOCK_RATE_MAX = 1.01
 
 
 class LogClock:
@@ -90,4 +90,4 @@ class LogClock:
         wall_ms = float(self._clock.wall_ms())
         if not self._base_ms:
             return wall_ms if self._is_empty else 0.0
-        return min(wall_ms, self._base_ms + (now - self._base_at) * 1000.0 * _RATE)
+        return min(wall_ms, self._base_ms + (now - self._base_at) * 1000.0 * _CLOCK_RATE_MAX)

@@ -23,9 +23,9 @@ from kvstore.system.env import Environment, Log
 from kvstore.system.timing.countdown import Countdown
 
 # Sessions and leases may outlive their expiry by this much. A check takes microseconds.
-_INTERVAL_S = 1.0
+_CHECK_INTERVAL_S = 1.0
 # A new leader checks sooner, because a new cluster may be rejecting clients until its first admin key exists.
-_FIRST_CHECK_S = 0.1
+_INITIAL_DELAY_S = 0.1
 
 _RAISE_VERSION_TASK = "raising the cluster's version"
 
@@ -54,7 +54,7 @@ class Maintenance:
         self._in_flight: set[str] = set()
 
     def start(self) -> None:
-        self._countdown.start(_FIRST_CHECK_S, self._tick)
+        self._countdown.start(_INITIAL_DELAY_S, self._tick)
 
     def on_elected(self) -> None:
         if self._countdown.is_pending:
@@ -69,7 +69,7 @@ class Maintenance:
         return _RAISE_VERSION_TASK in self._in_flight
 
     def _tick(self) -> None:
-        self._countdown.start(_INTERVAL_S, self._tick)
+        self._countdown.start(_CHECK_INTERVAL_S, self._tick)
         self._raft.poll_clocks()
         if self._raft.accepting:
             self._raise_version()

@@ -28,10 +28,10 @@ from kvstore.state.machine import Machine
 from kvstore.system.env import Log
 
 # The alarm clears below this fraction of the quota, so that it does not flap with every write.
-_CLEAR_AT = 0.95
+_ALARM_CLEAR_RATIO = 0.95
 # The reserve is a sixteenth of the quota. By default that is 1 GiB, enough for the history that an hour of deletes may
 # leave behind (`Retention`).
-_RESERVE_ENDS_AT: Final = 17 / 16
+_HARD_LIMIT_RATIO: Final = 17 / 16
 
 QUOTA = "quota"
 """The name of the alarm."""
@@ -55,7 +55,7 @@ class Quota:
             return
         size_bytes = self._machine().size_bytes
         if self.exceeded:
-            if size_bytes < self._quota_bytes * _CLEAR_AT:
+            if size_bytes < self._quota_bytes * _ALARM_CLEAR_RATIO:
                 self.exceeded = False
                 self._log.info("quota_alarm_over", size_bytes=size_bytes, quota_bytes=self._quota_bytes)
         elif size_bytes >= self._quota_bytes:
@@ -76,7 +76,7 @@ class Quota:
             may_grow, only_adds = growth != "none", growth == "only"
         else:
             may_grow, only_adds = _may_grow(mutation), _only_adds(mutation)
-        has_reserve = self._machine().size_bytes < self._quota_bytes * _RESERVE_ENDS_AT
+        has_reserve = self._machine().size_bytes < self._quota_bytes * _HARD_LIMIT_RATIO
         if may_grow and (only_adds or not has_reserve):
             accepted = "no new permanent records" if has_reserve else "only deletes and reads"
             raise Refused(
@@ -95,23 +95,23 @@ def _may_grow(operation: object) -> bool:
 def _only_adds(operation: object) -> bool:
     """Return whether the request may add permanent records without deleting or replacing any."""
     if isinstance(operation, model.Txn):
-        present = {
+        existing_keys = {
             compare.key
             for compare in operation.compare
             if compare.end is None
             and compare.target in _EXISTENCE_TARGETS
             and compare.relation is (model.Relation.EQUAL if compare.operand else model.Relation.GREATER)
         }
-        return _branch_only_adds(operation.success, present) or _branch_only_adds(operation.failure, frozenset())
+        return _branch_only_adds(operation.success, existing_keys) or _branch_only_adds(operation.failure, frozenset())
     if isinstance(operation, (model.Put, model.Append)):
         return not operation.lease
     return isinstance(operation, model.Add)
 
 
-def _branch_only_adds(branch: tuple[model.Operation, ...], present: Set[bytes]) -> bool:
-    """`present` contains the keys that are known to exist if this branch runs."""
+def _branch_only_adds(branch: tuple[model.Operation, ...], existing_keys: Set[bytes]) -> bool:
+    """`existing_keys` contains the keys that are known to exist if this branch runs."""
     for operation in branch:
-        if isinstance(operation, model.Delete) or (isinstance(operation, model.Put) and operation.key in present):
+        if isinstance(operation, model.Delete) or (isinstance(operation, model.Put) and operation.key in existing_keys):
             return False
     return any(map(_only_adds, branch))
 

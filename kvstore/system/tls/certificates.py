@@ -30,7 +30,7 @@ from kvstore.system.tls.x509 import (
 )
 
 # The minimum interval between checks for changed files. A check adds a few microseconds to a new connection.
-POLL_S = 1.0
+POLL_INTERVAL_S = 1.0
 # OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which the ssl module does not expose.
 _NO_CHECK_TIME = ssl.VerifyFlags(0x200000)
 
@@ -114,7 +114,7 @@ class Reloader(Generic[T]):
     def get(self, *, check_now: bool = False) -> T:
         """Return the current value. With `check_now`, check the files even if the poll interval has not elapsed."""
         now = self._monotonic()
-        if check_now or now - self._polled_at >= POLL_S:
+        if check_now or now - self._polled_at >= POLL_INTERVAL_S:
             self._polled_at = now
             signature = self._signature()
             if signature != self._loaded_signature:

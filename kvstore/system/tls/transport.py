@@ -10,7 +10,7 @@ We do not use the TLS transports of asyncio or uvloop, for these reasons:
 
 This layer guarantees the following:
 
-- A handshake times out after `HANDSHAKE_S`. Each listener limits concurrent handshakes, and at the limit evicts the
+- A handshake times out after `HANDSHAKE_TIMEOUT_S`. Each listener limits concurrent handshakes, and at the limit evicts the
   oldest one from the busiest host.
 - The application protocol is created after the handshake, so it never sees a rejected connection.
 - The peer's certificate must have the right purpose, and the connection is closed if the certificate ceases to be
@@ -36,7 +36,7 @@ from kvstore.system.tls.trust import Trust
 from kvstore.system.tls.x509 import Certificate, Purpose, verified_certificate
 
 # A handshake takes two round trips and a millisecond of CPU, but hundreds of clients may connect simultaneously.
-HANDSHAKE_S = 5.0
+HANDSHAKE_TIMEOUT_S = 5.0
 # The maximum TLS record size, so that one `read` returns a whole record and leaves nothing buffered in OpenSSL.
 _RECORD_BYTES = 16 * 1024
 # Record types. A TLS connection starts with a handshake record, although a server may also respond with an alert.
@@ -150,7 +150,9 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         address = transport.get_extra_info("peername")
         self.peer = f"{address[0]}:{address[1]}" if address else ""
         self._deadline.start(
-            HANDSHAKE_S, self.reject, Unavailable(f"no TLS handshake in {HANDSHAKE_S:g} s", code="timeout")
+            HANDSHAKE_TIMEOUT_S,
+            self.reject,
+            Unavailable(f"no TLS handshake in {HANDSHAKE_TIMEOUT_S:g} s", code="timeout"),
         )
         if not self._is_acceptor:
             self._do_handshake()
@@ -491,12 +493,12 @@ class Tls:
 
 _CLOCK_ADVICE = "check the clocks of both machines"
 
-_EXPIRED = 10
-_NO_CHAIN = (2, 18, 19, 20, 21)  # unknown issuer or untrusted root
+_EXPIRED_CODE = 10
+_NO_CHAIN_CODES = (2, 18, 19, 20, 21)  # unknown issuer or untrusted root
 # OpenSSL verification error (X509_V_ERR_…) -> (error code, message about the peer's certificate)
 _VERIFY_ERRORS = {
     9: ("certificate_not_valid_yet", f"or one of its CAs is not valid yet: {_CLOCK_ADVICE}"),
-    _EXPIRED: (
+    _EXPIRED_CODE: (
         "certificate_expired",
         "or one of its CAs has expired: run `kvstore certs show` on the peer to see which. If all are valid, "
         f"{_CLOCK_ADVICE}",
@@ -539,14 +541,14 @@ def handshake_error(error: ssl.SSLError, files: CertificateFiles, host: str | No
                 f"{host}`, or add server_name=kvstore to the URL if you connect through a tunnel or load balancer",
                 code="certificate_mismatch",
             )
-        if error.verify_code == _EXPIRED and _all_authorities_expired(files.ca):
+        if error.verify_code == _EXPIRED_CODE and _all_authorities_expired(files.ca):
             return Refused(
                 f"the CA in {files.ca} has expired, which invalidates everything it signed: renew it with `kvstore "
                 "certs init` or with its issuer, and copy ca.pem to every node and client. If it is still valid, "
                 f"{_CLOCK_ADVICE}",
                 code="certificate_expired",
             )
-        if error.verify_code in _NO_CHAIN:
+        if error.verify_code in _NO_CHAIN_CODES:
             fallback = (
                 f"has no chain to a CA in {files.ca} ({error.verify_message}): use the matching ca.pem, or append the "
                 "intermediate CAs to the certificate file"

@@ -12,7 +12,7 @@ from typing import Protocol
 
 from kvstore.protocol.errors import KvError, Refused
 from kvstore.system.timing.countdown import Cancellable
-from kvstore.system.tls.certificates import POLL_S
+from kvstore.system.tls.certificates import POLL_INTERVAL_S
 from kvstore.system.tls.x509 import Authorities, Certificate, Purpose
 
 
@@ -21,9 +21,9 @@ class TlsConnection(Protocol):
         """Abort the connection."""
 
 
-def is_revoked(names: Iterable[str], made_s: int, revoked: Mapping[str, int]) -> bool:
-    """Return whether a certificate issued at `made_s` predates the revocation time of any of its `names`."""
-    return any(name in revoked and made_s < revoked[name] for name in names)
+def is_revoked(names: Iterable[str], issued_at: int, revoked: Mapping[str, int]) -> bool:
+    """Return whether a certificate issued at `issued_at` predates the revocation time of any of its `names`."""
+    return any(name in revoked and issued_at < revoked[name] for name in names)
 
 
 class Trust:
@@ -38,7 +38,7 @@ class Trust:
 
     def validation_error(self, certificate: Certificate, purpose: Purpose | None = None) -> Refused | None:
         """Return the error that makes a certificate untrusted, or None. `purpose` is checked only if given."""
-        name, expires_s = certificate.name, certificate.expires_s(self._authorities())
+        name, expires_at = certificate.name, certificate.expires_s(self._authorities())
         if purpose not in (None, certificate.purpose):
             return Refused(
                 f"the certificate of {name!r} is for a {certificate.purpose}, but a {purpose} certificate is "
@@ -50,9 +50,9 @@ class Trust:
                 f"the certificate of {name!r} was revoked: create a new one with `kvstore certs`",
                 code="certificate_revoked",
             )
-        if not expires_s:
+        if not expires_at:
             return Refused(f"the CA of {name!r} is no longer trusted", code="certificate_untrusted")
-        if expires_s < time():
+        if expires_at < time():
             return Refused(f"the certificate of {name!r}, or its CA, has expired", code="certificate_expired")
         return None
 
@@ -60,7 +60,7 @@ class Trust:
         """Revalidate this connection's certificate periodically, until `remove` is called."""
         self._connections.setdefault(certificate, set()).add(connection)
         if self._timer is None:
-            self._timer = call_later(POLL_S, self._tick, call_later)
+            self._timer = call_later(POLL_INTERVAL_S, self._tick, call_later)
 
     def remove(self, connection: TlsConnection, certificate: Certificate) -> None:
         self._connections[certificate].remove(connection)
@@ -77,7 +77,7 @@ class Trust:
             self._revalidate()
 
     def _tick(self, call_later: Callable[..., Cancellable]) -> None:
-        self._timer = call_later(POLL_S, self._tick, call_later)
+        self._timer = call_later(POLL_INTERVAL_S, self._tick, call_later)
         self._revalidate()
 
     def _revalidate(self) -> None:

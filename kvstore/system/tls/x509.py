@@ -28,7 +28,7 @@ Authorities = Mapping[bytes, int]
 
 OWN_CA_PREFIX: Final = "kvstore CA "
 """The name prefix of CAs created by `kvstore certs init`."""
-BACKDATED_S: Final = 86400
+BACKDATE_PERIOD_S: Final = 86400
 """How far our CAs backdate certificates, so that they work on machines whose clock is behind."""
 
 _PEM = re.compile(rb"-----BEGIN (?:TRUSTED |X509 )?CERTIFICATE-----(.*?)-----END", re.DOTALL)
@@ -96,7 +96,7 @@ def _build_certificate(chain: list[Any], sent: list[Any]) -> Certificate:
         # Our CA adds extra DNS names such as localhost, which must not count as node names.
         frozenset() if purpose != "node" else hosts & {name} if issued_by_own_ca else hosts,
         leaf.from_s,
-        leaf.from_s + (BACKDATED_S if issued_by_own_ca else 0),
+        leaf.from_s + (BACKDATE_PERIOD_S if issued_by_own_ca else 0),
         min(cert.until_s for cert, included in zip(fields, [True, *is_sent[1:]], strict=True) if included),
         tuple(cert.key for cert, was_sent in zip(fields, is_sent, strict=True) if not was_sent),
         issued_by_own_ca,

@@ -29,7 +29,7 @@ from kvstore.protocol.intents import IntentRequest
 from kvstore.raft.wire import messages
 from kvstore.raft.wire.connection import Hello, Identity, Purpose
 from kvstore.system.tls.certificates import CertificateFiles, node_contexts
-from kvstore.system.tls.transport import HANDSHAKE_S
+from kvstore.system.tls.transport import HANDSHAKE_TIMEOUT_S
 from tests.campaigns.security.effort import get_effort
 from tests.campaigns.security.malformed import mutate, random_value
 from tests.kvstore.raft.wire import test_transport
@@ -163,7 +163,7 @@ def test_tampered_tls_handshake_never_delivers_forged_data(pki: Pki, cases: Case
         client, _ = world.dial(pki.tls("n2"))
         if client.stream is not None:
             client.stream.write(b"hello")
-        world.time.advance(HANDSHAKE_S + 1)
+        world.time.advance(HANDSHAKE_TIMEOUT_S + 1)
         assert all(b"hello".startswith(server.received) for server in world.accepted)
         assert client.received == b""
         world.network.corrupt = lambda _source, _dest, data: data

@@ -67,7 +67,7 @@ class Site:
     def reader(self) -> DirectoryReader:
         return DirectoryReader(str(self.backups), None, ())
 
-    def restore(self, **target: Any) -> tuple[offline.Restored, Replay]:
+    def restore(self, **target: Any) -> tuple[offline.RestoreResult, Replay]:
         replay = self.reader().replay(**target)
         self.restored = self.path / f"restored{next(self._numbers)}"
         members = (model.Member(EMBEDDED_NODE, "", "", "", True),)

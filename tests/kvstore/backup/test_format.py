@@ -26,7 +26,7 @@ from kvstore.protocol.model import RESTORED_AHEAD, Member, Record, key_after
 from kvstore.protocol.packing import pack
 from kvstore.server import offline
 from kvstore.server.assembly import open_machine
-from kvstore.server.identity import UNFINISHED, DataDirectory
+from kvstore.server.identity import UNFINISHED_RESTORE_ID, DataDirectory
 from kvstore.state.storage.layout import unpack_record
 from kvstore.state.storage.storage import RocksStorage
 from kvstore.system.env import SystemFiles, SystemRandomSource
@@ -192,7 +192,7 @@ async def test_backup_fails_if_lease_status_is_denied(tmp_path: Path, monkeypatc
 
 def restore_file(
     file: Path, path: Path, members: tuple[Member, ...] = SINGLE_MEMBER, name: str = EMBEDDED_NODE
-) -> offline.Restored:
+) -> offline.RestoreResult:
     with file.open("rb") as stream:
         return offline.restore(
             SystemFiles(), SystemRandomSource(), RocksStorage, stream, str(path), name, members, "token"
@@ -454,7 +454,7 @@ def test_node_never_starts_on_restore_interrupted_by_power_loss(keep: Keep) -> N
         cluster = directory.meta().cluster_id if files.exists("/data/META") else ""
         if not cluster:
             assert not is_complete, f"a new cluster would start on the restored state (crash point {stops})"
-        elif cluster == UNFINISHED:
+        elif cluster == UNFINISHED_RESTORE_ID:
             with pytest.raises(StartupError, match="restore again"):
                 directory.check(EMBEDDED_NODE, cluster)
         elif files.list_dir("/data/wal") not in ([], ["next.tmp"]):
@@ -463,7 +463,9 @@ def test_node_never_starts_on_restore_interrupted_by_power_loss(keep: Keep) -> N
         else:
             with pytest.raises(StartupError, match="the log is missing"):
                 directory.check(EMBEDDED_NODE, cluster)
-        assert not finished or (is_complete and cluster not in ("", UNFINISHED) and bool(files.list_dir("/data/wal")))
+        assert not finished or (
+            is_complete and cluster not in ("", UNFINISHED_RESTORE_ID) and bool(files.list_dir("/data/wal"))
+        )
         directory.close()
         if not finished and cluster:
             with pytest.raises(StartupError) as caught:

@@ -181,7 +181,7 @@ class LoneNode:
     def act(self, pending: Iterable[actions.Action]) -> None:
         for action in pending:
             if isinstance(action, actions.DeliverAck):
-                self.engine.deliver_ack(action.peer, action.next_index, action.success, action.is_news)
+                self.engine.deliver_ack(action.peer, action.next_index, action.success, action.is_fresh)
             elif isinstance(action, actions.Deliver):
                 self.engine.deliver(action.peer, action.message)
             elif isinstance(action, actions.Send):

@@ -93,7 +93,7 @@ def test_acks_from_earlier_term_are_forgotten() -> None:
     node = fake_leader(durable=2)
     node.guard.receive("a", AppendReply(5, 6, True), NOW)
     node.log.durable = 5
-    assert node.guard.replay_capped_acks() == [DeliverAck("a", 6, True, is_news=False)]
+    assert node.guard.replay_capped_acks() == [DeliverAck("a", 6, True, is_fresh=False)]
     node.guard.term_changed()
     node.engine.term = 6
     assert node.guard.replay_capped_acks() == []
@@ -301,11 +301,11 @@ def test_unsent_acks_are_dropped_when_term_changes() -> None:
 def test_ack_is_capped_at_leader_durable_index_until_sync() -> None:
     node = fake_leader(durable=3)
     assert node.guard.receive("a", AppendReply(5, 6, True), NOW) == [DeliverAck("a", 4, True)]
-    assert node.guard.replay_capped_acks() == [DeliverAck("a", 4, True, is_news=False)]
+    assert node.guard.replay_capped_acks() == [DeliverAck("a", 4, True, is_fresh=False)]
     node.engine.matched["a"] = 3
     assert node.guard.replay_capped_acks() == []
     node.log.durable = 5
-    assert node.guard.replay_capped_acks() == [DeliverAck("a", 6, True, is_news=False)]
+    assert node.guard.replay_capped_acks() == [DeliverAck("a", 6, True, is_fresh=False)]
 
 
 def test_leader_commits_only_entries_on_its_own_disk() -> None:

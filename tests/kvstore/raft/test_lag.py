@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from kvstore.cli import cluster as commands
 from kvstore.protocol.model import Member, NodeStatus
-from kvstore.raft.lag import LAG_ENTRIES_MAX, LAG_MAX_S, Lag
+from kvstore.raft.lag import LAG_ENTRIES_MAX, LAG_MAX_S, LagTracker
 from kvstore.raft.wire.messages import AppendEntries, AppendReply, ReadAck, ReadProbe
 from kvstore.server.telemetry.http import HttpListener
 from tests.kvstore.raft.cluster import Cluster, ScriptedPeer
@@ -34,7 +34,7 @@ def test_follower_reports_how_far_behind_it_is() -> None:
 
 
 def test_lag_is_reported_only_if_large_or_persistent() -> None:
-    lag = Lag()
+    lag = LagTracker()
     lag.on_append(20, applied=10, last_contact_at=100.0)
     assert not lag.describe(10, 10, 101.0)
     lag.on_append(30, applied=15, last_contact_at=104.0)

@@ -12,11 +12,11 @@ import pytest
 
 from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.model import Member
-from kvstore.raft.membership.roster import UNKNOWN_MAX, Roster, own_identity
+from kvstore.raft.membership.roster import NON_MEMBERS_MAX, Roster, own_identity
 from kvstore.raft.model.config import RaftConfig
 from kvstore.raft.model.fsm import Checkpoint
 from kvstore.raft.model.members import Configuration
-from kvstore.raft.replicas import RECONNECT_GRACE_S, RETRY_S, Replicas
+from kvstore.raft.replicas import RECONNECT_GRACE_S, SNAPSHOT_BACKOFF_S, Replicas
 from kvstore.raft.timer import DELAY_MIN_S, ResettableTimer
 from kvstore.raft.wire.messages import Message, ReadProbe
 from kvstore.raft.wire.transport import Identity
@@ -81,12 +81,12 @@ def test_number_of_unknown_peers_is_bounded() -> None:
     """Without TLS, a peer can claim any name. Members and the most recent unknown peers are retained."""
     roster = create_roster(Member("b", "b:1", "", "id-b", True))
     roster.record(identity("b", "id-b", "moved:1"))
-    for number in range(3 * UNKNOWN_MAX):
+    for number in range(3 * NON_MEMBERS_MAX):
         assert roster.record(identity(f"stranger-{number}", "id"))
     addresses = roster.addresses()
-    assert len(addresses) == len(roster.seen) - 1 == UNKNOWN_MAX + 1
+    assert len(addresses) == len(roster.seen) - 1 == NON_MEMBERS_MAX + 1
     assert addresses["b"] == "moved:1"
-    assert f"stranger-{3 * UNKNOWN_MAX - 1}" in addresses
+    assert f"stranger-{3 * NON_MEMBERS_MAX - 1}" in addresses
 
 
 def test_own_identity_includes_log_position_of_membership() -> None:
@@ -259,12 +259,12 @@ class World:
 
 def test_failed_snapshot_is_retried_after_backoff() -> None:
     world = World().with_failed_snapshot()
-    while world.time.now_s < RETRY_S - 0.1:
+    while world.time.now_s < SNAPSHOT_BACKOFF_S - 0.1:
         world.step()
         assert "b" not in world.engine.connected
         world.time.advance(0.1)
     assert world.snapshots.started == ["b"]
-    assert len(world.sent) >= RETRY_S / 0.1 - 5  # keep-alive probes
+    assert len(world.sent) >= SNAPSHOT_BACKOFF_S / 0.1 - 5  # keep-alive probes
     assert set(world.sent) == {("b", ReadProbe(1, 0))}
     world.time.advance(0.2)
     world.step()
@@ -303,7 +303,7 @@ def test_peer_stays_scheduled_during_backoff() -> None:
 
 def test_successful_snapshot_resets_backoff() -> None:
     world = World().with_failed_snapshot()
-    world.time.advance(RETRY_S)
+    world.time.advance(SNAPSHOT_BACKOFF_S)
     world.step()
     world.snapshots.finish(None, Checkpoint(50, 1, b""))
     assert world.engine.next == {"b": 51}

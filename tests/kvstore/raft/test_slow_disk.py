@@ -17,7 +17,7 @@ def slow_down_disks(cluster: Cluster, sync_s: float) -> RaftNode:
     leader = cluster.elect()
     cluster.time.advance(2.0)
     for node in cluster.nodes.values():
-        node._sync._threaded = True
+        node._sync._uses_thread = True
     cluster.time.thread_s = sync_s
     return leader
 

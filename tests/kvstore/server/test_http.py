@@ -92,7 +92,7 @@ async def test_slow_first_request_times_out(listener: Listener, monkeypatch: pyt
 
 
 async def test_keep_alive_connection_times_out(listener: Listener, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(http_module, "KEEP_ALIVE_S", 0.3)
+    monkeypatch.setattr(http_module, "KEEP_ALIVE_TIMEOUT_S", 0.3)
     idle, slow = await listener.connect(), await listener.connect()
     assert await livez(idle)
     assert await livez(slow)

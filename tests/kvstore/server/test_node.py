@@ -558,12 +558,12 @@ def test_local_read_waits_for_min_revision_until_timeout() -> None:
     assert setup.responses.ids == [1]
     setup.reads.local(setup.pending_read(2), 1)
     setup.reads.local(setup.pending_read(3), 2)
-    setup.world.advance(reads_module.CATCH_UP_S / 2)
+    setup.world.advance(reads_module.CATCH_UP_TIMEOUT_S / 2)
     assert setup.responses.ids == [1]
     setup.raft.machine.revision = 1
     setup.reads.applied()
     assert setup.responses.ids == [1, 2]
-    setup.world.advance(reads_module.CATCH_UP_S)
+    setup.world.advance(reads_module.CATCH_UP_TIMEOUT_S)
     assert setup.responses.ids == [1, 2, 3]
     assert setup.responses.failure().code == "unavailable"
     assert setup.reads.waiting == 0
@@ -572,7 +572,7 @@ def test_local_read_waits_for_min_revision_until_timeout() -> None:
 def test_leader_below_min_revision_responds_after_barrier() -> None:
     setup = ReadSetup()
     setup.reads.local(setup.pending_read(1), 2)
-    setup.world.advance(2 * reads_module.CATCH_UP_S)
+    setup.world.advance(2 * reads_module.CATCH_UP_TIMEOUT_S)
     assert setup.responses.ids == []
     setup.raft.confirm()
     assert (setup.responses.ids, setup.reads.waiting) == ([1], 0)

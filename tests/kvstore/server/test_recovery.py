@@ -15,7 +15,7 @@ from kvstore.raft.log import wal
 from kvstore.raft.log.storage_failure import HEADROOM_BYTES, SPARE_DESCRIPTORS, StorageFailure, check_headroom
 from kvstore.raft.log.wal import Wal
 from kvstore.server.identity import read_meta
-from kvstore.server.recovery import PROBE_MAX_S, PROBE_S, RECENT_S, Recovery
+from kvstore.server.recovery import BACKOFF_RESET_S, PROBE_INTERVAL_MAX_S, PROBE_INTERVAL_MIN_S, Recovery
 from kvstore.system.env import LoopScheduler
 from kvstore.system.shortage import errno_from_message, exhausted_resource
 from tests.kvstore.raft.cluster import Cluster
@@ -218,11 +218,11 @@ async def test_recovery_waits_for_resources_then_reopens_once() -> None:
     setup.probe_error = DISK_FULL
     setup.recovery.start()
     for _ in range(10):
-        await setup.advance(PROBE_S)
+        await setup.advance(PROBE_INTERVAL_MIN_S)
     assert (setup.probes, setup.reopened) == (10, 0)
     setup.probe_error = None
-    await setup.advance(PROBE_S)
-    await setup.advance(100 * PROBE_S)
+    await setup.advance(PROBE_INTERVAL_MIN_S)
+    await setup.advance(100 * PROBE_INTERVAL_MIN_S)
     assert (setup.probes, setup.reopened) == (11, 1)
 
 
@@ -235,10 +235,16 @@ async def test_repeated_failures_back_off() -> None:
         while setup.reopened == before:
             await setup.advance(0.5)
         waits.append(setup.world.now_s - started_s)
-    assert waits == [PROBE_S, 2 * PROBE_S, PROBE_MAX_S, PROBE_MAX_S, PROBE_MAX_S]
-    await setup.advance(RECENT_S)
+    assert waits == [
+        PROBE_INTERVAL_MIN_S,
+        2 * PROBE_INTERVAL_MIN_S,
+        PROBE_INTERVAL_MAX_S,
+        PROBE_INTERVAL_MAX_S,
+        PROBE_INTERVAL_MAX_S,
+    ]
+    await setup.advance(BACKOFF_RESET_S)
     setup.recovery.start()
-    await setup.advance(PROBE_S)
+    await setup.advance(PROBE_INTERVAL_MIN_S)
     assert setup.reopened == 6
 
 
@@ -255,10 +261,10 @@ async def test_transient_error_during_reopen_is_retried(error: Exception) -> Non
     setup = Setup()
     setup.reopen_error = error
     setup.recovery.start()
-    await setup.advance(PROBE_S)
+    await setup.advance(PROBE_INTERVAL_MIN_S)
     assert (setup.probes, setup.reopened, setup.fatal_errors) == (1, 0, [])
     setup.reopen_error = None
-    await setup.advance(PROBE_S)
+    await setup.advance(PROBE_INTERVAL_MIN_S)
     assert (setup.probes, setup.reopened, setup.fatal_errors) == (2, 1, [])
 
 
@@ -274,13 +280,13 @@ async def test_permanent_failure_is_reported_and_not_retried(error: Exception, e
     setup = Setup()
     setup.reopen_error = error
     setup.recovery.start()
-    await setup.advance(PROBE_S)
-    await setup.advance(100 * PROBE_S)
+    await setup.advance(PROBE_INTERVAL_MIN_S)
+    await setup.advance(100 * PROBE_INTERVAL_MIN_S)
     assert setup.probes == 1
     assert [type(fatal) for fatal in setup.fatal_errors] == [expected_type]
 
 
-@pytest.mark.parametrize("steps", [[], [PROBE_S]])
+@pytest.mark.parametrize("steps", [[], [PROBE_INTERVAL_MIN_S]])
 async def test_stop_cancels_recovery(steps: list[float]) -> None:
     setup = Setup()
     setup.probe_error = DISK_FULL
@@ -289,7 +295,7 @@ async def test_stop_cancels_recovery(steps: list[float]) -> None:
         await setup.advance(step)
     await setup.recovery.stop()
     setup.probe_error = None
-    await setup.advance(100 * PROBE_S)
+    await setup.advance(100 * PROBE_INTERVAL_MIN_S)
     assert setup.reopened == 0
 
 
@@ -305,7 +311,7 @@ async def test_stop_waits_for_reopen_in_progress() -> None:
 
     setup.recovery._reopen = slow_reopen
     setup.recovery.start()
-    await setup.advance(PROBE_S)
+    await setup.advance(PROBE_INTERVAL_MIN_S)
     stopping = asyncio.ensure_future(setup.recovery.stop())
     await asyncio.sleep(0)
     assert not stopping.done()

@@ -7,12 +7,12 @@ import sys
 
 import pytest
 
-from kvstore.system.descriptors import DEFAULT_SHARES, LIMIT_MAX, allocate_shares
+from kvstore.system.descriptors import DEFAULT_SHARES, OPEN_FILES_MAX, allocate_shares
 from tests.support.rig.cluster import ROOT
 from tests.support.rig.process import with_file_limit
 
 
-@pytest.mark.parametrize("limit", [160, 256, 1024, 4096, LIMIT_MAX])
+@pytest.mark.parametrize("limit", [160, 256, 1024, 4096, OPEN_FILES_MAX])
 def test_clients_leave_some_descriptors_for_the_log_and_peers(limit: int) -> None:
     shares = allocate_shares(limit)
     assert sum(shares) <= limit - 90

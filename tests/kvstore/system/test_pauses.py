@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.system.pauses import TICK_S, LoopPauses
+from kvstore.system.pauses import TICK_INTERVAL_S, LoopPauses
 from tests.support.fakes.virtual_time import VirtualTime
 
 
@@ -31,8 +31,8 @@ def test_pause_is_split_by_cause(late_s: float, cpu_s: float, waited_s: float, e
     thread = FakeThread()
     pauses = LoopPauses(thread, thread, lambda: thread.cpu_s)
     pauses.start()
-    thread.advance(10.5 * TICK_S)
+    thread.advance(10.5 * TICK_INTERVAL_S)
     thread.late_s, thread.cpu_s, thread.waited_s = late_s, cpu_s, waited_s
-    thread.advance(10 * TICK_S)
+    thread.advance(10 * TICK_INTERVAL_S)
     assert list(pauses.by_cause_s.values()) == pytest.approx(expected)
     assert sum(pauses.lengths.counts) == any(expected)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvstore.system import rate_limited_log
-from kvstore.system.rate_limited_log import LOG_EVERY_S, RateLimitedLog
+from kvstore.system.rate_limited_log import LOG_INTERVAL_S, RateLimitedLog
 from tests.kvstore.server.fakes import RecordingLog, World
 
 
@@ -14,9 +14,9 @@ def test_each_event_and_code_is_logged_once_per_interval() -> None:
         limited_log.warning("refused", "malformed", number=number)
     limited_log.warning("refused", "too_large", number=0)
     limited_log.warning("closed", "malformed", number=0)
-    world.advance(LOG_EVERY_S + 0.1)
+    world.advance(LOG_INTERVAL_S + 0.1)
     limited_log.warning("refused", "malformed", number=1000)
-    world.advance(LOG_EVERY_S + 0.1)
+    world.advance(LOG_INTERVAL_S + 0.1)
     limited_log.warning("refused", "malformed", number=1001)
     assert log.events == [
         ("warning", "refused", {"code": "malformed", "suppressed": 0, "number": 0}),

@@ -13,10 +13,10 @@ from kvstore.client.transport.connection import TcpConnector
 from kvstore.client.transport.frames import ClientProtocol
 from kvstore.system.env import TcpNetwork
 from kvstore.system.sockets import (
+    ACK_TIMEOUT_S,
     KEEP_ALIVE_IDLE_S,
     KEEP_ALIVE_INTERVAL_S,
     KEEP_ALIVE_PROBES,
-    UNACKNOWLEDGED_MAX_S,
     enable_keepalive,
 )
 from tests.support.patience import PATIENCE_S
@@ -25,7 +25,7 @@ OPTIONS = {
     "TCP_KEEPIDLE": KEEP_ALIVE_IDLE_S,
     "TCP_KEEPINTVL": KEEP_ALIVE_INTERVAL_S,
     "TCP_KEEPCNT": KEEP_ALIVE_PROBES,
-    "TCP_USER_TIMEOUT": 1000 * UNACKNOWLEDGED_MAX_S,
+    "TCP_USER_TIMEOUT": 1000 * ACK_TIMEOUT_S,
 }
 
 

@@ -67,7 +67,7 @@ from kvstore.redis.protocol.reply import encode, encode_error
 from kvstore.redis.run import find_public_command
 from kvstore.shares import Caller, Usage
 from kvstore.system.descriptors import allocate_shares, current_limit
-from kvstore.system.rate_limited_log import LOG_EVERY_S
+from kvstore.system.rate_limited_log import LOG_INTERVAL_S
 from kvstore.system.sockets import last_peer, unread_bytes
 from kvstore.system.tls.transport import TlsStream
 
@@ -920,7 +920,7 @@ class Connections:
     def warn(self, message: str) -> None:
         """Log a rate-limited warning, since clients can trigger any number of them."""
         if self.backend.now() >= self._next_warning_at:
-            self._next_warning_at = self.backend.now() + LOG_EVERY_S
+            self._next_warning_at = self.backend.now() + LOG_INTERVAL_S
             _log.warning("%s", message)
 
     def unregister(self, connection: Connection) -> None:

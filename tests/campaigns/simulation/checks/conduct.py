@@ -250,7 +250,7 @@ class ConductMonitor:
                 self._actually_sent.setdefault(peer, last)
         elif reply.next_index < self._rejected.get((peer, reply.term), math.inf):
             self._rejected[peer, reply.term] = reply.next_index
-            resume_index = max(reply.next_index, self._raft._guard._acked.get(peer, 0) + 1)
+            resume_index = max(reply.next_index, self._raft._guard._acked_indexes.get(peer, 0) + 1)
             self._sent[peer] = (reply.term, min(last, resume_index - 1) if is_known else resume_index - 1)
 
     def _check_append_order(self, peer: str, term: int, first: int, count: int) -> None:

@@ -19,7 +19,7 @@ from pysyncobj.journal import FileJournal, MetaStorer
 
 from kvstore.protocol.errors import Unavailable
 from kvstore.raft.engine import NOTICE_DELAY_S
-from kvstore.raft.log.sync import VERY_SLOW_S
+from kvstore.raft.log.sync import VERY_SLOW_SYNC_S
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.node import APPLY_BATCH_INTERVAL_S
 from kvstore.raft.wire.messages import AppendEntries, AppendReply, ReadProbe, RequestVote, TermNotice, VoteReply
@@ -339,14 +339,14 @@ def test_fault_16_ours_replies_once_entry_is_durable() -> None:
 
 
 def slow_down_disk(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make every sync take twice `VERY_SLOW_S`, whether it runs on the event loop or in a thread."""
+    """Make every sync take twice `VERY_SLOW_SYNC_S`, whether it runs on the event loop or in a thread."""
     real_sync = FaultyFile.sync
 
     def slow_sync(file: FaultyFile) -> None:
-        cluster.time.now_s += 2 * VERY_SLOW_S
+        cluster.time.now_s += 2 * VERY_SLOW_SYNC_S
         real_sync(file)
 
-    cluster.time.thread_s = 2 * VERY_SLOW_S
+    cluster.time.thread_s = 2 * VERY_SLOW_SYNC_S
     monkeypatch.setattr(FaultyFile, "sync", slow_sync)
 
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.raft.log.sync import SLOW_S, SLOW_WEIGHT, SLOWNESS_MAX, VERY_SLOW_S, LogSync
+from kvstore.raft.log.sync import SLOW_SYNC_S, SLOW_WEIGHT, SLOWNESS_MAX, VERY_SLOW_SYNC_S, LogSync
 from kvstore.raft.log.wal import Wal
 from kvstore.system.env import Environment, SystemClock
 from kvstore.system.timing.meters import Meter
@@ -88,7 +88,7 @@ class Harness:
 
     def become_slow(self) -> None:
         """Run two very slow syncs. One is not enough, because it could have been waiting for a CPU."""
-        self.sync_s = 2 * VERY_SLOW_S
+        self.sync_s = 2 * VERY_SLOW_SYNC_S
         for _ in range(2):
             self.append()
             self.sync.run()
@@ -131,7 +131,7 @@ def test_new_segment_is_written_in_thread(harness: Harness) -> None:
 
 def test_sync_moves_to_thread_only_if_slow_syncs_are_frequent(harness: Harness) -> None:
     for _ in range(5):
-        harness.sync_s = 2 * SLOW_S
+        harness.sync_s = 2 * SLOW_SYNC_S
         harness.append()
         harness.sync.run()
         harness.sync_s = 0.0
@@ -139,7 +139,7 @@ def test_sync_moves_to_thread_only_if_slow_syncs_are_frequent(harness: Harness) 
             harness.append()
             harness.sync.run()
     assert harness.threads == []
-    harness.sync_s = 2 * SLOW_S
+    harness.sync_s = 2 * SLOW_SYNC_S
     for _ in range(SLOWNESS_MAX // SLOW_WEIGHT):
         harness.append()
         harness.sync.run()
@@ -185,7 +185,7 @@ def test_only_one_sync_runs_at_a_time_and_covers_only_earlier_entries(harness: H
 
 
 def test_cpu_wait_is_not_mistaken_for_slow_disk(harness: Harness) -> None:
-    harness.sync_s, harness.cpu_delay_s = SLOW_S / 2, 4 * VERY_SLOW_S
+    harness.sync_s, harness.cpu_delay_s = SLOW_SYNC_S / 2, 4 * VERY_SLOW_SYNC_S
     for _ in range(3 * SLOWNESS_MAX):
         harness.append()
         harness.sync.run()
@@ -193,7 +193,7 @@ def test_cpu_wait_is_not_mistaken_for_slow_disk(harness: Harness) -> None:
 
 
 def test_slow_disk_is_detected_despite_cpu_contention(harness: Harness) -> None:
-    harness.sync_s, harness.cpu_delay_s = 2 * SLOW_S, 4 * VERY_SLOW_S
+    harness.sync_s, harness.cpu_delay_s = 2 * SLOW_SYNC_S, 4 * VERY_SLOW_SYNC_S
     for _ in range(SLOWNESS_MAX // SLOW_WEIGHT + 1):
         harness.append()
         harness.sync.run()
@@ -202,7 +202,7 @@ def test_slow_disk_is_detected_despite_cpu_contention(harness: Harness) -> None:
 
 def test_cpu_wait_does_not_keep_syncs_in_thread(harness: Harness) -> None:
     harness.become_slow()
-    harness.sync_s, harness.cpu_delay_s = 0.0, 4 * VERY_SLOW_S
+    harness.sync_s, harness.cpu_delay_s = 0.0, 4 * VERY_SLOW_SYNC_S
     for _ in range(SLOWNESS_MAX):
         harness.append()
         harness.sync.run()
@@ -256,7 +256,7 @@ def test_sync_returns_to_loop_when_disk_recovers(harness: Harness) -> None:
 def test_occasional_slow_sync_keeps_syncs_in_thread(harness: Harness) -> None:
     harness.become_slow()
     for round_number in range(SLOWNESS_MAX):
-        harness.sync_s = 2 * SLOW_S if round_number == SLOWNESS_MAX - 1 else 0.0
+        harness.sync_s = 2 * SLOW_SYNC_S if round_number == SLOWNESS_MAX - 1 else 0.0
         harness.append()
         harness.sync.run()
         harness.finish_thread()

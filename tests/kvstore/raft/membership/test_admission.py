@@ -258,7 +258,7 @@ def test_founder_removed_before_first_start_learns_of_removal() -> None:
 
 
 def test_longest_chain_fits_into_handshake() -> None:
-    chain = (ATTACKER_KEY.admit("cluster", ATTACKER_KEY.public, 1 << 40),) * proofs.CHAIN_MAX
+    chain = (ATTACKER_KEY.admit("cluster", ATTACKER_KEY.public, 1 << 40),) * proofs.CHAIN_LENGTH_MAX
     address = "h" * 253 + ":65535"
     identity = Identity("c" * 32, "n" * 64, "i" * 16, address, address, FAR_AHEAD, founders=("i" * 16,) * MEMBERS_MAX)
     identity = ATTACKER_KEY.sign_identity(replace(identity, key=ATTACKER_KEY.public, admissions=chain), "n")

@@ -10,7 +10,7 @@ import pytest
 from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.model import Member
 from kvstore.raft.log.wal import Wal
-from kvstore.raft.membership.changes import PROMOTION_LAG_MAX, RESEND_INTERVAL_S, Changes
+from kvstore.raft.membership.changes import PROMOTION_LAG_MAX, RESEND_INTERVAL_S, MembershipChanges
 from kvstore.raft.model.members import Configuration
 from kvstore.raft.wire.messages import Message, TimeoutNow
 from tests.kvstore.raft.fixtures import NOOP, SEGMENT_BYTES, LogRecorder, Outcome, configuration, data
@@ -56,7 +56,7 @@ class Harness:
         self.wal = Wal.open(FaultyFiles(), "/wal", node_id="1", segment_bytes=SEGMENT_BYTES)
         self.wal.append(NOOP, 1, 0)
         self.wal.append(NOOP, 2, 2)
-        self.changes = Changes("a", self.leader, self.wal, self.leader.send, LogRecorder())
+        self.changes = MembershipChanges("a", self.leader, self.wal, self.leader.send, LogRecorder())
         self.set_members(configuration("abc"))
 
     def set_members(self, members: Configuration) -> None:

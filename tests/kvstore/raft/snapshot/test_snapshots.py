@@ -10,7 +10,7 @@ from kvstore.protocol.errors import KvError, StartupError
 from kvstore.raft.log.record_format import decode_payload
 from kvstore.raft.model.fsm import Checkpoint
 from kvstore.raft.node import RaftNode
-from kvstore.raft.replicas import LOG_MARGIN_BYTES, RETRY_S
+from kvstore.raft.replicas import LOG_MARGIN_BYTES, SNAPSHOT_BACKOFF_S
 from tests.kvstore.raft.cluster import Cluster
 
 
@@ -40,12 +40,12 @@ def test_rejected_snapshot_is_not_retried_on_every_heartbeat(monkeypatch: pytest
     monkeypatch.setattr(leader.machine, "checkpoint", recording_checkpoint)
     with monkeypatch.context() as patch:
         patch.setattr(node._snapshots.receiver, "_prepare", no_space)
-        cluster.time.advance(4 * RETRY_S)
+        cluster.time.advance(4 * SNAPSHOT_BACKOFF_S)
         assert 2 <= len(checkpoint_paths) <= 5
         assert leader.status().alarms == ("snapshot_failed:c",)
     assert (leader.is_leader, leader.term) == (True, term)  # c still hears from the leader, so it does not campaign
     assert node.failure is None
-    cluster.until(lambda: node.machine.applied_index == leader.machine.applied_index, within_s=2 * RETRY_S)
+    cluster.until(lambda: node.machine.applied_index == leader.machine.applied_index, within_s=2 * SNAPSHOT_BACKOFF_S)
     cluster.until(lambda: not leader.status().alarms)
 
 
@@ -56,7 +56,7 @@ def test_flush_after_snapshot_retains_log_for_peer_up_to_limit(
     """The leader retains the entries that follow a snapshot. If they exceed the limit, the peer needs another."""
     monkeypatch.setattr("kvstore.raft.flush.LOG_TAIL_BYTES", 0)
     monkeypatch.setattr("kvstore.raft.replicas.LOG_MARGIN_BYTES", log_bytes_max)
-    monkeypatch.setattr("kvstore.raft.replicas.LOG_PER_SNAPSHOT_BYTE", 0)
+    monkeypatch.setattr("kvstore.raft.replicas.LOG_TO_SNAPSHOT_RATIO_MAX", 0)
     cluster, leader, node = cluster_with_lagging_node()
     on_sent = leader._replicas._on_snapshot_sent
     snapshots = []
@@ -77,7 +77,9 @@ def test_flush_after_snapshot_retains_log_for_peer_up_to_limit(
         leader.propose(b"the last before the flush", lambda _result, _error: cluster.time.call_soon(finish_and_flush))
 
     monkeypatch.setattr(leader._replicas, "_on_snapshot_sent", delayed_on_sent)
-    cluster.until(lambda: node.machine.applied_index == leader.machine.applied_index > 30, within_s=4 * RETRY_S)
+    cluster.until(
+        lambda: node.machine.applied_index == leader.machine.applied_index > 30, within_s=4 * SNAPSHOT_BACKOFF_S
+    )
     assert cluster.machine("c").payloads == cluster.machine("a").payloads
     cluster.time.advance(0.5)
     assert len(snapshots) == (1 if log_bytes_max else 2)
@@ -183,5 +185,5 @@ def test_node_stops_if_snapshot_cannot_be_restored(monkeypatch: pytest.MonkeyPat
     # After a restart it has its old state, and receives the snapshot again.
     cluster.crash("c")
     (node,) = cluster.start("c")
-    cluster.until(lambda: node.machine.applied_index == leader.machine.applied_index, within_s=2 * RETRY_S)
+    cluster.until(lambda: node.machine.applied_index == leader.machine.applied_index, within_s=2 * SNAPSHOT_BACKOFF_S)
     assert cluster.machine("c").payloads == cluster.machine("a").payloads

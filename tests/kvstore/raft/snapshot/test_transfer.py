@@ -12,7 +12,7 @@ from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.raft.model.fsm import Checkpoint
 from kvstore.raft.snapshot import messages as wire
 from kvstore.raft.snapshot.messages import CHUNK_BYTES
-from kvstore.raft.snapshot.receiver import SYNC_BYTES, SnapshotReceiver
+from kvstore.raft.snapshot.receiver import SYNC_INTERVAL_BYTES, SnapshotReceiver
 from kvstore.raft.snapshot.state_directory import StateDirectory
 from kvstore.raft.wire.transport import Purpose
 from tests.kvstore.raft.snapshot.world import MIB, Node, World
@@ -465,13 +465,13 @@ def test_buffered_data_is_bounded_if_receiver_disk_is_slow(world: World, pair: t
     assert peak_bytes < 16 * MIB
 
 
-@pytest.mark.parametrize("file_bytes", [3 * SYNC_BYTES, SYNC_BYTES // 5])
+@pytest.mark.parametrize("file_bytes", [3 * SYNC_INTERVAL_BYTES, SYNC_INTERVAL_BYTES // 5])
 def test_received_data_is_synced_as_it_arrives(
     world: World, pair: tuple[Node, Node], monkeypatch: pytest.MonkeyPatch, file_bytes: int
 ) -> None:
     sender, receiver = pair
     rng = random.Random(3)
-    for number in range(3 * SYNC_BYTES // file_bytes):
+    for number in range(3 * SYNC_INTERVAL_BYTES // file_bytes):
         sender.machine.state[f"{number:06}.sst"] = rng.randbytes(file_bytes)
     unsynced: dict[str, int] = {}
     peak_bytes = 0
@@ -501,7 +501,7 @@ def test_received_data_is_synced_as_it_arrives(
     sender.send("n2")
     assert world.run_until_sent("n2") is None
     assert_installed(sender, receiver)
-    assert SYNC_BYTES <= peak_bytes < SYNC_BYTES + CHUNK_BYTES
+    assert SYNC_INTERVAL_BYTES <= peak_bytes < SYNC_INTERVAL_BYTES + CHUNK_BYTES
 
 
 def test_wire_round_trip() -> None:

@@ -176,7 +176,7 @@ async def test_rescue_file_creates_admin_key(tmp_path: Path) -> None:
         await until(lambda: cluster.node.machine.access.by_name)
         now_ms = SystemClock.wall_ms()
         admin_keys.write_rescue_file(
-            SystemFiles(), path, "late", hash_secret(SECRET), now_ms - admin_keys.RESCUE_VALID_MS - 1
+            SystemFiles(), path, "late", hash_secret(SECRET), now_ms - admin_keys.RESCUE_TTL_MS - 1
         )
         await until(lambda: not SystemFiles().exists(f"{path}/admin-key.json"))
         admin_keys.write_rescue_file(SystemFiles(), path, "rescue", hash_secret(SECRET), now_ms)

@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.protocol.model import ANYBODY, SetAccess
 from kvstore.protocol.secret import hash_secret
-from kvstore.server.access.admin_keys import RESCUE_VALID_MS, AdminKeys, write_rescue_file
+from kvstore.server.access.admin_keys import RESCUE_TTL_MS, AdminKeys, write_rescue_file
 from kvstore.state.access.keys import NODE, Access
 from tests.kvstore.server.fakes import RecordingLog, World
 from tests.support.fakes.files import FaultyFiles
@@ -35,11 +35,11 @@ def test_initial_key_is_requested_only_while_no_key_exists() -> None:
     assert Setup().keys.pending_request(NO_KEYS) is None
 
 
-@pytest.mark.parametrize("age_ms", [0, RESCUE_VALID_MS, RESCUE_VALID_MS + 1, -RESCUE_VALID_MS, -RESCUE_VALID_MS - 1])
+@pytest.mark.parametrize("age_ms", [0, RESCUE_TTL_MS, RESCUE_TTL_MS + 1, -RESCUE_TTL_MS, -RESCUE_TTL_MS - 1])
 def test_rescue_file_is_valid_for_ten_minutes(age_ms: int) -> None:
     setup = Setup()
     write_rescue_file(setup.files, "data", "rescue", HASH, setup.world.wall_ms() - age_ms)
-    is_valid = abs(age_ms) <= RESCUE_VALID_MS
+    is_valid = abs(age_ms) <= RESCUE_TTL_MS
     assert setup.keys.pending_request(WITH_KEY) == (
         SetAccess("rescue", True, admin=True, secret=HASH) if is_valid else None
     )

@@ -14,7 +14,7 @@ import pytest
 import kvstore
 from kvstore.protocol import model
 from kvstore.protocol.errors import Refused, StartupError
-from kvstore.server.listeners.certificate import WARN_S, NodeCertificate
+from kvstore.server.listeners.certificate import EXPIRY_WARNING_S, NodeCertificate
 from kvstore.server.node import ServerNode
 from kvstore.system.tls import certificates
 from kvstore.system.tls.certificates import CertificateFiles
@@ -179,13 +179,13 @@ def test_node_warns_daily_before_its_certificate_expires(pki: Pki) -> None:
     world, log = World(), RecordingLog()
     certificate = NodeCertificate("n1", pki.files("n1"), virtual_environment(world), log, accepts_plain=False)
     valid_until_s = certificate.tls.contexts.get().valid_until_s
-    world.jumped_ms = int((valid_until_s - WARN_S - 3 * 86400) * 1000) - world.wall_ms()
+    world.jumped_ms = int((valid_until_s - EXPIRY_WARNING_S - 3 * 86400) * 1000) - world.wall_ms()
     certificate.start("127.0.0.1:7421")
     world.advance(2 * 86400)
     assert log.names() == []
     world.advance(3 * 86400)
     assert log.names() == ["certificate_expires"] * 2
-    world.advance(WARN_S)
+    world.advance(EXPIRY_WARNING_S)
     assert log.names()[-2:] == ["certificate_expired"] * 2
     certificate.stop()
 

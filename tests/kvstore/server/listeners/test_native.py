@@ -12,10 +12,10 @@ from msgspec import Raw
 from kvstore.protocol import codec, model
 from kvstore.server.listeners import native
 from kvstore.server.listeners.native import NativeListener
-from kvstore.server.listeners.throttle import HELD_BYTES_MAX, HOLD_S
+from kvstore.server.listeners.throttle import QUEUE_TIMEOUT_S, QUEUED_BYTES_MAX
 from kvstore.server.requests.replies import ClientConnection, Reply
 from kvstore.shares import ADMINS
-from kvstore.system.rate_limited_log import LOG_EVERY_S
+from kvstore.system.rate_limited_log import LOG_INTERVAL_S
 from tests.kvstore.server.fakes import RecordingLog, World, time_shares, virtual_environment
 from tests.support.fakes.network import FakeNetwork, run
 
@@ -211,7 +211,7 @@ def test_junk_connections_are_counted_and_logging_is_rate_limited() -> None:
         setup.world.advance(0.01)
     assert setup.invalid_input() == {"frame_too_large": 300}
     lines = [fields for _, event, fields in setup.log.events if event == "connection_refused"]
-    assert len(lines) <= 1 + 300 * 0.11 / LOG_EVERY_S
+    assert len(lines) <= 1 + 300 * 0.11 / LOG_INTERVAL_S
     suppressed = lines[-1]["suppressed"]
     assert suppressed > 50, "the line should report the number of suppressed lines"
     assert lines[0]["code"] == "frame_too_large"
@@ -220,7 +220,7 @@ def test_junk_connections_are_counted_and_logging_is_rate_limited() -> None:
 def test_connection_without_hello_times_out() -> None:
     setup = Setup()
     caller = setup.connect(greet=False)
-    setup.world.advance(native.HELLO_S - 1)
+    setup.world.advance(native.HELLO_TIMEOUT_S - 1)
     assert not caller.lost
     setup.world.advance(3)
     assert caller.lost
@@ -342,7 +342,7 @@ def test_expired_request_is_rejected_without_using_token() -> None:
     caller = setup.connect()
     read = codec.Read(201, 0, 0, Raw(codec.encode_request(model.Range(b"k"))))
     caller.send(*(write(request_id) for request_id in range(1, 201)), read)
-    setup.serve(HOLD_S + 0.2)
+    setup.serve(QUEUE_TIMEOUT_S + 0.2)
     served = len(setup.ids)
     assert setup.ids == list(range(1, served + 1))
     assert 38 <= served <= 46
@@ -363,13 +363,13 @@ def test_throttled_watch_credit_and_cancel_are_delivered_in_order() -> None:
     caller = setup.connect()
     watch = codec.Watch(2, b"k", None, 0, False, True, True, False, 1 << 20)
     caller.send(write(1), watch, codec.WatchCancel(2), codec.WatchCredit(3, 10))
-    setup.serve(HOLD_S + 0.2)
+    setup.serve(QUEUE_TIMEOUT_S + 0.2)
     assert setup.ids == [1, 2, 2, 3]
     # Credit and cancel frames have no response to carry an error, so they are handled even when others are rejected.
     caller.frames.clear()
     caller.send(*(write(request_id) for request_id in range(10, 20)), watch, codec.WatchCancel(2))
     caller.send(codec.WatchCredit(3, 10))
-    setup.serve(HOLD_S + 0.2)
+    setup.serve(QUEUE_TIMEOUT_S + 0.2)
     rejected = [frame.id for frame in caller.frames if isinstance(frame, codec.Failure)]
     assert rejected[-1] == 2
     assert setup.ids[-2:] == [2, 3]
@@ -384,8 +384,8 @@ def test_size_of_throttled_requests_is_bounded() -> None:
         caller.send(write(request_id, bytes(1_000_000)))
     setup.serve(1.0)
     unread_bytes = caller.transport.get_write_buffer_size()
-    assert unread_bytes > 60_000_000 - HELD_BYTES_MAX - 3_000_000
-    setup.serve(20 * HOLD_S)
+    assert unread_bytes > 60_000_000 - QUEUED_BYTES_MAX - 3_000_000
+    setup.serve(20 * QUEUE_TIMEOUT_S)
     assert caller.transport.get_write_buffer_size() == 0
     assert {frame.id for frame in caller.frames} == set(range(1, 61))
     assert 10 <= len(setup.ids) <= 20, "requests should still be served at the configured rate"
@@ -549,7 +549,7 @@ def test_client_that_stops_reading_is_disconnected_after_timeout() -> None:
     setup.network.cut("n1", "client", one_way=True)
     for _ in range(3):
         setup.node.respond(result=LARGE)
-    setup.world.advance(native.STUCK_S - 5)
+    setup.world.advance(native.WRITE_TIMEOUT_S - 5)
     assert setup.listener.stats().closed_slow == 0
     setup.world.advance(10)
     assert setup.listener.stats().closed_slow == 1

@@ -402,7 +402,7 @@ def test_unanswered_requests_are_bounded_and_idle_streams_close(
     assert node.listener.responses["relayed", "overloaded"] > 0
     assert node._relay._upstreams
     cluster.do(kv.close())  # or session keep-alives would hold the stream open
-    cluster.until(lambda: not node._relay._upstreams, 2 * relay_module.IDLE_CHECKS * relay_module.CHECK_S)
+    cluster.until(lambda: not node._relay._upstreams, 2 * relay_module.IDLE_CHECKS_MAX * relay_module.CHECK_INTERVAL_S)
 
 
 def test_access_key_is_limited_to_its_share_of_stream(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,11 +10,11 @@ from msgspec import Raw
 from kvstore.protocol import codec, model
 from kvstore.server.listeners import throttle as throttle_module
 from kvstore.server.listeners.throttle import (
-    HELD_BYTES_MAX,
-    HOLD_S,
     KEEP_ALIVES_PER_S,
     POLL_MAX_S,
     POLL_MIN_S,
+    QUEUE_TIMEOUT_S,
+    QUEUED_BYTES_MAX,
     Throttle,
     is_keep_alive_frame,
 )
@@ -53,7 +53,7 @@ def test_bucket_starts_with_one_token_and_holds_one_second() -> None:
     for number in range(100):
         throttle.add(b"%d" % number, False, 100.0)
     assert pop_ready(throttle, 100.0) == [b"0"]
-    assert throttle.poll_in_s(100.0) == pytest.approx(0.05)
+    assert throttle.poll_delay_s(100.0) == pytest.approx(0.05)
     assert pop_ready(throttle, 100.0501) == [b"1"]
     assert pop_ready(throttle, 3600.0) == [b"%d" % number for number in range(2, 22)]
 
@@ -84,10 +84,10 @@ def test_expired_request_uses_no_token() -> None:
     for body, is_keep_alive, time_s in ((b"a", False, 0.0), (b"b", False, 0.0), (b"c", False, 1.5), (b"d", True, 0.0)):
         throttle.add(body, is_keep_alive, time_s)
     assert pop_ready(throttle, 0.0) == [b"d", b"a"]
-    assert throttle.pop_expired(HOLD_S - 0.01) is None
-    assert throttle.pop_expired(HOLD_S) == b"b"
-    assert throttle.pop_expired(HOLD_S) is None
-    assert throttle.next(HOLD_S) == b"c"
+    assert throttle.pop_expired(QUEUE_TIMEOUT_S - 0.01) is None
+    assert throttle.pop_expired(QUEUE_TIMEOUT_S) == b"b"
+    assert throttle.pop_expired(QUEUE_TIMEOUT_S) is None
+    assert throttle.next(QUEUE_TIMEOUT_S) == b"c"
     assert not throttle.waiting
 
 
@@ -106,20 +106,20 @@ def test_queue_is_bounded_in_bytes() -> None:
         throttle.add(b"", True, 0.0)
         count += 1
     # The limit fits all the reads and writes that our client can have in flight.
-    assert 17_500 < count <= HELD_BYTES_MAX // 200
-    while throttle.pop_expired(HOLD_S) is not None:
+    assert 17_500 < count <= QUEUED_BYTES_MAX // 200
+    while throttle.pop_expired(QUEUE_TIMEOUT_S) is not None:
         count -= 1
     assert count == 0
     assert not throttle.full
 
 
 def test_poll_interval_is_bounded() -> None:
-    assert Throttle(1_000_000, 0.0).poll_in_s(0.0) == POLL_MAX_S, "a spare token should not cause busy polling"
+    assert Throttle(1_000_000, 0.0).poll_delay_s(0.0) == POLL_MAX_S, "a spare token should not cause busy polling"
     for rate, expected_s in ((1, POLL_MAX_S), (40, 0.025), (1_000_000, POLL_MIN_S)):
         throttle = Throttle(rate, 0.0)
         throttle.add(b"", False, 0.0)
         throttle.next(0.0)
-        assert throttle.poll_in_s(0.0) == pytest.approx(expected_s)
+        assert throttle.poll_delay_s(0.0) == pytest.approx(expected_s)
 
 
 def test_is_keep_alive_frame() -> None:
@@ -150,7 +150,7 @@ def test_limits_are_compatible_with_client() -> None:
     from kvstore.client.transport.frames import SILENCE_S
     from kvstore.client.transport.session import KEEP_ALIVE_SLOTS, WINDOW
 
-    overhead = throttle_module._HELD_OVERHEAD_BYTES
-    assert (READS_MAX + WINDOW + KEEP_ALIVE_SLOTS) * (overhead + 200) < HELD_BYTES_MAX
-    assert Client(["127.0.0.1:1"])._timeout_s > 2 * HOLD_S
+    overhead = throttle_module._REQUEST_OVERHEAD_BYTES
+    assert (READS_MAX + WINDOW + KEEP_ALIVE_SLOTS) * (overhead + 200) < QUEUED_BYTES_MAX
+    assert Client(["127.0.0.1:1"])._timeout_s > 2 * QUEUE_TIMEOUT_S
     assert 1.0 + POLL_MAX_S < SILENCE_S, "one response per second must not look like a dead node"

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from kvstore.protocol.model import COMPACTION_WAIT_S, ReadChanges
-from kvstore.server.reads.backup_followers import ALIVE_S, BackupFollowers
+from kvstore.server.reads.backup_followers import FOLLOWER_TTL_S, BackupFollowers
 from kvstore.state.backup_notes import BackupNotes
 
 
@@ -46,12 +46,12 @@ def test_abandoned_compaction_does_not_shorten_later_wait() -> None:
 def test_dead_follower_is_forgotten() -> None:
     leader = Leader()
     leader.followers.record_poll(ReadChanges(50))
-    assert leader.compaction_delay_s(100) == ALIVE_S
+    assert leader.compaction_delay_s(100) == FOLLOWER_TTL_S
 
 
 def test_new_leader_waits_only_if_backup_follower_was_recently_active() -> None:
     leader = Leader()
-    for followed_ms, wait_s in ((0, 0), (1, 0), (10**9, ALIVE_S)):
+    for followed_ms, wait_s in ((0, 0), (1, 0), (10**9, FOLLOWER_TTL_S)):
         leader.machine.backups = BackupNotes(followed_ms=followed_ms)
         leader.followers.on_elected()
         assert leader.compaction_delay_s(100) == wait_s

@@ -20,7 +20,7 @@ from kvstore.protocol import codec, model
 from kvstore.protocol.errors import error_for
 from kvstore.protocol.model import ErrorResult, ExportPage, Member, Record
 from kvstore.server.assembly import open_machine
-from kvstore.server.reads.exports import EXPORTS_MAX, IDLE_S, Exports
+from kvstore.server.reads.exports import EXPORTS_MAX, IDLE_TIMEOUT_S, Exports
 from kvstore.state.machine import DATA
 from kvstore.state.storage.storage import OpenStorage, RocksStorage, StorageFailed
 from tests.kvstore.server.fakes import World, virtual_environment
@@ -86,7 +86,7 @@ def test_only_last_page_can_be_read_again(harness: Harness) -> None:
 def test_idle_export_expires(harness: Harness) -> None:
     idle, active = harness.read(), harness.read()
     for page in (1, 2):
-        harness.world.advance(IDLE_S * 0.8)
+        harness.world.advance(IDLE_TIMEOUT_S * 0.8)
         active = harness.read(active.export, page)
     with pytest.raises(Refused):
         harness.read(idle.export, 1)

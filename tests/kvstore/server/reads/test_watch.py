@@ -12,7 +12,7 @@ from kvstore.protocol.errors import Unavailable
 from kvstore.protocol.model import Compact, Delete, Put, Txn, prefix_end
 from kvstore.server.listeners import native
 from kvstore.server.reads import watch as hub_module
-from kvstore.server.reads.watch import LEADERLESS_S, PROGRESS_S, SLICE_S, WatchHub
+from kvstore.server.reads.watch import NO_LEADER_TIMEOUT_S, PROGRESS_INTERVAL_S, SLICE_S, WatchHub
 from kvstore.state import feed
 from kvstore.state.access.keys import NODE
 from kvstore.state.feed import Cursor, KeyChange
@@ -200,7 +200,7 @@ def test_watches_on_one_connection_share_its_buffer_limit(setup: Setup) -> None:
     assert [revision for revision, _ in other.seen(1)] == [1, 2], "other connections should be unaffected"
     assert setup.hub.lagging > 90
     # A stalled connection costs nothing, because the hub does not poll it.
-    setup.world.advance(10 * PROGRESS_S)
+    setup.world.advance(10 * PROGRESS_INTERVAL_S)
     assert sum(len(slow.seen(number)) for number in numbers) <= 4
     rounds = 0
     while setup.hub.lagging:
@@ -289,7 +289,7 @@ def test_paused_watch_survives_compaction_before_its_first_event(setup: Setup) -
     setup.connection.congested = True
     setup.put(b"k", b"k")
     setup.apply(Compact(20))
-    setup.world.advance(PROGRESS_S)
+    setup.world.advance(PROGRESS_INTERVAL_S)
     setup.connection.clear_congestion()
     setup.world.turn()
     assert setup.connection.seen(1) == [(21, b"k"), (22, b"k")]
@@ -302,7 +302,7 @@ def test_compaction_ends_lagging_watch(setup: Setup) -> None:
     setup.put(b"k", b"k")
     setup.apply(Compact(2))
     setup.connection.congested = False
-    setup.world.advance(PROGRESS_S)
+    setup.world.advance(PROGRESS_INTERVAL_S)
     codes = [(frame.id, frame.code) for frame in setup.connection.sent if isinstance(frame, codec.Failure)]
     assert codes == [(1, "revision_compacted"), (2, "revision_compacted")]
     assert setup.hub.count == 0
@@ -347,30 +347,30 @@ def test_watch_opened_mid_iteration_misses_no_events(setup: Setup) -> None:
 def test_progress_lists_lagging_watches(setup: Setup) -> None:
     setup.watch(1, b"quiet", None)
     setup.watch(2, b"k", None)
-    setup.world.advance(PROGRESS_S)
+    setup.world.advance(PROGRESS_INTERVAL_S)
     assert setup.connection.sent[-1] == codec.WatchProgress(0, 0, (), setup.machine.fingerprint), (
         "expected initial progress"
     )
     sent_count = len(setup.connection.sent)
-    setup.world.advance(3 * PROGRESS_S)
+    setup.world.advance(3 * PROGRESS_INTERVAL_S)
     assert len(setup.connection.sent) == sent_count, "unchanged progress should not be resent"
     setup.apply(Put(b"k", bytes(2 * WINDOW)))
     setup.put(b"k")
-    setup.world.advance(PROGRESS_S)
+    setup.world.advance(PROGRESS_INTERVAL_S)
     assert setup.connection.sent[-1] == codec.WatchProgress(0, 2, (2,), setup.machine.fingerprint)
 
 
 def test_node_without_leader_ends_its_watches_and_rejects_new_ones(setup: Setup) -> None:
     setup.watch(1, b"k", None)
     setup.raft.leader = ""
-    setup.world.advance(LEADERLESS_S / 2)
+    setup.world.advance(NO_LEADER_TIMEOUT_S / 2)
     assert setup.hub.count == 1
-    setup.world.advance(LEADERLESS_S + 2 * PROGRESS_S)
+    setup.world.advance(NO_LEADER_TIMEOUT_S + 2 * PROGRESS_INTERVAL_S)
     assert setup.connection.failure() == (1, "no_leader")
     setup.watch(2, b"k", None, first=1)
     assert setup.connection.failure() == (2, "no_leader")
     setup.raft.leader = "n2"
-    setup.world.advance(PROGRESS_S)
+    setup.world.advance(PROGRESS_INTERVAL_S)
     setup.watch(3, b"k", None, first=1)
     assert setup.connection.sent[-1] == codec.Watching(3, 1, setup.machine.fingerprint)
 
@@ -606,7 +606,7 @@ def test_slice_ends_at_time_limit(setup: Setup, monkeypatch: pytest.MonkeyPatch)
 
     monkeypatch.setattr(Machine, "event", slow_event)
     setup.apply(Delete(b"k", b"l"))
-    setup.world.advance(PROGRESS_S)
+    setup.world.advance(PROGRESS_INTERVAL_S)
     assert setup.connection.seen(1) == [(601, key) for key in keys]
     assert max(spy.slices) <= 11
 

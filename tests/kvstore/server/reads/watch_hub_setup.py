@@ -72,7 +72,7 @@ class FakeConnection:
 
 
 class SlowConnection(FakeConnection):
-    """A connection that, like a real one, is congested while more than `native.CONGESTED_BYTES` are unread."""
+    """A connection that, like a real one, is congested while more than `native.CONGESTION_THRESHOLD_BYTES` are unread."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -83,7 +83,7 @@ class SlowConnection(FakeConnection):
         super().push(frame)
         self.unread_bytes += len(codec.encode_frame(frame))
         self.peak_unread_bytes = max(self.peak_unread_bytes, self.unread_bytes)
-        self.congested = self.unread_bytes > native.CONGESTED_BYTES
+        self.congested = self.unread_bytes > native.CONGESTION_THRESHOLD_BYTES
 
     def read_all(self) -> None:
         self.unread_bytes, self.congested = 0, False

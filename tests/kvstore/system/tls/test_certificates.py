@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import NameOID
 
 from kvstore.protocol.errors import KvError, StartupError
-from kvstore.system.tls.certificates import POLL_S, CertificateFiles, Reloader, client_context, node_contexts
+from kvstore.system.tls.certificates import POLL_INTERVAL_S, CertificateFiles, Reloader, client_context, node_contexts
 from tests.support.fakes.pki import Pki
 
 
@@ -112,7 +112,7 @@ class ReloadHarness:
         self.errors.append(error.code)
 
     def poll(self) -> object:
-        self.now_s += POLL_S
+        self.now_s += POLL_INTERVAL_S
         return self.reloader.get()
 
 
@@ -140,7 +140,7 @@ def test_file_is_reloaded_even_if_size_and_mtime_are_unchanged(tmp_path: Path) -
     while path.stat().st_ctime_ns == changed_ns:  # file system timestamps are coarse
         path.write_text("new")
         os.utime(path, (0, 0))
-    now_s += POLL_S
+    now_s += POLL_INTERVAL_S
     assert reloader.get() == "new"
 
 

@@ -14,7 +14,7 @@ from kvstore.cli.certs.authority import issue, new_authority
 from kvstore.protocol.errors import KvError
 from kvstore.system.env import Environment, SystemFiles, TcpNetwork, connect, listen
 from kvstore.system.tls.certificates import node_contexts
-from kvstore.system.tls.transport import HANDSHAKE_S, Acceptor, Tls
+from kvstore.system.tls.transport import HANDSHAKE_TIMEOUT_S, Acceptor, Tls
 from tests.support.fakes.network import FakeNetwork, VirtualTime, run
 from tests.support.fakes.pki import Pki
 from tests.support.patience import until
@@ -270,7 +270,7 @@ def test_both_ends_report_why_a_certificate_is_invalid(
     client_errors = errors or [error.code for error in client.lost if isinstance(error, KvError)]
     assert (world.rejections, client_errors) == ([server_code], [client_code])
     assert world.accepted == []
-    world.time.advance(HANDSHAKE_S)
+    world.time.advance(HANDSHAKE_TIMEOUT_S)
     assert not world.network.streams
 
 
@@ -330,7 +330,7 @@ def test_stalled_handshakes_are_limited_in_number_and_duration(pki: Pki) -> None
     client, _ = world.dial(pki.tls("n2"))
     assert client.stream is not None
     stalled[-1].stream.write(b"\x16\x03")  # starts a handshake and then stalls
-    world.time.advance(HANDSHAKE_S)
+    world.time.advance(HANDSHAKE_TIMEOUT_S)
     assert all(end.lost for end in stalled)
     assert world.rejections == [*["overloaded"] * 3, "timeout", "timeout"]
     assert not client.lost
@@ -372,7 +372,7 @@ def test_handshake_with_an_unresponsive_server_times_out(pki: Pki) -> None:
     world = World(None)
     _, errors = world.dial(pki.tls("n2"))
     assert errors == []
-    world.time.advance(HANDSHAKE_S)
+    world.time.advance(HANDSHAKE_TIMEOUT_S)
     assert errors == ["timeout"]
 
 

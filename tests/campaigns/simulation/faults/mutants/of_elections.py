@@ -5,7 +5,7 @@ from __future__ import annotations
 from kvstore.raft.elections import Elections
 from kvstore.raft.engine import Engine
 from kvstore.raft.guard import Guard
-from kvstore.raft.membership.changes import Changes
+from kvstore.raft.membership.changes import MembershipChanges
 from kvstore.raft.membership.roster import Roster
 from kvstore.raft.model.members import Configuration
 from kvstore.raft.node import RaftNode
@@ -91,7 +91,7 @@ def proposals_go_on_in_a_transfer(patches: Patches) -> None:
 def transfer_to_a_lagging_node(patches: Patches) -> None:
     """The target of a leadership transfer is told to take over before it has all entries."""
     patches.rewrite(
-        Changes,
+        MembershipChanges,
         "step",
         (
             "elif now >= transfer.next_tell and self._leader.match_index(transfer.target) == self._wal.last_index:",
@@ -103,13 +103,13 @@ def transfer_to_a_lagging_node(patches: Patches) -> None:
 @mutant("G7c", aim="last transfer")
 def transfer_without_an_end(patches: Patches) -> None:
     """A failed leadership transfer never times out, and blocks proposals forever."""
-    patches.rewrite(Changes, "step", ("if now > transfer.deadline:", "if False:"))
+    patches.rewrite(MembershipChanges, "step", ("if now > transfer.deadline:", "if False:"))
 
 
 @mutant("G7d", aim="last transfer")
 def transfer_is_told_once(patches: Patches) -> None:
     """The request to take over is sent only once, although the target may miss it or not yet know the leader."""
-    patches.rewrite(Changes, "step", ("elif now >= transfer.next_tell and", "elif not transfer.sent and"))
+    patches.rewrite(MembershipChanges, "step", ("elif now >= transfer.next_tell and", "elif not transfer.sent and"))
 
 
 # --- G9: membership ---------------------------------------------------------------------------------------------------
@@ -119,7 +119,7 @@ def transfer_is_told_once(patches: Patches) -> None:
 def two_changes_at_once(patches: Patches) -> None:
     """A membership change is accepted while another is uncommitted."""
     patches.rewrite(
-        Changes,
+        MembershipChanges,
         "_is_change_blocked",
         (
             "    if self._has_pending_change or wal.term_at(committed) != self._leader.term:",
@@ -132,7 +132,7 @@ def two_changes_at_once(patches: Patches) -> None:
 def change_before_the_first_commit(patches: Patches) -> None:
     """A leader changes the configuration before it has committed anything in its term."""
     patches.rewrite(
-        Changes,
+        MembershipChanges,
         "_is_change_blocked",
         ("if self._has_pending_change or wal.term_at(committed) != self._leader.term:", "if self._has_pending_change:"),
     )
@@ -147,7 +147,7 @@ def change_that_loses_the_quorum(patches: Patches) -> None:
 @mutant("G9d")
 def leader_removes_itself(patches: Patches) -> None:
     """A leader accepts its own removal, and keeps leading without being a voter."""
-    patches.rewrite(Changes, "remove", ("if name == self._name:", "if False:"))
+    patches.rewrite(MembershipChanges, "remove", ("if name == self._name:", "if False:"))
 
 
 @mutant("G9e", aim="absent members")

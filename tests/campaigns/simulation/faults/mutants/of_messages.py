@@ -109,11 +109,11 @@ def leader_counts_unsynced_entries(patches: Patches) -> None:
 @mutant("G4d", aim="one node")
 def sole_voter_commits_unsynced_entries(patches: Patches) -> None:
     """A sole voter commits and responds before syncing."""
-    patches.rewrite(RaftNode, "_must_wait_for_sync", ("return self._sole_voter and", "return False and"))
+    patches.rewrite(RaftNode, "_must_wait_for_sync", ("return self._is_sole_voter and", "return False and"))
     patches.rewrite(
         RaftNode,
         "committed",
-        ("return min(commit, self._wal.durable_index) if self._sole_voter else commit", "return commit"),
+        ("return min(commit, self._wal.durable_index) if self._is_sole_voter else commit", "return commit"),
     )
 
 
@@ -170,4 +170,4 @@ def malformed_appends_are_taken(patches: Patches) -> None:
 @mutant("G15a", aim="lost tails")
 def lost_entries_are_not_resent(patches: Patches) -> None:
     """A leader never resends acknowledged entries, even if the follower has lost them."""
-    patches.replace(guard_module, "LOST_AFTER_S", math.inf)
+    patches.replace(guard_module, "LOSS_CONFIRMATION_DELAY_S", math.inf)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvstore.raft.engine import _WalJournal
-from kvstore.raft.integrity import Integrity
+from kvstore.raft.integrity import IntegrityChecker
 from kvstore.raft.log import record_format
 from kvstore.raft.log import wal as wal_module
 from kvstore.raft.log.wal import Wal
@@ -144,7 +144,7 @@ def redundant_damage_is_refused(patches: Patches) -> None:
 @mutant("D34b", aim="rotting logs")
 def scrub_skips_the_log(patches: Patches) -> None:
     """A scrub skips the log, so damage goes undetected until the next restart."""
-    patches.rewrite(Integrity, "_verify", ("verify_log(is_cancelled)", '""'))
+    patches.rewrite(IntegrityChecker, "_verify", ("verify_log(is_cancelled)", '""'))
 
 
 @mutant("D34c", aim="rotting logs")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.raft.flush import StateFlush
+from kvstore.raft.flush import StateFlusher
 from kvstore.raft.membership.roster import Roster
 from kvstore.raft.node import RaftNode
 from kvstore.raft.snapshot.receiver import SnapshotReceiver
@@ -99,7 +99,7 @@ def replacement_is_swept_away(patches: Patches) -> None:
 def log_is_dropped_before_the_flush(patches: Patches) -> None:
     """The log is compacted when a flush starts instead of when it completes."""
     patches.rewrite(
-        StateFlush,
+        StateFlusher,
         "step",
         (
             "        self._env.scheduler.run_in_thread(",
@@ -112,7 +112,7 @@ def log_is_dropped_before_the_flush(patches: Patches) -> None:
 def log_is_dropped_up_to_the_applied_entry(patches: Patches) -> None:
     """After a flush, the log is compacted up to the applied index instead of the flushed index."""
     patches.rewrite(
-        StateFlush,
+        StateFlusher,
         "step",
         (
             "self._on_flush_done)",
@@ -120,7 +120,7 @@ def log_is_dropped_up_to_the_applied_entry(patches: Patches) -> None:
         ),
     )
     patches.rewrite(
-        StateFlush,
+        StateFlusher,
         "_on_flush_done",
         ("self._wal.drop_before(needed, LOG_TAIL_BYTES)", "self._wal.drop_before(index, 0)"),
     )
