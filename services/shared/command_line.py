@@ -62,7 +62,7 @@ class ServiceCommand(Command, click.Group):
         if not ctx.args:
             return super().invoke(ctx)
         name, command, arguments = self.resolve_command(ctx, ctx.args)
-        assert command is not None, "click rejects unknown commands"
+        assert command is not None, "expected click to reject an unknown command"
         with command.make_context(name, arguments, parent=ctx) as sub_ctx:
             return command.invoke(sub_ctx)
 
@@ -182,7 +182,7 @@ def serving_options(default_port: int) -> Callable[[F], F]:
         command = click.option(
             "--requests-per-minute",
             type=click.IntRange(0, 1_000_000_000),
-            default=1200,  # enough for an office of 100 shoppers, and costs a tenth of a core
+            default=1200,  # enough for an office of 100 shoppers; a client at this rate uses a tenth of a core
             envvar="SHOP_RATE_LIMIT",
             show_default=True,
             show_envvar=True,

@@ -14,7 +14,7 @@
 | `former-email/{user}/{mail}` | `EmailChange`: a former email to notify | once notified, or after a week |
 | `throttle/{rule}/{subject}` | `Attempts`: see `throttle.py` | three hours after the last attempt |
 | `secured/{user}` | empty. Its revision marks when all access was last revoked: see `sessions.py` | on erasure |
-| `audit/…`, `activity/{user}/…`, `audit-about/…` | see `services/shared/store/audit_log.py` | after 180 days |
+| `audit/…`, `audit-origin/…` | see `services/shared/store/audit_log.py` | after 180 days |
 | `customer-key/{id}` | see `services/shared/store/personal_data.py` | on erasure |
 | `second-factor/{user}` | `SecondFactor`: see `second_factor.py` | on reset, demotion to customer, or erasure |
 | `enrolment/{user}` | an unconfirmed `SecondFactor` | when all access is revoked |

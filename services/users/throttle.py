@@ -7,7 +7,7 @@ Attempts during a delay are rejected without being counted, so retrying never in
 counted before the password is checked, so that concurrent attempts cannot bypass the delay. The increment is undone if
 the password is correct.
 
-A sign-in uses three counters:
+A sign-in uses up to three counters:
 - **Per account and IP address.** This slows down guessing from one address without affecting anyone else.
 - **Per account.** This limits a distributed attack to one guess per `delay_max_s`. Addresses that the owner has
   authenticated from (`known-address/`) are exempt, so an attack cannot lock the owner out there. From a new address,

@@ -244,6 +244,7 @@ def _bounds(index: bytes, query: AuditQuery) -> tuple[bytes, bytes]:
     start = index + (b"0" if until_ms is None else time_boundary(until_ms))
     end = kvstore.prefix_end(index) if since_ms is None else index + time_boundary(since_ms)
     after = key_after_cursor(query.starting_after)
-    # Skip all oversized keys with this prefix, which cannot be entries. This keeps cursors short.
+    # A key longer than an entry's name cannot be an entry, so skip all keys that extend the cursor. Cursors therefore
+    # never need to be longer than a name.
     resume_key = kvstore.prefix_end(index + after[:_NAME_BYTES]) if len(after) > _NAME_BYTES else index + after
     return max(start, resume_key), end

@@ -124,7 +124,7 @@ class Endpoint(Struct, frozen=True, kw_only=True):
         path, is_public = self.path, self.access is Access.ANYONE
         unknown = [code for code in self.problems if code not in PROBLEMS]
         assert not unknown, f"{self.method} {path} declares unknown problem codes: {unknown}"
-        assert self.reads_token or is_public, f"{path} needs a token to identify the caller"
+        assert self.reads_token or is_public, f"{path} requires authentication, so it must set `reads_token`"
         assert not self.signed or (is_public and not self.reads_token), (
             f"{path} cannot use both a signature and a token"
         )
@@ -214,7 +214,7 @@ class Call:
 
     @property
     def staff(self) -> StaffRequest:
-        """The audit context. Only for endpoints with `Access.STAFF` or `Access.ADMIN`."""
+        """The audit context. Available only if the caller is staff or an admin."""
         assert self.staff_if_any is not None
         return self.staff_if_any
 
@@ -478,7 +478,7 @@ class Api:
         )
 
     async def _throttle_forgeries(self, request: web.Request) -> None:
-        """Give a signed request the lowest priority if its address has exhausted the rate limit."""
+        """Give a signed request the lowest priority if its address has exhausted the rate limit, as a forger's would."""
         if self._limit is not None and self._limit.wait_s(rate_limit_key(request)):
             await read_body(request)
             await self._enter(request, Stage.SEARCH, None)

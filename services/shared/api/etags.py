@@ -51,7 +51,7 @@ def etag_response(request: web.Request, body: bytes, *revisions: int) -> web.Res
 def require_match(request: web.Request) -> None:
     """Raise `Problem` `precondition_required` if `If-Match` is missing. The idempotency key remains usable."""
     if "If-Match" not in request.headers:
-        detail = "Send If-Match with the resource's ETag. For a command on an order, use the order's ETag"
+        detail = "Send If-Match with the resource's ETag. For an action on an order, use the order's ETag"
         raise Problem("precondition_required", detail, is_stored=False)
 
 

@@ -64,7 +64,7 @@ async def read_page(
 ) -> Page[kvstore.Record]:
     """Return a page of the records under `prefix`, ordered by key. Raises `Problem` `invalid_parameter`.
 
-    `lowest` are records, sorted by key, that end a reversed list even if they are missing from the store.
+    For reversed lists, `lowest` supplies extra records, sorted by key, that are listed after the stored ones.
     """
     start, end = prefix, kvstore.prefix_end(prefix)
     if not reverse:

@@ -10,7 +10,7 @@
 Each service has its own list. The user service writes to it when it ends a session, and the order service when it
 receives the event. Keys expire after the last affected token.
 
-Each process caches the list and polls for new keys every `POLL_EVERY_S`. It also reloads the whole list every
+While verifying tokens, a process polls for new keys every `POLL_EVERY_S`. It also reloads the whole list every
 `FULL_RELOAD_EVERY_S`, because keys are timestamped by their writer and clock skew can hide them from a poll.
 
 A revocation takes effect immediately in the writing process, and within `AGE_MAX_S` elsewhere. Clock skew of over a

@@ -93,8 +93,8 @@ class PublicKeys(ABC):
     async def reload(self, kid: str | None = None) -> bool:
         """Load the keys and return whether the source responded. Raises `kvstore.KvError`.
 
-        Concurrent callers share a single load that starts after all of their calls. No load is needed if an earlier one
-        has supplied the key `kid`.
+        Concurrent callers share one load, but never one that started before their call, as its result could be stale.
+        The load is skipped if the key `kid` is already cached.
         """
         started_before_call = self._last_started
         async with self._loading:

@@ -79,7 +79,7 @@ class Caller(NamedTuple):
 
     user_id: int
     role: Role
-    session_id: str = ""  # empty for a service's own token
+    session_id: str = ""  # empty if the token belongs to no session
     valid_until_s: float = math.inf  # by the clock of the process that verified the token
     issued_s: float = math.inf
     mailbox: str = ""  # the `mailbox_hash` of the account's email
@@ -187,7 +187,7 @@ class Tokens:
             raise token_problem("invalid_token", "This token was not issued by the user service. Sign in to get one")
         key = await self._keys.find(kid)
         if key is None:
-            raise token_problem("invalid_token", "The key that signed this token is not in use")
+            raise token_problem("invalid_token", "This token was signed with an unknown or retired key")
         try:
             decoded = jwt.decode(
                 token,

@@ -35,7 +35,7 @@ from services.shared.serving.serve import CannotServe, is_loopback
 
 _SEND_TIMEOUT_S: Final = 30.0  # a slower server is considered down
 CONNECTIONS_MAX: Final = 16  # per process; mail servers accept only a few dozen per sender
-_IDLE_S: Final = 2.0  # idle connections occupy server slots, so they are closed after one or two intervals
+_IDLE_S: Final = 2.0  # idle connections occupy server slots; they are closed within twice this time
 _PORTS: Final = {"smtp": 587, "smtps": 465}
 # A single mailbox, with nothing that could inject another recipient or header. Email libraries would decode `=?…?=`.
 _BARE_ADDRESS: Final = re.compile(r'(?!.*=\?)([^\s@<>(),;:"\\\[\]]+)@([^\s@<>(),;:"\\\[\]]+)')
@@ -96,7 +96,7 @@ class SmtpMailer:
         """Send an email. Raises `NotSent`: `mail_refused` for a permanent rejection, otherwise `mailer_failed`."""
         to = _encode_address(message.to)
         if to is None:
-            raise NotSent(EMAIL_REFUSED, "the recipient is not a single bare address")
+            raise NotSent(EMAIL_REFUSED, "the recipient must be a single email address without a display name")
         try:
             async with self._slots, asyncio.timeout(_SEND_TIMEOUT_S):
                 await self._deliver(to, self._encode_message(message, to))

@@ -55,7 +55,7 @@ _BATCH_DELAY_S: Final = 0.02  # between polls, so that events are batched under 
 MEASURE_EVERY_S: Final = 15.0  # matches the Prometheus scrape interval
 PING_EVERY_S: Final = 5.0  # how long a restored subscriber may go unnoticed
 _SWEEP_EVERY_S: Final = 3600.0
-_FIRST_SWEEP_S: Final = 300.0  # after startup, but early enough for short-lived processes
+_FIRST_SWEEP_S: Final = 300.0  # short enough that a frequently restarted process still sweeps
 _DELETES_MAX: Final = 1000  # per transaction, because it blocks other requests
 _OUTCOMES: Final = ("delivered", "failed", "given_up", "missed", "rewound")
 
@@ -66,8 +66,8 @@ def delivery_metrics(registry: CollectorRegistry) -> tuple[Counter, Gauge]:
     """Register and return the attempt counter and the lag gauge."""
     attempts = Counter(
         "webhooks",
-        "Delivery attempts by outcome: delivered, failed, or rewound if the receiver requests earlier events. A "
-        "final failure also counts as given_up. missed counts how often events expired before they were sent.",
+        "Webhook delivery attempts by outcome: delivered, failed, given_up (a final failure, also counted as "
+        "failed), rewound (the receiver requested earlier events), or missed (events expired before they were sent).",
         ("subscriber", "outcome"),
         registry=registry,
     )

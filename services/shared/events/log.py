@@ -139,7 +139,10 @@ class EventLog:
         return events[-1] if events else None
 
     async def last_before_restore(self, store: kvstore.Client, restored: kvstore.Record) -> int:
-        """Return when a backup's newest event occurred, in milliseconds, or 0. `restored` is any of its records."""
+        """Return the Unix time in milliseconds of the newest event in a restored backup, or 0.
+
+        `restored` is any record that came from that backup.
+        """
         end = unstable.append_key(self.prefix, restored.mod_revision + unstable.RESTORED_AHEAD)
         last = self.last_event(await store.range(self.prefix, end, limit=1, reverse=True))
         return 0 if last is None else event_time_ms(last)

@@ -147,7 +147,7 @@ def _decode_without_secrets(record: kvstore.Record) -> Subscription:
 
 
 async def suspend_subscriptions(txn: kvstore.Transaction, service: Service, is_void: Callable[[Grant], bool]) -> None:
-    """Suspend every subscription that has a void grant, and discard its secrets."""
+    """Suspend every subscription with a grant for which `is_void` is true, and discard its secrets."""
     for record in (await txn.range(prefix=subscriptions_prefix(service))).records:
         sub = _decode_without_secrets(record)
         if any(map(is_void, sub.grants)):

@@ -53,8 +53,8 @@ _SUBJECTS_MAX: Final = 50
 # A byte limit is needed too, because a large order's event is 24 KB. A round writes each event at most once, and
 # transactions are limited to 1.5 MiB.
 _BYTES_MAX: Final = 512 * 1024
-_SCANNED_MAX: Final = 1000  # for configured subscribers, whose events need no writes and are often outdated
-ROUND_S: Final = 5.0  # no request starts later than this, which limits redelivery after a crash
+_SCANNED_MAX: Final = 1000  # events per round for configured subscribers; higher, because they need no per-event writes
+ROUND_S: Final = 5.0  # no new request starts after this long, which limits redelivery after a crash
 _INITIAL_BACKOFF_S: Final = 0.5  # short, because the usual cause is a restart; doubles up to `_BACKOFF_S`
 _BACKOFF_S: Final = 5.0
 

@@ -110,7 +110,9 @@ def verify(headers: Mapping[str, str], secrets: Sequence[str], body: bytes, now_
         for signature in signatures:
             is_valid |= hmac.compare_digest(expected, signature)
     if not is_valid:
-        raise BadSignature("signature_wrong", "The signature does not match the body and the receiver's secrets")
+        raise BadSignature(
+            "signature_wrong", "The signature does not match the body with any of the configured secrets"
+        )
     return message_id
 
 

@@ -36,14 +36,15 @@ from services.shared.http.responses import NOTES
 from services.shared.http.streams import is_disconnected
 from services.shared.problems import Problem
 
-WAIT_S: Final = 2.0  # outlasts a leader election, while a page still loads within 3 s
+WAIT_S: Final = 2.0  # longer than a leader election, but short enough for a page to load within 3 s
 _WAITING_MAX: Final = 512  # per pool; more could not be served within `WAIT_S` anyway
 # Buyers admitted together submit their forms together, so they need a longer timeout to ride out the burst. It also
 # applies at the front of the queue, where customers already see the waiting page.
 _LONG_WAIT_FACTOR: Final = 5
-# New-cart requests that may wait in the pool. They retry immediately, so that later arrivals cannot overtake.
+# How many new-cart requests may wait in the pool. Customers this close to the front are told to retry immediately, so
+# that later arrivals cannot overtake them.
 _FRONT_OF_QUEUE_MAX: Final = 64
-_GREEDY_MAX: Final = 32  # greedy waiters, each of which ties up a proxy connection
+_GREEDY_MAX: Final = 32  # kept low, because each waiter ties up a proxy connection
 _QUEUE_MAX: Final = 100_000  # about 25 MB. Further customers wait too, but are not counted
 _RATE_WINDOW_S: Final = 10.0
 _RATE_MIN: Final = 10.0  # admissions per second; without a floor, a brief stall would predict waits of hours
@@ -177,7 +178,10 @@ class Gate:
         self._queues = [_RetryQueue() for _ in Stage]
         self._numbers = count()
         self._rejections = Counter(
-            "http_requests_queued", "Requests told to retry later.", ("stage",), registry=registry
+            "http_requests_queued",
+            "Requests rejected under overload and asked to retry later.",
+            ("stage",),
+            registry=registry,
         )
         self._backlog_s = self._backlog_until_s = self._logged_s = self.last_rejection_s = 0.0
 
@@ -237,7 +241,7 @@ class Gate:
         self._rejections.labels(stage).inc()
         self.last_rejection_s = now_s
         if waiter.stage is Stage.NEW_CART and not waiter.is_greedy:  # a flood that delays only itself is not a backlog
-            front_s = (waiters[len(waiters) // 2] if waiters else waiter).arrived_s  # the median ignores old tickets
+            front_s = (waiters[len(waiters) // 2] if waiters else waiter).arrived_s  # the median ignores outliers
             self._backlog_s, self._backlog_until_s = now_s - front_s, time.monotonic() + BACKLOG_TTL_S
         if now_s - self._logged_s > _LOG_EVERY_S:
             self._logged_s = now_s

@@ -32,7 +32,8 @@ Text = Annotated[str, Meta(min_length=1, max_length=500, pattern=PRINTABLE)]
 # Multi-line text, which may also contain newlines.
 _MULTILINE_CHARS = r"[^\x00-\x09\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]*"
 _PRINTABLE_LINES = rf"\A{_MULTILINE_CHARS}[^{_INVISIBLE}{_UNPRINTABLE}]{_MULTILINE_CHARS}\Z"
-MULTILINE = rf"\A{_MULTILINE_CHARS}\Z"  # for longer text, where the pattern above can take quadratic time
+# May be blank; for long text, on which `_PRINTABLE_LINES` can take quadratic time.
+MULTILINE = rf"\A{_MULTILINE_CHARS}\Z"
 LongText = Annotated[str, Meta(min_length=1, max_length=2000, pattern=_PRINTABLE_LINES)]
 
 

@@ -39,7 +39,7 @@ PATH_CHARS_MAX: Final = 1_000
 _PARAMETERS_MAX: Final = 100  # even a cache hit parses its query, and thousands of parameters take milliseconds
 # Enough for the largest responses (about 800 KiB) at 14 KiB/s.
 WRITE_TIMEOUT_S: Final = 60.0
-UNREAD_MAX: Final = 256  # unread responses, which hold at most 200 MiB in total
+UNREAD_MAX: Final = 256  # together they hold at most 200 MiB
 
 # TLS handshakes may use an extra eighth of the connection limit.
 _HANDSHAKE_DIVISOR: Final = 8
@@ -139,7 +139,7 @@ class Server(web.Server):
     _silent: SlowClients  # connections that have not sent a request yet
     _idle: dict[Connection, None]  # connections between requests, longest idle first
     _open: set[Connection]
-    _accept: Callable[[], Any] | None = None  # TLS protocol factory
+    _accept: Callable[[], Any] | None = None
 
     def __call__(self) -> RequestHandler:
         return cast(RequestHandler, self.connection() if self._accept is None else self._accept())

@@ -26,7 +26,7 @@ HEARTBEAT_S: Final = 15.0
 POLL_EVERY_S: Final = 1.0
 STALLED_S: Final = 10.0
 STREAMS_MAX: Final = 2_000  # per process; each needs a connection, a watch and about 50 KB
-STREAMS_PER_CLIENT_MAX: Final = 10  # per process; a few windows on two devices
+STREAMS_PER_CLIENT_MAX: Final = 10  # per process; enough for a user with several tabs open on two devices
 _RETRY_AFTER_S: Final = 10
 RETRY_MS: Final = 1_000
 
@@ -40,7 +40,7 @@ class Streams:
     """Serves streams. One per process."""
 
     def __init__(self) -> None:
-        self._open: dict[str, list[web.Request]] = {}  # by client; empty lists are removed
+        self._open: dict[str, list[web.Request]] = {}  # empty lists are removed
         self._streams = 0
         # With a low connection limit, leave half of the connections for other requests.
         self._streams_max = min(STREAMS_MAX, connections_max() // 2)
@@ -50,7 +50,8 @@ class Streams:
     ) -> web.StreamResponse:
         """Stream `frames`, an infinite generator. Raises `Problem`: `overloaded`, `too_many_streams`.
 
-        The generator must yield once without waiting for an event. Errors before that become the HTTP response.
+        The generator must yield its first frame, which may be empty, immediately. An error raised before then becomes a
+        normal HTTP error response.
         """
         if self._streams >= self._streams_max:
             raise Problem("overloaded", f"This process has {self._streams_max} open streams: try again in a moment")

@@ -199,7 +199,8 @@ class AuditLog:
         """
         actor = subject if actor is None else actor
         entry = self._entry(action, origin, actor, subject, target, details=details or {})
-        # Anonymous actions are indexed by subject only. Unknown accounts take the same number of writes.
+        # Anonymous actions are indexed by subject only. Unknown accounts are indexed as user 0, so that the number of
+        # writes does not reveal whether an account exists.
         users = sorted({subject, actor or subject})
         indexes = [account_index(self._service, user_id) for user_id in users]
         indexes += _resource_indexes(self._service, entry, (subject,)) if target else []

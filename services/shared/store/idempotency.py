@@ -111,7 +111,7 @@ class IdempotentRequest:
     `path` and `request_id` appear in stored problem responses. `staff` is None for customers.
     """
 
-    __slots__ = ("_audit", "_digest", "_path", "_personal", "_request_id", "check_match", "key", "staff")
+    __slots__ = ("_audit", "_digest", "_path", "_personal_data", "_request_id", "check_match", "key", "staff")
 
     def __init__(
         self,
@@ -126,7 +126,7 @@ class IdempotentRequest:
         self.key = key
         self.staff = staff
         self.check_match: Callable[[Sequence[str]], None] | None = None
-        """For a conditional request, `etags.check_tags` bound to that request. `prepare` must call it."""
+        """Callback that validates `If-Match`, or None for an unconditional request. `prepare` must call it."""
         self._audit = audit
         self._digest = digest
         self._path = path

@@ -119,7 +119,7 @@ def order_number(order_id: int) -> str:
     return f"{start}{_ALPHABET[first]}{_ALPHABET[second]}{_ALPHABET[third]}{_ALPHABET[_check_digit(digits, interim)]}"
 
 
-@lru_cache(maxsize=1)  # constant for 8 ms at a time
+@lru_cache(maxsize=1)  # ids generated within the same 8 ms share a prefix
 def _number_prefix(high_bits: int) -> tuple[str, int]:
     """Return the first two groups of an order number, and their interim check digit."""
     digits = [high_bits >> shift & 31 for shift in range(35, -1, -5)]

@@ -1,8 +1,8 @@
 """Encryption of personal data, with one key per customer.
 
-    personal = personal_data(store, Service.USERS)
-    value = await personal.encode(address, user_id)  # `Personal` fields are encrypted (`sealing.py`)
-    address = await personal.decode(Address, value)
+    codec = personal_data(store, Service.USERS)
+    value = await codec.encode(address, user_id)  # `Personal` fields are encrypted (`sealing.py`)
+    address = await codec.decode(Address, value)
 
 | key | value |
 |---|---|

@@ -21,17 +21,17 @@ class WorkMetrics:
 
     def __init__(self, registry: CollectorRegistry, kinds: Iterable[str], codes: Iterable[str] = ()) -> None:
         self._kinds, self._codes = frozenset(kinds), frozenset(codes)
-        taken = Counter("jobs_taken", "Attempts started.", ("kind",), registry=registry)
+        taken = Counter("jobs_taken", "Job attempts started.", ("kind",), registry=registry)
         ended = Counter(
             "jobs_ended",
-            "Attempts by outcome: finished, retried (after a backoff), parked (dead-lettered), dropped "
+            "Job attempts by outcome: finished, retried (after a backoff), parked (dead-lettered), dropped "
             "(another job does the same work), interrupted (the store was unavailable, or the job was lost).",
             ("kind", "outcome", "code"),
             registry=registry,
         )
         # Label lookup costs more than the increment, so cache it. The set of labels is small and fixed.
         self._taken, self._ended = functools.cache(taken.labels), functools.cache(ended.labels)
-        self._running = Gauge("jobs_running", "Attempts in progress.", registry=registry)
+        self._running = Gauge("jobs_running", "Job attempts in progress.", registry=registry)
         self._lag = Gauge(
             "jobs_lag_seconds", "How overdue the oldest due job is, or 0 if none is due.", registry=registry
         )

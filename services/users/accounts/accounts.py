@@ -149,8 +149,8 @@ class Accounts:
     ) -> SessionGrant:
         """Verify the credentials and start a session.
 
-        `charge_write` is called once the password is verified, and may raise to reject the sign-in. It is needed
-        because every sign-in writes to the audit log, while the throttle limits only failed attempts.
+        `charge_write` is called once the password is verified, and may raise to reject the sign-in. Without it,
+        successful sign-ins could flood the audit log, because the throttle limits only failed ones.
 
         Raises `Problem`: `wrong_credentials` or `sign_in_throttled`, or, if the password is correct, `account_blocked`,
         `code_required` or `wrong_code`.

@@ -1,8 +1,8 @@
 """Password resets and email changes, both confirmed by an emailed token.
 
-Anyone can request a reset for any email. To prevent account enumeration, the response is always 202 and follows the
-same reads and writes. Only the worker loads the account. Tokens are single-use, expire after half an hour and are
-revoked by `Sessions.revoke_all`.
+Anyone can request a reset for any email. To prevent account enumeration, a request performs the same reads and writes
+and gets the same response whether or not the account exists. Only the worker loads the account. Tokens are single-use,
+expire after half an hour and are revoked by `Sessions.revoke_all`.
 
 An attacker may register with a victim's email. Once the victim resets the password, the attacker loses all access and
 the email counts as confirmed.

@@ -10,7 +10,9 @@ from services.shared.http.admission import GATE, Stage
 from services.shared.http.client_addresses import client_of
 from services.users.authentication.passwords import HASHING_MAX
 
-SLOTS: Final = 3 * HASHING_MAX  # each pool gets a quarter, so direct clients leave room for storefront sign-ins
+# The account pool gets a quarter of these slots, or 75% of `HASHING_MAX`. That leaves hashing capacity for storefront
+# sign-ins, which bypass the pool.
+SLOTS: Final = 3 * HASHING_MAX
 
 
 class UserAdmission:

@@ -80,7 +80,8 @@ class AuthenticatedUser(StoredUser, frozen=True):
     """An account whose password has been verified.
 
     `pair_counter` counts failed attempts on this account from this IP address. Delete it in the transaction that the
-    password authorises. `increments` are this attempt's increments of the other counters, which must be undone.
+    password authorises. `increments` are this attempt's increments of the other counters. `Credentials.confirm` undoes
+    them itself, but callers of `Credentials.check` must do so.
     """
 
     snapshot: AccountSnapshot

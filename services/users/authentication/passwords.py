@@ -34,7 +34,7 @@ PASSWORD_CHARS_MAX: Final = 128
 # Hashing is CPU-bound, so more threads than cores would only cost memory (19 MiB each). The cap of 4 leaves cores for
 # the event loop and the store.
 _THREADS: Final = min(4, os.cpu_count() or 1)
-# With two threads, the last of 64 waits 0.8 s. Any longer, and users start resubmitting the form.
+# With two threads, the last of 64 requests waits 0.8 s. A longer wait would make users resubmit the form.
 HASHING_MAX: Final = 64
 
 # zxcvbn's estimate for eight random characters. The per-account throttle allows a million guesses a year.

@@ -43,7 +43,7 @@ from services.users.email_jobs import NOTICE_CODES, NOTICE_FACTOR, queue_email
 from services.users.records import NOBODY, SecondFactor, User, enrolment_key, second_factor_key, secret_hash
 from services.users.throttle import SECOND_FACTOR, AttemptCounter, Throttle
 
-STEP_S: Final = 30  # the TOTP time step
+STEP_S: Final = 30
 RECOVERY_CODE_COUNT: Final = 10
 ENROLMENT_TTL_S: Final = 1800  # long enough to install an authenticator app
 WARN_EVERY: Final = SECOND_FACTOR.free + 1  # more failures than typos would explain
