@@ -34,7 +34,7 @@ from services.orders.catalogue.inputs import build_product
 from services.orders.catalogue.writes import product_write
 from services.orders.records.products import PRODUCTS_CHANGED, on_hand_key, total_key
 from services.shared.auth.tokens import Role
-from services.shared.store.ids import Ids, now_ms
+from services.shared.store.ids import IdGenerator, now_ms
 from services.users.service import create_staff
 from tests.support.rig.cluster import until
 
@@ -177,7 +177,7 @@ class LargeShop(ShopWithStorefront):
 
 def _puts(count: int, category_ids: dict[tuple[str, ...], int]) -> Iterator[kvstore.Put]:
     """Yield the records of the first `count` seed products."""
-    ids = Ids()
+    ids = IdGenerator()
     for seeded in (generate_product(SEED, number) for number in range(1, count + 1)):
         product = replace(seeded.product, category_ids=(category_ids[seeded.category],))
         for operation in product_write(build_product(product, None, ids.next(), now_ms(), 0), None).operations:

@@ -46,7 +46,7 @@ from services.orders.records.settings import IDENTITY_KEY, StoredShop, StoredTex
 from services.shared.auth.tokens import Role
 from services.shared.problems import Problem
 from services.shared.store.audit_log import OPERATOR, AuditLog
-from services.shared.store.ids import Ids, now_ms
+from services.shared.store.ids import IdGenerator, now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import encode, read_values
@@ -84,7 +84,7 @@ class LoadCounts(Struct):
 
 async def load_products(store: kvstore.Client, seed: int, count: int, on_progress: ProgressCallback) -> LoadCounts:
     """Create any of a seed's first `count` products that are missing. Raises `Problem` or `KvError`."""
-    counts, ids, categories = LoadCounts(), Ids(), Categories(store)
+    counts, ids, categories = LoadCounts(), IdGenerator(), Categories(store)
     category_ids = {category.path: await categories.ensure(category.path, None) for category in CATEGORIES[:count]}
 
     def build_write(item: SeedProduct) -> ProductWrite:
@@ -207,7 +207,7 @@ async def load_users(
     Raises `KvError`, or `Problem` if, for example, the password is too common.
     """
     check_length(password)
-    counts, ids, address_ids = LoadCounts(), Ids(), Ids()
+    counts, ids, address_ids = LoadCounts(), IdGenerator(), IdGenerator()
     audit = AuditLog(store, Service.USERS)
     with closing(Passwords()) as passwords:
         password_hash = await passwords.hash_new(password, "")

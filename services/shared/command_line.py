@@ -20,7 +20,7 @@ from services.shared.http.limits import Allowance
 from services.shared.local_shop import EXAMPLES_KEY, MAIN_STORE, local_store
 from services.shared.options import check_options, drop_output
 from services.shared.problems import Problem
-from services.shared.serving.serve import WORKERS_MAX, BuildApp, CannotServe, Serving, run_service
+from services.shared.serving.serve import WORKERS_MAX, BuildApp, CannotServe, ServeOptions, run_service
 from services.shared.store.owners import Service
 
 INSECURE_HELP: Final = "Allow plain HTTP on an address that other machines can reach."
@@ -223,14 +223,14 @@ def serving_options(default_port: int) -> Callable[[F], F]:
     return decorate
 
 
-def allowance(service: str, customer_kib: int) -> Allowance | None:
+def create_allowance(service: str, customer_kib: int) -> Allowance | None:
     return Allowance(service, customer_kib) if customer_kib else None
 
 
 def serve(
     service: str, build: BuildApp, *, access_log: bool, requests_per_minute: int, workers: int, **options: Any
 ) -> None:
-    """Run a service until a signal stops it. `options` are passed to `Serving`."""
+    """Run a service until a signal stops it. `options` are passed to `ServeOptions`."""
     from services.shared.http.limits import Limit
     from services.shared.serving.processes import run_workers
     from services.shared.telemetry.logs import AccessLog, configure_logs
@@ -239,7 +239,7 @@ def serve(
     log = AccessLog(service) if access_log else None
     limit = Limit(service, requests_per_minute) if requests_per_minute else None
     options["trusted_proxies"] += tuple(os.environ.get("SHOP_TRUSTED_PROXIES", "").split())
-    serving = Serving(access_log=log, limit=limit, **options)
+    serving = ServeOptions(access_log=log, limit=limit, **options)
     if workers > 1:
         sys.exit(run_workers(workers, serving))
     run_service(service, build, serving)

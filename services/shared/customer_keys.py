@@ -62,13 +62,13 @@ async def keep_unlocked(
     Only for services without per-customer keys, which have no erasures to reapply first. `on_restore` is called before
     unlocking, because the locked keys may be the only evidence of the restore.
     """
-    personal = personal_data(store, service)
+    codec = personal_data(store, service)
     while True:
         try:
-            await personal.poll()
-            if personal.are_locked:
+            await codec.poll()
+            if codec.are_locked:
                 await on_restore(store)
-                await personal.unlock()
+                await codec.unlock()
         except kvstore.KvError as error:
             log.warning("cannot read the service's keys", code=error.code)
         await asyncio.sleep(POLL_EVERY_S)
@@ -78,10 +78,10 @@ async def rotate_master_key(endpoints: str, migrations: Migrations) -> str:
     """Rewrap a service's keys with a new master key, and return instructions for the operator."""
     service = migrations.service
     async with connect_command(endpoints, migrations) as store:
-        personal = personal_data(store, service)
-        await personal.check_unlocked()
+        codec = personal_data(store, service)
+        await codec.check_unlocked()
         path = add_master_key(service)
-        await personal.rewrap()
+        await codec.rewrap()
     copy_hint = (
         f"Added a new key at the top of {path}. Copy the file to every host that runs this service.\n" if path else ""
     )

@@ -24,14 +24,14 @@ def ensure_subscription(
 ) -> str:
     """Provision a subscription, save its token, and return a message for the operator."""
     make_private_directory(token_file.parent)
-    saved = token_file.read_text().strip() if token_file.exists() else ""
+    saved_token = token_file.read_text().strip() if token_file.exists() else ""
 
     async def provision() -> str:
         async with connect_command(endpoints, migrations) as store:
             subscriptions = Subscriptions(store, Delivery(store, EventLog(migrations.service)), known_types)
-            return await subscriptions.provision(name, types, saved, rotate=rotate)
+            return await subscriptions.provision(name, types, saved_token, rotate=rotate)
 
-    if (token := uvloop.run(provision())) == saved:
+    if (token := uvloop.run(provision())) == saved_token:
         return f"The subscription {name!r} is up to date."
     replace_file(token_file, f"{token}\n".encode())
     return f"Saved the token for {name!r} to {token_file}."

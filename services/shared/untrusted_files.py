@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 _BYTES_MAX: Final = 100 * 2**20  # stops sparse files from exhausting memory; matches the backup limit
-_NOT_REGULAR: Final = "File is a link or a special file. Replace it with a copy"
+_NOT_REGULAR_MESSAGE: Final = "File is a link or a special file. Replace it with a copy"
 
 
 def open_inside(directory: Path, name: str | Path, *, mkdir: bool = False) -> int:
@@ -33,10 +33,10 @@ def open_inside(directory: Path, name: str | Path, *, mkdir: bool = False) -> in
             os.close(parent)
         info = os.fstat(fd)
         if not (stat.S_ISDIR(info.st_mode) or (stat.S_ISREG(info.st_mode) and info.st_nlink <= 1)):
-            raise OSError(errno.EINVAL, _NOT_REGULAR)
+            raise OSError(errno.EINVAL, _NOT_REGULAR_MESSAGE)
     except OSError as error:
         os.close(fd)
-        reason = _NOT_REGULAR if error.errno == errno.ELOOP else error.strerror
+        reason = _NOT_REGULAR_MESSAGE if error.errno == errno.ELOOP else error.strerror
         raise OSError(error.errno, reason, str(directory / name)) from None
     return fd
 

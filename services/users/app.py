@@ -68,7 +68,7 @@ def create_app(
     app = create_api_app(store, api, access_log)
     app[GATE] = Gate(SLOTS, app[METRICS].registry)
     allow_origins(app, settings.cors_origins)
-    app[METRICS].registry.register(credit.stopped)
+    app[METRICS].registry.register(credit.rejections)
 
     async def passwords_context(_: web.Application) -> AsyncIterator[None]:
         await passwords.start()

@@ -15,9 +15,9 @@ import uvloop
 from services.contracts.credit import DAILY_GRANT_LIMIT, SECRET_VARIABLE
 from services.shared.command_line import (
     ServiceCommand,
-    allowance,
     allowance_option,
     cors_option,
+    create_allowance,
     endpoints_option,
     serve,
     serving_options,
@@ -132,7 +132,7 @@ def main(
         erased_list=erased_list,
         orders_secrets=users_secrets() if orders_url else tuple,
         subscribers=(orders_subscriber(orders_url, users_secrets()),) if orders_url else (),
-        allowance=allowance("users", customer_kib_per_day),
+        allowance=create_allowance("users", customer_kib_per_day),
         cors_origins=cors_origins,
         webhook_networks=webhook_networks,
         credit_secrets=configured_secrets(SECRET_VARIABLE) if store_credit else tuple,

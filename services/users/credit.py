@@ -9,7 +9,7 @@ It is changed only by the order service (`api/credit.py`), and by the operator a
 | `credit-entry/{user}/{number}` | `CreditEntry`: a statement line |
 | `credit-hold/{order}:{attempt}` | `Hold`: the credit reserved for one payment |
 | `credit-receipt/{key}` | `Receipt`: a request and its result |
-| `credit-granted/{currency}` | `Granted`: the total granted on the latest day with a grant |
+| `credit-granted/{currency}` | `DailyGrantTotal`: the total granted on the latest day with a grant |
 | `credit-closed` | non-empty during reconciliation. Its revision reveals a restore |
 
 Rules
@@ -57,10 +57,10 @@ ACCOUNTS: Final = b"users/credit/"
 ENTRIES: Final = b"users/credit-entry/"
 HOLDS: Final = b"users/credit-hold/"
 RECEIPTS: Final = b"users/credit-receipt/"
-_GRANTED: Final = b"users/credit-granted/"
-_CLOSED: Final = b"users/credit-closed"
-# Rewrite the `_CLOSED` record after this many revisions. A gap ten times as large would be mistaken for a restore.
-_REWRITE_AFTER: Final = 10**9
+_DAILY_GRANTS_PREFIX: Final = b"users/credit-granted/"
+_CLOSED_KEY: Final = b"users/credit-closed"
+# Rewrite the `_CLOSED_KEY` record after this many revisions. A gap ten times as large would be mistaken for a restore.
+_REWRITE_AFTER_REVISIONS: Final = 10**9
 _DAY_MS: Final = 24 * 3_600_000
 
 _KEY_VERBS: Final = {
@@ -104,7 +104,7 @@ class Receipt(Struct, frozen=True, tag_field="v", tag=1):
     refusal: CreditRefusal | None = None
 
 
-class Granted(Struct, frozen=True, tag_field="v", tag=1):
+class DailyGrantTotal(Struct, frozen=True, tag_field="v", tag=1):
     """The total credit granted on `day`, which counts UTC days since the Unix epoch."""
 
     day: int
@@ -200,7 +200,7 @@ class CreditLedger:
 
     async def set_closed(self, is_closed: bool) -> None:
         """Close or reopen the ledger."""
-        await self._store.put(_CLOSED, b"closed" if is_closed else b"")
+        await self._store.put(_CLOSED_KEY, b"closed" if is_closed else b"")
 
     async def correct(
         self, order_id: int, reconcile: Callable[[OrderCredit], OrderCredit], *, writes: bool
@@ -236,15 +236,15 @@ class CreditLedger:
 
     async def _grant(self, txn: kvstore.Transaction, request: CreditRequest) -> CreditRefusal | None:
         """Grant credit and count it towards the daily limit, or return the reason for rejecting it."""
-        key, today = _GRANTED + request.currency.encode(), self._clock_ms() // _DAY_MS
-        granted = await _read(txn, key, Granted)
-        if granted is None or granted.day < today:
-            granted = Granted(today, 0)
-        if granted.amount + request.amount > self._daily_limit:
+        key, today = _DAILY_GRANTS_PREFIX + request.currency.encode(), self._clock_ms() // _DAY_MS
+        daily_total = await _read(txn, key, DailyGrantTotal)
+        if daily_total is None or daily_total.day < today:
+            daily_total = DailyGrantTotal(today, 0)
+        if daily_total.amount + request.amount > self._daily_limit:
             return CreditRefusal.DAILY_LIMIT
         refusal = await self._adjust_balance(txn, request, request.user_id, request.currency, request.amount, 0)
         if refusal is None:
-            txn.put(key, encode(Granted(granted.day, granted.amount + request.amount)))
+            txn.put(key, encode(DailyGrantTotal(daily_total.day, daily_total.amount + request.amount)))
         return refusal
 
     async def _apply(
@@ -270,16 +270,16 @@ class CreditLedger:
         if operation is CreditOperation.REFUND:
             if request.currency != hold.currency or amount > hold.captured - hold.refunded:
                 return CreditRefusal.NOT_ENOUGH
-            changed, available, held = replace(hold, refunded=hold.refunded + amount), amount, 0
+            updated_hold, available, held = replace(hold, refunded=hold.refunded + amount), amount, 0
         elif hold.captured:
             return CreditRefusal.CAPTURED
         elif operation is CreditOperation.RELEASE:
-            changed, available, held = replace(hold, is_released=True), hold.amount, -hold.amount
+            updated_hold, available, held = replace(hold, is_released=True), hold.amount, -hold.amount
         elif request.currency != hold.currency or amount > hold.amount:
             return CreditRefusal.NOT_ENOUGH
         else:
-            changed, available, held = replace(hold, captured=amount), hold.amount - amount, -hold.amount
-        return await self._adjust_balance(txn, request, hold.user_id, hold.currency, available, held) or changed
+            updated_hold, available, held = replace(hold, captured=amount), hold.amount - amount, -hold.amount
+        return await self._adjust_balance(txn, request, hold.user_id, hold.currency, available, held) or updated_hold
 
     async def _adjust_balance(
         self,
@@ -329,12 +329,12 @@ def _validate(request: CreditRequest) -> None:
 
 async def _check_open(txn: kvstore.Transaction) -> None:
     """Raise `LedgerClosed` after a restore or during reconciliation."""
-    result = await txn.range(_CLOSED)
+    result = await txn.range(_CLOSED_KEY)
     record = record_of(result)
     if result.is_from_backup(record) or (record is not None and record.value):
         raise LedgerClosed
-    if result.revision - revision_of(record) > _REWRITE_AFTER:
-        txn.put(_CLOSED, b"")
+    if result.revision - revision_of(record) > _REWRITE_AFTER_REVISIONS:
+        txn.put(_CLOSED_KEY, b"")
 
 
 async def _read_for_order(txn: kvstore.Transaction, prefix: bytes, order_id: int, record_type: type[T]) -> dict[str, T]:

@@ -13,15 +13,15 @@ To hide whether an account exists, a request for an unknown email queues a job f
 Because anyone can register with someone else's address, an attacker can make the shop send unwanted email. These rules
 limit the harm:
 - Emails contain no user-supplied text (see `EmailMessage`).
-- Each mailbox is rate-limited. Excess token requests are rejected (`EMAIL_ACCOUNT`). Excess notices are dropped instead
-  (`EMAIL_NOTICE`), because the change has already happened.
+- Each mailbox is rate-limited. Excess token requests are rejected (`EMAILS_PER_ACCOUNT`). Excess notices are dropped instead
+  (`NOTICES_PER_MAILBOX`), because the change has already happened.
 - Second factor notices are never dropped. Outsiders cannot trigger them, and an intruder must not be able to suppress
   them by exhausting the limit.
 - Password resets are limited per exact address. Since an attacker could register `ada+1@…`, `ada+2@…` and so on, the
   worker also applies a shared limit to unverified aliases, including dotted Gmail variants.
 
 An attacker can still target many mailboxes. A shop-wide limit would let them block all password resets, so the shop's
-owner is alerted instead (`SURGE_EMAILS`).
+owner is alerted instead (`SURGE_THRESHOLD`).
 """
 
 from __future__ import annotations
@@ -53,13 +53,20 @@ from services.users.records import (
     email_change_key,
     emailed_token_key,
     former_email_key,
+    revocation_key,
     secret_hash,
-    secured_key,
     user_key,
 )
-from services.users.throttle import EMAIL_ACCOUNT, EMAIL_NOTICE, AttemptCounter, Rule, Throttle, mailbox_subject
+from services.users.throttle import (
+    EMAILS_PER_ACCOUNT,
+    NOTICES_PER_MAILBOX,
+    AttemptCounter,
+    Rule,
+    Throttle,
+    mailbox_subject,
+)
 
-KIND: Final = "users.mail"
+EMAIL_JOB_KIND: Final = "users.mail"
 
 # Email purposes.
 RESET: Final = "password-reset"
@@ -84,36 +91,38 @@ TOKEN_TTL_S: Final = 1800  # just long enough to find the email
 EMAIL_CHANGE_TTL_S: Final = 7 * 24 * 3600
 TOKEN_CHARS_MAX: Final = 100  # real tokens have at most 60
 # Hourly alert threshold for emails that an attacker could trigger. One IP address can trigger about 45
-# (`EMAIL_FROM_ADDRESS`).
-SURGE_EMAILS: Final = 50
+# (`EMAILS_PER_IP`).
+SURGE_THRESHOLD: Final = 50
 _HOUR_S: Final = 3600
 
 log = structlog.get_logger("services.users")
 
 
-def email_job(purpose: str, user_id: int, secured: int = 0, email_id: str = "") -> kvstore.Put:
+def email_job(purpose: str, user_id: int, revocation_revision: int = 0, email_id: str = "") -> kvstore.Put:
     """Return the write that queues an email. For token emails, pass the current revision of `secured/{user}`."""
     subject = f"{purpose}/{user_id}/{email_id or secrets.token_hex(8)}"
-    return jobs.put(Service.USERS, KIND, subject, purpose=purpose, user=user_id, secured=secured)
+    return jobs.put(Service.USERS, EMAIL_JOB_KIND, subject, purpose=purpose, user=user_id, secured=revocation_revision)
 
 
-def queue_email(txn: kvstore.Transaction, purpose: str, user_id: int, secured: int = 0) -> None:
+def queue_email(txn: kvstore.Transaction, purpose: str, user_id: int, revocation_revision: int = 0) -> None:
     """Queue an email within `txn`. See `email_job`."""
-    write(txn, [email_job(purpose, user_id, secured)])
+    write(txn, [email_job(purpose, user_id, revocation_revision)])
 
 
-def notice_to_former_email(user_id: int, former: bytes) -> list[kvstore.Put]:
+def notice_to_former_email(user_id: int, former_email: bytes) -> list[kvstore.Put]:
     """Return the writes that notify an account's former address of an email change.
 
-    `former` is an encoded `EmailChange` with that address. Each notice has its own record, so that an attacker cannot
+    `former_email` is an encoded `EmailChange` with that address. Each notice has its own record, so that an attacker cannot
     suppress it by changing the email again.
     """
     email_id = secrets.token_hex(8)
-    address_put = kvstore.Put(former_email_key(user_id, email_id), former, lease=kvstore.lease_for(EMAIL_CHANGE_TTL_S))
+    address_put = kvstore.Put(
+        former_email_key(user_id, email_id), former_email, lease=kvstore.lease_for(EMAIL_CHANGE_TTL_S)
+    )
     return [address_put, email_job(NOTICE_EMAIL, user_id, email_id=email_id)]
 
 
-def _former_key(job: Job) -> bytes:
+def _former_email_key_for_job(job: Job) -> bytes:
     return former_email_key(int(job.arguments["user"]), job.subject.rpartition("/")[2])
 
 
@@ -154,13 +163,13 @@ class EmailJobs:
         except (NotSent, OSError) as error:
             log.error("email failed", kind=purpose, user=user_id, attempt=job.attempt, why=str(error))
             raise job_failure(error) from None
-        await run.finish(success=[kvstore.Delete(_former_key(job))] if purpose == NOTICE_EMAIL else [])
+        await run.finish(success=[kvstore.Delete(_former_email_key_for_job(job))] if purpose == NOTICE_EMAIL else [])
 
     async def _may_send(self, message: EmailMessage) -> bool:
         """Return whether a message may be sent, counting it if it is a rate-limited notice."""
         if message.kind in (*_LINK_PATHS, NOTICE_FACTOR, NOTICE_CODES):
             return True
-        return await self._consume_quota(EMAIL_NOTICE, message.to, message.kind, message.id)
+        return await self._consume_quota(NOTICES_PER_MAILBOX, message.to, message.kind, message.id)
 
     async def _consume_quota(self, rule: Rule, recipient: str, kind: str, email_id: str) -> bool:
         """Count an email under `rule`, and return whether the recipient's mailbox is within the limit."""
@@ -174,18 +183,20 @@ class EmailJobs:
 
     async def _message(self, job: Job) -> EmailMessage | None:
         """Build the email, or return None if there is nothing to send. Raises `NotSent`."""
-        personal = personal_data(self._store, Service.USERS)
+        codec = personal_data(self._store, Service.USERS)
         purpose, user_id = job.arguments["purpose"], int(job.arguments["user"])
         record = await self._store.get(user_key(user_id))
-        user = await personal.decode(User, record.value) if record is not None else None
+        user = await codec.decode(User, record.value) if record is not None else None
         if user is None or not user.email or (user.is_blocked and purpose == RESET):
             return None
         token, recipient = "", user.email
         if purpose in (CONFIRM_EMAIL, NOTICE_EMAIL):
-            change = await self._store.get(email_change_key(user_id) if purpose == CONFIRM_EMAIL else _former_key(job))
+            change = await self._store.get(
+                email_change_key(user_id) if purpose == CONFIRM_EMAIL else _former_email_key_for_job(job)
+            )
             if change is None:
                 return None
-            recipient = (await personal.decode(EmailChange, change.value)).email
+            recipient = (await codec.decode(EmailChange, change.value)).email
         address = email_or_none(recipient)
         if address is None:
             # Defence in depth: a mailer would deliver "x<victim@example.com>" to a different mailbox.
@@ -193,7 +204,7 @@ class EmailJobs:
             return None
         is_alias = mailbox_key(address) != normalise_email(address)
         is_limited = purpose == RESET and is_alias and not user.is_email_verified and job.attempt == 0
-        if is_limited and not await self._consume_quota(EMAIL_ACCOUNT, address, RESET, job.subject):
+        if is_limited and not await self._consume_quota(EMAILS_PER_ACCOUNT, address, RESET, job.subject):
             return None
         values = (await self._shop.get()).email_context(self._templates.shop_url)
         if purpose in _LINK_PATHS:
@@ -206,23 +217,23 @@ class EmailJobs:
         return self._templates.write(job.subject, purpose, address, user.language, values, token)
 
     async def _count_for_surge(self) -> None:
-        """Count an email, using an hourly key's version as the counter, and emit `email.surge` at `SURGE_EMAILS`."""
+        """Count an email, using an hourly key's version as the counter, and emit `email.surge` at `SURGE_THRESHOLD`."""
         key = b"users/emails-sent/%d" % (self._clock_ms() // 1000 // _HOUR_S)
         increment = kvstore.Put(key, b"", lease=kvstore.lease_for(_HOUR_S))
-        is_surge = kvstore.Compare(key, kvstore.Target.VERSION, kvstore.Relation.EQUAL, SURGE_EMAILS - 1)
-        surge = EVENTS.append((events.EMAIL_SURGE, events.ALL_ACCOUNTS, {"count": SURGE_EMAILS}))
+        is_surge = kvstore.Compare(key, kvstore.Target.VERSION, kvstore.Relation.EQUAL, SURGE_THRESHOLD - 1)
+        surge = EVENTS.append((events.EMAIL_SURGE, events.ALL_ACCOUNTS, {"count": SURGE_THRESHOLD}))
         await self._store.txn([is_surge], [increment, surge], [increment])
 
-    async def _new_token(self, purpose: str, user: User, recipient: str, secured_revision: int) -> str:
+    async def _new_token(self, purpose: str, user: User, recipient: str, revocation_revision: int) -> str:
         """Generate a token and store its hash. Return "" if the account has since been erased or its access revoked."""
         secret, now = secrets.token_urlsafe(32), self._clock_ms()
-        stored_token = EmailedToken(purpose, recipient, now, now + TOKEN_TTL_S * 1000, secured_revision)
+        stored_token = EmailedToken(purpose, recipient, now, now + TOKEN_TTL_S * 1000, revocation_revision)
         key = emailed_token_key(user.id, secret_hash(secret))
         value = await personal_data(self._store, Service.USERS).encode(stored_token, user.id)
         result = await self._store.txn(
             compare=[
                 kvstore.Compare(user_key(user.id), kvstore.Target.VERSION, kvstore.Relation.GREATER, 0),
-                kvstore.unchanged(secured_key(user.id), secured_revision),
+                kvstore.unchanged(revocation_key(user.id), revocation_revision),
             ],
             success=[kvstore.Put(key, value, lease=kvstore.lease_for(TOKEN_TTL_S))],
         )

@@ -18,9 +18,9 @@ def _is_blocked(record: kvstore.Record) -> bool:
 
 async def _publish_block(store: kvstore.Client, record: kvstore.Record) -> Conversion:
     """Re-emit `account.blocked`, which in 1.0.0 lacked the mailbox that the order service needs."""
-    personal = personal_data(store, Service.USERS)
-    user = await personal.decode(User, record.value)
-    return Conversion([EVENTS.append(block_event(user, await personal.shop_key()))])
+    codec = personal_data(store, Service.USERS)
+    user = await codec.decode(User, record.value)
+    return Conversion([EVENTS.append(block_event(user, await codec.shop_key()))])
 
 
 MIGRATIONS: Final = Migrations(

@@ -19,7 +19,7 @@ from services.shared.events.envelope import Event
 from services.shared.events.log import RawEvent
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
-from services.shared.store.sealing import DataKey, Unreadable
+from services.shared.store.sealing import DataKey, DecryptionError
 from services.users.records import User
 
 # Fields that `account.updated` reports under a different name, or omits (None).
@@ -55,7 +55,7 @@ async def with_mailbox(store: kvstore.Client, event: Event) -> Event:
     """Add the decrypted `mailbox` to a block or unblock event. Other or damaged events are returned unchanged."""
     if "sealed" in event.data:
         shop_key = await personal_data(store, Service.USERS).shop_key()
-        with suppress(Unreadable, ValueError, TypeError):
+        with suppress(DecryptionError, ValueError, TypeError):
             mailbox = shop_key.decrypt(bytes.fromhex(event.data["sealed"])).decode()
             return msgspec.structs.replace(event, data=event.data | {"mailbox": mailbox})
     return event

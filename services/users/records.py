@@ -63,10 +63,10 @@ USERS: Final = b"users/user/"
 ERASED_ORDERS: Final = b"users/erased-order/"
 ERASED_CONTACTS: Final = b"users/erased-contact/"
 CORRECTED_CONTACTS: Final = b"users/corrected-contact/"
-NEWEST: Final = b"users/user-newest/"
+NEWEST_USERS: Final = b"users/user-newest/"
 ROLES: Final = b"users/user-role/"
 SESSIONS: Final = b"users/session/"
-MAILED: Final = b"users/mailed/"
+EMAILED_TOKENS: Final = b"users/mailed/"
 
 
 class User(Struct, frozen=True, tag_field="v", tag=1):
@@ -200,7 +200,7 @@ def user_key(user_id: int) -> bytes:
 
 
 def newest_key(user_id: int) -> bytes:
-    return b"%b%016d" % (NEWEST, ID_MAX - user_id)
+    return b"%b%016d" % (NEWEST_USERS, ID_MAX - user_id)
 
 
 def role_prefix(role: Role) -> bytes:
@@ -212,7 +212,7 @@ def role_key(role: Role, user_id: int) -> bytes:
 
 
 def user_id_from_index(key: bytes) -> int:
-    """Return the user's id from a key under `NEWEST` or `ROLES`."""
+    """Return the user's id from a key under `NEWEST_USERS` or `ROLES`."""
     return ID_MAX - int(key[-16:])
 
 
@@ -237,7 +237,7 @@ def session_key(user_id: int, session_id: str) -> bytes:
 
 
 def emailed_tokens_prefix(user_id: int) -> bytes:
-    return b"%b%d/" % (MAILED, user_id)
+    return b"%b%d/" % (EMAILED_TOKENS, user_id)
 
 
 def emailed_token_key(user_id: int, token_hash: str) -> bytes:
@@ -260,7 +260,7 @@ def enrolment_key(user_id: int) -> bytes:
     return b"users/enrolment/%d" % user_id
 
 
-def secured_key(user_id: int) -> bytes:
+def revocation_key(user_id: int) -> bytes:
     return b"users/secured/%d" % user_id
 
 

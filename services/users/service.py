@@ -37,7 +37,7 @@ from services.users.authentication.sessions import Sessions
 from services.users.authentication.signing_keys import SigningKeys, rotate
 from services.users.credit import CreditLedger
 from services.users.email_index import find_account
-from services.users.email_jobs import KIND, EmailJobs
+from services.users.email_jobs import EMAIL_JOB_KIND, EmailJobs
 from services.users.erasure.erased_list import ErasedList
 from services.users.erasure.erasure import FORGET_KIND, Erasure
 from services.users.erasure.retention import Retention
@@ -105,7 +105,7 @@ class UserService:
         path = settings.erased_list
         self.erased_list = None if path is None else ErasedList(store, self.erasure, self.sessions, path)
         email_jobs = EmailJobs(store, settings.mailer, settings.templates, throttle, clock_ms, settings.orders_url)
-        handlers = {KIND: email_jobs.handle, FORGET_KIND: self.erasure.forget_activity}
+        handlers = {EMAIL_JOB_KIND: email_jobs.handle, FORGET_KIND: self.erasure.forget_activity}
         self.worker = Worker(store, queue_of(Service.USERS), handlers, at_once=_JOB_CONCURRENCY)
 
 

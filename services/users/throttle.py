@@ -39,9 +39,9 @@ from services.shared.store.records import revision_of
 
 _COUNTER_TTL_S: Final = 3 * 3600.0  # long enough for any bucket to drain
 _LEASE: Final = kvstore.lease_for(_COUNTER_TTL_S)
-# More per-address counters than an attack can create for one account: `SIGN_IN_ACCOUNT` allows 30 attempts and then one
+# More per-address counters than an attack can create for one account: `SIGN_INS_PER_ACCOUNT` allows 30 attempts and then one
 # every 30 s, and counters last three hours.
-_EXPORTED_MAX: Final = 1000
+_EXPORTED_COUNTERS_MAX: Final = 1000
 # Legitimate users rarely contend for a counter, so this many conflicts indicate an attack.
 _CONFLICTS_MAX: Final = 8
 
@@ -62,23 +62,23 @@ class Rule(NamedTuple):
 
 
 # Five free attempts allow for typos. The delay then grows from 1 s to 15 minutes, or about 100 guesses a day.
-SIGN_IN_PAIR: Final = Rule("sign-in-account-address", 5, 600.0, 1.0, 900.0)
+SIGN_INS_PER_ACCOUNT_IP: Final = Rule("sign-in-account-address", 5, 600.0, 1.0, 900.0)
 # 2,880 guesses a day across all addresses. New passwords must withstand 100 million.
-SIGN_IN_ACCOUNT: Final = Rule("sign-in-account", 30, 60.0, 1.0, 30.0)
+SIGN_INS_PER_ACCOUNT: Final = Rule("sign-in-account", 30, 60.0, 1.0, 30.0)
 # An office or mobile carrier puts many users behind one address, but they do not mistype 100 passwords an hour.
-SIGN_IN_ADDRESS: Final = Rule("sign-in-address", 100, 36.0, 1.0, 60.0)
+SIGN_INS_PER_IP: Final = Rule("sign-in-address", 100, 36.0, 1.0, 60.0)
 # About 100 guesses a day, each with odds of three in a million. The owner is warned long before one is likely to hit.
 SECOND_FACTOR: Final = Rule("second-factor", 5, 900.0, 30.0, 900.0)
 REGISTRATION: Final = Rule("registration", 20, 180.0, 5.0, 600.0)
 # Limits an attacker to about 50 emails a day per mailbox. Each email's token stays valid for the maximum delay,
 # so exhausting this limit does not lock the owner out.
-EMAIL_ACCOUNT: Final = Rule("mail-account", 3, 1200.0, 60.0, 1800.0)
+EMAILS_PER_ACCOUNT: Final = Rule("mail-account", 3, 1200.0, 60.0, 1800.0)
 # For notices without a token, such as "your password was changed": a burst of five, then up to an hour apart.
-EMAIL_NOTICE: Final = Rule("mail-notice", 5, 1200.0, 600.0, 3600.0)
-EMAIL_FROM_ADDRESS: Final = Rule("mail-address", 20, 180.0, 5.0, 600.0)
+NOTICES_PER_MAILBOX: Final = Rule("mail-notice", 5, 1200.0, 600.0, 3600.0)
+EMAILS_PER_IP: Final = Rule("mail-address", 20, 180.0, 5.0, 600.0)
 
-_SIGN_IN_RULES: Final = SIGN_IN_PAIR, SIGN_IN_ACCOUNT, SIGN_IN_ADDRESS, SECOND_FACTOR
-for _rule in (*_SIGN_IN_RULES, REGISTRATION, EMAIL_ACCOUNT, EMAIL_NOTICE, EMAIL_FROM_ADDRESS):
+_SIGN_IN_RULES: Final = SIGN_INS_PER_ACCOUNT_IP, SIGN_INS_PER_ACCOUNT, SIGN_INS_PER_IP, SECOND_FACTOR
+for _rule in (*_SIGN_IN_RULES, REGISTRATION, EMAILS_PER_ACCOUNT, NOTICES_PER_MAILBOX, EMAILS_PER_IP):
     assert _rule.level_max * _rule.leak_s <= _COUNTER_TTL_S, _rule.name
 
 
@@ -141,24 +141,24 @@ async def export_counters(
 ) -> list[ExportedCounter]:
     """Return an account's counters. Those keyed only by IP address belong to no account, and are omitted."""
     name, mailbox = await account_subject(store, email), await mailbox_subject(store, email)
-    pair_prefix = AttemptCounter(SIGN_IN_PAIR, f"{name}/").key
-    result = await txn.range(prefix=pair_prefix, limit=_EXPORTED_MAX)
+    pair_prefix = AttemptCounter(SIGN_INS_PER_ACCOUNT_IP, f"{name}/").key
+    result = await txn.range(prefix=pair_prefix, limit=_EXPORTED_COUNTERS_MAX)
     counters = [
         ExportedCounter(
-            SIGN_IN_PAIR.name,
+            SIGN_INS_PER_ACCOUNT_IP.name,
             await personal_data(store, Service.USERS).decrypt_name(record.key[len(pair_prefix) :].decode()),
             _decode(record.value),
         )
         for record in result.records
     ]
     for counter in (
-        AttemptCounter(SIGN_IN_ACCOUNT, name),
+        AttemptCounter(SIGN_INS_PER_ACCOUNT, name),
         AttemptCounter(SECOND_FACTOR, str(user_id)),
-        AttemptCounter(EMAIL_ACCOUNT, await reset_subject(store, email)),
-        AttemptCounter(EMAIL_ACCOUNT, mailbox),
-        AttemptCounter(EMAIL_ACCOUNT, f"to-{mailbox}"),
-        AttemptCounter(EMAIL_ACCOUNT, f"user-{user_id}"),
-        AttemptCounter(EMAIL_NOTICE, mailbox),
+        AttemptCounter(EMAILS_PER_ACCOUNT, await reset_subject(store, email)),
+        AttemptCounter(EMAILS_PER_ACCOUNT, mailbox),
+        AttemptCounter(EMAILS_PER_ACCOUNT, f"to-{mailbox}"),
+        AttemptCounter(EMAILS_PER_ACCOUNT, f"user-{user_id}"),
+        AttemptCounter(NOTICES_PER_MAILBOX, mailbox),
     ):
         record = await txn.get(counter.key)
         if record is not None:
@@ -192,8 +192,8 @@ async def mailbox_subject(store: kvstore.Client, email: str) -> str:
 
 async def ip_subject(store: kvstore.Client, address: str) -> str | None:
     """Return the pseudonym for an IP address in counter keys, or None if the address is exempt."""
-    normalised = address_bucket(address)
-    return await personal_data(store, Service.USERS).encrypt_name(normalised) if normalised is not None else None
+    bucket = address_bucket(address)
+    return await personal_data(store, Service.USERS).encrypt_name(bucket) if bucket is not None else None
 
 
 class Throttle:

@@ -24,7 +24,7 @@ from services.orders.catalogue.resizing import resize_upload
 from services.orders.records.products import decode_adjustment, decode_product
 from services.shared.problems import Problem
 from services.users.email_index import EMAILS
-from services.users.records import NEWEST, ROLES
+from services.users.records import NEWEST_USERS, ROLES
 from tests.services.orders.catalogue.test_images import RED, add_image
 from tests.support.rig.cluster import Cluster
 from tests.support.rig.shop import command
@@ -167,7 +167,7 @@ async def test_only_products_without_an_image_get_one(store: kvstore.Client) -> 
 async def test_seeded_users_can_sign_in_and_have_addresses(shop: Shop) -> None:
     result = await load_users(shop.store, 1, 40, PASSWORD, ignore_progress)
     assert (result.created, result.existing) == (40, 0)
-    for prefix in (b"users/user/", EMAILS, NEWEST, ROLES, b"users/audit/entry/"):
+    for prefix in (b"users/user/", EMAILS, NEWEST_USERS, ROLES, b"users/audit/entry/"):
         assert len(await list_keys(shop.store, prefix)) >= 40, prefix
     expected = generate_user(1, 7, PASSWORD)
     person = await shop.sign_in(expected.account.email, PASSWORD)
@@ -216,7 +216,7 @@ async def test_concurrent_runs_load_everything_once(store: kvstore.Client) -> No
     assert len(await list_keys(store, b"orders/product/")) == 90
     results = await asyncio.gather(*(load_users(store, 1, 60, PASSWORD, ignore_progress) for _ in range(2)))
     assert sum(result.created for result in results) == 60
-    for prefix in (b"users/user/", EMAILS, NEWEST, ROLES):
+    for prefix in (b"users/user/", EMAILS, NEWEST_USERS, ROLES):
         assert len(await list_keys(store, prefix)) == 60, prefix
 
 

@@ -32,10 +32,10 @@ from services.contracts.credit import REQUESTS_PATH
 from services.contracts.events import INBOX_PATH
 from services.contracts.users import ERASED_CONTACTS_PATH
 from services.shared.events.delivery import delivery_metrics
-from services.shared.serving.runner import GRACE_S
+from services.shared.serving.runner import SHUTDOWN_GRACE_S
 from services.shared.telemetry.metrics import Metrics
 from services.shared.work.metrics import WorkMetrics
-from services.users.api.credit import stopped_metric
+from services.users.api.credit import rejection_metric
 from tests.support.fakes.virtual_time import VirtualTime
 from tests.support.imports import ROOT
 from tests.support.patience import PATIENCE_S
@@ -173,7 +173,7 @@ def test_stop_timeouts_allow_graceful_shutdown() -> None:
     )
     assert len(timeouts) >= 4
     # Requests get GRACE_S to finish, and a multi-process service needs another 5 s.
-    assert min(map(int, timeouts)) >= GRACE_S + 10
+    assert min(map(int, timeouts)) >= SHUTDOWN_GRACE_S + 10
 
 
 # --- units, containers, manifests ------------------------------------------------------------------------------------
@@ -364,7 +364,7 @@ def known_metrics() -> dict[str, set[str]]:
     deliveries, lag = delivery_metrics(shop)
     deliveries.labels("orders", "delivered")
     lag.labels("orders")
-    shop.register(stopped_metric())
+    shop.register(rejection_metric())
     metrics: dict[str, set[str]] = {"up": set()}
     for registry in (create_registry(cast(Any, FakeNode()), LoopPauses(VirtualTime(), VirtualTime())), shop):
         for family in registry.collect():

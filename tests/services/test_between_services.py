@@ -39,7 +39,14 @@ from services.shared.events import delivery, log, rounds
 from services.shared.events.delivery import Delivery
 from services.shared.events.records import Progress, SubscriberKeys, decode_progress
 from services.shared.events.sending import ALL_NETWORKS, send, webhook_session
-from services.shared.events.signatures import USERS_VARIABLE, encode_secret, new_secret, sign, users_secrets, verify
+from services.shared.events.signatures import (
+    USERS_SECRET_VARIABLE,
+    encode_secret,
+    new_secret,
+    sign,
+    users_secrets,
+    verify,
+)
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import erased_key
@@ -263,13 +270,15 @@ async def test_invalid_line_in_erased_list_does_not_block_events(shop: Shop, tmp
 async def test_running_services_reload_rotated_secret(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delenv(USERS_VARIABLE)
+    monkeypatch.delenv(USERS_SECRET_VARIABLE)
     monkeypatch.setattr(unstable, "Reloader", partial(unstable.Reloader, monotonic=count(step=60).__next__))
     secrets = {}
     for service in Service:  # as if on separate machines, initially with different secrets
         monkeypatch.setattr(private_files, "SECRETS", tmp_path / service)
         secrets[service] = users_secrets()
-    users_file, orders_file = (tmp_path / service / USERS_VARIABLE for service in (Service.USERS, Service.ORDERS))
+    users_file, orders_file = (
+        tmp_path / service / USERS_SECRET_VARIABLE for service in (Service.USERS, Service.ORDERS)
+    )
     old, new = users_file.read_text(), "n" * 40
     async with TestServer(create_app(store, settings=Settings(users_secrets=secrets[Service.ORDERS]))) as orders:
         subscriber = orders_service.orders_subscriber(str(orders.make_url("")), secrets[Service.USERS])
@@ -289,10 +298,10 @@ async def test_running_services_reload_rotated_secret(
 
 
 def test_secret_file_holds_two_secrets_during_rotation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv(USERS_VARIABLE)
+    monkeypatch.delenv(USERS_SECRET_VARIABLE)
     monkeypatch.setattr(private_files, "SECRETS", tmp_path)
     old = users_secrets()()
-    file = tmp_path / USERS_VARIABLE
+    file = tmp_path / USERS_SECRET_VARIABLE
     file.write_text(f"{'n' * 32}\n{file.read_text()}")
     assert verify(sign(old, "id", b"", 0), users_secrets()(), b"", 0) == "id"
     file.write_text("short")

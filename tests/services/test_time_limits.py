@@ -73,7 +73,7 @@ def test_large_responses_exhaust_customer_and_address_allowances(user_id: int, k
 
 
 async def test_password_length_hash_cost_and_concurrency_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(passwords, "HASHING_MAX", 1)
+    monkeypatch.setattr(passwords, "PENDING_HASHES_MAX", 1)
     with closing(Passwords()) as hasher:
         for _ in range(2):
             hashed, second = await asyncio.gather(hasher.hash("one"), hasher.hash("two"), return_exceptions=True)

@@ -17,7 +17,7 @@ import msgspec
 from fastapi import Request, Response
 
 from bench.peers.web.tokens import Caller, Refused, TokenVerifier
-from services.shared.store.ids import Ids, now_ms, order_number, timestamp
+from services.shared.store.ids import IdGenerator, now_ms, order_number, timestamp
 
 DSN = "BENCH_POSTGRES"
 EXPIRY_MS = 30 * 60 * 1000
@@ -61,7 +61,7 @@ class Orders:
         self._verifier = TokenVerifier()
         self._refresh_lock = asyncio.Lock()
         self._products: dict[str, Product] = {}
-        self._ids = Ids()
+        self._ids = IdGenerator()
 
     async def authenticate(self, request: Request) -> Caller:
         """Return the customer who sent the request. Raises `Refused`."""

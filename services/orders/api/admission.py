@@ -47,7 +47,7 @@ class OrderAdmission:
     async def enter(self, request: web.Request, stage: Stage) -> None:
         """Wait for a slot. A retry with the same idempotency key keeps its position. Raises `Overloaded`."""
         key, now_s = request.headers.get("Idempotency-Key"), time.time()
-        if (backlog_s := client_of(request).pages_backlog_s) is not None:
+        if (backlog_s := client_of(request).storefront_backlog_s) is not None:
             if backlog_s:
                 self._backlog_s, self._backlog_until_s = backlog_s, now_s + BACKLOG_TTL_S
             return

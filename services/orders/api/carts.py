@@ -132,7 +132,7 @@ class CartApi:
         "/v1/carts/{id}",
         {200: CartBody},
         access=Access.SIGNED_IN,
-        condition=Condition.OFFERED,
+        condition=Condition.OPTIONAL,
         problems=("cart_ordered", "product_unavailable", "mixed_currencies", "too_many_lines", "too_many_carts"),
     )
     async def change_cart_lines(self, call: Call, id: Id, body: CartLinesInput) -> web.Response:
@@ -152,7 +152,7 @@ class CartApi:
         "/v1/carts/{id}/lines/{sku}",
         {200: CartBody},
         access=Access.SIGNED_IN,
-        condition=Condition.OFFERED,
+        condition=Condition.OPTIONAL,
         problems=("cart_ordered", "product_unavailable", "mixed_currencies", "too_many_lines", "too_many_carts"),
     )
     async def put_cart_line(self, call: Call, id: Id, sku: Sku, body: QuantityInput) -> web.Response:
@@ -170,7 +170,7 @@ class CartApi:
         "/v1/carts/{id}/lines/{sku}",
         {200: CartBody},
         access=Access.SIGNED_IN,
-        condition=Condition.OFFERED,
+        condition=Condition.OPTIONAL,
         problems=("cart_ordered", "too_many_carts"),
     )
     async def delete_cart_line(self, call: Call, id: Id, sku: Sku) -> web.Response:
@@ -183,7 +183,7 @@ class CartApi:
         "/v1/carts/{id}",
         {204: None},
         access=Access.SIGNED_IN,
-        condition=Condition.OFFERED,
+        condition=Condition.OPTIONAL,
         problems=("cart_ordered",),
     )
     async def delete_cart(self, call: Call, id: Id) -> web.Response:

@@ -159,7 +159,7 @@ class FulfilmentEndpoints:
         access=Access.STAFF,
         scope=Scope.SHIP_ORDERS,
         idempotent=True,
-        condition=Condition.OFFERED,
+        condition=Condition.OPTIONAL,
         problems=("order_state",),
     )
     async def hand_over_order(self, call: Call, id: Id) -> Response:
@@ -207,7 +207,7 @@ class FulfilmentEndpoints:
         {200: OrderBody},
         access=Access.STAFF,
         idempotent=True,
-        condition=Condition.OFFERED,
+        condition=Condition.OPTIONAL,
         problems=("order_state",),
     )
     async def hold_order(self, call: Call, id: Id) -> Response:
@@ -282,7 +282,7 @@ class FulfilmentEndpoints:
         access=Access.STAFF,
         scope=Scope.SHIP_ORDERS,
         idempotent=True,
-        condition=Condition.OFFERED,
+        condition=Condition.OPTIONAL,
         problems=("customer_erased",),
     )
     async def change_tracking(self, call: Call, id: Id, number: Number, body: TrackingInput) -> Response:
@@ -319,7 +319,7 @@ class FulfilmentEndpoints:
         access=Access.STAFF,
         scope=Scope.SHIP_ORDERS,
         idempotent=True,
-        condition=Condition.OFFERED,
+        condition=Condition.OPTIONAL,
         problems=("order_state",),
     )
     async def deliver_shipment(self, call: Call, id: Id, number: Number) -> Response:
@@ -370,7 +370,7 @@ class FulfilmentEndpoints:
         {201: ReturnBody},
         access=Access.SIGNED_IN,
         idempotent=True,
-        condition=Condition.OFFERED,
+        condition=Condition.OPTIONAL,
         problems=("order_state", "not_in_order"),
     )
     async def request_return(self, call: Call, id: Id, body: ReturnInput) -> Response:
@@ -401,7 +401,7 @@ class FulfilmentEndpoints:
         {200: ReturnBody},
         access=Access.STAFF,
         idempotent=True,
-        condition=Condition.OFFERED,
+        condition=Condition.OPTIONAL,
         problems=("order_state",),
     )
     async def approve_return(self, call: Call, id: Id, number: Number, body: DecisionInput) -> Response:
@@ -418,7 +418,7 @@ class FulfilmentEndpoints:
         {200: ReturnBody},
         access=Access.STAFF,
         idempotent=True,
-        condition=Condition.OFFERED,
+        condition=Condition.OPTIONAL,
         problems=("order_state",),
     )
     async def reject_return(self, call: Call, id: Id, number: Number, body: DecisionInput) -> Response:
@@ -463,7 +463,7 @@ class FulfilmentEndpoints:
         {200: ReturnBody},
         access=Access.STAFF,
         idempotent=True,
-        condition=Condition.OFFERED,
+        condition=Condition.OPTIONAL,
         problems=("order_state",),
     )
     async def close_return(self, call: Call, id: Id, number: Number, body: DecisionInput) -> Response:

@@ -56,7 +56,7 @@ class HomeApi:
         featured = await self._search.featured(settings.product_ids, settings.category_ids, may_be_stale=is_anonymous)
         return json_response(encode(HomeBody(settings, *featured)), headers={"ETag": etag(revision_of(record))})
 
-    @put("/v1/shop/home", {200: HomeSettings}, access=Access.ADMIN, condition=Condition.OFFERED)
+    @put("/v1/shop/home", {200: HomeSettings}, access=Access.ADMIN, condition=Condition.OPTIONAL)
     async def put_home(self, call: Call, body: HomeInput) -> web.Response:
         """Set the home page's text and featured items
 

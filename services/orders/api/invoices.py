@@ -98,7 +98,7 @@ class InvoiceApi:
         "/v1/invoicing",
         {200: Invoicing},
         access=Access.ADMIN,
-        condition=Condition.OFFERED,
+        condition=Condition.OPTIONAL,
         problems=("unusable_value",),
     )
     async def put_invoicing(self, call: Call, body: InvoicingInput) -> web.Response:

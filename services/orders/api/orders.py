@@ -239,7 +239,7 @@ class OrderEndpoints:
         key = part_key("payment", placed.id, 1)
         try:
             result = await self._results.wait(call.request, user_id, key, wait_s, _has_result, response.revision)
-            current_body = paid_body(placed, result[0]) if result is not None and not response.is_repeated else None
+            current_body = paid_body(placed, result[0]) if result is not None and not response.is_replay else None
             if current_body is None and (record := await self._store.get(order_key(placed.id))) is not None:
                 order = decode_order(record.value)
                 # A replay must not bypass a revocation.
@@ -361,7 +361,7 @@ class OrderEndpoints:
         {200: OrderBody, 202: OrderBody},
         access=Access.SIGNED_IN,
         idempotent=True,
-        condition=Condition.OFFERED,
+        condition=Condition.OPTIONAL,
         problems=("order_state", "not_in_order", "forbidden", "precondition_required", "order_in_doubt"),
     )
     async def cancel_order(self, call: Call, id: Id, body: CancelInput) -> Response:
@@ -440,7 +440,7 @@ class OrderEndpoints:
         {200: OrderBody},
         access=Access.STAFF,
         idempotent=True,
-        condition=Condition.OFFERED,
+        condition=Condition.OPTIONAL,
         problems=("order_state",),
     )
     async def withdraw_link(self, call: Call, id: Id) -> Response:
@@ -488,7 +488,7 @@ class OrderEndpoints:
         access=Access.STAFF,
         scope=Scope.WRITE_METADATA,
         idempotent=True,
-        condition=Condition.OFFERED,
+        condition=Condition.OPTIONAL,
         problems=("customer_erased",),
     )
     async def change_order_metadata(self, call: Call, id: Id, body: MetadataBody) -> Response:
@@ -518,7 +518,7 @@ class OrderEndpoints:
         {200: PostalAddress},
         access=Access.SIGNED_IN,
         idempotent=True,
-        condition=Condition.OFFERED,
+        condition=Condition.OPTIONAL,
         problems=("order_state", "country_fixed", "unusable_value"),
     )
     async def change_ship_to(self, call: Call, id: Id, body: AddressInput) -> Response:
@@ -567,7 +567,7 @@ class OrderEndpoints:
         {200: OrderBody},
         access=Access.SIGNED_IN,
         idempotent=True,
-        condition=Condition.OFFERED,
+        condition=Condition.OPTIONAL,
         problems=("order_state",),
     )
     async def erase_contact(self, call: Call, id: Id) -> Response:
@@ -613,7 +613,7 @@ class OrderEndpoints:
         return json_response(await decrypt_strings(self._store, body, proof.text_key))
 
     @post(
-        "/v1/orders/{id}/attended", {200: OrderBody}, access=Access.STAFF, idempotent=True, condition=Condition.OFFERED
+        "/v1/orders/{id}/attended", {200: OrderBody}, access=Access.STAFF, idempotent=True, condition=Condition.OPTIONAL
     )
     async def attend_order(self, call: Call, id: Id) -> Response:
         """Clear an order's attention codes
@@ -629,7 +629,7 @@ class OrderEndpoints:
         {200: OrderBody},
         access=Access.STAFF,
         idempotent=True,
-        condition=Condition.OFFERED,
+        condition=Condition.OPTIONAL,
         problems=("order_state",),
     )
     async def attend_order_code(self, call: Call, id: Id, code: AttentionCode) -> Response:

@@ -282,7 +282,7 @@ class PaymentEndpoints:
         {200: OrderBody},
         access=Access.SIGNED_IN,
         idempotent=True,
-        condition=Condition.OFFERED,
+        condition=Condition.OPTIONAL,
         problems=("order_state", "unusable_value"),
     )
     async def confirm_email(self, call: Call, id: Id, body: EmailConfirmationInput) -> Response:

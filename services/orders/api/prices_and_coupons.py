@@ -145,7 +145,7 @@ class PriceApi:
         record = await self._store.get(TABLES_KEY)
         return etag_response(call.request, encode(_tables_from_record(record)), revision_of(record))
 
-    @put("/v1/price-tables", {200: PriceTables}, access=Access.STAFF, condition=Condition.OFFERED)
+    @put("/v1/price-tables", {200: PriceTables}, access=Access.STAFF, condition=Condition.OPTIONAL)
     async def put_price_tables(self, call: Call, body: PriceTablesInput) -> web.Response:
         """Replace the tax and shipping tables
 
@@ -192,7 +192,7 @@ class PriceApi:
         "/v1/coupons/{code}",
         {200: CouponBody, 201: CouponBody},
         access=Access.STAFF,
-        condition=Condition.OFFERED,
+        condition=Condition.OPTIONAL,
         problems=("limit_below_uses",),
     )
     async def put_coupon(self, call: Call, code: Code, body: CouponInput) -> web.Response:

@@ -122,7 +122,7 @@ class ProductApi:
 
             content = encode(await self._body(write.product, is_staff=True))
             response = Response(201, content, f"/v1/catalogue/products/{write.product.id}")
-            return Attempt(response, write.compare, write.operations, refused=to_problem, change=write.change)
+            return Attempt(response, write.compare, write.operations, on_refused=to_problem, change=write.change)
 
         return await call.command.run(self._store, prepare)
 
@@ -148,7 +148,7 @@ class ProductApi:
         "/v1/catalogue/products/{id}",
         {200: ProductBody},
         access=Access.STAFF,
-        condition=Condition.OFFERED,
+        condition=Condition.OPTIONAL,
         problems=_WRITE_PROBLEMS,
     )
     async def replace_product(self, call: Call, id: Id, body: ProductInput) -> web.Response:
@@ -260,7 +260,7 @@ class SkuApi:
         "/v1/products/{sku}",
         {200: SkuBody, 201: SkuBody},
         access=Access.STAFF,
-        condition=Condition.OFFERED,
+        condition=Condition.OPTIONAL,
         problems=("product_has_options", "too_many_categories", *_WRITE_PROBLEMS),
     )
     async def put_product(self, call: Call, sku: Sku, body: SkuInput) -> web.Response:

@@ -233,7 +233,7 @@ class ShopApi:
         "/v1/shop/texts/{name}/{language}",
         {200: TextBody},
         access=Access.ADMIN,
-        condition=Condition.OFFERED,
+        condition=Condition.OPTIONAL,
         problems=("too_many_pages", "unusable_value"),
     )
     async def put_text(self, call: Call, name: PageName, language: Language, body: TextInput) -> web.Response:
@@ -249,7 +249,7 @@ class ShopApi:
         revision = await self._change_text(call, name, language, new)
         return json_response(encode(TextBody(language, *astuple(new))), headers={"ETag": etag(revision)})
 
-    @delete("/v1/shop/texts/{name}/{language}", {204: None}, access=Access.ADMIN, condition=Condition.OFFERED)
+    @delete("/v1/shop/texts/{name}/{language}", {204: None}, access=Access.ADMIN, condition=Condition.OPTIONAL)
     async def delete_text(self, call: Call, name: PageName, language: Language) -> web.Response:
         """Remove a legal text or another page in one language"""
         await self._change_text(call, name, language, None)

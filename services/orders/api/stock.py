@@ -79,7 +79,7 @@ class StockApi:
         access=Access.STAFF,
         scope=Scope.WRITE_STOCK,
         idempotent=True,
-        condition=Condition.OFFERED,
+        condition=Condition.OPTIONAL,
         problems=("insufficient_stock", "stock_too_large"),
     )
     async def adjust_stock(self, call: Call, sku: Sku, body: AdjustmentInput) -> Response:

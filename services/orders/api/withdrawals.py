@@ -31,7 +31,7 @@ from services.shared.http.responses import json_response
 from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog
 from services.shared.store.idempotency import Attempt, Response
-from services.shared.store.ids import Id, Ids, now_ms, timestamp
+from services.shared.store.ids import Id, IdGenerator, now_ms, timestamp
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.store.records import body_of, encode
@@ -83,7 +83,7 @@ class WithdrawalEndpoints:
         self._shop_cache = shop_cache
         self._personal = personal_data(store, Service.ORDERS)
         self._audit = AuditLog(store, Service.ORDERS)
-        self._ids = Ids()
+        self._ids = IdGenerator()
         self._limit = Limit("withdrawals", WITHDRAWALS_PER_DAY, 24 * 3600.0)
 
     @post("/v1/withdrawals", {202: WithdrawalReceipt}, reads_token=False, idempotent=True, problems=("not_found",))
@@ -114,7 +114,7 @@ class WithdrawalEndpoints:
         {200: WithdrawalBody},
         access=Access.SIGNED_IN,
         idempotent=True,
-        condition=Condition.OFFERED,
+        condition=Condition.OPTIONAL,
         problems=("not_in_order", "too_many_withdrawals"),
     )
     async def withdraw_from_order(self, call: Call, id: Id, body: ContractWithdrawalInput) -> Response:
@@ -139,7 +139,7 @@ class WithdrawalEndpoints:
         {200: WithdrawalBody},
         access=Access.SIGNED_IN,
         idempotent=True,
-        condition=Condition.OFFERED,
+        condition=Condition.OPTIONAL,
         problems=("order_state", "not_in_order", "too_many_refunds", "refund_amount_required"),
     )
     async def apply_withdrawal(self, call: Call, id: Id, number: Number, body: WithdrawnLinesInput) -> Response:
@@ -163,7 +163,7 @@ class WithdrawalEndpoints:
         {200: WithdrawalBody},
         access=Access.SIGNED_IN,
         idempotent=True,
-        condition=Condition.OFFERED,
+        condition=Condition.OPTIONAL,
         problems=("order_state",),
     )
     async def close_withdrawal(self, call: Call, id: Id, number: Number, body: ClosingInput) -> Response:

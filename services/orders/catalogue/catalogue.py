@@ -52,9 +52,9 @@ from services.orders.records.stock import read_in_flight
 from services.shared.api.etags import etag
 from services.shared.api.paging import Page, PageQuery, read_page
 from services.shared.problems import Problem, field_problem
-from services.shared.store.audit_log import PUT_ATTEMPTS, AuditLog, Change, StaffRequest
+from services.shared.store.audit_log import UPDATE_ATTEMPTS_MAX, AuditLog, Change, StaffRequest
 from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
-from services.shared.store.ids import Ids, now_ms
+from services.shared.store.ids import IdGenerator, now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import StaleReads, body_of, encode, read_ranges, record_of, revision_of
 
@@ -103,7 +103,7 @@ class Catalogue:
         self._audit = AuditLog(store, Service.ORDERS)
         self._cached: FIFOCache[str, StoredItem] = FIFOCache(_CACHED_MAX)
         self._ids_by_handle: FIFOCache[str, int] = FIFOCache(_CACHED_MAX)
-        self._ids = Ids()
+        self._ids = IdGenerator()
         self.categories = Categories(store)
 
     # --- reading products ---------------------------------------------------------------------------------------------
@@ -228,7 +228,7 @@ class Catalogue:
 
         `prepare` must re-read the product on each call. Raises the same problems as `prepare` and `commit`.
         """
-        for _ in range(PUT_ATTEMPTS):
+        for _ in range(UPDATE_ATTEMPTS_MAX):
             write = await prepare()
             try:
                 return await self.commit(write, by)
@@ -341,7 +341,7 @@ class Catalogue:
                 Response(201, encode(body_of(AdjustmentBody, adjustment))),
                 compare=[kvstore.absent(adjustment_key(sku, adjustment.id)), *unchanged],
                 success=adjustment_operations(adjustment),
-                refused=to_problem,
+                on_refused=to_problem,
                 change=Change(target=target, after={"sku": sku, "adjustment": adjustment.id, "delta": delta}),
             )
 

@@ -15,9 +15,9 @@ import kvstore
 from services.contracts.catalogue.products import CategoryBody
 from services.orders.records.products import CATEGORIES, Category, category_key, decode_category
 from services.shared.problems import Problem, field_problem
-from services.shared.store.audit_log import PUT_ATTEMPTS, AuditLog, Change, StaffRequest, diff_fields
+from services.shared.store.audit_log import UPDATE_ATTEMPTS_MAX, AuditLog, Change, StaffRequest, diff_fields
 from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
-from services.shared.store.ids import Ids
+from services.shared.store.ids import IdGenerator
 from services.shared.store.owners import Service
 from services.shared.store.records import StaleReads, encode, revision_of
 
@@ -104,7 +104,7 @@ class Categories:
         self._reads = StaleReads(store)
         self._audit = AuditLog(store, Service.ORDERS)
         self._tree = Tree({}, 0)
-        self._ids = Ids()
+        self._ids = IdGenerator()
         self._reload_lock = asyncio.Lock()  # only one request reloads a stale tree
         self._write_lock = asyncio.Lock()  # avoids conflicts within this process
 
@@ -144,7 +144,7 @@ class Categories:
         if len(names) > DEPTH_MAX:
             raise Problem("too_many_categories", f"Categories may have at most {DEPTH_MAX} levels")
         async with self._write_lock:
-            for _ in range(PUT_ATTEMPTS + len(names)):
+            for _ in range(UPDATE_ATTEMPTS_MAX + len(names)):
                 tree, parent_id = await self.tree(), 0
                 for name in names:
                     child_id = tree.find([name], parent_id)
@@ -173,7 +173,7 @@ class Categories:
         Raises `Problem`: `not_found`, `category_not_empty`, `contended`, `invalid_token`, and those of `Tree.check`.
         """
         async with self._write_lock:
-            for _ in range(PUT_ATTEMPTS):
+            for _ in range(UPDATE_ATTEMPTS_MAX):
                 tree = await self.tree()
                 if category_id not in tree.by_id:
                     raise Problem("not_found", "There is no such category")

@@ -27,7 +27,7 @@ from services.shared.http.bodies import RequestBody
 from services.shared.problems import field_problem
 from services.shared.store.audit_log import Change
 from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
-from services.shared.store.ids import Ids, now_ms
+from services.shared.store.ids import IdGenerator, now_ms
 from services.shared.store.records import encode, revision_of
 
 UNITS_MAX: Final = 1_000_000_000  # per count or adjustment; anything larger is a typo
@@ -66,7 +66,7 @@ class StockCounts:
 
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
-        self._ids = Ids()
+        self._ids = IdGenerator()
 
     async def apply(
         self, command: IdempotentRequest, counts: Sequence[CountInput], reason: str, user_id: int

@@ -36,7 +36,7 @@ from services.orders.records.products import Item, decode_item, item_key
 from services.shared.api.paging import Page, PageQuery, read_page
 from services.shared.problems import Problem
 from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
-from services.shared.store.ids import ID_MAX, Ids, now_ms
+from services.shared.store.ids import ID_MAX, IdGenerator, now_ms
 from services.shared.store.records import encode, read_values, write
 
 CARTS_MAX: Final = 20  # active carts per user: enough for one per device and a few wish lists
@@ -158,7 +158,7 @@ class Carts:
 
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
-        self._ids = Ids()
+        self._ids = IdGenerator()
 
     async def create(self, command: IdempotentRequest, user_id: int, render: Callable[[Cart], bytes]) -> Response:
         """Create an empty cart. `render` builds the response body. Raises `Problem` `too_many_carts`."""

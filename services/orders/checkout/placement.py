@@ -87,7 +87,7 @@ from services.shared.http.bodies import MULTILINE, Name, RequestBody
 from services.shared.language import shop_language_tag
 from services.shared.problems import FieldError, Problem, field_problem
 from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
-from services.shared.store.ids import ID_MAX, Id, Ids, now_ms, order_number
+from services.shared.store.ids import ID_MAX, Id, IdGenerator, now_ms, order_number
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, erased_key, personal_data
 from services.shared.store.sessions import session_ended
@@ -215,7 +215,7 @@ class OrderPlacement:
         self._methods = methods
         self._has_emails = has_emails
         self._customer_limits = CustomerLimits(store, methods)
-        self._ids = Ids()
+        self._ids = IdGenerator()
 
     async def place(
         self, command: IdempotentRequest, buyer: Shopper, body: OrderInput, caller: Caller | None

@@ -18,7 +18,7 @@ from services.orders.records.orders import ShipTo, address_key
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.store.records import body_of, revision_of
-from services.shared.store.sealing import Unreadable
+from services.shared.store.sealing import DecryptionError
 
 _NO_BUYER: Final = Buyer(*[""] * len(Buyer.__struct_fields__))  # stops a later address from appearing on old documents
 
@@ -42,7 +42,7 @@ async def preserve_buyer(store: kvstore.Client, order_id: int) -> None:
     if address is not None:
         try:
             buyer = Buyer.from_ship_to(await personal.decode(ShipTo, address.value))
-        except (Unreadable, msgspec.DecodeError):  # must not block an erasure or address change
+        except (DecryptionError, msgspec.DecodeError):  # must not block an erasure or address change
             log.error("order address is damaged, its documents will show no buyer", order_id=order_id)
     unchanged = kvstore.unchanged(address_key(order_id), revision_of(address))
     await store.txn([kvstore.absent(key), unchanged], [kvstore.Put(key, await personal.encode(buyer, SHOP))])

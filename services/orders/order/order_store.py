@@ -190,7 +190,7 @@ class OrderStore:
                 return problem
 
             change = NO_CHANGE if command.staff is None else _audit_change(snapshot, draft, is_flagged=is_flagged)
-            return Attempt(response, [draft.unchanged], operations, refused=to_problem, change=change)
+            return Attempt(response, [draft.unchanged], operations, on_refused=to_problem, change=change)
 
         for _ in range(ATTEMPTS_MAX):
             with suppress(_LostStockRace):

@@ -190,7 +190,7 @@ class CardLimit:
             response = await command()
         finally:
             declines.close(request)
-        if response.status == 201 and not response.is_repeated:
+        if response.status == 201 and not response.is_replay:
             declines.open(get_payment_key(response), user_id, network)
         return response
 

@@ -32,12 +32,14 @@ from services.orders.records.orders import Order, decode_order, order_key
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import encode
-from services.shared.store.sealing import KEY_BYTES, SEALED_TEXT, DataKey, Unreadable
+from services.shared.store.sealing import KEY_BYTES, SEALED_STRING_PREFIX, DataKey, DecryptionError
 
 # These fields occur in orders, their parts and their event data.
 FREE_TEXT_FIELDS: Final = ("cancel_reason", "reason", "note", "carrier", "tracking", "reference")
 _MARKER: Final = "\x01"
-_ENCRYPTED_VALUE: Final = re.compile(re.escape(SEALED_TEXT) + rb'([0-9]{1,16}):((?:[A-Za-z0-9+/=]{4})+)"(:"")?')
+_ENCRYPTED_VALUE: Final = re.compile(
+    re.escape(SEALED_STRING_PREFIX) + rb'([0-9]{1,16}):((?:[A-Za-z0-9+/=]{4})+)"(:"")?'
+)
 
 
 def plaintext_fields(fields: dict[str, Any]) -> dict[str, str]:
@@ -63,7 +65,7 @@ def is_same_text(shop_key: DataKey, order_id: int, text_key: bytes, stored: str,
     key = DataKey(order_id, shop_key.decrypt(text_key))
     try:
         return key.decrypt(base64.b64decode(stored.partition(":")[2])) == text.encode()
-    except Unreadable:  # encrypted with a key that has since been erased and replaced
+    except DecryptionError:  # encrypted with a key that has since been erased and replaced
         return False
 
 
@@ -77,7 +79,7 @@ def with_metadata(shop_key: DataKey, order: Order, metadata: dict[str, str]) -> 
 
 
 def decrypt_metadata(shop_key: DataKey, order: Order) -> dict[str, str]:
-    """Return the metadata of a stored order, decrypted. Raises `Unreadable`."""
+    """Return the metadata of a stored order, decrypted. Raises `DecryptionError`."""
     if not order.metadata:
         return {}
     [sealed] = order.metadata
@@ -106,7 +108,7 @@ async def decrypt_strings(store: kvstore.Client, body: bytes, proof_text_key: by
         key = keys.get(int(match[1]))
         try:
             plaintext = key.decrypt(base64.b64decode(match[2])) if key is not None else b""
-        except Unreadable:  # encrypted with a key that has since been erased and replaced
+        except DecryptionError:  # encrypted with a key that has since been erased and replaced
             plaintext = b""
         return plaintext[1:-1] if match[3] else encode(plaintext.decode())  # metadata is already enclosed in braces
 

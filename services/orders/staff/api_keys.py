@@ -112,7 +112,7 @@ class ApiKeys:
             )
 
         response = await command.run(self._store, prepare)
-        return response if response.is_repeated else replace(response, body=encode(_body(key, secret)))
+        return response if response.is_replay else replace(response, body=encode(_body(key, secret)))
 
     async def revoke(self, command: IdempotentRequest, key_id: int) -> Response:
         """Delete a key. Raises `Problem` `not_found`."""

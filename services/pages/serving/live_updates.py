@@ -28,7 +28,7 @@ from services.shared.http.client_addresses import client_bucket
 from services.shared.http.connections import connections_max
 from services.shared.http.in_flight import STATE, mark_streaming
 from services.shared.http.responses import add_headers
-from services.shared.http.streams import HEARTBEAT_S, POLL_EVERY_S, is_disconnected, write_event
+from services.shared.http.streams import HEARTBEAT_INTERVAL_S, POLL_EVERY_S, is_disconnected, write_event
 
 STREAM_LIFETIME_S: Final = 120.0  # bounds how long a user keeps receiving updates after losing a role
 STREAMS_MAX: Final = 500  # per process; each uses one connection to the browser and one to the order service
@@ -106,7 +106,7 @@ async def _stream_changes(
                 done, _ = await asyncio.wait((next_change,), timeout=POLL_EVERY_S)
                 if done and next_change.result() is False:
                     return
-                if done or time.monotonic() - last_sent_at > HEARTBEAT_S:
+                if done or time.monotonic() - last_sent_at > HEARTBEAT_INTERVAL_S:
                     await write_event(response, await render_event() if done else b":\n\n")
                     last_sent_at = time.monotonic()
                 if done:

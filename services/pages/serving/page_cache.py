@@ -21,7 +21,7 @@ from services.pages.visitor.localization import negotiate
 from services.pages.visitor.visit import SHARED_TTL_S, Backends, Site, Visit
 from services.shared.http.admission import Stage
 from services.shared.http.in_flight import release_slot
-from services.shared.http.responses import NOTES
+from services.shared.http.responses import CONTEXT
 
 T = TypeVar("T")
 PageHandler = Callable[[Visit], Awaitable[View | web.Response]]
@@ -130,7 +130,7 @@ class PageCache:
         stage: Stage,
     ) -> T:
         try:
-            return await cache.get(key, load, lambda: self._room.enter(request, stage, request[NOTES].caller_id))
+            return await cache.get(key, load, lambda: self._room.enter(request, stage, request[CONTEXT].caller_id))
         except (MustWait, Refusal):
             if (stale := cache.find(key)) is None:
                 raise

@@ -60,7 +60,7 @@ from services.shared.http.admission import Stage
 from services.shared.http.bodies import BODY_BYTES_MAX
 from services.shared.http.in_flight import read_body, release_slot
 from services.shared.http.limits import Limit
-from services.shared.http.responses import NOTES
+from services.shared.http.responses import CONTEXT
 from services.shared.problems import Problem
 
 Action = Callable[[Visit], Awaitable[str | web.Response | None]]
@@ -228,7 +228,7 @@ class Router:
         if page.stage is Stage.ORDER and request.method == "POST" and visit.text("then") != "update":
             reservation.enter_context(self._room.reserve_pass(visit))
         if visit.token_expires_soon or not _uses_cache(page, visit):
-            await self._room.enter(request, stage, request[NOTES].caller_id)
+            await self._room.enter(request, stage, request[CONTEXT].caller_id)
         return stage
 
     async def _receive(self, page: Page, request: web.Request, visit: Visit | None) -> None:
@@ -258,13 +258,13 @@ class Router:
 
     async def _admit_cpu_work(self, request: web.Request) -> None:
         """Admit CPU-bound work at the lowest priority. Raises `MustWait`."""
-        await self._room.enter(request, Stage.SEARCH, request[NOTES].caller_id)
+        await self._room.enter(request, Stage.SEARCH, request[CONTEXT].caller_id)
         await asyncio.sleep(0)  # yield, or other requests would never see the slot as taken
         release_slot(request)
 
     async def _admit_and_respond(self, page: Page, visit: Visit, stage: Stage | None) -> web.Response:
         if stage is not None:  # a duplicate submission releases its slot while it waits for the original
-            await self._room.enter(visit.request, stage, visit.request[NOTES].caller_id)
+            await self._room.enter(visit.request, stage, visit.request[CONTEXT].caller_id)
         return await self._respond(page, visit)
 
     async def _respond(self, page: Page, visit: Visit) -> web.Response:
@@ -484,7 +484,7 @@ def _to_refusal(error: Exception, visit: Visit) -> Refusal:
         return Refusal(error.code, error.kind.status, error.detail)
     if isinstance(error, web.HTTPRequestEntityTooLarge):
         return Refusal("body_too_large", 413)
-    log.error("unexpected error", path=visit.request.path, request_id=visit.request[NOTES].request_id, exc_info=error)
+    log.error("unexpected error", path=visit.request.path, request_id=visit.request[CONTEXT].request_id, exc_info=error)
     return Refusal("internal", 500)
 
 
@@ -506,7 +506,7 @@ def _error_response(visit: Visit, refusal: Refusal) -> web.Response:
     if refusal.code == "needs_second_factor":
         return redirect(SECOND_FACTOR_PAGE)
     visit.unavailable.clear()
-    request_id = visit.request[NOTES].request_id
+    request_id = visit.request[CONTEXT].request_id
     view = View("failure.html", refusal=refusal, can_repeat=_can_resubmit(visit, refusal), request_id=request_id)
     return view.response(visit, refusal.status)
 

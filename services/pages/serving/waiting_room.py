@@ -27,12 +27,12 @@ from services.pages.visitor.backend import Refusal
 from services.pages.visitor.checkout_pass import PASS_TTL_S, CheckoutPass
 from services.pages.visitor.cookie import needs_secure
 from services.pages.visitor.visit import Site, Visit
-from services.shared.http.admission import FAIR_REQUESTS, GATE, RETRY_GRACE_S, WAIT_S, Overloaded, Stage
+from services.shared.http.admission import FAIR_SHARE_RATE, GATE, RETRY_GRACE_S, WAIT_TIMEOUT_S, Overloaded, Stage
 from services.shared.http.client_addresses import client_bucket, rate_limit_key
 from services.shared.http.connections import connections_max
 from services.shared.http.in_flight import STATE
 from services.shared.http.limits import Limit
-from services.shared.http.responses import NOTES
+from services.shared.http.responses import CONTEXT
 from services.shared.private_files import current_value
 from services.shared.problems import Problem
 
@@ -82,7 +82,7 @@ class WaitingRoom:
         self._used_tickets: TTLCache[float, bool] = TTLCache(_REDEEMED_CACHE_SIZE, PASS_TTL_S)
         # For each pass, the hashed idempotency keys of the placed and in-flight orders that use it.
         self._order_keys: TTLCache[float, list[int]] = TTLCache(_REDEEMED_CACHE_SIZE, PASS_TTL_S)
-        self._flood_limit = Limit("unadmitted", *FAIR_REQUESTS)
+        self._flood_limit = Limit("unadmitted", *FAIR_SHARE_RATE)
         self._fast_reloads = Limit("prompt reloads", *_FAST_RELOAD_LIMIT)
 
     def has_pass(self, visit: Visit, *, is_order: bool) -> bool:
@@ -121,9 +121,9 @@ class WaitingRoom:
         )
         if units == 0:
             if self._is_flooding(request):
-                await self._delay(request, WAIT_S)
+                await self._delay(request, WAIT_TIMEOUT_S)
             raise MustWait(409, 0, None)
-        arrived_s = await self.enter(request, Stage.NEW_CART, request[NOTES].caller_id, units)
+        arrived_s = await self.enter(request, Stage.NEW_CART, request[CONTEXT].caller_id, units)
         if visit.form or visit.memory.cart_units or visit.user is not None:  # an empty cart needs no cookie
             visit.memory.checkout_pass = CheckoutPass(arrived_s, time.time())
 
@@ -141,7 +141,7 @@ class WaitingRoom:
                     quote = await visit.orders.send("POST", "/v1/quote", {"lines": [{"sku": sku, "quantity": 1}]})
                     units = quote.decoded(QuoteBody).lines[0].available
                 visit.stock[sku] = units, now_s
-        elif units == 0 and now_s - fetched_at > _STOCK_TTL_S + WAIT_S:
+        elif units == 0 and now_s - fetched_at > _STOCK_TTL_S + WAIT_TIMEOUT_S:
             return 1  # too stale to report as sold out; low stock makes the visitor retry soon
         return units
 
@@ -156,7 +156,7 @@ class WaitingRoom:
         ticket = (
             client_ticket if client_ticket is not None and client_ticket.stage == stage else _Ticket(now_s, stage or 0)
         )
-        if request[NOTES].release_slot is not None:
+        if request[CONTEXT].release_slot is not None:
             return ticket.arrived_s
         if now_s < ticket.due_s - _CLOCK_SKEW_S:
             if self._fast_reloads.wait_s("all") or self._is_flooding(request):
@@ -175,7 +175,7 @@ class WaitingRoom:
             if limit is not None:
                 limit.refund(client)
             if overload.is_greedy:  # the ticket is not renewed, or a flood could keep it alive
-                await self._delay(request, WAIT_S)
+                await self._delay(request, WAIT_TIMEOUT_S)
                 raise MustWait(503, min(overload.retry_s, RETRY_GRACE_S // 4), None, is_flood=True) from None
             now_s = time.time()
             renewed_ticket = ticket._replace(
@@ -186,7 +186,7 @@ class WaitingRoom:
                 503, overload.retry_s, None if stage is Stage.FILE or is_other_tab else renewed_ticket
             ) from None
         except Problem as problem:
-            await self._delay(request, WAIT_S)  # otherwise a flooding client would retry immediately
+            await self._delay(request, WAIT_TIMEOUT_S)  # otherwise a flooding client would retry immediately
             raise MustWait(429, int((problem.headers or {})["Retry-After"]), None, is_flood=True) from None
         if ticket is client_ticket:
             if ticket.arrived_s in self._used_tickets:  # a concurrent request redeemed the same ticket
@@ -202,7 +202,7 @@ class WaitingRoom:
         """
         if "queue=" in request.headers.get("Cookie", "") and self._read_ticket(request) is None:
             response.del_cookie("queue")
-        notes = request[NOTES]
+        notes = request[CONTEXT]
         if response.status == 303 and notes.release_slot is not None and request.app[GATE].backlog_s:
             asyncio.get_running_loop().call_later(_REDIRECT_HOLD_S, notes.release_slot)
             notes.release_slot = None

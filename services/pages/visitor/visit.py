@@ -31,7 +31,7 @@ from services.shared.auth.tokens import Role
 from services.shared.http.admission import GATE
 from services.shared.http.client_addresses import HEADER as FORWARDED_FOR
 from services.shared.http.client_addresses import client_address, storefront_forwarded_for, user_agent
-from services.shared.http.responses import NOTES, REQUEST_ID_HEADER
+from services.shared.http.responses import CONTEXT, REQUEST_ID_HEADER
 from services.shared.overlay import NO_OVERLAY, Overlay
 from services.shared.private_files import Reloadable
 
@@ -144,7 +144,7 @@ class Visit:
         self.is_stream = False
         self.shown_event = 0
         """The id of the newest event that a live page reflects, or 0 if it is unknown."""
-        headers = {"User-Agent": user_agent(request), str(REQUEST_ID_HEADER): request[NOTES].request_id}
+        headers = {"User-Agent": user_agent(request), str(REQUEST_ID_HEADER): request[CONTEXT].request_id}
         if address := client_address(request):
             headers[FORWARDED_FOR] = storefront_forwarded_for(address, request.app[GATE].backlog_s)
         self._users_headers, self._orders_headers = headers, dict(headers)
@@ -161,7 +161,7 @@ class Visit:
 
         Its service calls carry no token, but still forward the client's IP address.
         """
-        notes = request[NOTES]
+        notes = request[CONTEXT]
         caller_id, visit = notes.caller_id, cls(request, site, backends, Memory("", "", language=language))
         notes.caller_id = caller_id
         # Use only what is in the cache key. An attacker could also put a fragment in the request line.
@@ -209,7 +209,7 @@ class Visit:
         """
         self.memory.user = user
         self.memory.was_staff |= self.is_staff
-        self.request[NOTES].caller_id = user.user_id if user is not None else None
+        self.request[CONTEXT].caller_id = user.user_id if user is not None else None
         self._users_headers.pop("Authorization", None)
         self._orders_headers.pop("Authorization", None)
         if user is not None and self.has_token:

@@ -41,14 +41,14 @@ from services.shared.store.ids import ID_MAX, Timestamp, TimestampInput
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import body_of, encode
-from services.shared.store.sealing import Unreadable
+from services.shared.store.sealing import DecryptionError
 
 # Candidates examined per page when the index does not cover all filters.
 SCANNED_MAX: Final = 500
-UNREADABLE: Final = "unreadable"
+UNREADABLE_ACTION: Final = "unreadable"
 _BATCH_SIZE: Final = 100  # entries are at most a few kilobytes, so a batch fits in one store response
 _RECORD_BYTES_MAX: Final = 64 * 1024  # far more than any record that a service writes here
-_NAME: Final = re.compile(rb"[0-9]{16}/[0-9a-f]{16}")
+_NAME_PATTERN: Final = re.compile(rb"[0-9]{16}/[0-9a-f]{16}")
 _NAME_BYTES: Final = 33
 _UNKNOWN_ORIGIN: Final = EntryOrigin("", "")
 
@@ -130,7 +130,7 @@ class AuditReader:
     def __init__(self, store: kvstore.Client, service: Service) -> None:
         self._store = store
         self._service = service
-        self._personal = personal_data(store, service)
+        self._personal_data = personal_data(store, service)
 
     async def page(self, query: AuditQuery) -> Page[AuditEntryBody]:
         """Return a page of matching entries, newest first. Raises `Problem` `invalid_parameter`."""
@@ -161,7 +161,7 @@ class AuditReader:
     async def entries(self, names: Sequence[bytes]) -> list[AuditEntry | None]:
         """Fetch up to 100 entries by name, with None for each missing entry."""
         prefix = entries_prefix(self._service)
-        records = await self._store.get_many(prefix + name for name in names if _NAME.fullmatch(name))
+        records = await self._store.get_many(prefix + name for name in names if _NAME_PATTERN.fullmatch(name))
         values = {record.key[len(prefix) :]: record.value for record in records if record is not None}
         return [_parse_entry(name, values[name]) if name in values else None for name in names]
 
@@ -194,8 +194,8 @@ class AuditReader:
 
     async def _decode_origins(self, values: Sequence[bytes]) -> list[EntryOrigin]:
         try:
-            return await self._personal.decode_all(EntryOrigin, values)
-        except (Unreadable, msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+            return await self._personal_data.decode_all(EntryOrigin, values)
+        except (DecryptionError, msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             if len(values) == 1:
                 return [_UNKNOWN_ORIGIN]
             return [origin for value in values for origin in await self._decode_origins([value])]
@@ -233,9 +233,9 @@ def _parse_entry(name: bytes, value: bytes) -> AuditEntry | None:
             return entry
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         pass
-    inverted, entry_id = name.decode().split("/")
-    at_ms = ID_MAX - int(inverted)
-    return AuditEntry(entry_id, at_ms, UNREADABLE, 0, 0, "") if 0 <= at_ms <= TIMESTAMP_MAX_MS else None
+    inverted_time, entry_id = name.decode().split("/")
+    at_ms = ID_MAX - int(inverted_time)
+    return AuditEntry(entry_id, at_ms, UNREADABLE_ACTION, 0, 0, "") if 0 <= at_ms <= TIMESTAMP_MAX_MS else None
 
 
 def _bounds(index: bytes, query: AuditQuery) -> tuple[bytes, bytes]:

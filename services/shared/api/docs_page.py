@@ -20,7 +20,7 @@ _CONTENT_TYPES: Final = {
     "favicon-32x32.png": "image/png",
 }
 # Allow same-origin resources only, plus the inline styles and `data:` icons that Swagger UI needs.
-_POLICY: Final = (
+_CONTENT_SECURITY_POLICY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self' 'unsafe-inline'; img-src 'self' data:; connect-src 'self'"
     # These directives do not fall back to `default-src`.
     "; frame-ancestors 'none'; base-uri 'none'; form-action 'none'"
@@ -61,7 +61,7 @@ def routes(title: str) -> Iterable[web.RouteDef]:
     files: dict[str, bytes] = {"start.js": _INIT_SCRIPT.encode()}  # the other files are loaded on first request
 
     async def serve_page(request: web.Request) -> web.Response:
-        headers = {"Content-Security-Policy": _POLICY}
+        headers = {"Content-Security-Policy": _CONTENT_SECURITY_POLICY}
         return web.Response(body=page, content_type="text/html", charset="utf-8", headers=headers)
 
     async def serve_file(request: web.Request) -> web.Response:

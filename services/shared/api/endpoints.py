@@ -43,12 +43,12 @@ from services.shared.http.bodies import BodyReader, RequestBody, field_error
 from services.shared.http.client_addresses import client_address, client_bucket, origin_of, rate_limit_key
 from services.shared.http.in_flight import read_body
 from services.shared.http.limits import Allowance, Limit
-from services.shared.http.responses import NOTES, command_response
+from services.shared.http.responses import CONTEXT, command_response
 from services.shared.problems import PROBLEMS, Problem, parameter_problem
 from services.shared.store.audit_log import StaffRequest
 from services.shared.store.idempotency import Idempotency, IdempotentRequest, Response
 from services.shared.store.ids import Id, parse_id
-from services.shared.store.sealing import SEALED_TEXT
+from services.shared.store.sealing import SEALED_STRING_PREFIX
 
 log = structlog.get_logger("services")
 
@@ -73,7 +73,7 @@ class Condition(StrEnum):
     """How a write treats `If-Match`: unsupported (400 unless `*`), optional, or required (428 if absent)."""
 
     NONE = "none"
-    OFFERED = "offered"
+    OPTIONAL = "offered"
     REQUIRED = "required"
 
 
@@ -133,7 +133,7 @@ class Endpoint(Struct, frozen=True, kw_only=True):
         )
         assert not self.grants_access or self.access is Access.ADMIN, f"{path}: only admins may grant access"
         assert not self.creates or self.condition is not Condition.NONE, f"{path} must support `If-Match: *`"
-        assert self.upload is None or self.access in _ROLES, f"{path}: uploads must be restricted to staff"
+        assert self.upload is None or self.access in _ALLOWED_ROLES, f"{path}: uploads must be restricted to staff"
         assert self.upload is None or not self.idempotent, f"{path}: uploads cannot be idempotent commands"
 
     @property
@@ -276,7 +276,7 @@ class Admission(Protocol):
         """Wait for a slot. Raises `Overloaded`."""
 
 
-class Bound(Struct, frozen=True):
+class BoundEndpoint(Struct, frozen=True):
     """An endpoint with its bound handler method."""
 
     endpoint: Endpoint
@@ -310,7 +310,7 @@ class Api:
         self._decrypt_strings = decrypt_strings
         self.title = title
         self.description = description
-        self.endpoints: list[Bound] = []
+        self.endpoints: list[BoundEndpoint] = []
         self.event_data: dict[str, Any] = {}  # event type -> type of its `data`
         self.audience = tokens.audience
         self.accepts_api_keys = verify_key is not None
@@ -326,7 +326,7 @@ class Api:
         for name, function in vars(type(owner)).items():
             endpoint: Endpoint | None = getattr(function, _ENDPOINT_ATTRIBUTE, None)
             if endpoint is not None:
-                self.endpoints.append(Bound(_with_signature(endpoint), getattr(owner, name), tag))
+                self.endpoints.append(BoundEndpoint(_with_signature(endpoint), getattr(owner, name), tag))
 
     def routes(self) -> list[web.RouteDef]:
         """Return the routes of all endpoints."""
@@ -342,16 +342,16 @@ class Api:
 
     async def admit(self, request: web.Request) -> None:
         """Admit a request that matches no endpoint, at the lowest priority. Raises `Problem`."""
-        await self._enter(request, Stage.SEARCH, self._check_rate_limit(request))
+        await self._acquire_slot(request, Stage.SEARCH, self._check_rate_limit(request))
 
     def _check_rate_limit(self, request: web.Request) -> int | str | None:
         """Count a request against the rate limit, and return the client that was charged, if any. Raises `Problem`."""
-        if self._limit is None or (client := rate_limit_key(request, request[NOTES].caller_id)) is None:
+        if self._limit is None or (client := rate_limit_key(request, request[CONTEXT].caller_id)) is None:
             return None
-        request[NOTES].limit_headers = self._limit.headers(self._limit.take(client))
+        request[CONTEXT].limit_headers = self._limit.headers(self._limit.take(client))
         return client
 
-    async def _enter(self, request: web.Request, stage: Stage, charged_client: int | str | None) -> None:
+    async def _acquire_slot(self, request: web.Request, stage: Stage, charged_client: int | str | None) -> None:
         try:
             if self._admission is not None:
                 await self._admission.enter(request, stage)
@@ -360,11 +360,12 @@ class Api:
                 self._limit.refund(charged_client)
             raise
 
-    def _build_handler(self, bound: Bound) -> Callable[[web.Request], Awaitable[web.StreamResponse]]:
+    def _build_handler(self, bound: BoundEndpoint) -> Callable[[web.Request], Awaitable[web.StreamResponse]]:
         """Build the aiohttp handler, precomputing everything that does not depend on the request."""
         endpoint, handler = bound.endpoint, bound.handler
         path_readers = [
-            (name, _path_reader(name, kind, creates=endpoint.creates)) for name, kind in endpoint.parameters.items()
+            (name, _path_reader(name, param_type, creates=endpoint.creates))
+            for name, param_type in endpoint.parameters.items()
         ]
         read_query = _query_reader(endpoint.query) if endpoint.query is not None else None
         body_reader = BodyReader(endpoint.body) if endpoint.body is not None else None
@@ -377,7 +378,7 @@ class Api:
         stage = admission.stage_of(endpoint) if admission is not None else Stage.PAGE
         is_limited = stage.is_rate_limited and not endpoint.signed
 
-        async def parse_input(request: web.Request, raw: bytes, arguments: dict[str, Any]) -> RequestBody | None:
+        async def parse_input(request: web.Request, raw_body: bytes, arguments: dict[str, Any]) -> RequestBody | None:
             """Validate the query and body and add them to `arguments`. Return the JSON body, if any."""
             if read_query is not None:
                 arguments["query"] = read_query(request)
@@ -385,7 +386,7 @@ class Api:
                 raise _unknown_parameters(request)
             body = None
             if body_reader is not None:
-                body = arguments["body"] = body_reader.decode(raw)
+                body = arguments["body"] = body_reader.decode(raw_body)
             elif uploads is not None:
                 arguments["body"] = await uploads.read(request)
             elif request.can_read_body and not endpoint.signed:
@@ -396,7 +397,7 @@ class Api:
             call = Call(request, allowance)
             call._caller = await self._authenticate(request, endpoint)
             if call._caller is not None:
-                request[NOTES].caller_id = call._caller.user_id
+                request[CONTEXT].caller_id = call._caller.user_id
             client = self._check_rate_limit(request) if is_limited else None
             self._authorise(call, endpoint)
             if is_write:
@@ -407,12 +408,12 @@ class Api:
                     request, call._caller, endpoint, _format_path(target, arguments)
                 )
             # Read before admission, so that a slow sender holds no slot.
-            raw = await body_reader.read(request) if body_reader is not None else b""
+            raw_body = await body_reader.read(request) if body_reader is not None else b""
             if endpoint.signed:
                 await self._throttle_forgeries(request)
             elif call.staff_if_any is None:
-                await self._enter(request, stage, client)
-            body = await parse_input(request, raw, arguments)
+                await self._acquire_slot(request, stage, client)
+            body = await parse_input(request, raw_body, arguments)
             if requires_if_match:
                 require_match(request)
             if uses_quota and call._caller is not None:
@@ -422,7 +423,7 @@ class Api:
             result = await handler(call, **arguments)
             if not isinstance(result, Response):
                 return result
-            if allowance is not None and not result.is_repeated:
+            if allowance is not None and not result.is_replay:
                 call.charge_bytes(len(result.body))
             return command_response(result)
 
@@ -430,7 +431,7 @@ class Api:
             try:
                 response = await dispatch(request)
                 body = getattr(response, "body", None)
-                if isinstance(body, bytes) and SEALED_TEXT in body:
+                if isinstance(body, bytes) and SEALED_STRING_PREFIX in body:
                     await self._decrypt(response, body, endpoint)
                 return response
             except Problem as problem:
@@ -458,7 +459,7 @@ class Api:
                 requirement = f"an API key with the scope {endpoint.scope}" if endpoint.scope else "a signed-in user"
                 raise Problem("forbidden", f"This endpoint requires {requirement}")
             call._caller = None  # treat the request as anonymous
-        roles = _ROLES.get(endpoint.access)
+        roles = _ALLOWED_ROLES.get(endpoint.access)
         if roles is not None and call.caller.role not in roles:
             raise Problem("forbidden", f"This endpoint requires the {endpoint.access} role")
         if endpoint.grants_access:
@@ -481,7 +482,7 @@ class Api:
         """Give a signed request the lowest priority if its address has exhausted the rate limit, as a forger's would."""
         if self._limit is not None and self._limit.wait_s(rate_limit_key(request)):
             await read_body(request)
-            await self._enter(request, Stage.SEARCH, None)
+            await self._acquire_slot(request, Stage.SEARCH, None)
 
     def _idempotent_request(
         self, call: Call, endpoint: Endpoint, arguments: dict[str, Any], body: RequestBody | None
@@ -492,7 +493,7 @@ class Api:
         path = _format_path(endpoint.path, arguments) if endpoint.parameters else endpoint.path
         user_id = 0 if is_public else call.caller.user_id
         scope = f"{user_id} {request.method} {path} {_idempotency_key(request, is_shared=is_public)}"
-        command = self._commands.new(scope, body, request.path, request[NOTES].request_id, call.staff_if_any)
+        command = self._commands.new(scope, body, request.path, request[CONTEXT].request_id, call.staff_if_any)
         if endpoint.condition is not Condition.NONE and is_conditional(request):
             command.check_match = partial(check_tags, request)
         return command
@@ -557,14 +558,14 @@ def _idempotency_key(request: web.Request, *, is_shared: bool) -> str:
 
 _KEY_PATTERN: Final = re.compile(r"\A[!-~]{1,255}\Z")  # 255 is the customary limit
 SHARED_KEY_CHARS_MIN: Final = 16  # anyone who guesses the key and the body can read the response
-_ROLES: Final = {Access.STAFF: (Role.STAFF, Role.ADMIN), Access.ADMIN: (Role.ADMIN,)}
+_ALLOWED_ROLES: Final = {Access.STAFF: (Role.STAFF, Role.ADMIN), Access.ADMIN: (Role.ADMIN,)}
 _PATH_PARAMETER: Final = re.compile(r"\{([a-z_]+)\}")
-_TARGET: Final = re.compile(r"/(?:v1/)?([a-z-]+(?:/\{[a-z_]+\})+)")
+_TARGET_PATTERN: Final = re.compile(r"/(?:v1/)?([a-z-]+(?:/\{[a-z_]+\})+)")
 
 
 def _audit_target(path: str) -> str:
     """Return the resource part of a path template, if any: `orders/{id}` for `/v1/orders/{id}/refunds`."""
-    match = _TARGET.match(path)
+    match = _TARGET_PATTERN.match(path)
     return match[1] if match is not None else ""
 
 
@@ -620,19 +621,19 @@ def _route_pattern(path: str, paths: frozenset[str]) -> str:
     return "/".join(f"{part[:-1]}:[^/]+}}" if part in ("{sku}", "{handle}") else part for part in parts)
 
 
-def _type_description(kind: Any) -> str:
+def _type_description(annotation: Any) -> str:
     """Return the description of an annotated type, or an empty string."""
-    descriptions = (meta.description for meta in getattr(kind, "__metadata__", ()) if isinstance(meta, Meta))
+    descriptions = (meta.description for meta in getattr(annotation, "__metadata__", ()) if isinstance(meta, Meta))
     return next(filter(None, descriptions), "")
 
 
-def _path_reader(name: str, kind: Any, *, creates: bool) -> Callable[[str], Any]:
+def _path_reader(name: str, param_type: Any, *, creates: bool) -> Callable[[str], Any]:
     """Return a parser for a path parameter.
 
     A malformed value results in 404, or in 400 if the request `creates` the resource.
     """
-    rule = _type_description(kind)
-    if kind == Id:
+    format_hint = _type_description(param_type)
+    if param_type == Id:
 
         def read_id(text: str) -> int:
             value = parse_id(text)
@@ -644,31 +645,31 @@ def _path_reader(name: str, kind: Any, *, creates: bool) -> Callable[[str], Any]
 
     def read(text: str) -> Any:
         try:
-            return msgspec.convert(text, kind, strict=False)
+            return msgspec.convert(text, param_type, strict=False)
         except msgspec.ValidationError:
             if not creates:
-                raise _not_found(rule) from None
-            raise parameter_problem(name, "invalid_value", rule or "Invalid name", "path") from None
+                raise _not_found(format_hint) from None
+            raise parameter_problem(name, "invalid_value", format_hint or "Invalid name", "path") from None
 
     return read
 
 
-def _not_found(rule: str = "") -> Problem:
-    return Problem("not_found", f"The resource does not exist, or you do not have access to it. {rule}".rstrip())
+def _not_found(format_hint: str = "") -> Problem:
+    return Problem("not_found", f"The resource does not exist, or you do not have access to it. {format_hint}".rstrip())
 
 
 @cache
-def _query_reader(kind: type[Query]) -> Callable[[web.Request], Query]:
-    all_optional = not any(field.required for field in msgspec.structs.fields(kind))
+def _query_reader(query_type: type[Query]) -> Callable[[web.Request], Query]:
+    all_optional = not any(field.required for field in msgspec.structs.fields(query_type))
 
     def read(request: web.Request) -> Query:
         if all_optional and not request.query_string:
-            return kind()
+            return query_type()
         params = request.query
         if len(params) != len(set(params)):
             raise Problem("invalid_parameter", "Query parameters must not be repeated")
         try:
-            return msgspec.convert(dict(params), kind, strict=False)
+            return msgspec.convert(dict(params), query_type, strict=False)
         except msgspec.ValidationError as error:
             field = field_error(str(error), "query")
             raise Problem("invalid_parameter", f"{field.pointer}: {field.message}", errors=(field,)) from None

@@ -73,8 +73,8 @@ def check_match(request: web.Request, revision: int) -> None:
     check_tags(request, [etag(revision)] if revision else [])
 
 
-def check_tags(request: web.Request, current: Collection[str]) -> None:
-    """Check a write's preconditions against the resource's `current` ETags (empty if it does not exist).
+def check_tags(request: web.Request, current_tags: Collection[str]) -> None:
+    """Check a write's preconditions against the resource's `current_tags` ETags (empty if it does not exist).
 
     `If-Match: "7"` requires revision 7, `If-Match: *` an existing resource, and `If-None-Match: *` a missing one. The
     caller must compare the same revisions again in its transaction. Raises `Problem`: `precondition_failed`, or
@@ -88,9 +88,9 @@ def check_tags(request: web.Request, current: Collection[str]) -> None:
     if if_none_match is None and if_match is not None and _IF_MATCH.match(if_match):
         # A weak tag never matches in a write (RFC 9110, 13.1.1).
         tags = [tag for weak, tag in _TAG.findall(if_match) if not weak]
-        is_satisfied = any(if_match == "*" or tag in tags for tag in current)
+        is_satisfied = any(if_match == "*" or tag in tags for tag in current_tags)
     elif "If-Match" not in request.headers and if_none_match == "*":
-        is_satisfied = not current
+        is_satisfied = not current_tags
     else:
         detail = 'Send one of: If-Match: "<ETag>", If-Match: *, If-None-Match: *'
         raise Problem("malformed_request", detail, is_stored=False)  # allow a corrected retry with the same key

@@ -12,7 +12,15 @@ from typing import Any, Final
 import msgspec
 
 import kvstore
-from services.shared.api.endpoints import SHARED_KEY_CHARS_MIN, Access, Api, Bound, Condition, Endpoint, EventStream
+from services.shared.api.endpoints import (
+    SHARED_KEY_CHARS_MIN,
+    Access,
+    Api,
+    BoundEndpoint,
+    Condition,
+    Endpoint,
+    EventStream,
+)
 from services.shared.api.etags import IF_MATCH_PATTERN
 from services.shared.api.openapi_links import response_links
 from services.shared.api.uploads import OCTET_STREAM, Media
@@ -20,10 +28,10 @@ from services.shared.auth.tokens import RECENT_SIGN_IN_S, Audience
 from services.shared.problems import PROBLEMS, ProblemBody
 from services.shared.store.records import encode
 
-_REF: Final = "#/components/schemas/{name}"
-_JSON: Final = "application/json"
-_PROBLEM: Final = "application/problem+json"
-_API_KEY: Final = {"type": "http", "scheme": "bearer", "description": "The `secret` from `POST /v1/api-keys`."}
+_REF_TEMPLATE: Final = "#/components/schemas/{name}"
+_JSON_MEDIA_TYPE: Final = "application/json"
+_PROBLEM_MEDIA_TYPE: Final = "application/problem+json"
+_API_KEY_SCHEME: Final = {"type": "http", "scheme": "bearer", "description": "The `secret` from `POST /v1/api-keys`."}
 
 # Shown at the top of /docs. Assumes no prior knowledge.
 _INTRODUCTION: Final = """
@@ -91,7 +99,7 @@ def document(api: Api) -> dict[str, Any]:
                     "bearerFormat": "JWT",
                     "description": f"The `{token}` from `POST /v1/sessions` on the user service.",
                 },
-                **({"apiKey": _API_KEY} if api.accepts_api_keys else {}),
+                **({"apiKey": _API_KEY_SCHEME} if api.accepts_api_keys else {}),
             },
         },
     }
@@ -110,9 +118,9 @@ class _Schemas:
             types += [kind for response in endpoint.responses.values() for kind in _body_types(response)]
             types += [kind for kind in (endpoint.query, endpoint.body) if kind is not None]
             types += endpoint.parameters.values()
-        unique = list(dict.fromkeys(types))
-        schemas, components = msgspec.json.schema_components(unique, ref_template=_REF)
-        self._by_type = dict(zip(unique, (_make_portable(schema) for schema in schemas), strict=True))
+        unique_types = list(dict.fromkeys(types))
+        schemas, components = msgspec.json.schema_components(unique_types, ref_template=_REF_TEMPLATE)
+        self._by_type = dict(zip(unique_types, (_make_portable(schema) for schema in schemas), strict=True))
         queries = {bound.endpoint.query.__name__ for bound in api.endpoints if bound.endpoint.query is not None}
         self._by_name = {name: _make_portable(schema) for name, schema in components.items()}
         for bound in api.endpoints:
@@ -181,7 +189,7 @@ def _to_ecma_pattern(pattern: str) -> str:
 # --- operations -------------------------------------------------------------------------------------------------------
 
 
-def _operation(bound: Bound, api: Api, schemas: _Schemas) -> dict[str, Any]:
+def _operation(bound: BoundEndpoint, api: Api, schemas: _Schemas) -> dict[str, Any]:
     endpoint = bound.endpoint
     summary, _, description = inspect.cleandoc(endpoint.handler.__doc__ or "").partition("\n\n")
     operation: dict[str, Any] = {
@@ -204,12 +212,15 @@ def _operation(bound: Bound, api: Api, schemas: _Schemas) -> dict[str, Any]:
     if text:
         operation["description"] = text
     if endpoint.body is not None:
-        operation["requestBody"] = {"required": True, "content": {_JSON: {"schema": schemas.for_type(endpoint.body)}}}
+        operation["requestBody"] = {
+            "required": True,
+            "content": {_JSON_MEDIA_TYPE: {"schema": schemas.for_type(endpoint.body)}},
+        }
     elif endpoint.upload is not None:
         operation["requestBody"] = {
             "required": True,
             "description": f"The raw file, up to {endpoint.upload.bytes_max} bytes.",
-            "content": {name: {"schema": _FILE} for name in (*endpoint.upload.media_types, OCTET_STREAM)},
+            "content": {name: {"schema": _FILE_SCHEMA} for name in (*endpoint.upload.media_types, OCTET_STREAM)},
         }
     return operation
 
@@ -287,7 +298,7 @@ def _parameter_description(schema: dict[str, Any]) -> dict[str, str]:
 # --- responses --------------------------------------------------------------------------------------------------------
 
 
-def _responses(bound: Bound, api: Api, schemas: _Schemas) -> dict[str, Any]:
+def _responses(bound: BoundEndpoint, api: Api, schemas: _Schemas) -> dict[str, Any]:
     endpoint = bound.endpoint
     responses: dict[str, Any] = {}
     for status, kind in endpoint.responses.items():
@@ -297,14 +308,14 @@ def _responses(bound: Bound, api: Api, schemas: _Schemas) -> dict[str, Any]:
         }
         bodies = [schemas.for_type(body_type) for body_type in _body_types(kind)]
         if bodies:
-            response["content"] = {_JSON: {"schema": bodies[0] if len(bodies) == 1 else {"anyOf": bodies}}}
+            response["content"] = {_JSON_MEDIA_TYPE: {"schema": bodies[0] if len(bodies) == 1 else {"anyOf": bodies}}}
             links = response_links(bound, kind, api)
             if links:
                 response["links"] = links
         elif kind is EventStream:
-            response["content"] = {"text/event-stream": {"schema": _EVENTS}}
+            response["content"] = {"text/event-stream": {"schema": _EVENT_STREAM_SCHEMA}}
         elif isinstance(kind, Media):
-            response["content"] = {kind.media_type: {"schema": _FILE}}
+            response["content"] = {kind.media_type: {"schema": _FILE_SCHEMA}}
         responses[str(status)] = response
     by_status: dict[int, list[str]] = {}
     for code in sorted(endpoint.all_problems):
@@ -318,13 +329,13 @@ def _problem_response(endpoint: Endpoint, status: int, codes: list[str], schemas
     names = ["X-Request-Id", "RateLimit-Policy", "RateLimit", *_HEADERS_BY_STATUS.get(status, ())]
     if endpoint.idempotent and status < 500:
         names.append("Idempotent-Replayed")
-    narrowed = {"type": "object", "properties": {"status": {"const": status}, "code": {"enum": codes}}}
+    constraints = {"type": "object", "properties": {"status": {"const": status}, "code": {"enum": codes}}}
     return {
         "description": "; ".join(f"`{code}`: {PROBLEMS[code].title}" for code in codes),
         "headers": _header_refs(names),
         "content": {
-            _PROBLEM: {
-                "schema": {"allOf": [schemas.for_type(ProblemBody), narrowed]},
+            _PROBLEM_MEDIA_TYPE: {
+                "schema": {"allOf": [schemas.for_type(ProblemBody), constraints]},
                 "examples": {code: {"$ref": f"#/components/examples/{code}"} for code in codes},
             }
         },
@@ -353,22 +364,27 @@ def _header(description: str, schema: dict[str, Any], *, required: bool = False)
 
 
 _STRING: Final[dict[str, Any]] = {"type": "string"}
-_FILE: Final = {"type": "string", "format": "binary"}  # makes Swagger UI show a file picker
+_FILE_SCHEMA: Final = {"type": "string", "format": "binary"}  # makes Swagger UI show a file picker
 # Description only, because tools disagree on whether this schema applies to the stream or to each event.
-_EVENTS: Final = {"description": "An open-ended stream of server-sent events. See the endpoint for details."}
-_SECONDS: Final[dict[str, Any]] = {"type": "integer", "minimum": 0}
+_EVENT_STREAM_SCHEMA: Final = {
+    "description": "An open-ended stream of server-sent events. See the endpoint for details."
+}
+_SECONDS_SCHEMA: Final[dict[str, Any]] = {"type": "integer", "minimum": 0}
 # One revision per record in the response, with 0 for a missing record.
-_ETAG: Final[dict[str, Any]] = {"type": "string", "pattern": '^"(0|[1-9][0-9]{0,17})(-(0|[1-9][0-9]{0,17})){0,4}"$'}
+_ETAG_SCHEMA: Final[dict[str, Any]] = {
+    "type": "string",
+    "pattern": '^"(0|[1-9][0-9]{0,17})(-(0|[1-9][0-9]{0,17})){0,4}"$',
+}
 # Tests verify that required headers are present.
 _HEADERS: Final = {
     "X-Request-Id": _header("Identifies this request in the logs.", _STRING, required=True),
     "RateLimit-Policy": _header("The rate limit, if any: `q` requests per `w` seconds.", _STRING),
     "RateLimit": _header("`r` requests remain, and the quota is fully restored in `t` seconds.", _STRING),
-    "ETag": _header("The version of the record.", _ETAG, required=True),
-    "ETagOfChange": _header("The new version of the record.", _ETAG),
+    "ETag": _header("The version of the record.", _ETAG_SCHEMA, required=True),
+    "ETagOfChange": _header("The new version of the record.", _ETAG_SCHEMA),
     "Location": _header("The path of the new record.", _STRING),
     "Idempotent-Replayed": _header("`true` if this is a replay of a stored response.", {"const": "true"}),
-    "Retry-After": _header("Seconds to wait before the next attempt.", _SECONDS, required=True),
+    "Retry-After": _header("Seconds to wait before the next attempt.", _SECONDS_SCHEMA, required=True),
     "WWW-Authenticate": _header("Why the token was rejected.", _STRING, required=True),
     "Allow": _header("The methods that this path allows.", _STRING, required=True),
 }

@@ -14,10 +14,10 @@ from typing import Any, get_args, get_origin, get_type_hints
 
 from msgspec import Struct
 
-from services.shared.api.endpoints import Api, Bound, Endpoint
+from services.shared.api.endpoints import Api, BoundEndpoint, Endpoint
 
 
-def response_links(bound: Bound, response: Any, api: Api) -> dict[str, Any]:
+def response_links(bound: BoundEndpoint, response: Any, api: Api) -> dict[str, Any]:
     """Return the links, by name, for the body type `response`. Union types have no links."""
     source = bound.endpoint
     if isinstance(response, tuple):

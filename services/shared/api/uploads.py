@@ -51,7 +51,7 @@ class UploadReader:
     def __init__(self, upload: Upload) -> None:
         self._upload = upload
         self._families = tuple(f"{name.partition('/')[0]}/" for name in upload.media_types)
-        self._reading: set[int] = set()  # `id()` of each request whose body is in memory
+        self._active_uploads: set[int] = set()  # `id()` of each request whose body is in memory
 
     def wrap(self, handler: RequestHandler) -> RequestHandler:
         """Wrap a handler so that the upload's slot is released when the request ends."""
@@ -60,7 +60,7 @@ class UploadReader:
             try:
                 return await handler(request)
             finally:
-                self._reading.discard(id(request))
+                self._active_uploads.discard(id(request))
 
         return wrapper
 
@@ -75,9 +75,9 @@ class UploadReader:
             raise Problem("unsupported_media_type", f"Send the raw file with one of these content types: {allowed}")
         reject_compressed(request)
         self._check_size(request.content_length or 0)
-        if len(self._reading) >= min(UPLOADS_MAX, max(1, _TOTAL_BYTES_MAX // self._upload.bytes_max)):
-            raise Problem("overloaded", f"{len(self._reading)} uploads are in progress; try again in a moment")
-        self._reading.add(id(request))
+        if len(self._active_uploads) >= min(UPLOADS_MAX, max(1, _TOTAL_BYTES_MAX // self._upload.bytes_max)):
+            raise Problem("overloaded", f"{len(self._active_uploads)} uploads are in progress; try again in a moment")
+        self._active_uploads.add(id(request))
         body = bytearray()
         try:
             async with asyncio.timeout(UPLOAD_TIMEOUT_S):

@@ -13,8 +13,8 @@ receives the event. Keys expire after the last affected token.
 While verifying tokens, a process polls for new keys every `POLL_EVERY_S`. It also reloads the whole list every
 `FULL_RELOAD_EVERY_S`, because keys are timestamped by their writer and clock skew can hide them from a poll.
 
-A revocation takes effect immediately in the writing process, and within `AGE_MAX_S` elsewhere. Clock skew of over a
-minute can add `FULL_RELOAD_EVERY_S`. If the store is unreachable for longer than `AGE_MAX_S`, verification fails
+A revocation takes effect immediately in the writing process, and within `CACHE_AGE_MAX_S` elsewhere. Clock skew of over a
+minute can add `FULL_RELOAD_EVERY_S`. If the store is unreachable for longer than `CACHE_AGE_MAX_S`, verification fails
 closed; the requests would fail without the store anyway.
 """
 
@@ -31,11 +31,11 @@ from services.shared.store.owners import Service
 from services.shared.store.sessions import all_signed_out_key, signed_out_key
 
 POLL_EVERY_S: Final = 5.0
-AGE_MAX_S: Final = 10.0
+CACHE_AGE_MAX_S: Final = 10.0
 FULL_RELOAD_EVERY_S: Final = 60.0
 # Tolerance for clock skew, and for the delay between timestamping a key and committing it.
 _CLOCK_SKEW_MS: Final = 60_000
-_ALL: Final = "*"
+_ALL_SESSIONS: Final = "*"
 
 
 def ended_prefix(service: Service) -> bytes:
@@ -54,15 +54,15 @@ class EndedSessions:
     ) -> None:
         """`retention_s` is how long an ended session may still have unexpired tokens."""
         self.service = service
-        self.issued_since_s = 0
+        self.issue_cutoff_s = 0
         """Tokens issued before this Unix time are rejected."""
         self._store = store
         self._retention_s = retention_s
-        self._ttl = kvstore.lease_for(retention_s + _CLOCK_SKEW_MS / 1000)
+        self._lease = kvstore.lease_for(retention_s + _CLOCK_SKEW_MS / 1000)
         self._clock_s = clock_s
         self._ended: dict[str, float] = {}  # session id -> when it was last seen, by `clock_s`
         self._loaded_at_s = self._loaded_all_at_s = float("-inf")
-        self._loading = asyncio.Lock()
+        self._load_lock = asyncio.Lock()
 
     def is_known_active(self, session_id: str) -> bool:
         """Return whether the cache is fresh and does not list this session as revoked."""
@@ -72,7 +72,7 @@ class EndedSessions:
         """Return whether this session was revoked recently."""
         age_s = self._clock_s() - self._loaded_at_s
         # While another request is reloading, use the cached list unless it is too stale.
-        if age_s >= AGE_MAX_S or (age_s >= POLL_EVERY_S and not self._loading.locked()):
+        if age_s >= CACHE_AGE_MAX_S or (age_s >= POLL_EVERY_S and not self._load_lock.locked()):
             await self._load()
         return session_id in self._ended
 
@@ -83,41 +83,41 @@ class EndedSessions:
             (ended_key(self.service, session_id, now), signed_out_key(self.service, session_id))
             for session_id in session_ids
         )
-        return [kvstore.Put(key, b"", lease=self._ttl) for keys in pairs for key in keys]
+        return [kvstore.Put(key, b"", lease=self._lease) for keys in pairs for key in keys]
 
     def global_revocations(self, issued_before_s: int) -> list[kvstore.Put]:
         """Return the writes that revoke all earlier tokens. Call `mark_all_revoked` once they are committed."""
-        list_key = ended_key(self.service, f"{_ALL}{issued_before_s}", now_ms())
+        list_key = ended_key(self.service, f"{_ALL_SESSIONS}{issued_before_s}", now_ms())
         keys = (list_key, all_signed_out_key(self.service, issued_before_s))
-        return [kvstore.Put(key, b"", lease=self._ttl) for key in keys]
+        return [kvstore.Put(key, b"", lease=self._lease) for key in keys]
 
     def mark_all_revoked(self, issued_before_s: int) -> None:
         """Reject all tokens issued before the given Unix time."""
-        self.issued_since_s = max(self.issued_since_s, issued_before_s)
+        self.issue_cutoff_s = max(self.issue_cutoff_s, issued_before_s)
 
     def mark_revoked(self, session_ids: Iterable[str]) -> None:
         """Add sessions that this process has just revoked."""
         self._ended.update(dict.fromkeys(session_ids, self._clock_s()))
 
     async def _load(self) -> None:
-        async with self._loading:
-            started_s = self._clock_s()
-            if started_s - self._loaded_at_s < POLL_EVERY_S:
+        async with self._load_lock:
+            started_at_s = self._clock_s()
+            if started_at_s - self._loaded_at_s < POLL_EVERY_S:
                 return  # another request has just reloaded
-            is_full_reload = started_s - self._loaded_all_at_s >= FULL_RELOAD_EVERY_S
-            age_ms = 0 if is_full_reload else int((started_s - self._loaded_at_s) * 1000)
+            is_full_reload = started_at_s - self._loaded_all_at_s >= FULL_RELOAD_EVERY_S
+            age_ms = 0 if is_full_reload else int((started_at_s - self._loaded_at_s) * 1000)
             since_ms = 0 if is_full_reload else now_ms() - _CLOCK_SKEW_MS - age_ms
             prefix = ended_prefix(self.service)
             start, end = b"%b%016d" % (prefix, since_ms), kvstore.prefix_end(prefix)
             async for record in self._store.scan(start, end, keys_only=True):
                 name = record.key.rpartition(b"/")[2].decode()
-                if name.startswith(_ALL):
-                    self.mark_all_revoked(int(name.removeprefix(_ALL)))
+                if name.startswith(_ALL_SESSIONS):
+                    self.mark_all_revoked(int(name.removeprefix(_ALL_SESSIONS)))
                 else:
-                    self._ended[name] = started_s
+                    self._ended[name] = started_at_s
             self._ended = {
-                session_id: at_s for session_id, at_s in self._ended.items() if at_s > started_s - self._retention_s
+                session_id: at_s for session_id, at_s in self._ended.items() if at_s > started_at_s - self._retention_s
             }
-            self._loaded_at_s = started_s
+            self._loaded_at_s = started_at_s
             if is_full_reload:
-                self._loaded_all_at_s = started_s
+                self._loaded_all_at_s = started_at_s

@@ -8,7 +8,7 @@ which the order service consumes through `FetchedKeys`:
 2. A copy is kept in the store, so the service can start while the user service is down. A copy restored from a backup
    is ignored, because it may contain a key that has since been revoked.
 3. A token with an unknown key waits for the next fetch, because a compromised key is replaced without notice. Fetches
-   are at least `FETCH_INTERVAL_MIN_S` apart and at most `WAITING_MAX` requests wait, so forged tokens cannot overload
+   are at least `FETCH_INTERVAL_MIN_S` apart and at most `WAITERS_MAX` requests wait, so forged tokens cannot overload
    either service.
 4. Such a token is rejected only if the key set was fetched after it arrived. If that fetch fails, the response is 503.
 """
@@ -37,7 +37,7 @@ JWKS_PATH: Final = "/.well-known/jwks.json"
 COPY_KEY: Final = b"orders/public-keys"
 FETCH_EVERY_S: Final = 30.0  # a removed key may still be accepted for this long
 FETCH_INTERVAL_MIN_S: Final = 1.0
-WAITING_MAX: Final = 256  # a small fraction of the in-flight request limit
+WAITERS_MAX: Final = 256  # a small fraction of the in-flight request limit
 _FETCH_TIMEOUT: Final = aiohttp.ClientTimeout(total=3.0)
 _RESPONSE_BYTES_MAX: Final = 64 * 1024  # about 500 keys; two or three is typical
 
@@ -69,19 +69,19 @@ class PublicKeys(ABC):
         self.generation = 0  # incremented whenever a key is removed
         self._clock_s = clock_s
         self._keys: dict[str, Ed25519PublicKey] = {}
-        self._loading = asyncio.Lock()
-        self._last_started = self._last_finished = 0  # sequence numbers of loads
+        self._load_lock = asyncio.Lock()
+        self._last_started_load = self._last_finished_load = 0  # sequence numbers of loads
         self._outcome: bool | kvstore.KvError = False
-        self._due_s = float("inf")
+        self._reload_at_s = float("inf")
 
     @property
     def is_due(self) -> bool:
         """Whether `renew` must be called before the keys are used."""
-        return self._clock_s() > self._due_s
+        return self._clock_s() > self._reload_at_s
 
     async def renew(self) -> None:
         """Reload the keys if due, unless another request is already doing so."""
-        if self.is_due and not self._loading.locked():
+        if self.is_due and not self._load_lock.locked():
             await self.reload()
 
     async def find(self, kid: str) -> Ed25519PublicKey | None:
@@ -96,19 +96,19 @@ class PublicKeys(ABC):
         Concurrent callers share one load, but never one that started before their call, as its result could be stale.
         The load is skipped if the key `kid` is already cached.
         """
-        started_before_call = self._last_started
-        async with self._loading:
+        started_before_call = self._last_started_load
+        async with self._load_lock:
             if kid in self._keys:
                 return True
-            if self._last_finished <= started_before_call:
+            if self._last_finished_load <= started_before_call:
                 await self._throttle()
-                self._last_started += 1
+                self._last_started_load += 1
                 try:
                     self._outcome = await self._load()
                 # Share the error, so that callers do not each wait for the store in turn.
                 except kvstore.KvError as error:
                     self._outcome = error
-                self._last_finished = self._last_started
+                self._last_finished_load = self._last_started_load
             if isinstance(self._outcome, kvstore.KvError):
                 raise self._outcome
             return self._outcome
@@ -144,7 +144,7 @@ class FetchedKeys(PublicKeys):
         self._url = users_url and users_url.rstrip("/") + JWKS_PATH
         self._fetched_at_s = float("-inf")
         self._copy_revision = 0
-        self._waiting = 0
+        self._waiter_count = 0
         self._is_failing = False
 
     async def run(self) -> None:
@@ -157,15 +157,15 @@ class FetchedKeys(PublicKeys):
             await asyncio.sleep(FETCH_EVERY_S if self._keys or not self._url else FETCH_INTERVAL_MIN_S)
 
     async def _load_unknown(self, kid: str) -> bool:
-        if self._waiting >= WAITING_MAX:
+        if self._waiter_count >= WAITERS_MAX:
             return False
-        self._waiting += 1
+        self._waiter_count += 1
         try:
             if not self._keys:  # the process has just started, and the user service may be slow
                 await self._read_copy()
             return kid in self._keys or await self.reload(kid)
         finally:
-            self._waiting -= 1
+            self._waiter_count -= 1
 
     async def _throttle(self) -> None:
         if self._url:
@@ -176,14 +176,14 @@ class FetchedKeys(PublicKeys):
         if not self._url:
             return True
         self._fetched_at_s = self._clock_s()
-        fetched = await self._fetch()
-        if fetched is None:
+        key_set = await self._fetch()
+        if key_set is None:
             await self._read_copy(adopt=True)
             return False
-        self._set_keys(fetched)
+        self._set_keys(key_set)
         self._copy_revision = max(self._copy_revision, revision)
-        if fetched != copy:  # write conditionally, because another process may have stored newer keys
-            await self.store.txn([kvstore.unchanged(COPY_KEY, revision)], [kvstore.Put(COPY_KEY, encode(fetched))])
+        if key_set != copy:  # write conditionally, because another process may have stored newer keys
+            await self.store.txn([kvstore.unchanged(COPY_KEY, revision)], [kvstore.Put(COPY_KEY, encode(key_set))])
         return True
 
     async def _read_copy(self, *, adopt: bool = False) -> tuple[KeySet | None, int]:
@@ -214,10 +214,10 @@ class FetchedKeys(PublicKeys):
                 body = b""
                 while len(body) < _RESPONSE_BYTES_MAX and not response.content.at_eof():
                     body += await response.content.read(_RESPONSE_BYTES_MAX)
-            fetched = msgspec.json.decode(body, type=KeySet)
+            key_set = msgspec.json.decode(body, type=KeySet)
         except (aiohttp.ClientError, TimeoutError, msgspec.DecodeError) as error:
             if not self._is_failing:
                 log.warning("cannot fetch the public keys; using cached keys", url=self._url, error=repr(error))
-            fetched = None
-        self._is_failing = fetched is None
-        return fetched
+            key_set = None
+        self._is_failing = key_set is None
+        return key_set

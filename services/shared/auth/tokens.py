@@ -38,12 +38,12 @@ RECENT_SIGN_IN_S: Final = 300  # long enough to fill in a form, but a small frac
 ISSUER: Final = "users"
 GUEST_TOKEN_PREFIX: Final = "guest-"  # noqa: S105  # single-order tokens, signed by the order service
 API_KEY_PREFIX: Final = "kvapi_"
-_TYPE: Final = "JWT"
-_WRONG_AUDIENCE: Final = "Send the account_token to the user service, and the access_token to other services"
+_TOKEN_TYPE: Final = "JWT"
+_WRONG_AUDIENCE_MESSAGE: Final = "Send the account_token to the user service, and the access_token to other services"
 _CLOCK_SKEW_S: Final = 5
 # How far in the future `iat` may be. More lenient than `_CLOCK_SKEW_S`, so that the shop keeps working if the signer's
 # clock runs fast.
-_AHEAD_MAX_S: Final = 60
+_IAT_LEEWAY_S: Final = 60
 # The age at which every process rejects a token, allowing for clock skew.
 TOKEN_AGE_MAX_S: Final = TOKEN_TTL_S + 2 * _CLOCK_SKEW_S
 # Cache size, about 25 MiB. A cache miss costs about as much as a small request.
@@ -129,15 +129,15 @@ class Tokens:
         self._clock_s = clock_s
         service = Service.USERS if audience is Audience.USERS else Service.ORDERS
         self.ended = EndedSessions(keys.store, service, TOKEN_AGE_MAX_S)
-        self._verified: dict[str, Caller] = {}
+        self._caller_cache: dict[str, Caller] = {}
         self._generation = 0
 
     def cached_caller(self, header: str | None) -> Caller | None:
         """Return the caller if cached data proves the token valid. If this returns None, call `verify`."""
-        caller = self._verified.get(header or "")
+        caller = self._caller_cache.get(header or "")
         if caller is None or self._generation != self._keys.generation or self._keys.is_due:
             return None
-        is_valid = self._clock_s() < caller.valid_until_s and caller.issued_s >= self.ended.issued_since_s
+        is_valid = self._clock_s() < caller.valid_until_s and caller.issued_s >= self.ended.issue_cutoff_s
         return caller if is_valid and self.ended.is_known_active(caller.session_id) else None
 
     async def verify(self, header: str | None) -> Caller:
@@ -149,16 +149,16 @@ class Tokens:
             raise token_problem("invalid_token", "The Authorization header does not contain a bearer token")
         await self._keys.renew()
         if self._generation != self._keys.generation:
-            self._verified.clear()
+            self._caller_cache.clear()
             self._generation = self._keys.generation
-        caller = self._verified.get(header)
+        caller = self._caller_cache.get(header)
         if caller is None:
             caller = await self._verify(token)
-            if len(self._verified) >= CACHED_TOKENS_MAX:
-                self._verified.clear()  # simpler than LRU eviction, and rarely needed
-            self._verified[header] = caller
+            if len(self._caller_cache) >= CACHED_TOKENS_MAX:
+                self._caller_cache.clear()  # simpler than LRU eviction, and rarely needed
+            self._caller_cache[header] = caller
         elif self._clock_s() >= caller.valid_until_s:
-            del self._verified[header]
+            del self._caller_cache[header]
             raise token_problem("token_expired", "Refresh your session, or sign in again")
         if await self._is_revoked(caller):
             raise token_problem("invalid_token", "This token's session has ended; sign in again")
@@ -178,7 +178,7 @@ class Tokens:
     async def _is_revoked(self, caller: Caller) -> bool:
         if caller.session_id and await self.ended.is_revoked(caller.session_id):
             return True
-        return caller.issued_s < self.ended.issued_since_s
+        return caller.issued_s < self.ended.issue_cutoff_s
 
     async def _verify(self, token: str) -> Caller:
         header = _unverified_header(token.partition(".")[0])
@@ -189,7 +189,7 @@ class Tokens:
         if key is None:
             raise token_problem("invalid_token", "This token was signed with an unknown or retired key")
         try:
-            decoded = jwt.decode(
+            payload = jwt.decode(
                 token,
                 key,
                 algorithms=[ALGORITHM],
@@ -198,16 +198,16 @@ class Tokens:
                 # Times are checked below, against the injected clock.
                 options={"verify_exp": False, "verify_iat": False},
             )
-            claims = msgspec.convert(decoded, _Claims)
+            claims = msgspec.convert(payload, _Claims)
         except jwt.InvalidAudienceError:
-            raise token_problem("invalid_token", _WRONG_AUDIENCE) from None
+            raise token_problem("invalid_token", _WRONG_AUDIENCE_MESSAGE) from None
         except (jwt.InvalidTokenError, msgspec.ValidationError):
             raise token_problem("invalid_token", "The token's signature or claims are invalid") from None
         user_id = parse_id(claims.sub)
-        if user_id is None or header.get("typ") != _TYPE:
+        if user_id is None or header.get("typ") != _TOKEN_TYPE:
             raise token_problem("invalid_token", "This is not a user access token")
         now_s = self._clock_s()
-        if not 0 < claims.exp - claims.iat <= TOKEN_TTL_S or claims.iat > now_s + _AHEAD_MAX_S:
+        if not 0 < claims.exp - claims.iat <= TOKEN_TTL_S or claims.iat > now_s + _IAT_LEEWAY_S:
             raise token_problem("invalid_token", "The token's lifetime is invalid, or its issue time is in the future")
         valid_until_s = claims.exp + _CLOCK_SKEW_S
         if now_s >= valid_until_s:

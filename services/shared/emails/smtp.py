@@ -35,20 +35,20 @@ from services.shared.serving.serve import CannotServe, is_loopback
 
 _SEND_TIMEOUT_S: Final = 30.0  # a slower server is considered down
 CONNECTIONS_MAX: Final = 16  # per process; mail servers accept only a few dozen per sender
-_IDLE_S: Final = 2.0  # idle connections occupy server slots; they are closed within twice this time
-_PORTS: Final = {"smtp": 587, "smtps": 465}
+_IDLE_TIMEOUT_S: Final = 2.0  # idle connections occupy server slots; they are closed within twice this time
+_DEFAULT_PORTS: Final = {"smtp": 587, "smtps": 465}
 # A single mailbox, with nothing that could inject another recipient or header. Email libraries would decode `=?…?=`.
 _BARE_ADDRESS: Final = re.compile(r'(?!.*=\?)([^\s@<>(),;:"\\\[\]]+)@([^\s@<>(),;:"\\\[\]]+)')
 # RFC 3463 codes that concern the sender rather than one message, such as relaying denied or quota exceeded.
 _SENDER_ERROR: Final = re.compile(r"5\.7\.[0-9]{1,3}\b|5\.4\.5\b")
-_LINE_CHARS: Final = 78
+_LINE_CHARS_MAX: Final = 78
 # MIME is assembled by hand, because the `email` package takes 2 ms per message, more than the rest of a sale.
 # Quoted-printable is 7-bit safe and never contains the `=_` used in the boundaries.
 _PART: Final = b"Content-Type: text/%b; charset=utf-8\r\nContent-Transfer-Encoding: quoted-printable\r\n\r\n%b"
-_ALTERNATIVE: Final = (
+_MULTIPART_ALTERNATIVE: Final = (
     b'Content-Type: multipart/alternative; boundary="=_part"\r\n\r\n--=_part\r\n%b\r\n--=_part\r\n%b\r\n--=_part--\r\n'
 )
-_MIXED: Final = b'Content-Type: multipart/mixed; boundary="=_file"\r\n\r\n--=_file\r\n%b\r\n%b--=_file--\r\n'
+_MULTIPART_MIXED: Final = b'Content-Type: multipart/mixed; boundary="=_file"\r\n\r\n--=_file\r\n%b\r\n%b--=_file--\r\n'
 _ATTACHMENT: Final = b"--=_file\r\nContent-Disposition: attachment; filename*=utf-8''%b\r\n%b\r\n"  # RFC 2231
 
 
@@ -61,7 +61,7 @@ class SmtpMailer:
     def __init__(self, url: str) -> None:
         try:
             parts = urlsplit(url)
-            self._port = parts.port or _PORTS[parts.scheme]
+            self._port = parts.port or _DEFAULT_PORTS[parts.scheme]
         except (ValueError, KeyError):
             raise _bad_url("the scheme must be smtp:// or smtps://, and the port must be a number") from None
         # `parse_qsl` would turn the + of an address into a space, and would split a name such as "Tea & Linen".
@@ -71,7 +71,7 @@ class SmtpMailer:
         sender, tls_option = _encode_address(address), options.pop("tls", None)
         if sender is None or not self.name or not self.name.isprintable():
             raise _bad_url("`from` must contain the shop's name and address. Encode # in the name as %23")
-        if parts.scheme not in _PORTS or not parts.hostname or parts.path.strip("/") or parts.fragment:
+        if parts.scheme not in _DEFAULT_PORTS or not parts.hostname or parts.path.strip("/") or parts.fragment:
             raise _bad_url("expected smtp:// or smtps:// and a host. Encode / ? # in a password as %2F %3F %23")
         if options or tls_option not in (None, "off") or (tls_option and parts.scheme == "smtps"):
             raise _bad_url("the only options are `from` and, for smtp://, `tls=off`")
@@ -85,9 +85,11 @@ class SmtpMailer:
         is_plain = bool(tls_option) or (is_loopback(self._host) and not self._user)
         self._use_starttls = not (self._implicit_tls or is_plain)
         self._tls = client_tls_context() if self._implicit_tls or self._use_starttls else None
-        local, _, self._domain = sender.rpartition("@")
+        local_part, _, self._domain = sender.rpartition("@")
         policy = email.policy.SMTP.clone(utf8=not sender.isascii())
-        self._from = policy.header_factory("From", Address(self.name, local, self._domain)).fold(policy=policy)
+        self._from_header = policy.header_factory("From", Address(self.name, local_part, self._domain)).fold(
+            policy=policy
+        )
         self._slots = asyncio.Semaphore(CONNECTIONS_MAX)
         self._idle: deque[tuple[float, aiosmtplib.SMTP]] = deque()  # (time of last use, connection)
         self._cleanup_task: asyncio.Task[None] | None = None
@@ -159,11 +161,11 @@ class SmtpMailer:
         """Close connections that stay idle, and all idle connections on cancellation."""
         try:
             while self._idle:
-                await asyncio.sleep(_IDLE_S)
-                while self._idle and self._idle[0][0] < time.monotonic() - _IDLE_S:
+                await asyncio.sleep(_IDLE_TIMEOUT_S)
+                while self._idle and self._idle[0][0] < time.monotonic() - _IDLE_TIMEOUT_S:
                     # Its messages have been accepted, so errors are harmless.
                     with closing(self._idle.popleft()[1]) as connection, suppress(aiosmtplib.SMTPException):
-                        await connection.quit(timeout=_IDLE_S)
+                        await connection.quit(timeout=_IDLE_TIMEOUT_S)
         finally:
             while self._idle:
                 self._idle.pop()[1].close()
@@ -171,18 +173,18 @@ class SmtpMailer:
     def _encode_message(self, message: EmailMessage, to: str) -> bytes:
         # Prevent header injection through literal or encoded line breaks.
         subject = " ".join(message.subject.replace("=?", "= ?").split())
-        if not (subject.isascii() and subject.isprintable() and len(f"Subject: {subject}") <= _LINE_CHARS):
+        if not (subject.isascii() and subject.isprintable() and len(f"Subject: {subject}") <= _LINE_CHARS_MAX):
             subject = Header(subject, "utf-8", header_name="Subject").encode(linesep="\r\n")
         headers = (
-            f"{self._from}To: {to}\r\nSubject: {subject}\r\nDate: {formatdate(usegmt=True)}\r\n"
+            f"{self._from_header}To: {to}\r\nSubject: {subject}\r\nDate: {formatdate(usegmt=True)}\r\n"
             f"Message-ID: <{hashlib.sha256(message.id.encode()).hexdigest()[:32]}@{self._domain}>\r\n"
             "Auto-Submitted: auto-generated\r\n"  # suppresses out-of-office replies
             "MIME-Version: 1.0\r\n"
         )
         text = _encode_part(b"plain", message.text)
-        body = _ALTERNATIVE % (text, _encode_part(b"html", message.html)) if message.html else text
+        body = _MULTIPART_ALTERNATIVE % (text, _encode_part(b"html", message.html)) if message.html else text
         return headers.encode() + (
-            _MIXED % (body, _encode_attachments(message.attachments)) if message.attachments else body
+            _MULTIPART_MIXED % (body, _encode_attachments(message.attachments)) if message.attachments else body
         )
 
 

@@ -65,14 +65,14 @@ class Templates:
             return
         builtin = self._templates.builtin.list_templates()
         self._templates.check(lambda name: builtin if name in builtin else [*builtin, name.replace(".html", ".txt")])
-        kinds = {}  # keyed by error, so that an error in the layout is reported once
+        kinds_by_error = {}  # keyed by error, so that an error in the layout is reported once
         for kind, values in examples.items():
             try:
                 self._render(self._templates.overlaid, kind, "en", values)
             except Exception as error:  # an expression in a template may raise anything
-                kinds[str(error)] = kind
+                kinds_by_error[str(error)] = kind
         self.overlay.errors += [
-            f"emails/{kind}.txt, or a file that it uses: {reason}" for reason, kind in kinds.items()
+            f"emails/{kind}.txt, or a file that it uses: {reason}" for reason, kind in kinds_by_error.items()
         ]
 
     def language_of(self, preferred: str, kind: str = "") -> str:

@@ -47,7 +47,7 @@ _READ_PROBLEMS: Final = (
 )  # fmt: skip
 _reader_get: Final = partial(get, reads_token=False, checks_token=True, scope=Scope.READ_EVENTS)
 _ADMIN_COMMAND: Final = {"access": Access.ADMIN, "idempotent": True}
-_GRANTING_COMMAND: Final = {**_ADMIN_COMMAND, "grants_access": True}
+_ACCESS_GRANT_COMMAND: Final = {**_ADMIN_COMMAND, "grants_access": True}
 
 
 def add_event_endpoints(
@@ -129,11 +129,11 @@ class EventEndpoints:
         frames = self._frames(after, types, reader.types)
         return await self._streams.serve(call.request, reader.name, frames, reader.may_continue)
 
-    async def _frames(self, after: str, types: list[str], allowed: tuple[str, ...]) -> Frames:
+    async def _frames(self, after: str, types: list[str], allowed_types: tuple[str, ...]) -> Frames:
         while True:
             batch = await self._log.resume(self._store, after, _PAGE_SIZE, types)
             after = batch.last.id if batch.last else after
-            yield await self._decrypt_strings(_encode_frames(batch, allowed))
+            yield await self._decrypt_strings(_encode_frames(batch, allowed_types))
             if not batch.has_more:
                 await asyncio.sleep(_BATCH_DELAY_S)
                 start = batch.revision + 1
@@ -157,20 +157,20 @@ class EventEndpoints:
         if subscription is None:
             detail = "The token is unknown or its subscription is suspended. Ask an admin for a new one"
             raise Problem("invalid_token", detail, headers={"WWW-Authenticate": 'Bearer error="invalid_token"'})
-        checked_s = time.monotonic()
+        checked_at_s = time.monotonic()
 
         async def may_continue() -> bool:
-            nonlocal checked_s
-            if time.monotonic() < checked_s + _CHECK_EVERY_S:
+            nonlocal checked_at_s
+            if time.monotonic() < checked_at_s + _CHECK_EVERY_S:
                 return True
-            checked_s = time.monotonic()
+            checked_at_s = time.monotonic()
             return await self._subscriptions.find_by_token(token) == subscription
 
         return _Reader(f"subscriptions/{subscription.id}", subscription.types, may_continue)
 
 
-def _encode_frames(batch: Batch, allowed: tuple[str, ...]) -> bytes:
-    events = [event for event in batch.events if event.matches_types(allowed)]
+def _encode_frames(batch: Batch, allowed_types: tuple[str, ...]) -> bytes:
+    events = [event for event in batch.events if event.matches_types(allowed_types)]
     frames = [event_frame(event.id, event.type, encode(event)) for event in events]
     if batch.last is not None and events[-1:] != [batch.last]:
         # An id-only frame advances the client past filtered events, so that its cursor does not expire.
@@ -183,7 +183,10 @@ class SubscriptionEndpoints:
         self._subscriptions = subscriptions
 
     @post(
-        "/v1/subscriptions", {201: SubscriptionSecretsBody}, problems=("too_many_subscriptions",), **_GRANTING_COMMAND
+        "/v1/subscriptions",
+        {201: SubscriptionSecretsBody},
+        problems=("too_many_subscriptions",),
+        **_ACCESS_GRANT_COMMAND,
     )
     async def create_subscription(self, call: Call, body: SubscriptionInput) -> Response:
         """Subscribe a third-party service to events
@@ -202,7 +205,7 @@ class SubscriptionEndpoints:
         """Read a subscription"""
         return json_response(encode(await self._subscriptions.read(id)))
 
-    @patch("/v1/subscriptions/{id}", {200: SubscriptionBody}, **_GRANTING_COMMAND)
+    @patch("/v1/subscriptions/{id}", {200: SubscriptionBody}, **_ACCESS_GRANT_COMMAND)
     async def change_subscription(self, call: Call, id: Id, body: SubscriptionChange) -> Response:
         """Update a subscription
 
@@ -218,7 +221,7 @@ class SubscriptionEndpoints:
         """
         return await self._subscriptions.delete(call.command, id)
 
-    @post("/v1/subscriptions/{id}/rotate", {200: SubscriptionSecretsBody}, **_GRANTING_COMMAND)
+    @post("/v1/subscriptions/{id}/rotate", {200: SubscriptionSecretsBody}, **_ACCESS_GRANT_COMMAND)
     async def rotate_subscription(self, call: Call, id: Id, body: RotationInput) -> Response:
         """Rotate a subscription's token and secret"""
         return await self._subscriptions.rotate(call.command, id, body.overlap_s)

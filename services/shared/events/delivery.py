@@ -55,7 +55,7 @@ _BATCH_DELAY_S: Final = 0.02  # between polls, so that events are batched under 
 MEASURE_EVERY_S: Final = 15.0  # matches the Prometheus scrape interval
 PING_EVERY_S: Final = 5.0  # how long a restored subscriber may go unnoticed
 _SWEEP_EVERY_S: Final = 3600.0
-_FIRST_SWEEP_S: Final = 300.0  # short enough that a frequently restarted process still sweeps
+_FIRST_SWEEP_DELAY_S: Final = 300.0  # short enough that a frequently restarted process still sweeps
 _DELETES_MAX: Final = 1000  # per transaction, because it blocks other requests
 _OUTCOMES: Final = ("delivered", "failed", "given_up", "missed", "rewound")
 
@@ -150,8 +150,8 @@ class Delivery:
         """Return the age in seconds of a subscriber's oldest undelivered event, or 0."""
         progress, _ = await self._progress(name)
         held = await self._store.range(prefix=SubscriberKeys(self._service, name).held_since, limit=1)
-        new = await self.events.read(self._store, progress.cursor, 1)
-        times = [*(int(record.value) for record in held.records), *map(event_time_ms, new.events)]
+        batch = await self.events.read(self._store, progress.cursor, 1)
+        times = [*(int(record.value) for record in held.records), *map(event_time_ms, batch.events)]
         oldest_ms = min(filter(None, times), default=0)  # unreadable events have no timestamp
         return max(0.0, (self.clock_ms() - oldest_ms) / 1000) if oldest_ms else 0.0
 
@@ -166,32 +166,35 @@ class Delivery:
         attempts, lag = delivery_metrics(registry)
         async with asyncio.TaskGroup() as group:
             group.create_task(_repeat(self._start_rounds, _BATCH_DELAY_S))
-            group.create_task(_repeat(self.sweep, _SWEEP_EVERY_S, _FIRST_SWEEP_S))
+            group.create_task(_repeat(self.sweep, _SWEEP_EVERY_S, _FIRST_SWEEP_DELAY_S))
             await self._has_work.wait()
             group.create_task(_repeat(partial(self._update_metrics, lag, attempts, set()), MEASURE_EVERY_S))
-            async with webhook_session(self.allowed) as restricted, webhook_session(ALL_NETWORKS) as unrestricted:
-                deliver = partial(self._deliver, restricted, unrestricted, attempts)
+            async with (
+                webhook_session(self.allowed) as restricted_session,
+                webhook_session(ALL_NETWORKS) as internal_session,
+            ):
+                deliver = partial(self._deliver, restricted_session, internal_session, attempts)
                 handlers: dict[str, Handler] = {DELIVER_JOB: deliver, FORGET_SUBSCRIBER_JOB: self._purge_subscriber}
                 async with asyncio.TaskGroup() as senders:
                     senders.create_task(_repeat(Worker(self._store, self._queue, handlers).run, RESTART_DELAY_S))
                     for subscriber in self._configured.values():
                         senders.create_task(
-                            _repeat(partial(self._ping, unrestricted, attempts, subscriber), PING_EVERY_S)
+                            _repeat(partial(self._ping, internal_session, attempts, subscriber), PING_EVERY_S)
                         )
 
     async def _start_rounds(self) -> None:
         """Enqueue a job for each subscriber with undelivered events, then wait for a change."""
-        subscriptions, progresses = subscriptions_prefix(self._service), progress_prefix(self._service)
-        queue = self._queue.jobs_prefix
+        subscription_prefix, progress_start = subscriptions_prefix(self._service), progress_prefix(self._service)
+        jobs_prefix = self._queue.jobs_prefix
         result = await self._store.txn(
-            success=[*map(prefix_range, (subscriptions, progresses, queue)), self.events.newest]
+            success=[*map(prefix_range, (subscription_prefix, progress_start, jobs_prefix)), self.events.newest]
         )
         if await self.events.quarantine_stray(self._store, result.ranges[3].records):  # strays hide the newest event
             return
-        subscribed = decode_subscriptions(result.ranges[0])
+        subscriptions = decode_subscriptions(result.ranges[0])
         # Suspended subscriptions stay in `_names`, so that their lag still triggers alerts.
-        suspended = {str(sub.id) for sub in subscribed if sub.is_suspended}
-        self._names = [*self._configured, *(str(sub.id) for sub in subscribed if sub.url)]
+        suspended_names = {str(sub.id) for sub in subscriptions if sub.is_suspended}
+        self._names = [*self._configured, *(str(sub.id) for sub in subscriptions if sub.url)]
         records = {record.key: record for read in result.ranges[1:3] for record in read.records}
         if self._names or result.ranges[2].records:
             self._has_work.set()
@@ -202,7 +205,7 @@ class Delivery:
             key = SubscriberKeys(self._service, name).progress
             progress = _parse_progress(records.get(key))
             job = jobs.put(self._service, DELIVER_JOB, name, once=True, traceparent="")
-            if job.key in records or name in suspended:
+            if job.key in records or name in suspended_names:
                 continue
             has_new = last is not None and last.sequence > progress.cursor
             due_ms = max(progress.paused_until_ms, now if has_new else progress.retry_ms)
@@ -218,12 +221,16 @@ class Delivery:
         with contextlib.suppress(TimeoutError):
             async with (
                 asyncio.timeout(wait_s),
-                self._store.watch(progresses, end, from_revision=result.revision + 1) as changes,
+                self._store.watch(progress_start, end, from_revision=result.revision + 1) as changes,
             ):
                 await anext(changes)
 
     async def _deliver(
-        self, restricted: aiohttp.ClientSession, unrestricted: aiohttp.ClientSession, attempts: Counter, run: JobRun
+        self,
+        restricted_session: aiohttp.ClientSession,
+        internal_session: aiohttp.ClientSession,
+        attempts: Counter,
+        run: JobRun,
     ) -> None:
         name = run.job.subject
         keys = SubscriberKeys(self._service, name)
@@ -236,11 +243,11 @@ class Delivery:
             secrets = [subscription.secret]
             if self.clock_ms() < subscription.old_until_ms:
                 secrets.append(subscription.old_secret)
-            post = partial(send, restricted, subscription.url, secrets)
+            post = partial(send, restricted_session, subscription.url, secrets)
             delivery_round = SubscriptionRound(self._store, keys, progress, post, self.clock_ms)
             outcome = await delivery_round.run(self.events, subscription.types, self.decrypt_strings)
         elif (configured := self._configured.get(name)) is not None:
-            post = partial(send, unrestricted, configured.url, configured.secrets())
+            post = partial(send, internal_session, configured.url, configured.secrets())
             outcome = await run_ordered_round(self._store, self.events, progress, configured, post, self.clock_ms)
         else:  # just deleted or suspended, or the job was restored from a backup
             await run.finish()
@@ -267,10 +274,10 @@ class Delivery:
             attempts.labels(subscriber.name, "rewound").inc()
             log.warning("subscriber has lost events; redelivering", subscriber=subscriber.name)
 
-    async def _update_metrics(self, lag: Gauge, attempts: Counter, measured: set[str]) -> None:
-        for name in measured.difference(self._names):
+    async def _update_metrics(self, lag: Gauge, attempts: Counter, reported_names: set[str]) -> None:
+        for name in reported_names.difference(self._names):
             lag.labels(name).set(0)  # labels cannot be removed in multiprocess mode
-        measured.update(self._names)
+        reported_names.update(self._names)
         for name in self._names:
             lag.labels(name).set(await self.lag_s(name))
             for outcome in _OUTCOMES:  # initialise to 0, or alerts would miss the first increment
@@ -283,11 +290,11 @@ class Delivery:
         if self._before_sweep is not None:
             await self._before_sweep()
         prefix = progress_prefix(self._service)
-        swept = await self.events.sweep(self._store, self.clock_ms())
+        swept_sequence = await self.events.sweep(self._store, self.clock_ms())
         for record in (await self._store.range(prefix=prefix, keys_only=True)).records:
             name = record.key[len(prefix) :].decode()
-            given_up = SubscriberKeys(self._service, name).given_up
-            await self._delete(given_up, kvstore.key_after(given_up + swept.encode()))
+            dead_letter_prefix = SubscriberKeys(self._service, name).given_up
+            await self._delete(dead_letter_prefix, kvstore.key_after(dead_letter_prefix + swept_sequence.encode()))
 
     async def _purge_subscriber(self, run: JobRun) -> None:
         """Delete the remaining records of a deleted subscription."""

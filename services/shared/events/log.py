@@ -39,12 +39,12 @@ from services.shared.telemetry.tracing import sampled_traceparent
 
 # Longer than backups are kept (30 days), so that a restored subscriber can catch up.
 RETENTION_S: Final = 35 * 24 * 3600
-_SCANNED_MAX: Final = 500  # records per read, which take a few milliseconds of CPU time
+_RECORDS_SCANNED_MAX: Final = 500  # records per read, which take a few milliseconds of CPU time
 _EVENTS_SCANNED_MAX: Final = 2000  # events per read, because large orders have many per record
 # Records deleted per sweep step. A step takes three round trips, about a second under full load, and must delete far
 # more than the shop writes in that time.
-_SWEPT_MAX: Final = 5000
-_ARCHIVED_MAX: Final = 500  # per step; a transaction is limited to 1,024 operations
+_SWEEP_BATCH_SIZE: Final = 5000
+_ARCHIVE_BATCH_SIZE: Final = 500  # per step; a transaction is limited to 1,024 operations
 _POSITION: Final = re.compile(rb"([0-9]{19})-[0-9]{4}")
 _DECODE_ERRORS: Final = (ValueError, LookupError, TypeError, AttributeError, RecursionError)
 
@@ -172,9 +172,11 @@ class EventLog:
         """Read like `read`, but include archived events and omit unreadable ones."""
         position = after.rpartition("-")[0].encode()
         # Read separately, because an oversized result fails a transaction but only truncates a plain read.
-        live = await store.range(self.prefix + position, self.end, limit=_SCANNED_MAX)
+        live = await store.range(self.prefix + position, self.end, limit=_RECORDS_SCANNED_MAX)
         end = kvstore.prefix_end(self._archive_prefix)
-        archived = await store.range(self._archive_prefix + position, end, limit=_SCANNED_MAX, revision=live.revision)
+        archived = await store.range(
+            self._archive_prefix + position, end, limit=_RECORDS_SCANNED_MAX, revision=live.revision
+        )
         combined = (
             archived if archived.more else msgspec.structs.replace(live, records=(*archived.records, *live.records))
         )
@@ -195,13 +197,13 @@ class EventLog:
         """
         after = sequence_of(event_id)
         result = await self._range(store, after, limit, types)
-        first = self.events_of(result.records[0]) if result.records else []
-        if event_id and all(event.id != event_id for event in first):
-            swept = await self.swept(store)
+        first_events = self.events_of(result.records[0]) if result.records else []
+        if event_id and all(event.id != event_id for event in first_events):
+            last_swept_id = await self.swept(store)
             advice = "Fetch the current state, then start again without a cursor"
-            if after < sequence_of(swept):
+            if after < sequence_of(last_swept_id):
                 raise Problem("cursor_expired", f"Events are kept for {RETENTION_S // 86400} days. {advice}")
-            if event_id != swept:
+            if event_id != last_swept_id:
                 reason = "The event never existed, or the service was restored from an older backup"
                 raise Problem("cursor_unknown", f"{reason}. {advice}")
         return self._batch(result, after, limit, types)
@@ -210,7 +212,7 @@ class EventLog:
         self, store: kvstore.Client, after: str, limit: int, types: Collection[str]
     ) -> kvstore.RangeResult:
         start = self.prefix + after.rpartition("-")[0].encode()
-        result = await store.range(start, self.end, limit=_SCANNED_MAX if types else limit + 1)
+        result = await store.range(start, self.end, limit=_RECORDS_SCANNED_MAX if types else limit + 1)
         await self.quarantine_stray(store, result.records)  # a page full of strays would block readers
         return result
 
@@ -233,26 +235,26 @@ class EventLog:
         """
         while True:
             marker = await store.get(self.swept_key)
-            swept = marker.value.decode() if marker is not None else ""
+            last_swept_id = marker.value.decode() if marker is not None else ""
             expired: list[kvstore.Record] = []
             archive_puts: list[kvstore.Put] = []
-            for record in (await store.range(self.prefix, self.end, limit=_SWEPT_MAX)).records:
+            for record in (await store.range(self.prefix, self.end, limit=_SWEEP_BATCH_SIZE)).records:
                 if (stored := None if _is_stray(record) else _try_decode(record)) is None:
                     continue  # no timestamp, so it is deleted with the next valid record
-                if stored.at_ms > now - RETENTION_S * 1000 or len(archive_puts) == _ARCHIVED_MAX:
+                if stored.at_ms > now - RETENTION_S * 1000 or len(archive_puts) == _ARCHIVE_BATCH_SIZE:
                     break
                 expired.append(record)
                 if any(type_ in self._permanent_types for type_, _, _ in stored.events):
                     archive_puts.append(kvstore.Put(self._archive_prefix + _position(record), record.value))
             for record in reversed(expired):  # usually only the last one is expanded
                 if (events := self.events_of(record)) and events[-1].type != UNREADABLE_TYPE:
-                    swept, end = events[-1].id, kvstore.key_after(record.key)
+                    last_swept_id, end = events[-1].id, kvstore.key_after(record.key)
                     break
             else:
-                return sequence_of(swept)
+                return sequence_of(last_swept_id)
             await store.txn(
                 [kvstore.unchanged(self.swept_key, marker.mod_revision if marker is not None else 0)],
-                [kvstore.Delete(self.prefix, end), kvstore.Put(self.swept_key, swept.encode()), *archive_puts],
+                [kvstore.Delete(self.prefix, end), kvstore.Put(self.swept_key, last_swept_id.encode()), *archive_puts],
             )
 
 

@@ -153,8 +153,10 @@ async def suspend_subscriptions(txn: kvstore.Transaction, service: Service, is_v
         if any(map(is_void, sub.grants)):
             # Clear the timestamp, so that the same cause cannot suspend it again after a rotation. The URL stays
             # attributed to its admin unless they have lost the role.
-            undated = sub.url_grant and Grant(sub.url_grant.admin, 0)
-            url_grant = None if undated and undated != UNKNOWN_GRANT and is_void(undated) else undated
+            undated_grant = sub.url_grant and Grant(sub.url_grant.admin, 0)
+            url_grant = (
+                None if undated_grant and undated_grant != UNKNOWN_GRANT and is_void(undated_grant) else undated_grant
+            )
             suspended = Subscription(sub.id, sub.name, sub.url, sub.types, sub.created_ms, "", "", url_grant=url_grant)
             txn.put(record.key, encode(suspended))
 

@@ -41,7 +41,7 @@ from services.shared.events.records import Progress, SubscriberKeys, Undelivered
 from services.shared.events.sending import SendResult
 from services.shared.store.ids import timestamp
 from services.shared.store.records import encode, read_ranges
-from services.shared.store.sealing import SEALED_TEXT
+from services.shared.store.sealing import SEALED_STRING_PREFIX
 
 RETRY_PERIOD_S: Final = 3 * 24 * 3600  # a long weekend
 _RETRY_DELAY_MAX_S: Final = 3600
@@ -54,7 +54,7 @@ _SUBJECTS_MAX: Final = 50
 # transactions are limited to 1.5 MiB.
 _BYTES_MAX: Final = 512 * 1024
 _SCANNED_MAX: Final = 1000  # events per round for configured subscribers; higher, because they need no per-event writes
-ROUND_S: Final = 5.0  # no new request starts after this long, which limits redelivery after a crash
+ROUND_DURATION_S: Final = 5.0  # no new request starts after this long, which limits redelivery after a crash
 _INITIAL_BACKOFF_S: Final = 0.5  # short, because the usual cause is a restart; doubles up to `_BACKOFF_S`
 _BACKOFF_S: Final = 5.0
 
@@ -64,7 +64,7 @@ NO_EVENT: Final = "0"  # placeholder id in these headers
 PING_TYPE: Final = "ping"
 _REWINDS_BEFORE_BACKOFF: Final = 3  # an operator may need several attempts at a restore
 _REWIND_BACKOFF_MAX_S: Final = 600  # the lifetime of a token
-_REWIND_RESET_MS: Final = 3_600_000  # the rewind count resets after this long without one
+_REWIND_RESET_AFTER_MS: Final = 3_600_000  # the rewind count resets after this long without one
 
 Send = Callable[[Event, Mapping[str, str]], Awaitable[SendResult]]
 DecryptStrings = Callable[[bytes], Awaitable[bytes]]  # decrypts the encrypted strings in JSON; raises `KvError`
@@ -104,18 +104,18 @@ async def run_ordered_round(
     """Send events sequentially until one fails or the receiver requests a rewind."""
     batch = await log.read_with_archive(store, progress.cursor, _SCANNED_MAX, subscriber.types)
     counts: Counter[str] = Counter()
-    deadline_s = time.monotonic() + ROUND_S
+    deadline_s = time.monotonic() + ROUND_DURATION_S
     progress = replace(progress, retry_ms=clock_ms())  # the next round is due, unless this one reaches the end
     for event in filterfalse(subscriber.is_outdated, batch.events):
         prepared = await subscriber.prepare(store, event) if subscriber.prepare else event
         result = await send(prepared, {AFTER_HEADER: progress.acknowledged or NO_EVENT})
-        last = await _rewind_target(store, log, result)
-        if not result.failure or (last and sequence_of(last) >= event.sequence):
+        rewind_id = await _rewind_target(store, log, result)
+        if not result.failure or (rewind_id and sequence_of(rewind_id) >= event.sequence):
             counts["delivered"] += 1
             progress = replace(progress, cursor=event.sequence, acknowledged=event.id, failure="", failures=0)
-        elif last is not None:
+        elif rewind_id is not None:
             counts["rewound"] += 1
-            return Outcome(_rewind(progress, last, clock_ms()), [], counts)
+            return Outcome(_rewind(progress, rewind_id, clock_ms()), [], counts)
         else:
             counts["failed"] += 1
             until_ms = clock_ms() + int(1000 * min(_BACKOFF_S, _INITIAL_BACKOFF_S * 2 ** min(progress.failures, 32)))
@@ -134,8 +134,10 @@ async def ping(store: kvstore.Client, log: EventLog, progress: Progress, send: S
     """
     event_id = progress.acknowledged
     event = Event("1.0", event_id, f"/{log.service}", PING_TYPE, log.service, timestamp(now), sequence_of(event_id), {})
-    last = await _rewind_target(store, log, await send(event, {AFTER_HEADER: event_id}))
-    return _rewind(progress, last, now) if last is not None and sequence_of(last) < event.sequence else None
+    rewind_id = await _rewind_target(store, log, await send(event, {AFTER_HEADER: event_id}))
+    return (
+        _rewind(progress, rewind_id, now) if rewind_id is not None and sequence_of(rewind_id) < event.sequence else None
+    )
 
 
 async def _rewind_target(store: kvstore.Client, log: EventLog, result: SendResult) -> str | None:
@@ -146,13 +148,13 @@ async def _rewind_target(store: kvstore.Client, log: EventLog, result: SendResul
     return event_id if is_event_id(event_id) and await log.has(store, event_id) else ""
 
 
-def _rewind(progress: Progress, last: str, now: int) -> Progress:
-    """Return progress that resumes delivery after the event id `last`."""
-    rewinds = progress.rewinds + 1 if now - progress.rewound_ms < _REWIND_RESET_MS else 1
+def _rewind(progress: Progress, rewind_id: str, now: int) -> Progress:
+    """Return progress that resumes delivery after the event id `rewind_id`."""
+    rewinds = progress.rewinds + 1 if now - progress.rewound_ms < _REWIND_RESET_AFTER_MS else 1
     excess = rewinds - _REWINDS_BEFORE_BACKOFF
     delay_s = min(_REWIND_BACKOFF_MAX_S, 2 ** min(excess, 10)) if excess > 0 else 0
-    cursor = min(progress.cursor, sequence_of(last))
-    return Progress(cursor, now, now + delay_s * 1000, acknowledged=last, rewound_ms=now, rewinds=rewinds)
+    cursor = min(progress.cursor, sequence_of(rewind_id))
+    return Progress(cursor, now, now + delay_s * 1000, acknowledged=rewind_id, rewound_ms=now, rewinds=rewinds)
 
 
 @dataclass
@@ -187,7 +189,7 @@ class SubscriptionRound:
         self._counts: Counter[str] = Counter()
         self._failure = ""
         self._last_attempted = progress.cursor  # sequence of the latest new event sent
-        self._decrypted: dict[str, Event] = {}  # by id; held events and dead letters stay encrypted
+        self._decrypted_events: dict[str, Event] = {}  # by id; held events and dead letters stay encrypted
         self._retry_times: list[int] = []
         self._writes: dict[bytes, kvstore.Operation] = {}  # by key, so a later write replaces an earlier one
 
@@ -197,37 +199,39 @@ class SubscriptionRound:
         count = _count_fitting(len(encode(event)) for event in batch.events)
         if count < len(batch.events):
             batch = batch._replace(events=batch.events[:count], last=batch.events[count - 1], has_more=True)
-        swept = await log.swept(self._store)
-        if "" < self._progress.cursor < sequence_of(swept):  # an empty cursor means "from the oldest retained event"
+        last_swept_id = await log.swept(self._store)
+        if (
+            "" < self._progress.cursor < sequence_of(last_swept_id)
+        ):  # an empty cursor means "from the oldest retained event"
             self._counts["missed"] += 1
-            self._progress = replace(self._progress, missed_to=swept)
-        due = await self._load_due_queues()
-        new: dict[str, _SubjectQueue] = {}
+            self._progress = replace(self._progress, missed_to=last_swept_id)
+        due_queues = await self._load_due_queues()
+        new_queues: dict[str, _SubjectQueue] = {}
         for event in batch.events:
-            new.setdefault(event.subject, _SubjectQueue()).events.append(Undelivered(event, self._clock_ms()))
-        blocked = await self._blocked_subjects(list(new))
-        unblocked = [queue for subject, queue in new.items() if subject not in blocked]
-        await self._send_queues(unblocked, list(due.values()), decrypt_strings)
+            new_queues.setdefault(event.subject, _SubjectQueue()).events.append(Undelivered(event, self._clock_ms()))
+        blocked_subjects = await self._blocked_subjects(list(new_queues))
+        ready_queues = [queue for subject, queue in new_queues.items() if subject not in blocked_subjects]
+        await self._send_queues(ready_queues, list(due_queues.values()), decrypt_strings)
 
         is_down = bool(self._failure) and not self._counts["delivered"]
         cursor = batch.last.sequence if batch.last else self._progress.cursor
-        if not is_down and any(queue.events and not queue.has_failed for queue in unblocked):
+        if not is_down and any(queue.events and not queue.has_failed for queue in ready_queues):
             cursor = self._last_attempted  # the receiver is merely slow, so leave the rest in the log
-        for subject, queue in new.items():
+        for subject, queue in new_queues.items():
             queue.events = [item for item in queue.events if item.event.sequence <= cursor]
             self._write(*(put for item in queue.events for put in self._keys.hold(item)))
-            if subject in due:
-                due[subject].has_more = True
-            elif subject not in blocked:
+            if subject in due_queues:
+                due_queues[subject].has_more = True
+            elif subject not in blocked_subjects:
                 self._schedule_retry(subject, queue)
-        for subject, queue in due.items():
+        for subject, queue in due_queues.items():
             self._reschedule_held(subject, queue, is_down=is_down)
 
         now, retry_ms = self._clock_ms(), min(self._retry_times, default=0)
         has_backlog = batch.has_more or 0 < retry_ms <= now
         progress = replace(
             self._progress,
-            cursor=max(cursor, sequence_of(swept)),
+            cursor=max(cursor, sequence_of(last_swept_id)),
             retry_ms=retry_ms,
             paused_until_ms=now + int(_BACKOFF_S * 1000) if is_down and has_backlog else 0,
             failure=self._failure or (self._progress.failure if retry_ms else ""),
@@ -269,16 +273,16 @@ class SubscriptionRound:
         return {subject for subject, records in zip(subjects, held, strict=True) if records}
 
     async def _send_queues(
-        self, new: list[_SubjectQueue], held: list[_SubjectQueue], decrypt_strings: DecryptStrings
+        self, new_queues: list[_SubjectQueue], held_queues: list[_SubjectQueue], decrypt_strings: DecryptStrings
     ) -> None:
-        encoded = encode([item.event for queue in (*new, *held) for item in queue.events])
-        if SEALED_TEXT in encoded:
-            self._decrypted = {
+        encoded = encode([item.event for queue in (*new_queues, *held_queues) for item in queue.events])
+        if SEALED_STRING_PREFIX in encoded:
+            self._decrypted_events = {
                 event.id: event for event in msgspec.json.decode(await decrypt_strings(encoded), type=list[Event])
             }
         # Interleave new and held subjects, so that a slow receiver starves neither.
-        queues = filter(None, chain.from_iterable(zip_longest(new, held)))
-        deadline_s = time.monotonic() + ROUND_S
+        queues = filter(None, chain.from_iterable(zip_longest(new_queues, held_queues)))
+        deadline_s = time.monotonic() + ROUND_DURATION_S
         async with asyncio.TaskGroup() as group:
             for _ in range(CONCURRENCY):
                 group.create_task(self._drain_queues(queues, deadline_s))
@@ -290,7 +294,7 @@ class SubscriptionRound:
                 first = queue.events[0]
                 if not queue.are_held:
                     self._last_attempted = max(self._last_attempted, first.event.sequence)
-                failure = (await self._send(self._decrypted.get(first.event.id, first.event), {})).failure
+                failure = (await self._send(self._decrypted_events.get(first.event.id, first.event), {})).failure
                 self._counts["failed" if failure else "delivered"] += 1
                 if not failure:
                     self._remove_first(queue)
@@ -300,14 +304,14 @@ class SubscriptionRound:
                 self._failure = failure
                 queue.events[0] = replace(first, attempts=first.attempts + 1, failure=failure)
                 if self._is_overdue(first):
-                    self._give_up(queue, queue.events[0])
+                    self._dead_letter(queue, queue.events[0])
                 else:
                     queue.has_failed = True
 
     def _reschedule_held(self, subject: str, queue: _SubjectQueue, *, is_down: bool) -> None:
         # An unresponsive receiver gets only a few attempts per round, so expire the unattempted events too.
         while is_down and queue.events and not queue.has_failed and self._is_overdue(queue.events[0]):
-            self._give_up(queue, replace(queue.events[0], failure=self._failure))
+            self._dead_letter(queue, replace(queue.events[0], failure=self._failure))
         if queue.has_failed:
             self._write(*self._keys.hold(queue.events[0]))
         self._schedule_retry(subject, queue)
@@ -315,7 +319,7 @@ class SubscriptionRound:
     def _is_overdue(self, undelivered: Undelivered) -> bool:
         return self._clock_ms() >= undelivered.since_ms + RETRY_PERIOD_S * 1000
 
-    def _give_up(self, queue: _SubjectQueue, first: Undelivered) -> None:
+    def _dead_letter(self, queue: _SubjectQueue, first: Undelivered) -> None:
         self._remove_first(queue)
         self._counts["given_up"] += 1
         self._write(kvstore.Put(self._keys.given_up + first.event.sequence.encode(), encode(first)))

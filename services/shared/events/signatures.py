@@ -22,12 +22,12 @@ from services.shared.private_files import reloading_secret
 TOLERANCE_S: Final = 300
 # Rotation needs only two. The limit bounds the cost of verification.
 SIGNATURES_MAX: Final = 8
-USERS_VARIABLE: Final = "USERS_EVENTS_SECRET"
+USERS_SECRET_VARIABLE: Final = "USERS_EVENTS_SECRET"
 _PREFIX: Final = "whsec_"
 _SECRET_BYTES: Final = 32
 _SECRET_BYTES_MIN: Final = 24  # required by the standard
-_ID: Final = re.compile(r"[!-\-/-~]{1,200}")  # no dots, so that the signed content is unambiguous
-_TIME: Final = re.compile(r"[0-9]{1,12}")
+_ID_PATTERN: Final = re.compile(r"[!-\-/-~]{1,200}")  # no dots, so that the signed content is unambiguous
+_TIMESTAMP_PATTERN: Final = re.compile(r"[0-9]{1,12}")
 
 
 class BadSignature(Exception):
@@ -58,7 +58,7 @@ def decode_secret(secret: str) -> bytes:
 
 def users_secrets() -> Callable[[], list[str]]:
     """Return a getter for the secrets that sign user events for the order service. Raises `kvstore.StartupError`."""
-    return configured_secrets(USERS_VARIABLE)
+    return configured_secrets(USERS_SECRET_VARIABLE)
 
 
 def configured_secrets(variable: str) -> Callable[[], list[str]]:
@@ -97,7 +97,7 @@ def verify(headers: Mapping[str, str], secrets: Sequence[str], body: bytes, now_
     if not (message_id and time and header):
         raise BadSignature("signature_missing", "Send webhook-id, webhook-timestamp and webhook-signature")
     signatures = header.split(" ", SIGNATURES_MAX)
-    if not (_ID.fullmatch(message_id) and _TIME.fullmatch(time) and header.isascii()):
+    if not (_ID_PATTERN.fullmatch(message_id) and _TIMESTAMP_PATTERN.fullmatch(time) and header.isascii()):
         raise BadSignature("signature_malformed", "The webhook's id, timestamp or signature is malformed")
     if len(signatures) > SIGNATURES_MAX:
         raise BadSignature("signature_malformed", f"At most {SIGNATURES_MAX} signatures are allowed")
@@ -117,5 +117,5 @@ def verify(headers: Mapping[str, str], secrets: Sequence[str], body: bytes, now_
 
 
 def _signature(secret: str, message_id: str, time: str, body: bytes) -> str:
-    signed = f"{message_id}.{time}.".encode() + body
-    return "v1," + base64.b64encode(hmac.digest(decode_secret(secret), signed, "sha256")).decode()
+    payload = f"{message_id}.{time}.".encode() + body
+    return "v1," + base64.b64encode(hmac.digest(decode_secret(secret), payload, "sha256")).decode()

@@ -44,7 +44,7 @@ from services.shared.http.bodies import Name, RequestBody
 from services.shared.problems import Problem, field_problem
 from services.shared.store.audit_log import OPERATOR, AuditLog, Change
 from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
-from services.shared.store.ids import Ids, Timestamp, parse_id
+from services.shared.store.ids import IdGenerator, Timestamp, parse_id
 from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.store.records import body_of, encode, record_of, write
 from services.shared.store.sealing import DECODE_ERRORS
@@ -140,7 +140,7 @@ class _StoredSubscription(Struct, frozen=True):
     progress: Progress
     keys: SubscriberKeys
     unchanged: kvstore.Compare
-    same_progress: kvstore.Compare
+    progress_unchanged: kvstore.Compare
 
 
 class Subscriptions:
@@ -151,8 +151,8 @@ class Subscriptions:
         self._delivery = delivery
         self._service = delivery.events.service
         self._filters = {*types, *(f"{type_.partition('.')[0]}.*" for type_ in types)}
-        self._personal = personal_data(store, self._service)
-        self._ids = Ids()
+        self._personal_data = personal_data(store, self._service)
+        self._ids = IdGenerator()
 
     async def find_by_token(self, token: str) -> Subscription | None:
         """Return the subscription for a token, or None."""
@@ -205,20 +205,20 @@ class Subscriptions:
             existing = await self._store.range(key_range.start, key_range.end, keys_only=True)
             _check_capacity(existing)
             grant = self._grant(command)
-            blank = Subscription(self._ids.next(), data.name, data.url or "", data.types, grant.at_ms, "", "")
-            created, credentials = _with_new_secrets(
-                replace(blank, url_grant=grant if data.url else None, secret_grant=grant)
+            draft = Subscription(self._ids.next(), data.name, data.url or "", data.types, grant.at_ms, "", "")
+            subscription, credentials = _with_new_secrets(
+                replace(draft, url_grant=grant if data.url else None, secret_grant=grant)
             )
-            keys = SubscriberKeys(self._service, created.id)
+            keys = SubscriberKeys(self._service, subscription.id)
             has_room = kvstore.Compare(
                 key_range.start, kvstore.Target.COUNT, kvstore.Relation.LESS, SUBSCRIPTIONS_MAX, key_range.end
             )
             progress = Progress(end_of_revision(existing.revision))
             return Attempt(
-                Response(201, encode(credentials), f"/v1/subscriptions/{created.id}", is_personal=True),
+                Response(201, encode(credentials), f"/v1/subscriptions/{subscription.id}", is_personal=True),
                 [has_room, kvstore.absent(keys.subscription)],
-                [await self._put(created), kvstore.Put(keys.progress, encode(progress))],
-                change=Change(after=_audit_fields(created)),
+                [await self._put(subscription), kvstore.Put(keys.progress, encode(progress))],
+                change=Change(after=_audit_fields(subscription)),
             )
 
         return await command.run(self._store, prepare)
@@ -346,7 +346,7 @@ class Subscriptions:
     ) -> Attempt:
         put = kvstore.Put(stored.keys.progress, encode(replace(progress, paused_until_ms=0)))
         response = Response(202, encode(await self._body(stored.subscription, progress)), is_personal=True)
-        return Attempt(response, [stored.same_progress], [put, *writes], change=change)
+        return Attempt(response, [stored.progress_unchanged], [put, *writes], change=change)
 
     async def _run(
         self,
@@ -367,7 +367,7 @@ class Subscriptions:
             raise Problem("not_found", "Subscription not found")
         unchanged = (kvstore.unchanged(record.key, record.mod_revision) for record in (sub_record, progress))
         try:
-            subscription = await self._personal.decode(Subscription, sub_record.value)
+            subscription = await self._personal_data.decode(Subscription, sub_record.value)
         except DECODE_ERRORS:
             subscription = damaged_subscription(sub_record.key)
         subscription = subscription.suspended_if(result.ranges[0].is_from_backup(sub_record))
@@ -382,7 +382,7 @@ class Subscriptions:
 
     async def _put(self, subscription: Subscription) -> kvstore.Put:
         key = SubscriberKeys(self._service, subscription.id).subscription
-        return kvstore.Put(key, await self._personal.encode(subscription, SHOP))
+        return kvstore.Put(key, await self._personal_data.encode(subscription, SHOP))
 
     def _grant(self, command: IdempotentRequest) -> Grant:
         assert command.staff is not None

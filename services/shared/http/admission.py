@@ -32,25 +32,25 @@ from services.shared.http.client_addresses import client_bucket
 from services.shared.http.connections import connections_max
 from services.shared.http.in_flight import STATE
 from services.shared.http.limits import Limit
-from services.shared.http.responses import NOTES
+from services.shared.http.responses import CONTEXT
 from services.shared.http.streams import is_disconnected
 from services.shared.problems import Problem
 
-WAIT_S: Final = 2.0  # longer than a leader election, but short enough for a page to load within 3 s
-_WAITING_MAX: Final = 512  # per pool; more could not be served within `WAIT_S` anyway
+WAIT_TIMEOUT_S: Final = 2.0  # longer than a leader election, but short enough for a page to load within 3 s
+_WAITERS_MAX: Final = 512  # per pool; more could not be served within `WAIT_TIMEOUT_S` anyway
 # Buyers admitted together submit their forms together, so they need a longer timeout to ride out the burst. It also
 # applies at the front of the queue, where customers already see the waiting page.
 _LONG_WAIT_FACTOR: Final = 5
 # How many new-cart requests may wait in the pool. Customers this close to the front are told to retry immediately, so
 # that later arrivals cannot overtake them.
 _FRONT_OF_QUEUE_MAX: Final = 64
-_GREEDY_MAX: Final = 32  # kept low, because each waiter ties up a proxy connection
+_GREEDY_WAITERS_MAX: Final = 32  # kept low, because each waiter ties up a proxy connection
 _QUEUE_MAX: Final = 100_000  # about 25 MB. Further customers wait too, but are not counted
 _RATE_WINDOW_S: Final = 10.0
 _RATE_MIN: Final = 10.0  # admissions per second; without a floor, a brief stall would predict waits of hours
-_SOLD_OUT_SPREAD_S: Final = 5.0, 18.0  # retry jitter for customers who will probably miss out
-_ORDER_VIEWS: Final = 10, 60.0  # (views, seconds) per order; only the excess counts against the IP address
-FAIR_REQUESTS: Final = 30, 10.0  # (requests, seconds) per client and stage; enough for a busy office
+_SOLD_OUT_JITTER_S: Final = 5.0, 18.0  # retry jitter for customers who will probably miss out
+_ORDER_VIEW_RATE: Final = 10, 60.0  # (views, seconds) per order; only the excess counts against the IP address
+FAIR_SHARE_RATE: Final = 30, 10.0  # (requests, seconds) per client and stage; enough for a busy office
 RETRY_GRACE_S: Final = 120  # how late a retry may be and keep its position; hidden tabs wake only once a minute
 BACKLOG_TTL_S: Final = 3.0  # the backlog is considered clear after this long without a rejection
 _LOG_EVERY_S: Final = 60.0
@@ -133,7 +133,7 @@ class _RetryQueue:
 
     def __init__(self) -> None:
         self._due_by_arrival, self._by_due = SortedDict(), SortedList()
-        self._admitted_s: deque[float] = deque(maxlen=1000)
+        self._admission_times: deque[float] = deque(maxlen=1000)
 
     def add(self, arrived_s: float, due_s: float) -> None:
         self.remove(arrived_s)
@@ -146,16 +146,16 @@ class _RetryQueue:
             self._by_due.remove((self._due_by_arrival.pop(arrived_s), arrived_s))
 
     def ahead_of(self, arrived_s: float, now_s: float) -> int:
-        while self._by_due and self._by_due[0][0] < now_s - WAIT_S:
+        while self._by_due and self._by_due[0][0] < now_s - WAIT_TIMEOUT_S:
             self.remove(self._by_due[0][1])
         return int(self._due_by_arrival.bisect_left(arrived_s))
 
     def record_admission(self, now_s: float) -> None:
-        self._admitted_s.append(now_s)
+        self._admission_times.append(now_s)
 
     def rate(self, now_s: float) -> float:
         """Return the recent admissions per second."""
-        times = self._admitted_s
+        times = self._admission_times
         while times and times[0] < now_s - _RATE_WINDOW_S:
             times.popleft()
         return max(len(times) / max(now_s - times[0], 1) if times else 0, _RATE_MIN)
@@ -172,18 +172,18 @@ class Gate:
         self._pools = [
             purchases if stage < Stage.PAGE else catalogue if stage < Stage.ACCOUNT else accounts for stage in Stage
         ]
-        self._waiting_max = min(_WAITING_MAX, connections_max() // 8)
-        self._fair_share = Limit("fair", *FAIR_REQUESTS)
-        self._order_views = Limit("order views", *_ORDER_VIEWS)
+        self._waiting_max = min(_WAITERS_MAX, connections_max() // 8)
+        self._fair_share = Limit("fair", *FAIR_SHARE_RATE)
+        self._order_views = Limit("order views", *_ORDER_VIEW_RATE)
         self._queues = [_RetryQueue() for _ in Stage]
-        self._numbers = count()
+        self._waiter_numbers = count()
         self._rejections = Counter(
             "http_requests_queued",
             "Requests rejected under overload and asked to retry later.",
             ("stage",),
             registry=registry,
         )
-        self._backlog_s = self._backlog_until_s = self._logged_s = self.last_rejection_s = 0.0
+        self._backlog_s = self._backlog_until_s = self._logged_at_s = self.last_rejection_s = 0.0
 
     @property
     def backlog_s(self) -> float:
@@ -197,27 +197,30 @@ class Gate:
         is capped at shortly after they are expected to sell out.
         """
         self._queues[stage].remove(arrived_s)
-        pool, notes = self._pools[stage], request[NOTES]
+        pool, context = self._pools[stage], request[CONTEXT]
         if pool.free:
             pool.free -= 1
-            notes.release_slot = pool.release
+            context.release_slot = pool.release
             return
         loop, is_greedy = asyncio.get_running_loop(), self.is_greedy(request, stage)
-        insort(pool.waiters, waiter := _Waiter(is_greedy, stage, arrived_s, next(self._numbers), loop.create_future()))
+        insort(
+            pool.waiters,
+            waiter := _Waiter(is_greedy, stage, arrived_s, next(self._waiter_numbers), loop.create_future()),
+        )
         if stage is Stage.NEW_CART and len(new_carts := pool.waiters_at(stage)) > _FRONT_OF_QUEUE_MAX:
             pool.reject(new_carts[-1])
-        elif len(pool.waiters) > min(self._waiting_max, bisect_left(pool.waiters, (True,)) + _GREEDY_MAX):
+        elif len(pool.waiters) > min(self._waiting_max, bisect_left(pool.waiters, (True,)) + _GREEDY_WAITERS_MAX):
             pool.reject(pool.waiters[-1])
-        has_queued = stage is Stage.NEW_CART and time.time() - arrived_s > WAIT_S
-        waits_long = (stage < Stage.NEW_CART or has_queued) and not is_greedy
-        timer = loop.call_later(WAIT_S * (_LONG_WAIT_FACTOR if waits_long else 1), pool.reject, waiter)
+        has_queued = stage is Stage.NEW_CART and time.time() - arrived_s > WAIT_TIMEOUT_S
+        has_long_timeout = (stage < Stage.NEW_CART or has_queued) and not is_greedy
+        timer = loop.call_later(WAIT_TIMEOUT_S * (_LONG_WAIT_FACTOR if has_long_timeout else 1), pool.reject, waiter)
         try:
             with request.app[STATE].waiting(request):
                 await waiter.admitted
         finally:
             timer.cancel()
             if is_admitted := not waiter.admitted.cancelled() and waiter.admitted.result():
-                notes.release_slot = pool.release
+                context.release_slot = pool.release
         if not is_admitted:
             raise self._rejection_error(waiter, pool, units)
         self._queues[stage].record_admission(time.time())
@@ -228,7 +231,7 @@ class Gate:
         """Count a request, and return whether its client has exceeded its fair share."""
         shares: list[tuple[Limit, object]] = [(self._fair_share, (client_bucket(request), stage))]
         if stage is Stage.CONFIRMATION:  # a flood from the same address must not hide a buyer's confirmation
-            shares.insert(0, (self._order_views, request[NOTES].caller_id or request.match_info.get("id")))
+            shares.insert(0, (self._order_views, request[CONTEXT].caller_id or request.match_info.get("id")))
         for limit, client in shares:
             if not limit.wait_s(client):
                 limit.add(client, 1)
@@ -241,10 +244,12 @@ class Gate:
         self._rejections.labels(stage).inc()
         self.last_rejection_s = now_s
         if waiter.stage is Stage.NEW_CART and not waiter.is_greedy:  # a flood that delays only itself is not a backlog
-            front_s = (waiters[len(waiters) // 2] if waiters else waiter).arrived_s  # the median ignores outliers
-            self._backlog_s, self._backlog_until_s = now_s - front_s, time.monotonic() + BACKLOG_TTL_S
-        if now_s - self._logged_s > _LOG_EVERY_S:
-            self._logged_s = now_s
+            front_arrival_s = (
+                waiters[len(waiters) // 2] if waiters else waiter
+            ).arrived_s  # the median ignores outliers
+            self._backlog_s, self._backlog_until_s = now_s - front_arrival_s, time.monotonic() + BACKLOG_TTL_S
+        if now_s - self._logged_at_s > _LOG_EVERY_S:
+            self._logged_at_s = now_s
             log.warning("the queue is active", stage=stage)
         ahead, rate = queue.ahead_of(waiter.arrived_s, now_s) + bisect_left(waiters, waiter), queue.rate(now_s)
         is_next = (
@@ -252,7 +257,7 @@ class Gate:
         )  # a full pool would reject it again
         retry_s = 0.0 if is_next else max((ahead - _FRONT_OF_QUEUE_MAX / 2) / rate / 2, 1)
         if units is not None:
-            retry_s = min(retry_s, units / rate + random.uniform(*_SOLD_OUT_SPREAD_S))  # noqa: S311  # jitter
+            retry_s = min(retry_s, units / rate + random.uniform(*_SOLD_OUT_JITTER_S))  # noqa: S311  # jitter
         if not waiter.is_greedy:
             queue.add(waiter.arrived_s, now_s + retry_s)
         return Overloaded(retry_s, ahead, ahead / rate, is_greedy=waiter.is_greedy)

@@ -23,7 +23,7 @@ from typing import Final
 import structlog
 from aiohttp import web
 
-from services.shared.http.responses import NOTES, Client
+from services.shared.http.responses import CONTEXT, Client
 from services.shared.store.audit_log import Origin
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
@@ -49,7 +49,7 @@ class Proxies:
     def __init__(self, networks: Iterable[str] = ()) -> None:
         """`networks` are addresses or networks, such as 10.0.0.0/8. Raises ValueError."""
         self._networks = tuple(map(_parse_network, networks))
-        self._warned: set[str] = set()
+        self._logged_warnings: set[str] = set()
 
     def client_of(self, request: web.Request) -> Client:
         """Identify a request's client, following `X-Forwarded-For` through trusted proxies."""
@@ -81,8 +81,8 @@ class Proxies:
 
     def _warn(self, reason: str) -> None:
         """Log a possible proxy misconfiguration, once per reason."""
-        if reason not in self._warned and len(self._warned) < _WARNINGS_MAX:
-            self._warned.add(reason)
+        if reason not in self._logged_warnings and len(self._logged_warnings) < _WARNINGS_MAX:
+            self._logged_warnings.add(reason)
             log.warning("cannot determine client addresses", why=reason)
 
 
@@ -91,10 +91,10 @@ PROXIES: Final = web.AppKey("proxies", Proxies)
 
 def client_of(request: web.Request) -> Client:
     """Return the request's client, caching it on the request."""
-    notes = request[NOTES]
-    if notes.client is None:
-        notes.client = request.app[PROXIES].client_of(request)
-    return notes.client
+    context = request[CONTEXT]
+    if context.client is None:
+        context.client = request.app[PROXIES].client_of(request)
+    return context.client
 
 
 def client_address(request: web.Request) -> str:
@@ -129,7 +129,7 @@ def rate_limit_key(request: web.Request, user_id: int | None = None) -> int | st
     indicates an operator's tool, or an undeclared proxy whose clients would all share one limit.
     """
     client = client_of(request)
-    if client.pages_backlog_s is not None or (not client.is_forwarded and client.address in ("127.0.0.1", "::1")):
+    if client.storefront_backlog_s is not None or (not client.is_forwarded and client.address in ("127.0.0.1", "::1")):
         return None
     return client_bucket(request) if user_id is None else user_id
 
@@ -148,7 +148,7 @@ def user_agent(request: web.Request) -> str:
 
 def origin_of(request: web.Request) -> Origin:
     """Return the request's origin for the audit log."""
-    return Origin(client_address(request), user_agent(request), request[NOTES].request_id)
+    return Origin(client_address(request), user_agent(request), request[CONTEXT].request_id)
 
 
 def _parse_network(text: str) -> Network:

@@ -29,7 +29,7 @@ from services.shared.http.slow_clients import SlowClients
 # More than one Python process can serve. Some systems allow a billion descriptors, which slows down `fork`.
 DESCRIPTORS_MAX: Final = 16_384
 # macOS reports no hard limit, but may still reject values above its OPEN_MAX.
-_MACOS_DESCRIPTORS: Final = 10_240
+_MACOS_OPEN_MAX: Final = 10_240
 # Reserve one descriptor in four for the store, the payment provider, email, logs and Python itself.
 _RESERVE_DIVISOR: Final = 4
 # Browsers preconnect a few seconds early. Later requests are subject to the keep-alive timeout instead.
@@ -39,7 +39,7 @@ PATH_CHARS_MAX: Final = 1_000
 _PARAMETERS_MAX: Final = 100  # even a cache hit parses its query, and thousands of parameters take milliseconds
 # Enough for the largest responses (about 800 KiB) at 14 KiB/s.
 WRITE_TIMEOUT_S: Final = 60.0
-UNREAD_MAX: Final = 256  # together they hold at most 200 MiB
+UNREAD_RESPONSES_MAX: Final = 256  # together they hold at most 200 MiB
 
 # TLS handshakes may use an extra eighth of the connection limit.
 _HANDSHAKE_DIVISOR: Final = 8
@@ -48,7 +48,7 @@ _TLS_REQUIRED_RESPONSE: Final = (
     b"this port speaks https\n"
 )
 
-_KEEP_ALIVE: Final = (
+_KEEP_ALIVE_OPTIONS: Final = (
     ("TCP_KEEPIDLE", 15),  # seconds
     ("TCP_KEEPALIVE", 15),  # the macOS equivalent
     ("TCP_KEEPINTVL", 5),  # seconds
@@ -65,7 +65,7 @@ def raise_descriptor_limit() -> None:
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (target, hard))
         except ValueError:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(target, _MACOS_DESCRIPTORS)), hard))
+            resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(target, _MACOS_OPEN_MAX)), hard))
 
 
 def connections_max() -> int:
@@ -79,7 +79,7 @@ def enable_keep_alive(sock: Any) -> None:
     """Configure a socket or asyncio transport socket to detect a dead peer in about 30 s."""
     if sock is None or sock.family not in (socket.AF_INET, socket.AF_INET6):
         return
-    options = [(socket.IPPROTO_TCP, getattr(socket, name, None), value) for name, value in _KEEP_ALIVE]
+    options = [(socket.IPPROTO_TCP, getattr(socket, name, None), value) for name, value in _KEEP_ALIVE_OPTIONS]
     for level, option, value in ((socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1), *options):
         if option is not None:
             with contextlib.suppress(OSError):  # closed socket or unsupported option
@@ -136,7 +136,7 @@ class Server(web.Server):
 
     connections_max: int
     unread: SlowClients  # connections whose client is not reading the response
-    _silent: SlowClients  # connections that have not sent a request yet
+    _awaiting_request: SlowClients  # connections that have not sent a request yet
     _idle: dict[Connection, None]  # connections between requests, longest idle first
     _open: set[Connection]
     _accept: Callable[[], Any] | None = None
@@ -167,10 +167,10 @@ class Server(web.Server):
             connection.abort()
             return
         self._open.add(connection)
-        self._silent.add(connection, connection.abort)
+        self._awaiting_request.add(connection, connection.abort)
 
     def _evict_one(self) -> bool:
-        if self._silent.evict_oldest():
+        if self._awaiting_request.evict_oldest():
             return True
         for connection in self._idle:
             connection.abort()
@@ -181,18 +181,21 @@ class Server(web.Server):
         """Stop tracking a connection. Idempotent."""
         self._open.discard(connection)
         self._idle.pop(connection, None)
-        self._silent.discard(connection)
+        self._awaiting_request.discard(connection)
         self.unread.discard(connection)
 
     def set_limit(self, limit: int) -> None:
         """Set the connection limit. Call once, before accepting connections."""
         self.connections_max, self._open, self._idle = limit, set(), {}
-        self._silent, self.unread = SlowClients(limit, HEADERS_TIMEOUT_S), SlowClients(UNREAD_MAX, WRITE_TIMEOUT_S)
+        self._awaiting_request, self.unread = (
+            SlowClients(limit, HEADERS_TIMEOUT_S),
+            SlowClients(UNREAD_RESPONSES_MAX, WRITE_TIMEOUT_S),
+        )
         handle = self.request_handler
 
         async def tracking_handler(request: web.BaseRequest) -> web.StreamResponse:
             connection = cast(Connection, request.protocol)
-            self._silent.discard(connection)
+            self._awaiting_request.discard(connection)
             self._idle.pop(connection, None)
             try:
                 rejection = self.check_request(request)

@@ -14,9 +14,9 @@ from aiohttp import hdrs, web
 
 from services.shared.problems import Problem
 
-_ORIGINS: Final = web.AppKey("cors_origins", frozenset[str])
-_ORIGIN: Final = re.compile(r"(https?)://([a-z0-9_.-]+|\[[0-9a-f:]+\])(?::([1-9][0-9]{0,4}))?/?")
-_PREFLIGHT: Final = {
+_ALLOWED_ORIGINS: Final = web.AppKey("cors_origins", frozenset[str])
+_ORIGIN_PATTERN: Final = re.compile(r"(https?)://([a-z0-9_.-]+|\[[0-9a-f:]+\])(?::([1-9][0-9]{0,4}))?/?")
+_PREFLIGHT_HEADERS: Final = {
     "Access-Control-Allow-Methods": "*",
     "Access-Control-Allow-Headers": "Authorization, *",
     "Access-Control-Max-Age": "7200",  # seconds; Chromium's maximum
@@ -28,7 +28,7 @@ def parse_origin(text: str) -> str:
 
     Raises ValueError if it is invalid. This includes `null`, which any page can send from a sandboxed frame.
     """
-    match = _ORIGIN.fullmatch(text.lower())
+    match = _ORIGIN_PATTERN.fullmatch(text.lower())
     if match is None or int(match[3] or 0) > 65535:
         raise ValueError(
             f"{text!r} is not an origin. Use the form https://app.example or http://localhost:3000, in ASCII and "
@@ -39,7 +39,7 @@ def parse_origin(text: str) -> str:
 
 def allow_origins(app: web.Application, origins: Collection[str]) -> None:
     """Allow these origins to read every response, including errors and streams. Raises ValueError."""
-    allowed = app[_ORIGINS] = frozenset(map(parse_origin, origins))
+    allowed = app[_ALLOWED_ORIGINS] = frozenset(map(parse_origin, origins))
 
     async def add_headers(request: web.Request, response: web.StreamResponse) -> None:
         response.headers.add(hdrs.VARY, "Origin")  # even without an Origin header, because images are cached
@@ -53,12 +53,12 @@ def allow_origins(app: web.Application, origins: Collection[str]) -> None:
 
 def is_preflight(request: web.Request) -> bool:
     """Return whether an OPTIONS request is a preflight and the application handles CORS."""
-    return hdrs.ACCESS_CONTROL_REQUEST_METHOD in request.headers and _ORIGINS in request.app
+    return hdrs.ACCESS_CONTROL_REQUEST_METHOD in request.headers and _ALLOWED_ORIGINS in request.app
 
 
 async def respond_to_preflight(request: web.Request) -> web.Response:
     """Respond with 204. Raises `Problem` `origin_not_allowed`."""
-    if request.headers.get(hdrs.ORIGIN) not in request.app[_ORIGINS]:
+    if request.headers.get(hdrs.ORIGIN) not in request.app[_ALLOWED_ORIGINS]:
         detail = "The shop's owner can allow http and https origins in CORS_ORIGINS. The null origin is never allowed"
         raise Problem("origin_not_allowed", detail)
-    return web.Response(status=204, headers=_PREFLIGHT)
+    return web.Response(status=204, headers=_PREFLIGHT_HEADERS)

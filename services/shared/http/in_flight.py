@@ -17,7 +17,7 @@ from typing import Final
 from aiohttp import web
 
 from services.shared.http.connections import connections_max
-from services.shared.http.responses import NOTES
+from services.shared.http.responses import CONTEXT
 from services.shared.http.slow_clients import SlowClients
 from services.shared.problems import Problem
 
@@ -25,7 +25,7 @@ from services.shared.problems import Problem
 IN_FLIGHT_MAX: Final = 1024
 # Partially received bodies. Each holds up to 64 KiB, or 250 KiB for an order, so anonymous clients can tie up 64 MiB
 # and customers 250 MiB. A legitimate client needs a slot for just one round trip.
-ARRIVING_MAX: Final = 1024
+PARTIAL_BODIES_MAX: Final = 1024
 BODY_TIMEOUT_S: Final = 10.0  # enough for 64 KiB on a bad connection
 
 
@@ -46,7 +46,7 @@ class State:
         self.migrated = asyncio.Event()
         self.migrated.set()
         # With a low connection limit, leave most connections for other requests.
-        self.arriving = SlowClients(min(ARRIVING_MAX, connections_max() // 4), BODY_TIMEOUT_S)
+        self.arriving = SlowClients(min(PARTIAL_BODIES_MAX, connections_max() // 4), BODY_TIMEOUT_S)
 
     def check_capacity(self) -> None:
         """Raise `Problem` `overloaded` if too many requests are in flight, including the current one."""
@@ -69,8 +69,8 @@ STATE: Final = web.AppKey("state", State)
 
 def release_slot(request: web.Request) -> None:
     """Release the request's admission slot, if it holds one."""
-    notes = request[NOTES]
-    release, notes.release_slot = notes.release_slot, None
+    context = request[CONTEXT]
+    release, context.release_slot = context.release_slot, None
     if release is not None:
         release()
 
@@ -79,7 +79,7 @@ def mark_streaming(request: web.Request) -> None:
     """Count a request as an open stream instead of in flight. The caller must limit the number of streams."""
     state = request.app[STATE]
     release_slot(request)
-    request[NOTES].is_stream = True
+    request[CONTEXT].is_stream = True
     state.in_flight -= 1
     state.streams += 1
 

@@ -24,7 +24,7 @@ _DAY_S: Final = 24 * 3600.0
 # Offices and mobile carriers put many customers behind one address, but they do not all order on the same day.
 _CUSTOMERS_PER_ADDRESS: Final = 16
 # Tolerance for floating-point error, which could otherwise reject the last request of a quota.
-_ROUNDING_S: Final = 1e-6
+_EPSILON_S: Final = 1e-6
 
 
 class LimitStatus:
@@ -55,21 +55,21 @@ class Limit:
     def take(self, client: object) -> LimitStatus:
         """Count one request, or raise `Problem` `rate_limited` without counting it."""
         now = self._clock_s()
-        until = max(self._empty_at.pop(client, now), now) + self._interval_s
-        ahead_s = until - now
-        if ahead_s > self._window_s + _ROUNDING_S:
-            self._empty_at[client] = until - self._interval_s
-            wait_s = math.ceil(ahead_s - self._window_s)
+        empty_at = max(self._empty_at.pop(client, now), now) + self._interval_s
+        drain_time_s = empty_at - now
+        if drain_time_s > self._window_s + _EPSILON_S:
+            self._empty_at[client] = empty_at - self._interval_s
+            wait_s = math.ceil(drain_time_s - self._window_s)
             headers = {"Retry-After": str(wait_s), **self.headers(LimitStatus(0, wait_s))}
             raise Problem("rate_limited", f"Wait {wait_s} s, then retry at a lower rate", headers=headers)
-        self._update(client, until)
-        return LimitStatus(int((self._window_s - ahead_s) / self._interval_s), math.ceil(ahead_s))
+        self._update(client, empty_at)
+        return LimitStatus(int((self._window_s - drain_time_s) / self._interval_s), math.ceil(drain_time_s))
 
     def wait_s(self, client: object, count: int = 1) -> int:
         """Return the seconds until the client may send `count` requests, without consuming quota."""
-        until = self._empty_at.get(client)
-        ahead_s = 0.0 if until is None else max(0.0, until - self._clock_s())
-        return max(0, math.ceil(ahead_s + (count - self._quota) * self._interval_s))
+        empty_at = self._empty_at.get(client)
+        drain_time_s = 0.0 if empty_at is None else max(0.0, empty_at - self._clock_s())
+        return max(0, math.ceil(drain_time_s + (count - self._quota) * self._interval_s))
 
     def has_usage(self, client: object) -> bool:
         """Return whether any of the client's quota is in use."""
@@ -89,10 +89,10 @@ class Limit:
         """Reset every client's quota."""
         self._empty_at.clear()
 
-    def _update(self, client: object, until: float) -> None:
+    def _update(self, client: object, empty_at: float) -> None:
         if len(self._empty_at) >= _CLIENTS_MAX:
             self._empty_at.popitem(last=False)
-        self._empty_at[client] = until  # reinsert at the end, to maintain LRU order
+        self._empty_at[client] = empty_at  # reinsert at the end, to maintain LRU order
 
     def headers(self, status: LimitStatus) -> dict[str, str]:
         """Return the RateLimit response headers."""

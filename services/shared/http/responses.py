@@ -17,16 +17,16 @@ from services.shared.store.ids import random_bits
 class Client(NamedTuple):
     """The sender of a request.
 
-    `address` is empty if the socket has none. `is_forwarded` means that a trusted proxy supplied it. `pages_backlog_s`
+    `address` is empty if the socket has none. `is_forwarded` means that a trusted proxy supplied it. `storefront_backlog_s`
     is set only if that proxy is the storefront.
     """
 
     address: str
     is_forwarded: bool = False
-    pages_backlog_s: int | None = None
+    storefront_backlog_s: int | None = None
 
 
-class Notes(Struct, gc=False):
+class RequestContext(Struct, gc=False):
     """Per-request state, kept in one object because missing-key lookups on an aiohttp request are slow."""
 
     request_id: str
@@ -37,7 +37,7 @@ class Notes(Struct, gc=False):
     release_slot: Callable[[], None] | None = None  # set while the request holds a slot (`admission.py`)
 
 
-NOTES: Final = web.RequestKey("notes", Notes)
+CONTEXT: Final = web.RequestKey("notes", RequestContext)
 PROBLEM_TYPE: Final = "application/problem+json"
 
 # Handlers may override these.
@@ -59,11 +59,11 @@ def new_request_id() -> str:
 def add_headers(response: web.StreamResponse, request: web.BaseRequest) -> None:
     """Add the standard headers. The middleware does this, but streams must call it before sending their headers."""
     headers = response.headers
-    notes = request[NOTES]
+    context = request[CONTEXT]
     headers.merge(_DEFAULT_HEADERS)
-    headers[REQUEST_ID_HEADER] = notes.request_id
-    if notes.limit_headers is not None:
-        headers.update(notes.limit_headers)
+    headers[REQUEST_ID_HEADER] = context.request_id
+    if context.limit_headers is not None:
+        headers.update(context.limit_headers)
 
 
 def json_response(body: bytes, status: int = 200, headers: dict[str, str] | None = None) -> web.Response:
@@ -79,7 +79,7 @@ def command_response(result: Response) -> web.Response:
         _add_status_headers(response)
     if result.location:
         response.headers["Location"] = result.location
-    if result.is_repeated:
+    if result.is_replay:
         response.headers["Idempotent-Replayed"] = "true"
     return response
 

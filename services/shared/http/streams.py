@@ -1,6 +1,6 @@
 """Server-sent event streams, with limits and heartbeats.
 
-A stream ends when the client disconnects, loses access or stops reading for `STALLED_S`, and when the process stops or
+A stream ends when the client disconnects, loses access or stops reading for `WRITE_TIMEOUT_S`, and when the process stops or
 the store is unavailable. Clients resume with the `Last-Event-ID` header.
 """
 
@@ -21,14 +21,14 @@ from services.shared.http.responses import add_headers
 from services.shared.problems import Problem
 
 # Many proxies close a silent connection after a minute.
-HEARTBEAT_S: Final = 15.0
+HEARTBEAT_INTERVAL_S: Final = 15.0
 # How often a stream checks for shutdown and revoked access. Must be well within the ten-second shutdown grace period.
 POLL_EVERY_S: Final = 1.0
-STALLED_S: Final = 10.0
+WRITE_TIMEOUT_S: Final = 10.0
 STREAMS_MAX: Final = 2_000  # per process; each needs a connection, a watch and about 50 KB
 STREAMS_PER_CLIENT_MAX: Final = 10  # per process; enough for a user with several tabs open on two devices
 _RETRY_AFTER_S: Final = 10
-RETRY_MS: Final = 1_000
+RECONNECT_DELAY_MS: Final = 1_000
 
 Frames = AsyncGenerator[bytes, None]
 AccessCheck = Callable[[], Awaitable[bool]]
@@ -75,13 +75,13 @@ class Streams:
 
 
 async def _serve(request: web.Request, frames: Frames, may_continue: AccessCheck) -> web.StreamResponse:
-    first = await anext(frames)
+    first_frame = await anext(frames)
     response = web.StreamResponse(headers={"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"})
     add_headers(response, request)
     try:
         await response.prepare(request)
         mark_streaming(request)
-        await write_event(response, b"retry: %d\n\n%b" % (RETRY_MS, first))
+        await write_event(response, b"retry: %d\n\n%b" % (RECONNECT_DELAY_MS, first_frame))
         await _send_frames(request, response, frames, may_continue)
     except (ConnectionError, TimeoutError, kvstore.KvError, Problem) as error:
         # If the error persists, the client sees it when it reconnects.
@@ -93,16 +93,16 @@ async def _serve(request: web.Request, frames: Frames, may_continue: AccessCheck
 async def _send_frames(
     request: web.Request, response: web.StreamResponse, frames: Frames, may_continue: AccessCheck
 ) -> None:
-    state, silent_s = request.app[STATE], 0.0
+    state, idle_time_s = request.app[STATE], 0.0
     next_frame = asyncio.ensure_future(anext(frames))
     try:
         while not (state.stopping or is_disconnected(request)) and await may_continue():
             done, _ = await asyncio.wait((next_frame,), timeout=POLL_EVERY_S)
             if done:
                 await write_event(response, next_frame.result())
-                next_frame, silent_s = asyncio.ensure_future(anext(frames)), 0.0
-            elif (silent_s := silent_s + POLL_EVERY_S) >= HEARTBEAT_S:
-                silent_s = 0.0
+                next_frame, idle_time_s = asyncio.ensure_future(anext(frames)), 0.0
+            elif (idle_time_s := idle_time_s + POLL_EVERY_S) >= HEARTBEAT_INTERVAL_S:
+                idle_time_s = 0.0
                 await write_event(response, b":\n\n")
     finally:
         next_frame.cancel()
@@ -121,5 +121,5 @@ def is_disconnected(request: web.Request) -> bool:
 
 async def write_event(response: web.StreamResponse, data: bytes) -> None:
     """Send data. Raises ConnectionError, or TimeoutError if the client is not reading."""
-    async with asyncio.timeout(STALLED_S):
+    async with asyncio.timeout(WRITE_TIMEOUT_S):
         await response.write(data)

@@ -38,9 +38,9 @@ from services.shared.http.bodies import BODY_BYTES_MAX
 from services.shared.http.client_addresses import PROXIES, Proxies
 from services.shared.http.in_flight import STATE, State, release_slot
 from services.shared.http.responses import (
-    NOTES,
+    CONTEXT,
     REQUEST_ID_HEADER,
-    Notes,
+    RequestContext,
     add_headers,
     json_response,
     new_request_id,
@@ -57,12 +57,14 @@ from services.shared.telemetry.metrics import Metrics
 READY_TIMEOUT_S: Final = 1.0  # the service is not ready if the store is slower than this
 READY_KEY: Final = b"ready"  # no such record exists, but reading it proves that the store has a quorum
 # Readiness checks are public, so the result is cached for this long.
-READY_CACHE_S: Final = 0.5
+READY_CACHE_TTL_S: Final = 0.5
 # An election affects every process, so only longer outages are reported to load balancers. This allows 5 s for the
 # election, 1 s since the previous check, and time for the client to find the new leader.
 OUTAGE_GRACE_S: Final = 8.0
 
-_NOT_MIGRATED: Final = "The service is waiting for its store or migrating its records. Nothing has changed; try again"
+_NOT_MIGRATED_MESSAGE: Final = (
+    "The service is waiting for its store or migrating its records. Nothing has changed; try again"
+)
 _VALID_REQUEST_ID: Final = re.compile(r"\A[A-Za-z0-9._:-]{8,128}\Z")
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -120,7 +122,7 @@ def add_admitted_routes(
 
     @web.middleware
     async def admit(request: web.Request, handler: Handler) -> web.StreamResponse:
-        if request.match_info.handler not in handlers and request.path not in tracing.PROBES:
+        if request.match_info.handler not in handlers and request.path not in tracing.PROBE_PATHS:
             await admit_other(request)
         return await handler(request)
 
@@ -167,11 +169,11 @@ def _request_middleware(state: State, metrics: Metrics, access_log: AccessLog | 
 
     @web.middleware
     async def middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
-        started = time.perf_counter()
+        started_at_s = time.perf_counter()
         request_id = request.headers.get(REQUEST_ID_HEADER)
         if request_id is None or not _VALID_REQUEST_ID.match(request_id):
             request_id = new_request_id()
-        notes = request[NOTES] = Notes(request_id)
+        context = request[CONTEXT] = RequestContext(request_id)
         trace = tracing.traceparent() if has_span else tracing.start_trace(request.headers.get(tracing.HEADER))
         state.in_flight += 1
         metrics.record_start()
@@ -179,10 +181,10 @@ def _request_middleware(state: State, metrics: Metrics, access_log: AccessLog | 
         try:
             if request.method == "OPTIONS" and cors.is_preflight(request):
                 handler = cors.respond_to_preflight  # even under overload, or browsers would hide the 503
-            elif request.path not in tracing.PROBES:  # a busy process must not be mistaken for a dead one
+            elif request.path not in tracing.PROBE_PATHS:  # a busy process must not be mistaken for a dead one
                 state.check_capacity()
                 if not state.migrated.is_set() and request.path.startswith("/v1/"):
-                    raise Problem("store_unavailable", _NOT_MIGRATED)
+                    raise Problem("store_unavailable", _NOT_MIGRATED_MESSAGE)
             response = await handler(request)
         except Problem as problem:
             response = problem_response(problem, request.path, request_id)
@@ -190,15 +192,19 @@ def _request_middleware(state: State, metrics: Metrics, access_log: AccessLog | 
             response = problem_response(_problem_for(error, request, request_id), request.path, request_id)
         finally:
             release_slot(request)
-            if notes.is_stream:
+            if context.is_stream:
                 state.streams -= 1
             else:
                 state.in_flight -= 1
         add_headers(response, request)
         resource = request.match_info.route.resource
-        metrics.record_end(request.method, None if resource is None else resource.canonical, response.status, started)
+        metrics.record_end(
+            request.method, None if resource is None else resource.canonical, response.status, started_at_s
+        )
         if access_log is not None and request.raw_path != "/livez?quiet":  # Caddy polls twice a second
-            access_log.add(request.method, request.path, response.status, started, request_id, notes.caller_id, trace)
+            access_log.add(
+                request.method, request.path, response.status, started_at_s, request_id, context.caller_id, trace
+            )
         return response
 
     return middleware
@@ -206,13 +212,13 @@ def _request_middleware(state: State, metrics: Metrics, access_log: AccessLog | 
 
 def _problem_for(error: Exception, request: web.Request, request_id: str) -> Problem:
     if isinstance(error, kvstore.OutcomeUnknown):
-        safe = request.method in ("GET", "HEAD", "PUT") or "Idempotency-Key" in request.headers
+        is_safe_to_retry = request.method in ("GET", "HEAD", "PUT") or "Idempotency-Key" in request.headers
         advice = (
             "send the same request again, with the same Idempotency-Key if it had one"
-            if safe
+            if is_safe_to_retry
             else "check the current state before retrying"
         )
-        return Problem("outcome_unknown", f"The store did not respond in time; {advice}", retryable=safe)
+        return Problem("outcome_unknown", f"The store did not respond in time; {advice}", retryable=is_safe_to_retry)
     if isinstance(error, kvstore.Unavailable):
         return Problem("store_unavailable", "The store is unreachable. Nothing has changed; try again")
     if isinstance(error, kvstore.Refused) and (transient := transient_problem(error)) is not None:
@@ -281,7 +287,7 @@ class Health:
         if not _needs_writes(request):
             return await self._reads.problem()
         async with self._check_lock:
-            if time.monotonic() - self._last_check[0] >= READY_CACHE_S:
+            if time.monotonic() - self._last_check[0] >= READY_CACHE_TTL_S:
                 problem = await self._check(needs_writes=True)
                 self._last_check = time.monotonic(), problem
             return self._last_check[1]
@@ -305,7 +311,7 @@ class Health:
                 "compact`, or raise the quota"
             )
         if not self._state.migrated.is_set():
-            return Problem("store_unavailable", _NOT_MIGRATED)
+            return Problem("store_unavailable", _NOT_MIGRATED_MESSAGE)
         reason = self._readiness_error() or await self._warmup_error()
         return Problem("store_unavailable", reason) if reason else None
 

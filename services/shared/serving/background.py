@@ -33,11 +33,11 @@ def background_task(
     With `drains_with`, the task is cancelled as soon as that application starts shutting down, so that running jobs
     drain concurrently with the last requests.
     """
-    uncancelled: list[asyncio.Task[None]] = []
+    tasks_to_cancel: list[asyncio.Task[None]] = []
 
     async def cancel(_: web.Application) -> None:
-        if uncancelled:  # a second cancellation would interrupt the draining jobs
-            uncancelled.pop().cancel()
+        if tasks_to_cancel:  # a second cancellation would interrupt the draining jobs
+            tasks_to_cancel.pop().cancel()
 
     async def run_after_migrations(app: web.Application) -> None:
         if not start_immediately and STATE in app:
@@ -47,7 +47,7 @@ def background_task(
     async def context(app: web.Application) -> AsyncIterator[None]:
         task = asyncio.create_task(run_after_migrations(app))
         task.add_done_callback(log_failure)
-        uncancelled.append(task)
+        tasks_to_cancel.append(task)
         yield
         await cancel(app)
         await asyncio.wait((task,))

@@ -18,7 +18,7 @@ from services.shared.problems import Problem
 from services.shared.serving.background import log_failure
 
 CHECK_EVERY_S: Final = 1.0
-_IDLE_S: Final = 600.0  # stop checking after this long without a probe; most shops have no load balancer
+_IDLE_TIMEOUT_S: Final = 600.0  # stop checking after this long without a probe; most shops have no load balancer
 
 log = structlog.get_logger("services")
 
@@ -54,7 +54,7 @@ class Monitor:
 
     async def _repeat(self) -> None:
         await self._first_check
-        while monotonic() - self._probed_at_s < _IDLE_S:
+        while monotonic() - self._probed_at_s < _IDLE_TIMEOUT_S:
             await asyncio.sleep(CHECK_EVERY_S)
             await self._check_once()
 

@@ -18,18 +18,18 @@ from typing import Final
 import structlog
 from prometheus_client.multiprocess import mark_process_dead
 
-from services.shared.serving.runner import GRACE_S
-from services.shared.serving.serve import CannotServe, Serving, listen_error
-from services.shared.telemetry.metrics import SHARED_DIRECTORY
+from services.shared.serving.runner import SHUTDOWN_GRACE_S
+from services.shared.serving.serve import CannotServe, ServeOptions, listen_error
+from services.shared.telemetry.metrics import MULTIPROC_DIR_VARIABLE
 
 # Prevents a tight crash loop.
 _RESTART_DELAY_S: Final = 1.0
-_KILL_AFTER_S: Final = GRACE_S + 5.0
+_KILL_AFTER_S: Final = SHUTDOWN_GRACE_S + 5.0
 
 log = structlog.get_logger("services")
 
 
-def run_workers(count: int, serving: Serving) -> int:
+def run_workers(count: int, serving: ServeOptions) -> int:
     """Run the current command in `count` processes until a signal stops them. Raises `CannotServe`.
 
     Return 0, or the exit code of a worker that failed to start.
@@ -59,7 +59,7 @@ class _Supervisor:
     def __init__(self, command: list[str], count: int, directory: str) -> None:
         self._command = command
         self._count = count
-        self._environment = {**os.environ, SHARED_DIRECTORY: directory}
+        self._environment = {**os.environ, MULTIPROC_DIR_VARIABLE: directory}
         self._directory = directory
         self._running: set[asyncio.subprocess.Process] = set()
         self._stopping = asyncio.Event()
@@ -88,7 +88,7 @@ class _Supervisor:
     async def _supervise_worker(self) -> None:
         is_first = True
         while not self._stopping.is_set():
-            started_s = time.monotonic()
+            started_at_s = time.monotonic()
             # A new session shields the worker from the terminal's Ctrl-C. The stdin pipe lets it detect that the parent
             # has died.
             process = await asyncio.create_subprocess_exec(
@@ -102,7 +102,7 @@ class _Supervisor:
             mark_process_dead(process.pid, self._directory)  # type: ignore[no-untyped-call]
             if self._stopping.is_set():
                 break
-            if is_first and code == 1 and time.monotonic() - started_s < GRACE_S:
+            if is_first and code == 1 and time.monotonic() - started_at_s < SHUTDOWN_GRACE_S:
                 self._exit_code = code  # the worker has reported a startup error, and a restart would fail too
                 self._stop()
                 break

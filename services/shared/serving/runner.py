@@ -12,12 +12,12 @@ import structlog
 from aiohttp import web
 
 from services.shared.http.connections import BoundedRunner, Connection, Server, rejection_reason
-from services.shared.http.responses import NOTES, Notes, add_headers, new_request_id, problem_response
+from services.shared.http.responses import CONTEXT, RequestContext, add_headers, new_request_id, problem_response
 from services.shared.problems import Problem
 
-GRACE_S: Final = 10.0  # for in-flight requests at shutdown; the store's timeout is 5 s
-KEEPALIVE_S: Final = 75.0
-LINGER_S: Final = 2.0  # lets a client that is rejected mid-upload read the response
+SHUTDOWN_GRACE_S: Final = 10.0  # for in-flight requests at shutdown; the store's timeout is 5 s
+KEEPALIVE_TIMEOUT_S: Final = 75.0
+LINGER_TIMEOUT_S: Final = 2.0  # lets a client that is rejected mid-upload read the response
 
 log = structlog.get_logger("services")
 
@@ -30,12 +30,14 @@ class _Connection(Connection):
         exc: BaseException | None = None,
         message: str | None = None,
     ) -> web.StreamResponse:
-        plain = super().handle_error(request, status, exc, message)  # logs, and raises if a response has started
+        default_response = super().handle_error(
+            request, status, exc, message
+        )  # logs, and raises if a response has started
         code = "malformed_request" if 400 <= status < 500 else "internal"
         detail = "The request line or a header is too long or is not valid HTTP"
         problem = Problem(code, detail if code == "malformed_request" else "The error has been logged")
         response = _error_response(request, problem)
-        if not plain.keep_alive:
+        if not default_response.keep_alive:
             response.force_close()
         return response
 
@@ -49,14 +51,14 @@ class _Server(Server):
         if not reason:
             return None
         response = _error_response(request, Problem("malformed_request", reason))
-        log.info("request rejected", why=reason, request_id=request[NOTES].request_id)
+        log.info("request rejected", why=reason, request_id=request[CONTEXT].request_id)
         response.force_close()  # a proxy may disagree about where this request ends
         return response
 
 
 def _error_response(request: web.BaseRequest, problem: Problem) -> web.Response:
-    request[NOTES] = Notes(new_request_id())
-    response = problem_response(problem, "", request[NOTES].request_id)
+    request[CONTEXT] = RequestContext(new_request_id())
+    response = problem_response(problem, "", request[CONTEXT].request_id)
     add_headers(response, request)
     return response
 
@@ -72,7 +74,7 @@ class ServiceRunner(BoundedRunner):
             access_log=None,  # written by our middleware
             auto_decompress=False,  # compressed bodies are rejected without being inflated
             handle_signals=False,
-            shutdown_timeout=GRACE_S,
-            keepalive_timeout=KEEPALIVE_S,
-            lingering_time=LINGER_S,
+            shutdown_timeout=SHUTDOWN_GRACE_S,
+            keepalive_timeout=KEEPALIVE_TIMEOUT_S,
+            lingering_time=LINGER_TIMEOUT_S,
         )

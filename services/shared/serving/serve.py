@@ -70,7 +70,7 @@ def load_function(name: str) -> Callable[..., Any]:
     return cast(Callable[..., Any], function)
 
 
-class Serving(Struct, frozen=True, kw_only=True):
+class ServeOptions(Struct, frozen=True, kw_only=True):
     """Options for a service process.
 
     - `certificate`, `key`: PEM files for HTTPS. For `shop.pem`, `key` defaults to `shop.key`.
@@ -103,7 +103,7 @@ class Serving(Struct, frozen=True, kw_only=True):
         Proxies(self.trusted_proxies)
 
 
-def run_service(service: str, build: BuildApp, serving: Serving) -> None:
+def run_service(service: str, build: BuildApp, serving: ServeOptions) -> None:
     """Run a service until a signal stops it. Raises `CannotServe`, or ValueError for an invalid address."""
     serving.check()
     raise_descriptor_limit()
@@ -164,7 +164,7 @@ def install_stop_signals() -> asyncio.Event:
     return stop
 
 
-async def _serve(service: str, build: BuildApp, serving: Serving) -> None:
+async def _serve(service: str, build: BuildApp, serving: ServeOptions) -> None:
     stop = install_stop_signals()
     if serving.shared_port:
         stop_with_parent(asyncio.get_running_loop(), stop)
@@ -191,7 +191,7 @@ async def _serve(service: str, build: BuildApp, serving: Serving) -> None:
 
 @contextlib.asynccontextmanager
 async def listening(
-    runner: BoundedRunner, host: str, port: int, *, serving: Serving | None = None
+    runner: BoundedRunner, host: str, port: int, *, serving: ServeOptions | None = None
 ) -> AsyncIterator[None]:
     """Serve an application for the duration of the block, then shut it down gracefully.
 

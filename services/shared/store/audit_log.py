@@ -49,7 +49,7 @@ from services.shared.store.sessions import former_admin_key, marker_reads, sessi
 
 RETENTION_S: Final = 180 * 24 * 3600.0  # intrusions are often discovered months later
 # Attempts fail only on a conflict. Sixteen in a row suggest a runaway writer.
-PUT_ATTEMPTS: Final = 16
+UPDATE_ATTEMPTS_MAX: Final = 16
 TEXT_CHARS_MAX: Final = 200  # enough to recognise the value
 TIMESTAMP_MAX_MS: Final = 253_402_300_799_999  # the end of the year 9999
 
@@ -119,8 +119,8 @@ class StaffRequest(Struct, frozen=True):
     @property
     def revocation_reads(self) -> list[kvstore.Range]:
         """Reads of the session's revocation markers. If the transaction fails, pass their results to `check`."""
-        former = [kvstore.Range(former_admin_key(self.service, self.user_id))] if self.grants_access else []
-        return marker_reads(self.service, self.session_id, self.issued_s) + former
+        demotion_reads = [kvstore.Range(former_admin_key(self.service, self.user_id))] if self.grants_access else []
+        return marker_reads(self.service, self.session_id, self.issued_s) + demotion_reads
 
     @property
     def session_guards(self) -> list[kvstore.Compare]:
@@ -180,7 +180,7 @@ class AuditLog:
     def __init__(self, store: kvstore.Client, service: Service, clock_ms: Callable[[], int] = now_ms) -> None:
         self._store = store
         self._service = service
-        self._personal = personal_data(store, service)
+        self._personal_data = personal_data(store, service)
         self._clock_ms = clock_ms
 
     async def puts(
@@ -247,7 +247,7 @@ class AuditLog:
         Return the previous record and the new revision. Raises `Problem`: `invalid_token`, `contended`, or any raised
         by `plan`.
         """
-        for _ in range(PUT_ATTEMPTS):
+        for _ in range(UPDATE_ATTEMPTS_MAX):
             old = await self._store.get(key)
             change, writes = plan(old)
             if result := await self.commit(staff, change, [kvstore.unchanged(key, revision_of(old))], writes):
@@ -276,12 +276,12 @@ class AuditLog:
     async def _puts(self, entry: AuditEntry, origin: Origin, owner: int, indexes: list[bytes]) -> list[kvstore.Put]:
         """Return the writes for an entry, its origin (encrypted for `owner`) and a key under each index prefix."""
         entry_origin = EntryOrigin(origin.address, origin.user_agent)
-        sealed = await self._personal.encode(entry_origin, owner)
-        value = encode(msgspec.structs.replace(entry, origin_hash=hash_origin(sealed)))
+        encrypted_origin = await self._personal_data.encode(entry_origin, owner)
+        value = encode(msgspec.structs.replace(entry, origin_hash=hash_origin(encrypted_origin)))
         name, lease = entry_name(entry), kvstore.lease_for(RETENTION_S)
         return [
             kvstore.Put(entries_prefix(self._service) + name, value, lease=lease),
-            kvstore.Put(origins_prefix(self._service) + name, sealed, lease=lease),
+            kvstore.Put(origins_prefix(self._service) + name, encrypted_origin, lease=lease),
             *(kvstore.Put(index + name, b"", lease=lease) for index in indexes),
         ]
 

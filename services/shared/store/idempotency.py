@@ -42,7 +42,7 @@ from services.shared.store.records import encode
 from services.shared.store.sealing import DataKey
 
 RETENTION_S: Final = 24 * 3600.0
-_TTL: Final = kvstore.lease_for(RETENTION_S)
+_LEASE: Final = kvstore.lease_for(RETENTION_S)
 # Conflicts are rare, because an attempt touches few records and lasts only milliseconds.
 _ATTEMPTS_MAX: Final = 16
 
@@ -73,14 +73,14 @@ _encode_body = msgspec.msgpack.Encoder(order="deterministic").encode  # a retry 
 class Response(Struct, frozen=True):
     """A command's response: an HTTP status, a JSON body and the path of any new resource.
 
-    `is_repeated` marks a replay of a stored response. `body_arguments` lets a `BuildBody` recreate the body. `revision`
+    `is_replay` marks a replay of a stored response. `body_arguments` lets a `BuildBody` recreate the body. `revision`
     is the transaction's revision, or 0 for a replay.
     """
 
     status: int
     body: bytes
     location: str = ""
-    is_repeated: bool = False
+    is_replay: bool = False
     is_personal: bool = False
     body_arguments: tuple[int, ...] = ()
     revision: int = 0
@@ -90,14 +90,14 @@ class Attempt(Struct, frozen=True):
     """One attempt at a command: a transaction, and the response to send if it succeeds.
 
     If a comparison fails, the results of `reads` are passed to the next `prepare` call. If the store rejects the
-    transaction, `refused` converts the error to a problem. `change` is the audit data for staff commands.
+    transaction, `on_refused` converts the error to a problem. `change` is the audit data for staff commands.
     """
 
     response: Response
     compare: Sequence[kvstore.Compare]
     success: Sequence[kvstore.Operation]
     reads: Sequence[kvstore.Range] = ()
-    refused: Callable[[kvstore.Refused], Problem] | None = None
+    on_refused: Callable[[kvstore.Refused], Problem] | None = None
     change: Change = NO_CHANGE
 
 
@@ -121,7 +121,7 @@ class IdempotentRequest:
         request_id: str,
         staff: StaffRequest | None,
         audit: AuditLog,
-        personal: PersonalData,
+        personal_data: PersonalData,
     ) -> None:
         self.key = key
         self.staff = staff
@@ -130,7 +130,7 @@ class IdempotentRequest:
         self._audit = audit
         self._digest = digest
         self._path = path
-        self._personal = personal
+        self._personal_data = personal_data
         self._request_id = request_id
 
     async def run(self, store: kvstore.Client, prepare: Prepare, build_body: BuildBody | None = None) -> Response:
@@ -158,9 +158,9 @@ class IdempotentRequest:
             try:
                 result = await store.txn([*guards, *attempt.compare], success, [*reads, *attempt.reads])
             except kvstore.Refused as error:
-                if attempt.refused is None:
+                if attempt.on_refused is None:
                     raise
-                return await self._reject(store, attempt.refused(error), build_body)
+                return await self._reject(store, attempt.on_refused(error), build_body)
             if result.succeeded:
                 return replace(attempt.response, revision=result.revision)
             stored, *others = result.ranges
@@ -171,7 +171,7 @@ class IdempotentRequest:
 
     async def shop_key(self) -> DataKey:
         """Return the service's data key, for encrypting free text in the request."""
-        return await self._personal.shop_key()
+        return await self._personal_data.shop_key()
 
     async def _reject(self, store: kvstore.Client, problem: Problem, build_body: BuildBody | None) -> Response:
         """Record and raise a problem, unless a duplicate has already stored a response, which is returned instead."""
@@ -188,9 +188,9 @@ class IdempotentRequest:
         if response.body_arguments:
             record = ShortRecord(await self._fingerprint(), response.status, response.location, response.body_arguments)
         else:
-            body = await self._personal.seal_json(response.body) if response.is_personal else response.body
+            body = await self._personal_data.seal_json(response.body) if response.is_personal else response.body
             record = RequestRecord(await self._fingerprint(), response.status, response.location, Raw(body), now_ms())
-        return kvstore.Put(self.key, encode(record), lease=_TTL)
+        return kvstore.Put(self.key, encode(record), lease=_LEASE)
 
     async def _replay(self, record: kvstore.Record, build_body: BuildBody | None) -> Response:
         stored = _decode(record.value)
@@ -200,11 +200,11 @@ class IdempotentRequest:
             assert build_body is not None, "an endpoint that stores body_arguments must pass build_body"
             body = await build_body(*stored.body_arguments)
         else:
-            body = await self._personal.open_json(bytes(stored.body))
-        return Response(stored.status, body, stored.location, is_repeated=True)
+            body = await self._personal_data.open_json(bytes(stored.body))
+        return Response(stored.status, body, stored.location, is_replay=True)
 
     async def _fingerprint(self) -> str:
-        return await self._personal.pseudonym(f"command {self._digest}")
+        return await self._personal_data.pseudonym(f"command {self._digest}")
 
 
 def responses_prefix(service: Service) -> bytes:
@@ -216,14 +216,14 @@ class Idempotency:
     """Creates commands from requests. One per process."""
 
     def __init__(self, store: kvstore.Client, service: Service) -> None:
-        self._responses = responses_prefix(service)
+        self._key_prefix = responses_prefix(service)
         self._audit = AuditLog(store, service)
-        self._personal = personal_data(store, service)
+        self._personal_data = personal_data(store, service)
 
     def new(
         self, scope: str, body: Struct | None, path: str, request_id: str, staff: StaffRequest | None = None
     ) -> IdempotentRequest:
         """Create a command. `scope` combines the caller, method, path and idempotency key."""
         digest = hashlib.blake2b(_encode_body(body), digest_size=16).hexdigest()
-        key = self._responses + scope.encode()
-        return IdempotentRequest(key, digest, path, request_id, staff, self._audit, self._personal)
+        key = self._key_prefix + scope.encode()
+        return IdempotentRequest(key, digest, path, request_id, staff, self._audit, self._personal_data)

@@ -39,13 +39,13 @@ TimestampInput = Annotated[
 ]
 _UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _EPOCH_MS: Final = 1_735_689_600_000  # 2025-01-01T00:00:00Z
-_MILLISECONDS: Final = tuple(f".{number:03d}Z" for number in range(1000))
+_MILLISECOND_SUFFIXES: Final = tuple(f".{number:03d}Z" for number in range(1000))
 _COUNTER_BITS: Final = 12
 _ALPHABET: Final = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
-_VALUES: Final = {character: value for value, character in enumerate(_ALPHABET)}
-_DIGITS: Final = 11  # 55 bits, enough for a 53-bit id
+_DIGIT_VALUES: Final = {character: value for value, character in enumerate(_ALPHABET)}
+_DIGIT_COUNT: Final = 11  # 55 bits, enough for a 53-bit id
 # Multiplication by 2 in GF(2^5), modulo x^5 + x^2 + 1.
-_DOUBLED: Final = tuple(2 * value if value < 16 else 2 * value ^ 0b100101 for value in range(32))
+_DOUBLING_TABLE: Final = tuple(2 * value if value < 16 else 2 * value ^ 0b100101 for value in range(32))
 
 random_bits: Final = random.Random().getrandbits  # noqa: S311
 """Random bits without a system call. Not suitable for secrets."""
@@ -58,7 +58,7 @@ def now_ms() -> int:
 
 def timestamp(time_ms: int) -> str:
     """Format a time as RFC 3339, in UTC with milliseconds."""
-    return _format_second(time_ms // 1000) + _MILLISECONDS[time_ms % 1000]
+    return _format_second(time_ms // 1000) + _MILLISECOND_SUFFIXES[time_ms % 1000]
 
 
 @lru_cache(maxsize=64)  # concurrent orders share their creation and expiry seconds
@@ -80,7 +80,7 @@ def first_id(time_ms: int) -> int:
     return (time_ms - _EPOCH_MS) << _COUNTER_BITS
 
 
-class Ids:
+class IdGenerator:
     """An id generator. Use one per process and record type."""
 
     __slots__ = ("_clock_ms", "_last", "_rng")
@@ -130,9 +130,9 @@ def _number_prefix(high_bits: int) -> tuple[str, int]:
 def parse_order_number(text: str) -> int | None:
     """Parse a user-entered order number into an id, or return None if it is invalid."""
     normalised = text.upper().replace("-", "").replace(" ", "").replace("O", "0").replace("I", "1").replace("L", "1")
-    if len(normalised) != _DIGITS + 1 or any(character not in _VALUES for character in normalised):
+    if len(normalised) != _DIGIT_COUNT + 1 or any(character not in _DIGIT_VALUES for character in normalised):
         return None
-    digits = [_VALUES[character] for character in normalised]
+    digits = [_DIGIT_VALUES[character] for character in normalised]
     value = 0
     for digit in digits[:-1]:
         value = value << 5 | digit
@@ -145,5 +145,5 @@ def _check_digit(digits: Iterable[int], interim: int = 0) -> int:
     The result is 0 if `digits` ends with a valid check digit. `interim` is the result for any preceding digits.
     """
     for digit in digits:
-        interim = _DOUBLED[interim ^ digit]
+        interim = _DOUBLING_TABLE[interim ^ digit]
     return interim

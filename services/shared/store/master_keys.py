@@ -22,12 +22,12 @@ from typing import Final, Protocol, cast
 import kvstore
 from services.shared.private_files import load_secret, read_env, replace_file, secret_file
 from services.shared.store.owners import Service
-from services.shared.store.sealing import DataKey, Unreadable
+from services.shared.store.sealing import DataKey, DecryptionError
 
 # Setting names, by service.
 MASTER_KEY: Final = {service: f"{service.name}_MASTER_KEY" for service in Service}
 KEY_SERVICE: Final = {service: f"{service.name}_KEY_SERVICE" for service in Service}
-_CHARS_MIN: Final = 32  # generated keys have at least 192 random bits
+_KEY_CHARS_MIN: Final = 32  # generated keys have at least 192 random bits
 _NAME_BYTES: Final = 8
 
 
@@ -48,9 +48,10 @@ class SecretMasterKey:
         """Parse whitespace-separated keys. Raises `kvstore.StartupError` if one is too short."""
         self._service = service
         keys = text.split()
-        if not keys or min(map(len, keys)) < _CHARS_MIN:
+        if not keys or min(map(len, keys)) < _KEY_CHARS_MIN:
             raise kvstore.StartupError(
-                f"{MASTER_KEY[service]} needs keys of at least {_CHARS_MIN} random characters", code="wrong_master_key"
+                f"{MASTER_KEY[service]} needs keys of at least {_KEY_CHARS_MIN} random characters",
+                code="wrong_master_key",
             )
         # The keys are random, so a slow key derivation function is unnecessary.
         self._keys = {
@@ -74,7 +75,7 @@ class SecretMasterKey:
                 f"the personal data needs the master key {name.hex()}, but {MASTER_KEY[self._service]} contains "
                 f"{available}"
             )
-        except Unreadable:
+        except DecryptionError:
             reason = "the record of the shop's keys is damaged"
         raise _master_key_error(self._service, reason)
 
@@ -92,8 +93,8 @@ def add_master_key(service: Service) -> Path | None:
     """
     if read_env(KEY_SERVICE[service]) or read_env(MASTER_KEY[service]):
         return None
-    path, old = secret_file(MASTER_KEY[service]), load_secret(MASTER_KEY[service])
-    replace_file(path, f"{secrets.token_urlsafe(32)}\n{old}\n".encode())
+    path, old_keys = secret_file(MASTER_KEY[service]), load_secret(MASTER_KEY[service])
+    replace_file(path, f"{secrets.token_urlsafe(32)}\n{old_keys}\n".encode())
     return path
 
 

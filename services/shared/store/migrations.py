@@ -34,13 +34,13 @@ from services.shared.problems import Problem
 from services.shared.store.owners import Service, use_reserve
 from services.shared.store.records import encode, revision_of
 
-PAGE_RECORDS: Final = 1000  # per read, up to 1 MiB
+RECORDS_PER_PAGE: Final = 1000  # per read, up to 1 MiB
 BATCH_OPERATIONS: Final = 250  # a transaction is limited to 1,024 operations and comparisons
 _BATCH_BYTES: Final = 256 * 1024  # a request is limited to 1.5 MiB, and a batch's last record may add 1 MiB
 _STARTUP_WAIT_S: Final = 10.0  # then start listening anyway, so that liveness probes pass
-_RETRY_S: Final = 1.0
+_RETRY_DELAY_S: Final = 1.0
 _CONFLICT_DELAY_S: Final = 0.2  # lets the competing process make progress
-POLL_S: Final = 10.0
+POLL_INTERVAL_S: Final = 10.0
 _POLLS_PER_RETRY: Final = 360  # hourly, because every failed retry is logged
 _LOG_EVERY_RECORDS: Final = 20_000
 
@@ -144,12 +144,12 @@ class Migrations:
                 await task
 
     async def _keep_migrated(self, store: kvstore.Client, migrated: asyncio.Event) -> None:
-        for polls in itertools.count(1):
-            await asyncio.sleep(POLL_S if migrated.is_set() else _RETRY_S)
+        for poll_count in itertools.count(1):
+            await asyncio.sleep(POLL_INTERVAL_S if migrated.is_set() else _RETRY_DELAY_S)
             try:
                 if (await self._position(store))[0].done < len(self._steps):
                     migrated.clear()
-                if not migrated.is_set() or polls % _POLLS_PER_RETRY == 0:
+                if not migrated.is_set() or poll_count % _POLLS_PER_RETRY == 0:
                     await self.run(store)
                     migrated.set()
             except kvstore.StartupError as error:
@@ -182,7 +182,7 @@ class Migrations:
         """Convert the next page of records. Return False on a conflict."""
         step = self._steps[position.done]
         start = position.after + b"\0" if position.after else step.prefix
-        page = await store.range(start, kvstore.prefix_end(step.prefix), limit=PAGE_RECORDS)
+        page = await store.range(start, kvstore.prefix_end(step.prefix), limit=RECORDS_PER_PAGE)
         compare: list[kvstore.Compare] = []
         writes: list[kvstore.Operation] = []
         size = 0
@@ -208,11 +208,11 @@ class Migrations:
                     return False
             if count % _LOG_EVERY_RECORDS == 0:
                 log.info("migrating", migration=step.number, name=step.name, records=count)
-        records = position.records + len(page.records)
+        record_count = position.records + len(page.records)
         if page.more:
-            return await commit(Position(position.done, page.records[-1].key, records))
-        if (is_done := await commit(Position(step.number))) and records:
-            log.info("migrated", migration=step.number, name=step.name, records=records)
+            return await commit(Position(position.done, page.records[-1].key, record_count))
+        if (is_done := await commit(Position(step.number))) and record_count:
+            log.info("migrated", migration=step.number, name=step.name, records=record_count)
         return is_done
 
     async def _convert(self, store: kvstore.Client, step: Migration, record: kvstore.Record) -> Conversion | None:

@@ -158,8 +158,8 @@ class PersonalData:
         self._ignores_lock = ignores_lock
         self._clock_s = clock_s
         self._keys: _Keys | None = None
-        self._polled_s = float("-inf")
-        self._polling = asyncio.Lock()
+        self._polled_at_s = float("-inf")
+        self._poll_lock = asyncio.Lock()
         self._customer_keys: TTLCache[int, DataKey] = TTLCache(_CACHE_SIZE, CACHE_TTL_S, clock_s)
 
     # --- records and strings ------------------------------------------------------------------------------------------
@@ -318,7 +318,7 @@ class PersonalData:
 
         Raises `kvstore.StartupError` if the master key is missing or wrong, or if the store has lost the keys.
         """
-        self._polled_s = float("-inf")
+        self._polled_at_s = float("-inf")
         await self._shop_keys()
 
     @property
@@ -373,11 +373,13 @@ class PersonalData:
 
     async def _shop_keys(self) -> _Keys:
         """Return the shop keys, reloading them if due. Concurrent requests use the cached keys."""
-        if self._clock_s() - self._polled_s > POLL_EVERY_S and not (self._polling.locked() and self._keys is not None):
-            async with self._polling:
-                if self._clock_s() - self._polled_s > POLL_EVERY_S:
+        if self._clock_s() - self._polled_at_s > POLL_EVERY_S and not (
+            self._poll_lock.locked() and self._keys is not None
+        ):
+            async with self._poll_lock:
+                if self._clock_s() - self._polled_at_s > POLL_EVERY_S:
                     self._keys = await self._read()
-                    self._polled_s = self._clock_s()
+                    self._polled_at_s = self._clock_s()
         assert self._keys is not None
         return self._keys
 

@@ -30,7 +30,7 @@ from msgspec import NODEFAULT, Meta, Struct
 
 KEY_BYTES: Final = 32
 _NONCE_BYTES: Final = 12
-SEALED_TEXT: Final = b'"\\u0001'  # the start of an individually encrypted string in JSON
+SEALED_STRING_PREFIX: Final = b'"\\u0001'  # the start of an individually encrypted string in JSON
 
 T = TypeVar("T")
 R = TypeVar("R", bound=Struct)
@@ -39,11 +39,15 @@ Personal = Annotated[T, Meta(extra={"is_personal": True})]
 _encode: Final = msgspec.json.Encoder().encode
 
 
-class Unreadable(ValueError):
+class DecryptionError(ValueError):
     """Encrypted data is damaged, or was encrypted with another key."""
 
 
-DECODE_ERRORS: Final = (msgspec.DecodeError, UnicodeDecodeError, Unreadable)  # raised when decoding a damaged record
+DECODE_ERRORS: Final = (
+    msgspec.DecodeError,
+    UnicodeDecodeError,
+    DecryptionError,
+)  # raised when decoding a damaged record
 
 
 class DataKey:
@@ -61,11 +65,11 @@ class DataKey:
         return nonce + self._cipher.encrypt(nonce, plain, self._context)
 
     def decrypt(self, data: bytes) -> bytes:
-        """Decrypt and authenticate data. Raises `Unreadable`."""
+        """Decrypt and authenticate data. Raises `DecryptionError`."""
         try:
             return self._cipher.decrypt(data[:_NONCE_BYTES], data[_NONCE_BYTES:], self._context)
         except (InvalidTag, ValueError):
-            raise Unreadable(f"cannot decrypt data for owner {self.owner} with the current key") from None
+            raise DecryptionError(f"cannot decrypt data for owner {self.owner} with the current key") from None
 
 
 class Sealed(Struct, frozen=True):
@@ -75,11 +79,11 @@ class Sealed(Struct, frozen=True):
     data: bytes
 
 
-class _Head(Struct):
+class _Envelope(Struct):
     sealed: Sealed | None = None
 
 
-_decode_head: Final = msgspec.json.Decoder(_Head).decode
+_decode_envelope: Final = msgspec.json.Decoder(_Envelope).decode
 
 
 def is_blank(record: Struct) -> bool:
@@ -96,7 +100,7 @@ def seal(record: Struct, owner: int, key: DataKey | None) -> bytes:
 
 def sealed_part(value: bytes) -> Sealed | None:
     """Return the encrypted fields of a stored record, or None if it is in plaintext. Raises `msgspec.DecodeError`."""
-    return _decode_head(value).sealed
+    return _decode_envelope(value).sealed
 
 
 def has_plaintext(kind: type[Struct], value: bytes) -> bool:
@@ -107,7 +111,7 @@ def has_plaintext(kind: type[Struct], value: bytes) -> bool:
 def unseal(kind: type[R], value: bytes, sealed: Sealed | None, key: DataKey | None) -> R:
     """Decode a stored record, given its `sealed_part`. Without a key, encrypted fields are left blank.
 
-    Raises `Unreadable` or `msgspec.DecodeError`.
+    Raises `DecryptionError` or `msgspec.DecodeError`.
     """
     shape = _shape_of(kind)
     if sealed is not None:

@@ -35,8 +35,11 @@ def former_admin_key(service: Service, user_id: int) -> bytes:
 
 def marker_reads(service: Service, session_id: str, issued_s: int) -> list[kvstore.Range]:
     """Return reads for the markers that would revoke a token issued at Unix time `issued_s`."""
-    later = all_signed_out_key(service, issued_s + 1), all_signed_out_key(service, ID_MAX)
-    return [kvstore.Range(signed_out_key(service, session_id), keys_only=True), kvstore.Range(*later, keys_only=True)]
+    later_cutoffs = all_signed_out_key(service, issued_s + 1), all_signed_out_key(service, ID_MAX)
+    return [
+        kvstore.Range(signed_out_key(service, session_id), keys_only=True),
+        kvstore.Range(*later_cutoffs, keys_only=True),
+    ]
 
 
 def session_ended() -> Problem:

@@ -45,7 +45,7 @@ def configure_logs(service: str) -> None:
 
     Call once, before anything is logged.
     """
-    shared: list[Any] = [
+    common_processors: list[Any] = [
         structlog.contextvars.merge_contextvars,
         add_traceparent,
         structlog.processors.add_log_level,
@@ -54,10 +54,10 @@ def configure_logs(service: str) -> None:
     if sys.stdout.isatty():
         # Rich tracebacks would show local variables, including passwords and tokens.
         console = structlog.dev.ConsoleRenderer(exception_formatter=structlog.dev.plain_traceback)
-        structlog.configure(processors=[*shared, console])
+        structlog.configure(processors=[*common_processors, console])
     else:
         structlog.configure(
-            processors=[*shared, structlog.processors.format_exc_info, _encode],
+            processors=[*common_processors, structlog.processors.format_exc_info, _encode],
             logger_factory=structlog.BytesLoggerFactory(cast(BinaryIO, LossyStream(sys.stdout.buffer))),
             cache_logger_on_first_use=True,
         )

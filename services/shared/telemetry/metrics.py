@@ -18,11 +18,11 @@ from prometheus_client import CollectorRegistry, Gauge, Histogram
 from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
 from prometheus_client.multiprocess import MultiProcessCollector
 
-SHARED_DIRECTORY: Final = "PROMETHEUS_MULTIPROC_DIR"
+MULTIPROC_DIR_VARIABLE: Final = "PROMETHEUS_MULTIPROC_DIR"
 CONTENT_TYPE: Final = CONTENT_TYPE_LATEST
 # Covers fast reads, a sign-in queued behind two dozen others (0.5 s), and the store's timeout (5 s).
 _BUCKETS_S: Final = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
-_UNMATCHED: Final = "(none)"
+_UNMATCHED_PATH: Final = "(none)"
 _PUBLISH_AFTER_S: Final = 1.0  # Prometheus scrapes every 15 s
 
 
@@ -55,7 +55,7 @@ class Metrics:
             multiprocess_mode="livesum",
         )
         self._running = 0
-        self._unpublished: dict[tuple[str, str, int], _Durations] = defaultdict(_Durations)  # by label values
+        self._pending_durations: dict[tuple[str, str, int], _Durations] = defaultdict(_Durations)  # by label values
         self._timer: asyncio.TimerHandle | None = None
 
     def record_start(self) -> None:
@@ -69,7 +69,7 @@ class Metrics:
         `path` is the route template, or None if no route matched. `started_s` is from `time.perf_counter()`.
         """
         self._running -= 1
-        durations = self._unpublished[method if path is not None else "", path or _UNMATCHED, status]
+        durations = self._pending_durations[method if path is not None else "", path or _UNMATCHED_PATH, status]
         duration_s = time.perf_counter() - started_s
         durations.counts[bisect_left(_BUCKETS_S, duration_s)] += 1
         durations.total_s += duration_s
@@ -85,8 +85,8 @@ class Metrics:
             self._timer.cancel()
             self._timer = None
         self._in_flight.set(self._running)
-        while self._unpublished:
-            labels, durations = self._unpublished.popitem()
+        while self._pending_durations:
+            labels, durations = self._pending_durations.popitem()
             histogram = self._latency.labels(*labels)  # there is no public API for bulk observations
             histogram._sum.inc(durations.total_s)
             for bucket, count in zip(histogram._buckets, durations.counts, strict=True):
@@ -95,7 +95,7 @@ class Metrics:
     def text(self) -> bytes:
         """Render all metrics in Prometheus text format. Other processes' values may be a second old."""
         self.publish()
-        if SHARED_DIRECTORY in os.environ:
+        if MULTIPROC_DIR_VARIABLE in os.environ:
             combined = CollectorRegistry()
             MultiProcessCollector(combined)  # type: ignore[no-untyped-call]
             return generate_latest(combined)

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from services.shared.telemetry.otlp import Recorder, SpanHandle
 
 HEADER: Final = "traceparent"
-PROBES: Final = ("/livez", "/readyz", "/metrics")  # polled every few seconds
+PROBE_PATHS: Final = ("/livez", "/readyz", "/metrics")  # polled every few seconds
 # Per unit of work. A stream that stays open for hours would otherwise produce a trace too large to display.
 _SPANS_MAX: Final = 500
 _NO_SPAN: Final = nullcontext()
@@ -46,7 +46,7 @@ Attributes = Mapping[str, str | int]
 _TRACEPARENT: Final = re.compile(
     r"\A(?!ff)([0-9a-f]{2})-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})(-.*)?\Z"
 )
-_CHARS_MAX: Final = 256  # version 00 uses 55
+_HEADER_CHARS_MAX: Final = 256  # version 00 uses 55
 
 _current: ContextVar[str] = ContextVar("traceparent", default="")
 _work: ContextVar[_WorkSpan | None] = ContextVar("work", default=None)
@@ -75,7 +75,7 @@ def resume(stored: str) -> None:
 
 
 def _parse_traceparent(header: str) -> str | None:
-    match = _TRACEPARENT.match(header) if len(header) <= _CHARS_MAX else None
+    match = _TRACEPARENT.match(header) if len(header) <= _HEADER_CHARS_MAX else None
     if match is None or (match[1] == "00" and match[5]):
         return None
     # Downgrade later versions to 00.
@@ -203,18 +203,18 @@ def set_attribute(name: str, value: str | int, *, is_failure: bool = False) -> N
             span.fail(str(value))
 
 
-def join(earlier: str) -> None:
+def join(earlier_trace: str) -> None:
     """Continue the current work in an earlier trace from `sampled_traceparent`, or in its own if that is empty.
 
     The work gets a second span in the earlier trace, and the two spans link to each other.
     """
     current_work = _work.get()
-    if _recorder is None or current_work is None or current_work.has_ended or earlier[:35] == _current.get()[:35]:
+    if _recorder is None or current_work is None or current_work.has_ended or earlier_trace[:35] == _current.get()[:35]:
         return
     current_work.leave()
-    if earlier and earlier[:35] != current_work.handle.traceparent[:35] and current_work.spans_left > 0:
+    if earlier_trace and earlier_trace[:35] != current_work.handle.traceparent[:35] and current_work.spans_left > 0:
         current_work.spans_left -= 1
-        joined = current_work.joined = _recorder.start_span(current_work.name, "INTERNAL", earlier, {})
+        joined = current_work.joined = _recorder.start_span(current_work.name, "INTERNAL", earlier_trace, {})
         joined.link(current_work.handle)
         current_work.handle.link(joined)
         _current.set(joined.traceparent)
@@ -242,7 +242,7 @@ def trace_store(store: kvstore.Client) -> None:
 
 @web.middleware
 async def _server_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
-    if request.path in (*PROBES, "/v1/events"):  # subscribers poll every second
+    if request.path in (*PROBE_PATHS, "/v1/events"):  # subscribers poll every second
         start_trace(request.headers.get(HEADER))
         return await handler(request)
     method = request.method if request.method in aiohttp.hdrs.METH_ALL else "_OTHER"

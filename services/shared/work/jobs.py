@@ -33,12 +33,12 @@ _QUEUES: Final = {
     Service.ORDERS: unstable.Queue(Service.ORDERS.prefix, clock_ms=lambda: now_ms()),
     Service.USERS: unstable.Queue(Service.USERS.prefix, partitions=2),
 }
-_DELIVERIES: Final = {
+_DELIVERY_QUEUES: Final = {
     service: unstable.Queue(service.prefix + b"delivery/", partitions=2, parked=queue.parked_prefix)
     for service, queue in _QUEUES.items()
 }
 # Emails are retried for about three days, so that a weekend mail outage needs no manual retries.
-_EMAILS: Final = unstable.Queue(
+_EMAIL_QUEUE: Final = unstable.Queue(
     b"orders/mail/", partitions=4, attempts_max=340, pause_max_s=900.0, parked=_QUEUES[Service.ORDERS].parked_prefix
 )
 
@@ -46,8 +46,8 @@ _EMAILS: Final = unstable.Queue(
 def queue_of(service: Service, kind: str = "") -> unstable.Queue:
     """Return the queue for a kind of job, or the service's main queue by default."""
     if kind in (EMAIL_JOB, EMAIL_BATCH_JOB) and service is Service.ORDERS:
-        return _EMAILS
-    return (_DELIVERIES if kind in (DELIVER_JOB, FORGET_SUBSCRIBER_JOB) else _QUEUES)[service]
+        return _EMAIL_QUEUE
+    return (_DELIVERY_QUEUES if kind in (DELIVER_JOB, FORGET_SUBSCRIBER_JOB) else _QUEUES)[service]
 
 
 def put(

@@ -21,8 +21,8 @@ class WorkMetrics:
 
     def __init__(self, registry: CollectorRegistry, kinds: Iterable[str], codes: Iterable[str] = ()) -> None:
         self._kinds, self._codes = frozenset(kinds), frozenset(codes)
-        taken = Counter("jobs_taken", "Job attempts started.", ("kind",), registry=registry)
-        ended = Counter(
+        start_counter = Counter("jobs_taken", "Job attempts started.", ("kind",), registry=registry)
+        end_counter = Counter(
             "jobs_ended",
             "Job attempts by outcome: finished, retried (after a backoff), parked (dead-lettered), dropped "
             "(another job does the same work), interrupted (the store was unavailable, or the job was lost).",
@@ -30,40 +30,43 @@ class WorkMetrics:
             registry=registry,
         )
         # Label lookup costs more than the increment, so cache it. The set of labels is small and fixed.
-        self._taken, self._ended = functools.cache(taken.labels), functools.cache(ended.labels)
+        self._start_counter, self._end_counter = (
+            functools.cache(start_counter.labels),
+            functools.cache(end_counter.labels),
+        )
         self._running = Gauge("jobs_running", "Job attempts in progress.", registry=registry)
         self._lag = Gauge(
             "jobs_lag_seconds", "How overdue the oldest due job is, or 0 if none is due.", registry=registry
         )
-        self._lost = Counter(
+        self._lost_leases = Counter(
             "worker_leases_lost",
             "Times the worker lost its lease, and with it its share of the jobs.",
             registry=registry,
         )
         # Initialise to 0, or alerts would miss the first increment.
         for kind in sorted({*self._kinds, _OTHER}):
-            self._taken(kind)
-            self._ended(kind, AttemptOutcome.FINISHED, "")
+            self._start_counter(kind)
+            self._end_counter(kind, AttemptOutcome.FINISHED, "")
             for code in sorted({*self._codes, _OTHER}):
-                self._ended(kind, AttemptOutcome.PARKED, code)
+                self._end_counter(kind, AttemptOutcome.PARKED, code)
 
     def record_start(self, kind: str) -> None:
         self._running.inc()
-        self._taken(self._kind_label(kind)).inc()
+        self._start_counter(self._kind_label(kind)).inc()
 
     def record_end(self, kind: str, outcome: AttemptOutcome, code: str) -> None:
         """Record an attempt's outcome. `code` is the failure reason, or empty on success."""
         self._running.dec()
         code_label = code if not code or code in self._codes else _OTHER
-        self._ended(self._kind_label(kind), outcome, code_label).inc()
+        self._end_counter(self._kind_label(kind), outcome, code_label).inc()
 
     def record_interruption(self, kind: str) -> None:
         """Record an attempt with an unknown outcome, instead of calling `record_end`."""
         self._running.dec()
-        self._ended(self._kind_label(kind), _INTERRUPTED, "").inc()
+        self._end_counter(self._kind_label(kind), _INTERRUPTED, "").inc()
 
     def lease_lost(self) -> None:
-        self._lost.inc()
+        self._lost_leases.inc()
 
     def track_lag(self, worker: unstable.Worker) -> None:
         """Report this worker's lag, which keeps growing while it cannot read its jobs."""

@@ -22,37 +22,37 @@ from services.shared.work.jobs import queue_of
 
 # Jobs scanned per page, including the expiry jobs of unpaid orders.
 _SCANNED_MAX: Final = 1000
-_DUE_MAX: Final = 100  # enough to show that the workers are behind
+_DUE_JOBS_MAX: Final = 100  # enough to show that the workers are behind
 # A lookup is repeated only if a worker runs the job concurrently.
 _ATTEMPTS_MAX: Final = 8
 
 
-class Found(Struct, frozen=True):
+class WaitingJobsPage(Struct, frozen=True):
     """A page of waiting jobs, ordered by due time. `last` is the next cursor, or empty on the final page."""
 
     jobs: list[Job]
     last: bytes
 
 
-async def list_waiting(store: kvstore.Client, service: Service, after: bytes, limit: int) -> Found:
+async def list_waiting(store: kvstore.Client, service: Service, after: bytes, limit: int) -> WaitingJobsPage:
     """Return up to `limit` waiting jobs after the cursor `after`. A page may be empty even if more follow."""
     queue = queue_of(service)
-    records, last = await queue.page(store, _horizon_ms(queue), _SCANNED_MAX, after)
+    records, cursor = await queue.page(store, _horizon_ms(queue), _SCANNED_MAX, after)
     jobs: list[Job] = []
     for index, record in enumerate(records):
         job = queue.read(record)
         if job is not None and job.attempt:
             jobs.append(job)
             if len(jobs) == limit and index + 1 < len(records):
-                return Found(jobs, queue.cursor_of(record))
-    return Found(jobs, last)
+                return WaitingJobsPage(jobs, queue.cursor_of(record))
+    return WaitingJobsPage(jobs, cursor)
 
 
 async def list_due(store: kvstore.Client, service: Service) -> tuple[list[Job], bool]:
     """Return the first due jobs, and whether there are more."""
     queue = queue_of(service)
-    records, last = await queue.page(store, now_ms(), _DUE_MAX)
-    return [job for record in records if (job := queue.read(record)) is not None], bool(last)
+    records, cursor = await queue.page(store, now_ms(), _DUE_JOBS_MAX)
+    return [job for record in records if (job := queue.read(record)) is not None], bool(cursor)
 
 
 async def run_now(
@@ -72,8 +72,8 @@ async def run_now(
 
     async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
         record, job = await _find_waiting_job(store, queue, kind, subject)
-        moved, compare, success = queue.move(record, job, min(job.due_ms, now_ms()))
-        return Attempt(build_response(moved), compare, success)
+        rescheduled_job, compare, success = queue.move(record, job, min(job.due_ms, now_ms()))
+        return Attempt(build_response(rescheduled_job), compare, success)
 
     return await command.run(store, prepare)
 

@@ -16,7 +16,7 @@ from prometheus_client import CollectorRegistry
 import kvstore
 from kvstore import unstable
 from kvstore.unstable import AttemptOutcome, JobRun
-from services.shared.serving.runner import GRACE_S
+from services.shared.serving.runner import SHUTDOWN_GRACE_S
 from services.shared.telemetry import tracing
 from services.shared.work.metrics import WorkMetrics
 
@@ -41,7 +41,7 @@ class Worker(unstable.Worker):
         metrics: WorkMetrics | None = None,
         **options: Any,
     ) -> None:
-        options.setdefault("stop_s", GRACE_S)
+        options.setdefault("stop_s", SHUTDOWN_GRACE_S)
         super().__init__(store, queue, handlers, **options)
         tracing.trace_store(store)
         self._metrics = metrics or WorkMetrics(CollectorRegistry(), ())

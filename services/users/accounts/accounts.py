@@ -21,7 +21,7 @@ from services.shared.events.records import suspend_subscriptions
 from services.shared.language import shop_language
 from services.shared.problems import Problem
 from services.shared.store.audit_log import OPERATOR, AuditLog, Origin
-from services.shared.store.ids import Ids
+from services.shared.store.ids import IdGenerator
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import record_of, write
@@ -83,7 +83,7 @@ class Accounts:
         self._throttle = throttle
         self._audit = audit
         self._clock_ms = clock_ms
-        self._ids = Ids(clock_ms)
+        self._ids = IdGenerator(clock_ms)
 
     # --- registration and sign-in -------------------------------------------------------------------------------------
 
@@ -250,14 +250,14 @@ class Accounts:
         async def body(txn: kvstore.Transaction) -> tuple[User, kvstore.Transaction]:
             stored = await read_user(self._store, txn, user_id)
             check_revision(stored.revision)
-            changed = msgspec.structs.replace(stored.user, **changes)
-            await write_user(self._store, txn, changed)
+            user = msgspec.structs.replace(stored.user, **changes)
+            await write_user(self._store, txn, user)
             write(txn, await self._audit.puts(Action.PROFILE_CHANGED, origin, user_id))
-            return changed, txn
+            return user, txn
 
-        changed, txn = await self._store.run_transaction(body)
+        user, txn = await self._store.run_transaction(body)
         assert txn.result is not None
-        return StoredUser(changed, txn.result.revision)
+        return StoredUser(user, txn.result.revision)
 
     async def change_password(
         self, caller: Caller, old_password: str, new_password: str, origin: Origin
@@ -278,8 +278,8 @@ class Accounts:
             action, keep = Action.PASSWORD_CHANGED, grant.session_id
             return grant, await self.set_password(txn, stored.user, password_hash, action, origin, keep=keep)
 
-        grant, ended = await self._store.run_transaction(body)
-        self._sessions.mark_revoked(ended)
+        grant, revoked_ids = await self._store.run_transaction(body)
+        self._sessions.mark_revoked(revoked_ids)
         return grant
 
     async def set_password(
@@ -297,8 +297,8 @@ class Accounts:
 
         `actor` defaults to the account's owner.
         """
-        changed = msgspec.structs.replace(user, password_hash=password_hash, password_changed_ms=self._clock_ms())
-        await write_user(self._store, txn, changed)
+        updated_user = msgspec.structs.replace(user, password_hash=password_hash, password_changed_ms=self._clock_ms())
+        await write_user(self._store, txn, updated_user)
         queue_email(txn, NOTICE_PASSWORD, user.id)
         write(txn, await self._audit.puts(action, origin, user.id, actor=actor))
         return await self._sessions.revoke_all(txn, user.id, keep)
@@ -324,16 +324,16 @@ class Accounts:
             user = msgspec.structs.replace(
                 before, name=name, age=age, is_blocked=False, blocked_reason="", is_email_confirmed=True
             )
-            user = await move_role(txn, user, role)
+            user = await assign_role(txn, user, role)
             action = Action.PASSWORD_CHANGED
-            ended = await self.set_password(txn, user, password_hash, action, OPERATOR, actor=0)
+            revoked_ids = await self.set_password(txn, user, password_hash, action, OPERATOR, actor=0)
             if before.role is not role:
                 details = {"from": before.role.value, "to": role.value}
                 write(txn, await self._audit.puts(Action.ROLE_CHANGED, OPERATOR, user.id, details, actor=0))
-            return user, ended
+            return user, revoked_ids
 
-        user, ended = await self._store.run_transaction(body)
-        self._sessions.mark_revoked(ended)
+        user, revoked_ids = await self._store.run_transaction(body)
+        self._sessions.mark_revoked(revoked_ids)
         return user
 
 
@@ -348,10 +348,10 @@ def account_absent(user: User, index_key: bytes) -> list[kvstore.Compare]:
 
 async def account_puts(store: kvstore.Client, user: User, index_key: bytes) -> list[kvstore.Operation]:
     """Return the writes for a new account: its encryption key, record, index entries and event."""
-    personal = personal_data(store, Service.USERS)
+    codec = personal_data(store, Service.USERS)
     return [
-        *await personal.new_key(user.id),
-        kvstore.Put(user_key(user.id), await personal.encode(user, user.id)),
+        *await codec.new_key(user.id),
+        kvstore.Put(user_key(user.id), await codec.encode(user, user.id)),
         kvstore.Put(index_key, b"%d" % user.id),
         kvstore.Put(newest_key(user.id), b""),
         kvstore.Put(role_key(user.role, user.id), b""),
@@ -359,7 +359,7 @@ async def account_puts(store: kvstore.Client, user: User, index_key: bytes) -> l
     ]
 
 
-async def move_role(txn: kvstore.Transaction, user: User, role: Role) -> User:
+async def assign_role(txn: kvstore.Transaction, user: User, role: Role) -> User:
     """Update the role index within `txn` and return the updated user, which the caller must save.
 
     A demoted admin's subscriptions are suspended. Raises `Problem` `last_admin` if no admin would remain, even if two

@@ -15,7 +15,7 @@ from services.contracts.users import AddressBody
 from services.shared.api.paging import Page, PageQuery, read_page
 from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog, Origin
-from services.shared.store.ids import Ids
+from services.shared.store.ids import IdGenerator
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import body_of, write
@@ -39,7 +39,7 @@ class PostalAddresses:
         self._store = store
         self._audit = audit
         self._clock_ms = clock_ms
-        self._ids = Ids(clock_ms)
+        self._ids = IdGenerator(clock_ms)
 
     async def page(self, user_id: int, query: PageQuery) -> Page[AddressBody]:
         page = await read_page(self._store, addresses_prefix(user_id), query)

@@ -28,15 +28,15 @@ from services.shared.store.audit_log import AuditLog, StaffRequest
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import write
-from services.shared.store.sealing import Unreadable
-from services.users.accounts.accounts import move_role
+from services.shared.store.sealing import DecryptionError
+from services.users.accounts.accounts import assign_role
 from services.users.audit_log import Action
 from services.users.authentication.credentials import AuthenticatedUser, Credentials, read_user, write_user
 from services.users.authentication.second_factor import SecondFactors
 from services.users.authentication.sessions import Sessions, check_session
 from services.users.email_index import find_account
 from services.users.records import (
-    NEWEST,
+    NEWEST_USERS,
     User,
     role_prefix,
     user_id_from_index,
@@ -82,7 +82,7 @@ class Administration:
         if query.email is not None:
             owner = await find_account(self._store, query.email)
             return Page(await self._load_users([owner] if owner is not None else []), False, None)
-        page = await read_page(self._store, NEWEST if query.role is None else role_prefix(query.role), query)
+        page = await read_page(self._store, NEWEST_USERS if query.role is None else role_prefix(query.role), query)
         return page.with_items(await self._load_users([user_id_from_index(record.key) for record in page.data]))
 
     async def _load_users(self, ids: list[int]) -> list[User]:
@@ -90,7 +90,7 @@ class Administration:
         values = [record.value for record in await self._store.get_many(map(user_key, ids)) if record is not None]
         try:
             users = await personal_data(self._store, Service.USERS).decode_all(User, values)
-        except (msgspec.DecodeError, UnicodeDecodeError, Unreadable):
+        except (msgspec.DecodeError, UnicodeDecodeError, DecryptionError):
             if half := len(ids) // 2:
                 return await self._load_users(ids[:half]) + await self._load_users(ids[half:])
             log.error("skipping a damaged record", record=user_key(ids[0]).decode())
@@ -115,7 +115,7 @@ class Administration:
             if _ROLE_ORDER.index(role) > _ROLE_ORDER.index(before.role) and not before.is_email_confirmed:
                 detail = "Ask the user to reset their password by email, then grant the role"
                 raise Problem("email_not_confirmed", detail)
-            user = await move_role(txn, before, role)
+            user = await assign_role(txn, before, role)
             await write_user(self._store, txn, user)
             details = {"from": before.role.value, "to": role.value}
             await self._write_audit_entry(txn, admin, Action.ROLE_CHANGED, user_id, details)
@@ -175,9 +175,9 @@ class Administration:
         async def body(txn: kvstore.Transaction) -> tuple[User, list[str]]:
             await check_session(txn, admin.user_id, admin.session_id)
             user = (await read_user(self._store, txn, user_id)).user
-            ended = await self._sessions.revoke_all(txn, user_id)
-            await self._write_audit_entry(txn, admin, Action.SESSIONS_ENDED, user_id, {"count": str(len(ended))})
-            return user, ended
+            revoked_ids = await self._sessions.revoke_all(txn, user_id)
+            await self._write_audit_entry(txn, admin, Action.SESSIONS_ENDED, user_id, {"count": str(len(revoked_ids))})
+            return user, revoked_ids
 
         result = await self._store.run_transaction(body)
         self._after_commit(result)
@@ -219,6 +219,6 @@ class Administration:
         )
 
     def _after_commit(self, result: tuple[User, list[str]]) -> User:
-        user, ended = result
-        self._sessions.mark_revoked(ended)
+        user, revoked_ids = result
+        self._sessions.mark_revoked(revoked_ids)
         return user

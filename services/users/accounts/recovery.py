@@ -56,13 +56,13 @@ from services.users.records import (
     User,
     email_change_key,
     emailed_token_key,
-    secured_key,
+    revocation_key,
     user_key,
 )
 from services.users.throttle import (
-    EMAIL_ACCOUNT,
-    EMAIL_FROM_ADDRESS,
-    SIGN_IN_PAIR,
+    EMAILS_PER_ACCOUNT,
+    EMAILS_PER_IP,
+    SIGN_INS_PER_ACCOUNT_IP,
     AttemptCounter,
     Throttle,
     account_subject,
@@ -101,9 +101,9 @@ class Recovery:
         """Queue a password reset email. Raises `Problem` `mail_throttled`, whether or not the account exists."""
         await self._throttle_email(origin, await reset_subject(self._store, email))
         user_id = await find_account(self._store, email) or NOBODY
-        secured_revision = revision_of(await self._store.get(secured_key(user_id)))
+        revocation_revision = revision_of(await self._store.get(revocation_key(user_id)))
         puts = await self._audit.puts(Action.RESET_REQUESTED, origin, user_id, actor=NOBODY)
-        await self._store.txn(success=[email_job(RESET, user_id, secured=secured_revision), *puts])
+        await self._store.txn(success=[email_job(RESET, user_id, revocation_revision=revocation_revision), *puts])
 
     async def reset(self, token: str, new_password: str, origin: Origin) -> None:
         """Set a new password, and revoke all sessions. Raises `Problem`: `invalid_mail_token`, `common_password`."""
@@ -123,7 +123,7 @@ class Recovery:
             address = await ip_subject(self._store, origin.address)
             if address is not None:
                 name = await account_subject(self._store, normalise_email(user.email))
-                txn.delete(AttemptCounter(SIGN_IN_PAIR, f"{name}/{address}").key)
+                txn.delete(AttemptCounter(SIGN_INS_PER_ACCOUNT_IP, f"{name}/{address}").key)
             return await self._accounts.set_password(txn, user, password_hash, Action.PASSWORD_RESET, origin)
 
         self._sessions.mark_revoked(await self._store.run_transaction(body))
@@ -148,7 +148,9 @@ class Recovery:
             change = EmailChange(email, self._clock_ms())
             value = await personal_data(self._store, Service.USERS).encode(change, user_id)
             txn.put(email_change_key(user_id), value, ttl=EMAIL_CHANGE_TTL_S)
-            queue_email(txn, CONFIRM_EMAIL, user_id, secured=revision_of(await txn.get(secured_key(user_id))))
+            queue_email(
+                txn, CONFIRM_EMAIL, user_id, revocation_revision=revision_of(await txn.get(revocation_key(user_id)))
+            )
             write(txn, await self._audit.puts(Action.EMAIL_CHANGE_REQUESTED, origin, user_id))
 
         await self._store.run_transaction(body)
@@ -157,10 +159,10 @@ class Recovery:
         """Queue a verification email to the current address. Raises `Problem`: `mail_throttled`, `not_found`."""
         async with self._store.transaction() as read_txn:
             user = (await read_user(self._store, read_txn, user_id)).user
-            secured_revision = revision_of(await read_txn.get(secured_key(user_id)))
+            revocation_revision = revision_of(await read_txn.get(revocation_key(user_id)))
         mailbox = await mailbox_subject(self._store, user.email)
         await self._throttle_email(origin, f"to-{mailbox}")
-        await self._store.txn(success=[email_job(VERIFY_EMAIL, user_id, secured_revision)])
+        await self._store.txn(success=[email_job(VERIFY_EMAIL, user_id, revocation_revision)])
 
     async def confirm_email(self, caller: Caller, token: str, origin: Origin) -> None:
         """Change the caller's email to the address that received the token, and revoke all other access.
@@ -182,8 +184,11 @@ class Recovery:
                 txn.delete(key)
                 await write_user(self._store, txn, msgspec.structs.replace(user, is_email_verified=True))
                 return []
-            personal, pending = personal_data(self._store, Service.USERS), await txn.get(email_change_key(user_id))
-            if pending is None or (await personal.decode(EmailChange, pending.value)).email != stored_token.email:
+            codec, pending_change = personal_data(self._store, Service.USERS), await txn.get(email_change_key(user_id))
+            if (
+                pending_change is None
+                or (await codec.decode(EmailChange, pending_change.value)).email != stored_token.email
+            ):
                 raise _invalid_token()
             old_key, new_key = [await email_key(self._store, email) for email in (user.email, stored_token.email)]
             if await read_email_owner(txn, new_key) not in (None, user_id):
@@ -197,8 +202,8 @@ class Recovery:
                     user, email=stored_token.email, is_email_confirmed=False, is_email_verified=True
                 ),
             )
-            former = await personal.encode(EmailChange(user.email, self._clock_ms()), user_id)
-            write(txn, notice_to_former_email(user_id, former))
+            former_email = await codec.encode(EmailChange(user.email, self._clock_ms()), user_id)
+            write(txn, notice_to_former_email(user_id, former_email))
             write(txn, await self._audit.puts(Action.EMAIL_CHANGED, origin, user_id))
             return await self._sessions.revoke_all(txn, user_id, caller.session_id)
 
@@ -208,8 +213,8 @@ class Recovery:
 
     async def _throttle_email(self, origin: Origin, *subjects: str) -> None:
         address = await ip_subject(self._store, origin.address)
-        counters = [AttemptCounter(EMAIL_ACCOUNT, subject) for subject in subjects]
-        counters += [AttemptCounter(EMAIL_FROM_ADDRESS, address)] if address else []
+        counters = [AttemptCounter(EMAILS_PER_ACCOUNT, subject) for subject in subjects]
+        counters += [AttemptCounter(EMAILS_PER_IP, address)] if address else []
         await self._throttle.count_attempt("mail_throttled", counters)
 
     async def _check_token(self, txn: kvstore.Transaction, user_id: int, key: bytes, *purposes: str) -> EmailedToken:
@@ -225,7 +230,7 @@ class Recovery:
         )
         if stored_token is None or stored_token.purpose not in purposes or self._clock_ms() >= stored_token.expires_ms:
             raise _invalid_token()
-        if stored_token.secured != revision_of(await txn.get(secured_key(user_id))):
+        if stored_token.secured != revision_of(await txn.get(revocation_key(user_id))):
             raise _invalid_token()
         return stored_token
 

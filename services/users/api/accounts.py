@@ -12,7 +12,7 @@ from services.shared.api.endpoints import Access, Call, Condition, delete, get, 
 from services.shared.api.etags import check_match, etag, etag_response
 from services.shared.api.paging import Page, PageQuery
 from services.shared.http.client_addresses import origin_of
-from services.shared.http.responses import NOTES, json_response
+from services.shared.http.responses import CONTEXT, json_response
 from services.shared.problems import Problem, field_problem
 from services.shared.store.ids import Id
 from services.shared.store.records import body_of
@@ -55,7 +55,7 @@ class AccountApi:
         user = await self._accounts.register(
             body.email, body.password, body.name, body.age, origin, language=body.language
         )
-        call.request[NOTES].caller_id = user.id
+        call.request[CONTEXT].caller_id = user.id
         return json_response(encode(body_of(AccountBody, user)), 201, {"Location": f"/user/{user.id}"})
 
     @get("/user/{id}", {200: UserBody, 304: None}, access=Access.SIGNED_IN)
@@ -157,9 +157,9 @@ class MyAccountApi:
     async def export_self(self, call: Call) -> web.Response:
         """Export all data that this service holds about you"""
         call.charge_write(call.caller.user_id, call.caller.role)  # each export writes an audit entry
-        exported = await self._erasure.export(call.caller.user_id, origin_of(call.request))
+        export = await self._erasure.export(call.caller.user_id, origin_of(call.request))
         headers = {"Content-Disposition": 'attachment; filename="account.json"'}
-        return json_response(encode(exported), headers=headers)
+        return json_response(encode(export), headers=headers)
 
     @post(
         "/v1/users/me/erasure",
@@ -176,11 +176,11 @@ class MyAccountApi:
 
         If the order service is unavailable, `orders_acknowledged` is false, and it is notified when it recovers.
         """
-        erased = await self._erasure.erase(call.caller.user_id, body.password, origin_of(call.request))
+        erased_user = await self._erasure.erase(call.caller.user_id, body.password, origin_of(call.request))
         if self._erased_list is not None:
-            await self._erased_list.add(users=[erased.id])
+            await self._erased_list.add(users=[erased_user.id])
         return json_response(
-            encode(body_of(ErasureBody, erased, orders_acknowledged=await self._orders.wait_until_caught_up()))
+            encode(body_of(ErasureBody, erased_user, orders_acknowledged=await self._orders.wait_until_caught_up()))
         )
 
     @get("/v1/users/me/addresses", {200: Page[AddressBody]}, access=Access.SIGNED_IN)
@@ -224,7 +224,7 @@ class MyAccountApi:
         "/v1/users/me/addresses/{id}",
         {204: None},
         access=Access.SIGNED_IN,
-        condition=Condition.OFFERED,
+        condition=Condition.OPTIONAL,
     )
     async def delete_address(self, call: Call, id: Id) -> web.Response:
         """Delete a postal address"""

@@ -113,8 +113,8 @@ class AdminApi:
     @delete("/v1/users/{id}/sessions", {200: EndedBody}, access=Access.ADMIN)
     async def end_sessions_of(self, call: Call, id: Id) -> web.Response:
         """Revoke all of a user's sessions"""
-        ended = await self._administration.end_sessions(id, call.staff)
-        return json_response(encode(EndedBody(ended, await self._orders.wait_until_caught_up())))
+        revoked_count = await self._administration.end_sessions(id, call.staff)
+        return json_response(encode(EndedBody(revoked_count, await self._orders.wait_until_caught_up())))
 
     @get("/v1/users/{id}/export", {200: ExportBody}, access=Access.ADMIN)
     async def export_account(self, call: Call, id: Id) -> web.Response:
@@ -136,11 +136,11 @@ class AdminApi:
         Works like `POST /v1/users/me/erasure` and cannot be undone. Verify the requester's identity first.
         """
         guard = await self._administration.authorise(call.staff, body.password)
-        erased = await self._erasure.erase_as_admin(id, call.staff, guard)
+        erased_user = await self._erasure.erase_as_admin(id, call.staff, guard)
         if self._erased_list is not None:
             await self._erased_list.add(users=[id])
         return json_response(
-            encode(body_of(ErasureBody, erased, orders_acknowledged=await self._orders.wait_until_caught_up()))
+            encode(body_of(ErasureBody, erased_user, orders_acknowledged=await self._orders.wait_until_caught_up()))
         )
 
     @post("/v1/guest-erasures", {204: None}, access=Access.ADMIN, problems=("wrong_password", "sign_in_throttled"))

@@ -33,7 +33,7 @@ from services.users.service import UserService
 _CLOSED: Final = "closed"
 
 
-def stopped_metric() -> Counter:
+def rejection_metric() -> Counter:
     """Create the counter of requests that need operator attention. The caller must register it."""
     description = "Store credit requests rejected because the ledger is closed or a grant exceeds the daily limit."
     counter = Counter("store_credit_stopped", description, ("reason",), registry=None)
@@ -47,7 +47,7 @@ class CreditApi:
         self._ledger = service.credit
         self._audit = service.audit
         self._secrets = secrets
-        self.stopped = stopped_metric()
+        self.rejections = rejection_metric()
 
     @get("/v1/users/me/credit", {200: CreditBody}, access=Access.SIGNED_IN)
     async def read_my_credit(self, call: Call) -> web.Response:
@@ -97,11 +97,11 @@ class CreditApi:
         try:
             outcome = await self._ledger.execute(request)
         except LedgerClosed:
-            self.stopped.labels(_CLOSED).inc()
+            self.rejections.labels(_CLOSED).inc()
             detail = "Store credit is closed after a restore: run `python -m services reconcile-credit --apply`"
             raise Problem("store_unavailable", detail) from None
         if outcome.refusal is CreditRefusal.DAILY_LIMIT:
-            self.stopped.labels(outcome.refusal).inc()
+            self.rejections.labels(outcome.refusal).inc()
         result = encode(outcome)
         response = json_response(result)
         response.headers.update(sign(secrets, response_id(request_id), result, time.time()))

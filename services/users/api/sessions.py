@@ -14,7 +14,7 @@ from services.shared.api.endpoints import Access, Call, delete, get, post
 from services.shared.auth.public_keys import JWKS_PATH, KeySet
 from services.shared.auth.tokens import TOKEN_TTL_S, Audience
 from services.shared.http.client_addresses import origin_of
-from services.shared.http.responses import NOTES, json_response
+from services.shared.http.responses import CONTEXT, json_response
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
 from services.shared.store.records import body_of
@@ -29,7 +29,7 @@ from services.users.api.bodies import (
     ResetInput,
     ResetRequest,
 )
-from services.users.authentication.sessions import GRACE_S, SessionGrant
+from services.users.authentication.sessions import REUSE_GRACE_S, SessionGrant
 from services.users.authentication.signing_keys import SigningKeys
 from services.users.records import encode
 from services.users.service import UserService
@@ -80,7 +80,7 @@ class SessionsApi:
         try:
             grant = await self._sessions.refresh(body.refresh_token, origin_of(call.request))
         except kvstore.OutcomeUnknown:
-            detail = f"It is safe to retry this request within {GRACE_S} s"
+            detail = f"It is safe to retry this request within {REUSE_GRACE_S} s"
             raise Problem("outcome_unknown", detail, retryable=True) from None
         return await session_response(call, self._keys, grant, 200)
 
@@ -90,10 +90,12 @@ class SessionsApi:
 
         Returns at most twenty, most recently used first.
         """
-        sessions, current = await self._sessions.list_active(call.caller.user_id), call.caller.session_id
+        sessions, current_id = await self._sessions.list_active(call.caller.user_id), call.caller.session_id
         return json_response(
             encode(
-                SessionList([body_of(SessionItem, session, is_current=session.id == current) for session in sessions])
+                SessionList(
+                    [body_of(SessionItem, session, is_current=session.id == current_id) for session in sessions]
+                )
             )
         )
 
@@ -103,8 +105,10 @@ class SessionsApi:
 
         Their access tokens stop working within ten seconds.
         """
-        ended = await self._sessions.end_others(call.caller.user_id, call.caller.session_id, origin_of(call.request))
-        return json_response(encode(EndedBody(ended, await self._orders.wait_until_caught_up())))
+        revoked_count = await self._sessions.end_others(
+            call.caller.user_id, call.caller.session_id, origin_of(call.request)
+        )
+        return json_response(encode(EndedBody(revoked_count, await self._orders.wait_until_caught_up())))
 
     @delete("/v1/sessions/current", {204: None}, access=Access.SIGNED_IN, problems=("not_found",))
     async def sign_out(self, call: Call) -> web.Response:
@@ -135,7 +139,7 @@ class SessionsApi:
 
 async def session_response(call: Call, keys: SigningKeys, grant: SessionGrant, status: int) -> web.Response:
     """Sign a session's tokens and return them as a response."""
-    call.request[NOTES].caller_id = grant.user_id
+    call.request[CONTEXT].caller_id = grant.user_id
     key = await keys.current()
     sign = partial(key.sign, grant.user_id, grant.role, grant.session_id, signed_in_s=grant.signed_in_s)
     body = body_of(

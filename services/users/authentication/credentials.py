@@ -30,9 +30,9 @@ from services.users.records import (
     user_key,
 )
 from services.users.throttle import (
-    SIGN_IN_ACCOUNT,
-    SIGN_IN_ADDRESS,
-    SIGN_IN_PAIR,
+    SIGN_INS_PER_ACCOUNT,
+    SIGN_INS_PER_ACCOUNT_IP,
+    SIGN_INS_PER_IP,
     AttemptCounter,
     Increment,
     Throttle,
@@ -48,7 +48,7 @@ class AccountSnapshot(Struct, frozen=True):
 
     stored: StoredUser | None
     addresses: tuple[str, ...]
-    known_revision: int
+    addresses_revision: int
     sessions: kvstore.RangeResult
 
     @classmethod
@@ -56,12 +56,16 @@ class AccountSnapshot(Struct, frozen=True):
         cls, store: kvstore.Client, user_id: int, results: Sequence[kvstore.RangeResult]
     ) -> AccountSnapshot:
         """Build a snapshot from the results of `snapshot_reads`."""
-        account, known = map(record_of, results[:2])
-        personal = personal_data(store, Service.USERS)
-        await personal.prime_cache(user_id, results[3:])
+        account, addresses_record = map(record_of, results[:2])
+        codec = personal_data(store, Service.USERS)
+        await codec.prime_cache(user_id, results[3:])
         stored = await decode_stored_user(store, account)
-        addresses = (await personal.decode(KnownAddresses, known.value)).addresses if known is not None else ()
-        return cls(stored, addresses, revision_of(known), results[2])
+        addresses = (
+            (await codec.decode(KnownAddresses, addresses_record.value)).addresses
+            if addresses_record is not None
+            else ()
+        )
+        return cls(stored, addresses, revision_of(addresses_record), results[2])
 
     def unchanged(self, user_id: int) -> list[kvstore.Compare]:
         """Return compares that hold as long as none of these records has changed."""
@@ -69,7 +73,7 @@ class AccountSnapshot(Struct, frozen=True):
         end, count, next_revision = kvstore.prefix_end(start), len(self.sessions.records), self.sessions.revision + 1
         return [
             kvstore.unchanged(user_key(user_id), self.stored.revision if self.stored else 0),
-            kvstore.unchanged(known_addresses_key(user_id), self.known_revision),
+            kvstore.unchanged(known_addresses_key(user_id), self.addresses_revision),
             # No session was added, removed or modified.
             kvstore.Compare(start, kvstore.Target.COUNT, kvstore.Relation.EQUAL, count, end),
             kvstore.Compare(start, kvstore.Target.MOD_REVISION, kvstore.Relation.LESS, next_revision, end),
@@ -170,8 +174,8 @@ class Credentials:
 def _authenticated_user(
     stored: StoredUser, snapshot: AccountSnapshot, increments: list[Increment]
 ) -> AuthenticatedUser:
-    pairs = [increment.counter for increment in increments if increment.counter.rule is SIGN_IN_PAIR]
-    others = tuple(increment for increment in increments if increment.counter.rule is not SIGN_IN_PAIR)
+    pairs = [increment.counter for increment in increments if increment.counter.rule is SIGN_INS_PER_ACCOUNT_IP]
+    others = tuple(increment for increment in increments if increment.counter.rule is not SIGN_INS_PER_ACCOUNT_IP)
     return AuthenticatedUser(stored.user, stored.revision, snapshot, pairs[0] if pairs else None, others)
 
 
@@ -196,10 +200,10 @@ async def read_user(store: kvstore.Client, txn: kvstore.Transaction, user_id: in
 
 async def write_user(store: kvstore.Client, txn: kvstore.Transaction, user: User) -> None:
     """Save an existing account within `txn`, and emit events for what changed."""
-    personal = personal_data(store, Service.USERS)
-    for event in account_changes((await read_user(store, txn, user.id)).user, user, await personal.shop_key()):
+    codec = personal_data(store, Service.USERS)
+    for event in account_changes((await read_user(store, txn, user.id)).user, user, await codec.shop_key()):
         EVENTS.emit(txn, *event)
-    txn.put(user_key(user.id), await personal.encode(user, user.id))
+    txn.put(user_key(user.id), await codec.encode(user, user.id))
 
 
 async def decode_stored_user(store: kvstore.Client, record: kvstore.Record | None) -> StoredUser | None:
@@ -218,22 +222,22 @@ async def remember_address(store: kvstore.Client, txn: kvstore.Transaction, user
     if address_bucket(origin.address) is None:
         return
     record = await txn.get(known_addresses_key(user_id))
-    known = (
+    known_addresses = (
         (await personal_data(store, Service.USERS).decode(KnownAddresses, record.value)).addresses
         if record is not None
         else ()
     )
-    write(txn, await known_addresses_puts(store, user_id, known, origin))
+    write(txn, await known_addresses_puts(store, user_id, known_addresses, origin))
 
 
 async def known_addresses_puts(
-    store: kvstore.Client, user_id: int, known: tuple[str, ...], origin: Origin
+    store: kvstore.Client, user_id: int, known_addresses: tuple[str, ...], origin: Origin
 ) -> list[kvstore.Put]:
-    """Return the write, if one is needed, that puts the request's IP address at the front of `known`."""
+    """Return the write, if one is needed, that puts the request's IP address at the front of `known_addresses`."""
     address = address_bucket(origin.address)
-    if address is None or known[:1] == (address,):
+    if address is None or known_addresses[:1] == (address,):
         return []
-    others = [other for other in known if other != address]
+    others = [other for other in known_addresses if other != address]
     updated = KnownAddresses((address, *others[: _KNOWN_ADDRESSES_MAX - 1]))
     return [
         kvstore.Put(known_addresses_key(user_id), await personal_data(store, Service.USERS).encode(updated, user_id))
@@ -241,14 +245,14 @@ async def known_addresses_puts(
 
 
 async def _sign_in_counters(
-    store: kvstore.Client, name: str, origin: Origin, known: tuple[str, ...]
+    store: kvstore.Client, name: str, origin: Origin, known_addresses: tuple[str, ...]
 ) -> list[AttemptCounter]:
     address = await ip_subject(store, origin.address)
     if address is None:
-        return [AttemptCounter(SIGN_IN_ACCOUNT, name)]
-    counters = [AttemptCounter(SIGN_IN_PAIR, f"{name}/{address}"), AttemptCounter(SIGN_IN_ADDRESS, address)]
-    if address_bucket(origin.address) not in known:
-        counters.append(AttemptCounter(SIGN_IN_ACCOUNT, name))
+        return [AttemptCounter(SIGN_INS_PER_ACCOUNT, name)]
+    counters = [AttemptCounter(SIGN_INS_PER_ACCOUNT_IP, f"{name}/{address}"), AttemptCounter(SIGN_INS_PER_IP, address)]
+    if address_bucket(origin.address) not in known_addresses:
+        counters.append(AttemptCounter(SIGN_INS_PER_ACCOUNT, name))
     return counters
 
 

@@ -5,7 +5,7 @@ is estimated by zxcvbn, which recognises leaked passwords, words, names, dates a
 and two passes.
 
 Hashing and strength estimation each take up to about 25 ms of CPU time. Both run in a small thread pool. Once
-`HASHING_MAX` are pending, requests fail with `overloaded`, so that sign-ins cannot exhaust CPU and memory.
+`PENDING_HASHES_MAX` are pending, requests fail with `overloaded`, so that sign-ins cannot exhaust CPU and memory.
 
 Unknown emails are checked against a dummy hash, so that timing does not reveal whether an account exists.
 """
@@ -35,7 +35,7 @@ PASSWORD_CHARS_MAX: Final = 128
 # the event loop and the store.
 _THREADS: Final = min(4, os.cpu_count() or 1)
 # With two threads, the last of 64 requests waits 0.8 s. A longer wait would make users resubmit the form.
-HASHING_MAX: Final = 64
+PENDING_HASHES_MAX: Final = 64
 
 # zxcvbn's estimate for eight random characters. The per-account throttle allows a million guesses a year.
 GUESSES_MIN: Final = 10**8
@@ -68,9 +68,9 @@ def is_weak(password: str, email: str) -> bool:
     period = (password * 2).find(password, 1)
     prefix = password[: _ESTIMATED_CHARS_MAX // period * period or _ESTIMATED_CHARS_MAX]
     user_inputs = [text[:_ESTIMATED_CHARS_MAX] for text in (email, email.partition("@")[0], *re.findall(r"\w+", email))]
-    padded = _PADDED_WORD.fullmatch(password)
+    padded_word = _PADDED_WORD.fullmatch(password)
     with _ZXCVBN_LOCK:
-        if padded and zxcvbn(padded[1], user_inputs)["guesses"] < _COMMON_WORD_GUESSES:
+        if padded_word and zxcvbn(padded_word[1], user_inputs)["guesses"] < _COMMON_WORD_GUESSES:
             return True
         return bool(zxcvbn(prefix, user_inputs)["guesses"] < GUESSES_MIN)
 
@@ -81,7 +81,7 @@ class Passwords:
     def __init__(self) -> None:
         self._hasher = PasswordHasher(time_cost=2, memory_cost=19456, parallelism=1, type=Type.ID)
         self._threads = ThreadPoolExecutor(max_workers=_THREADS, thread_name_prefix="argon2")
-        self._waiting = 0
+        self._pending_count = 0
         # Computed by `start` rather than lazily, which would make the first unknown email measurably slower.
         self._dummy_hash = ""
 
@@ -123,10 +123,10 @@ class Passwords:
             raise RuntimeError("a stored password hash cannot be verified") from error
 
     async def _run(self, work: Callable[[], T]) -> T:
-        if self._waiting >= HASHING_MAX:
+        if self._pending_count >= PENDING_HASHES_MAX:
             raise Problem("overloaded", "Too many sign-ins in progress; try again in a moment")
-        self._waiting += 1
+        self._pending_count += 1
         try:
             return await asyncio.get_running_loop().run_in_executor(self._threads, work)
         finally:
-            self._waiting -= 1
+            self._pending_count -= 1

@@ -9,7 +9,7 @@ Rules
    account was started with a code.
 4. A code is never accepted twice, nor after a newer one.
 5. Guesses are throttled per account, across all IP addresses. Guessing requires the password, so outsiders cannot lock
-   the owner out. The owner is emailed after every `WARN_EVERY` consecutive wrong codes, however far apart they are.
+   the owner out. The owner is emailed after every `FAILURES_PER_WARNING` consecutive wrong codes, however far apart they are.
 6. Only another admin or the operator can reset a second factor. Demotion to customer also removes it.
 7. Recovery codes restored from a backup are rejected, because they may have been used since.
 
@@ -43,10 +43,10 @@ from services.users.email_jobs import NOTICE_CODES, NOTICE_FACTOR, queue_email
 from services.users.records import NOBODY, SecondFactor, User, enrolment_key, second_factor_key, secret_hash
 from services.users.throttle import SECOND_FACTOR, AttemptCounter, Throttle
 
-STEP_S: Final = 30
+TOTP_STEP_S: Final = 30
 RECOVERY_CODE_COUNT: Final = 10
 ENROLMENT_TTL_S: Final = 1800  # long enough to install an authenticator app
-WARN_EVERY: Final = SECOND_FACTOR.free + 1  # more failures than typos would explain
+FAILURES_PER_WARNING: Final = SECOND_FACTOR.free + 1  # more failures than typos would explain
 _RECOVERY_BYTES: Final = 10  # 80 bits, so a fast hash is enough
 
 
@@ -88,7 +88,7 @@ class SecondFactors:
             raise field_problem(
                 "/code", "missing", "Send the code from your authenticator app", problem="code_required"
             )
-        submitted = _normalise_code(code)
+        submitted_code = _normalise_code(code)
         increments = await self._throttle.count_attempt(
             "sign_in_throttled", [AttemptCounter(SECOND_FACTOR, str(user.id))]
         )
@@ -97,23 +97,25 @@ class SecondFactors:
             factor = await self._read(txn, second_factor_key(user.id))
             if factor is None:  # reset concurrently
                 return False
-            remaining = tuple(
+            unused_hashes = tuple(
                 code_hash
                 for code_hash in factor.recovery_hashes
-                if not hmac.compare_digest(code_hash, secret_hash(submitted))
+                if not hmac.compare_digest(code_hash, secret_hash(submitted_code))
             )
-            if step := self._matching_step(factor, submitted):
+            if step := self._matching_step(factor, submitted_code):
                 factor = replace(factor, used_step=step, wrong_codes=0)
-            elif remaining != factor.recovery_hashes:
-                factor = replace(factor, recovery_hashes=remaining, wrong_codes=0)
+            elif unused_hashes != factor.recovery_hashes:
+                factor = replace(factor, recovery_hashes=unused_hashes, wrong_codes=0)
                 write(
                     txn,
-                    await self._audit.puts(Action.RECOVERY_CODE_USED, origin, user.id, {"left": str(len(remaining))}),
+                    await self._audit.puts(
+                        Action.RECOVERY_CODE_USED, origin, user.id, {"left": str(len(unused_hashes))}
+                    ),
                 )
             else:
                 factor = replace(factor, wrong_codes=factor.wrong_codes + 1)
                 write(txn, await self._audit.puts(Action.CODE_WRONG, origin, user.id, actor=NOBODY))
-                if factor.wrong_codes % WARN_EVERY == 0:
+                if factor.wrong_codes % FAILURES_PER_WARNING == 0:
                     queue_email(txn, NOTICE_CODES, user.id)
             await self._write(txn, second_factor_key(user.id), factor, user.id)
             return factor.wrong_codes == 0
@@ -168,8 +170,8 @@ class SecondFactors:
             grant = await self._sessions.create_replacement(txn, user, caller, origin)
             return grant, await self._sessions.revoke_all(txn, user_id, grant.session_id)
 
-        grant, ended = await self._store.run_transaction(body)
-        self._sessions.mark_revoked(ended)
+        grant, revoked_ids = await self._store.run_transaction(body)
+        self._sessions.mark_revoked(revoked_ids)
         return grant
 
     async def reset(
@@ -193,7 +195,7 @@ class SecondFactors:
 
         Adjacent steps are accepted, to allow for clock skew and slow typing.
         """
-        totp, current_step = pyotp.TOTP(factor.secret), self._clock_ms() // (STEP_S * 1000)
+        totp, current_step = pyotp.TOTP(factor.secret), self._clock_ms() // (TOTP_STEP_S * 1000)
         steps = range(max(current_step - 1, factor.used_step + 1), current_step + 2)
         matches = [step for step in steps if hmac.compare_digest(totp.generate_otp(step).encode(), code.encode())]
         return max(matches, default=0)

@@ -7,7 +7,7 @@ forged from the store's contents or a session id.
 Rotation and reuse detection:
 1. A refresh replaces the token with a successor, whose secret is the HMAC-SHA256 of the old secret and a random nonce.
    The session stores the nonce and the new secret's hash.
-2. For the next `GRACE_S`, the old token returns **the same successor** and changes nothing. This covers lost responses
+2. For the next `REUSE_GRACE_S`, the old token returns **the same successor** and changes nothing. This covers lost responses
    and concurrent refreshes from two tabs.
 3. After that, or once the successor has been used, an older token counts as **reused** and possibly stolen. The session
    is revoked, and its owner must sign in again.
@@ -58,8 +58,8 @@ from services.shared.store.records import write
 from services.shared.store.sessions import session_ended
 from services.users.audit_log import Action
 from services.users.records import (
+    EMAILED_TOKENS,
     EVENTS,
-    MAILED,
     SESSIONS,
     Session,
     User,
@@ -67,8 +67,8 @@ from services.users.records import (
     emailed_tokens_prefix,
     enrolment_key,
     redacted_session,
+    revocation_key,
     secret_hash,
-    secured_key,
     session_key,
     sessions_prefix,
     user_key,
@@ -77,7 +77,7 @@ from services.users.records import (
 IDLE_TIMEOUT_S: Final = 30 * 24 * 3600
 LIFETIME_S: Final = 365 * 24 * 3600
 STAFF_LIFETIME_S: Final = 12 * 3600  # a long working day
-GRACE_S: Final = 10  # long enough for a client to time out and retry
+REUSE_GRACE_S: Final = 10  # long enough for a client to time out and retry
 SESSIONS_MAX: Final = 20  # more devices than one person uses, and few enough to revoke them all in one transaction
 REFRESH_TOKEN_CHARS_MAX: Final = 128  # real tokens have at most 83
 
@@ -152,16 +152,16 @@ class Sessions:
         oldest_first = sorted(
             (redacted_session(record.value) for record in existing), key=lambda other: other.refreshed_ms
         )
-        evicted = [other.id for other in oldest_first[: max(0, len(oldest_first) + 1 - SESSIONS_MAX)]]
+        evicted_ids = [other.id for other in oldest_first[: max(0, len(oldest_first) + 1 - SESSIONS_MAX)]]
         operations: list[kvstore.Operation] = []
-        if evicted:
+        if evicted_ids:
             operations += [
-                *self._revocation_writes(user.id, evicted),
-                EVENTS.append(*_session_ended_events(user.id, evicted)),
+                *self._revocation_writes(user.id, evicted_ids),
+                EVENTS.append(*_session_ended_events(user.id, evicted_ids)),
             ]
         value = await personal_data(self._store, Service.USERS).encode(session, user.id)
         operations.append(kvstore.Put(session_key(user.id, session.id), value, lease=kvstore.lease_for(IDLE_TIMEOUT_S)))
-        return PreparedSession(self._build_grant(user, session, family, secret), evicted, operations)
+        return PreparedSession(self._build_grant(user, session, family, secret), evicted_ids, operations)
 
     async def create_replacement(
         self, txn: kvstore.Transaction, user: User, caller: Caller, origin: Origin
@@ -186,14 +186,14 @@ class Sessions:
         """
         result = await txn.range(prefix=sessions_prefix(user_id))
         sessions = [redacted_session(record.value) for record in result.records]
-        ended = [session.id for session in sessions if session.id != keep]
-        await self._revoke(txn, user_id, ended)
-        txn.put(secured_key(user_id), b"")
+        revoked_ids = [session.id for session in sessions if session.id != keep]
+        await self._revoke(txn, user_id, revoked_ids)
+        txn.put(revocation_key(user_id), b"")
         # These records are now obsolete, and contain personal data.
         txn.delete(email_change_key(user_id))
         txn.delete(enrolment_key(user_id))
         await txn.delete_range(prefix=emailed_tokens_prefix(user_id))
-        return ended
+        return revoked_ids
 
     def mark_revoked(self, session_ids: list[str]) -> None:
         """Make this process reject the sessions' access tokens immediately. Call it after the revocation commits."""
@@ -204,9 +204,9 @@ class Sessions:
         token = f"{user.id}.{family}.{secret}"
         role = Role.CUSTOMER if must_enrol else user.role
         is_verified = user.is_email_verified or user.is_email_confirmed
-        started_s = session.created_ms // 1000
+        signed_in_s = session.created_ms // 1000
         return SessionGrant(
-            user.id, role, session.id, token, session.expires_ms, must_enrol, user.email, is_verified, started_s
+            user.id, role, session.id, token, session.expires_ms, must_enrol, user.email, is_verified, signed_in_s
         )
 
     async def _revoke(self, txn: kvstore.Transaction, user_id: int, session_ids: list[str]) -> None:
@@ -245,7 +245,7 @@ class Sessions:
                 txn.put(record.key, value, ttl=IDLE_TIMEOUT_S)
                 return self._build_grant(user, session, family, successor)
             is_previous = hmac.compare_digest(secret_hash(secret), session.previous_hash)
-            if is_previous and now <= session.refreshed_ms + GRACE_S * 1000:
+            if is_previous and now <= session.refreshed_ms + REUSE_GRACE_S * 1000:
                 return self._build_grant(user, session, family, _next_secret(secret, session.nonce))
             await self._revoke(txn, user_id, [session_id])
             write(txn, await self._audit.puts(Action.REFRESH_REUSED, origin, user_id, {"session": session_id}, actor=0))
@@ -290,15 +290,15 @@ class Sessions:
 
         async def body(txn: kvstore.Transaction) -> list[str]:
             await check_session(txn, user_id, keep)
-            ended = await self.revoke_all(txn, user_id, keep)
-            if ended:  # otherwise repeated calls could flood the audit log
-                details = {"count": str(len(ended))}
+            revoked_ids = await self.revoke_all(txn, user_id, keep)
+            if revoked_ids:  # otherwise repeated calls could flood the audit log
+                details = {"count": str(len(revoked_ids))}
                 write(txn, await self._audit.puts(Action.SESSIONS_ENDED, origin, user_id, details))
-            return ended
+            return revoked_ids
 
-        ended = await self._store.run_transaction(body)
-        self.mark_revoked(ended)
-        return len(ended)
+        revoked_ids = await self._store.run_transaction(body)
+        self.mark_revoked(revoked_ids)
+        return len(revoked_ids)
 
     async def end_all_after_restore(self) -> None:
         """Revoke sessions and emailed tokens restored from a backup, as they may have been revoked or used since.
@@ -319,7 +319,7 @@ class Sessions:
             return now // 1000
 
         self._tokens.ended.mark_all_revoked(await self._store.run_transaction(body))
-        for prefix in (SESSIONS, MAILED):
+        for prefix in (SESSIONS, EMAILED_TOKENS):
             start, end = prefix, kvstore.prefix_end(prefix)
             while (result := await self._store.range(start, end, limit=_DELETES_MAX, keys_only=True)).records:
                 deletes = [kvstore.Delete(record.key) for record in result.records if result.is_from_backup(record)]

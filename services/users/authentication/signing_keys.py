@@ -142,7 +142,7 @@ class SigningKeys(PublicKeys):
         ring = await _decode_ring(self.store, await self.store.range(SIGNING_KEYS))
         self._ring = ring or await _update_ring(self.store, lambda ring: ring)
         self._set_keys(self._ring.public())
-        self._due_s = self._clock_s() + RELOAD_INTERVAL_S
+        self._reload_at_s = self._clock_s() + RELOAD_INTERVAL_S
         return True
 
 

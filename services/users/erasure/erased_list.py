@@ -37,7 +37,7 @@ from services.users.authentication.sessions import Sessions
 from services.users.erasure.erasure import Erasure
 from services.users.records import CORRECTED_CONTACTS, ERASED_CONTACTS, ERASED_ORDERS
 
-ERASED: Final = b"users/erased-user/"
+ERASED_USERS: Final = b"users/erased-user/"
 SYNC_INTERVAL_S: Final = 30.0  # reading 100,000 ids takes a node 0.1 s
 _POLL_INTERVAL_S: Final = 3.0  # bounds the time until a restore is noticed
 _UNLOCK_INTERVAL_S: Final = 24 * 3600.0
@@ -99,43 +99,43 @@ class ErasedList:
 
         Raises `KvError`, `Problem` or OSError.
         """
-        personal = personal_data(self._store, Service.USERS)
-        await personal.poll()
-        was_restored = personal.are_locked
+        codec = personal_data(self._store, Service.USERS)
+        await codec.poll()
+        was_restored = codec.are_locked
         if was_restored:
             await self._sessions.end_all_after_restore()
-        listed = await asyncio.to_thread(self._read)
-        if listed is None and was_restored:
+        file_entries = await asyncio.to_thread(self._read)
+        if file_entries is None and was_restored:
             log.error(
                 "the store was restored from a backup and customers are locked out: copy the list of erased accounts "
                 "from another machine that runs the user service, or create an empty file if there is none",
                 path=str(self._path),
             )
             return
-        stored = {_Line(erased=user_id) for user_id in await self._ids(ERASED)}
-        stored |= {_Line(erased_order=order_id) for order_id in await self._ids(ERASED_ORDERS)}
-        stored |= {_Line(erased_contact=order_id) for order_id in await self._ids(ERASED_CONTACTS)}
+        store_entries = {_Line(erased=user_id) for user_id in await self._ids(ERASED_USERS)}
+        store_entries |= {_Line(erased_order=order_id) for order_id in await self._ids(ERASED_ORDERS)}
+        store_entries |= {_Line(erased_contact=order_id) for order_id in await self._ids(ERASED_CONTACTS)}
         async for record in self._store.scan(prefix=CORRECTED_CONTACTS):
-            stored.add(_Line(corrected=ContactCorrected(*map(int, record.key.split(b"/")[-2:]))))
-        undone = sorted((listed or set()) - stored, key=_sort_key)
-        unlocked = PersonalData(self._store, Service.USERS, ignores_lock=True)
-        for line in undone:
+            store_entries.add(_Line(corrected=ContactCorrected(*map(int, record.key.split(b"/")[-2:]))))
+        undone_entries = sorted((file_entries or set()) - store_entries, key=_sort_key)
+        unlocked_codec = PersonalData(self._store, Service.USERS, ignores_lock=True)
+        for line in undone_entries:
             if line.erased is not None:
-                await self._erasure.erase_again(line.erased, unlocked)
+                await self._erasure.erase_again(line.erased, unlocked_codec)
             if line.erased_order is not None:
                 await self._erasure.erase_guest_again(line.erased_order)
             if line.erased_contact is not None:
                 await self._erasure.record_contact_changes([line.erased_contact])
             if line.corrected is not None:
                 await self._erasure.record_contact_changes([], [line.corrected])
-        if undone:
-            log.warning("repeated erasures that a restore had undone", erasures=len(undone))
-        if was_restored or (not personal.are_locked and time.monotonic() > self._unlock_at_s):
-            await personal.unlock()
+        if undone_entries:
+            log.warning("repeated erasures that a restore had undone", erasures=len(undone_entries))
+        if was_restored or (not codec.are_locked and time.monotonic() > self._unlock_at_s):
+            await codec.unlock()
             self._unlock_at_s = time.monotonic() + _UNLOCK_INTERVAL_S
-        unlisted = stored - (listed or set())
-        if unlisted or listed is None:
-            await asyncio.to_thread(self._append, sorted(unlisted, key=_sort_key))
+        new_entries = store_entries - (file_entries or set())
+        if new_entries or file_entries is None:
+            await asyncio.to_thread(self._append, sorted(new_entries, key=_sort_key))
 
     async def add(self, *, users: Sequence[int] = (), orders: Sequence[int] = (), contacts: Sequence[int] = ()) -> None:
         """Append erasures that are already committed to the store. If this fails, the next sync adds them.

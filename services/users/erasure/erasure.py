@@ -75,9 +75,9 @@ from services.users.records import (
     erased_key,
     known_addresses_key,
     newest_key,
+    revocation_key,
     role_key,
     second_factor_key,
-    secured_key,
     sessions_prefix,
     user_key,
 )
@@ -87,7 +87,7 @@ FORGET_KIND: Final = "users.forget-activity"
 
 # Keeps an export within a few megabytes. Older entries are available from /v1/users/me/activity.
 ACTIVITY_MAX: Final = 5000
-_BATCH: Final = 100
+_BATCH_SIZE: Final = 100
 
 TransactionGuard = Callable[[kvstore.Transaction], Awaitable[None]]
 
@@ -179,15 +179,15 @@ class Erasure:
             await self._audit.append(Action.EXPORTED, origin, user_id)
         else:
             await self._store.txn(success=await self._audit_puts(Action.EXPORTED, origin, user_id, admin))
-        personal = personal_data(self._store, Service.USERS)
+        codec = personal_data(self._store, Service.USERS)
         return ExportBody(
             timestamp(self._clock_ms()),
             body_of(AccountExport, user, password_changed_at=timestamp(user.password_changed_ms or user.created_ms)),
-            [body_of(AddressBody, address) for address in await personal.decode_all(Address, _values(addresses))],
-            [body_of(SessionExport, session) for session in await personal.decode_all(Session, _values(sessions))],
-            list((await personal.decode(KnownAddresses, known_ips.value)).addresses) if known_ips is not None else [],
-            (await personal.decode(EmailChange, email_change.value)).email if email_change is not None else None,
-            [body_of(MailedExport, token) for token in await personal.decode_all(EmailedToken, _values(tokens))],
+            [body_of(AddressBody, address) for address in await codec.decode_all(Address, _values(addresses))],
+            [body_of(SessionExport, session) for session in await codec.decode_all(Session, _values(sessions))],
+            list((await codec.decode(KnownAddresses, known_ips.value)).addresses) if known_ips is not None else [],
+            (await codec.decode(EmailChange, email_change.value)).email if email_change is not None else None,
+            [body_of(MailedExport, token) for token in await codec.decode_all(EmailedToken, _values(tokens))],
             [_attempts_export(counter) for counter in counters],
             activity,
             is_complete,
@@ -205,8 +205,8 @@ class Erasure:
     async def _activity(self, user_id: int) -> tuple[list[ActivityBody], bool]:
         entries: list[ActivityBody] = []
         cursor: str | None = None
-        for _ in range(ACTIVITY_MAX // _BATCH):
-            page = await read_activity(self._log, PageQuery(limit=_BATCH, starting_after=cursor), user_id)
+        for _ in range(ACTIVITY_MAX // _BATCH_SIZE):
+            page = await read_activity(self._log, PageQuery(limit=_BATCH_SIZE, starting_after=cursor), user_id)
             entries += page.data
             cursor = page.next_cursor
             if cursor is None:
@@ -243,8 +243,8 @@ class Erasure:
 
         return await self._after_commit(await self._store.run_transaction(body))
 
-    async def erase_again(self, user_id: int, unlocked: PersonalData) -> None:
-        """Repeat an erasure that a restore has undone, using `unlocked` to decrypt the account.
+    async def erase_again(self, user_id: int, unlocked_codec: PersonalData) -> None:
+        """Repeat an erasure that a restore has undone, using `unlocked_codec` to decrypt the account.
 
         The event is emitted even if the backup predates the account, because the order service may still hold the
         customer's data.
@@ -256,7 +256,7 @@ class Erasure:
             record = await txn.get(user_key(user_id))
             if record is None:
                 return self._mark_erased(txn, user_id), []
-            return await self._erase(txn, await unlocked.decode(User, record.value), OPERATOR)
+            return await self._erase(txn, await unlocked_codec.decode(User, record.value), OPERATOR)
 
         await self._after_commit(await self._store.run_transaction(body))
 
@@ -313,7 +313,7 @@ class Erasure:
     ) -> tuple[ErasedUser, list[str]]:
         """Erase an account within `txn`, and return its marker and the revoked session ids."""
         user_id = user.id
-        ended = await self._sessions.revoke_all(txn, user_id)
+        revoked_ids = await self._sessions.revoke_all(txn, user_id)
         await remove_email(txn, await email_key(self._store, user.email), user_id)
         for key in (
             customer_key(Service.USERS, user_id),
@@ -321,7 +321,7 @@ class Erasure:
             newest_key(user_id),
             role_key(user.role, user_id),
             known_addresses_key(user_id),
-            secured_key(user_id),
+            revocation_key(user_id),
             second_factor_key(user_id),
         ):
             txn.delete(key)
@@ -329,7 +329,7 @@ class Erasure:
         write(txn, [jobs.put(Service.USERS, FORGET_KIND, str(user_id), user=user_id)])
         anonymous_origin = Origin("", "", origin.request_id)
         write(txn, await self._audit_puts(Action.ERASED, anonymous_origin, user_id, admin))
-        return self._mark_erased(txn, user_id), ended
+        return self._mark_erased(txn, user_id), revoked_ids
 
     def _mark_erased(self, txn: kvstore.Transaction, user_id: int) -> ErasedUser:
         """Write an account's erasure marker and event within `txn`."""
@@ -338,17 +338,17 @@ class Erasure:
         last_copy_ms = now + int(TOKEN_AGE_MAX_S * 1000)
         orders_deadline_ms = last_copy_ms + self._retention.orders_s * 1000
         free_by_ms, orders_free_by_ms = map(self._retention.free_by_ms, (last_copy_ms, orders_deadline_ms + CLAIM_MS))
-        erased = ErasedUser(user_id, now, free_by_ms, orders_free_by_ms)
-        txn.put(erased_key(Service.USERS, user_id), encode(erased))
+        erased_user = ErasedUser(user_id, now, free_by_ms, orders_free_by_ms)
+        txn.put(erased_key(Service.USERS, user_id), encode(erased_user))
         data = msgspec.to_builtins(events.AccountErased(user_id, last_copy_ms, orders_deadline_ms))
         EVENTS.emit(txn, events.ACCOUNT_ERASED, events.account(user_id), data)
-        return erased
+        return erased_user
 
     async def _after_commit(self, result: tuple[ErasedUser, list[str]]) -> ErasedUser:
-        erased, ended = result
-        personal_data(self._store, Service.USERS).forget(erased.id)
-        self._sessions.mark_revoked(ended)
-        return erased
+        erased_user, revoked_ids = result
+        personal_data(self._store, Service.USERS).forget(erased_user.id)
+        self._sessions.mark_revoked(revoked_ids)
+        return erased_user
 
     async def forget_activity(self, run: JobRun) -> None:
         """Handle the job that deletes an erased user's IP addresses and user agents from the audit log. Idempotent."""

@@ -14,7 +14,7 @@ from demo.seed.people import generate_user
 from kvstore.backup.format import read_backup
 from services.shared.auth.public_keys import FETCH_EVERY_S, JWKS_PATH
 from services.shared.store.owners import Service
-from services.shared.telemetry.tracing import PROBES
+from services.shared.telemetry.tracing import PROBE_PATHS
 from tests.campaigns.chaos_shop.campaign import pending_jobs
 from tests.campaigns.drill.buyers import BUYERS, SKU, Buyers, Customer, longest_waits
 from tests.campaigns.drill.machines import has_namespaces
@@ -142,7 +142,7 @@ class Drill(Campaign[Options]):
         started_s, before = monotonic(), await shop.requests_to_users()
         await buyers.wait_for_orders(_SAMPLE_ORDERS)
         requests = await shop.requests_to_users() - before
-        for path in PROBES:  # health checks from the proxy and the drill
+        for path in PROBE_PATHS:  # health checks from the proxy and the drill
             del requests[path]
         fetches_max = len(shop.shops) * (1 + int((monotonic() - started_s) / FETCH_EVERY_S))
         if requests.pop(JWKS_PATH, 0) > fetches_max or requests:

@@ -17,7 +17,7 @@ from services.shared.auth.tokens import Role
 from services.shared.problems import Problem
 from services.users.email_index import email_key
 from services.users.records import User, encode, user_key
-from services.users.throttle import EMAIL_ACCOUNT
+from services.users.throttle import EMAILS_PER_ACCOUNT
 from tests.support.shop.shop import PASSWORD, Shop, problem
 
 # --- emails -----------------------------------------------------------------------------------------------------------
@@ -89,12 +89,12 @@ async def test_unicode_and_punycode_domains_map_to_the_same_account(shop: Shop) 
 
 
 async def test_plus_addresses_share_one_email_rate_limit(shop: Shop) -> None:
-    people = [await shop.register() for _ in range(EMAIL_ACCOUNT.free + 2)]
+    people = [await shop.register() for _ in range(EMAILS_PER_ACCOUNT.free + 2)]
     statuses = []
     for number, person in enumerate(people):
         body = {"email": f"victim+{number}@example.com", "password": PASSWORD}
         statuses.append((await shop.users.post("/v1/users/me/email", json=body, headers=person.account_headers)).status)
-    assert statuses == [202] * (EMAIL_ACCOUNT.free + 1) + [429]
+    assert statuses == [202] * (EMAILS_PER_ACCOUNT.free + 1) + [429]
 
 
 @pytest.mark.parametrize("name", ["O'Brien", "李", "ʻOkina", "👩‍🚀", "x" * 200, "Nguyễn Thị Minh Khai", "محمد"])

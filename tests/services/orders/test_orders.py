@@ -17,7 +17,7 @@ from yarl import URL
 import kvstore
 from services.orders.app import create_app
 from services.orders.checkout.placement import OrderInput
-from services.shared.store.ids import Ids, parse_order_number
+from services.shared.store.ids import IdGenerator, parse_order_number
 from tests.support.shop.shop import Person, Shop, bearer_header, problem
 
 
@@ -358,9 +358,9 @@ async def test_order_id_collision_is_retried_with_a_new_id(shop: Shop, monkeypat
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 5)
     first = (await (await shop.order(ada, {"cup": 1})).json())["id"]
-    original_next = Ids.next
+    original_next = IdGenerator.next
     colliding_ids = iter([first, first])
-    monkeypatch.setattr(Ids, "next", lambda self: next(colliding_ids, None) or original_next(self))
+    monkeypatch.setattr(IdGenerator, "next", lambda self: next(colliding_ids, None) or original_next(self))
     response = await shop.order(ada, {"cup": 1})
     assert response.status == 201
     assert (await response.json())["id"] != first

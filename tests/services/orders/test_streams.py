@@ -21,8 +21,8 @@ from services.shared.auth import ended_sessions
 from services.shared.auth.tokens import Caller, Role, Tokens
 from services.shared.http import in_flight, streams
 from services.shared.http.in_flight import STATE, State
-from services.shared.http.responses import NOTES, Notes
-from services.shared.http.streams import HEARTBEAT_S, STREAMS_PER_CLIENT_MAX, Streams
+from services.shared.http.responses import CONTEXT, RequestContext
+from services.shared.http.streams import HEARTBEAT_INTERVAL_S, STREAMS_PER_CLIENT_MAX, Streams
 from services.users.authentication.signing_keys import SigningKeys
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
@@ -54,7 +54,7 @@ async def test_disconnect_before_stream_starts_is_not_an_error(
 
     monkeypatch.setattr(web.StreamResponse, "prepare", reset_connection)
     request = make_mocked_request("GET", "/")
-    request[NOTES] = Notes("1")
+    request[CONTEXT] = RequestContext("1")
     order = Order(1, "", 7, OrderState.CONFIRMED, "EUR", (), 0, 0)
     feed = EventFeed(store, Tokens(SigningKeys(store)), Streams())
     response = await feed.stream(request, Caller(7, Role.CUSTOMER), order)
@@ -71,7 +71,7 @@ async def test_stream_ends_soon_after_client_disconnects(paid: PaidShop) -> None
     async def has_ended() -> bool:
         return state.streams == 0
 
-    await until(has_ended, HEARTBEAT_S / 3, "the stream ends", poll_s=0.01)
+    await until(has_ended, HEARTBEAT_INTERVAL_S / 3, "the stream ends", poll_s=0.01)
     assert state.in_flight == 0
 
 
@@ -92,7 +92,7 @@ async def test_streams_have_a_separate_per_caller_limit(paid: PaidShop, monkeypa
     async def has_ended() -> bool:
         return state.streams <= 1
 
-    await until(has_ended, HEARTBEAT_S / 3, "the streams end", poll_s=0.01)
+    await until(has_ended, HEARTBEAT_INTERVAL_S / 3, "the streams end", poll_s=0.01)
     assert (await orders.get(stream_url(order), headers=paid.buyer.headers)).status == 200
 
 
@@ -156,7 +156,7 @@ async def test_stream_ends_on_sign_out(paid: PaidShop, monkeypatch: pytest.Monke
         assert (await response.content.readline()).startswith(b"retry")
         sign_out = await paid.shop.users.delete("/v1/sessions/current", headers=paid.buyer.account_headers)
         assert sign_out.status == 204
-        async with asyncio.timeout(HEARTBEAT_S / 3):
+        async with asyncio.timeout(HEARTBEAT_INTERVAL_S / 3):
             await response.content.read()
 
 
@@ -169,9 +169,9 @@ async def test_stream_ends_when_token_expires(paid: PaidShop, monkeypatch: pytes
 
     monkeypatch.setattr(Tokens, "is_still_valid", is_valid_later)
     async with paid.shop.orders.get(stream_url(order), headers=paid.buyer.headers) as response:
-        async with asyncio.timeout(HEARTBEAT_S / 3):
+        async with asyncio.timeout(HEARTBEAT_INTERVAL_S / 3):
             while await response.content.readline() != b"\n":
                 pass
         ahead_s = 650.0
-        async with asyncio.timeout(HEARTBEAT_S / 3):
+        async with asyncio.timeout(HEARTBEAT_INTERVAL_S / 3):
             await response.content.read()

@@ -135,7 +135,7 @@ async def test_repeated_early_reloads_are_held_by_the_proxy(
 async def test_flooding_address_loses_its_place_in_the_queue(pages: Pages, clock: SimpleNamespace) -> None:
     flooder = await pages.guest(**ADA)
     with overloaded(pages):
-        texts = [(await flooder.open("/cart")).text() for _ in range(2 * admission.FAIR_REQUESTS[0])]
+        texts = [(await flooder.open("/cart")).text() for _ in range(2 * admission.FAIR_SHARE_RATE[0])]
     assert "Your place in the queue is saved" in texts[0]
     assert any("too many requests" in text for text in texts)
 

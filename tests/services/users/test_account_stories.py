@@ -50,7 +50,9 @@ async def test_sessions(story: AccountStory, monkeypatch: pytest.MonkeyPatch) ->
     await do("She refreshes the first session at the cafe", user_sessions.refresh(first.refresh_token, CAFE))
     assert [session.id for session in await user_sessions.list_active(ada)] == [first.session_id, second.session_id]
     await do(
-        "A duplicate arrives just in time", user_sessions.refresh(first.refresh_token, HOME), sessions.GRACE_S * 1000
+        "A duplicate arrives just in time",
+        user_sessions.refresh(first.refresh_token, HOME),
+        sessions.REUSE_GRACE_S * 1000,
     )
     await do("A duplicate arrives too late", user_sessions.refresh(first.refresh_token, HOME), 1)
     await do("A token lacks its secret", user_sessions.refresh(second.refresh_token.rpartition(".")[0], HOME))

@@ -9,7 +9,7 @@ from services.contracts.email_addresses import email_or_none
 from services.orders.records.alerts import Alarm, recent_alerts
 from services.users import email_jobs
 from services.users.email_jobs import NOTICE_PASSWORD, email_job
-from services.users.throttle import EMAIL_ACCOUNT, EMAIL_NOTICE
+from services.users.throttle import EMAILS_PER_ACCOUNT, NOTICES_PER_MAILBOX
 from tests.services.users.test_recovery import complete_reset, get_reset_token, no_jobs, request_reset
 from tests.support.shop.shop import PASSWORD, Shop
 
@@ -34,24 +34,24 @@ async def test_emails_contain_no_user_supplied_text(shop: Shop) -> None:
 async def test_security_notices_are_rate_limited_per_mailbox(shop: Shop) -> None:
     """Password changes are unlimited, so the notices about them need their own limit."""
     ada = await shop.register()
-    for _ in range(EMAIL_NOTICE.free + 3):
+    for _ in range(NOTICES_PER_MAILBOX.free + 3):
         await shop.store.txn(success=[email_job(NOTICE_PASSWORD, ada.id)])
 
     assert await no_jobs(shop.store)
-    assert len(shop.outbox.mails) == EMAIL_NOTICE.free + 1
+    assert len(shop.outbox.mails) == NOTICES_PER_MAILBOX.free + 1
 
 
 async def test_attacker_cannot_exhaust_an_accounts_email_quota(shop: Shop) -> None:
     """Requests for an unregistered `ada+1@` send nothing, and must not stop Ada from resetting her password."""
     ada = await shop.register()
     unregistered = ada.email.replace("@", "+1@")
-    assert [(await request_reset(shop, unregistered)).status for _ in range(EMAIL_ACCOUNT.free + 2)][-1] == 429
+    assert [(await request_reset(shop, unregistered)).status for _ in range(EMAILS_PER_ACCOUNT.free + 2)][-1] == 429
     assert (await request_reset(shop, ada.email)).status == 202
     assert (await shop.outbox.next("password-reset")).to == ada.email
 
 
 async def test_plus_addresses_share_a_quota_that_exempts_verified_accounts(shop: Shop) -> None:
-    verified, *others = [f"ada+{number}@example.com" for number in range(EMAIL_ACCOUNT.free + 4)]
+    verified, *others = [f"ada+{number}@example.com" for number in range(EMAILS_PER_ACCOUNT.free + 4)]
     for email in (verified, *others):
         body = {"email": email, "password": PASSWORD, "name": "Ada", "age": 36}
         assert (await shop.users.post("/v1/users", json=body)).status == 201
@@ -59,7 +59,7 @@ async def test_plus_addresses_share_a_quota_that_exempts_verified_accounts(shop:
     for email in others:
         assert (await request_reset(shop, email)).status == 202
         assert await no_jobs(shop.store)
-    assert sum(message.kind == "password-reset" for message in shop.outbox.mails) == EMAIL_ACCOUNT.free
+    assert sum(message.kind == "password-reset" for message in shop.outbox.mails) == EMAILS_PER_ACCOUNT.free
 
     shop.outbox.mails.clear()
     assert await get_reset_token(shop, verified)
@@ -78,12 +78,12 @@ async def test_dotted_gmail_variants_share_one_quota(shop: Shop) -> None:
         statuses.append((await shop.users.post("/v1/email-verifications", headers=headers)).status)
         assert (await request_reset(shop, email)).status == 202
         assert await no_jobs(shop.store)
-    assert statuses == [202] * (EMAIL_ACCOUNT.free + 1) + [429] * 2
-    assert sum(message.kind == "password-reset" for message in shop.outbox.mails) == 1 + EMAIL_ACCOUNT.free + 1
+    assert statuses == [202] * (EMAILS_PER_ACCOUNT.free + 1) + [429] * 2
+    assert sum(message.kind == "password-reset" for message in shop.outbox.mails) == 1 + EMAILS_PER_ACCOUNT.free + 1
 
 
 async def test_many_emails_to_different_mailboxes_raise_an_alert(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(email_jobs, "SURGE_EMAILS", 3)
+    monkeypatch.setattr(email_jobs, "SURGE_THRESHOLD", 3)
     shop.clock.stop()
     for number in range(3):
         assert await recent_alerts(shop.store) == {}

@@ -16,7 +16,7 @@ from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.users.email_index import find_account
-from services.users.email_jobs import KIND, TOKEN_TTL_S, email_job
+from services.users.email_jobs import EMAIL_JOB_KIND, TOKEN_TTL_S, email_job
 from services.users.records import email_change_key, emailed_tokens_prefix, sessions_prefix
 from tests.support.patience import PATIENCE_S
 from tests.support.shop.shop import PASSWORD, Person, Shop, problem, stable_headers
@@ -213,7 +213,7 @@ async def test_delayed_email_still_contains_a_valid_token(shop: Shop) -> None:
     job = json.loads(put.value)
     hour_ago_ms = now_ms() - 3_600_000
     old_job = json.dumps({**job, "created_ms": hour_ago_ms, "due_ms": hour_ago_ms}).encode()
-    await shop.store.put(jobs.queue_of(Service.USERS).key(KIND, job["subject"], hour_ago_ms), old_job)
+    await shop.store.put(jobs.queue_of(Service.USERS).key(EMAIL_JOB_KIND, job["subject"], hour_ago_ms), old_job)
     assert (await complete_reset(shop, (await shop.outbox.next("password-reset")).token)).status == 204
 
 

@@ -18,10 +18,10 @@ from kvstore.cli.main import run
 from services.contracts.email_addresses import mailbox_key
 from services.shared.auth.tokens import Role
 from services.shared.problems import Problem
-from services.users.authentication.second_factor import ENROLMENT_TTL_S, STEP_S
+from services.users.authentication.second_factor import ENROLMENT_TTL_S, TOTP_STEP_S
 from services.users.authentication.sessions import STAFF_LIFETIME_S
 from services.users.service import reset_second_factor
-from services.users.throttle import EMAIL_NOTICE, SECOND_FACTOR, AttemptCounter, Throttle, account_subject
+from services.users.throttle import NOTICES_PER_MAILBOX, SECOND_FACTOR, AttemptCounter, Throttle, account_subject
 from tests.support.shop.shop import PASSWORD, Person, Shop, problem, sync_erased_list
 from tests.support.stores import embedded_store
 
@@ -82,9 +82,9 @@ async def actions(shop: Shop, person: Person) -> list[str]:
 
 async def exhaust_notice_quota(shop: Shop, person: Person) -> None:
     """Exhaust the mailbox's notice quota, as an attacker could by registering an alias of the address."""
-    counter = AttemptCounter(EMAIL_NOTICE, await account_subject(shop.users_store, mailbox_key(person.email)))
+    counter = AttemptCounter(NOTICES_PER_MAILBOX, await account_subject(shop.users_store, mailbox_key(person.email)))
     with suppress(Problem):
-        for _ in range(EMAIL_NOTICE.free + 1):
+        for _ in range(NOTICES_PER_MAILBOX.free + 1):
             await Throttle(shop.users_store, shop.clock.now_ms).count_attempt("mail_throttled", [counter])
 
 
@@ -123,7 +123,7 @@ async def test_password_alone_grants_no_staff_permissions(shop: Shop) -> None:
 async def test_no_code_is_accepted_twice(shop: Shop) -> None:
     sam = await enrol(shop)
     await problem(await sign_in(shop, sam.person, totp(shop, sam.secret)), 403, "wrong_code")  # used to enrol
-    shop.clock.ahead_s += 10 * STEP_S
+    shop.clock.ahead_s += 10 * TOTP_STEP_S
     await problem(await sign_in(shop, sam.person, totp(shop, sam.secret, -2)), 403, "wrong_code")
     for valid_code in (totp(shop, sam.secret, -1), sam.recovery_codes[0].upper()):
         responses = await asyncio.gather(*(sign_in(shop, sam.person, f" {valid_code}") for _ in range(2)))

@@ -9,7 +9,7 @@ import pytest
 
 import kvstore
 from services.shared.auth.ended_sessions import (
-    AGE_MAX_S,
+    CACHE_AGE_MAX_S,
     FULL_RELOAD_EVERY_S,
     POLL_EVERY_S,
     EndedSessions,
@@ -23,7 +23,7 @@ from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.telemetry import tracing
 from services.users.authentication.passwords import Passwords
-from services.users.authentication.sessions import GRACE_S, IDLE_TIMEOUT_S, LIFETIME_S, SESSIONS_MAX
+from services.users.authentication.sessions import IDLE_TIMEOUT_S, LIFETIME_S, REUSE_GRACE_S, SESSIONS_MAX
 from services.users.authentication.signing_keys import SigningKeys
 from services.users.records import sessions_prefix
 from tests.support.shop.shop import PASSWORD, Person, Shop, problem
@@ -101,7 +101,7 @@ async def test_refresh_retried_within_grace_period_returns_the_same_token(shop: 
     ada = await shop.register()
     first = await sign_in(shop, ada.email)
     second = await refresh_ok(shop, first["refresh_token"])
-    shop.clock.ahead_s = GRACE_S - 1
+    shop.clock.ahead_s = REUSE_GRACE_S - 1
     retry = await refresh_ok(shop, first["refresh_token"])
     assert retry["refresh_token"] == second["refresh_token"]
     assert (await refresh_ok(shop, retry["refresh_token"]))["refresh_token"] != second["refresh_token"]
@@ -122,7 +122,7 @@ async def test_refresh_token_reuse_ends_the_session(shop: Shop, when: str) -> No
     second = await refresh_ok(shop, first["refresh_token"])
     newest = second
     if when == "after the grace":
-        shop.clock.ahead_s = GRACE_S + 1
+        shop.clock.ahead_s = REUSE_GRACE_S + 1
     else:
         newest = await refresh_ok(shop, second["refresh_token"])
     await problem(await refresh(shop, first["refresh_token"]), 401, "refresh_token_reused")
@@ -138,7 +138,7 @@ async def test_token_reuse_ends_the_session_despite_a_concurrent_refresh(shop: S
     ada = await shop.register()
     first = await sign_in(shop, ada.email)
     second = await refresh_ok(shop, first["refresh_token"])
-    shop.clock.ahead_s = GRACE_S + 1
+    shop.clock.ahead_s = REUSE_GRACE_S + 1
     await asyncio.gather(refresh(shop, second["refresh_token"]), refresh(shop, first["refresh_token"]))
     # In either order, the reuse is detected and the session is deleted.
     sessions = await shop.store.range(prefix=sessions_prefix(ada.id))
@@ -318,7 +318,7 @@ async def test_other_processes_soon_reject_tokens_of_an_ended_session(store: kvs
     await store.put(ended_key(Service.ORDERS, "a" * 32, now_ms()), b"")  # as another process would
     now_s += POLL_EVERY_S - 0.1
     await tokens.verify(header)  # still accepted, because the cache is not refreshed within the interval
-    now_s += AGE_MAX_S - POLL_EVERY_S + 0.1
+    now_s += CACHE_AGE_MAX_S - POLL_EVERY_S + 0.1
     for _ in range(2):
         with pytest.raises(Problem) as raised:
             await tokens.verify(header)
@@ -340,7 +340,7 @@ async def test_incremental_poll_reads_only_recently_ended_sessions(store: kvstor
     assert await ended.is_revoked("old")
     await store.put(ended_key(Service.ORDERS, "late", now_ms() - 299_000), b"")  # beyond normal clock skew
     await store.put(ended_key(Service.ORDERS, "new", now_ms()), b"")
-    now_s += AGE_MAX_S
+    now_s += CACHE_AGE_MAX_S
     assert await ended.is_revoked("new")
     assert await ended.is_revoked("old")
     assert not await ended.is_revoked("late")
@@ -354,7 +354,7 @@ async def test_full_reload_finds_revocation_despite_a_day_of_clock_skew(store: k
     await store.put(ended_key(Service.ORDERS, "a", now_ms() + skew_h * 3_600_000), b"")
     now_s += FULL_RELOAD_EVERY_S
     assert await ended.is_revoked("a")
-    now_s += AGE_MAX_S
+    now_s += CACHE_AGE_MAX_S
     assert await ended.is_revoked("a")
 
 

@@ -14,11 +14,11 @@ from services.shared.problems import Problem
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.users.throttle import (
-    EMAIL_ACCOUNT,
+    EMAILS_PER_ACCOUNT,
     REGISTRATION,
-    SIGN_IN_ACCOUNT,
-    SIGN_IN_ADDRESS,
-    SIGN_IN_PAIR,
+    SIGN_INS_PER_ACCOUNT,
+    SIGN_INS_PER_ACCOUNT_IP,
+    SIGN_INS_PER_IP,
     AttemptCounter,
     Throttle,
 )
@@ -51,7 +51,7 @@ def _retry_after_s(error: Problem) -> int:
 
 
 async def test_delay_doubles_after_the_free_attempts(store: kvstore.Client) -> None:
-    harness, counter = Harness(store), AttemptCounter(SIGN_IN_PAIR, "a/203.0.113.7")
+    harness, counter = Harness(store), AttemptCounter(SIGN_INS_PER_ACCOUNT_IP, "a/203.0.113.7")
     delays = []
     for _ in range(18):
         while (wait_s := await harness.attempt(counter)) > 0:
@@ -60,31 +60,31 @@ async def test_delay_doubles_after_the_free_attempts(store: kvstore.Client) -> N
             harness.now_ms += wait_s * 1000
     assert delays[:5] == [1, 2, 4, 8, 16]
     assert delays == sorted(delays)
-    assert 500 < max(delays) <= SIGN_IN_PAIR.delay_max_s
-    assert await harness.attempt(AttemptCounter(SIGN_IN_PAIR, "a/203.0.113.8")) == 0
+    assert 500 < max(delays) <= SIGN_INS_PER_ACCOUNT_IP.delay_max_s
+    assert await harness.attempt(AttemptCounter(SIGN_INS_PER_ACCOUNT_IP, "a/203.0.113.8")) == 0
 
 
 async def test_old_attempts_decay_over_time(store: kvstore.Client) -> None:
-    harness, counter = Harness(store), AttemptCounter(SIGN_IN_PAIR, "a/203.0.113.7")
-    for _ in range(SIGN_IN_PAIR.free + 1):
+    harness, counter = Harness(store), AttemptCounter(SIGN_INS_PER_ACCOUNT_IP, "a/203.0.113.7")
+    for _ in range(SIGN_INS_PER_ACCOUNT_IP.free + 1):
         assert await harness.attempt(counter) == 0
     assert await harness.attempt(counter) == 1
-    harness.now_ms += int(SIGN_IN_PAIR.leak_s * 1000 * 2)
+    harness.now_ms += int(SIGN_INS_PER_ACCOUNT_IP.leak_s * 1000 * 2)
     assert [await harness.attempt(counter) for _ in range(3)] == [0, 0, 1]
     harness.now_ms -= 3_600_000  # the clock jumps backwards
-    assert await harness.attempt(counter) <= SIGN_IN_PAIR.delay_max_s
+    assert await harness.attempt(counter) <= SIGN_INS_PER_ACCOUNT_IP.delay_max_s
 
 
 async def test_undone_attempts_do_not_count(store: kvstore.Client) -> None:
-    harness, counter = Harness(store), AttemptCounter(SIGN_IN_ADDRESS, "203.0.113.7")
-    for _ in range(3 * SIGN_IN_ADDRESS.free // 2):
+    harness, counter = Harness(store), AttemptCounter(SIGN_INS_PER_IP, "203.0.113.7")
+    for _ in range(3 * SIGN_INS_PER_IP.free // 2):
         attempt = await harness.throttles[0].count_attempt("sign_in_throttled", [counter])
         await harness.throttles[1].undo(attempt)
 
 
 async def test_undo_preserves_concurrent_attempts(store: kvstore.Client) -> None:
     harness = Harness(store)
-    by_address, by_account = AttemptCounter(SIGN_IN_ADDRESS, "203.0.113.7"), AttemptCounter(SIGN_IN_ACCOUNT, "a")
+    by_address, by_account = AttemptCounter(SIGN_INS_PER_IP, "203.0.113.7"), AttemptCounter(SIGN_INS_PER_ACCOUNT, "a")
     attempt = await harness.throttles[0].count_attempt("sign_in_throttled", [by_address, by_account])
     for _ in range(3):
         await harness.throttles[1].count_attempt("sign_in_throttled", [by_address])
@@ -99,8 +99,12 @@ async def test_undo_preserves_concurrent_attempts(store: kvstore.Client) -> None
 
 
 async def test_throttled_attempt_increments_no_counter(store: kvstore.Client) -> None:
-    harness, full, other = Harness(store), AttemptCounter(SIGN_IN_PAIR, "a/x"), AttemptCounter(SIGN_IN_ADDRESS, "x")
-    for _ in range(SIGN_IN_PAIR.free + 1):
+    harness, full, other = (
+        Harness(store),
+        AttemptCounter(SIGN_INS_PER_ACCOUNT_IP, "a/x"),
+        AttemptCounter(SIGN_INS_PER_IP, "x"),
+    )
+    for _ in range(SIGN_INS_PER_ACCOUNT_IP.free + 1):
         await harness.attempt(full)
     for _ in range(5):
         assert await harness.attempt(full, other) == 1
@@ -108,11 +112,13 @@ async def test_throttled_attempt_increments_no_counter(store: kvstore.Client) ->
 
 
 async def test_concurrent_attempts_cannot_bypass_the_throttle(store: kvstore.Client) -> None:
-    harness, counter = Harness(store), AttemptCounter(SIGN_IN_PAIR, "a/x")
+    harness, counter = Harness(store), AttemptCounter(SIGN_INS_PER_ACCOUNT_IP, "a/x")
     waits = await asyncio.gather(*(harness.attempt(counter) for _ in range(20)))
-    assert waits.count(0) <= SIGN_IN_PAIR.free + 1
+    assert waits.count(0) <= SIGN_INS_PER_ACCOUNT_IP.free + 1
     (record,) = (await store.range(prefix=b"users/throttle/")).records
-    assert (await store.lease_status(record.lease)).ttl_ms >= SIGN_IN_PAIR.level_max * SIGN_IN_PAIR.leak_s * 1000
+    assert (
+        await store.lease_status(record.lease)
+    ).ttl_ms >= SIGN_INS_PER_ACCOUNT_IP.level_max * SIGN_INS_PER_ACCOUNT_IP.leak_s * 1000
 
 
 # --- over HTTP --------------------------------------------------------------------------------------------------------
@@ -132,15 +138,17 @@ async def exhaust_throttle(shop: Shop, rule: Any, subject: str) -> None:
 
 
 async def account_names(shop: Shop) -> list[str]:
-    page = await shop.store.range(prefix=f"users/throttle/{SIGN_IN_ACCOUNT.name}/".encode(), keys_only=True)
+    page = await shop.store.range(prefix=f"users/throttle/{SIGN_INS_PER_ACCOUNT.name}/".encode(), keys_only=True)
     return [record.key.decode().rpartition("/")[2] for record in page.records]
 
 
 async def test_password_guessing_locks_out_only_the_attackers_address(shop: Shop) -> None:
     ada = await shop.register()
     shop.clock.stop()
-    responses = [await sign_in(shop, ada.email, "guess", "203.0.113.66") for _ in range(SIGN_IN_PAIR.free + 2)]
-    assert [response.status for response in responses] == [401] * (SIGN_IN_PAIR.free + 1) + [429]
+    responses = [
+        await sign_in(shop, ada.email, "guess", "203.0.113.66") for _ in range(SIGN_INS_PER_ACCOUNT_IP.free + 2)
+    ]
+    assert [response.status for response in responses] == [401] * (SIGN_INS_PER_ACCOUNT_IP.free + 1) + [429]
     error = await problem(responses[-1], 429, "sign_in_throttled")
     assert error["retryable"] is True
     assert responses[-1].headers["Retry-After"] == "1"
@@ -158,7 +166,9 @@ async def test_unknown_email_is_throttled_like_a_registered_one(shop: Shop) -> N
     shop.clock.stop()
     observations = []
     for number, email in enumerate((ada.email, "nobody@example.com", "no email")):
-        responses = [await sign_in(shop, email, "guess", f"203.0.113.{number}") for _ in range(SIGN_IN_PAIR.free + 2)]
+        responses = [
+            await sign_in(shop, email, "guess", f"203.0.113.{number}") for _ in range(SIGN_INS_PER_ACCOUNT_IP.free + 2)
+        ]
         bodies = []
         for response in responses:
             body = await response.json(content_type=None)
@@ -173,7 +183,7 @@ async def test_attempts_from_other_addresses_do_not_lock_out_a_known_one(shop: S
     assert (await sign_in(shop, ada.email, PASSWORD, "203.0.113.7")).status == 201
     assert (await sign_in(shop, ada.email, "guess", "203.0.113.66")).status == 401
     (name,) = set(await account_names(shop))
-    await exhaust_throttle(shop, SIGN_IN_ACCOUNT, name)
+    await exhaust_throttle(shop, SIGN_INS_PER_ACCOUNT, name)
     await problem(await sign_in(shop, ada.email, PASSWORD, "203.0.113.8"), 429, "sign_in_throttled")
     assert (await sign_in(shop, ada.email, PASSWORD, "203.0.113.7")).status == 201
     # From a new address, a user can still reset the password by email.
@@ -187,12 +197,12 @@ async def test_attempts_from_other_addresses_do_not_lock_out_a_known_one(shop: S
 
 async def test_sign_ins_are_throttled_per_address_across_accounts(shop: Shop) -> None:
     await exhaust_throttle(
-        shop, SIGN_IN_ADDRESS, await personal_data(shop.store, Service.USERS).encrypt_name("203.0.113.66")
+        shop, SIGN_INS_PER_IP, await personal_data(shop.store, Service.USERS).encrypt_name("203.0.113.66")
     )
     await problem(await sign_in(shop, "a@example.com", "guess", "203.0.113.66"), 429, "sign_in_throttled")
     assert (await sign_in(shop, "a@example.com", "guess", "203.0.113.67")).status == 401
     await exhaust_throttle(
-        shop, SIGN_IN_ADDRESS, await personal_data(shop.store, Service.USERS).encrypt_name("2001:db8:1:200::")
+        shop, SIGN_INS_PER_IP, await personal_data(shop.store, Service.USERS).encrypt_name("2001:db8:1:200::")
     )
     await problem(await sign_in(shop, "a@example.com", "guess", "2001:db8:1:2ff::99"), 429, "sign_in_throttled")
 
@@ -213,9 +223,10 @@ async def test_registrations_are_throttled_per_address(shop: Shop) -> None:
 async def test_reset_requests_are_throttled_per_email(shop: Shop, email: str) -> None:
     recipient = (await shop.register()).email if email == "known" else email
     responses = [
-        await shop.users.post("/v1/password-resets", json={"email": recipient}) for _ in range(EMAIL_ACCOUNT.free + 2)
+        await shop.users.post("/v1/password-resets", json={"email": recipient})
+        for _ in range(EMAILS_PER_ACCOUNT.free + 2)
     ]
-    assert [response.status for response in responses] == [202] * (EMAIL_ACCOUNT.free + 1) + [429]
+    assert [response.status for response in responses] == [202] * (EMAILS_PER_ACCOUNT.free + 1) + [429]
     await problem(responses[-1], 429, "mail_throttled")
     assert responses[-1].headers["Retry-After"] == "60"
 
@@ -226,9 +237,10 @@ async def test_password_confirmation_is_throttled_like_a_sign_in(shop: Shop) -> 
     headers = {**ada.account_headers, "X-Forwarded-For": "203.0.113.66"}
     body = {"old_password": "guess", "new_password": "a new password"}
     responses = [
-        await shop.users.post("/v1/users/me/password", json=body, headers=headers) for _ in range(SIGN_IN_PAIR.free + 2)
+        await shop.users.post("/v1/users/me/password", json=body, headers=headers)
+        for _ in range(SIGN_INS_PER_ACCOUNT_IP.free + 2)
     ]
-    assert [response.status for response in responses] == [403] * (SIGN_IN_PAIR.free + 1) + [429]
+    assert [response.status for response in responses] == [403] * (SIGN_INS_PER_ACCOUNT_IP.free + 1) + [429]
 
 
 async def test_every_throttle_counter_has_a_lease(shop: Shop) -> None:

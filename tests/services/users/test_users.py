@@ -16,9 +16,9 @@ from services.contracts.email_addresses import normalise_email
 from services.shared.problems import Problem
 from services.users.authentication.credentials import decode_stored_user, read_user, write_user
 from services.users.authentication.passwords import (
-    HASHING_MAX,
     PASSWORD_CHARS_MAX,
     PASSWORD_CHARS_MIN,
+    PENDING_HASHES_MAX,
     Passwords,
     check_length,
     is_weak,
@@ -197,13 +197,13 @@ async def test_concurrent_hashing_is_limited() -> None:
     passwords = Passwords()
     try:
         stored = await passwords.hash(PASSWORD)
-        tasks = [asyncio.ensure_future(passwords.verify(stored, PASSWORD)) for _ in range(HASHING_MAX + 5)]
+        tasks = [asyncio.ensure_future(passwords.verify(stored, PASSWORD)) for _ in range(PENDING_HASHES_MAX + 5)]
         results = await asyncio.gather(*tasks, return_exceptions=True)
     finally:
         passwords.close()
     rejected = [result for result in results if isinstance(result, Problem)]
     assert [result.code for result in rejected] == ["overloaded"] * 5
-    assert results.count(True) == HASHING_MAX
+    assert results.count(True) == PENDING_HASHES_MAX
 
 
 def test_normalise_email() -> None:

@@ -40,7 +40,7 @@ from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import encode, write
 from services.shared.telemetry.logs import AccessLog
-from services.users.accounts.accounts import move_role
+from services.users.accounts.accounts import assign_role
 from services.users.app import create_app as create_users
 from services.users.audit_log import Action
 from services.users.authentication.credentials import read_user, write_user
@@ -259,7 +259,7 @@ class Shop:
 
         async def body(txn: kvstore.Transaction) -> None:
             before = (await read_user(self.accounts_store, txn, user_id)).user
-            user = await move_role(txn, before, role)
+            user = await assign_role(txn, before, role)
             await write_user(self.accounts_store, txn, msgspec.structs.replace(user, is_email_confirmed=True))
             if role is not before.role:
                 audit, details = AuditLog(self.accounts_store, Service.USERS), {"from": before.role, "to": role}

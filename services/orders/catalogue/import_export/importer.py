@@ -67,7 +67,7 @@ from services.orders.records.products import (
     total_key,
 )
 from services.shared.problems import Problem
-from services.shared.store.audit_log import PUT_ATTEMPTS, StaffRequest
+from services.shared.store.audit_log import UPDATE_ATTEMPTS_MAX, StaffRequest
 from services.shared.store.ids import timestamp
 from services.shared.store.records import read_ranges, revision_of
 
@@ -237,7 +237,7 @@ class Importer:
         """Write a product without its new images. Raises `Refused`."""
         self._sanitise_description(entry)
         category_ids, remarks = await self._category_ids(entry), entry.remarks
-        for _ in range(PUT_ATTEMPTS):
+        for _ in range(UPDATE_ATTEMPTS_MAX):
             entry.remarks = list(remarks)
             product_id, taken_skus = await self._match_product(file, entry)
             try:

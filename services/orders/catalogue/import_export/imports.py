@@ -40,7 +40,7 @@ from services.orders.catalogue.import_export.product_file import check_header
 from services.shared.auth.tokens import TOKEN_TTL_S
 from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog, Change, StaffRequest
-from services.shared.store.ids import Ids, now_ms, timestamp
+from services.shared.store.ids import IdGenerator, now_ms, timestamp
 from services.shared.store.owners import Service
 from services.shared.store.records import encode, revision_of
 from services.shared.work import jobs
@@ -106,7 +106,7 @@ class Imports:
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
         self._audit = AuditLog(store, Service.ORDERS)
-        self._ids = Ids()
+        self._ids = IdGenerator()
 
     async def latest(self) -> tuple[Import | None, int]:
         """Return the latest import, if there is one, and the revision of its record."""

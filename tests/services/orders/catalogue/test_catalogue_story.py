@@ -80,7 +80,7 @@ async def test_rejections_identify_the_field_and_leave_stock_unchanged(
 
         transcript.title("Other requests win every race")
         monkeypatch.setattr(idempotency, "_ATTEMPTS_MAX", 0)
-        monkeypatch.setattr(catalogue, "PUT_ATTEMPTS", 0)
+        monkeypatch.setattr(catalogue, "UPDATE_ATTEMPTS_MAX", 0)
         await order({"cup": 1})
         await send("PUT", "products/cup", name="A cup", price=11, currency="EUR")
     transcript.check("catalogue")

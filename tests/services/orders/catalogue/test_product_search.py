@@ -157,7 +157,7 @@ async def test_process_is_not_ready_until_listings_are_loaded(
         return await load_listings(searcher)
 
     monkeypatch.setattr(ProductSearch, "_load_listings", blocked_load)
-    monkeypatch.setattr("services.shared.serving.app.READY_CACHE_S", 0)
+    monkeypatch.setattr("services.shared.serving.app.READY_CACHE_TTL_S", 0)
     async with Shop(store, with_users=False) as shop:
         assert (await shop.orders.get("/readyz?exclude=writes")).status == 503
         assert (await shop.orders.get("/livez")).status == 200

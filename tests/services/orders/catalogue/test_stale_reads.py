@@ -46,7 +46,7 @@ async def test_only_anonymous_reads_survive_quorum_loss_for_one_second(
             assert await quote_status(5) == 200
             assert await quote_status(6) == 503, "a shortage must be confirmed by a quorum"
             assert (await get("/v1/products/cup/stock")).status == 503
-            clock.monotonic = lambda: 100.0 + records.STALE_MAX_S
+            clock.monotonic = lambda: 100.0 + records.STALENESS_MAX_S
             assert await statuses() == {await quote_status(1)} == {503}
         assert await statuses() == {200}
 

@@ -25,7 +25,7 @@ from services.orders.checkout.carts import (
     read_cart,
     user_carts_prefix,
 )
-from services.shared.store.ids import Ids
+from services.shared.store.ids import IdGenerator
 from tests.support.shop.shop import Person, Shop, problem
 
 
@@ -167,9 +167,9 @@ async def test_repeated_request_creates_only_one_cart(shop: Shop) -> None:
 async def test_cart_id_collision_is_retried_with_a_new_id(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     ada = await shop.customer()
     first = int((await create_cart(shop, ada)).rpartition("/")[2])
-    real_next = Ids.next
+    real_next = IdGenerator.next
     colliding_ids = iter([first, first])
-    monkeypatch.setattr(Ids, "next", lambda self: next(colliding_ids, None) or real_next(self))
+    monkeypatch.setattr(IdGenerator, "next", lambda self: next(colliding_ids, None) or real_next(self))
     assert await create_cart(shop, ada) != f"/v1/carts/{first}"
     assert await count_carts(shop, ada) == (2, 2, 2)
 

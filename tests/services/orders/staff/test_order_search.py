@@ -11,7 +11,7 @@ import kvstore
 from services.contracts.states import OrderState
 from services.orders.records.orders import Order, OrderLine, order_key, order_state_key, user_order_key
 from services.orders.staff.search import SCANNED_MAX
-from services.shared.store.ids import Ids, first_id, order_number, parse_timestamp, timestamp
+from services.shared.store.ids import IdGenerator, first_id, order_number, parse_timestamp, timestamp
 from services.shared.store.records import encode
 from tests.support.shop.shop import Person, Shop, problem
 
@@ -188,8 +188,8 @@ def test_parse_timestamp(text: str, at_ms: int | None) -> None:
 
 def test_first_id_is_the_lowest_id_for_its_millisecond() -> None:
     at_ms = to_ms(NOON)
-    assert Ids(lambda: at_ms, lambda bits: 0).next() == first_id(at_ms)
-    assert Ids(lambda: at_ms - 1, lambda bits: 2**bits - 1).next() < first_id(at_ms)
+    assert IdGenerator(lambda: at_ms, lambda bits: 0).next() == first_id(at_ms)
+    assert IdGenerator(lambda: at_ms - 1, lambda bits: 2**bits - 1).next() < first_id(at_ms)
 
 
 async def test_invalid_timestamps_are_rejected(shop: Shop) -> None:

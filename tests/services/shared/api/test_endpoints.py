@@ -390,7 +390,7 @@ class Parts:
         """Read a part"""
         raise NotImplementedError
 
-    @put("/v1/parts/{id}", {200: Part}, condition=Condition.OFFERED)
+    @put("/v1/parts/{id}", {200: Part}, condition=Condition.OPTIONAL)
     async def put_part(self, call: Call, id: Id, body: Thing) -> web.Response:
         """Replace a part"""
         raise NotImplementedError

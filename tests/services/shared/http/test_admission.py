@@ -16,7 +16,7 @@ from services.shared.http import admission
 from services.shared.http.admission import GATE, Gate, Overloaded, Stage
 from services.shared.http.client_addresses import PROXIES, Proxies, rate_limit_key, storefront_forwarded_for
 from services.shared.http.in_flight import STATE, State, release_slot
-from services.shared.http.responses import NOTES, Notes
+from services.shared.http.responses import CONTEXT, RequestContext
 from tests.support.patience import PATIENCE_S
 
 SLOTS = 4
@@ -35,7 +35,7 @@ class FakeProcess:
             remote="127.0.0.1"
         )
         request.transport.is_closing.return_value = False  # type: ignore[union-attr]
-        request[NOTES] = Notes("id")
+        request[CONTEXT] = RequestContext("id")
         return request
 
     async def fill(self, stage: Stage = Stage.CART, count: int = SLOTS) -> web.Request:

@@ -20,7 +20,7 @@ from services.orders.api.products import SkuInput
 from services.orders.checkout.placement import OrderInput
 from services.shared.http.bodies import BODY_BYTES_MAX, BodyReader, RequestBody
 from services.shared.http.in_flight import STATE, State
-from services.shared.http.responses import NOTES, Notes
+from services.shared.http.responses import CONTEXT, RequestContext
 from services.shared.problems import Problem
 from services.shared.store.ids import Timestamp
 from services.shared.store.records import body_of, encode
@@ -197,7 +197,7 @@ async def test_disconnect_while_reading_body_is_not_an_internal_error() -> None:
     app = web.Application()
     app[STATE] = State()
     request = make_mocked_request("POST", "/", {"Content-Type": "application/json"}, app=app, payload=content)
-    request[NOTES] = Notes("id")
+    request[CONTEXT] = RequestContext("id")
     with pytest.raises(Problem) as raised:
         await BodyReader(RequestBody).read(request)
     assert raised.value.code == "malformed_request"

@@ -19,7 +19,7 @@ from services.shared.http.client_addresses import (
     client_bucket,
     user_agent,
 )
-from services.shared.http.responses import NOTES, Notes
+from services.shared.http.responses import CONTEXT, RequestContext
 
 
 def request_from(remote: str, *forwarded: str, agent: str = "", proxies: Sequence[str] | None = None) -> web.Request:
@@ -27,7 +27,7 @@ def request_from(remote: str, *forwarded: str, agent: str = "", proxies: Sequenc
     app[PROXIES] = Proxies(["10.0.0.0/8", "2001:db8:ffff::/48", "127.0.0.1", "::1"] if proxies is None else proxies)
     headers = CIMultiDict([*(("X-Forwarded-For", value) for value in forwarded), ("User-Agent", agent)])
     request = make_mocked_request("GET", "/", headers=headers, app=app)
-    request[NOTES] = Notes("id")
+    request[CONTEXT] = RequestContext("id")
     return request.clone(remote=remote)
 
 

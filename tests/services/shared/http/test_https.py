@@ -10,7 +10,7 @@ from aiohttp import web
 
 import kvstore
 from services.shared.http.connections import BoundedRunner
-from services.shared.serving.serve import CannotServe, Serving, listening
+from services.shared.serving.serve import CannotServe, ServeOptions, listening
 from tests.support.fakes.pki import Pki
 
 
@@ -23,7 +23,7 @@ async def responses_by_scheme(pki: Pki, host: str) -> dict[str, tuple[int, str]]
     app = web.Application()
     app.router.add_get("/", echo_scheme)
     runner = BoundedRunner(app)
-    serving = Serving(endpoints=None, host=host, port=0, certificate=pki.files("proxy").certificate)
+    serving = ServeOptions(endpoints=None, host=host, port=0, certificate=pki.files("proxy").certificate)
     serving.check()
     responses = {}
     async with listening(runner, host, 0, serving=serving), aiohttp.ClientSession() as session:
@@ -44,7 +44,7 @@ async def test_plain_http_is_served_only_on_loopback(pki: Pki) -> None:
 
 
 async def test_missing_certificate_is_reported_at_startup(pki: Pki) -> None:
-    serving = Serving(endpoints=None, host="127.0.0.1", port=0, certificate="missing.pem")
+    serving = ServeOptions(endpoints=None, host="127.0.0.1", port=0, certificate="missing.pem")
     with pytest.raises(kvstore.StartupError, match=r"missing\.pem"):
         async with listening(BoundedRunner(web.Application()), "127.0.0.1", 0, serving=serving):
             pass
@@ -52,9 +52,9 @@ async def test_missing_certificate_is_reported_at_startup(pki: Pki) -> None:
 
 def test_public_address_requires_a_certificate() -> None:
     with pytest.raises(CannotServe, match="--certificate"):
-        Serving(endpoints=None, host="0.0.0.0", port=0).check()
+        ServeOptions(endpoints=None, host="0.0.0.0", port=0).check()
 
 
 def test_key_without_certificate_is_rejected() -> None:
     with pytest.raises(CannotServe, match="requires --certificate"):
-        Serving(endpoints=None, host="127.0.0.1", port=0, key="shop.key").check()
+        ServeOptions(endpoints=None, host="127.0.0.1", port=0, key="shop.key").check()

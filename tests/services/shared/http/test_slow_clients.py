@@ -33,7 +33,7 @@ def no_lingering(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def test_clients_that_never_send_their_body_do_not_block_others(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(in_flight, "IN_FLIGHT_MAX", 2)
-    monkeypatch.setattr(in_flight, "ARRIVING_MAX", 3)
+    monkeypatch.setattr(in_flight, "PARTIAL_BODIES_MAX", 3)
     async with service() as things:
         stalled = [await things.client(POST_HEADERS) for _ in range(8)]
         # The oldest are evicted with a 408 response.
@@ -99,7 +99,7 @@ async def test_connection_that_never_sent_a_request_is_evicted_first(
         assert await customer.status(request) == 200
 
 
-@pytest.mark.parametrize("limit_name", ["WRITE_TIMEOUT_S", "UNREAD_MAX"])
+@pytest.mark.parametrize("limit_name", ["WRITE_TIMEOUT_S", "UNREAD_RESPONSES_MAX"])
 async def test_client_that_does_not_read_its_response_is_disconnected(
     monkeypatch: pytest.MonkeyPatch, limit_name: str
 ) -> None:

@@ -118,7 +118,7 @@ async def test_readiness_result_is_cached(shop: Shop, monkeypatch: pytest.Monkey
         calls += 1
         return await status(store, *args, **options)
 
-    monkeypatch.setattr(web_app, "READY_CACHE_S", PATIENCE_S)
+    monkeypatch.setattr(web_app, "READY_CACHE_TTL_S", PATIENCE_S)
     monkeypatch.setattr(kvstore.Client, "status", counting_status)
     responses = await asyncio.gather(*(shop.orders.get("/readyz") for _ in range(20)))
     assert {response.status for response in responses} == {200}

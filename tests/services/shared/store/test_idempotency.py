@@ -194,6 +194,6 @@ async def test_idempotency_record_does_not_reveal_the_request_body(store: kvstor
     [record] = (await store.range(prefix=b"orders/idem/")).records
     digest = hashlib.blake2b(msgspec.msgpack.encode(address), digest_size=16).hexdigest()
     assert digest.encode() not in record.value
-    assert (await send(address)).is_repeated
+    assert (await send(address)).is_replay
     with pytest.raises(Problem, match="each distinct request"):
         await send(msgspec.structs.replace(address, line1="13 Bell Yard"))

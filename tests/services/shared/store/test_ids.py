@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from services.shared.store.ids import ID_MAX, Ids, order_number, parse_id, parse_order_number, timestamp
+from services.shared.store.ids import ID_MAX, IdGenerator, order_number, parse_id, parse_order_number, timestamp
 
 ids = st.integers(min_value=1, max_value=ID_MAX)
 NOW_MS = 1_800_000_000_000
@@ -14,7 +14,7 @@ NOW_MS = 1_800_000_000_000
 
 def test_ids_increase_even_if_the_clock_stops_or_goes_back() -> None:
     times_ms = iter([NOW_MS, NOW_MS, NOW_MS, NOW_MS - 5000, NOW_MS + 1, NOW_MS + 1])
-    source = Ids(clock_ms=lambda: next(times_ms), rng=lambda bits: (1 << bits) - 1)
+    source = IdGenerator(clock_ms=lambda: next(times_ms), rng=lambda bits: (1 << bits) - 1)
     generated = [source.next() for _ in range(6)]
     assert generated == sorted(set(generated))
     assert all(0 < value <= ID_MAX for value in generated)
@@ -22,13 +22,13 @@ def test_ids_increase_even_if_the_clock_stops_or_goes_back() -> None:
 
 def test_ids_from_a_later_millisecond_are_larger() -> None:
     for low, high in ((0, 0), (2047, 0)):
-        first = Ids(clock_ms=lambda: NOW_MS, rng=lambda bits, low=low: low).next()  # type: ignore[misc]
-        second = Ids(clock_ms=lambda: NOW_MS + 1, rng=lambda bits, high=high: high).next()  # type: ignore[misc]
+        first = IdGenerator(clock_ms=lambda: NOW_MS, rng=lambda bits, low=low: low).next()  # type: ignore[misc]
+        second = IdGenerator(clock_ms=lambda: NOW_MS + 1, rng=lambda bits, high=high: high).next()  # type: ignore[misc]
         assert first < second
 
 
 def test_ids_last_until_2094() -> None:
-    assert Ids(clock_ms=lambda: 3_900_000_000_000, rng=lambda bits: (1 << bits) - 1).next() <= ID_MAX
+    assert IdGenerator(clock_ms=lambda: 3_900_000_000_000, rng=lambda bits: (1 << bits) - 1).next() <= ID_MAX
 
 
 @given(ids)

@@ -30,7 +30,7 @@ from services.shared.store.personal_data import (
     personal_data,
     shop_keys_key,
 )
-from services.shared.store.sealing import Personal, Unreadable, decode_redacted, personal_fields
+from services.shared.store.sealing import DecryptionError, Personal, decode_redacted, personal_fields
 from services.users.app import create_app as create_users
 from services.users.authentication.credentials import decode_stored_user
 from services.users.authentication.passwords import Passwords
@@ -114,7 +114,7 @@ async def test_record_decrypts_only_with_its_owners_key(store: kvstore.Client) -
     assert decode_redacted(Note, user_record) == Note(1, "")
     tampered = user_record.replace(b'"owner":7', b'"owner":8')
     await personal.encode(note, 8)
-    with pytest.raises(Unreadable):
+    with pytest.raises(DecryptionError):
         await personal.decode(Note, tampered)
     await store.delete(customer_key(Service.USERS, 7))
     assert await personal.decode(Note, user_record) == note  # the key is still cached

@@ -126,7 +126,7 @@ class OrderStory(Transcript):
                 and operation.min is not None
                 and store.number(operation.key) + operation.delta < operation.min
             ):
-                raise cast(Any, attempt).refused(kvstore.Refused("", code="out_of_range", operation=(position,)))
+                raise cast(Any, attempt).on_refused(kvstore.Refused("", code="out_of_range", operation=(position,)))
         assert (await store.txn(attempt.compare, attempt.success)).succeeded
         response, change = attempt.response, attempt.change
         assert change.customers == (1,)
