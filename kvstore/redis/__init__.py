@@ -5,7 +5,7 @@ this package. `importer/` copies data from a Redis server. `internal/` contains 
 The rest is pure: the same command, records and time produce the same reply and the same changes, which lets replicas
 (inside `apply`) and gateways (for scripts) share the code.
 
-A request passes through these modules:
+A request consists of *blocks*: sequences of commands that each run atomically. A block passes through these modules:
 
 1. `run.py` executes its commands in order.
 2. `arguments/registry.py` maps each command to its handler, its arity and its key arguments.
@@ -23,7 +23,7 @@ All records are stored under the request's `root`, which defaults to `redis/`:
 | root + `*members/` + id + name | a member of a large key |
 | root + `*members/` + id + `#` + number | a node of a large key's count index |
 | root + `*expiry/` + time + database + `/` + key | empty; schedules an expiry check for the key |
-| root + `*garbage/` + id | marks the members of a deleted key for the sweep, and tracks its progress |
+| root + `*garbage/` + id | queues a deleted key's members for background deletion (the *sweep*) |
 | root + `*garbage/` + id + number | a range of members that was removed from its key (`storage/cuts.py`) |
 | root + `*messages` | the most recently published messages. Overflow records end with `/1`, `/2` … |
 | root + `*functions` | all libraries from FUNCTION LOAD (gateway only) |
@@ -37,7 +37,7 @@ All records are stored under the request's `root`, which defaults to `redis/`:
 2. A command raises `CommandError` before its first write, so a failed command changes nothing.
 3. Commands are deterministic. Random numbers come only from `SharedState.random`, which is the same on all replicas.
 4. All work is metered (`kvstore/work.py`). This is automatic for loops over keys, members, records or arguments. Any
-   other loop must iterate through `view.work.each`. `make verify NAME=costs` finds unmetered loops.
+   other loop must be charged explicitly, usually with `view.work.each`. `make verify NAME=costs` finds unmetered loops.
 5. Adding a command or changing its behaviour requires a new cluster version (`kvstore/protocol/versions.py`). Otherwise
    old and new nodes would apply the same entry differently.
 """

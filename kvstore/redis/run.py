@@ -1,4 +1,4 @@
-"""Runs the commands of a block."""
+"""Looks up and executes Redis commands."""
 
 from __future__ import annotations
 

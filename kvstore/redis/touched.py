@@ -25,8 +25,8 @@ class RecordAccess(Struct, frozen=True):
 def touched_records(root: bytes, database: int, commands: Iterable[Args]) -> Iterator[RecordAccess]:
     """Yield the records that the commands access, skipping invalid commands.
 
-    A command without key arguments, such as KEYS, accesses its whole database. A key's auxiliary records, such as its
-    members, are omitted.
+    A command without key arguments, such as KEYS, accesses its whole database unless it is in `_KEYLESS_COMMANDS`. A
+    key's auxiliary records, such as its members, are omitted.
     """
     for args in commands:
         command = COMMANDS.get(args[0].upper())

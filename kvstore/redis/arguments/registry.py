@@ -21,7 +21,7 @@ Args = Sequence[bytes]
 CommandHandler = Callable[[Database, Args], Reply]
 TimeoutParser = Callable[[Args], "float | None"]
 
-# Up to `PREPAID_ARGS_MAX` arguments are charged up front. `ARG_US` is the cost of parsing one number or option.
+# Up to `PREPAID_ARGS_MAX` arguments are charged up front. `ARG_COST_US` is the cost of parsing one number or option.
 PREPAID_ARGS_MAX, ARG_US = 512, 2
 SHORT_ARGS_MAX = 8
 """The base cost of a command covers this many arguments, which is enough for most calls."""
@@ -68,8 +68,8 @@ def meter_args(args: Args, work: Work) -> Args:
 class KeySpec(Struct, frozen=True):
     """The positions of a command's key arguments. Position 0 is the command name.
 
-    Every `step`-th argument from `first` to `last` is a key, and a negative `last` counts from the end. `counted_at` is
-    the position of a `numkeys` argument, which the keys follow. `other` extracts keys that fit neither scheme.
+    Every `step`-th argument from `first` to `last` is a key, and a negative `last` counts from the end. `numkeys_index`
+    is the position of a `numkeys` argument, which the keys follow. `extractor` returns keys that fit neither scheme.
     """
 
     first: int = 0
@@ -102,11 +102,11 @@ ALL_BUT_LAST = KeySpec(1, -2)
 class Command(Struct, frozen=True):
     """A registered command.
 
-    `count` is the arity as Redis defines it: the number of arguments including the name, or -n for "at least n".
+    `arity` is defined as in Redis: the number of arguments including the name, or -n for "at least n".
 
-    `waits` is set for blocking commands. Given all arguments, it returns the timeout in seconds (0 for no timeout), or
-    None if the call does not block. The handler itself never blocks: it returns null, and the gateway retries the
-    command when one of its keys changes.
+    `timeout_parser` is set for blocking commands. Given all arguments, it returns the timeout in seconds (0 for no
+    timeout), or None if the call does not block. The handler itself never blocks: it returns null, and the gateway
+    retries the command when one of its keys changes.
     """
 
     name: str
@@ -178,7 +178,8 @@ _FREEING_COMMANDS = {
     "XDEL", "XREADGROUP", "XTRIM", "ZMPOP", "ZPOPMAX", "ZPOPMIN", "ZREM", "ZREMRANGEBYLEX", "ZREMRANGEBYRANK",
     "ZREMRANGEBYSCORE", "_EXPIRE", "_FLUSHALL", "_FLUSHDB", "_SWEEP", "_WRITE_AGAIN",
 }  # fmt: skip
-# The leader cannot inspect an upload (`uploads.py`), so a marker at the start of its name declares its effect on space.
+# The leader's quota check cannot see the commands inside an upload (`uploads.py`). The first byte of the upload's name
+# therefore declares whether they add or free records.
 UPLOAD, UPLOADED = b"_UPLOAD", b"_UPLOADED"
 ADDS_NOTHING, ALSO_FREES, ONLY_ADDS = b"-", b"~", b"+"
 

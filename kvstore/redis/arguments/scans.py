@@ -24,7 +24,7 @@ CURSOR_PREFIX = b"@"
 
 
 class ScanOptions(Struct, frozen=True):
-    """Parsed scan arguments: examine `count` names from `start`, and keep those that satisfy the predicate `fits`.
+    """Parsed scan arguments: examine `count` names from `start`, and keep those that satisfy the predicate `matches`.
 
     `kind` is the TYPE filter, or empty.
     """

@@ -40,7 +40,7 @@ LONGITUDE_MAX = 180.0
 LATITUDE_MAX = 85.05112878  # the edge of a square Mercator map
 _EARTH_RADIUS_M = 6372797.560856  # as in Redis
 _RADIANS = math.pi / 180
-_BITS = 26  # per coordinate, so that a geohash fits exactly in a double
+_BITS = 26  # small enough for a geohash to fit exactly in a double
 # Each cell costs a seek, but fewer, larger cells would include more points outside the search area.
 _CELLS_MAX = 16
 _BASE32_ALPHABET = b"0123456789bcdefghjkmnpqrstuvwxyz"

@@ -67,7 +67,7 @@ def pfadd(db: Database, args: Args) -> Reply:
 
 
 def _hash_elements(db: Database, elements: Args) -> Iterator[tuple[int, int]]:
-    """Yield the register index and the minimum register value for each element."""
+    """Yield each element's register index, and the value to which that register must be raised."""
     for element in elements:
         db.shared.view.work.spend(3 + len(element) // _HASHED_BYTES_PER_US)
         rest, index = divmod(_hash(element), _REGISTERS)

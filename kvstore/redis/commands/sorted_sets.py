@@ -115,7 +115,8 @@ def _increment_score(db: Database, name: bytes, member: bytes, increment: float,
     return score
 
 
-# Removing the lowest member costs a seek for its successor. Above this many members, ZREM removes the lowest last.
+# Removing the lowest member costs a seek to find the new lowest. If ZREM has more members than this, it removes the
+# lowest one last, so that it seeks only once.
 _ZREM_IN_ORDER_MAX = 256
 
 

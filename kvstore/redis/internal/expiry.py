@@ -24,7 +24,7 @@ from kvstore.redis.storage.view import View
 _EXPIRE_BATCH_MAX = 500
 _SWEEP_BATCH_MAX = 2_000
 # The sweep deletes one batch from each of several ranges, so it speeds up when it falls behind. It blocks other writes,
-# so these limits end a step after a few hundred milliseconds.
+# so these limits keep one `_SWEEP` command to a few hundred milliseconds.
 _RANGES_MAX, _STEP_RECORDS_MAX, _STEP_BYTES_MAX = 48, 16_000, 8 * 1024 * 1024
 _ID_BYTES = 12
 
@@ -80,7 +80,7 @@ def sweep(db: Database, args: Args) -> Reply:
         for keys, read_bytes in batch:
             size_bytes += read_bytes
             changes.update(dict.fromkeys(keys))
-        # Resume at an existing record, so that the next step scans no tombstones. `cuts.py` also relies on this.
+        # Resume at an existing record, so that the next sweep scans no tombstones. `cuts.py` also relies on this.
         next_record = next(records, None)
         changes[garbage_key] = next_record and encode_garbage(replace(garbage, start=next_record[0][len(prefix) :]))
         if len(changes) >= _STEP_RECORDS_MAX or size_bytes >= _STEP_BYTES_MAX:

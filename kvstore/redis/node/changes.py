@@ -29,11 +29,12 @@ _MEMBERS_PREFIX = members_prefix(REDIS_ROOT, b"")
 def read_changes(
     view: ReadView, context: ReadContext, time: RedisTime, now_ms: int, after: int, keys: list[bytes]
 ) -> bytes:
-    """Return the packed `Changes` since revision `after`, including the current records of `keys`.
+    """Return the packed `Changes` after `since_revision`, including the current records of `keys`.
 
     `time` is the committed Redis time, and `now_ms` the time of the read. Raises `ReplyTooLarge` or `TooMuchWork`.
     """
-    # A recovery loses the latest revisions and then compacts them, but the gateway may already have seen them.
+    # Disaster recovery can lose revisions that the gateway has already seen. It also compacts the history, so such a
+    # revision is no longer readable here.
     changed = _pack_batches(context.feed.recent_batches(after, view.revision)) if view.is_readable(after) else None
     requested, size_bytes = {}, 0
     for key in view.budget.work.each([*keys, REDIS_ROOT + SETTINGS], _RECORD_US):

@@ -45,7 +45,7 @@ from kvstore.state.storage.layout import HEADER_BYTES, unpack_mod_revision
 from kvstore.state.txn import count_read, count_replaced, next_record
 from kvstore.work import WORK_US_MAX, TooMuchWork, Work, pace, paced
 
-# A block that writes no more records than a transaction can is charged only for the large records that it replaces.
+# Up to this many writes, as in a transaction, only large replaced records count towards the replacement budget.
 _UNCHARGED_RECORDS_MAX = model.TXN_OPERATIONS_MAX
 # A script must be able to fetch the largest record along with its key and revision, which take less than 8 KiB.
 _REPLY_BYTES_MAX = model.RESULT_BYTES_MAX + 8 * 1024

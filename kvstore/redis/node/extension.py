@@ -72,7 +72,8 @@ class RedisExtension:
     def only_reads(self, request: RunCommands, rights: Rights | None) -> bool:
         """Return whether to serve the request as a read.
 
-        Write commands from a read-only client also take the read path, where they are rejected.
+        Write commands from a read-only client also take the read path and are rejected there, unless `authorize` would
+        already deny the whole request.
         """
         for block in request.blocks:
             for args in block.commands:

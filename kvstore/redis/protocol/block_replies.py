@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 CHANGED = b"changed"
-"""A watched key has changed."""
+"""A precondition failed: a watched key or listed range has changed, or the block's time is no longer valid."""
 
 AGAIN = b"again"
 """Other blocks used up the request's budget. Retry this block."""

@@ -44,8 +44,8 @@ _NODE_BYTES_MAX, _CHILDREN_MIN = 2048, 4
 _COMMON_BYTES_MIN = 16
 # No valid tree is this tall, but a client can write arbitrary records, including nodes that form a cycle.
 _HEIGHT_MAX = 40
-# Limits for `SplitBudget`. A bucket is read once per `BUCKET_NAMES` insertions, so two names per change would barely
-# keep up. The caps leave most of the request's budget for its commands.
+# Limits for `SplitBudget`. Splitting reads up to two names per insertion, so allowing three per change also clears any
+# backlog. The caps leave most of the request's budget for its commands.
 _FREE_NAMES, _NAMES_PER_CHANGE, _NAMES_MAX, _READ_BYTES_MAX = 2_000, 3, 50_000, 8 * 1024 * 1024
 _NODE_US, _BYTES_PER_US = 6, 512
 # A small record can expand to many long starts. Charging for them limits a request to about 200 MB of memory.

@@ -39,7 +39,8 @@ GARBAGE = b"*garbage/"
 # Bounds for all names. Tags sort before `FIRST`.
 FIRST, LAST = b"\x01", b"\xff"
 TAG_BYTES = 7
-# This many parts take about 200 bytes in the key's record. Beyond that, each cut tries to merge this many parts.
+# This many parts take about 200 bytes in the key's record. If there are more after a cut, the same number of parts are
+# examined and merged where possible.
 PARTS_SOFT_MAX = 8
 
 

@@ -1,8 +1,8 @@
 """Access to the keys of a Redis database during one request.
 
 Commands obtain a `Key` from `find`, `get_or_create` or `replace`, and modify it or its table. `finish_command` runs
-after each command, and `save` writes the modified keys at the end of the request, so that a key is written only once
-even if several commands change it.
+after each command. `save` writes the modified keys only at the end of the request or before keys are listed or counted,
+so several changes to a key usually cost a single write.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _RETAINED_BYTES_PER_US = 32
 _PACED_KEYS_MIN = 256
 # The cost of skipping a small table's members while decoding a record. Skipping a string takes constant time.
 _SKIPPED_BYTES_PER_US = 512
-# The size of one deletion batch. A request can afford one batch in every database.
+# The size limit for one deletion batch. It is small enough for one request to delete a batch from every database.
 _BATCH_BYTES = 1024 * 1024
 # The maximum encoding overhead of a message, excluding its channel and payload.
 _MESSAGE_OVERHEAD_BYTES = 16
@@ -170,7 +170,7 @@ class SharedState:
     - `committed_ms`: the latest time that every node is guaranteed to reach. In `apply`, it equals `now_ms`.
     - `is_time_logged`: whether `now_ms` comes from an entry logged after the request arrived, so TIME may return it.
     - `is_time_certain`: false if real time may be much later than `now_ms`.
-    - `leapt_ms`: the total of the leaps that followed uncertain times.
+    - `leapt_ms`: how far the clock has jumped in total after periods of uncertainty (`redis/node/time.py`).
     - `writes`: false for a read-only request.
     - `seed`: the random seed, which advances after each write command.
     - `messages`: the (channel, payload) pairs published so far.
@@ -388,7 +388,7 @@ class Database:
 
     def rename(self, key: Key, name: bytes) -> None:
         """Rename a key without moving its members. The new name must be unused."""
-        assert len(name) <= KEY_NAME_BYTES_MAX, "the caller must check the name's length before making any change"
+        assert len(name) <= KEY_NAME_BYTES_MAX, "the new key name is too long; the caller should have checked it"
         self._unlink(key)
         key.name = name
         key.is_changed = key.is_new = True

@@ -49,7 +49,7 @@ class IdMapState(Struct, array_like=True, gc=False):
     """The size and lower bound of an `IdMap`.
 
     - `low`: a lower bound on its ids.
-    - `gone`: how many ids may have been deleted at or after `low`. If 0, `low` is exactly the first id.
+    - `gone`: an estimate of the tombstones between `low` and the first id. If 0, `low` is exactly the first id.
     """
 
     count: int = 0
@@ -148,7 +148,7 @@ class Block(Struct, array_like=True, gc=False):
 class StreamState(Struct, array_like=True, gc=False):
     """The part of a stream that is stored in the key's own record.
 
-    - `last_id`: the highest id so far, which the next entry's id must exceed.
+    - `last_id`: the last id that XADD generated or XSETID set, which the next entry's id must exceed.
     - `deleted_id`: the highest id that XDEL has deleted.
     - `added`: how many entries were ever added.
     - `numbers`: the counter for group and consumer numbers. Deleting a group also increments it.

@@ -34,8 +34,7 @@ _DEFAULT_TRIM_LIMIT = 100 * BLOCK_ENTRIES
 class _TrimStrategy(Struct):
     """A trimming strategy: remove the oldest entries up to the id `last`, keeping at least `length` entries.
 
-    `is_rough` selects approximate trimming (`~`), which removes only whole blocks, and at most `limit` entries (0 for
-    no limit).
+    With `is_approximate` (`~`), only whole blocks are removed, and at most `limit` entries (0 for no limit).
     """
 
     length: int
@@ -90,7 +89,7 @@ def _parse_trim_strategy(args: Args, pos: int) -> tuple[_TrimStrategy, int]:
 class _Options(Struct):
     """The parsed options of XADD and XTRIM.
 
-    `makes` is false with NOMKSTREAM. `id_at` is the position of the id argument, and `new_id` its value from
+    `may_create` is false with NOMKSTREAM. `id_index` is the position of the id argument, and `new_id` its value from
     `parse_partial` (empty for `*`).
     """
 
@@ -138,7 +137,7 @@ def _parse_options(args: Args, *, is_xadd: bool) -> _Options:
 @command("XTRIM", -4, writes=True)
 def xtrim(db: Database, args: Args) -> Reply:
     trim = _parse_options(args, is_xadd=False).trim
-    assert trim is not None, "the parser requires a trimming strategy for XTRIM"
+    assert trim is not None, "expected a trimming strategy for XTRIM"
     stream = Stream.find(db, args[0])
     count = 0 if stream is None else _trim(stream, trim)
     if stream is not None and count:

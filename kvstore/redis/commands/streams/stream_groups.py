@@ -68,7 +68,8 @@ class ConsumerState(Struct, array_like=True, gc=False):
 class Pending(Struct, array_like=True, gc=False):
     """An entry that has been delivered but not yet acknowledged.
 
-    `owner` is the consumer's number, or empty if the record predates the first cut of the stream's table.
+    `owner` is the consumer's number, which distinguishes it from a deleted consumer of the same name. It is empty in
+    records written before the table's first lazy deletion (`Table.was_cut`).
     """
 
     consumer: bytes

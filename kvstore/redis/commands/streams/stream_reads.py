@@ -157,7 +157,7 @@ def xread(db: Database, args: Args) -> Reply:
 @command("XREADGROUP", -7, KeySpec(other=_extract_keys), writes=True, waits=_block_timeout)
 def xreadgroup(db: Database, args: Args) -> Reply:
     request = _parse_request(meter_args((b"XREADGROUP", *args), db.shared.view.work))
-    assert request.group is not None, "the parser requires GROUP for XREADGROUP"
+    assert request.group is not None, "expected a GROUP option for XREADGROUP"
     groups: dict[bytes, Group] = {}
     last_ids = []
     for name, text in zip(request.keys, request.ids, strict=True):

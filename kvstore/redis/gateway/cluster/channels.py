@@ -31,8 +31,8 @@ from kvstore.shares import Caller, TimeShares, Usage
 _log = logging.getLogger("kvstore")
 _decode = msgspec.msgpack.Decoder(list[tuple[bytes, bytes]]).decode
 _RETRY_S = 0.1
-# Every message is matched against every pattern, so their total weight is limited. For example, `user:7:*` weighs 1 and
-# `*:expired` weighs 9.
+# Every message is matched against every pattern, so their total cost (`pattern_weight`) is limited. For example,
+# `user:7:*` has a weight of 1, and `*:expired` a weight of 9.
 PATTERNS_WEIGHT_MAX = 50_000
 # Yield to the event loop after matching for this long.
 _SLICE_S = 0.005
@@ -176,7 +176,7 @@ class Channels:
             try:
                 async for event in watch:
                     from_revision = event.revision + 1
-                    assert event.record is not None, "the watch excludes deletions"
+                    assert event.record is not None, "unexpected deletion event on the pub/sub watch"
                     for channel, payload in _decode(event.record.value):
                         await wait_for_turn(self._time, feed.store.account)
                         await run_metered(self._time, feed.store.account, self._deliver(feed, channel, payload))

@@ -7,7 +7,7 @@ as load rises.
 The leader defers a block that writes a key on which a script holds a write intent (`contention.py`). Writes to that key
 then move to a dedicated queue, or *lane*, whose requests wait at the leader without blocking other commands.
 
-Every block receives exactly one reply before its deadline (`until`). Otherwise the client could time out and retry a
+Every block receives exactly one reply before its deadline. Without this, the client could time out and retry a
 write that still takes effect.
 
 | outcome | reply |
@@ -93,7 +93,7 @@ class GatewayBusy(Unavailable):
 
 
 class Counts(Struct, frozen=True):
-    """The store's reply to `block_replies.STATISTICS`. `at` is the `Backend.now` time at which it arrived."""
+    """The store's reply to `block_replies.STATISTICS`. `received_at` is a `Backend.now` timestamp."""
 
     size_bytes: int | None
     databases: list[list[int]]
@@ -155,7 +155,7 @@ class Store:
         until: float,
         on_late: OnLateReply | None = None,
     ) -> None:
-        """Submit a block. `until` is the deadline for the reply, in event loop time.
+        """Submit a block. `deadline` is in event loop time.
 
         `on_reply` may also receive `block_replies.CHANGED`, `TOO_LARGE` or `REFUSED`, in which case nothing was
         written.

@@ -28,7 +28,8 @@ from kvstore.redis.protocol.reply import NULL_ARRAY, encode_error
 from kvstore.redis.run import find_command
 
 _NULLS = frozenset({b"_\r\n", b"$-1\r\n", b"*-1\r\n"})
-# A client with a timeout this short gives up soon after it expires, so retries keep the original deadline.
+# If a command's timeout is at most this long, the client stops waiting soon after it expires. Retries of such a command
+# therefore keep the original deadline.
 _SHORT_TIMEOUT_S = TIMEOUT_S - 1
 _UNDO_RETRY_S = 1.0
 # Estimated memory per awaited key, including its task and watch.
@@ -40,7 +41,7 @@ class _BlockedCommand:
     """A blocking command that is retried until it returns data, times out or is cancelled."""
 
     def __init__(self, connection: Connection, args: Command, timeout_s: float, *, has_blocked: bool = False) -> None:
-        """`has_blocked` is true if the client already counts as blocked, which implies valid key types."""
+        """`has_blocked` treats even the first attempt as a retry, in which keys of the wrong type count as missing."""
         self._connection = connection
         self._watches = connection.backend.watches_for(connection.store)
         self._store, self._database = connection.store, connection.database
@@ -143,7 +144,7 @@ def _undo_command(args: Command, reply: bytes) -> Command:
 
 def run_blocking(connection: Connection, args: Command) -> bytes | None:
     parse_timeout = find_command(args).waits
-    assert parse_timeout is not None, "not a blocking command"
+    assert parse_timeout is not None, "expected a blocking command"
     timeout_s = parse_timeout(args)
     if timeout_s is not None:
         if connection.at_eof:

@@ -39,7 +39,7 @@ class Backend:
     def __init__(
         self, connect: Connect, credentials: Credentials | None, sandboxes: Sandboxes, in_use: Callable[[], set[Store]]
     ) -> None:
-        """`credentials` is the gateway's own access key. `in_use` returns the stores that have connections."""
+        """`credentials` is the gateway's own access key. `get_active_stores` returns the stores with connections."""
         self._connect = connect
         self._in_use = in_use
         self.sandboxes = sandboxes

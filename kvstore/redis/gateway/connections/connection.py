@@ -104,7 +104,7 @@ HandlerFunction = Callable[["Connection", Command], "bytes | None"]
 class Handler(Struct, frozen=True):
     """A command that the gateway handles itself.
 
-    - `count`: the arity, including the command name. A negative value is a minimum.
+    - `arity`: the number of arguments, including the command name. A negative value is a minimum.
     - `needs`: the required permission, or one per subcommand.
     - `is_local`: whether the handler can run without the store, which allows it in a transaction.
     - `advice`: a hint appended to the error for an unknown subcommand.
@@ -234,7 +234,7 @@ class Connection(asyncio.Protocol):
         """When the current commands started (`Backend.now`), excluding time spent blocked on a key."""
         self.is_busy = False
         self.until = 0.0
-        """The deadline for the next reply, in event loop time."""
+        """When the next reply is due, in event loop time."""
         self.may_have_written = False
         """Whether any command on this connection may have modified data."""
         self._may_write = False  # applies to the current commands
@@ -869,7 +869,7 @@ class Connections:
         """Usage of the shared pools, updated by each connection. Only authenticated clients take a slot."""
         self.plain_commands = _plain_commands()
         self.statistics: dict[str, Statistics] = {}
-        """Keyed by access key name, which is empty for unauthenticated clients."""
+        """Keyed by access key name, `LOCAL_ACCOUNT` for passwordless clients, or "" for unauthenticated ones."""
         self._names = frozenset(name for name in (*COMMANDS, *HANDLERS) if not name.startswith(b"_"))
         self._needs_auth = needs_auth
         self._anonymous: dict[int, Connection] = {}  # oldest first; some may have logged in since

@@ -44,7 +44,7 @@ def is_granted(permission: Permission, store: Store) -> bool:
 
 
 async def check_permission(permission: Permission, store: Store, until: float) -> None:
-    """Raise `CommandError` or `KvError` unless the permission is confirmed before the deadline `until`."""
+    """Raise `CommandError` or `KvError` unless the permission is confirmed before `deadline`."""
     now = asyncio.get_running_loop().time()
     if is_granted(permission, store):
         return

@@ -11,7 +11,7 @@ declare `jobs` share a queue that acquires a write intent on it, while a script 
 - A queue with contended keys acquires a write intent on them before each batch (`runner.py`).
 - Queues whose intents overlap are merged, because they would otherwise wait for each other.
 
-The assignments are reset when no intent has been needed for `_QUIET_S`, and after `_LIFETIME_S` at the latest, so that
+The assignments are reset after `_QUIET_PERIOD_S` without contention, or `_QUEUE_LIFETIME_S` at the latest, so that
 scripts do not stay in a queue that they no longer need.
 """
 
@@ -39,7 +39,7 @@ _QUIET_S, _LIFETIME_S = 2.0, 30.0
 _KEYS_MAX = 1024
 # With more queues, batches would be small and would hold their intents while waiting for a sandbox.
 _QUEUES_MAX = 8
-# The other half of an intent is reserved for declared keys.
+# Contended keys may fill half of a write intent. The other half is reserved for declared keys.
 _QUEUE_KEYS_MAX = INTENT_KEYS_MAX // 2
 # In a larger batch, the first script would wait too long for the last.
 _BATCH_SCRIPTS_MAX = 64
@@ -68,7 +68,7 @@ class ScriptRun(Struct):
 
     - `commands`: may include EVAL with the script's source.
     - `keys`: the keys that the commands are expected to read.
-    - `until`: the deadline for the reply.
+    - `deadline`: when the reply is due, in event loop time.
     - `watched`: keys that must be unchanged for the commands to run.
     - `runs_alone`: set after the run has failed as part of a batch.
     - `lost_s`: the duration of the last attempt that ended in a conflict, if any.

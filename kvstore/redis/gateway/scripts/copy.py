@@ -159,7 +159,7 @@ class RecordCache:
         return self._owners[member[: self.prefix_bytes]]
 
     def load(self, database: int, names: Sequence[bytes], ends: int) -> None:
-        """Fetch the named keys, and `ends` members from the ends of each list and sorted set.
+        """Fetch the named keys, and `prefetch_count` members from both ends of lists and the low end of sorted sets.
 
         Call this once per database, before any command runs. Raises `Denied`.
         """
@@ -515,8 +515,8 @@ class Copy:
             return True
         self._misses += 1
         done_us = self.work.done_us
-        # Discarded attempts must not cost much more than one request per miss would. A script that has already done a
-        # lot of work may also lack the time to run twice.
+        # Stop guessing once the discarded attempts have cost about as much as fetching on every miss would have. Work
+        # done in this attempt counts too, because a long script may not have time to run twice.
         is_too_costly = self._wasted_us + done_us // 64 > _REQUEST_US * (16 + self._misses)
         # A loop that searches for the first existing key would otherwise guess forever.
         is_at_limit = len(self._guessed) >= 256 + 4 * len(self._cache.records)
@@ -544,7 +544,10 @@ class Copy:
             raise denied[target]
 
     def _fetch_and_verify(self, targets: Sequence[Target], prefetch: Sequence[Target] = ()) -> None:
-        """Fetch `targets` together with all guessed records. Raises `WrongGuess` unless every guess is confirmed."""
+        """Fetch `targets` together with all guessed records.
+
+        Raises `WrongGuess` unless every guessed record is confirmed absent. A guessed page always counts as wrong.
+        """
         cache, guessed, self._guessed = self._cache, self._guessed, {}
         cache.fetch([*guessed, *filter(_is_nonempty, targets)], list(filter(_is_nonempty, prefetch)))
         if not all(

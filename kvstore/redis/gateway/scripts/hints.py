@@ -1,9 +1,9 @@
 """Prediction of the records that a script will read next, based on how it builds key names.
 
 - `LoopPredictor`: a script that receives `a`, `b`, `c` and then reads `cache:a` will probably read `cache:b` next.
-- `Hints`: a worker script pops the ID `7` from the list `jobs` and reads `job:7`. The first time, the copy guesses that
-  this key is absent, and the script runs twice (`copy.py`). That produces the hint "`job:` followed by an element from
-  the right end of `jobs`", so later batches fetch the keys for all their scripts in one request.
+- `Hints`: a worker script pops the ID `7` from the list `jobs` and reads `job:7`. On the first run, that key has not
+  been fetched and is assumed missing, so the script must be rerun (`copy.py`). This produces the hint "`job:` followed
+  by an element from the right end of `jobs`", so later batches fetch the keys for all their scripts in one request.
 
 Predictions only affect prefetching. A wrong one costs time but never changes a result.
 """
@@ -24,7 +24,7 @@ from kvstore.redis.storage.database import Database
 _HINTS_MAX = 64
 # All hints are cleared after this many batches, which removes wrong and unused ones.
 _RUNS_MAX = 1000
-# Learning compares up to this many declared keys with as many undeclared ones.
+# The maximum number of keys of each kind (declared and undeclared) that `Hints.learn` compares.
 _COMPARED_MAX = 32
 _NAME_BYTES_MAX = 512
 # Shorter replies are usually the fields of one hash, which scripts rarely loop over.
@@ -71,7 +71,10 @@ class LoopPredictor:
         self._replies.insert(0, _TrackedReply(reply))
 
     def predict(self, key: bytes, start: int, is_cached: Callable[[bytes], bool]) -> list[bytes]:
-        """Return `key` and the record keys likely to follow it, or an empty list. `start` is the offset of its name."""
+        """Return `key` and the record keys likely to be read after it, or an empty list.
+
+        `start` is the offset of the Redis key name or member name within `key`.
+        """
         for tracked in self._replies:
             template = self._find_template(key, start, tracked)
             if template is not None:
@@ -119,8 +122,8 @@ class ScriptCalls(NamedTuple):
 class _Hint(NamedTuple):
     """A prediction that the script reads the key `prefix + word + suffix`.
 
-    If `queue` is empty, the word is the declared key at `position`. Otherwise that key is `queue`, a list or sorted
-    set, and the word is its first member, or its last with `reverse`.
+    If `queue` is empty, `word` is the declared key at `position`. Otherwise `queue` names the list or sorted set
+    declared at that position, and `word` is its first member (its last if `reverse` is true).
     """
 
     position: int

@@ -37,7 +37,7 @@ class Library(Struct, frozen=True):
 
 
 class Libraries:
-    """The stored libraries. Every method takes a deadline `until`, in event loop time, and may raise `KvError`."""
+    """The stored libraries. Every method takes a `deadline`, in event loop time, and may raise `KvError`."""
 
     def __init__(self, client: Client, root: bytes) -> None:
         self._client = client

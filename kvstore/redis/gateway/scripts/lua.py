@@ -35,7 +35,7 @@ Call = Callable[[list[bytes]], Reply]
 
 # A script can rely on half of this, because Lua collects garbage only once the heap has doubled.
 _MEMORY_BYTES_MAX = 64 * 1024 * 1024
-# The gateway replies to each client within 4.5 s.
+# Below the 4.5 s within which the gateway must reply to a client.
 _SECONDS_MAX = 4.0
 # Loading a library only registers its functions. Redis has the same limit.
 _LOAD_SECONDS_MAX = 0.5

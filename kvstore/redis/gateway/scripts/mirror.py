@@ -41,7 +41,8 @@ _COMMIT_DELAY_MS_MAX = 500
 _TTL_MS_MIN = 10 * _COMMIT_DELAY_MS_MAX
 # Keys that scripts wrote but that never reached the store stay in the sorted key list, where they slow down scans.
 _UNCOMMITTED_KEYS_MAX = 4096
-# After this many batches without a wrong guess, guesses are verified only at commit. A wrong one then costs a batch.
+# After this many batches without a wrong guess, guesses are verified only at commit. A wrong guess then forces the
+# whole batch to be retried.
 _TRUSTED_AFTER = 8
 # A table's page size carries over from the previous batch, up to this limit.
 _FIRST_PAGE_MAX = 512
@@ -110,7 +111,7 @@ class Mirror(RecordCache):
         return True
 
     def trim(self) -> None:
-        """Reset the mirror if it has grown too large or is no longer raw."""
+        """Reset the mirror if it has grown too large, or if it may be missing expired keys (invariant 4)."""
         self._read_store = _no_active_batch
         self.unsorted.clear()  # keys written by the scripts
         is_large = (
@@ -211,7 +212,7 @@ class Mirror(RecordCache):
         raise RequestRefused(DAMAGED)  # all records share one revision, so this cannot be a rename
 
     def _apply(self, packed: bytes) -> None:
-        """Apply packed `Raw` records to the mirror."""
+        """Apply packed `RawRecords` to the mirror."""
         raw, bounds = decode_raw(packed), self.bounds
         deleted = [key for key, record in raw.records.items() if record is None and self.records.get(key) is not None]
         self.records.update(raw.records)

@@ -65,9 +65,9 @@ from kvstore.shares import TimeShares
 
 # After this long, a batch proceeds without an intent. It is enough for a hundred gateways to take turns.
 _INTENT_WAIT_S = 1.0
-# Each attempt under an intent guards the keys that the previous one discovered. Few scripts follow a longer chain.
+# Each rerun extends the intent to the keys that the previous attempt read. Few scripts chain more lookups than this.
 _RUNS_PER_INTENT_MAX = 8
-# After this long, the next batch may overtake. A typical run takes milliseconds.
+# Once a batch has run for this long, the next one starts in another sandbox. A typical batch takes milliseconds.
 _SLOW_S = 0.25
 # The sandbox is killed after this long. Lua normally stops a script itself after 4 s.
 _SCRIPT_TIMEOUT_S = 4.2
@@ -117,7 +117,7 @@ class Runner:
         outcome = await self._run_in_sandbox(Check(code, is_library), until, _SCRIPT_TIMEOUT_S)
         if isinstance(outcome, Checked):
             return outcome.library
-        assert isinstance(outcome, Failed), "a check must end in Checked or Failed"
+        assert isinstance(outcome, Failed), "expected a Checked or Failed outcome"
         raise CommandError(to_str(outcome.reply[1:].rstrip()))
 
     def stop(self) -> None:
@@ -148,7 +148,7 @@ class Runner:
                 error_reply(failure) if isinstance(failure, KvError) else encode_error(failure.text)
             ), NO_REVISION
         outcome = await self._run_in_sandbox(task, until, limit_s, snapshot)
-        assert isinstance(outcome, (Done, Failed)), "a snapshot cannot become stale"
+        assert isinstance(outcome, (Done, Failed)), "expected a Done or Failed outcome from a snapshot run"
         return outcome, snapshot.revision
 
     def _ensure_worker(self, queue: RunQueue) -> None:
@@ -223,7 +223,7 @@ class Runner:
             if isinstance(outcome, Failed):
                 self._fail(runs, outcome.reply, NO_REVISION)
                 return
-            assert not isinstance(outcome, Checked), "a run cannot end in Checked"
+            assert not isinstance(outcome, Checked), "unexpected Checked outcome for a script run"
             result = outcome
             if lost_s is None or queue is self._queues.common:
                 break
@@ -358,7 +358,7 @@ class Runner:
     async def _run_in_sandbox(
         self, task: Task, until: float, limit_s: float, source: _Source = None, batch: Batch | None = None
     ) -> Outcome:
-        """Run a task in a sandbox, which is killed after `limit_s` or at the deadline `until`."""
+        """Run a task in a sandbox, which is killed after `limit_s` or at `deadline`."""
         loop, time, account = asyncio.get_running_loop(), self._time, self._store.account
         started_at = time.now()
 
@@ -400,12 +400,12 @@ class Runner:
         self, query: Query, until: float, source: _Source, batch: Batch | None
     ) -> bytes | MoreParts:
         if query.kind == "more":
-            assert batch is not None, "only a batch can grow"
+            assert batch is not None, "the sandbox requested more scripts outside a batch"
             return batch.grow(_GROW_REMAINING_MIN_S)
         if query.kind == "store" and isinstance(source, Snapshot):
             return await source.execute(query.database, 3, query.commands)
         if query.kind == "store":
-            assert isinstance(source, WriteIntent), "a check must not read from the store"
+            assert isinstance(source, WriteIntent), "unexpected store read while validating code"
             block = Block(query.database, 3, tuple(map(tuple, query.commands)), (), query.at_ms)
             return await self._store.read_with_intent(source, block, until)
         if query.kind == "name":

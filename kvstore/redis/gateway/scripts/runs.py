@@ -240,7 +240,7 @@ class _Runner:
         self._effects: bytes | None = None
         self._listings = Listings()
         self._commands: list[tuple[bytes, ...]] = []
-        self._sent: set[tuple[int, bytes, bytes]] = set()  # (database, command, key) for `_OFTEN_NO_OP`
+        self._sent: set[tuple[int, bytes, bytes]] = set()  # (database, command, key), for skippable commands
         self._selected = 0  # the database selected at the end of `_commands`
         self._work_at_last_tick_us = -1
 
@@ -474,7 +474,7 @@ def _parse_replies(reply: bytes, count: int) -> list[Any]:
 
 
 def _run_and_compare(shared: SharedState, args: Command) -> tuple[Reply, bool]:
-    """Run an `_OFTEN_NO_OP` command. Return its reply and whether it may have changed anything."""
+    """Run one of the `_SKIPPABLE_COMMANDS`. Return its reply and whether it may have changed anything."""
     seed, key = shared.seed, shared.selected.find(args[1])
     if key is None:
         reply = run_one(shared, args)

@@ -200,7 +200,7 @@ class Sandboxes:
 
     @asynccontextmanager
     async def acquire(self, caller: Caller, until: float) -> AsyncIterator[Sandbox]:
-        """Borrow a sandbox from the pool. Raises `Unavailable` if none is available before the deadline `until`."""
+        """Borrow a sandbox from the pool. Raises `Unavailable` if none is available before `deadline`."""
         loop = asyncio.get_running_loop()
         permit: asyncio.Future[None] = loop.create_future()
         self._waiting.append((caller, permit))
