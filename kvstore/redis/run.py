@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from kvstore.redis.arguments.registry import (
-    ARG_US,
+    ARG_COST_US,
     COMMANDS,
     PREPAID_ARGS_MAX,
     SHORT_ARGS_MAX,
@@ -35,9 +35,9 @@ from kvstore.redis.storage.database import SharedState
 
 _PREVIEW_BYTES_MAX = 128
 # The base cost of a command, including its reply.
-_COMMAND_US = 8
+_COMMAND_COST_US = 8
 # The cost of a short command including its arguments. Keys, members and records are charged separately.
-_SHORT_COMMAND_US = 4
+_SHORT_COMMAND_COST_US = 4
 
 
 def find_command(args: Args, *, is_hidden: bool = False) -> Command:
@@ -72,10 +72,12 @@ def run_one(shared: SharedState, args: Args) -> Reply:
             and (count == command.count or 0 < -command.count <= count <= PREPAID_ARGS_MAX)
             and (shared.writes or not command.writes)
         ):
-            work.spend(_SHORT_COMMAND_US if count <= SHORT_ARGS_MAX else _COMMAND_US + ARG_US * (count - 1))
+            work.spend(
+                _SHORT_COMMAND_COST_US if count <= SHORT_ARGS_MAX else _COMMAND_COST_US + ARG_COST_US * (count - 1)
+            )
             reply = command.run(database, args[1:])
         else:
-            work.spend(_COMMAND_US)
+            work.spend(_COMMAND_COST_US)
             command = find_command(args)
             if command.writes and not shared.writes:
                 raise RequestRefused(f"ERR {command.name} is not allowed in a read-only request")

@@ -22,7 +22,7 @@ CommandHandler = Callable[[Database, Args], Reply]
 TimeoutParser = Callable[[Args], "float | None"]
 
 # Up to `PREPAID_ARGS_MAX` arguments are charged up front. `ARG_COST_US` is the cost of parsing one number or option.
-PREPAID_ARGS_MAX, ARG_US = 512, 2
+PREPAID_ARGS_MAX, ARG_COST_US = 512, 2
 SHORT_ARGS_MAX = 8
 """The base cost of a command covers this many arguments, which is enough for most calls."""
 
@@ -40,7 +40,7 @@ class _MeteredArgs(Sequence[bytes]):
         return len(self._args)
 
     def __iter__(self) -> Iterator[bytes]:
-        return iter(self._work.each(self._args, ARG_US))
+        return iter(self._work.each(self._args, ARG_COST_US))
 
     @overload
     def __getitem__(self, index: int) -> bytes: ...
@@ -53,7 +53,7 @@ class _MeteredArgs(Sequence[bytes]):
             part = self._args[index]
             self._work.spend(len(part) // 64)
             return meter_args(part, self._work)
-        self._work.spend(ARG_US)
+        self._work.spend(ARG_COST_US)
         return self._args[index]
 
 
@@ -61,7 +61,7 @@ def meter_args(args: Args, work: Work) -> Args:
     """Return `args`, charging for them up front if there are few and on access otherwise. Raises `TooMuchWork`."""
     if len(args) > PREPAID_ARGS_MAX:
         return _MeteredArgs(args, work)
-    work.spend(ARG_US * len(args))
+    work.spend(ARG_COST_US * len(args))
     return args
 
 
@@ -75,8 +75,8 @@ class KeySpec(Struct, frozen=True):
     first: int = 0
     last: int = 0
     step: int = 1
-    counted_at: int = 0
-    other: Callable[[Args], Args] | None = None
+    numkeys_index: int = 0
+    extractor: Callable[[Args], Args] | None = None
 
     def extract(self, args: Args) -> list[bytes]:
         """Return the keys in `args`, which includes the command name."""
@@ -85,10 +85,14 @@ class KeySpec(Struct, frozen=True):
             last = self.last if self.last >= 0 else len(args) + self.last
             keys += args[self.first : last + 1 : self.step]
         # Limit the length, because int() raises on thousands of digits. The command rejects such a number anyway.
-        if self.counted_at and len(args) > self.counted_at and re.fullmatch(rb"\d{1,18}", args[self.counted_at]):
-            keys += args[self.counted_at + 1 : self.counted_at + 1 + int(args[self.counted_at])]
-        if self.other is not None:
-            keys += self.other(args)
+        if (
+            self.numkeys_index
+            and len(args) > self.numkeys_index
+            and re.fullmatch(rb"\d{1,18}", args[self.numkeys_index])
+        ):
+            keys += args[self.numkeys_index + 1 : self.numkeys_index + 1 + int(args[self.numkeys_index])]
+        if self.extractor is not None:
+            keys += self.extractor(args)
         return keys
 
 
@@ -114,7 +118,7 @@ class Command(Struct, frozen=True):
     count: int
     keys: KeySpec
     writes: bool
-    waits: TimeoutParser | None
+    timeout_parser: TimeoutParser | None
 
     def accepts(self, args: Args) -> bool:
         """Return whether `args`, which includes the command name, satisfies the arity."""
@@ -125,7 +129,7 @@ COMMANDS: dict[bytes, Command] = {}
 
 
 def command(
-    name: str, arity: int, keys: KeySpec = ONE_KEY, *, writes: bool = False, waits: TimeoutParser | None = None
+    name: str, arity: int, keys: KeySpec = ONE_KEY, *, writes: bool = False, timeout_parser: TimeoutParser | None = None
 ) -> Callable[[CommandHandler], CommandHandler]:
     """Register a command handler, which is called with the arguments after the command name.
 
@@ -133,7 +137,7 @@ def command(
     """
 
     def register(handler: CommandHandler) -> CommandHandler:
-        COMMANDS[name.encode()] = Command(name, handler, arity, keys, writes, waits)
+        COMMANDS[name.encode()] = Command(name, handler, arity, keys, writes, timeout_parser)
         return handler
 
     return register

@@ -31,7 +31,7 @@ class ScanOptions(Struct, frozen=True):
 
     start: bytes
     count: int
-    fits: Callable[[bytes], object]
+    matches: Callable[[bytes], object]
     kind: bytes = b""
 
 

@@ -19,8 +19,8 @@ from kvstore.redis.storage.database import STRING_BYTES_MAX, Database, Kind, val
 from kvstore.work import paced
 
 # Redis's limit. Reads may go this far, but writes are limited by `STRING_BYTES_MAX`.
-_OFFSET_END = 1 << 32
-_BAD_OFFSET = "ERR bit offset is not an integer or out of range"
+_OFFSET_LIMIT = 1 << 32
+_BAD_OFFSET_ERROR = "ERR bit offset is not an integer or out of range"
 # Converting this many bytes to an integer costs one step (`View.spend`).
 _BYTES_PER_STEP = 4096
 _SHIFTED_BYTES_PER_US = 256  # charged in addition, through `View.work`
@@ -28,9 +28,9 @@ _OPERATORS = {b"AND": operator.and_, b"OR": operator.or_, b"XOR": operator.xor}
 
 
 def _parse_offset(text: bytes, unit_bits: int = 1) -> int:
-    offset = parse_unsigned(text, _BAD_OFFSET) * unit_bits
-    if offset >= _OFFSET_END:
-        raise CommandError(_BAD_OFFSET)
+    offset = parse_unsigned(text, _BAD_OFFSET_ERROR) * unit_bits
+    if offset >= _OFFSET_LIMIT:
+        raise CommandError(_BAD_OFFSET_ERROR)
     return offset
 
 

@@ -19,7 +19,7 @@ from kvstore.redis.storage.database import Database, Key, Kind
 from kvstore.redis.storage.scores import SCORE, get_score, pack, parse_score, scan, store, unpack
 from kvstore.work import paced
 
-_UNITS_M = {b"M": 1.0, b"KM": 1000.0, b"FT": 0.3048, b"MI": 1609.34}
+_METRES_PER_UNIT = {b"M": 1.0, b"KM": 1000.0, b"FT": 0.3048, b"MI": 1609.34}
 _DETAIL_OPTIONS = (b"WITHDIST", b"WITHHASH", b"WITHCOORD")
 # Search options, and the number of values that each takes.
 _OPTIONS = {**dict.fromkeys((*_DETAIL_OPTIONS, b"ANY", b"ASC", b"DESC"), 0), b"COUNT": 1}
@@ -39,8 +39,8 @@ _STEPS_PER_RANGE = 5
 LONGITUDE_MAX = 180.0
 LATITUDE_MAX = 85.05112878  # the edge of a square Mercator map
 _EARTH_RADIUS_M = 6372797.560856  # as in Redis
-_RADIANS = math.pi / 180
-_BITS = 26  # small enough for a geohash to fit exactly in a double
+_RADIANS_PER_DEGREE = math.pi / 180
+_COORDINATE_BITS = 26  # small enough for a geohash to fit exactly in a double
 # Each cell costs a seek, but fewer, larger cells would include more points outside the search area.
 _CELLS_MAX = 16
 _BASE32_ALPHABET = b"0123456789bcdefghjkmnpqrstuvwxyz"
@@ -59,18 +59,18 @@ class Point(NamedTuple):
 
 def distance_m(start: Point, end: Point) -> float:
     """Return the great-circle distance between two points, using the haversine formula."""
-    north = _sin((end.latitude * _RADIANS - start.latitude * _RADIANS) / 2)
-    east = _sin((end.longitude * _RADIANS - start.longitude * _RADIANS) / 2)
+    north = _abs_sin((end.latitude * _RADIANS_PER_DEGREE - start.latitude * _RADIANS_PER_DEGREE) / 2)
+    east = _abs_sin((end.longitude * _RADIANS_PER_DEGREE - start.longitude * _RADIANS_PER_DEGREE) / 2)
     haversine = north * north + _cos_latitude(start.latitude) * _cos_latitude(end.latitude) * east * east
     return 2 * _EARTH_RADIUS_M * _asin(math.sqrt(haversine))
 
 
 def _cos_latitude(latitude: float) -> float:
     """Return the length of a circle of latitude, as a fraction of the equator."""
-    return _sin((90 - abs(latitude)) * _RADIANS)
+    return _abs_sin((90 - abs(latitude)) * _RADIANS_PER_DEGREE)
 
 
-def _sin(radians: float) -> float:
+def _abs_sin(radians: float) -> float:
     """Return the absolute sine of an angle between -pi and pi."""
     return _evaluate_series(_SIN_COEFFICIENTS, min(abs(radians), math.pi - abs(radians)))
 
@@ -103,10 +103,10 @@ def decode_geohash(number: int) -> Point:
     return Point(_cell_centre(int(bits[::2], 2), LONGITUDE_MAX), _cell_centre(int(bits[1::2], 2), LATITUDE_MAX))
 
 
-def geohash_text(point: Point) -> bytes:
+def format_geohash(point: Point) -> bytes:
     """Return the standard 11-character geohash, which covers latitudes up to 90. As in Redis, it always ends in 0."""
     number = geohash(point, 90)
-    return bytes([_BASE32_ALPHABET[number >> shift & 31] for shift in range(2 * _BITS - 5, 0, -5)]) + b"0"
+    return bytes([_BASE32_ALPHABET[number >> shift & 31] for shift in range(2 * _COORDINATE_BITS - 5, 0, -5)]) + b"0"
 
 
 def ranges_around(centre: Point, east_m: float, north_m: float) -> list[tuple[int, int]]:
@@ -114,10 +114,12 @@ def ranges_around(centre: Point, east_m: float, north_m: float) -> list[tuple[in
 
     The box reaches `east_m` to the east and west of `centre`, and `north_m` to the north and south.
     """
-    half_height = north_m / _EARTH_RADIUS_M / _RADIANS
+    half_height = north_m / _EARTH_RADIUS_M / _RADIANS_PER_DEGREE
     south, north = max(-LATITUDE_MAX, centre.latitude - half_height), min(LATITUDE_MAX, centre.latitude + half_height)
     half_width = (
-        2 * _asin(_sin(min(math.pi, east_m / _EARTH_RADIUS_M) / 2) / _cos_latitude(max(-south, north))) / _RADIANS
+        2
+        * _asin(_abs_sin(min(math.pi, east_m / _EARTH_RADIUS_M) / 2) / _cos_latitude(max(-south, north)))
+        / _RADIANS_PER_DEGREE
     )
     west, east = centre.longitude - half_width, centre.longitude + half_width
     # An area that crosses the date line has two parts.
@@ -126,7 +128,7 @@ def ranges_around(centre: Point, east_m: float, north_m: float) -> list[tuple[in
         (_cell_index(left, LONGITUDE_MAX), _cell_index(right, LONGITUDE_MAX)) for left, right in parts if left <= right
     ]
     bottom, top = _cell_index(south, LATITUDE_MAX), _cell_index(north, LATITUDE_MAX)
-    for shift in range(_BITS + 1):
+    for shift in range(_COORDINATE_BITS + 1):
         rows = range(bottom >> shift, (top >> shift) + 1)
         column_ranges = [range(left >> shift, (right >> shift) + 1) for left, right in columns]
         if len(rows) * sum(map(len, column_ranges)) <= _CELLS_MAX:
@@ -138,11 +140,11 @@ def ranges_around(centre: Point, east_m: float, north_m: float) -> list[tuple[in
 
 
 def _cell_index(angle: float, angle_max: float) -> int:
-    return int((angle + angle_max) / (2 * angle_max) * (1 << _BITS))
+    return int((angle + angle_max) / (2 * angle_max) * (1 << _COORDINATE_BITS))
 
 
 def _cell_centre(index: int, angle_max: float) -> float:
-    size = 2 * angle_max / (1 << _BITS)
+    size = 2 * angle_max / (1 << _COORDINATE_BITS)
     return min(angle_max, ((index * size - angle_max) + ((index + 1) * size - angle_max)) / 2)
 
 
@@ -161,9 +163,9 @@ def _parse_point(args: Args) -> Point:
 
 
 def _parse_unit_m(text: bytes) -> float:
-    if text.upper() not in _UNITS_M:
+    if text.upper() not in _METRES_PER_UNIT:
         raise CommandError("ERR unsupported unit provided. please use M, KM, FT, MI")
-    return _UNITS_M[text.upper()]
+    return _METRES_PER_UNIT[text.upper()]
 
 
 def _get_point(key: Key | None, member: bytes) -> Point | None:
@@ -200,7 +202,7 @@ def geopos(db: Database, args: Args) -> Reply:
 
 @command("GEOHASH", -2)
 def geohash_command(db: Database, args: Args) -> Reply:
-    return [None if point is None else geohash_text(point) for point in paced(_get_points(db, args), 5)]
+    return [None if point is None else format_geohash(point) for point in paced(_get_points(db, args), 5)]
 
 
 @command("GEODIST", -4)
@@ -302,9 +304,9 @@ class _Search(Struct):
                 spend(1)
                 score = unpack(packed)
                 point = decode_geohash(int(score))
-                from_centre_m = distance_m(centre, point)
-                if self._box_contains(point) if is_box else from_centre_m <= self.east_m:
-                    yield _Match(member, from_centre_m / self.unit_m, score, point)
+                centre_distance_m = distance_m(centre, point)
+                if self._box_contains(point) if is_box else centre_distance_m <= self.east_m:
+                    yield _Match(member, centre_distance_m / self.unit_m, score, point)
 
     def _box_contains(self, point: Point) -> bool:
         corner = Point(self.centre.longitude, point.latitude)
@@ -361,7 +363,7 @@ def _target_keys(options_start: int, args: Args) -> Args:
     return [values[0] for option, values in options if option.startswith(b"STORE")][-1:]
 
 
-@command("GEORADIUS", -6, KeySpec(1, 1, other=partial(_target_keys, 6)), writes=True)
+@command("GEORADIUS", -6, KeySpec(1, 1, extractor=partial(_target_keys, 6)), writes=True)
 def georadius(db: Database, args: Args) -> Reply:
     return _search_radius(db, args, b"FROMLONLAT", _RADIUS_OPTIONS)
 
@@ -371,7 +373,7 @@ def georadius_ro(db: Database, args: Args) -> Reply:
     return _search_radius(db, args, b"FROMLONLAT", _OPTIONS)
 
 
-@command("GEORADIUSBYMEMBER", -5, KeySpec(1, 1, other=partial(_target_keys, 5)), writes=True)
+@command("GEORADIUSBYMEMBER", -5, KeySpec(1, 1, extractor=partial(_target_keys, 5)), writes=True)
 def georadiusbymember(db: Database, args: Args) -> Reply:
     return _search_radius(db, args, b"FROMMEMBER", _RADIUS_OPTIONS)
 

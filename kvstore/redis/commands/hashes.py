@@ -82,8 +82,8 @@ def hrandfield(db: Database, args: Args) -> Reply:
     if with_values and abs(count) > INT64_MAX // 2:
         raise CommandError("ERR value is out of range")
     table = _find_table(db, args[0])
-    chosen = [] if table is None else table.choose_many(count, db.shared.random)
-    return Pairs(chosen) if with_values else [field for field, _ in chosen]
+    sample = [] if table is None else table.choose_many(count, db.shared.random)
+    return Pairs(sample) if with_values else [field for field, _ in sample]
 
 
 @command("HSCAN", -3)
@@ -111,7 +111,7 @@ def scan_members(db: Database, args: Args, kind: Kind) -> tuple[bytes, list[tupl
     else:
         members = dict(islice(key.table.scan(options.start), options.count + 1))
         names, cursor = paginate(members, options.count)
-    return cursor, [(name, members[name]) for name in names if options.fits(name)]
+    return cursor, [(name, members[name]) for name in names if options.matches(name)]
 
 
 # --- writing ----------------------------------------------------------------------------------------------------------

@@ -32,23 +32,23 @@ from kvstore.redis.storage.database import Database, Kind
 from kvstore.work import pace
 
 _INDEX_BITS, _REST_BITS = 14, 50  # how a 64-bit hash is split
-_REGISTERS = 1 << _INDEX_BITS
+_REGISTER_COUNT = 1 << _INDEX_BITS
 _DENSE, _SPARSE = b"HYLL\0", b"HYLL\1"
 _NO_CACHED_COUNT = bytes(10) + b"\x80"
 _HEADER_BYTES = 16
-_DENSE_BYTES = _HEADER_BYTES + _REGISTERS * 6 // 8
+_DENSE_BYTES = _HEADER_BYTES + _REGISTER_COUNT * 6 // 8
 # With more non-zero registers, the sparse encoding is slower to process than the 12 KiB dense one.
 _SPARSE_REGISTERS_MAX = 100
 _SPARSE_VALUE_MAX = 32
-_RUNS = re.compile(rb"\0+|(.)\1{0,3}", re.DOTALL)
+_RUN_PATTERN = re.compile(rb"\0+|(.)\1{0,3}", re.DOTALL)
 # Base64 splits bytes into 6-bit groups much faster than a Python loop could.
 _BASE64 = (string.ascii_uppercase + string.ascii_lowercase + string.digits + "+/").encode()
 _FROM_BASE64, _TO_BASE64 = bytes.maketrans(_BASE64, bytes(range(64))), bytes.maketrans(bytes(range(64)), _BASE64)
-_HIGH_BITS = int.from_bytes(b"\x80" * _REGISTERS)
+_HIGH_BITS = int.from_bytes(b"\x80" * _REGISTER_COUNT)
 # Costs in steps (`View.spend`).
 _STEPS_TO_READ, _STEPS_TO_MERGE, _STEPS_TO_ESTIMATE, _RUNS_PER_STEP = 9, 10, 30, 32
 # Costs in microseconds (`View.work`).
-_HASHED_BYTES_PER_US, _STORE_US = 16, 80
+_HASHED_BYTES_PER_US, _STORE_COST_US = 16, 80
 
 
 @command("PFADD", -2, writes=True)
@@ -57,7 +57,7 @@ def pfadd(db: Database, args: Args) -> Reply:
     if value is not None and _stays_dense(value):
         return _add_to_dense(db, args, value)
     old = _decode_registers(db, value)
-    registers = bytearray(old or _REGISTERS)
+    registers = bytearray(old or _REGISTER_COUNT)
     for index, run_length in _hash_elements(db, args[1:]):
         registers[index] = max(registers[index], run_length)
     if bytes(registers) == old:
@@ -70,7 +70,7 @@ def _hash_elements(db: Database, elements: Args) -> Iterator[tuple[int, int]]:
     """Yield each element's register index, and the value to which that register must be raised."""
     for element in elements:
         db.shared.view.work.spend(3 + len(element) // _HASHED_BYTES_PER_US)
-        rest, index = divmod(_hash(element), _REGISTERS)
+        rest, index = divmod(_hash(element), _REGISTER_COUNT)
         yield index, (rest & -rest).bit_length() or _REST_BITS + 1
 
 
@@ -127,20 +127,20 @@ def _decode_registers(db: Database, value: bytes | None) -> bytes | None:
             registers += bytes([(code >> 2 & 0x1F) + 1]) * ((code & 3) + 1)
         else:
             registers += bytes(((code & 0x3F) << 8 | next(codes, 0) if code & 0x40 else code) + 1)
-        if len(registers) > _REGISTERS:
+        if len(registers) > _REGISTER_COUNT:
             break
-    if len(registers) != _REGISTERS:
+    if len(registers) != _REGISTER_COUNT:
         raise CommandError("INVALIDOBJ Corrupted HLL object detected")
     return bytes(registers)
 
 
 def _store_registers(db: Database, name: bytes, registers: bytes) -> None:
     nonzero = registers.translate(None, b"\0")
-    db.shared.view.work.spend(_STORE_US + 3 * min(len(nonzero), _SPARSE_REGISTERS_MAX))
+    db.shared.view.work.spend(_STORE_COST_US + 3 * min(len(nonzero), _SPARSE_REGISTERS_MAX))
     if len(nonzero) > _SPARSE_REGISTERS_MAX or max(nonzero, default=0) > _SPARSE_VALUE_MAX:
         value = _DENSE + _NO_CACHED_COUNT + b64decode(registers.translate(_TO_BASE64)[::-1])[::-1]
     else:
-        value = _SPARSE + _NO_CACHED_COUNT + b"".join([_encode_run(run[0]) for run in _RUNS.finditer(registers)])
+        value = _SPARSE + _NO_CACHED_COUNT + b"".join([_encode_run(run[0]) for run in _RUN_PATTERN.finditer(registers)])
     _set_value(db, name, value)
 
 
@@ -183,19 +183,19 @@ def _union(db: Database, names: Args) -> bytes:
         other = int.from_bytes(registers)
         mask = (((other | _HIGH_BITS) - union & _HIGH_BITS) >> 7) * 0xFF
         union ^= (union ^ other) & mask
-    return union.to_bytes(_REGISTERS)
+    return union.to_bytes(_REGISTER_COUNT)
 
 
 def _estimate_cardinality(registers: bytes) -> int:
     nonzero = registers.translate(None, b"\0")
     if not nonzero:
         return 0
-    total = _REGISTERS * _tau(1 - nonzero.count(_REST_BITS + 1) / _REGISTERS)
+    total = _REGISTER_COUNT * _tau(1 - nonzero.count(_REST_BITS + 1) / _REGISTER_COUNT)
     for value in range(_REST_BITS, 0, -1):
         total = (total + (nonzero.count(value) if value in nonzero else 0)) / 2
-    total += _REGISTERS * _sigma(1 - len(nonzero) / _REGISTERS)
+    total += _REGISTER_COUNT * _sigma(1 - len(nonzero) / _REGISTER_COUNT)
     alpha = 0.7213475204444817  # 1 / (2 ln 2)
-    return min(INT64_MAX, round(alpha * _REGISTERS * _REGISTERS / total)) if total else INT64_MAX
+    return min(INT64_MAX, round(alpha * _REGISTER_COUNT * _REGISTER_COUNT / total)) if total else INT64_MAX
 
 
 def _sigma(fraction: float) -> float:

@@ -259,7 +259,7 @@ def keys(db: Database, args: Args) -> Reply:
 def scan(db: Database, args: Args) -> Reply:
     options = parse_scan_options(db.shared.view, args)
     page, cursor = paginate(db.names(options.start), options.count)
-    names = [name for name in page if options.fits(name)]
+    names = [name for name in page if options.matches(name)]
     if options.kind:
         candidates = [db.find(name) for name in names]
         names = [

@@ -77,10 +77,12 @@ def _pop_many(db: Database, key: Key, count: int, *, is_left: bool) -> list[byte
         return [_pop(db, key, is_left=is_left)]
     size = key.table.count
     count = min(count, size)
-    popped, remaining = ((0, count), (count, size)) if is_left else ((size - count, size), (0, size - count))
-    elements = [element for _, element in slice_members(key, *popped)]
+    popped_range, remaining_range = (
+        ((0, count), (count, size)) if is_left else ((size - count, size), (0, size - count))
+    )
+    elements = [element for _, element in slice_members(key, *popped_range)]
     db.notify("l", "lpop" if is_left else "rpop", key.name)
-    trim(db, key, *remaining)
+    trim(db, key, *remaining_range)
     return elements if is_left else elements[::-1]
 
 
@@ -114,12 +116,12 @@ def _pop_first_nonempty(db: Database, args: Args, *, is_left: bool) -> Reply:
     return NULL_ARRAY
 
 
-@command("BLPOP", -3, ALL_BUT_LAST, writes=True, waits=parse_trailing_timeout)
+@command("BLPOP", -3, ALL_BUT_LAST, writes=True, timeout_parser=parse_trailing_timeout)
 def blpop(db: Database, args: Args) -> Reply:
     return _pop_first_nonempty(db, args, is_left=True)
 
 
-@command("BRPOP", -3, ALL_BUT_LAST, writes=True, waits=parse_trailing_timeout)
+@command("BRPOP", -3, ALL_BUT_LAST, writes=True, timeout_parser=parse_trailing_timeout)
 def brpop(db: Database, args: Args) -> Reply:
     return _pop_first_nonempty(db, args, is_left=False)
 
@@ -142,12 +144,12 @@ def _multi_pop(db: Database, args: Args, timeout_arg: bytes = b"0") -> Reply:
     return NULL_ARRAY
 
 
-@command("LMPOP", -4, KeySpec(counted_at=1), writes=True)
+@command("LMPOP", -4, KeySpec(numkeys_index=1), writes=True)
 def lmpop(db: Database, args: Args) -> Reply:
     return _multi_pop(db, args)
 
 
-@command("BLMPOP", -5, KeySpec(counted_at=2), writes=True, waits=lambda args: parse_timeout(args[1]))
+@command("BLMPOP", -5, KeySpec(numkeys_index=2), writes=True, timeout_parser=lambda args: parse_timeout(args[1]))
 def blmpop(db: Database, args: Args) -> Reply:
     return _multi_pop(db, args[1:], args[0])
 
@@ -176,14 +178,14 @@ def rpoplpush(db: Database, args: Args) -> Reply:
     return _move(db, args[0], args[1], from_left=False, to_left=True)
 
 
-@command("BLMOVE", 6, TWO_KEYS, writes=True, waits=parse_trailing_timeout)
+@command("BLMOVE", 6, TWO_KEYS, writes=True, timeout_parser=parse_trailing_timeout)
 def blmove(db: Database, args: Args) -> Reply:
     from_left, to_left = _is_left(args[2]), _is_left(args[3])
     parse_timeout(args[4])
     return _move(db, args[0], args[1], from_left=from_left, to_left=to_left)
 
 
-@command("BRPOPLPUSH", 4, TWO_KEYS, writes=True, waits=parse_trailing_timeout)
+@command("BRPOPLPUSH", 4, TWO_KEYS, writes=True, timeout_parser=parse_trailing_timeout)
 def brpoplpush(db: Database, args: Args) -> Reply:
     parse_timeout(args[2])
     return _move(db, args[0], args[1], from_left=False, to_left=True)

@@ -216,7 +216,7 @@ def sdiffstore(db: Database, args: Args) -> Reply:
     return _store(db, "sdiffstore", args[0], _difference(db, args[1:]))
 
 
-@command("SINTERCARD", -3, KeySpec(counted_at=1))
+@command("SINTERCARD", -3, KeySpec(numkeys_index=1))
 def sintercard(db: Database, args: Args) -> Reply:
     count = parse_unsigned(args[0], "ERR numkeys should be greater than 0")
     if not count:

@@ -35,7 +35,7 @@ class _Query(Struct):
 
     is_reverse: bool = False
     is_alpha: bool = False
-    skipped: int = 0
+    offset: int = 0
     limit: int = -1
     keeps_order: bool = False
     by: bytes = b"#"
@@ -58,7 +58,7 @@ def _parse_query(options: Args, *, may_store: bool = True) -> _Query:
         if option == b"ALPHA":
             query.is_alpha = True
         elif option == b"LIMIT":
-            query.skipped, query.limit = max(0, parse_int(values[0])), parse_int(values[1])
+            query.offset, query.limit = max(0, parse_int(values[0])), parse_int(values[1])
         elif option == b"BY":
             query.by = values[0]
             query.keeps_order |= b"*" not in query.by
@@ -85,7 +85,7 @@ def _extract_keys(args: Args) -> Args:
     return [args[1]] if query.target is None else [args[1], query.target]
 
 
-@command("SORT", -2, KeySpec(other=_extract_keys), writes=True)
+@command("SORT", -2, KeySpec(extractor=_extract_keys), writes=True)
 def sort(db: Database, args: Args) -> Reply:
     query = _parse_query(args[1:])
     values = _run_query(db, args[0], query)
@@ -99,7 +99,7 @@ def sort(db: Database, args: Args) -> Reply:
     return len(values)
 
 
-@command("SORT_RO", -2, KeySpec(other=_extract_keys))
+@command("SORT_RO", -2, KeySpec(extractor=_extract_keys))
 def sort_ro(db: Database, args: Args) -> Reply:
     return _run_query(db, args[0], _parse_query(args[1:], may_store=False))
 
@@ -112,7 +112,7 @@ def _run_query(db: Database, name: bytes, query: _Query) -> Sequence[bytes | Non
     if key.kind not in (Kind.LIST, Kind.SET, Kind.SORTED_SET):
         raise wrong_type()
     size = scores.count(key) if key.kind == Kind.SORTED_SET else key.table.count
-    start = min(query.skipped, size)
+    start = min(query.offset, size)
     stop = size if query.limit < 0 else min(start + query.limit, size)
     if not query.keeps_order:
         elements = _sort_by_weight(db, _elements(key, 0, size), query)[start:stop]

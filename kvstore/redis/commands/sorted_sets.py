@@ -166,10 +166,10 @@ def zrandmember(db: Database, args: Args) -> Reply:
         raise CommandError("ERR value is out of range")
     key = db.find(args[0], Kind.SORTED_SET)
     sample = [] if key is None else choose(key, sample_size, db.shared.random)
-    chosen = db.shared.view.work.each(sample, 2)
+    metered_sample = db.shared.view.work.each(sample, 2)
     if with_scores:
-        return Pairs([(member, unpack(packed)) for member, packed in chosen])
-    return [member for member, _ in chosen]
+        return Pairs([(member, unpack(packed)) for member, packed in metered_sample])
+    return [member for member, _ in metered_sample]
 
 
 @command("ZSCAN", -3)
@@ -191,7 +191,7 @@ def zscan(db: Database, args: Args) -> Reply:
         names, cursor = paginate(candidates, options.count)
         values = ((name[len(MEMBER) :], candidates[name]) for name in names)
         scores = {member: value[:SCORE_BYTES] for member, value in values if not is_stale(key, member, value)}
-    matches = [member for member in scores if options.fits(member)]
+    matches = [member for member in scores if options.matches(member)]
     return [cursor, [part for member in matches for part in (member, format_float(unpack(scores[member])))]]
 
 
@@ -486,12 +486,12 @@ def _pop_first_nonempty(db: Database, args: Args, *, is_highest: bool) -> Reply:
     return NULL_ARRAY
 
 
-@command("BZPOPMIN", -3, ALL_BUT_LAST, writes=True, waits=parse_trailing_timeout)
+@command("BZPOPMIN", -3, ALL_BUT_LAST, writes=True, timeout_parser=parse_trailing_timeout)
 def bzpopmin(db: Database, args: Args) -> Reply:
     return _pop_first_nonempty(db, args, is_highest=False)
 
 
-@command("BZPOPMAX", -3, ALL_BUT_LAST, writes=True, waits=parse_trailing_timeout)
+@command("BZPOPMAX", -3, ALL_BUT_LAST, writes=True, timeout_parser=parse_trailing_timeout)
 def bzpopmax(db: Database, args: Args) -> Reply:
     return _pop_first_nonempty(db, args, is_highest=True)
 
@@ -513,12 +513,12 @@ def _multi_pop(db: Database, args: Args, timeout_arg: bytes = b"0") -> Reply:
     return NULL_ARRAY
 
 
-@command("ZMPOP", -4, KeySpec(counted_at=1), writes=True)
+@command("ZMPOP", -4, KeySpec(numkeys_index=1), writes=True)
 def zmpop(db: Database, args: Args) -> Reply:
     return _multi_pop(db, args)
 
 
-@command("BZMPOP", -5, KeySpec(counted_at=2), writes=True, waits=lambda args: parse_timeout(args[1]))
+@command("BZMPOP", -5, KeySpec(numkeys_index=2), writes=True, timeout_parser=lambda args: parse_timeout(args[1]))
 def bzmpop(db: Database, args: Args) -> Reply:
     return _multi_pop(db, args[1:], args[0])
 
@@ -527,8 +527,8 @@ def bzmpop(db: Database, args: Args) -> Reply:
 # Members of plain sets have a score of 1. Floating-point sums depend on the order of addition, so smaller sets are
 # added first, as in Redis.
 
-_SOURCES = KeySpec(counted_at=1)
-_TARGET_AND_SOURCES = KeySpec(1, 1, counted_at=2)
+_SOURCES = KeySpec(numkeys_index=1)
+_TARGET_AND_SOURCES = KeySpec(1, 1, numkeys_index=2)
 
 
 # --- arguments --------------------------------------------------------------------------------------------------------

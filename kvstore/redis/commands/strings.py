@@ -296,10 +296,10 @@ def lcs(db: Database, args: Args) -> Reply:
             raise syntax_error()
     if options >= {b"IDX", b"LEN"}:
         raise CommandError("ERR If you want both the length and indexes, please just use IDX.")
-    cells = (len(left) + 1) * (len(right) + 1)
-    if cells > _CELLS_MAX:
+    cell_count = (len(left) + 1) * (len(right) + 1)
+    if cell_count > _CELLS_MAX:
         raise CommandError("ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len")
-    db.shared.view.spend((len(left) + len(right)) // _BYTES_PER_STEP + cells // _CELLS_PER_STEP)
+    db.shared.view.spend((len(left) + len(right)) // _BYTES_PER_STEP + cell_count // _CELLS_PER_STEP)
     runs = _common_runs(left, right, db.shared.view.work)
     common = b"".join([left[start : start + size] for start, _, size in reversed(runs)])
     if b"IDX" not in options:

@@ -46,12 +46,12 @@ _CLEANUP_INTERVAL_S = 1.0
 # Sweeps repeat while they delete many records, but only a few times so that expiry is not starved.
 _SWEEPS_MAX, _SWEEP_REPEAT_THRESHOLD = 8, 1000
 # Interval between checks for revoked access keys. The cluster already denies their requests in the meantime.
-_CHECK_KEYS_S = 1.0
+_KEY_CHECK_INTERVAL_S = 1.0
 # The gateway stays ready for this long after a cluster reply, so that an election does not take every gateway out of
 # service.
-_READY_S = 15.0
+_READINESS_GRACE_S = 15.0
 # Shutdown grace period for commands from closed connections. systemd and Docker wait at least 10 s.
-_DRAIN_S, _POLL_S = 5.0, 0.01
+_DRAIN_TIMEOUT_S, _DRAIN_POLL_INTERVAL_S = 5.0, 0.01
 
 _log = logging.getLogger("kvstore")
 
@@ -88,7 +88,7 @@ class Gateway:
         self._server: asyncio.Server | None = None
         self._probe_server: asyncio.Server | None = None
         self._replied_at = -math.inf
-        self._probes = Probes(lambda: self.backend.now() - self._replied_at < _READY_S, self.backend.time)
+        self._probes = Probes(lambda: self.backend.now() - self._replied_at < _READINESS_GRACE_S, self.backend.time)
 
     @property
     def address(self) -> str:
@@ -106,8 +106,8 @@ class Gateway:
         self._server = await loop.create_server(accept, host, port, backlog=1024)
         for sock in self._server.sockets:
             enable_keepalive(sock)
-        bound = self._server.sockets[0].getsockname()
-        self.backend.address = f"{host}:{bound[1]}"
+        bound_address = self._server.sockets[0].getsockname()
+        self.backend.address = f"{host}:{bound_address[1]}"
         self.backend.spawn(self._clean_up())
         self.backend.spawn(self._check_keys())
 
@@ -126,13 +126,13 @@ class Gateway:
             transport.abort()
         connections = tuple(self.connections.by_id.values())
         # Drain closed connections, because their clients would neither notice nor retry dropped commands.
-        for _ in range(round(_DRAIN_S / _POLL_S)):
+        for _ in range(round(_DRAIN_TIMEOUT_S / _DRAIN_POLL_INTERVAL_S)):
             for connection in connections:
                 if not (connection.is_closing or connection.may_have_closed):
                     connection.close()
             if all(connection.is_closing for connection in connections):
                 break
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(_DRAIN_POLL_INTERVAL_S)
         for connection in [connection for connection in connections if not connection.is_closing]:
             self.connections.warn(f"shutting down: dropping pending commands from {connection.peer}")
             connection.close()
@@ -144,7 +144,7 @@ class Gateway:
     async def _check_keys(self) -> None:
         """Close connections whose access key was revoked, since they could otherwise still run local commands."""
         while True:
-            await asyncio.sleep(_CHECK_KEYS_S)
+            await asyncio.sleep(_KEY_CHECK_INTERVAL_S)
             stores = self.connections.stores() - {self.backend.default_store}
             results = await asyncio.gather(*map(_is_revoked, stores))
             revoked = {store for store, is_revoked in zip(stores, results, strict=True) if is_revoked}
@@ -157,7 +157,7 @@ class Gateway:
             self.backend.sandboxes.trim()
             try:
                 status = await self.backend.default_store.client.status()
-                self.backend.replicas = sum(member.voter for member in status.members) // 2
+                self.backend.replica_count = sum(member.voter for member in status.members) // 2
                 if await self.delete_expired():
                     continue
             except (KvError, ValueError) as failure:
@@ -174,16 +174,16 @@ class Gateway:
             return 0
         total = int((await self._execute(b"_EXPIRE", writes=True))[1:])
         for _ in range(_SWEEPS_MAX):
-            swept = int((await self._execute(b"_SWEEP", writes=True))[1:])
-            total += swept
-            if swept < _SWEEP_REPEAT_THRESHOLD:
+            swept_count = int((await self._execute(b"_SWEEP", writes=True))[1:])
+            total += swept_count
+            if swept_count < _SWEEP_REPEAT_THRESHOLD:
                 break
         return total
 
     async def _execute(self, command: bytes, *, writes: bool) -> bytes:
-        until = asyncio.get_running_loop().time() + TIMEOUT_S
+        deadline = asyncio.get_running_loop().time() + TIMEOUT_S
         reply, revision = await self.backend.default_store.execute(
-            Block(0, 3, ((command,),)), writes=writes, until=until
+            Block(0, 3, ((command,),)), writes=writes, deadline=deadline
         )
         if revision == NO_REVISION or reply[:1] != b":":
             raise ValueError(reply.decode(errors="replace").strip())

@@ -29,8 +29,8 @@ _NOT_READY = b"not ready: the gateway cannot use its cluster; see its log for de
 
 
 class Probes:
-    def __init__(self, is_ready: Callable[[], bool], time: TimeShares) -> None:
-        self._time = time
+    def __init__(self, is_ready: Callable[[], bool], time_shares: TimeShares) -> None:
+        self._time_shares = time_shares
         self._is_ready = is_ready
         self.transports: list[asyncio.Transport] = []
         """Open connections, oldest first."""
@@ -58,7 +58,7 @@ class Probes:
             ("kvstore_key_held_seconds_total", "waited_s"),
         ):
             by_key = defaultdict[str, float](float)
-            for name, account in self._time.accounts.items():
+            for name, account in self._time_shares.accounts.items():
                 by_key[name if isinstance(name, str) else "(not logged in)"] += getattr(account, field)
             lines.append(f"# TYPE {metric} counter")
             lines += [

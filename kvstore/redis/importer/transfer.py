@@ -39,7 +39,7 @@ STAGING_SUFFIX = b"\0import"
 _KEYS_PER_PAGE = 250
 _REPLY_TIMEOUT_S = 30.0
 # A gateway is unavailable for a few seconds during a leader failover or a restart.
-_UNAVAILABLE_MAX_S = 60.0
+_RECONNECT_TIMEOUT_S = 60.0
 _RETRY_DELAY_S = 0.5
 _ATTEMPTS_MAX = 10
 
@@ -174,7 +174,7 @@ class Transfer:
 
     def _wait_for_servers(self) -> None:
         """Wait until both servers respond. Re-raises the last error on timeout."""
-        deadline = time.monotonic() + _UNAVAILABLE_MAX_S
+        deadline = time.monotonic() + _RECONNECT_TIMEOUT_S
         while True:
             try:
                 for server in (self._source, self._target):

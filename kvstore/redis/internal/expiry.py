@@ -25,7 +25,7 @@ _EXPIRE_BATCH_MAX = 500
 _SWEEP_BATCH_MAX = 2_000
 # The sweep deletes one batch from each of several ranges, so it speeds up when it falls behind. It blocks other writes,
 # so these limits keep one `_SWEEP` command to a few hundred milliseconds.
-_RANGES_MAX, _STEP_RECORDS_MAX, _STEP_BYTES_MAX = 48, 16_000, 8 * 1024 * 1024
+_RANGES_MAX, _SWEEP_RECORDS_MAX, _SWEEP_BYTES_MAX = 48, 16_000, 8 * 1024 * 1024
 _ID_BYTES = 12
 
 
@@ -51,13 +51,13 @@ def expire(db: Database, args: Args) -> Reply:
     def size_of(entry: bytes) -> int:
         return len(shared.view.get(shared.root + entry[len(start) + 8 :]) or b"")
 
-    due, _ = shared.take_batch((key for key, _ in shared.view.scan(start, end)), _EXPIRE_BATCH_MAX, size_of)
-    for entry in due:
+    due_entries, _ = shared.take_batch((key for key, _ in shared.view.scan(start, end)), _EXPIRE_BATCH_MAX, size_of)
+    for entry in due_entries:
         number, _, name = entry[len(start) + 8 :].partition(b"/")
         shared.database(int(number)).check_expiry(name)
         if shared.view.get(entry) is not None:  # the key was deleted directly, bypassing Redis commands
             shared.view.delete(entry)
-    return len(due)
+    return len(due_entries)
 
 
 @command("_SWEEP", 1, NO_KEYS, writes=True)
@@ -83,7 +83,7 @@ def sweep(db: Database, args: Args) -> Reply:
         # Resume at an existing record, so that the next sweep scans no tombstones. `cuts.py` also relies on this.
         next_record = next(records, None)
         changes[garbage_key] = next_record and encode_garbage(replace(garbage, start=next_record[0][len(prefix) :]))
-        if len(changes) >= _STEP_RECORDS_MAX or size_bytes >= _STEP_BYTES_MAX:
+        if len(changes) >= _SWEEP_RECORDS_MAX or size_bytes >= _SWEEP_BYTES_MAX:
             break
     for key, new_value in changes.items():
         if new_value is None:

@@ -50,10 +50,10 @@ class Listings:
             start, end = reply, reply + b"\0"
         self._starts[database, pattern, end] = min(start, self._starts.get((database, pattern, end), start))
 
-    def commands(self, before: SharedState) -> list[tuple[bytes, ...]]:
-        """Return the `_LISTED` commands for all ranges. `before` is the state before the scripts ran."""
+    def commands(self, initial_state: SharedState) -> list[tuple[bytes, ...]]:
+        """Return the `_LISTED` commands for all ranges. `initial_state` is the state before the scripts ran."""
         return [
-            (LISTED, b"%d" % number, start, end, pattern, digest(before.database(number), start, end, pattern))
+            (LISTED, b"%d" % number, start, end, pattern, digest(initial_state.database(number), start, end, pattern))
             for (number, pattern, end), start in self._starts.items()
         ]
 

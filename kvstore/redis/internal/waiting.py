@@ -23,22 +23,22 @@ def blocking_keys(args: Args) -> list[bytes]:
 
 def _extract_keys(args: Args) -> Args:
     spec = COMMANDS.get(args[1].upper())
-    return () if spec is None or spec.waits is None else spec.keys.extract(args[1:])
+    return () if spec is None or spec.timeout_parser is None else spec.keys.extract(args[1:])
 
 
-@command("_READ_AGAIN", -2, KeySpec(other=_extract_keys))
+@command("_READ_AGAIN", -2, KeySpec(extractor=_extract_keys))
 def read_again(db: Database, args: Args) -> Reply:
     return _retry(db, args, writes=False)
 
 
-@command("_WRITE_AGAIN", -2, KeySpec(other=_extract_keys), writes=True)
+@command("_WRITE_AGAIN", -2, KeySpec(extractor=_extract_keys), writes=True)
 def write_again(db: Database, args: Args) -> Reply:
     return _retry(db, args, writes=True)
 
 
 def _retry(db: Database, args: Args, *, writes: bool) -> Reply:
     spec = COMMANDS.get(args[0].upper())
-    if spec is None or spec.waits is None or spec.writes != writes or not spec.accepts(args):
+    if spec is None or spec.timeout_parser is None or spec.writes != writes or not spec.accepts(args):
         raise CommandError("ERR this command cannot wait")
     kind = Kind.STREAM if spec.name[0] == "X" else Kind.SORTED_SET if spec.name[:2] == "BZ" else Kind.LIST
     keys = [db.find(name) for name in blocking_keys(args)]

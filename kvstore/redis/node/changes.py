@@ -22,12 +22,12 @@ from kvstore.work import pace
 _CHANGES_MAX, _CHANGED_BYTES_MAX = 2048, 256 * 1024
 # If the requested keys are larger than this, the gateway reads them without its mirror.
 _REQUESTED_BYTES_MAX = 512 * 1024
-_RECORD_US = 4
+_RECORD_COST_US = 4
 _MEMBERS_PREFIX = members_prefix(REDIS_ROOT, b"")
 
 
 def read_changes(
-    view: ReadView, context: ReadContext, time: RedisTime, now_ms: int, after: int, keys: list[bytes]
+    view: ReadView, context: ReadContext, time: RedisTime, now_ms: int, since_revision: int, keys: list[bytes]
 ) -> bytes:
     """Return the packed `Changes` after `since_revision`, including the current records of `keys`.
 
@@ -35,9 +35,13 @@ def read_changes(
     """
     # Disaster recovery can lose revisions that the gateway has already seen. It also compacts the history, so such a
     # revision is no longer readable here.
-    changed = _pack_batches(context.feed.recent_batches(after, view.revision)) if view.is_readable(after) else None
+    changed = (
+        _pack_batches(context.feed.recent_batches(since_revision, view.revision))
+        if view.is_readable(since_revision)
+        else None
+    )
     requested, size_bytes = {}, 0
-    for key in view.budget.work.each([*keys, REDIS_ROOT + SETTINGS], _RECORD_US):
+    for key in view.budget.work.each([*keys, REDIS_ROOT + SETTINGS], _RECORD_COST_US):
         requested[key] = packed = view.get(key)
         size_bytes += len(key) + len(packed or b"")
         if size_bytes > _REQUESTED_BYTES_MAX:
@@ -46,7 +50,7 @@ def read_changes(
     latest_ms = context.latest_ms
     is_certain = time.is_certain and latest_ms is not None and latest_ms - now_ms <= UNCERTAINTY_MS_MAX
     late_ms = max(0, (latest_ms or 0) - now_ms) if is_certain else None
-    checksums = 0 if changed is None else view.checksum_at(after), view.checksum_at(view.revision)
+    checksums = 0 if changed is None else view.checksum_at(since_revision), view.checksum_at(view.revision)
     records = changed, _pack_records(requested)
     return msgpack.encode(
         Changes(view.revision, context.cluster_id, view.version, *records, now_ms, time.leapt_ms, late_ms, checksums)

@@ -71,13 +71,13 @@ _COMPACTED = "ERR the store compacted its history during this long read; retry t
 # Internal commands that apply to a whole block rather than to keys.
 _MULTIPART_COMMANDS = frozenset({model.AT, registry.UPLOAD, registry.UPLOADED})
 # The fixed cost of a block, and the cost of reading or writing one record.
-_BLOCK_US, _RECORD_US = 10, 3
-_EFFECT_US = 6  # per record checked or written by script effects
+_BLOCK_COST_US, _RECORD_COST_US = 10, 3
+_EFFECT_COST_US = 6  # per record checked or written by script effects
 # A scan searches up to this many buffered writes linearly. Beyond that, their keys are kept sorted.
 _UNSORTED_WRITES_MAX = 256
 # Inserting into a sorted list of this many keys takes one microsecond.
 _SHIFTED_KEYS_PER_US = 8192
-_STATISTICS_US = 100  # worst case, with keys in all databases
+_STATISTICS_COST_US = 100  # worst case, with keys in all databases
 NO_PERMISSION = "NOPERM this user has no permissions to access one of the keys used as arguments"
 
 
@@ -85,14 +85,14 @@ class Environment(Struct, frozen=True):
     """The environment in which blocks run.
 
     - `now_ms`: the current Redis time, or None if it can only be determined through the log.
-    - `committed`: the Redis time of the applied state.
-    - `counted`: the key counts before the entry, or at the start of the read.
+    - `committed_time`: the Redis time of the applied state.
+    - `key_counts`: the key counts before the entry, or at the start of the read.
     - `context`: set only for reads.
     """
 
     now_ms: int | None
-    committed: RedisTime
-    counted: counts.RedisCounts
+    committed_time: RedisTime
+    key_counts: counts.RedisCounts
     writes: bool
     context: ReadContext | None = None
 
@@ -134,13 +134,13 @@ def _run_blocks(view: Overlay, request: RunCommands, rights: Rights, env: Enviro
             results.append(block_replies.AGAIN)
             continue
         if not env.writes and block.commands == block_replies.STATISTICS:
-            results.append(counts.statistics_reply(env.counted, rights))
-            pace(_STATISTICS_US)
+            results.append(counts.statistics_reply(env.key_counts, rights))
+            pace(_STATISTICS_COST_US)
             continue
         view.budget.next_request()
         records = _BlockView(view)
         try:
-            view.budget.work.spend(_BLOCK_US)
+            view.budget.work.spend(_BLOCK_COST_US)
             if block.commands and block.commands[0][0] in _MULTIPART_COMMANDS:
                 reply = _run_multipart(view, records, request.root, block, rights, env)
             else:
@@ -219,9 +219,9 @@ def _write_effects(records: _BlockView, root: bytes, args: tuple[bytes, ...], ri
     if not env.writes or len(args) != 2:
         raise RequestRefused(_BAD_INTERNAL_COMMAND)
     records.work.spend(len(args[1]) // _UNPACKED_BYTES_PER_US)
-    script_effects, time = effects.unpack(args[1]), env.committed
+    script_effects, time = effects.unpack(args[1]), env.committed_time
     keys = script_effects.read.keys() | script_effects.written.keys()
-    records.work.spend(_EFFECT_US * len(keys))
+    records.work.spend(_EFFECT_COST_US * len(keys))
     if keys and not (min(keys).startswith(root) and max(keys).startswith(root)):
         raise RequestRefused(NO_PERMISSION)
     is_time_valid = time.is_certain and script_effects.from_ms <= time.now_ms < script_effects.until_ms
@@ -232,7 +232,7 @@ def _upload_state(records: _BlockView, root: bytes, rights: Rights, env: Environ
     """Return the state for an upload. Raises `RequestRefused` unless the client may write some Redis keys."""
     if not rights.is_admin and not (root == REDIS_ROOT and get_redis_access(rights).writes):
         raise RequestRefused(NO_PERMISSION)
-    time = env.committed
+    time = env.committed_time
     shared = records.create_state(root, time.now_ms, time.now_ms, 0, writes=True)
     shared.leapt_ms, shared.is_time_certain = time.leapt_ms, time.is_certain
     return shared
@@ -250,7 +250,7 @@ def _run_block(
     current_ms = block.at_ms if records.is_historical and block.at_ms else env.now_ms
     if current_ms is None:
         raise TimeNotCommitted
-    time, context = env.committed, env.context
+    time, context = env.committed_time, env.context
     now_ms, committed_ms, seed = current_ms, time.now_ms, context.seed if context else view.revision
     watched = block.watched and records.possibly_changed(root, block.watched, max(now_ms, block.at_ms))
     if watched and not _are_unchanged(records, root, watched, now_ms, committed_ms, time.leapt_ms):
@@ -281,7 +281,7 @@ def _run_block(
     shared.is_time_logged = context is None or context.now_ms == 0
     shared.ttl_base_ms = max(now_ms, current_ms + (time.doubt_ms if shared.is_time_certain else 0))
     if root == REDIS_ROOT and not records.is_historical:
-        shared.count_keys = partial(records.count_keys, env.counted)
+        shared.count_keys = partial(records.count_keys, env.key_counts)
     if context and root == REDIS_ROOT and isinstance(view, ReadView) and get_redis_access(rights).has_all:
         shared.read_changes = partial(read_changes, view, context, time, now_ms)
     if block.database:
@@ -319,7 +319,7 @@ def _check_permissions(rights: Rights, root: bytes, block: Block, work: Work, *,
 
 def _is_listing_unchanged(shared: SharedState, args: tuple[bytes, ...], rights: Rights) -> bool:
     """Return whether the range in a `_LISTED` command still matches its digest. Raises `RequestRefused`."""
-    shared.view.work.spend(_BLOCK_US)
+    shared.view.work.spend(_BLOCK_COST_US)
     if len(args) != 6 or not (args[1].isdigit() and len(args[1]) <= 2 and int(args[1]) < model.DATABASE_COUNT):
         raise RequestRefused(_BAD_INTERNAL_COMMAND)
     database = shared.database(int(args[1]))
@@ -386,7 +386,7 @@ class _BlockView:
             self._states.pop().close()
 
     def get(self, key: bytes) -> bytes | None:
-        self.work.spend(_RECORD_US)
+        self.work.spend(_RECORD_COST_US)
         packed = self._writes[key] if key in self._writes else self._view.get(key)
         if packed is None:
             return None
@@ -396,28 +396,28 @@ class _BlockView:
 
     def revision(self, key: bytes) -> int:
         packed = self._view.get(key)
-        self.work.spend(_RECORD_US)
+        self.work.spend(_RECORD_COST_US)
         return 0 if packed is None else unpack_mod_revision(packed)
 
-    def write_if(self, read: dict[bytes, int], written: dict[bytes, bytes | None], keys: set[bytes]) -> bool:
-        """Apply `written` if all revisions in `read` still match, and return whether they did.
+    def write_if(self, read_set: dict[bytes, int], write_set: dict[bytes, bytes | None], keys: set[bytes]) -> bool:
+        """Apply `write_set` if all revisions in `read_set` still match, and return whether they did.
 
         `keys` is the union of the keys of both. The block must not have written anything yet. This is twice as fast as
         calling `revision`, `put` and `delete`.
         """
         view, revision = self._view, self._revision
-        if written and max(map(len, written)) > KEY_BYTES_MAX:
+        if write_set and max(map(len, write_set)) > KEY_BYTES_MAX:
             raise RequestRefused(_BAD_INTERNAL_COMMAND)
         view.prefetch(keys.difference(view.changes))
         get = view.get
-        for key, expected_revision in paced(read.items(), 1):
+        for key, expected_revision in paced(read_set.items(), 1):
             packed = get(key)
             if packed is not None and len(packed) >= LARGE_RECORD_BYTES:
                 count_read(view, key, packed)
             if expected_revision != (0 if packed is None else unpack_mod_revision(packed)):
                 return False
         writes, replaced, new_header = self._writes, self._before, next_record(None, b"", revision)
-        for key, value in paced(written.items(), 1):
+        for key, value in paced(write_set.items(), 1):
             before = replaced[key] = get(key)
             if before is None:
                 writes[key] = None if value is None else new_header + value
@@ -433,7 +433,7 @@ class _BlockView:
         Scripts watch every key that they read, and this filter is five times faster than `_are_unchanged`.
         """
         candidates, get = [], self._view.get
-        for watch in self.work.each(watched, _RECORD_US + 2):
+        for watch in self.work.each(watched, _RECORD_COST_US + 2):
             key = b"%b%d/%b" % (root, watch.database, watch.key)
             packed = get(key)
             if packed is None:
@@ -495,18 +495,18 @@ class _BlockView:
     def put(self, key: bytes, value: bytes) -> None:
         if len(key) > KEY_BYTES_MAX or len(value) > model.VALUE_BYTES_MAX:
             raise RequestRefused(f"ERR this would make a record of more than {model.VALUE_BYTES_MAX} bytes")
-        self.work.spend(_RECORD_US + (len(key) + len(value)) // BYTES_PER_US)
+        self.work.spend(_RECORD_COST_US + (len(key) + len(value)) // BYTES_PER_US)
         before = self._load_previous(key)
         self._writes[key] = next_record(before, value, self._revision)
 
     def delete(self, key: bytes) -> None:
-        self.work.spend(_RECORD_US)
+        self.work.spend(_RECORD_COST_US)
         self._load_previous(key)
         self._writes[key] = None
 
     def count_keys(self, before_entry: counts.RedisCounts, database: int) -> int:
         """Return the number of keys in a database under `REDIS_ROOT`, including the block's changes so far."""
-        self.work.spend(_RECORD_US + len(self._view.changes))
+        self.work.spend(_RECORD_COST_US + len(self._view.changes))
         written = ((key, self._before[key], record) for key, record in self.work.each(self._writes.items(), 1))
         return counts.apply_changes(counts.apply_entry(before_entry, self._view), written).keys[database]
 

@@ -23,7 +23,7 @@ from kvstore.state.mvcc import Overlay, Records
 from kvstore.work import paced
 
 # Fewer changes than this are processed without yielding.
-_UNPACED_MAX = 2048
+_UNPACED_CHANGES_MAX = 2048
 _DATABASE_NUMBERS = b"|".join(b"%d" % number for number in range(DATABASE_COUNT))
 # Matches a key's own record, or its expiry index record, in which an 8-byte time precedes the database.
 _match_key = re.compile(
@@ -50,7 +50,7 @@ def recount(records: Records) -> RedisCounts:
 
 def apply_entry(counts: RedisCounts, view: Overlay) -> RedisCounts:
     """Return the counts updated with an entry's changes so far. May yield to other tasks."""
-    changes = view.changes.items() if len(view.changes) < _UNPACED_MAX else paced(view.changes.items(), 1)
+    changes = view.changes.items() if len(view.changes) < _UNPACED_CHANGES_MAX else paced(view.changes.items(), 1)
     redis_changes = [(key, change.before, change.record) for key, change in changes if key.startswith(REDIS_ROOT)]
     return apply_changes(counts, paced(redis_changes, 1)) if redis_changes else counts
 

@@ -36,7 +36,7 @@ NODE = b"#"
 """The prefix of node names, which sorts before the members of sorted sets and lists."""
 # The target bucket size. A bucket is split when it exceeds twice this. Scanning half a bucket takes about as long as
 # the rest of a request.
-BUCKET_NAMES = 100
+BUCKET_SIZE = 100
 # Every change rewrites the nodes on its path, so keep them near 1 KiB. Nodes with long starts have fewer children.
 CHILDREN_MAX = 64
 _NODE_BYTES_MAX, _CHILDREN_MIN = 2048, 4
@@ -46,8 +46,8 @@ _COMMON_BYTES_MIN = 16
 _HEIGHT_MAX = 40
 # Limits for `SplitBudget`. Splitting reads up to two names per insertion, so allowing three per change also clears any
 # backlog. The caps leave most of the request's budget for its commands.
-_FREE_NAMES, _NAMES_PER_CHANGE, _NAMES_MAX, _READ_BYTES_MAX = 2_000, 3, 50_000, 8 * 1024 * 1024
-_NODE_US, _BYTES_PER_US = 6, 512
+_INITIAL_SPLIT_BUDGET, _NAMES_PER_CHANGE, _NAMES_MAX, _READ_BYTES_MAX = 2_000, 3, 50_000, 8 * 1024 * 1024
+_NODE_COST_US, _BYTES_PER_US = 6, 512
 # A small record can expand to many long starts. Charging for them limits a request to about 200 MB of memory.
 _RETAINED_BYTES_PER_US = 128
 
@@ -102,12 +102,12 @@ class SplitBudget:
     __slots__ = ("earned", "read", "read_bytes")
 
     def __init__(self) -> None:
-        self.earned = _FREE_NAMES
-        self.read = self.read_bytes = 0
+        self.names_allowed = _INITIAL_SPLIT_BUDGET
+        self.names_read = self.read_bytes = 0
 
     @property
     def remaining(self) -> int:
-        return 0 if self.read_bytes > _READ_BYTES_MAX else min(self.earned, _NAMES_MAX) - self.read
+        return 0 if self.read_bytes > _READ_BYTES_MAX else min(self.names_allowed, _NAMES_MAX) - self.names_read
 
 
 class _Bucket(Struct, frozen=True, gc=False):
@@ -165,15 +165,15 @@ class CountIndex:
             return 0
         first = self._find_bucket(start)
         if end >= self.end:
-            below_end = sum(self._nodes[0].counts)
+            end_rank = sum(self._nodes[0].counts)
         elif end < first.end:
             return _count_records(scan(max(start, first.start), end), first.count)
         else:
             last = self._find_bucket(end)
-            below_end = last.rank + _count_records(scan(last.start, end), last.count)
-        if first.count > 2 * BUCKET_NAMES and start > first.start:  # oversized bucket: scan only the requested range
-            return below_end - first.rank - first.count + _count_records(scan(start, first.end), first.count)
-        return below_end - first.rank - _count_records(scan(first.start, start), first.count)
+            end_rank = last.rank + _count_records(scan(last.start, end), last.count)
+        if first.count > 2 * BUCKET_SIZE and start > first.start:  # oversized bucket: scan only the requested range
+            return end_rank - first.rank - first.count + _count_records(scan(start, first.end), first.count)
+        return end_rank - first.rank - _count_records(scan(first.start, start), first.count)
 
     def seek(self, rank: int) -> tuple[bytes, bytes, int]:
         """Return the start and end of the bucket that contains `rank`, and the offset within it."""
@@ -194,7 +194,7 @@ class CountIndex:
 
     def is_faster_than(self, offset: int) -> bool:
         """Return whether a lookup would read fewer than `offset` names, allowing for an oversized bucket."""
-        return offset > BUCKET_NAMES and not (self._oversized and self._find_bucket(self._oversized[0]).count > offset)
+        return offset > BUCKET_SIZE and not (self._oversized and self._find_bucket(self._oversized[0]).count > offset)
 
     def _find_bucket(self, name: bytes) -> _Bucket:
         self._apply_pending()
@@ -228,14 +228,14 @@ class CountIndex:
         if node is None:
             record = self._view.get(self._prefix + b"%d" % number)
             assert record is not None, "the record of a child node is missing"
-            self._view.work.spend(_NODE_US + len(record) // _BYTES_PER_US)
+            self._view.work.spend(_NODE_COST_US + len(record) // _BYTES_PER_US)
             node = self._nodes[number] = _decode(record)
         return node
 
     def _expand(self, node: Node) -> None:
         """Restore the common prefix to a node's starts."""
         if node.common:
-            self._view.work.spend(_NODE_US + len(node.common) * len(node.starts) // _RETAINED_BYTES_PER_US)
+            self._view.work.spend(_NODE_COST_US + len(node.common) * len(node.starts) // _RETAINED_BYTES_PER_US)
             node.starts[1:], node.common = [node.common + start for start in node.starts[1:]], b""
 
     # --- updating counts ----------------------------------------------------------------------------------------------
@@ -251,17 +251,17 @@ class CountIndex:
         self._cut(0, start, stop, _HEIGHT_MAX)
         self._collapse_root()
 
-    def _cut(self, number: int, start: int, stop: int, levels: int) -> None:
-        if not levels:
+    def _cut(self, number: int, start: int, stop: int, remaining_levels: int) -> None:
+        if not remaining_levels:
             raise _too_many_levels()
         node = self._dirty_nodes[number] = self._load_node(number)
-        self._view.work.spend(_NODE_US + len(node.counts))
+        self._view.work.spend(_NODE_COST_US + len(node.counts))
         end = sum(node.counts)
         for index in reversed(range(len(node.counts))):
             rank = end - node.counts[index]
             if (removed := min(stop, end) - max(start, rank)) > 0:
                 if node.children:
-                    self._cut(node.children[index], start - rank, stop - rank, levels - 1)
+                    self._cut(node.children[index], start - rank, stop - rank, remaining_levels - 1)
                 node.counts[index] -= removed
                 if not node.counts[index]:
                     self._drop(node, index)
@@ -283,7 +283,7 @@ class CountIndex:
                     self._drop(node, index)
             if not count:
                 self._collapse_root()
-            elif count > 2 * BUCKET_NAMES and self._oversized[-1:] != [start]:
+            elif count > 2 * BUCKET_SIZE and self._oversized[-1:] != [start]:
                 self._view.work.spend(len(start) // _RETAINED_BYTES_PER_US)
                 self._oversized.append(start)
 
@@ -312,9 +312,9 @@ class CountIndex:
     def save(self, split_budget: SplitBudget, scan: Scan) -> IndexHeader:
         """Split oversized buckets, write the modified nodes, and return the header for the key's record."""
         self._apply_pending()
-        split_budget.earned += _NAMES_PER_CHANGE * self._change_count
+        split_budget.names_allowed += _NAMES_PER_CHANGE * self._change_count
         self._change_count = 0
-        unfinished, largest_count = None, 2 * BUCKET_NAMES
+        unfinished, largest_count = None, 2 * BUCKET_SIZE
         for name in dict.fromkeys(self._oversized):
             remainder = self._split(name, split_budget, scan)
             if remainder.count > largest_count:
@@ -324,7 +324,7 @@ class CountIndex:
         for number, node in self._dirty_nodes.items():
             key = self._prefix + b"%d" % number
             if node is not None:
-                self._view.work.spend(_NODE_US + len(node.starts[-1]) * len(node.starts) // _BYTES_PER_US)
+                self._view.work.spend(_NODE_COST_US + len(node.starts[-1]) * len(node.starts) // _BYTES_PER_US)
                 self._view.put(key, _encode(_compress(node)))
             elif self._view.get(key) is not None:  # a node that `fill` created in this request has no record yet
                 self._view.delete(key)
@@ -335,17 +335,17 @@ class CountIndex:
         """Split the bucket that covers `name` as far as the budget allows, and return the last resulting bucket."""
         path = self._find_path(name)
         bucket = self._bucket_at(path)
-        if min(bucket.count, split_budget.remaining) <= 2 * BUCKET_NAMES:
+        if min(bucket.count, split_budget.remaining) <= 2 * BUCKET_SIZE:
             return bucket
         names = []
         # Unread names stay in the last bucket.
-        limit = min(bucket.count - BUCKET_NAMES, split_budget.remaining - 1) // BUCKET_NAMES * BUCKET_NAMES + 1
+        limit = min(bucket.count - BUCKET_SIZE, split_budget.remaining - 1) // BUCKET_SIZE * BUCKET_SIZE + 1
         for member_name, value in islice(scan(bucket.start, bucket.end), limit):
             names.append(member_name)
             split_budget.read_bytes += len(member_name) + len(value)
             if split_budget.read_bytes > _READ_BYTES_MAX:
                 break
-        split_budget.read += len(names)
+        split_budget.names_read += len(names)
         self._divide(path, len(names), names.__getitem__)
         return self._bucket_at(self._find_path(names[-1]))
 
@@ -354,7 +354,7 @@ class CountIndex:
         for _, node, _ in path:
             self._expand(node)
         _, node, index = path[-1]
-        size = max(1, min(BUCKET_NAMES, known_count - 1)) if known_count < node.counts[index] else BUCKET_NAMES
+        size = max(1, min(BUCKET_SIZE, known_count - 1)) if known_count < node.counts[index] else BUCKET_SIZE
         boundaries = range(size, known_count, size)
         starts = []
         for boundary in boundaries:
@@ -376,7 +376,7 @@ class CountIndex:
     def _split_node(self, node: Node) -> list[Node]:
         """Return `[node]`, or several smaller nodes if it is too large."""
         starts, size = node.starts, len(node.starts)
-        self._view.work.spend(_NODE_US + size // 8 + len(starts[-1]) * min(size, CHILDREN_MAX) // _BYTES_PER_US)
+        self._view.work.spend(_NODE_COST_US + size // 8 + len(starts[-1]) * min(size, CHILDREN_MAX) // _BYTES_PER_US)
         if size <= CHILDREN_MAX and (
             size < 2 * _CHILDREN_MIN or sum(map(len, _compress(node).starts[1:])) <= _NODE_BYTES_MAX
         ):

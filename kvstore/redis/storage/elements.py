@@ -157,8 +157,8 @@ def slice_members(key: Key, start: int, stop: int) -> Iterator[tuple[bytes, byte
     if _is_evenly_spaced(key):
         first = _unpack_info(key)[0]
         return key.table.scan(_name(first + STEP * start), _name(first + STEP * stop))
-    if (indexed := key.table.slice_by_rank(start, stop, count)) is not None:
-        return indexed
+    if (members := key.table.slice_by_rank(start, stop, count)) is not None:
+        return members
     if start <= count - stop:
         return islice(scan(key), start, stop)
     return reversed(list(islice(scan(key, reverse=True), count - stop, count - start)))
@@ -212,12 +212,12 @@ def remove(db: Database, key: Key, element: bytes, count: int) -> int:
     A negative `count` removes from the end, and 0 removes all occurrences.
     """
     matches = (name for name, candidate in scan(key, reverse=count < 0) if candidate == element)
-    removed = list(islice(matches, min(abs(count) or key.table.count, key.table.count)))
-    if any(_position(name) not in _unpack_info(key)[:2] for name in removed[:3]):
+    removed_names = list(islice(matches, min(abs(count) or key.table.count, key.table.count)))
+    if any(_position(name) not in _unpack_info(key)[:2] for name in removed_names[:3]):
         _prepare_for_gap(key)
-    for name in removed:
+    for name in removed_names:
         key.table.delete(name)
-    if removed and key.table.count:
+    if removed_names and key.table.count:
         (first, _), (last, _) = next(scan(key)), next(scan(key, reverse=True))
         key.set_info(_INFO.pack(_position(first), _position(last), _unpack_info(key)[2]))
-    return len(removed)
+    return len(removed_names)

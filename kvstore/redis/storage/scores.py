@@ -180,9 +180,9 @@ def slice_by_rank(key: Key, start: int, stop: int, *, reverse: bool = False) -> 
     if start >= stop:
         return []
     low, high = (size - stop, size - start) if reverse else (start, stop)
-    indexed = key.table.slice_by_rank(low, high, size)
-    if indexed is not None:
-        members = [(name[_MEMBER_OFFSET:], name[1:_MEMBER_OFFSET]) for name, _ in indexed]
+    entries = key.table.slice_by_rank(low, high, size)
+    if entries is not None:
+        members = [(name[_MEMBER_OFFSET:], name[1:_MEMBER_OFFSET]) for name, _ in entries]
         return reversed(members) if reverse else members
     if start <= size - stop:
         return islice(scan(key, reverse=reverse), start, stop)

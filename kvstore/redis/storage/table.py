@@ -302,14 +302,14 @@ class Table:
             return members[:count]
         if self._index is not None and end == self._index.end and abs(count) <= _RANK_SAMPLES_MAX:
             size = self.count_between(start, end)
-            chosen = [self._member_near_rank(int(random() * size)) for _ in range(abs(count))]
+            samples = [self._member_near_rank(int(random() * size)) for _ in range(abs(count))]
         else:
-            chosen = [self.choose(random(), start, end) for _ in range(abs(count))]
+            samples = [self.choose(random(), start, end) for _ in range(abs(count))]
         if count <= 0:
-            return chosen
+            return samples
         # Replace duplicates with subsequent members. Drawing again could take long, because the choice is biased.
-        distinct = dict(chosen)
-        successors = chain(self.scan(chosen[-1][0], end), self.scan(start, end))
+        distinct = dict(samples)
+        successors = chain(self.scan(samples[-1][0], end), self.scan(start, end))
         while len(distinct) < count:
             distinct.update([next(successors)])
         return list(distinct.items())
@@ -347,7 +347,7 @@ class Table:
         Return None if there is no index, or if scanning from the nearer end is faster.
         """
         distance_to_end = min(start, size - stop)
-        if self._index is None or distance_to_end <= counts.BUCKET_NAMES:
+        if self._index is None or distance_to_end <= counts.BUCKET_SIZE:
             return None
         first, _, offset = self._index.seek(start)
         if offset >= distance_to_end:  # a bucket may be very large while the index is being built
@@ -360,7 +360,7 @@ class Table:
         """Return the member at `rank`, or possibly another in the same bucket while the index is being built."""
         assert self._index is not None
         first, last, offset = self._index.seek(rank)
-        offset %= 2 * counts.BUCKET_NAMES
+        offset %= 2 * counts.BUCKET_SIZE
         return decode_member(*next(islice(self._scan_bucket(first, last), offset, None)))
 
     def remove_from_index(self, start: int, stop: int) -> None:
@@ -384,8 +384,8 @@ class Table:
 
     def should_cut(self, count: int) -> bool:
         """Return whether `count` members should be left to the sweep rather than deleted individually."""
-        parts = 0 if self._cuts is None else len(self._cuts.parts.starts)
-        factor = min(1 + parts // PARTS_SOFT_MAX, _EAGER_DELETE_FACTOR_MAX)
+        part_count = 0 if self._cuts is None else len(self._cuts.parts.starts)
+        factor = min(1 + part_count // PARTS_SOFT_MAX, _EAGER_DELETE_FACTOR_MAX)
         return self._members is None and count > EAGER_DELETE_MAX * factor
 
     def collect_if_few(self, members: Iterable[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]] | None:

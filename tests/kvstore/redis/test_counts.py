@@ -51,9 +51,9 @@ def sweep_and_check(store: Store) -> None:
 
 @pytest.fixture
 def small_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(counts, "BUCKET_NAMES", 2)
+    monkeypatch.setattr(counts, "BUCKET_SIZE", 2)
     monkeypatch.setattr(counts, "CHILDREN_MAX", 4)
-    monkeypatch.setattr(counts, "_FREE_NAMES", 8)
+    monkeypatch.setattr(counts, "_INITIAL_SPLIT_BUDGET", 8)
     monkeypatch.setattr(table, "SMALL_MEMBERS_MAX", 4)
 
 

@@ -35,7 +35,7 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
         (elements, "UNINDEXED_LENGTH_MAX", 12),
         (sorted_sets, "SAFE_DELETE_COUNT", 1),
         (cuts, "PARTS_SOFT_MAX", 2),
-        (counts, "BUCKET_NAMES", 2),
+        (counts, "BUCKET_SIZE", 2),
         (expiry, "_SWEEP_BATCH_MAX", 2),
         (expiry, "_RANGES_MAX", 2),
         (stream_blocks, "ENTRIES_MAX", 3),
@@ -210,7 +210,7 @@ def test_large_linked_records_do_not_stop_the_sweep(monkeypatch: pytest.MonkeyPa
 @pytest.mark.parametrize("is_changed", [False, True], ids=["no index", "half an index"])
 def test_large_range_can_be_removed_from_an_unindexed_set(is_changed: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(table, "EAGER_DELETE_MAX", 10)
-    monkeypatch.setattr(counts, "_FREE_NAMES", 300)
+    monkeypatch.setattr(counts, "_INITIAL_SPLIT_BUDGET", 300)
     node = Node()
     setup = block("ZADD k " + " ".join(f"{n} {n}" for n in range(SIZE)))
     run_without_index(node, setup)

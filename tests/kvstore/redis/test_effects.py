@@ -143,7 +143,7 @@ def test_mirror_is_reset_when_the_cluster_id_changes() -> None:
             return [reader.gets() for _ in commands]
 
         for _ in range(2):
-            assert mirror.follow(execute, 0, [b"a"], 1)
+            assert mirror.sync(execute, 0, [b"a"], 1)
             assert mirror.records[A] == node.value(A)
 
 

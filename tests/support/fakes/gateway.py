@@ -38,7 +38,7 @@ class InProcessSandbox:
     is_open = True
 
     def __init__(self, seconds_max: float = _SCRIPT_SECONDS_MAX) -> None:
-        self._scripts = ScriptEngine(seconds_max=seconds_max)
+        self._scripts = ScriptEngine(time_limit_s=seconds_max)
         self._hints = Hints()
         self._mirror = Mirror()
 

@@ -39,7 +39,7 @@ class _TrimStrategy(Struct):
 
     length: int
     last: bytes
-    is_rough: bool
+    is_approximate: bool
     limit: int = 0
 
 
@@ -48,7 +48,7 @@ def _trim(stream: Stream, strategy: _TrimStrategy) -> int:
     entries = stream.entries
     count = entries.state.count
     excess = max(0, count - strategy.length)
-    if strategy.is_rough:
+    if strategy.is_approximate:
         excess = _round_to_blocks(min(excess, strategy.limit or excess), count)
     if not excess:
         return 0
@@ -57,11 +57,11 @@ def _trim(stream: Stream, strategy: _TrimStrategy) -> int:
     if batch is None:
         if strategy.last != HIGHEST:
             excess = min(excess, stream_blocks.count_up_to(stream, strategy.last))
-        if excess := _round_to_blocks(excess, count) if strategy.is_rough else excess:
+        if excess := _round_to_blocks(excess, count) if strategy.is_approximate else excess:
             stream_blocks.cut(stream, excess)
         return excess
     entry_ids = [entry_id for entry_id, _ in batch]
-    if strategy.is_rough:
+    if strategy.is_approximate:
         del entry_ids[_round_to_blocks(len(entry_ids), count) :]
     entries.delete_first(entry_ids)
     return len(entry_ids)
@@ -94,8 +94,8 @@ class _Options(Struct):
     """
 
     trim: _TrimStrategy | None = None
-    makes: bool = True
-    id_at: int = 0
+    may_create: bool = True
+    id_index: int = 0
     new_id: bytes = b""
 
 
@@ -117,17 +117,17 @@ def _parse_options(args: Args, *, is_xadd: bool) -> _Options:
         elif not is_xadd:
             raise syntax_error()
         elif option == b"NOMKSTREAM":
-            options.makes = False
+            options.may_create = False
             pos += 1
         else:
             options.new_id = stream_ids.parse_partial(args[pos])
             break
-    options.id_at = pos
+    options.id_index = pos
     if limit > 0 and options.trim is None:
         raise CommandError("ERR syntax error, LIMIT cannot be used without specifying a trimming strategy")
     if not is_xadd and options.trim is None:
         raise CommandError("ERR syntax error, XTRIM must be called with a trimming strategy")
-    if limit >= 0 and (options.trim is None or not options.trim.is_rough):
+    if limit >= 0 and (options.trim is None or not options.trim.is_approximate):
         raise CommandError("ERR syntax error, LIMIT cannot be used without the special ~ option")
     if options.trim is not None:
         options.trim.limit = limit if limit >= 0 else _DEFAULT_TRIM_LIMIT
@@ -166,14 +166,14 @@ def _next_id(stream: Stream, id_prefix: bytes) -> bytes:
 @command("XADD", -5, writes=True)
 def xadd(db: Database, args: Args) -> Reply:
     options = _parse_options(args, is_xadd=True)
-    fields = args[options.id_at + 1 :]
+    fields = args[options.id_index + 1 :]
     if not fields or len(fields) % 2:
         raise wrong_arity("xadd")
     if options.new_id == LOWEST:
         raise CommandError("ERR The ID specified in XADD must be greater than 0-0")
     if reply_bytes(fields) > ENTRIES_BYTES_MAX:
         raise CommandError("ERR Elements are too large to be stored")
-    if not options.makes and Stream.find(db, args[0]) is None:
+    if not options.may_create and Stream.find(db, args[0]) is None:
         return None
     stream = Stream.get_or_create(db, args[0])
     state = stream.state
@@ -185,7 +185,7 @@ def xadd(db: Database, args: Args) -> Reply:
     state.added += 1
     trim, trimmed = options.trim, 0
     # Trimming by MINID costs a seek, so with `~` do it only once per block.
-    if trim is not None and not (trim.is_rough and trim.last != HIGHEST and state.added % BLOCK_ENTRIES):
+    if trim is not None and not (trim.is_approximate and trim.last != HIGHEST and state.added % BLOCK_ENTRIES):
         trimmed = _trim(stream, trim)
     stream.save()
     stream.notify("xadd")
@@ -212,13 +212,13 @@ def xdel(db: Database, args: Args) -> Reply:
 
 @command("XSETID", -3, writes=True)
 def xsetid(db: Database, args: Args) -> Reply:
-    last_id, deleted_id, added = stream_ids.parse(args[1]), LOWEST, -1
+    last_id, deleted_id, entries_added = stream_ids.parse(args[1]), LOWEST, -1
     options = iter(args[2:])
     for argument in options:
         option, value = argument.upper(), next(options, None)
         if option == b"ENTRIESADDED" and value is not None:
-            added = parse_int(value)
-            if added < 0:
+            entries_added = parse_int(value)
+            if entries_added < 0:
                 raise CommandError("ERR entries_added must be positive")
         elif option == b"MAXDELETEDID" and value is not None:
             deleted_id = stream_ids.parse(value)
@@ -232,13 +232,13 @@ def xsetid(db: Database, args: Args) -> Reply:
     count = stream.entries.state.count
     if count and last_id < next(stream.entries.scan(reverse=True))[0]:
         raise CommandError("ERR The ID specified in XSETID is smaller than the target stream top item")
-    if -1 < added < count:
+    if -1 < entries_added < count:
         raise CommandError("ERR The entries_added specified in XSETID is smaller than the target stream length")
     state = stream.state
     if last_id < state.last_id:  # new ids could fall inside existing blocks
         stream_blocks.drop_all(stream)
     state.last_id = last_id
-    state.added = state.added if added < 0 else added
+    state.added = state.added if entries_added < 0 else entries_added
     state.deleted_id = state.deleted_id if deleted_id == LOWEST else deleted_id
     stream.save()
     stream.notify("xsetid")

@@ -38,7 +38,7 @@ from kvstore.redis.storage.stream_records import (
     reply_bytes,
 )
 
-_GROUPS, _CONSUMERS, _PENDING, _OWNED = b"g", b"c", b"p", b"o"
+_GROUPS, _CONSUMERS, _PENDING, _CONSUMER_PENDING = b"g", b"c", b"p", b"o"
 UNKNOWN = -1
 # After skipping this many orphans, a scan switches to merging the consumers' own lists, at one seek per consumer.
 _ORPHANS_MAX = 100
@@ -95,7 +95,7 @@ class Consumer:
     def __init__(self, stream: Stream, name: bytes, state: ConsumerState) -> None:
         self.name = name
         self.state = state
-        self.pending = IdMap(stream.table, _OWNED + state.number, state.pending)
+        self.pending = IdMap(stream.table, _CONSUMER_PENDING + state.number, state.pending)
 
 
 class Group:
@@ -154,7 +154,7 @@ class Group:
         for consumer in self.consumers():
             yield self._consumer_prefix + consumer.name, encode(consumer.state)
             for entry_id, pending in self.scan_consumer(consumer):
-                yield _OWNED + consumer.state.number + entry_id, b""
+                yield _CONSUMER_PENDING + consumer.state.number + entry_id, b""
                 yield _PENDING + self.state.number + entry_id, pending.to_bytes()
 
     # --- consumers ----------------------------------------------------------------------------------------------------
@@ -226,12 +226,12 @@ class Group:
         self, first: bytes = LOWEST, last: bytes = HIGHEST, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, Pending]]:
         """Yield the pending entries from `first` to `last`, in order. Do not modify the stream while iterating."""
-        orphans = 0
+        orphan_count = 0
         for entry_id, value in self._pending.scan(first, last, reverse=reverse):
             pending = _decode_pending(value)
             if not self._is_orphan(entry_id, pending):
                 yield entry_id, pending
-            elif (orphans := orphans + 1) == _ORPHANS_MAX:
+            elif (orphan_count := orphan_count + 1) == _ORPHANS_MAX:
                 first, last = (first, entry_id) if reverse else (entry_id, last)
                 scans = [self.scan_consumer(consumer, first, last, reverse=reverse) for consumer in self.consumers()]
                 yield from merge(*scans, key=itemgetter(0), reverse=reverse)
@@ -308,7 +308,7 @@ def parse_orphan(name: bytes) -> tuple[bytes, Callable[[bytes], bool]]:
     Return the entry id, and a predicate that tests whether the encoded `Pending` for that id is still an orphan of this
     consumer.
     """
-    number, entry_id = name[len(_OWNED) : -len(LOWEST)], name[-len(LOWEST) :]
+    number, entry_id = name[len(_CONSUMER_PENDING) : -len(LOWEST)], name[-len(LOWEST) :]
     return entry_id, lambda value: _decode_pending(value).owner in (b"", number)
 
 

@@ -29,11 +29,11 @@ def _require_stream(db: Database, name: bytes) -> Stream:
 
 def _stream_summary(stream: Stream) -> _Info:
     state = stream.state
-    blocks = -(-state.entries.count // BLOCK_ENTRIES)
+    block_count = -(-state.entries.count // BLOCK_ENTRIES)
     return {
         b"length": state.entries.count,
-        b"radix-tree-keys": blocks,  # emulated: what Redis would report for a new stream with small entries
-        b"radix-tree-nodes": blocks + 1,
+        b"radix-tree-keys": block_count,  # emulated: what Redis would report for a new stream with small entries
+        b"radix-tree-nodes": block_count + 1,
         b"last-generated-id": stream_ids.to_text(state.last_id),
         b"max-deleted-entry-id": stream_ids.to_text(state.deleted_id),
         b"entries-added": state.added,

@@ -35,7 +35,7 @@ class _ReadRequest(Struct):
     - `ids`: one unparsed id per key.
     - `count`: None for no limit.
     - `wait_ms`: None without BLOCK.
-    - `room_bytes`: the space left in the reply, which is negative once it is full.
+    - `remaining_bytes`: the space left in the reply, which is negative once it is full.
     """
 
     keys: Args = ()
@@ -44,15 +44,15 @@ class _ReadRequest(Struct):
     wait_ms: int | None = None
     group: bytes | None = None
     consumer: bytes = b""
-    is_pending: bool = True  # false with NOACK
-    room_bytes: int = ENTRIES_BYTES_MAX
+    requires_ack: bool = True  # false with NOACK
+    remaining_bytes: int = ENTRIES_BYTES_MAX
 
     def take(self, entries: Iterable[Entry]) -> list[Entry]:
         """Return up to `count` entries, stopping when the reply is full."""
         selected = []
         for entry in islice(entries, self.count):
-            self.room_bytes -= reply_bytes(entry[1])
-            if self.room_bytes < 0:
+            self.remaining_bytes -= reply_bytes(entry[1])
+            if self.remaining_bytes < 0:
                 break
             selected.append(entry)
         return selected
@@ -87,7 +87,7 @@ def _parse_request(args: Args) -> _ReadRequest:
         elif option == b"NOACK":
             if not has_group:
                 raise _xreadgroup_only_error("NOACK")
-            request.is_pending = False
+            request.requires_ack = False
             pos += 1
         else:
             raise syntax_error()
@@ -127,7 +127,7 @@ def _block_timeout(args: Args) -> float | None:
 # --- XREAD ------------------------------------------------------------------------------------------------------------
 
 
-@command("XREAD", -4, KeySpec(other=_extract_keys), waits=_block_timeout)
+@command("XREAD", -4, KeySpec(extractor=_extract_keys), timeout_parser=_block_timeout)
 def xread(db: Database, args: Args) -> Reply:
     request = _parse_request(meter_args((b"XREAD", *args), db.shared.view.work))
     streams = []
@@ -154,7 +154,7 @@ def xread(db: Database, args: Args) -> Reply:
 # --- XREADGROUP -------------------------------------------------------------------------------------------------------
 
 
-@command("XREADGROUP", -7, KeySpec(other=_extract_keys), writes=True, waits=_block_timeout)
+@command("XREADGROUP", -7, KeySpec(extractor=_extract_keys), writes=True, timeout_parser=_block_timeout)
 def xreadgroup(db: Database, args: Args) -> Reply:
     request = _parse_request(meter_args((b"XREADGROUP", *args), db.shared.view.work))
     assert request.group is not None, "expected a GROUP option for XREADGROUP"
@@ -172,12 +172,12 @@ def xreadgroup(db: Database, args: Args) -> Reply:
         last_ids.append(_UNDELIVERED if text == b">" else stream_ids.parse(text))
     reply = KeyedResults()
     for name, last_id in zip(request.keys, last_ids, strict=True):
-        if request.room_bytes < 0:
+        if request.remaining_bytes < 0:
             break
         group = groups[name]
         entries = _deliver_new(group, request) if last_id == _UNDELIVERED else _redeliver(group, request, last_id)
         # An empty list means that nothing is pending, so omit the stream if the reply merely ran out of space.
-        if entries or (last_id != _UNDELIVERED and request.room_bytes >= 0):
+        if entries or (last_id != _UNDELIVERED and request.remaining_bytes >= 0):
             reply.setdefault(name, []).extend(entries)
             group.save()
     return reply or NULL_ARRAY
@@ -193,7 +193,7 @@ def _deliver_new(group: Group, request: _ReadRequest) -> list[object]:
         group.touch_consumer(request.consumer)
     for entry_id, _ in entries:
         group.advance_to(entry_id)
-        if request.is_pending:
+        if request.requires_ack:
             # The entry may already be pending if XGROUP SETID has rewound the group.
             group.assign(entry_id, group.pending(entry_id), Pending(request.consumer, stream.now_ms, 1))
     return [format_entry(entry) for entry in entries]

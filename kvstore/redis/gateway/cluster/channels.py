@@ -30,14 +30,14 @@ from kvstore.shares import Caller, TimeShares, Usage
 
 _log = logging.getLogger("kvstore")
 _decode = msgspec.msgpack.Decoder(list[tuple[bytes, bytes]]).decode
-_RETRY_S = 0.1
+_RETRY_DELAY_S = 0.1
 # Every message is matched against every pattern, so their total cost (`pattern_weight`) is limited. For example,
 # `user:7:*` has a weight of 1, and `*:expired` a weight of 9.
 PATTERNS_WEIGHT_MAX = 50_000
 # Yield to the event loop after matching for this long.
-_SLICE_S = 0.005
+_TIME_SLICE_S = 0.005
 # Memory estimates: the fixed cost of a subscription, and the compiled size of each byte of a pattern.
-_SUBSCRIPTION_BYTES, _COMPILED_BYTES = 512, 32
+_SUBSCRIPTION_BYTES, _COMPILED_SIZE_FACTOR = 512, 32
 
 
 class Subscriber(Protocol):
@@ -70,8 +70,8 @@ class _Feed:
 class Channels:
     """The registry of subscriptions. A client's subscriptions all use the access key that it first subscribed with."""
 
-    def __init__(self, time: TimeShares) -> None:
-        self._time = time
+    def __init__(self, time_shares: TimeShares) -> None:
+        self._time_shares = time_shares
         self.feeds: dict[Store, _Feed] = {}
         self._feed_by_subscriber: dict[Subscriber, _Feed] = {}
         self.channels: dict[bytes, dict[Subscriber, None]] = {}
@@ -153,17 +153,17 @@ class Channels:
         matches = []
         async with store.matching_lock:
             for name in names:
-                started_at, compiled = self._time.now(), self._compiled.get(name)
+                started_at, compiled = self._time_shares.now(), self._compiled.get(name)
                 regex = compiled or compile_glob(name)
                 if compiled is None and name in self._compiled:
                     self._compiled[name] = regex
                 if regex.fullmatch(channel):
                     matches.append(name)
-                self._match_time_s += self._time.now() - started_at
-                if self._match_time_s > _SLICE_S:
+                self._match_time_s += self._time_shares.now() - started_at
+                if self._match_time_s > _TIME_SLICE_S:
                     self._match_time_s = 0.0
                     await asyncio.sleep(0)
-                    await wait_for_turn(self._time, store.account)
+                    await wait_for_turn(self._time_shares, store.account)
         return matches
 
     async def _receive(self, feed: _Feed, from_revision: int) -> None:
@@ -178,8 +178,8 @@ class Channels:
                     from_revision = event.revision + 1
                     assert event.record is not None, "unexpected deletion event on the pub/sub watch"
                     for channel, payload in _decode(event.record.value):
-                        await wait_for_turn(self._time, feed.store.account)
-                        await run_metered(self._time, feed.store.account, self._deliver(feed, channel, payload))
+                        await wait_for_turn(self._time_shares, feed.store.account)
+                        await run_metered(self._time_shares, feed.store.account, self._deliver(feed, channel, payload))
             except (KvError, msgspec.DecodeError) as failure:  # clients can write arbitrary bytes to the record
                 is_compacted = isinstance(failure, KvError) and failure.code == "revision_compacted"
                 if isinstance(failure, Refused) and not is_compacted:
@@ -189,7 +189,7 @@ class Channels:
                 else:
                     _log.warning("pub/sub messages may have been lost: %s", failure)
                 from_revision, fingerprint = (0, None) if is_compacted else (from_revision, watch.fingerprint)
-                await asyncio.sleep(_RETRY_S)
+                await asyncio.sleep(_RETRY_DELAY_S)
             finally:
                 await watch.close()
 
@@ -214,4 +214,4 @@ def encode_push(connection: Subscriber, parts: list[object]) -> bytes:
 
 
 def _subscription_size(name: bytes, is_pattern: bool) -> int:
-    return _SUBSCRIPTION_BYTES + len(name) * (_COMPILED_BYTES if is_pattern else 1)
+    return _SUBSCRIPTION_BYTES + len(name) * (_COMPILED_SIZE_FACTOR if is_pattern else 1)

@@ -49,8 +49,8 @@ class Cursors:
         self._names.setdefault(caller, OrderedDict())[number] = cursor
         self._usage.add(caller, len(cursor) + _OVERHEAD_BYTES)
         while self._usage.total > _TABLE_BYTES_MAX:
-            largest = self._usage.largest()
-            self._usage.add(largest, -len(self._names[largest].popitem(last=False)[1]) - _OVERHEAD_BYTES)
+            largest_caller = self._usage.largest()
+            self._usage.add(largest_caller, -len(self._names[largest_caller].popitem(last=False)[1]) - _OVERHEAD_BYTES)
         return b"%d" % number
 
     def translate_reply(self, caller: Caller, reply: bytes) -> bytes:

@@ -21,9 +21,9 @@ from kvstore.redis.protocol.errors import CommandError
 from kvstore.redis.protocol.reply import REPLY_BYTES_MAX
 
 # Maps each command to the scan command that paginates it.
-_SCANS = {b"KEYS": b"SCAN", b"SMEMBERS": b"SSCAN", b"HGETALL": b"HSCAN", b"HKEYS": b"HSCAN", b"HVALS": b"HSCAN"}
+_SCAN_COMMANDS = {b"KEYS": b"SCAN", b"SMEMBERS": b"SSCAN", b"HGETALL": b"HSCAN", b"HKEYS": b"HSCAN", b"HVALS": b"HSCAN"}
 # Maps each command that takes an index range to the command that returns the collection's length.
-_RANGES = {b"LRANGE": b"LLEN", b"ZRANGE": b"ZCARD", b"ZREVRANGE": b"ZCARD"}
+_LENGTH_COMMANDS = {b"LRANGE": b"LLEN", b"ZRANGE": b"ZCARD", b"ZREVRANGE": b"ZCARD"}
 _RESP3_KINDS = {b"SMEMBERS": b"~", b"HGETALL": b"%"}
 
 Page = tuple[int, bytes]
@@ -33,7 +33,9 @@ Page = tuple[int, bytes]
 def can_paginate(args: Command) -> bool:
     """Return whether `PagedReader` supports this command."""
     name = args[0].upper()
-    return name in _SCANS or (name in _RANGES and {option.upper() for option in args[4:]} <= {b"WITHSCORES", b"REV"})
+    return name in _SCAN_COMMANDS or (
+        name in _LENGTH_COMMANDS and {option.upper() for option in args[4:]} <= {b"WITHSCORES", b"REV"}
+    )
 
 
 class Snapshot:
@@ -49,10 +51,10 @@ class Snapshot:
         Raises `CommandError`, `Refused`, or `Unavailable` if the store does not reply.
         """
         request = RunCommands(self._store.root, (Block(0, 2, ((b"TIME",),)),))
-        until = asyncio.get_running_loop().time() + TIMEOUT_S
+        deadline = asyncio.get_running_loop().time() + TIMEOUT_S
         reply = block_replies.AGAIN
         while reply == block_replies.AGAIN:
-            timeout_s = max(0.001, until - asyncio.get_running_loop().time())
+            timeout_s = max(0.001, deadline - asyncio.get_running_loop().time())
             try:
                 result = await self._store.client.run_commands(request, writes=True, timeout=timeout_s)
             except OutcomeUnknown as failure:  # TIME has no side effects
@@ -64,9 +66,9 @@ class Snapshot:
     async def execute(self, database: int, protocol: int, commands: Sequence[Sequence[bytes]]) -> bytes:
         """Run read-only commands on the snapshot and return the block's reply."""
         block = Block(database, protocol, ((AT, b"%d" % self.revision), *map(tuple, commands)), (), self._at_ms)
-        reply, until = block_replies.CHANGED, asyncio.get_running_loop().time() + TIMEOUT_S
+        reply, deadline = block_replies.CHANGED, asyncio.get_running_loop().time() + TIMEOUT_S
         while reply == block_replies.CHANGED:
-            reply, _ = await self._store.execute(block, writes=False, until=until)
+            reply, _ = await self._store.execute(block, writes=False, deadline=deadline)
         return reply
 
 
@@ -87,7 +89,9 @@ class PagedReader:
         name = args[0].upper()
         await self._snapshot.open()
         parts, count, size_bytes = [], 0, 0
-        async for element_count, part in self._scan(name, args[1]) if name in _SCANS else self._range(name, args):
+        async for element_count, part in (
+            self._scan(name, args[1]) if name in _SCAN_COMMANDS else self._range(name, args)
+        ):
             parts.append(part)
             count += element_count
             size_bytes += len(part)
@@ -105,7 +109,7 @@ class PagedReader:
         cursor = prefix = CURSOR_PREFIX + (literal_prefix(argument) if is_keys else b"")
         while cursor.startswith(prefix):
             scan_args = (cursor, b"MATCH", argument) if is_keys else (argument, cursor)
-            reply = await self._read_page(_SCANS[name], *scan_args, b"COUNT", b"%d" % self._page_size)
+            reply = await self._read_page(_SCAN_COMMANDS[name], *scan_args, b"COUNT", b"%d" % self._page_size)
             if reply is None:
                 continue
             _, size, rest = reply.split(b"\r\n", 2)
@@ -116,7 +120,7 @@ class PagedReader:
             yield count, part
 
     async def _range(self, name: bytes, args: Command) -> AsyncIterator[Page]:
-        size = int((await self._read_page(_RANGES[name], args[1]) or b"")[1:])
+        size = int((await self._read_page(_LENGTH_COMMANDS[name], args[1]) or b"")[1:])
         first, last = (index + size if index < 0 else index for index in map(int, args[2:4]))
         first, last = max(0, first), min(size - 1, last)
         while first <= last:

@@ -47,20 +47,20 @@ TIMEOUT_S = 4.5
 # A block with less time remaining is not sent, because its outcome might stay unknown.
 REMAINING_MIN_S = 0.5
 # A request times out at the earliest deadline of its blocks, so blocks with less time than this are batched separately.
-_URGENT_S = 1.5
+_URGENT_THRESHOLD_S = 1.5
 # A slower request indicates a problem in the store, since no request may do this much work (`kvstore/work.py`).
-_SLOW_S = 2.0
+_SLOW_REQUEST_THRESHOLD_S = 2.0
 # Requests in flight per lane. The next batch accumulates while they are pending.
 IN_FLIGHT_MAX = 2
 # These limits keep a request to roughly 10 ms on the nodes.
 _BLOCKS_MAX = 1024
 _REQUEST_BYTES_MAX = 512 * 1024
 # Blocks in a longer queue would time out before the store reached them.
-WAITING_MAX = 100_000
+QUEUED_BLOCKS_MAX = 100_000
 # Additional keys share an existing lane, which bounds the requests that one gateway has waiting at the leader.
 _KEY_LANES_MAX = 64
 # Lifetime of a key's lane. Recreating it takes another deferral, which costs the writers one round trip.
-_KEY_LANE_S = 1.0
+_KEY_LANE_LIFETIME_S = 1.0
 # Only the first keys of a block select its lane. If a later key has an intent, the leader defers the block.
 _ROUTING_KEYS_MAX = 8
 
@@ -77,7 +77,7 @@ NO_REVISION = -1
 LOCAL_ACCOUNT = "*"
 LOADING, NOAUTH = b"-LOADING ", b"-NOAUTH "
 NOT_RUN = b"-ERR not run; retry only this command: "
-_TIMED_OUT = (
+_TIMEOUT_MESSAGE = (
     f"timed out after {TIMEOUT_S} s in the gateway while earlier work was running; if this happens often, send "
     "smaller batches"
 )
@@ -97,7 +97,7 @@ class Counts(Struct, frozen=True):
 
     size_bytes: int | None
     databases: list[list[int]]
-    at: float
+    received_at: float
 
 
 class PendingBlock:
@@ -109,12 +109,12 @@ class PendingBlock:
 
     __slots__ = ("block", "may_wait", "needs_log", "on_late", "on_reply", "size_bytes", "until", "writes")
 
-    def __init__(self, block: Block, on_reply: OnReply, *, writes: bool, size_bytes: int, until: float) -> None:
+    def __init__(self, block: Block, on_reply: OnReply, *, writes: bool, size_bytes: int, deadline: float) -> None:
         self.block = block
         self.on_reply = on_reply
         self.writes = self.needs_log = self.may_wait = writes
         self.size_bytes = size_bytes
-        self.until = until
+        self.deadline = deadline
         self.on_late: OnLateReply | None = None
 
 
@@ -152,7 +152,7 @@ class Store:
         *,
         writes: bool,
         size_bytes: int,
-        until: float,
+        deadline: float,
         on_late: OnLateReply | None = None,
     ) -> None:
         """Submit a block. `deadline` is in event loop time.
@@ -160,28 +160,28 @@ class Store:
         `on_reply` may also receive `block_replies.CHANGED`, `TOO_LARGE` or `REFUSED`, in which case nothing was
         written.
         """
-        pending = PendingBlock(block, on_reply, writes=writes, size_bytes=size_bytes, until=until)
+        pending = PendingBlock(block, on_reply, writes=writes, size_bytes=size_bytes, deadline=deadline)
         pending.on_late = on_late
         self._add(pending)
 
-    async def execute(self, block: Block, *, writes: bool, until: float) -> tuple[bytes, int]:
+    async def execute(self, block: Block, *, writes: bool, deadline: float) -> tuple[bytes, int]:
         """Run a block and return its reply and revision. If this is cancelled, the block may still take effect."""
-        pending, future = _pending_with_future(block, writes, until)
+        pending, future = _pending_with_future(block, writes, deadline)
         self._add(pending)
         return await future
 
-    async def read_with_intent(self, intent: WriteIntent, block: Block, until: float) -> bytes:
+    async def read_with_intent(self, intent: WriteIntent, block: Block, deadline: float) -> bytes:
         """Return the reply to a read-only block. While `intent` is held, the read is faster but may be stale."""
-        pending, future = _pending_with_future(block, False, until)
+        pending, future = _pending_with_future(block, False, deadline)
         (_Lane(self, writes=False, intent=intent) if intent.keys else self._reads).add(pending)
         return (await future)[0]
 
-    async def commit(self, block: Block, intent: WriteIntent, until: float) -> tuple[bytes, int]:
+    async def commit(self, block: Block, intent: WriteIntent, deadline: float) -> tuple[bytes, int]:
         """Commit the writes of scripts, release their intent, and return the reply and revision.
 
         If no intent is held, the reply may be `block_replies.DEFERRED`.
         """
-        pending, future = _pending_with_future(block, True, until)
+        pending, future = _pending_with_future(block, True, deadline)
         pending.may_wait = False
         (_Lane(self, writes=True, intent=intent) if intent.keys else self._writes).add(pending)
         return await future
@@ -250,12 +250,12 @@ class Store:
             if len(lanes) >= _KEY_LANES_MAX:
                 return next(reversed(lanes.values()))
             lanes[key] = _Lane(self, writes=True)
-            asyncio.get_running_loop().call_later(_KEY_LANE_S, lanes.pop, key)
+            asyncio.get_running_loop().call_later(_KEY_LANE_LIFETIME_S, lanes.pop, key)
         return lanes[key]
 
 
 def _pending_with_future(
-    block: Block, writes: bool, until: float
+    block: Block, writes: bool, deadline: float
 ) -> tuple[PendingBlock, asyncio.Future[tuple[bytes, int]]]:
     """Return a pending block and a future for its reply."""
     future: asyncio.Future[tuple[bytes, int]] = asyncio.get_running_loop().create_future()
@@ -265,7 +265,7 @@ def _pending_with_future(
             future.set_result((reply, revision))
 
     size_bytes = sum(map(len, chain.from_iterable(block.commands)))
-    return PendingBlock(block, on_reply, writes=writes, size_bytes=size_bytes, until=until), future
+    return PendingBlock(block, on_reply, writes=writes, size_bytes=size_bytes, deadline=deadline), future
 
 
 class _Upload:
@@ -290,7 +290,7 @@ class _Upload:
             store.handle_reply(pending, block_replies.NEEDS_LOG, 0)
         else:
             block = Block(0, 2, (command,))
-            store.run(block, self._on_chunk_reply, writes=True, size_bytes=len(command[-1]), until=pending.until)
+            store.run(block, self._on_chunk_reply, writes=True, size_bytes=len(command[-1]), deadline=pending.deadline)
 
     def _on_chunk_reply(self, reply: bytes, revision: int) -> None:
         if reply == b":1\r\n":
@@ -319,9 +319,9 @@ class _Lane:
         self._is_scheduled = False
 
     def add(self, pending: PendingBlock) -> None:
-        if len(self._pending) >= WAITING_MAX:
+        if len(self._pending) >= QUEUED_BLOCKS_MAX:
             pending.on_reply(
-                not_run_error(f"{WAITING_MAX} commands are already queued in this gateway; send fewer at a time"),
+                not_run_error(f"{QUEUED_BLOCKS_MAX} commands are already queued in this gateway; send fewer at a time"),
                 NO_REVISION,
             )
             return
@@ -339,7 +339,7 @@ class _Lane:
             if not batch:
                 continue
             request = RunCommands(store.root, tuple([pending.block for pending in batch]), self._defers)
-            timeout_s = min([pending.until for pending in batch]) - now
+            timeout_s = min([pending.deadline for pending in batch]) - now
             try:
                 if self._intent is None:
                     has_late_callback = self._writes and any(pending.on_late for pending in batch)
@@ -352,26 +352,30 @@ class _Lane:
                     store.handle_failure(pending, failure, is_alone=len(batch) == 1)
                 continue
             self._in_flight += 1
-            future.add_done_callback(partial(self._on_reply, batch, now, timeout_s < _URGENT_S and not problem))
+            future.add_done_callback(
+                partial(self._on_reply, batch, now, timeout_s < _URGENT_THRESHOLD_S and not problem)
+            )
 
     def _next_batch(self, now: float, problem: str) -> list[PendingBlock]:
         """Dequeue the blocks for the next request, failing those that are too close to their deadline."""
         queue, batch, size_bytes = self._pending, list[PendingBlock](), 0
-        urgent_before = now + _URGENT_S
+        urgent_before = now + _URGENT_THRESHOLD_S
         while queue and len(batch) < _BLOCKS_MAX:
             pending = queue[0]
             size_bytes += pending.size_bytes
             if batch and (
                 size_bytes > _REQUEST_BYTES_MAX
-                or (pending.until < urgent_before) is not (batch[0].until < urgent_before)
+                or (pending.deadline < urgent_before) is not (batch[0].deadline < urgent_before)
             ):
                 break
             queue.popleft()
-            if pending.until > now + REMAINING_MIN_S:
+            if pending.deadline > now + REMAINING_MIN_S:
                 batch.append(pending)
             else:
                 pending.on_reply(
-                    loading_error(f"the command was not sent: {problem}") if problem else not_run_error(_TIMED_OUT),
+                    loading_error(f"the command was not sent: {problem}")
+                    if problem
+                    else not_run_error(_TIMEOUT_MESSAGE),
                     NO_REVISION,
                 )
         return batch
@@ -384,12 +388,16 @@ class _Lane:
         store = self._store
         failure = None if future.cancelled() else future.exception()
         if is_urgent and isinstance(failure, KvError) and failure.code == "timeout":
-            failure = GatewayBusy(_TIMED_OUT)
+            failure = GatewayBusy(_TIMEOUT_MESSAGE)
         elapsed_s = asyncio.get_running_loop().time() - sent_at
         if failure is not None and not isinstance(failure, (Refused, GatewayBusy)):
             problem = str(failure)
         else:
-            problem = f"the store took {elapsed_s:.1f} s for the previous request" if elapsed_s > _SLOW_S else ""
+            problem = (
+                f"the store took {elapsed_s:.1f} s for the previous request"
+                if elapsed_s > _SLOW_REQUEST_THRESHOLD_S
+                else ""
+            )
         # Ignore lanes that wait for write intents, since their delays need not be the store's fault.
         if problem and (self._defers or not self._writes):
             store.record_problem(problem)

@@ -13,18 +13,20 @@ _T = TypeVar("_T")
 
 
 @types.coroutine
-def run_metered(time: TimeShares, account: Caller, coroutine: Coroutine[Any, Any, _T]) -> Generator[Any, None, _T]:
+def run_metered(
+    time_shares: TimeShares, account: Caller, coroutine: Coroutine[Any, Any, _T]
+) -> Generator[Any, None, _T]:
     """Await `coroutine` and charge its running time to `account`. Time spent suspended is not charged."""
     pending_error: BaseException | None = None
     while True:
-        started_at = time.now()
+        started_at = time_shares.now()
         try:
             awaited = coroutine.send(None) if pending_error is None else coroutine.throw(pending_error)
         except StopIteration as stop:
             result: _T = stop.value
             return result
         finally:
-            time.charge_step(account, started_at)
+            time_shares.charge_step(account, started_at)
         try:
             pending_error = yield awaited
         except GeneratorExit:
@@ -34,9 +36,9 @@ def run_metered(time: TimeShares, account: Caller, coroutine: Coroutine[Any, Any
             pending_error = error
 
 
-async def wait_for_turn(time: TimeShares, account: Caller) -> None:
+async def wait_for_turn(time_shares: TimeShares, account: Caller) -> None:
     """Wait until `account` is no longer throttled. The caller must not hold resources that other accounts need."""
-    while account in time.waiting:
+    while account in time_shares.waiting:
         resumed = asyncio.Event()
-        time.must_wait(account, resumed.set)
+        time_shares.must_wait(account, resumed.set)
         await resumed.wait()

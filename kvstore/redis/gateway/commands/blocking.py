@@ -31,7 +31,7 @@ _NULLS = frozenset({b"_\r\n", b"$-1\r\n", b"*-1\r\n"})
 # If a command's timeout is at most this long, the client stops waiting soon after it expires. Retries of such a command
 # therefore keep the original deadline.
 _SHORT_TIMEOUT_S = TIMEOUT_S - 1
-_UNDO_RETRY_S = 1.0
+_UNDO_RETRY_DELAY_S = 1.0
 # Estimated memory per awaited key, including its task and watch.
 _WATCH_BYTES = 8 * 1024
 _POP_COMMANDS = frozenset({b"BLPOP", b"BRPOP", b"BLMPOP", b"BZPOPMIN", b"BZPOPMAX", b"BZMPOP"})
@@ -115,10 +115,10 @@ def _run_undo(store: Store, block: Block) -> None:
 
     def on_reply(reply: bytes | None, _revision: int = NO_REVISION) -> None:
         if reply is None or reply.startswith((LOADING, NOT_RUN)):
-            loop.call_later(_UNDO_RETRY_S, _run_undo, store, block)
+            loop.call_later(_UNDO_RETRY_DELAY_S, _run_undo, store, block)
 
     size_bytes = sum(map(len, block.commands[0]))
-    store.run(block, on_reply, writes=True, size_bytes=size_bytes, until=loop.time() + TIMEOUT_S, on_late=on_reply)
+    store.run(block, on_reply, writes=True, size_bytes=size_bytes, deadline=loop.time() + TIMEOUT_S, on_late=on_reply)
 
 
 def _undo_command(args: Command, reply: bytes) -> Command:
@@ -143,7 +143,7 @@ def _undo_command(args: Command, reply: bytes) -> Command:
 
 
 def run_blocking(connection: Connection, args: Command) -> bytes | None:
-    parse_timeout = find_command(args).waits
+    parse_timeout = find_command(args).timeout_parser
     assert parse_timeout is not None, "expected a blocking command"
     timeout_s = parse_timeout(args)
     if timeout_s is not None:
@@ -207,5 +207,5 @@ def _last_id(reply: bytes) -> bytes:
 
 
 for _name, _command in COMMANDS.items():
-    if _command.waits is not None:
+    if _command.timeout_parser is not None:
         handler(_name.decode(), _command.count, Permission.KEYS)(run_blocking)

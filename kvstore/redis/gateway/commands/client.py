@@ -124,7 +124,7 @@ def reset(connection: Connection, args: Command) -> bytes:
     "ACL",
     -2,
     {b"WHOAMI": Permission.LOGIN},
-    advice="Only ACL WHOAMI is supported. Use `kvstore access` to manage access keys.",
+    hint="Only ACL WHOAMI is supported. Use `kvstore access` to manage access keys.",
     is_local=True,
 )
 def acl(connection: Connection, args: Command) -> bytes:

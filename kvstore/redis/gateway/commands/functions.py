@@ -39,7 +39,7 @@ def function(connection: Connection, args: Command) -> None:
 
 
 async def _run(connection: Connection, args: Command) -> Reply:
-    registry, store, until = connection.backend.libraries, connection.store, connection.until
+    registry, store, deadline = connection.backend.libraries, connection.store, connection.deadline
     subcommand = args[1].decode()
     match [args[1].upper(), *args[2:]]:
         case [b"LOAD", *options, code]:
@@ -48,25 +48,25 @@ async def _run(connection: Connection, args: Command) -> Reply:
                     raise CommandError(f"ERR Unknown option given: {to_str(option)}")
             library = await _compile_library(connection, code)
             await registry.update(
-                store, lambda old: _merge_libraries(old, [library], replaces=bool(options), quote="'"), until
+                store, lambda old: _merge_libraries(old, [library], overwrite=bool(options), quote="'"), deadline
             )
             return library.name
         case [b"DELETE", name]:
-            await registry.update(store, lambda old: _remove_library(old, name), until)
+            await registry.update(store, lambda old: _remove_library(old, name), deadline)
         case [b"FLUSH"] | [b"FLUSH", _]:
             if len(args) == 3 and args[2].upper() not in (b"SYNC", b"ASYNC"):
                 raise CommandError("ERR FUNCTION FLUSH only supports SYNC|ASYNC option")
-            await registry.replace(store, [], until)
+            await registry.replace(store, [], deadline)
         case [b"RESTORE", payload] | [b"RESTORE", payload, _]:
             await _restore(connection, payload, args[3].upper() if len(args) == 4 else b"APPEND")
         case [b"DUMP"]:
-            _, libraries = await registry.read(until)
+            _, libraries = await registry.read(deadline)
             return pack_libraries(libraries)
         case [b"LIST", *options]:
-            _, libraries = await registry.read(until)
+            _, libraries = await registry.read(deadline)
             return _list_libraries(libraries, options)
         case [b"STATS"]:
-            _, libraries = await registry.read(until)
+            _, libraries = await registry.read(deadline)
             count = sum(len(library.functions) for library in libraries)
             counts = {b"libraries_count": len(libraries), b"functions_count": count}
             return {b"running_script": None, b"engines": {b"LUA": counts}}
@@ -82,36 +82,36 @@ async def _run(connection: Connection, args: Command) -> Reply:
 
 
 async def _compile_library(connection: Connection, code: bytes) -> Library:
-    library = await connection.backend.runner_for(connection.store).check(code, connection.until, is_library=True)
+    library = await connection.backend.runner_for(connection.store).check(code, connection.deadline, is_library=True)
     assert library is not None
     return library
 
 
 async def _restore(connection: Connection, payload: bytes, policy: bytes) -> None:
-    backend, store, until = connection.backend, connection.store, connection.until
+    backend, store, deadline = connection.backend, connection.store, connection.deadline
     if policy not in (b"FLUSH", b"APPEND", b"REPLACE"):
         raise CommandError("ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.")
     try:
-        dumped = unpack_libraries(payload)
+        dumped_libraries = unpack_libraries(payload)
     except ValueError:
         raise CommandError("ERR DUMP payload version or checksum are wrong") from None
-    new = [await _compile_library(connection, library.code) for library in dumped]
+    libraries = [await _compile_library(connection, library.code) for library in dumped_libraries]
     if policy == b"FLUSH":
-        await backend.libraries.replace(store, _merge_libraries([], new, replaces=False), until)
+        await backend.libraries.replace(store, _merge_libraries([], libraries, overwrite=False), deadline)
     else:
         await backend.libraries.update(
-            store, lambda old: _merge_libraries(old, new, replaces=policy == b"REPLACE"), until
+            store, lambda old: _merge_libraries(old, libraries, overwrite=policy == b"REPLACE"), deadline
         )
 
 
-def _merge_libraries(old: list[Library], new: list[Library], *, replaces: bool, quote: str = "") -> list[Library]:
-    """Return the union of `old` and `new`. Raises `CommandError` on a name clash, unless `replaces` is true.
+def _merge_libraries(old: list[Library], new: list[Library], *, overwrite: bool, quote: str = "") -> list[Library]:
+    """Return the union of `old` and `new`. Raises `CommandError` on a name clash, unless `overwrite` is true.
 
     `quote` surrounds the library name in the error message.
     """
     by_name = {library.name: library for library in old}
     for library in new:
-        if by_name.pop(library.name, None) is not None and not replaces:
+        if by_name.pop(library.name, None) is not None and not overwrite:
             raise CommandError(f"ERR Library {quote}{to_str(library.name)}{quote} already exists")
         by_name[library.name] = library
     return list(by_name.values())

@@ -42,7 +42,9 @@ def info(connection: Connection, args: Command) -> bytes | None:
 async def refresh_counts(connection: Connection) -> None:
     """Refresh `Store.counts`. If the store is unavailable, the old counts are kept and INFO reports their age."""
     store = connection.store
-    reply, revision = await store.execute(Block(0, 2, block_replies.STATISTICS), writes=False, until=connection.until)
+    reply, revision = await store.execute(
+        Block(0, 2, block_replies.STATISTICS), writes=False, deadline=connection.deadline
+    )
     if reply[:1] == b"*":
         reader = hiredis.Reader()
         reader.feed(reply)
@@ -94,14 +96,14 @@ def render_info(connection: Connection, args: Command) -> bytes:
             "aof_last_write_status": "ok",
         },
         "Stats": {
-            "total_connections_received": stats.logins,
+            "total_connections_received": stats.login_count,
             "total_commands_processed": sum(calls.executed for calls in stats.calls.values()),
             "total_net_input_bytes": stats.received_bytes,
             "total_net_output_bytes": stats.sent_bytes,
             "evicted_keys": 0,
             "pubsub_channels": len(backend.channels.channels) if has_global_view else None,
             "total_error_replies": stats.errors.total(),
-            "keyspace_age_seconds": -1 if counts is None else int(backend.now() - counts.at),
+            "keyspace_age_seconds": -1 if counts is None else int(backend.now() - counts.received_at),
         },
         "Replication": {"role": "master", "connected_slaves": 0},
         "Commandstats": {
@@ -143,14 +145,14 @@ def _format_size(size_bytes: int) -> str:
 
 def _reset_statistics(connection: Connection) -> None:
     """Reset the statistics of all clients."""
-    connection.connections.accepted = 0
+    connection.connections.accepted_count = 0
     for statistics in connection.connections.statistics.values():
         statistics.reset()
 
 
 # --- CONFIG -----------------------------------------------------------------------------------------------------------
 
-_EVENTS = "notify-keyspace-events"
+_EVENTS_SETTING = "notify-keyspace-events"
 _EVENT_CLASSES = "g$lshzxetd"  # the classes that `A` expands to
 # Read-only settings that applications commonly query.
 _FIXED_SETTINGS = {
@@ -214,7 +216,7 @@ def _get_config(connection: Connection, patterns: Command) -> None:
         settings = {
             **_FIXED_SETTINGS,
             **connection.store.settings,
-            _EVENTS: reply[reply.index(b"\n") + 1 : -2].decode(),
+            _EVENTS_SETTING: reply[reply.index(b"\n") + 1 : -2].decode(),
         }
         names = matching_names([pattern.lower() for pattern in patterns], [name.encode() for name in settings])
         matches = {name: value for name, value in sorted(settings.items()) if name.encode() in names}
@@ -231,13 +233,13 @@ def _set_config(connection: Connection, args: Command) -> bytes | None:
     for name in [name for name, value in settings.items() if _FIXED_SETTINGS.get(name) == value]:
         del settings[name]
     for name in settings:
-        if name != _EVENTS and name not in _IGNORED_SETTINGS:
+        if name != _EVENTS_SETTING and name not in _IGNORED_SETTINGS:
             if name in _FIXED_SETTINGS:
                 raise CommandError(
                     f"ERR CONFIG SET failed (possibly related to argument '{name}') - this setting is fixed"
                 )
             raise CommandError(f"ERR Unknown option or number of arguments for CONFIG SET - '{name}'")
-    events = settings.pop(_EVENTS, None)
+    events = settings.pop(_EVENTS_SETTING, None)
     flags = None if events is None else _normalize_event_flags(events)
     if any(len(value) > _SETTING_CHARS_MAX for value in settings.values()):
         raise CommandError(f"ERR CONFIG SET failed - values are limited to {_SETTING_CHARS_MAX} characters")
@@ -252,7 +254,7 @@ def _normalize_event_flags(flags: str) -> str:
     """Return the event flags in Redis's canonical order. Raises `CommandError` for an unknown flag."""
     if set(flags) - set("A" + _EVENT_CLASSES + "KEmn"):
         raise CommandError(
-            f"ERR CONFIG SET failed (possibly related to argument '{_EVENTS}') - Invalid event class character. Use "
+            f"ERR CONFIG SET failed (possibly related to argument '{_EVENTS_SETTING}') - Invalid event class character. Use "
             "'Ag$lshzxeKEtmdn'."
         )
     classes = _EVENT_CLASSES if "A" in flags else "".join(flag for flag in _EVENT_CLASSES if flag in flags)
@@ -266,7 +268,7 @@ def _describe_command(name: bytes) -> list[object] | None:
     command, gateway_handler = COMMANDS.get(name), HANDLERS.get(name)
     if command is not None and not name.startswith(b"_"):
         flags = ["write" if command.writes else "readonly"]
-        if command.waits is not None:
+        if command.timeout_parser is not None:
             flags.append("blocking")
         keys = command.keys
         return [name.lower(), command.count, flags, keys.first, keys.last, keys.step if keys.first else 0]
@@ -310,7 +312,7 @@ def command(connection: Connection, args: Command) -> bytes:
 @handler("WAIT", 3, Permission.LOGIN, is_local=True)
 def wait(connection: Connection, args: Command) -> bytes:
     """Return the number of followers guaranteed to hold every acknowledged write."""
-    return connection.encode(connection.backend.replicas)
+    return connection.encode(connection.backend.replica_count)
 
 
 @handler("ROLE", 1, Permission.LOGIN, is_local=True)
@@ -333,7 +335,7 @@ def bgsave(connection: Connection, args: Command) -> bytes:
 
 @handler("LASTSAVE", 1, Permission.LOGIN, is_local=True)
 def lastsave(connection: Connection, args: Command) -> bytes:
-    return connection.encode(connection.backend.wall_s())
+    return connection.encode(connection.backend.unix_time())
 
 
 @handler(

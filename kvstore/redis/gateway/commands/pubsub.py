@@ -13,7 +13,7 @@ from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.protocol.errors import CommandError, wrong_arity
 
 # How long permission to read messages is cached, so that pipelined subscriptions take effect together.
-_PERMISSION_CACHE_S = 1.0
+_PERMISSION_CACHE_TTL_S = 1.0
 # A command runs within one event loop iteration. The limit is generous because libraries resubscribe to all their
 # channels in a single command after reconnecting.
 _NAMES_MAX = 50_000
@@ -44,8 +44,8 @@ def subscribe(connection: Connection, args: Command) -> bytes | None:
     if connection.backend.now() < connection.may_subscribe_until and feed.task is not None:
         connection.push(b"".join(replies))
         return b""
-    deferred: list[bytes] = []
-    connection.deferred_messages = deferred
+    deferred_messages: list[bytes] = []
+    connection.deferred_messages = deferred_messages
     finished: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     channels.pending_subscribes.add(finished)
 
@@ -60,8 +60,8 @@ def subscribe(connection: Connection, args: Command) -> bytes | None:
             connection.deferred_messages = None
             channels.pending_subscribes.remove(finished)
             finished.set_result(None)
-        connection.may_subscribe_until = connection.backend.now() + _PERMISSION_CACHE_S
-        connection.push(b"".join(replies + deferred))  # sent even after CLIENT REPLY OFF
+        connection.may_subscribe_until = connection.backend.now() + _PERMISSION_CACHE_TTL_S
+        connection.push(b"".join(replies + deferred_messages))  # sent even after CLIENT REPLY OFF
         return b""
 
     connection.run_async(run())

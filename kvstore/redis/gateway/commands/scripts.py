@@ -45,7 +45,7 @@ def run_code(connection: Connection, command: Command, keys: Sequence[bytes]) ->
             [command],
             keys,
             pipeline.on_reply,
-            connection.until,
+            connection.deadline,
             pipeline=pipeline,
         )
     )
@@ -89,7 +89,7 @@ def script(connection: Connection, args: Command) -> bytes | None:
     script_cache, subcommand = connection.backend.script_cache, args[1].upper()
 
     async def load() -> bytes:
-        await connection.backend.runner_for(connection.store).check(args[2], connection.until, is_library=False)
+        await connection.backend.runner_for(connection.store).check(args[2], connection.deadline, is_library=False)
         return connection.encode(await script_cache.load(args[2]))
 
     async def exists() -> bytes:

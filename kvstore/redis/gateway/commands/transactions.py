@@ -25,7 +25,7 @@ from kvstore.redis.protocol.errors import CommandError
 from kvstore.redis.protocol.reply import NULL_ARRAY, encode_error
 
 # Per-transaction limit on replies that the gateway generates itself, such as CLIENT LIST.
-_LOCAL_BYTES_MAX = 8 * 1024 * 1024
+_LOCAL_REPLY_BYTES_MAX = 8 * 1024 * 1024
 
 
 @handler("MULTI", 1, Permission.LOGIN)
@@ -115,7 +115,7 @@ class _Execution:
         writes = any(COMMANDS[name].writes for name in names)
         block = Block(connection.database, connection.protocol, tuple(map(tuple, commands)), self._watched)
         size_bytes = sum([len(argument) for args in commands for argument in args])
-        connection.store.run(block, self._on_reply, writes=writes, size_bytes=size_bytes, until=connection.until)
+        connection.store.run(block, self._on_reply, writes=writes, size_bytes=size_bytes, deadline=connection.deadline)
 
     def _run_in_sandbox(self) -> None:
         """Run a transaction that contains scripts or cursors, or whose replies are too large for one request."""
@@ -127,9 +127,9 @@ class _Execution:
             for args in self._store_commands:
                 name = args[0].upper()
                 keys += declared_keys(args) if name in LUA_COMMANDS else COMMANDS[name].keys.extract(args)
-            until = connection.until
+            deadline = connection.deadline
             script_run = ScriptRun(
-                connection.database, connection.protocol, commands, keys, self._on_reply, until, self._watched
+                connection.database, connection.protocol, commands, keys, self._on_reply, deadline, self._watched
             )
             connection.run_in_sandbox(script_run)
 
@@ -177,7 +177,7 @@ class _Execution:
         for args in self._commands:
             if not _is_local(args):
                 replies.append(next(rest))
-            elif local_bytes > _LOCAL_BYTES_MAX:
+            elif local_bytes > _LOCAL_REPLY_BYTES_MAX:
                 replies.append(encode_error("ERR not run: the preceding replies are too large"))
             else:
                 name = args[0].upper()

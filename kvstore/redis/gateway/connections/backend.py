@@ -34,14 +34,18 @@ Connect = Callable[["Credentials | None"], Client]
 
 
 class Backend:
-    """Shared gateway state. `replicas` is the number of followers guaranteed to hold a committed write."""
+    """Shared gateway state. `replica_count` is the number of followers guaranteed to hold a committed write."""
 
     def __init__(
-        self, connect: Connect, credentials: Credentials | None, sandboxes: Sandboxes, in_use: Callable[[], set[Store]]
+        self,
+        connect: Connect,
+        credentials: Credentials | None,
+        sandboxes: Sandboxes,
+        get_active_stores: Callable[[], set[Store]],
     ) -> None:
         """`credentials` is the gateway's own access key. `get_active_stores` returns the stores with connections."""
         self._connect = connect
-        self._in_use = in_use
+        self._get_active_stores = get_active_stores
         self.sandboxes = sandboxes
         self.rng = random.Random()  # noqa: S311  # for jitter, cursors and random member selection
         self.time = TimeShares(self.now, lambda *timer: asyncio.get_running_loop().call_later(*timer))
@@ -59,7 +63,7 @@ class Backend:
         self.libraries = Libraries(client, REDIS_ROOT)
         self.script_cache = ScriptCache(client, REDIS_ROOT)
         self.address = ""
-        self.replicas = 0
+        self.replica_count = 0
         self.run_id = f"{self.rng.getrandbits(160):040x}"
         self.started_at = self.now()
 
@@ -68,7 +72,7 @@ class Backend:
         return time.monotonic()
 
     @staticmethod
-    def wall_s() -> int:
+    def unix_time() -> int:
         return int(time.time())
 
     def random_number(self) -> int:
@@ -124,9 +128,9 @@ class Backend:
 
     def _evict_store(self) -> None:
         """Close the oldest unused cluster client."""
-        used = self._in_use()
+        active_stores = self._get_active_stores()
         for credentials, store in self._stores.items():
-            if store not in used and store not in self.channels.feeds:
+            if store not in active_stores and store not in self.channels.feeds:
                 del self._stores[credentials]
                 self._runners.pop(store, None)
                 self._watches.pop(store, None)

@@ -56,7 +56,7 @@ from kvstore.redis.gateway.connections.backend import Backend
 from kvstore.redis.gateway.connections.permissions import Permission, check_permission, is_granted
 from kvstore.redis.gateway.connections.statistics import Statistics
 from kvstore.redis.gateway.resp.replies import MutedBuffer
-from kvstore.redis.gateway.resp.requests import OVERHEAD_BYTES, Command, Oversized, RequestParser, size_of
+from kvstore.redis.gateway.resp.requests import OVERHEAD_BYTES, Command, OversizedCommand, RequestParser, size_of
 from kvstore.redis.gateway.scripts.contention import ScriptRun
 from kvstore.redis.gateway.scripts.runs import declared_keys
 from kvstore.redis.gateway.scripts.script_cache import LUA_COMMANDS
@@ -85,7 +85,7 @@ _ANONYMOUS_COMMAND_BYTES_MAX = 16 * 1024  # as in Redis
 # Available to every connection even when its pool is exhausted. Enough for authentication and most commands.
 _GUARANTEED_BYTES = 4 * 1024
 # Yield to other clients after this much work or time. Each non-plain command and each KiB of reply is one unit of work.
-_SLICE_WORK_MAX, _SLICE_S = 256, 0.005
+_SLICE_WORK_MAX, _TIME_SLICE_S = 256, 0.005
 # Limits per block, so that a long pipeline does not delay other clients.
 _BATCH_COMMANDS_MAX = 256
 _BATCH_BYTES_MAX = 256 * 1024
@@ -105,22 +105,22 @@ class Handler(Struct, frozen=True):
     """A command that the gateway handles itself.
 
     - `arity`: the number of arguments, including the command name. A negative value is a minimum.
-    - `needs`: the required permission, or one per subcommand.
+    - `permissions`: the required permission, or one per subcommand.
     - `is_local`: whether the handler can run without the store, which allows it in a transaction.
-    - `advice`: a hint appended to the error for an unknown subcommand.
+    - `hint`: a hint appended to the error for an unknown subcommand.
     """
 
     handle: HandlerFunction
     count: int
-    needs: Permission | Mapping[bytes, Permission]
+    permissions: Permission | Mapping[bytes, Permission]
     is_local: bool
-    advice: str
+    hint: str
 
     def __call__(self, connection: Connection, args: Command) -> bytes | None:
         """Run a validated and authorised command. A `CommandError` becomes an error reply."""
         try:
-            if not isinstance(self.needs, Permission) and len(args) == 2 and args[1].upper() == b"HELP":
-                names = sorted(name.decode() for name in self.needs if name)
+            if not isinstance(self.permissions, Permission) and len(args) == 2 and args[1].upper() == b"HELP":
+                names = sorted(name.decode() for name in self.permissions if name)
                 return connection.encode(help_reply(args[0].decode().upper(), names))
             return self.handle(connection, args)
         except CommandError as failure:
@@ -132,14 +132,14 @@ class Handler(Struct, frozen=True):
             raise wrong_arity(args[0].decode(errors="replace"))
         if self.is_local and len(args) > _LOCAL_ARGUMENTS_MAX:
             raise CommandError(f"ERR this command is limited to {_LOCAL_ARGUMENTS_MAX} arguments; send fewer at a time")
-        if isinstance(self.needs, Permission):
-            return self.needs
+        if isinstance(self.permissions, Permission):
+            return self.permissions
         subcommand = args[1][:128] if len(args) > 1 else b""
-        if (permission := self.needs.get(subcommand.upper())) is not None:
+        if (permission := self.permissions.get(subcommand.upper())) is not None:
             return permission
         if subcommand.upper() != b"HELP":
-            advice = self.advice or f"Try {args[0].decode().upper()} HELP."
-            raise CommandError(f"ERR unknown subcommand '{subcommand.decode(errors='replace')}'. {advice}")
+            hint = self.hint or f"Try {args[0].decode().upper()} HELP."
+            raise CommandError(f"ERR unknown subcommand '{subcommand.decode(errors='replace')}'. {hint}")
         if len(args) > 2:
             raise wrong_arity(f"{args[0].decode()}|help")
         return Permission.LOGIN
@@ -149,12 +149,17 @@ HANDLERS: dict[bytes, Handler] = {}
 
 
 def handler(
-    name: str, count: int, needs: Permission | Mapping[bytes, Permission], *, is_local: bool = False, advice: str = ""
+    name: str,
+    arity: int,
+    permissions: Permission | Mapping[bytes, Permission],
+    *,
+    is_local: bool = False,
+    hint: str = "",
 ) -> Callable[[HandlerFunction], HandlerFunction]:
     """Register the decorated function as a command handler."""
 
     def register(handle: HandlerFunction) -> HandlerFunction:
-        HANDLERS[name.encode()] = Handler(handle, count, needs, is_local, advice)
+        HANDLERS[name.encode()] = Handler(handle, arity, permissions, is_local, hint)
         return handle
 
     return register
@@ -176,7 +181,7 @@ class Transaction:
         """Queue a command and return the reply."""
         name = args[0].upper()
         try:
-            if isinstance(args, Oversized):
+            if isinstance(args, OversizedCommand):
                 raise CommandError(args.text)
             if len(self.commands) >= BLOCK_COMMANDS_MAX or self.size_bytes > _TRANSACTION_BYTES_MAX:
                 raise CommandError(TOO_LARGE)
@@ -207,7 +212,7 @@ class Connection(asyncio.Protocol):
     def __init__(self, connections: Connections) -> None:
         self.connections = connections
         self.backend = connections.backend
-        self._time = connections.backend.time
+        self._time_shares = connections.backend.time
         self.id: int = connections.next_id()
         self._store: Store | None = None
         self.user = ""
@@ -233,7 +238,7 @@ class Connection(asyncio.Protocol):
         self.started_at = 0.0
         """When the current commands started (`Backend.now`), excluding time spent blocked on a key."""
         self.is_busy = False
-        self.until = 0.0
+        self.deadline = 0.0
         """When the next reply is due, in event loop time."""
         self.may_have_written = False
         """Whether any command on this connection may have modified data."""
@@ -249,7 +254,7 @@ class Connection(asyncio.Protocol):
         self._plain_commands: dict[bytes, bool] = {}  # empty until authenticated
         self._parser = RequestParser()
         self._queue: deque[Command] = deque()
-        self._out: list[bytes] = []
+        self._output: list[bytes] = []
         self._transport: asyncio.Transport | None = None
         self._is_writing_paused = False
         self._is_reading = True
@@ -287,16 +292,16 @@ class Connection(asyncio.Protocol):
         self.eof_received()
 
     def data_received(self, data: bytes) -> None:
-        is_idle, started_at = not self.is_busy and not self._queue, self._time.now()
+        is_idle, started_at = not self.is_busy and not self._queue, self._time_shares.now()
         self._receive(data)
         if is_idle and not self.is_closing:
             self._process_queue(started_at)
         else:
-            self._time.charge_step(self._account, started_at)
+            self._time_shares.charge_step(self._account, started_at)
         # Keep reading after a throttled client's first commands, in case it closes before its BLPOP starts.
-        may_throttle = self._time.waiting and self.cancel_wait is None and not (is_idle and self._queue)
+        may_throttle = self._time_shares.waiting and self.cancel_wait is None and not (is_idle and self._queue)
         self._update_reading(
-            is_throttled=bool(may_throttle) and self._time.must_wait(self._account, self._update_reading)
+            is_throttled=bool(may_throttle) and self._time_shares.must_wait(self._account, self._update_reading)
         )
 
     def _receive(self, data: bytes) -> None:
@@ -351,7 +356,7 @@ class Connection(asyncio.Protocol):
         self.statistics = self.connections.statistics_for(
             LOCAL_ACCOUNT if store is self.backend.default_store else user
         )
-        self.statistics.logins += 1
+        self.statistics.login_count += 1
         self.may_subscribe_until = 0.0
         self._plain_commands = self.connections.plain_commands
 
@@ -362,7 +367,7 @@ class Connection(asyncio.Protocol):
         if self.is_closing:
             return
         self.track_writes(reply)
-        self._out.append(reply)
+        self._output.append(reply)
         self._process_queue()
         self._update_reading()
 
@@ -422,26 +427,26 @@ class Connection(asyncio.Protocol):
             commands.append(args := queue.popleft())
             self._queued_bytes -= size_of(args)
             self.running_bytes += size_of(args)
-            self._may_write = self._may_write or args[0].upper() in _MAY_WRITE
+            self._may_write = self._may_write or args[0].upper() in _POTENTIAL_WRITE_COMMANDS
         self._running = commands
         return prepared
 
     def unbatch(self) -> None:
         """Undo `extend_batch`, requeueing the commands to run individually."""
-        self._running, joined = self._running[:1], self._running[1:]
-        if joined and not (self.is_closing or self._is_close_scheduled):
-            self._queue.extendleft(reversed(joined))
-            size_bytes = sum(map(size_of, joined))
+        self._running, batched_commands = self._running[:1], self._running[1:]
+        if batched_commands and not (self.is_closing or self._is_close_scheduled):
+            self._queue.extendleft(reversed(batched_commands))
+            size_bytes = sum(map(size_of, batched_commands))
             self._queued_bytes += size_bytes
             self.running_bytes -= size_bytes
-            self._unbatched_count = len(joined) + 1
+            self._unbatched_count = len(batched_commands) + 1
 
     def run_async(self, coroutine: Coroutine[object, object, bytes | None]) -> None:
         """Run a coroutine and send its result as the reply. A result of None means that the reply is sent elsewhere."""
 
         async def run() -> None:
             try:
-                reply = await run_metered(self._time, self._account, coroutine)
+                reply = await run_metered(self._time_shares, self._account, coroutine)
             except CommandError as failure:
                 reply = self.client_error(encode_error(failure.text))
             except KvError as failure:
@@ -461,8 +466,8 @@ class Connection(asyncio.Protocol):
 
         async def check_and_run() -> bytes | None:
             for permission in permissions:
-                await check_permission(permission, self.store, self.until)
-            await wait_for_turn(self._time, self._account)  # many connections may finish their checks together
+                await check_permission(permission, self.store, self.deadline)
+            await wait_for_turn(self._time_shares, self._account)  # many connections may finish their checks together
             return b"" if self.is_closing else run()
 
         self.run_async(check_and_run())
@@ -488,10 +493,10 @@ class Connection(asyncio.Protocol):
         if self.at_eof and failure.startswith((LOADING, NOT_RUN)):
             self.connections.warn(f"commands from closed connection {self.peer} did not run: {failure[1:-2]!r}")
         if not failure.startswith(LOADING):
-            return _AFTER_LOADING if self._sent_loading and failure.startswith(NOT_RUN) else failure
+            return _SKIPPED_AFTER_LOADING if self._sent_loading and failure.startswith(NOT_RUN) else failure
         if self.may_have_written:
             return NOT_RUN + failure.removeprefix(LOADING)
-        self._sent_loading, self.until = True, 0.0
+        self._sent_loading, self.deadline = True, 0.0
         return failure
 
     def track_writes(self, reply: bytes) -> None:
@@ -506,7 +511,7 @@ class Connection(asyncio.Protocol):
 
     def reset_deadline(self) -> None:
         """Restart the timeout for the current command."""
-        self.until = asyncio.get_running_loop().time() + TIMEOUT_S
+        self.deadline = asyncio.get_running_loop().time() + TIMEOUT_S
 
     def encode(self, reply: object) -> bytes:
         """Encode a reply in the client's protocol version."""
@@ -535,11 +540,11 @@ class Connection(asyncio.Protocol):
     def set_reply_mode(self, mode: bytes) -> None:
         """Enable replies (`ON`), disable them (`OFF`), or suppress only the next one (`SKIP`)."""
         if mode == b"ON":
-            self._out = list(self._out)
+            self._output = list(self._output)
         elif mode == b"OFF":
-            self._out = MutedBuffer(self._out, sys.maxsize)
-        elif not isinstance(self._out, MutedBuffer) or self._out.skip_count < 2:
-            self._out = MutedBuffer(self._out, 2)  # this command's reply and the next
+            self._output = MutedBuffer(self._output, sys.maxsize)
+        elif not isinstance(self._output, MutedBuffer) or self._output.skip_count < 2:
+            self._output = MutedBuffer(self._output, 2)  # this command's reply and the next
 
     def reset(self) -> None:
         """Reset the connection state, including authentication."""
@@ -594,15 +599,15 @@ class Connection(asyncio.Protocol):
 
     def _process_queue(self, started_at: float = 0.0) -> None:
         """Run queued commands until one has to wait for its reply. CPU time is charged from `started_at`."""
-        queue, work, time, account = self._queue, 0, self._time, self._account
-        started_at = started_at or time.now()
+        queue, work, time_shares, account = self._queue, 0, self._time_shares, self._account
+        started_at = started_at or time_shares.now()
         while queue and not self.is_busy and not (self._is_writing_paused and self._unread_bytes > UNREAD_BYTES_MAX):
             if self._sent_loading:
-                self._out.append(_AFTER_LOADING * len(queue))
+                self._output.append(_SKIPPED_AFTER_LOADING * len(queue))
                 queue.clear()
-            elif time.waiting and time.must_wait(account, self._resume):
+            elif time_shares.waiting and time_shares.must_wait(account, self._resume):
                 self.is_busy = True
-            elif work and (work >= _SLICE_WORK_MAX or time.now() - started_at > _SLICE_S):
+            elif work and (work >= _SLICE_WORK_MAX or time_shares.now() - started_at > _TIME_SLICE_S):
                 self.is_busy = True
                 asyncio.get_running_loop().call_soon(self._resume)
             elif (
@@ -618,14 +623,14 @@ class Connection(asyncio.Protocol):
         if is_idle:
             self.running_bytes = self._queued_bytes = 0
             parser = self._parser
-            if self._store is None and (parser.held_bytes > _ANONYMOUS_COMMAND_BYTES_MAX or parser.oversized):
+            if self._store is None and (parser.held_bytes > _ANONYMOUS_COMMAND_BYTES_MAX or parser.size_error):
                 parser.reject("unauthenticated bulk length")
             if self._parser.error:
-                self._out.append(encode_error(self._parser.error))
+                self._output.append(encode_error(self._parser.error))
         is_drained = self.at_eof and not self._parser.has_more
         should_close = is_idle and (self._sent_loading or bool(self._parser.error) or is_drained)
         self._send_replies()
-        time.charge_step(account, started_at)
+        time_shares.charge_step(account, started_at)
         # A half-closed client may be gone, so it must not stay blocked and pop a job that would then be lost.
         if should_close or (self.at_eof and self.cancel_wait is not None):
             self.close()
@@ -641,9 +646,9 @@ class Connection(asyncio.Protocol):
         self.data_received(b"")
 
     def _send_replies(self) -> None:
-        if self._out:
-            self._write(self._out[0] if len(self._out) == 1 else b"".join(self._out))
-            self._out.clear()
+        if self._output:
+            self._write(self._output[0] if len(self._output) == 1 else b"".join(self._output))
+            self._output.clear()
 
     def _mark_running(self, commands: Sequence[Command], size_bytes: int, *, writes: bool) -> None:
         """Mark dequeued commands as running."""
@@ -703,12 +708,14 @@ class Connection(asyncio.Protocol):
             elif reply == block_replies.TOO_LARGE:
                 keys = COMMANDS[commands[0][0].upper()].keys.extract(commands[0])
                 self.run_in_sandbox(
-                    ScriptRun(self.database, self.protocol, commands, keys, on_sandbox_reply, self.until)
+                    ScriptRun(self.database, self.protocol, commands, keys, on_sandbox_reply, self.deadline)
                 )
             else:
                 on_reply(rejection_reply(reply), revision)
 
-        self.store.run(block, on_store_reply, writes=writes, size_bytes=size_bytes, until=self.until, on_late=on_late)
+        self.store.run(
+            block, on_store_reply, writes=writes, size_bytes=size_bytes, deadline=self.deadline, on_late=on_late
+        )
 
     async def _read_in_pages(self, args: Command, on_reply: OnReply) -> None:
         """Paginate a read whose reply is too large for one request. Abort if the client times out."""
@@ -738,11 +745,13 @@ class Connection(asyncio.Protocol):
         self.last_command = name[:_NAME_BYTES_MAX]
         self._unbatched_count = max(0, self._unbatched_count - 1)
         self._mark_running(
-            (args,), size_of(args), writes=name in _MAY_WRITE or (name in COMMANDS and COMMANDS[name].writes)
+            (args,),
+            size_of(args),
+            writes=name in _POTENTIAL_WRITE_COMMANDS or (name in COMMANDS and COMMANDS[name].writes),
         )
         handler = HANDLERS.get(name)
         reply: bytes | None
-        if self._store is None and (handler is None or handler.needs is not Permission.NONE):
+        if self._store is None and (handler is None or handler.permissions is not Permission.NONE):
             reply = encode_error("NOAUTH Authentication required.")
         elif self.is_subscribed and self.protocol == 2 and name not in _ALLOWED_WHILE_SUBSCRIBED:
             reply = self._run_while_subscribed(args)
@@ -755,7 +764,7 @@ class Connection(asyncio.Protocol):
         if reply is not None:
             self.is_busy = False
             self._record_statistics(reply)
-            self._out.append(reply)
+            self._output.append(reply)
         return len(reply or b"")
 
     def _run_handler(self, handler: Handler, args: Command) -> bytes | None:
@@ -779,7 +788,7 @@ class Connection(asyncio.Protocol):
 
     def _run_fallback(self, args: Command) -> bytes | None:
         """Handle a command that missed the fast path because it is oversized, unknown or spelled in mixed case."""
-        if isinstance(args, Oversized):
+        if isinstance(args, OversizedCommand):
             return encode_error(args.text)
         try:
             command = find_public_command(args)
@@ -864,7 +873,7 @@ class Connections:
         self.by_id: dict[int, Connection] = {}
         # Start at a random ID, so that CLIENT KILL with an ID from another gateway does not hit the wrong client.
         self.next_id = itertools.count(backend.random_number()).__next__
-        self.accepted = 0
+        self.accepted_count = 0
         self.slots, self.memory, self.anonymous_memory = Usage(), Usage(), Usage()
         """Usage of the shared pools, updated by each connection. Only authenticated clients take a slot."""
         self.plain_commands = _plain_commands()
@@ -877,7 +886,7 @@ class Connections:
 
     def register(self, connection: Connection) -> str:
         """Register a new connection. Return an error message if the gateway is full, or else an empty string."""
-        self.accepted += 1
+        self.accepted_count += 1
         self.by_id[connection.id] = connection
         if len(self.by_id) > allocate_shares(current_limit()).clients and not self._evict_anonymous():
             return "ERR max number of clients reached"
@@ -893,7 +902,7 @@ class Connections:
         """Return the combined statistics of all clients."""
         total = Statistics(self._names)
         total.add(self.statistics.values())
-        total.logins = self.accepted
+        total.login_count = self.accepted_count
         return total
 
     def has_slot(self, connection: Connection, store: Store) -> bool:
@@ -972,8 +981,8 @@ class _SequentialRun:
             self._on_reply(b"".join(self._replies), revision)
 
 
-_AFTER_LOADING = loading_error("not run because the previous command did not run")
+_SKIPPED_AFTER_LOADING = loading_error("not run because the previous command did not run")
 _NAME_BYTES_MAX = 64
-_MAY_WRITE = frozenset({b"EXEC", b"EVAL", b"EVALSHA", b"FCALL", b"FUNCTION"})
+_POTENTIAL_WRITE_COMMANDS = frozenset({b"EXEC", b"EVAL", b"EVALSHA", b"FCALL", b"FUNCTION"})
 _NOT_QUEUED_BY_MULTI = frozenset({b"EXEC", b"DISCARD", b"MULTI", b"WATCH", b"QUIT", b"RESET"})
 _ALLOWED_WHILE_SUBSCRIBED = frozenset({b"SUBSCRIBE", b"PSUBSCRIBE", b"UNSUBSCRIBE", b"PUNSUBSCRIBE", b"QUIT", b"RESET"})

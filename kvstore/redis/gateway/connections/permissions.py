@@ -18,7 +18,7 @@ from kvstore.redis.storage.database import MESSAGES
 from kvstore.shares import ADMINS
 
 # Caching saves a round trip per script. The cluster still authorises every key that a script uses.
-_PERMISSION_CACHE_S = 1.0
+_PERMISSION_CACHE_TTL_S = 1.0
 
 
 class Permission(Enum):
@@ -43,19 +43,19 @@ def is_granted(permission: Permission, store: Store) -> bool:
     return store.caller == ADMINS if permission is Permission.ADMIN else permission is not Permission.MESSAGES
 
 
-async def check_permission(permission: Permission, store: Store, until: float) -> None:
+async def check_permission(permission: Permission, store: Store, deadline: float) -> None:
     """Raise `CommandError` or `KvError` unless the permission is confirmed before `deadline`."""
     now = asyncio.get_running_loop().time()
     if is_granted(permission, store):
         return
     if permission is Permission.REDIS:
-        reply, _ = await store.execute(Block(0, 3, ((b"PING",),)), writes=False, until=until)
+        reply, _ = await store.execute(Block(0, 3, ((b"PING",),)), writes=False, deadline=deadline)
         if reply[:1] != b"+":
             raise CommandError(to_str((rejection_reply(reply) if reply[:1].isalpha() else reply)[1:].rstrip()))
-        store.authorized_until = now + _PERMISSION_CACHE_S
+        store.authorized_until = now + _PERMISSION_CACHE_TTL_S
     elif permission is Permission.MESSAGES:
         try:
-            await store.client.range(store.root + MESSAGES, keys_only=True, timeout=max(0.001, until - now))
+            await store.client.range(store.root + MESSAGES, keys_only=True, timeout=max(0.001, deadline - now))
         except OutcomeUnknown as failure:  # reads have no side effects
             raise Unavailable(failure.message) from None
     else:

@@ -13,7 +13,7 @@ from kvstore.redis.gateway.resp.requests import Command
 _CODES_MAX = 128
 _match_error_code = re.compile(rb"-([A-Za-z0-9_]{1,32})[ \r]").match
 # Errors that mean that the command was rejected without running.
-_REJECTED = (b"-NOAUTH", b"-NOPERM", b"-OOM", b"-LOADING", b"-ERR not run", b"-ERR wrong number of arguments")
+_REJECTION_PREFIXES = (b"-NOAUTH", b"-NOPERM", b"-OOM", b"-LOADING", b"-ERR not run", b"-ERR wrong number of arguments")
 
 
 class CommandStats:
@@ -39,7 +39,7 @@ class Statistics:
     def reset(self) -> None:
         self.calls: dict[bytes, CommandStats] = {}
         self.errors: Counter[bytes] = Counter()
-        self.logins = self.received_bytes = self.sent_bytes = 0
+        self.login_count = self.received_bytes = self.sent_bytes = 0
 
     def count(self, commands: Sequence[Command], replies: bytes, time_s: float) -> None:
         """Record a batch of commands, dividing `time_s` evenly among them."""
@@ -62,7 +62,7 @@ class Statistics:
     def add(self, others: Iterable[Statistics]) -> None:
         """Add the counters of `others` to this instance."""
         for other in others:
-            self.logins += other.logins
+            self.login_count += other.login_count
             self.received_bytes += other.received_bytes
             self.sent_bytes += other.sent_bytes
             self.errors.update(other.errors)
@@ -89,7 +89,7 @@ class Statistics:
         is_tracked = match is not None and (match[1] in self.errors or len(self.errors) < _CODES_MAX)
         self.errors[match[1] if match and is_tracked else b"ERR"] += 1
         calls = self._stats_for(name)
-        if reply.startswith(_REJECTED):
+        if reply.startswith(_REJECTION_PREFIXES):
             calls.executed = max(0, calls.executed - 1)  # CONFIG RESETSTAT may have run since it was queued
             calls.rejected += 1
         else:

@@ -20,7 +20,7 @@ _LINE_BYTES_MAX = 64 * 1024  # as in Redis
 # One call to `feed` parses at most this many array headers, which takes tens of milliseconds and usually covers a whole
 # socket read. An inline command counts as `_INLINE_COST` headers, or more if it contains quotes.
 _HEADERS_PER_FEED_MAX, _INLINE_COST = 16_384, 2
-_SIZES = {b"%d" % size: size for size in range(1024)}  # a lookup is faster than parsing common lengths
+_COMMON_LENGTHS = {b"%d" % size: size for size in range(1024)}  # a lookup is faster than parsing common lengths
 _ARRAY, _STRING = b"*$"
 # A web page can make a local browser send an HTTP request with commands in its body. Such a request contains a line
 # that starts with one of these words.
@@ -37,7 +37,7 @@ def size_of(args: Command) -> int:
     return sum(map(len, args)) + OVERHEAD_BYTES * (len(args) + 1)
 
 
-class Oversized(list[bytes]):
+class OversizedCommand(list[bytes]):
     """A placeholder for a command that was discarded as too large. `text` is the error message."""
 
     def __init__(self, text: str) -> None:
@@ -77,7 +77,7 @@ class RequestParser:
         self._parts: list[bytes] = []  # fragments of an incomplete line or argument
         self._missing_bytes = 0  # minimum input needed before parsing can resume
         self._args_bytes = self._parts_bytes = 0
-        self.oversized = ""
+        self.size_error = ""
         """The error message for the incomplete command, if it is too large."""
         self._bytes_to_skip = 0  # remainder of a discarded argument
 
@@ -119,20 +119,20 @@ class RequestParser:
                 counted_args = self._args_bytes = 0
             self._args_bytes += sum(map(len, self._args[counted_args:]))
             self._parts_bytes = len(self._parts[0]) if self._parts else 0
-            if self._args_bytes > BLOCK_BYTES_MAX or len(self._args) > BLOCK_ARGUMENTS_MAX or self.oversized:
-                self.oversized, self._args, self._args_bytes = self.oversized or TOO_LARGE, [], 0
+            if self._args_bytes > BLOCK_BYTES_MAX or len(self._args) > BLOCK_ARGUMENTS_MAX or self.size_error:
+                self.size_error, self._args, self._args_bytes = self.size_error or TOO_LARGE, [], 0
         except ProtocolError as error:
             self.reject(str(error))
         return commands
 
-    def _end_oversized(self) -> Oversized:
-        text, self.oversized = self.oversized, ""
-        return Oversized(text)
+    def _end_oversized(self) -> OversizedCommand:
+        text, self.size_error = self.size_error, ""
+        return OversizedCommand(text)
 
     def _parse(self, data: bytes, commands: list[Command]) -> None:
         """Append complete commands to `commands` and buffer the remainder. Raises `ProtocolError`."""
         args, remaining = self._args, self._remaining_args
-        offset, size_bytes, headers, self.has_more = 0, len(data), 0, False
+        offset, size_bytes, header_count, self.has_more = 0, len(data), 0, False
         while offset < size_bytes:
             end = data.find(b"\n", offset)
             if end < 0:
@@ -144,9 +144,9 @@ class RequestParser:
                 if data[offset] != _STRING:
                     raise ProtocolError(f"expected '$', got '{chr(data[offset])}'")
                 digits = data[offset + 1 : end - 1]
-                stop = end + 1 + (_SIZES.get(digits) or self._parse_bulk_length(digits))
+                stop = end + 1 + (_COMMON_LENGTHS.get(digits) or self._parse_bulk_length(digits))
                 if stop + 2 > size_bytes:
-                    if self.oversized:
+                    if self.size_error:
                         self._bytes_to_skip, offset, remaining = stop + 2 - size_bytes, size_bytes, remaining - 1
                     else:
                         self._missing_bytes = stop + 2 - size_bytes
@@ -155,19 +155,19 @@ class RequestParser:
                 offset = stop + 2
                 remaining -= 1
                 if not remaining:
-                    commands.append(self._end_oversized() if self.oversized else args)
+                    commands.append(self._end_oversized() if self.size_error else args)
                     args = []
-            elif headers >= _HEADERS_PER_FEED_MAX:
+            elif header_count >= _HEADERS_PER_FEED_MAX:
                 self._missing_bytes, self.has_more = 0, True
                 break
             elif data[offset] == _ARRAY:
-                headers += 1
+                header_count += 1
                 remaining = max(0, _parse_length(data[offset + 1 : end - 1], _MULTIBULK_MAX, "multibulk"))
                 offset = end + 1
             else:
                 line = data[offset:end].strip()
                 has_quotes = b'"' in line or b"'" in line
-                headers += _INLINE_COST + has_quotes * len(line) // 2
+                header_count += _INLINE_COST + has_quotes * len(line) // 2
                 words = _split_inline(line) if has_quotes else line.split()
                 if words and words[0].upper() in _HTTP_MARKERS:
                     raise ProtocolError("unexpected HTTP request, possibly from a browser")
@@ -182,7 +182,7 @@ class RequestParser:
         """Parse an argument's length, and flag the command if it is oversized. Raises `ProtocolError`."""
         size_bytes = _parse_length(text, _BULK_BYTES_MAX, "bulk")
         if size_bytes > ARGUMENT_BYTES_MAX:
-            self.oversized = self.oversized or argument_too_long(size_bytes)
+            self.size_error = self.size_error or argument_too_long(size_bytes)
         return size_bytes
 
 

@@ -34,7 +34,7 @@ from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.gateway.scripts.runs import MoreParts, Part
 
 # Resetting too early costs one failed batch, whereas an unnecessary intent costs one round trip.
-_QUIET_S, _LIFETIME_S = 2.0, 30.0
+_QUIET_PERIOD_S, _QUEUE_LIFETIME_S = 2.0, 30.0
 # Limit on keys mapped to queues. With the longest names, they take 4 MiB.
 _KEYS_MAX = 1024
 # With more queues, batches would be small and would hold their intents while waiting for a sandbox.
@@ -71,7 +71,7 @@ class ScriptRun(Struct):
     - `deadline`: when the reply is due, in event loop time.
     - `watched`: keys that must be unchanged for the commands to run.
     - `runs_alone`: set after the run has failed as part of a batch.
-    - `lost_s`: the duration of the last attempt that ended in a conflict, if any.
+    - `failed_attempt_s`: the duration of the last attempt that ended in a conflict, if any.
     """
 
     database: int
@@ -79,10 +79,10 @@ class ScriptRun(Struct):
     commands: Sequence[Command]
     keys: Sequence[bytes]
     on_reply: OnReply
-    until: float
+    deadline: float
     watched: tuple[WatchedKey, ...] = ()
     runs_alone: bool = False
-    lost_s: float | None = None
+    failed_attempt_s: float | None = None
     pipeline: Pipeline | None = None
 
     @property
@@ -106,7 +106,7 @@ class RunQueue:
 
     def __init__(self) -> None:
         self.waiting: deque[ScriptRun] = deque()
-        self.contended: dict[bytes, None] = {}  # record keys, newest last
+        self.contended_keys: dict[bytes, None] = {}  # record keys, newest last
         self.last_intent_keys: frozenset[bytes] = frozenset()
         self.worker: asyncio.Task[None] | None = None
 
@@ -156,7 +156,7 @@ class Batch:
         if now > self._started_at + _JOIN_WINDOW_S:
             return MoreParts([])
         part_counts, parts = Counter(self._run_indexes), list[Part]()
-        self._queue.fill_batch(runs, lambda run: run.lost_s is None and run.until >= now + remaining_min_s)
+        self._queue.fill_batch(runs, lambda run: run.failed_attempt_s is None and run.deadline >= now + remaining_min_s)
         for index, run in enumerate(runs):
             new_parts = run.parts[part_counts[index] :]
             parts += new_parts
@@ -195,7 +195,7 @@ class RunQueues:
     def plan_intent(self, queue: RunQueue) -> list[bytes]:
         """Return the keys for a queue's next intent, most important first. May merge an overlapping queue into it."""
         declared = chain.from_iterable(map(self._declared_keys, islice(queue.waiting, _BATCH_SCRIPTS_MAX)))
-        keys = list(dict.fromkeys(chain(queue.contended, islice(declared, 4 * INTENT_KEYS_MAX))))
+        keys = list(dict.fromkeys(chain(queue.contended_keys, islice(declared, 4 * INTENT_KEYS_MAX))))
         queue.last_intent_keys = frozenset(keys[:INTENT_KEYS_MAX])
         for other in self._queues if queue in self._queues else ():
             if other is not queue and not queue.last_intent_keys.isdisjoint(other.last_intent_keys):
@@ -206,7 +206,7 @@ class RunQueues:
     def _merge(self, old: RunQueue, queue: RunQueue) -> None:
         """Redirect future runs from `old` to `queue`. Runs already in `old` still use write intents."""
         self._queues.remove(old)
-        self._add_contended(queue, list(old.contended))
+        self._add_contended(queue, list(old.contended_keys))
         self._by_key = {key: queue if current is old else current for key, current in self._by_key.items()}
         self._by_script = {script: queue if current is old else current for script, current in self._by_script.items()}
 
@@ -250,7 +250,7 @@ class RunQueues:
             self._queues.append(self._queues.pop(0))
         else:
             if not self._queues:
-                self._schedule_reset(_LIFETIME_S)
+                self._schedule_reset(_QUEUE_LIFETIME_S)
             self._queues.append(RunQueue())
         return self._queues[-1]
 
@@ -261,19 +261,19 @@ class RunQueues:
         return self.queue_for(run)
 
     def _add_contended(self, queue: RunQueue, keys: Sequence[bytes]) -> None:
-        queue.contended = dict.fromkeys(list({**queue.contended, **dict.fromkeys(keys)})[-_QUEUE_KEYS_MAX:])
+        queue.contended_keys = dict.fromkeys(list({**queue.contended_keys, **dict.fromkeys(keys)})[-_QUEUE_KEYS_MAX:])
 
     def _schedule_reset(self, remaining_s: float) -> None:
-        """Reset the queues after `_QUIET_S` without contention, or after `remaining_s` at the latest."""
+        """Reset the queues after `_QUIET_PERIOD_S` without contention, or after `remaining_s` at the latest."""
 
         def on_timer() -> None:
-            if self._saw_contention and remaining_s > _QUIET_S:
-                self._schedule_reset(remaining_s - _QUIET_S)
+            if self._saw_contention and remaining_s > _QUIET_PERIOD_S:
+                self._schedule_reset(remaining_s - _QUIET_PERIOD_S)
             else:
                 self._reset()
 
         self._saw_contention = False
-        self._reset_timer = asyncio.get_running_loop().call_later(_QUIET_S, on_timer)
+        self._reset_timer = asyncio.get_running_loop().call_later(_QUIET_PERIOD_S, on_timer)
 
     def _reset(self) -> None:
         """Send new runs to the common queue. Runs already in other queues still use write intents."""

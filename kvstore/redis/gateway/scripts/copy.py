@@ -50,7 +50,7 @@ _STEPS_MAX, _SPENT_BYTES_MAX = 4 * SCANNED_MAX, 4 * SCANNED_BYTES_MAX
 # The gateway also runs reads whose replies are too large for a node, such as HGETALL of a million fields.
 _WORK_US_MAX = 10 * WORK_US_MAX
 # A request to the store takes about as long as this much counted work.
-_REQUEST_US = 1000
+_REQUEST_COST_US = 1000
 # A script that reads random keys would guess wrong forever. Others need one retry per key in a chain of lookups.
 _RETRIES_MAX = 12
 # Ranges are rarely empty, so they are not guessed to be empty until this many pages have been fetched.
@@ -158,7 +158,7 @@ class RecordCache:
         """Return the owner of a member record."""
         return self._owners[member[: self.prefix_bytes]]
 
-    def load(self, database: int, names: Sequence[bytes], ends: int) -> None:
+    def load(self, database: int, names: Sequence[bytes], prefetch_count: int) -> None:
         """Fetch the named keys, and `prefetch_count` members from both ends of lists and the low end of sorted sets.
 
         Call this once per database, before any command runs. Raises `Denied`.
@@ -166,7 +166,9 @@ class RecordCache:
         keys = [self._root + b"%d/%b" % (database, name) for name in names]
         if len(names) <= _REQUEST_RECORDS_MAX and sum(map(len, names)) <= _REQUEST_BYTES_MAX // 2:
             try:
-                _, *rest = self._read_keys(database, keys, [[b"_ENDS", b"%d" % ends, *names]] if names else [])
+                _, *rest = self._read_keys(
+                    database, keys, [[b"_ENDS", b"%d" % prefetch_count, *names]] if names else []
+                )
             except TooLarge:
                 pass
             else:
@@ -330,11 +332,11 @@ def _estimate_size(reply: list[Any]) -> int:
 
 def _next_chunk(targets: list[Target], limit: int) -> list[Target]:
     """Return the leading targets that fit in one request: at least one and at most `limit`."""
-    records = size_bytes = 0
+    record_count = size_bytes = 0
     for index, target in enumerate(targets[:limit]):
-        records += 1 if isinstance(target, bytes) else target.size // 4 + 1  # most pages are not full
+        record_count += 1 if isinstance(target, bytes) else target.size // 4 + 1  # most pages are not full
         size_bytes += len(target) if isinstance(target, bytes) else 2 * len(target.end) + len(target.start)
-        if index and (records > _REQUEST_RECORDS_MAX or size_bytes > _REQUEST_BYTES_MAX):
+        if index and (record_count > _REQUEST_RECORDS_MAX or size_bytes > _REQUEST_BYTES_MAX):
             return targets[:index]
     return targets[:limit]
 
@@ -347,9 +349,9 @@ class Copy:
         self._root = root
         self._internal_prefix = root + b"*"  # prefix of every record that is not a Redis key
         self._provisional_prefix = cache.members_prefix + _PROVISIONAL_ID_PREFIX
-        self._expected: dict[bytes, None] = {}
+        self._expected_keys: dict[bytes, None] = {}
         self._fetch_counts: Counter[bytes] = Counter()  # by table prefix
-        self._misses = self._pages = self._wasted_us = 0
+        self._miss_count = self._page_count = self._wasted_us = 0
         self.retries = 0
         """The number of restarts caused by wrong guesses."""
         self.reset(may_guess=False)
@@ -362,7 +364,7 @@ class Copy:
         self.changes: dict[bytes, bytes | None] = {}
         self._read: dict[bytes, None] = {}
         self._guessed: dict[Target, None] = {}
-        self._ids = 0
+        self._id_count = 0
         self.loops = LoopPredictor()
         self._steps = self._spent_bytes = self._check_at_us = 0
 
@@ -374,7 +376,7 @@ class Copy:
     @property
     def has_new_table(self) -> bool:
         """Whether a table was given a provisional ID, which will differ from the one that the store assigns."""
-        return bool(self._ids)
+        return bool(self._id_count)
 
     def read_set(self) -> list[bytes]:
         """Return the record keys that were read or guessed to be absent.
@@ -388,7 +390,7 @@ class Copy:
     def expect(self, database: int, names: Iterable[bytes]) -> None:
         """Register keys that probably exist and will be read. A miss on any of them fetches them all."""
         prefix = self._root + b"%d/" % database
-        self._expected.update(dict.fromkeys([prefix + name for name in names]))
+        self._expected_keys.update(dict.fromkeys([prefix + name for name in names]))
 
     def check_guesses(self) -> None:
         """Verify all outstanding guesses. Raises `WrongGuess`, `StaleRead` or `RequestRefused`."""
@@ -452,8 +454,8 @@ class Copy:
 
     def new_id(self) -> bytes:
         # This ID only has to be unique within the copy. The store assigns the real one.
-        self._ids += 1
-        return _PROVISIONAL_ID_PREFIX + self._ids.to_bytes(4, "big")
+        self._id_count += 1
+        return _PROVISIONAL_ID_PREFIX + self._id_count.to_bytes(4, "big")
 
     def spend(self, steps: int, size_bytes: int = 0) -> None:
         self._steps += steps
@@ -481,8 +483,8 @@ class Copy:
                 self._fetch_and_verify([Page(key, prefix + end, False, size), Page(prefix + first, key, True, size)])
             elif owner.last_id and is_entry_after(strip_tag(key[cache.prefix_bytes :]), owner.last_id):
                 return
-        elif key in self._expected:
-            expected, self._expected = self._expected, {}
+        elif key in self._expected_keys:
+            expected, self._expected_keys = self._expected_keys, {}
             self._fetch_and_verify((), [candidate for candidate in expected if not cache.is_cached(candidate)])
         may_prefetch = not (cache.is_cached(key) or key in self._guessed or cache.denied)
         if may_prefetch and (predicted := self.loops.predict(key, len(self._prefix_of(key)), cache.is_cached)):
@@ -493,10 +495,10 @@ class Copy:
     def _handle_page_miss(self, start: bytes, end: bytes, reverse: bool, *, may_guess: bool) -> bool:
         """Fetch a page of a range. Return False if the range is guessed to be empty instead."""
         is_table = start.startswith(self._internal_prefix)
-        may_guess = may_guess and is_table and self._pages >= _PAGES_BEFORE_GUESSING
+        may_guess = may_guess and is_table and self._page_count >= _PAGES_BEFORE_GUESSING
         if may_guess and self._guess(Page(start, end, reverse, _PAGE_MIN)):
             return False
-        self._pages += 1
+        self._page_count += 1
         self._require(Page(start, end, reverse, self._page_size(start)))
         return True
 
@@ -513,17 +515,17 @@ class Copy:
         """Guess that `target` is absent or empty. Return False if it should be fetched instead."""
         if target in self._guessed:
             return True
-        self._misses += 1
+        self._miss_count += 1
         done_us = self.work.done_us
         # Stop guessing once the discarded attempts have cost about as much as fetching on every miss would have. Work
         # done in this attempt counts too, because a long script may not have time to run twice.
-        is_too_costly = self._wasted_us + done_us // 64 > _REQUEST_US * (16 + self._misses)
+        is_too_costly = self._wasted_us + done_us // 64 > _REQUEST_COST_US * (16 + self._miss_count)
         # A loop that searches for the first existing key would otherwise guess forever.
         is_at_limit = len(self._guessed) >= 256 + 4 * len(self._cache.records)
         if not self._may_guess or is_too_costly or is_at_limit or target in self._cache.denied:
             return False
         self._guessed[target] = None
-        self._check_at_us = done_us + done_us // 4 + 4 * _REQUEST_US
+        self._check_at_us = done_us + done_us // 4 + 4 * _REQUEST_COST_US
         return True
 
     def _require(self, target: Target) -> None:

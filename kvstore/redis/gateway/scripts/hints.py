@@ -23,16 +23,16 @@ from kvstore.redis.storage.database import Database
 # A job queue script needs about three hints per queue.
 _HINTS_MAX = 64
 # All hints are cleared after this many batches, which removes wrong and unused ones.
-_RUNS_MAX = 1000
+_CLEAR_INTERVAL_BATCHES = 1000
 # The maximum number of keys of each kind (declared and undeclared) that `Hints.learn` compares.
-_COMPARED_MAX = 32
+_COMPARED_KEYS_MAX = 32
 _NAME_BYTES_MAX = 512
 # Shorter replies are usually the fields of one hash, which scripts rarely loop over.
-LOOP_MIN = 16
+TRACKED_ITEMS_MIN = 16
 # Limits on the replies tracked for nested loops, and on distinct key templates.
 _REPLIES_MAX, _TEMPLATES_MAX = 4, 32
 # Only this many trailing bytes of a record key are searched for a name.
-_SEARCHED_BYTES = 256
+_SEARCH_WINDOW_BYTES = 256
 # The prefetch size for a loop starts at the minimum and grows eightfold with each request.
 _PREFETCH_MIN, _PREFETCH_MAX = 64, 32_768
 _BINARY = re.compile(rb"[\0-\x1f\xc0\xc1]")  # bytes that do not occur in printable UTF-8
@@ -65,7 +65,7 @@ class LoopPredictor:
         self._templates: dict[tuple[bytes, bytes], int] = {}  # (prefix, suffix) -> next prefetch size
 
     def track(self, reply: Collection[Any]) -> None:
-        """Track a reply or script argument list of at least `LOOP_MIN` items."""
+        """Track a reply or script argument list of at least `TRACKED_ITEMS_MIN` items."""
         if len(self._replies) == _REPLIES_MAX:  # evict the shortest, since the outer loop usually has the longest
             self._replies.remove(min(reversed(self._replies), key=lambda tracked: len(tracked.reply)))
         self._replies.insert(0, _TrackedReply(reply))
@@ -99,7 +99,7 @@ class LoopPredictor:
             return None
         name_offset = start
         tracked.searches_left -= 1
-        start = max(start, len(key) - _SEARCHED_BYTES)
+        start = max(start, len(key) - _SEARCH_WINDOW_BYTES)
         ends = {len(key), *[word.end() for word in islice(_WORD.finditer(key, start), 16)]}
         spans = [(first, end) for end in ends for first in range(start, end) if key[first:end] in tracked.positions]
         if not spans:
@@ -136,12 +136,12 @@ class _Hint(NamedTuple):
 class Hints:
     def __init__(self) -> None:
         self._hints: dict[int, dict[_Hint, None]] = {}
-        self._runs = 0
+        self._batch_count = 0
 
-    def count_run(self) -> None:
+    def record_batch(self) -> None:
         """Count a new batch, periodically clearing all hints."""
-        self._runs += 1
-        if self._runs % _RUNS_MAX == 0:
+        self._batch_count += 1
+        if self._batch_count % _CLEAR_INTERVAL_BATCHES == 0:
             self._hints.clear()
 
     def predict(self, calls: ScriptCalls, db: Database) -> Iterator[bytes]:
@@ -152,15 +152,17 @@ class Hints:
                 words = _end_members(db, queue, reverse, words.count(queue))
             yield from [prefix + word + suffix for word in words if len(word) <= _NAME_BYTES_MAX]
 
-    def learn(self, calls: ScriptCalls, db: Database, read: Sequence[WatchedKey]) -> None:
+    def learn(self, calls: ScriptCalls, db: Database, keys_read: Sequence[WatchedKey]) -> None:
         """Derive hints for keys that were read but not declared. `db` is the state before the calls."""
         declared = {name for keys in calls.keys for name in keys}
-        existing = (watched.key for watched in read if watched.revision and watched.database == calls.database)
+        existing = (watched.key for watched in keys_read if watched.revision and watched.database == calls.database)
         undeclared = list(
-            islice((name for name in existing if name not in declared and len(name) <= _NAME_BYTES_MAX), _COMPARED_MAX)
+            islice(
+                (name for name in existing if name not in declared and len(name) <= _NAME_BYTES_MAX), _COMPARED_KEYS_MAX
+            )
         )
         hints = self._hints.setdefault(calls.script_hash, {})
-        for position, key in enumerate(calls.keys[0][:_COMPARED_MAX] if undeclared else ()):
+        for position, key in enumerate(calls.keys[0][:_COMPARED_KEYS_MAX] if undeclared else ()):
             words = [(b"", False, key)]
             words += [(key, reverse, word) for reverse in (False, True) for word in _end_members(db, key, reverse, 1)]
             for queue, reverse, word in words:

@@ -44,13 +44,15 @@ class Libraries:
         self._key = root + b"*functions"
         self._cache: tuple[int, list[Library]] = 0, []
 
-    async def read(self, until: float) -> tuple[int, list[Library]]:
+    async def read(self, deadline: float) -> tuple[int, list[Library]]:
         """Return the record's revision and its libraries. Raises `CommandError` if the record is damaged."""
         cached = self._cache
         try:
-            result = await self._client.range(self._key, self._key + b"\0", keys_only=True, timeout=_remaining_s(until))
+            result = await self._client.range(
+                self._key, self._key + b"\0", keys_only=True, timeout=_remaining_s(deadline)
+            )
             if cached[0] != (result.records[0].mod_revision if result.records else 0):
-                record = await self._client.get(self._key, timeout=_remaining_s(until))
+                record = await self._client.get(self._key, timeout=_remaining_s(deadline))
                 cached = (0, []) if record is None else (record.mod_revision, unpack_libraries(record.value))
                 self._cache = cached
         except OutcomeUnknown as failure:  # reads have no side effects
@@ -59,23 +61,25 @@ class Libraries:
             raise CommandError("ERR the libraries are damaged; run FUNCTION FLUSH and reload them") from None
         return cached
 
-    async def update(self, store: Store, transform: Callable[[list[Library]], list[Library]], until: float) -> None:
+    async def update(self, store: Store, transform: Callable[[list[Library]], list[Library]], deadline: float) -> None:
         """Atomically apply `transform` to the libraries, calling it again after a conflict. Raises `CommandError`."""
         attempt = 0
         while True:
-            revision, libraries = await self.read(until)
+            revision, libraries = await self.read(deadline)
             put = Put(self._key, pack_libraries(transform(libraries)))
-            if (await store.client.txn([unchanged(self._key, revision)], [put], timeout=_remaining_s(until))).succeeded:
+            if (
+                await store.client.txn([unchanged(self._key, revision)], [put], timeout=_remaining_s(deadline))
+            ).succeeded:
                 return
             attempt += 1
             await asyncio.sleep(backoff_s(attempt, _BACKOFF_MIN_S, _BACKOFF_MAX_S, store.rng.random()))
 
-    async def replace(self, store: Store, libraries: list[Library], until: float) -> None:
+    async def replace(self, store: Store, libraries: list[Library], deadline: float) -> None:
         """Replace all libraries, even if their record is damaged."""
         if libraries:
-            await store.client.put(self._key, pack_libraries(libraries), timeout=_remaining_s(until))
+            await store.client.put(self._key, pack_libraries(libraries), timeout=_remaining_s(deadline))
         else:  # deletion works even when the store is full
-            await store.client.delete(self._key, timeout=_remaining_s(until))
+            await store.client.delete(self._key, timeout=_remaining_s(deadline))
 
 
 def pack_libraries(libraries: list[Library]) -> bytes:
@@ -107,8 +111,8 @@ def find_function(libraries: Sequence[Library], name: bytes) -> tuple[Library, F
     raise CommandError("ERR Function not found")
 
 
-def _remaining_s(until: float) -> float:
-    remaining_s = until - asyncio.get_running_loop().time()
+def _remaining_s(deadline: float) -> float:
+    remaining_s = deadline - asyncio.get_running_loop().time()
     if remaining_s < REMAINING_MIN_S:
         raise GatewayBusy("timed out while loading code or retrying after concurrent library updates")
     return remaining_s

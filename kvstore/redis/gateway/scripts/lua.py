@@ -36,18 +36,18 @@ Call = Callable[[list[bytes]], Reply]
 # A script can rely on half of this, because Lua collects garbage only once the heap has doubled.
 _MEMORY_BYTES_MAX = 64 * 1024 * 1024
 # Below the 4.5 s within which the gateway must reply to a client.
-_SECONDS_MAX = 4.0
+_TIME_LIMIT_S = 4.0
 # Loading a library only registers its functions. Redis has the same limit.
-_LOAD_SECONDS_MAX = 0.5
+_LOAD_TIME_LIMIT_S = 0.5
 # Applications typically have a few dozen scripts, but some interpolate values, which makes every script unique.
-_COMPILED_MAX = 500
+_COMPILED_SCRIPTS_MAX = 500
 # Beyond these limits, keys and arguments are passed as tables.
 _ARGUMENTS_MAX = 100
 _ARGUMENTS_BYTES_MAX = 1024 * 1024
 
 _LUALIB_DIR = Path(__file__).parent / "lualib"
 _FLAGS = (b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys")
-_NOT_IN_SCRIPTS = frozenset(
+_FORBIDDEN_COMMANDS = frozenset(
     b"ACL AUTH BGREWRITEAOF BGSAVE BLMOVE BLPOP BRPOP BRPOPLPUSH BZPOPMAX BZPOPMIN CLIENT CLUSTER CONFIG DEBUG DISCARD "
     b"EVAL EVALSHA EVALSHA_RO EVAL_RO EXEC FAILOVER FCALL FCALL_RO FUNCTION HELLO MONITOR MULTI PSUBSCRIBE PSYNC "
     b"PUNSUBSCRIBE QUIT REPLCONF REPLICAOF RESET ROLE SAVE SCRIPT SHUTDOWN SLAVEOF SSUBSCRIBE SUBSCRIBE SUNSUBSCRIBE "
@@ -74,10 +74,10 @@ class ScriptEngine:
     propagates.
     """
 
-    def __init__(self, *, memory_bytes_max: int = _MEMORY_BYTES_MAX, seconds_max: float = _SECONDS_MAX) -> None:
+    def __init__(self, *, memory_bytes_max: int = _MEMORY_BYTES_MAX, time_limit_s: float = _TIME_LIMIT_S) -> None:
         self._memory_bytes_max = memory_bytes_max
         self._soft_limit_bytes = memory_bytes_max // 2
-        self._seconds_max = seconds_max
+        self._time_limit_s = time_limit_s
         self._call: Call = _no_active_script
         self.on_tick: Callable[[], None] | None = None
         self._may_write = False
@@ -88,7 +88,7 @@ class ScriptEngine:
         self._commands = {
             spelling: command
             for name, command in COMMANDS.items()
-            if name not in _NOT_IN_SCRIPTS and not name.startswith(b"_")
+            if name not in _FORBIDDEN_COMMANDS and not name.startswith(b"_")
             for spelling in (name, name.lower())
         }
         self._reset_runtime()
@@ -105,7 +105,7 @@ class ScriptEngine:
             compiled = self._get_compiled(script)
         except CommandError as error:
             return error
-        return self._execute(compiled, keys, args, call, is_read_only, self._seconds_max)
+        return self._execute(compiled, keys, args, call, is_read_only, self._time_limit_s)
 
     def run_function(
         self,
@@ -119,14 +119,14 @@ class ScriptEngine:
         """Run a function from the library `code`, like `run`. Raises `CommandError` if the code is invalid."""
         library = self._get_compiled(code, is_library=True)
         compiled = _Script(library.function, to_str(function.name), True, b"no-writes" not in function.flags)
-        return self._execute(compiled, keys, [*args, function.name], call, is_read_only, self._seconds_max)
+        return self._execute(compiled, keys, [*args, function.name], call, is_read_only, self._time_limit_s)
 
     def check_library(self, code: bytes) -> Library:
         """Load a library and return it with the functions that it registers. Raises `CommandError`."""
         name = _library_name(code)
         try:
             result: Any = self._execute(
-                self._get_compiled(code, is_library=True), (), (), _no_active_script, False, _LOAD_SECONDS_MAX
+                self._get_compiled(code, is_library=True), (), (), _no_active_script, False, _LOAD_TIME_LIMIT_S
             )
         except RequestRefused:
             result = CommandError("ERR FUNCTION LOAD timeout")
@@ -192,7 +192,7 @@ class ScriptEngine:
             attribute_handlers=(_deny_access, _deny_access),  # defence in depth: scripts never see Python objects
         )
         self._memory_used: Callable[[], int] = lua.get_memory_used
-        self._compiled: FIFOCache[tuple[bytes, bool], _Script] = FIFOCache(_COMPILED_MAX)
+        self._compiled: FIFOCache[tuple[bytes, bool], _Script] = FIFOCache(_COMPILED_SCRIPTS_MAX)
         self._is_aborted = False
 
         def load(name: str, *dependencies: Any) -> Any:
@@ -306,10 +306,14 @@ class ScriptEngine:
         Lua calls `_restore_memory_limit`. This method never raises, because the script could catch the exception.
         """
         try:
-            used = self._memory_used()
-            is_memory_low = used > self._soft_limit_bytes
+            used_bytes = self._memory_used()
+            is_memory_low = used_bytes > self._soft_limit_bytes
             # A reply may push Lua over its limit, in which case the next call must fail.
-            reply = self._run_command(args) if used < self._memory_bytes_max else CommandError("ERR not enough memory")
+            reply = (
+                self._run_command(args)
+                if used_bytes < self._memory_bytes_max
+                else CommandError("ERR not enough memory")
+            )
             if type(reply) is int:
                 return reply
             if not is_memory_low:
@@ -346,12 +350,16 @@ class ScriptEngine:
             return CommandError("ERR Write commands are not allowed from read-only scripts.")
         if monotonic() > self._deadline:
             raise self._timeout_error()
-        if command.waits is not None and command.name.startswith("XREAD") and _has_block_option(command.waits, args):
+        if (
+            command.timeout_parser is not None
+            and command.name.startswith("XREAD")
+            and _has_block_option(command.timeout_parser, args)
+        ):
             return CommandError(f"ERR {to_str(args[0])} command is not allowed with BLOCK option from scripts")
         return self._call(list(args))
 
     def _timeout_error(self) -> RequestRefused:
-        return RequestRefused(f"ERR the script ran for more than {self._seconds_max:g} s and was stopped")
+        return RequestRefused(f"ERR the script ran for more than {self._time_limit_s:g} s and was stopped")
 
     def _should_abort(self) -> bool:
         """Call `on_tick`, check the deadline, and return whether Lua must abort the script."""
@@ -436,7 +444,7 @@ def _invalid_call_error(args: tuple[bytes, ...]) -> CommandError:
     command = None if name.startswith(b"_") else COMMANDS.get(name)
     if command is not None and not command.accepts(args):
         return CommandError("ERR Wrong number of args calling Redis command from script")
-    if name in _NOT_IN_SCRIPTS:
+    if name in _FORBIDDEN_COMMANDS:
         return CommandError("ERR This Redis command is not allowed from script")
     return CommandError("ERR Unknown Redis command called from script")
 
@@ -451,7 +459,7 @@ def _digest(text: bytes) -> str:
 
 
 def _is_command(name: bytes) -> bool:
-    return not name.startswith(b"_") and (name.upper() in COMMANDS or name.upper() in _NOT_IN_SCRIPTS)
+    return not name.startswith(b"_") and (name.upper() in COMMANDS or name.upper() in _FORBIDDEN_COMMANDS)
 
 
 def _write_log(level: int, text: bytes) -> None:

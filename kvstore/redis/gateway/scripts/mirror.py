@@ -34,7 +34,7 @@ from kvstore.redis.storage.database import REDIS_ROOT, SETTINGS, decode_record, 
 # The mirror is reset after receiving this much data, which corresponds to a few thousand jobs.
 _RECEIVED_BYTES_MAX = 8 * 1024 * 1024
 # Limits on the declared keys that fit in the first request.
-_DECLARED_MAX, _DECLARED_BYTES_MAX = 2048, 128 * 1024
+_DECLARED_KEYS_MAX, _DECLARED_BYTES_MAX = 2048, 128 * 1024
 # TTLs count from the time of the read. If the effects arrive more than this much later, the scripts are retried.
 _COMMIT_DELAY_MS_MAX = 500
 # The commit delay could consume over 10% of a shorter TTL, so the store runs such commands and starts the TTL itself.
@@ -43,13 +43,13 @@ _TTL_MS_MIN = 10 * _COMMIT_DELAY_MS_MAX
 _UNCOMMITTED_KEYS_MAX = 4096
 # After this many batches without a wrong guess, guesses are verified only at commit. A wrong guess then forces the
 # whole batch to be retried.
-_TRUSTED_AFTER = 8
+_TRUST_THRESHOLD_BATCHES = 8
 # A table's page size carries over from the previous batch, up to this limit.
 _FIRST_PAGE_MAX = 512
 
 
 class Mirror(RecordCache):
-    """A `RecordCache` that outlives a batch. Call `follow` before each batch and `trim` after it.
+    """A `RecordCache` that outlives a batch. Call `sync` before each batch and `trim` after it.
 
     `late_ms` is how far the real time may be ahead of `now_ms`, or None if unknown.
     """
@@ -68,8 +68,8 @@ class Mirror(RecordCache):
         self.page_sizes = {prefix: min(sizes[prefix], _FIRST_PAGE_MAX) for prefix in sizes.keys() & self._owners.keys()}
         self.requests = 1
         self._owners.clear()
-        self._seen: set[bytes] = set()
-        self._expired: set[bytes] = set()
+        self._seen_keys: set[bytes] = set()
+        self._expired_keys: set[bytes] = set()
         self._from_ms, self._until_ms = 0, self.now_ms + _COMMIT_DELAY_MS_MAX
         self._is_raw, self._has_moving_deadline = True, False
 
@@ -77,16 +77,16 @@ class Mirror(RecordCache):
         self.clear()
         self.revision = self.received_bytes = self._correct_streak = 0
 
-    def follow(self, read_store: ReadStore, database: int, names: Sequence[bytes], ends: int) -> bool:
+    def sync(self, read_store: ReadStore, database: int, names: Sequence[bytes], prefetch_count: int) -> bool:
         """Catch up to the current revision and fetch keys as `load` does. Return False if the mirror cannot be used.
 
         Raises `RequestRefused` if the store does not reply.
         """
-        if len(names) > _DECLARED_MAX or sum(map(len, names)) > _DECLARED_BYTES_MAX:
+        if len(names) > _DECLARED_KEYS_MAX or sum(map(len, names)) > _DECLARED_BYTES_MAX:
             return False
         self._read_store, prefix = read_store, self._root + b"%d/" % database
         missing = [name for name in names if prefix + name not in self.records] if self._is_in_sync else names
-        commands = [[b"_CHANGES", b"%d" % self.revision, *missing], [b"_ENDS", b"%d" % ends, *missing]]
+        commands = [[b"_CHANGES", b"%d" % self.revision, *missing], [b"_ENDS", b"%d" % prefetch_count, *missing]]
         try:
             reply, *rest = read_store(database, commands if missing else commands[:1])
         except (TooLarge, Denied):
@@ -100,7 +100,7 @@ class Mirror(RecordCache):
         if not self._is_in_sync:
             self._reset()
             if len(missing) < len(names):
-                return self.follow(read_store, database, names, ends)
+                return self.sync(read_store, database, names, prefetch_count)
         self.revision, self.now_ms = changes.revision, changes.now_ms
         self.leapt_ms, self.late_ms = changes.leapt_ms, changes.late_ms
         self._version = changes.version
@@ -124,7 +124,7 @@ class Mirror(RecordCache):
     @property
     def is_trusted(self) -> bool:
         """Whether recent guesses have been reliable enough to defer verification to the commit."""
-        return self._correct_streak >= _TRUSTED_AFTER
+        return self._correct_streak >= _TRUST_THRESHOLD_BATCHES
 
     def record_guesses(self, *, all_correct: bool) -> None:
         self._correct_streak = self._correct_streak + 1 if all_correct else 0
@@ -132,7 +132,7 @@ class Mirror(RecordCache):
     @property
     def has_read_expired(self) -> bool:
         """Whether this batch read an expired key. The log may not have reached its expiry time yet."""
-        return bool(self._expired)
+        return bool(self._expired_keys)
 
     def allows_effects(self, relative_deadlines: Sequence[int]) -> bool:
         """Return whether this batch produced the same records that a node would.
@@ -144,27 +144,27 @@ class Mirror(RecordCache):
         is_time_certain = self.late_ms is not None and not self._has_moving_deadline
         return self._is_raw and is_time_certain and self._version == VERSION
 
-    def effects(self, read: Iterable[bytes], written: dict[bytes, bytes | None]) -> bytes | None:
+    def effects(self, read_set: Iterable[bytes], write_set: dict[bytes, bytes | None]) -> bytes | None:
         """Return the packed effects of this batch, or None if the store must run its commands.
 
-        `read` contains the record keys that were read or guessed to be absent.
+        `read_set` contains the record keys that were read or guessed to be absent.
         """
         revisions, garbage = self.revisions, self._root + GARBAGE
-        read_revisions = {key: revisions.get(key, 0) for key in (*read, self._root + SETTINGS)}
+        read_revisions = {key: revisions.get(key, 0) for key in (*read_set, self._root + SETTINGS)}
         # The sweep deletes member records without changing their key, so only a node knows where new garbage starts.
-        if any(key.startswith(garbage) for key in written):
+        if any(key.startswith(garbage) for key in write_set):
             return None
-        return effects.pack_if_small(effects.Effects(read_revisions, written, self._from_ms, self._until_ms))
+        return effects.pack_if_small(effects.Effects(read_revisions, write_set, self._from_ms, self._until_ms))
 
     # --- RecordCache overrides ----------------------------------------------------------------------------------------
 
     def on_read(self, key: bytes) -> None:
         record = self.records.get(key)
-        if record is None or key in self._seen:
+        if record is None or key in self._seen_keys:
             return
         stored = decode_record(record)
         self._add_owner(key, stored)
-        self._seen.add(key)
+        self._seen_keys.add(key)
         if stored.deadline_ms:
             self._has_moving_deadline |= stored.leapt_ms is not None
             deadline_ms = effective_deadline(stored, self.leapt_ms)
@@ -172,11 +172,11 @@ class Mirror(RecordCache):
                 self._until_ms = min(self._until_ms, deadline_ms)
             else:
                 self._from_ms = max(self._from_ms, deadline_ms)
-                self._expired.add(key)
+                self._expired_keys.add(key)
 
     def watched(self, key: bytes) -> WatchedKey:
         watched = super().watched(key)
-        return WatchedKey(watched.database, watched.key, 0) if key in self._expired else watched
+        return WatchedKey(watched.database, watched.key, 0) if key in self._expired_keys else watched
 
     def fetch(self, targets: Iterable[Target], prefetch: Sequence[Target] = ()) -> None:
         """Fetch records, raising `StaleRead` on any rejection because the mirror's revision may have been compacted."""

@@ -64,11 +64,11 @@ from kvstore.redis.protocol.reply import encode_error
 from kvstore.shares import TimeShares
 
 # After this long, a batch proceeds without an intent. It is enough for a hundred gateways to take turns.
-_INTENT_WAIT_S = 1.0
+_INTENT_TIMEOUT_S = 1.0
 # Each rerun extends the intent to the keys that the previous attempt read. Few scripts chain more lookups than this.
 _RUNS_PER_INTENT_MAX = 8
 # Once a batch has run for this long, the next one starts in another sandbox. A typical batch takes milliseconds.
-_SLOW_S = 0.25
+_SLOW_BATCH_THRESHOLD_S = 0.25
 # The sandbox is killed after this long. Lua normally stops a script itself after 4 s.
 _SCRIPT_TIMEOUT_S = 4.2
 # Large reads get longer timeouts, because it is harmless if the client gives up and retries.
@@ -77,7 +77,7 @@ _READ_TIMEOUT_S, _READ_SANDBOX_TIMEOUT_S = 30.0, 9.0
 _MIRROR_BACKOFF_S = 1.0
 # A batch grows only if its scripts have this much time left, because one slow addition forces the others to rerun.
 _GROW_REMAINING_MIN_S = 3.5
-_TIMED_OUT = not_run_error("timed out waiting for other scripts, or because other clients kept changing its keys")
+_TIMEOUT_ERROR = not_run_error("timed out waiting for other scripts, or because other clients kept changing its keys")
 
 _Source = Snapshot | WriteIntent | None
 """How a task reads the store: from a snapshot, or under an intent that may not be held. None for a `Check`."""
@@ -87,9 +87,9 @@ class Runner:
     """Executes the script runs of one access key."""
 
     def __init__(
-        self, store: Store, sandboxes: Sandboxes, cursors: Cursors, libraries: Libraries, time: TimeShares
+        self, store: Store, sandboxes: Sandboxes, cursors: Cursors, libraries: Libraries, time_shares: TimeShares
     ) -> None:
-        self._time = time
+        self._time_shares = time_shares
         self._libraries = libraries
         self._store = store
         self._sandboxes = sandboxes
@@ -101,7 +101,7 @@ class Runner:
 
     def run(self, run: ScriptRun) -> None:
         loop = asyncio.get_running_loop()
-        if run.until <= loop.time():  # its deadline would otherwise apply to the whole batch
+        if run.deadline <= loop.time():  # its deadline would otherwise apply to the whole batch
             loop.call_soon(run.on_reply, not_run_error("timed out before the script could start"), NO_REVISION)
             return
         if not run.watched and all(_is_read_only(command[0]) for command in run.commands):
@@ -112,9 +112,9 @@ class Runner:
         queue.waiting.append(run)
         self._ensure_worker(queue)
 
-    async def check(self, code: bytes, until: float, *, is_library: bool) -> Library | None:
+    async def check(self, code: bytes, deadline: float, *, is_library: bool) -> Library | None:
         """Validate code and return its library, or None for a script. Raises `CommandError` if it is invalid."""
-        outcome = await self._run_in_sandbox(Check(code, is_library), until, _SCRIPT_TIMEOUT_S)
+        outcome = await self._run_in_sandbox(Check(code, is_library), deadline, _SCRIPT_TIMEOUT_S)
         if isinstance(outcome, Checked):
             return outcome.library
         assert isinstance(outcome, Failed), "expected a Checked or Failed outcome"
@@ -131,14 +131,14 @@ class Runner:
     async def _read(self, run: ScriptRun) -> None:
         """Execute a read-only run on a snapshot, which needs no intent and cannot conflict with writers."""
         task = Run(self._store.root, self._store.rng.getrandbits(62), run.parts, is_snapshot=True)
-        until = asyncio.get_running_loop().time() + _READ_TIMEOUT_S
-        outcome, revision = await self._run_on_snapshot(task, until, _READ_SANDBOX_TIMEOUT_S)
+        deadline = asyncio.get_running_loop().time() + _READ_TIMEOUT_S
+        outcome, revision = await self._run_on_snapshot(task, deadline, _READ_SANDBOX_TIMEOUT_S)
         if isinstance(outcome, Done):
             run.on_reply(outcome.replies[0], revision)
         else:
             run.on_reply(outcome.reply, NO_REVISION)
 
-    async def _run_on_snapshot(self, task: Run, until: float, limit_s: float) -> tuple[Done | Failed, int]:
+    async def _run_on_snapshot(self, task: Run, deadline: float, limit_s: float) -> tuple[Done | Failed, int]:
         """Run a task on a new snapshot, and return its outcome and the snapshot's revision."""
         snapshot = Snapshot(self._store)
         try:
@@ -147,7 +147,7 @@ class Runner:
             return Failed(
                 error_reply(failure) if isinstance(failure, KvError) else encode_error(failure.text)
             ), NO_REVISION
-        outcome = await self._run_in_sandbox(task, until, limit_s, snapshot)
+        outcome = await self._run_in_sandbox(task, deadline, limit_s, snapshot)
         assert isinstance(outcome, (Done, Failed)), "expected a Done or Failed outcome from a snapshot run"
         return outcome, snapshot.revision
 
@@ -177,15 +177,15 @@ class Runner:
         intent = WriteIntent(self._store.client, self._store.rng, self._queues.record_contention)
         try:
             while queue.waiting and queue.worker is worker:
-                if self._store.account in self._time.waiting:  # safe to wait here: no intent or sandbox is held
-                    await wait_for_turn(self._time, self._store.account)
+                if self._store.account in self._time_shares.waiting:  # safe to wait here: no intent or sandbox is held
+                    await wait_for_turn(self._time_shares, self._store.account)
                     continue
-                if queue.contended:
+                if queue.contended_keys:
                     await self._acquire_intent(queue, intent)
                 runs = []
                 for run in queue.take():
-                    if run.until - loop.time() < REMAINING_MIN_S:
-                        run.on_reply(self._store.with_root_cause(_TIMED_OUT), NO_REVISION)
+                    if run.deadline - loop.time() < REMAINING_MIN_S:
+                        run.on_reply(self._store.with_root_cause(_TIMEOUT_ERROR), NO_REVISION)
                     else:
                         runs.append(run)
                 if runs:
@@ -201,57 +201,66 @@ class Runner:
         # Warm up a sandbox first, so that the intent does not block writers during startup. If none is available,
         # `_run_in_sandbox` reports the error.
         with suppress(KvError):
-            async with self._sandboxes.acquire(self._store.caller, first.until):
+            async with self._sandboxes.acquire(self._store.caller, first.deadline):
                 pass
-        remaining_s = first.until - asyncio.get_running_loop().time()
+        remaining_s = first.deadline - asyncio.get_running_loop().time()
         await intent.acquire(
-            self._queues.plan_intent(queue), min(_INTENT_WAIT_S, remaining_s / 2 - REMAINING_MIN_S), first.lost_s or 0
+            self._queues.plan_intent(queue),
+            min(_INTENT_TIMEOUT_S, remaining_s / 2 - REMAINING_MIN_S),
+            first.failed_attempt_s or 0,
         )
 
     async def _run_batch(self, queue: RunQueue, runs: list[ScriptRun], intent: WriteIntent) -> None:
         """Execute and commit a batch, then reply to its runs or requeue them."""
-        loop, until = asyncio.get_running_loop(), min([run.until for run in runs])
+        loop, deadline = asyncio.get_running_loop(), min([run.deadline for run in runs])
         parts = [part for run in runs for part in run.parts]
-        lost_s, started_at = max([run.lost_s for run in runs if run.lost_s is not None], default=None), loop.time()
-        may_follow = lost_s is None and started_at >= self._mirror_retry_at and not any(run.watched for run in runs)
-        may_grow = not runs[0].runs_alone and until >= started_at + _GROW_REMAINING_MIN_S
-        task = Run(self._store.root, self._store.rng.getrandbits(62), parts, may_follow, may_grow)
+        failed_attempt_s, started_at = (
+            max([run.failed_attempt_s for run in runs if run.failed_attempt_s is not None], default=None),
+            loop.time(),
+        )
+        may_use_mirror = (
+            failed_attempt_s is None and started_at >= self._mirror_retry_at and not any(run.watched for run in runs)
+        )
+        may_grow = not runs[0].runs_alone and deadline >= started_at + _GROW_REMAINING_MIN_S
+        task = Run(self._store.root, self._store.rng.getrandbits(62), parts, may_use_mirror, may_grow)
         batch = Batch(queue, runs)
         limit_s = _SCRIPT_TIMEOUT_S if len(parts) == 1 else BATCH_TIMEOUT_S
         for _ in range(_RUNS_PER_INTENT_MAX):
-            outcome = await self._run_in_sandbox(task, until, limit_s, intent, batch)
+            outcome = await self._run_in_sandbox(task, deadline, limit_s, intent, batch)
             if isinstance(outcome, Failed):
                 self._fail(runs, outcome.reply, NO_REVISION)
                 return
             assert not isinstance(outcome, Checked), "unexpected Checked outcome for a script run"
             result = outcome
-            if lost_s is None or queue is self._queues.common:
+            if failed_attempt_s is None or queue is self._queues.common:
                 break
-            if not await intent.extend(self._record_keys(result.watched), max(lost_s, loop.time() - started_at)):
+            if not await intent.extend(
+                self._record_keys(result.watched), max(failed_attempt_s, loop.time() - started_at)
+            ):
                 break
-            if isinstance(result, Done) and not await self._find_changed(result.watched, until):
+            if isinstance(result, Done) and not await self._find_changed(result.watched, deadline):
                 break
         reply, revision = block_replies.CHANGED, 0
         if isinstance(result, Done):
             result.replies = batch.sort_replies(result.replies)
             reply, revision = await self._commit(result, task.seed, runs, intent)
             effects_rejected = bool(result.effects) and reply.startswith(block_replies.REFUSED)
-            if effects_rejected or (may_follow and not result.has_followed):
+            if effects_rejected or (may_use_mirror and not result.used_mirror):
                 self._mirror_retry_at = loop.time() + _MIRROR_BACKOFF_S
             if effects_rejected:  # a full store rejects effects but still accepts some commands
                 self._requeue(runs)
                 return
         intent.release()
         is_rejected = reply == block_replies.TOO_LARGE or reply.startswith(block_replies.REFUSED)
-        is_stuck = is_rejected or (reply == block_replies.CHANGED and lost_s is not None)
+        is_stuck = is_rejected or (reply == block_replies.CHANGED and failed_attempt_s is not None)
         is_read_only = not (isinstance(result, Done) and result.writes)
-        if is_stuck and is_read_only and (rerun := await self._rerun_on_snapshot(task, runs, until, limit_s)):
+        if is_stuck and is_read_only and (rerun := await self._rerun_on_snapshot(task, runs, deadline, limit_s)):
             result, revision = rerun
             reply = b""
         if reply == block_replies.CHANGED or reply.startswith(block_replies.DEFERRED):
             for run in runs:
-                run.lost_s = loop.time() - started_at
-            self._queues.record_conflict(queue, runs, await self._conflicting_keys(result, reply, until))
+                run.failed_attempt_s = loop.time() - started_at
+            self._queues.record_conflict(queue, runs, await self._conflicting_keys(result, reply, deadline))
             # A listed range may change during every attempt, so keep its script from holding up the others.
             is_listing = is_stuck and isinstance(result, Done) and bool(result.listed)
             if is_listing:
@@ -261,23 +270,23 @@ class Runner:
             self._finish_batch(runs, result, reply, revision)
 
     async def _rerun_on_snapshot(
-        self, task: Run, runs: list[ScriptRun], until: float, limit_s: float
+        self, task: Run, runs: list[ScriptRun], deadline: float, limit_s: float
     ) -> tuple[Done, int] | None:
         """Rerun a batch on a snapshot. Return its result and revision, or None if it uses WATCH, fails or writes."""
         if any(run.watched for run in runs):
             return None
         parts = [part for run in runs for part in run.parts]
         task = Run(task.root, task.seed, parts, is_snapshot=True)
-        outcome, revision = await self._run_on_snapshot(task, until, limit_s if len(parts) == 1 else BATCH_TIMEOUT_S)
+        outcome, revision = await self._run_on_snapshot(task, deadline, limit_s if len(parts) == 1 else BATCH_TIMEOUT_S)
         return (outcome, revision) if isinstance(outcome, Done) and not outcome.writes else None
 
-    async def _conflicting_keys(self, result: Done | Stale, reply: bytes, until: float) -> list[bytes]:
+    async def _conflicting_keys(self, result: Done | Stale, reply: bytes, deadline: float) -> list[bytes]:
         """Return the record keys that kept a batch from committing, as far as they can be determined."""
         if reply != block_replies.CHANGED:
             return [reply.removeprefix(block_replies.DEFERRED)]
         if isinstance(result, Done) and result.effects:
-            return await self._find_changed(self._effects_read_set(result.effects), until)
-        return await self._find_changed(result.watched, until)
+            return await self._find_changed(self._effects_read_set(result.effects), deadline)
+        return await self._find_changed(result.watched, deadline)
 
     def _finish_batch(self, runs: list[ScriptRun], result: Done | Stale, reply: bytes, revision: int) -> None:
         """Handle the store's reply to a batch that did not conflict."""
@@ -294,15 +303,15 @@ class Runner:
 
     async def _commit(self, result: Done, seed: int, runs: list[ScriptRun], intent: WriteIntent) -> tuple[bytes, int]:
         """Commit a batch's writes, or validate its reads. Return the store's reply and revision."""
-        until = min([run.until for run in runs])
+        deadline = min([run.deadline for run in runs])
         watched = (*result.watched, *[entry for run in runs for entry in run.watched])
         commands = ((EFFECTS, result.effects),) if result.effects else (*result.listed, *result.commands)
         block = Block(0, 3, commands, watched, result.now_ms, seed)
         if result.writes:
-            return await self._store.commit(block, intent, until)
+            return await self._store.commit(block, intent, deadline)
         if not result.is_confirmed or len(watched) > len(result.watched) or intent.keys:
             # Verify that the reads are consistent and up to date.
-            return await self._store.execute(block, writes=False, until=until)
+            return await self._store.execute(block, writes=False, deadline=deadline)
         return b"", 0
 
     def _fail(self, runs: list[ScriptRun], reply: bytes, revision: int) -> None:
@@ -325,13 +334,13 @@ class Runner:
                 watched.append(WatchedKey(int(database), name, revision))
         return tuple(watched)
 
-    async def _find_changed(self, watched: Sequence[WatchedKey], until: float) -> list[bytes]:
+    async def _find_changed(self, watched: Sequence[WatchedKey], deadline: float) -> list[bytes]:
         """Return the record keys whose revision has changed, omitting any that could not be checked."""
         changed = []
         for database in sorted({entry.database for entry in watched}):
             keys = [entry for entry in watched if entry.database == database]
             block = Block(database, 3, ((b"_REVISIONS", *[entry.key for entry in keys]),))
-            reply, _ = await self._store.execute(block, writes=False, until=until)
+            reply, _ = await self._store.execute(block, writes=False, deadline=deadline)
             if reply[:1] == b"*":
                 revisions = map(int, reply.split(b":")[1:])
                 changed += [
@@ -341,49 +350,49 @@ class Runner:
 
     async def _abort_stale_transactions(self, runs: list[ScriptRun]) -> list[ScriptRun]:
         """Abort the transactions whose watched keys have changed, and return the remaining runs."""
-        watching = [run for run in runs if run.watched]
+        watching_runs = [run for run in runs if run.watched]
         remaining = [run for run in runs if not run.watched]
-        unchanged = await asyncio.gather(*[self._is_unchanged(run.watched, run.until) for run in watching])
-        for run, is_unchanged in zip(watching, unchanged, strict=True):
+        unchanged = await asyncio.gather(*[self._is_unchanged(run.watched, run.deadline) for run in watching_runs])
+        for run, is_unchanged in zip(watching_runs, unchanged, strict=True):
             if is_unchanged:
                 remaining.append(run)
             else:
                 run.on_reply(block_replies.CHANGED, 0)
         return remaining
 
-    async def _is_unchanged(self, watched: tuple[WatchedKey, ...], until: float) -> bool:
-        reply, _ = await self._store.execute(Block(0, 3, (), watched), writes=False, until=until)
+    async def _is_unchanged(self, watched: tuple[WatchedKey, ...], deadline: float) -> bool:
+        reply, _ = await self._store.execute(Block(0, 3, (), watched), writes=False, deadline=deadline)
         return reply != block_replies.CHANGED
 
     async def _run_in_sandbox(
-        self, task: Task, until: float, limit_s: float, source: _Source = None, batch: Batch | None = None
+        self, task: Task, deadline: float, limit_s: float, source: _Source = None, batch: Batch | None = None
     ) -> Outcome:
         """Run a task in a sandbox, which is killed after `limit_s` or at `deadline`."""
-        loop, time, account = asyncio.get_running_loop(), self._time, self._store.account
-        started_at = time.now()
+        loop, time_shares, account = asyncio.get_running_loop(), self._time_shares, self._store.account
+        started_at = time_shares.now()
 
         def charge() -> None:  # sandboxes compete with the gateway for CPU
-            time.charge(account, (now := time.now()) - started_at, now)
+            time_shares.charge(account, (now := time_shares.now()) - started_at, now)
 
         async def send_query(query: Query) -> bytes | MoreParts:
             nonlocal started_at
             charge()
             try:
-                return await self._handle_query(query, until, source, batch)
+                return await self._handle_query(query, deadline, source, batch)
             finally:
-                started_at = time.now()
+                started_at = time_shares.now()
 
         try:
             if batch is None:
-                await wait_for_turn(time, account)
-            async with self._sandboxes.acquire(self._store.caller, until) as sandbox:
-                remaining_s = until - loop.time()
+                await wait_for_turn(time_shares, account)
+            async with self._sandboxes.acquire(self._store.caller, deadline) as sandbox:
+                remaining_s = deadline - loop.time()
                 if remaining_s < REMAINING_MIN_S:
-                    return Failed(_TIMED_OUT)
+                    return Failed(_TIMEOUT_ERROR)
                 handover_timer = loop.call_later(
-                    _SLOW_S, self._hand_over, cast("asyncio.Task[Any]", asyncio.current_task())
+                    _SLOW_BATCH_THRESHOLD_S, self._hand_over, cast("asyncio.Task[Any]", asyncio.current_task())
                 )
-                started_at = time.now()
+                started_at = time_shares.now()
                 try:
                     outcome = await sandbox.run(task, send_query, min(limit_s, remaining_s))
                 finally:
@@ -392,12 +401,12 @@ class Runner:
         except KvError as failure:
             return Failed(error_reply(failure))
         # If most of the time was spent waiting, the script is not at fault and the client may retry.
-        if isinstance(outcome, Failed) and outcome.is_late and remaining_s < limit_s / 2:
-            return Failed(_TIMED_OUT)
+        if isinstance(outcome, Failed) and outcome.timed_out and remaining_s < limit_s / 2:
+            return Failed(_TIMEOUT_ERROR)
         return outcome
 
     async def _handle_query(
-        self, query: Query, until: float, source: _Source, batch: Batch | None
+        self, query: Query, deadline: float, source: _Source, batch: Batch | None
     ) -> bytes | MoreParts:
         if query.kind == "more":
             assert batch is not None, "the sandbox requested more scripts outside a batch"
@@ -407,13 +416,13 @@ class Runner:
         if query.kind == "store":
             assert isinstance(source, WriteIntent), "unexpected store read while validating code"
             block = Block(query.database, 3, tuple(map(tuple, query.commands)), (), query.at_ms)
-            return await self._store.read_with_intent(source, block, until)
+            return await self._store.read_with_intent(source, block, deadline)
         if query.kind == "name":
             return self._cursors.to_name(self._store.caller, query.args[0])
         if query.kind == "number":
             return self._cursors.to_number(self._store.caller, query.args[0])
         try:
-            return msgpack.encode((await self._libraries.read(until))[1])
+            return msgpack.encode((await self._libraries.read(deadline))[1])
         except KvError as failure:
             return error_reply(failure)
         except CommandError as failure:

@@ -22,7 +22,7 @@ from kvstore.redis.gateway.cluster.cursors import CURSOR_INDEXES, UNKNOWN_CURSOR
 from kvstore.redis.gateway.cluster.store import INTERNAL_ERROR, rejection_reply
 from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.gateway.scripts.copy import Copy, Denied, RecordCache, StaleRead, TooLarge, WrongGuess
-from kvstore.redis.gateway.scripts.hints import LOOP_MIN, Hints, ScriptCalls
+from kvstore.redis.gateway.scripts.hints import TRACKED_ITEMS_MIN, Hints, ScriptCalls
 from kvstore.redis.gateway.scripts.libraries import Library, find_function, unpack_libraries
 from kvstore.redis.gateway.scripts.lua import Call, ScriptEngine
 from kvstore.redis.gateway.scripts.lua_values import to_str
@@ -41,22 +41,22 @@ EVAL_COMMANDS = {b"EVAL": False, b"EVAL_RO": True}
 """Maps each command that carries a script's source to whether it is read-only."""
 FCALL_COMMANDS = frozenset({b"FCALL", b"FCALL_RO"})
 _CODE_COMMANDS = frozenset({*EVAL_COMMANDS, *FCALL_COMMANDS})
-_WRITES = frozenset(name for name, command in COMMANDS.items() if command.writes)
+_WRITE_COMMANDS = frozenset(name for name, command in COMMANDS.items() if command.writes)
 # These commands affect only the members of a single key and are often no-ops, which the nodes need not replay. The
 # first call for each command and key is always sent, so that the store checks permissions and removes the key if it has
 # expired.
-_OFTEN_NO_OP = frozenset({b"HDEL", b"LREM", b"SADD", b"SREM", b"XTRIM", b"ZADD", b"ZREM", b"ZREMRANGEBYSCORE"})
+_SKIPPABLE_COMMANDS = frozenset({b"HDEL", b"LREM", b"SADD", b"SREM", b"XTRIM", b"ZADD", b"ZREM", b"ZREMRANGEBYSCORE"})
 # These commands expose the clock or use idle times, so they must not see a time earlier than a client has already seen.
 _CLOCK_COMMANDS = frozenset({b"PTTL", b"TIME", b"TTL", b"XAUTOCLAIM", b"XCLAIM", b"XINFO", b"XPENDING", b"XREADGROUP"})
 NO_SCRIPT = "NOSCRIPT No matching script. Please use EVAL."
-_TOO_LARGE = "ERR the command has run, but its reply is too large; request less data at a time"
+_REPLY_TOO_LARGE = "ERR the command has run, but its reply is too large; request less data at a time"
 
 # The first request fetches this many members from the ends of a queue, plus two per script.
-_ENDS_MIN = 6
+_BASE_PREFETCH_COUNT = 6
 # Approximate interval between calls to `ScriptEngine.on_tick`.
-_TICK_US = 10_000
+_TICK_INTERVAL_US = 10_000
 # The effects of a longer batch might arrive too late for its TTLs to be accurate.
-_EFFECTS_US_MAX = 100_000
+_EFFECTS_WORK_US_MAX = 100_000
 
 _log = logging.getLogger("kvstore")
 
@@ -73,7 +73,7 @@ class Part(Struct, array_like=True):
 class Run(Struct, array_like=True, tag=1):
     """A task that runs `parts` in sequence on one copy. The outcome is `Done`, `Stale` or `Failed`.
 
-    - `may_follow`: records may come from the sandbox's mirror (`mirror.py`).
+    - `may_use_mirror`: records may come from the sandbox's mirror (`mirror.py`).
     - `may_grow`: when using the mirror, the sandbox requests `MoreParts` each time it runs out.
     - `is_snapshot`: all reads come from a single snapshot.
     """
@@ -81,7 +81,7 @@ class Run(Struct, array_like=True, tag=1):
     root: bytes
     seed: int
     parts: list[Part]
-    may_follow: bool = False
+    may_use_mirror: bool = False
     may_grow: bool = False
     is_snapshot: bool = False
 
@@ -125,7 +125,7 @@ class Done(Struct, array_like=True, tag=4):
     - `listed`: commands that validate the key ranges that were listed (`kvstore/redis/internal/listings.py`).
     - `effects`: packed effects, which replace `commands` and `watched` if present.
     - `is_confirmed`: a single store reply shows that all reads are consistent and current.
-    - `has_followed`: the records came from the mirror.
+    - `used_mirror`: the records came from the mirror.
     """
 
     replies: list[bytes]
@@ -134,7 +134,7 @@ class Done(Struct, array_like=True, tag=4):
     now_ms: int
     effects: bytes | None
     is_confirmed: bool
-    has_followed: bool
+    used_mirror: bool
     listed: list[tuple[bytes, ...]]
 
     @property
@@ -153,10 +153,10 @@ class Checked(Struct, array_like=True, tag=6):
 
 
 class Failed(Struct, array_like=True, tag=7):
-    """A failed task. `reply` is the error for the client, and `is_late` is true if the task timed out."""
+    """A failed task. `reply` is the error for the client, and `timed_out` is true if the task timed out."""
 
     reply: bytes
-    is_late: bool = False
+    timed_out: bool = False
 
 
 Task = Run | Check
@@ -229,8 +229,8 @@ class _Runner:
         self._keys: dict[int, list[bytes]] = {}  # declared keys, by database
         for part in task.parts:
             self._keys.setdefault(part.database, []).extend(part.keys)
-        self._ends = _ENDS_MIN + 2 * len(task.parts)
-        self._uses_mirror = task.may_follow and self._sync_mirror()
+        self._prefetch_count = _BASE_PREFETCH_COUNT + 2 * len(task.parts)
+        self._uses_mirror = task.may_use_mirror and self._sync_mirror()
         self._cache = mirror if self._uses_mirror else RecordCache(self._read_store, task.root)
         self._copy = Copy(self._cache, task.root)
         self.parts = list(task.parts)
@@ -240,8 +240,8 @@ class _Runner:
         self._effects: bytes | None = None
         self._listings = Listings()
         self._commands: list[tuple[bytes, ...]] = []
-        self._sent: set[tuple[int, bytes, bytes]] = set()  # (database, command, key), for skippable commands
-        self._selected = 0  # the database selected at the end of `_commands`
+        self._recorded_calls: set[tuple[int, bytes, bytes]] = set()  # (database, command, key), for skippable commands
+        self._selected_database = 0  # the database selected at the end of `_commands`
         self._work_at_last_tick_us = -1
 
     def run(self) -> Done | Stale:
@@ -254,39 +254,45 @@ class _Runner:
     def _sync_mirror(self) -> bool:
         """Update the mirror and load the declared keys. Return False if the mirror cannot be used."""
         (database, names), *others = self._keys.items()
-        return not others and self._mirror.follow(
-            self._read_for_mirror, database, list(dict.fromkeys(names)), self._ends
+        return not others and self._mirror.sync(
+            self._read_for_mirror, database, list(dict.fromkeys(names)), self._prefetch_count
         )
 
     def _run(self) -> Done:
         task, copy, cache = self._task, self._copy, self._cache
         # Send the request even without keys, so that the store can reject an unauthorised client.
         for database, names in () if self._uses_mirror else self._keys.items():
-            cache.load(database, list(dict.fromkeys(names)), self._ends)
+            cache.load(database, list(dict.fromkeys(names)), self._prefetch_count)
         # Reload the libraries for every run. Otherwise a delayed or retried call could run code that has been replaced.
         libraries = (
             unpack_libraries(_check_reply(self._send_query(Query("libraries")))) if _calls_functions(task.parts) else []
         )
-        self._hints.count_run()
+        self._hints.record_batch()
         self._apply_hints(self._reset(may_guess=False), task.parts)
         while (replies := self._attempt(libraries)) is None:
             pass  # `Copy` limits the number of wrong guesses
         # A batch that bypasses the mirror may be a retry caused by a wrong guess.
         self._mirror.record_guesses(all_correct=self._uses_mirror and not copy.retries)
-        read, commands, listed = copy.watched if copy.retries or not self._effects else (), self._commands, []
+        keys_read, commands, listing_checks = (
+            copy.watched if copy.retries or not self._effects else (),
+            self._commands,
+            [],
+        )
         if self._listings and not task.is_snapshot:
-            listed = self._listings.commands(self._reset(may_guess=False))
+            listing_checks = self._listings.commands(self._reset(may_guess=False))
         # The first request predates any parts that joined later, so it may miss writes that their clients have seen.
         is_confirmed = cache.requests == 1 and not (
             self._has_grown or (self._uses_mirror and self._mirror.has_read_expired)
         )
-        commands, watched = ([], ()) if self._effects else (commands, read)
-        done = Done(replies, commands, watched, cache.now_ms, self._effects, is_confirmed, self._uses_mirror, listed)
+        commands, watched = ([], ()) if self._effects else (commands, keys_read)
+        done = Done(
+            replies, commands, watched, cache.now_ms, self._effects, is_confirmed, self._uses_mirror, listing_checks
+        )
         if copy.retries:
             shared = self._reset(may_guess=False)
             with suppress(StaleRead):  # the result is then stale too, which the commit will detect
                 for calls in _group_calls(self.parts):
-                    self._hints.learn(calls, shared.database(calls.database), read)
+                    self._hints.learn(calls, shared.database(calls.database), keys_read)
         return done
 
     @property
@@ -302,7 +308,7 @@ class _Runner:
         """Discard the previous attempt and return a fresh view of the fetched records."""
         task, copy = self._task, self._copy
         copy.reset(may_guess=may_guess)
-        self._commands, self._sent, self._selected, self._listings = [], set(), 0, Listings()
+        self._commands, self._recorded_calls, self._selected_database, self._listings = [], set(), 0, Listings()
         shared = SharedState(copy, task.root, self._cache.now_ms, self._cache.now_ms, task.seed, writes=True)
         shared.leapt_ms = self._cache.leapt_ms
         shared.ttl_base_ms += self._after_ms
@@ -330,7 +336,8 @@ class _Runner:
         """Return the packed effects of the commands, or None if the store has to run them."""
         copy, mirror = self._copy, self._mirror
         is_large = (
-            max(len(self._commands), len(copy.changes)) > effects.RECORDS_MAX or copy.work.done_us > _EFFECTS_US_MAX
+            max(len(self._commands), len(copy.changes)) > effects.RECORDS_MAX
+            or copy.work.done_us > _EFFECTS_WORK_US_MAX
         )
         if is_large or self._listings or not mirror.allows_effects(shared.relative_deadlines):
             return None
@@ -343,7 +350,7 @@ class _Runner:
         """Count time spent without calling a command as work, in case a wrong guess has caused an infinite loop."""
         work = self._copy.work
         if work.done_us == self._work_at_last_tick_us:
-            work.spend(_TICK_US)
+            work.spend(_TICK_INTERVAL_US)
             self._copy.check_old_guesses()
         self._work_at_last_tick_us = work.done_us
 
@@ -373,8 +380,8 @@ class _Runner:
                     budget_bytes -= len(replies[-1])
                 except ReplyTooLarge:
                     if len(self.parts) > 1:
-                        raise RequestRefused(_TOO_LARGE) from None  # the reply may fit if the part runs alone
-                    replies.append(encode_error(_TOO_LARGE))
+                        raise RequestRefused(_REPLY_TOO_LARGE) from None  # the reply may fit if the part runs alone
+                    replies.append(encode_error(_REPLY_TOO_LARGE))
             all_replies.append(b"".join(replies))
         return all_replies
 
@@ -389,7 +396,7 @@ class _Runner:
             resolved = None if name in EVAL_COMMANDS else find_function(libraries, command[1])
             keys = declared_keys(command)
             args = command[3 + len(keys) :]
-            if len(args) >= LOOP_MIN:
+            if len(args) >= TRACKED_ITEMS_MIN:
                 self._copy.loops.track(args)
             if resolved is None:
                 return self._scripts.run(command[1], keys, args, call, EVAL_COMMANDS[name])
@@ -404,14 +411,14 @@ class _Runner:
         """Run a command on the copy and, if it writes, record it for the commit."""
         self._copy.check_old_guesses()
         name, database = args[0].upper(), shared.selected.number
-        writes = name in _WRITES
+        writes = name in _WRITE_COMMANDS
         if writes:
             shared.rewind_random()  # the store skips reads, so SPOP would otherwise pick another member there
         if name in _CLOCK_COMMANDS:
             if self._has_grown:
                 raise _RestartNeeded
             self._may_grow = False
-        if name in _OFTEN_NO_OP and len(args) > 1 and (database, name, args[1]) in self._sent:
+        if name in _SKIPPABLE_COMMANDS and len(args) > 1 and (database, name, args[1]) in self._recorded_calls:
             reply, writes = _run_and_compare(shared, args)
         elif name not in CURSOR_INDEXES or len(args) <= (cursor_index := CURSOR_INDEXES[name]):
             reply = run_one(shared, args)
@@ -426,15 +433,15 @@ class _Runner:
             reply[0] = self._send_query(Query("number", [reply[0]]))
         if isinstance(reply, (list, tuple, dict)):
             items = reply[1] if name in CURSOR_INDEXES and not isinstance(reply, dict) else reply
-            if len(items) >= LOOP_MIN:
+            if len(items) >= TRACKED_ITEMS_MIN:
                 self._copy.loops.track(items)
         if writes and not isinstance(reply, CommandError):
-            if self._selected != database:
-                self._selected = database
+            if self._selected_database != database:
+                self._selected_database = database
                 self._commands.append((b"SELECT", b"%d" % database))
             self._commands.append(tuple(args))
-            if name in _OFTEN_NO_OP:
-                self._sent.add((database, name, args[1]))
+            if name in _SKIPPABLE_COMMANDS:
+                self._recorded_calls.add((database, name, args[1]))
         return reply
 
     def _read_store(self, database: int, commands: list[Command]) -> list[Any]:

@@ -46,7 +46,7 @@ _BUFFER_BYTES = 1024 * 1024
 _START_TIMEOUT_S = 60.0
 # CPU limit per task, which makes the OS terminate a runaway sandbox if the gateway has died.
 _CPU_LIMIT_S = 10.0
-_IDLE_S = 60.0
+_IDLE_TIMEOUT_S = 60.0
 BATCH_TIMEOUT_S = 1.5
 """The time limit for a batch. If the batch is killed, each script still has time to run alone."""
 # Size of a sandbox's script cache. Applications have a few dozen scripts, and a large one is 50 kB.
@@ -54,10 +54,10 @@ _SOURCES_BYTES_MAX = 8 * 1024 * 1024
 _SOURCE_OVERHEAD_BYTES = 128
 # Garbage collection thresholds, which shift most collections to the idle time between tasks.
 _GC_IDLE_THRESHOLD, _GC_BUSY_THRESHOLD = 700, 20_000
-_TIMED_OUT = encode_error(
+_TIMEOUT_ERROR = encode_error(
     "ERR the script or command ran for too long and was stopped; nothing was changed. Split it into smaller steps"
 )
-_CRASHED = encode_error(
+_CRASH_ERROR = encode_error(
     "ERR the script or command needed too much memory or crashed; nothing was changed. Split it into smaller steps"
 )
 
@@ -68,12 +68,12 @@ _Work = TypeVar("_Work", bound=Task | MoreParts)
 class _TaskMessage(Struct, array_like=True):
     """A task as sent to a sandbox, with each script replaced by its index in the sandbox's script cache.
 
-    The sandbox truncates its cache to `kept` entries, then appends `texts`.
+    The sandbox truncates its cache to `cached_count` entries, then appends `new_sources`.
     """
 
     task: Task | MoreParts
-    kept: int
-    texts: list[bytes]
+    cached_count: int
+    new_sources: list[bytes]
 
 
 _decode_task = msgpack.Decoder(_TaskMessage).decode
@@ -139,7 +139,7 @@ class SandboxProcess:
                 break
             except (OSError, DecodeError):
                 self.close()
-                return Failed(_CRASHED)
+                return Failed(_CRASH_ERROR)
             if not isinstance(report, Query):
                 return report
             limit_s -= now() - started_at
@@ -148,7 +148,7 @@ class SandboxProcess:
                 limit_s = min(limit_s, BATCH_TIMEOUT_S)
             message = msgpack.encode(self._build_message(response)) if isinstance(response, MoreParts) else response
         self.close()
-        return Failed(_TIMED_OUT, is_late=True)
+        return Failed(_TIMEOUT_ERROR, timed_out=True)
 
     def close(self) -> None:
         self.is_open = False
@@ -199,7 +199,7 @@ class Sandboxes:
         self._waiting: list[tuple[Caller, asyncio.Future[None]]] = []
 
     @asynccontextmanager
-    async def acquire(self, caller: Caller, until: float) -> AsyncIterator[Sandbox]:
+    async def acquire(self, caller: Caller, deadline: float) -> AsyncIterator[Sandbox]:
         """Borrow a sandbox from the pool. Raises `Unavailable` if none is available before `deadline`."""
         loop = asyncio.get_running_loop()
         permit: asyncio.Future[None] = loop.create_future()
@@ -208,7 +208,7 @@ class Sandboxes:
         sandbox = None
         try:
             if not permit.done():
-                await asyncio.wait([permit], timeout=until - loop.time())
+                await asyncio.wait([permit], timeout=deadline - loop.time())
             if not permit.done():
                 raise GatewayBusy("the gateway is busy with other scripts; shorten them, or start more gateways")
             try:
@@ -241,8 +241,8 @@ class Sandboxes:
                 permit.set_result(None)
 
     def trim(self) -> None:
-        """Close sandboxes that have been idle for `_IDLE_S`, always keeping one."""
-        while len(self._idle) > 1 and self._idle[0][1] < asyncio.get_running_loop().time() - _IDLE_S:
+        """Close sandboxes that have been idle for `_IDLE_TIMEOUT_S`, always keeping one."""
+        while len(self._idle) > 1 and self._idle[0][1] < asyncio.get_running_loop().time() - _IDLE_TIMEOUT_S:
             self._idle.pop(0)[0].close()
 
     def close(self) -> None:
@@ -294,7 +294,7 @@ def _read_exactly(sock: socket.socket, size_bytes: int) -> bytearray:
 def _receive_task(gateway: socket.socket, sources: list[bytes]) -> Task | MoreParts:
     """Receive the next task and restore its script sources. Raises `OSError`."""
     message = _decode_task(_receive(gateway))
-    sources[message.kept :] = message.texts
+    sources[message.cached_count :] = message.new_sources
     return _map_scripts(message.task, lambda index: sources[int(index)])
 
 

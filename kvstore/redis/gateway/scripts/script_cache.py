@@ -19,9 +19,9 @@ from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.gateway.scripts.runs import FCALL_COMMANDS
 
 # Applications typically have a few dozen scripts of about a kilobyte each.
-_CACHED_MAX, _CACHED_BYTES_MAX = 10_000, 64 * 1024 * 1024
+_CACHED_SCRIPTS_MAX, _CACHED_BYTES_MAX = 10_000, 64 * 1024 * 1024
 # Even read-only clients may load scripts, so without a limit they could fill the store.
-_STORED_MAX = 1_000
+_STORED_SCRIPTS_MAX = 1_000
 EVALSHA_TO_EVAL = {b"EVALSHA": b"EVAL", b"EVALSHA_RO": b"EVAL_RO"}
 _SCRIPT_COMMANDS = frozenset({b"EVAL", b"EVAL_RO", *EVALSHA_TO_EVAL})
 LUA_COMMANDS = _SCRIPT_COMMANDS | FCALL_COMMANDS
@@ -33,7 +33,7 @@ class ScriptCache:
     def __init__(self, client: Client, root: bytes) -> None:
         self._client = client
         self._prefix = root + b"*scripts/"
-        min_bytes = _CACHED_BYTES_MAX // _CACHED_MAX  # so that the size limit also bounds the count
+        min_bytes = _CACHED_BYTES_MAX // _CACHED_SCRIPTS_MAX  # so that the size limit also bounds the count
         self._cache: LRUCache[bytes, bytes] = LRUCache(_CACHED_BYTES_MAX, lambda source: max(len(source), min_bytes))
 
     @property
@@ -73,7 +73,7 @@ class ScriptCache:
         """Cache a script, persist it unless too many are stored, and return its SHA-1. Raises `KvError`."""
         sha = self.add(source)
         stored = await self._client.range(prefix=self._prefix, count_only=True)
-        if stored.count < _STORED_MAX and not stored.more:  # counting stops after 64 MiB
+        if stored.count < _STORED_SCRIPTS_MAX and not stored.more:  # counting stops after 64 MiB
             await self._client.put(self._prefix + sha, source)
         return sha
 

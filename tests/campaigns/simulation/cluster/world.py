@@ -160,11 +160,11 @@ def _small_limits(rng: Random, overrides: Mapping[str, int]) -> Iterator[None]:
         # Store the members of even small Redis collections in separate records.
         (redis_table, "SMALL_MEMBERS_MAX", rng.choice([2, 4, 20])),
         # Give their count indexes several levels.
-        (redis_counts, "BUCKET_NAMES", 1),
+        (redis_counts, "BUCKET_SIZE", 1),
         (redis_counts, "CHILDREN_MAX", 3),
         (redis_elements, "UNINDEXED_LENGTH_MAX", 4),
         # Make gateways trust their scripts' guesses sooner, leaving validation to the commit.
-        (mirror, "_TRUSTED_AFTER", rng.choice([0, 1])),
+        (mirror, "_TRUST_THRESHOLD_BATCHES", rng.choice([0, 1])),
         # Send even short TTLs as effects, and reject late effects only if something else is wrong.
         (mirror, "_TTL_MS_MIN", 0),
         (mirror, "_COMMIT_DELAY_MS_MAX", 5_000),

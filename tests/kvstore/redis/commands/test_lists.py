@@ -117,7 +117,7 @@ def test_blocking_commands_parse_their_timeout() -> None:
             [b"BLPOP", b"a", b"b", text], [b"BRPOP", b"a", text], [b"BRPOPLPUSH", b"a", b"b", text],
             [b"BLMOVE", b"a", b"b", b"LEFT", b"LEFT", text], [b"BLMPOP", text, b"1", b"a", b"LEFT"],
         ):  # fmt: skip
-            parse_timeout = find_command(args).waits
+            parse_timeout = find_command(args).timeout_parser
             assert parse_timeout is not None
             assert parse_timeout(args) == seconds
             with pytest.raises(CommandError, match="ERR timeout is negative"):

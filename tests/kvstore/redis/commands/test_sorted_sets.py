@@ -203,6 +203,6 @@ def test_setting_the_same_score_writes_nothing() -> None:
 
 def test_blocking_commands_parse_their_timeout() -> None:
     for args in ([b"BZPOPMIN", b"z", b"1.5"], [b"BZPOPMAX", b"z", b"1.5"], [b"BZMPOP", b"1.5", b"1", b"z", b"MIN"]):
-        parse_timeout = registry.COMMANDS[args[0]].waits
+        parse_timeout = registry.COMMANDS[args[0]].timeout_parser
         assert parse_timeout is not None
         assert parse_timeout(args) == 1.5

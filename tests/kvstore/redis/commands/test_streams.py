@@ -193,9 +193,9 @@ def test_read_commands_declare_their_keys_and_timeout() -> None:
     args = [b"xreadgroup", b"GROUP", b"streams", b"c", b"BLOCK", b"1500", b"STREAMS", b"a", b"b", b">", b">"]
     command = COMMANDS[b"XREADGROUP"]
     assert command.keys.extract(args) == [b"a", b"b"]
-    assert command.waits is not None
-    assert command.waits(args) == 1.5
-    assert command.waits([b"XREADGROUP", b"GROUP", b"g", b"c", b"STREAMS", b"a", b">"]) is None
+    assert command.timeout_parser is not None
+    assert command.timeout_parser(args) == 1.5
+    assert command.timeout_parser([b"XREADGROUP", b"GROUP", b"g", b"c", b"STREAMS", b"a", b">"]) is None
     assert COMMANDS[b"XREAD"].keys.extract([b"XREAD", b"STREAMS", b"a", b"b", b"0"]) == []
 
 

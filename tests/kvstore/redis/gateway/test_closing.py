@@ -53,11 +53,11 @@ async def gateway_and_client(path: Path) -> AsyncIterator[tuple[Gateway, Any]]:
 async def send_and_close(server: Gateway, data: bytes, *, resets: bool = False) -> None:
     """Send `data` and close before the gateway accepts, then wait until it has released the connection."""
     connections = server.connections
-    count, accepted = len(connections.by_id), connections.accepted
+    count, accepted = len(connections.by_id), connections.accepted_count
     with socket.create_connection(split_address(server.address)) as sock:
         sock.sendall(data)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", resets, 0))
-    await until(lambda: connections.accepted > accepted and len(connections.by_id) == count)
+    await until(lambda: connections.accepted_count > accepted and len(connections.by_id) == count)
 
 
 @pytest.mark.parametrize("resets", [False, True] if sys.platform == "linux" else [False])

@@ -28,10 +28,12 @@ def declared_permissions() -> list[tuple[list[bytes], Permission]]:
     """Return a sample call and the required permission for every command and subcommand."""
     calls = []
     for name, spec in HANDLERS.items():
-        if isinstance(spec.needs, Permission):
-            calls.append(([name, *ARGUMENTS.get(name, "0 " * (abs(spec.count) - 1)).encode().split()], spec.needs))
+        if isinstance(spec.permissions, Permission):
+            calls.append(
+                ([name, *ARGUMENTS.get(name, "0 " * (abs(spec.count) - 1)).encode().split()], spec.permissions)
+            )
         else:
-            calls += [([name, *subcommand.split()], permission) for subcommand, permission in spec.needs.items()]
+            calls += [([name, *subcommand.split()], permission) for subcommand, permission in spec.permissions.items()]
     return calls
 
 

@@ -80,7 +80,7 @@ async def test_idle_connection_is_closed_when_its_key_is_removed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It could otherwise still list channels, and list or kill the connections of a new key with the same name."""
-    monkeypatch.setattr("kvstore.redis.gateway.gateway._CHECK_KEYS_S", 0.02, raising=False)
+    monkeypatch.setattr("kvstore.redis.gateway.gateway._KEY_CHECK_INTERVAL_S", 0.02, raising=False)
     async with gateway(tmp_path) as (server, ops), send_as(server, "shop", b"PING", b"+PONG\r\n") as idle:
         await ops.access_remove("shop")
         assert await read_next(idle) == b""

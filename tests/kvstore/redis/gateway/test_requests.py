@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from kvstore.redis.gateway.resp.requests import ARGUMENT_BYTES_MAX, Command, Oversized, RequestParser
+from kvstore.redis.gateway.resp.requests import ARGUMENT_BYTES_MAX, Command, OversizedCommand, RequestParser
 
 
 def _array(*args: bytes) -> bytes:
@@ -75,5 +75,5 @@ def test_oversized_command_is_discarded_without_buffering(
             assert parser.held_bytes < held_max or isinstance(offsets, tuple)
         assert parsed[::2] == [[b"PING"]] * 2
         # A command with many arguments that arrives in one chunk is parsed, and rejected later by `uploads`.
-        assert isinstance(parsed[1], Oversized) or (isinstance(offsets, tuple) and len(args) > 5)
+        assert isinstance(parsed[1], OversizedCommand) or (isinstance(offsets, tuple) and len(args) > 5)
         assert not parser.error

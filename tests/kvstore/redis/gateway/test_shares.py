@@ -159,7 +159,7 @@ def test_command_with_many_large_arguments_is_rejected_early() -> None:
     data = b"*100\r\n" + argument * (BLOCK_BYTES_MAX // 1_000_000 + 1)
     for offset in range(0, len(data), 1000):
         parser.feed(data[offset : offset + 1000])
-    assert "may have 32 MiB" in parser.oversized
+    assert "may have 32 MiB" in parser.size_error
     assert not parser.held_bytes
 
 

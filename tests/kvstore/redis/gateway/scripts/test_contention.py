@@ -320,4 +320,4 @@ async def test_queues_with_overlapping_intents_are_merged() -> None:
         queues.plan_intent(queues.queue_for(run))
     producers, workers, others = map(queues.queue_for, runs)
     assert producers is workers is not others
-    assert set(workers.contended) == {b"redis/0/counter", b"redis/0/active"}
+    assert set(workers.contended_keys) == {b"redis/0/counter", b"redis/0/active"}

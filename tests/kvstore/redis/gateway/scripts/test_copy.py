@@ -224,7 +224,7 @@ def test_random_commands_get_the_same_replies_on_a_copy(seed: int, monkeypatch: 
 
 
 def test_rank_lookup_needs_one_request_per_index_level(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(counts, "BUCKET_NAMES", 4)
+    monkeypatch.setattr(counts, "BUCKET_SIZE", 4)
     monkeypatch.setattr(counts, "CHILDREN_MAX", 8)
     sandbox = Sandbox(f"ZADD z {numbers(2048, '{0} m{0}')}")
     done = sandbox.run_to_completion(

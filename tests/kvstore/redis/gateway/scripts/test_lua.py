@@ -150,7 +150,7 @@ def test_state_does_not_leak_between_scripts() -> None:
     ],
 )
 def test_endless_script_is_stopped(loop: str) -> None:
-    scripts = ScriptEngine(seconds_max=0.05)
+    scripts = ScriptEngine(time_limit_s=0.05)
     with pytest.raises(RequestRefused, match=r"more than 0\.05 s"):
         run(scripts, loop)
     assert run(scripts, "return 1") == 1

@@ -65,7 +65,7 @@ async def test_sandbox_caches_sources_and_is_killed_on_timeout(monkeypatch: pyte
         run = Run(b"redis/", 1, [Part(0, 2, [[b"EVAL", ENDLESS.encode(), b"0"]], [])])
         outcome = await sandbox.run(run, reply_with_time, 0.2)
         assert isinstance(outcome, Failed)
-        assert outcome.is_late
+        assert outcome.timed_out
         assert not sandbox.is_open
 
 
@@ -82,7 +82,7 @@ async def test_joining_script_is_limited_by_the_batch_timeout(monkeypatch: pytes
     async with Sandboxes().acquire("shop", asyncio.get_running_loop().time() + PATIENCE_S) as sandbox:
         outcome = await asyncio.wait_for(sandbox.run(run, handle_query, PATIENCE_S), PATIENCE_S / 4)
     assert isinstance(outcome, Failed)
-    assert (outcome.is_late, query_kinds) == (True, ["store", "more"])
+    assert (outcome.timed_out, query_kinds) == (True, ["store", "more"])
 
 
 async def test_one_access_key_cannot_take_all_sandboxes() -> None:

@@ -71,7 +71,7 @@ async def test_script_in_transaction_keeps_the_selected_database(tmp_path: Path)
 
 
 async def test_stored_and_cached_scripts_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.redis.gateway.scripts.script_cache._STORED_MAX", 2)
+    monkeypatch.setattr("kvstore.redis.gateway.scripts.script_cache._STORED_SCRIPTS_MAX", 2)
     monkeypatch.setattr("kvstore.redis.gateway.scripts.script_cache._CACHED_BYTES_MAX", 30)
     async with embedded_store(tmp_path / "store") as store:
         cache = ScriptCache(store, ROOT)
