@@ -172,13 +172,13 @@ class EmbeddedClient(DualClient):
         return super()._enter_loop(loop)
 
     def _wrong_loop_error(self) -> RuntimeError:
-        loop_description = (
+        loop_label = (
             "an event loop that has closed"
             if self._owner_loop and self._owner_loop.is_closed()
             else "another event loop"
         )
         return RuntimeError(
-            f"the store in {self._path} was opened on {loop_description}: use and close it on a single loop, or open it with "
+            f"the store in {self._path} was opened on {loop_label}: use and close it on a single loop, or open it with "
             "`kvstore.open_embedded_sync`, which works from any thread"
         )
 

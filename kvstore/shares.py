@@ -167,7 +167,7 @@ class TimeShares:
 
     - Each second of work adds `_DEBT_FACTOR` seconds of debt, which drains in real time (a leaky bucket). A caller that
       steadily uses less than a quarter of the time never waits.
-    - Once its debt exceeds `BURST_ALLOWANCE_S`, a caller waits until the debt has drained. The debt is forgiven instead if no
+    - A caller whose debt exceeds `BURST_ALLOWANCE_S` waits for it to drain. The debt is forgiven instead if no
       caller with less than half as much was recently active, so a caller is not slowed when alone or among equally busy
       ones.
     - The debt is also forgiven if the others go idle during the wait, so occasional requests cost a busy caller little.

@@ -235,7 +235,7 @@ class Sessions:
         )
 
     def expire(self, abandoned: list[int]) -> int:
-        """Remove `abandoned_ids` and expired sessions, up to `EXPIRED_PER_ENTRY_MAX` in total, and return the count."""
+        """Remove `abandoned` and expired sessions, up to `EXPIRED_PER_ENTRY_MAX` in total, and return the count."""
         for session_id in abandoned:
             self._remove(session_id)
         self._ended += abandoned

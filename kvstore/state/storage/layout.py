@@ -12,7 +12,7 @@
 | `r` + name | an access key, with its permissions and secret hashes |
 | `v` + name | the revocation cutoff time for certificates with this name |
 | `w` + number | the checksum of the log entry that made this change to access keys or revocations |
-| `m` + name | metadata: format, position (applied index, revisions, log time …), members, epochs, backup status and so on |
+| `m` + name | metadata: format, position (applied index, revisions, log time …), members, epochs and so on |
 
 **MVCC versions.** A replaced or deleted record moves to `i`, along with the revision that replaced it. A read at
 revision R uses the current record if that is no newer than R. Otherwise it uses the latest `i` entry no newer than R,

@@ -4,8 +4,8 @@ The same template therefore works with and without JavaScript, and `static/live.
 is lost between loading a page and opening its stream: the stream either resumes after the event in the `shown_event`
 parameter or starts with the whole page.
 
-A stream ends when the visitor's token expires, when a service fails, or after `STREAM_LIFETIME_S`. The script then reconnects,
-and the visitor's permissions are checked again.
+A stream ends when the visitor's token expires, when a service fails, or after `STREAM_LIFETIME_S`. The script then
+reconnects, and the visitor's permissions are checked again.
 """
 
 from __future__ import annotations

@@ -52,8 +52,8 @@ from services.pages.serving.rendering import View, serve_stylesheet
 from services.pages.serving.waiting_room import WAITED_FIELD, HoldInProxy, MustWait, WaitingRoom
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.cookie import Cookies, is_plain_http, needs_secure, request_cookies
+from services.pages.visitor.deduplication import FormDeduplicator
 from services.pages.visitor.held_forms import seal_form, unseal_form
-from services.pages.visitor.sent_forms import FormDeduplicator
 from services.pages.visitor.visit import Backends, Site, Visit
 from services.shared.api.etags import reject_conditions
 from services.shared.http.admission import Stage

@@ -24,7 +24,7 @@ from tests.kvstore.state.model import decode_results, encode_entry, error_code, 
 from tests.support.fakes.storage import MemoryDisk
 from tests.support.length import length
 
-LARGE_BYTES = HEADER_BYTES + 20
+LARGE_RECORD_BYTES = HEADER_BYTES + 20
 KEYS = [b"%02d" % number for number in range(24)]
 Sizes = dict[bytes, int]  # key -> record size, including the key
 
@@ -120,7 +120,7 @@ class BudgetModel:
 
     def _replace_one(self, key: bytes) -> None:
         size = self.current.get(key, 0)
-        if size - len(key) >= LARGE_BYTES:
+        if size - len(key) >= LARGE_RECORD_BYTES:
             self._charge("REPLACED", 1, size)
 
     def _range(self, start: bytes, end: bytes | None, pending: dict[bytes, int | None], *, deleted: bool) -> None:
@@ -156,7 +156,7 @@ def patch_limits(limits: dict[str, int]) -> Iterator[None]:
     with ExitStack() as stack:
         for name, limit in limits.items():
             stack.enter_context(patch.object(model, name, limit))
-        stack.enter_context(patch.object(txn, "LARGE_BYTES", LARGE_BYTES))
+        stack.enter_context(patch.object(txn, "LARGE_RECORD_BYTES", LARGE_RECORD_BYTES))
         yield
 
 

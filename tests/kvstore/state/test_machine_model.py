@@ -124,7 +124,7 @@ class Replica(RuleBasedStateMachine):
         self.cleanup = ExitStack()
         for module, name, limit in (
             (model, "LEASE_KEYS_MAX", 3),
-            (mvcc, "_STEPS_MAX", 2),
+            (mvcc, "_STEPS_BEFORE_SEEK", 2),
             (mvcc, "CACHE_GENERATION_BYTES", 500),
             (mvcc, "_EVICTION_BATCH_SIZE", 1),
             (mvcc, "_PREFETCH_BATCH_SIZE", 2),

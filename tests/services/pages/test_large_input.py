@@ -6,7 +6,7 @@ import pytest
 from aiohttp import web
 from yarl import URL
 
-from services.pages.visitor import sent_forms
+from services.pages.visitor import deduplication
 from tests.services.pages.conftest import Pages
 from tests.support.shop.many_products import COOKIE_SKUS, SKUS
 
@@ -37,8 +37,8 @@ async def test_large_headers_are_neither_forwarded_nor_fully_parsed(
 
 
 async def test_full_carts_do_not_exhaust_double_click_protection(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sent_forms, "_FORMS_MAX", 12)
-    monkeypatch.setattr(sent_forms, "_TTL_S", 600)
+    monkeypatch.setattr(deduplication, "_FORMS_MAX", 12)
+    monkeypatch.setattr(deduplication, "_TTL_S", 600)
     attacker = await (await pages.guest()).add_to_cart("cup")
     fields = attacker.fields("update")
     cookies = {"shop-cart-0": "|".join(f"{sku}:1" for sku in COOKIE_SKUS[:50])}

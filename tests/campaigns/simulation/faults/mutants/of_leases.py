@@ -25,7 +25,7 @@ def leases_expire_a_second_early(patches: Patches) -> None:
     """Leases expire up to a second early, as if a clock were ahead."""
     patches.rewrite(
         Leases,
-        "expired",
+        "iter_expired",
         ("while self.expiry_due(log_time_ms):", "while self.expiry_due(log_time_ms + 999):"),
         ("lease.deadline_ms > log_time_ms:", "lease.deadline_ms > log_time_ms + 999:"),
     )

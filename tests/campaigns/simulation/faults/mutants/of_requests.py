@@ -32,7 +32,7 @@ def stale_requests_run(patches: Patches) -> None:
         Sessions,
         "admit",
         (
-            "            response = _STALE if seq > 0 else _BAD_SEQUENCE\n",
+            "            response = _STALE_SEQUENCE if seq > 0 else _BAD_SEQUENCE\n",
             "            return session\n",
         ),
     )
