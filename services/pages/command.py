@@ -46,7 +46,7 @@ def main(
 ) -> None:
     """Run the storefront and the back office.
 
-    Requires the user and order services. The store is only queried for its status. For a demo, use `make run`.
+    Requires the user and order services. The store is only queried for its status. To try it, use `make run`.
 
     \b
     Variables:

@@ -396,7 +396,7 @@ class RocksStorage:
     every file.
 
     Gaps describe the current state, so a scan that outlives a write must also consider the keys deleted since it
-    started. Gaps are not persisted: after a restart, the first scan rediscovers them in short steps (`tombstones.py`).
+    started. Gaps are not persisted: after a restart, the first scan finds them again in short steps (`tombstones.py`).
     """
 
     __slots__ = (

@@ -276,7 +276,7 @@ def _prompt_for_settings(
 
 
 def _is_valid_backup_dir(backups: str) -> bool:
-    """Return whether a directory is visible to the sandboxed unit, and its path is safe in a unit file."""
+    """Return whether a directory is visible to the hardened unit, and its path is safe in a unit file."""
     is_allowed = re.compile(r'/(?!(etc|home|root|tmp|var/(lib|log|tmp))(/|$))[^"%\\\x00-\x1f]+').fullmatch
     return bool(is_allowed(backups) and is_allowed(os.path.realpath(backups)))
 

@@ -49,7 +49,7 @@ from services.orders.providers.provider import (
 )
 from services.shared.store.ids import ID_MAX, now_ms
 
-_POLL_S: Final = 0.2  # provider sandboxes allow about 25 requests a second
+_POLL_S: Final = 0.2  # in test mode, providers allow about 25 requests a second
 _CLOCK_SKEW_MS: Final = 300_000  # the provider's clock may be this far behind
 _OFFLINE_REASON: Final = "staff record these payments manually"
 T = TypeVar("T")
@@ -60,7 +60,7 @@ class ContractBroken(AssertionError):
 
 
 class Rig:
-    """The adapter under test and its fixtures. Override the hooks that your provider's sandbox supports.
+    """The adapter under test and its fixtures. Override the hooks that your provider's test mode supports.
 
     - `reopen` creates a second adapter for the same account with another HTTP client, so that a check can drop its
       responses.

@@ -26,7 +26,7 @@ _PREFLIGHT_HEADERS: Final = {
 def parse_origin(text: str) -> str:
     """Normalise an origin as browsers do: `https://App.example:443/` becomes `https://app.example`.
 
-    Raises ValueError if it is invalid. This includes `null`, which any page can send from a sandboxed frame.
+    Raises ValueError if it is invalid. This includes `null`, which any page can send from an opaque-origin iframe.
     """
     match = _ORIGIN_PATTERN.fullmatch(text.lower())
     if match is None or int(match[3] or 0) > 65535:
