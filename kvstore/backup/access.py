@@ -85,7 +85,9 @@ class RestoredAccess:
 
     def _apply_change(self, restored: AccessKey, before: AccessKey, after: AccessKey) -> AccessKey:
         """Return the restored key, updated for a change of the live key from `before` to `after`."""
-        # A disk rollback can revive expired secrets. These have lower numbers, as may the secrets issued after it.
+        # A disk rollback can revive old secrets, so add only secrets that were never seen before and whose number is
+        # not below the restored ones. A rollback also reuses numbers, so ignore them if the live key no longer shares a
+        # secret with the restored key.
         numbers_by_hash = {secret.sha256: secret.number for secret in restored.secrets}
         is_in_sync = any(secret.sha256 in numbers_by_hash for secret in before.secrets)
         min_number = max(numbers_by_hash.values()) if is_in_sync else 0
@@ -105,7 +107,7 @@ class RestoredAccess:
         for name in take_keys:
             if name not in self._newest:
                 message = (
-                    f"access key {name!r} does not exist at the end of the backup. Later keys: "
+                    f"access key {name!r} does not exist at the end of the backup. Keys that you can add: "
                     f"{', '.join(self.later_keys) or 'none'}"
                 )
                 raise Refused(message, code="access_key_unknown")

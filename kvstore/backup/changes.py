@@ -41,7 +41,7 @@ class Step(Struct, array_like=True, frozen=True):
     - `since_ms`, `until_ms`: the time up to which all commits are saved, before and after this step.
     - `seen_ms`: when the cluster responded.
     - `lag_ms`: how far log time was behind the wall clock at that point.
-    - `leapt_ms`: see `NodeStatus`. Set only if the step contains commits or access keys.
+    - `leapt_ms`: a copy of `NodeStatus.leapt_ms`. Set only if the step contains commits or access keys.
     """
 
     revision: int

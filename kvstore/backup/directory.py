@@ -73,7 +73,7 @@ _PREVIOUS_DIR = re.compile(r"previous-[0-9a-f]{8}")
 class Base(Struct):
     """A full backup at `revision`, usable for restores to `time_ms` or later.
 
-    `link` is the hash of the frame preceding its segment. `sha256` covers the file, and `digest` its records.
+    `link` is the hash of the last frame before its segment. `sha256` covers the file, and `digest` its records.
     """
 
     segment: int
@@ -453,7 +453,7 @@ class DirectoryReader:
             candidates = [(c, base) for c in chains for base in c.bases if base.time_ms <= at_ms <= c.time_ms]
             candidates = self._resolve_overlap(candidates, at_ms)
         else:
-            description = "a base for its newest changes"
+            description = "a base backup for its newest changes"
             candidates = [(c, base) for c in chains[-1:] for base in c.bases]
             if candidates:
                 revision, at_ms = chains[-1].revision, chains[-1].time_ms
@@ -512,7 +512,9 @@ class DirectoryReader:
     def _resolve_overlap(self, candidates: list[tuple[Chain, Base]], at_ms: int) -> list[tuple[Chain, Base]]:
         """Return the candidates whose chain actually observed `at_ms`. Raises `Refused` if that is ambiguous.
 
-        Chains overlap in time only if a clock was wrong, in which case a leap does not prove that the cluster was idle.
+        A leap (see `Chain.leaps`) normally means that the cluster was down, so its state did not change. However,
+        chains overlap in time only if a clock was wrong. The leap may then be a clock jump, which says nothing about
+        the state.
         """
 
         def is_leap(chain: Chain) -> bool:
@@ -561,7 +563,7 @@ class DirectoryReader:
             if revision not in (None, chain.revision):
                 raise self._damage_error(_segment_name(chain.segment), f"is missing changes after revision {revision}")
         if not self.spans or not self.manifest.chains[-1].bases:
-            raise self._incomplete_error("a base for its newest changes")
+            raise self._incomplete_error("a base backup for its newest changes")
         for (chain, before), (next_chain, after) in pairwise(zip(self.manifest.chains, self.spans, strict=True)):
             is_upgrade = chain.fingerprint is None and next_chain.fingerprint is not None
             if is_upgrade and after.first_revision >= before.last_revision:

@@ -179,7 +179,7 @@ class Follower:
         await self._fetch_page(_METADATA_ONLY)
         previous = await _run_in_thread(self._writer.quarantine)
         reason = f"the earlier backups are not signed with the follower's keys, and were moved to {previous}"
-        self._log.error("starting a new base", why=reason)
+        self._log.error("starting a new base backup", why=reason)
         self._writer.manifest.problem, self._needs_chain = reason, True
 
     def _check_id(self, cluster_id: str) -> None:
@@ -213,7 +213,9 @@ class Follower:
 
     def _break_chain(self, reason: str) -> None:
         self._log.error(
-            "the backup has a gap; starting a new base", why=reason, after=format_time(self._writer.chain.time_ms)
+            "the backup has a gap; starting a new base backup",
+            why=reason,
+            after=format_time(self._writer.chain.time_ms),
         )
         self._writer.manifest.problem = f"the backup has a gap: {reason}"
         self._needs_chain, self._next_report_at = True, 0.0
@@ -253,7 +255,8 @@ class Follower:
         step = Step(
             revision, chain.time_ms, until_ms, page.clock_ms, page.lag_ms, commits, tuple(renewals), access, leapt_ms
         )
-        # Every poll repeats the last millisecond's renewals until another log entry is written.
+        # A poll fetches the renewals since the previous poll's log time, inclusive. While log time stands still, it
+        # therefore returns the same renewals again.
         has_changes = bool(commits or access or not set(renewals) <= set(self._last_renewals))
         has_changes = has_changes or abs(page.lag_ms - chain.lag_ms) > _LAG_TOLERANCE_MS
         self._last_renewals = step.renewals

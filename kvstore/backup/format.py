@@ -46,8 +46,8 @@ _LEASES_PER_CHUNK = 50_000
 _ACCESS_KEYS_PER_CHUNK = 100  # each key is at most 20 KiB
 # An upper bound on a record's encoded size, excluding its key and value.
 _RECORD_OVERHEAD_BYTES = 48
-# Higher levels are slower and save little. ISA-L produces zlib-compatible output five times faster than zlib, with
-# which compression would dominate the backup time.
+# Higher levels are slower and save little. We use ISA-L, which writes the zlib format five times faster than zlib does.
+# With zlib, compression would dominate the backup time.
 _COMPRESSION_LEVEL = 1
 
 

@@ -99,7 +99,10 @@ class StateBuilder:
         return hasher, leases
 
     def add_access_keys(self, keys: tuple[AccessKey, ...]) -> None:
-        """Add access keys. Call after `add_leases`, so that no new key reuses the number of a lease's removed owner."""
+        """Add access keys.
+
+        Call this after `add_leases`. A lease may belong to a removed key, whose number must not be given to a new key.
+        """
         numbers = [key.number for key in keys] + [secret.number for key in keys for secret in key.secrets]
         Access({key.name: key for key in keys}, max(self._max_owner, *numbers)).prepare(self._batch, Access({}, 0))
 
@@ -116,7 +119,7 @@ class StateBuilder:
     def finish(self, revision: int, log_time_ms: int, members: bytes, command_time: object = None) -> None:
         """Write the metadata for a backup of `revision` taken at `log_time_ms`, and flush the storage.
 
-        Leases resume from that time. `members` is the encoded Raft configuration, and `command_time` comes from the
+        Leases resume from that time. `members` is the encoded Raft configuration, and `command_time` (Redis time) is from the
         extension, or is None if the backup lacks it. The cluster version is set to `OLDEST`, because members may be
         restored by different releases.
         """

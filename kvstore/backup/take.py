@@ -178,7 +178,10 @@ class BackupReporter(Protocol):
 
 
 class _ForwardOnly:
-    """Makes a stream unseekable. After `>> FILE`, its position is 0 even if the file already contains data."""
+    """Makes a stream unseekable.
+
+    Rewinding could destroy data: after `>> FILE`, the stream reports position 0 even if the file is not empty.
+    """
 
     def __init__(self, stream: BinaryIO) -> None:
         self.write = stream.write
@@ -308,7 +311,7 @@ async def _write_backup(
                     leases_task = asyncio.ensure_future(_fetch_leases(client))
                 await in_thread(write, page.records)
                 progress(done_bytes, page.size_bytes)
-        assert leases_task is not None, "an export has at least one page"
+        assert leases_task is not None, "expected the export to have at least one page"
         leases = await leases_task
     finally:
         if leases_task is not None:

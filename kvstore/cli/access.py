@@ -194,7 +194,7 @@ async def _confirm_secret(
             async with kvstore.connect(url, timeout_s=connection.timeout_s) as client:
                 await client.status()
         except KvError:
-            echo(f"if the secret becomes valid later, this is its URL: {cluster.url(credentials)}", err=True)
+            echo(f"the secret may still become valid; if so, use this URL: {cluster.url(credentials)}", err=True)
         else:
             return
         raise
@@ -284,7 +284,7 @@ def rotate(name: str, overlap_s: float, finish: bool, undo: bool, output: str, c
       kvstore access rotate shop                           give the new URL to all programs that use the key
       kvstore access rotate shop --finish                  then invalidate the old secret
 
-    Without --finish, the old secret expires after a day. If a secret was stolen, run both commands immediately.
+    By default, the old secret expires after a day. If a secret was stolen, run both commands immediately.
     """
     if finish and undo:
         raise click.UsageError("--finish and --undo are mutually exclusive")

@@ -229,7 +229,7 @@ def _follow(
         task = asyncio.create_task(Follower(client, writer, log, keep_s=keep_s, base_every_s=base_every_s).run())
         for signum in (signal.SIGINT, signal.SIGTERM):
             asyncio.get_running_loop().add_signal_handler(signum, task.cancel)
-        log.info("following", directory=path, encrypted=bool(keys))
+        log.info("continuous backup started", directory=path, encrypted=bool(keys))
         with suppress(asyncio.CancelledError):
             await task
 
@@ -500,7 +500,7 @@ def _print_restore_warnings(restored: RestoreResult) -> None:
             err=True,
         )
     for key, change in restored.changed_keys.items():
-        echo(f"{key}: {change} later, and the restore keeps that change", err=True)
+        echo(f"{key}: {change} later; this change also applies to the restored store", err=True)
     if restored.changed_keys:
         echo("if a change was wrong, undo it with --ignore-later NAME. Never do that for a stolen key", err=True)
     if restored.later_keys:
@@ -564,7 +564,7 @@ def verify(output: str, connection: Connection) -> int:
         print_table(
             ("node", "address", "records", "digest", "note"), [_replica_row(replica) for replica in result.replicas]
         )
-        summary = "all replicas are the same" if result.agree else "not all replicas are known to be the same"
+        summary = "all replicas are the same" if result.agree else "some replicas differ or could not be compared"
         echo(f"{summary} at revision {result.revision}")
         if result.undecided:
             echo("the replicas are evenly split, so the damaged ones cannot be identified")

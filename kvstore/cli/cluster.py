@@ -82,8 +82,8 @@ def health(output: str, connection: Connection) -> int:
       kvstore health --timeout 60            wait for a cluster that is starting
 
     It commits a write that changes no record. If that succeeds, the exit code is 0, even if a node is down, behind,
-    stalled or damaged: the output lists such nodes and all replica alarms. Otherwise the exit code is 3, after
-    --timeout seconds.
+    stalled or damaged: the output lists such nodes and all replica alarms. The exit code is 3 if the store is over its
+    quota, or if the write does not commit within --timeout seconds.
     """
 
     async def check(client: Client) -> tuple[str, Responses]:
@@ -182,7 +182,7 @@ def _summarize_members(nodes: Responses) -> str:
     healthy = [name for name in voters if name not in problems]
     text = f"{len(healthy)} of {len(voters)} voters responding"
     text += " and up to date" if len(healthy) + len(unreachable) < len(voters) else ""
-    text += f" (not {', '.join(unreachable)})" if unreachable else ""
+    text += f" (unreachable: {', '.join(unreachable)})" if unreachable else ""
     for name, problem in problems.items():
         text += "" if name in unreachable else f"; {'' if name in voters else 'learner '}{name}: {problem}"
     return text

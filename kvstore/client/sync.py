@@ -517,7 +517,8 @@ class SyncClient(Traceable):
                 try:
                     with txn, transaction_scope(thread.client, attempt):
                         result = body(txn)
-                        # A body that used the transaction has evidently run, so it may legitimately return a generator.
+                        # A returned generator usually means that the body never ran. Allow it if the transaction was
+                        # used.
                         if not (inspect.isgenerator(result) and attempt._is_used()):
                             check_callback_result("body", result)
                         return result
@@ -795,9 +796,9 @@ class SyncTypedQueue(Generic[T]):
     ) -> None:
         """Call `handler(txn, job)` for each job, in `at_once` threads. See `TypedQueue.work`.
 
-        After Ctrl-C this raises `KeyboardInterrupt`, after SIGTERM the process exits, and if another thread closes the
-        client it returns. In each case, running jobs first get `stop_s` seconds to finish, unless a second signal
-        interrupts them. An interrupted handler keeps running in its thread, but its transaction writes nothing.
+        Runs until Ctrl-C (raises `KeyboardInterrupt`), SIGTERM (exits the process) or `close()` in another thread
+        (returns). In each case, running jobs first get `stop_s` seconds to finish, unless a second signal interrupts
+        them. An interrupted handler keeps running in its thread, but its transaction writes nothing.
         """
         check_callback("handler", handler)
         thread, queue = self._unwrap()
@@ -911,7 +912,7 @@ class SyncCollection(CollectionParts[T]):
     def within(self, txn: SyncTransaction) -> SyncTransactionCollection[T]:
         """Return a view of the collection bound to `txn`: `orders.within(txn).put(7, order)`."""
         if not isinstance(txn, SyncTransaction):
-            raise TypeError(f"within requires a transaction from a blocking client, not {type(txn).__name__}")
+            raise TypeError(f"within() requires a transaction from a blocking client, not {type(txn).__name__}")
         thread, wrapped = txn._unwrap()
         return SyncTransactionCollection(thread, TransactionCollection(wrapped, self._layout))
 

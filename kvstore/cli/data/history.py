@@ -127,8 +127,8 @@ def compact(revision: int | None, output: str, connection: Connection) -> None:
 async def compact_all(client: Client) -> int:
     """Discard all history, and return the compacted revision."""
     revision = 0
-    # History is deleted one whole epoch at a time. With concurrent writers, the first request only closes the current
-    # epoch, and the second deletes it.
+    # History is stored in epochs (runs of revisions), and only whole epochs are deleted. With concurrent writers, the
+    # first request only closes the current epoch, and the second deletes it.
     for _ in range(2):
         revision = (await client.range(prefix=b"", limit=1, keys_only=True)).revision
         try:

@@ -17,7 +17,7 @@ lease_argument = click.argument("lease", type=Integer(1, model.LEASE_ID_MAX))
 
 @click.group(name="lease")
 def group() -> None:
-    """Manage leases, whose records are deleted when they expire.
+    """Manage leases. When a lease expires, its records are deleted.
 
     \b
       kvstore lease grant 60 --id 7          lease 7 expires in a minute
@@ -60,7 +60,7 @@ def revoke(lease: int, output: str, connection: Connection) -> None:
       kvstore lease revoke 7
     """
     result = connection.call(lambda client: client.revoke_lease(lease))
-    text = f"lease {lease} revoked, deleted {result.count}, revision {result.revision}"
+    text = f"lease {lease} revoked at revision {result.revision}; records deleted: {result.count}"
     print_result(output, {"revision": result.revision, "deleted": result.count}, text)
 
 

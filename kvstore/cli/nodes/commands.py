@@ -233,7 +233,11 @@ def check_addresses(options: ServerOptions) -> None:
         try:
             check_address(advertised or listen)
         except Refused as error:
-            source = f"--{prefix}advertise" if advertised else f"--{prefix}listen, and there is no --{prefix}advertise"
+            source = (
+                f"--{prefix}advertise"
+                if advertised
+                else f"--{prefix}listen (used because --{prefix}advertise is not set)"
+            )
             raise click.UsageError(f"{source}: {error.message}") from None
 
 

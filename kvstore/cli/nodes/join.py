@@ -143,7 +143,7 @@ async def _catch_up(
         except StartupError:  # the cluster has since moved to a version that this release does not support
             raise
         except KvError as error:
-            log.warning("not promoted yet", code=error.code, message=error.message)
+            log.warning("promotion to voter failed; retrying", code=error.code, message=error.message)
             member = _find_member(await _fetch_members(client), name) or member
         raft = node.raft.status()
         previous, position = position, (raft.last_index, raft.applied_index, *raft.receiving_bytes)

@@ -35,7 +35,7 @@ class LossyStream:
 def server_log(node: str, log_format: str, level: str) -> Log:
     """Return a logger that adds the node's name to each line. `auto` means `console` on a terminal, else `json`."""
     with _without_rich():
-        import structlog  # slow to import, and only nodes need it
+        import structlog  # slow to import, and most commands do not need it
 
     is_terminal = sys.stderr.isatty()
     renderer: structlog.typing.Processor

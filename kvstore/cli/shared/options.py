@@ -163,7 +163,7 @@ class Text(click.ParamType[str]):
 
 
 class NodeName(Text):
-    """The name of a node."""
+    """The name of a node or an access key."""
 
     name = "name"
 

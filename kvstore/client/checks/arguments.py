@@ -24,7 +24,10 @@ def check_int(name: str, value: object) -> None:
 
 
 def resolve_range(start: Key | None, end: Key | None, prefix: Key | None) -> tuple[bytes, bytes | None]:
-    """Return `[start, end)` for explicit bounds or a prefix, defaulting to all keys."""
+    """Return `[start, end)` for explicit bounds or a prefix, defaulting to all keys.
+
+    An `end` of None selects the single key `start`, and an empty one means no upper bound.
+    """
     if prefix is not None:
         if start or end is not None:
             raise ValueError("pass either a prefix, or start and end, not both")

@@ -118,7 +118,7 @@ class Layout(Generic[T]):
 
     def counter_key(self, key: ItemKey) -> bytes:
         if self.values.kind is not int:
-            raise TypeError(f"add requires a collection of int, not of {self.values.name}")
+            raise TypeError(f"add() requires a collection of int, not of {self.values.name}")
         return self.key(key)
 
     def bounds(
@@ -409,7 +409,7 @@ class Collection(CollectionParts[T]):
     def within(self, txn: Transaction) -> TransactionCollection[T]:
         """Return a view of the collection bound to `txn`: `orders.within(txn).put(7, order)`."""
         if not isinstance(txn, Transaction):
-            raise TypeError(f"within requires a transaction from an asyncio client, not {type(txn).__name__}")
+            raise TypeError(f"within() requires a transaction from an asyncio client, not {type(txn).__name__}")
         return TransactionCollection(txn, self._layout)
 
 

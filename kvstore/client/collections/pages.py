@@ -16,7 +16,7 @@ from msgspec import Struct
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import key_after, prefix_end
 
-PAGE_RECORDS = 100  # about as many as a user will browse
+PAGE_RECORDS = 100  # the default page size
 
 _Item = TypeVar("_Item")
 _CHECKSUM_BYTES = 4

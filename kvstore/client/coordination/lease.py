@@ -104,7 +104,11 @@ class Lease(AsyncOnlyContext):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Revoke the lease and delete its records. If the store cannot be reached, the lease expires later."""
+        """Revoke the lease and delete its records.
+
+        If the store cannot be reached, the lease expires later, and the error is raised unless the block has already
+        failed.
+        """
         assert self._task is not None
         if kind is GeneratorExit and not _is_loop_running():
             self._abandon()

@@ -417,13 +417,15 @@ class Watch(AsyncOnlyContext):
         stream = self._stream
         if stream.error is None:
             try:
-                stream.loop.call_soon_threadsafe(stream.close, Unavailable("this watch was dropped", code="closed"))
+                stream.loop.call_soon_threadsafe(
+                    stream.close, Unavailable("this watch was garbage collected", code="closed")
+                )
             except RuntimeError:
                 return  # a closed loop has no connections left
 
     @property
     def next_revision(self) -> int:
-        """The revision to continue from. 0 until the watch is established.
+        """The revision to continue from. Without `from_revision`, it is 0 until the watch is established.
 
         Store this number when you have handled all events so far. After a crash, `kv.watch(..., from_revision=number)`
         resumes there without missing or repeating an event.
@@ -432,7 +434,7 @@ class Watch(AsyncOnlyContext):
 
     @property
     def fingerprint(self) -> Fingerprint | None:
-        """Two numbers that identify the history seen so far. None until the watch is established.
+        """Two numbers that identify the history seen so far. May be None until the watch is established.
 
         If you save `next_revision` outside the store, save this too and pass both to `kv.watch`. The watch then raises
         `RevisionCompacted` if the cluster's disks have since been rolled back to an earlier copy.

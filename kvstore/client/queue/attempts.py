@@ -128,7 +128,7 @@ class ResultWriter:
 class JobRun:
     """One attempt at `job`, as passed to its handler.
 
-    `fence` holds while the worker owns the partition. `key` and `revision` identify the job's record. If the job cannot
+    `fence` is the condition that the worker owns the partition. `key` and `revision` identify the record. If it cannot
     be decoded, `unread` contains its raw bytes, and no handler is called.
     """
 

@@ -17,10 +17,11 @@ _in_handler = ContextVar("in_handler", default=False)
 
 
 async def run_isolated(handler: Callable[[], Awaitable[T]]) -> T:
-    """Run `handler` in its own task and return its result. Every failure is raised as an `Exception`.
+    """Run `handler` in its own task and return its result.
 
-    Because asyncio stops the event loop when any task raises `SystemExit`, the handler's subtasks are covered too,
-    unless the program has installed its own task factory.
+    Every failure is raised as an `Exception`, except for `KeyboardInterrupt` and the caller's own cancellation. Because
+    asyncio stops the event loop when any task raises `SystemExit`, the handler's subtasks are covered too, unless the
+    program has installed its own task factory.
     """
     loop, caller = asyncio.get_running_loop(), asyncio.current_task()
     assert caller is not None

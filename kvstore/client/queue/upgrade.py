@@ -26,7 +26,7 @@ _START, _END = b"begun/", b"worker/"
 
 
 async def move_old_jobs(store: Store, old: bytes, new: bytes) -> None:
-    """Move the jobs and dead letters from the prefix `old` to `new`, if the access key may read `old`.
+    """Move the jobs and dead letters to `new_prefix`, if the access key may read `old_prefix`.
 
     Raises `KvError`.
     """

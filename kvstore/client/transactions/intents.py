@@ -2,7 +2,7 @@
 
 The first attempt is purely optimistic. After a conflict, the client sends the leader the failed commit's read and write
 sets, and waits for a *write intent* on them. Other writes to those keys block while the intent is held, so the next
-attempt commits. See `server/writes/intents.py` for the rules, and for the conflicts that an intent cannot prevent.
+attempt usually commits. See `server/writes/intents.py` for the rules and the conflicts that an intent cannot prevent.
 
 If an attempt fails despite an intent, the client also backs off for a random time. If it took longer than an intent can
 be held, the client only backs off, because an intent would block other writers to no effect.

@@ -117,7 +117,7 @@ class Transaction(AsyncOnlyContext):
         self._writes: dict[bytes, Put | Add | Delete] = {}
         self._appends: list[Append] = []
         self.conflicted = False
-        """True if the commit failed because of a conflict with another client. A retry may succeed."""
+        """True if the commit conflicted with another client, or if the snapshot was compacted. A retry may succeed."""
         self.result: TxnResult | None = None
         """The commit response: one result per written key, in order of first write, followed by those of the appends.
         None before the commit, or if nothing was written."""

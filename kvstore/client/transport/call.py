@@ -9,10 +9,13 @@ Each transmission of the request is an *attempt*, whose result determines the ne
 | `outcome_unknown`, or a lost connection | unknown | retry. The session makes this idempotent for writes |
 | `session_expired` | no | retry in a new session, unless an earlier attempt's outcome is unknown |
 
-A write keeps its session and sequence number across attempts, so the store applies it at most once. At the deadline, a
-write raises `OutcomeUnknown` if any attempt may have taken effect. All other calls raise `Unavailable`, with the last
-error code (`storage_failed`, `no_leader` …) reported to the call, to the call opening its session, or to the pool. The
-code is `timeout` if there is none, or if a newer attempt is in flight.
+A write keeps its session and sequence number across attempts, so the store applies it at most once. Cluster changes
+have no session, and are not retried after an unknown outcome (see `AdminCall`).
+
+At the deadline, a write or cluster change raises `OutcomeUnknown` if any attempt may have taken effect. Otherwise the
+call raises `Unavailable` with the last error code that it received, such as `no_leader`. A call that was never sent
+takes its code from the pool, or from the call that is opening its session. The code is `timeout` if there is none, or
+if a newer attempt is in flight.
 
 A call uses a single future and no task. Attempts, backoff and the deadline are driven by callbacks.
 """
@@ -143,7 +146,7 @@ class Call:
             self.future.set_exception(error)
 
     def expire(self) -> None:
-        self.fail(self.no_response_error("no response in time", self.pending_reason().code or "timeout"))
+        self.fail(self.no_response_error("request timed out", self.pending_reason().code or "timeout"))
 
     def drop(self) -> None:
         """Abandon the call, because the caller has stopped waiting."""

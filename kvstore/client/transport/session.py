@@ -33,8 +33,8 @@ from kvstore.protocol.errors import InternalError, KvError, OutcomeUnknown, Unav
 from kvstore.protocol.model import RESPONSES_MAX, CloseSession, KeepSession, OpenSession, SessionResult
 from kvstore.system.timing.countdown import Countdown
 
-# These two share the store's per-session response cache. The reserve lets a few dozen leases renew a few times each
-# while the oldest request is being retried.
+# The window and these reserved slots together fill the store's per-session response cache. The reserve lets a few dozen
+# leases renew a few times each while the oldest request is being retried.
 KEEP_ALIVE_SLOTS = 64
 WINDOW = RESPONSES_MAX - KEEP_ALIVE_SLOTS
 # Twenty maximum-size requests, or a full window at 32 KiB each: enough to saturate a node with modest memory use.
@@ -201,7 +201,7 @@ class LateResultCall(WriteCall):
         return replace(frame, request=Raw(self._noop)) if self._is_late else frame
 
     def expire(self) -> None:
-        error = self.no_response_error("no response in time", "timeout")
+        error = self.no_response_error("request timed out", "timeout")
         if self._is_late or self.future.done() or not isinstance(error, OutcomeUnknown):
             super().expire()
             return

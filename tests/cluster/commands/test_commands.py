@@ -126,7 +126,7 @@ async def test_leases(kv: Run) -> None:
     code, out, _ = await kv("lease", "keep-alive", "7", "--once")
     assert code == 0
     assert "renewed for 60 s" in out
-    assert (await kv("lease", "revoke", "7"))[:2] == (0, "lease 7 revoked, deleted 1, revision 2\n")
+    assert (await kv("lease", "revoke", "7"))[:2] == (0, "lease 7 revoked at revision 2; records deleted: 1\n")
     code, _, err = await kv("lease", "show", "7")
     assert code == 1
     assert "lease_not_found" in err
@@ -323,11 +323,11 @@ async def test_status_and_health_fail_without_quorum(tmp_path: Path) -> None:
         assert (await run("health", "--timeout", "20"))[0] == 0, "health should wait for the cluster to start"
         cluster.kill("n1")
         code, out, _ = await run("health", "--timeout", "20")
-        assert (code, out) == (0, "healthy: 2 of 3 voters responding (not n1)\n")
+        assert (code, out) == (0, "healthy: 2 of 3 voters responding (unreachable: n1)\n")
         cluster.kill("n2")
         code, out, _ = await run("health", "--timeout", "2", "-o", "json")
         assert (code, json.loads(out)["healthy"]) == (3, False)
         code, out, err = await run("status", "--timeout", "2")
         assert code == 3
         assert "n3" in out
-        assert "1 of 3 voters responding (not n1, n2)" in err
+        assert "1 of 3 voters responding (unreachable: n1, n2)" in err

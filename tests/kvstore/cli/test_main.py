@@ -59,7 +59,7 @@ def test_invalid_peers_are_rejected(text: str) -> None:
 @pytest.mark.parametrize(
     ("options", "text"),
     [
-        (("--listen", "0.0.0.0:1", "--client-listen", "127.0.0.1:2"), "--listen, and there is no --advertise"),
+        (("--listen", "0.0.0.0:1", "--client-listen", "127.0.0.1:2"), "--listen (used because --advertise is not set)"),
         (("--listen", "[::]:1", "--client-listen", "127.0.0.1:2"), "is a wildcard address"),
         (("--listen", "127.0.0.1:1", "--client-listen", "127.0.0.1:0"), "there is no --client-advertise"),
         (("--listen", "[::1:1", "--client-listen", "127.0.0.1:2"), "other machines cannot connect to '[::1:1'"),

@@ -83,7 +83,7 @@ class FakeClient:
         ),
         (
             FakeClient(UP_TO_DATE, (*MEMBERS[:2], replace(MEMBERS[2], client_address=""))),
-            "2 of 3 voters responding (not n3)",
+            "2 of 3 voters responding (unreachable: n3)",
         ),
         (
             FakeClient(LAGGING, (*MEMBERS[:2], replace(MEMBERS[2], voter=False))),
