@@ -45,43 +45,43 @@ class RestoredAccess:
     """Computes the keys to restore. Call `observe` with every snapshot from the base to the end of the backup."""
 
     def __init__(self) -> None:
-        self._at_restore_point: dict[str, AccessKey] = {}
-        self._restored: dict[str, AccessKey] = {}
-        self._newest: dict[str, AccessKey] = {}
-        self._changed_later: set[str] = set()  # keys that changed after the restore point
+        self._keys_at_restore_point: dict[str, AccessKey] = {}
+        self._restored_keys: dict[str, AccessKey] = {}
+        self._latest_keys: dict[str, AccessKey] = {}
+        self._names_changed_later: set[str] = set()  # keys that changed after the restore point
         self._overlap_remaining_ms: dict[AccessSecret, int] = {}  # measured when the secret was first seen
         self._seen_hashes: set[bytes] = set()
         self._had_keys = False
         self._revoked_at_restore_point: dict[str, int] = {}
         self.revoked: dict[str, int] = {}
 
-    def observe(self, saved: SavedAccess, log_time_ms: int, predates_restore: Callable[[str | None], bool]) -> None:
+    def observe(self, snapshot: SavedAccess, log_time_ms: int, predates_restore: Callable[[str | None], bool]) -> None:
         """Process the next snapshot.
 
         `predates_restore(name)` returns whether the key's last change is known to be no later than the restore point.
         With None, it answers for the whole snapshot.
         """
-        previous, self._newest = self._newest, {key.name: key for key in saved.keys}
-        self._had_keys |= bool(saved.keys)
-        for name in previous.keys() | self._newest.keys():
-            key, restored = self._newest.get(name), self._restored.get(name)
+        previous, self._latest_keys = self._latest_keys, {key.name: key for key in snapshot.keys}
+        self._had_keys |= bool(snapshot.keys)
+        for name in previous.keys() | self._latest_keys.keys():
+            key, restored = self._latest_keys.get(name), self._restored_keys.get(name)
             if key == previous.get(name):
                 continue
-            if name in self._changed_later or not predates_restore(name if key else None):
-                self._changed_later.add(name)
+            if name in self._names_changed_later or not predates_restore(name if key else None):
+                self._names_changed_later.add(name)
                 if key and restored and key.number == restored.number:
-                    self._restored[name] = self._apply_change(restored, previous[name], key)
+                    self._restored_keys[name] = self._apply_change(restored, previous[name], key)
                 else:
-                    self._restored.pop(name, None)
+                    self._restored_keys.pop(name, None)
             else:
-                _set_or_remove(self._restored, name, key)
-                _set_or_remove(self._at_restore_point, name, key)
+                _set_or_remove(self._restored_keys, name, key)
+                _set_or_remove(self._keys_at_restore_point, name, key)
             for secret in key.secrets if key else ():
                 self._overlap_remaining_ms.setdefault(secret, max(0, secret.until_ms - log_time_ms))
                 self._seen_hashes.add(secret.sha256)
         if predates_restore(None):
-            self.revoked, self._revoked_at_restore_point = {}, saved.revoked
-        self.revoked |= {name: max(time_s, self.revoked.get(name, 0)) for name, time_s in saved.revoked.items()}
+            self.revoked, self._revoked_at_restore_point = {}, snapshot.revoked
+        self.revoked |= {name: max(time_s, self.revoked.get(name, 0)) for name, time_s in snapshot.revoked.items()}
 
     def _apply_change(self, restored: AccessKey, before: AccessKey, after: AccessKey) -> AccessKey:
         """Return the restored key, updated for a change of the live key from `before` to `after`."""
@@ -105,33 +105,35 @@ class RestoredAccess:
         Raises `Refused` (`access_key_unknown`).
         """
         for name in take_keys:
-            if name not in self._newest:
+            if name not in self._latest_keys:
                 message = (
                     f"access key {name!r} does not exist at the end of the backup. Keys that you can add: "
                     f"{', '.join(self.later_keys) or 'none'}"
                 )
                 raise Refused(message, code="access_key_unknown")
-            self._restored[name] = self._at_restore_point[name] = self._newest[name]
+            self._restored_keys[name] = self._keys_at_restore_point[name] = self._latest_keys[name]
         for name in ignore_later:
             if name not in self.changed_keys:
                 message = (
                     f"{name!r} has no later change to ignore. Choose from: {', '.join(self.changed_keys) or 'none'}"
                 )
                 raise Refused(message, code="access_key_unknown")
-            _set_or_remove(self._restored, name, self._at_restore_point.get(name))
+            _set_or_remove(self._restored_keys, name, self._keys_at_restore_point.get(name))
             _set_or_remove(self.revoked, name, self._revoked_at_restore_point.get(name))
 
     @property
     def later_keys(self) -> list[str]:
         """The keys whose later creation or added permissions are omitted from the restore."""
-        return sorted(name for name, key in self._newest.items() if not _covers(self._restored.get(name), key))
+        return sorted(
+            name for name, key in self._latest_keys.items() if not _covers(self._restored_keys.get(name), key)
+        )
 
     @property
     def changed_keys(self) -> dict[str, str]:
         """The keys and certificates affected by a change after the restore point, with a description of each change."""
         changes: dict[str, list[str]] = defaultdict(list)
-        for name, key in self._at_restore_point.items():
-            restored = self._restored.get(name)
+        for name, key in self._keys_at_restore_point.items():
+            restored = self._restored_keys.get(name)
             if restored is None:
                 changes[name].append("its key was removed")
                 continue
@@ -145,7 +147,7 @@ class RestoredAccess:
 
     def keys(self, log_time_ms: int) -> tuple[AccessKey, ...]:
         """Return the restored keys, sorted by name, for a store whose log time starts at `log_time_ms`."""
-        if self._had_keys and not self._restored:  # a store without keys would be open to everyone
+        if self._had_keys and not self._restored_keys:  # a store without keys would be open to everyone
             return (AccessKey(ANYBODY, 0, (), (), False),)
 
         def cap_expiry(secret: AccessSecret) -> AccessSecret:
@@ -154,7 +156,7 @@ class RestoredAccess:
             )
 
         return tuple(
-            replace(key, secrets=tuple(map(cap_expiry, key.secrets))) for _, key in sorted(self._restored.items())
+            replace(key, secrets=tuple(map(cap_expiry, key.secrets))) for _, key in sorted(self._restored_keys.items())
         )
 
 

@@ -45,10 +45,12 @@ def sign(keys: Sequence[WriteKey], *message: str | bytes) -> bytes:
     return b" ".join(hmac.digest(key.secret.encode(), encoded, "sha256").hex().encode() for key in keys)
 
 
-def is_signed(trusted: Sequence[WriteKey], signatures: bytes, *message: str | bytes) -> bool:
-    """Return whether a trusted key signed the message. Always true if `trusted` is empty."""
-    expected = sign(trusted, *message).split()
-    return not trusted or any(hmac.compare_digest(valid, actual) for valid in expected for actual in signatures.split())
+def is_signed(trusted_keys: Sequence[WriteKey], signatures: bytes, *message: str | bytes) -> bool:
+    """Return whether a trusted key signed the message. Always true if `trusted_keys` is empty."""
+    expected = sign(trusted_keys, *message).split()
+    return not trusted_keys or any(
+        hmac.compare_digest(valid, actual) for valid in expected for actual in signatures.split()
+    )
 
 
 def unauthenticated_error(name: str) -> Refused:

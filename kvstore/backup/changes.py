@@ -118,30 +118,30 @@ class Replay:
         """
         target, at_ms, base_revision = self._target_revision, self._at_ms, self.revision
         yield from self._base
-        last: Step | None = None
+        last_step: Step | None = None
         with closing(self._steps):
             for step in self._steps:
-                if last is not None and target is None and at_ms is not None and step.since_ms >= at_ms:
+                if last_step is not None and target is None and at_ms is not None and step.since_ms >= at_ms:
                     break
-                for timed in step.commits:
-                    commit = timed.commit
-                    if commit.revision > self.revision and not self._should_apply(timed):
+                for timed_commit in step.commits:
+                    commit = timed_commit.commit
+                    if commit.revision > self.revision and not self._should_apply(timed_commit):
                         break
                     if commit.revision >= base_revision:
                         self.revision = commit.revision
-                        self.time_ms, self.log_time_ms = timed.latest_ms, commit.log_time_ms
+                        self.time_ms, self.log_time_ms = timed_commit.latest_ms, commit.log_time_ms
                     if commit.revision > base_revision:
                         yield commit
                 yield step.renewals
                 if step.leapt_ms is not None:
                     self.leapt_ms = step.leapt_ms
-                last, self._seen_ms = step, step.seen_ms
+                last_step, self._seen_ms = step, step.seen_ms
                 if self._is_final_step(step):
                     break
-            assert last is not None, "a base must be followed by at least one step"
+            assert last_step is not None, "a base must be followed by at least one step"
         if at_ms is not None or not self.time_ms:
-            self.time_ms = last.until_ms if at_ms is None else at_ms
-            self.log_time_ms = max(self.log_time_ms, self.time_ms - last.lag_ms)
+            self.time_ms = last_step.until_ms if at_ms is None else at_ms
+            self.log_time_ms = max(self.log_time_ms, self.time_ms - last_step.lag_ms)
         if target is not None and self.revision != target:
             raise _gap_error(self.revision)
 
@@ -181,36 +181,36 @@ class Replay:
             return self._target_revision is not None and step.revision >= self._target_revision
         return self._target_revision is None and step.until_ms >= self._at_ms
 
-    def _should_apply(self, timed: TimedCommit) -> bool:
+    def _should_apply(self, timed_commit: TimedCommit) -> bool:
         """Return whether the next commit is at or before the restore point."""
-        if timed.commit.revision != self.revision + 1:
+        if timed_commit.commit.revision != self.revision + 1:
             raise _gap_error(self.revision)
         if self._target_revision is not None:
-            return timed.commit.revision <= self._target_revision
+            return timed_commit.commit.revision <= self._target_revision
         assert self._at_ms is not None
-        if timed.earliest_ms <= self._at_ms < timed.latest_ms:
+        if timed_commit.earliest_ms <= self._at_ms < timed_commit.latest_ms:
             raise Refused(
-                f"revision {timed.commit.revision} was committed between {format_time(timed.earliest_ms)} and "
-                f"{format_time(timed.latest_ms)}; the exact time is unknown because of an outage or a clock change. "
+                f"revision {timed_commit.commit.revision} was committed between {format_time(timed_commit.earliest_ms)} and "
+                f"{format_time(timed_commit.latest_ms)}; the exact time is unknown because of an outage or a clock change. "
                 f"Use --revision {self.revision} for the state before it, or choose another time",
                 code="backup_time_unclear",
             )
-        return timed.latest_ms <= self._at_ms
+        return timed_commit.latest_ms <= self._at_ms
 
     def leases(self, renewals: Mapping[int, Renewal | None]) -> tuple[SavedLease, ...]:
         """Return the leases to restore, sorted by id, given the last known renewal of each."""
-        leases, unseen = [], 0
+        leases, unknown_expiry_count = [], 0
         for lease, renewal in sorted(renewals.items()):
             remaining_ms = 0 if renewal is None else renewal.log_time_ms + renewal.ttl_ms - self.log_time_ms
             if renewal is None or remaining_ms < -_EXPIRY_GRACE_MS:
                 # The lease was granted or renewed after one poll and ended before the next.
                 remaining_ms = max(0, self._seen_ms - self.time_ms)
-                unseen += 1
+                unknown_expiry_count += 1
             ttl_ms = max(LEASE_TTL_MS_MIN, remaining_ms) if renewal is None else renewal.ttl_ms
             leases.append(SavedLease(lease, ttl_ms, max(0, min(ttl_ms, remaining_ms)), renewal.owner if renewal else 0))
-        if unseen:
+        if unknown_expiry_count:
             self.warnings.append(
-                f"{unseen} leases ended before the backup could record their expiry times. Their records are "
+                f"{unknown_expiry_count} leases ended before the backup could record their expiry times. Their records are "
                 f"restored, but expire within {max(0, self._seen_ms - self.time_ms) // 1000 + 1} s of startup"
             )
         return tuple(leases)

@@ -66,8 +66,8 @@ SEGMENT_BYTES = 64 * 1024 * 1024
 # Exceeds the largest possible step: all leases (14 MB), all access keys (30 MB) and a page of changes.
 _STEP_BYTES_MAX = 64 * 1024 * 1024
 _FRAME_HEADER_BYTES = 4 + 32
-_BACKUP_FILE = re.compile(r"([0-9]{12}\.(base|log)|MANIFEST)(\.[0-9a-f]{8}\.part)?")
-_PREVIOUS_DIR = re.compile(r"previous-[0-9a-f]{8}")
+_BACKUP_FILE_PATTERN = re.compile(r"([0-9]{12}\.(base|log)|MANIFEST)(\.[0-9a-f]{8}\.part)?")
+_QUARANTINE_DIR_PATTERN = re.compile(r"previous-[0-9a-f]{8}")
 
 
 class Base(Struct):
@@ -218,7 +218,9 @@ class DirectoryWriter:
             self._opener = partial(regular_file_opener, dir_fd=self.dir_fd)
             sync_parent_directory(path)
             entries = [name for name in os.listdir(self.dir_fd) if name not in ("LOCK", "lost+found")]
-            entries = [name for name in entries if not (name.endswith(".part") or _PREVIOUS_DIR.fullmatch(name))]
+            entries = [
+                name for name in entries if not (name.endswith(".part") or _QUARANTINE_DIR_PATTERN.fullmatch(name))
+            ]
             if entries and MANIFEST not in entries:
                 message = f"{path} contains other files ({entries[0]}) and no {MANIFEST}: use an empty directory"
                 raise StartupError(message, code="data_dir_not_empty")
@@ -246,23 +248,23 @@ class DirectoryWriter:
 
         The name is derived from the manifest, which is moved last, so an interrupted move resumes on restart.
         """
-        previous = f"previous-{self.sha256(MANIFEST).hex()[:8]}"
+        subdirectory = f"previous-{self.sha256(MANIFEST).hex()[:8]}"
         with suppress(FileExistsError):
-            os.mkdir(previous, 0o700, dir_fd=self.dir_fd)
-        target = os.open(previous, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=self.dir_fd)
+            os.mkdir(subdirectory, 0o700, dir_fd=self.dir_fd)
+        target = os.open(subdirectory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=self.dir_fd)
         try:
-            for name in (*filter(_BACKUP_FILE.fullmatch, set(os.listdir(self.dir_fd)) - {MANIFEST}), MANIFEST):
+            for name in (*filter(_BACKUP_FILE_PATTERN.fullmatch, set(os.listdir(self.dir_fd)) - {MANIFEST}), MANIFEST):
                 os.rename(name, name, src_dir_fd=self.dir_fd, dst_dir_fd=target)
             sync_parent_directory(MANIFEST, target)
         finally:
             os.close(target)
         self.manifest, self.is_trusted = Manifest(FORMAT, (), self.recipients, []), True
-        return previous
+        return subdirectory
 
-    def remove_previous(self, time_ms: int) -> None:
+    def remove_quarantined(self, time_ms: int) -> None:
         """Delete directories quarantined before `time_ms`, provided that the current backups go back that far."""
         if any(base.time_ms <= time_ms for chain in self.manifest.chains for base in chain.bases):
-            for name in filter(_PREVIOUS_DIR.fullmatch, os.listdir(self.dir_fd)):
+            for name in filter(_QUARANTINE_DIR_PATTERN.fullmatch, os.listdir(self.dir_fd)):
                 info = os.lstat(name, dir_fd=self.dir_fd)
                 if stat.S_ISDIR(info.st_mode) and info.st_mtime * 1000 < time_ms:
                     shutil.rmtree(name, dir_fd=self.dir_fd)
@@ -327,12 +329,12 @@ class DirectoryWriter:
         chains, dropped_any = self.manifest.chains, False
         while chains and chains[0].bases:
             oldest, bases = chains[0], chains[0].bases
-            later = [base.time_ms for chain in chains[1:] for base in chain.bases]
+            later_base_times = [base.time_ms for chain in chains[1:] for base in chain.bases]
             is_in_future = oldest.time_ms > chains[-1].time_ms  # written with a wrong clock, so it would not age out
             if len(bases) > 1 and bases[1].time_ms <= time_ms:
                 del bases[0]
                 oldest.leaps = tuple(leap for leap in oldest.leaps if leap[1] > bases[0].time_ms)
-            elif later and (oldest.time_ms < time_ms or (is_in_future and later[0] <= time_ms)):
+            elif later_base_times and (oldest.time_ms < time_ms or (is_in_future and later_base_times[0] <= time_ms)):
                 del chains[0]
             else:
                 break
@@ -341,9 +343,9 @@ class DirectoryWriter:
 
     def remove_unused(self) -> None:
         """Delete unreferenced files and truncate uncommitted steps. Do not call while a base is being written."""
-        used = {MANIFEST}.union(*map(_required_files, self.manifest.chains))
+        used_files = {MANIFEST}.union(*map(_required_files, self.manifest.chains))
         for name in os.listdir(self.dir_fd):
-            if name not in used and _BACKUP_FILE.fullmatch(name):
+            if name not in used_files and _BACKUP_FILE_PATTERN.fullmatch(name):
                 os.remove(name, dir_fd=self.dir_fd)
         for chain in self.manifest.chains:
             if chain.bases and self._last_segment_size(chain) > chain.size_bytes:
@@ -353,10 +355,10 @@ class DirectoryWriter:
     def find_lost_file(self) -> str:
         """Return the name of a missing or truncated file that the latest state needs, or an empty string."""
         chain = self.chain
-        needed = _required_files(msgspec.structs.replace(chain, bases=chain.bases[-1:]))
-        if needed and self._last_segment_size(chain) < chain.size_bytes:
+        required_files = _required_files(msgspec.structs.replace(chain, bases=chain.bases[-1:]))
+        if required_files and self._last_segment_size(chain) < chain.size_bytes:
             return _segment_name(chain.segment)
-        return min(needed - set(os.listdir(self.dir_fd)), default="")
+        return min(required_files - set(os.listdir(self.dir_fd)), default="")
 
     def _last_segment_size(self, chain: Chain) -> int:
         try:
@@ -441,8 +443,10 @@ class DirectoryReader:
         if revision is not None:
             description = f"revision {revision}"
             candidates = [(c, base) for c in chains for base in c.bases if base.revision <= revision <= c.revision]
-            last = candidates[-1][0] if candidates else None
-            if last and any(c.is_lost or c.revision > last.bases[0].revision for c, _ in candidates if c is not last):
+            last_chain = candidates[-1][0] if candidates else None
+            if last_chain and any(
+                c.is_lost or c.revision > last_chain.bases[0].revision for c, _ in candidates if c is not last_chain
+            ):
                 raise Refused(
                     f"revision {revision} is ambiguous, because the cluster's disks were rolled back to an earlier "
                     f"copy. Use --chain or --at. {self._path} can restore {self._describe_spans()}",
@@ -459,36 +463,42 @@ class DirectoryReader:
                 revision, at_ms = chains[-1].revision, chains[-1].time_ms
         if not candidates:
             raise self._incomplete_error(description)
-        selected, base = candidates[-1]
+        selected_chain, base = candidates[-1]
         # Prefer an earlier base for 1.0.0 chains, which do not record when access keys changed: a base at the target
         # revision may have been taken long after that revision was committed.
-        if at_ms is None and selected.fingerprint is None:
-            earlier = [other for other in selected.bases if other.revision < (revision or 0)]
-            base = earlier[-1] if earlier else selected.bases[0]
-        parts = self._records(base), self._steps(selected, base), partial(self._access_steps, selected, base)
+        if at_ms is None and selected_chain.fingerprint is None:
+            earlier_bases = [other for other in selected_chain.bases if other.revision < (revision or 0)]
+            base = earlier_bases[-1] if earlier_bases else selected_chain.bases[0]
+        parts = (
+            self._records(base),
+            self._steps(selected_chain, base),
+            partial(self._access_steps, selected_chain, base),
+        )
         replay = Replay(self.manifest.ancestors, base.revision, *parts, revision=revision, at_ms=at_ms)
-        numbered = enumerate(self.manifest.chains, 1)
-        if lost := [str(number) for number, other in numbered if other.is_lost and other.segment < base.segment]:
+        numbered_chains = enumerate(self.manifest.chains, 1)
+        if lost_chains := [
+            str(number) for number, other in numbered_chains if other.is_lost and other.segment < base.segment
+        ]:
             replay.warnings.append(
                 "this state is from after a rollback of the cluster's disks, which may have reinstated removed "
-                f"access keys. The lost changes are in chain {' and '.join(lost)}; `kvstore backup --check` lists all "
+                f"access keys. The lost changes are in chain {' and '.join(lost_chains)}; `kvstore backup --check` lists all "
                 "chains"
             )
         return replay
 
     def _access_steps(
-        self, base_chain: Chain, first: Base, warn: Callable[[str], None]
+        self, base_chain: Chain, first_base: Base, warn: Callable[[str], None]
     ) -> Iterator[tuple[AccessStep, bool]]:
-        """Yield `(step, is_same_chain)` for every step from the base `first` onwards, including later chains.
+        """Yield `(step, is_same_chain)` for every step from the base `first_base` onwards, including later chains.
 
         If later steps are unreadable, warn and resume at the next base, whose first step contains all access keys.
         """
         step = None
         for chain in self.manifest.chains:
             # A chain already contains steps while its first base is still being written.
-            unfinished = Base(chain.first_segment, b"", chain.revision, chain.time_ms, b"")
-            for base, next_base in pairwise([*(chain.bases or [unfinished]), None]):
-                if base is None or base.segment < first.segment:
+            unfinished_base = Base(chain.first_segment, b"", chain.revision, chain.time_ms, b"")
+            for base, next_base in pairwise([*(chain.bases or [unfinished_base]), None]):
+                if base is None or base.segment < first_base.segment:
                     continue
                 try:
                     for name, body in self._frames(chain, base):
@@ -517,12 +527,12 @@ class DirectoryReader:
         the state.
         """
 
-        def is_leap(chain: Chain) -> bool:
+        def is_in_leap(chain: Chain) -> bool:
             first_ms = chain.bases[0].time_ms
-            overlapping = sum(span.first_ms <= chain.time_ms and first_ms <= span.last_ms for span in self.spans)
-            return overlapping > 1 and any(since_ms < at_ms < until_ms for since_ms, until_ms in chain.leaps)
+            overlap_count = sum(span.first_ms <= chain.time_ms and first_ms <= span.last_ms for span in self.spans)
+            return overlap_count > 1 and any(since_ms < at_ms < until_ms for since_ms, until_ms in chain.leaps)
 
-        observed = [(chain, base) for chain, base in candidates if not is_leap(chain)]
+        observed = [(chain, base) for chain, base in candidates if not is_in_leap(chain)]
         if candidates and not (observed and observed[0][0] is observed[-1][0]):
             raise Refused(
                 f"the state at {format_time(at_ms)} is unknown, because a clock in the cluster was wrong. Use "
@@ -536,7 +546,7 @@ class DirectoryReader:
 
         Returns whether all content was read. Without the private key, encrypted data is checked only by its hash.
         """
-        content_read, done_bytes = True, 0
+        is_fully_read, done_bytes = True, 0
         for chain in self.manifest.chains:
             for base in chain.bases:
                 path = os.path.join(self._path, _base_name(base.segment))
@@ -545,7 +555,7 @@ class DirectoryReader:
                     try:
                         self._check_digest(base, check_file(file, self._identity, self._trusted).digest)
                     except PrivateKeyRequired:
-                        content_read = False
+                        is_fully_read = False
                 done_bytes += os.path.getsize(path)
                 progress(done_bytes)
             revision = None
@@ -553,7 +563,7 @@ class DirectoryReader:
                 done_bytes += len(body)
                 progress(done_bytes)
                 if self._identity is None and body.startswith(MAGIC):
-                    content_read, revision = False, None
+                    is_fully_read, revision = False, None
                     continue
                 step = self._decode_step(name, body, Step)
                 revisions = sorted({timed.commit.revision for timed in step.commits})
@@ -572,7 +582,7 @@ class DirectoryReader:
             raise self._incomplete_error(
                 f"the changes from {format_time(before.last_ms)} to {format_time(after.first_ms)}{reason}"
             )
-        return content_read
+        return is_fully_read
 
     def _incomplete_error(self, missing: str) -> Refused:
         return Refused(
@@ -655,12 +665,12 @@ class DirectoryReader:
         if link != chain.link:
             raise self._damage_error(name, f"does not end with the frame recorded in {MANIFEST}")
 
-    def _decode_step(self, name: str, body: bytes, kind: type[_Step]) -> _Step:
+    def _decode_step(self, name: str, body: bytes, step_type: type[_Step]) -> _Step:
         if body.startswith(MAGIC):
             if self._identity is None:
                 raise PrivateKeyRequired
             body = self._identity.decrypt(body)
         try:
-            return msgspec.msgpack.decode(zlib.decompressobj().decompress(body, _STEP_BYTES_MAX), type=kind)
+            return msgspec.msgpack.decode(zlib.decompressobj().decompress(body, _STEP_BYTES_MAX), type=step_type)
         except (zlib.error, msgspec.DecodeError) as error:
             raise self._damage_error(name, f"cannot be read ({error})") from None

@@ -34,15 +34,15 @@ from kvstore.system.env import Log, SystemClock
 T = TypeVar("T")
 
 # The recovery point objective is 2 s, most of which is headroom for a slow disk or a busy machine.
-POLL_S = 0.2
+POLL_INTERVAL_S = 0.2
 # How often to update the manifest's time while the cluster is idle.
-_IDLE_COMMIT_MS = 1_000
+_IDLE_COMMIT_INTERVAL_MS = 1_000
 # How often to prune old files and report to the cluster, which raises an alarm after two minutes without a report.
 _REPORT_INTERVAL_S = 10.0
 # Short, so that an unresponsive cluster does not hold up the next poll.
 _REPORT_TIMEOUT_S = 0.5
 # Back off after a failed base, because each attempt puts load on a node.
-_BASE_RETRY_S = 5.0
+_BASE_RETRY_DELAY_S = 5.0
 # A rolling restart may interrupt a few bases. More consecutive failures raise the alarm, because nothing can be pruned
 # without a new base.
 _BASE_FAILURES_MAX = 5
@@ -52,7 +52,7 @@ _LAG_TOLERANCE_MS = 1_000
 _CLOCK_SKEW_MS_MAX = 60_000
 # Requests only the revision, the time, and when each access key last changed.
 _METADATA_ONLY = ReadChanges(renewed_ms=INT64_MAX)
-_ROLLED_BACK = (
+_ROLLBACK_MESSAGE = (
     "the cluster has lost changes, because its disks were rolled back to an earlier copy. The backup still contains "
     "them, up to revision {}. Recently removed access keys may be valid again"
 )
@@ -78,14 +78,14 @@ class Follower:
         self, client: FollowerClient, writer: DirectoryWriter, log: Log, *, keep_s: float, base_every_s: float
     ) -> None:
         self._client, self._writer, self._log = client, writer, log
-        self._keep_ms, self._base_every_ms = int(keep_s * 1000), int(base_every_s * 1000)
+        self._retention_ms, self._base_interval_ms = int(keep_s * 1000), int(base_every_s * 1000)
         self._id = secrets.randbits(62)
         self._pending_base: _PendingBase | None = None
         self._is_cluster_verified = False
         self._needs_chain = not writer.manifest.chains or not writer.chain.bases or writer.chain.is_lost
         self._needs_chain = self._needs_chain or writer.chain.fingerprint is None  # 1.0.0 chains cannot be verified
         self._last_renewals: tuple[Renewal, ...] = ()
-        self._committed_ms = self._base_failures = 0
+        self._committed_until_ms = self._base_failure_count = 0
         self._next_report_at = self._retry_base_at = self._next_prune_at = 0.0
 
     async def run(self) -> None:
@@ -108,7 +108,7 @@ class Follower:
                         self._log.info("the cluster is available again")
                     is_unavailable = False
                 if is_caught_up:
-                    await asyncio.sleep(POLL_S)
+                    await asyncio.sleep(POLL_INTERVAL_S)
         except OSError as error:
             self._writer.manifest.problem = f"cannot write to the backup directory: {error.strerror}"
             await self._report_status(is_fresh=False)
@@ -129,13 +129,13 @@ class Follower:
             await self._prune()  # before writing, because the disk may be full
             if not writer.manifest.chains:  # a directory with files but no manifest is rejected on restart
                 await _run_in_thread(writer.commit)
-        is_due = now() >= self._next_prune_at
-        if is_due and not self._needs_chain and (lost := await _run_in_thread(writer.find_lost_file)):
-            self._break_chain(f"{lost} is missing or truncated")
+        is_maintenance_due = now() >= self._next_prune_at
+        if is_maintenance_due and not self._needs_chain and (lost_file := await _run_in_thread(writer.find_lost_file)):
+            self._break_chain(f"{lost_file} is missing or truncated")
         if self._needs_chain:
             await self.cancel_base()
-            page, requested_ms = await self._fetch_page(_METADATA_ONLY)
-            writer.start_chain((page.revision, page.checksum), requested_ms, page.lag_ms)
+            page, requested_at_ms = await self._fetch_page(_METADATA_ONLY)
+            writer.start_chain((page.revision, page.checksum), requested_at_ms, page.lag_ms)
             self._needs_chain, self._retry_base_at = False, 0.0
         if self._pending_base is None and now() >= self._retry_base_at and self._is_base_due():
             self._start_base()
@@ -151,7 +151,7 @@ class Follower:
                 self._break_chain(f"the cluster no longer has the changes after revision {writer.chain.revision}")
             else:
                 writer.chain.is_lost = True
-                self._break_chain(_ROLLED_BACK.format(writer.chain.revision))
+                self._break_chain(_ROLLBACK_MESSAGE.format(writer.chain.revision))
                 await self._commit()
             return False
         is_restorable = bool(writer.chain.bases) and not self._needs_chain
@@ -177,8 +177,8 @@ class Follower:
     async def _quarantine(self) -> None:
         """Quarantine backups that are not signed with our keys, unless they belong to another cluster."""
         await self._fetch_page(_METADATA_ONLY)
-        previous = await _run_in_thread(self._writer.quarantine)
-        reason = f"the earlier backups are not signed with the follower's keys, and were moved to {previous}"
+        subdirectory = await _run_in_thread(self._writer.quarantine)
+        reason = f"the earlier backups are not signed with the follower's keys, and were moved to {subdirectory}"
         self._log.error("starting a new base backup", why=reason)
         self._writer.manifest.problem, self._needs_chain = reason, True
 
@@ -227,11 +227,11 @@ class Follower:
         request = ReadChanges(
             chain.revision + 1, chain.skip, chain.renewed_ms, 0, chain.fingerprint, chain.access_fingerprint
         )
-        page, requested_ms = await self._fetch_page(request)
+        page, requested_at_ms = await self._fetch_page(request)
         renewals, renewed_ms = list(page.renewals), page.log_time_ms
         while page.more_renewals:  # terminates, because pages are read faster than leases can be renewed
             last = renewals[-1]
-            page, requested_ms = await self._fetch_page(
+            page, requested_at_ms = await self._fetch_page(
                 replace(request, renewed_ms=last.log_time_ms, after_lease=last.lease)
             )
             renewals += page.renewals
@@ -248,7 +248,7 @@ class Follower:
         leapt_ms = (await self._client.status()).leapt_ms if page.commits or access else None
         commits = self._timestamp_commits(page)
         is_caught_up = page.next_revision > page.revision
-        until_ms = max(chain.time_ms, requested_ms, *(timed.latest_ms for timed in commits[-1:]))
+        until_ms = max(chain.time_ms, requested_at_ms, *(timed.latest_ms for timed in commits[-1:]))
         if not is_caught_up:
             until_ms = commits[-1].earliest_ms - 1  # further commits may have the same time
         revision = page.next_revision - 1
@@ -271,7 +271,7 @@ class Follower:
             chain.access_digest = access_digest(access.keys, access.revoked)
         if has_changes:
             await _run_in_thread(lambda: self._writer.append(step))
-        if has_changes or until_ms - self._committed_ms >= _IDLE_COMMIT_MS:
+        if has_changes or until_ms - self._committed_until_ms >= _IDLE_COMMIT_INTERVAL_MS:
             await self._commit()
         return is_caught_up
 
@@ -280,18 +280,18 @@ class Follower:
         lags = sorted((chain.lag_ms, page.lag_ms))
         if lags[1] - lags[0] <= _LAG_TOLERANCE_MS:
             lags = [page.lag_ms] * 2
-        timed = []
+        timed_commits = []
         for commit in page.commits:
             # A commit missing from the last poll happened after it, even if its log time is earlier.
             earliest, latest = (max(chain.time_ms + 1, min(commit.log_time_ms + lag, page.clock_ms)) for lag in lags)
             if chain.skip and commit.revision == chain.revision + 1:
                 earliest = chain.time_ms + 1  # match the part that is already saved
-            timed.append(TimedCommit(earliest, latest, commit))
-        return tuple(timed)
+            timed_commits.append(TimedCommit(earliest, latest, commit))
+        return tuple(timed_commits)
 
     async def _commit(self) -> None:
         await _run_in_thread(self._writer.commit)
-        self._committed_ms = self._writer.chain.time_ms
+        self._committed_until_ms = self._writer.chain.time_ms
 
     # --- bases --------------------------------------------------------------------------------------------------------
 
@@ -299,7 +299,7 @@ class Follower:
         writer, chain = self._writer, self._writer.chain
         if not chain.bases or writer.recipients != writer.manifest.recipients:
             return True
-        return chain.time_ms - chain.bases[-1].time_ms >= self._base_every_ms
+        return chain.time_ms - chain.bases[-1].time_ms >= self._base_interval_ms
 
     def _start_base(self) -> None:
         writer, chain = self._writer, self._writer.chain
@@ -317,27 +317,29 @@ class Follower:
 
         self._pending_base = _PendingBase(asyncio.create_task(write()), segment, chain.link)
 
-    async def _finish_base(self, pending: _PendingBase) -> None:
+    async def _finish_base(self, pending_base: _PendingBase) -> None:
         """Add a finished base to the chain, provided that the chain has reached its revision.
 
         Raises `Refused` (`history_diverged`) if they belong to different histories.
         """
         writer, chain = self._writer, self._writer.chain
         try:
-            result, sha256 = pending.task.result()
+            result, sha256 = pending_base.task.result()
         except (Refused, Unavailable) as error:
             self._log.warning("base backup failed; retrying", error=str(error))
-            self._pending_base, self._retry_base_at = None, asyncio.get_running_loop().time() + _BASE_RETRY_S
-            self._base_failures += 1
-            if self._base_failures > _BASE_FAILURES_MAX:
-                writer.manifest.problem = f"{self._base_failures} consecutive base backups failed: {error}"
+            self._pending_base, self._retry_base_at = None, asyncio.get_running_loop().time() + _BASE_RETRY_DELAY_S
+            self._base_failure_count += 1
+            if self._base_failure_count > _BASE_FAILURES_MAX:
+                writer.manifest.problem = f"{self._base_failure_count} consecutive base backups failed: {error}"
             return
         if chain.revision < result.revision or self._needs_chain:
             return
         for fingerprint in ((result.revision, result.checksum), chain.fingerprint):
             await self._fetch_page(replace(_METADATA_ONLY, fingerprint=fingerprint))
-        chain.bases.append(Base(pending.segment, pending.link, result.revision, chain.time_ms, sha256, result.digest))
-        writer.manifest.recipients, self._base_failures = writer.recipients, 0
+        chain.bases.append(
+            Base(pending_base.segment, pending_base.link, result.revision, chain.time_ms, sha256, result.digest)
+        )
+        writer.manifest.recipients, self._base_failure_count = writer.recipients, 0
         self._pending_base, self._next_report_at, self._next_prune_at = None, 0.0, 0.0
         await self._commit()
         await _run_in_thread(writer.remove_unused)
@@ -355,11 +357,11 @@ class Follower:
         if self._pending_base is not None or not writer.manifest.chains:
             return
         # Use the earlier of two clocks, so that one clock jumping ahead cannot expire backups.
-        cutoff_ms = min(writer.chain.time_ms, SystemClock.wall_ms()) - self._keep_ms
+        cutoff_ms = min(writer.chain.time_ms, SystemClock.wall_ms()) - self._retention_ms
         if writer.drop_before(cutoff_ms):
             await self._commit()
             await _run_in_thread(writer.remove_unused)
-        await _run_in_thread(lambda: writer.remove_previous(cutoff_ms))
+        await _run_in_thread(lambda: writer.remove_quarantined(cutoff_ms))
 
 
 async def _run_in_thread(func: Callable[[], T]) -> T:

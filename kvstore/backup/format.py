@@ -185,31 +185,31 @@ def read_backup(file: BinaryIO, trusted: Sequence[WriteKey] = ()) -> Iterator[Ch
     sha.update(magic)
     offset = len(magic)
     hasher = PagedHash()
-    leases = records = 0
+    lease_count = record_count = 0
     last_key: bytes | None = None
-    expected: tuple[type, ...] = (Header,)
+    expected_types: tuple[type, ...] = (Header,)
     while True:
         frame, body = _read_frame(file, offset)
         chunk: Chunk = _decode_chunk(_decoder, body, offset)
-        if not isinstance(chunk, expected):
+        if not isinstance(chunk, expected_types):
             raise _damage_error(offset, f"unexpected {type(chunk).__name__} chunk")
         if isinstance(chunk, Header):
             if chunk.format != format:
                 raise _damage_error(offset, f"its first line says format {format}, but its header says {chunk.format}")
-            expected = (Access, Revoked, Records, Leases, End)
+            expected_types = (Access, Revoked, Records, Leases, End)
         elif isinstance(chunk, (Access, Revoked)):
             pass
         elif isinstance(chunk, Leases):
-            expected = (Leases, End)
-            leases += len(chunk.leases)
+            expected_types = (Leases, End)
+            lease_count += len(chunk.leases)
         elif isinstance(chunk, Records):
             for record in chunk.records:
                 if last_key is not None and record.key <= last_key:
                     raise _damage_error(offset, "its records are out of order")
                 last_key = record.key
                 hasher.add(record)
-            records += len(chunk.records)
-        elif (chunk.leases, chunk.records, chunk.digest) != (leases, records, hasher.digest()):
+            record_count += len(chunk.records)
+        elif (chunk.leases, chunk.records, chunk.digest) != (lease_count, record_count, hasher.digest()):
             raise _damage_error(offset, "its records or leases do not match the final chunk")
         elif chunk.sha256 != sha.digest() or file.read(1):
             raise _damage_error(offset, "checksum mismatch or trailing data")

@@ -37,8 +37,8 @@ from kvstore.state.storage.storage import Storage
 
 FIRST_TERM = 1
 # A write batch is flushed at either limit. The byte limit bounds memory use when records are large.
-_BATCH_RECORDS = 1000
-_BATCH_BYTES = 8 * 1024 * 1024
+_BATCH_RECORDS_MAX = 1000
+_BATCH_BYTES_MAX = 8 * 1024 * 1024
 # Temporary key prefix for each lease's last renewal during replay. There may be too many to hold in memory.
 _RENEWAL_PREFIX = b"~"
 
@@ -123,10 +123,19 @@ class StateBuilder:
         extension, or is None if the backup lacks it. The cluster version is set to `OLDEST`, because members may be
         restored by different releases.
         """
-        index, newest = first_index(revision), revision + RESTORED_AHEAD
-        epoch = Epoch(0, newest + 1, log_time_ms)
+        index, start_revision = first_index(revision), revision + RESTORED_AHEAD
+        epoch = Epoch(0, start_revision + 1, log_time_ms)
         position = Position(
-            FORMAT, index, FIRST_TERM, 0, newest, newest, log_time_ms, index + 1, epoch, command_time=command_time
+            FORMAT,
+            index,
+            FIRST_TERM,
+            0,
+            start_revision,
+            start_revision,
+            log_time_ms,
+            index + 1,
+            epoch,
+            command_time=command_time,
         )
         self._batch.put(M_POSITION, layout.encode(position))
         self._batch.put(M_MEMBERS, members)
@@ -141,7 +150,7 @@ class StateBuilder:
             self._batch.put(key, value)
         self._batch_count += 1
         self._batch_bytes += len(key) + len(value or b"")
-        if self._batch_count >= _BATCH_RECORDS or self._batch_bytes >= _BATCH_BYTES:
+        if self._batch_count >= _BATCH_RECORDS_MAX or self._batch_bytes >= _BATCH_BYTES_MAX:
             self._write_batch()
 
     def _write_batch(self) -> None:

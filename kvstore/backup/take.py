@@ -42,7 +42,7 @@ _LEASE_CONCURRENCY = 64
 _ATTEMPTS_MAX = 6
 
 # Sync incrementally, because one large sync at the end would stall the log of any node on the same disk.
-_SYNC_BYTES = 4 * 1024 * 1024
+_SYNC_INTERVAL_BYTES = 4 * 1024 * 1024
 
 # Long enough for an election. Every backup waits this long if the cluster does not accept reports yet.
 _REPORT_TIMEOUT_S = 2.0
@@ -128,14 +128,14 @@ async def back_up_to_file(
 
 
 def _syncing_runner(file: BinaryIO) -> ThreadRunner:
-    """Return a function that writes records in a thread, and syncs `file` after every `_SYNC_BYTES`."""
+    """Return a function that writes records in a thread, and syncs `file` after every `_SYNC_INTERVAL_BYTES`."""
     synced_bytes = 0
 
     def write(func: Callable[[Sequence[Record]], None], records: Sequence[Record]) -> None:
         nonlocal synced_bytes
         func(records)
         size_bytes = os.fstat(file.fileno()).st_size
-        if abs(size_bytes - synced_bytes) >= _SYNC_BYTES:  # the file shrinks if the backup restarts
+        if abs(size_bytes - synced_bytes) >= _SYNC_INTERVAL_BYTES:  # the file shrinks if the backup restarts
             disk.sync(file.fileno())
             synced_bytes = size_bytes
 
@@ -234,11 +234,13 @@ async def back_up(
     access_keys = await client.access_list()
     revoked = await client.certificates_revoked()
     # Prefer followers, because the leader is busiest. An empty address means any reachable node.
-    alive = {peer.name for peer in status.peers if peer.connected} | {status.name}
-    followers = [m.client_address for m in status.members if m.client_address and m.name in alive - {status.leader}]
+    live_names = {peer.name for peer in status.peers if peer.connected} | {status.name}
+    followers = [
+        m.client_address for m in status.members if m.client_address and m.name in live_names - {status.leader}
+    ]
     start = file.tell() if file.seekable() else None
     for attempt, address in enumerate(cycle([*followers, ""]), 1):
-        started_ms = wall_ms()
+        started_at_ms = wall_ms()
         try:
             pages = _export_pages(client, await client.export(address=address), address)
             leapt_ms = (await client.status(address)).leapt_ms  # must not predate the records
@@ -247,7 +249,7 @@ async def back_up(
                 raise
             continue
         try:
-            header = Header(FORMAT, status.cluster_id, 0, started_ms, version, status.ancestors, leapt_ms)
+            header = Header(FORMAT, status.cluster_id, 0, started_at_ms, version, status.ancestors, leapt_ms)
             return await _write_backup(client, file, header, access_keys, revoked, pages, progress, in_thread, keys)
         except (Refused, Unavailable):
             if attempt == _ATTEMPTS_MAX or start is None:

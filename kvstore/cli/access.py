@@ -41,7 +41,7 @@ from kvstore.protocol.secret import hash_secret, new_secret
 F = TypeVar("F", bound=Callable[..., Any])
 
 # Allows a working day for rolling out the new secret.
-_OVERLAP_S = 24 * 3600.0
+_DEFAULT_OVERLAP_S = 24 * 3600.0
 
 name_argument = click.argument("name", type=NodeName())
 
@@ -173,8 +173,8 @@ async def _discover_cluster(client: Client, connection: Connection) -> Cluster:
     """Return the cluster with its members' advertised addresses, which are valid on every machine."""
     members = (await client.status()).members
     addresses = tuple(member.client_address for member in members if member.client_address)
-    configured = parse_cluster(connection.endpoints)
-    return replace(configured, addresses=addresses or configured.addresses)
+    cluster = parse_cluster(connection.endpoints)
+    return replace(cluster, addresses=addresses or cluster.addresses)
 
 
 async def _confirm_secret(
@@ -268,7 +268,7 @@ def remove(name: str, output: str, connection: Connection) -> None:
     "--keep-old",
     "overlap_s",
     type=Number(1, 10 * 365 * 86400),
-    default=_OVERLAP_S,
+    default=_DEFAULT_OVERLAP_S,
     show_default=True,
     metavar="SECONDS",
     help="How long the old secret stays valid.",

@@ -41,14 +41,16 @@ from kvstore.system.files.private import check_private
 if TYPE_CHECKING:
     from kvstore.server.offline import RestoreResult
 
-DIFFERS, NOT_COMPARED = 1, 3
+EXIT_DIFFERS, EXIT_NOT_COMPARED = 1, 3
 # Clock skew between machines that is tolerated without a warning.
 _CLOCK_SKEW_S_MAX = 60
 # The aliases are recognised so that --force does not replace a link in /dev with a regular file.
-_STANDARD_OUTPUT = ("-", "/dev/stdout", "/dev/fd/1")
+_STDOUT_PATHS = ("-", "/dev/stdout", "/dev/fd/1")
 # Read a pipe's full capacity, so that a label is never split across reads.
-_PIPE_BYTES = 64 * 1024
-_UNAUTHENTICATED = "unauthenticated: no signature was verified, so anyone with write access could have forged it"
+_PIPE_CAPACITY_BYTES = 64 * 1024
+_UNAUTHENTICATED_WARNING = (
+    "unauthenticated: no signature was verified, so anyone with write access could have forged it"
+)
 
 
 class Duration(click.ParamType[float]):
@@ -200,8 +202,13 @@ def backup(
             key = Identity(file).write_keys[0]  # a shop's second key must stay secret, even its public half
         echo(f"{key.recipient}:{key.secret}")
     elif check:
-        private = None if identity is None else Identity(identity)
-        _check(file, private, () if allow_unauthenticated else private.write_keys if private else keys, output)
+        private_keys = None if identity is None else Identity(identity)
+        _check(
+            file,
+            private_keys,
+            () if allow_unauthenticated else private_keys.write_keys if private_keys else keys,
+            output,
+        )
     elif follow:
         _follow(file, keys, keep, base_every, labels, connection)
     else:
@@ -211,14 +218,14 @@ def backup(
 def _follow(
     path: str, keys: Sequence[WriteKey], keep_s: float, base_every_s: float, labels: bool, connection: Connection
 ) -> None:
-    if path in _STANDARD_OUTPUT or (os.path.exists(path) and not os.path.isdir(path)):
+    if path in _STDOUT_PATHS or (os.path.exists(path) and not os.path.isdir(path)):
         raise click.UsageError("--follow needs a directory, which is created if it does not exist")
     if labels and stat.S_IFMT(os.fstat(0).st_mode) not in (stat.S_IFIFO, stat.S_IFSOCK):
         raise click.UsageError("--labels needs a pipe as standard input")
     log = server_log("backup", "auto", "info")
 
     def read_label() -> None:
-        if not (data := os.read(0, _PIPE_BYTES)):
+        if not (data := os.read(0, _PIPE_CAPACITY_BYTES)):
             asyncio.get_running_loop().remove_reader(0)
         for word in data.split():
             writer.manifest.label = word.decode(errors="replace")
@@ -258,19 +265,21 @@ def _check(file: str, identity: Identity | None, trusted: Sequence[WriteKey], ou
                     content_read = reader.check(lambda done_bytes: report(done_bytes >> 20, 0))
                     break
                 except Refused:
-                    before, reader = reader, DirectoryReader(file, identity, trusted)
-                    if [span.first_ms for span in before.spans[:1]] == [span.first_ms for span in reader.spans[:1]]:
+                    previous_reader, reader = reader, DirectoryReader(file, identity, trusted)
+                    if [span.first_ms for span in previous_reader.spans[:1]] == [
+                        span.first_ms for span in reader.spans[:1]
+                    ]:
                         raise
             span = reader.spans[-1]  # may be preceded by a 1.0.0 chain
             document = {"cluster_id": reader.manifest.ancestors[0], **asdict(span), "content_read": content_read}
             text = "; and ".join(map(str, reader.spans))
             text += "" if content_read else ". Only hashes were compared: pass --identity to test decryption too"
-    text += ". It is authentic" if trusted else f". It is {_UNAUTHENTICATED}"
+    text += ". It is authentic" if trusted else f". It is {_UNAUTHENTICATED_WARNING}"
     print_result(output, {"file": file, **document, "authenticated": bool(trusted)}, f"{file} is intact: {text}")
 
 
 def _write_file(file: str, force: bool, keys: Sequence[WriteKey], output: str, connection: Connection) -> None:
-    is_stream = file in _STANDARD_OUTPUT
+    is_stream = file in _STDOUT_PATHS
     if is_stream:
         if sys.stdout.isatty():
             raise click.UsageError("cannot write a backup to a terminal; specify a file, or pipe it to another program")
@@ -452,7 +461,7 @@ def restore(
             lambda records: report(records, 0), trusted,
         )  # fmt: skip
     if not trusted:
-        echo(f"warning: the backup is {_UNAUTHENTICATED}", err=True)
+        echo(f"warning: the backup is {_UNAUTHENTICATED_WARNING}", err=True)
     _print_restore_warnings(restored)
     document = {
         "data_dir": data_dir,
@@ -570,7 +579,7 @@ def verify(output: str, connection: Connection) -> int:
             echo("the replicas are evenly split, so the damaged ones cannot be identified")
     if result.agree:
         return 0
-    return DIFFERS if any(replica.differs for replica in result.replicas) else NOT_COMPARED
+    return EXIT_DIFFERS if any(replica.differs for replica in result.replicas) else EXIT_NOT_COMPARED
 
 
 def _replica_json(replica: ReplicaDigest) -> dict[str, Any]:

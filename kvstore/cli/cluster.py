@@ -18,8 +18,8 @@ from kvstore.protocol.model import Member, NodeStatus
 
 # A node that does not respond within this time is shown as unreachable.
 _STATUS_TIMEOUT_S = 1.0
-_POLL_S = 0.05
-_STALLED = "its disk is stalled"
+_POLL_INTERVAL_S = 0.05
+_DISK_STALLED_MESSAGE = "its disk is stalled"
 STATUS_COLUMNS = ("node", "address", "role", "leader", "term", "commit", "applied", "revision", "tls", "note")
 
 Responses = list[tuple[Member, NodeStatus | KvError]]
@@ -127,7 +127,9 @@ async def _fetch_statuses(client: Client, timeout_s: float, *, digest: bool = Fa
             return error
 
     responses = await asyncio.gather(*map(fetch, members))
-    committed = max((response.commit_index for response in responses if not isinstance(response, KvError)), default=0)
+    commit_index = max(
+        (response.commit_index for response in responses if not isinstance(response, KvError)), default=0
+    )
 
     async def check_lag(member: Member, response: NodeStatus | KvError) -> NodeStatus | KvError:
         if isinstance(response, KvError) or response.storage_error or response.behind:
@@ -135,12 +137,18 @@ async def _fetch_statuses(client: Client, timeout_s: float, *, digest: bool = Fa
         latest = response
         with suppress(KvError, TimeoutError):  # fall back to its last response
             async with asyncio.timeout(wait_s):
-                while min(latest.applied_index, latest.durable_index) < committed:
-                    await asyncio.sleep(_POLL_S)
+                while min(latest.applied_index, latest.durable_index) < commit_index:
+                    await asyncio.sleep(_POLL_INTERVAL_S)
                     latest = await member_status(client, member)
-        if latest.applied_index < committed:
-            return msgspec.structs.replace(response, behind=f"it is {committed - latest.applied_index} entries behind")
-        return msgspec.structs.replace(response, behind=_STALLED) if latest.durable_index < committed else response
+        if latest.applied_index < commit_index:
+            return msgspec.structs.replace(
+                response, behind=f"it is {commit_index - latest.applied_index} entries behind"
+            )
+        return (
+            msgspec.structs.replace(response, behind=_DISK_STALLED_MESSAGE)
+            if latest.durable_index < commit_index
+            else response
+        )
 
     return list(zip(members, await asyncio.gather(*map(check_lag, members, responses)), strict=True))
 
@@ -154,7 +162,7 @@ def _member_problems(nodes: Responses) -> dict[str, str]:
             return response.message
         is_partitioned = has_leader and not response.leader
         if f"{alarms.DISK_STALLED}:{response.name}" in response.alarms:
-            return response.storage_error or _STALLED
+            return response.storage_error or _DISK_STALLED_MESSAGE
         return response.storage_error or response.behind or ("it has no known leader" if is_partitioned else "")
 
     return {member.name: problem for member, response in nodes if (problem := diagnose(response))}
@@ -168,9 +176,9 @@ async def _unavailable_reason(client: Client, nodes: Responses) -> str:
         return f"{error}; {_summarize_members(nodes)}"
     responses = [response for _, response in nodes if not isinstance(response, KvError)]
     voters = {member.name for member, _ in nodes if member.voter}
-    failed = sorted(voters & {response.name for response in responses if response.storage_error})
-    if failed and 2 * len(failed) >= len(voters):  # the quorum probe is a read, so it misses failed disks
-        return f"writes are rejected: the disk has failed on {', '.join(failed)}"
+    failed_voters = sorted(voters & {response.name for response in responses if response.storage_error})
+    if failed_voters and 2 * len(failed_voters) >= len(voters):  # the quorum probe is a read, so it misses failed disks
+        return f"writes are rejected: the disk has failed on {', '.join(failed_voters)}"
     # The cluster keeps serving under other alarms. Failing a health check for them would turn a risk into an outage.
     return "writes that need space are rejected (alarm: quota)" if "quota" in _alarms(nodes) else ""
 
@@ -178,13 +186,13 @@ async def _unavailable_reason(client: Client, nodes: Responses) -> str:
 def _summarize_members(nodes: Responses) -> str:
     problems = _member_problems(nodes)
     voters = [member.name for member, _ in nodes if member.voter]
-    unreachable = [member.name for member, response in nodes if member.voter and isinstance(response, KvError)]
-    healthy = [name for name in voters if name not in problems]
-    text = f"{len(healthy)} of {len(voters)} voters responding"
-    text += " and up to date" if len(healthy) + len(unreachable) < len(voters) else ""
-    text += f" (unreachable: {', '.join(unreachable)})" if unreachable else ""
+    unreachable_voters = [member.name for member, response in nodes if member.voter and isinstance(response, KvError)]
+    healthy_voters = [name for name in voters if name not in problems]
+    text = f"{len(healthy_voters)} of {len(voters)} voters responding"
+    text += " and up to date" if len(healthy_voters) + len(unreachable_voters) < len(voters) else ""
+    text += f" (unreachable: {', '.join(unreachable_voters)})" if unreachable_voters else ""
     for name, problem in problems.items():
-        text += "" if name in unreachable else f"; {'' if name in voters else 'learner '}{name}: {problem}"
+        text += "" if name in unreachable_voters else f"; {'' if name in voters else 'learner '}{name}: {problem}"
     return text
 
 
@@ -257,7 +265,7 @@ async def _wait_for_new_leader(client: Client, old_leader: str, deadline: float)
         node_status = await client.status()
         if node_status.leader and node_status.leader != old_leader:
             return
-        await asyncio.sleep(_POLL_S)
+        await asyncio.sleep(_POLL_INTERVAL_S)
 
 
 @click.group()

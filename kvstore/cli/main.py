@@ -209,10 +209,10 @@ def _run(arguments: list[str] | None) -> int:
         _show_click_error(click.ClickException(str(error)))
         return REFUSED
     except Exception as error:
-        missing = missing_dependency_error(error) if isinstance(error, ModuleNotFoundError) else None
-        if missing is not None:
-            show_error(missing)
-            return exit_code(missing)
+        dependency_error = missing_dependency_error(error) if isinstance(error, ModuleNotFoundError) else None
+        if dependency_error is not None:
+            show_error(dependency_error)
+            return exit_code(dependency_error)
         traceback.print_exc()
         show_error(InternalError("the command failed because of a bug; the traceback is above"))
         return INTERNAL

@@ -75,14 +75,14 @@ def import_(source: str, target: str, match: str, replaces: bool, output: str) -
     """
     transfers: list[Transfer] = []
     with _handle_redis_errors(transfers), progress("keys") as report:
-        databases = _plan_transfers(_Address(source), _Address(target), replaces=replaces)
+        databases = _plan_transfers(_Address(source), _Address(target), overwrite=replaces)
         total = sum(size for _, size in databases) if match == "*" else 0
-        done = 0
+        done_count = 0
         for transfer, _ in databases:
             transfers.append(transfer)
             for count in transfer.run(match):
-                done += count
-                report(done, total)
+                done_count += count
+                report(done_count, total)
         if match == "*":
             transfers[0].copy_libraries()
     return _print_summary(transfers, output)
@@ -119,7 +119,7 @@ class _Address:
             raise click.UsageError(f"invalid address: expected redis://HOST:PORT/DATABASE: {error}") from None
 
 
-def _plan_transfers(source: _Address, target: _Address, *, replaces: bool) -> list[tuple[Transfer, int]]:
+def _plan_transfers(source: _Address, target: _Address, *, overwrite: bool) -> list[tuple[Transfer, int]]:
     """Return `(transfer, key_count)` for each database. Raises `redis.RedisError`."""
     import redis
 
@@ -138,7 +138,7 @@ def _plan_transfers(source: _Address, target: _Address, *, replaces: bool) -> li
             if number == source.database or not transfers:
                 raise
             break  # this server has fewer databases
-        transfers.append((Transfer(server, target.open(number), number, overwrite=replaces), size))
+        transfers.append((Transfer(server, target.open(number), number, overwrite=overwrite), size))
     return transfers
 
 

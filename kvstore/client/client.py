@@ -48,7 +48,7 @@ from kvstore.client.collections.pages import PAGE_RECORDS, Page, cursor_after, p
 from kvstore.client.coordination.lease import Lease
 from kvstore.client.coordination.lock import LOCK_TTL_S, Election, Lock
 from kvstore.client.coordination.watch import Stream, Watch, WatchOptions
-from kvstore.client.queue.jobs import ATTEMPTS_MAX, PAUSE_MAX_S, PAUSE_MIN_S
+from kvstore.client.queue.jobs import ATTEMPTS_MAX, JOB_BACKOFF_MAX_S, JOB_BACKOFF_MIN_S
 from kvstore.client.queue.typed import QueueLayout, TypedQueue
 from kvstore.client.sizes import RECORDS_MAX, count_sizes
 from kvstore.client.tracing import Traceable, Tracing
@@ -137,7 +137,7 @@ TRANSACTION_ATTEMPTS = 32
 TRANSACTION_BACKOFF_MIN_S, TRANSACTION_BACKOFF_MAX_S = 0.002, 0.250
 # A thousand small records take about 100 KiB. Pages of large records are truncated at the 1 MiB result limit.
 SCAN_PAGE_RECORDS = 1000
-_COMPACT_RETRY_S = 0.1  # a continuous backup polls five times a second
+_COMPACT_RETRY_DELAY_S = 0.1  # a continuous backup polls five times a second
 _KEYS_PER_REQUEST = 256  # fits in one request even at the maximum key length
 
 _T = TypeVar("_T")
@@ -402,7 +402,7 @@ class Client(Traceable):
             except Refused as error:
                 if error.code != "backup_behind" or now() > deadline:
                     raise
-            await asyncio.sleep(_COMPACT_RETRY_S)
+            await asyncio.sleep(_COMPACT_RETRY_DELAY_S)
 
     # --- collections --------------------------------------------------------------------------------------------------
 
@@ -552,8 +552,8 @@ class Client(Traceable):
         kind: object,
         *,
         attempts_max: int = ATTEMPTS_MAX,
-        pause_min_s: float = PAUSE_MIN_S,
-        pause_max_s: float = PAUSE_MAX_S,
+        pause_min_s: float = JOB_BACKOFF_MIN_S,
+        pause_max_s: float = JOB_BACKOFF_MAX_S,
     ) -> TypedQueue[Any]:
         """Return the durable queue `name`, whose jobs are values of the type `kind`. This sends nothing.
 
@@ -1436,10 +1436,10 @@ def client_closed_error() -> Unavailable:
     return Unavailable("this client is closed; to open it again, use `async with` or `with`", code="closed")
 
 
-def expect(result: object, kind: type[_T]) -> _T:
-    """Return `result`, or raise `InternalError` if it is not an instance of `kind`."""
-    if not isinstance(result, kind):
-        raise InternalError(f"the server responded with {type(result).__name__} instead of {kind.__name__}")
+def expect(result: object, expected_type: type[_T]) -> _T:
+    """Return `result`, or raise `InternalError` if it is not an instance of `expected_type`."""
+    if not isinstance(result, expected_type):
+        raise InternalError(f"the server responded with {type(result).__name__} instead of {expected_type.__name__}")
     return result
 
 

@@ -19,10 +19,10 @@ from kvstore.protocol.errors import Unavailable
 
 # How long to wait for garbage-collected clients to close, at exit or before opening a store. Closing usually takes
 # milliseconds, or a second if the cluster is unavailable. The margin allows for slow disks.
-DROPPED_WAIT_S = 10.0
+PENDING_CLOSES_TIMEOUT_S = 10.0
 # How long a thread blocks when it garbage-collects an embedded store's client. The wait is bounded because that thread
 # may hold a lock that closing needs, such as a log handler's.
-RELEASE_WAIT_S = 2.0
+RELEASE_TIMEOUT_S = 2.0
 
 _log = logging.getLogger("kvstore")
 _threads_by_directory: dict[str, LoopThread] = {}
@@ -109,7 +109,7 @@ class LoopThread:
         _pending_closes.add(done)
         self.loop.call_soon_threadsafe(start)
         if self._directory and not self.is_current:
-            concurrent.futures.wait([done], RELEASE_WAIT_S)
+            concurrent.futures.wait([done], RELEASE_TIMEOUT_S)
 
     def _run_loop(self) -> None:
         while True:
@@ -135,13 +135,13 @@ async def cancel_tasks(tasks: Callable[[], set[asyncio.Task[object]]]) -> None:
 async def wait_for_dropped_clients() -> None:
     """Wait for garbage-collected clients to release their data directories."""
     if pending := [asyncio.wrap_future(done) for done in _pending_closes.copy()]:
-        await asyncio.wait(pending, timeout=DROPPED_WAIT_S)
+        await asyncio.wait(pending, timeout=PENDING_CLOSES_TIMEOUT_S)
 
 
 @atexit.register
 def _wait_at_exit() -> None:
     """Delay interpreter shutdown, because killing a daemon thread while it closes RocksDB aborts the process."""
-    concurrent.futures.wait(_pending_closes.copy(), DROPPED_WAIT_S)
+    concurrent.futures.wait(_pending_closes.copy(), PENDING_CLOSES_TIMEOUT_S)
 
 
 def _start_error(error: Exception) -> Unavailable:

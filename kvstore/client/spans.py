@@ -30,7 +30,7 @@ class Spans:
 
     def suppressed(self) -> AbstractContextManager[None]:
         """Return a context manager in which only jobs are traced, so that a worker's polling creates no spans."""
-        return _attached(context.set_value(_SUPPRESSED, True))
+        return _use_context(context.set_value(_SUPPRESSED, True))
 
     def traceparent(self) -> str:
         headers: dict[str, str] = {}
@@ -46,10 +46,10 @@ class Spans:
             "messaging.destination.name": queue,
         }
         parent = _PROPAGATOR.extract({"traceparent": traceparent}, context.Context())
-        with _attached(parent), self._span(f"process {queue}", trace.SpanKind.CONSUMER, attributes) as span:
+        with _use_context(parent), self._span(f"process {queue}", trace.SpanKind.CONSUMER, attributes) as span:
             _, code = await attempt()
             if code:
-                _fail(span, code)
+                _mark_failed(span, code)
 
     @contextmanager
     def _span(self, name: str, kind: trace.SpanKind, attributes: dict[str, str]) -> Iterator[trace.Span]:
@@ -61,18 +61,18 @@ class Spans:
             except Exception as error:
                 if isinstance(error, KvError):
                     span.set_attribute("db.response.status_code", error.code)
-                _fail(span, error.code if isinstance(error, KvError) else type(error).__name__)
+                _mark_failed(span, error.code if isinstance(error, KvError) else type(error).__name__)
                 raise
 
 
-def _fail(span: trace.Span, code: str) -> None:
+def _mark_failed(span: trace.Span, code: str) -> None:
     span.set_attribute("error.type", code)
     span.set_status(trace.StatusCode.ERROR)
 
 
 @contextmanager
-def _attached(current: context.Context) -> Iterator[None]:
-    token = context.attach(current)
+def _use_context(new_context: context.Context) -> Iterator[None]:
+    token = context.attach(new_context)
     try:
         yield
     finally:

@@ -30,9 +30,9 @@ from kvstore.client.checks.arguments import Level, check_callback, check_callbac
 from kvstore.client.checks.forks import register_for_forks
 from kvstore.client.client import TRANSACTION_ATTEMPTS, Client, client_closed_error
 from kvstore.client.collections.collection import (
+    BaseCollection,
     Change,
     Collection,
-    CollectionParts,
     ItemKey,
     Layout,
     TransactionCollection,
@@ -41,7 +41,7 @@ from kvstore.client.coordination.lease import Lease
 from kvstore.client.coordination.lock import LOCK_TTL_S, Election, Lock
 from kvstore.client.coordination.watch import Watch
 from kvstore.client.loop_thread import LoopThread, cancel_tasks
-from kvstore.client.queue.jobs import ATTEMPTS_MAX, PAUSE_MAX_S, PAUSE_MIN_S
+from kvstore.client.queue.jobs import ATTEMPTS_MAX, JOB_BACKOFF_MAX_S, JOB_BACKOFF_MIN_S
 from kvstore.client.queue.sigterm import handling_sigterm
 from kvstore.client.queue.threads import HandlerThreads
 from kvstore.client.queue.typed import (
@@ -52,7 +52,7 @@ from kvstore.client.queue.typed import (
     TypedJob,
     TypedQueue,
 )
-from kvstore.client.queue.worker import LEASE_S, STOP_S
+from kvstore.client.queue.worker import LEASE_TTL_S, STOP_TIMEOUT_S
 from kvstore.client.tracing import Traceable, Tracing
 from kvstore.client.transactions.intents import RetryState
 from kvstore.client.transactions.transaction import Transaction, check_not_in_transaction, transaction_scope
@@ -72,7 +72,7 @@ Wrapped_co = TypeVar("Wrapped_co", covariant=True)
 Func = TypeVar("Func", bound=Callable[..., Any])
 
 # The longest delay before Ctrl-C takes effect. Waking up this often costs next to nothing.
-SIGNAL_POLL_S = 1.0
+SIGNAL_POLL_INTERVAL_S = 1.0
 
 
 class _ClientThread:
@@ -118,13 +118,13 @@ class _ClientThread:
     def run(self, work: Callable[[], Awaitable[T]]) -> T:
         """Run `work` on the loop, and wait for its result."""
         self.check_not_current()
-        abandoned = False
+        is_abandoned = False
         task: asyncio.Task[Any] | None = None
 
         async def run_work() -> T:
             nonlocal task
             task = asyncio.current_task()
-            if abandoned:
+            if is_abandoned:
                 raise asyncio.CancelledError
             return await work()
 
@@ -137,7 +137,7 @@ class _ClientThread:
         except BaseException:
             # If a signal such as Ctrl-C interrupted the wait, the work must be cancelled. It may already be scheduled
             # even if `submit` has not returned.
-            abandoned = True
+            is_abandoned = True
             if self.is_usable and not (task is not None and task.done()):
                 with self._submit_lock:
                     if not self._stopping:
@@ -151,19 +151,19 @@ class _ClientThread:
                 "this object was created before a fork, and only the parent process can use it", code="closed"
             )
 
-        finished: SimpleQueue[asyncio.Task[T]] = SimpleQueue()
+        result_queue: SimpleQueue[asyncio.Task[T]] = SimpleQueue()
 
         def on_done(task: asyncio.Task[T]) -> None:
             if not task.cancelled():
                 task.exception()  # keeps asyncio from logging it if the caller has stopped waiting
-            finished.put(task)
+            result_queue.put(task)
 
         with self._submit_lock:
             if self._stopping:
                 raise Unavailable("this client is closed", code="closed")
             # Create the coroutine on the loop's thread. In this thread, a signal could arrive before it is scheduled.
             self._loop.call_soon_threadsafe(lambda: self._create_task(work).add_done_callback(on_done))
-        return finished
+        return result_queue
 
     def spawn(self, work: Callable[[], Awaitable[None]]) -> None:
         """Start `work` without waiting. This takes no lock, and must be called from the loop's thread."""
@@ -200,7 +200,7 @@ class _ClientThread:
             self._thread.release()
 
 
-def _wait_for_result(finished: SimpleQueue[asyncio.Task[T]]) -> T:
+def _wait_for_result(result_queue: SimpleQueue[asyncio.Task[T]]) -> T:
     """Wait for the task and return its result. Raises `Unavailable` if closing the client cancelled it.
 
     Unlike `Event` and `Future`, `SimpleQueue` is implemented in C, so Ctrl-C cannot leave a lock in the wrong state.
@@ -208,7 +208,7 @@ def _wait_for_result(finished: SimpleQueue[asyncio.Task[T]]) -> T:
     """
     while True:
         try:
-            task = finished.get(timeout=SIGNAL_POLL_S)
+            task = result_queue.get(timeout=SIGNAL_POLL_INTERVAL_S)
         except Empty:
             continue
         if task.cancelled():
@@ -587,8 +587,8 @@ class SyncClient(Traceable):
         kind: object,
         *,
         attempts_max: int = ATTEMPTS_MAX,
-        pause_min_s: float = PAUSE_MIN_S,
-        pause_max_s: float = PAUSE_MAX_S,
+        pause_min_s: float = JOB_BACKOFF_MIN_S,
+        pause_max_s: float = JOB_BACKOFF_MAX_S,
     ) -> SyncTypedQueue[Any]:
         """Return the durable queue `name`, whose jobs are values of the type `kind`. See `Client.queue`."""
         return SyncTypedQueue(self, QueueLayout(name, kind, attempts_max, pause_min_s, pause_max_s, self._tracing))
@@ -651,9 +651,9 @@ class SyncContext(_SyncWrapper[Any], Generic[T]):
             raise
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        _run_cleanup(self._thread, lambda: self._wrapped.__aexit__(kind, error, trace))
+        _run_cleanup(self._thread, lambda: self._wrapped.__aexit__(exc_type, error, traceback))
 
 
 class SyncElection(_SyncWrapper[Election]):
@@ -718,12 +718,12 @@ class SyncTransaction(_SyncWrapper[Transaction]):
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         if error is None:
-            self._thread.run(lambda: self._wrapped.__aexit__(kind, error, trace))
+            self._thread.run(lambda: self._wrapped.__aexit__(exc_type, error, traceback))
         else:  # there is nothing to commit
-            _run_cleanup(self._thread, lambda: self._wrapped.__aexit__(kind, error, trace))
+            _run_cleanup(self._thread, lambda: self._wrapped.__aexit__(exc_type, error, traceback))
 
     @property
     def revision(self) -> int | None:
@@ -791,8 +791,8 @@ class SyncTypedQueue(Generic[T]):
         handler: Callable[[SyncTransaction, TypedJob[T]], object],
         *,
         at_once: int = HANDLER_CONCURRENCY,
-        lease_s: float = LEASE_S,
-        stop_s: float = STOP_S,
+        lease_s: float = LEASE_TTL_S,
+        stop_s: float = STOP_TIMEOUT_S,
     ) -> None:
         """Call `handler(txn, job)` for each job, in `at_once` threads. See `TypedQueue.work`.
 
@@ -848,7 +848,7 @@ class SyncQueueInTransaction(_SyncWrapper[QueueInTransaction[T]]):
     cancel = _blocking(QueueInTransaction.cancel)
 
 
-class SyncCollection(CollectionParts[T]):
+class SyncCollection(BaseCollection[T]):
     """A blocking `Collection`. Like its client, it can be shared by threads, and used after a fork."""
 
     def __init__(self, client: SyncClient, layout: Layout[T]) -> None:

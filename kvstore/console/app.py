@@ -39,13 +39,13 @@ CONNECTIONS_MAX: Final = 384  # six per browser, for up to 64 sessions
 REQUESTS_PER_SESSION_MAX: Final = 8  # concurrent requests; bounds the memory that one visitor can use
 _FORM_BYTES_MAX: Final = 4096  # a name and a secret total at most 320 characters
 _LINE_BYTES_MAX: Final = 64 * 1024  # a URL may contain two 4 KiB keys, at up to 8 characters per byte
-_SWEEP_S: Final = 60.0  # bounds how long an expired session's secret stays in memory
-_SHUTDOWN_S: Final = 1.0  # requests are read-only, so they are safe to abort
-_COOKIE: Final = "kvstore-console"
+_SWEEP_INTERVAL_S: Final = 60.0  # bounds how long an expired session's secret stays in memory
+_SHUTDOWN_TIMEOUT_S: Final = 1.0  # requests are read-only, so they are safe to abort
+_COOKIE_NAME: Final = "kvstore-console"
 _PATH_TOKEN_LENGTH: Final = 16  # 96 bits of the token; the cookie holds the other 160
-_HERE: Final = Path(__file__).parent
-_STATIC: Final = {"style.css": "text/css", "live.js": "text/javascript", "icon.svg": "image/svg+xml"}
-_HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([a-z0-9._-]+))(?::[0-9]{1,5})?")
+_PACKAGE_DIR: Final = Path(__file__).parent
+_STATIC_CONTENT_TYPES: Final = {"style.css": "text/css", "live.js": "text/javascript", "icon.svg": "image/svg+xml"}
+_HOST_PATTERN: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([a-z0-9._-]+))(?::[0-9]{1,5})?")
 _HEADERS: Final = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
     "connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
@@ -56,7 +56,9 @@ _HEADERS: Final = {
     "Server": "kvstore",
     "X-Content-Type-Options": "nosniff",
 }
-_NEEDS_TLS: Final = b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\nUse https:// to open this address.\n"
+_TLS_REQUIRED_RESPONSE: Final = (
+    b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\nUse https:// to open this address.\n"
+)
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
@@ -74,7 +76,7 @@ class _Console:
         self._allow_guests = allow_guests
         self._has_tls = has_tls
         self._templates = jinja2.Environment(
-            loader=jinja2.FileSystemLoader(_HERE / "templates"),
+            loader=jinja2.FileSystemLoader(_PACKAGE_DIR / "templates"),
             autoescape=True,
             undefined=jinja2.StrictUndefined,
             trim_blocks=True,
@@ -94,14 +96,16 @@ class _Console:
         for path, page in PAGES.items():
             app.router.add_get(path, _redirect_to_sign_in)
             app.router.add_get(prefix + path, partial(self._show_page, page), allow_head=False)
-        for name, content_type in _STATIC.items():
-            app.router.add_get(f"/{name}", partial(_static, (_HERE / "static" / name).read_bytes(), content_type))
+        for name, content_type in _STATIC_CONTENT_TYPES.items():
+            app.router.add_get(
+                f"/{name}", partial(_serve_static, (_PACKAGE_DIR / "static" / name).read_bytes(), content_type)
+            )
         return app
 
     @web.middleware
     async def _validate_request(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         host = request.headers.get("Host", "").lower()
-        match = _HOST.fullmatch(host)
+        match = _HOST_PATTERN.fullmatch(host)
         if match is None or not self._is_allowed_host(match[1] or match[2]):
             return web.Response(
                 status=421, text="Unknown host name. To allow it, start the console with --allow-host.\n"
@@ -127,7 +131,7 @@ class _Console:
     async def _show_page(self, page: Page, request: web.Request) -> web.Response:
         session = self._sessions.use(_session_token(request))
         if session is None:
-            return _redirect("/sign-in?ended" if _COOKIE in request.cookies else "/sign-in")
+            return _redirect("/sign-in?ended" if _COOKIE_NAME in request.cookies else "/sign-in")
         if session.requests >= REQUESTS_PER_SESSION_MAX:
             return web.Response(status=429, text="Too many concurrent requests. Try again in a moment.\n")
         session.requests += 1
@@ -164,13 +168,13 @@ class _Console:
         prefix, cookie = f"/{token[:_PATH_TOKEN_LENGTH]}/", token[_PATH_TOKEN_LENGTH:]
         response = _redirect(prefix)
         is_secure = request.headers["Origin"].startswith("https:")  # true behind a TLS-terminating proxy too
-        response.set_cookie(_COOKIE, cookie, path=prefix, httponly=True, samesite="Strict", secure=is_secure)
+        response.set_cookie(_COOKIE_NAME, cookie, path=prefix, httponly=True, samesite="Strict", secure=is_secure)
         return response
 
     async def _sign_out(self, request: web.Request) -> web.Response:
         self._sessions.end(self._sessions.use(_session_token(request)))
         response = _redirect("/sign-in")
-        response.del_cookie(_COOKIE, path=f"/{request.match_info['token']}/")
+        response.del_cookie(_COOKIE_NAME, path=f"/{request.match_info['token']}/")
         return response
 
     def _render(self, template: str, error: KvError | None, **values: Any) -> web.Response:
@@ -187,7 +191,7 @@ def _http_status(error: KvError | None) -> int:
 
 
 def _session_token(request: web.Request) -> str:
-    return request.match_info["token"] + request.cookies.get(_COOKIE, "")
+    return request.match_info["token"] + request.cookies.get(_COOKIE_NAME, "")
 
 
 async def _redirect_to_sign_in(request: web.Request) -> web.Response:
@@ -198,7 +202,7 @@ def _redirect(path: str) -> web.Response:
     return web.Response(status=303, headers={"Location": path})
 
 
-async def _static(body: bytes, content_type: str, request: web.Request) -> web.Response:
+async def _serve_static(body: bytes, content_type: str, request: web.Request) -> web.Response:
     return web.Response(body=body, content_type=content_type, charset="utf-8")
 
 
@@ -235,7 +239,7 @@ async def serve_console(
         max_line_size=_LINE_BYTES_MAX,
         max_field_size=_LINE_BYTES_MAX,  # `Referer` holds a URL, and `Cookie` includes other ports' cookies
         max_headers=32,  # a browser behind a proxy sends about 25
-        shutdown_timeout=_SHUTDOWN_S,
+        shutdown_timeout=_SHUTDOWN_TIMEOUT_S,
     )
     await runner.setup()
     sweep_task = asyncio.create_task(_sweep(sessions))
@@ -244,7 +248,11 @@ async def serve_console(
         accept: Callable[[], asyncio.Protocol] = partial(_accept, runner.server)
         if certificate:
             accept = accept_tls(
-                accept, certificate=certificate, key=key, plain_response=_NEEDS_TLS, handshakes_max=CONNECTIONS_MAX
+                accept,
+                certificate=certificate,
+                key=key,
+                plain_response=_TLS_REQUIRED_RESPONSE,
+                handshakes_max=CONNECTIONS_MAX,
             )
         try:
             server = await asyncio.get_running_loop().create_server(accept, host, port)
@@ -273,5 +281,5 @@ def _accept(server: web.Server) -> asyncio.Protocol:
 
 async def _sweep(sessions: Sessions) -> None:
     while True:
-        await asyncio.sleep(_SWEEP_S)
+        await asyncio.sleep(_SWEEP_INTERVAL_S)
         sessions.end_expired()

@@ -177,13 +177,15 @@ class _Node:
             role = "down" if self.probe.is_in_flight else "follower"
         if role != "down":
             self._last_up_at = self.probe.responded_at
-        applied = last_status.applied_index if last_status is not None else 0
+        applied_index = last_status.applied_index if last_status is not None else 0
         lag = 0
         if leader is not None and leader.name != member.name:
             # Prefer the leader's match index, which is consistent with its commit index. A new leader has none for a
             # dead node, so fall back to what the node last applied.
-            replicated = max([applied, *(peer.match_index for peer in leader.peers if peer.name == member.name)])
-            lag = max(0, leader.commit_index - replicated)
+            replicated_index = max(
+                [applied_index, *(peer.match_index for peer in leader.peers if peer.name == member.name)]
+            )
+            lag = max(0, leader.commit_index - replicated_index)
         down_for_s = round(time.monotonic() - self._last_up_at, 1) if role == "down" else 0.0
         if status is not None:
             problem = status.storage_error or status.behind
@@ -219,13 +221,13 @@ class _Sampler:
         await asyncio.wait(tasks, timeout=_RESPONSE_WAIT_S)
 
         statuses = self._statuses()
-        best = max(
+        newest_status = max(
             statuses, key=lambda status: (status.term, status.role == "leader", status.applied_index), default=None
         )
-        leader = best if best is not None and best.role == "leader" else None
+        leader = newest_status if newest_status is not None and newest_status.role == "leader" else None
         name = leader.name if leader is not None else ""
-        if best is not None:
-            self._update_members(best)
+        if newest_status is not None:
+            self._update_members(newest_status)
         statistics = self._writes_per_s(leader), self._write.take_latency_ms(), self._read.take_latency_ms()
         self._samples.append(Sample(time.time(), *statistics, name))
         samples, latest = list(self._samples), self._latest_status

@@ -86,23 +86,23 @@ async def _readable_prefixes(visit: Visit) -> list[bytes]:
     return sorted({prefix for report in (await _fetch_reports(visit)).values() for prefix in report.readable})
 
 
-async def _nodes(visit: Visit) -> Context:
+async def _nodes_page(visit: Visit) -> Context:
     return {"reports": await _fetch_reports(visit)}
 
 
-async def _events(visit: Visit) -> Context:
+async def _events_page(visit: Visit) -> Context:
     reports = await _fetch_reports(visit)
     rows = [(name, event) for name, report in reports.items() for event in reversed(report.events)]
     return {"reports": reports, "rows": sorted(rows, key=lambda row: -row[1].at_ms)[:ROWS_MAX]}
 
 
-async def _slowest(visit: Visit) -> Context:
+async def _slow_requests_page(visit: Visit) -> Context:
     reports = await _fetch_reports(visit)
     rows = [(name, request) for name, report in reports.items() for request in report.slowest]
     return {"reports": reports, "rows": sorted(rows, key=lambda row: -row[1].seconds)[:ROWS_MAX]}
 
 
-async def _keys(visit: Visit) -> Context:
+async def _keys_page(visit: Visit) -> Context:
     prefix, after, is_reverse = visit.key("prefix"), visit.key("after"), "reverse" in visit.query
     start, end = prefix, prefix_end(prefix)
     if after and not after.startswith(prefix):
@@ -117,7 +117,7 @@ async def _get_record(visit: Visit) -> Record | None:
     return await visit.client.get(visit.key("key"), level=visit.level)
 
 
-async def _record(visit: Visit) -> Context:
+async def _record_page(visit: Visit) -> Context:
     return {"record": await _get_record(visit)}
 
 
@@ -129,7 +129,7 @@ async def _download(visit: Visit) -> Context | web.Response:
     return web.Response(body=record.value, content_type="application/octet-stream", headers=headers)
 
 
-async def _sizes(visit: Visit) -> Context:
+async def _sizes_page(visit: Visit) -> Context:
     prefix = visit.key("prefix")
     records_max = next((limit for limit in COUNT_LIMITS if str(limit) == visit.query.get("count")), COUNT_LIMITS[0])
     groups = await visit.client.sizes(prefix, records_max=records_max, level=visit.level)
@@ -141,12 +141,12 @@ async def _sizes(visit: Visit) -> Context:
 
 
 PAGES: Final = {
-    "/": Page("overview.html", _nodes),
-    "/members": Page("members.html", _nodes),
-    "/events": Page("events.html", _events),
-    "/slowest": Page("slowest.html", _slowest),
-    "/keys": Page("keys.html", _keys),
-    "/record": Page("record.html", _record),
+    "/": Page("overview.html", _nodes_page),
+    "/members": Page("members.html", _nodes_page),
+    "/events": Page("events.html", _events_page),
+    "/slowest": Page("slowest.html", _slow_requests_page),
+    "/keys": Page("keys.html", _keys_page),
+    "/record": Page("record.html", _record_page),
     "/download": Page("record.html", _download),
-    "/sizes": Page("sizes.html", _sizes),
+    "/sizes": Page("sizes.html", _sizes_page),
 }

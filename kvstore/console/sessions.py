@@ -84,10 +84,10 @@ class Sessions:
         """
         credentials = None if key is None else self._parse_credentials(key)
         network = _rate_limit_key(address)
-        attempts = self._attempts.get(network, 0)
-        if attempts >= ATTEMPTS_MAX or self._pending_sign_ins >= _PENDING_SIGN_INS_MAX:
+        attempt_count = self._attempts.get(network, 0)
+        if attempt_count >= ATTEMPTS_MAX or self._pending_sign_ins >= _PENDING_SIGN_INS_MAX:
             raise Unavailable("too many sign-in attempts; try again in a minute", code="overloaded")
-        self._attempts[network] = attempts + 1
+        self._attempts[network] = attempt_count + 1
         client = Client(
             self._cluster.addresses,
             cluster_file=self._cluster.cluster_file,
@@ -144,9 +144,9 @@ class Sessions:
 
     def _make_room(self, name: str) -> None:
         self.end_expired()
-        same_key = [session for session in self._sessions.values() if session.name == name]
-        if len(same_key) >= SESSIONS_PER_KEY_MAX or (same_key and len(self._sessions) >= SESSIONS_MAX):
-            self.end(same_key[0])
+        key_sessions = [session for session in self._sessions.values() if session.name == name]
+        if len(key_sessions) >= SESSIONS_PER_KEY_MAX or (key_sessions and len(self._sessions) >= SESSIONS_MAX):
+            self.end(key_sessions[0])
         if len(self._sessions) >= SESSIONS_MAX:
             raise Unavailable(
                 f"{SESSIONS_MAX} visitors are signed in; try again later, or start another console", code="overloaded"

@@ -20,8 +20,8 @@ from msgspec import Struct
 from kvstore.system.tls.x509 import BACKDATE_PERIOD_S, OWN_CA_PREFIX
 
 # The CA is long-lived because replacing it affects every machine. Other certificates expire sooner, in case of theft.
-CA_DAYS = 10 * 365
-DAYS = 365
+CA_VALIDITY_DAYS = 10 * 365
+CERTIFICATE_VALIDITY_DAYS = 365
 # Added to every node certificate for tunnels, published ports and load balancers, whose addresses are not known in
 # advance. Clients behind them pass `server_name=kvstore`.
 DEFAULT_NODE_NAMES = ("kvstore", "localhost", "127.0.0.1", "::1")
@@ -34,7 +34,9 @@ class CertificatePair(Struct, frozen=True):
     key: bytes
 
 
-def new_authority(days: int = CA_DAYS, *, key: bytes | None = None, now: datetime | None = None) -> CertificatePair:
+def new_authority(
+    days: int = CA_VALIDITY_DAYS, *, key: bytes | None = None, now: datetime | None = None
+) -> CertificatePair:
     """Create a CA, or renew the one that owns `key`, in which case its certificates stay valid.
 
     Raises `ValueError` if `key` is not a private key.
@@ -56,7 +58,7 @@ def issue(
     authority: CertificatePair,
     name: str,
     addresses: Sequence[str] | None,
-    days: int = DAYS,
+    days: int = CERTIFICATE_VALIDITY_DAYS,
     *,
     is_server: bool = False,
     now: datetime | None = None,

@@ -25,7 +25,14 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.utils import CryptographyDeprecationWarning
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from kvstore.cli.certs.authority import CA_DAYS, DAYS, DEFAULT_NODE_NAMES, CertificatePair, issue, new_authority
+from kvstore.cli.certs.authority import (
+    CA_VALIDITY_DAYS,
+    CERTIFICATE_VALIDITY_DAYS,
+    DEFAULT_NODE_NAMES,
+    CertificatePair,
+    issue,
+    new_authority,
+)
 from kvstore.cli.shared.options import AbsolutePath, Connection, Integer, connection_options, output_option
 from kvstore.cli.shared.text import echo, print_json, print_result, print_table
 from kvstore.client.client import Client
@@ -40,8 +47,8 @@ from kvstore.system.tls.x509 import BACKDATE_PERIOD_S, OWN_CA_PREFIX, infer_purp
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-_CA = "ca"
-_RENEW_CA = "renew it with `kvstore certs init` or where it was issued, and copy ca.pem to every node and client"
+_CA_NAME = "ca"
+_RENEW_CA_ADVICE = "renew it with `kvstore certs init` or where it was issued, and copy ca.pem to every node and client"
 COLUMNS = ("file", "type", "name", "valid until", "days", "limited by", "addresses")
 _SERVER_AUTH, _CLIENT_AUTH = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH
 _SECOND = timedelta(seconds=1)
@@ -111,13 +118,13 @@ def read_certificate(path: Path) -> Certificate:
     return read_certificates(path)[0]
 
 
-def _summarize(file: str, cert: x509.Certificate, known: Sequence[x509.Certificate]) -> Certificate:
+def _summarize(file: str, cert: x509.Certificate, known_certs: Sequence[x509.Certificate]) -> Certificate:
     extensions = {type(extension.value): extension.value for extension in cert.extensions}
     alt_names = extensions.get(x509.SubjectAlternativeName, ())
     usages = extensions.get(x509.ExtendedKeyUsage, (_SERVER_AUTH, _CLIENT_AUTH))
     has_names = any(isinstance(entry, x509.DNSName) for entry in alt_names)
     is_ca = x509.BasicConstraints in extensions and extensions[x509.BasicConstraints].ca
-    first_to_expire = min(_build_chain(cert, known), key=_expiry)
+    first_to_expire = min(_build_chain(cert, known_certs), key=_expiry)
     return Certificate(
         file,
         "CA"
@@ -132,20 +139,20 @@ def _summarize(file: str, cert: x509.Certificate, known: Sequence[x509.Certifica
     )
 
 
-def _build_chain(cert: x509.Certificate, known: Sequence[x509.Certificate]) -> list[x509.Certificate]:
+def _build_chain(cert: x509.Certificate, known_certs: Sequence[x509.Certificate]) -> list[x509.Certificate]:
     """Return a certificate followed by its known issuers. For a renewed CA, use the one that expires last."""
     path = [cert]
     while path[-1].issuer != path[-1].subject:
-        issuers = [issuer for issuer in known if issuer not in path and _has_signed(issuer, path[-1])]
+        issuers = [issuer for issuer in known_certs if issuer not in path and _has_signed(issuer, path[-1])]
         if not issuers:
             break
         path.append(max(issuers, key=_expiry))
     return path
 
 
-def _has_signed(issuer: x509.Certificate, signed: x509.Certificate) -> bool:
+def _has_signed(issuer: x509.Certificate, cert: x509.Certificate) -> bool:
     try:
-        signed.verify_directly_issued_by(issuer)
+        cert.verify_directly_issued_by(issuer)
     except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
         return False
     return True
@@ -197,7 +204,7 @@ def _create_or_renew(directory: Path, name: str, kind: str, addresses: tuple[str
 
     Raises `StartupError` or `click.UsageError`.
     """
-    if not is_node_name(name) or name == _CA:
+    if not is_node_name(name) or name == _CA_NAME:
         raise click.UsageError(f"invalid name {name!r}: use 1 to 64 letters, digits, '.', '_' or '-'; 'ca' is reserved")
     for address in addresses:
         try:
@@ -208,20 +215,20 @@ def _create_or_renew(directory: Path, name: str, kind: str, addresses: tuple[str
     ca_expiry = read_certificate(directory / "ca.pem").valid_until
     if ca_expiry < datetime.now(UTC):
         raise StartupError(
-            f"the CA in {directory} expired on {ca_expiry:%Y-%m-%d}, invalidating all of its certificates: {_RENEW_CA}",
+            f"the CA in {directory} expired on {ca_expiry:%Y-%m-%d}, invalidating all of its certificates: {_RENEW_CA_ADVICE}",
             code="certificate_expired",
         )
     path, now = directory / f"{name}.pem", datetime.now(UTC)
     if path.exists():
-        old = read_certificate(path)
-        if old.of != kind:
+        old_cert = read_certificate(path)
+        if old_cert.of != kind:
             raise StartupError(
-                f"{path} is a {old.of} certificate: choose another name for this {kind}; nothing was changed",
+                f"{path} is a {old_cert.of} certificate: choose another name for this {kind}; nothing was changed",
                 code="certificate_mismatch",
             )
-        addresses = addresses or tuple(host for host in old.addresses if host not in _implicit_addresses(old))
-        if timedelta(0) < old.made + _SECOND - now < timedelta(minutes=1):
-            now = old.made + _SECOND  # `revoke --older` needs distinct issue times, which are in whole seconds
+        addresses = addresses or tuple(host for host in old_cert.addresses if host not in _implicit_addresses(old_cert))
+        if timedelta(0) < old_cert.made + _SECOND - now < timedelta(minutes=1):
+            now = old_cert.made + _SECOND  # `revoke --older` needs distinct issue times, which are in whole seconds
     try:
         pair = issue(
             authority, name, None if kind == "client" else addresses, days, is_server=kind == "server", now=now
@@ -234,7 +241,7 @@ def _create_or_renew(directory: Path, name: str, kind: str, addresses: tuple[str
     echo(f"{path} and {name}.key: valid until {min(expiry, ca_expiry):%Y-%m-%d}{suffix}")
     if ca_expiry < expiry:
         echo(
-            f"the CA expires before this certificate: {_RENEW_CA}. The certificate will then be valid until "
+            f"the CA expires before this certificate: {_RENEW_CA_ADVICE}. The certificate will then be valid until "
             f"{expiry:%Y-%m-%d}",
             err=True,
         )
@@ -263,7 +270,7 @@ def certs() -> None:
 
 
 @certs.command()
-@days_option(CA_DAYS)
+@days_option(CA_VALIDITY_DAYS)
 @directory_option
 def init(days: int, directory: str) -> None:
     """Create the cluster's certificate authority (CA).
@@ -293,7 +300,7 @@ def init(days: int, directory: str) -> None:
         authority = new_authority(days, key=key.read_bytes() if key.exists() else None)
     except ValueError as error:
         raise StartupError(f"{key} cannot be used: {error}", code="certificate_unusable") from None
-    _write_pair(path, _CA, authority)
+    _write_pair(path, _CA_NAME, authority)
     echo(f"{path}/ca.pem: copy it to every node and client")
     echo(f"{path}/ca.key: keep it here, with a backup in a safe place. Anyone who has it can issue certificates")
     echo("next, create a certificate for each node: kvstore certs node n1 --address 10.0.0.1", err=True)
@@ -302,7 +309,7 @@ def init(days: int, directory: str) -> None:
 @certs.command()
 @click.argument("name")
 @address_option
-@days_option(DAYS)
+@days_option(CERTIFICATE_VALIDITY_DAYS)
 @directory_option
 def node(name: str, addresses: tuple[str, ...], days: int, directory: str) -> None:
     """Create or renew the certificate of a node.
@@ -324,7 +331,7 @@ def node(name: str, addresses: tuple[str, ...], days: int, directory: str) -> No
 
 @certs.command()
 @click.argument("name")
-@days_option(DAYS)
+@days_option(CERTIFICATE_VALIDITY_DAYS)
 @directory_option
 def client(name: str, days: int, directory: str) -> None:
     """Create or renew the certificate of a client, such as a program or a person.
@@ -340,7 +347,7 @@ def client(name: str, days: int, directory: str) -> None:
 @certs.command()
 @click.argument("name")
 @address_option
-@days_option(DAYS)
+@days_option(CERTIFICATE_VALIDITY_DAYS)
 @directory_option
 def server(name: str, addresses: tuple[str, ...], days: int, directory: str) -> None:
     """Create or renew the certificate of a proxy, a gateway or a service.
@@ -425,43 +432,43 @@ def revoke(
         print_result(output, {"name": name, "before": None}, f"all revocations for {name} were undone")
         return
     path = Path(directory) / f"{name}.pem"
-    next_second = before = datetime.now(UTC).replace(microsecond=0) + _SECOND
+    next_second = cutoff = datetime.now(UTC).replace(microsecond=0) + _SECOND
     if older or path.exists():
-        newest = read_certificate(path)
-        if newest.name != name or newest.of not in ("node", "client"):
+        latest_cert = read_certificate(path)
+        if latest_cert.name != name or latest_cert.of not in ("node", "client"):
             raise Refused(
-                f"{path} is the certificate of the {newest.of} {newest.name!r}. Only node and client certificates can "
+                f"{path} is the certificate of the {latest_cert.of} {latest_cert.name!r}. Only node and client certificates can "
                 "be revoked, using the name they were issued to. Nodes never accept server certificates; to distrust "
                 "a CA, remove it from ca.pem"
             )
-        before = newest.made if older else max(before, newest.made + _SECOND)
+        cutoff = latest_cert.made if older else max(cutoff, latest_cert.made + _SECOND)
 
     async def run(client: Client) -> None:
         client_path = parse_cluster(connection.endpoints).certificate
         if (
             client_path
             and (client_cert := read_certificate(Path(client_path))).name == name
-            and client_cert.made < before
+            and client_cert.made < cutoff
         ):
             raise Refused(
                 f"{client_path} is the certificate that this command is using: renew it first, and use --older"
             )
         status = await client.status()
         for member in status.members:
-            if member.name == name and not force and not await _has_newer_certificate(member.client_address, before):
+            if member.name == name and not force and not await _has_newer_certificate(member.client_address, cutoff):
                 raise Refused(
                     f"{name} is a member and may still be using one of these certificates. If the node is lost, run "
                     f"`kvstore member remove {name}` first. Otherwise renew its certificate, and use --older"
                 )
-        await client.certificates_revoke(name, int(before.timestamp()))
+        await client.certificates_revoke(name, int(cutoff.timestamp()))
 
     connection.call(run)
     if not older:  # wait, because a certificate issued within this second would be revoked too
         time.sleep(max(0.0, next_second.timestamp() - time.time()))
-    text = f"revoked all certificates for {name} issued before {before:%Y-%m-%d %H:%M:%S} UTC"
+    text = f"revoked all certificates for {name} issued before {cutoff:%Y-%m-%d %H:%M:%S} UTC"
     if not path.exists():  # the cluster accepts any name, including a mistyped one
         text += f". There is no {path}, so check the name against `kvstore certs show`"
-    print_result(output, {"name": name, "before": before.isoformat()}, text)
+    print_result(output, {"name": name, "before": cutoff.isoformat()}, text)
 
 
 async def _has_newer_certificate(address: str, cutoff: datetime) -> bool:

@@ -120,8 +120,8 @@ def compact(revision: int | None, output: str, connection: Connection) -> None:
         return (await client.compact(revision)).revision if revision else await compact_all(client)
 
     with progress("compacting (waits for any continuous backup to catch up)"):
-        compacted = connection.call(run)
-    print_result(output, {"compacted_revision": compacted}, f"compacted up to revision {compacted}")
+        compacted_revision = connection.call(run)
+    print_result(output, {"compacted_revision": compacted_revision}, f"compacted up to revision {compacted_revision}")
 
 
 async def compact_all(client: Client) -> int:

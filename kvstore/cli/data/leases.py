@@ -44,9 +44,9 @@ def grant(seconds: float, lease: int | None, output: str, connection: Connection
 
     If a lease with this id already exists, the exit code is 1. To renew a lease, use `kvstore lease keep-alive`.
     """
-    granted = connection.call(lambda client: client.grant_lease(seconds, lease=lease or 0))
-    text = f"lease {granted.lease} granted for {granted.ttl_ms / 1000:g} s"
-    print_result(output, {"lease": granted.lease, "ttl_ms": granted.ttl_ms}, text)
+    result = connection.call(lambda client: client.grant_lease(seconds, lease=lease or 0))
+    text = f"lease {result.lease} granted for {result.ttl_ms / 1000:g} s"
+    print_result(output, {"lease": result.lease, "ttl_ms": result.ttl_ms}, text)
 
 
 @group.command()

@@ -84,15 +84,15 @@ def lock(name: str, command: tuple[str, ...], ttl: float, wait: float | None, co
         raise click.UsageError(str(error)) from None
 
     async def run_with_lock(client: Client) -> int:
-        signals, lost = _SignalForwarder(), asyncio.Event()
+        signals, lost_event = _SignalForwarder(), asyncio.Event()
         try:
-            async with client.lock(key, ttl_s=ttl, wait_s=wait, on_lost=lost.set) as holder:
+            async with client.lock(key, ttl_s=ttl, wait_s=wait, on_lost=lost_event.set) as holder:
                 signals.waiting_task = None
-                return await _run(command, {**os.environ, "KVSTORE_LOCK_TOKEN": str(holder.token)}, lost, signals)
+                return await _run(command, {**os.environ, "KVSTORE_LOCK_TOKEN": str(holder.token)}, lost_event, signals)
         except asyncio.CancelledError:
-            if not signals.received.done():
+            if not signals.first_signal.done():
                 raise  # Ctrl-C
-            return 128 + signals.received.result()
+            return 128 + signals.first_signal.result()
 
     return connection.call(run_with_lock)
 
@@ -102,7 +102,7 @@ class _SignalForwarder:
 
     def __init__(self) -> None:
         loop = asyncio.get_running_loop()
-        self.received: asyncio.Future[int] = loop.create_future()
+        self.first_signal: asyncio.Future[int] = loop.create_future()
         """Resolves to the first signal received."""
         self.waiting_task = asyncio.current_task()
         """The task to cancel if a signal arrives before the lock is acquired."""
@@ -112,9 +112,9 @@ class _SignalForwarder:
                 loop.add_signal_handler(signum, self._on_signal, signum)
 
     def _on_signal(self, signum: int) -> None:
-        is_first = not self.received.done()
+        is_first = not self.first_signal.done()
         if is_first:
-            self.received.set_result(signum)
+            self.first_signal.set_result(signum)
         if self.process is not None:
             _send_signal(self.process, signum)
         # Cancel only once, because the task still has to leave the lock's queue.
@@ -123,7 +123,7 @@ class _SignalForwarder:
 
 
 async def _run(
-    command: tuple[str, ...], environment: dict[str, str], lost: asyncio.Event, signals: _SignalForwarder
+    command: tuple[str, ...], environment: dict[str, str], lost_event: asyncio.Event, signals: _SignalForwarder
 ) -> int:
     """Run the command and return its exit code. The child has always exited when this returns or raises."""
     try:
@@ -131,17 +131,17 @@ async def _run(
     except OSError as error:
         raise click.ClickException(f"cannot run {command[0]}: {error}") from error
     signals.process = process
-    if signals.received.done():  # the signal arrived before the child existed
-        _send_signal(process, signals.received.result())
-    exited, lock_lost = asyncio.ensure_future(process.wait()), asyncio.ensure_future(lost.wait())
-    waiters: tuple[asyncio.Future[Any], ...] = (exited, lock_lost, signals.received)
+    if signals.first_signal.done():  # the signal arrived before the child existed
+        _send_signal(process, signals.first_signal.result())
+    exit_task, lock_lost_task = asyncio.ensure_future(process.wait()), asyncio.ensure_future(lost_event.wait())
+    waiters: tuple[asyncio.Future[Any], ...] = (exit_task, lock_lost_task, signals.first_signal)
     try:
         await asyncio.wait(waiters, return_when=asyncio.FIRST_COMPLETED)
-        if not exited.done() and not signals.received.done():
+        if not exit_task.done() and not signals.first_signal.done():
             raise Unavailable("the lock was lost, so the command was terminated", code="lock_lost")
     finally:
-        lock_lost.cancel()
-        if not signals.received.done():
+        lock_lost_task.cancel()
+        if not signals.first_signal.done():
             _send_signal(process, signal.SIGTERM)
         await _wait_or_kill(process)
     assert process.returncode is not None

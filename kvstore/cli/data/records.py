@@ -35,7 +35,7 @@ from kvstore.protocol import model
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused
 from kvstore.protocol.model import key_after
 
-NOT_FOUND = 6
+EXIT_NOT_FOUND = 6
 
 level_option = click.option(
     "--level",
@@ -86,7 +86,7 @@ def get(
             print_json(None)
         else:
             echo(f"no such key: {key}", err=True)
-        return NOT_FOUND
+        return EXIT_NOT_FOUND
     if value_only or (output == "value" and encoding == "utf8" and not sys.stdout.isatty()):
         write_bytes(record.value)
     elif output == "value":
@@ -205,24 +205,24 @@ async def delete_paged(client: Client, start: bytes, end: bytes | None) -> model
     current page. A failure after the first page raises `OutcomeUnknown`, because other errors would imply that nothing
     changed.
     """
-    deleted = 0
+    deleted_count = 0
     while True:
         try:
             page = await client.range(start, end, limit=model.SCANNED_MAX)
             if not page.records:
-                return model.DeleteResult(page.revision, deleted)
+                return model.DeleteResult(page.revision, deleted_count)
             page_end = key_after(page.records[-1].key)
             result = await client.delete(start, page_end)
         except KvError as error:
-            if not deleted:
+            if not deleted_count:
                 raise
             raise OutcomeUnknown(
-                f"at least {deleted:,} records were deleted, but some may remain. Run the command again to delete the "
+                f"at least {deleted_count:,} records were deleted, but some may remain. Run the command again to delete the "
                 f"rest. It failed with: [{error.code}] {error.message}"
             ) from error
-        deleted += result.deleted
+        deleted_count += result.deleted
         if not page.more:
-            return model.DeleteResult(result.revision, deleted)
+            return model.DeleteResult(result.revision, deleted_count)
         start = page_end
 
 
@@ -293,8 +293,10 @@ def range_(
         print_records(result.records, encoding)
     summary = f"revision {result.revision}, keys: {len(result.records)}"
     if result.more:
-        last = shlex.quote(format_key(result.records[-1].key, encoding))
-        summary += f" of at least {result.count}. For the next page, add: --after {last} --revision {result.revision}"
+        last_key = shlex.quote(format_key(result.records[-1].key, encoding))
+        summary += (
+            f" of at least {result.count}. For the next page, add: --after {last_key} --revision {result.revision}"
+        )
     echo(summary, err=True)
 
 

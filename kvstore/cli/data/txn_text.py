@@ -182,11 +182,11 @@ def _build_txn(spec: _Txn) -> model.Txn:
 
 
 def _build_operation(spec: _Operation) -> model.Operation:
-    present = {field: value for field, value in asdict(spec).items() if value is not None}
-    if len(present) != 1:
-        actual = " and ".join(present) or "nothing"
+    set_fields = {field: value for field, value in asdict(spec).items() if value is not None}
+    if len(set_fields) != 1:
+        actual = " and ".join(set_fields) or "nothing"
         raise click.UsageError(f"expected exactly one of put, delete, range, add, append or txn; got {actual}")
-    ((name, fields),) = present.items()
+    ((name, fields),) = set_fields.items()
     if isinstance(fields, _Txn):
         return _build_txn(fields)
     arguments = {field: _decode_value(value) for field, value in asdict(fields).items()}

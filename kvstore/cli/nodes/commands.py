@@ -322,8 +322,8 @@ def serve(
     from kvstore.raft.membership.bootstrap import bootstrap_hash
 
     name, members = options.name, parse_peers(peers) if peers is not None else ()
-    local = next((member for member in members if member.name == name), None)
-    if members and local is None:
+    local_member = next((member for member in members if member.name == name), None)
+    if members and local_member is None:
         raise click.UsageError(f"{name} is not in --peers; to add a node to a running cluster, use `kvstore join`")
     options = msgspec.structs.replace(
         options,
@@ -332,8 +332,8 @@ def serve(
         if members and cluster_token
         else "",
         members=members,
-        peer_listen=options.peer_listen or (local.peer_address if local else ""),
-        client_listen=options.client_listen or (local.client_address if local else ""),
+        peer_listen=options.peer_listen or (local_member.peer_address if local_member else ""),
+        client_listen=options.client_listen or (local_member.client_address if local_member else ""),
         election_max_ms=2 * options.election_min_ms,
         admin_key=None if key_file is None else _load_admin_key(key_file),
     )

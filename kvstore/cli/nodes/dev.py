@@ -42,7 +42,7 @@ HTTP_PORT_OFFSET = 30
 STOP_TIMEOUT_S = 8.0
 # Longer lines are split.
 _LINE_BYTES_MAX = 64 * 1024
-_LEADER_POLL_S = 0.1
+_LEADER_POLL_INTERVAL_S = 0.1
 
 
 class DevOptions(Struct, frozen=True, kw_only=True):
@@ -65,7 +65,7 @@ class _Node:
         self.http_address = f"{HOST}:{peer_port + HTTP_PORT_OFFSET}"
         self.data_dir = data_dir / name
         self.process: Process | None = None
-        self.starts = 0
+        self.start_count = 0
         self.last_error = ""
         """The last error that the child printed."""
 
@@ -139,8 +139,8 @@ class Supervisor:
         announce_task = asyncio.create_task(self._announce())
         try:
             all_exited = asyncio.gather(*node_tasks)
-            stopping = asyncio.create_task(self._stopping.wait())
-            waiters: list[asyncio.Future[Any]] = [all_exited, stopping]
+            stop_task = asyncio.create_task(self._stopping.wait())
+            waiters: list[asyncio.Future[Any]] = [all_exited, stop_task]
             await asyncio.wait(waiters, return_when=asyncio.FIRST_COMPLETED)
             self._stopping.set()
             await all_exited
@@ -166,7 +166,7 @@ class Supervisor:
             self._log(f"{node.name} stopped: {_describe_exit(code)}")
             if code == 0:
                 return  # stopped deliberately, or removed from the cluster
-            if code == STARTUP and node.starts == 1:
+            if code == STARTUP and node.start_count == 1:
                 # Retrying would not help: a port is in use, for example, or the data belongs to another cluster.
                 self._exit_code = STARTUP
                 self._failed_node = self._failed_node or node
@@ -189,21 +189,21 @@ class Supervisor:
             env={**os.environ, "KVSTORE_CLUSTER_TOKEN": self._token},
             start_new_session=True,
         )
-        node.starts += 1
+        node.start_count += 1
         self._write_cluster_file()
         output_task = asyncio.create_task(self._forward_output(node, process))
-        exited = asyncio.create_task(process.wait())
-        stopping = asyncio.create_task(self._stopping.wait())
-        await asyncio.wait([exited, stopping], return_when=asyncio.FIRST_COMPLETED)
-        stopping.cancel()
-        if not exited.done():
+        exit_task = asyncio.create_task(process.wait())
+        stop_task = asyncio.create_task(self._stopping.wait())
+        await asyncio.wait([exit_task, stop_task], return_when=asyncio.FIRST_COMPLETED)
+        stop_task.cancel()
+        if not exit_task.done():
             await self._stop(node.name, process)
-        await asyncio.wait([output_task, exited])
+        await asyncio.wait([output_task, exit_task])
         output_task.result()
         node.process = None
         if not self._stopping.is_set():
             self._write_cluster_file()
-        return exited.result()
+        return exit_task.result()
 
     async def _stop(self, name: str, process: Process) -> None:
         with contextlib.suppress(ProcessLookupError):
@@ -249,7 +249,7 @@ class Supervisor:
     async def _announce(self) -> None:
         """Print connection instructions once the cluster is ready, ignoring any other cluster on the same ports."""
         while not self.cluster_id:  # noqa: ASYNC110  # written by the child processes
-            await asyncio.sleep(_LEADER_POLL_S)
+            await asyncio.sleep(_LEADER_POLL_INTERVAL_S)
         self._write_cluster_file()
         async with kvstore.connect(self.url, timeout_s=2.0, cluster_id=self.cluster_id) as client:
             while True:
@@ -263,7 +263,7 @@ class Supervisor:
                         self._log(f"this cluster requires an access key: set {URL_VARIABLES[0]} to a key's URL")
                         return
                     # Not ready: no node is listening, there is no leader, or another cluster holds the ports.
-                await asyncio.sleep(_LEADER_POLL_S)
+                await asyncio.sleep(_LEADER_POLL_INTERVAL_S)
         self._log(f"{len(self._nodes)} nodes, leader {status.leader}; data in {self._path}")
         self._log("to connect from another terminal, run:")
         self._write(f"export {URL_VARIABLES[0]}={shlex.quote(self.url)}")
@@ -283,7 +283,7 @@ class Supervisor:
                     "peer_address": node.peer_address,
                     "client_address": node.client_address,
                     "data_dir": str(node.data_dir),
-                    "starts": node.starts,
+                    "starts": node.start_count,
                 }
                 for node in self._nodes
             ],

@@ -23,11 +23,11 @@ from kvstore.server.identity import UNFINISHED_RESTORE_ID, read_meta_if_exists
 from kvstore.server.node import ServerNode, ServerOptions
 from kvstore.system.env import Log, SystemFiles
 
-_POLL_S = 0.1
+_POLL_INTERVAL_S = 0.1
 # Generous, because a large, busy store must first transfer a snapshot of many gigabytes.
 CATCH_UP_TIMEOUT_S = 3600.0
 # Warn after this long without progress. A leader that can reach the node sends data far more often.
-_STALL_WARNING_S = 10.0
+_STALL_WARNING_INTERVAL_S = 10.0
 
 
 def join(
@@ -102,9 +102,13 @@ async def _become_member(client: Client, node: ServerNode, log: Log, stay_learne
     options = node.options
     member = _find_member(await _fetch_members(client), options.name)
     if member is None:
-        local = _local_member(options, node.raft.node_id)
+        local_member = _local_member(options, node.raft.node_id)
         members = await client.member_add(
-            local.name, local.peer_address, local.client_address, local.node_id, options.cluster_id
+            local_member.name,
+            local_member.peer_address,
+            local_member.client_address,
+            local_member.node_id,
+            options.cluster_id,
         )
         member = _find_member(members, options.name)
         log.info("added as a learner", name=options.name)
@@ -125,7 +129,7 @@ async def _catch_up(
     name = node.options.name
     loop = asyncio.get_running_loop()
     deadline = loop.time() + CATCH_UP_TIMEOUT_S
-    position, warn_at = (0, 0, 0, 0), loop.time() + _STALL_WARNING_S
+    position, warn_at = (0, 0, 0, 0), loop.time() + _STALL_WARNING_INTERVAL_S
     while member is None or not member.voter:
         if loop.time() > deadline:
             raise Unavailable(f"{name} did not catch up within {CATCH_UP_TIMEOUT_S:.0f} s; it stays a learner")
@@ -148,26 +152,26 @@ async def _catch_up(
         raft = node.raft.status()
         previous, position = position, (raft.last_index, raft.applied_index, *raft.receiving_bytes)
         if position != previous:
-            warn_at = loop.time() + _STALL_WARNING_S
+            warn_at = loop.time() + _STALL_WARNING_INTERVAL_S
         elif loop.time() >= warn_at:
-            warn_at = loop.time() + _STALL_WARNING_S
+            warn_at = loop.time() + _STALL_WARNING_INTERVAL_S
             address = _local_member(node.options, "").peer_address
             log.warning(
                 "not receiving data",
                 message=f"check that the other nodes can reach this one at {address} (--advertise)",
             )
-        await asyncio.sleep(_POLL_S)
+        await asyncio.sleep(_POLL_INTERVAL_S)
 
 
 async def _is_caught_up(client: Client, node: ServerNode, report: ProgressCallback) -> bool:
-    leader = await client.status()
-    applied = node.status().applied_index
-    received, size = node.raft.status().receiving_bytes
-    if size:
-        report(received >> 20, size >> 20, "snapshot, MiB")
+    cluster_status = await client.status()
+    applied_index = node.status().applied_index
+    received_bytes, total_bytes = node.raft.status().receiving_bytes
+    if total_bytes:
+        report(received_bytes >> 20, total_bytes >> 20, "snapshot, MiB")
     else:
-        report(min(applied, leader.commit_index), leader.commit_index, "entries")
-    return applied >= leader.commit_index
+        report(min(applied_index, cluster_status.commit_index), cluster_status.commit_index, "entries")
+    return applied_index >= cluster_status.commit_index
 
 
 async def _fetch_members(client: Client) -> tuple[Member, ...]:

@@ -61,9 +61,9 @@ def server_log(node: str, log_format: str, level: str) -> Log:
 @contextmanager
 def _without_rich() -> Iterator[None]:
     """Stop structlog from importing rich, which we do not use and which would add 20% to a node's startup time."""
-    hidden = sys.modules.setdefault("rich", None) is None  # type: ignore[arg-type]
+    is_hidden = sys.modules.setdefault("rich", None) is None  # type: ignore[arg-type]
     try:
         yield
     finally:
-        if hidden:
+        if is_hidden:
             del sys.modules["rich"]

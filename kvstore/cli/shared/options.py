@@ -49,7 +49,9 @@ class DataCommand(click.Command):
         self._rest_after = rest_after
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        known = {name: option for option in self.get_params(ctx) for name in option.opts if name.startswith("-")}
+        known_options = {
+            name: option for option in self.get_params(ctx) for name in option.opts if name.startswith("-")
+        }
         options: list[str] = []
         data: list[str] = []
         rest = deque(args)
@@ -61,7 +63,7 @@ class DataCommand(click.Command):
             if arg == "--" and (rest or not allows_dash):
                 break
             name = arg.partition("=")[0] if arg.startswith("--") else arg[:2]
-            is_data = allows_dash and not (arg.startswith("--") and name in known)
+            is_data = allows_dash and not (arg.startswith("--") and name in known_options)
             if len(arg) < 2 or arg[0] != "-" or _NEGATIVE_NUMBER.fullmatch(arg) or is_data:
                 data.append(arg)
                 continue
@@ -72,7 +74,7 @@ class DataCommand(click.Command):
                     ctx,
                 )
             options.append(arg)
-            option = known.get(name)
+            option = known_options.get(name)
             takes_value = isinstance(option, click.Option) and not option.is_flag and not option.count
             if takes_value and arg == name:
                 if not rest:

@@ -208,12 +208,12 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
     """
     cells = [[escape_controls(cell) for cell in row] for row in rows]
     widths = [max(map(_display_width, column)) for column in zip(columns, *cells, strict=True)]
-    needed = sum(width + 2 for width in widths[:-1]) + len(columns[-1])
-    available = shutil.get_terminal_size().columns if sys.stdout.isatty() else needed
-    if needed > available and cells and not any(row[-1] for row in cells):
-        needed -= len(columns[-1]) + 2
+    required_width = sum(width + 2 for width in widths[:-1]) + len(columns[-1])
+    available_width = shutil.get_terminal_size().columns if sys.stdout.isatty() else required_width
+    if required_width > available_width and cells and not any(row[-1] for row in cells):
+        required_width -= len(columns[-1]) + 2
         columns = (*columns[:-1], "")
-    if needed > available:
+    if required_width > available_width:
         name_width = max(map(len, columns))
         blocks = (
             "\n".join(_pad(name, name_width) + cell for name, cell in zip(columns, row, strict=True) if cell)
@@ -256,8 +256,8 @@ def progress(label: str) -> Iterator[ProgressCallback]:
 
     def report(done: int, total: int, label: str = label) -> None:
         if sys.stderr.isatty():
-            of_total = f" of {total:,}" if total else ""
-            click.echo(f"{_ERASE_LINE}{escape_controls(label)}: {done:,}{of_total}", err=True, nl=False)
+            suffix = f" of {total:,}" if total else ""
+            click.echo(f"{_ERASE_LINE}{escape_controls(label)}: {done:,}{suffix}", err=True, nl=False)
 
     if sys.stderr.isatty():
         click.echo(f"{escape_controls(label)} …", err=True, nl=False)

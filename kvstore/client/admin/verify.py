@@ -80,8 +80,8 @@ async def verify(client: Client, progress: Progress = lambda done, total: None) 
     count_result = await client.range(prefix=b"", count_only=True)
     revision = count_result.revision
     members = (await newest_status(client)).members
-    addressable = [member for member in members if member.client_address]
-    total = count_result.count * len(addressable)
+    addressable_members = [member for member in members if member.client_address]
+    total = count_result.count * len(addressable_members)
     done = 0
 
     def on_page(count: int) -> None:
@@ -89,8 +89,10 @@ async def verify(client: Client, progress: Progress = lambda done, total: None) 
         done += count
         progress(done, total)
 
-    responses = await asyncio.gather(*(_digest_replica(client, member, revision, on_page) for member in addressable))
-    pages_by_name = {member.name: response for member, response in zip(addressable, responses, strict=True)}
+    responses = await asyncio.gather(
+        *(_digest_replica(client, member, revision, on_page) for member in addressable_members)
+    )
+    pages_by_name = {member.name: response for member, response in zip(addressable_members, responses, strict=True)}
     # Distinct contents with their replica counts, most common first.
     variants = Counter(pages for pages in pages_by_name.values() if not isinstance(pages, KvError)).most_common()
     undecided = len(variants) > 1 and variants[0][1] == variants[1][1]
@@ -105,10 +107,10 @@ async def verify(client: Client, progress: Progress = lambda done, total: None) 
         if pages == variants[0][0] and not undecided:
             return ReplicaDigest(member, hasher.digest(), hasher.count)
         reference_pages = variants[1][0] if pages == variants[0][0] else variants[0][0]
-        others = [other for other in addressable if pages_by_name[other.name] == reference_pages]
-        since = await _find_divergence(client, (member, pages), (others, reference_pages), revision)
-        error = since if isinstance(since, KvError) else None
-        first_revision = 0 if isinstance(since, KvError) else since
+        others = [other for other in addressable_members if pages_by_name[other.name] == reference_pages]
+        divergence = await _find_divergence(client, (member, pages), (others, reference_pages), revision)
+        error = divergence if isinstance(divergence, KvError) else None
+        first_revision = 0 if isinstance(divergence, KvError) else divergence
         return ReplicaDigest(member, hasher.digest(), hasher.count, True, first_revision, error)
 
     return VerifyResult(revision, tuple([await compare_replica(member) for member in members]), undecided)
@@ -154,9 +156,9 @@ async def _find_divergence(
     member, references = replica[0], list(others[0])
     # A difference can shift the boundaries of all later pages, so use only the first differing pair and the union of
     # their ranges. At an older revision, that range may span several pages.
-    ours, theirs = next(pair for pair in zip(replica[1], others[1], strict=False) if pair[0] != pair[1])
-    start = ours.start
-    end = key_after(max(ours.last, theirs.last)) if ours.last and theirs.last else b""
+    replica_page, reference_page = next(pair for pair in zip(replica[1], others[1], strict=False) if pair[0] != pair[1])
+    start = replica_page.start
+    end = key_after(max(replica_page.last, reference_page.last)) if replica_page.last and reference_page.last else b""
 
     async def differs(revision: int) -> bool:
         pages = await _digest_pages(client, member, revision, start, end)

@@ -17,17 +17,17 @@ class ForkAware(Protocol):
         """Detach and return all state inherited from the parent. Called in the child."""
 
 
-_registered: weakref.WeakSet[ForkAware] = weakref.WeakSet()
+_registry: weakref.WeakSet[ForkAware] = weakref.WeakSet()
 _inherited_state: list[object] = []
 
 
 def register_for_forks(owner: ForkAware) -> None:
     """Arrange for `owner._reset_after_fork()` to be called in every future child process."""
-    _registered.add(owner)
+    _registry.add(owner)
 
 
 def _after_fork_in_child() -> None:
-    for owner in tuple(_registered):
+    for owner in tuple(_registry):
         _inherited_state.append(owner._reset_after_fork())
 
 

@@ -210,7 +210,7 @@ class Change(Generic[T]):
         return f"<Change {show_key(self.event.key)}: {'deleted' if record is None else repr(record.value[:200])}>"
 
 
-class CollectionParts(Generic[T]):
+class BaseCollection(Generic[T]):
     """The methods of a collection that build keys, conditions and operations without sending anything."""
 
     def __init__(self, layout: Layout[T]) -> None:
@@ -255,7 +255,7 @@ class CollectionParts(Generic[T]):
         return Append(*self._layout.encode_append(prefix, value), resolve_lease(lease, ttl))
 
     def add_op(
-        self: CollectionParts[int], key: ItemKey, delta: int, *, min: int | None = None, max: int | None = None
+        self: BaseCollection[int], key: ItemKey, delta: int, *, min: int | None = None, max: int | None = None
     ) -> Add:
         """Return an `add` as an operation for `txn`."""
         return Add(self._layout.counter_key(key), delta, min, max)
@@ -269,7 +269,7 @@ class CollectionParts(Generic[T]):
         return Range(self.key(key))
 
 
-class Collection(CollectionParts[T]):
+class Collection(BaseCollection[T]):
     """Values of one type, stored under one prefix. Returned by `Client.collection`.
 
     Each method behaves like the `Client` method with the same name, and also validates values:

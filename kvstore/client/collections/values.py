@@ -31,8 +31,8 @@ _REASON_CHARACTERS_MAX = 300
 _UNTYPED_DECODER = msgspec.json.Decoder()
 
 
-def _is_model(kind: object) -> bool:
-    return hasattr(kind, "model_validate_json")
+def _is_model(value_type: object) -> bool:
+    return hasattr(value_type, "model_validate_json")
 
 
 def _dump_model(value: Any) -> msgspec.Raw:
@@ -42,26 +42,28 @@ def _dump_model(value: Any) -> msgspec.Raw:
     return msgspec.Raw(value.model_dump_json(by_alias=True, round_trip=True, warnings=False).encode())
 
 
-def _load_model(kind: Any, data: object) -> object:
-    if not _is_model(kind):
+def _load_model(value_type: Any, data: object) -> object:
+    if not _is_model(value_type):
         return data  # msgspec reports the mismatch
     try:
-        return kind.model_validate_json(msgspec.json.encode(data))  # a strict model parses dates only from JSON
+        return value_type.model_validate_json(msgspec.json.encode(data))  # a strict model parses dates only from JSON
     except ValueError as error:
         if not hasattr(error, "errors"):
             raise
         first_error = error.errors()[0]  # Pydantic's own message spans several lines, and quotes the value
-        raise ValueError(f"{'.'.join(map(str, (kind.__name__, *first_error['loc'])))}: {first_error['msg']}") from error
+        raise ValueError(
+            f"{'.'.join(map(str, (value_type.__name__, *first_error['loc'])))}: {first_error['msg']}"
+        ) from error
 
 
-def _check_defaults(kind: object) -> None:
-    """Raise `TypeError` if a dataclass in `kind` uses `pydantic.Field`.
+def _check_defaults(value_type: object) -> None:
+    """Raise `TypeError` if a dataclass in `value_type` uses `pydantic.Field`.
 
     msgspec decodes dataclasses itself, and would use the `Field` object as the value of a missing field.
     """
     if (pydantic_fields := sys.modules.get("pydantic.fields")) is None:
         return
-    pending: list[object] = [msgspec.inspect.type_info(kind)]
+    pending: list[object] = [msgspec.inspect.type_info(value_type)]
     seen = set()
     while pending:
         part = pending.pop()
@@ -80,12 +82,12 @@ _encode = msgspec.json.Encoder(enc_hook=_dump_model).encode
 class ValueCodec(Generic[T]):
     """Encodes and decodes the values of one type."""
 
-    def __init__(self, kind: Any) -> None:
-        """Create a codec, or raise `TypeError` if msgspec does not support `kind`."""
-        self.kind = kind
-        self.name = kind.__name__ if isinstance(kind, type) else str(kind).replace("typing.", "")
-        self._decoder: msgspec.json.Decoder[T] = msgspec.json.Decoder(kind, dec_hook=_load_model)
-        _check_defaults(kind)
+    def __init__(self, value_type: Any) -> None:
+        """Create a codec, or raise `TypeError` if msgspec does not support `value_type`."""
+        self.kind = value_type
+        self.name = value_type.__name__ if isinstance(value_type, type) else str(value_type).replace("typing.", "")
+        self._decoder: msgspec.json.Decoder[T] = msgspec.json.Decoder(value_type, dec_hook=_load_model)
+        _check_defaults(value_type)
 
     def encode(self, key: bytes, value: T) -> bytes:
         """Encode `value` as JSON. `key` is only used in error messages.
@@ -155,9 +157,9 @@ def _find_difference(original: Any, decoded: Any) -> tuple[str, object, object] 
 
     `==` is not enough, because a class may compare only some of its fields, and a tuple may be decoded as a list.
     """
-    kind = type(original)
+    value_type = type(original)
     parts: Iterable[tuple[object, Any, Any]]
-    if kind is str or kind is int:  # fast path
+    if value_type is str or value_type is int:  # fast path
         return None if original == decoded else ("", original, decoded)
     if isinstance(original, (list, tuple)) and isinstance(decoded, (list, tuple)) and len(original) == len(decoded):
         path_format, parts = "[{!r}]", zip(range(len(original)), original, decoded, strict=True)
@@ -166,7 +168,7 @@ def _find_difference(original: Any, decoded: Any) -> tuple[str, object, object] 
     elif isinstance(original, (set, frozenset)) and original == decoded:
         counterparts = {part: part for part in decoded}
         path_format, parts = "[{!r}]", ((part, part, counterparts[part]) for part in original)
-    elif (fields := _fields(original)) is not None and (kind is type(decoded) or original == decoded):
+    elif (fields := _fields(original)) is not None and (value_type is type(decoded) or original == decoded):
         decoded_fields = _fields(decoded) or {}
         if fields.keys() != decoded_fields.keys():  # a subclass that compares equal to its base class
             return "", original, decoded

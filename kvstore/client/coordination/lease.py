@@ -96,13 +96,13 @@ class Lease(AsyncOnlyContext):
         if self._task is not None and not self._task.done():
             raise RuntimeError("this lease is already in use; create a new one")
         self._loop = asyncio.get_running_loop()
-        granted = await self._track_validity(self._client.grant_lease(self._ttl_s))
-        self._id = granted.lease
+        result = await self._track_validity(self._client.grant_lease(self._ttl_s))
+        self._id = result.lease
         self._task = self._loop.create_task(self._keep_alive())
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         """Revoke the lease and delete its records.
 
@@ -110,7 +110,7 @@ class Lease(AsyncOnlyContext):
         failed.
         """
         assert self._task is not None
-        if kind is GeneratorExit and not _is_loop_running():
+        if exc_type is GeneratorExit and not _is_loop_running():
             self._abandon()
             return
         self._task.cancel()
@@ -164,9 +164,9 @@ class Lease(AsyncOnlyContext):
         self._warn_if_loop_blocked(self._renewed_at + interval_s)
         while not self.lost:
             now = self._loop.time()
-            due = max(self._renewed_at + interval_s, now + interval_s / RETRIES_PER_RENEWAL)
-            await asyncio.sleep(due - now)
-            self._warn_if_loop_blocked(due)
+            due_at = max(self._renewed_at + interval_s, now + interval_s / RETRIES_PER_RENEWAL)
+            await asyncio.sleep(due_at - now)
+            self._warn_if_loop_blocked(due_at)
             timeout_s = min(max(interval_s, self.valid_for_s), TIMEOUT_MAX_S)
             try:
                 return await self._track_validity(self._client.keep_lease(self.id, timeout=timeout_s))
@@ -178,10 +178,10 @@ class Lease(AsyncOnlyContext):
         message = f"no keep-alive for lease {self.id} succeeded within its TTL of {self._ttl_s:g} s"
         raise Unavailable(f"{message}, so it may have expired{last_error}", code="timeout")
 
-    def _warn_if_loop_blocked(self, due: float) -> None:
-        """Log a warning if the lease was lost while the event loop was blocked well past `due`."""
+    def _warn_if_loop_blocked(self, due_at: float) -> None:
+        """Log a warning if the lease was lost while the event loop was blocked well past `due_at`."""
         assert self._loop is not None
-        late_s = self._loop.time() - due
+        late_s = self._loop.time() - due_at
         if self.lost and late_s > self._ttl_s / RENEWALS_PER_TTL:
             _log.warning(_LOOP_BLOCKED_WARNING, late_s, self.id)
 

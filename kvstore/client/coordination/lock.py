@@ -163,14 +163,14 @@ class Lock(AsyncOnlyContext):
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         """Release the lock. If the store is unreachable, the lock expires with its lease."""
         lease, self._lease = self._lease, None
         self.token = 0
         assert lease is not None
         try:
-            await lease.__aexit__(kind, error, trace)
+            await lease.__aexit__(exc_type, error, traceback)
         except KvError as release_error:
             message = "lock %r was not released; it expires with its lease, within %g s: %s"
             _log.warning(message, self._name, lease.ttl_s, release_error)
@@ -218,13 +218,15 @@ class Lock(AsyncOnlyContext):
         """
         reads = [Range(self.key), self._contenders_range(1), *(Range(key, keys_only=True) for key in predecessors)]
         response = await waiter.read(lambda timeout_s: self._client.txn(success=reads, timeout=timeout_s))
-        own, holder, *others = (result.records for result in response.ranges)
-        if not own or not holder:
+        own_records, holder_records, *predecessor_records = (result.records for result in response.ranges)
+        if not own_records or not holder_records:
             raise _lock_lost_error()
-        if holder[0].key == self.key:
+        if holder_records[0].key == self.key:
             return [], response.revision
-        remaining = [record.key for records in others for record in records if record.create_revision < token]
-        return remaining or [holder[0].key], response.revision
+        remaining = [
+            record.key for records in predecessor_records for record in records if record.create_revision < token
+        ]
+        return remaining or [holder_records[0].key], response.revision
 
 
 class _Waiter:

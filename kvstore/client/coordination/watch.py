@@ -82,7 +82,7 @@ class Stream:
         self._frame_id = 0
         self._attempts = 0  # since a node last served the watch
         self._is_waiting = False
-        self._is_full = False
+        self._is_window_full = False
         self._is_served = False  # by the current node
         self._last_error = ""
         self._retry_timer = Countdown(loop.call_later)
@@ -123,7 +123,7 @@ class Stream:
             return
         self._buffered_bytes -= size_bytes
         self._credit(size_bytes)
-        if self._is_full and self._free_bytes >= WINDOW_BYTES // 4:
+        if self._is_window_full and self._free_bytes >= WINDOW_BYTES // 4:
             self.subscribe()
         self._credit_partial()
 
@@ -152,8 +152,8 @@ class Stream:
 
     def subscribe(self) -> None:
         """Subscribe on a node, or wait in the pool if none is connected."""
-        self._is_full = self._free_bytes < WINDOW_BYTES // 4
-        if self._is_full:
+        self._is_window_full = self._free_bytes < WINDOW_BYTES // 4
+        if self._is_window_full:
             self._timeout_timer.stop()
             return  # `mark_consumed` subscribes once the window has room
         self._arm_timeout()
@@ -383,9 +383,9 @@ class Watch(AsyncOnlyContext):
     def __init__(self, stream: Stream, marks: bool) -> None:
         self._stream = stream
         self._marks = marks
-        self._current: deque[Event] = deque()
-        self._current_revision = 0  # the revision of the last event in `_current`
-        self._current_bytes = 0
+        self._batch: deque[Event] = deque()
+        self._batch_revision = 0  # the revision of the last event in `_batch`
+        self._batch_bytes = 0
         self._next_revision = stream.first_revision
         self._is_closed = False
 
@@ -445,13 +445,13 @@ class Watch(AsyncOnlyContext):
         return self
 
     async def __anext__(self) -> Event:
-        while not self._current and not self._is_closed:
+        while not self._batch and not self._is_closed:
             await self._load_batch()
         if self._is_closed:
             raise StopAsyncIteration
-        event = self._current.popleft()
-        if self._current:
-            self._next_revision = event.revision + (self._current[0].revision > event.revision)
+        event = self._batch.popleft()
+        if self._batch:
+            self._next_revision = event.revision + (self._batch[0].revision > event.revision)
         else:
             self._finish_batch()
         return event
@@ -462,16 +462,16 @@ class Watch(AsyncOnlyContext):
         With `marks`, an empty tuple reports that nothing has changed up to `next_revision`.
         """
         while not self._is_closed:
-            if not self._current:
+            if not self._batch:
                 is_mark = await self._load_batch()
                 if is_mark and self._marks:
                     yield ()
                 continue
-            revision = self._current[0].revision
+            revision = self._batch[0].revision
             events = []
-            while self._current and self._current[0].revision == revision:
-                events.append(self._current.popleft())
-            if self._current:
+            while self._batch and self._batch[0].revision == revision:
+                events.append(self._batch.popleft())
+            if self._batch:
                 self._next_revision = revision + 1
             else:
                 self._finish_batch()
@@ -486,13 +486,13 @@ class Watch(AsyncOnlyContext):
             await stream.wait_for_update()
         if self._is_closed:
             return False
-        events, self._current_revision, self._current_bytes = stream.ready.popleft()
-        self._current.extend(events)
+        events, self._batch_revision, self._batch_bytes = stream.ready.popleft()
+        self._batch.extend(events)
         if not events:
             self._finish_batch()
         return not events
 
     def _finish_batch(self) -> None:
-        self._next_revision = max(self.next_revision, self._current_revision + 1)
-        self._stream.mark_consumed(self._current_bytes)
-        self._current_bytes = 0
+        self._next_revision = max(self.next_revision, self._batch_revision + 1)
+        self._stream.mark_consumed(self._batch_bytes)
+        self._batch_bytes = 0

@@ -36,8 +36,8 @@ def affects_all_workers(error: Refused) -> bool:
 # An attempt fails after this many conflicts, matching the default of `run_transaction`.
 _CONFLICTS_MAX: Final = 32
 # Slow handlers get fewer retries, because each one repeats external calls and blocks other writers with its intent.
-_SLOW_CONFLICTS_MAX: Final = 3
-_SLOW_S: Final = 1.0  # total time across all calls of the handler
+_SLOW_HANDLER_CONFLICTS_MAX: Final = 3
+_SLOW_HANDLER_THRESHOLD_S: Final = 1.0  # total time across all calls of the handler
 DELAY_MAX_S: Final = 100 * 365 * 24 * 3600  # a longer delay is a mistake, such as a timestamp in milliseconds
 _CODE_CHARS_MAX: Final = 100  # a dead letter contains two codes, and must still fit in one record
 
@@ -102,26 +102,26 @@ class ResultWriter:
 
     async def txn(self, compare: Sequence[Compare], success: Sequence[Operation] = ()) -> TxnResult:
         """Wait for capacity, then call `Client.txn`."""
-        operations, ready = 1 + len(success), None
+        operation_count, ready = 1 + len(success), None
         if self._capacity > 0:
-            self._capacity -= operations
+            self._capacity -= operation_count
         else:
             ready = asyncio.get_running_loop().create_future()
-            self._waiting.append((operations, ready))
+            self._waiting.append((operation_count, ready))
         try:
             if ready is not None:
                 await ready
             return await self._store.txn(compare, success)
         finally:
             if ready is None or not ready.cancelled():
-                self._release(operations)
+                self._release(operation_count)
 
-    def _release(self, operations: int) -> None:
-        self._capacity += operations
+    def _release(self, operation_count: int) -> None:
+        self._capacity += operation_count
         while self._waiting and self._capacity > 0:
-            needed, ready = self._waiting.popleft()
+            waiter_count, ready = self._waiting.popleft()
             if not ready.cancelled():
-                self._capacity -= needed
+                self._capacity -= waiter_count
                 ready.set_result(None)
 
 
@@ -191,13 +191,13 @@ class JobRun:
         Raises `JobLost`, or `Conflict` after repeated conflicts.
         """
         ownership, time = (self._fence, unchanged(self.key, self.revision)), asyncio.get_running_loop().time
-        calls, spent_s = 0, 0.0
+        call_count, elapsed_s = 0, 0.0
 
         async def run_and_delete_job(txn: Transaction) -> None:
-            nonlocal calls, spent_s
-            if calls and not (await store.txn(ownership)).succeeded:  # losing the job caused the conflict
+            nonlocal call_count, elapsed_s
+            if call_count and not (await store.txn(ownership)).succeeded:  # losing the job caused the conflict
                 raise JobLost(f"{self.job.kind} {self.job.subject}")
-            calls, started_s = calls + 1, time()
+            call_count, started_at = call_count + 1, time()
             txn._conditions += ownership
             for key in self._keys_to_delete():
                 txn.delete(key)
@@ -211,15 +211,15 @@ class JobRun:
                     raise
                 raise RuntimeError(f"the handler raised {type(error).__name__}: {error}") from error
             finally:
-                spent_s += time() - started_s
+                elapsed_s += time() - started_at
 
         while not self.is_ended:
             try:
-                await store.run_transaction(run_and_delete_job, attempts=_SLOW_CONFLICTS_MAX)
+                await store.run_transaction(run_and_delete_job, attempts=_SLOW_HANDLER_CONFLICTS_MAX)
                 self.is_ended = True
             except Refused as error:
-                calls_max = _CONFLICTS_MAX if spent_s < _SLOW_S else _SLOW_CONFLICTS_MAX
-                if error.code not in CONFLICT_CODES or calls >= calls_max:
+                calls_max = _CONFLICTS_MAX if elapsed_s < _SLOW_HANDLER_THRESHOLD_S else _SLOW_HANDLER_CONFLICTS_MAX
+                if error.code not in CONFLICT_CODES or call_count >= calls_max:
                     raise
 
     def _keys_to_delete(self) -> list[bytes]:

@@ -41,7 +41,7 @@ _LOOKAHEAD_MIN_MS: Final = 250
 _LOOKAHEAD_GROWTH: Final = 16
 # Jobs that fall due within this interval share one read, so a job may start up to this late.
 _READ_INTERVAL_MS: Final = 100
-_WATCH_MIN_MS: Final = 1000  # a watch that fails sooner does not count as a recovery
+_WATCH_UPTIME_MIN_MS: Final = 1000  # a watch that fails sooner does not count as a recovery
 _OTHER_KINDS: Final = b""
 _END: Final = b"\xff"  # sorts after all positions
 
@@ -185,10 +185,10 @@ class Dispatcher:
 
     async def _watch(self, partition: Partition) -> None:
         while True:
-            since_ms, established_ms = partition.watch_down_since_ms, 0
+            since_ms, established_at_ms = partition.watch_down_since_ms, 0
             try:
                 async with self._store.watch(prefix=partition.prefix, deletes=False) as watch:
-                    established_ms = self._queue.clock_ms()
+                    established_at_ms = self._queue.clock_ms()
                     partition.watch_revision, partition.watch_down_since_ms = watch.next_revision, None
                     partition.cursors = dict.fromkeys(self._used_slots, b"")
                     self._wakeup.set()
@@ -200,7 +200,7 @@ class Dispatcher:
                             self._offer(partition, event.record, now, max(1, self._read_threshold))
             except KvError as error:
                 now = self._queue.clock_ms()
-                was_healthy = established_ms and now - established_ms > _WATCH_MIN_MS
+                was_healthy = established_at_ms and now - established_at_ms > _WATCH_UPTIME_MIN_MS
                 partition.watch_down_since_ms = now if was_healthy else since_ms
                 self._warn("job watch failed; restarting it", error.code)
                 await asyncio.sleep(RETRY_DELAY_S)
@@ -243,7 +243,7 @@ class Dispatcher:
         # afterwards.
         new_cursors = {kind: cursor for kind, cursor in partition.cursors.items() if cursor >= start}
         partition.cursors.update(dict.fromkeys(new_cursors, _END))
-        ended = self._ended_during_read = set()
+        ended_jobs = self._ended_during_read = set()
         try:
             page = await self._store.range(prefix + min(start, end), prefix + end, limit=self._page_size)
             page_end = key_after(page.records[-1].key)[len(prefix) :] if page.more else end
@@ -259,7 +259,7 @@ class Dispatcher:
             _LOOKAHEAD_MIN_MS if page.records else min(_LOOKAHEAD_MAX_MS, partition.lookahead_ms * _LOOKAHEAD_GROWTH)
         )
         for record in page.records:
-            if record.mod_revision < partition.watch_revision and (record.key, record.mod_revision) not in ended:
+            if record.mod_revision < partition.watch_revision and (record.key, record.mod_revision) not in ended_jobs:
                 self._offer(partition, record, now, self._concurrency)
 
     def _offer(self, partition: Partition, record: Record, now_ms: int, slots_max: int) -> None:
@@ -302,19 +302,19 @@ class Dispatcher:
 
     async def _run_lane(self, partition: Partition, kind: bytes, job_name: bytes, lane: _Lane) -> None:
         """Run the jobs in a lane sequentially."""
-        interruptions = 0
+        interruption_count = 0
         try:
             while True:
                 run = lane.run
                 if await self._attempt_when_admitted(partition, run):
                     if self._ended_during_read is not None:
                         self._ended_during_read.add((run.key, run.revision))
-                    record, interruptions = None, 0
+                    record, interruption_count = None, 0
                 elif not partition.is_open:
                     return
                 else:
-                    await asyncio.sleep(backoff_s(interruptions, RETRY_DELAY_S, RETRY_DELAY_MAX_S, 1.0))
-                    interruptions += 1
+                    await asyncio.sleep(backoff_s(interruption_count, RETRY_DELAY_S, RETRY_DELAY_MAX_S, 1.0))
+                    interruption_count += 1
                     record = await self._reload(partition, run.key)
                 while record is None and lane.waiting:
                     key = next(iter(lane.waiting))
@@ -364,8 +364,8 @@ class Dispatcher:
                 return record if is_runnable else None
         return None
 
-    def _release(self, kind: bytes, slots: int) -> None:
-        before = self._used_slots[kind]
-        self._used_slots[kind] = before - slots
-        if before > self._read_threshold >= before - slots:
+    def _release(self, kind: bytes, slot_count: int) -> None:
+        used_before = self._used_slots[kind]
+        self._used_slots[kind] = used_before - slot_count
+        if used_before > self._read_threshold >= used_before - slot_count:
             self._wakeup.set()

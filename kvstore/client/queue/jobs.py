@@ -34,14 +34,14 @@ from kvstore.protocol.model import Compare, Delete, Operation, Put, Record, key_
 PARTITIONS: Final = 16
 _PARTITIONS_MAX: Final = 100  # two digits
 # Retry quickly at first, because most failures are caused by restarts, then every five minutes for about two hours.
-PAUSE_MIN_S: Final = 0.5
-PAUSE_MAX_S: Final = 300.0
+JOB_BACKOFF_MIN_S: Final = 0.5
+JOB_BACKOFF_MAX_S: Final = 300.0
 ATTEMPTS_MAX: Final = 34
 # The largest fraction by which a delay is randomly shortened, to spread out retries after an outage. It is small so
 # that the attempts still span about two hours.
 _JITTER: Final = 0.25
 _DOUBLINGS_MAX: Final = 32  # beyond any useful delay, but far from float overflow
-_DUE_MS_END: Final = 10**16
+_DUE_MS_LIMIT: Final = 10**16
 _PARTITION_PAGE_MAX: Final = 128  # kept low because a page reads from every partition
 
 UNREADABLE: Final = "unreadable"
@@ -131,8 +131,8 @@ class Queue:
         *,
         partitions: int = PARTITIONS,
         attempts_max: int = ATTEMPTS_MAX,
-        pause_min_s: float = PAUSE_MIN_S,
-        pause_max_s: float = PAUSE_MAX_S,
+        pause_min_s: float = JOB_BACKOFF_MIN_S,
+        pause_max_s: float = JOB_BACKOFF_MAX_S,
         parked: Key | None = None,
         clock_ms: Callable[[], int] = _now_ms,
     ) -> None:
@@ -184,7 +184,7 @@ class Queue:
             raise ValueError(
                 f"kind and subject must not be empty, and kind must not contain '/': got {job.kind!r}, {job.subject!r}"
             )
-        if not 0 <= job.due_ms < _DUE_MS_END:
+        if not 0 <= job.due_ms < _DUE_MS_LIMIT:
             raise ValueError(f"due_ms must be in milliseconds since 1970, not {job.due_ms}")
         return Put(self.key(job.kind, job.subject, job.due_ms), encode(job))
 
@@ -199,24 +199,26 @@ class Queue:
 
     def move(self, record: Record, job: Job, due_ms: int) -> tuple[Job, list[Compare], list[Operation]]:
         """Return `job` rescheduled to `due_ms`, with the conditions and operations that apply the change."""
-        moved = msgspec.structs.replace(job, due_ms=due_ms)
-        writes: list[Operation] = [] if due_ms == job.due_ms else [Delete(record.key), *self.write_with_index(moved)]
-        return moved, [unchanged(record.key, record.mod_revision)], writes
+        moved_job = msgspec.structs.replace(job, due_ms=due_ms)
+        writes: list[Operation] = (
+            [] if due_ms == job.due_ms else [Delete(record.key), *self.write_with_index(moved_job)]
+        )
+        return moved_job, [unchanged(record.key, record.mod_revision)], writes
 
     def unpark(self, record: Record) -> tuple[ParkedJob, list[Compare], list[Operation]] | None:
         """Return the dead letter in `record`, with the conditions and operations that requeue it as a new job.
 
         Returns None if this version cannot decode the record.
         """
-        parked = self.read_parked(record)
-        job = parked.job
-        if parked.unread is not None:
-            puts = [Put(self.key(job.kind, job.subject, job.due_ms), parked.unread)]
-        elif parked.code == UNREADABLE:
+        dead_letter = self.read_parked(record)
+        job = dead_letter.job
+        if dead_letter.unread is not None:
+            puts = [Put(self.key(job.kind, job.subject, job.due_ms), dead_letter.unread)]
+        elif dead_letter.code == UNREADABLE:
             return None
         else:
             puts = self.write_with_index(msgspec.structs.replace(job, due_ms=self.clock_ms(), attempt=0))
-        return parked, [unchanged(record.key, record.mod_revision)], [Delete(record.key), *puts]
+        return dead_letter, [unchanged(record.key, record.mod_revision)], [Delete(record.key), *puts]
 
     def pause_s(self, attempt: int, jitter: float = 0.0) -> float:
         """Return the backoff in seconds after the zero-based `attempt` has failed.

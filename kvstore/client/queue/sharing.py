@@ -22,13 +22,13 @@ from kvstore.client.queue.attempts import affects_all_workers
 from kvstore.client.queue.dispatch import RETRY_DELAY_MAX_S, RETRY_DELAY_S, Dispatcher
 from kvstore.client.queue.jobs import Queue
 from kvstore.client.queue.store import Store
-from kvstore.client.queue.suspects import POLL_S, Marks
+from kvstore.client.queue.suspects import POLL_INTERVAL_S, Marks
 from kvstore.protocol.errors import KvError, Refused
 from kvstore.protocol.model import Add, Compare, Delete, Put, Txn, absent, unchanged
 from kvstore.system.timing.backoff import backoff_s
 
 _AWAY: Final = b"away"
-_LONG_JOB_WARNING_S: Final = 600.0  # a job that runs this long is probably stuck, and is logged once
+_LONG_JOB_THRESHOLD_S: Final = 600.0  # a job that runs this long is probably stuck, and is logged once
 
 
 class Member:
@@ -48,10 +48,10 @@ class Member:
         self._assumes_crash = assumes_crash
         self._log = log
         self._wakeup = asyncio.Event()
-        self._unreleased: list[Marks] = []  # closed partitions that we may still own in the store
+        self._pending_releases: list[Marks] = []  # closed partitions that we may still own in the store
         self._is_stopping = False
-        self._failures = 0  # recent unhealthy periods, for backoff
-        self._retry_at_s = 0.0  # on the loop's clock
+        self._failure_count = 0  # recent unhealthy periods, for backoff
+        self._retry_at = 0.0  # on the loop's clock
         self._lease = self._share = 0
         self._all_unavailable = False
         self._published_state = b""  # the value of the membership record
@@ -85,7 +85,7 @@ class Member:
     def retire_partitions(self) -> None:
         """Mark all partitions for release. Call `release` once their cancelled jobs have exited."""
         self.is_balanced = False
-        self._unreleased += [partition.marks for partition in self._dispatcher.partitions.values()]
+        self._pending_releases += [partition.marks for partition in self._dispatcher.partitions.values()]
 
     async def release(self) -> bool:
         """Release the closed partitions. Returns False if any release failed."""
@@ -96,10 +96,10 @@ class Member:
             except KvError as error:
                 errors.append(error)
             else:
-                self._unreleased.remove(marks)
+                self._pending_releases.remove(marks)
 
         errors: list[KvError] = []
-        await asyncio.gather(*map(release, tuple(self._unreleased)))
+        await asyncio.gather(*map(release, tuple(self._pending_releases)))
         if errors:
             self._warn(errors[0])
         return not errors
@@ -133,12 +133,12 @@ class Member:
         members = {record.lease: record.value for key, record in records.items() if key.startswith(prefix + b"member/")}
         if lease not in members:
             return False
-        available = [member for member, value in members.items() if value != _AWAY]
-        self._all_unavailable = not available
+        available_members = [member for member, value in members.items() if value != _AWAY]
+        self._all_unavailable = not available_members
         self._share = 0
-        if lease in available:  # the oldest members take the remainder
-            share, remainder = divmod(len(keys), len(available))
-            self._share = share + 1 if available.index(lease) < remainder else share
+        if lease in available_members:  # the oldest members take the remainder
+            share, remainder = divmod(len(keys), len(available_members))
+            self._share = share + 1 if available_members.index(lease) < remainder else share
         fences = {
             number: unchanged(key, records[key].mod_revision)
             for number, key in enumerate(keys)
@@ -148,8 +148,8 @@ class Member:
         if self._is_stopping:
             self.stop()
         self._wakeup.set()
-        free = [number for number, key in enumerate(keys) if key not in records and not self._is_stopping]
-        if to_claim := free[: max(0, self._share - len(fences))]:
+        free_partitions = [number for number, key in enumerate(keys) if key not in records and not self._is_stopping]
+        if to_claim := free_partitions[: max(0, self._share - len(fences))]:
             claims = [
                 Txn((absent(keys[n]),), (Put(keys[n], b"", lease), Add(queue.owner_count_key(n), 1))) for n in to_claim
             ]
@@ -167,12 +167,12 @@ class Member:
         for number, partition in tuple(dispatcher.partitions.items()):
             if fences.get(number) != partition.marks.fence:  # the store was restored, or the record was deleted by hand
                 await dispatcher.close(number)
-        acquired = {n: Marks(queue, n, fence) for n, fence in fences.items() if self._last_fences.get(n) != fence}
-        loads = (marks.load(store, self._assumes_crash) for marks in acquired.values())
+        new_marks = {n: Marks(queue, n, fence) for n, fence in fences.items() if self._last_fences.get(n) != fence}
+        loads = (marks.load(store, self._assumes_crash) for marks in new_marks.values())
         for error in await asyncio.gather(*loads, return_exceptions=True):
             if error:
                 raise error
-        for number, marks in acquired.items():
+        for number, marks in new_marks.items():
             self._last_fences[number] = marks.fence
             dispatcher.open(number, marks)
 
@@ -190,23 +190,27 @@ class Member:
                 self._is_stopping or self.unhealthy_since_ms is not None or gate.isolated_for_s > self._lease_s
             )
             share = 0 if is_unavailable else self._share
-            if idle := dispatcher.shed(share, is_leaving=is_unavailable):
-                self._unreleased.append(dispatcher.partitions[idle[0]].marks)
-                await dispatcher.close(idle[0])
-                continue  # `close` yields to other tasks, so the rest of `idle` may be stale
+            if idle_partitions := dispatcher.shed(share, is_leaving=is_unavailable):
+                self._pending_releases.append(dispatcher.partitions[idle_partitions[0]].marks)
+                await dispatcher.close(idle_partitions[0])
+                continue  # `close` yields to other tasks, so the rest of `idle_partitions` may be stale
             if self._is_stopping and not dispatcher.partitions:
                 return
             is_published = await self._publish(_AWAY if is_unavailable else b"")
             is_stuck = not is_published or self._exceeds_lease_ttl(self._unbalanced_since_ms)
             if is_stuck and self.unhealthy_since_ms is not None and not dispatcher.partitions:
                 return
-            oldest = next(iter(gate.running), None)
-            if oldest is not None and oldest is not reported_run and gate.age_s(oldest) > _LONG_JOB_WARNING_S:
-                reported_run, job = oldest, oldest.job
+            oldest_run = next(iter(gate.running), None)
+            if (
+                oldest_run is not None
+                and oldest_run is not reported_run
+                and gate.age_s(oldest_run) > _LONG_JOB_THRESHOLD_S
+            ):
+                reported_run, job = oldest_run, oldest_run.job
                 self._log(logging.WARNING, "job has been running for ten minutes", kind=job.kind, subject=job.subject)
             with suppress(TimeoutError):
                 async with asyncio.timeout(
-                    POLL_S if is_published and len(dispatcher.partitions) > share else RETRY_DELAY_S
+                    POLL_INTERVAL_S if is_published and len(dispatcher.partitions) > share else RETRY_DELAY_S
                 ):
                     await self._wakeup.wait()
 
@@ -218,7 +222,7 @@ class Member:
         except KvError as error:
             self._warn(error)
             return False
-        return not self._unreleased or await self.release()
+        return not self._pending_releases or await self.release()
 
     def _exceeds_lease_ttl(self, since_ms: int | None) -> bool:
         return since_ms is not None and self._queue.clock_ms() - since_ms > self._lease_s * 1000
@@ -232,10 +236,10 @@ class Member:
         if self.unhealthy_since_ms is None:
             if is_unhealthy:
                 self._log(logging.ERROR, "worker is unhealthy; releasing its partitions")
-                self._failures = self._failures + 1 if now_s < self._retry_at_s + 2 * RETRY_DELAY_MAX_S else 0
+                self._failure_count = self._failure_count + 1 if now_s < self._retry_at + 2 * RETRY_DELAY_MAX_S else 0
                 self.unhealthy_since_ms = since_ms
-                self._retry_at_s = now_s + backoff_s(self._failures, RETRY_DELAY_S, RETRY_DELAY_MAX_S, 1.0)
-        elif self.is_balanced and not is_unhealthy and (now_s >= self._retry_at_s or self._all_unavailable):
+                self._retry_at = now_s + backoff_s(self._failure_count, RETRY_DELAY_S, RETRY_DELAY_MAX_S, 1.0)
+        elif self.is_balanced and not is_unhealthy and (now_s >= self._retry_at or self._all_unavailable):
             prefix = queue.partition_prefixes[0]
             try:
                 async with self._store.watch(prefix=prefix, deletes=False):

@@ -33,9 +33,9 @@ from kvstore.client.queue.store import Store
 from kvstore.protocol.model import TXN_OPERATIONS_MAX, Compare, Delete, Operation, Put, prefix_end
 
 MANY, FEW, ALONE = b"many", b"few", b"alone"
-POLL_S: Final = 0.02  # for in-memory checks while waiting for running jobs to finish
+POLL_INTERVAL_S: Final = 0.02  # for in-memory checks while waiting for running jobs to finish
 # A busy worker leaves a thousand suspects. Running them one at a time would block other work for many minutes.
-_FEW_MAX: Final = 32
+_CONCURRENT_SUSPECTS_MAX: Final = 32
 _LONG_RUN_MIN_S: Final = 1.0  # longer than a typical external call
 
 
@@ -48,7 +48,7 @@ class Marks:
         self._queue = queue
         self._jobs_prefix = queue.partition_prefixes[number]
         self._key = queue.owner_count_key(number)
-        self._written: set[bytes] = set()  # marks of unfinished jobs, written by this owner
+        self._written_keys: set[bytes] = set()  # marks of unfinished jobs, written by this owner
         self._crash_cutoff_ms = -1  # jobs due by this time may have crashed a previous owner
 
     async def load(self, store: Store, assumes_crash: bool) -> None:
@@ -69,7 +69,7 @@ class Marks:
         if previous_mark == ALONE:
             run._mark, run._has_crashed = Put(key, ALONE), True
             return b""
-        if previous_mark == MANY and suspect_count > _FEW_MAX:
+        if previous_mark == MANY and suspect_count > _CONCURRENT_SUSPECTS_MAX:
             mark = FEW
         elif previous_mark or job.code == INTERRUPTED:
             mark = ALONE
@@ -78,14 +78,14 @@ class Marks:
         else:
             return b""
         run._mark = Put(key, mark)
-        self._written.add(key)
+        self._written_keys.add(key)
         return mark
 
     def forget(self, run: JobRun) -> None:
         """Stop tracking an attempt's mark if its outcome was recorded."""
         if run._mark is not None and run.is_ended:
             self.inherited.pop(run._mark.key, None)
-            self._written.discard(run._mark.key)
+            self._written_keys.discard(run._mark.key)
 
     async def release(self, store: Store) -> None:
         """Release the partition cleanly if we still own it. Safe to retry. Raises `KvError`."""
@@ -94,7 +94,8 @@ class Marks:
             end = self._jobs_prefix + position_after(self._crash_cutoff_ms)
             if (await store.range(self._jobs_prefix, end, limit=1)).records:  # the next owner continues the search
                 writes = [
-                    Put(key, self.inherited[key]) if key in self.inherited else Delete(key) for key in self._written
+                    Put(key, self.inherited[key]) if key in self.inherited else Delete(key)
+                    for key in self._written_keys
                 ]
         writes.append(Delete(self.fence.key))
         for offset in range(0, len(writes), TXN_OPERATIONS_MAX - 1):
@@ -124,7 +125,7 @@ class Gate:
     def __init__(self) -> None:
         self._time = asyncio.get_running_loop().time
         self._suspect_lock = asyncio.Lock()
-        self._suspect_slots = asyncio.Semaphore(_FEW_MAX)
+        self._suspect_slots = asyncio.Semaphore(_CONCURRENT_SUSPECTS_MAX)
         self._poll_lock = asyncio.Lock()  # ensures that only the first waiting attempt polls
         self._last_duration_s = 0.0
         self.running: dict[JobRun, float] = {}  # start times, oldest first
@@ -162,21 +163,21 @@ class Gate:
             async with self._suspect_lock:
                 async with self._isolate():
                     yield
-                await asyncio.sleep(POLL_S)  # let waiting jobs start before the next suspect
+                await asyncio.sleep(POLL_INTERVAL_S)  # let waiting jobs start before the next suspect
         elif mark == FEW:
             async with self._suspect_slots, self.admit(MANY):
                 yield
         else:
             async with self._poll_lock:
                 while not self.is_open:  # noqa: ASYNC110  # another thread may open it
-                    await asyncio.sleep(POLL_S)
+                    await asyncio.sleep(POLL_INTERVAL_S)
             yield
 
     @asynccontextmanager
     async def _isolate(self) -> AsyncIterator[None]:
         lock = _process.isolation_lock
         while not lock.acquire(blocking=False):  # noqa: ASYNC110  # another thread may hold it
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
         try:
             waiting_since, _process.is_open = self._time(), False
             while running := _process.running.copy():
@@ -184,7 +185,7 @@ class Gate:
                 # suspect, a job must also be long relative to the suspect's wait.
                 age_s = self._time() - min(running.values())
                 _process.is_open = self.is_long(age_s) and age_s > (self._time() - waiting_since) / 2
-                await asyncio.sleep(POLL_S)
+                await asyncio.sleep(POLL_INTERVAL_S)
             _process.is_open, _process.isolated_since = False, self._time()
             yield
         finally:

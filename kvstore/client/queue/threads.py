@@ -41,14 +41,14 @@ class HandlerThreads:
 
     async def call(self, work: Callable[[], None]) -> None:
         """Run `work` in the next free thread. Cancellation does not interrupt work that has already started."""
-        done: Future[None] = Future()
-        self._calls.put((partial(copy_context().run, work), done))
-        await asyncio.wrap_future(done)
+        future: Future[None] = Future()
+        self._calls.put((partial(copy_context().run, work), future))
+        await asyncio.wrap_future(future)
 
     def _serve(self) -> None:
         while (call := self._calls.get()) is not None:
-            work, done = call
-            if not done.set_running_or_notify_cancel():
+            work, future = call
+            if not future.set_running_or_notify_cancel():
                 continue
             try:
                 work()
@@ -57,8 +57,8 @@ class HandlerThreads:
                 if isinstance(error, StopIteration) or not isinstance(error, Exception):
                     failure = RuntimeError(f"the handler raised {error!r}")
                     failure.__cause__ = error
-                    done.set_exception(failure)
+                    future.set_exception(failure)
                 else:
-                    done.set_exception(error)
+                    future.set_exception(error)
             else:
-                done.set_result(None)
+                future.set_result(None)

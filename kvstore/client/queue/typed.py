@@ -24,7 +24,7 @@ from kvstore.client.queue.attempts import DELAY_MAX_S, JobRun, Park
 from kvstore.client.queue.jobs import Job, Queue, position_after
 from kvstore.client.queue.store import Store
 from kvstore.client.queue.upgrade import move_old_jobs, move_with_retries
-from kvstore.client.queue.worker import LEASE_S, STOP_S, Worker
+from kvstore.client.queue.worker import LEASE_TTL_S, STOP_TIMEOUT_S, Worker
 from kvstore.client.tracing import Tracing
 from kvstore.client.transactions.transaction import Transaction
 from kvstore.protocol.errors import KvError, RecordMismatch, Refused
@@ -91,10 +91,10 @@ def queue_prefix(name: str | tuple[KeyPart, ...]) -> bytes:
         case ():
             raise ValueError("the name of a queue must not be an empty tuple")
         case (str(text),):
-            special = r"[%/]|^\("
+            escape_pattern = r"[%/]|^\("
         case _:
-            text, special = show_key(key), r"[%/]"
-    return b"%b%b/" % (QUEUES_PREFIX, re.sub(special, lambda match: f"%{ord(match[0]):02X}", text).encode())
+            text, escape_pattern = show_key(key), r"[%/]"
+    return b"%b%b/" % (QUEUES_PREFIX, re.sub(escape_pattern, lambda match: f"%{ord(match[0]):02X}", text).encode())
 
 
 class _Worker(Worker):
@@ -141,11 +141,11 @@ class QueueLayout(Generic[T]):
         except Refused as error:
             if error.code != "access_denied" or self.old_prefix is None:
                 raise
-            new, old = show_key(self.queue.prefix), show_key(self.old_prefix)
+            new_prefix, old_prefix = show_key(self.queue.prefix), show_key(self.old_prefix)
             raise Refused(
-                f"{error.message}. Since version 2.0.0, this queue is stored under {new}: grant the key "
-                f"--read-write '{new}' with `kvstore access change`. If the queue was used with version 1.0.0, also "
-                f"keep --read-write '{old}' until its jobs have been moved",
+                f"{error.message}. Since version 2.0.0, this queue is stored under {new_prefix}: grant the key "
+                f"--read-write '{new_prefix}' with `kvstore access change`. If the queue was used with version 1.0.0, also "
+                f"keep --read-write '{old_prefix}' until its jobs have been moved",
                 code=error.code,
             ) from None
 
@@ -233,8 +233,8 @@ class TypedQueue(Generic[T]):
         handler: Callable[[Transaction, TypedJob[T]], Awaitable[object]],
         *,
         at_once: int = HANDLER_CONCURRENCY,
-        lease_s: float = LEASE_S,
-        stop_s: float = STOP_S,
+        lease_s: float = LEASE_TTL_S,
+        stop_s: float = STOP_TIMEOUT_S,
     ) -> None:
         """Call `handler(txn, job)` for each job until cancelled, waiting out any outage of the store.
 
@@ -300,26 +300,30 @@ class TypedQueue(Generic[T]):
         """Count the jobs in one snapshot. This takes time proportional to their number."""
         await self._upgrade()
         store, queue = self._store, self._queue
-        dead = await store.range(prefix=queue.parked_prefix, count_only=True)
-        if not dead.revision:  # the store is empty. In a request, revision 0 would mean the newest one
+        dead_letters = await store.range(prefix=queue.parked_prefix, count_only=True)
+        if not dead_letters.revision:  # the store is empty. In a request, revision 0 would mean the newest one
             return JobCounts(0, 0, 0)
-        now, due = position_after(queue.clock_ms()), 0
+        due_end, due_count = position_after(queue.clock_ms()), 0
         for prefix in queue.partition_prefixes:
-            due += (await store.range(prefix, prefix + now, revision=dead.revision, count_only=True)).count
-        jobs = await store.range(prefix=queue.jobs_prefix, revision=dead.revision, count_only=True)
-        return JobCounts(due, jobs.count - due, dead.count)
+            due_count += (
+                await store.range(prefix, prefix + due_end, revision=dead_letters.revision, count_only=True)
+            ).count
+        jobs = await store.range(prefix=queue.jobs_prefix, revision=dead_letters.revision, count_only=True)
+        return JobCounts(due_count, jobs.count - due_count, dead_letters.count)
 
     async def dead_letters(self) -> AsyncIterator[DeadLetter[T]]:
         """Yield the jobs that have failed permanently, sorted by id. They are kept until `retry` or `drop`."""
         await self._upgrade()
         async for record in self._store.scan(prefix=self._queue.parked_prefix):
-            parked = self._queue.read_parked(record)
-            job = parked.job
+            dead_letter = self._queue.read_parked(record)
+            job = dead_letter.job
             try:
                 value = self._layout.decode_value(record.key, job)
             except RecordMismatch:
                 value = None
-            yield DeadLetter(job.subject, value, bytes(job.value), parked.code, parked.detail, parked.parked_ms)
+            yield DeadLetter(
+                job.subject, value, bytes(job.value), dead_letter.code, dead_letter.detail, dead_letter.parked_ms
+            )
 
     async def retry(self, id: str) -> bool:
         """Requeue a dead letter and reset its attempt count. Return False if it does not exist or is damaged."""

@@ -20,20 +20,20 @@ from kvstore.protocol.errors import KvError
 from kvstore.protocol.model import Delete, Put, key_after, unchanged
 
 # Matches the kind `job` with a random id. Other keys belong to a low-level `Queue` with the same prefix.
-_KEY: Final = re.compile(rb"(?:job/[0-9]{2}/[0-9]{16}|parked|(begun))/job/[0-9a-f]{32}")
+_OLD_KEY_PATTERN: Final = re.compile(rb"(?:job/[0-9]{2}/[0-9]{16}|parked|(begun))/job/[0-9a-f]{32}")
 _PAGE_RECORDS: Final = 256  # the moves for one page share a log entry
 _START, _END = b"begun/", b"worker/"
 
 
-async def move_old_jobs(store: Store, old: bytes, new: bytes) -> None:
+async def move_old_jobs(store: Store, old_prefix: bytes, new_prefix: bytes) -> None:
     """Move the jobs and dead letters to `new_prefix`, if the access key may read `old_prefix`.
 
     Raises `KvError`.
     """
-    start, more = old + _START, True
+    start, more = old_prefix + _START, True
     while more:
         try:
-            page = await store.range(start, old + _END, limit=_PAGE_RECORDS)
+            page = await store.range(start, old_prefix + _END, limit=_PAGE_RECORDS)
         except KvError as error:
             if error.code != "access_denied":
                 raise
@@ -41,8 +41,8 @@ async def move_old_jobs(store: Store, old: bytes, new: bytes) -> None:
         moves = []
         for record in page.records:
             start = key_after(record.key)
-            if match := _KEY.fullmatch(record.key, len(old)):
-                put = [] if match[1] else [Put(new + match[0], record.value)]
+            if match := _OLD_KEY_PATTERN.fullmatch(record.key, len(old_prefix)):
+                put = [] if match[1] else [Put(new_prefix + match[0], record.value)]
                 moves.append(store.txn([unchanged(record.key, record.mod_revision)], [Delete(record.key), *put]))
         for result in await asyncio.gather(*moves, return_exceptions=True):
             if isinstance(result, BaseException):
@@ -50,11 +50,13 @@ async def move_old_jobs(store: Store, old: bytes, new: bytes) -> None:
         more = page.more
 
 
-async def move_with_retries(store: Store, old: bytes, new: bytes, warn: Callable[[KvError], None]) -> None:
+async def move_with_retries(
+    store: Store, old_prefix: bytes, new_prefix: bytes, warn: Callable[[KvError], None]
+) -> None:
     """Retry `move_old_jobs` until it succeeds."""
     while True:
         try:
-            return await move_old_jobs(store, old, new)
+            return await move_old_jobs(store, old_prefix, new_prefix)
         except KvError as error:
             warn(error)
         await asyncio.sleep(RETRY_DELAY_S)

@@ -47,12 +47,12 @@ from kvstore.protocol.model import Compare, Operation, Put
 from kvstore.system.cancellation import anyio_shield, clean_up
 
 # How long a dead worker's partitions stay unattended. Long enough to survive a leader election in the store.
-LEASE_S: Final = 5.0
+LEASE_TTL_S: Final = 5.0
 # Per kind. Jobs are I/O-bound, and at 300 ms each this is enough to saturate one process. At least 1,024 run whenever
 # there is a backlog.
 CONCURRENCY: Final = 1280
 # The grace period for running jobs at shutdown. Kubernetes kills a process 30 s after SIGTERM.
-STOP_S: Final = 25.0
+STOP_TIMEOUT_S: Final = 25.0
 # Immediate retries of a dead-letter transaction whose `on_dead_letter` conditions fail. This is also the number of
 # extra attempts that the job gets before it is dead-lettered without the hook's writes.
 _DEAD_LETTER_TRIES_MAX: Final = 8
@@ -110,8 +110,8 @@ class Worker:
         handlers: Mapping[str, Callable[[JobRun], Awaitable[None]]],
         *,
         at_once: int = CONCURRENCY,
-        lease_s: float = LEASE_S,
-        stop_s: float = STOP_S,
+        lease_s: float = LEASE_TTL_S,
+        stop_s: float = STOP_TIMEOUT_S,
         on_dead_letter: DeadLetterHook | None = None,
         rng: random.Random | None = None,
     ) -> None:
@@ -211,19 +211,19 @@ class Worker:
         self.log(logging.DEBUG if code == "closed" else logging.WARNING, text, code=code)
 
     async def _work_with_lease(self, member: Member) -> None:
-        lost = asyncio.Event()
-        async with self._store.lease(self._lease_s, on_lost=lost.set) as lease:
+        lease_lost = asyncio.Event()
+        async with self._store.lease(self._lease_s, on_lost=lease_lost.set) as lease:
             await member.join(lease.id)
             try:
                 with ExitStack() as exit_stack:
                     async with asyncio.TaskGroup() as group:
-                        await self._dispatch(member, group, lease, lost, exit_stack)
+                        await self._dispatch(member, group, lease, lease_lost, exit_stack)
             finally:
                 if not lease.lost:
                     await clean_up(member.release())
 
     async def _dispatch(
-        self, member: Member, group: asyncio.TaskGroup, lease: Lease, lost: asyncio.Event, exit_stack: ExitStack
+        self, member: Member, group: asyncio.TaskGroup, lease: Lease, lease_lost: asyncio.Event, exit_stack: ExitStack
     ) -> None:
         """Run jobs in `group` until `_LeaseLost` or `CancelledError` makes it cancel the handlers."""
         attempt = partial(self._run_attempt, lease)
@@ -233,7 +233,7 @@ class Worker:
         tasks = [
             group.create_task(member.balance_loop()),
             group.create_task(member.shed_loop()),
-            group.create_task(lost.wait()),
+            group.create_task(lease_lost.wait()),
         ]
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -350,8 +350,8 @@ class Worker:
             return AttemptOutcome.DROPPED
         delay_s = queue.pause_s(job.attempt, self._rng.random()) if after_s is None else after_s
         due_ms = queue.clock_ms() + int(delay_s * 1000)
-        rescheduled = msgspec.structs.replace(job, due_ms=due_ms, attempt=job.attempt + 1, code=code)
-        await run._end((), queue.write_with_index(rescheduled))
+        rescheduled_job = msgspec.structs.replace(job, due_ms=due_ms, attempt=job.attempt + 1, code=code)
+        await run._end((), queue.write_with_index(rescheduled_job))
         return AttemptOutcome.RETRIED
 
     async def _dead_letter(self, run: JobRun, code: str, detail: str) -> AttemptOutcome:

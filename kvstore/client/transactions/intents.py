@@ -55,7 +55,7 @@ from kvstore.protocol.model import (
 
 # An intent expires after this time plus twice the last attempt's duration, which bounds how long a hung client can
 # block others.
-HOLD_S_MIN = 0.5
+HOLD_TIMEOUT_MIN_S = 0.5
 # Extra time for the response to an `IntentBegin` to arrive after the leader's own wait has ended.
 _RESPONSE_MARGIN_S = 1.0
 # Each of the three key lists in an `IntentBegin` gets a quarter of its size. The rest is for length prefixes.
@@ -287,7 +287,7 @@ class WriteIntent:
 
 
 def _hold_ms(duration_s: float) -> int:
-    return min(round((HOLD_S_MIN + 2 * duration_s) * 1000), HOLD_MS_MAX)
+    return min(round((HOLD_TIMEOUT_MIN_S + 2 * duration_s) * 1000), HOLD_MS_MAX)
 
 
 def _send(client: IntentClient, request: IntentRequest, timeout_s: float) -> IntentCall:

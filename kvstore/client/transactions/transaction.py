@@ -269,7 +269,7 @@ class Transaction(AsyncOnlyContext):
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self._state = "ended"
         if error is None and (self._writes or self._appends):
@@ -346,9 +346,11 @@ class Transaction(AsyncOnlyContext):
             # The snapshot is empty. In a request, revision 0 would mean the latest revision.
             return RangeResult(0, (), 0)
         revision = self._snapshot or 0
-        pinned = Range(request.start, request.end, request.limit, revision, request.keys_only, False, request.reverse)
+        snapshot_request = Range(
+            request.start, request.end, request.limit, revision, request.keys_only, False, request.reverse
+        )
         try:
-            result = await self._read(pinned, self._timeout)
+            result = await self._read(snapshot_request, self._timeout)
         except KvError as error:
             self._read_error = error
             # Treat a compacted snapshot as a conflict, because a new attempt may succeed.
@@ -366,8 +368,8 @@ class Transaction(AsyncOnlyContext):
         Returns the records, the start and end of the scanned part, and whether more records remain.
         """
         # Read extra records to make up for those hidden by the transaction's own deletes.
-        hidden = sum(1 for write in self._writes.values() if isinstance(write, Delete)) if limit else 0
-        fetch_limit = limit + hidden if limit else 0
+        hidden_count = sum(1 for write in self._writes.values() if isinstance(write, Delete)) if limit else 0
+        fetch_limit = limit + hidden_count if limit else 0
         records: list[Record] = []
         page_start, page_end, more = start, end, True
         while more and (not fetch_limit or len(records) < fetch_limit):

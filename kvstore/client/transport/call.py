@@ -364,7 +364,7 @@ class Dispatcher:
         self._deadlines = deadlines
         self._rng = rng
         self._next_id = next_id
-        self._reads = 0
+        self._read_count = 0
 
     def wait_reason(self, route: Route) -> Reason:
         return self._pool.wait_reason(route)
@@ -375,15 +375,15 @@ class Dispatcher:
 
     def submit_read(self, call: ReadCall) -> None:
         """Send a read. Raises `Unavailable` (`overloaded`) if too many reads are in flight."""
-        if self._reads >= READS_MAX:
+        if self._read_count >= READS_MAX:
             raise Unavailable(
                 f"this client already has {READS_MAX} reads in flight; send fewer at a time", code="overloaded"
             )
-        self._reads += 1
+        self._read_count += 1
         self.submit(call)
 
     def read_done(self) -> None:
-        self._reads -= 1
+        self._read_count -= 1
 
     def submit(self, call: Call) -> None:
         self._deadlines.add(call)

@@ -17,7 +17,7 @@ from kvstore.system.files import disk
 from kvstore.system.files.private import make_private_directories, private_opener
 
 # An id is 32 characters long. The limit protects against a path that points to a large file by mistake.
-_BYTES_MAX = 100
+_FILE_BYTES_MAX = 100
 
 _log = logging.getLogger("kvstore")
 
@@ -34,7 +34,7 @@ class ClusterFile:
         """Return an actionable error message if this cluster must not be used, or else an empty string."""
         try:
             with self._path.open("rb") as file:
-                content = file.read(_BYTES_MAX).decode(errors="replace").strip()
+                content = file.read(_FILE_BYTES_MAX).decode(errors="replace").strip()
         except FileNotFoundError:
             content = ""
         except OSError as error:

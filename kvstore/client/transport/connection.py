@@ -20,7 +20,7 @@ import os
 from collections.abc import Callable
 from typing import Protocol
 
-from kvstore.client.transport.frames import SILENCE_S, ClientProtocol
+from kvstore.client.transport.frames import SILENCE_TIMEOUT_S, ClientProtocol
 from kvstore.client.transport.receivers import Receiver
 from kvstore.client.transport.tls import ClientTls
 from kvstore.protocol.addresses import split_address
@@ -86,25 +86,25 @@ class TcpConnector:
         tls: ClientTls | None = None,
         *,
         connect_timeout_s: float = CONNECT_TIMEOUT_S,
-        silence_s: float = SILENCE_S,
+        silence_timeout_s: float = SILENCE_TIMEOUT_S,
     ) -> None:
         self._loop = loop
         self._next_id = next_id
         self._tls = tls
         self._connect_timeout_s = connect_timeout_s
-        self._silence_s = silence_s
+        self._silence_timeout_s = silence_timeout_s
         self._dialler = Dialler(loop)
         self._closing = False
-        self._opening: set[asyncio.Task[None]] = set()
+        self._connect_tasks: set[asyncio.Task[None]] = set()
         self._open: set[ClientProtocol] = set()
         self._all_closed: asyncio.Future[None] | None = None
 
     def connect(self, address: str, events: ConnectionEvents) -> None:
-        opened = False
+        has_opened = False
 
         def on_connected(protocol: ClientProtocol) -> None:
-            nonlocal opened
-            opened = True
+            nonlocal has_opened
+            has_opened = True
             self._open.add(protocol)
             events.on_open(protocol)
 
@@ -115,11 +115,11 @@ class TcpConnector:
                 self._all_closed.set_result(None)
 
         def on_task_done(task: asyncio.Task[None]) -> None:
-            self._opening.discard(task)
+            self._connect_tasks.discard(task)
             # The task may be cancelled externally, for example by a program that cancels all tasks.
             error = asyncio.CancelledError() if task.cancelled() else task.exception()
             # Once the connection has opened, `on_disconnected` reports any failure.
-            if error is not None and not opened and not self._closing:
+            if error is not None and not has_opened and not self._closing:
                 if isinstance(error, KvError):
                     events.on_failed(error.message, error.code)
                 else:
@@ -127,11 +127,11 @@ class TcpConnector:
 
         def create_protocol() -> ClientProtocol:
             return ClientProtocol(
-                self._loop, self._next_id, on_connected, on_disconnected, events.on_silent, self._silence_s
+                self._loop, self._next_id, on_connected, on_disconnected, events.on_silent, self._silence_timeout_s
             )
 
         task = self._loop.create_task(self._connect(address, create_protocol))
-        self._opening.add(task)
+        self._connect_tasks.add(task)
         task.add_done_callback(on_task_done)
 
     async def _connect(self, address: str, protocol_factory: Callable[[], ClientProtocol]) -> None:
@@ -155,10 +155,10 @@ class TcpConnector:
 
     async def close(self) -> None:
         self._closing = True
-        for task in tuple(self._opening):
+        for task in tuple(self._connect_tasks):
             task.cancel()
-        if self._opening:
-            await asyncio.wait(tuple(self._opening))
+        if self._connect_tasks:
+            await asyncio.wait(tuple(self._connect_tasks))
         if not self._open:
             return
         self._all_closed = self._loop.create_future()

@@ -30,7 +30,7 @@ class Deadlines:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._slots: dict[int, dict[Expiring, None]] = {}
-        self._due: list[int] = []
+        self._slot_heap: list[int] = []
         self._timer: asyncio.TimerHandle | None = None
         self._timer_slot = 0
 
@@ -43,7 +43,7 @@ class Deadlines:
             items[item] = None
             return
         self._slots[slot] = {item: None}
-        heappush(self._due, slot)
+        heappush(self._slot_heap, slot)
         if self._timer is None or slot < self._timer_slot:
             self._arm(slot)
 
@@ -63,7 +63,7 @@ class Deadlines:
             self._timer = None
         pending = self.items()
         self._slots.clear()
-        self._due.clear()
+        self._slot_heap.clear()
         return pending
 
     def _arm(self, slot: int) -> None:
@@ -76,14 +76,14 @@ class Deadlines:
         self._timer = None
         # The timer may fire early by up to the clock's resolution, so always include the slot it was set for.
         now_slot = max(self._timer_slot, int(self._loop.time() * SLOTS_PER_S))
-        due: list[Expiring] = []
-        while self._due and self._due[0] <= now_slot:
-            due.extend(self._slots.pop(heappop(self._due)))
+        expired_items: list[Expiring] = []
+        while self._slot_heap and self._slot_heap[0] <= now_slot:
+            expired_items.extend(self._slots.pop(heappop(self._slot_heap)))
         # Discard leading empty slots to avoid needless wakeups.
-        while self._due and not self._slots[self._due[0]]:
-            del self._slots[heappop(self._due)]
-        for item in due:
+        while self._slot_heap and not self._slots[self._slot_heap[0]]:
+            del self._slots[heappop(self._slot_heap)]
+        for item in expired_items:
             item.expire()
         # Re-arm even if an `expire` callback has set the timer, because that may be for a later slot.
-        if self._due:
-            self._arm(self._due[0])
+        if self._slot_heap:
+            self._arm(self._slot_heap[0])

@@ -4,7 +4,7 @@ Responses are delivered through callbacks, with no task or future per request. F
 are coalesced into one write, and are buffered here under backpressure. `session.py` and `call.py` limit their number.
 
 A node that goes silent with responses outstanding is probed and reported to the pool, which may close the connection
-early if it knows of a new leader. Otherwise the connection is closed after `SILENCE_S`, so that a frozen process or a
+early if it knows of a new leader. Otherwise the connection is closed after `SILENCE_TIMEOUT_S`, so that a frozen process or a
 network partition does not consume a call's entire timeout.
 
 As in `asyncpg.protocol`, the protocol object is the connection, and callers use it directly.
@@ -23,8 +23,8 @@ from kvstore.protocol.errors import KvError, Refused
 
 # Nodes normally respond within milliseconds, and two seconds allow for a long disk or interpreter stall. Giving up
 # sooner would make an overloaded node repeat its work.
-SILENCE_S = 2.0
-# Liveness checks per `SILENCE_S`. The first one to detect silence sends a probe.
+SILENCE_TIMEOUT_S = 2.0
+# Liveness checks per `SILENCE_TIMEOUT_S`. The first one to detect silence sends a probe.
 SILENT_POLLS_MAX = 8
 # A connection that carries only watches is probed after this many quiet checks, or once a second.
 IDLE_POLLS_MAX = 4
@@ -51,14 +51,14 @@ class ClientProtocol(asyncio.Protocol):
         on_connected: Callable[[ClientProtocol], None],
         on_disconnected: Callable[[ClientProtocol, str, str], None],
         on_silent: Callable[[], None],
-        silence_s: float,
+        silence_timeout_s: float,
     ) -> None:
         self._loop = loop
         self._next_id = next_id
         self._on_connected = on_connected
         self._on_disconnected = on_disconnected
         self._on_silent = on_silent
-        self._silence_s = silence_s
+        self._silence_timeout_s = silence_timeout_s
         self._reader = codec.FrameReader()
         self._receivers = Receivers()
         self._write_buffer: list[bytes] = []
@@ -86,7 +86,7 @@ class ClientProtocol(asyncio.Protocol):
         if self._poll_timer is None:
             self._received_data = False
             self._idle_polls = self._silent_polls = self._unsent_bytes = self._written_bytes = 0
-            self._poll_timer = self._loop.call_later(self._silence_s / SILENT_POLLS_MAX, self._poll)
+            self._poll_timer = self._loop.call_later(self._silence_timeout_s / SILENT_POLLS_MAX, self._poll)
 
     def send_one_way(self, frame: ClientFrame) -> None:
         if self._transport is None or self._close_reason:
@@ -187,11 +187,11 @@ class ClientProtocol(asyncio.Protocol):
         else:
             self._silent_polls += 1
             if self._silent_polls >= SILENT_POLLS_MAX:
-                self.close(f"the node sent nothing for {self._silence_s} s")
+                self.close(f"the node sent nothing for {self._silence_timeout_s} s")
                 return
             if self._silent_polls == 1:
                 self.send(StatusRequest(self._next_id()), _PROBE_RECEIVER)
         self._received_data = False
-        self._poll_timer = self._loop.call_later(self._silence_s / SILENT_POLLS_MAX, self._poll)
+        self._poll_timer = self._loop.call_later(self._silence_timeout_s / SILENT_POLLS_MAX, self._poll)
         if self._silent_polls:
             self._on_silent()

@@ -22,7 +22,7 @@ suitable link is ready.
 - With a `cluster_file`, a cluster must also be the pinned one, or list it as an ancestor in its status.
 - Members are discovered automatically, and forgotten when they leave. Configured endpoints are never forgotten.
 - If the leader cannot be reached within `RELAY_AFTER_S`, its requests are forwarded by another node, the *relay*, and a
-  direct connection is retried every `DIRECT_RETRY_S`. A node qualifies only if its latest status has `relays` set, and
+  direct connection is retried every `DIRECT_RETRY_INTERVAL_S`. A node qualifies only if its latest status has `relays` set, and
   statuses are refreshed after losing the leader.
 - An address that no member advertises may be a load balancer. If the node behind it has no leader for `REDIAL_AFTER_S`
   while calls need one, the client reconnects in the hope of reaching a different node.
@@ -63,15 +63,15 @@ HANDSHAKE_TIMEOUT_S = 1.0
 LINK_BACKOFF_MIN_S, LINK_BACKOFF_MAX_S = 0.02, 0.5
 # The interval between leader probes. Elections take at least half a second, so ten probes a second are enough. A
 # thousand probing clients cost a node a few per cent of a core.
-PROBE_MIN_S, PROBE_MAX_S = 0.02, 0.1
+PROBE_INTERVAL_MIN_S, PROBE_INTERVAL_MAX_S = 0.02, 0.1
 # Longer than a cross-continent TLS connection takes, but too short for users to notice.
 RELAY_AFTER_S = 0.3
 # Longer than most elections, so a healthy node knows the new leader by then.
 REDIAL_AFTER_S = 1.5
 # A relay adds only one round trip, so switching back is not urgent.
-DIRECT_RETRY_S = 5.0
+DIRECT_RETRY_INTERVAL_S = 5.0
 # How long the leader may stand in for a failed replica, in case no other node can serve reads.
-LEADER_AS_REPLICA_S = 5.0
+LEADER_FALLBACK_DURATION_S = 5.0
 
 
 class Route(IntEnum):
@@ -134,7 +134,7 @@ class Link:
 
     def __init__(self, pool: Pool, address: str, is_configured: bool) -> None:
         self._pool = pool
-        self._failures = 0
+        self._failure_count = 0
         self._handshake_timer = Countdown(pool.loop.call_later)
         self._secret_timer = Countdown(pool.loop.call_later)
         self._handshake_rejected = False
@@ -151,7 +151,7 @@ class Link:
         self.last_error = ""
         self.no_leader_reason: Reason | None = None
         """Set if this node's latest status reports a disk failure or no leader."""
-        self.probing = False
+        self.is_probing = False
         self.relays = False
         """True if this node is connected and can forward requests to the leader."""
         self.leaderless_since = math.inf
@@ -168,7 +168,7 @@ class Link:
 
     def opens_soon(self, now: float) -> bool:
         """Return whether this link is worth waiting for, rather than using a relay."""
-        return self.state is LinkState.OPENING and not self._failures and now - self._opening_since < RELAY_AFTER_S
+        return self.state is LinkState.OPENING and not self._failure_count and now - self._opening_since < RELAY_AFTER_S
 
     def open(self, now: float) -> bool:
         """Start connecting unless the link is backing off. Returns True if it is opening or ready."""
@@ -233,7 +233,7 @@ class Link:
         was_ready = self.state is LinkState.READY
         self.channel = self._welcome = None
         self.no_leader_reason = None
-        self.probing = self.relays = False
+        self.is_probing = self.relays = False
         self.leaderless_since = math.inf
         self.state = LinkState.IDLE
         if self._handshake_rejected:
@@ -242,9 +242,9 @@ class Link:
             self.rejection = None
             self.last_error = reason
         jitter = self._pool.rng.random()
-        delay_s = backoff_s(self._failures, LINK_BACKOFF_MIN_S, LINK_BACKOFF_MAX_S, jitter, min_fraction=0.5)
+        delay_s = backoff_s(self._failure_count, LINK_BACKOFF_MIN_S, LINK_BACKOFF_MAX_S, jitter, min_fraction=0.5)
         self.retry_at = self._pool.loop.time() + delay_s
-        self._failures += 1
+        self._failure_count += 1
         self._pool.on_link_closed(self, was_ready)
 
     # --- responses to Hello and StatusRequest -------------------------------------------------------------------------
@@ -260,11 +260,11 @@ class Link:
         elif type(frame) is StatusAnswer and self._welcome is not None:
             self._complete_handshake(self._welcome, frame.status.ancestors)
         elif type(frame) is StatusAnswer:
-            self.probing = False
-            self._failures = 0
+            self.is_probing = False
+            self._failure_count = 0
             self._pool.on_status(self, frame.status)
         elif type(frame) is Failure:
-            self.probing = False
+            self.is_probing = False
             if self.state is LinkState.OPENING:
                 self._record_rejection(frame.code, frame.message)
                 self.close(f"{frame.message} [{frame.code}]")
@@ -337,7 +337,7 @@ class Pool:
         self._round_robin_index = rng.randrange(1 << 16)
         self._waiters: dict[Waiter, None] = {}
         self._probe_timer = Countdown(loop.call_later)
-        self._probe_wait_s = PROBE_MIN_S
+        self._probe_wait_s = PROBE_INTERVAL_MIN_S
 
     # --- for calls ----------------------------------------------------------------------------------------------------
 
@@ -384,11 +384,11 @@ class Pool:
         link.open(now)
         return self._any_relay() if link.seen_in_cluster and not link.opens_soon(now) else None
 
-    def choose_avoiding(self, failed: tuple[Link, ...]) -> Link | None:
-        """Start opening all links, and return a ready one, preferring those not in `failed`."""
+    def choose_avoiding(self, failed_links: tuple[Link, ...]) -> Link | None:
+        """Start opening all links, and return a ready one, preferring those not in `failed_links`."""
         for link in tuple(self._links.values()):
             link.open(self.loop.time())
-        others = [link for link in self._links.values() if link.state is LinkState.READY and link not in failed]
+        others = [link for link in self._links.values() if link.state is LinkState.READY and link not in failed_links]
         return self._round_robin(others) or self._any_ready()
 
     def has_only(self, links: tuple[Link, ...]) -> bool:
@@ -400,7 +400,7 @@ class Pool:
     def add_waiter(self, waiter: Waiter) -> None:
         self._waiters[waiter] = None
         if not self._probe_timer.is_pending:
-            self._probe_wait_s = PROBE_MIN_S
+            self._probe_wait_s = PROBE_INTERVAL_MIN_S
             self._arm_probe()
         self._fail_waiters_if_rejected()
 
@@ -413,7 +413,7 @@ class Pool:
             return
         if link is self._replica:
             self._replica = None  # another node may be more up to date or less busy
-            self._prefer_follower_at = self.loop.time() + LEADER_AS_REPLICA_S
+            self._prefer_follower_at = self.loop.time() + LEADER_FALLBACK_DURATION_S
         if link is self._leader and code in ("not_leader", "no_leader", "shutting_down", "storage_failed"):
             self._leader = None
             self._on_leader_lost()  # the hint may be wrong or missing
@@ -551,12 +551,12 @@ class Pool:
             self._leader_term = status.term if leader is not None else self._leader_term
             return
         if status.term > self._leader_term or leader is link or not self._has_leader_link():
-            deposed = self._leader if status.term > self._leader_term else None
+            old_leader = self._leader if status.term > self._leader_term else None
             self._leader_term = status.term
             self._set_leader(leader)
-            if deposed is not None and deposed is not self._leader:
-                deposed.deposed = True
-                self._close_if_deposed(deposed)
+            if old_leader is not None and old_leader is not self._leader:
+                old_leader.deposed = True
+                self._close_if_deposed(old_leader)
 
     def _has_leader_link(self) -> bool:
         return self._leader is not None and self._leader.state is not LinkState.IDLE
@@ -620,7 +620,7 @@ class Pool:
         """Periodically probe for the leader while relaying, which triggers a direct connection attempt."""
         now = self.loop.time()
         if now >= self._retry_direct_at:
-            self._retry_direct_at = now + DIRECT_RETRY_S
+            self._retry_direct_at = now + DIRECT_RETRY_INTERVAL_S
             self._probe_all()
 
     def _any_ready(self) -> Link | None:
@@ -651,8 +651,8 @@ class Pool:
         rejections = [link.rejection for link in self._links.values() if link.state is LinkState.IDLE]
         # One authentication failure is conclusive, because nodes consult the leader before rejecting an access key, and
         # revocations are replicated.
-        conclusive = ("unauthenticated", "certificate_revoked")
-        error = next((rejection for rejection in rejections if rejection and rejection.code in conclusive), None)
+        conclusive_codes = ("unauthenticated", "certificate_revoked")
+        error = next((rejection for rejection in rejections if rejection and rejection.code in conclusive_codes), None)
         if error is not None and self._any_ready() is not None:
             error = None
         if error is None and len(rejections) == len(self._links) and all(rejections):
@@ -671,7 +671,7 @@ class Pool:
         """Probe connected nodes and connect to the rest, repeating for as long as calls are waiting."""
         if not self._waiters or self.closed:
             return
-        self._probe_wait_s = min(PROBE_MAX_S, self._probe_wait_s * 1.5)
+        self._probe_wait_s = min(PROBE_INTERVAL_MAX_S, self._probe_wait_s * 1.5)
         now = self.loop.time()
         for link in tuple(self._links.values()):
             link.open(now)
@@ -686,8 +686,8 @@ class Pool:
                 self._probe(link)
 
     def _probe(self, link: Link) -> None:
-        if link.channel is not None and not link.probing:
-            link.probing = True
+        if link.channel is not None and not link.is_probing:
+            link.is_probing = True
             link.channel.send(StatusRequest(self.next_id()), link)
 
 

@@ -42,16 +42,16 @@ IN_FLIGHT_BYTES_MAX = 32 * 1024 * 1024
 # Sixteen windows are more than a second's work, so a longer queue would only add latency.
 QUEUED_MAX = 16 * WINDOW
 # Sessions expire after 60 s of inactivity, which takes three lost renewals in a row. Shorter TTLs renew more often.
-RENEW_EVERY_S = 20.0
+RENEWAL_INTERVAL_S = 20.0
 # After an outage this long, the session and its cached response may have expired.
 LATE_RESULT_TIMEOUT_S = 60.0
 
 # The leader returns these errors without going through the log, so they say nothing about earlier attempts.
 _PRE_LOG_REJECTIONS = frozenset({"unauthenticated", "access_denied", "quota_exceeded"})
 
-_OPEN = codec.encode_request(OpenSession())
-_CLOSE = codec.encode_request(CloseSession())
-_KEEP = codec.encode_request(KeepSession())
+_OPEN_REQUEST = codec.encode_request(OpenSession())
+_CLOSE_REQUEST = codec.encode_request(CloseSession())
+_RENEW_REQUEST = codec.encode_request(KeepSession())
 
 
 class Session:
@@ -63,14 +63,14 @@ class Session:
         self.id = id
         self.next_seq = 1
         self.acked_below = 1
-        self.used = True
+        self.was_used = True
         """True if a write was sent since the last renewal was due."""
         self._acked_out_of_order: set[int] = set()
 
     def allocate_seq(self) -> int:
         seq = self.next_seq
         self.next_seq = seq + 1
-        self.used = True
+        self.was_used = True
         return seq
 
     def acknowledge(self, seq: int) -> None:
@@ -229,7 +229,7 @@ class Sessions:
         """The pending `OpenSession` call, if any."""
         self._queue: OrderedDict[WriteCall, None] = OrderedDict()
         self._in_flight_bytes = 0
-        self._renew_every_s = RENEW_EVERY_S
+        self._renewal_interval_s = RENEWAL_INTERVAL_S
         self._renewal_timer = Countdown(loop.call_later)
         self._closed = False
 
@@ -296,7 +296,7 @@ class Sessions:
         session, self._session = self._session, None
         if session is None or not self._dispatcher.leader_ready:
             return
-        call = WriteCall(self._dispatcher, self._loop, self._loop.time() + timeout_s, _CLOSE, self)
+        call = WriteCall(self._dispatcher, self._loop, self._loop.time() + timeout_s, _CLOSE_REQUEST, self)
         call.future.add_done_callback(_ignore_exception)
         self._dispatcher.track_deadline(call)
         self._admit(session, call)
@@ -332,7 +332,7 @@ class Sessions:
     def _open(self) -> None:
         if self.opening is not None or self._closed:
             return
-        call = WriteCall(self._dispatcher, self._loop, self._loop.time() + self._timeout_s, _OPEN, self)
+        call = WriteCall(self._dispatcher, self._loop, self._loop.time() + self._timeout_s, _OPEN_REQUEST, self)
         self.opening = call
         call.future.add_done_callback(self._on_opened)
         self._dispatcher.submit(call)
@@ -346,9 +346,9 @@ class Sessions:
             result = future.result()
             if isinstance(result, SessionResult):
                 self._session = Session(result.session)
-                self._renew_every_s = min(RENEW_EVERY_S, result.ttl_ms / 1000 / 3)
+                self._renewal_interval_s = min(RENEWAL_INTERVAL_S, result.ttl_ms / 1000 / 3)
                 if not self._renewal_timer.is_pending:
-                    self._renewal_timer.start(self._renew_every_s, self._renew)
+                    self._renewal_timer.start(self._renewal_interval_s, self._renew)
                 self._send_queued()
                 return
             error = InternalError(f"the server responded with {type(result).__name__} to OpenSession")
@@ -358,21 +358,23 @@ class Sessions:
                 self._open()
             return
         assert isinstance(error, KvError), "opening a session must end with a result or a KvError"
-        waiting, self._queue = self._queue, OrderedDict()
-        for call in waiting:
+        queued_calls, self._queue = self._queue, OrderedDict()
+        for call in queued_calls:
             call.fail(error_for(error.code, error.message))
 
     def _renew(self) -> None:
         session = self._session
         if session is None or self._closed:
             return
-        if not session.used:
-            call = WriteCall(self._dispatcher, self._loop, self._loop.time() + self._renew_every_s, _KEEP, self)
+        if not session.was_used:
+            call = WriteCall(
+                self._dispatcher, self._loop, self._loop.time() + self._renewal_interval_s, _RENEW_REQUEST, self
+            )
             # If this fails and the session expires, the next write opens a new one.
             call.future.add_done_callback(_ignore_exception)
             self.submit(call)
-        session.used = False
-        self._renewal_timer.start(self._renew_every_s, self._renew)
+        session.was_used = False
+        self._renewal_timer.start(self._renewal_interval_s, self._renew)
 
 
 def _ignore_exception(future: asyncio.Future[object]) -> None:

@@ -40,13 +40,13 @@ _PARAMETERS = frozenset({"ca", "certificate", "key", "server_name", "cluster_fil
 class Credentials(Struct, frozen=True):
     """An access key's name and secret.
 
-    `stays_here` keeps the secret on this machine when connections are unencrypted. If the secret comes from a file,
+    `loopback_only` keeps the secret on this machine when connections are unencrypted. If the secret comes from a file,
     `file` tracks its current contents.
     """
 
     name: str
     secret: str
-    stays_here: bool = False
+    loopback_only: bool = False
     file: Reloader[str] | None = None
 
     @property
@@ -56,7 +56,7 @@ class Credentials(Struct, frozen=True):
 
     def may_send_to(self, address: str) -> bool:
         """Return whether the secret may be sent to `address`, which need not be well formed."""
-        return not self.stays_here or is_loopback(address.rpartition(":")[0].strip("[]"))
+        return not self.loopback_only or is_loopback(address.rpartition(":")[0].strip("[]"))
 
     def __repr__(self) -> str:
         return f"Credentials({self.name!r}, '…')"
@@ -86,8 +86,8 @@ class Cluster(Struct, frozen=True, kw_only=True):
 
     def url(self, credentials: Credentials) -> str:
         """Return a URL for connecting to this cluster with `credentials`. The URL contains the secret."""
-        shared = {name: value for name in ("ca", "server_name") if (value := getattr(self, name))}
-        query = f"?{urlencode(shared, safe='/')}" if shared else ""
+        parameters = {name: value for name in ("ca", "server_name") if (value := getattr(self, name))}
+        query = f"?{urlencode(parameters, safe='/')}" if parameters else ""
         return f"{SCHEME}{credentials.name}:{credentials.secret}@{','.join(self.addresses)}{query}"
 
 
@@ -102,9 +102,9 @@ def parse_cluster(text: str | None, **overrides: str) -> Cluster:
         if not isinstance(value or "", (str, os.PathLike) if name in overrides else str):
             raise TypeError(f"{name} must be a str, not {type(value).__name__}")
     text = text.strip()
-    explicit: dict[str, Any] = {name: value for name, value in overrides.items() if value}
+    explicit_settings: dict[str, Any] = {name: value for name, value in overrides.items() if value}
     if not text.startswith(SCHEME):
-        return Cluster(addresses=_parse_addresses(text), **explicit)
+        return Cluster(addresses=_parse_addresses(text), **explicit_settings)
     authority, _, query = text.removeprefix(SCHEME).partition("?")
     name, _, hosts = authority.rpartition("@")
     try:
@@ -113,7 +113,7 @@ def parse_cluster(text: str | None, **overrides: str) -> Cluster:
         raise ValueError(
             f"invalid URL: expected {SCHEME}host:port,host:port or {SCHEME}NAME:SECRET@host:port"
         ) from None
-    parameters = {**_parse_query(query), **explicit}
+    parameters = {**_parse_query(query), **explicit_settings}
     allow_remote = parameters.pop("insecure", "") == "yes" or bool(parameters.get("ca"))
     credentials = _parse_credentials(name, parameters.pop("secret_file", ""), allow_remote)
     return Cluster(addresses=addresses, credentials=credentials, **parameters)

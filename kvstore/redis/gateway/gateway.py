@@ -61,7 +61,7 @@ def connect_to(cluster: Cluster) -> Connect:
 
     def connect(credentials: Credentials | None) -> Client:
         if credentials is not None and not cluster.ca:
-            credentials = replace(credentials, stays_here=True)  # the connections are not encrypted
+            credentials = replace(credentials, loopback_only=True)  # the connections are not encrypted
         return Client(
             cluster.addresses,
             cluster_file=cluster.cluster_file,

@@ -332,7 +332,7 @@ async def test_shorter_retention_frees_space_for_base_after_gap(site: Site, monk
 async def test_repeated_base_failures_raise_alarm(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     await site.catch_up()
     monkeypatch.setattr(backup_follower, "back_up_to_file", Mock(side_effect=kvstore.Unavailable("too slow")))
-    monkeypatch.setattr(backup_follower, "_BASE_RETRY_S", 0)
+    monkeypatch.setattr(backup_follower, "_BASE_RETRY_DELAY_S", 0)
     monkeypatch.setattr(backup_follower, "_REPORT_INTERVAL_S", 0)
     with site.following(base_every_s=0) as follower:
         for _ in range(6):

@@ -104,7 +104,7 @@ def test_client_can_be_collected_on_its_own_thread(tmp_path: Path) -> None:
 
 
 def test_client_can_be_dropped_while_its_loop_is_blocked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(loop_thread, "RELEASE_WAIT_S", 0.01)
+    monkeypatch.setattr(loop_thread, "RELEASE_TIMEOUT_S", 0.01)
     kv = kvstore.open_embedded_sync(tmp_path)
     with (blocker := threading.Condition()):
         kv._thread()._loop.call_soon_threadsafe(blocker.acquire)

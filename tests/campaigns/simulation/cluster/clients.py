@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from kvstore.client.client import Client
 from kvstore.client.transport.connection import CONNECT_TIMEOUT_S, ConnectionEvents
-from kvstore.client.transport.frames import SILENCE_S, ClientProtocol
+from kvstore.client.transport.frames import SILENCE_TIMEOUT_S, ClientProtocol
 from kvstore.protocol.errors import KvError
 
 if TYPE_CHECKING:
@@ -60,7 +60,9 @@ class SimulatedConnector:
                 events.on_failed(f"cannot connect to {address}: {error}")
 
         def create_protocol() -> ClientProtocol:
-            return ClientProtocol(self._world.loop, self._next_id, on_connected, on_lost, events.on_silent, SILENCE_S)
+            return ClientProtocol(
+                self._world.loop, self._next_id, on_connected, on_lost, events.on_silent, SILENCE_TIMEOUT_S
+            )
 
         self._network.connect(address, create_protocol, on_failed, CONNECT_TIMEOUT_S)
 

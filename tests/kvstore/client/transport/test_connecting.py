@@ -155,7 +155,7 @@ async def test_client_survives_cancellation_of_its_connect_tasks(cluster: FakeCl
         await until(lambda: link.state is LinkState.OPENING)
         connector = kv._loop_state().pool.connector
         assert isinstance(connector, TcpConnector)
-        for task in tuple(connector._opening):
+        for task in tuple(connector._connect_tasks):
             task.cancel()
         resolved.set()
         await kv.put(b"a", b"1")

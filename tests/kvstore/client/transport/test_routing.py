@@ -30,18 +30,18 @@ async def cluster() -> AsyncIterator[FakeCluster]:
 
 
 async def create_client(
-    endpoints: str, *, silence_s: float = 0.1, timeout_s: float = 5.0, cluster_id: str = ""
+    endpoints: str, *, silence_timeout_s: float = 0.1, timeout_s: float = 5.0, cluster_id: str = ""
 ) -> Client:
-    """Return a client that drops a connection after `silence_s` without a response."""
+    """Return a client that drops a connection after `silence_timeout_s` without a response."""
     ids = itertools.count(1_000_000).__next__
-    connector = TcpConnector(asyncio.get_running_loop(), ids, silence_s=silence_s)
+    connector = TcpConnector(asyncio.get_running_loop(), ids, silence_timeout_s=silence_timeout_s)
     return Client(parse_cluster(endpoints).addresses, timeout_s=timeout_s, cluster_id=cluster_id, connector=connector)
 
 
 async def create_client_without_silence_limit(endpoints: str, monkeypatch: pytest.MonkeyPatch) -> Client:
     """Return a client that detects an unresponsive node quickly, but never disconnects from it."""
     monkeypatch.setattr(protocol, "SILENT_POLLS_MAX", 1_000_000)
-    return await create_client(endpoints, silence_s=0.2 * protocol.SILENT_POLLS_MAX)
+    return await create_client(endpoints, silence_timeout_s=0.2 * protocol.SILENT_POLLS_MAX)
 
 
 async def test_one_reachable_node_is_enough(cluster: FakeCluster) -> None:
@@ -303,7 +303,7 @@ async def test_slow_response_does_not_count_as_silence(cluster: FakeCluster) -> 
 
 async def test_node_that_never_responds_is_not_used(cluster: FakeCluster) -> None:
     cluster.nodes[1].silent = True
-    async with await create_client(cluster.endpoints, silence_s=3600.0) as kv:
+    async with await create_client(cluster.endpoints, silence_timeout_s=3600.0) as kv:
         await kv.put(b"a", b"1")
 
 

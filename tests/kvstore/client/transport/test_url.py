@@ -54,7 +54,7 @@ def parse_credentials(url: str) -> Credentials:
     """Return a URL's credentials, with any secret file replaced by its current secret."""
     credentials = parse_cluster(url).credentials
     assert credentials is not None
-    return Credentials(credentials.name, credentials.current_secret, credentials.stays_here)
+    return Credentials(credentials.name, credentials.current_secret, credentials.loopback_only)
 
 
 def test_url_variable_takes_precedence_over_endpoints_variable(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -71,7 +71,7 @@ SECRET = "hush-" * 8
 def test_credentials_are_read_from_url_or_secret_file(tmp_path: Path) -> None:
     cluster = parse_cluster(f"kvstore://shop:{SECRET}@10.0.0.1:7421,10.0.0.2:7421")
     assert cluster.addresses == ("10.0.0.1:7421", "10.0.0.2:7421")
-    assert cluster.credentials == Credentials("shop", SECRET, stays_here=True)
+    assert cluster.credentials == Credentials("shop", SECRET, loopback_only=True)
     assert cluster == parse_cluster(cluster.url(cluster.credentials))
     assert "hush" not in repr(cluster) + pretty_repr(cluster)
     file = tmp_path / "secret"
@@ -106,7 +106,7 @@ async def test_secret_is_not_sent_to_remote_host_without_tls() -> None:
     for allowed_url in (f"{url}?ca=ca.pem", f"{url}?insecure=yes"):
         credentials = parse_cluster(allowed_url).credentials
         assert credentials is not None
-        assert not credentials.stays_here
+        assert not credentials.loopback_only
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ import pytest
 from msgspec import Raw
 
 from kvstore import Client, Refused, Unavailable
-from kvstore.client.transport.pool import DIRECT_RETRY_S
+from kvstore.client.transport.pool import DIRECT_RETRY_INTERVAL_S
 from kvstore.client.transport.url import Credentials
 from kvstore.protocol import codec, model
 from kvstore.protocol.errors import KvError
@@ -173,7 +173,7 @@ def test_client_stops_relaying_once_leader_is_reachable(cluster: Cluster) -> Non
             await kv.put(b"a", b"2")
             await asyncio.sleep(0.1)
 
-    cluster.do(keep_writing(), within_s=2 * DIRECT_RETRY_S)
+    cluster.do(keep_writing(), within_s=2 * DIRECT_RETRY_INTERVAL_S)
 
 
 def test_relayed_write_applies_once_if_response_is_lost(cluster: Cluster) -> None:

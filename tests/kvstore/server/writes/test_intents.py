@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from kvstore import Add, Client, Conflict, Delete, Transaction
-from kvstore.client.transactions.intents import HOLD_S_MIN, WriteIntent, _send
+from kvstore.client.transactions.intents import HOLD_TIMEOUT_MIN_S, WriteIntent, _send
 from kvstore.protocol.codec import encode_request
 from kvstore.protocol.intents import IntentBegin, IntentEnd
 from kvstore.protocol.model import REQUEST_BYTES_MAX, Block, RunCommands
@@ -122,7 +122,7 @@ def test_dead_client_with_many_intents_costs_at_most_one_hold_time(cluster: Clus
         started_s = cluster.time.monotonic()
         await transfer(other)
         await transfer(other)
-        assert cluster.time.monotonic() - started_s < (HOLD_S_MIN + 0.1 if silently else 0.1)
+        assert cluster.time.monotonic() - started_s < (HOLD_TIMEOUT_MIN_S + 0.1 if silently else 0.1)
         await cancel(*tasks)
 
     cluster.do(scenario(cluster.client(*NAMES), cluster.client(*NAMES)))

@@ -15,7 +15,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 import kvstore
 from kvstore import Again, Park, unstable
-from kvstore.client.queue.worker import LEASE_S
+from kvstore.client.queue.worker import LEASE_TTL_S
 from kvstore.unstable import JobRun
 from services.shared.http.in_flight import STATE
 from services.shared.serving.app import create_monitoring_app
@@ -38,7 +38,7 @@ CODES = ("provider_unknown", "void_refused", "store_refused", "unreadable")
 class WorkerHarness:
     """A worker, and the application that serves its metrics."""
 
-    def __init__(self, store: kvstore.Client, handler: Handler, lease_s: float = LEASE_S) -> None:
+    def __init__(self, store: kvstore.Client, handler: Handler, lease_s: float = LEASE_TTL_S) -> None:
         self.registry = CollectorRegistry()
         handlers = dict.fromkeys(KINDS, handler)
         self.metrics = WorkMetrics(self.registry, handlers, CODES)

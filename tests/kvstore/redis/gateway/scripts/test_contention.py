@@ -12,7 +12,7 @@ from typing import Any
 import hiredis
 import pytest
 
-from kvstore.client.transactions.intents import HOLD_S_MIN, WriteIntent
+from kvstore.client.transactions.intents import HOLD_TIMEOUT_MIN_S, WriteIntent
 from kvstore.protocol import versions
 from kvstore.redis.gateway.scripts import contention
 from kvstore.redis.gateway.scripts.contention import RunQueues, ScriptRun
@@ -163,7 +163,7 @@ def test_intent_holder_still_waits_for_intents_on_other_keys(world: World) -> No
     world.time_iterations("both", 3)
     world.stop("set")
     world.cluster.do(WriteIntent(other.backend.default_store.client, Random(1)).acquire([b"redis/0/b"], 1, 0))
-    assert world.time_iterations("both", 2) > HOLD_S_MIN / 2
+    assert world.time_iterations("both", 2) > HOLD_TIMEOUT_MIN_S / 2
 
 
 def test_script_commits_even_if_each_attempt_reads_different_keys(world: World) -> None:
@@ -241,7 +241,7 @@ def test_abandoned_intent_briefly_delays_only_its_own_keys(world: World, pop: Co
     assert world.done["set"] >= 9
     assert world.done["pop"] == world.done["push"] == 0
     world.stop("other", "set")
-    assert waited_s + world.time_iterations("pop", 1) + world.time_iterations("push", 1) < HOLD_S_MIN + 0.2
+    assert waited_s + world.time_iterations("pop", 1) + world.time_iterations("push", 1) < HOLD_TIMEOUT_MIN_S + 0.2
 
 
 def test_contention_queue_lasts_as_long_as_the_contention(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -282,7 +282,7 @@ def test_endless_script_briefly_delays_only_keys_it_may_write(world: World) -> N
     assert intents.granted
     assert world.timed(world.execute(primary, (b"INCR", b"other"), INCR_OTHER)) < 0.1
     for command in (PUSH, POP):
-        assert world.timed(world.execute(primary, command)) < 2 * HOLD_S_MIN + 0.1
+        assert world.timed(world.execute(primary, command)) < 2 * HOLD_TIMEOUT_MIN_S + 0.1
 
 
 def test_writes_apply_exactly_once_across_a_leader_change(world: World) -> None:
