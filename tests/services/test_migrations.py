@@ -238,7 +238,7 @@ async def create_legacy_chargebacks(paid: PaidShop) -> dict[str, Any]:
     await paid.pay(order)
     await paid.wait_for_order(order, payment_status="paid")
     await paid.stop_workers()
-    await _act_at_provider(paid, "chargeback", {"amount": 2000}, at="control")
+    await _act_at_provider(paid, "chargeback", {"amount": 2000}, api="control")
     await charge_back_as_in_1_0_0(paid.shop.store, order["id"], 1000, 1000)
     return order
 

@@ -90,7 +90,7 @@ async def test_password_length_hash_cost_and_concurrency_limits(monkeypatch: pyt
 async def test_throttle_delay_doubles_and_decays(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     at_ms = 100_000
     throttler = Throttle(store, lambda: at_ms)
-    counters = [AttemptCounter(Rule("test", free=2, leak_s=4.0, pause_s=2.0, pause_max_s=8.0), "ada")]
+    counters = [AttemptCounter(Rule("test", free=2, leak_s=4.0, delay_s=2.0, delay_max_s=8.0), "ada")]
 
     async def attempt(after_ms: int) -> object:
         """Return the level and the delay in milliseconds, or the headers of the rejection."""
