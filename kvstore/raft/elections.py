@@ -24,11 +24,11 @@ class Elections:
 
     __slots__ = (
         "_granted_term",
-        "_max_s",
-        "_min_s",
         "_pre_votes",
         "_rng",
         "_started_at",
+        "_timeout_max_s",
+        "_timeout_min_s",
         "_vote_term",
         "_votes",
         "deadline",

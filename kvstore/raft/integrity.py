@@ -45,7 +45,7 @@ class IntegrityChecker:
     ) -> None:
         """Load the identity files, so that they can be restored later. Raises OSError."""
         self._env, self._data_dir, self._log = env, data_dir, log
-        self._wal, self._machine, self._flush, self._snapshots, self._state_directory = (
+        self._wal, self._machine, self._flusher, self._snapshots, self._state_directory = (
             wal,
             machine,
             flusher,
@@ -90,7 +90,7 @@ class IntegrityChecker:
 
         def done(damage: tuple[str, str], error: BaseException | None) -> None:
             # A flush persists the result, and reveals whether the storage needs to be reopened.
-            self._flush.is_requested |= was_suspect or bool(self._machine.damage)
+            self._flusher.is_requested |= was_suspect or bool(self._machine.damage)
             self._is_running = False
             if error is None:
                 self._on_verified(*damage)

@@ -127,7 +127,7 @@ class RaftNode:
         self.machine: StateMachine
         self._wal: Wal
         self._sync: LogSync
-        self._flush: StateFlusher
+        self._flusher: StateFlusher
         self._saved_members: SavedMembers
         self._engine: Engine
         self._elections: Elections
@@ -213,14 +213,21 @@ class RaftNode:
         self._wal = open_log(env, f"{self._data_dir}/wal", self.machine, self._log)
         on_error.callback(self._wal.release)
         self._sync = LogSync(env, self._wal, self._wake, self._fail_storage, self.sync_times, self._is_disk_busy)
-        self._flush = StateFlusher(env, config, self._wal, saved, self._lowest_needed, self._fail_storage)
+        self._flusher = StateFlusher(env, config, self._wal, saved, self._lowest_needed, self._fail_storage)
         identity = own_identity(config, self._wal.node_id, self._key.public if self._key else b"")
         self._roster = Roster(identity, config.members)
         self._transport = Transport(env, identity, config.listen_address, self, self._log)
         self._transport.identity_for, self._transport.on_refused = self._identity_for, self._on_refused
         self._snapshots = Snapshots(env, self.machine, self._state_directory, self._transport, self, self._log)
         self._integrity = IntegrityChecker(
-            env, self._data_dir, self._wal, self.machine, self._flush, self._snapshots, self._state_directory, self._log
+            env,
+            self._data_dir,
+            self._wal,
+            self.machine,
+            self._flusher,
+            self._snapshots,
+            self._state_directory,
+            self._log,
         )
         if has_damage_marker:
             self._integrity.request()
@@ -256,7 +263,7 @@ class RaftNode:
         )
         self._last_term, self._is_leading = engine.term, False
         self._are_members_stale = True
-        self._flush.is_requested |= self.machine.members != self._saved_members.applied.members
+        self._flusher.is_requested |= self.machine.members != self._saved_members.applied.members
 
     async def stop(self) -> None:
         """Leave consensus, fail all pending requests, and release all resources."""
@@ -268,7 +275,7 @@ class RaftNode:
         await self._snapshots.finish()
         self._transport.stop()
         await self._sync.finish()
-        await self._flush.finish()
+        await self._flusher.finish()
         if self._failure is not None:
             self._wal.release()  # discard the buffer, where a failed iteration may have left a partial record
         for resource in (self._wal, self.machine):
@@ -574,7 +581,7 @@ class RaftNode:
         else:
             if self._are_identities_stale and self._engine.is_leader:
                 self._are_identities_stale = not self._changes.record_identities(self._roster.seen)
-            self._flush.step(self.machine)
+            self._flusher.step(self.machine)
             self._set_timer()
             if self._is_leading and self._sync.median_s > VERY_SLOW_SYNC_S:
                 self._check_disks(now)  # the periodic check is too coarse to time the acknowledgements
@@ -610,7 +617,7 @@ class RaftNode:
 
     def _flush_delay_ratio(self, now: float) -> float:
         """Return the running flush's duration as a multiple of the acceptable duration."""
-        return (now - self._flush.started_at) / (FLUSH_STALL_S + SYNCS_PER_FLUSH * self._sync.last_s)
+        return (now - self._flusher.started_at) / (FLUSH_STALL_S + SYNCS_PER_FLUSH * self._sync.last_s)
 
     def _check_damage(self, now: float) -> None:
         self._integrity.step(now, is_syncing=self._sync.running)
@@ -725,7 +732,7 @@ class RaftNode:
             self._after_engine(now)
 
     def _is_disk_busy(self) -> bool:
-        return self._flush.running or self._snapshots.is_active or self.machine.is_compacting()
+        return self._flusher.running or self._snapshots.is_active or self.machine.is_compacting()
 
     def _must_wait_for_sync(self) -> bool:
         return self._is_sole_voter and self._wal.last_index > self._wal.durable_index
@@ -929,7 +936,7 @@ class RaftNode:
             self._refresh_roster()
             self._env.scheduler.call_soon(self._set_peers)  # after this iteration's responses are sent
             # Only the state records that this entry is committed, so flush it to survive a restart.
-            self._flush.is_requested |= bool(self._members.number)
+            self._flusher.is_requested |= bool(self._members.number)
         if not was_member or self._guard.was_member or self._members.has_member(self.config.name, self.node_id):
             return True
         self._on_removed()
@@ -974,7 +981,7 @@ class RaftNode:
         if self._repair_min_index:
             self._replace_state(peer, checkpoint, path, finish)
             return
-        busy = self._sync.running or self._flush.running or self._snapshots.is_using_machine
+        busy = self._sync.running or self._flusher.running or self._snapshots.is_using_machine
         if not self._running or self._failure is not None or self._engine.is_leader or busy:
             finish(Unavailable("this node cannot accept a snapshot now", code="unavailable"))
             return

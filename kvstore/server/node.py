@@ -16,9 +16,9 @@ at most once, either immediately or later on the event loop.
 
 An invalid request gets an `ErrorResult`. One that was not accepted, or whose outcome is unknown, gets a `Failure`.
 
-**Startup**: lock the directory, start Raft (which opens the log and state) and open the listeners. A joining node writes
-`META` only after that, so a failed first start does not block the next one. An initial member of a new cluster opens
-its listeners first, so that it can report to clients and probes while it waits for the bootstrap
+**Startup**: lock the directory, start Raft (which opens the log and state) and open the listeners. A joining node
+writes `META` only after that, so a failed first start does not block the next one. An initial member of a new cluster
+opens its listeners first, so that it can report to clients and probes while it waits for the bootstrap
 (`raft/membership/bootstrap.py`).
 
 **Shutdown**: stop reading, transfer leadership, drain in-flight requests, close the listeners and stop Raft. Each wait
@@ -772,7 +772,7 @@ class ServerNode:
                 )
         return times
 
-    def proposed(self) -> tuple[int, int]:
+    def proposal_counts(self) -> tuple[int, int]:
         """Return the numbers of proposed entries and proposed requests."""
         return self._batcher.proposed_entries, self._batcher.proposed_requests
 

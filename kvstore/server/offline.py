@@ -81,8 +81,8 @@ def restore(
     `data_dir_in_use`, …) or OSError. A failed restore removes everything that it created except `LOCK`, or else the
     error lists what to remove.
 
-    A node must never start from an interrupted restore. The directory is therefore marked `UNFINISHED_RESTORE_ID` until the state
-    is durable, and the log, without which a node will not start in a claimed directory, is created last.
+    A node must never start from an interrupted restore. The directory is therefore marked `UNFINISHED_RESTORE_ID` until
+    the state is durable, and the log, without which a node will not start in a claimed directory, is created last.
     """
     check_name(name)
     if name not in {member.name for member in members}:

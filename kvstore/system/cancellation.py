@@ -43,8 +43,8 @@ def anyio_shield() -> AbstractContextManager[object]:
 async def clean_up(work: Awaitable[object]) -> None:
     """Await `work` in a separate task, and propagate its exceptions.
 
-    If the caller is cancelled, wait up to `GRACE_PERIOD_S` before raising `CancelledError`. Unfinished work then continues in
-    the background.
+    If the caller is cancelled, wait up to `GRACE_PERIOD_S` before raising `CancelledError`. Unfinished work then
+    continues in the background.
     """
 
     async def run() -> None:

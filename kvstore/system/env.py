@@ -308,8 +308,8 @@ class LoopScheduler:
         except RuntimeError as error:
             all_started.abort()  # release the threads that did start, or the process could never exit
             raise StartupError(
-                f"cannot start the {_THREAD_COUNT} threads that a node needs ({error}): raise the process limit (ulimit "
-                "-u), or stop other processes"
+                f"cannot start the {_THREAD_COUNT} threads that a node needs ({error}): raise the process limit "
+                "(ulimit -u), or stop other processes"
             ) from error
 
     def run_in_thread(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:

@@ -176,7 +176,7 @@ async def test_node_queues_are_shared_between_access_keys(
     async with served(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
         for name in ("first", "second"):
             await ops.access_add(name, read=[b""], write=[b""])
-        monkeypatch.setattr(reads, "WAITING_MAX", 16)
+        monkeypatch.setattr(reads, "PENDING_READS_MAX", 16)
         monkeypatch.setattr(watch, "WATCHES_MAX", 16)
         monkeypatch.setattr(admission_control, "PENDING_BYTES_MAX", 16 * 512)
         for _ in range(2):  # the second round shows that everything was released

@@ -253,7 +253,7 @@ def test_writer_keeps_a_third_of_its_throughput_with_many_watches(
     baseline = cluster.per_second(puts, 0.2)
     watch = codec.Watch(0, b"k", None, 0, prev=False, puts=True, deletes=True, future=True, window_bytes=2**20)
     send_with_hello(cluster, [replace(watch, id=id, **options) for id in range(2, 1002)])
-    cluster.until(lambda: cluster.nodes["n1"].watchers()[0] == 1000)
+    cluster.until(lambda: cluster.nodes["n1"].watch_counts()[0] == 1000)
     assert cluster.per_second(puts) > baseline / 3
 
 
@@ -270,13 +270,13 @@ def test_read_only_requests_do_not_enter_the_log(cluster: SlowCluster) -> None:
 
     for kv in (reader, writer):
         cluster.do(read(kv))  # this opens a session
-        before = leader.proposed()
+        before = leader.proposal_counts()
         cluster.do(read(kv))
-        assert leader.proposed() == before
+        assert leader.proposal_counts() == before
     responses = cluster.do(_run_as_write(reader, commands(b"SCARD a", b"SET k v"))).answers
     assert responses[0] == b":%d\r\n" % MEMBERS
     assert b"NOPERM" in responses[1]
-    assert leader.proposed() == before
+    assert leader.proposal_counts() == before
     assert cluster.do(writer.add(b"n", 1)).value == 1, "the session must still be usable"
 
 
@@ -292,10 +292,12 @@ def test_read_that_needs_the_time_appends_only_the_time_to_the_log(cluster: Slow
     exists, time = cluster.do(_run_as_write(reader, commands(b"EXISTS short", b"TIME"))).answers
     assert (exists, time[:2]) == (b":0\r\n", b"*2")
     assert not any(b"EXISTS" in bytes(entry[0]) for entry in wal.entries[:])
-    _, before = cluster.nodes["n1"].proposed()
+    _, before = cluster.nodes["n1"].proposal_counts()
     calls = [cluster.loop.create_task(_run_as_write(reader, commands(b"TIME"))) for _ in range(100)]
     cluster.until(lambda: all(call.done() and call.result() for call in calls))
-    assert cluster.nodes["n1"].proposed()[1] - before < 20, "reads should share the proposals that record the time"
+    assert cluster.nodes["n1"].proposal_counts()[1] - before < 20, (
+        "reads should share the proposals that record the time"
+    )
 
 
 # --- the gateway ------------------------------------------------------------------------------------------------------

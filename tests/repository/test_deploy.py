@@ -321,22 +321,22 @@ class FakeNode:
     def status(self) -> NodeStatus:
         return NodeStatus("n1", "c", "leader", "n1", "", 1, 1, 1, 1, 1, 1, (), (PeerStatus("n2", True, 1),))
 
-    def queues(self) -> dict[str, int]:
+    def queue_lengths(self) -> dict[str, int]:
         return {"writes": 0}
 
     def has_started(self) -> bool:
         return True
 
-    def times(self) -> dict[str, Meter]:
+    def latency_histograms(self) -> dict[str, Meter]:
         return {"commit": Meter(), "fsync": Meter(), "apply": Meter()}
 
     def time_by_key(self) -> dict[str, tuple[float, float]]:
         return {"shop": (3.0, 1.0)}
 
-    def proposed(self) -> tuple[int, int]:
+    def proposal_counts(self) -> tuple[int, int]:
         return 1, 1
 
-    def watchers(self) -> tuple[int, int]:
+    def watch_counts(self) -> tuple[int, int]:
         return 1, 1
 
     def state(self) -> dict[str, int]:

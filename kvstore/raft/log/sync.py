@@ -54,10 +54,10 @@ class LogSync:
         "_meter",
         "_on_error",
         "_on_synced",
-        "_recent_s",
+        "_recent_durations_s",
         "_running",
         "_slowness",
-        "_threaded",
+        "_uses_thread",
         "_wal",
         "ended_at",
         "last_s",
@@ -107,8 +107,8 @@ class LogSync:
     def _measure(self, work: Callable[[], None]) -> tuple[float, float]:
         """Run `work`, and return its duration in seconds, with and without CPU wait.
 
-        While syncs are fast, CPU wait is not measured. The second value is then capped at `VERY_SLOW_SYNC_S`, unless the
-        duration exceeds `BLOCKING_SYNC_S`.
+        While syncs are fast, CPU wait is not measured. The second value is then capped at `VERY_SLOW_SYNC_S`, unless
+        the duration exceeds `BLOCKING_SYNC_S`.
         """
         clock = self._env.clock
         if not self._slowness:

@@ -35,7 +35,7 @@ Done = Callable[[KvError | None], None]
 
 
 class Leader(Protocol):
-    """The part of the node that `MembershipChanges` uses. `alive` returns the leader and the members in contact with it."""
+    """The part of the node that this module uses. `alive` returns the leader and the members in contact with it."""
 
     @property
     def accepting(self) -> bool: ...

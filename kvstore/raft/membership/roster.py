@@ -70,7 +70,16 @@ class Roster:
     `voters` contains the voters of both configurations, and the nodes that have proved their admission.
     """
 
-    __slots__ = ("_committed", "_committed_at", "_configured", "_members", "_members_at", "_seen", "own", "voters")
+    __slots__ = (
+        "_committed",
+        "_committed_at",
+        "_configured_addresses",
+        "_members",
+        "_members_at",
+        "_seen",
+        "own",
+        "voters",
+    )
 
     def __init__(self, own: Identity, configured: Iterable[Member] = ()) -> None:
         """Create a roster. `configured`, the members in this node's settings, provides fallback addresses."""

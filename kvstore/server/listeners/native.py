@@ -14,8 +14,8 @@
   share are rejected or closed.
 - Requests that exceed the rate limit are still read, and are queued (`Throttle`) so that keep-alives can overtake them.
   Those that wait too long fail with `overloaded`.
-- One socket read may contain thousands of frames. After `_ITERATION_BUDGET_US` of work, the rest are deferred to the next loop
-  iteration, which serves connections round robin.
+- One socket read may contain thousands of frames. After `_ITERATION_BUDGET_US` of work, the rest are deferred to the
+  next loop iteration, which serves connections round robin.
 - Processing time is charged to the connection's access key. While the key exceeds its fair share, its connections are
   read just enough for keep-alives (`TimeShares`).
 - No task or future is created per request.
@@ -329,15 +329,15 @@ class _Connection(asyncio.Protocol):
         "_in_flight",
         "_in_flight_bytes",
         "_listener",
-        "_out",
-        "_out_bytes",
         "_over_time_share",
         "_postponed",
         "_progress_at",
         "_reader",
         "_reading",
+        "_request_sizes",
+        "_send_buffer",
+        "_send_buffer_bytes",
         "_send_paused",
-        "_sizes",
         "_throttle",
         "_throttle_timer",
         "_transport",
@@ -657,7 +657,8 @@ class _Connection(asyncio.Protocol):
             for _ in range(_EXPIRED_PER_PASS):
                 if (body := throttle.pop_expired(now)) is None:
                     break
-                message = f"waited {QUEUE_TIMEOUT_S:g} s for the rate limit of {listener.rate} requests per second per connection"
+                message = f"waited {QUEUE_TIMEOUT_S:g} s for the rate limit of {listener.rate} requests per second "
+                    "per connection"
                 self._reject_request(body, Unavailable(message, code="overloaded"))
         except Refused as error:
             self._reject(error)

@@ -106,7 +106,7 @@ class Relay:
         """`handle` serves a request locally, and `failure(id, error)` builds an error response."""
         self.scheduler = env.scheduler
         self.failure = failure
-        self._time = time_shares
+        self._time_shares = time_shares
         self._now = env.clock.monotonic
         self._raft = raft
         self._name = name
@@ -198,10 +198,10 @@ class Relay:
         elif not self._is_authentic(request, stream):
             message = f"{self._name} cannot verify the client identity forwarded by {stream.peer} yet; try again"
             reply(self.failure(request.frame.id, Unavailable(message)))
-        elif self._time.may_receive(account := self._access().account(request.actor)):
+        elif self._time_shares.may_receive(account := self._access().account(request.actor)):
             started_at = self._now()
             self._handle(request.frame, reply, _RemoteClient(self, request.actor))
-            self._time.charge_receiving(account, started_at)
+            self._time_shares.charge_receiving(account, started_at)
         else:
             reply(self.failure(request.frame.id, fair_share_error("this node's time")))
 
@@ -312,7 +312,7 @@ class _Upstream(_StreamEnd):
             return
         self._inactive_check_count = 0
         self._last_number = number = self._last_number + 1
-        name, issued_at = ("", 0) if certificate is None else (certificate.name, certificate.made_s)
+        name, issued_at = ("", 0) if certificate is None else (certificate.name, certificate.issued_at)
         size_bytes = self._send(_Request(number, actor, secret, frame, name, issued_at))
         self._in_flight_bytes += size_bytes
         self.in_flight[number] = _InFlight(frame.id, reply, size_bytes, is_for_leader)

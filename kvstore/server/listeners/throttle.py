@@ -5,8 +5,8 @@
 - A new connection starts with one token, so reconnecting gains nothing.
 - Keep-alives have priority, so a throttled client keeps its leases and can see that the node is alive. They also have a
   separate allowance of `KEEP_ALIVES_PER_S`, so that they do not starve other requests when `rate` is low.
-- Requests are rejected after waiting for `QUEUE_TIMEOUT_S`. Otherwise a busy connection would spend its tokens on requests that
-  have already timed out.
+- Requests are rejected after waiting for `QUEUE_TIMEOUT_S`. Otherwise a busy connection would spend its tokens on
+  requests that have already timed out.
 - The queue is bounded in bytes. The caller should stop reading while it is full.
 """
 
@@ -66,7 +66,7 @@ class _QueuedRequest(NamedTuple):
 class Throttle:
     """A queue of requests that are waiting for tokens. Times are in seconds. All methods but `drain` are O(1)."""
 
-    __slots__ = ("_keep_alive_bucket", "_keep_alives", "_others", "_shared_bucket", "held_bytes")
+    __slots__ = ("_keep_alive_bucket", "_keep_alives", "_other_requests", "_shared_bucket", "held_bytes")
 
     def __init__(self, rate: int, now: float) -> None:
         """`rate` is in requests per second, and must be at least 1."""

@@ -1,8 +1,8 @@
 """Exports, through which a backup reads a point-in-time view of all records, page by page.
 
-A client may request a page again if the response was lost. An export closes after its last page, after `IDLE_TIMEOUT_S` of
-inactivity, or when a snapshot replaces the node's state. Requests for further pages then fail with `export_ended`, and
-the client starts a new export.
+A client may request a page again if the response was lost. An export closes after its last page, after `IDLE_TIMEOUT_S`
+of inactivity, or when a snapshot replaces the node's state. Requests for further pages then fail with `export_ended`,
+and the client starts a new export.
 """
 
 from __future__ import annotations

@@ -36,7 +36,7 @@ class Job(NamedTuple):
 class LongReads:
     def __init__(self, env: Environment, machine: Callable[[], Machine], time_shares: TimeShares) -> None:
         self._env = env
-        self._time = time_shares
+        self._time_shares = time_shares
         self._machine = machine
         self._trial, self._running = Slices(), Slices()
         self._queues: dict[object, deque[Job]] = {}  # by connection; the first queue's first job may be running
@@ -50,7 +50,7 @@ class LongReads:
 
         The read is queued directly if its connection already has a long read or its key is throttled.
         """
-        if connection not in self._queues and job.caller not in self._time.waiting:
+        if connection not in self._queues and job.caller not in self._time_shares.waiting:
             self._trial.start(job.run)
             if not self._trial.is_paused:
                 return
@@ -83,7 +83,7 @@ class LongReads:
 
     def _select_queue(self) -> bool:
         """Return whether a slice can run now. Between reads, first move an eligible queue to the front."""
-        queues, time_shares = self._queues, self._time
+        queues, time_shares = self._queues, self._time_shares
         if self._job_started:
             # Pausing a running read whenever its key is over its share would make the client time out.
             if not all(time_shares.is_at_limit(queue[0].caller) for queue in queues.values()):
@@ -103,11 +103,11 @@ class LongReads:
         if not self._queues or not self._select_queue():
             return
         connection, queue = next(iter(self._queues.items()))
-        job, started_at = queue[0], self._time.now()
+        job, started_at = queue[0], self._time_shares.now()
         try:
             self._step(job)
         finally:
-            self._time.charge_step(job.caller, started_at)
+            self._time_shares.charge_step(job.caller, started_at)
             if not self._running.is_paused:
                 self._job_started = False
                 self.waiting -= 1

@@ -4,8 +4,8 @@
   (`read_index`). All reads in one loop iteration share a barrier. While `ROUNDS_MAX` barriers are in flight, new reads
   wait for the next one. A read never uses a barrier that started before it arrived.
 - A **local** read is served directly from this replica. If the client has already seen a later revision, the read waits
-  up to `CATCH_UP_TIMEOUT_S` for the replica to catch up. If even the leader lacks that revision, the disks may have been rolled
-  back, and the read is upgraded to linearizable to return the latest state.
+  up to `CATCH_UP_TIMEOUT_S` for the replica to catch up. If even the leader lacks that revision, the disks may have
+  been rolled back, and the read is upgraded to linearizable to return the latest state.
 
 A read is authorised against the state that it reads, so a revocation applies to every later linearizable read.
 
@@ -118,7 +118,7 @@ class Reads:
         self._failure = failure
         self._exports = Exports(env, machine)
         self.long_reads = LongReads(env, machine, time_shares)
-        self._time = time_shares
+        self._time_shares = time_shares
         self._throttled: list[PendingRead] = []  # ready, but their keys are over their time share
         self.followers = BackupFollowers(env.clock, machine)
         self._next_round: list[PendingRead] = []
@@ -222,7 +222,7 @@ class Reads:
     def _serve(self) -> None:
         """Serve ready reads in order, for one time slice."""
         self._is_serve_scheduled = False
-        ready, time_shares = self._ready, self._time
+        ready, time_shares = self._ready, self._time_shares
         account, started_at = next(iter(ready)).account if ready else ADMINS, time_shares.now()
         deadline = started_at + SLICE_S
         served_bytes = 0

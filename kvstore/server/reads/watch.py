@@ -311,7 +311,7 @@ class WatchHub:
         time_shares: TimeShares,
     ) -> None:
         self._env = env
-        self._time = time_shares
+        self._time_shares = time_shares
         self._raft = raft
         self._machine = machine
         self._failure = failure
@@ -511,7 +511,7 @@ class WatchHub:
         """Catch a watch up, directly from its single record if possible, and otherwise from history."""
         first, missed = cursor_revision(watch.cursor), None
         can_use_record = watch.end is None and not watch.mid_revision and first <= self._revision
-        if can_use_record and watch.has_room and watch.watcher.account not in self._time.waiting:
+        if can_use_record and watch.has_room and watch.watcher.account not in self._time_shares.waiting:
             pace(_WATCH_COST_US)
             with suppress(OSError):  # reading the history will report the error
                 missed = self._machine().changes_for_key(watch.start, first)
@@ -640,7 +640,7 @@ class WatchHub:
         encode = machine.event
         matching = self._index.matching
         touched: dict[_Watch, None] = {}
-        cursor, time_shares = first, self._time
+        cursor, time_shares = first, self._time_shares
         started_at, throttled, matched_accounts = time_shares.now(), time_shares.waiting, list[int]()
         for change in changes:
             if isinstance(change, LargeRevision):
@@ -703,7 +703,7 @@ class WatchHub:
         if not watcher.resume_scheduled:
             watcher.resume_scheduled = True
             watcher.resume_batch_size = INITIAL_RESUME_BATCH
-            if not self._time.must_wait(watcher.account, partial(self._resume_next_batch, watcher)):
+            if not self._time_shares.must_wait(watcher.account, partial(self._resume_next_batch, watcher)):
                 watcher.connection.postpone(lambda: self._resume_batch(watcher))
 
     @in_order
@@ -716,7 +716,7 @@ class WatchHub:
                 self._resume_or_wait(watcher)
 
     def _resume_or_wait(self, watcher: _Watcher) -> None:
-        if watcher.has_room and watcher.account not in self._time.waiting:
+        if watcher.has_room and watcher.account not in self._time_shares.waiting:
             self._resume_batch(watcher)
         else:
             self._wait_for_room(watcher)
@@ -724,12 +724,12 @@ class WatchHub:
     @in_order
     def _resume_batch(self, watcher: _Watcher) -> None:
         """Resume a batch of queued watches, and schedule the next batch."""
-        started_at = self._time.now()
+        started_at = self._time_shares.now()
         for watch in paced(tuple(islice(watcher.queue, watcher.resume_batch_size)), 1):
             del watcher.queue[watch]
             self._index.add(watch)
             self._send_missed(watch)
-        self._time.charge_step(watcher.account, started_at)
+        self._time_shares.charge_step(watcher.account, started_at)
         watcher.resume_scheduled = bool(watcher.queue)
         watcher.resume_batch_size = 2 * watcher.resume_batch_size if watcher.queue else INITIAL_RESUME_BATCH
         if watcher.queue:
@@ -752,7 +752,7 @@ class WatchHub:
     def _catch_up(self) -> None:
         """Read one slice of history, for the watch that has waited longest and all others within the slice."""
         self._is_catch_up_scheduled = False
-        time_shares = self._time
+        time_shares = self._time_shares
         if time_shares.waiting:
             for watch in paced([other for other in self._behind if other.watcher.account in time_shares.waiting], 2):
                 self._pause_watch(watch, watch.cursor)

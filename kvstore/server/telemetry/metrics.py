@@ -37,7 +37,7 @@ class MetricsSource(Protocol):
 
     def time_by_key(self) -> dict[str, tuple[float, float]]: ...
 
-    def proposed(self) -> tuple[int, int]: ...
+    def proposal_counts(self) -> tuple[int, int]: ...
 
     def watch_counts(self) -> tuple[int, int]: ...
 
@@ -120,14 +120,14 @@ class NodeCollector:
                         lags if status.role == "leader" else [])  # fmt: skip
         yield _labelled("kvstore_peer_connected", "1 if this node is connected to the peer.", ("peer",),
                         [((peer.name,), peer.connected) for peer in status.peers])  # fmt: skip
-        entries, requests = node.proposed()
+        entries, requests = node.proposal_counts()
         yield _counter("kvstore_proposed_entries", "Log entries that this node proposed.", entries)
         yield _counter("kvstore_proposed_requests", "Requests in the proposed log entries.", requests)
         for name, meter in node.latency_histograms().items():
             yield _histogram(f"kvstore_{name}_seconds", _HISTOGRAM_HELP[name], meter)
         yield _histogram("kvstore_loop_pause_seconds", "Event loop pauses of 10 ms or more.", self._pauses.lengths)
-        pause_totals = [((cause,), total_s) for cause, total_s in self._pauses.by_cause_s.items()]
-        yield _labelled("kvstore_loop_paused_seconds", "Total event loop pause time, by cause.", ("cause",), pause_totals,
+        totals = [((cause,), total_s) for cause, total_s in self._pauses.by_cause_s.items()]
+        yield _labelled("kvstore_loop_paused_seconds", "Total event loop pause time, by cause.", ("cause",), totals,
                         CounterMetricFamily)  # fmt: skip
         yield _labelled("kvstore_waiting", "Pending requests or entries, by queue.", ("queue",),
                         [((queue,), depth) for queue, depth in node.queue_lengths().items()])  # fmt: skip
@@ -142,8 +142,12 @@ class NodeCollector:
         state = node.state()
         sizes = [((kind,), int(state[f"{kind}_bytes"])) for kind in ("records", "history")]
         yield _labelled("kvstore_size_bytes", "Size of the records and of the retained history.", ("of",), sizes)
-        for name in ("sessions", "leases", "compacted_revision"):
-            yield _gauge(f"kvstore_{name}", f"{name.replace('_', ' ').capitalize()} in the state.", int(state[name]))
+        for name, help_text in (
+            ("sessions", "Number of open sessions."),
+            ("leases", "Number of active leases."),
+            ("compacted_revision", "Last compacted revision."),
+        ):
+            yield _gauge(f"kvstore_{name}", help_text, int(state[name]))
         for name, number in node.statistics().items():
             yield (_counter if name.endswith("_total") else _gauge)(f"kvstore_{name}", STATISTICS[name], number)
         expires_in_s = node.certificate_expires_in_s()

@@ -132,7 +132,7 @@ class Batcher:
         self._slow_requests = slow_requests
         self._queues: dict[int, deque[_Entry]] = {}  # by access key; never empty, and writes join the last entry
         self._last_turn: dict[int, int] = {}  # caller -> number of the last entry in which it went first
-        self._time = time_shares
+        self._time_shares = time_shares
         self._in_flight_by_caller = time_shares.in_flight  # entry counts
         self._in_flight = 0
         self._waiting_requests = 0
@@ -267,21 +267,21 @@ class Batcher:
         self._held_since = None
         while self._in_flight < IN_FLIGHT_MAX and self._raft.accepting and (callers := self._next_callers()):
             self._propose(*self._build_entry(callers))
-        while self._barriers and not self._in_flight and self._queues.keys() <= self._time.waiting.keys():
+        while self._barriers and not self._in_flight and self._queues.keys() <= self._time_shares.waiting.keys():
             self._barriers.popleft()[1]()
         self._update_backpressure()
 
     def _next_callers(self) -> list[int]:
         """Return the callers whose requests may go into the next entry, in order."""
         callers = list(self._queues)
-        if callers and (self._in_flight or self._time.waiting):
+        if callers and (self._in_flight or self._time_shares.waiting):
             callers = list(filter(self._is_eligible, callers))
         if len(callers) > 1:
             callers.sort(key=lambda caller: self._last_turn.get(caller, -1))
         return callers
 
     def _is_eligible(self, caller: int) -> bool:
-        time_shares = self._time
+        time_shares = self._time_shares
         return not (
             time_shares.must_wait(caller, self._schedule)
             or (caller in self._in_flight_by_caller and time_shares.is_costly(caller))
@@ -358,7 +358,7 @@ class Batcher:
         self._raft.propose(payload, on_applied)
 
     def _hold(self) -> None:
-        """Retry shortly while the leader cannot propose. Reject queued requests after `_HOLD_TIMEOUT_S`, or on a follower."""
+        """Retry shortly while the leader cannot propose. Reject queued requests on timeout, or on a follower."""
         now = self._env.clock.monotonic()
         if self._held_since is None:
             self._held_since = now

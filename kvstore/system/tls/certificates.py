@@ -193,7 +193,7 @@ def node_contexts(files: CertificateFiles, name: str) -> NodeContexts:
             code="certificate_mismatch",
         )
     authorities = read_authorities(files.ca)
-    return NodeContexts(accepting, dialling, certificate.from_s, certificate.expires_s(authorities), authorities)
+    return NodeContexts(accepting, dialling, certificate.valid_from, certificate.expires_at(authorities), authorities)
 
 
 def certificate_time(certificate: Mapping[str, Any], field: str) -> float:

@@ -10,8 +10,8 @@ We do not use the TLS transports of asyncio or uvloop, for these reasons:
 
 This layer guarantees the following:
 
-- A handshake times out after `HANDSHAKE_TIMEOUT_S`. Each listener limits concurrent handshakes, and at the limit evicts the
-  oldest one from the busiest host.
+- A handshake times out after `HANDSHAKE_TIMEOUT_S`. Each listener limits concurrent handshakes, and at the limit evicts
+  the oldest one from the busiest host.
 - The application protocol is created after the handshake, so it never sees a rejected connection.
 - The peer's certificate must have the right purpose, and the connection is closed if the certificate ceases to be
   trusted (`trust.py`).

@@ -38,14 +38,14 @@ class Trust:
 
     def validation_error(self, certificate: Certificate, purpose: Purpose | None = None) -> Refused | None:
         """Return the error that makes a certificate untrusted, or None. `purpose` is checked only if given."""
-        name, expires_at = certificate.name, certificate.expires_s(self._authorities())
+        name, expires_at = certificate.name, certificate.expires_at(self._authorities())
         if purpose not in (None, certificate.purpose):
             return Refused(
                 f"the certificate of {name!r} is for a {certificate.purpose}, but a {purpose} certificate is "
                 f"required: create one with `kvstore certs {purpose} NAME`",
                 code="certificate_wrong_purpose",
             )
-        if is_revoked(certificate.names, certificate.made_s, self._revoked):
+        if is_revoked(certificate.names, certificate.issued_at, self._revoked):
             return Refused(
                 f"the certificate of {name!r} was revoked: create a new one with `kvstore certs`",
                 code="certificate_revoked",

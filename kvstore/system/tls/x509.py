@@ -43,17 +43,17 @@ class Certificate(Struct, frozen=True):
 
     - `name`: the common name.
     - `node_names`: the nodes that may present it. Empty unless it is a node certificate.
-    - `made_s`: the time of issue. For an external CA, this is the start of the validity period.
-    - `until_s`: the earliest expiry among the certificates that the peer sent.
+    - `issued_at`: the time of issue. For an external CA, this is the start of the validity period.
+    - `valid_until`: the earliest expiry among the certificates that the peer sent.
     - `anchors`: the public keys of the CAs in the chain that come from the local CA file.
     """
 
     name: str
     purpose: Purpose
     node_names: frozenset[str]
-    from_s: int
-    made_s: int
-    until_s: int
+    valid_from: int
+    issued_at: int
+    valid_until: int
     anchors: tuple[bytes, ...]
     issued_by_own_ca: bool
 
@@ -62,9 +62,9 @@ class Certificate(Struct, frozen=True):
         """All names under which it can be revoked."""
         return (self.name, *sorted(self.node_names - {self.name}))
 
-    def expires_s(self, authorities: Authorities) -> int:
+    def expires_at(self, authorities: Authorities) -> int:
         """Return the earliest expiry in the whole chain, or 0 if one of its CAs is not trusted."""
-        return min([self.until_s, *(authorities.get(anchor, 0) for anchor in self.anchors)])
+        return min([self.valid_until, *(authorities.get(anchor, 0) for anchor in self.anchors)])
 
 
 def verified_certificate(peer: ssl.SSLObject) -> Certificate | None:
@@ -95,9 +95,9 @@ def _build_certificate(chain: list[Any], sent: list[Any]) -> Certificate:
         purpose,
         # Our CA adds extra DNS names such as localhost, which must not count as node names.
         frozenset() if purpose != "node" else hosts & {name} if issued_by_own_ca else hosts,
-        leaf.from_s,
-        leaf.from_s + (BACKDATE_PERIOD_S if issued_by_own_ca else 0),
-        min(cert.until_s for cert, included in zip(fields, [True, *is_sent[1:]], strict=True) if included),
+        leaf.valid_from,
+        leaf.valid_from + (BACKDATE_PERIOD_S if issued_by_own_ca else 0),
+        min(cert.valid_until for cert, included in zip(fields, [True, *is_sent[1:]], strict=True) if included),
         tuple(cert.key for cert, was_sent in zip(fields, is_sent, strict=True) if not was_sent),
         issued_by_own_ca,
     )
@@ -114,7 +114,7 @@ def parse_authorities(pem: bytes) -> Authorities:
     A renewed CA gets its latest expiry, capped at that of its issuer if the file contains the issuer too.
     """
     cas = [_parse_fields(der) for der in _pem_to_der(pem)]
-    expiries = {ca: ca.until_s for ca in cas}
+    expiries = {ca: ca.valid_until for ca in cas}
     for _ in cas:  # each pass propagates expiries one level down
         by_subject = dict(sorted((ca.subject, expiry) for ca, expiry in expiries.items()))
         previous = expiries
@@ -129,8 +129,8 @@ def _common_name(parts: tuple[tuple[tuple[str, str], ...], ...]) -> str:
 
 
 class _Fields(NamedTuple):
-    from_s: int
-    until_s: int
+    valid_from: int
+    valid_until: int
     key: bytes
     server_auth: bool
     client_auth: bool
@@ -148,7 +148,7 @@ def _parse_fields(der: bytes) -> _Fields:
     try:
         signed = [part for part in _elements(_unwrap(_unwrap(der))) if part[0] != _VERSION]
         _serial, _algorithm, (_, issuer), (_, validity), (_, subject), (_, key), *rest = signed
-        from_s, until_s = (_parse_time(text) for _, text in _elements(validity))
+        valid_from, valid_until = (_parse_time(text) for _, text in _elements(validity))
         usages = {_SERVER_AUTH, _CLIENT_AUTH}  # without this extension, everything is allowed
         for _, extension in _elements(_unwrap(dict(rest)[_EXTENSIONS])) if _EXTENSIONS in dict(rest) else ():
             (_, identifier), *_, (_, value) = _elements(extension)
@@ -156,7 +156,7 @@ def _parse_fields(der: bytes) -> _Fields:
                 usages = {usage for _, usage in _elements(_unwrap(value))}
     except IndexError:
         raise ValueError("the certificate is truncated") from None
-    return _Fields(from_s, until_s, key, _SERVER_AUTH in usages, _CLIENT_AUTH in usages, subject, issuer)
+    return _Fields(valid_from, valid_until, key, _SERVER_AUTH in usages, _CLIENT_AUTH in usages, subject, issuer)
 
 
 def _elements(der: bytes) -> list[tuple[int, bytes]]:

@@ -91,7 +91,7 @@ def quick_followers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backup_follower, "_REPORT_TIMEOUT_S", PATIENCE_S)
     for name in ("sync", "sync_data"):
         monkeypatch.setattr(disk, name, lambda fd: None)  # for speed
-    monkeypatch.setattr(backup_followers, "ALIVE_S", 0)  # keeps compaction from waiting for followers
+    monkeypatch.setattr(backup_followers, "FOLLOWER_TTL_S", 0)  # keeps compaction from waiting for followers
 
 
 @pytest.fixture

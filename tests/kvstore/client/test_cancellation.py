@@ -21,7 +21,7 @@ from tests.support.patience import PATIENCE_S, until
 
 Work = Callable[[], Awaitable[object]]
 Cancel = Callable[[Work, Work], Awaitable[None]]
-GRACE_S = "kvstore.system.cancellation.GRACE_S"
+GRACE_S = "kvstore.system.cancellation.GRACE_PERIOD_S"
 TTL_S = 10 * PATIENCE_S
 
 

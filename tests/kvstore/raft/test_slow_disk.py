@@ -110,8 +110,8 @@ def test_sync_uses_thread_during_flush_or_compaction(monkeypatch: pytest.MonkeyP
         return running
 
     assert not is_threaded()
-    leader._flush.is_requested = True
-    cluster.until(lambda: leader._flush.running)
+    leader._flusher.is_requested = True
+    cluster.until(lambda: leader._flusher.running)
     assert is_threaded()
     cluster.time.advance(1.0)
     assert not is_threaded()
@@ -126,6 +126,6 @@ def test_long_log_is_dropped_in_batches_without_another_flush(monkeypatch: pytes
     leader = cluster.elect()
     for number in range(20):
         cluster.commit(number)
-    leader._flush.is_requested = True
+    leader._flusher.is_requested = True
     cluster.until(lambda: leader._wal.first_index == leader.machine.applied_index)
     assert leader._wal.member_entries == []

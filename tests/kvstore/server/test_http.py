@@ -75,7 +75,7 @@ async def wait_closed(stream: Stream) -> None:
 
 
 async def test_slow_first_request_times_out(listener: Listener, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(http_module, "HEADERS_S", 0.3)
+    monkeypatch.setattr(http_module, "HEADERS_TIMEOUT_S", 0.3)
     silent, slow, good = await listener.connect(), await listener.connect(), await listener.connect()
     assert await livez(good)
 
@@ -124,7 +124,7 @@ async def test_least_recently_active_connection_is_evicted_at_limit(
 async def test_connection_that_reads_no_responses_is_closed(
     listener: Listener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(http_module, "STUCK_S", 0.3)
+    monkeypatch.setattr(http_module, "WRITE_TIMEOUT_S", 0.3)
     greedy, good = await listener.connect(), await listener.connect()
     greedy[1].transport.pause_reading()  # type: ignore[attr-defined]
     greedy[1].write(LIVEZ.replace(b"livez", b"metrics") * 500)

@@ -665,7 +665,7 @@ def test_postponed_read_is_not_served_from_reopened_state() -> None:
 
 
 def test_too_many_waiting_reads_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reads_module, "WAITING_MAX", 3)
+    monkeypatch.setattr(reads_module, "PENDING_READS_MAX", 3)
     setup = ReadSetup()
     for request_id in range(1, 5):
         setup.reads.linearizable(setup.pending_read(request_id))

@@ -93,8 +93,8 @@ def test_backup_alarms_are_raised_and_cleared() -> None:
 
 
 async def test_report_is_filtered_by_permissions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(batcher, "SLOW_S", 0)
-    monkeypatch.setattr(reads, "SLOW_S", 0)
+    monkeypatch.setattr(batcher, "SLOW_THRESHOLD_S", 0)
+    monkeypatch.setattr(reads, "SLOW_THRESHOLD_S", 0)
     async with running_node(tmp_path) as (_, address):
         async with kvstore.connect(address) as kv:
             secret = await kv.access_add("root", admin=True)

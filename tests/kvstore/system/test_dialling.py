@@ -153,7 +153,7 @@ async def test_concurrent_connections_share_one_lookup(
         lookups.append(host)
         return [address_info(f"127.0.0.{1 + len(lookups)}", port)]
 
-    monkeypatch.setattr(dialling, "FRESH_S", 0.0)
+    monkeypatch.setattr(dialling, "LOOKUP_TTL_S", 0.0)
     async with run_greeters("127.0.0.2", "127.0.0.3") as port:
         dialler = Dialler(asyncio.get_running_loop(), look_up)
         assert await asyncio.gather(*(dial_shop(dialler, port) for _ in range(5))) == ["127.0.0.2"] * 5

@@ -25,7 +25,7 @@ NAMES = ("SANDBOX_PSP_API_KEY", "SANDBOX_PSP_WEBHOOK_SECRETS", "PAGES_SECRET")
 @pytest.fixture(autouse=True)
 def secret_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("kvstore.system.tls.certificates.POLL_S", 0.0)
+    monkeypatch.setattr("kvstore.system.tls.certificates.POLL_INTERVAL_S", 0.0)
     secret_file(NAMES[0]).parent.mkdir(parents=True)
     for name in NAMES:
         monkeypatch.delenv(name, raising=False)

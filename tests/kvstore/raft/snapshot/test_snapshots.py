@@ -70,7 +70,7 @@ def test_flush_after_snapshot_retains_log_for_peer_up_to_limit(
 
         def finish_and_flush() -> None:
             on_sent(peer, None, checkpoint)
-            leader._flush._on_flush_done(leader.machine.flush(), None)
+            leader._flusher._on_flush_done(leader.machine.flush(), None)
 
         for number in range(100, 110):
             cluster.propose(leader, number)
@@ -83,7 +83,7 @@ def test_flush_after_snapshot_retains_log_for_peer_up_to_limit(
     assert cluster.machine("c").payloads == cluster.machine("a").payloads
     cluster.time.advance(0.5)
     assert len(snapshots) == (1 if log_bytes_max else 2)
-    leader._flush._on_flush_done(leader.machine.flush(), None)
+    leader._flusher._on_flush_done(leader.machine.flush(), None)
     assert cluster.wal("a").first_index == leader.machine.applied_index, "the log should no longer be retained"
 
 

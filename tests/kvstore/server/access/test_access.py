@@ -199,7 +199,7 @@ async def test_write_outcome_is_unknown_if_reconnect_is_rejected() -> None:
 
 async def test_client_reloads_secret_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in ("system.tls.certificates", "client.transport.pool"):
-        monkeypatch.setattr(f"kvstore.{module}.POLL_S", 0.02)
+        monkeypatch.setattr(f"kvstore.{module}.POLL_INTERVAL_S", 0.02)
     file = tmp_path / "key"
     file.touch(0o600)
     file.write_text(f"ops:{SECRET}")

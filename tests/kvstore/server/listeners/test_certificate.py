@@ -140,7 +140,7 @@ async def test_metrics_are_served_over_https_and_loopback_http(pki: Pki, serve: 
 async def test_renewed_certificate_is_used_without_restart(
     pki: Pki, serve: Serve, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(certificates, "POLL_S", 0.0)
+    monkeypatch.setattr(certificates, "POLL_INTERVAL_S", 0.0)
     cert_dir = tmp_path / "own"
     cert_dir.mkdir()
     shutil.copy2(pki.path / "ca.pem", cert_dir / "ca.pem")

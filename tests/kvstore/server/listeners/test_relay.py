@@ -308,7 +308,7 @@ def test_leader_rejects_relayed_write_with_revoked_certificate(pki: Pki) -> None
         cluster.do(cluster.client("n1").certificates_revoke("thief", 100))
         responses: list[codec.ServerFrame] = []
         for issued_s in (99, 100):
-            client = SimpleNamespace(actor=0, certificate=SimpleNamespace(name="thief", made_s=issued_s))
+            client = SimpleNamespace(actor=0, certificate=SimpleNamespace(name="thief", issued_at=issued_s))
             write = codec.Write(issued_s, 0, 0, 0, Raw(codec.encode_request(model.Put(b"a", b"1"))))
             cluster.nodes["n2"].handle(codec.Relayed(write), responses.append, cast(Any, client))
         cluster.until(lambda: len(responses) == 2)
@@ -395,7 +395,7 @@ def test_unanswered_requests_are_bounded_and_idle_streams_close(
     writing = cluster.loop.create_task(write_all())
     while not writing.done():
         cluster.time.advance(0.001)
-        peak_in_flight = max(peak_in_flight, node.queues()["relayed"])
+        peak_in_flight = max(peak_in_flight, node.queue_lengths()["relayed"])
     writing.result()
     assert peak_in_flight == 3
     assert node.listener is not None
@@ -420,6 +420,6 @@ def test_access_key_is_limited_to_its_share_of_stream(cluster: Cluster, monkeypa
     writing = cluster.loop.create_task(write_all())
     while not writing.done():
         cluster.time.advance(0.001)
-        peak_in_flight = max(peak_in_flight, node.queues()["relayed"])
+        peak_in_flight = max(peak_in_flight, node.queue_lengths()["relayed"])
     writing.result()
     assert peak_in_flight == 7

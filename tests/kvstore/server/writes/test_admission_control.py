@@ -100,7 +100,7 @@ async def test_revocation_after_admission_applies_equally_on_all_replicas(
         changed = send(cluster, "ops", change)
         await asyncio.sleep(0)  # the change is now proposed, but not yet applied
         added = send(cluster, "shop", Add(b"a", 1))
-        assert cluster.node.queues()["writes"] == 1, "the write should have passed admission control"
+        assert cluster.node.queue_lengths()["writes"] == 1, "the write should have passed admission control"
         assert isinstance(await changed, model.DoneResult)
         assert code_in(await added) == code
         leader, follower = cluster.node.machine, StateNode().machine

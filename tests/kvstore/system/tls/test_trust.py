@@ -42,7 +42,7 @@ DAY_S = 86400
 def fresh_pki(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Pki:
     """Return a PKI that the test may modify, and shorten the interval at which changes are detected."""
     for module in (certificates, trust):
-        monkeypatch.setattr(module, "POLL_S", 0.02)
+        monkeypatch.setattr(module, "POLL_INTERVAL_S", 0.02)
     (tmp_path / "certs").mkdir()
     return Pki(tmp_path / "certs")
 

@@ -94,8 +94,8 @@ def transfer_to_a_lagging_node(patches: Patches) -> None:
         MembershipChanges,
         "step",
         (
-            "elif now >= transfer.next_tell and self._leader.match_index(transfer.target) == self._wal.last_index:",
-            "elif now >= transfer.next_tell:",
+            "elif now >= transfer.resend_at and self._leader.match_index(transfer.target) == self._wal.last_index:",
+            "elif now >= transfer.resend_at:",
         ),
     )
 
@@ -109,7 +109,7 @@ def transfer_without_an_end(patches: Patches) -> None:
 @mutant("G7d", aim="last transfer")
 def transfer_is_told_once(patches: Patches) -> None:
     """The request to take over is sent only once, although the target may miss it or not yet know the leader."""
-    patches.rewrite(MembershipChanges, "step", ("elif now >= transfer.next_tell and", "elif not transfer.sent and"))
+    patches.rewrite(MembershipChanges, "step", ("elif now >= transfer.resend_at and", "elif not transfer.sent and"))
 
 
 # --- G9: membership ---------------------------------------------------------------------------------------------------

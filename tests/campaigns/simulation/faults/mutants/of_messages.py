@@ -30,7 +30,7 @@ def acknowledgements_of_other_terms(patches: Patches) -> None:
 @mutant("G1c", aim="deposed leaders")
 def acknowledgements_outlive_their_term(patches: Patches) -> None:
     """A re-elected leader keeps the acknowledgements from its earlier term."""
-    patches.rewrite(Guard, "term_changed", ("self._acked.clear()", "pass"))
+    patches.rewrite(Guard, "term_changed", ("self._acked_indexes.clear()", "pass"))
 
 
 # --- G2: appends ------------------------------------------------------------------------------------------------------
@@ -84,7 +84,10 @@ def refusal_leads_away_from_the_conflict(patches: Patches) -> None:
     patches.rewrite(
         Guard,
         "_append_reply",
-        ("if self._rejected.get(peer, next_index + 1) <= next_index:", "if self._rejected.get(peer) == next_index:"),
+        (
+            "if self._rejected_indexes.get(peer, next_index + 1) <= next_index:",
+            "if self._rejected_indexes.get(peer) == next_index:",
+        ),
     )
 
 

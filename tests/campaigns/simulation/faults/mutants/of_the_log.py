@@ -150,7 +150,9 @@ def scrub_skips_the_log(patches: Patches) -> None:
 @mutant("D34c", aim="rotting logs")
 def rewrite_is_not_atomic(patches: Patches) -> None:
     """A rewrite removes the old segments before the new one is durable."""
-    patches.rewrite(Wal, "rewrite", ("self.truncate_from(0)", "self.truncate_from(0); self._remove(self._obsolete)"))
+    patches.rewrite(
+        Wal, "rewrite", ("self.truncate_from(0)", "self.truncate_from(0); self._remove(self._obsolete_paths)")
+    )
 
 
 @mutant("D35", aim="lost segments")
@@ -229,8 +231,8 @@ def segments_are_removed_at_once(patches: Patches) -> None:
         Wal,
         "drop_before",
         (
-            "self._obsolete += [segment.path for segment in segments[:obsolete]]",
-            "self._remove([segment.path for segment in segments[:obsolete]])",
+            "self._obsolete_paths += [segment.path for segment in segments[:obsolete_count]]",
+            "self._remove([segment.path for segment in segments[:obsolete_count]])",
         ),
     )
 
