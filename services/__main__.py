@@ -5,7 +5,7 @@ from __future__ import annotations
 from importlib import import_module
 from typing import Final
 
-from services.shared.installed import explain_missing_packages, fast_imports
+from services.shared.imports import explain_missing_packages, fast_imports
 
 with explain_missing_packages():
     import click

@@ -20,10 +20,10 @@ _SWEEPS_PER_RETENTION = 10
 if __name__ == "__main__":
     retention_s = int(sys.argv.pop(1))
     overrides = {
-        (idempotency, "_TTL"): kvstore.lease_for(retention_s),
+        (idempotency, "_LEASE"): kvstore.lease_for(retention_s),
         (inbox, "INBOX_TTL_S"): retention_s,
         (log, "RETENTION_S"): retention_s,
-        (delivery, "_FIRST_SWEEP_S"): 0,
+        (delivery, "_FIRST_SWEEP_DELAY_S"): 0,
         (delivery, "_SWEEP_EVERY_S"): retention_s / _SWEEPS_PER_RETENTION,
     }
     for (module, name), value in overrides.items():

@@ -28,7 +28,7 @@ from services.pages.serving.routing import Access, Page
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.cookie import has_loopback_host
 from services.pages.visitor.visit import Site, TestCard, Visit
-from services.shared.emails.writing import split_paragraphs
+from services.shared.emails.rendering import split_paragraphs
 from services.shared.http.client_addresses import HEADER as FORWARDED_FOR
 from services.shared.local_shop import MAIN_STORE
 

@@ -25,7 +25,7 @@ from demo.shoppers.ledger import Ledger, TrackedOrder
 from demo.shoppers.staff import COUPONS, ReturnsDesk
 from demo.shoppers.tally import Tally
 from services.contracts.orders import PaymentFlow
-from services.shared.emails.writing import SHOP_URL
+from services.shared.emails.rendering import SHOP_URL
 
 VALID_TOKENS: Final = ("tok_ok",)
 DECLINED_TOKENS: Final = (

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from services.orders.emails.template_values import EXAMPLES as OF_ORDERS
 from services.pages.serving.rendering import check_templates
-from services.shared.emails.writing import Templates
+from services.shared.emails.rendering import Templates
 from services.shared.overlay import Overlay
 from services.shared.serving.serve import CannotServe
 from services.users.email_jobs import EXAMPLES as OF_USERS

@@ -20,7 +20,7 @@ from services.contracts.catalogue.obstacles import Survey
 from services.contracts.catalogue.product_lists import ProductSummary
 from services.contracts.catalogue.products import VariantBody
 from services.shared.colours import text_colour_for
-from services.shared.emails.writing import SHOP_NAME
+from services.shared.emails.rendering import SHOP_NAME
 from services.shared.http.connections import create_connector
 from services.shared.language import shop_language
 from services.shared.store.ids import Timestamp

@@ -71,7 +71,7 @@ from services.shared.auth.public_keys import FetchedKeys
 from services.shared.auth.tokens import Tokens
 from services.shared.customer_keys import check_keys_on_startup, keep_unlocked
 from services.shared.emails.mailers import Mailer
-from services.shared.emails.writing import Templates
+from services.shared.emails.rendering import Templates
 from services.shared.events.api import add_event_endpoints
 from services.shared.events.delivery import Delivery
 from services.shared.events.sending import Networks

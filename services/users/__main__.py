@@ -1,6 +1,6 @@
 """`python -m services.users`: see command.py."""
 
-from services.shared.installed import explain_missing_packages, fast_imports
+from services.shared.imports import explain_missing_packages, fast_imports
 
 if __name__ == "__main__":
     with explain_missing_packages():

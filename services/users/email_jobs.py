@@ -13,8 +13,8 @@ To hide whether an account exists, a request for an unknown email queues a job f
 Because anyone can register with someone else's address, an attacker can make the shop send unwanted email. These rules
 limit the harm:
 - Emails contain no user-supplied text (see `EmailMessage`).
-- Each mailbox is rate-limited. Excess token requests are rejected (`EMAILS_PER_ACCOUNT`). Excess notices are dropped instead
-  (`NOTICES_PER_MAILBOX`), because the change has already happened.
+- Each mailbox is rate-limited. Excess token requests are rejected (`EMAILS_PER_ACCOUNT`). Excess notices are dropped
+  instead (`NOTICES_PER_MAILBOX`), because the change has already happened.
 - Second factor notices are never dropped. Outsiders cannot trigger them, and an intruder must not be able to suppress
   them by exhausting the limit.
 - Password resets are limited per exact address. Since an attacker could register `ada+1@…`, `ada+2@…` and so on, the
@@ -39,7 +39,7 @@ from services.contracts import events
 from services.contracts.email_addresses import email_or_none, mailbox_key, normalise_email
 from services.contracts.shop import ShopCache, fetch_shop
 from services.shared.emails.mailers import EmailMessage, Mailer, NotSent, job_failure
-from services.shared.emails.writing import Templates
+from services.shared.emails.rendering import Templates
 from services.shared.problems import Problem
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
@@ -112,8 +112,8 @@ def queue_email(txn: kvstore.Transaction, purpose: str, user_id: int, revocation
 def notice_to_former_email(user_id: int, former_email: bytes) -> list[kvstore.Put]:
     """Return the writes that notify an account's former address of an email change.
 
-    `former_email` is an encoded `EmailChange` with that address. Each notice has its own record, so that an attacker cannot
-    suppress it by changing the email again.
+    `former_email` is an encoded `EmailChange` with that address. Each notice has its own record, so that an attacker
+    cannot suppress it by changing the email again.
     """
     email_id = secrets.token_hex(8)
     address_put = kvstore.Put(

@@ -13,7 +13,7 @@ from services.contracts.credit import DAILY_GRANT_LIMIT
 from services.shared.api.audit_api import AuditReader
 from services.shared.auth.tokens import Audience, Role, Tokens
 from services.shared.emails.mailers import EMAIL_DIRECTORY, FileMailer, Mailer
-from services.shared.emails.writing import Templates
+from services.shared.emails.rendering import Templates
 from services.shared.events.delivery import Delivery
 from services.shared.events.rounds import Subscriber
 from services.shared.events.sending import Networks

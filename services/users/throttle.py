@@ -39,8 +39,8 @@ from services.shared.store.records import revision_of
 
 _COUNTER_TTL_S: Final = 3 * 3600.0  # long enough for any bucket to drain
 _LEASE: Final = kvstore.lease_for(_COUNTER_TTL_S)
-# More per-address counters than an attack can create for one account: `SIGN_INS_PER_ACCOUNT` allows 30 attempts and then one
-# every 30 s, and counters last three hours.
+# More per-address counters than an attack can create for one account: `SIGN_INS_PER_ACCOUNT` allows 30 attempts and
+# then one every 30 s, and counters last three hours.
 _EXPORTED_COUNTERS_MAX: Final = 1000
 # Legitimate users rarely contend for a counter, so this many conflicts indicate an attack.
 _CONFLICTS_MAX: Final = 8

@@ -40,7 +40,7 @@ from services.shared.events.delivery import Delivery
 from services.shared.events.records import Progress, SubscriberKeys, decode_progress
 from services.shared.events.sending import ALL_NETWORKS, send, webhook_session
 from services.shared.events.signatures import (
-    USERS_SECRET_VARIABLE,
+    USERS_EVENTS_VARIABLE,
     encode_secret,
     new_secret,
     sign,
@@ -205,7 +205,7 @@ async def test_revoking_all_sessions_stops_staff_in_stale_processes(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ended_sessions, "POLL_EVERY_S", PATIENCE_S)
-    monkeypatch.setattr(ended_sessions, "AGE_MAX_S", PATIENCE_S)
+    monkeypatch.setattr(ended_sessions, "CACHE_AGE_MAX_S", PATIENCE_S)
     async with Shop(store, with_users=False) as notified, Shop(store, with_users=False) as other:
         old_bearer = bearer_header(
             await other.signing_key(), iat=int(time.time()) - 60, exp=int(time.time()) + 60, sid="old"
@@ -270,14 +270,14 @@ async def test_invalid_line_in_erased_list_does_not_block_events(shop: Shop, tmp
 async def test_running_services_reload_rotated_secret(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delenv(USERS_SECRET_VARIABLE)
+    monkeypatch.delenv(USERS_EVENTS_VARIABLE)
     monkeypatch.setattr(unstable, "Reloader", partial(unstable.Reloader, monotonic=count(step=60).__next__))
     secrets = {}
     for service in Service:  # as if on separate machines, initially with different secrets
         monkeypatch.setattr(private_files, "SECRETS", tmp_path / service)
         secrets[service] = users_secrets()
     users_file, orders_file = (
-        tmp_path / service / USERS_SECRET_VARIABLE for service in (Service.USERS, Service.ORDERS)
+        tmp_path / service / USERS_EVENTS_VARIABLE for service in (Service.USERS, Service.ORDERS)
     )
     old, new = users_file.read_text(), "n" * 40
     async with TestServer(create_app(store, settings=Settings(users_secrets=secrets[Service.ORDERS]))) as orders:
@@ -298,10 +298,10 @@ async def test_running_services_reload_rotated_secret(
 
 
 def test_secret_file_holds_two_secrets_during_rotation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv(USERS_SECRET_VARIABLE)
+    monkeypatch.delenv(USERS_EVENTS_VARIABLE)
     monkeypatch.setattr(private_files, "SECRETS", tmp_path)
     old = users_secrets()()
-    file = tmp_path / USERS_SECRET_VARIABLE
+    file = tmp_path / USERS_EVENTS_VARIABLE
     file.write_text(f"{'n' * 32}\n{file.read_text()}")
     assert verify(sign(old, "id", b"", 0), users_secrets()(), b"", 0) == "id"
     file.write_text("short")

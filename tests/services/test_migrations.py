@@ -123,7 +123,7 @@ async def test_full_store_delays_migration_only_if_reserve_is_full(tmp_path: Pat
 async def test_records_from_newer_version_are_rejected(
     store: kvstore.Client, newer: Position, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(migrations, "POLL_S", 0.01)
+    monkeypatch.setattr(migrations, "POLL_INTERVAL_S", 0.01)
     signals = asyncio.Queue[int]()
     with patch("signal.raise_signal", signals.put_nowait):
         async with build_migrations().running(store, asyncio.Event()), asyncio.timeout(PATIENCE_S):
@@ -177,7 +177,7 @@ async def test_2_0_0_reservations_keep_stock_and_are_counted_by_product(paid: Pa
 async def test_running_process_migrates_restored_old_backup(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(migrations, "POLL_S", 0.01)
+    monkeypatch.setattr(migrations, "POLL_INTERVAL_S", 0.01)
 
     async def is_converted() -> bool:
         return await distinct_values(store) == {b"1"}
@@ -193,7 +193,7 @@ async def test_unexpected_error_in_background_run_is_logged_and_retried(store: k
     with (
         patch.object(runner, "run", side_effect=failures),
         patch.object(migrations, "log") as log,
-        patch.object(migrations, "_RETRY_S", 0.01),
+        patch.object(migrations, "_RETRY_DELAY_S", 0.01),
     ):
         async with runner.running(store, migrated), asyncio.timeout(PATIENCE_S):
             await migrated.wait()

@@ -76,8 +76,8 @@ from services.shared.api.endpoints import Access, Call, Condition, Query, delete
 from services.shared.api.etags import check_match, etag, etag_response
 from services.shared.api.uploads import Media, Upload
 from services.shared.emails.mailers import Mailer, NotSent
+from services.shared.emails.rendering import Templates
 from services.shared.emails.smtp import SmtpMailer
-from services.shared.emails.writing import Templates
 from services.shared.events.records import Grant
 from services.shared.http.bodies import MULTILINE, PRINTABLE, RequestBody
 from services.shared.http.responses import json_response

@@ -46,7 +46,7 @@ from services.orders.rules.draft import FullOrder, build_full_order
 from services.orders.rules.notifications import CONFIRMATIONS, Notice, OrderEmail, is_outdated
 from services.orders.rules.refund_rules import SYSTEM_REASONS
 from services.shared.emails.mailers import Attachment, Mailer, NotSent, job_failure
-from services.shared.emails.writing import Templates
+from services.shared.emails.rendering import Templates
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data

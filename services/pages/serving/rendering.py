@@ -40,7 +40,7 @@ from services.pages.serving.compression import accepts_gzip, deflate_segment, gz
 from services.pages.visitor.localization import Reader, language_name
 from services.pages.visitor.visit import Site, Visit
 from services.shared.colours import readable_colour, text_colour_for
-from services.shared.emails.writing import SHOP_COLOUR
+from services.shared.emails.rendering import SHOP_COLOUR
 from services.shared.overlay import OverlaidTemplates, Overlay
 from services.shared.untrusted_files import open_inside
 

@@ -29,7 +29,7 @@ from services.pages.serving.rendering import View
 from services.pages.serving.routing import Access, Page
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit
-from services.shared.emails.writing import SHOP_COLOUR
+from services.shared.emails.rendering import SHOP_COLOUR
 
 _SHOP_PATH: Final = "/v1/shop"
 _MISSING_ETAG: Final = '"0"'  # the ETag of a page that does not exist yet

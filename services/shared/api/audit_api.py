@@ -210,7 +210,7 @@ class AuditReader:
 
 class AuditEndpoints:
     def __init__(self, store: kvstore.Client, service: Service, audit: AuditLog) -> None:
-        self._log = AuditReader(store, service)
+        self._reader = AuditReader(store, service)
         self._audit = audit
 
     @get("/v1/audit", {200: Page[AuditEntryBody]}, access=Access.ADMIN)
@@ -220,7 +220,7 @@ class AuditEndpoints:
         Lists actions in this service, newest first. Entries are kept for 180 days. A page may be short or even empty,
         so continue until `next_cursor` is null.
         """
-        page = await self._log.page(query)
+        page = await self._reader.page(query)
         subjects = {entry.subject for entry in page.data if entry.subject is not None}
         await self._audit.record_view(call.staff, *sorted(query.customers | subjects))
         return json_response(encode(page))

@@ -73,7 +73,7 @@ class Condition(StrEnum):
     """How a write treats `If-Match`: unsupported (400 unless `*`), optional, or required (428 if absent)."""
 
     NONE = "none"
-    OPTIONAL = "offered"
+    OPTIONAL = "optional"
     REQUIRED = "required"
 
 
@@ -479,7 +479,7 @@ class Api:
         )
 
     async def _throttle_forgeries(self, request: web.Request) -> None:
-        """Give a signed request the lowest priority if its address has exhausted the rate limit, as a forger's would."""
+        """Give a signed request the lowest priority if its address has exhausted the rate limit."""
         if self._limit is not None and self._limit.wait_s(rate_limit_key(request)):
             await read_body(request)
             await self._acquire_slot(request, Stage.SEARCH, None)

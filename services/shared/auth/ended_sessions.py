@@ -13,9 +13,9 @@ receives the event. Keys expire after the last affected token.
 While verifying tokens, a process polls for new keys every `POLL_EVERY_S`. It also reloads the whole list every
 `FULL_RELOAD_EVERY_S`, because keys are timestamped by their writer and clock skew can hide them from a poll.
 
-A revocation takes effect immediately in the writing process, and within `CACHE_AGE_MAX_S` elsewhere. Clock skew of over a
-minute can add `FULL_RELOAD_EVERY_S`. If the store is unreachable for longer than `CACHE_AGE_MAX_S`, verification fails
-closed; the requests would fail without the store anyway.
+A revocation takes effect immediately in the writing process, and within `CACHE_AGE_MAX_S` elsewhere. Clock skew of over
+a minute can add `FULL_RELOAD_EVERY_S`. If the store is unreachable for longer than `CACHE_AGE_MAX_S`, verification
+fails closed; the requests would fail without the store anyway.
 """
 
 from __future__ import annotations

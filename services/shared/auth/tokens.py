@@ -38,7 +38,7 @@ RECENT_SIGN_IN_S: Final = 300  # long enough to fill in a form, but a small frac
 ISSUER: Final = "users"
 GUEST_TOKEN_PREFIX: Final = "guest-"  # noqa: S105  # single-order tokens, signed by the order service
 API_KEY_PREFIX: Final = "kvapi_"
-_TOKEN_TYPE: Final = "JWT"
+_JWT_TYPE: Final = "JWT"
 _WRONG_AUDIENCE_MESSAGE: Final = "Send the account_token to the user service, and the access_token to other services"
 _CLOCK_SKEW_S: Final = 5
 # How far in the future `iat` may be. More lenient than `_CLOCK_SKEW_S`, so that the shop keeps working if the signer's
@@ -204,7 +204,7 @@ class Tokens:
         except (jwt.InvalidTokenError, msgspec.ValidationError):
             raise token_problem("invalid_token", "The token's signature or claims are invalid") from None
         user_id = parse_id(claims.sub)
-        if user_id is None or header.get("typ") != _TOKEN_TYPE:
+        if user_id is None or header.get("typ") != _JWT_TYPE:
             raise token_problem("invalid_token", "This is not a user access token")
         now_s = self._clock_s()
         if not 0 < claims.exp - claims.iat <= TOKEN_TTL_S or claims.iat > now_s + _IAT_LEEWAY_S:

@@ -1,1 +1,1 @@
-"""Outgoing email: `writing.py` renders the `templates/`, and `mailers.py` sends the result. See docs/shop/emails.md."""
+"""Outgoing email: `rendering.py` fills in the `templates/`, and `mailers.py` sends them. See docs/shop/emails.md."""

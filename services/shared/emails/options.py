@@ -16,7 +16,7 @@ from services.shared.private_files import read_env
 from services.shared.serving.serve import CannotServe
 
 if TYPE_CHECKING:
-    from services.shared.emails.writing import Templates
+    from services.shared.emails.rendering import Templates
 
 
 def email_options(directory: str) -> Callable[[F], F]:
@@ -43,7 +43,7 @@ def configure_email(
 
     The mailer is None if email is disabled. The templates are checked by rendering `examples`.
     """
-    from services.shared.emails.writing import SHOP_NAME, SHOP_URL, Templates
+    from services.shared.emails.rendering import SHOP_NAME, SHOP_URL, Templates
     from services.shared.overlay import NO_OVERLAY, Overlay
 
     shop_url, directory, overlay_path = (options.pop(name) for name in ("shop_url", "email_directory", "overlay"))

@@ -29,9 +29,9 @@ from urllib.parse import quote, unquote, urlsplit
 import aiosmtplib
 import idna
 
-from services.shared.authorities import client_tls_context
 from services.shared.emails.mailers import EMAIL_REFUSED, MAILER_FAILED, Attachment, EmailMessage, NotSent
 from services.shared.serving.serve import CannotServe, is_loopback
+from services.shared.tls import client_tls_context
 
 _SEND_TIMEOUT_S: Final = 30.0  # a slower server is considered down
 CONNECTIONS_MAX: Final = 16  # per process; mail servers accept only a few dozen per sender

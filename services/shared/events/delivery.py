@@ -111,7 +111,7 @@ class Delivery:
         self._service = events.service
         self._queue = jobs.queue_of(events.service, DELIVER_JOB)
         self._configured = {subscriber.name: subscriber for subscriber in subscribers}
-        self._names: list[str] = []  # webhook subscribers, as of the last poll
+        self._subscriber_names: list[str] = []  # webhook subscribers, as of the last poll
         self._has_work = asyncio.Event()
 
     # --- subscriber progress ------------------------------------------------------------------------------------------
@@ -192,16 +192,16 @@ class Delivery:
         if await self.events.quarantine_stray(self._store, result.ranges[3].records):  # strays hide the newest event
             return
         subscriptions = decode_subscriptions(result.ranges[0])
-        # Suspended subscriptions stay in `_names`, so that their lag still triggers alerts.
+        # Suspended subscriptions stay in `_subscriber_names`, so that their lag still triggers alerts.
         suspended_names = {str(sub.id) for sub in subscriptions if sub.is_suspended}
-        self._names = [*self._configured, *(str(sub.id) for sub in subscriptions if sub.url)]
+        self._subscriber_names = [*self._configured, *(str(sub.id) for sub in subscriptions if sub.url)]
         records = {record.key: record for read in result.ranges[1:3] for record in read.records}
-        if self._names or result.ranges[2].records:
+        if self._subscriber_names or result.ranges[2].records:
             self._has_work.set()
         last, now = self.events.last_event(result.ranges[3]), self.clock_ms()
         # Dropped jobs do not trigger the watch, so poll as well while there are subscribers.
-        wait_s, watch_log = POLL_EVERY_S if self._names else None, False
-        for name in self._names:
+        wait_s, watch_log = POLL_EVERY_S if self._subscriber_names else None, False
+        for name in self._subscriber_names:
             key = SubscriberKeys(self._service, name).progress
             progress = _parse_progress(records.get(key))
             job = jobs.put(self._service, DELIVER_JOB, name, once=True, traceparent="")
@@ -275,10 +275,10 @@ class Delivery:
             log.warning("subscriber has lost events; redelivering", subscriber=subscriber.name)
 
     async def _update_metrics(self, lag: Gauge, attempts: Counter, reported_names: set[str]) -> None:
-        for name in reported_names.difference(self._names):
+        for name in reported_names.difference(self._subscriber_names):
             lag.labels(name).set(0)  # labels cannot be removed in multiprocess mode
-        reported_names.update(self._names)
-        for name in self._names:
+        reported_names.update(self._subscriber_names)
+        for name in self._subscriber_names:
             lag.labels(name).set(await self.lag_s(name))
             for outcome in _OUTCOMES:  # initialise to 0, or alerts would miss the first increment
                 attempts.labels(name, outcome)

@@ -25,12 +25,12 @@ from aiohttp.abc import AbstractResolver, ResolveResult
 from aiohttp.client_proto import ResponseHandler
 from yarl import URL
 
-from services.shared.authorities import aiohttp_ssl
 from services.shared.events.envelope import CONTENT_TYPE, Event
 from services.shared.events.signatures import sign
 from services.shared.private_files import read_env
 from services.shared.store.records import encode
 from services.shared.telemetry import tracing
+from services.shared.tls import aiohttp_ssl
 
 TIMEOUT_S: Final = 10.0  # receivers should store the event, respond, and process it later
 _RESPONSE_BYTES_MAX: Final = 32 * 1024  # more than proxies allow for response headers

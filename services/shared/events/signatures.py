@@ -22,7 +22,7 @@ from services.shared.private_files import reloading_secret
 TOLERANCE_S: Final = 300
 # Rotation needs only two. The limit bounds the cost of verification.
 SIGNATURES_MAX: Final = 8
-USERS_SECRET_VARIABLE: Final = "USERS_EVENTS_SECRET"
+USERS_EVENTS_VARIABLE: Final = "USERS_EVENTS_SECRET"
 _PREFIX: Final = "whsec_"
 _SECRET_BYTES: Final = 32
 _SECRET_BYTES_MIN: Final = 24  # required by the standard
@@ -58,7 +58,7 @@ def decode_secret(secret: str) -> bytes:
 
 def users_secrets() -> Callable[[], list[str]]:
     """Return a getter for the secrets that sign user events for the order service. Raises `kvstore.StartupError`."""
-    return configured_secrets(USERS_SECRET_VARIABLE)
+    return configured_secrets(USERS_EVENTS_VARIABLE)
 
 
 def configured_secrets(variable: str) -> Callable[[], list[str]]:

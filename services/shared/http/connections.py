@@ -23,8 +23,8 @@ from aiohttp import HttpVersion11, hdrs, web
 from aiohttp.web_protocol import RequestHandler
 
 from kvstore import unstable
-from services.shared.authorities import aiohttp_ssl
 from services.shared.http.slow_clients import SlowClients
+from services.shared.tls import aiohttp_ssl
 
 # More than one Python process can serve. Some systems allow a billion descriptors, which slows down `fork`.
 DESCRIPTORS_MAX: Final = 16_384
@@ -139,10 +139,12 @@ class Server(web.Server):
     _awaiting_request: SlowClients  # connections that have not sent a request yet
     _idle: dict[Connection, None]  # connections between requests, longest idle first
     _open: set[Connection]
-    _accept: Callable[[], Any] | None = None
+    _tls_protocol_factory: Callable[[], Any] | None = None
 
     def __call__(self) -> RequestHandler:
-        return cast(RequestHandler, self.connection() if self._accept is None else self._accept())
+        return cast(
+            RequestHandler, self.connection() if self._tls_protocol_factory is None else self._tls_protocol_factory()
+        )
 
     def connection(self) -> Connection:
         """Create the protocol for a new connection."""
@@ -153,7 +155,7 @@ class Server(web.Server):
 
         Raises `kvstore.StartupError` if the certificate or key cannot be loaded.
         """
-        self._accept = unstable.accept_tls(
+        self._tls_protocol_factory = unstable.accept_tls(
             self.connection,
             certificate=certificate,
             key=key,

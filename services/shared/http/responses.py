@@ -17,8 +17,8 @@ from services.shared.store.ids import random_bits
 class Client(NamedTuple):
     """The sender of a request.
 
-    `address` is empty if the socket has none. `is_forwarded` means that a trusted proxy supplied it. `storefront_backlog_s`
-    is set only if that proxy is the storefront.
+    `address` is empty if the socket has none. `is_forwarded` means that a trusted proxy supplied it.
+    `storefront_backlog_s` is set only if that proxy is the storefront.
     """
 
     address: str

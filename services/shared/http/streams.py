@@ -1,7 +1,7 @@
 """Server-sent event streams, with limits and heartbeats.
 
-A stream ends when the client disconnects, loses access or stops reading for `WRITE_TIMEOUT_S`, and when the process stops or
-the store is unavailable. Clients resume with the `Last-Event-ID` header.
+A stream ends when the client disconnects, loses access or stops reading for `WRITE_TIMEOUT_S`, and when the process
+stops or the store is unavailable. Clients resume with the `Last-Event-ID` header.
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ class Streams:
     """Serves streams. One per process."""
 
     def __init__(self) -> None:
-        self._open: dict[str, list[web.Request]] = {}  # empty lists are removed
-        self._streams = 0
+        self._requests_by_client: dict[str, list[web.Request]] = {}  # empty lists are removed
+        self._stream_count = 0
         # With a low connection limit, leave half of the connections for other requests.
         self._streams_max = min(STREAMS_MAX, connections_max() // 2)
 
@@ -53,25 +53,25 @@ class Streams:
         The generator must yield its first frame, which may be empty, immediately. An error raised before then becomes a
         normal HTTP error response.
         """
-        if self._streams >= self._streams_max:
+        if self._stream_count >= self._streams_max:
             raise Problem("overloaded", f"This process has {self._streams_max} open streams: try again in a moment")
-        client_streams = self._open.get(client, [])
+        client_streams = self._requests_by_client.get(client, [])
         # Ignore disconnected streams, which end within a second.
         if sum(not is_disconnected(other) for other in client_streams) >= STREAMS_PER_CLIENT_MAX:
             detail = f"You have {STREAMS_PER_CLIENT_MAX} open streams: close one first"
             raise Problem("too_many_streams", detail, headers={"Retry-After": str(_RETRY_AFTER_S)})
-        self._streams += 1
-        self._open[client] = [*client_streams, request]
+        self._stream_count += 1
+        self._requests_by_client[client] = [*client_streams, request]
         try:
             async with aclosing(frames):
                 return await _serve(request, frames, may_continue)
         finally:
-            self._streams -= 1
-            others = [other for other in self._open[client] if other is not request]
+            self._stream_count -= 1
+            others = [other for other in self._requests_by_client[client] if other is not request]
             if others:
-                self._open[client] = others
+                self._requests_by_client[client] = others
             else:
-                del self._open[client]
+                del self._requests_by_client[client]
 
 
 async def _serve(request: web.Request, frames: Frames, may_continue: AccessCheck) -> web.StreamResponse:

@@ -259,11 +259,11 @@ class Health:
         self._readiness_error = readiness_error
         self._check_lock = asyncio.Lock()
         self._last_check: tuple[float, Problem | None] = float("-inf"), None  # (time, result)
-        self._reads = Monitor(partial(self._check, needs_writes=False), OUTAGE_GRACE_S)
+        self._read_monitor = Monitor(partial(self._check, needs_writes=False), OUTAGE_GRACE_S)
         self.orders: Monitor | None = None
 
     async def stop(self, app: web.Application) -> None:
-        for monitor in filter(None, (self._reads, self.orders)):
+        for monitor in filter(None, (self._read_monitor, self.orders)):
             await monitor.stop(app)
 
     async def handle_detailed(self, request: web.Request) -> web.Response:
@@ -285,7 +285,7 @@ class Health:
         if self.orders is not None and request.query.get("exclude") != "orders":
             return await self.orders.problem()
         if not _needs_writes(request):
-            return await self._reads.problem()
+            return await self._read_monitor.problem()
         async with self._check_lock:
             if time.monotonic() - self._last_check[0] >= READY_CACHE_TTL_S:
                 problem = await self._check(needs_writes=True)

@@ -61,7 +61,7 @@ class _Supervisor:
         self._count = count
         self._environment = {**os.environ, MULTIPROC_DIR_VARIABLE: directory}
         self._directory = directory
-        self._running: set[asyncio.subprocess.Process] = set()
+        self._processes: set[asyncio.subprocess.Process] = set()
         self._stopping = asyncio.Event()
         self._exit_code = 0
 
@@ -73,7 +73,7 @@ class _Supervisor:
         await self._stopping.wait()
         _, pending = await asyncio.wait(tasks, timeout=_KILL_AFTER_S)
         if pending:
-            for process in self._running:
+            for process in self._processes:
                 process.kill()
             await asyncio.wait(pending)
         for task in tasks:
@@ -82,7 +82,7 @@ class _Supervisor:
 
     def _stop(self) -> None:
         self._stopping.set()
-        for process in self._running:
+        for process in self._processes:
             process.send_signal(signal.SIGTERM)
 
     async def _supervise_worker(self) -> None:
@@ -94,11 +94,11 @@ class _Supervisor:
             process = await asyncio.create_subprocess_exec(
                 *self._command, env=self._environment, start_new_session=True, stdin=asyncio.subprocess.PIPE
             )
-            self._running.add(process)
+            self._processes.add(process)
             if self._stopping.is_set():
                 process.send_signal(signal.SIGTERM)
             code = await process.wait()
-            self._running.discard(process)
+            self._processes.discard(process)
             mark_process_dead(process.pid, self._directory)  # type: ignore[no-untyped-call]
             if self._stopping.is_set():
                 break

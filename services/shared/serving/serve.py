@@ -2,7 +2,7 @@
 
 SIGTERM or SIGINT starts a graceful shutdown, and a second signal exits immediately:
 1. `/readyz` returns 503, and the socket stops accepting connections.
-2. In-flight requests have `GRACE_S` to finish.
+2. In-flight requests have `SHUTDOWN_GRACE_S` to finish.
 3. The service's components are closed, followed by the store client.
 
 Listening on a non-loopback address requires either a `certificate` or `insecure`.
@@ -33,7 +33,7 @@ from services.shared.http.client_addresses import PROXIES, Proxies
 from services.shared.http.connections import BoundedRunner, raise_descriptor_limit
 from services.shared.http.in_flight import STATE
 from services.shared.http.limits import Limit
-from services.shared.installed import GC_THRESHOLDS
+from services.shared.imports import GC_THRESHOLDS
 from services.shared.serving.app import METRICS, REQUIRED_STORE, create_monitoring_app
 from services.shared.serving.runner import ServiceRunner
 from services.shared.store.clocks import monitor_clock_skew

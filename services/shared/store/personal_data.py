@@ -177,7 +177,7 @@ class PersonalData:
     async def decode(self, kind: type[R], value: bytes) -> R:
         """Decode a record, with blank personal fields if its owner has been erased.
 
-        Raises `Unreadable` or `msgspec.DecodeError`.
+        Raises `DecryptionError` or `msgspec.DecodeError`.
         """
         part = sealed_part(value)
         if part is None:

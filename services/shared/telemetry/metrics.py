@@ -54,12 +54,12 @@ class Metrics:
             registry=self.registry,
             multiprocess_mode="livesum",
         )
-        self._running = 0
+        self._in_flight_count = 0
         self._pending_durations: dict[tuple[str, str, int], _Durations] = defaultdict(_Durations)  # by label values
         self._timer: asyncio.TimerHandle | None = None
 
     def record_start(self) -> None:
-        self._running += 1
+        self._in_flight_count += 1
         if self._timer is None:
             self._publish_later()
 
@@ -68,7 +68,7 @@ class Metrics:
 
         `path` is the route template, or None if no route matched. `started_s` is from `time.perf_counter()`.
         """
-        self._running -= 1
+        self._in_flight_count -= 1
         durations = self._pending_durations[method if path is not None else "", path or _UNMATCHED_PATH, status]
         duration_s = time.perf_counter() - started_s
         durations.counts[bisect_left(_BUCKETS_S, duration_s)] += 1
@@ -84,7 +84,7 @@ class Metrics:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        self._in_flight.set(self._running)
+        self._in_flight.set(self._in_flight_count)
         while self._pending_durations:
             labels, durations = self._pending_durations.popitem()
             histogram = self._latency.labels(*labels)  # there is no public API for bulk observations

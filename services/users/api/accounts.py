@@ -79,7 +79,7 @@ class MyAccountApi:
         self._recovery = service.recovery
         self._addresses = service.addresses
         self._keys = service.keys
-        self._log = service.log
+        self._audit_reader = service.log
         self._erasure = service.erasure
         self._erased_list = service.erased_list
         self._orders = service.orders
@@ -151,7 +151,7 @@ class MyAccountApi:
 
         Sign-ins, changes and staff actions, newest first. Entries are kept for 180 days.
         """
-        return json_response(encode(await read_activity(self._log, query, call.caller.user_id)))
+        return json_response(encode(await read_activity(self._audit_reader, query, call.caller.user_id)))
 
     @get("/v1/users/me/export", {200: ExportBody}, access=Access.SIGNED_IN, problems=("not_found",))
     async def export_self(self, call: Call) -> web.Response:

@@ -10,8 +10,8 @@ from services.shared.http.admission import GATE, Stage
 from services.shared.http.client_addresses import client_of
 from services.users.authentication.passwords import PENDING_HASHES_MAX
 
-# The account pool gets a quarter of these slots, or 75% of `PENDING_HASHES_MAX`. That leaves hashing capacity for storefront
-# sign-ins, which bypass the pool.
+# The account pool gets a quarter of these slots, or 75% of `PENDING_HASHES_MAX`. That leaves hashing capacity for
+# storefront sign-ins, which bypass the pool.
 SLOTS: Final = 3 * PENDING_HASHES_MAX
 
 

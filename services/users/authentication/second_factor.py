@@ -9,7 +9,8 @@ Rules
    account was started with a code.
 4. A code is never accepted twice, nor after a newer one.
 5. Guesses are throttled per account, across all IP addresses. Guessing requires the password, so outsiders cannot lock
-   the owner out. The owner is emailed after every `FAILURES_PER_WARNING` consecutive wrong codes, however far apart they are.
+   the owner out. The owner is emailed after every `FAILURES_PER_WARNING` consecutive wrong codes, however far apart
+   they are.
 6. Only another admin or the operator can reset a second factor. Demotion to customer also removes it.
 7. Recovery codes restored from a backup are rejected, because they may have been used since.
 

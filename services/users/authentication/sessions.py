@@ -7,8 +7,8 @@ forged from the store's contents or a session id.
 Rotation and reuse detection:
 1. A refresh replaces the token with a successor, whose secret is the HMAC-SHA256 of the old secret and a random nonce.
    The session stores the nonce and the new secret's hash.
-2. For the next `REUSE_GRACE_S`, the old token returns **the same successor** and changes nothing. This covers lost responses
-   and concurrent refreshes from two tabs.
+2. For the next `REUSE_GRACE_S`, the old token returns **the same successor** and changes nothing. This covers lost
+   responses and concurrent refreshes from two tabs.
 3. After that, or once the successor has been used, an older token counts as **reused** and possibly stolen. The session
    is revoked, and its owner must sign in again.
 4. A token from an unknown family is rejected without side effects.

@@ -13,7 +13,7 @@ from services.orders.emails.template_values import EXAMPLES
 from services.orders.order.order_store import OrderStore
 from services.orders.records.orders import decode_order
 from services.orders.rules.notifications import OrderEmail
-from services.shared.emails.writing import Templates
+from services.shared.emails.rendering import Templates
 from tests.support.fakes.mail_server import EmailServer
 
 

@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 from demo import sandbox
-from services.shared.emails.writing import SHOP_URL
+from services.shared.emails.rendering import SHOP_URL
 from services.shared.store.owners import Service
 from tests.campaigns.runner import run_concurrently
 from tests.support.rig.cluster import CLI_MODULE, Cluster, Main, free_ports

@@ -246,7 +246,7 @@ async def test_requests_waiting_for_a_render_do_not_block_orders(
     pages: Pages, harness: CacheHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(backend, "_VISITS_MAX", 2)
-    monkeypatch.setattr(admission, "WAIT_S", PATIENCE_S)
+    monkeypatch.setattr(admission, "WAIT_TIMEOUT_S", PATIENCE_S)
     ada, crowd = await (await (await pages.guest()).add_to_cart("cup")).open("/checkout"), await pages.guest()
     original_event, release_crowd = harness.unblocked, asyncio.Event()
     harness.unblocked = release_crowd
@@ -266,7 +266,7 @@ async def test_expired_page_is_served_stale_for_a_limited_time(
     async def price() -> str:
         return (await (await pages.guest()).open("/products/a-cup")).text(".price")
 
-    monkeypatch.setattr(admission, "WAIT_S", 0)
+    monkeypatch.setattr(admission, "WAIT_TIMEOUT_S", 0)
     await price()
     await pages.paid.shop.stock(pages.paid.staff, "cup", 0, price=1300)
     harness.now_s += SHARED_TTL_S

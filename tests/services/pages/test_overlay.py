@@ -18,7 +18,7 @@ from services.orders.emails.template_values import EXAMPLES
 from services.pages.serving.rendering import TEMPLATES, check_templates
 from services.pages.visitor.localization import Reader
 from services.shared.emails.options import configure_email
-from services.shared.emails.writing import Templates
+from services.shared.emails.rendering import Templates
 from services.shared.overlay import Overlay
 from services.shared.serving.serve import CannotServe
 from services.shared.time_zone import shop_zone

@@ -11,7 +11,7 @@ import kvstore
 from services.contracts.shop import PageLink, ShopBody
 from services.pages.visitor.localization import Reader
 from services.shared.auth.tokens import Role
-from services.shared.emails.writing import Templates
+from services.shared.emails.rendering import Templates
 from services.users.service import create_staff
 from tests.services.orders.emails.test_order_emails import CARD, place_guest_order
 from tests.services.pages.conftest import Pages

@@ -30,9 +30,9 @@ ADA = {"X-Forwarded-For": "192.0.2.1"}
 def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     """Disable queueing, and return a fake clock for tickets. Set `now_s` to advance it."""
     for module, name in (
-        (admission, "WAIT_S"),
+        (admission, "WAIT_TIMEOUT_S"),
         (admission, "_FRONT_OF_QUEUE_MAX"),
-        (waiting_room, "WAIT_S"),
+        (waiting_room, "WAIT_TIMEOUT_S"),
     ):
         monkeypatch.setattr(module, name, 0)
     fake_clock = SimpleNamespace(now_s=float(int(time.time())), time=lambda: fake_clock.now_s, monotonic=time.monotonic)

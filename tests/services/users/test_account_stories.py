@@ -122,7 +122,7 @@ async def test_export_reports_whether_its_activity_is_complete(
     story: AccountStory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(erasure, "ACTIVITY_MAX", 4)
-    monkeypatch.setattr(erasure, "_BATCH", 2)
+    monkeypatch.setattr(erasure, "_BATCH_SIZE", 2)
     for count in range(1, 7):  # each export adds an entry
         story.now_ms += 1
         export = await story.users.erasure.export(story.ada, HOME)

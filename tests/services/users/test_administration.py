@@ -248,7 +248,7 @@ async def test_signing_key_rotation_is_audited(shop: Shop, drop_old: bool, old_k
 
 async def test_id_of_erased_account_is_not_reused(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     ids = iter([7, 8])
-    monkeypatch.setattr("services.shared.store.ids.Ids.next", lambda self: next(ids))
+    monkeypatch.setattr("services.shared.store.ids.IdGenerator.next", lambda self: next(ids))
     await shop.store.put(erased_key(Service.USERS, 7), b"{}")
     body = {"email": "a@example.com", "password": PASSWORD, "name": "Ada", "age": 36}
     response = await shop.users.post("/v1/users", json=body)

@@ -251,7 +251,7 @@ def test_erasure_deadline_follows_the_longest_retention_period() -> None:
 async def test_erased_customer_cannot_order_despite_stale_revocation_cache(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name in ("POLL_EVERY_S", "AGE_MAX_S"):
+    for name in ("POLL_EVERY_S", "CACHE_AGE_MAX_S"):
         monkeypatch.setattr(f"services.shared.auth.ended_sessions.{name}", 3600.0)
     ada = await shop.register()
     await shop.stock(await shop.staff(), "cup", 10)

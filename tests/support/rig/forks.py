@@ -31,7 +31,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO, Any
 
-from services.shared.installed import fast_imports
+from services.shared.imports import fast_imports
 
 _ROOT = Path(__file__).parents[3]
 _COMMANDS = ("nodes.commands", "nodes.serve", "nodes.join", "backup", "cluster")

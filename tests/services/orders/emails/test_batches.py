@@ -24,8 +24,8 @@ from services.orders.records.orders import address_key, order_key
 from services.orders.records.public_events import EVENT_LOG, DueEmail, email_entries
 from services.orders.records.settings import OWNER_KEY, UNSENT_KEY, read_shop
 from services.shared.emails.mailers import EmailMessage, NotSent
+from services.shared.emails.rendering import Templates
 from services.shared.emails.smtp import CONNECTIONS_MAX
-from services.shared.emails.writing import Templates
 from services.shared.events.delivery import Delivery
 from services.shared.store.ids import now_ms
 from services.shared.work.jobs import EMAIL_BATCH_JOB

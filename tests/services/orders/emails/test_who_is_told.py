@@ -28,7 +28,7 @@ from services.orders.records.orders import Grant, Order, OrderLine, Payment, Ref
 from services.orders.rules.draft import FullOrder
 from services.orders.rules.next_steps import pending_steps
 from services.orders.rules.notifications import Notice, OrderEmail, new_customer_notices, new_shop_notices
-from services.shared.emails.writing import Templates
+from services.shared.emails.rendering import Templates
 
 AWAITING_PROVIDER = "the provider acts next, while the customer waits at the checkout"
 SETS_ATTENTION_CODE = "it sets an attention code, which notifies the owner"

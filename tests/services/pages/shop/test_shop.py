@@ -8,7 +8,7 @@ import re
 
 import pytest
 
-from services.shared.emails.writing import SHOP_URL
+from services.shared.emails.rendering import SHOP_URL
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS
 from tests.support.shop.many_products import COOKIE_SKUS, stock_all

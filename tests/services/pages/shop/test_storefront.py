@@ -15,7 +15,7 @@ from services.orders.catalogue.search.index import SearchIndex
 from services.pages.serving.compression import deflate_segment, gzip_encode
 from services.shared.auth.tokens import Role
 from services.shared.colours import contrast, readable_colour, text_colour_for
-from services.shared.emails.writing import Templates
+from services.shared.emails.rendering import Templates
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS, Visitor
 

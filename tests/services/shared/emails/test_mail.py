@@ -16,8 +16,8 @@ from services.orders.emails.template_values import EXAMPLES as ORDER_EXAMPLES
 from services.shared.emails import smtp
 from services.shared.emails.mailers import EmailMessage, NotSent
 from services.shared.emails.options import configure_email
+from services.shared.emails.rendering import Templates
 from services.shared.emails.smtp import SmtpMailer
-from services.shared.emails.writing import Templates
 from services.shared.serving.serve import CannotServe
 from services.users.email_jobs import EXAMPLES as USER_EXAMPLES
 from tests.support.fakes.mail_server import PASSWORD, EmailServer
@@ -108,7 +108,7 @@ async def test_connections_are_pooled_reopened_and_closed_when_idle(monkeypatch:
         assert (server.accepted, len(server.mails)) == (2, 6)
         server.hang_up()
         await mailer.send(MAIL)
-        monkeypatch.setattr(smtp, "_IDLE_S", 0.01)
+        monkeypatch.setattr(smtp, "_IDLE_TIMEOUT_S", 0.01)
         server.hang_up()
         await SmtpMailer(server.url).send(MAIL)
         await until(are_closed, PATIENCE_S, "the idle connection to close", poll_s=0.01)

@@ -61,7 +61,7 @@ class FakeProcess:
 
 @pytest.fixture
 async def process(monkeypatch: pytest.MonkeyPatch) -> FakeProcess:
-    monkeypatch.setattr(admission, "WAIT_S", PATIENCE_S)
+    monkeypatch.setattr(admission, "WAIT_TIMEOUT_S", PATIENCE_S)
     return FakeProcess()
 
 

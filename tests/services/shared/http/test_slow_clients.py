@@ -28,7 +28,7 @@ BODY: Final = b'{"name":"a"}'
 
 @pytest.fixture(autouse=True)
 def no_lingering(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(runner, "LINGER_S", 0.0)
+    monkeypatch.setattr(runner, "LINGER_TIMEOUT_S", 0.0)
 
 
 async def test_clients_that_never_send_their_body_do_not_block_others(monkeypatch: pytest.MonkeyPatch) -> None:

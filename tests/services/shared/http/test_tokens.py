@@ -165,7 +165,7 @@ async def test_order_service_follows_rotation_and_starts_without_user_service(
 
 
 async def test_unknown_key_ids_cause_at_most_one_fetch_per_second(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(public_keys, "WAITING_MAX", 2)
+    monkeypatch.setattr(public_keys, "WAITERS_MAX", 2)
     keys = FetchedKeys(shop.orders_store, str(shop.users.make_url("")))
     started_s = time.monotonic()
     await keys.reload()
