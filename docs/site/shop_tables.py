@@ -44,7 +44,7 @@ def _endpoints_table(document: dict[str, Any]) -> str:
 
 
 def _access(operation: dict[str, Any]) -> str:
-    role = re.search(r"Requires the (staff|admin) role\.$", operation.get("description", ""))
+    role = re.search(r"Requires the (staff|admin) role\.", operation.get("description", ""))
     if role is not None:
         return role[1]
     if "Requires a subscription token" in operation.get("description", ""):

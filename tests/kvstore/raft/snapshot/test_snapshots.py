@@ -136,7 +136,7 @@ def test_one_snapshot_suffices_if_link_is_faster_than_writes(monkeypatch: pytest
 def test_disk_reads_per_iteration_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a log of small entries would block the leader's event loop for half a second at a time."""
     monkeypatch.setattr("kvstore.raft.log.wal.MEMORY_BYTES_MAX", 0)
-    monkeypatch.setattr("kvstore.raft.log.wal.LOAD_BATCH_MAX", 4, raising=False)
+    monkeypatch.setattr("kvstore.raft.log.wal.LOAD_BATCH_MAX", 4)
     cluster = Cluster()
     cluster.start("a", "b")
     leader, wal = cluster.lead("a"), cluster.wal("a")
