@@ -69,7 +69,7 @@ def run_one(shared: SharedState, args: Args) -> Reply:
         # Fast path for the common case, which inlines the checks of the other branch.
         if (
             command is not None
-            and (count == command.count or 0 < -command.count <= count <= PREPAID_ARGS_MAX)
+            and (count == command.arity or 0 < -command.arity <= count <= PREPAID_ARGS_MAX)
             and (shared.writes or not command.writes)
         ):
             work.spend(

@@ -115,14 +115,14 @@ class Command(Struct, frozen=True):
 
     name: str
     run: CommandHandler
-    count: int
+    arity: int
     keys: KeySpec
     writes: bool
     timeout_parser: TimeoutParser | None
 
     def accepts(self, args: Args) -> bool:
         """Return whether `args`, which includes the command name, satisfies the arity."""
-        return len(args) == self.count if self.count >= 0 else len(args) >= -self.count
+        return len(args) == self.arity if self.arity >= 0 else len(args) >= -self.arity
 
 
 COMMANDS: dict[bytes, Command] = {}

@@ -28,7 +28,7 @@ from kvstore.redis.arguments.registry import SHORT_ARGS_MAX, meter_args
 from kvstore.redis.internal import effects, listings, uploads
 from kvstore.redis.node import counts
 from kvstore.redis.node.changes import read_changes
-from kvstore.redis.node.rights import get_redis_access
+from kvstore.redis.node.permissions import get_redis_access
 from kvstore.redis.node.time import UNCERTAINTY_MS_MAX, RedisTime
 from kvstore.redis.protocol import block_replies
 from kvstore.redis.protocol.errors import DAMAGED, RequestRefused

@@ -14,7 +14,7 @@ from kvstore.redis.arguments.registry import COMMANDS, UPLOAD, UPLOADED, frees_s
 from kvstore.redis.node import counts, time
 from kvstore.redis.node.clock import RedisClock
 from kvstore.redis.node.commands import NO_PERMISSION, Environment, is_forbidden, run_reads, run_writes
-from kvstore.redis.node.rights import could_forge, get_redis_access
+from kvstore.redis.node.permissions import could_forge, get_redis_access
 from kvstore.redis.protocol import block_replies
 from kvstore.redis.storage.database import REDIS_ROOT
 from kvstore.redis.touched import written_records

@@ -99,7 +99,7 @@ class SplitBudget:
     Without this limit, a request that adds one member to each of many sets could exceed its budget on every attempt.
     """
 
-    __slots__ = ("earned", "read", "read_bytes")
+    __slots__ = ("names_allowed", "names_read", "read_bytes")
 
     def __init__(self) -> None:
         self.names_allowed = _INITIAL_SPLIT_BUDGET

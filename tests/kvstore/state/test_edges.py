@@ -37,7 +37,7 @@ from kvstore.protocol.model import (
     Target,
     Txn,
 )
-from kvstore.redis.node.rights import could_forge, get_redis_access
+from kvstore.redis.node.permissions import could_forge, get_redis_access
 from kvstore.redis.storage.database import REDIS_ROOT
 from kvstore.state.access.keys import Access
 from kvstore.state.access.rights import Rights

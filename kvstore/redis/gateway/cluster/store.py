@@ -107,7 +107,7 @@ class PendingBlock:
     `block_replies.DEFERRED` instead of waiting for a write intent.
     """
 
-    __slots__ = ("block", "may_wait", "needs_log", "on_late", "on_reply", "size_bytes", "until", "writes")
+    __slots__ = ("block", "deadline", "may_wait", "needs_log", "on_late", "on_reply", "size_bytes", "writes")
 
     def __init__(self, block: Block, on_reply: OnReply, *, writes: bool, size_bytes: int, deadline: float) -> None:
         self.block = block

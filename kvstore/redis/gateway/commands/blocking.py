@@ -208,4 +208,4 @@ def _last_id(reply: bytes) -> bytes:
 
 for _name, _command in COMMANDS.items():
     if _command.timeout_parser is not None:
-        handler(_name.decode(), _command.count, Permission.KEYS)(run_blocking)
+        handler(_name.decode(), _command.arity, Permission.KEYS)(run_blocking)

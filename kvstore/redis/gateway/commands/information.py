@@ -165,8 +165,8 @@ _FIXED_SETTINGS = {
     "save": "",
     "timeout": "0",
 }
-# Redis tuning settings are accepted but have no effect. Each access key reads back the values that it has set.
 _SETTING_CHARS_MAX = 64  # valid values are numbers, `yes` or `no`
+# Redis tuning settings are accepted but have no effect. Each access key reads back the values that it has set.
 _IGNORED_SETTINGS = {
     "hash-max-listpack-entries",
     "hash-max-listpack-value",
@@ -254,8 +254,8 @@ def _normalize_event_flags(flags: str) -> str:
     """Return the event flags in Redis's canonical order. Raises `CommandError` for an unknown flag."""
     if set(flags) - set("A" + _EVENT_CLASSES + "KEmn"):
         raise CommandError(
-            f"ERR CONFIG SET failed (possibly related to argument '{_EVENTS_SETTING}') - Invalid event class character. Use "
-            "'Ag$lshzxeKEtmdn'."
+            f"ERR CONFIG SET failed (possibly related to argument '{_EVENTS_SETTING}') - Invalid event class "
+            "character. Use 'Ag$lshzxeKEtmdn'."
         )
     classes = _EVENT_CLASSES if "A" in flags else "".join(flag for flag in _EVENT_CLASSES if flag in flags)
     return ("A" if classes == _EVENT_CLASSES else classes) + "".join(flag for flag in "KEmn" if flag in flags)
@@ -271,8 +271,8 @@ def _describe_command(name: bytes) -> list[object] | None:
         if command.timeout_parser is not None:
             flags.append("blocking")
         keys = command.keys
-        return [name.lower(), command.count, flags, keys.first, keys.last, keys.step if keys.first else 0]
-    return None if gateway_handler is None else [name.lower(), gateway_handler.count, ["noscript"], 0, 0, 0]
+        return [name.lower(), command.arity, flags, keys.first, keys.last, keys.step if keys.first else 0]
+    return None if gateway_handler is None else [name.lower(), gateway_handler.arity, ["noscript"], 0, 0, 0]
 
 
 def _command_names() -> list[bytes]:

@@ -107,11 +107,11 @@ class Handler(Struct, frozen=True):
     - `arity`: the number of arguments, including the command name. A negative value is a minimum.
     - `permissions`: the required permission, or one per subcommand.
     - `is_local`: whether the handler can run without the store, which allows it in a transaction.
-    - `hint`: a hint appended to the error for an unknown subcommand.
+    - `hint`: text appended to the error for an unknown subcommand.
     """
 
     handle: HandlerFunction
-    count: int
+    arity: int
     permissions: Permission | Mapping[bytes, Permission]
     is_local: bool
     hint: str
@@ -128,7 +128,7 @@ class Handler(Struct, frozen=True):
 
     def check(self, args: Command) -> Permission:
         """Return the permission that a call requires. Raises `CommandError` for a bad subcommand or argument count."""
-        if len(args) != self.count if self.count >= 0 else len(args) < -self.count:
+        if len(args) != self.arity if self.arity >= 0 else len(args) < -self.arity:
             raise wrong_arity(args[0].decode(errors="replace"))
         if self.is_local and len(args) > _LOCAL_ARGUMENTS_MAX:
             raise CommandError(f"ERR this command is limited to {_LOCAL_ARGUMENTS_MAX} arguments; send fewer at a time")
@@ -879,7 +879,7 @@ class Connections:
         self.plain_commands = _plain_commands()
         self.statistics: dict[str, Statistics] = {}
         """Keyed by access key name, `LOCAL_ACCOUNT` for passwordless clients, or "" for unauthenticated ones."""
-        self._names = frozenset(name for name in (*COMMANDS, *HANDLERS) if not name.startswith(b"_"))
+        self._command_names = frozenset(name for name in (*COMMANDS, *HANDLERS) if not name.startswith(b"_"))
         self._needs_auth = needs_auth
         self._anonymous: dict[int, Connection] = {}  # oldest first; some may have logged in since
         self._next_warning_at = 0.0
@@ -895,12 +895,12 @@ class Connections:
 
     def statistics_for(self, user: str) -> Statistics:
         if user not in self.statistics:
-            self.statistics[user] = Statistics(self._names)
+            self.statistics[user] = Statistics(self._command_names)
         return self.statistics[user]
 
     def all_statistics(self) -> Statistics:
         """Return the combined statistics of all clients."""
-        total = Statistics(self._names)
+        total = Statistics(self._command_names)
         total.add(self.statistics.values())
         total.login_count = self.accepted_count
         return total

@@ -29,7 +29,7 @@ class CommandStats:
 class Statistics:
     """Counters for one access key. `calls` is keyed by uppercase command name, and `errors` by error code."""
 
-    __slots__ = ("_command_names", "calls", "errors", "logins", "received_bytes", "sent_bytes")
+    __slots__ = ("_command_names", "calls", "errors", "login_count", "received_bytes", "sent_bytes")
 
     def __init__(self, command_names: Container[bytes]) -> None:
         """Track only `command_names`, because clients can send any number of unknown names."""

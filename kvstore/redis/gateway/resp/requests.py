@@ -66,7 +66,7 @@ class RequestParser:
         "_remaining_args",
         "error",
         "has_more",
-        "oversized",
+        "size_error",
     )
 
     def __init__(self) -> None:

@@ -362,7 +362,7 @@ class Copy:
         self.work = Work()
         self.work.allow(_WORK_US_MAX)
         self.changes: dict[bytes, bytes | None] = {}
-        self._read: dict[bytes, None] = {}
+        self._keys_read: dict[bytes, None] = {}
         self._guessed: dict[Target, None] = {}
         self._id_count = 0
         self.loops = LoopPredictor()
@@ -371,7 +371,7 @@ class Copy:
     @property
     def watched(self) -> tuple[WatchedKey, ...]:
         """The keys that were read, with their revisions."""
-        return tuple(map(self._cache.watched, self._read))
+        return tuple(map(self._cache.watched, self._keys_read))
 
     @property
     def has_new_table(self) -> bool:
@@ -385,7 +385,7 @@ class Copy:
         """
         if any(type(guess) is Page for guess in self._guessed):
             self.check_guesses()
-        return [*self._read, *[guess for guess in self._guessed if type(guess) is bytes]]
+        return [*self._keys_read, *[guess for guess in self._guessed if type(guess) is bytes]]
 
     def expect(self, database: int, names: Iterable[bytes]) -> None:
         """Register keys that probably exist and will be read. A miss on any of them fetches them all."""
@@ -411,7 +411,7 @@ class Copy:
         if key not in cache.records and not cache.is_cached(key):
             self._handle_miss(key)
         if not key.startswith(self._internal_prefix):
-            self._read[key] = None
+            self._keys_read[key] = None
             cache.on_read(key)
         return cache.records.get(key)
 

@@ -344,7 +344,7 @@ class ScriptEngine:
         if self._failure is not None:  # the script caught the error that should have aborted it
             raise self._failure
         command = self._commands.get(args[0]) or self._commands.get(args[0].upper())
-        if command is None or not (len(args) == command.count or 0 < -command.count <= len(args)):
+        if command is None or not (len(args) == command.arity or 0 < -command.arity <= len(args)):
             return _invalid_call_error(args)
         if command.writes and not self._may_write:
             return CommandError("ERR Write commands are not allowed from read-only scripts.")

@@ -30,7 +30,7 @@ def declared_permissions() -> list[tuple[list[bytes], Permission]]:
     for name, spec in HANDLERS.items():
         if isinstance(spec.permissions, Permission):
             calls.append(
-                ([name, *ARGUMENTS.get(name, "0 " * (abs(spec.count) - 1)).encode().split()], spec.permissions)
+                ([name, *ARGUMENTS.get(name, "0 " * (abs(spec.arity) - 1)).encode().split()], spec.permissions)
             )
         else:
             calls += [([name, *subcommand.split()], permission) for subcommand, permission in spec.permissions.items()]

@@ -114,7 +114,7 @@ async def test_client_can_block_for_longer_than_the_command_timeout(
         pop = asyncio.ensure_future(redis.blpop(["queue"], 0))
         await _until_blocked(server, 1)
         for connection in server.connections.by_id.values():
-            connection.until = 0.0  # as if the command timeout had passed
+            connection.deadline = 0.0  # as if the command timeout had passed
         async with client(server) as other:
             await other.rpush("queue", "a")
         assert list(await pop) == ["queue", "a"]

@@ -38,7 +38,7 @@ def run_growing_batch(store: Store, first: Part, *later: Part, concurrent: str =
 
     store.requests = 0
     done = execute_task(
-        Run(ROOT, 1, [first], may_follow=True, may_grow=True), LUA, store.hints, store.mirror, handle_query
+        Run(ROOT, 1, [first], may_use_mirror=True, may_grow=True), LUA, store.hints, store.mirror, handle_query
     )
     assert isinstance(done, Done), done
     return done
@@ -93,7 +93,7 @@ def test_ttl_does_not_start_before_its_script_joins(source: str, guess: str) -> 
 
 
 def test_workers_draining_an_old_backlog_need_one_read_per_job(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.redis.gateway.scripts.hints._RUNS_MAX", 20)
+    monkeypatch.setattr("kvstore.redis.gateway.scripts.hints._CLEAR_INTERVAL_BATCHES", 20)
     store = Store(f"RPUSH jobs {numbers(200)}", f"MSET {numbers(200, 'job:{0} {0}')}")
     for _ in range(10):
         store.run(block("INCR other"))

@@ -30,6 +30,6 @@ async def test_gateway_is_ready_only_while_its_cluster_is_available(tmp_path: Pa
             writer.close()
         with (
             mock.patch.object(store, "run_commands", side_effect=Unavailable("no leader")),
-            mock.patch("kvstore.redis.gateway.gateway._READY_S", 0),
+            mock.patch("kvstore.redis.gateway.gateway._READINESS_GRACE_S", 0),
         ):
             assert [await status("/livez"), await status("/readyz")] == [200, 503]

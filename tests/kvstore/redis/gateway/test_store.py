@@ -46,7 +46,7 @@ async def test_command_is_not_sent_close_to_its_deadline() -> None:
     now = asyncio.get_running_loop().time()
 
     async def submit(name: bytes, seconds: float) -> asyncio.Task[tuple[bytes, int]]:
-        task = asyncio.create_task(store.execute(block(name), writes=True, until=now + seconds))
+        task = asyncio.create_task(store.execute(block(name), writes=True, deadline=now + seconds))
         await asyncio.sleep(0)
         await asyncio.sleep(0)
         return task
@@ -75,7 +75,9 @@ async def test_short_deadline_does_not_affect_other_commands() -> None:
     store = Store(cast(Client, cast(Any, client)), b"", Random(1))
     now, replies = asyncio.get_running_loop().time(), []
     for seconds in (1.4, 60):
-        store.run(block(b"n"), lambda reply, _: replies.append(reply), writes=False, size_bytes=1, until=now + seconds)
+        store.run(
+            block(b"n"), lambda reply, _: replies.append(reply), writes=False, size_bytes=1, deadline=now + seconds
+        )
     await until(lambda: client.sent)
     assert client.sent[-1][1] > 30
     for _, _, future in client.sent:
@@ -260,7 +262,7 @@ async def test_flush_has_a_timeout_per_step_and_reports_partial_success() -> Non
             task = asyncio.create_task(redis.run((b"FLUSHDB",)))
             await until(lambda: client.sent)
             for connection in gateway.connections.by_id.values():
-                connection.until = 0.0  # as if the first step had used up the timeout
+                connection.deadline = 0.0  # as if the first step had used up the timeout
             await respond_to_next(client, b":1\r\n")
             await until(lambda task=task: client.sent or task.done())  # type: ignore[misc]
             assert not task.done()

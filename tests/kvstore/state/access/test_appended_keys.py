@@ -12,7 +12,7 @@ from kvstore.protocol import limits, model
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import Add, Append, AppendResult, Delete, Put, Txn, append_key, append_position
-from kvstore.redis.node.rights import could_forge
+from kvstore.redis.node.permissions import could_forge
 from kvstore.server.writes import quota
 from tests.kvstore.state.model import error_code
 from tests.kvstore.state.node import StateNode

@@ -5,7 +5,7 @@ local bad_argument, fail, relocate = errors.bad_argument, errors.fail, errors.re
 local clock, create, resume, sethook = os.clock, coroutine.create, coroutine.resume, debug.sethook
 local error, type = error, type
 
--- The hook checks the clock every few thousand instructions. It polls Python less often, because Python may be busy.
+-- The hook checks the clock every few thousand instructions. It calls into Python less often, as that is slower.
 local HOOK_INTERVAL = 5000
 local POLL_INTERVAL_S = 0.01
 

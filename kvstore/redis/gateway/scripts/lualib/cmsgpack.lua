@@ -10,7 +10,7 @@ local next, select, type = next, select, type
 local DEPTH_MAX = 16
 local RESULTS_MAX = 7990 -- the most that a C function can return
 local READ_DEPTH_MAX = 4000 -- avoids a stack overflow
-local TOO_MANY = 'stack overflow (too many return values at once; use unpack_one or unpack_limit instead.)'
+local TOO_MANY_RESULTS = 'stack overflow (too many return values at once; use unpack_one or unpack_limit instead.)'
 local INFINITY = 1 / 0
 
 -- --- encoding -------------------------------------------------------------------------------------------------------
@@ -176,7 +176,7 @@ function read(data, pos, depth)
     if not tag then
         require_bytes(data, pos, 1)
     elseif depth > READ_DEPTH_MAX then
-        fail(TOO_MANY)
+        fail(TOO_MANY_RESULTS)
     end
     pos = pos + 1
     if tag >= 0xa0 and tag < 0xc0 and pos + tag - 0xa1 <= #data then -- most values are short strings
@@ -224,18 +224,18 @@ local function read_all(data, limit, offset)
     elseif offset > #data then
         fail('Start offset ' .. offset .. ' greater than input length ' .. #data .. '.')
     end
-    local has_slot = limit ~= 0 or offset ~= 0
-    limit = has_slot and limit or RESULTS_MAX + 1
-    local results, count, pos = {}, has_slot and 1 or 0, offset + 1
+    local returns_offset = limit ~= 0 or offset ~= 0
+    limit = returns_offset and limit or RESULTS_MAX + 1
+    local results, count, pos = {}, returns_offset and 1 or 0, offset + 1
     while pos <= #data and limit > 0 do
         count = count + 1
         results[count], pos = read(data, pos, 0)
         limit = limit - 1
         if count > RESULTS_MAX then
-            fail(TOO_MANY)
+            fail(TOO_MANY_RESULTS)
         end
     end
-    if has_slot then
+    if returns_offset then
         results[1] = pos > #data and -1 or pos - 1
     end
     return unpack(results, 1, count)

@@ -104,4 +104,4 @@ def trusted_guesses_are_never_checked(patches: Patches) -> None:
 @mutant("X18o", aim="scripts")
 def mirrors_miss_changes(patches: Patches) -> None:
     """A mirror skips the first entry's changes when it advances to the current revision."""
-    patches.rewrite(Mirror, "follow", ("*(changes.changed or ())", "*(changes.changed or ())[1:]"))
+    patches.rewrite(Mirror, "sync", ("*(changes.changed or ())", "*(changes.changed or ())[1:]"))

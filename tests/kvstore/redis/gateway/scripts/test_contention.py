@@ -245,7 +245,7 @@ def test_abandoned_intent_briefly_delays_only_its_own_keys(world: World, pop: Co
 
 
 def test_contention_queue_lasts_as_long_as_the_contention(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(contention, "_QUIET_S", 0.03)
+    monkeypatch.setattr(contention, "_QUIET_PERIOD_S", 0.03)
     primary = world.gateway()
     queues = primary.backend.runner_for(primary.backend.default_store)._queues
     world.loop("push", primary, PUSH)

@@ -33,9 +33,9 @@ class Sandbox:
         self.run_read = self.node.run_read
         self.requests = 0
 
-    def run(self, *parts: Part, may_follow: bool = False) -> Outcome:
+    def run(self, *parts: Part, may_use_mirror: bool = False) -> Outcome:
         self.requests = 0
-        return execute_task(Run(ROOT, 1, list(parts), may_follow), LUA, self.hints, Mirror(), self.handle_query)
+        return execute_task(Run(ROOT, 1, list(parts), may_use_mirror), LUA, self.hints, Mirror(), self.handle_query)
 
     def run_to_completion(self, *parts: Part) -> Done:
         outcome = self.run(*parts)

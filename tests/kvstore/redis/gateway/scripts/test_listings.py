@@ -28,7 +28,7 @@ from tests.support.stores import embedded_store
 SCAN_ALL = "local c = '0' repeat c = call('SCAN', c, 'MATCH', 'p*', 'COUNT', 1)[1] until c == '0'"
 
 
-@pytest.mark.parametrize("may_follow", [False, True], ids=["copy", "mirror"])
+@pytest.mark.parametrize("may_use_mirror", [False, True], ids=["copy", "mirror"])
 @pytest.mark.parametrize(
     ("listing", "conflicts", "harmless"),
     [
@@ -44,11 +44,11 @@ SCAN_ALL = "local c = '0' repeat c = call('SCAN', c, 'MATCH', 'p*', 'COUNT', 1)[
     ],
 )
 def test_commit_fails_if_a_listing_has_changed(
-    listing: str, conflicts: list[str], harmless: list[str], may_follow: bool
+    listing: str, conflicts: list[str], harmless: list[str], may_use_mirror: bool
 ) -> None:
     for concurrent in (*conflicts, *harmless):
         store = Store("MSET a 1 p1 1 p2 1")
-        done = store.batch(script(listing + " call('SET', 'result', 1)"), may_follow=may_follow)
+        done = store.batch(script(listing + " call('SET', 'result', 1)"), may_use_mirror=may_use_mirror)
         assert isinstance(done, Done), done
         store.run(block(concurrent))
         assert store.commit(done) is (concurrent in harmless), concurrent

@@ -49,9 +49,9 @@ class Store(Node):
             self.machine.applied_index + 1, 1, DATA, encode_entry(self.now_ms, calls, version, clocks)
         )
 
-    def batch(self, *parts: Part, may_follow: bool = True) -> Outcome:
+    def batch(self, *parts: Part, may_use_mirror: bool = True) -> Outcome:
         self.requests = 0
-        return execute_task(Run(ROOT, 1, list(parts), may_follow), LUA, self.hints, self.mirror, self.handle_query)
+        return execute_task(Run(ROOT, 1, list(parts), may_use_mirror), LUA, self.hints, self.mirror, self.handle_query)
 
     def run_to_completion(self, source: str, *keys: str) -> Done:
         outcome = self.batch(script(source, *keys))
@@ -287,7 +287,7 @@ class NodePair:
             assert done.replies == plain.run(Block(database, 3, tuple(map(tuple, commands)))), commands
         else:  # the node runs only the write commands, so compare with an unmirrored batch
             self.outcomes["commands" if done.writes else "reads"] += 1
-            other = plain.batch(part, may_follow=False)
+            other = plain.batch(part, may_use_mirror=False)
             assert isinstance(other, Done)
             assert (done.replies, done.commands) == (other.replies, other.commands), commands
             assert plain.commit(other)

@@ -78,7 +78,7 @@ async def test_joining_script_is_limited_by_the_batch_timeout(monkeypatch: pytes
         endless = Part(0, 2, [[b"EVAL", ENDLESS.encode(), b"0"]], [])
         return MoreParts([endless]) if query.kind == "more" else store.handle_query(query)
 
-    run = Run(b"redis/", 1, [Part(0, 2, [[b"EVAL", b"return 1", b"0"]], [])], may_follow=True, may_grow=True)
+    run = Run(b"redis/", 1, [Part(0, 2, [[b"EVAL", b"return 1", b"0"]], [])], may_use_mirror=True, may_grow=True)
     async with Sandboxes().acquire("shop", asyncio.get_running_loop().time() + PATIENCE_S) as sandbox:
         outcome = await asyncio.wait_for(sandbox.run(run, handle_query, PATIENCE_S), PATIENCE_S / 4)
     assert isinstance(outcome, Failed)
