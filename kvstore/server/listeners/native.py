@@ -657,8 +657,10 @@ class _Connection(asyncio.Protocol):
             for _ in range(_EXPIRED_PER_PASS):
                 if (body := throttle.pop_expired(now)) is None:
                     break
-                message = f"waited {QUEUE_TIMEOUT_S:g} s for the rate limit of {listener.rate} requests per second "
+                message = (
+                    f"waited {QUEUE_TIMEOUT_S:g} s for the rate limit of {listener.rate} requests per second "
                     "per connection"
+                )
                 self._reject_request(body, Unavailable(message, code="overloaded"))
         except Refused as error:
             self._reject(error)

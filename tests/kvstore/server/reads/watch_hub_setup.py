@@ -72,7 +72,7 @@ class FakeConnection:
 
 
 class SlowConnection(FakeConnection):
-    """A connection that, like a real one, is congested while more than `native.CONGESTION_THRESHOLD_BYTES` are unread."""
+    """A connection that is congested while more than `native.CONGESTION_THRESHOLD_BYTES` are unread."""
 
     def __init__(self) -> None:
         super().__init__()

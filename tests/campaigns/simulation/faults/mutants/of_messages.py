@@ -42,7 +42,7 @@ def resent_prefix_truncates(patches: Patches) -> None:
     patches.rewrite(
         Guard,
         "_append_entries",
-        ("        if log.term_at(prev_index + matched + 1) != term:\n            break", "        break"),
+        ("        if log.term_at(prev_index + matched_count + 1) != term:\n            break", "        break"),
     )
 
 

@@ -103,7 +103,7 @@ def stamp_is_the_wall_clock(patches: Patches) -> None:
     patches.rewrite(
         LogClock,
         "_limit_ms",
-        ("return min(wall_ms, self._base_ms + (now - self._base_at) * 1000.0 * _RATE)", "return wall_ms"),
+        ("return min(wall_ms, self._base_ms + (now - self._base_at) * 1000.0 * _CLOCK_RATE_MAX)", "return wall_ms"),
     )
 
 

@@ -115,7 +115,7 @@ def torn_tail_is_refused(patches: Patches) -> None:
         "read_records",
         (
             "return records, Tail(offset, position, batch_start, used_bytes - offset)",
-            "raise Damaged(offset, reason)",
+            "raise SegmentDamaged(offset, reason)",
         ),
         imported_by=(wal_module,),
     )
@@ -221,7 +221,9 @@ def sync_covers_later_entries(patches: Patches) -> None:
 @mutant("D17")
 def truncation_is_not_recorded(patches: Patches) -> None:
     """A truncation happens in memory only."""
-    patches.rewrite(Wal, "truncate_from", ('self._write(RecordKind.TRUNCATE, index if keep else 0, 0, b"")', "pass"))
+    patches.rewrite(
+        Wal, "truncate_from", ('self._write(RecordKind.TRUNCATE, index if keep_count else 0, 0, b"")', "pass")
+    )
 
 
 @mutant("D18", aim="removed segments")

@@ -122,7 +122,7 @@ def log_is_dropped_up_to_the_applied_entry(patches: Patches) -> None:
     patches.rewrite(
         StateFlusher,
         "_on_flush_done",
-        ("self._wal.drop_before(needed, LOG_TAIL_BYTES)", "self._wal.drop_before(index, 0)"),
+        ("self._wal.drop_before(needed_index, LOG_TAIL_BYTES)", "self._wal.drop_before(index, 0)"),
     )
 
 
