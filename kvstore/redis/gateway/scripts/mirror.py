@@ -43,7 +43,7 @@ _TTL_MS_MIN = 10 * _COMMIT_DELAY_MS_MAX
 _UNCOMMITTED_KEYS_MAX = 4096
 # After this many batches without a wrong guess, guesses are verified only at commit. A wrong guess then forces the
 # whole batch to be retried.
-_TRUST_THRESHOLD_BATCHES = 8
+_TRUST_THRESHOLD = 8
 # A table's page size carries over from the previous batch, up to this limit.
 _FIRST_PAGE_MAX = 512
 
@@ -124,7 +124,7 @@ class Mirror(RecordCache):
     @property
     def is_trusted(self) -> bool:
         """Whether recent guesses have been reliable enough to defer verification to the commit."""
-        return self._correct_streak >= _TRUST_THRESHOLD_BATCHES
+        return self._correct_streak >= _TRUST_THRESHOLD
 
     def record_guesses(self, *, all_correct: bool) -> None:
         self._correct_streak = self._correct_streak + 1 if all_correct else 0

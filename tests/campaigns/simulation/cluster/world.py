@@ -164,7 +164,7 @@ def _small_limits(rng: Random, overrides: Mapping[str, int]) -> Iterator[None]:
         (redis_counts, "CHILDREN_MAX", 3),
         (redis_elements, "UNINDEXED_LENGTH_MAX", 4),
         # Make gateways trust their scripts' guesses sooner, leaving validation to the commit.
-        (mirror, "_TRUST_THRESHOLD_BATCHES", rng.choice([0, 1])),
+        (mirror, "_TRUST_THRESHOLD", rng.choice([0, 1])),
         # Send even short TTLs as effects, and reject late effects only if something else is wrong.
         (mirror, "_TTL_MS_MIN", 0),
         (mirror, "_COMMIT_DELAY_MS_MAX", 5_000),

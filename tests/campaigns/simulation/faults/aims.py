@@ -123,7 +123,7 @@ AIMS: dict[str, Aim] = {
     "cut revisions": _aim("cut in a revision", 8, 0.5, "watches", limits={"FRAME_BYTES": 40}),
     "changing rights": _aim("delay, isolate, slow apply", 15, 1.0, "access"),
     # --- Redis
-    "scripts": _aim("delay", 6, 2.0, "redis keys, raffle", limits={"SMALL_MEMBERS_MAX": 2, "_TRUST_THRESHOLD_BATCHES": 0}),
+    "scripts": _aim("delay", 6, 2.0, "redis keys, raffle", limits={"SMALL_MEMBERS_MAX": 2, "_TRUST_THRESHOLD": 0}),
     "slow scripts": _aim(
         "slow apply, delay", 12, 0.15, "redis keys", weights={"delay": 6}, limits={"SMALL_MEMBERS_MAX": 2}
     ),

@@ -308,7 +308,7 @@ def test_random_commands_leave_the_same_records_as_on_a_node(
             monkeypatch.setattr("kvstore.redis.internal.expiry._SWEEP_BATCH_MAX", 500)
         monkeypatch.setattr("kvstore.redis.gateway.scripts.copy._PAGE_MIN", 2)
         monkeypatch.setattr("kvstore.redis.gateway.scripts.copy._PAGES_BEFORE_GUESSING", seed)
-        monkeypatch.setattr("kvstore.redis.gateway.scripts.mirror._TRUST_THRESHOLD_BATCHES", seed)
+        monkeypatch.setattr("kvstore.redis.gateway.scripts.mirror._TRUST_THRESHOLD", seed)
     nodes, steps = NodePair(kind, seed), length(short=30, long=250)
     for _ in range(steps):
         nodes.step()
