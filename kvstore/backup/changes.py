@@ -190,8 +190,9 @@ class Replay:
         assert self._at_ms is not None
         if timed_commit.earliest_ms <= self._at_ms < timed_commit.latest_ms:
             raise Refused(
-                f"revision {timed_commit.commit.revision} was committed between {format_time(timed_commit.earliest_ms)} and "
-                f"{format_time(timed_commit.latest_ms)}; the exact time is unknown because of an outage or a clock change. "
+                f"revision {timed_commit.commit.revision} was committed between "
+                f"{format_time(timed_commit.earliest_ms)} and {format_time(timed_commit.latest_ms)}; "
+                "the exact time is unknown because of an outage or a clock change. "
                 f"Use --revision {self.revision} for the state before it, or choose another time",
                 code="backup_time_unclear",
             )
@@ -210,8 +211,8 @@ class Replay:
             leases.append(SavedLease(lease, ttl_ms, max(0, min(ttl_ms, remaining_ms)), renewal.owner if renewal else 0))
         if unknown_expiry_count:
             self.warnings.append(
-                f"{unknown_expiry_count} leases ended before the backup could record their expiry times. Their records are "
-                f"restored, but expire within {max(0, self._seen_ms - self.time_ms) // 1000 + 1} s of startup"
+                f"{unknown_expiry_count} leases ended before the backup could record their expiry times. Their records "
+                f"are restored, but expire within {max(0, self._seen_ms - self.time_ms) // 1000 + 1} s of startup"
             )
         return tuple(leases)
 

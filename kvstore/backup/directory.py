@@ -489,7 +489,7 @@ class DirectoryReader:
     def _access_steps(
         self, base_chain: Chain, first_base: Base, warn: Callable[[str], None]
     ) -> Iterator[tuple[AccessStep, bool]]:
-        """Yield `(step, is_same_chain)` for every step from the base `first_base` onwards, including later chains.
+        """Yield `(step, is_same_chain)` for every step from `first_base` onwards, including later chains.
 
         If later steps are unreadable, warn and resume at the next base, whose first step contains all access keys.
         """

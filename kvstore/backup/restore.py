@@ -119,9 +119,9 @@ class StateBuilder:
     def finish(self, revision: int, log_time_ms: int, members: bytes, command_time: object = None) -> None:
         """Write the metadata for a backup of `revision` taken at `log_time_ms`, and flush the storage.
 
-        Leases resume from that time. `members` is the encoded Raft configuration, and `command_time` (Redis time) is from the
-        extension, or is None if the backup lacks it. The cluster version is set to `OLDEST`, because members may be
-        restored by different releases.
+        Leases resume from that time. `members` is the encoded Raft configuration. `command_time` is the state of Redis
+        time, or None if the backup lacks it. The cluster version is set to `OLDEST`, because members may be restored by
+        different releases.
         """
         index, start_revision = first_index(revision), revision + RESTORED_AHEAD
         epoch = Epoch(0, start_revision + 1, log_time_ms)

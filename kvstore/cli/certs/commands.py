@@ -220,15 +220,15 @@ def _create_or_renew(directory: Path, name: str, kind: str, addresses: tuple[str
         )
     path, now = directory / f"{name}.pem", datetime.now(UTC)
     if path.exists():
-        old_cert = read_certificate(path)
-        if old_cert.of != kind:
+        existing = read_certificate(path)
+        if existing.of != kind:
             raise StartupError(
-                f"{path} is a {old_cert.of} certificate: choose another name for this {kind}; nothing was changed",
+                f"{path} is a {existing.of} certificate: choose another name for this {kind}; nothing was changed",
                 code="certificate_mismatch",
             )
-        addresses = addresses or tuple(host for host in old_cert.addresses if host not in _implicit_addresses(old_cert))
-        if timedelta(0) < old_cert.made + _SECOND - now < timedelta(minutes=1):
-            now = old_cert.made + _SECOND  # `revoke --older` needs distinct issue times, which are in whole seconds
+        addresses = addresses or tuple(host for host in existing.addresses if host not in _implicit_addresses(existing))
+        if timedelta(0) < existing.made + _SECOND - now < timedelta(minutes=1):
+            now = existing.made + _SECOND  # `revoke --older` needs issue times a second apart
     try:
         pair = issue(
             authority, name, None if kind == "client" else addresses, days, is_server=kind == "server", now=now
@@ -434,14 +434,14 @@ def revoke(
     path = Path(directory) / f"{name}.pem"
     next_second = cutoff = datetime.now(UTC).replace(microsecond=0) + _SECOND
     if older or path.exists():
-        latest_cert = read_certificate(path)
-        if latest_cert.name != name or latest_cert.of not in ("node", "client"):
+        cert = read_certificate(path)
+        if cert.name != name or cert.of not in ("node", "client"):
             raise Refused(
-                f"{path} is the certificate of the {latest_cert.of} {latest_cert.name!r}. Only node and client certificates can "
+                f"{path} is the certificate of the {cert.of} {cert.name!r}. Only node and client certificates can "
                 "be revoked, using the name they were issued to. Nodes never accept server certificates; to distrust "
                 "a CA, remove it from ca.pem"
             )
-        cutoff = latest_cert.made if older else max(cutoff, latest_cert.made + _SECOND)
+        cutoff = cert.made if older else max(cutoff, cert.made + _SECOND)
 
     async def run(client: Client) -> None:
         client_path = parse_cluster(connection.endpoints).certificate

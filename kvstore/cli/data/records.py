@@ -217,8 +217,8 @@ async def delete_paged(client: Client, start: bytes, end: bytes | None) -> model
             if not deleted_count:
                 raise
             raise OutcomeUnknown(
-                f"at least {deleted_count:,} records were deleted, but some may remain. Run the command again to delete the "
-                f"rest. It failed with: [{error.code}] {error.message}"
+                f"at least {deleted_count:,} records were deleted, but some may remain. Run the command again to "
+                f"delete the rest. It failed with: [{error.code}] {error.message}"
             ) from error
         deleted_count += result.deleted
         if not page.more:

@@ -98,7 +98,7 @@ def format_key(key: bytes, encoding: str) -> str:
 
 
 def _key_to_text(key: bytes, encoding: str) -> tuple[str, str]:
-    """Convert a key like `to_text`, but return a tuple key as its display form with the encoding "tuple" (UTF-8 only)."""
+    """Convert a key like `to_text`. With UTF-8, return a tuple in its display form, with the encoding `tuple`."""
     text = format_key(key, encoding)
     return (text, "tuple") if text.startswith("(") else to_text(key, encoding)
 

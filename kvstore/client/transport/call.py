@@ -349,7 +349,7 @@ class AdminCall(Call):
 class Dispatcher:
     """Sends and retries calls, and enforces their deadlines."""
 
-    __slots__ = ("_deadlines", "_loop", "_next_id", "_pool", "_reads", "_rng")
+    __slots__ = ("_deadlines", "_loop", "_next_id", "_pool", "_read_count", "_rng")
 
     def __init__(
         self,

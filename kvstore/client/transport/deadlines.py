@@ -25,7 +25,7 @@ class Expiring(Protocol):
 
 
 class Deadlines:
-    __slots__ = ("_due", "_loop", "_slots", "_timer", "_timer_slot")
+    __slots__ = ("_loop", "_slot_heap", "_slots", "_timer", "_timer_slot")
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop

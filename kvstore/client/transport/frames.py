@@ -4,7 +4,7 @@ Responses are delivered through callbacks, with no task or future per request. F
 are coalesced into one write, and are buffered here under backpressure. `session.py` and `call.py` limit their number.
 
 A node that goes silent with responses outstanding is probed and reported to the pool, which may close the connection
-early if it knows of a new leader. Otherwise the connection is closed after `SILENCE_TIMEOUT_S`, so that a frozen process or a
+early if it knows of a new leader. Otherwise it is closed after `SILENCE_TIMEOUT_S`, so that a frozen process or a
 network partition does not consume a call's entire timeout.
 
 As in `asyncpg.protocol`, the protocol object is the connection, and callers use it directly.

@@ -22,7 +22,7 @@ suitable link is ready.
 - With a `cluster_file`, a cluster must also be the pinned one, or list it as an ancestor in its status.
 - Members are discovered automatically, and forgotten when they leave. Configured endpoints are never forgotten.
 - If the leader cannot be reached within `RELAY_AFTER_S`, its requests are forwarded by another node, the *relay*, and a
-  direct connection is retried every `DIRECT_RETRY_INTERVAL_S`. A node qualifies only if its latest status has `relays` set, and
+  direct connection is retried periodically. A node qualifies only if its latest status has `relays` set, and
   statuses are refreshed after losing the leader.
 - An address that no member advertises may be a load balancer. If the node behind it has no leader for `REDIAL_AFTER_S`
   while calls need one, the client reconnects in the hope of reaching a different node.
@@ -109,7 +109,7 @@ class Link:
     """The connection state for one address. It also acts as the receiver for its own handshake and probes."""
 
     __slots__ = (
-        "_failures",
+        "_failure_count",
         "_handshake_rejected",
         "_handshake_timer",
         "_opening_since",
@@ -120,11 +120,11 @@ class Link:
         "channel",
         "deposed",
         "is_configured",
+        "is_probing",
         "last_error",
         "leaderless_since",
         "name",
         "no_leader_reason",
-        "probing",
         "rejection",
         "relays",
         "retry_at",
@@ -562,7 +562,7 @@ class Pool:
         return self._leader is not None and self._leader.state is not LinkState.IDLE
 
     def _close_if_deposed(self, link: Link) -> None:
-        """Close the link to a silent former leader, so that its calls fail over without waiting for `SILENCE_S`."""
+        """Close the link to a silent former leader, so that its calls fail over before `SILENCE_TIMEOUT_S`."""
         if link.deposed and link.channel is not None and link.channel.silent:
             link.close("the node is unresponsive and no longer the leader")
 

@@ -57,7 +57,7 @@ _RENEW_REQUEST = codec.encode_request(KeepSession())
 class Session:
     """The id and sequence numbers of one session."""
 
-    __slots__ = ("_acked_out_of_order", "acked_below", "id", "next_seq", "used")
+    __slots__ = ("_acked_out_of_order", "acked_below", "id", "next_seq", "was_used")
 
     def __init__(self, id: int) -> None:
         self.id = id

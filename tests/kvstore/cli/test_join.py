@@ -48,7 +48,7 @@ class FakeJoiningNode:
 
 async def test_stalled_join_logs_its_advertised_address(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(join, "_STALL_WARNING_INTERVAL_S", 0.0)
-    monkeypatch.setattr(join, "_POLL_S", 0.001)
+    monkeypatch.setattr(join, "_POLL_INTERVAL_S", 0.001)
     node, log = FakeJoiningNode(), RecordingLog()
     task = asyncio.ensure_future(
         join._catch_up(node.as_client(), cast(ServerNode, node), LEARNER, log, lambda *_: None, False)

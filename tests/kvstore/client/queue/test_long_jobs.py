@@ -361,7 +361,7 @@ async def test_slow_handler_fails_on_repeated_conflicts_without_taking_intent(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("kvstore.client.transactions.intents.HOLD_MS_MAX", 5)
-    monkeypatch.setattr("kvstore.client.queue.attempts._SLOW_S", 0.005)
+    monkeypatch.setattr("kvstore.client.queue.attempts._SLOW_HANDLER_THRESHOLD_S", 0.005)
     intent_calls: list[object] = []
     acquire_intent: Callable[..., Awaitable[bool]] = RetryState._acquire_intent
 
