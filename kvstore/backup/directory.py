@@ -481,8 +481,8 @@ class DirectoryReader:
         ]:
             replay.warnings.append(
                 "this state is from after a rollback of the cluster's disks, which may have reinstated removed "
-                f"access keys. The lost changes are in chain {' and '.join(lost_chains)}; `kvstore backup --check` lists all "
-                "chains"
+                f"access keys. The lost changes are in chain {' and '.join(lost_chains)}; `kvstore backup --check` "
+                "lists all chains"
             )
         return replay
 

@@ -215,7 +215,8 @@ def _create_or_renew(directory: Path, name: str, kind: str, addresses: tuple[str
     ca_expiry = read_certificate(directory / "ca.pem").valid_until
     if ca_expiry < datetime.now(UTC):
         raise StartupError(
-            f"the CA in {directory} expired on {ca_expiry:%Y-%m-%d}, invalidating all of its certificates: {_RENEW_CA_ADVICE}",
+            f"the CA in {directory} expired on {ca_expiry:%Y-%m-%d}, invalidating all of its certificates: "
+            f"{_RENEW_CA_ADVICE}",
             code="certificate_expired",
         )
     path, now = directory / f"{name}.pem", datetime.now(UTC)

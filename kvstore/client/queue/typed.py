@@ -144,8 +144,8 @@ class QueueLayout(Generic[T]):
             new_prefix, old_prefix = show_key(self.queue.prefix), show_key(self.old_prefix)
             raise Refused(
                 f"{error.message}. Since version 2.0.0, this queue is stored under {new_prefix}: grant the key "
-                f"--read-write '{new_prefix}' with `kvstore access change`. If the queue was used with version 1.0.0, also "
-                f"keep --read-write '{old_prefix}' until its jobs have been moved",
+                f"--read-write '{new_prefix}' with `kvstore access change`. If the queue was used with version 1.0.0, "
+                f"also keep --read-write '{old_prefix}' until its jobs have been moved",
                 code=error.code,
             ) from None
 

@@ -78,7 +78,7 @@ async def test_increments_apply_at_most_once_under_random_faults(seed: int) -> N
             final = (await kv.add(b"n", 0, timeout=20)).value
             assert kv._loop_state().sessions._in_flight_bytes == 0
             assert not kv._loop_state().sessions._queue
-            assert kv._loop_state().dispatcher._reads == 0
+            assert kv._loop_state().dispatcher._read_count == 0
 
     acknowledged = [outcome.value for outcome in outcomes if isinstance(outcome, AddResult)]
     in_doubt = [outcome for outcome in outcomes if isinstance(outcome, (OutcomeUnknown, asyncio.CancelledError))]
