@@ -119,7 +119,7 @@ class StateBuilder:
     def finish(self, revision: int, log_time_ms: int, members: bytes, command_time: object = None) -> None:
         """Write the metadata for a backup of `revision` taken at `log_time_ms`, and flush the storage.
 
-        Leases resume from that time. `members` is the encoded Raft configuration. `command_time` is the state of Redis
+        Leases resume from that time. `members` is the encoded Raft configuration. `command_time` is the saved command
         time, or None if the backup lacks it. The cluster version is set to `OLDEST`, because members may be restored by
         different releases.
         """

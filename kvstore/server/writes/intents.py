@@ -24,7 +24,7 @@ cost per write is one check of `WriteIntents.granted`.
 - A write waits for the intents that read its keys, but only for those already granted when it arrived.
 - The holder's own commit also waits, until `IntentEnd` identifies it. It then goes first, unless it also writes a key
   that another client's intent reads.
-- A `RunCommands` carries command blocks from many Redis clients. With `defers` it never waits: the leader replaces
+- A `RunCommands` carries command blocks from many gateway clients. With `defers` it never waits: the leader replaces
   each conflicting block with a marker. The session's cached response then shows which blocks ran, even after a retry.
 
 **Limits**
