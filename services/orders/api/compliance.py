@@ -53,8 +53,8 @@ from services.shared.store.owners import Service
 from services.shared.store.records import encode, read_values
 
 _WEBP: Final = "image/webp"
-_LISTED_BRANDS_MAX: Final = 200  # enough to work through; further brands appear as these are completed
-_LISTED_PRODUCTS_MAX: Final = 20  # each can take up 400 KB and have 250 variants
+_LISTED_BRANDS_MAX: Final = 200  # not paginated, but brands without a manufacturer sort first
+_LISTED_PRODUCTS_MAX: Final = 20  # a product can take up 400 KB and have 250 variants
 _CONFIRM_BATCH_SIZE: Final = 50  # one transaction per product, and a request should take only a few seconds
 
 Language = Annotated[str, Meta(pattern=r"\A[a-z]{2}\Z", description="A language code (ISO 639-1).", examples=["de"])]
@@ -149,7 +149,7 @@ class ComplianceApi:
         if body.country not in COUNTRIES:
             raise field_problem("/country", "invalid_value", "Use an ISO 3166-1 country code, such as DE")
         if (person or body).country not in EU_COUNTRIES:
-            detail = "A responsible person must be based in the EU, and is required if the manufacturer is not"
+            detail = "A responsible person must be based in the EU. Manufacturers outside the EU must name one"
             raise field_problem("/responsible_person/country", "needs_responsible_person", detail)
         await self._change_manufacturer(call, query.brand, convert(to_builtins(body), StoredManufacturer))
         return json_response(encode(body))

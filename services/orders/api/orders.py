@@ -242,7 +242,7 @@ class OrderEndpoints:
             current_body = paid_body(placed, result[0]) if result is not None and not response.is_replay else None
             if current_body is None and (record := await self._store.get(order_key(placed.id))) is not None:
                 order = decode_order(record.value)
-                # A replay must not bypass a revocation.
+                # If the guest's link was revoked, a replayed request must not reveal the order's current state.
                 current_body = None if order.withdrawn_links else encode_order_body(order)
         except kvstore.KvError:  # an error would suggest that no order was placed, and the client might pay twice
             return response
@@ -302,7 +302,7 @@ class OrderEndpoints:
             self._store.get_many((item_key(line.sku) for line in order.lines), level="local"),
         )
         items = await decode_intact(self._store, records, decode_item)
-        has_contact = full_order.address and order.user_id == call.caller.user_id  # a read by staff must be audited
+        has_contact = full_order.address and order.user_id == call.caller.user_id  # staff reads need auditing
         issued = summaries.get(id, [])
         body = OrderPageBody(
             **asdict(overview),
@@ -681,7 +681,7 @@ class OrderEndpoints:
         )
 
     async def _order(self, call: Call, order_id: int) -> tuple[Order, int]:
-        # `verify_guest` has read the order with a quorum during this request.
+        # For a guest, a local read is enough: `verify_guest` has already read the order with a quorum.
         level: kvstore.Level = "local" if is_guest(call.caller.user_id) else "linearizable"
         record = await self._store.get(order_key(order_id), level=level)
         order = decode_order(record.value) if record is not None else None

@@ -66,8 +66,8 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import encode
 
-# A webhook that echoes a response is ignored only up to this age. An older one indicates an outage, so the request's
-# job may be in a long backoff or dead-lettered.
+# A webhook that echoes a response is ignored only up to this age. An older one indicates an outage, during which the
+# request's job may have backed off or been dead-lettered, so it triggers a lookup.
 _ECHO_AGE_MAX_MS: Final = 30_000
 
 Number = Annotated[int, Meta(ge=1, le=999_999)]
@@ -259,7 +259,8 @@ class PaymentEndpoints:
             return draft.put(payment, network=network)
 
         async def start_payment() -> Response:
-            # Try without reading the limits, since cards rarely change the reservation.
+            # First try without reading the reservation limits, which card payments rarely need. Then try with them, and
+            # finally without a reservation.
             with suppress(ReservationLimitExceeded):
                 return await self._orders.change(call.command, call.caller, id, pay, UNSET)
             order = (await self._orders.read_for(call.caller, id)).order

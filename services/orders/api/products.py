@@ -389,7 +389,7 @@ def _is_for_sale(product: Product) -> bool:
 
 
 def _is_anonymous(call: Call) -> bool:
-    return "Authorization" not in call.request.headers  # API keys may have no caller, but must read their own writes
+    return "Authorization" not in call.request.headers  # check the header, because an API key may have no `Caller`
 
 
 def is_from_staff(call: Call) -> bool:

@@ -1,7 +1,4 @@
-"""Endpoints for shop settings: name, logo, legal texts, emails and the setup checklist.
-
-This content speaks for the owner, so only admins can change it, and every change is audited.
-"""
+"""This content is published in the owner's name, so only admins can change it. Every change is audited."""
 
 from __future__ import annotations
 

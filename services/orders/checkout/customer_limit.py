@@ -22,7 +22,7 @@ from services.shared.problems import Problem
 from services.shared.store.records import read_values
 
 _DAY_MS: Final = 24 * 3600 * 1000
-_SCANNED_MAX: Final = 100  # recent orders; a customer with more has paid for most of them
+_SCANNED_MAX: Final = 100  # a customer with more recent orders than this has paid for most of them
 _SEEN_USERS_MAX: Final = 10_000  # about 1 MB; an evicted customer's order costs one extra round trip
 
 

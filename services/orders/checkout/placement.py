@@ -12,7 +12,7 @@ The transaction commits only if these conditions hold (its *comparisons*):
 It writes:
 
 - `Add(on_hand, -quantity, min=0)` for each stock-tracked product, so insufficient stock aborts the transaction;
-- `Add(reserved, +quantity)` for each of them, unless the order is paid immediately (`records/stock.py`);
+- `Add(reserved, +quantity)` for each, unless the order is free or includes an online payment (`records/stock.py`);
 - the long-reservation counters. If one would exceed its limit, the order is retried without a reservation, which checks
   the stock but claims neither stock nor coupon (`unpaid_budget.py`);
 - `Add(uses, 1, max=limit)` for the coupon, if any;
@@ -299,7 +299,7 @@ class OrderPlacement:
     async def _original_response(self, order_id: int, expires_ms: int) -> bytes:
         """Rebuild the original response body for a retried request."""
         record = await self._store.get(order_key(order_id))
-        assert record is not None, "orders are written with their idempotency record and never deleted"
+        assert record is not None, "expected an order for the idempotency record"
         return placed_body(decode_order(record.value), expires_ms)
 
     async def _with_canonical_skus(self, lines: tuple[OrderLineInput, ...]) -> tuple[OrderLineInput, ...]:

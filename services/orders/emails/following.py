@@ -32,10 +32,11 @@ from services.shared.work import jobs
 
 BATCH_SIZE: Final = 16  # emails per job; larger batches save little, and a crash resends the whole batch
 POLL_INTERVAL_S: Final = 2.0  # alerts have no event, so they are polled
-# The delay after a step, per email found. Above ten emails a second the delay keeps growing, so that batches fill up.
+# After each step, the follower sleeps this long per email found, up to the maximum. Under load, more emails then
+# accumulate between steps, so that batches fill up.
 _LINGER_S: Final = 0.1
 _LINGER_MAX_S: Final = 1.0
-# A few milliseconds of CPU time. A read returns at most 1 MiB, so its emails fit in one transaction.
+# Takes a few milliseconds of CPU time. A read returns at most 1 MiB, so its emails fit in one transaction.
 _RECORDS_PER_STEP: Final = 1000
 
 log = structlog.get_logger("services.orders")
@@ -108,7 +109,8 @@ class NotificationFollower:
         if is_digest_due:
             writes += await flush_digest(store, unsent, kinds)
         if (value := encode(unsent)) != (stored.value if stored else encode(Unsent())):
-            # Use the reserve: a full store cannot delete old events until the cursor advances.
+            # Use the store's reserved capacity, because a full store cannot delete old events until the cursor
+            # advances.
             writes += [kvstore.Put(UNSENT_KEY, value), use_reserve(Service.ORDERS)]
             is_digest_due &= (await store.txn([kvstore.unchanged(UNSENT_KEY, revision_of(stored))], writes)).succeeded
         if is_digest_due:

@@ -33,12 +33,12 @@ from services.shared.work import jobs
 
 INTERVAL_MS: Final = 600_000  # 144 emails a day, however many orders an attacker places
 BURST_SIZE: Final = 5
-_LISTED_MAX: Final = 10  # orders per heading; the rest are visible in the back office
+_LISTED_MAX: Final = 10  # the rest are visible in the back office
 _DAY_MS: Final = 24 * 3600_000
 _DEAD_LETTERS: Final = "parked_jobs"  # a pseudo-alert, raised while any dead letter exists
 
 _ATTENTION: Final = "attention"
-# Notices in `_KINDS` get their own heading in the template. All others fall under `_HELD` or `_ATTENTION`.
+# Notices listed in `_KIND_BY_HEADING` get their own heading. The rest go under the "held" or "attention" heading.
 _HELD: Final = "held"
 _KINDS: Final[dict[str, OwnerMailKind]] = {
     **dict.fromkeys((HoldReason.CHARGED_BACK, _HELD, _ATTENTION, Step.SEND_REFUND), OwnerMailKind.ATTENTION),

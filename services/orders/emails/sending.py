@@ -85,8 +85,8 @@ class OrderEmails:
 
     async def _handle_batch(self, run: JobRun) -> None:
         emails = [email_job(email) for email in convert(run.job.arguments["emails"], list[DueEmail])]
-        # On a retry, split the batch. Otherwise one email that crashes the process would get the others resent for
-        # days.
+        # On a retry, split the batch into individual jobs. Otherwise, if one email crashes the process, every retry
+        # would resend the others.
         if run.job.attempt:
             await run.finish(success=[_QUEUE.write(job) for job in emails])
             return

@@ -87,7 +87,7 @@ async def guest_number(personal: PersonalData, name: str) -> int:
 
 async def signed_token(personal: PersonalData, order_id: int, user_id: int, withdrawn_links: int = 0) -> str:
     """Return a URL-safe access token for a guest order."""
-    assert user_id in GUEST_IDS, "an order link must not bypass account sign-in"
+    assert user_id in GUEST_IDS, "expected a guest id: an order link must not bypass account sign-in"
     payload = f"{GUEST_TOKEN_PREFIX}{order_id}-{user_id}-{withdrawn_links}"
     return f"{payload}-{await personal.pseudonym(f'order link {payload}')}"
 

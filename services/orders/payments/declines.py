@@ -61,8 +61,8 @@ log = structlog.get_logger("services.orders")
 class DeclineCounter:
     """Counts declined cards, without doing any I/O.
 
-    A sender is a user id or a network number. Network numbers are negated, because a guest's user id is the same
-    number.
+    Declines are counted per *sender*: a user id, or the `network_number` of an IP address. Network numbers are negated
+    to keep them apart from guests' user ids, which are network numbers too.
     """
 
     def __init__(self, customer_limit: int, clock_s: Callable[[], float] = time.monotonic) -> None:

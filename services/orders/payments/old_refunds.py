@@ -84,7 +84,10 @@ async def to_grant(store: kvstore.Client, record: kvstore.Record) -> Conversion:
 
 
 def may_owe(record: kvstore.Record) -> bool:
-    """Return whether an order has no grants despite a deduction, a refund or a dispute that may have blocked one."""
+    """Return whether an order needs `record_debts`.
+
+    It does if it has no grants yet, and has a refund, a deduction, or a dispute that may have blocked a refund.
+    """
     value = record.value
     is_candidate = b'"refunds":' in value or (
         b'"disputes":' in value and _CANCELLED_OR_RETURNED.search(value) is not None
@@ -198,7 +201,7 @@ def _grant_unpaid(draft: Draft) -> None:
         purpose, is_paused = granted.unpaid(), False
         purpose = replace(purpose, lines=tuple(line for line in purpose.lines if not granted.manual[line.sku]))
         if external + order.disputes.won:
-            refund_rules.flag_if_underpaid(draft)  # `balance` clears the flag unless a line is still under-refunded
+            refund_rules.flag_if_underpaid(draft)  # `rebalance` clears the flag if nothing is under-refunded
         amount = min(amount, purpose.amount, external + order.disputes.won - order.outstanding)
         if amount > 0:
             draft.flag_for_review(REFUND_UNCLEAR)

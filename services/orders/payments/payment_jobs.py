@@ -95,8 +95,8 @@ _POLLS_MAX: Final = 8
 # A payment's lookups that fail within this window share one retry job, due when the window ends. Otherwise, during a
 # provider outage, every webhook and every returning customer would leave a job behind.
 POLL_AGAIN_MS: Final = 10_000
-# A request younger than `_NEW_REQUEST_MS` is sent without a lookup, provided that the provider retains idempotency keys
-# for at least `_KEY_RETENTION_MIN_MS`. If another worker has already sent it, the key prevents a duplicate. The margin
+# A request younger than `_NEW_REQUEST_AGE_MAX_MS` is sent without a lookup if the provider retains idempotency keys for
+# at least `_KEY_RETENTION_MIN_MS`. If another worker has already sent it, the key prevents a duplicate. The margin
 # between the two allows for clock skew and process pauses.
 _KEY_RETENTION_MIN_MS: Final = 3_600_000
 _NEW_REQUEST_MS: Final = 60_000
@@ -144,8 +144,7 @@ class PaymentJobs:
             await self._orders.finish(run, int(run.job.subject), cancellation_rules.expire)
 
     async def _postpone_after_restore(self, run: JobRun, order_id: int) -> bool:
-        """Postpone the job if an unconfirmed restore may have lost the order's payment. Return whether it was
-        postponed.
+        """Postpone the job and return True if an unconfirmed restore may have lost the order's payment.
 
         This keeps a paid order from being expired or cancelled as unpaid.
         """

@@ -113,7 +113,10 @@ class UnknownPayments:
             raise Again("contended", 0.0)
 
     def _should_scan(self, name: str) -> bool:
-        """Return whether a provider's charges need scanning: it is external, and the first by name on its account."""
+        """Return whether a provider's charges need scanning.
+
+        Only external providers do. If several share an account, only the alphabetically first is scanned.
+        """
         method = self._providers[name].method
         is_external = not (method.flow.is_manual or method.flow.needs_account)
         return is_external and name == min(method.names_on_books & self._providers.keys())

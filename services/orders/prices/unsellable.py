@@ -19,7 +19,7 @@ from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
 
 _OBSTACLES_MAX: Final = 50  # an import may use a different tax class in every row; any excess is grouped by code
-_LISTED_MAX: Final = 50  # untaxed SKUs; the rest can be found in the product export
+_LISTED_MAX: Final = 50  # only untaxed SKUs are listed; the rest can be found in the product export
 _PAGE_ITEMS: Final = 500  # bounds how long the event loop is blocked
 _SAMPLE_PAGES: Final = 4  # under 0.2 s of CPU, spent on every view of the back office home page
 

@@ -236,7 +236,7 @@ async def first_response_matches_the_flow(rig: Rig) -> str | None:
         action = _expect_type(RequiresAction, result, f"an action for the flow {flow}")
         _expect(bool(getattr(action, field) and action.charge_id), f"`{field}` and `charge_id`", action)
     elif flow is PaymentFlow.ON_DELIVERY:
-        charge = _expect_type(Succeeded, result, "a promise to pay").charge
+        charge = _expect_type(Succeeded, result, "an authorisation for cash on delivery").charge
         _expect((charge.authorised, charge.captured) == (rig.amount, 0), "the amount authorised, none captured", charge)
     else:
         _expect(isinstance(result, Succeeded | Pending), "a payment without customer action", result)
@@ -348,7 +348,7 @@ async def late_refund_failure_is_reported(rig: Rig) -> str | None:
     for known_id in ("", refund_id):
         _expect_type(Declined, await payment.find(refund.key, known_id), "a failed refund from `find`")
     await payment.expect_charge(captured=rig.amount, refunded=0)
-    if isinstance(rig.provider, Changes):  # closed orders are then not polled, so the feed must report it
+    if isinstance(rig.provider, Changes):  # with an event feed, closed orders are not polled
         keys, after = set[str](), ""
         while True:
             page = await rig.provider.changes(payment.sent_ms - _CLOCK_SKEW_MS, after)
@@ -366,7 +366,7 @@ async def declined_card_is_reported(rig: Rig) -> str | None:
     payment = _Payment(rig)
     payment.request = replace(payment.request, token=rig.declined_token)
     _expect_type(Declined, await payment.final_result(await payment.send()), "a declined payment")
-    _expect_type(Declined, await payment.find(), "the same from `find`")
+    _expect_type(Declined, await payment.find(), "`find` to report the decline")
     return None
 
 
@@ -481,7 +481,7 @@ async def webhook_identifies_its_payment(rig: Rig) -> str | None:
 async def each_charge_and_refund_is_listed_once(rig: Rig) -> str | None:
     books = rig.provider
     if not isinstance(books, Books):
-        return "the provider has no `Books`"
+        return "the provider does not implement `Books`"
     payment = _Payment(rig)
     await payment.pay()
     refund = payment.refund(rig.amount // 4)

@@ -45,8 +45,8 @@ from services.shared.serving.serve import CannotServe
 
 TRANSFER_DAYS: Final = 7  # up to three working days for the transfer, plus time for staff to record it
 _TRANSFER_DAYS_MAX: Final = 60  # limited because the stock stays reserved meanwhile
-# Cash-on-delivery orders ship unpaid, so they are capped by default at 500 major units times this factor, which is very
-# roughly 500 euros.
+# Cash-on-delivery orders ship unpaid, so their total is capped. The default cap is 500 major units, multiplied for
+# these currencies by a factor that makes it very roughly 500 euros.
 _CASH_FACTORS: Final = {
     5: "AED BRL CNY DKK HKD ILS MYR PEN PLN QAR RON SAR",
     10: "CZK GHS MAD MDL MXN NOK SEK ZAR",

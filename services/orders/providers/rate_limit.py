@@ -13,7 +13,7 @@ from typing import Final
 
 # The burst size, in seconds' worth of calls. It is small because providers measure the rate per second.
 _BURST_S: Final = 0.2
-# Customers would notice a longer queueing delay.
+# The queueing delay above which the limiter counts as congested. Customers would notice a longer one.
 _CONGESTED_S: Final = 2.0
 # Lets a worker finish its jobs after giving up its last partition. A queue has at most 100 partitions.
 _SHARE_MIN: Final = 0.01

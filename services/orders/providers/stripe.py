@@ -139,7 +139,7 @@ _TEST_CALLS_PER_S: Final = 6  # test accounts get a quarter of the rate limit
 _WEBHOOK_AGE_MAX_S: Final = 300
 _CLOCK_SKEW_S: Final = 300  # the shop's clock may be this far ahead of Stripe's
 _LIST_LAG_S: Final = 30  # a new session may take this long to appear in lists
-_PAGES_MAX: Final = 1000  # per listing, which then takes a few minutes and about 30 MB for the keys
+_PAGES_MAX: Final = 1000  # listing this many pages takes a few minutes, and about 30 MB for the keys
 _REFUND_STATES: Final = {
     "succeeded": "succeeded",
     "pending": "pending",
@@ -283,7 +283,7 @@ class _Page(Struct, Generic[ItemT], frozen=True):
 _ListMethod = Callable[[Any], Awaitable[stripe.StripeObject]]
 
 
-# --- HTTP requests----------------------------------------------------------------------------------------------------
+# --- HTTP requests ----------------------------------------------------------------------------------------------------
 
 
 class _Transport(stripe.HTTPClient):

@@ -21,7 +21,7 @@ from services.orders.records.alerts import raise_alert
 from services.orders.records.damage import decode_intact
 
 BACKUP_KEY: Final = b"orders/shop/backup"
-_LATE_S: Final = 120  # matches the store's `backup_late` alarm, which misses a follower that never reported
+_LATE_S: Final = 120  # as for the store's `backup_late` alarm, which needs a first report to fire
 _CHECK_INTERVAL_S: Final = 60.0  # a problem must persist for two checks, so restarts do not alert
 
 log = structlog.get_logger("services.orders")
@@ -43,7 +43,7 @@ decode_backup: Final = msgspec.json.Decoder(StoredBackup).decode
 
 
 def is_nearly_full(free_bytes: float, total_bytes: float) -> bool:
-    """Return whether free space is below both 10% and 10 GiB, which leaves enough time to act on a large disk."""
+    """Return whether free space is below both 10% and 10 GiB. The second limit avoids early alerts on large disks."""
     return free_bytes < min(total_bytes / 10, 10 * 2**30)
 
 

@@ -4,7 +4,7 @@
 |---|---|
 | `prices/tables` | `StoredTables` |
 | `prices/coupon/{CODE}` | `StoredCoupon`. Never deleted, because orders refer to it |
-| `prices/version` | empty. Rewritten whenever the tables or a coupon change, so orders compare only this key |
+| `prices/version` | empty. Rewritten when the tables, a coupon or the invoicing settings change. Orders compare it |
 | `coupon-uses/{CODE}` | the number of orders that have redeemed the coupon and not released it |
 | `coupon-uses/{CODE}/{user}` | the same per customer, only for coupons with a `customer_limit` |
 """

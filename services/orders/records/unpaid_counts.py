@@ -16,7 +16,8 @@ import kvstore
 from services.orders.records.orders import Order, Reservation
 
 COUNTS: Final = b"orders/unpaid/count/"
-# Including its counter, each line uses four of a transaction's 1,024 operations. Everything else uses fewer than 50.
+# Each order line uses four of a transaction's 1,024 operations, including its counter. The rest of the order uses fewer
+# than 50.
 LONG_LINES_MAX: Final = 240
 
 

@@ -25,7 +25,7 @@ On behalf of every rule, a draft:
 - encrypts free text (`texts.py`);
 - removes an erased customer's personal data once no goods or money are due (`forget_contact`).
 
-New orders are written by `new_order_writes`, which keeps all order writes in this module.
+A new order needs no draft: see `new_order_writes`.
 """
 
 from __future__ import annotations
@@ -311,7 +311,7 @@ class Draft:
 
     def change_metadata(self, changes: dict[str, str]) -> None:
         """Merge changes into the order's metadata. Raises `Problem`: `customer_erased`, `invalid_body`."""
-        assert self._shop_key is not None, "only commands change metadata"
+        assert self._shop_key is not None, "changing metadata requires the shop key"
         if self.order.forget_by_ms:
             raise Problem("customer_erased", "Metadata cannot be changed because the customer's data has been erased")
         before = decrypt_metadata(self._shop_key, self.order)
@@ -384,7 +384,7 @@ class Draft:
         if payment.flow is PaymentFlow.ON_DELIVERY and live == payment.attempt:
             self.set(is_due_on_delivery=payment.state is PaymentState.AUTHORISED)
         if payment.state in LIVE and live != payment.attempt:
-            assert not live or payment.state is PaymentState.CREATED, "an order has at most one live payment"
+            assert not live or payment.state is PaymentState.CREATED, "expected at most one live payment"
             self.set(live_payment=live or payment.attempt)
         elif payment.state not in LIVE and live == payment.attempt:
             self.set(live_payment=0)

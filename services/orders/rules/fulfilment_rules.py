@@ -35,7 +35,7 @@ from services.shared.store.records import encode
 # the worst case), so these limits keep an order under 8 MB. No order that we know of needs more than twenty parcels.
 SHIPMENTS_MAX: Final = 20
 RETURNS_MAX: Final = 20
-# Returns awaiting a decision. Enough for a customer who discovers further defects.
+# The limit on returns awaiting a decision. It allows for a customer who discovers further defects.
 OPEN_RETURNS_MAX: Final = 5
 # Total size of the shipments that receiving a return may mark as delivered (about 700 typical lines). Each is written
 # twice, and the largest return leaves only 90 KB free in its transaction.

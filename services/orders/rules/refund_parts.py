@@ -57,10 +57,10 @@ NO_PURPOSE: Final = Purpose()
 
 
 class GrantTotals:
-    """Totals of an order's grants, excluding provisional ones, which a new grant replaces.
+    """Totals of an order's grants, excluding withdrawn and provisional ones (see `refund_rules.py`).
 
-    `ungranted` is the captured amount that can still be granted. `manual` and `manual_units` are the amounts and units,
-    by SKU, that staff granted outside cancellations and returns.
+    `ungranted` is the captured amount that can still be granted. `manual_amounts` and `manual_units` are what staff
+    granted outside cancellations and returns, by SKU.
     """
 
     def __init__(self, order: Order, grants: Iterable[Grant]) -> None:

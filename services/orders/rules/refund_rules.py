@@ -42,7 +42,7 @@ _GRANTED_LINES_MAX: Final = 8 * LINES_MAX
 REASON_CANCELLED: Final = "order_cancelled"
 MONEY_CAME_BACK: Final = "money_came_back"
 SYSTEM_REASONS: Final = (REASON_CANCELLED, MONEY_CAME_BACK, SOLD_OUT)  # generated codes, not free text
-# Attention codes, cleared once no grant is open.
+# Attention codes. The first two are cleared once no grant is open.
 REFUND_FAILED: Final = "refund_failed"
 REFUND_BY_HAND: Final = "refund_by_hand"
 REFUND_INCOMPLETE: Final = "refund_incomplete"  # see rule 5
@@ -172,7 +172,8 @@ def deduct(draft: Draft, due: Purpose, granted: int = 0) -> None:
     """Record that staff chose to refund only `granted` out of `due`. Call this before adding the grant."""
     order, paid, totals = draft.order, due.up_to(granted), grant_totals(draft)
     withheld = Counter({line.sku: line.amount for line in due.lines})
-    # A decision on a line's entire remaining balance also covers the part already consumed by manual grants.
+    # If `due` covers a line's whole remaining balance, also deduct the part of its price that manual grants have used
+    # up.
     withheld |= Counter(
         {line.sku: totals.shortfall(line) for line in order.lines if 0 < totals.remaining(line) == withheld[line.sku]}
     )

@@ -25,7 +25,7 @@ from services.orders.rules.draft import Draft
 from services.orders.rules.fulfilment_rules import PICKUP_WITHDRAWN
 from services.shared.problems import Problem, field_problem
 
-PENDING: Final = "withdrawal"  # an attention code. The owner's email lists it under the notice of the same name
+PENDING: Final = "withdrawal"  # an attention code, which doubles as a heading in the owner's digest
 # Each withdrawal sends an email, and together they add up to 75 KB to the order record. Limits are per source, so an
 # attacker cannot exhaust the customer's quota. The customer's first full withdrawal is exempt.
 _LIMITS: Final = {WithdrawalSource.CUSTOMER: 5, WithdrawalSource.NUMBER_AND_EMAIL: 3, WithdrawalSource.NUMBER: 1}
