@@ -33,7 +33,7 @@ from services.admin.audit.run import Report
 from services.contracts.catalogue.products import quote_segment
 from services.orders.emails.following import BATCH_SIZE
 from services.orders.emails.owner import decode_unsent
-from services.orders.records.invoices import WAITING
+from services.orders.records.invoices import PENDING_DOCUMENTS
 from services.orders.records.orders import decode_order, order_key
 from services.orders.records.public_events import EVENT_LOG
 from services.orders.records.settings import UNSENT_KEY
@@ -105,7 +105,7 @@ class OurShop:
 
     @asynccontextmanager
     async def backlog(self) -> AsyncIterator[Callable[[], Awaitable[int]]]:
-        prefixes = WAITING, queue_of(Service.ORDERS, EMAIL_JOB).jobs_prefix
+        prefixes = PENDING_DOCUMENTS, queue_of(Service.ORDERS, EMAIL_JOB).jobs_prefix
         ranges = [kvstore.Range(prefix, kvstore.prefix_end(prefix), count_only=True) for prefix in prefixes]
         async with kvstore.connect(self._url(ADMIN)) as store:
 

@@ -40,7 +40,7 @@ from services.orders.catalogue.writes import ProductWrite, StoredProduct, produc
 from services.orders.records.compliance import StoredManufacturer, manufacturer_key
 from services.orders.records.home import HOME_KEY, StoredHome
 from services.orders.records.invoices import SETTINGS_KEY
-from services.orders.records.prices import NEW_VERSION, TABLES_KEY, StoredTables, coupon_key
+from services.orders.records.prices import BUMP_PRICE_VERSION, TABLES_KEY, StoredTables, coupon_key
 from services.orders.records.products import Adjustment, decode_item, decode_product, item_key, product_key
 from services.orders.records.settings import IDENTITY_KEY, StoredShop, StoredText, texts_prefix
 from services.shared.auth.tokens import Role
@@ -107,7 +107,7 @@ async def load_products(store: kvstore.Client, seed: int, count: int, on_progres
 async def load_prices(store: kvstore.Client) -> None:
     """Create the tax and shipping tables, coupons and invoicing settings, unless any exist. Raises `KvError`."""
     tables = StoredTables(**asdict(validate_tables(convert(prices.TABLES, PriceTablesInput))))
-    writes: list[kvstore.Operation] = [kvstore.Put(TABLES_KEY, encode(tables)), NEW_VERSION]
+    writes: list[kvstore.Operation] = [kvstore.Put(TABLES_KEY, encode(tables)), BUMP_PRICE_VERSION]
     for code, coupon in prices.COUPONS.items():
         writes.append(kvstore.Put(coupon_key(code), encode(validate_coupon(code, convert(coupon, CouponInput)))))
     writes.append(kvstore.Put(SETTINGS_KEY, encode(validate_invoicing(convert(prices.INVOICING, InvoicingInput)))))

@@ -88,7 +88,7 @@ from services.shared.store.owners import Service
 from services.shared.telemetry.logs import AccessLog
 from services.shared.work.api import WorkEndpoints
 
-PAY_WITHIN_S: Final = 30 * 60.0  # long enough to find a card and confirm the payment with the bank
+PAYMENT_WINDOW_S: Final = 30 * 60.0  # long enough to find a card and confirm the payment with the bank
 
 
 class Settings(Struct, frozen=True, kw_only=True):
@@ -108,7 +108,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     providers: Sequence[ProviderFactory] = ()
     return_origins: Sequence[str] = ()  # allowed origins for `return_url`, in addition to the storefront
     cors_origins: Sequence[str] = ()  # also allowed for `return_url`
-    pay_within_s: float = PAY_WITHIN_S
+    pay_within_s: float = PAYMENT_WINDOW_S
     limits: Limits = Limits()
     mailer: Mailer | None = None  # if None, no emails are sent for new orders
     templates: Templates = Templates()

@@ -31,12 +31,12 @@ from services.orders.payments.payment_jobs import (
     VOID_REFUSED,
     PaymentJobs,
 )
-from services.orders.privacy.erasure import FORGET_CUSTOMER, forget_customer, forget_order
+from services.orders.privacy.erasure import FORGET_CUSTOMER_JOB, forget_customer, forget_order
 from services.orders.providers.provider import Provider
 from services.orders.records.invoices import ISSUE_JOB
 from services.orders.records.withdrawals import MATCH_JOB
 from services.orders.rules.contact_rules import CHECK_CORRECTION_JOB, check_correction
-from services.orders.rules.draft import FORGET_ORDER
+from services.orders.rules.draft import FORGET_ORDER_JOB
 from services.shared.emails.mailers import EMAIL_REFUSED, MAILER_FAILED, TEMPLATE_FAILED
 from services.shared.work.worker import Handler, Worker
 
@@ -82,8 +82,8 @@ class OrderJobs:
             FAILED_JOB: partial(issue_failed, store, orders),
             FORGET_BUYER: partial(forget_buyer, store),
             IMPORT_JOB: partial(_run_import, store, Imports(store)),
-            FORGET_CUSTOMER: partial(forget_customer, store, orders),
-            FORGET_ORDER: partial(forget_order, store, orders),
+            FORGET_CUSTOMER_JOB: partial(forget_customer, store, orders),
+            FORGET_ORDER_JOB: partial(forget_order, store, orders),
             CHECK_CORRECTION_JOB: partial(_check_correction, orders),
         }
 

@@ -24,7 +24,7 @@ from services.orders.records.products import (
     total_key,
     unescape_sku,
 )
-from services.orders.records.unpaid_counts import LONG_LINES_MAX, reservation_counts
+from services.orders.records.unpaid_counts import LONG_RESERVATION_LINES_MAX, reservation_counts
 from services.orders.rules import refund_rules
 from services.orders.rules.draft import Draft
 from services.shared.store.ids import now_ms
@@ -79,7 +79,7 @@ async def _convert_stock(store: kvstore.Client, record: kvstore.Record) -> Conve
     )
 
 
-def _is_attended(record: kvstore.Record) -> bool:
+def _is_attended_event(record: kvstore.Record) -> bool:
     return b'"type":"order.attended"' in record.value
 
 
@@ -114,7 +114,7 @@ async def _convert_reservation(store: kvstore.Client, record: kvstore.Record) ->
     match = _OLD_RESERVATION.search(record.value)
     assert match is not None
     order = decode_order(_OLD_RESERVATION.sub(b'"reservation":null', record.value, count=1))
-    if match[1] == b"days" and len(order.units) <= LONG_LINES_MAX:
+    if match[1] == b"days" and len(order.units) <= LONG_RESERVATION_LINES_MAX:
         order = replace(order, reservation=Reservation.LONG)
     increments = [kvstore.Add(key, units) for key, units in reservation_counts(order).items()]
     # Adding a comparison ends the batch, which is necessary because a transaction may write each counter only once.
@@ -134,16 +134,16 @@ async def _review_refunds(store: kvstore.Client, record: kvstore.Record) -> Conv
     stored = await OrderStore(store).read(decode_order(record.value).id)
     assert stored is not None  # orders are never deleted
     draft = Draft(stored, now_ms())
-    order, granted = draft.order, refund_rules.grant_totals(draft)
+    order, totals = draft.order, refund_rules.grant_totals(draft)
     if order.is_unmigrated:
         raise LookupError("the order's refunds have not been migrated")
     is_open = order.state in (OrderState.PENDING_PAYMENT, OrderState.CONFIRMED, OrderState.CANCELLING)
     if is_open or order.owes_refund or any(line.returning for line in order.lines):
         refund_rules.flag_if_underpaid(draft)
-    elif granted.is_underpaid and refund_rules.REFUND_INCOMPLETE not in order.attention_codes:
+    elif totals.is_underpaid and refund_rules.REFUND_INCOMPLETE not in order.attention_codes:
         log.warning("a closed order may not be fully refunded", order=order.number)
-        refund_rules.deduct(draft, granted.unpaid())
-    if is_open and stored.has_lost_goods and any(line.open and granted.needs_decision(line) for line in order.lines):
+        refund_rules.deduct(draft, totals.unpaid())
+    if is_open and stored.has_lost_goods and any(line.open and totals.needs_decision(line) for line in order.lines):
         draft.hold(HoldReason.LOST_AFTER_REFUND)
     return Conversion(draft.operations(), [draft.unchanged])
 
@@ -172,7 +172,7 @@ MIGRATIONS: Final = Migrations(
     Migration(4, "count total instead of allocated stock", STOCK, _is_old_stock, _convert_stock),
     Migration(5, "convert reservation kinds", b"orders/order/", _has_old_reservation, _convert_reservation),
     Migration(6, "delete the old counts of unpaid orders", b"orders/budget/count/", lambda _: True, _delete),
-    Migration(7, "mark released orders", EVENTS, _is_attended, _mark_released),
+    Migration(7, "mark released orders", EVENTS, _is_attended_event, _mark_released),
     Migration(8, "add a grant to each refund", b"orders/refund/", old_refunds.has_no_grant, old_refunds.to_grant),
     Migration(9, "record outstanding refunds", b"orders/order/", old_refunds.may_owe, old_refunds.record_debts),
     Migration(10, "flag inferred refunds for review", b"orders/order/", _has_grants_or_returns, _review_refunds),

@@ -39,12 +39,12 @@ import kvstore
 from services.contracts import events
 from services.contracts.api_keys import ApiKeyState
 from services.orders.fulfilment.blocked_customers import apply_block_event
-from services.orders.privacy.erasure import FORGET_CUSTOMER
+from services.orders.privacy.erasure import FORGET_CUSTOMER_JOB
 from services.orders.records.alerts import Alarm, put_alert
 from services.orders.records.restores import RESTORE_KEY, LostInterval, read_restore, restore_from_record
 from services.orders.records.settings import OWNER_KEY, StoredOwner
 from services.orders.rules.contact_rules import CHECK_CORRECTION_JOB
-from services.orders.rules.draft import FORGET_ORDER
+from services.orders.rules.draft import FORGET_ORDER_JOB
 from services.orders.staff.api_keys import ApiKeys
 from services.shared.api.endpoints import Call, post
 from services.shared.auth.ended_sessions import EndedSessions
@@ -180,16 +180,20 @@ class UserEventEndpoints:
             if await txn.get(marker) is None:
                 tokens_gone_ms, deadline_ms = data.tokens_gone_ms, data.addresses_until_ms
                 job = jobs.put(
-                    Service.ORDERS, FORGET_CUSTOMER, str(data.user_id), by_ms=deadline_ms, tokens_gone_ms=tokens_gone_ms
+                    Service.ORDERS,
+                    FORGET_CUSTOMER_JOB,
+                    str(data.user_id),
+                    by_ms=deadline_ms,
+                    tokens_gone_ms=tokens_gone_ms,
                 )
                 write(txn, [kvstore.Put(marker, b""), job, use_reserve(Service.ORDERS)])
                 # Admins are normally demoted before erasure, but after a restore only the erasure is replayed.
                 await self._revoke(txn, ApiKeyState.ADMIN_LEFT, lambda grant: grant.admin == data.user_id)
         elif isinstance(data, events.GuestErased):
-            job = jobs.put(Service.ORDERS, FORGET_ORDER, str(data.order_id), by_ms=data.addresses_until_ms)
+            job = jobs.put(Service.ORDERS, FORGET_ORDER_JOB, str(data.order_id), by_ms=data.addresses_until_ms)
             write(txn, [job, use_reserve(Service.ORDERS)])
         elif isinstance(data, events.ContactErased):
-            write(txn, [jobs.put(Service.ORDERS, FORGET_ORDER, str(data.order_id)), use_reserve(Service.ORDERS)])
+            write(txn, [jobs.put(Service.ORDERS, FORGET_ORDER_JOB, str(data.order_id)), use_reserve(Service.ORDERS)])
         elif isinstance(data, events.ContactCorrected):
             job = jobs.put(Service.ORDERS, CHECK_CORRECTION_JOB, f"{data.order_id}-{data.corrected_ms}")
             write(txn, [job, use_reserve(Service.ORDERS)])

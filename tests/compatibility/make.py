@@ -24,8 +24,8 @@ from services.admin.audit.run import audit
 from services.contracts.catalogue.products import quote_segment
 from services.orders.invoices.issuing import issue_all
 from services.orders.payments.reconciliation_rounds import ensure_reconciliation_jobs
-from services.orders.privacy.erasure import FORGET_CUSTOMER
-from services.orders.records.orders import UNREPORTED
+from services.orders.privacy.erasure import FORGET_CUSTOMER_JOB
+from services.orders.records.orders import UNREPORTED_ERASURES
 from services.orders.records.withdrawals import DECLARATIONS
 from services.orders.staff.index import OrderIndex
 from services.shared.auth.tokens import Role
@@ -432,7 +432,7 @@ async def _correct_email(paid: PaidShop, order_id: int) -> None:
     """Correct a guest's email address, and wait for the user service to record the change."""
 
     async def is_reported() -> bool:
-        return not (await paid.shop.store.range(prefix=UNREPORTED)).records
+        return not (await paid.shop.store.range(prefix=UNREPORTED_ERASURES)).records
 
     await paid.post_ok(paid.staff, f"/v1/orders/{order_id}/email", {"email": "guest@example.org"})
     await until(is_reported, PATIENCE_S, "the correction to be reported")
@@ -451,7 +451,7 @@ async def _add_erased_customer(paid: PaidShop) -> tuple[str, int]:
     await paid.shop.wait_for_user_events()
     # The order service's own job is delayed until the account's tokens expire, and stays in the archive. Queue another
     # that runs now.
-    job = jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(person.id), by_ms=now_ms())
+    job = jobs.put(Service.ORDERS, FORGET_CUSTOMER_JOB, str(person.id), by_ms=now_ms())
     await paid.shop.store.txn(success=[job])
     await _wait_for_field(paid, f"{path}/details", "ship_to", None)
     return person.email, order["id"]

@@ -27,10 +27,10 @@ from services.admin.audit.run import audit
 from services.contracts import events
 from services.orders.app import Settings, create_app
 from services.orders.order.order_store import OrderStore
-from services.orders.privacy.erasure import FORGET_CUSTOMER, forget_order
+from services.orders.privacy.erasure import FORGET_CUSTOMER_JOB, forget_order
 from services.orders.records.orders import address_key
 from services.orders.records.restores import read_restore
-from services.orders.rules.draft import FORGET_ORDER
+from services.orders.rules.draft import FORGET_ORDER_JOB
 from services.orders.user_events import POSITION_KEY
 from services.shared import private_files
 from services.shared.auth import ended_sessions
@@ -112,12 +112,12 @@ async def customers_to_erase(store: kvstore.Client) -> list[str]:
         decode_job(record.value)
         for record in (await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
     )
-    return [job.subject for job in queued_jobs if job.kind == FORGET_CUSTOMER]
+    return [job.subject for job in queued_jobs if job.kind == FORGET_CUSTOMER_JOB]
 
 
 async def guest_erasure_jobs(store: kvstore.Client) -> list[kvstore.Record]:
     page = await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)
-    return [record for record in page.records if decode_job(record.value).kind == FORGET_ORDER]
+    return [record for record in page.records if decode_job(record.value).kind == FORGET_ORDER_JOB]
 
 
 async def settled_revision(store: kvstore.Client) -> int:

@@ -26,7 +26,7 @@ from services.admin.audit.findings import declare
 from services.admin.audit.orders import order_indexes
 from services.admin.audit.orders.order_case import DurableJobs
 from services.admin.audit.view import KEYS_PER_READ, View, batched
-from services.orders.privacy.erasure import FORGET_CUSTOMER
+from services.orders.privacy.erasure import FORGET_CUSTOMER_JOB
 from services.orders.records.orders import ADDRESSES
 from services.shared.auth.tokens import TOKEN_TTL_S
 from services.shared.store.ids import now_ms
@@ -172,10 +172,10 @@ async def _check_erased(orders: View, users: View, jobs: DurableJobs) -> None:
                 for order in filter(None, await orders.get(order_keys, keys_only=True)):
                     if order.create_revision > marker.create_revision:
                         orders.findings.add(ERASED_ORDERS, order.key, "no order", f"an order of user {user}")
-                if not jobs.has(FORGET_CUSTOMER, user):
+                if not jobs.has(FORGET_CUSTOMER_JOB, user):
                     address_keys = [ADDRESSES + order_id for order_id in order_ids]
                     for address in filter(None, await orders.get(address_keys, keys_only=True)):
-                        expected = f"no address, or a job {FORGET_CUSTOMER}/{user}"
+                        expected = f"no address, or a job {FORGET_CUSTOMER_JOB}/{user}"
                         orders.findings.add("erased_address", address.key, expected, "an address")
 
 

@@ -32,7 +32,7 @@ from services.admin.audit.view import Progress, View
 from services.orders.migrations import MIGRATIONS as ORDER_MIGRATIONS
 from services.orders.payments.declines import DECLINED_CARDS
 from services.orders.providers.provider import Books
-from services.orders.records.invoices import DOCUMENTS, FAILED, SUMMARIES, WAITING
+from services.orders.records.invoices import DOCUMENTS, FAILED_DOCUMENTS, PENDING_DOCUMENTS, SUMMARIES
 from services.orders.records.movements import MOVEMENTS
 from services.orders.records.orders import ADDRESSES, NOTES
 from services.orders.records.products import (
@@ -56,7 +56,7 @@ _SCANNED_PREFIXES: Final = (
     order_indexes.STATES, order_indexes.USERS, order_indexes.ATTENTION, order_indexes.OPEN_RETURNS,
     STOCK, UNITS, PRODUCTS, ITEMS, HANDLES, FORMER_HANDLES, PICTURES, CATEGORIES,
     responses.RESPONSES, responses.CARTS, missing_jobs.JOBS, missing_jobs.PARKED,
-    entries_prefix(Service.ORDERS), DOCUMENTS, SUMMARIES, WAITING, FAILED, MOVEMENTS,
+    entries_prefix(Service.ORDERS), DOCUMENTS, SUMMARIES, PENDING_DOCUMENTS, FAILED_DOCUMENTS, MOVEMENTS,
 )  # fmt: skip
 
 

@@ -8,7 +8,7 @@ from services.admin.audit.findings import declare
 from services.admin.audit.view import View
 from services.contracts.shop import Alarm, logo_hash
 from services.orders.emails.owner import decode_unsent
-from services.orders.fulfilment.blocked_customers import BLOCKED, decode_block
+from services.orders.fulfilment.blocked_customers import BLOCK_MARKERS, decode_block
 from services.orders.payments.unknown_payments import UNKNOWN_PAYMENTS, decode_unknown
 from services.orders.records.backups import BACKUP_KEY, decode_backup
 from services.orders.records.compliance import MANUFACTURERS, decode_manufacturer
@@ -63,7 +63,7 @@ async def check_shop(view: View) -> None:
         view.decode(decode_manufacturer, record)
     async for record in view.scan(API_KEYS):
         view.decode(decode_api_key, record)
-    async for record in view.scan(BLOCKED):
+    async for record in view.scan(BLOCK_MARKERS):
         view.decode(decode_block, record)
     async for record in view.scan(UNKNOWN_PAYMENTS):
         view.decode(decode_unknown, record)

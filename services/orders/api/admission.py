@@ -18,7 +18,7 @@ from services.shared.http.client_addresses import client_of
 
 SLOTS: Final = 128  # concurrent orders share the store's log entries, so fewer would lower the throughput
 _ORDER_PATHS: Final = ("/v1/orders", "/v1/guest-orders")
-_REJECTED_MAX: Final = 50_000  # about 15 MB. Beyond this, the oldest requests lose their position
+_TRACKED_REJECTIONS_MAX: Final = 50_000  # about 15 MB. Beyond this, the oldest requests lose their position
 
 
 class OrderAdmission:
@@ -27,7 +27,7 @@ class OrderAdmission:
     def __init__(self) -> None:
         # Maps the hash of a rejected request's path and idempotency key to (first arrival time, retry interval).
         self._arrivals: TLRUCache[int, tuple[float, int]] = TLRUCache(
-            _REJECTED_MAX, lambda _, position, now_s: now_s + position[1] + RETRY_GRACE_S
+            _TRACKED_REJECTIONS_MAX, lambda _, position, now_s: now_s + position[1] + RETRY_GRACE_S
         )
         self._backlog_s = self._backlog_until_s = 0.0  # as reported by the storefront
 
@@ -51,13 +51,13 @@ class OrderAdmission:
             if backlog_s:
                 self._backlog_s, self._backlog_until_s = backlog_s, now_s + BACKLOG_TTL_S
             return
-        arrived_s = self._arrivals.pop(request_hash := hash((request.path, key)), (now_s, 0))[0]
+        arrived_at = self._arrivals.pop(request_hash := hash((request.path, key)), (now_s, 0))[0]
         is_behind_queue = now_s < self._backlog_until_s and stage is Stage.ORDER and request.path in _ORDER_PATHS
         try:
-            if is_behind_queue and (remaining_s := arrived_s + self._backlog_s - now_s) > 0:
+            if is_behind_queue and (remaining_s := arrived_at + self._backlog_s - now_s) > 0:
                 raise Overloaded(remaining_s, is_greedy=request.app[GATE].is_greedy(request, stage))
-            await request.app[GATE].enter(request, stage, arrived_s)
+            await request.app[GATE].enter(request, stage, arrived_at)
         except Overloaded as error:
             if key is not None and not error.is_greedy:
-                self._arrivals[request_hash] = arrived_s, error.retry_s
+                self._arrivals[request_hash] = arrived_at, error.retry_s
             raise

@@ -143,8 +143,10 @@ class CartApi:
         """
         skus = await self._catalogue.canonical_skus([line.sku for line in body.lines])
         quantities = {sku: line.quantity for sku, line in zip(skus, body.lines, strict=True)}
-        check = partial(check_match, call.request)
-        stored = await self._carts.put_lines(call.caller.user_id, id, quantities, check, skip_refused=body.skip_refused)
+        check_etag = partial(check_match, call.request)
+        stored = await self._carts.put_lines(
+            call.caller.user_id, id, quantities, check_etag, skip_refused=body.skip_refused
+        )
         call.charge_bytes(len(encode([line for line in stored.cart.lines if line.sku in quantities])))
         return await self._response(stored)
 
@@ -162,9 +164,11 @@ class CartApi:
         stock, so the quantity may exceed what is available. If the cart's order has expired or been cancelled, the cart
         is reactivated.
         """
-        check = partial(check_match, call.request)
+        check_etag = partial(check_match, call.request)
         sku = await self._catalogue.canonical_sku(sku)
-        return await self._response(await self._carts.put_lines(call.caller.user_id, id, {sku: body.quantity}, check))
+        return await self._response(
+            await self._carts.put_lines(call.caller.user_id, id, {sku: body.quantity}, check_etag)
+        )
 
     @delete(
         "/v1/carts/{id}/lines/{sku}",
@@ -175,9 +179,9 @@ class CartApi:
     )
     async def delete_cart_line(self, call: Call, id: Id, sku: Sku) -> web.Response:
         """Remove a product from a cart"""
-        check = partial(check_match, call.request)
+        check_etag = partial(check_match, call.request)
         sku = await self._catalogue.canonical_sku(sku)
-        return await self._response(await self._carts.delete_line(call.caller.user_id, id, sku, check))
+        return await self._response(await self._carts.delete_line(call.caller.user_id, id, sku, check_etag))
 
     @delete(
         "/v1/carts/{id}",

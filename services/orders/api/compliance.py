@@ -52,7 +52,7 @@ from services.shared.store.ids import ID_MAX, Id, now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import encode, read_values
 
-_WEBP: Final = "image/webp"
+_WEBP_TYPE: Final = "image/webp"
 _LISTED_BRANDS_MAX: Final = 200  # not paginated, but brands without a manufacturer sort first
 _LISTED_PRODUCTS_MAX: Final = 20  # a product can take up 400 KB and have 250 variants
 _CONFIRM_BATCH_SIZE: Final = 50  # one transaction per product, and a request should take only a few seconds
@@ -101,7 +101,7 @@ class ComplianceApi:
         shop = await read_shop(self._store)
         if not shop.is_in_eu:
             return None
-        completed_brands, languages, tables = await asyncio.gather(
+        brands_with_manufacturer, languages, tables = await asyncio.gather(
             self._key_suffixes(MANUFACTURERS),
             self._key_suffixes(GUARANTEE_NOTICES),
             read_values(self._store, [TABLES_KEY], decode_tables),
@@ -110,7 +110,7 @@ class ComplianceApi:
         index = await self._search.index_if_fresh()
         if index is None:
             return EuDuties(None, None, bool(languages), has_net_prices)
-        incomplete_count = len(index.goods) - len(index.brands.lookup(completed_brands))
+        incomplete_count = len(index.goods) - len(index.brands.lookup(brands_with_manufacturer))
         return EuDuties(incomplete_count, len(index.unconfirmed), bool(languages), has_net_prices)
 
     @get("/v1/catalogue/brands", {200: list[BrandBody]}, access=Access.STAFF, problems=("search_not_ready",))
@@ -119,8 +119,8 @@ class ComplianceApi:
 
         Returns at most 200 brands. Those without a manufacturer come first, in descending order of product count.
         """
-        completed_brands, index = set(await self._key_suffixes(MANUFACTURERS)), await self._search.fresh_index()
-        sort_keys = ((code in completed_brands, -count, code) for code, count in index.brands.counts())
+        brands_with_manufacturer, index = set(await self._key_suffixes(MANUFACTURERS)), await self._search.fresh_index()
+        sort_keys = ((code in brands_with_manufacturer, -count, code) for code, count in index.brands.counts())
         top_brands = heapq.nsmallest(_LISTED_BRANDS_MAX, sort_keys)
         return json_response(
             encode(
@@ -188,34 +188,34 @@ class ComplianceApi:
         """
         ids = [body.product_id] if body.product_id else (await self._search.fresh_index()).unconfirmed
         start = bisect_right(ids, body.after)
-        batch, confirmed = ids[start : start + _CONFIRM_BATCH_SIZE], 0
+        batch, confirmed_count = ids[start : start + _CONFIRM_BATCH_SIZE], 0
         next_after = batch[-1] if len(ids) > start + len(batch) else None
         for product_id in batch:
             before = await self._catalogue.product(product_id)
             if before is not None and before.revision <= body.revision and has_unconfirmed_price(before.product):
                 product = replace(with_confirmed_prices(before.product), changed_by=call.staff.user_id)
                 await self._catalogue.commit(product_write(replace(product, updated_ms=now_ms()), before), call.staff)
-                confirmed += 1
-        return json_response(encode(ConfirmedPrices(confirmed, next_after)))
+                confirmed_count += 1
+        return json_response(encode(ConfirmedPrices(confirmed_count, next_after)))
 
     @get("/v1/shop/guarantee-notices", {200: list[str]}, reads_token=False)
     async def list_guarantee_notices(self, call: Call) -> web.Response:
         """List the languages in which the legal guarantee notice is available"""
         return json_response(encode(await self._key_suffixes(GUARANTEE_NOTICES)))
 
-    @get("/v1/shop/guarantee-notices/{language}", {200: Media(_WEBP)}, reads_token=False)
+    @get("/v1/shop/guarantee-notices/{language}", {200: Media(_WEBP_TYPE)}, reads_token=False)
     async def read_guarantee_notice(self, call: Call, language: Language) -> web.Response:
         """Read the legal guarantee notice"""
         record = await self._store.get(GUARANTEE_NOTICES + language.encode())
         if record is None:
             raise Problem("not_found", "The shop has no notice in this language")
-        return web.Response(body=record.value, content_type=_WEBP)
+        return web.Response(body=record.value, content_type=_WEBP_TYPE)
 
     @put(
         "/v1/shop/guarantee-notices/{language}",
         {204: None},
         access=Access.ADMIN,
-        upload=Upload(("image/jpeg", "image/png", _WEBP), IMAGE_BYTES_MAX),
+        upload=Upload(("image/jpeg", "image/png", _WEBP_TYPE), IMAGE_BYTES_MAX),
         problems=("invalid_picture",),
     )
     async def put_guarantee_notice(self, call: Call, language: Language, body: bytes) -> web.Response:

@@ -59,9 +59,9 @@ class EventFeed:
         is_authorised = partial(self._tokens.is_still_valid, caller)
         return await self._streams.serve(request, f"users/{caller.user_id}", frames, is_authorised)
 
-    async def _frames(self, caller: Caller, order: Order, after: int) -> Frames:
-        if after > order.events:
-            raise Problem("malformed_request", f"Invalid Last-Event-ID: the order has no event {after}")
+    async def _frames(self, caller: Caller, order: Order, after_seq: int) -> Frames:
+        if after_seq > order.events:
+            raise Problem("malformed_request", f"Invalid Last-Event-ID: the order has no event {after_seq}")
         initial_seq = order.events
 
         def checked_frame(event: EventRecord) -> bytes:
@@ -70,18 +70,18 @@ class EventFeed:
             return _frame(event)
 
         if order.awaits_initial_payment:
-            yield b"".join(map(_frame, first_events(order)[after:]))
-            after, order = order.events, await self._wait_for_first_change(order.id)
+            yield b"".join(map(_frame, first_events(order)[after_seq:]))
+            after_seq, order = order.events, await self._wait_for_first_change(order.id)
         prefix = order_events_prefix(order.id)
-        events = first_events(order)[after:]
+        events = first_events(order)[after_seq:]
         while True:
-            start = event_key(order.id, after + 1)  # if the replica is behind, the watch delivers the rest
+            start = event_key(order.id, after_seq + 1)  # if the replica is behind, the watch delivers the rest
             page = await self._store.range(start, kvstore.prefix_end(prefix), limit=_PAGE_SIZE, level="local")
             events += [decode_event(record.value) for record in page.records]
             yield await decrypt_strings(self._store, b"".join(map(checked_frame, events)))
             if not page.more:  # a short page is not necessarily the last, because pages are also limited in bytes
                 break
-            after, events = events[-1].seq, []
+            after_seq, events = events[-1].seq, []
         async with self._store.watch(
             prefix=prefix, from_revision=page.revision + 1, future=True, deletes=False
         ) as changes:

@@ -34,7 +34,7 @@ from services.shared.store.idempotency import Attempt, Response
 from services.shared.store.ids import Id
 from services.shared.store.records import encode, revision_of
 
-_RESTORE_UNCONFIRMED: Final = "The shop was restored from a backup: an admin must confirm the restore first"
+_UNCONFIRMED_RESTORE_MESSAGE: Final = "The shop was restored from a backup: an admin must confirm the restore first"
 
 
 class HandoverBody(Struct, frozen=True):
@@ -144,7 +144,7 @@ class FulfilmentEndpoints:
 
         def ship(draft: Draft) -> Shipment:
             if restore.is_open and not (body.has_left and call.caller.role is Role.ADMIN):
-                raise Problem("order_held", _RESTORE_UNCONFIRMED)
+                raise Problem("order_held", _UNCONFIRMED_RESTORE_MESSAGE)
             unshipped = tuple(LineItem(line.sku, line.open) for line in draft.order.lines if line.open)
             items = unshipped if body.lines is None else line_items(draft, body.lines)
             if not items:
@@ -196,7 +196,7 @@ class FulfilmentEndpoints:
 
         def send(draft: Draft) -> Shipment:
             if restore.is_open:
-                raise Problem("order_held", _RESTORE_UNCONFIRMED)
+                raise Problem("order_held", _UNCONFIRMED_RESTORE_MESSAGE)
             items = line_items(draft, body.lines)
             return fulfilment_rules.send_replacement(draft, items, body.carrier or "", body.tracking or "")
 

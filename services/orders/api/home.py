@@ -26,7 +26,7 @@ from services.shared.store.ids import Id
 from services.shared.store.owners import Service
 from services.shared.store.records import encode, revision_of
 
-_WEBP: Final = "image/webp"
+_WEBP_TYPE: Final = "image/webp"
 
 
 class HomeInput(RequestBody, frozen=True):
@@ -65,19 +65,19 @@ class HomeApi:
         ids = {name: tuple(dict.fromkeys(getattr(body, name))) for name in ("product_ids", "category_ids")}
         return await self._update(call, [], **asdict(body) | ids)
 
-    @get("/v1/shop/banner", {200: Media(_WEBP)}, reads_token=False, problems=("not_found",))
+    @get("/v1/shop/banner", {200: Media(_WEBP_TYPE)}, reads_token=False, problems=("not_found",))
     async def read_banner(self, call: Call) -> web.Response:
         """Read the home page banner"""
         record = await self._store.get(BANNER_KEY)
         if record is None:
             raise Problem("not_found", "The home page has no banner")
-        return web.Response(body=record.value, content_type=_WEBP)
+        return web.Response(body=record.value, content_type=_WEBP_TYPE)
 
     @put(
         "/v1/shop/banner",
         {200: HomeSettings},
         access=Access.ADMIN,
-        upload=Upload(("image/jpeg", "image/png", _WEBP), IMAGE_BYTES_MAX),
+        upload=Upload(("image/jpeg", "image/png", _WEBP_TYPE), IMAGE_BYTES_MAX),
         problems=("invalid_picture",),
     )
     async def put_banner(self, call: Call, body: bytes) -> web.Response:

@@ -32,7 +32,7 @@ from services.orders.records.invoices import (
     decode_summary,
     document_key,
 )
-from services.orders.records.prices import NEW_VERSION
+from services.orders.records.prices import BUMP_PRICE_VERSION
 from services.orders.rules.draft import Draft
 from services.shared.api.endpoints import Access, Call, Condition, Query, get, post, put
 from services.shared.api.etags import check_match, etag, etag_response
@@ -114,7 +114,7 @@ class InvoiceApi:
             check_match(call.request, revision_of(old))
             before, after = diff_fields(old and _flatten(decode_settings(old.value)), new, vars(new))
             change = Change(target="invoicing", before=before, after=after)
-            return change, [kvstore.Put(SETTINGS_KEY, encode(settings)), NEW_VERSION]
+            return change, [kvstore.Put(SETTINGS_KEY, encode(settings)), BUMP_PRICE_VERSION]
 
         _, revision = await self._audit.update(call.staff, SETTINGS_KEY, plan)
         return json_response(_encode_settings(settings), headers={"ETag": etag(revision)})

@@ -233,14 +233,14 @@ class OrderEndpoints:
         )
         if not wait_s or response.status != 201:
             return response
-        placed = _decode_body(response.body)
-        if not placed.total:
+        placed_order = _decode_body(response.body)
+        if not placed_order.total:
             return response
-        key = part_key("payment", placed.id, 1)
+        key = part_key("payment", placed_order.id, 1)
         try:
             result = await self._results.wait(call.request, user_id, key, wait_s, _has_result, response.revision)
-            current_body = paid_body(placed, result[0]) if result is not None and not response.is_replay else None
-            if current_body is None and (record := await self._store.get(order_key(placed.id))) is not None:
+            current_body = paid_body(placed_order, result[0]) if result is not None and not response.is_replay else None
+            if current_body is None and (record := await self._store.get(order_key(placed_order.id))) is not None:
                 order = decode_order(record.value)
                 # If the guest's link was revoked, a replayed request must not reveal the order's current state.
                 current_body = None if order.withdrawn_links else encode_order_body(order)
@@ -302,14 +302,16 @@ class OrderEndpoints:
             self._store.get_many((item_key(line.sku) for line in order.lines), level="local"),
         )
         items = await decode_intact(self._store, records, decode_item)
-        has_contact = full_order.address and order.user_id == call.caller.user_id  # staff reads need auditing
-        issued = summaries.get(id, [])
+        include_contact = full_order.address and order.user_id == call.caller.user_id  # staff reads need auditing
+        issued_documents = summaries.get(id, [])
         body = OrderPageBody(
             **asdict(overview),
-            contact=contact_body(id, await self._personal.decode(ShipTo, full_order.address)) if has_contact else None,
+            contact=contact_body(id, await self._personal.decode(ShipTo, full_order.address))
+            if include_contact
+            else None,
             events=events,
-            documents=[summary for summary in issued if summary.kind.is_for_customer or call.caller.is_staff],
-            waiting_documents=max(0, order.documents - len(issued)),
+            documents=[summary for summary in issued_documents if summary.kind.is_for_customer or call.caller.is_staff],
+            waiting_documents=max(0, order.documents - len(issued_documents)),
             pictures={item.sku: item.picture for item in items if item.is_active and item.picture},
             last_event=order.events,  # `events` is read later, and may be ahead of the overview
         )
@@ -345,16 +347,16 @@ class OrderEndpoints:
         ship_to = await self._personal.decode(ShipTo, address.value) if address is not None else None
         codes = order.attention_codes
         contact = contact_body(id, ship_to) if ship_to is not None else None
-        blocked = await self._store.get(keys[0]) if (keys := await block_keys(self._store, ship_to)) else None
+        block_marker = await self._store.get(keys[0]) if (keys := await block_keys(self._store, ship_to)) else None
         latest_code = codes[-1] if codes else None
         body = encode(
             StaffOrderBody(
-                build_order_body(order), latest_code, codes, _postal_address(ship_to), contact, blocked is not None
+                build_order_body(order), latest_code, codes, _postal_address(ship_to), contact, block_marker is not None
             )
         )
         await self._audit.record_view(call.staff, order.user_id)
         # The address and the email block are separate records, so the ETag must cover their revisions too.
-        return etag_response(call.request, body, record.mod_revision, revision_of(address) + revision_of(blocked))
+        return etag_response(call.request, body, record.mod_revision, revision_of(address) + revision_of(block_marker))
 
     @post(
         "/v1/orders/{id}/cancel",
@@ -673,11 +675,11 @@ class OrderEndpoints:
         return await self._feed.stream(call.request, call.caller, order)
 
     async def _read_event_page(self, order: Order, query: PageQuery) -> Page[kvstore.Record]:
-        derived = [
+        derived_events = [
             kvstore.Record(event_key(order.id, event.seq), encode(event), 0, 0, 0) for event in first_events(order)
         ]
         return await read_page(
-            self._store, order_events_prefix(order.id), query, reverse=True, lowest=derived, level="local"
+            self._store, order_events_prefix(order.id), query, reverse=True, lowest=derived_events, level="local"
         )
 
     async def _order(self, call: Call, order_id: int) -> tuple[Order, int]:

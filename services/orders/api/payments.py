@@ -119,13 +119,14 @@ class RefundLineInput(RequestBody, frozen=True):
     amount: Amount | None = None
 
 
-def _requires(name: str) -> dict[str, Any]:
+def _required_integer_schema(name: str) -> dict[str, Any]:
     """Return a JSON Schema that requires the property `name` to be an integer."""
     return {"required": [name], "properties": {name: {"type": "integer"}}}
 
 
 _RefundLine = Annotated[
-    RefundLineInput, Meta(extra_json_schema={"oneOf": [_requires("quantity"), _requires("amount")]})
+    RefundLineInput,
+    Meta(extra_json_schema={"oneOf": [_required_integer_schema("quantity"), _required_integer_schema("amount")]}),
 ]
 
 

@@ -24,8 +24,8 @@ from services.orders.prices.pricing import Code, Pricing
 from services.orders.providers.methods import PaymentMethods
 from services.orders.records.damage import decode_intact
 from services.orders.records.prices import (
+    BUMP_PRICE_VERSION,
     COUPONS,
-    NEW_VERSION,
     TABLES_KEY,
     StoredCoupon,
     StoredTables,
@@ -159,7 +159,7 @@ class PriceApi:
             stored = StoredTables(**asdict(tables))
             return _audit_change(_tables_from_record(old), tables), [
                 kvstore.Put(TABLES_KEY, encode(stored)),
-                NEW_VERSION,
+                BUMP_PRICE_VERSION,
             ]
 
         _, revision = await self._audit.update(call.staff, TABLES_KEY, plan)
@@ -210,7 +210,7 @@ class PriceApi:
             limit_check = kvstore.Add(uses_key(coupon.code), 0, max=coupon.limit or None)
             writes: list[kvstore.Operation] = [limit_check, kvstore.Put(key, encode(coupon))]
             if old is not None:  # a new coupon cannot be cached yet
-                writes.append(NEW_VERSION)
+                writes.append(BUMP_PRICE_VERSION)
             return Change(target=f"coupons/{coupon.code}", before=before, after=after), writes
 
         try:

@@ -67,7 +67,7 @@ from services.shared.store.idempotency import Attempt, Response
 from services.shared.store.ids import ID_MAX, Id
 from services.shared.store.records import body_of, encode
 
-_WEBP: Final = "image/webp"
+_WEBP_TYPE: Final = "image/webp"
 _CACHE_FOREVER: Final = "public, max-age=31536000, immutable"  # one year
 _WRITE_PROBLEMS: Final = ("sku_taken", "handle_taken", "product_too_large")
 _CATEGORY_PROBLEMS: Final = ("category_taken", "too_many_categories")
@@ -171,7 +171,7 @@ class ProductApi:
         "/v1/catalogue/products/{id}/pictures",
         {200: ProductBody},
         access=Access.STAFF,
-        upload=Upload(("image/jpeg", "image/png", _WEBP), IMAGE_BYTES_MAX),
+        upload=Upload(("image/jpeg", "image/png", _WEBP_TYPE), IMAGE_BYTES_MAX),
         problems=("invalid_picture", "product_too_large"),
     )
     async def add_picture(self, call: Call, id: Id, body: bytes) -> web.Response:
@@ -183,7 +183,7 @@ class ProductApi:
         """
         return await self._response(call, await self._images.add(id, body, call.staff), str(id))
 
-    @get("/v1/pictures/{hash}/{size}", {200: Media(_WEBP)})
+    @get("/v1/pictures/{hash}/{size}", {200: Media(_WEBP_TYPE)})
     async def read_picture(self, call: Call, hash: ImageHash, size: Size) -> web.Response:
         """Read an image
 
@@ -193,7 +193,7 @@ class ProductApi:
         file = await self._images.file(hash, size)
         if file is None:
             raise Problem("not_found", "There is no such image")
-        return web.Response(body=file, content_type=_WEBP, headers={"Cache-Control": _CACHE_FOREVER})
+        return web.Response(body=file, content_type=_WEBP_TYPE, headers={"Cache-Control": _CACHE_FOREVER})
 
     async def _response(self, call: Call, stored: StoredProduct | None, name: str) -> web.Response:
         """Return the product with its ETag, if the caller may see it. Raises `Problem` `not_found`."""
@@ -210,21 +210,21 @@ class ProductApi:
         return response
 
     async def _body(self, product: Product, *, is_staff: bool, may_be_stale: bool = False) -> ProductBody:
-        visible = [variant for variant in product.variants if variant.is_active or is_staff]
-        keys = (manufacturer_key(product.brand), *(on_hand_key(variant.sku) for variant in visible))
+        visible_variants = [variant for variant in product.variants if variant.is_active or is_staff]
+        keys = (manufacturer_key(product.brand), *(on_hand_key(variant.sku) for variant in visible_variants))
         tree, (manufacturer, *levels) = await self._catalogue.categories.tree_and_records(
             keys, may_be_stale=may_be_stale
         )
         variants = tuple(
             body_of(VariantBody, variant, available=available_units(level) if variant.is_counted else None)
-            for variant, level in zip(visible, levels, strict=True)
+            for variant, level in zip(visible_variants, levels, strict=True)
         )
         images = tuple(body_of(PictureBody, picture) for picture in product.pictures)
-        related = {
+        related_fields = {
             "categories": tree.bodies(product.category_ids),
             "manufacturer": manufacturer_from_record(manufacturer),
         }
-        return body_of(ProductBody, product, pictures=images, variants=variants, **related)
+        return body_of(ProductBody, product, pictures=images, variants=variants, **related_fields)
 
 
 class SearchApi:

@@ -408,16 +408,18 @@ def _sanitise(text: str) -> str:
     The output is validated too, because balancing tags can make it longer, and both the storefront and the editor run
     it through the same checks again.
     """
-    clean = clean_html(text, "/text")
-    if len(clean) > TEXT_CHARS_MAX or not plain_text(clean_html(clean, "/text")):
+    sanitised_html = clean_html(text, "/text")
+    if len(sanitised_html) > TEXT_CHARS_MAX or not plain_text(clean_html(sanitised_html, "/text")):
         raise unusable_value("/text", "invalid_value", f"The sanitised text must have 1 to {TEXT_CHARS_MAX} characters")
-    return clean
+    return sanitised_html
 
 
 def _has_tax_for_all_destinations(tables: StoredTables) -> bool:
     """Return whether each country with shipping costs has a tax rate, or is listed for export."""
-    taxed = {country for row in tables.tax_rates for country in row.countries}.union(tables.export_countries)
-    return all(taxed.issuperset(row.countries) for row in tables.shipping_rates)
+    covered_countries = {country for row in tables.tax_rates for country in row.countries}.union(
+        tables.export_countries
+    )
+    return all(covered_countries.issuperset(row.countries) for row in tables.shipping_rates)
 
 
 def _test_email_body(stored: StoredTestEmail) -> TestMailBody:

@@ -23,7 +23,7 @@ from services.contracts.carts import (
 )
 from services.orders.catalogue.limits import Limits
 from services.orders.checkout.carts import Cart, CartLine
-from services.orders.prices.calculation import Priced
+from services.orders.prices.calculation import PriceResult
 from services.orders.prices.pricing import Pricing, Shopper
 from services.orders.records.orders import TOTAL_MAX
 from services.orders.records.products import Item, available_units, decode_item, item_key, on_hand_key
@@ -32,7 +32,7 @@ from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
 from services.shared.store.records import body_of
 
-_EMPTY: Final = QuoteBody(None, (), 0, False, None, None)
+_EMPTY_QUOTE: Final = QuoteBody(None, (), 0, False, None, None)
 
 
 class Choices(NamedTuple):
@@ -125,7 +125,7 @@ class Quotes:
 
     async def _price(
         self, goods: Sequence[tuple[Item, int]], choices: Choices, shopper: Shopper
-    ) -> tuple[Priced | None, QuoteProblem | None]:
+    ) -> tuple[PriceResult | None, QuoteProblem | None]:
         """Return the prices and the problem, if any. If the coupon is rejected, price the goods without it."""
         country, code, method_id = choices
         try:
@@ -139,7 +139,7 @@ class Quotes:
         return priced, other_problem or problem
 
 
-def cart_body(cart: Cart, quote: QuoteBody = _EMPTY) -> CartBody:
+def cart_body(cart: Cart, quote: QuoteBody = _EMPTY_QUOTE) -> CartBody:
     """Combine a cart and its quote into a response body."""
     can_be_ordered = quote.can_be_ordered and cart.state is CartState.ACTIVE
     return body_of(CartBody, cart, **asdict(quote) | {"can_be_ordered": can_be_ordered})

@@ -299,10 +299,10 @@ def _build_line(sku: str, quantity: int, product: Item | None, lines: dict[str, 
         raise product_not_found(sku)
     if not product.is_active:
         raise Problem("product_unavailable", f"{sku} is no longer for sale")
-    other_lines = len(lines) - (sku in lines)
-    if other_lines and product.currency != currency:
+    other_line_count = len(lines) - (sku in lines)
+    if other_line_count and product.currency != currency:
         detail = f"The cart is in {currency}, but {sku} is sold in {product.currency}: use a separate cart"
         raise Problem("mixed_currencies", detail)
-    if other_lines >= LINES_MAX:
+    if other_line_count >= LINES_MAX:
         raise Problem("too_many_lines", f"A cart can contain at most {LINES_MAX} products: add {sku} to another cart")
     return CartLine(sku, quantity, product.name)

@@ -17,12 +17,19 @@ from cachetools import FIFOCache
 
 import kvstore
 from services.orders.providers.methods import PaymentMethods
-from services.orders.records.orders import Order, StockHeld, decode_order, inverted, order_key, user_orders_prefix
+from services.orders.records.orders import (
+    Order,
+    StockHeld,
+    decode_order,
+    encode_descending,
+    order_key,
+    user_orders_prefix,
+)
 from services.shared.problems import Problem
 from services.shared.store.records import read_values
 
 _DAY_MS: Final = 24 * 3600 * 1000
-_SCANNED_MAX: Final = 100  # a customer with more recent orders than this has paid for most of them
+_SCANNED_ORDERS_MAX: Final = 100  # a customer with more recent orders than this has paid for most of them
 _SEEN_USERS_MAX: Final = 10_000  # about 1 MB; an evicted customer's order costs one extra round trip
 
 
@@ -42,21 +49,21 @@ class CustomerLimits:
         prefix = user_orders_prefix(new_order.user_id)
         window_ms = max(_DAY_MS, new_order.expires_ms - new_order.created_ms, self._methods.longest_pay_within_ms)
         since_ms = new_order.created_ms - window_ms
-        end = prefix + inverted(max(0, since_ms)) + b"0"  # after all ids of that millisecond
+        end = prefix + encode_descending(max(0, since_ms)) + b"0"  # after all ids of that millisecond
         if new_order.user_id not in self._seen_users:
             self._seen_users[new_order.user_id] = None
             return kvstore.Compare(prefix, kvstore.Target.COUNT, kvstore.Relation.EQUAL, 0, end)
-        recent = await self._store.range(prefix, end, limit=_SCANNED_MAX, keys_only=True)
-        ids = [int(record.key.rpartition(b"/")[2]) for record in recent.records]
-        held: Counter[str] = Counter()
+        recent_orders = await self._store.range(prefix, end, limit=_SCANNED_ORDERS_MAX, keys_only=True)
+        ids = [int(record.key.rpartition(b"/")[2]) for record in recent_orders.records]
+        unpaid_units: Counter[str] = Counter()
         for order in await read_values(self._store, map(order_key, ids), decode_order):
             if order.is_unpaid or (order.stock is not StockHeld.NONE and not order.total):
-                held.update({line.sku: line.quantity for line in order.lines})
+                unpaid_units.update({line.sku: line.quantity for line in order.lines})
         for line in new_order.lines:
-            if line.sku in limits and line.quantity > (remaining := limits[line.sku] - held[line.sku]):
-                detail = f"Unpaid orders are limited to {limits[line.sku]} of {line.sku}, and you have {held[line.sku]}"
+            if line.sku in limits and line.quantity > (remaining := limits[line.sku] - unpaid_units[line.sku]):
+                detail = f"Unpaid orders are limited to {limits[line.sku]} of {line.sku}, and you have {unpaid_units[line.sku]}"
                 advice = f"order at most {remaining}" if remaining > 0 else "pay for those first"
                 raise Problem("unpaid_limit", f"{detail}: {advice}")
-        if recent.more:
-            end = recent.records[-1].key + b"\0"
+        if recent_orders.more:
+            end = recent_orders.records[-1].key + b"\0"
         return kvstore.Compare(prefix, kvstore.Target.COUNT, kvstore.Relation.EQUAL, len(ids), end)

@@ -93,7 +93,7 @@ from services.shared.store.personal_data import SHOP, erased_key, personal_data
 from services.shared.store.sessions import session_ended
 from services.shared.telemetry import tracing
 
-_PLACED: Final = ORDER.next(None, OrderEvent.PLACE)
+_INITIAL_STATE: Final = ORDER.next(None, OrderEvent.PLACE)
 
 
 class OrderLineInput(LineItemInput, frozen=True):
@@ -230,13 +230,13 @@ class OrderPlacement:
             raise field_problem("", "invalid_value", "Send either lines or a cart_id")
         if body.cart_id is UNSET and body.cart_version is not UNSET:
             raise field_problem("/cart_version", "invalid_value", "cart_version requires cart_id")
-        personal = _build_ship_to(body)
-        is_verified = not self._has_emails or is_own_mailbox(caller, personal)
+        contact_details = _build_ship_to(body)
+        is_verified = not self._has_emails or is_own_mailbox(caller, contact_details)
         is_first_attempt, try_reserving, user_id = True, True, buyer.user_id
         terms = await self._pricing.terms(body.coupon or "", buyer, may_be_stale=True)
         products: list[StoredItem] = []
         requested_units: dict[str, int] = {}
-        blocks = await block_keys(self._store, personal, "" if caller is None else caller.mailbox)
+        block_marker_keys = await block_keys(self._store, contact_details, "" if caller is None else caller.mailbox)
 
         async def prepare(ranges: Sequence[kvstore.RangeResult]) -> Attempt:
             # `ranges` is empty on the first attempt. After a failed comparison it contains the read of `erased_key`.
@@ -264,10 +264,10 @@ class OrderPlacement:
             conditions: list[kvstore.Compare] = []
             if caller is not None and caller.is_staff and (order.quote.coupon or not order.total):
                 order = replace(order, needs_attention=OWN_ORDER)  # staff can create coupons and set prices
-            if ranges and any(await self._store.get_many(blocks)):
+            if ranges and any(await self._store.get_many(block_marker_keys)):
                 order = replace(order, needs_attention=f"{order.needs_attention} {HoldReason.CUSTOMER_BLOCKED}".strip())
             else:
-                conditions += map(kvstore.absent, blocks)
+                conditions += map(kvstore.absent, block_marker_keys)
             if sku_limits := {
                 stored.item.sku: stored.item.customer_limit for stored in products if stored.item.customer_limit
             }:
@@ -277,12 +277,14 @@ class OrderPlacement:
             requested_units = order.units
             if limits is None:
                 order = replace(order, reservation=None, is_unreserved=True, stock=StockHeld.NONE)
-            ship_to = b"" if personal is None else await self._personal.encode(personal, SHOP)
+            ship_to = b"" if contact_details is None else await self._personal.encode(contact_details, SHOP)
             if payment is not None and buyer.network:
                 payment = replace(payment, network=buyer.network)
             # Keep plaintext metadata for the response, which saves a read. The response body is never stored.
-            sealed = with_metadata(await self._personal.shop_key(), order, order.metadata) if order.metadata else order
-            writes = new_order_writes(sealed, ship_to, payment, limits)
+            encrypted_order = (
+                with_metadata(await self._personal.shop_key(), order, order.metadata) if order.metadata else order
+            )
+            writes = new_order_writes(encrypted_order, ship_to, payment, limits)
             if order.reservation is Reservation.LONG or (order.reservation and payment is None):
                 writes += [kvstore.Add(reserved_key(sku), units) for sku, units in order.units.items()]
             return self._build_attempt(writes, requested, products, order, conditions, terms, limits or {})
@@ -328,8 +330,8 @@ class OrderPlacement:
         await self._catalogue.load([sku for sku in skus if self._catalogue.cached(sku) is None])
         products = [stored for sku in skus if (stored := self._catalogue.cached(sku)) is not None]
         if len(products) < len(skus):
-            unknown = set(skus) - {stored.item.sku for stored in products}
-            raise _line_problem("unknown_product", "Product {} does not exist", unknown, requested)
+            unknown_skus = set(skus) - {stored.item.sku for stored in products}
+            raise _line_problem("unknown_product", "Product {} does not exist", unknown_skus, requested)
         return products
 
     async def _price(
@@ -422,7 +424,7 @@ class OrderPlacement:
             id=order_id,
             number=order_number(order_id),
             user_id=user_id,
-            state=_PLACED if total else ORDER.next(_PLACED, OrderEvent.PAY),
+            state=_INITIAL_STATE if total else ORDER.next(_INITIAL_STATE, OrderEvent.PAY),
             currency=currency,
             lines=tuple(lines),
             total=total,
@@ -475,10 +477,10 @@ class OrderPlacement:
                 raise error
             if isinstance(add := success[error.operation[0]], kvstore.Add) and add.key in limits:
                 raise ReservationLimitExceeded
-            counted = [line for line in order.lines if line.is_counted]
-            if (position := error.operation[0]) >= len(counted):
-                return coupon_exhausted(by_customer=position > len(counted))
-            return _insufficient_stock(counted[position], requested)
+            tracked_lines = [line for line in order.lines if line.is_counted]
+            if (position := error.operation[0]) >= len(tracked_lines):
+                return coupon_exhausted(by_customer=position > len(tracked_lines))
+            return _insufficient_stock(tracked_lines[position], requested)
 
         body = placed_body(order, order.expires_ms)
         response = Response(201, body, f"/v1/orders/{order.id}", body_arguments=(order.id, order.expires_ms))
@@ -511,11 +513,11 @@ def _check_for_sale(products: Sequence[StoredItem], requested: RequestedLines) -
         if stored.item.is_active:
             names[stored.item.sku] = stored.item.name
     if len(names) < len(products):
-        archived = {stored.item.sku for stored in products} - names.keys()
-        raise _line_problem("product_unavailable", "{} is no longer for sale", archived, requested)
-    changed = {line.sku for line in requested.lines if line.name and line.name != names[line.sku]}
-    if changed:
-        raise _line_problem("product_changed", "{} has been renamed: please review it", changed, requested)
+        archived_skus = {stored.item.sku for stored in products} - names.keys()
+        raise _line_problem("product_unavailable", "{} is no longer for sale", archived_skus, requested)
+    renamed_skus = {line.sku for line in requested.lines if line.name and line.name != names[line.sku]}
+    if renamed_skus:
+        raise _line_problem("product_changed", "{} has been renamed: please review it", renamed_skus, requested)
 
 
 def _total_changed(order: Order, field: str) -> Problem:

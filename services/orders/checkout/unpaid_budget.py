@@ -45,7 +45,7 @@ async def reservation_limits(store: kvstore.Client, order: Order, flow: PaymentF
     """Return the upper bound of each reservation counter, by key, or None if the order is too large to reserve."""
     if reservation_for(flow) is Reservation.PAYING:
         return {}
-    if len(order.units) > counts.LONG_LINES_MAX:
+    if len(order.units) > counts.LONG_RESERVATION_LINES_MAX:
         return None
     if (percent := budget_from_record(await store.get(BUDGET_KEY)).stock_percent) == 100:
         return {}
@@ -55,6 +55,6 @@ async def reservation_limits(store: kvstore.Client, order: Order, flow: PaymentF
         unsold = on_hand + max(reserved, long_reserved) + in_flight.get(sku, 0)
         limits[counts.product_count_key(sku)] = max(RESERVABLE_UNITS_MIN, unsold * percent // 100)
     if order.coupon_max:
-        half = (order.coupon_max + (flow is PaymentFlow.ON_DELIVERY)) // 2
-        limits[counts.coupon_count_key(order.quote.coupon)] = half
+        half_of_uses = (order.coupon_max + (flow is PaymentFlow.ON_DELIVERY)) // 2
+        limits[counts.coupon_count_key(order.quote.coupon)] = half_of_uses
     return limits

@@ -1,7 +1,7 @@
 """Rate limits for emails about unpaid orders.
 
 Anyone can trigger these emails to any address, and spam damages the sender reputation that receipts and password resets
-depend on. The shop sends at most `Budget.emails_per_hour` of them, and at most `UNVERIFIED_MAX` a day to any unverified
+depend on. The shop sends at most `Budget.emails_per_hour` of them, and at most `UNVERIFIED_EMAILS_PER_DAY` a day to any unverified
 address.
 
 Each counter is the version of an empty key that expires after a day:
@@ -28,7 +28,7 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 
 HOUR_MS: Final = 3600_000
-UNVERIFIED_MAX: Final = 10  # enough for a guest who reorders several times
+UNVERIFIED_EMAILS_PER_DAY: Final = 10  # enough for a guest who reorders several times
 _DAY_MS: Final = 24 * HOUR_MS
 _LIMITED_KINDS: Final = (OrderEmail.RECEIVED, OrderEmail.PAYMENT_DUE, OrderEmail.CANCELLED, OrderEmail.EXPIRED)
 
@@ -52,7 +52,7 @@ class EmailBudget:
         limits = {shop_key: budget_from_record(await self._store.get(BUDGET_KEY)).emails_per_hour}
         if not order.is_proved:
             mailbox = await personal_data(self._store, Service.ORDERS).pseudonym(f"mailbox {base_address(email)}")
-            limits[f"orders/mailbox/{mailbox}/{now_ms() // _DAY_MS}".encode()] = UNVERIFIED_MAX
+            limits[f"orders/mailbox/{mailbox}/{now_ms() // _DAY_MS}".encode()] = UNVERIFIED_EMAILS_PER_DAY
         lease = kvstore.lease_for(_DAY_MS / 1000)
         compare = [kvstore.Compare(key, kvstore.Target.VERSION, kvstore.Relation.LESS, limits[key]) for key in limits]
         result = await self._store.txn(compare, [kvstore.Put(key, b"", lease=lease) for key in limits])

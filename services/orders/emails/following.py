@@ -20,7 +20,7 @@ import structlog
 import kvstore
 from kvstore import unstable
 from services.contracts.shop import OwnerMailKind
-from services.orders.emails.owner import Unsent, collect, decode_unsent, flush_digest
+from services.orders.emails.owner import PendingDigest, collect, decode_unsent, flush_digest
 from services.orders.records.damage import decode_intact, report_damage
 from services.orders.records.public_events import EVENT_LOG, DueEmail, parse_notifications
 from services.orders.records.settings import OWNER_KEY, UNSENT_KEY, StoredOwner
@@ -34,8 +34,8 @@ BATCH_SIZE: Final = 16  # emails per job; larger batches save little, and a cras
 POLL_INTERVAL_S: Final = 2.0  # alerts have no event, so they are polled
 # After each step, the follower sleeps this long per email found, up to the maximum. Under load, more emails then
 # accumulate between steps, so that batches fill up.
-_LINGER_S: Final = 0.1
-_LINGER_MAX_S: Final = 1.0
+_DELAY_PER_EMAIL_S: Final = 0.1
+_DELAY_MAX_S: Final = 1.0
 # Takes a few milliseconds of CPU time. A read returns at most 1 MiB, so its emails fit in one transaction.
 _RECORDS_PER_STEP: Final = 1000
 
@@ -48,8 +48,8 @@ class NotificationFollower:
     def __init__(self, store: kvstore.Client, *, has_mailer: bool) -> None:
         self._store = store
         self._has_mailer = has_mailer
-        self._last_digest_s = float("-inf")
-        self._delay_s = _LINGER_S
+        self._last_digest_at = float("-inf")
+        self._delay_s = _DELAY_PER_EMAIL_S
 
     async def run(self) -> None:
         """Follow the log until the task is cancelled."""
@@ -99,34 +99,38 @@ class NotificationFollower:
             emails += notifications.emails
             if owner is not None and record.mod_revision >= owner.create_revision:  # ignore events from before setup
                 collect(unsent, kinds, notifications.for_shop)
-        self._delay_s = min(_LINGER_S * max(1, len(emails)), _LINGER_MAX_S)
+        self._delay_s = min(_DELAY_PER_EMAIL_S * max(1, len(emails)), _DELAY_MAX_S)
         position = unsent.after.rpartition("/")[2]
         writes: list[kvstore.Operation] = [
             jobs.put(Service.ORDERS, jobs.EMAIL_BATCH_JOB, f"{position}-{i}", emails=emails[i : i + BATCH_SIZE])
             for i in range(0, len(emails), BATCH_SIZE)
         ]
-        is_digest_due = bool(kinds) and not page.more and time.monotonic() >= self._last_digest_s + POLL_INTERVAL_S
+        is_digest_due = bool(kinds) and not page.more and time.monotonic() >= self._last_digest_at + POLL_INTERVAL_S
         if is_digest_due:
             writes += await flush_digest(store, unsent, kinds)
-        if (value := encode(unsent)) != (stored.value if stored else encode(Unsent())):
+        if (value := encode(unsent)) != (stored.value if stored else encode(PendingDigest())):
             # Use the store's reserved capacity, because a full store cannot delete old events until the cursor
             # advances.
             writes += [kvstore.Put(UNSENT_KEY, value), use_reserve(Service.ORDERS)]
             is_digest_due &= (await store.txn([kvstore.unchanged(UNSENT_KEY, revision_of(stored))], writes)).succeeded
         if is_digest_due:
-            self._last_digest_s = time.monotonic()
+            self._last_digest_at = time.monotonic()
         return page
 
-    async def _decode_state(self, stored: kvstore.Record | None) -> Unsent:
+    async def _decode_state(self, stored: kvstore.Record | None) -> PendingDigest:
         """Return the cursor and the owner's pending notifications.
 
         If the record is damaged, resume from the revision at which it was written. Restarting from the beginning of the
         log would resend weeks of emails.
         """
         if stored is None:
-            return Unsent()
+            return PendingDigest()
         decoded = await decode_intact(self._store, [stored], decode_unsent)
-        return decoded[0] if decoded else Unsent(unstable.append_key(EVENT_LOG.prefix, stored.mod_revision).decode())
+        return (
+            decoded[0]
+            if decoded
+            else PendingDigest(unstable.append_key(EVENT_LOG.prefix, stored.mod_revision).decode())
+        )
 
     async def _records_after(self, key: bytes) -> kvstore.RangeResult:
         while True:  # retry after quarantining a stray record

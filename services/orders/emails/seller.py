@@ -15,7 +15,7 @@ from services.orders.records.settings import read_text
 from services.shared.emails.mailers import Attachment
 
 # Attached rather than linked, because customers need a durable copy and the shop does not keep old versions.
-_ATTACHED: Final = (TextName.TERMS, TextName.RETURNS, TextName.IMPRINT)
+_ATTACHED_TEXTS: Final = (TextName.TERMS, TextName.RETURNS, TextName.IMPRINT)
 
 
 class LegalInfo(NamedTuple):
@@ -31,17 +31,17 @@ class LegalInfoCache:
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
         self._by_language: dict[str, LegalInfo] = {}
-        self._cleared_s = float("-inf")
+        self._cleared_at = float("-inf")
         self._lock = asyncio.Lock()
 
     async def recent(self, language: str) -> LegalInfo:
         """Return the legal content for a language such as `zh`. Raises `KvError`."""
         async with self._lock:
-            if time.monotonic() - self._cleared_s >= SHOP_CACHE_TTL_S:
-                self._by_language, self._cleared_s = {}, time.monotonic()
+            if time.monotonic() - self._cleared_at >= SHOP_CACHE_TTL_S:
+                self._by_language, self._cleared_at = {}, time.monotonic()
             if language not in self._by_language:
                 settings = await self._store.get(SETTINGS_KEY)
-                texts = {name: await read_text(self._store, name, language) for name in _ATTACHED}
+                texts = {name: await read_text(self._store, name, language) for name in _ATTACHED_TEXTS}
                 files = tuple(_attachment(name, stored[0]) for name, stored in texts.items() if stored)
                 self._by_language[language] = LegalInfo(decode_settings(settings.value) if settings else None, files)
             return self._by_language[language]

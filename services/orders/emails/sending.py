@@ -39,7 +39,7 @@ from services.orders.order.contacts import confirmation_code, link_number, signe
 from services.orders.order.order_store import OrderStore
 from services.orders.records.orders import Order, ShipTo, address_key, decode_order, first_events, order_key
 from services.orders.records.public_events import DueEmail
-from services.orders.records.restores import RESTORE_RETRY_MS, Restore, read_restore
+from services.orders.records.restores import RESTORE_RETRY_DELAY_MS, Restore, read_restore
 from services.orders.records.settings import read_owner
 from services.orders.records.texts import decrypt_text
 from services.orders.rules.draft import FullOrder, build_full_order
@@ -55,7 +55,7 @@ from services.shared.telemetry import tracing
 from services.shared.work import jobs
 from services.shared.work.worker import RESTART_DELAY_S, Worker
 
-_WITHOUT_PARTS: Final = (OrderEmail.RECEIVED, OrderEmail.PAID)
+_ORDER_ONLY_EMAILS: Final = (OrderEmail.RECEIVED, OrderEmail.PAID)
 _QUEUE: Final = jobs.queue_of(Service.ORDERS, jobs.EMAIL_JOB)
 # Per-process limits, high enough to keep the mailer's connections busy while some sends are blocked. The first counts
 # emails rather than batches, because most batches in a quiet shop contain only one.
@@ -107,7 +107,7 @@ class OrderEmails:
             with tracing.work_span(f"job {job.kind}", "CONSUMER", job.traceparent, {"job.attempt": 0}):
                 return await self._send(job, record, address)
         except (NotSent, OSError) as error:
-            failure = _failure(job, error)
+            failure = _report_failure(job, error)
         except Exception as error:  # a store error or damaged record; let the worker classify it
             log.warning("email postponed", email_id=job.subject, why=type(error).__name__)
             return [_QUEUE.write(job)]
@@ -125,7 +125,7 @@ class OrderEmails:
             else:
                 writes = await self._send(job, *await self._store.get_many(_record_keys(job)))
         except (NotSent, OSError) as error:
-            raise _failure(job, error) from None
+            raise _report_failure(job, error) from None
         await run.finish(success=writes)
 
     async def _send(
@@ -147,10 +147,12 @@ class OrderEmails:
         # After a restore, the order may already be paid, or an erasure or address correction may still await replay.
         if restore.is_in_doubt(order_id):
             return [
-                jobs.put(Service.ORDERS, job.kind, job.subject, due_ms=now_ms() + RESTORE_RETRY_MS, **job.arguments)
+                jobs.put(
+                    Service.ORDERS, job.kind, job.subject, due_ms=now_ms() + RESTORE_RETRY_DELAY_MS, **job.arguments
+                )
             ]
         order = replace(order, withdrawn_links=link_number(order, restore))
-        snapshot = None if kind in _WITHOUT_PARTS else await self._orders.read(order_id)
+        snapshot = None if kind in _ORDER_ONLY_EMAILS else await self._orders.read(order_id)
         snapshot = snapshot or build_full_order(order, record.mod_revision, {}, address.value)
         notice = Notice(kind, job.arguments["number"], job.arguments.get("detail", ""))
         is_obsolete = "waited" in job.arguments and is_rate_limited(snapshot, kind) and not order.is_unpaid
@@ -248,7 +250,7 @@ def _record_keys(job: unstable.Job) -> tuple[bytes, bytes]:
     return order_key(job.arguments["order"]), address_key(job.arguments["order"])
 
 
-def _failure(job: unstable.Job, error: NotSent | OSError) -> Again | Park:
+def _report_failure(job: unstable.Job, error: NotSent | OSError) -> Again | Park:
     log.error("email failed", email_id=job.subject, attempt=job.attempt, why=str(error))
     return job_failure(error)
 

@@ -26,7 +26,9 @@ from services.shared.time_zone import shop_zone
 
 OWNER_SUMMARY: Final = "owner-summary"
 TEST_EMAIL: Final = "test"
-_LINK: Final = re.compile(r"://|@|\w[.\u3002\uff0e\uff61][^\W\d]{2}|\d(\.\d+){3}")  # IDNA allows four kinds of dot
+_LINK_PATTERN: Final = re.compile(
+    r"://|@|\w[.\u3002\uff0e\uff61][^\W\d]{2}|\d(\.\d+){3}"
+)  # IDNA allows four kinds of dot
 
 _ORDER: Final = {
     "number": "1234",
@@ -112,7 +114,7 @@ def email_values(
     order, quote, (kind, number, _) = full_order.order, full_order.order.quote, notice
 
     def money(amount: int) -> str:
-        return money_text(amount, order.currency, language)
+        return format_money(amount, order.currency, language)
 
     def percent(rate: int) -> str:
         return rate_text(rate).replace(".", numbers.get_decimal_symbol(_locale(language)))
@@ -144,7 +146,7 @@ def email_values(
     if kind in CONFIRMATIONS:
         # Omit an untrusted address, which would let an attacker send arbitrary text to any mailbox for free.
         address = _format_address(ship_to, language)
-        is_harmless = kind is OrderEmail.PAID and not any(map(_LINK.search, address))
+        is_harmless = kind is OrderEmail.PAID and not any(map(_LINK_PATTERN.search, address))
         values["address"] = address if order.is_proved or is_harmless else []
         values["has_terms"] = bool(legal.attachments)
     if kind in (*CONFIRMATIONS, OrderEmail.RETURN):
@@ -231,17 +233,17 @@ def _format_datetime(moment: datetime, locale: Locale) -> str:
 
 
 def _format_address(address: PostalAddress, language: str) -> list[str]:
-    return address_lines(address, _country(address.country, language), is_latin=not language.startswith("zh"))
+    return address_lines(address, _country_name(address.country, language), is_latin=not language.startswith("zh"))
 
 
 @lru_cache(4096)  # Babel takes 0.1 ms per call, and prices repeat across orders
-def money_text(amount: int, currency: str, language: str) -> str:
-    major = Decimal(amount).scaleb(-MINOR_DIGITS.get(currency, 0))
-    return numbers.format_currency(major, currency, locale=_locale(language), decimal_quantization=False)
+def format_money(amount: int, currency: str, language: str) -> str:
+    major_units = Decimal(amount).scaleb(-MINOR_DIGITS.get(currency, 0))
+    return numbers.format_currency(major_units, currency, locale=_locale(language), decimal_quantization=False)
 
 
 @lru_cache(1024)
-def _country(code: str, language: str) -> str:
+def _country_name(code: str, language: str) -> str:
     return str(_locale(language).territories.get(code, code))
 
 

@@ -33,7 +33,7 @@ from services.shared.store.sealing import DECODE_ERRORS
 from services.shared.work import jobs
 
 HOLD_BLOCKED_JOB: Final = "hold-blocked"
-BLOCKED: Final = b"orders/blocked/"
+BLOCK_MARKERS: Final = b"orders/blocked/"
 _PAGE_SIZE: Final = 200  # orders per job run; their addresses fit in one store response
 decode_block: Final = msgspec.json.Decoder(frozenset[int]).decode
 
@@ -45,7 +45,7 @@ async def block_keys(
     contact_hash = mailbox_hash(base_address(contact.email)) if contact is not None and contact.email else ""
     personal = personal_data(store, Service.ORDERS)
     return [
-        BLOCKED + (await personal.pseudonym(f"blocked {digest}")).encode()
+        BLOCK_MARKERS + (await personal.pseudonym(f"blocked {digest}")).encode()
         for digest in {contact_hash, account_hash}
         if digest
     ]
@@ -57,7 +57,9 @@ async def is_customer_blocked(store: kvstore.Client, user_id: int, contact: Ship
     This scans all markers, because orders do not store the account's mailbox. Use it only for rare staff commands.
     """
     keys = await block_keys(store, contact)
-    return any([marker.key in keys or user_id in _block_sources(marker) async for marker in store.scan(prefix=BLOCKED)])
+    return any(
+        [marker.key in keys or user_id in _block_sources(marker) async for marker in store.scan(prefix=BLOCK_MARKERS)]
+    )
 
 
 def block_writes(key: bytes, marker: kvstore.Record | None, user_id: int = 0) -> list[kvstore.Put]:

@@ -19,18 +19,20 @@ from services.orders.rules.fulfilment_rules import deliver
 
 OLD_PARCELS_JOB: Final = "old-parcels"  # the subject is the order id
 # By then even an international parcel has arrived or been returned, or the customer has complained.
-ARRIVED_AFTER_MS: Final = 30 * 24 * 3_600_000
+TRANSIT_TIME_MAX_MS: Final = 30 * 24 * 3_600_000
 
 
 def may_have_old_parcels(order: Order, now_ms: int) -> bool:
-    """Return whether the order is older than `ARRIVED_AFTER_MS` and has goods in transit."""
-    return order.created_ms + ARRIVED_AFTER_MS <= now_ms and any(line.shipped > line.delivered for line in order.lines)
+    """Return whether the order is older than `TRANSIT_TIME_MAX_MS` and has goods in transit."""
+    return order.created_ms + TRANSIT_TIME_MAX_MS <= now_ms and any(
+        line.shipped > line.delivered for line in order.lines
+    )
 
 
 def deliver_if_old(draft: Draft, number: int) -> None:
-    """Mark a parcel as delivered if it has been in transit for `ARRIVED_AFTER_MS`."""
+    """Mark a parcel as delivered if it has been in transit for `TRANSIT_TIME_MAX_MS`."""
     shipment = draft.shipments[number]
-    if shipment.state is ShipmentState.SHIPPED and shipment.created_ms + ARRIVED_AFTER_MS <= draft.now_ms:
+    if shipment.state is ShipmentState.SHIPPED and shipment.created_ms + TRANSIT_TIME_MAX_MS <= draft.now_ms:
         deliver(draft, number)
 
 

@@ -15,8 +15,8 @@ from services.orders.invoices.issuing import issue_all
 from services.orders.records.damage import decode_intact
 from services.orders.records.invoices import (
     COUNTER_KEY,
+    PENDING_DOCUMENTS,
     SUMMARIES,
-    WAITING,
     Counter,
     decode_cause,
     decode_counter,
@@ -43,7 +43,7 @@ async def export(store: kvstore.Client, from_ms: int, to_ms: int) -> bytes:
     """
     if from_ms > to_ms:
         raise parameter_problem("issued_to", "not_combinable", "issued_to is before issued_from")
-    waiting = (await store.range(prefix=WAITING, limit=1)).records  # these pile up if no worker is running
+    waiting = (await store.range(prefix=PENDING_DOCUMENTS, limit=1)).records  # these pile up if no worker is running
     is_due = all(cause.at_ms < to_ms for cause in await decode_intact(store, waiting, decode_cause))
     if waiting and is_due and not await issue_all(store):
         raise Problem("documents_waiting", "Check that a worker is running, and try again")

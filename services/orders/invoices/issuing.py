@@ -1,6 +1,6 @@
 """Issues invoices and credit notes with gapless numbers, and erases their buyers after the retention period.
 
-To avoid conflicts, a sale never touches the counter. It only appends a `Cause`, which is a request for a document. One
+To avoid conflicts, a sale never touches the counter. It only appends a `DocumentRequest`, which is a request for a document. One
 transaction then deletes a batch of causes, writes their documents and advances the counter by compare-and-set. However
 many processes compete or crash, no number is skipped and no cause is numbered twice.
 
@@ -27,11 +27,11 @@ from services.orders.order.order_store import OrderStore
 from services.orders.records.damage import decode_intact
 from services.orders.records.invoices import (
     COUNTER_KEY,
+    PENDING_DOCUMENTS,
     REISSUES_MAX,
     SETTINGS_KEY,
-    WAITING,
-    Cause,
     Counter,
+    DocumentRequest,
     StoredDocument,
     StoredSummary,
     buyer_key,
@@ -67,7 +67,7 @@ _DAY_MS: Final = 24 * 3_600_000
 log = structlog.get_logger("services.orders")
 
 
-async def issue_batch(store: kvstore.Client, prefix: bytes = WAITING) -> bool:
+async def issue_batch(store: kvstore.Client, prefix: bytes = PENDING_DOCUMENTS) -> bool:
     """Issue the oldest pending documents under `prefix`, and return True if none remain.
 
     Raises `KvError`, or `Again` if a previously failed document fails again.
@@ -90,7 +90,7 @@ async def issue_batch(store: kvstore.Client, prefix: bytes = WAITING) -> bool:
     values = {record.key: record.value for record in await store.get_many(keys) if record is not None}
     earlier = await read_summaries(store, list({cause.order_id for cause in causes if cause.place > 1}))
 
-    def build(cause: Cause, counter: Counter) -> StoredDocument:
+    def build(cause: DocumentRequest, counter: Counter) -> StoredDocument:
         previous = earlier.setdefault(cause.order_id, [])
         del previous[cause.place - 1 :]  # if another process got here first, the comparison below fails
         if len(previous) < cause.place - 1:
@@ -109,7 +109,9 @@ async def issue_batch(store: kvstore.Client, prefix: bytes = WAITING) -> bool:
         order_id = 0
         try:
             cause = decode_cause(record.value)
-            at_ms = cause.at_ms if prefix == WAITING else now_ms()  # a retry must not land in an exported period
+            at_ms = (
+                cause.at_ms if prefix == PENDING_DOCUMENTS else now_ms()
+            )  # a retry must not land in an exported period
             order_id, next_counter = cause.order_id, Counter(counter.number + 1, max(counter.issued_ms, at_ms))
             document = build(cause, next_counter)
             puts = [
@@ -120,12 +122,14 @@ async def issue_batch(store: kvstore.Client, prefix: bytes = WAITING) -> bool:
             counter = next_counter
         except Exception as error:  # a bug or damaged record must not block other orders
             log.error("failed to build document", order=order_id, exc_info=error)
-            if prefix != WAITING:
+            if prefix != PENDING_DOCUMENTS:
                 if writes:
                     break
                 raise Again(DOCUMENT_FAILED) from error
             puts = [
-                kvstore.Put(failed_documents_prefix(order_id) + record.key.removeprefix(WAITING), record.value),
+                kvstore.Put(
+                    failed_documents_prefix(order_id) + record.key.removeprefix(PENDING_DOCUMENTS), record.value
+                ),
                 jobs.put(Service.ORDERS, FAILED_JOB, str(order_id), traceparent=""),
             ]
         writes |= {put.key: put for put in puts} | {record.key: kvstore.Delete(record.key)}
@@ -142,7 +146,7 @@ async def issue_batch(store: kvstore.Client, prefix: bytes = WAITING) -> bool:
     return result.succeeded and processed == len(waiting.records) and not waiting.more
 
 
-async def issue_all(store: kvstore.Client, prefix: bytes = WAITING) -> bool:
+async def issue_all(store: kvstore.Client, prefix: bytes = PENDING_DOCUMENTS) -> bool:
     """Issue up to `_BATCHES_MAX` batches, and return True if no documents remain."""
     for _ in range(_BATCHES_MAX):
         if await issue_batch(store, prefix):

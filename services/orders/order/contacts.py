@@ -123,8 +123,8 @@ async def verify_guest(
     if restore_read.is_from_backup(record_of(restore_read)):
         restore = await read_restore(store)
     order = decode_order(order_read.records[0].value) if order_read.records else None
-    if order is not None and (lowest := link_number(order, restore)) > withdrawn_links:
-        if lowest > order.withdrawn_links:
+    if order is not None and (min_link_number := link_number(order, restore)) > withdrawn_links:
+        if min_link_number > order.withdrawn_links:
             with suppress(kvstore.Again):  # on contention, the next use of the link retries
                 await apply(order_id, partial(_replace_link, restore))
         raise token_problem(

@@ -35,7 +35,7 @@ from services.orders.records.orders import (
     order_key,
     part_key,
 )
-from services.orders.records.prices import USES, coupon_key, customer_uses_key, decode_coupon, uses_key
+from services.orders.records.prices import COUPON_USES, coupon_key, customer_uses_key, decode_coupon, uses_key
 from services.orders.records.products import decode_item, item_key, on_hand_key
 from services.orders.records.stock import alert_if_reserved
 from services.orders.records.unpaid_counts import ReservationLimitExceeded
@@ -274,7 +274,7 @@ def _shortage_problem(error: kvstore.Refused, operations: list[kvstore.Operation
         operation = operations[error.operation[0]]
         if isinstance(operation, kvstore.Add) and operation.key in draft.limits:
             raise ReservationLimitExceeded
-        if isinstance(operation, kvstore.Add) and operation.key.startswith(USES):
+        if isinstance(operation, kvstore.Add) and operation.key.startswith(COUPON_USES):
             return Problem("coupon_used_up", "The order's coupon is used up: raise its limit, or refund the payment")
         for line in draft.order.lines:
             if isinstance(operation, kvstore.Add) and operation.key == on_hand_key(line.sku):

@@ -34,11 +34,11 @@ from services.orders.records.alerts import Alarm, raise_alert
 from services.orders.records.damage import decode_intact
 from services.orders.records.declined_cards import (
     DECLINE_WINDOW_MS,
-    DECLINED,
-    UNRESOLVED,
-    declined_ms,
-    declined_since,
+    DECLINES,
+    UNRESOLVED_STATES,
+    parse_decline_time_ms,
     parse_payer,
+    window_start_key,
 )
 from services.orders.records.orders import Payment, decode_payment
 from services.orders.rules.draft import WITHDRAWN
@@ -51,9 +51,9 @@ from services.shared.store.records import revision_of
 DECLINED_CARDS: Final = 10  # the default limit per customer per hour
 _CUSTOMERS_PER_ADDRESS: Final = 5  # an IP address gets the allowance of this many customers
 _HOUR_S: Final = DECLINE_WINDOW_MS / 1000
-_OPEN_MAX: Final = 25_000  # attempts awaiting a result, about 25 MB. Beyond this, the oldest are dropped
+_OPEN_ATTEMPTS_MAX: Final = 25_000  # attempts awaiting a result, about 25 MB. Beyond this, the oldest are dropped
 # How many recent declines to load when the watch starts, about 20 MB. The first card payment waits for this read.
-_PRELOAD_MAX: Final = 100_000
+_PRELOADED_DECLINES_MAX: Final = 100_000
 
 log = structlog.get_logger("services.orders")
 
@@ -69,7 +69,7 @@ class DeclineCounter:
         self._clock_s = clock_s
         self._customer_limit = Limit("declines", customer_limit, _HOUR_S, clock_s)
         self._network_limit = Limit("declines", customer_limit * _CUSTOMERS_PER_ADDRESS, _HOUR_S, clock_s)
-        self._forgiven = {
+        self._forgiveness_limits = {
             self._customer_limit: Limit("forgiven", customer_limit, _HOUR_S, clock_s),
             self._network_limit: Limit("forgiven", customer_limit * _CUSTOMERS_PER_ADDRESS, _HOUR_S, clock_s),
         }
@@ -82,8 +82,8 @@ class DeclineCounter:
     def wait_s(self, user_id: int, network: int) -> int:
         """Return the seconds until the next attempt is allowed, or 0 if it is allowed now. `network` may be 0."""
         while self._open:  # open attempts expire after an hour, like declines
-            attempt, (opened_s, _) = next(iter(self._open.items()))
-            if len(self._open) < _OPEN_MAX and self._clock_s() < opened_s + _HOUR_S:
+            attempt, (opened_at, _) = next(iter(self._open.items()))
+            if len(self._open) < _OPEN_ATTEMPTS_MAX and self._clock_s() < opened_at + _HOUR_S:
                 break
             self.close(attempt)
         senders = _senders(user_id, network)
@@ -117,7 +117,7 @@ class DeclineCounter:
 
     def observe(self, key: bytes, payment: Payment, revision: int) -> None:
         """Close an attempt once its payment has a result. A declined one stays open until the decline is counted."""
-        if payment.state in UNRESOLVED:
+        if payment.state in UNRESOLVED_STATES:
             return
         if payment.authorised and not payment.is_unwanted:
             for sender in self.close(key):
@@ -147,8 +147,8 @@ class DeclineCounter:
 
     def _forgive(self, sender: int) -> None:
         limit = self._limit(sender)
-        if limit.has_usage(sender) and not self._forgiven[limit].wait_s(sender):
-            self._forgiven[limit].add(sender, 1)
+        if limit.has_usage(sender) and not self._forgiveness_limits[limit].wait_s(sender):
+            self._forgiveness_limits[limit].add(sender, 1)
             limit.refund(sender)
 
     def _limit(self, sender: int) -> Limit:
@@ -222,19 +222,19 @@ class CardLimit:
 
     async def _watch(self, declines: DeclineCounter) -> None:
         try:
-            revision, keys = (await self._store.range(DECLINED)).revision, []
-            start, end = declined_since(now_ms()), kvstore.prefix_end(DECLINED)
+            revision, keys = (await self._store.range(DECLINES)).revision, []
+            start, end = window_start_key(now_ms()), kvstore.prefix_end(DECLINES)
             async for record in self._store.scan(start, end, revision=revision, keys_only=True, reverse=True):
                 keys.append(record.key)
-                if len(keys) == _PRELOAD_MAX:
+                if len(keys) == _PRELOADED_DECLINES_MAX:
                     break
             declines.rebuild(keys, revision)
-            recent_times_ms = deque(map(declined_ms, reversed(keys)), maxlen=self._alert_threshold)
-            async with self._store.watch(prefix=DECLINED, from_revision=revision + 1, deletes=False) as changes:
+            recent_times_ms = deque(map(parse_decline_time_ms, reversed(keys)), maxlen=self._alert_threshold)
+            async with self._store.watch(prefix=DECLINES, from_revision=revision + 1, deletes=False) as changes:
                 self._watch_ready.set()
                 async for change in changes:
                     declines.record_decline(change.key, change.revision)
-                    recent_times_ms.append(declined_ms(change.key))
+                    recent_times_ms.append(parse_decline_time_ms(change.key))
                     if (
                         len(recent_times_ms) == self._alert_threshold
                         and now_ms() - recent_times_ms[0] < DECLINE_WINDOW_MS

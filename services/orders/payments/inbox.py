@@ -47,8 +47,8 @@ class Inbox:
         kind, subject, is_stored = PAYMENT_JOB, payment_subject(order_id, attempt), False
         for refund in await decode_intact(self._store, [record] if is_refund else [], decode_refund):
             kind, subject, state = REFUND_JOB, payment_subject(order_id, number), refund.state
-            may_fail = state is RefundState.SUCCEEDED and event.news is not News.ANSWER
-            is_stored = state is not RefundState.PENDING and not may_fail
+            may_be_reversed = state is RefundState.SUCCEEDED and event.news is not News.ANSWER
+            is_stored = state is not RefundState.PENDING and not may_be_reversed
         for payment in await decode_intact(self._store, [] if is_refund else [record], decode_payment):
             is_known = operation == Operation.AUTHORISE or event.key == payment.request_key
             may_be_late = payment.flow.may_arrive_late and payment.state not in LIVE

@@ -160,21 +160,21 @@ def _migrate_failed(draft: Draft, failed: _OldRefund, refunds: list[_OldRefund],
         >= failed.amount
     ):
         return
-    may_be_repeated = any(refund.number > failed.number and _may_repeat(refund, failed) for refund in refunds)
+    may_be_covered = any(refund.number > failed.number and _may_cover_same_items(refund, failed) for refund in refunds)
     # The units of a lost shipment may have been replaced.
     is_lost = any(shipment.missing or shipment.reason for shipment in draft.shipments.values())
-    grant, granted = draft.grants[failed.number], refund_rules.grant_totals(draft)
-    if is_attended or may_be_repeated or is_lost or failed.amount > granted.ungranted:
+    grant, totals = draft.grants[failed.number], refund_rules.grant_totals(draft)
+    if is_attended or may_be_covered or is_lost or failed.amount > totals.ungranted:
         draft.flag_for_review(REFUND_UNCLEAR)
     else:
-        shipping, by_rate = granted.split(grant.amount, Purpose.from_grant(grant))
+        shipping, by_rate = totals.split(grant.amount, Purpose.from_grant(grant))
         draft.put(grant, state=GrantState.OPEN, shipping=shipping, by_rate=by_rate)
         draft.flag_for_review(refund_rules.REFUND_FAILED)
         if draft.order.disputes.taken or any(refund.origin is not RefundOrigin.SHOP for refund in refunds):
             draft.flag_for_review(REFUND_UNCLEAR)  # 2.0.0 offset such amounts differently
 
 
-def _may_repeat(later: _OldRefund, failed: _OldRefund) -> bool:
+def _may_cover_same_items(later: _OldRefund, failed: _OldRefund) -> bool:
     """Return whether `later` is a refund by the shop that may cover the same line or shipping costs as `failed`.
 
     A refund that is not tied to any item matches everything.
@@ -193,16 +193,16 @@ def _grant_unpaid(draft: Draft) -> None:
     Earlier versions skipped the refund if the customer had been repaid through the provider, or a dispute was open. If
     the order ended without a sale, the grant covers the whole remaining amount.
     """
-    order, granted = draft.order, refund_rules.grant_totals(draft)
-    purpose, amount = granted.all_remaining(is_cancelled=True), granted.ungranted
+    order, totals = draft.order, refund_rules.grant_totals(draft)
+    purpose, amount = totals.all_remaining(is_cancelled=True), totals.ungranted
     is_paused = order.has_open_dispute
     if order.state in _SOLD_STATES:
-        external = refund_rules.unassigned_amount(order, list(draft.grants.values())) + order.disputes.open
-        purpose, is_paused = granted.unpaid(), False
-        purpose = replace(purpose, lines=tuple(line for line in purpose.lines if not granted.manual[line.sku]))
-        if external + order.disputes.won:
+        external_amount = refund_rules.unassigned_amount(order, list(draft.grants.values())) + order.disputes.open
+        purpose, is_paused = totals.unpaid(), False
+        purpose = replace(purpose, lines=tuple(line for line in purpose.lines if not totals.manual_amounts[line.sku]))
+        if external_amount + order.disputes.won:
             refund_rules.flag_if_underpaid(draft)  # `rebalance` clears the flag if nothing is under-refunded
-        amount = min(amount, purpose.amount, external + order.disputes.won - order.outstanding)
+        amount = min(amount, purpose.amount, external_amount + order.disputes.won - order.outstanding)
         if amount > 0:
             draft.flag_for_review(REFUND_UNCLEAR)
     if amount > 0:

@@ -64,7 +64,7 @@ from services.orders.providers.provider import (
 )
 from services.orders.providers.rate_limit import RateLimiter
 from services.orders.records.orders import Payment
-from services.orders.records.restores import LIST_PAYMENTS_JOB, RESTORE_RETRY_MS, read_restore
+from services.orders.records.restores import LIST_PAYMENTS_JOB, RESTORE_RETRY_DELAY_MS, read_restore
 from services.orders.rules import cancellation_rules, payment_rules, reconciliation_rules, refund_rules
 from services.orders.rules.draft import (
     EXPIRY_JOB,
@@ -91,15 +91,15 @@ PROVIDER_REFUSED: Final = "provider_refused"  # not a job reason, but the `failu
 KEY_REUSED: Final = "key_reused"  # a refund's `failure` if its key belongs to a refund lost in a restore
 
 # A poll is repeated only if the order changed during the provider lookup.
-_POLLS_MAX: Final = 8
+_POLL_ATTEMPTS_MAX: Final = 8
 # A payment's lookups that fail within this window share one retry job, due when the window ends. Otherwise, during a
 # provider outage, every webhook and every returning customer would leave a job behind.
-POLL_AGAIN_MS: Final = 10_000
+POLL_RETRY_WINDOW_MS: Final = 10_000
 # A request younger than `_NEW_REQUEST_AGE_MAX_MS` is sent without a lookup if the provider retains idempotency keys for
 # at least `_KEY_RETENTION_MIN_MS`. If another worker has already sent it, the key prevents a duplicate. The margin
 # between the two allows for clock skew and process pauses.
 _KEY_RETENTION_MIN_MS: Final = 3_600_000
-_NEW_REQUEST_MS: Final = 60_000
+_NEW_REQUEST_AGE_MAX_MS: Final = 60_000
 
 log = structlog.get_logger("services.orders")
 
@@ -151,7 +151,7 @@ class PaymentJobs:
         if not (await read_restore(self._store)).is_in_doubt(order_id):
             return False
         await run.finish(
-            success=[jobs.put(Service.ORDERS, run.job.kind, run.job.subject, due_ms=now_ms() + RESTORE_RETRY_MS)]
+            success=[jobs.put(Service.ORDERS, run.job.kind, run.job.subject, due_ms=now_ms() + RESTORE_RETRY_DELAY_MS)]
         )
         return True
 
@@ -167,7 +167,7 @@ class PaymentJobs:
         """Authorise, capture, void or reconcile a payment, depending on its state."""
         order_id, attempt = _parse_subject(run)  # the payment's number, not the retry count `run.job.attempt`
         # `once` jobs are polls enqueued by webhooks and reconciliation, and are never retried.
-        is_new = not (run.job.attempt or run.job.once) and now_ms() - run.job.created_ms < _NEW_REQUEST_MS
+        is_new = not (run.job.attempt or run.job.once) and now_ms() - run.job.created_ms < _NEW_REQUEST_AGE_MAX_MS
         full_order = snapshot_from_job(run.job.arguments, run.revision) if is_new else None
         full_order = full_order or await self._orders.read(order_id)
         payment = full_order.payments.get(attempt) if full_order is not None else None
@@ -217,7 +217,7 @@ class PaymentJobs:
         The order must not change between our read and the provider's response, or the shop's own change would be
         mistaken for an external one. `refund_number` identifies the refund that an event referred to, if any.
         """
-        for _ in range(_POLLS_MAX):
+        for _ in range(_POLL_ATTEMPTS_MAX):
             full_order = await self._orders.read(order_id)
             assert full_order is not None  # orders are never deleted
             join(full_order.order.trace)
@@ -235,7 +235,7 @@ class PaymentJobs:
                     raise
                 # An acknowledged webhook is not resent, so retry until the provider responds. Periodic polls need no
                 # retry, because they recur anyway.
-                retry_at_ms = (now_ms() // POLL_AGAIN_MS + 1) * POLL_AGAIN_MS
+                retry_at_ms = (now_ms() // POLL_RETRY_WINDOW_MS + 1) * POLL_RETRY_WINDOW_MS
                 await run.finish(success=[jobs.put(Service.ORDERS, run.job.kind, run.job.subject, due_ms=retry_at_ms)])
                 return
             draft = Draft(full_order, now_ms())
@@ -461,7 +461,7 @@ class PaymentJobs:
         Unless `force_lookup` is set, the first attempt at a new request may skip the lookup and rely on the idempotency
         key.
         """
-        is_new = abs(now_ms() - lookup.sent_ms) < _NEW_REQUEST_MS and not (
+        is_new = abs(now_ms() - lookup.sent_ms) < _NEW_REQUEST_AGE_MAX_MS and not (
             force_lookup or run.job.attempt or run.job.once
         )
         if not is_new or self._provider(payment).method.keys_kept_ms < _KEY_RETENTION_MIN_MS:

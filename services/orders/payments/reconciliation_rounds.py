@@ -44,7 +44,7 @@ _NEXT_STATE: Final = dict(
 PAGE_SIZE: Final = 10
 PAGE_DELAY_MS: Final = 2_000
 # Hourly rounds are enough, because orders are rarely packed within an hour.
-ROUND_MS: Final = 3_600_000
+ROUND_INTERVAL_MS: Final = 3_600_000
 # Banks accept chargebacks for 120 days.
 CHARGEBACK_WINDOW_MS: Final = 120 * 24 * 3_600_000
 # Marks that the two jobs have been created. They reschedule themselves from then on.
@@ -70,26 +70,26 @@ async def reconcile_page(store: kvstore.Client, run: JobRun) -> None:
     suffixes = [record.key[len(prefix) :] for record in page.records]
     records = await store.get_many(order_key(ID_MAX - int(suffix)) for suffix in suffixes)
     orders = await decode_intact(store, records, decode_order)
-    recent = [
+    recent_orders = [
         order for order in orders if state is OrderState.CONFIRMED or order.created_ms > now - CHARGEBACK_WINDOW_MS
     ]
     # With `is_regular`, a poll is dropped if the provider is unavailable, so that retries do not pile up.
     order_jobs = [
         jobs.put(Service.ORDERS, PAYMENT_JOB, payment_subject(order.id, order.live_payment), once=True, is_regular=True)
-        for order in recent
+        for order in recent_orders
         if order.live_payment
     ]
     order_jobs += [
         jobs.put(Service.ORDERS, OLD_PARCELS_JOB, str(order.id), once=True)
-        for order in recent
+        for order in recent_orders
         if may_have_old_parcels(order, now)
     ]
-    if page.more and len(recent) == len(orders):  # newest first, so stop at the first order that is too old
+    if page.more and len(recent_orders) == len(orders):  # newest first, so stop at the first order that is too old
         after, due_ms = suffixes[-1].decode() + "\0", now + PAGE_DELAY_MS
     elif state in _NEXT_STATE:
         state, after, due_ms = _NEXT_STATE[state], "", now + PAGE_DELAY_MS
     else:
-        state, after, due_ms = OrderState(run.job.subject), "", max(now + PAGE_DELAY_MS, started_ms + ROUND_MS)
+        state, after, due_ms = OrderState(run.job.subject), "", max(now + PAGE_DELAY_MS, started_ms + ROUND_INTERVAL_MS)
         started_ms = due_ms
     next_job = jobs.put(
         Service.ORDERS,

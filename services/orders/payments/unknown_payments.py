@@ -81,11 +81,11 @@ class UnknownPayments:
         if run.job.subject != str(restore.orders_ms):  # a newer restore has its own job
             await run.finish()
             return
-        name, pages = str(arguments.get("provider", "")), int(arguments.get("pages", 0))
+        name, page_count = str(arguments.get("provider", "")), int(arguments.get("pages", 0))
         is_incomplete, from_ms = bool(arguments.get("is_cut")), int(arguments["from_ms"])
         writes: list[kvstore.Operation] = []
-        remaining = sorted(other for other in self._providers if other > name and self._should_scan(other))
-        next_page: dict[str, Any] | None = {"provider": remaining[0]} if remaining else None
+        remaining_providers = sorted(other for other in self._providers if other > name and self._should_scan(other))
+        next_page: dict[str, Any] | None = {"provider": remaining_providers[0]} if remaining_providers else None
         books: object = self._providers.get(name)
         if isinstance(books, Books):
             await self._limiters[name].acquire()
@@ -96,8 +96,8 @@ class UnknownPayments:
             entries = [entry for entry in page if is_request_key(entry.key)]
             writes = await self._compare(name, entries)
             if page and not _is_past_cutoff(entries, from_ms - _LOOKBACK_MS):
-                if pages + 1 < PAGES_MAX:
-                    next_page = {"provider": name, "after": page[-1].charge.id, "pages": pages + 1}
+                if page_count + 1 < PAGES_MAX:
+                    next_page = {"provider": name, "after": page[-1].charge.id, "pages": page_count + 1}
                 else:
                     is_incomplete = True
         elif name:

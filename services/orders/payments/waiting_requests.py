@@ -23,8 +23,8 @@ from services.shared.http.connections import connections_max
 from services.shared.http.in_flight import STATE
 
 WAIT_MAX_S: Final = 15  # above the provider timeout, and below typical client and proxy timeouts
-WAITING_MAX: Final = 4_000  # per process; each waiter needs a connection, a watch and about 20 KB
-WAITING_PER_USER_MAX: Final = 10  # per process; enough for a few tabs on two devices
+WAITERS_MAX: Final = 4_000  # per process; each waiter needs a connection, a watch and about 20 KB
+WAITERS_PER_USER_MAX: Final = 10  # per process; enough for a few tabs on two devices
 
 log = structlog.get_logger("services.orders")
 
@@ -36,9 +36,9 @@ class PaymentResults:
         self.cards: Final = cards
         self._store = store
         self._watches: set[kvstore.Watch] = set()
-        self._waiting_by_user: Counter[int] = Counter()
+        self._waiters_by_user: Counter[int] = Counter()
         # Leave most connections free for other requests.
-        self._waiting_max = min(WAITING_MAX, connections_max() // 4)
+        self._waiters_max = min(WAITERS_MAX, connections_max() // 4)
 
     async def wait(
         self,
@@ -63,7 +63,7 @@ class PaymentResults:
             if not result.records:
                 return None
             latest, revision = self._observe(result.records[0]), result.revision
-        is_full = len(self._watches) >= self._waiting_max or self._waiting_by_user[user_id] >= WAITING_PER_USER_MAX
+        is_full = len(self._watches) >= self._waiters_max or self._waiters_by_user[user_id] >= WAITERS_PER_USER_MAX
         if not wait_s or is_full or state.stopping or (latest is not None and is_ready(*latest)):
             return latest
         try:
@@ -89,14 +89,14 @@ class PaymentResults:
         # With `future`, a follower need not ask the leader whether the revision exists.
         watch = self._store.watch(key, from_revision=after + 1, future=True, deletes=False)
         self._watches.add(watch)
-        self._waiting_by_user[user_id] += 1
+        self._waiters_by_user[user_id] += 1
         try:
             yield watch
         finally:
             self._watches.remove(watch)
-            self._waiting_by_user[user_id] -= 1
-            if not self._waiting_by_user[user_id]:
-                del self._waiting_by_user[user_id]
+            self._waiters_by_user[user_id] -= 1
+            if not self._waiters_by_user[user_id]:
+                del self._waiters_by_user[user_id]
             await watch.close()
 
     def _observe(self, record: kvstore.Record) -> tuple[Payment, int]:

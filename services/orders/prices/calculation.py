@@ -40,7 +40,7 @@ class LinePrice(Struct, gc=False):
     tax: int = 0
 
 
-class Priced(Struct, frozen=True, gc=False):
+class PriceResult(Struct, frozen=True, gc=False):
     """The result of a calculation: one line per item, the price breakdown, and the total to pay."""
 
     lines: list[LinePrice]
@@ -63,7 +63,7 @@ def calculate(
     shipping_for: Callable[[int], int] = no_shipping,
     country: str = "",
     is_export: bool = False,
-) -> Priced:
+) -> PriceResult:
     """Price one or more items. `shipping_for` maps the discounted subtotal to the shipping cost."""
     is_gross = prices is PriceMode.GROSS
     lines: list[LinePrice] = []
@@ -104,8 +104,8 @@ def calculate(
             line.tax = line_tax
             line.total += 0 if is_gross else line_tax
         if share:
-            shipping.append(_taxed(rate, share, taxes[-1], is_gross))
-        by_rate.append(_taxed(rate, amount, tax, is_gross))
+            shipping.append(_taxed_amount(rate, share, taxes[-1], is_gross))
+        by_rate.append(_taxed_amount(rate, amount, tax, is_gross))
         total_tax += tax
         total += by_rate[-1].gross
     quote = Quote(
@@ -120,14 +120,14 @@ def calculate(
         (*shipping,),
         (*by_rate,),
     )
-    return Priced(lines, quote, total)
+    return PriceResult(lines, quote, total)
 
 
 def _tax(amount: int, rate: int, is_gross: bool) -> int:
     return divide_half_up(amount * rate, _HUNDRED_PERCENT + rate if is_gross else _HUNDRED_PERCENT)
 
 
-def _taxed(rate: int, amount: int, tax: int, is_gross: bool) -> Taxed:
+def _taxed_amount(rate: int, amount: int, tax: int, is_gross: bool) -> Taxed:
     return Taxed(rate, amount - tax, tax, amount) if is_gross else Taxed(rate, amount, tax, amount + tax)
 
 

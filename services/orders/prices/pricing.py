@@ -48,7 +48,7 @@ MethodId = Annotated[
     ),
 ]
 
-_CACHED_MAX: Final = 10_000  # about 5 MB; a cache miss costs one read
+_CACHED_COUPONS_MAX: Final = 10_000  # about 5 MB; a cache miss costs one read
 # Invalid codes allowed per hour and process. Customers make typos, and many may share an IP address.
 GUESSES_PER_CUSTOMER: Final = 20
 GUESSES_PER_ADDRESS: Final = 100
@@ -77,7 +77,7 @@ class Pricing:
         self._store = store
         self._reads = StaleReads(store)
         self._base_terms = Terms(Tables(PriceTables(), 0))
-        self._offers: FIFOCache[str, Terms] = FIFOCache(_CACHED_MAX)
+        self._offers: FIFOCache[str, Terms] = FIFOCache(_CACHED_COUPONS_MAX)
         self._customer_limit = Limit("coupons", GUESSES_PER_CUSTOMER, _HOUR_S, clock_s)
         self._address_limit = Limit("coupons", GUESSES_PER_ADDRESS, _HOUR_S, clock_s)
 
@@ -124,7 +124,7 @@ class Pricing:
                 config = PriceTables() if stored is None else decode_tables(stored.value)
                 is_invoicing = invoicing is not None and decode_settings(invoicing.value).is_on
                 self._base_terms = Terms(Tables(config, revision_of(version), is_invoicing=is_invoicing))
-                self._offers = FIFOCache(_CACHED_MAX)
+                self._offers = FIFOCache(_CACHED_COUPONS_MAX)
         return self._base_terms.tables, records
 
     def _throttle(self, shopper: Shopper, *, is_wrong: bool) -> None:

@@ -19,7 +19,7 @@ from services.contracts.price_tables import (
     shipping_options,
 )
 from services.contracts.prices import STANDARD_CLASS, UNTAXED_CLASS, PriceMode, ShippingMethod
-from services.orders.prices.calculation import NO_DISCOUNT, Discount, Item, Priced, calculate
+from services.orders.prices.calculation import NO_DISCOUNT, Discount, Item, PriceResult, calculate
 from services.orders.records import products as catalogue
 from services.orders.records.prices import VERSION_KEY
 from services.shared.problems import Problem, field_problem
@@ -49,13 +49,13 @@ class Tables:
         for rate in config.shipping_rates:
             for country in rate.countries:
                 self._shipping.setdefault(country, []).append(rate)
-        taxed = self._exports | {country for country, _ in self._tax}
-        self._served = frozenset(self._shipping) or taxed
-        self._served_without_shipping = taxed and taxed | self._served  # empty means all countries
+        tax_countries = self._exports | {country for country, _ in self._tax}
+        self._served = frozenset(self._shipping) or tax_countries
+        self._served_without_shipping = tax_countries and tax_countries | self._served  # empty means all countries
         served, without_shipping = tuple(sorted(self._served)), tuple(sorted(self._served_without_shipping))
-        main = self._home if self._home in served or not served else served[0]
-        rates = tuple(replace(row, countries=(main,)) for row in self.shipping_rates(main))
-        self.countries = CountriesBody(config.home, served, config.prices, without_shipping, main, rates)
+        main_country = self._home if self._home in served or not served else served[0]
+        rates = tuple(replace(row, countries=(main_country,)) for row in self.shipping_rates(main_country))
+        self.countries = CountriesBody(config.home, served, config.prices, without_shipping, main_country, rates)
 
     def price(
         self,
@@ -64,7 +64,7 @@ class Tables:
         discount: Discount,
         at_ms: int,
         method_id: str = "",
-    ) -> Priced:
+    ) -> PriceResult:
         """Price (product, quantity) pairs that share a currency.
 
         `country` defaults to the shop's country and `method_id` to the first shipping option. Raises `Problem`:
@@ -92,9 +92,9 @@ class Tables:
         priced = calculate(items, self._prices, discount, lambda price: options_for(price)[0].price, country, is_export)
         chosen, options = options_for(priced.quote.subtotal - priced.quote.discount)
         method = None if chosen.method == ShippingMethod() else chosen.method
-        standard = min(option.price for option in options if option.is_chosen or not option.method.is_pickup)
+        standard_price = min(option.price for option in options if option.is_chosen or not option.method.is_pickup)
         gross = sum(part.gross for part in priced.quote.shipping)
-        surcharge = gross * (chosen.price - standard) // (chosen.price or 1)
+        surcharge = gross * (chosen.price - standard_price) // (chosen.price or 1)
         quote = replace(priced.quote, shipping_method=method, shipping_surcharge=surcharge)
         return replace(priced, quote=quote, shipping_options=options)
 
@@ -178,7 +178,7 @@ class Terms(Struct, frozen=True):
         method_id: str = "",
         *,
         has_account: bool,
-    ) -> Priced:
+    ) -> PriceResult:
         """Price the goods with the coupon applied.
 
         Raises `Problem`: `coupon_unknown`, `coupon_expired`, `coupon_used_up`, `coupon_needs_account`,

@@ -19,8 +19,8 @@ from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
 
 _OBSTACLES_MAX: Final = 50  # an import may use a different tax class in every row; any excess is grouped by code
-_LISTED_MAX: Final = 50  # only untaxed SKUs are listed; the rest can be found in the product export
-_PAGE_ITEMS: Final = 500  # bounds how long the event loop is blocked
+_LISTED_SKUS_MAX: Final = 50  # only untaxed SKUs are listed; the rest can be found in the product export
+_PAGE_SIZE: Final = 500  # bounds how long the event loop is blocked
 _SAMPLE_PAGES: Final = 4  # under 0.2 s of CPU, spent on every view of the back office home page
 
 
@@ -81,7 +81,7 @@ class Surveyor:
         is_full = len(obstacles) >= _OBSTACLES_MAX
         for obstacle in obstacles:
             if obstacle.code == code and (obstacle.value == value or (is_full and not obstacle.value)):
-                obstacle.variants, obstacle.skus = obstacle.variants + 1, (obstacle.skus + skus)[:_LISTED_MAX]
+                obstacle.variants, obstacle.skus = obstacle.variants + 1, (obstacle.skus + skus)[:_LISTED_SKUS_MAX]
                 return
         obstacles.append(Obstacle(code, "" if is_full else value, country, item.sku, skus=skus))
 
@@ -102,7 +102,7 @@ class ShopSurvey:
         """Return the survey. Raises `KvError`."""
         surveyor, start = Surveyor((await self._pricing.read()).tables, Survey(), can_pay), ITEMS
         for _ in range(_SAMPLE_PAGES):
-            page = await self._store.range(start, kvstore.prefix_end(ITEMS), limit=_PAGE_ITEMS)
+            page = await self._store.range(start, kvstore.prefix_end(ITEMS), limit=_PAGE_SIZE)
             await self._add(surveyor, [decode_item(record.value) for record in page.records])
             if not page.more:
                 return surveyor.survey

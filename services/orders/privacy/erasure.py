@@ -12,7 +12,7 @@ Some data is retained for longer:
   addresses and flags those orders for staff. Finished orders get the deadline too, so that text added later is not
   retained.
 - A customer can still dispute a payment, so a paid order's address and tracking numbers are kept as a `Proof` that only
-  admins can read. `FORGET_ORDER` deletes it when the chargeback period ends.
+  admins can read. `FORGET_ORDER_JOB` deletes it when the chargeback period ends.
 - Invoices keep the buyer's name and billing address for their retention period (`invoices/issuing.py`).
 
 If one of an account's orders is damaged, its address is deleted immediately. The job finishes its other work and then
@@ -36,7 +36,7 @@ from services.orders.invoices.issuing import FORGET_BUYER, read_summaries
 from services.orders.order.order_store import OrderStore
 from services.orders.records.orders import Order, address_key, decode_order, order_key, user_orders_prefix
 from services.orders.records.public_events import EVENT_LOG
-from services.orders.rules.draft import FORGET_ORDER, Draft
+from services.orders.rules.draft import FORGET_ORDER_JOB, Draft
 from services.orders.staff.notes import forget_notes
 from services.shared.api.audit_api import AuditReader
 from services.shared.problems import Problem
@@ -47,19 +47,19 @@ from services.shared.work import jobs
 
 # The subject is the user id. The argument `by_ms` is the deadline for erasing the addresses of open orders. The job
 # runs again at `tokens_gone_ms`, because an access token can still create a cart until then.
-FORGET_CUSTOMER: Final = "forget-customer"
+FORGET_CUSTOMER_JOB: Final = "forget-customer"
 
 # At three writes per order or cart, this is well within a transaction's limit of 1,024 operations. The largest orders
 # are about 270 KB, so a batch uses at most 27 MB of memory.
-_BATCH: Final = 100
-_ENDED: Final = (OrderState.COMPLETED, OrderState.CANCELLED, OrderState.EXPIRED)
+_BATCH_SIZE: Final = 100
+_CLOSED_STATES: Final = (OrderState.COMPLETED, OrderState.CANCELLED, OrderState.EXPIRED)
 
 # An attention code; see docs/shop/orders.md.
 ADDRESS_ERASED: Final = "address_erased"
 
 
 async def forget_customer(store: kvstore.Client, orders: OrderStore, run: JobRun) -> None:
-    """Handle `FORGET_CUSTOMER`. Idempotent."""
+    """Handle `FORGET_CUSTOMER_JOB`. Idempotent."""
     user_id = int(run.job.subject)
     by_ms = int(run.job.arguments["by_ms"])
     deadline_passed = now_ms() >= by_ms
@@ -67,12 +67,12 @@ async def forget_customer(store: kvstore.Client, orders: OrderStore, run: JobRun
     await AuditReader(store, Service.ORDERS).erase_origins(user_id)
     has_open_orders = await _forget_orders(store, orders, user_id, by_ms, deadline_passed=deadline_passed)
     next_run_ms = int(run.job.arguments.get("tokens_gone_ms", by_ms if has_open_orders and not deadline_passed else 0))
-    next_job = jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(user_id), due_ms=next_run_ms, by_ms=by_ms)
+    next_job = jobs.put(Service.ORDERS, FORGET_CUSTOMER_JOB, str(user_id), due_ms=next_run_ms, by_ms=by_ms)
     await run.finish(success=[next_job] if next_run_ms else [])
 
 
 async def forget_order(store: kvstore.Client, orders: OrderStore, run: JobRun) -> None:
-    """Handle `FORGET_ORDER`, whose subject is an order id. Idempotent.
+    """Handle `FORGET_ORDER_JOB`, whose subject is an order id. Idempotent.
 
     The argument `by_ms` means that an admin erased a guest. Orders that belong to an account are then skipped, because
     the user service cannot validate the ids it receives. Without `by_ms`, the address was erased earlier. If a restore
@@ -85,7 +85,7 @@ async def forget_order(store: kvstore.Client, orders: OrderStore, run: JobRun) -
         is_open = await _mark_for_erasure(store, orders, matches[0], by_ms, deadline_passed=deadline_passed)
         await forget_notes(store, [matches[0].id])
         if is_open and not deadline_passed:
-            next_job = jobs.put(Service.ORDERS, FORGET_ORDER, run.job.subject, due_ms=by_ms, by_ms=by_ms)
+            next_job = jobs.put(Service.ORDERS, FORGET_ORDER_JOB, run.job.subject, due_ms=by_ms, by_ms=by_ms)
             await run.finish(success=[next_job])
             return
     await run.finish()
@@ -105,7 +105,7 @@ def forget_guest(draft: Draft) -> None:
     """Erase the contact, addresses and free text of a guest order. Raises `Problem` `order_state`."""
     if not is_guest(draft.order.user_id):
         raise Problem("order_state", "This order belongs to an account: erase the account instead")
-    if draft.order.state not in _ENDED:
+    if draft.order.state not in _CLOSED_STATES:
         raise Problem("order_state", "The address is still needed: cancel the order, or wait until it is delivered")
     if draft.needs_contact:
         raise Problem("order_state", "A refund is still due: wait until it has been processed")
@@ -125,7 +125,7 @@ async def _forget_orders(
     decode_error: msgspec.DecodeError | None = None
     index, after = user_orders_prefix(user_id), b""
     while True:
-        page = await store.range(index + after, kvstore.prefix_end(index), limit=_BATCH, keys_only=True)
+        page = await store.range(index + after, kvstore.prefix_end(index), limit=_BATCH_SIZE, keys_only=True)
         ids = [int(record.key.rpartition(b"/")[2]) for record in page.records]
         if not ids:
             break
@@ -139,7 +139,7 @@ async def _forget_orders(
             except msgspec.DecodeError as error:
                 decode_error = error
                 await _forget_damaged(store, order_id, user_id)
-        if len(ids) < _BATCH:
+        if len(ids) < _BATCH_SIZE:
             break
         after = page.records[-1].key[len(index) :] + b"\0"
     if decode_error is not None:
@@ -178,12 +178,12 @@ async def _mark_for_erasure(
 
 
 def _is_open(order: Order) -> bool:
-    return order.state not in _ENDED or order.owes_refund
+    return order.state not in _CLOSED_STATES or order.owes_refund
 
 
 async def _forget_carts(store: kvstore.Client, user_id: int) -> None:
     prefix = user_carts_prefix(user_id)
-    while (page := await store.range(prefix=prefix, limit=_BATCH, keys_only=True)).records:
+    while (page := await store.range(prefix=prefix, limit=_BATCH_SIZE, keys_only=True)).records:
         suffixes = [record.key[len(prefix) :] for record in page.records]
         deletes = [
             (cart_key(ID_MAX - int(suffix)), prefix + suffix, active_carts_prefix(user_id) + suffix)

@@ -22,7 +22,7 @@ import structlog
 import kvstore
 from services.contracts.events import ContactCorrected
 from services.contracts.users import ERASED_CONTACTS_PATH, GUEST_ORDERS_MAX, ErasedContacts
-from services.orders.records.orders import UNREPORTED
+from services.orders.records.orders import UNREPORTED_ERASURES
 from services.shared.events.signatures import sign
 from services.shared.store.records import encode
 
@@ -45,7 +45,7 @@ class ErasureReports:
         while self._url:
             await asyncio.sleep(REPORT_INTERVAL_S)
             try:
-                while records := (await self._store.range(prefix=UNREPORTED, limit=GUEST_ORDERS_MAX)).records:
+                while records := (await self._store.range(prefix=UNREPORTED_ERASURES, limit=GUEST_ORDERS_MAX)).records:
                     if not await self.send([record.key for record in records]):
                         break
             except kvstore.KvError as error:
@@ -55,7 +55,7 @@ class ErasureReports:
         """Send the reports stored at `keys` and return whether that succeeded. `run` retries failures."""
         if not self._url:
             return False
-        reports = [key.removeprefix(UNREPORTED).partition(b"/") for key in keys]
+        reports = [key.removeprefix(UNREPORTED_ERASURES).partition(b"/") for key in keys]
         corrections = [ContactCorrected(int(order_id), int(at_ms)) for order_id, _, at_ms in reports if at_ms]
         body = encode(ErasedContacts([int(order_id) for order_id, _, at_ms in reports if not at_ms], corrections))
         headers = {"Content-Type": "application/json", **sign(self._secrets(), token_hex(16), body, time.time())}

@@ -128,21 +128,21 @@ class ExportEndpoints:
             if query.user_id is not None:
                 raise parameter_problem("user_id", "not_combinable", "Specify user_id or guest_email, not both")
             prefix, page = ADDRESSES, await self._find_addresses(query.guest_email, query)
-        exported: list[Raw] = []
+        exports: list[Raw] = []
         size, cursor, guests = 0, page.next_cursor, set()
         for record in page.data:
             snapshot = await self._orders.read(int(record.key.rpartition(b"/")[2]))
             if snapshot is None or (query.guest_email is not None and not is_guest(snapshot.order.user_id)):
                 continue
             guests.add(snapshot.order.user_id)
-            exported.append(Raw(encode(await self._export(snapshot))))
-            size += len(exported[-1])
-            if record is not page.data[-1] and (size > _PAGE_BYTES or len(exported) == query.limit):
+            exports.append(Raw(encode(await self._export(snapshot))))
+            size += len(exports[-1])
+            if record is not page.data[-1] and (size > _PAGE_BYTES or len(exports) == query.limit):
                 cursor = encode_cursor(record.key.removeprefix(prefix))
                 break
         if query.guest_email is not None and (guests or query.starting_after is None):
             await self._audit.record_view(call.staff, *guests)
-        return json_response(encode(Page(exported, cursor is not None, cursor)))
+        return json_response(encode(Page(exports, cursor is not None, cursor)))
 
     @get("/v1/cart-exports", {200: Page[CartExport]}, access=Access.SIGNED_IN, problems=("forbidden",))
     async def export_carts(self, call: Call, query: ExportQuery) -> web.Response:
@@ -169,10 +169,10 @@ class ExportEndpoints:
         start = ADDRESSES + key_after_cursor(query.starting_after)
         page = await self._store.range(start, kvstore.prefix_end(ADDRESSES), limit=_ADDRESSES_PER_SCAN)
         contacts = await self._personal.decode_all(ShipTo, [record.value for record in page.records])
-        normalised = normalise_email(email)
+        normalised_email = normalise_email(email)
         pairs = zip(page.records, contacts, strict=True)
         records = [
-            record for record, contact in pairs if contact.email and normalise_email(contact.email) == normalised
+            record for record, contact in pairs if contact.email and normalise_email(contact.email) == normalised_email
         ]
         cursor = encode_cursor(page.records[-1].key.removeprefix(ADDRESSES)) if page.more else None
         return Page(records, page.more, cursor)

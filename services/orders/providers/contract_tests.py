@@ -49,7 +49,7 @@ from services.orders.providers.provider import (
 )
 from services.shared.store.ids import ID_MAX, now_ms
 
-_POLL_S: Final = 0.2  # in test mode, providers allow about 25 requests a second
+_POLL_INTERVAL_S: Final = 0.2  # in test mode, providers allow about 25 requests a second
 _CLOCK_SKEW_MS: Final = 300_000  # the provider's clock may be this far behind
 _OFFLINE_REASON: Final = "staff record these payments manually"
 T = TypeVar("T")
@@ -156,7 +156,7 @@ class _Payment:
         while isinstance(result, Pending | RequiresAction):
             _expect(time.monotonic() < deadline_s, f"a result within {self._rig.patience_s:g} s", result)
             if isinstance(result := await self.find(key), Pending | RequiresAction):
-                await asyncio.sleep(_POLL_S)
+                await asyncio.sleep(_POLL_INTERVAL_S)
         return result
 
     async def authorise(self) -> Charge:
@@ -289,20 +289,20 @@ async def request_is_found_after_a_lost_response(rig: Rig) -> str | None:
     """Look up requests by key and time alone, after making the provider forget its keys if the rig supports that."""
     if reason := _skip_reason(rig):
         return reason
-    lost, paid = _Payment(rig), _Payment(rig)
-    await lost.send()
-    await paid.pay()
-    refunds = [paid.refund(rig.amount // 4, number) for number in (1, 2)]
-    ids = [(await paid.expect_success(rig.provider.refund, request)).refund for request in refunds]
+    lost_payment, paid_payment = _Payment(rig), _Payment(rig)
+    await lost_payment.send()
+    await paid_payment.pay()
+    refunds = [paid_payment.refund(rig.amount // 4, number) for number in (1, 2)]
+    ids = [(await paid_payment.expect_success(rig.provider.refund, request)).refund for request in refunds]
     _expect(len(set(ids) - {""}) == len(ids), "an id for each refund", ids)
     await rig.forget_keys()
-    charge, lost.charge = lost.charge, ""
-    result = await lost.find()
+    charge, lost_payment.charge = lost_payment.charge, ""
+    result = await lost_payment.find()
     result_id = result.charge.id if isinstance(result, Succeeded) else result and result.charge_id
     _expect(result_id == charge, f"the charge {charge}", result)
     for refund, refund_id in zip(refunds, ids, strict=True):
         for known_id in ("", refund_id):
-            result = _expect_type(Succeeded, await paid.find(refund.key, known_id), f"the refund {refund.key}")
+            result = _expect_type(Succeeded, await paid_payment.find(refund.key, known_id), f"the refund {refund.key}")
             _expect(result.refund == refund_id, refund_id, result)
             _expect(result.refund_amount == refund.amount, f"the `refund_amount` {refund.amount}", result)
     return None
@@ -315,10 +315,10 @@ async def lost_response_raises_provider_unknown(rig: Rig) -> str | None:
         return reason
     if rig.reopen is None:
         return "the rig cannot reopen the adapter"
-    dropped: list[object] = []
+    dropped_urls: list[object] = []
 
     async def drop_response(_session: object, _context: object, params: aiohttp.TraceRequestEndParams) -> None:
-        dropped.append(params.url)
+        dropped_urls.append(params.url)
         params.response.close()
         raise aiohttp.ClientConnectionError("response dropped by the contract test")
 
@@ -329,7 +329,7 @@ async def lost_response_raises_provider_unknown(rig: Rig) -> str | None:
         adapter = rig.reopen(session)
         calls = adapter.refund(refund), adapter.find(payment.lookup(refund.key)), adapter.find(payment.lookup())
         outcomes = await asyncio.gather(*calls, return_exceptions=True)
-    if not dropped:
+    if not dropped_urls:
         return "the adapter does not use the HTTP client passed to it"
     for outcome in outcomes:
         _expect_type(ProviderUnknown, outcome, "an error for a lost response")

@@ -57,7 +57,7 @@ _CASH_FACTORS: Final = {
     5000: "COP KHR MNT PYG TZS UGX",
     20_000: "IDR LAK UZS VND",
 }
-_CASH_MAX: Final = {code: 500 * 10**digits for code, digits in MINOR_DIGITS.items()} | {
+_DEFAULT_CASH_LIMITS: Final = {code: 500 * 10**digits for code, digits in MINOR_DIGITS.items()} | {
     code: 500 * factor * 10 ** MINOR_DIGITS[code] for factor, codes in _CASH_FACTORS.items() for code in codes.split()
 }
 _INSTRUCTIONS_CHARS_MAX: Final = 1000  # the text is copied into every pending payment
@@ -118,7 +118,7 @@ class CashOnDelivery(_OfflineProvider):
             title="Cash on delivery",
             flow=PaymentFlow.ON_DELIVERY,
             abilities=frozenset({Ability.CAPTURE_LATER}),
-            most={"": amount_max} if amount_max else _CASH_MAX,
+            most={"": amount_max} if amount_max else _DEFAULT_CASH_LIMITS,
             keys_kept_ms=_DAY_MS,
         )
 

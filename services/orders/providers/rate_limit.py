@@ -12,9 +12,9 @@ from collections.abc import Callable
 from typing import Final
 
 # The burst size, in seconds' worth of calls. It is small because providers measure the rate per second.
-_BURST_S: Final = 0.2
+_BURST_WINDOW_S: Final = 0.2
 # The queueing delay above which the limiter counts as congested. Customers would notice a longer one.
-_CONGESTED_S: Final = 2.0
+_CONGESTION_THRESHOLD_S: Final = 2.0
 # Lets a worker finish its jobs after giving up its last partition. A queue has at most 100 partitions.
 _SHARE_MIN: Final = 0.01
 
@@ -25,8 +25,8 @@ class RateLimiter:
     def __init__(self, calls_per_s: float, share: Callable[[], float]) -> None:
         self._calls_per_s, self._share = calls_per_s, share
         self._lock = asyncio.Lock()  # first come, first served
-        self._waiting = 0
-        self._next_s = float("-inf")
+        self._waiter_count = 0
+        self._next_call_at = float("-inf")
 
     @property
     def _interval_s(self) -> float:
@@ -35,18 +35,18 @@ class RateLimiter:
     @property
     def is_congested(self) -> bool:
         """Whether the queue is so long that optional calls should be skipped."""
-        return self._waiting > 0 and self._waiting * self._interval_s > _CONGESTED_S
+        return self._waiter_count > 0 and self._waiter_count * self._interval_s > _CONGESTION_THRESHOLD_S
 
     async def acquire(self) -> None:
         """Wait until the rate limit allows the next call."""
         if not self._calls_per_s:
             return
         loop = asyncio.get_running_loop()
-        self._waiting += 1
+        self._waiter_count += 1
         try:
             async with self._lock:
-                if self._next_s > loop.time():
-                    await asyncio.sleep(self._next_s - loop.time())
-                self._next_s = max(self._next_s, loop.time() - _BURST_S) + self._interval_s
+                if self._next_call_at > loop.time():
+                    await asyncio.sleep(self._next_call_at - loop.time())
+                self._next_call_at = max(self._next_call_at, loop.time() - _BURST_WINDOW_S) + self._interval_s
         finally:
-            self._waiting -= 1
+            self._waiter_count -= 1

@@ -147,9 +147,9 @@ _REFUND_STATES: Final = {
     "failed": "failed",
     "canceled": "failed",
 }
-_DISPUTES_OPEN: Final = ("needs_response", "under_review")
-_DISPUTES_DEBITED: Final = (*_DISPUTES_OPEN, "lost")
-_DISPUTES_NOT_DEBITED: Final = ("won", "warning_needs_response", "warning_under_review", "warning_closed")
+_OPEN_DISPUTE_STATES: Final = ("needs_response", "under_review")
+_DEBITED_DISPUTE_STATES: Final = (*_OPEN_DISPUTE_STATES, "lost")
+_UNDEBITED_DISPUTE_STATES: Final = ("won", "warning_needs_response", "warning_under_review", "warning_closed")
 
 log = structlog.get_logger("services.orders")
 
@@ -236,8 +236,8 @@ class _Dispute(_Object, frozen=True, kw_only=True):
         transactions are in the account's currency, so only their ratio is used.
         """
         withdrawn = -sum(txn.amount for txn in self.balance_transactions if txn.amount < 0)
-        if self.status in _DISPUTES_NOT_DEBITED or not withdrawn:
-            return self.amount if self.status in _DISPUTES_DEBITED else 0
+        if self.status in _UNDEBITED_DISPUTE_STATES or not withdrawn:
+            return self.amount if self.status in _DEBITED_DISPUTE_STATES else 0
         return divide_half_up(self.amount * max(0, -sum(txn.amount for txn in self.balance_transactions)), withdrawn)
 
 
@@ -261,7 +261,7 @@ class _Event(_Object, frozen=True, kw_only=True):
     @property
     def warning(self) -> HoldReason | None:
         """The hold reason, if the event indicates fraud. Disputes that withdraw funds appear in the charge instead."""
-        if self.type == "charge.dispute.created" and self.data.object.status in _DISPUTES_NOT_DEBITED:
+        if self.type == "charge.dispute.created" and self.data.object.status in _UNDEBITED_DISPUTE_STATES:
             return HoldReason.PAYMENT_INQUIRY
         return _WARNINGS.get(self.type)
 
@@ -546,8 +546,8 @@ class StripeProvider:
             raise InvalidWebhook("signature_invalid", "The webhook has no valid Stripe signature")
         # Check the timestamp here, because the SDK would use its own clock and accept any future time. The signature
         # that it verified covers the first `t`.
-        signed_s = int(next(part for part in header.split(",") if part.startswith("t=")).split("=")[1])
-        if abs(now_s - signed_s) > _WEBHOOK_AGE_MAX_S:
+        signed_at = int(next(part for part in header.split(",") if part.startswith("t=")).split("=")[1])
+        if abs(now_s - signed_at) > _WEBHOOK_AGE_MAX_S:
             raise InvalidWebhook(
                 "timestamp_invalid", f"The webhook timestamp is off by more than {_WEBHOOK_AGE_MAX_S} s"
             )
@@ -650,7 +650,7 @@ class StripeProvider:
                 pages = _iter_pages(self._api.v1.disputes.list_async, _Page[_Dispute], payment_intent=intent.id)
                 disputes = [dispute async for page in pages for dispute in page]
                 disputed = sum(dispute.charged_back for dispute in disputes)
-                lost = sum(dispute.charged_back for dispute in disputes if dispute.status not in _DISPUTES_OPEN)
+                lost = sum(dispute.charged_back for dispute in disputes if dispute.status not in _OPEN_DISPUTE_STATES)
         try:
             return Charge(
                 intent.id,

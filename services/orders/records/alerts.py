@@ -28,7 +28,7 @@ __all__ = ["Alarm", "put_alert", "raise_alert", "recent_alerts"]
 ALERT_VISIBLE_MS: Final = 3 * 24 * 3600_000  # long enough to span a weekend
 _COOLDOWN_S: Final = 60.0  # a flood of requests must not become a flood of writes
 
-_last_raised_s: Final[WeakKeyDictionary[kvstore.Client, dict[Alarm, float]]] = WeakKeyDictionary()
+_last_raised_at: Final[WeakKeyDictionary[kvstore.Client, dict[Alarm, float]]] = WeakKeyDictionary()
 
 log = structlog.get_logger("services.orders")
 
@@ -40,21 +40,21 @@ def put_alert(alarm: Alarm) -> kvstore.Put:
 
 async def raise_alert(store: kvstore.Client, alarm: Alarm) -> None:
     """Record an alert, unless this process has done so within the last minute. Raises `KvError`."""
-    raised_s = _last_raised_s.setdefault(store, {})
-    if alarm in raised_s and time.monotonic() - raised_s[alarm] < _COOLDOWN_S:
+    raised_at = _last_raised_at.setdefault(store, {})
+    if alarm in raised_at and time.monotonic() - raised_at[alarm] < _COOLDOWN_S:
         return
-    raised_s[alarm] = time.monotonic()
+    raised_at[alarm] = time.monotonic()
     log.error("alarm", alarm=alarm.value)
     try:
         alert = put_alert(alarm)
         await store.put(alert.key, alert.value)
     except BaseException:
-        raised_s.pop(alarm, None)  # the next call tries again
+        raised_at.pop(alarm, None)  # the next call tries again
         raise
 
 
 async def recent_alerts(store: kvstore.Client) -> dict[Alarm, int]:
     """Return when each visible alert was last raised, in milliseconds. Raises `KvError`."""
     records = zip(Alarm, await store.get_many(map(alert_key, Alarm)), strict=True)
-    raised = {alarm: decode_alert(record.value).raised_ms for alarm, record in records if record is not None}
-    return {alarm: at_ms for alarm, at_ms in raised.items() if now_ms() - at_ms < ALERT_VISIBLE_MS}
+    alert_times = {alarm: decode_alert(record.value).raised_ms for alarm, record in records if record is not None}
+    return {alarm: at_ms for alarm, at_ms in alert_times.items() if now_ms() - at_ms < ALERT_VISIBLE_MS}

@@ -21,7 +21,7 @@ from services.orders.records.alerts import raise_alert
 from services.orders.records.damage import decode_intact
 
 BACKUP_KEY: Final = b"orders/shop/backup"
-_LATE_S: Final = 120  # as for the store's `backup_late` alarm, which needs a first report to fire
+_BACKUP_AGE_MAX_S: Final = 120  # as for the store's `backup_late` alarm, which needs a first report to fire
 _CHECK_INTERVAL_S: Final = 60.0  # a problem must persist for two checks, so restarts do not alert
 
 log = structlog.get_logger("services.orders")
@@ -51,7 +51,7 @@ async def read_backup(store: kvstore.Client) -> tuple[BackupBody, set[Alarm]]:
     """Return the backup status and the active alarms. Raises `KvError`."""
     record, stats, node = await store.get(BACKUP_KEY), (await store.report()).statistics, await store.status()
     (stored,) = await decode_intact(store, [record] if record else [], decode_backup) or [StoredBackup()]
-    is_late = record is not None and stats.get("backup_follower_age_seconds", math.inf) > _LATE_S
+    is_late = record is not None and stats.get("backup_follower_age_seconds", math.inf) > _BACKUP_AGE_MAX_S
     is_full = is_nearly_full(stats.get("disk_free_bytes", 0), stats.get("disk_total_bytes", 0))
     problems = {
         Alarm.BACKUP_FAILED: stored.has_failed or is_late or bool({"backup_failed", "backup_late"} & {*node.alarms}),

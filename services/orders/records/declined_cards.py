@@ -12,26 +12,26 @@ import kvstore
 from services.contracts.states import IN_FLIGHT, PaymentState
 from services.orders.records.orders import Payment
 
-DECLINED: Final = b"orders/payment-declined/"
+DECLINES: Final = b"orders/payment-declined/"
 DECLINE_WINDOW_MS: Final = 3_600_000
-UNRESOLVED: Final = frozenset({*IN_FLIGHT, PaymentState.CREATED})  # payment states without an outcome yet
+UNRESOLVED_STATES: Final = frozenset({*IN_FLIGHT, PaymentState.CREATED})  # payment states without an outcome yet
 
 
-def declined_since(now_ms: int) -> bytes:
+def window_start_key(now_ms: int) -> bytes:
     """Return the first key within the current window."""
-    return b"%b%016d" % (DECLINED, max(0, now_ms - DECLINE_WINDOW_MS))
+    return b"%b%016d" % (DECLINES, max(0, now_ms - DECLINE_WINDOW_MS))
 
 
 def record_decline(payment: Payment) -> tuple[kvstore.Delete, kvstore.Put]:
     """Return the writes that log a newly declined payment and prune expired entries."""
     fields = (payment.updated_ms, payment.order_id, payment.attempt, payment.user_id, payment.network)
-    prune = kvstore.Delete(DECLINED, declined_since(payment.updated_ms))
-    return prune, kvstore.Put(DECLINED + b"%016d/%d/%d/%d/%d" % fields, b"")
+    prune = kvstore.Delete(DECLINES, window_start_key(payment.updated_ms))
+    return prune, kvstore.Put(DECLINES + b"%016d/%d/%d/%d/%d" % fields, b"")
 
 
-def declined_ms(key: bytes) -> int:
+def parse_decline_time_ms(key: bytes) -> int:
     """Return the time of an entry."""
-    return int(key.removeprefix(DECLINED).partition(b"/")[0])
+    return int(key.removeprefix(DECLINES).partition(b"/")[0])
 
 
 def parse_payer(key: bytes) -> tuple[int, int]:

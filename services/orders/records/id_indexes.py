@@ -12,7 +12,7 @@ from typing import Final
 
 import kvstore
 from services.contracts.states import OrderState
-from services.orders.records.orders import STATE_INDEX, inverted
+from services.orders.records.orders import STATE_INDEX, encode_descending
 from services.shared.store.ids import ID_MAX, first_id
 from services.shared.store.records import read_ranges
 
@@ -32,9 +32,9 @@ def position_range(start_ms: int | None, end_ms: int | None) -> tuple[bytes, byt
     """
     start = end = b""
     if end_ms is not None:
-        start = inverted(min(max(first_id(end_ms + _ID_SKEW_MAX_MS), 0), ID_MAX))
+        start = encode_descending(min(max(first_id(end_ms + _ID_SKEW_MAX_MS), 0), ID_MAX))
     if start_ms is not None:
-        end = inverted(min(max(first_id(start_ms - _ID_SKEW_MAX_MS), 0), ID_MAX)) + b"\0"
+        end = encode_descending(min(max(first_id(start_ms - _ID_SKEW_MAX_MS), 0), ID_MAX)) + b"\0"
     return start, end
 
 

@@ -19,10 +19,10 @@ from services.shared.store.records import encode
 
 MOVEMENTS: Final = b"orders/movement/"
 # A sale paid within this time has no record, so statistics also read orders placed up to this long before their period.
-PROMPT_PAYMENT_MS: Final = 60_000
+PROMPT_PAYMENT_WINDOW_MS: Final = 60_000
 
-_PAID: Final = frozenset({OrderState.CONFIRMED, OrderState.COMPLETED})
-_LOST: Final = frozenset({OrderState.CANCELLING, OrderState.CANCELLED, OrderState.EXPIRED})
+_PAID_STATES: Final = frozenset({OrderState.CONFIRMED, OrderState.COMPLETED})
+_LOST_SALE_STATES: Final = frozenset({OrderState.CANCELLING, OrderState.CANCELLED, OrderState.EXPIRED})
 
 
 class Movement(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
@@ -52,7 +52,7 @@ def first_movement(order: Order) -> Movement | None:
     """Return the implicit movement of an order that was free or promptly paid by its initial payment."""
     if not order.total:
         return Movement(order.created_ms, order.currency, paid=1)
-    if order.paid_ms and 0 <= order.paid_ms - order.created_ms < PROMPT_PAYMENT_MS:
+    if order.paid_ms and 0 <= order.paid_ms - order.created_ms < PROMPT_PAYMENT_WINDOW_MS:
         return Movement(order.paid_ms, order.currency, order.total, paid=1)
     return None
 
@@ -65,8 +65,8 @@ def record_movement(before: Order, after: Order, refunded_twice: int, revision: 
     amount = _net_received(after) - _net_received(before) - refunded_twice
     paid = lost = 0
     if after.state is not before.state:
-        lost = (after.state in _LOST) - (before.state in _LOST)
-        paid = 0 if after.state in _LOST else (after.state in _PAID) - (before.state in _PAID)
+        lost = (after.state in _LOST_SALE_STATES) - (before.state in _LOST_SALE_STATES)
+        paid = 0 if after.state in _LOST_SALE_STATES else (after.state in _PAID_STATES) - (before.state in _PAID_STATES)
     if after.paid_ms != before.paid_ms and (first := first_movement(after)):
         amount, paid = amount - first.amount, paid - first.paid
     if not (amount or paid or lost):

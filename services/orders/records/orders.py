@@ -706,27 +706,27 @@ def user_orders_prefix(user_id: int) -> bytes:
 
 
 STATE_INDEX: Final = b"orders/order-state/"
-ATTENTION: Final = b"orders/order-attention/"
+ATTENTION_INDEX: Final = b"orders/order-attention/"
 OPEN_RETURNS: Final = b"orders/open-return/"
 PAYMENTS: Final = b"orders/payment/"
 EVENTS: Final = b"orders/order-event/"
 ADDRESSES: Final = b"orders/order-address/"
 PROOFS: Final = b"orders/order-proof/"
-UNREPORTED: Final = b"orders/unreported-erasure/"
+UNREPORTED_ERASURES: Final = b"orders/unreported-erasure/"
 NOTES: Final = b"orders/order-note/"
 
 
-def inverted(number: int) -> bytes:
+def encode_descending(number: int) -> bytes:
     """Encode a number as 16 digits that sort in descending numeric order."""
     return b"%016d" % (ID_MAX - number)
 
 
 def order_state_key(state: OrderState, order_id: int) -> bytes:
-    return b"%b%b/%b" % (STATE_INDEX, state.encode(), inverted(order_id))
+    return b"%b%b/%b" % (STATE_INDEX, state.encode(), encode_descending(order_id))
 
 
 def attention_key(order_id: int) -> bytes:
-    return ATTENTION + inverted(order_id)
+    return ATTENTION_INDEX + encode_descending(order_id)
 
 
 def open_returns_prefix(wait: ReturnWait) -> bytes:
@@ -734,7 +734,7 @@ def open_returns_prefix(wait: ReturnWait) -> bytes:
 
 
 def open_return_key(wait: ReturnWait, order_id: int) -> bytes:
-    return open_returns_prefix(wait) + inverted(order_id)
+    return open_returns_prefix(wait) + encode_descending(order_id)
 
 
 def address_key(order_id: int) -> bytes:
@@ -746,7 +746,7 @@ def proof_key(order_id: int) -> bytes:
 
 
 def unreported_key(order_id: int, corrected_ms: int = 0) -> bytes:
-    return b"%b%d" % (UNREPORTED, order_id) + (b"/%d" % corrected_ms if corrected_ms else b"")
+    return b"%b%d" % (UNREPORTED_ERASURES, order_id) + (b"/%d" % corrected_ms if corrected_ms else b"")
 
 
 def notes_prefix(order_id: int) -> bytes:

@@ -22,8 +22,8 @@ from services.orders.records.orders import Order
 TABLES_KEY: Final = b"orders/prices/tables"
 VERSION_KEY: Final = b"orders/prices/version"
 COUPONS: Final = b"orders/prices/coupon/"
-USES: Final = b"orders/coupon-uses/"
-NEW_VERSION: Final = kvstore.Put(VERSION_KEY, b"")
+COUPON_USES: Final = b"orders/coupon-uses/"
+BUMP_PRICE_VERSION: Final = kvstore.Put(VERSION_KEY, b"")
 
 
 class StoredTables(PriceTables, frozen=True, tag_field="v", tag=1):
@@ -43,11 +43,11 @@ def coupon_key(code: str) -> bytes:
 
 
 def uses_key(code: str) -> bytes:
-    return USES + code.encode()
+    return COUPON_USES + code.encode()
 
 
 def customer_uses_key(code: str, user_id: int) -> bytes:
-    return b"%b%b/%d" % (USES, code.encode(), user_id)
+    return b"%b%b/%d" % (COUPON_USES, code.encode(), user_id)
 
 
 def redeem_coupon(order: Order, limit: int) -> list[kvstore.Operation]:

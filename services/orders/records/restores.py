@@ -39,7 +39,7 @@ from services.shared.work import jobs
 
 RESTORE_KEY: Final = b"orders/restore"
 LIST_PAYMENTS_JOB: Final = "list-payments"
-RESTORE_RETRY_MS: Final = 300_000  # for jobs awaiting confirmation; a longer delay would postpone expiry
+RESTORE_RETRY_DELAY_MS: Final = 300_000  # for jobs awaiting confirmation; a longer delay would postpone expiry
 _CHECK_INTERVAL_S: Final = 10.0  # affects only the alert
 _CHECKS_PER_REWRITE: Final = 8640  # daily, because an untouched record appears restored after 10^10 store writes
 _READS: Final = (kvstore.Range(RESTORE_KEY), kvstore.Range(shop_keys_key(Service.ORDERS), keys_only=True))

@@ -145,7 +145,7 @@ async def read_shop_and_revision(store: kvstore.Client) -> tuple[ShopBody, int]:
 def _charges_tax_now(tables: StoredTables) -> bool:
     """Return whether a tax rate above 0 is in force. A small business may enter next year's rates in advance."""
     now = timestamp(now_ms())
-    started = sorted(
+    rates_in_force = sorted(
         (row for row in tables.tax_rates if (row.starts_at or "") <= now), key=lambda row: row.starts_at or ""
     )
-    return any({(country, row.tax_class): row.rate for row in started for country in row.countries}.values())
+    return any({(country, row.tax_class): row.rate for row in rates_in_force for country in row.countries}.values())

@@ -39,7 +39,7 @@ from services.orders.records.orders import STATE_INDEX, Order
 from services.orders.records.products import on_hand_key, reserved_key, total_key
 from services.orders.records.unpaid_counts import product_count_key
 
-_UNPAID: Final = b"%b%b/" % (STATE_INDEX, OrderState.PENDING_PAYMENT.encode())
+_UNPAID_INDEX: Final = b"%b%b/" % (STATE_INDEX, OrderState.PENDING_PAYMENT.encode())
 _decode_units: Final = msgspec.json.Decoder(dict[str, int]).decode
 _decode_number: Final = msgspec.json.Decoder(int).decode
 _ALERT_TIMEOUT_S: Final = 0.5  # the check delays a customer's response
@@ -57,7 +57,7 @@ async def read_in_flight(store: kvstore.Client, revision: int) -> Counter[str]:
 
     This scans one small index entry per order awaiting payment. Raises `KvError`.
     """
-    entries = [record async for record in store.scan(prefix=_UNPAID, revision=revision) if record.value]
+    entries = [record async for record in store.scan(prefix=_UNPAID_INDEX, revision=revision) if record.value]
     units: Counter[str] = Counter()
     for order_units in await decode_intact(store, entries, _decode_units):
         units.update(order_units)

@@ -18,7 +18,7 @@ from services.orders.records.orders import Order, Reservation
 COUNTS: Final = b"orders/unpaid/count/"
 # Each order line uses four of a transaction's 1,024 operations, including its counter. The rest of the order uses fewer
 # than 50.
-LONG_LINES_MAX: Final = 240
+LONG_RESERVATION_LINES_MAX: Final = 240
 
 
 class ReservationLimitExceeded(Exception):

@@ -125,7 +125,7 @@ class _DryRun:
         self.restore = restore
         self._now_ms = now_ms
         self.needs_colleague = False
-        self.granted = GrantTotals(snapshot.order, snapshot.grants.values())
+        self.grant_totals = GrantTotals(snapshot.order, snapshot.grants.values())
 
     def results(
         self, rule: Callable[Concatenate[Draft, Arguments], T], *arguments: Arguments.args, **options: Arguments.kwargs
@@ -186,33 +186,37 @@ def _refund_actions(dry_run: _DryRun) -> Iterator[ActionBody]:
             yield ActionBody(OrderAction.MARK_FAILED, number)
     order = dry_run.snapshot.order
     if dry_run.allows(refund_rules.refund, None, "", in_addition=True):
-        granted = dry_run.granted
+        totals = dry_run.grant_totals
         units = tuple(
-            LineItem(line.sku, 0 if line.missed else line.shipped - granted.shipped_units(line))
+            LineItem(line.sku, 0 if line.missed else line.shipped - totals.shipped_units(line))
             for line in order.lines
-            if granted.remaining(line)
+            if totals.remaining(line)
         )
         is_fully_paid = order.captured >= order.owed
         yield ActionBody(
             OrderAction.REFUND,
             lines=units if is_fully_paid else (),
-            amount=granted.ungranted,
-            shipping=granted.shipping_left if is_fully_paid else 0,
+            amount=totals.ungranted,
+            shipping=totals.shipping_left if is_fully_paid else 0,
         )
 
 
 def _shippable_lines(dry_run: _DryRun) -> tuple[LineItem, ...]:
     lines = dry_run.snapshot.order.lines
-    paid = tuple(LineItem(line.sku, count) for line in lines if (count := dry_run.granted.shippable(line)))
-    return paid if paid and not dry_run.restore.is_open and dry_run.allows(fulfilment_rules.ship, paid, "", "") else ()
+    paid_lines = tuple(LineItem(line.sku, count) for line in lines if (count := dry_run.grant_totals.shippable(line)))
+    return (
+        paid_lines
+        if paid_lines and not dry_run.restore.is_open and dry_run.allows(fulfilment_rules.ship, paid_lines, "", "")
+        else ()
+    )
 
 
 def _fulfilment_actions(dry_run: _DryRun) -> Iterator[ActionBody]:
     lines = dry_run.snapshot.order.lines
     open_lines = [line for line in lines if line.open]
     unshipped = tuple(LineItem(line.sku, line.open) for line in open_lines)
-    if paid := _shippable_lines(dry_run):
-        yield ActionBody(OrderAction.SHIP, lines=paid)
+    if shippable_lines := _shippable_lines(dry_run):
+        yield ActionBody(OrderAction.SHIP, lines=shippable_lines)
     delivered = tuple(LineItem(line.sku, line.delivered) for line in lines if line.delivered)
     if (
         delivered
@@ -225,8 +229,8 @@ def _fulfilment_actions(dry_run: _DryRun) -> Iterator[ActionBody]:
     elif unshipped and not dry_run.snapshot.order.holds and dry_run.allows(fulfilment_rules.hold_manually):
         yield ActionBody(OrderAction.HOLD)
     if unshipped and dry_run.allows(cancellation_rules.cancel_lines, (LineItem(unshipped[0].sku, 1),), "", (), 0):
-        needs_amount = dry_run.snapshot.has_lost_goods and any(map(dry_run.granted.needs_decision, open_lines))
-        shipping = dry_run.granted.shipping_due() if needs_amount else 0
+        needs_amount = dry_run.snapshot.has_lost_goods and any(map(dry_run.grant_totals.needs_decision, open_lines))
+        shipping = dry_run.grant_totals.shipping_due() if needs_amount else 0
         yield ActionBody(OrderAction.CANCEL_LINES, lines=unshipped, shipping=shipping, needs_amount=needs_amount)
 
 
@@ -247,12 +251,10 @@ def _shipment_and_return_actions(dry_run: _DryRun) -> Iterator[ActionBody]:
         if dry_run.allows(fulfilment_rules.reject_return, number, ""):
             yield ActionBody(OrderAction.REJECT_RETURN, number)
         if dry_run.allows(fulfilment_rules.receive_return, number, return_.awaited_lines[:1], (), 0, ""):
-            granted, skus = dry_run.granted, {item.sku for item in return_.awaited_lines}
-            needs_amount = any(
-                granted.needs_decision(line) for line in dry_run.snapshot.order.lines if line.sku in skus
-            )
+            totals, skus = dry_run.grant_totals, {item.sku for item in return_.awaited_lines}
+            needs_amount = any(totals.needs_decision(line) for line in dry_run.snapshot.order.lines if line.sku in skus)
             yield ActionBody(
-                OrderAction.RECEIVE_RETURN, number, return_.awaited_lines, 0, granted.shipping_due(), needs_amount
+                OrderAction.RECEIVE_RETURN, number, return_.awaited_lines, 0, totals.shipping_due(), needs_amount
             )
         if dry_run.allows(fulfilment_rules.close_return, number, ""):
             yield ActionBody(OrderAction.CLOSE_RETURN, number)
@@ -266,6 +268,6 @@ def _shipping_hold(dry_run: _DryRun, *, is_staff: bool) -> ShippingHold | None:
     awaits_confirmation = dry_run.restore.is_in_doubt(order.id) if is_unpaid else (is_staff and dry_run.restore.is_open)
     if awaits_confirmation:
         return ShippingHold.RESTORED
-    if not any(line.open and not dry_run.granted.shippable(line) for line in order.lines):
+    if not any(line.open and not dry_run.grant_totals.shippable(line) for line in order.lines):
         return None
     return ShippingHold.DISPUTED if order.disputes.taken and not order.refundable else ShippingHold.REFUNDED

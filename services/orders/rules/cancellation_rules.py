@@ -49,13 +49,13 @@ def _cancel_order(draft: Draft, reason: str, written_off: tuple[LineItem, ...]) 
         raise Problem(
             "order_state", "No stock is reserved for this order: cancel it without a write-off, then adjust the stock"
         )
-    changed = []
+    changed_lines = []
     for line, quantity in resolve_lines(
         draft, written_off, lambda line: line.held, "are in the warehouse", "written_off"
     ):
         draft.take_from_stock(line.sku, quantity)
-        changed.append(replace(line, unheld=line.unheld + quantity, written_off=line.written_off + quantity))
-    draft.set_lines(changed)
+        changed_lines.append(replace(line, unheld=line.unheld + quantity, written_off=line.written_off + quantity))
+    draft.set_lines(changed_lines)
     if draft.before.order.waits_for_stock:  # record the received transfer, so that it is refunded
         transfer = next(payment for payment in draft.payments.values() if payment.reference)
         payment_rules.mark_paid(draft, transfer.attempt, None, transfer.reference, "refund")
@@ -83,20 +83,20 @@ def cancel_lines(
     if draft.order.state is not OrderState.CONFIRMED:
         raise Problem("order_state", f"Lines of an order that is {draft.order.state} cannot be cancelled")
     not_captured = max(0, draft.order.owed - draft.order.captured)
-    changed = []
+    changed_lines = []
     goods = resolve_lines(draft, items, lambda line: line.open, "are still to be shipped")
     # Cancel units without stock first, since replacements may be unavailable.
     held = {line.sku: max(0, quantity - line.unheld) for line, quantity in goods}
     to_restock = resolve_lines(draft, restocked, lambda line: held.get(line.sku, 0), "can be restocked", "restocked")
     sellable = held if draft.order.is_unreserved else {line.sku: quantity for line, quantity in to_restock}
-    granted = refund_rules.grant_totals(draft)
+    totals = refund_rules.grant_totals(draft)
     for line, quantity in goods:
         unheld = quantity - held[line.sku]
         draft.take_from_stock(line.sku, held[line.sku])
         draft.restock(line.sku, sellable.get(line.sku, 0))
         uncharged = min(not_captured, prorate_units(line, line.cancelled, quantity).gross)
         not_captured -= uncharged
-        changed.append(
+        changed_lines.append(
             replace(
                 line,
                 cancelled=line.cancelled + quantity,
@@ -106,15 +106,15 @@ def cancel_lines(
                 written_off=line.written_off + held[line.sku] - sellable.get(line.sku, 0),
             )
         )
-    draft.set_lines(changed)
+    draft.set_lines(changed_lines)
     if all(line.cancelled == line.quantity for line in draft.order.lines):
         raise Problem("order_state", "This would cancel every line: cancel the order instead")
     draft.set(is_handed_over=draft.order.is_handed_over and any(line.open for line in draft.order.lines))
     draft.add_event("order.lines_cancelled", lines=[msgspec.to_builtins(item) for item in items], reason=reason)
-    due = refund_rules.grant_totals(draft).due_since(granted)
-    needs_decision = draft.before.has_lost_goods and any(granted.needs_decision(line) for line, _ in goods)
+    due = refund_rules.grant_totals(draft).due_since(totals)
+    needs_decision = draft.before.has_lost_goods and any(totals.needs_decision(line) for line, _ in goods)
     amount = refund_rules.resolve_refund_amount(draft, due, refund_amount, needs_decision=needs_decision)
-    if amount > granted.ungranted or (amount and any(line.open for line in changed)):
+    if amount > totals.ungranted or (amount and any(line.open for line in changed_lines)):
         refund_rules.check_grant(draft, amount)
     refund_rules.grant_cancelled(draft, due, amount)
     payment_rules.void_if_nothing_owed(draft)

@@ -52,8 +52,8 @@ from services.contracts.states import (
     PaymentEvent,
     PaymentState,
 )
-from services.orders.records.declined_cards import UNRESOLVED, record_decline
-from services.orders.records.invoices import REISSUES_MAX, WAITING, buyer_key, issue_job, required_documents
+from services.orders.records.declined_cards import UNRESOLVED_STATES, record_decline
+from services.orders.records.invoices import PENDING_DOCUMENTS, REISSUES_MAX, buyer_key, issue_job, required_documents
 from services.orders.records.movements import record_movement
 from services.orders.records.orders import (
     DECODERS,
@@ -119,12 +119,12 @@ from services.shared.work import jobs
 
 # Positions in a list of [on hand, reserved, allocated] deltas.
 _ON_HAND: Final = 0
-_HELD: Final = {StockHeld.RESERVED: 1, StockHeld.ALLOCATED: 2}
+_HELD_POSITIONS: Final = {StockHeld.RESERVED: 1, StockHeld.ALLOCATED: 2}
 
 PAYMENT_JOB: Final = "payment"
 REFUND_JOB: Final = "refund"
 EXPIRY_JOB: Final = "expire"
-FORGET_ORDER: Final = "forget-guest"  # see `erasure.py`; stored jobs use this name, so it cannot change
+FORGET_ORDER_JOB: Final = "forget-guest"  # see `erasure.py`; stored jobs use this name, so it cannot change
 WITHDRAWN: Final = "withdrawn"  # the `failure` of a payment that was never sent
 
 # Guards against unbounded growth if a bug derives codes from data. Fewer than half this many codes exist
@@ -134,7 +134,7 @@ ATTENTION_CODES_MAX: Final = 100
 # the store more than the read that it saves.
 _SNAPSHOT_BYTES_MAX: Final = 4096
 _SNAPSHOT_ARGUMENT: Final = "_order"
-_CANCELLATIONS: Final = ("order.cancelling", "order.lines_cancelled")
+_CANCELLATION_EVENTS: Final = ("order.cancelling", "order.lines_cancelled")
 
 
 class FullOrder(Struct, frozen=True):
@@ -349,7 +349,11 @@ class Draft:
         if before is None or before.state is not part.state:
             self.add_event(f"{noun}.{part.state}", **{"attempt" if noun == "payment" else "number": part.number})
         if isinstance(part, Payment):
-            if (part.is_unwanted or not part.authorised) and isinstance(before, Payment) and before.state in UNRESOLVED:
+            if (
+                (part.is_unwanted or not part.authorised)
+                and isinstance(before, Payment)
+                and before.state in UNRESOLVED_STATES
+            ):
                 self._record_if_declined(part)
             if before is None and part.attempt > 1:
                 self._hold_if_released()
@@ -363,7 +367,7 @@ class Draft:
 
     def _record_if_declined(self, payment: Payment) -> None:
         """Log a card payment that just failed or was voided. Voids count because they can also test a stolen card."""
-        if payment.flow.takes_cards and payment.state not in UNRESOLVED and payment.failure != WITHDRAWN:
+        if payment.flow.takes_cards and payment.state not in UNRESOLVED_STATES and payment.failure != WITHDRAWN:
             prune, entry = record_decline(payment)
             self._writes |= {prune.start: prune, entry.key: entry}
 
@@ -489,7 +493,7 @@ class Draft:
             if until_ms > self.now_ms or order.has_open_dispute:
                 self._write(kvstore.Put(proof_key(order.id), encode(Proof(self.before.address, order.text_key))))
                 self.set(proof_until_ms=max(until_ms, self.now_ms))
-                self.schedule(FORGET_ORDER, str(order.id), at_ms=until_ms)
+                self.schedule(FORGET_ORDER_JOB, str(order.id), at_ms=until_ms)
         elif 0 < order.proof_until_ms <= self.now_ms and not order.has_open_dispute:
             self._write(kvstore.Delete(proof_key(order.id)))
             self.set(proof_until_ms=0)
@@ -537,7 +541,7 @@ class Draft:
 
     def take_from_stock(self, sku: str, quantity: int) -> None:
         """Remove shipped or cancelled units from the order's held stock, or from stock on hand if it is unreserved."""
-        self._stock[sku][_HELD.get(self.order.stock, _ON_HAND)] -= quantity
+        self._stock[sku][_HELD_POSITIONS.get(self.order.stock, _ON_HAND)] -= quantity
 
     def restock(self, sku: str, quantity: int) -> None:
         """Return units to the stock on hand."""
@@ -545,7 +549,7 @@ class Draft:
 
     def restore_held_stock(self, sku: str, quantity: int) -> None:
         """Return units to the order's reserved or allocated stock."""
-        self._stock[sku][_HELD[self.order.stock]] += quantity
+        self._stock[sku][_HELD_POSITIONS[self.order.stock]] += quantity
 
     def take_replacement_stock(self, sku: str, quantity: int) -> None:
         """Take replacement units from the stock on hand. The commit fails if there are too few."""
@@ -553,7 +557,7 @@ class Draft:
 
     def hold_stock_as(self, held: StockHeld) -> None:
         """Move the unshipped units to another stock level. `NONE` returns them to the stock on hand."""
-        source, target = _HELD.get(self.order.stock, _ON_HAND), _HELD.get(held, _ON_HAND)
+        source, target = _HELD_POSITIONS.get(self.order.stock, _ON_HAND), _HELD_POSITIONS.get(held, _ON_HAND)
         for line in self.order.lines:
             changes, quantity = self._stock[line.sku], line.held
             changes[source] -= quantity
@@ -653,7 +657,7 @@ class Draft:
         """Return the reason that staff gave for a cancellation in this draft, if any, to include in the email."""
         if self._actor in (0, self.order.user_id):
             return None
-        return next((event.data["reason"] for event in self._events if event.type in _CANCELLATIONS), None)
+        return next((event.data["reason"] for event in self._events if event.type in _CANCELLATION_EVENTS), None)
 
     def _document_requests(self) -> list[kvstore.Append]:
         """Return the writes that queue the required invoices and credit notes. A job numbers them later."""
@@ -663,7 +667,7 @@ class Draft:
             extra["cancelled"] = tuple(line.cancelled for line in lines)
             extra["uncharged"] = tuple(line.uncharged for line in lines)
         return [
-            kvstore.Append(WAITING, encode(replace(cause, place=position, **extra)))
+            kvstore.Append(PENDING_DOCUMENTS, encode(replace(cause, place=position, **extra)))
             for position, cause in enumerate(required_documents(self.before, self), self.before.order.documents + 1)
         ]
 
@@ -685,13 +689,13 @@ class Draft:
             (kind.machine.noun, number): part for kind in DECODERS for number, part in parts_of(self, kind).items()
         }
         events: list[RawEvent] = []
-        unreported = dict(parts)
+        parts_without_event = dict(parts)
         for event in self._events:
             part_id = (event.type.partition(".")[0], event.data.get("attempt", event.data.get("number")))
-            unreported.pop(part_id, None)
+            parts_without_event.pop(part_id, None)
             details = {field: event.data[field] for field in ("lines", "amount") if field in event.data}
             events.append(order_event(event.type, self.order, parts.get(part_id), **details))
-        for (noun, _), part in unreported.items():
+        for (noun, _), part in parts_without_event.items():
             before = parts_of(self.before, type(part))[part.number]
             if part is not before and part_body(part) != part_body(replace(before, updated_ms=part.updated_ms)):
                 events.append(order_event(f"{noun}.updated", self.order, part))

@@ -87,20 +87,20 @@ def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str,
         raise Problem("not_paid", f"Only {captured} of {owed} is captured: capture the rest, or cancel unpaid items")
     _check_dispatch(draft, has_left=has_left)
     goods = resolve_lines(draft, items, lambda line: line.open, "are still to be shipped")
-    granted = grant_totals(draft)
+    totals = grant_totals(draft)
     for line, quantity in goods:
-        if quantity > (limit := granted.shippable(line)) and not has_left:
+        if quantity > (limit := totals.shippable(line)) and not has_left:
             advice = f"ship at most {limit}, and cancel the rest" if limit else "cancel it, and ship the other lines"
             raise Problem("not_paid", f"{line.sku} was refunded or charged back: {advice}")
-    changed = []
+    changed_lines = []
     for line, quantity in goods:
         held = min(quantity, line.held)
         draft.take_from_stock(line.sku, held)
         draft.take_replacement_stock(line.sku, quantity - held)
         unheld = line.unheld - (quantity - held)
         missed = max(0, line.missed - quantity)
-        changed.append(replace(line, shipped=line.shipped + quantity, unheld=unheld, missed=missed))
-    draft.set_lines(changed)
+        changed_lines.append(replace(line, shipped=line.shipped + quantity, unheld=unheld, missed=missed))
+    draft.set_lines(changed_lines)
     number = order.shipments + 1
     draft.set(shipments=number, is_handed_over=order.is_handed_over and any(line.open for line in draft.order.lines))
     now_ms = draft.now_ms
@@ -254,16 +254,16 @@ def take_back(draft: Draft, number: int, restocked: tuple[LineItem, ...], reason
     if shipment.state is ShipmentState.SHIPPED:
         _reopen(draft, shipment.goods)
     goods = {item.sku: item.quantity for item in shipment.goods or shipment.replacements}
-    changed = []
+    changed_lines = []
     for line, quantity in resolve_lines(
         draft, restocked, lambda line: goods.get(line.sku, 0), "are in this shipment", "restocked"
     ):
         held = min(quantity, line.unheld) if draft.order.state is OrderState.CONFIRMED else 0
         if held:
             draft.restore_held_stock(line.sku, held)
-            changed.append(replace(line, unheld=line.unheld - held))
+            changed_lines.append(replace(line, unheld=line.unheld - held))
         draft.restock(line.sku, quantity - held)
-    draft.set_lines(changed)
+    draft.set_lines(changed_lines)
     return draft.put(shipment, state=state, reason=reason, restocked=restocked)
 
 
@@ -288,18 +288,18 @@ def _reopen(draft: Draft, lost: tuple[LineItem, ...]) -> None:
 
     Raises `Problem` `order_state` if they are part of a return.
     """
-    granted, withdrawn = grant_totals(draft), draft.order.withdrawn_units
-    changed = []
+    totals, withdrawn = grant_totals(draft), draft.order.withdrawn_units
+    changed_lines = []
     for line, quantity in _match_lines(draft, lost):
         if quantity > line.returnable:
             raise Problem("order_state", f"The customer wants to return {line.sku}: reject or close that return first")
         if withdrawn[line.sku] > line.cancelled + line.returning + line.returned:
             draft.hold(HoldReason.WITHDRAWN)  # otherwise the packing list asks for a replacement
-        if granted.manual[line.sku] and granted.remaining(line):
+        if totals.manual_amounts[line.sku] and totals.remaining(line):
             draft.hold(HoldReason.LOST_AFTER_REFUND)
         shipped, unheld, missed = line.shipped - quantity, line.unheld + quantity, line.missed + quantity
-        changed.append(replace(line, shipped=shipped, unheld=unheld, missed=missed))
-    draft.set_lines(changed)
+        changed_lines.append(replace(line, shipped=shipped, unheld=unheld, missed=missed))
+    draft.set_lines(changed_lines)
 
 
 def _undo_loss(draft: Draft, shipment: Shipment) -> None:
@@ -307,14 +307,14 @@ def _undo_loss(draft: Draft, shipment: Shipment) -> None:
 
     Raises `Problem` `order_state` if they have since been reshipped or cancelled.
     """
-    changed = []
+    changed_lines = []
     for line, quantity in _match_lines(draft, shipment.goods):
         if draft.order.state is not OrderState.CONFIRMED or line.unheld < quantity:
             detail = f"{line.sku} has since been reshipped or cancelled: take the shipment back if it is returned"
             raise Problem("order_state", detail)
         shipped, missed = line.shipped + quantity, max(0, line.missed - quantity)
-        changed.append(replace(line, shipped=shipped, unheld=line.unheld - quantity, missed=missed))
-    draft.set_lines(changed)
+        changed_lines.append(replace(line, shipped=shipped, unheld=line.unheld - quantity, missed=missed))
+    draft.set_lines(changed_lines)
 
 
 def request_return(draft: Draft, items: tuple[LineItem, ...], reason: str) -> Return:
@@ -374,11 +374,11 @@ def receive_return(
     Raises `Problem`: `not_found`, `order_state`, `not_in_order`, `invalid_body`, `refund_amount_required`,
     `amount_too_large`, `too_many_refunds`, and those of `pay_out`.
     """
-    approved = draft.find(Return, number)
-    state = RETURN.next(approved.state, ReturnEvent.RECEIVE)
-    expected = {item.sku: item.quantity for item in approved.awaited_lines}
+    return_ = draft.find(Return, number)
+    state = RETURN.next(return_.state, ReturnEvent.RECEIVE)
+    expected = {item.sku: item.quantity for item in return_.awaited_lines}
     if received is None:
-        received = approved.awaited_lines
+        received = return_.awaited_lines
     arrived = {
         line.sku: quantity
         for line, quantity in resolve_lines(
@@ -390,7 +390,7 @@ def receive_return(
         )
     }
     if arrived != expected:
-        state = RETURN.next(approved.state, ReturnEvent.RECEIVE_PART)
+        state = RETURN.next(return_.state, ReturnEvent.RECEIVE_PART)
     for line, quantity in resolve_lines(
         draft, restocked, lambda line: arrived.get(line.sku, 0), "arrived", "restocked"
     ):
@@ -398,20 +398,20 @@ def receive_return(
     _infer_deliveries(draft, received)
     before = grant_totals(draft)
     _remove_from_return(draft, received, are_returned=True)
-    due, grant_number = grant_totals(draft).due_since(before), approved.grant_number
+    due, grant_number = grant_totals(draft).due_since(before), return_.grant_number
     needs_decision = any(before.needs_decision(line) for line, _ in _match_lines(draft, received))
     if amount := resolve_refund_amount(draft, due, refund_amount, needs_decision=needs_decision):
         check_grant(draft, amount)
         grant = add_grant(draft, GrantOrigin.RETURN, amount, f"return {number}", due, return_number=number)
         grant_number = pay_new_grant(draft, grant.number, to_credit=to_credit).number
-    if state is approved.state:  # every parcel needs an event, even without a state change
+    if state is return_.state:  # every parcel needs an event, even without a state change
         draft.add_event(f"return.{state}", number=number)
     return draft.put(
-        approved,
+        return_,
         state=state,
         note=note,
-        received=merge_lines(approved.received, received),
-        restocked=merge_lines(approved.restocked, restocked),
+        received=merge_lines(return_.received, received),
+        restocked=merge_lines(return_.restocked, restocked),
         grant_number=grant_number,
     )
 

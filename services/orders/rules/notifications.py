@@ -26,8 +26,8 @@ from services.shared.telemetry import tracing
 # Shop notices, in addition to steps and attention codes.
 CANCELLED: Final = "cancelled"
 WITHDRAWAL: Final = "withdrawal"
-_PAID_OUT: Final = (RefundState.SUCCEEDED, RefundState.SETTLED_OUTSIDE)
-_CANCELLED: Final = (OrderState.CANCELLING, OrderState.CANCELLED)
+_PAID_OUT_STATES: Final = (RefundState.SUCCEEDED, RefundState.SETTLED_OUTSIDE)
+_CANCELLED_STATES: Final = (OrderState.CANCELLING, OrderState.CANCELLED)
 
 
 class OrderEmail(StrEnum):
@@ -140,7 +140,7 @@ def _state_notices(snapshot: OrderWithParts) -> Iterator[Notice]:
     elif order.is_written_off:
         pass  # the customer has the goods and still owes their price, so "do not pay" would be wrong
     elif order.state is not OrderState.PENDING_PAYMENT and (not order.with_payment or _is_past_checkout(snapshot)):
-        yield Notice(OrderEmail.CANCELLED if order.state in _CANCELLED else OrderEmail.EXPIRED)
+        yield Notice(OrderEmail.CANCELLED if order.state in _CANCELLED_STATES else OrderEmail.EXPIRED)
 
 
 def _shipment_and_return_notices(snapshot: OrderWithParts) -> Iterator[Notice]:
@@ -161,7 +161,7 @@ def _refund_notices(snapshot: OrderWithParts) -> Iterator[Notice]:
         if grant.note:  # withdrawn by staff
             yield Notice(OrderEmail.REFUND_WITHDRAWN, number)
     for number, refund in snapshot.refunds.items():
-        if refund.is_for_customer and refund.state in _PAID_OUT:
+        if refund.is_for_customer and refund.state in _PAID_OUT_STATES:
             yield Notice(OrderEmail.REFUNDED, number)
         elif refund.is_for_customer and refund.state is RefundState.FAILED and (order.outstanding or not refund.grant):
             yield Notice(OrderEmail.REFUND_FAILED, number)
@@ -182,7 +182,7 @@ def _unverified_notices(snapshot: OrderWithParts) -> Iterator[Notice]:
     elif Turn(Step.TRANSFER, transfer) in pending_steps(snapshot):
         yield Notice(OrderEmail.PAYMENT_DUE, transfer)
     if transfer and (order.state is OrderState.EXPIRED or order.is_cancelled_by_shop):
-        yield Notice(OrderEmail.CANCELLED if order.state in _CANCELLED else OrderEmail.EXPIRED)
+        yield Notice(OrderEmail.CANCELLED if order.state in _CANCELLED_STATES else OrderEmail.EXPIRED)
 
 
 def _shop_notices(snapshot: OrderWithParts) -> Iterator[tuple[str, int]]:
@@ -192,7 +192,7 @@ def _shop_notices(snapshot: OrderWithParts) -> Iterator[tuple[str, int]]:
         is_for_shop = turn.step.party is Party.SHOP or turn.step in (Step.TRANSFER, Step.GIVE_ADDRESS)
         if is_for_shop and turn.step is not Step.RESTOCK and not (turn.step is Step.SHIP and order.holds):
             yield turn.step, turn.number
-    if order.state in _CANCELLED and _is_past_checkout(snapshot):
+    if order.state in _CANCELLED_STATES and _is_past_checkout(snapshot):
         yield CANCELLED, 0
     for withdrawal in order.withdrawals:
         yield WITHDRAWAL, withdrawal.number

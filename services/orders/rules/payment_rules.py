@@ -70,15 +70,15 @@ from services.shared.problems import Problem, field_problem
 PAYMENTS_MAX: Final = 20
 # Polling interval for customer confirmation, in case the webhook is lost. It backs off to a tenth of the payment's age,
 # so an abandoned payment page costs 36 requests in half an hour.
-ACTION_POLL_MS: Final = 15_000
+ACTION_POLL_INTERVAL_MS: Final = 15_000
 # Poll once more after voiding a payment page or QR code, in case the customer was in the middle of paying.
-LATE_POLL_MS: Final = 3_600_000
+LATE_POLL_DELAY_MS: Final = 3_600_000
 
 _REFUND_ADVICE: Final = "mark the payment as paid, then refund it"
 # The provider is working on the payment, and the customer can only wait.
-_PROCESSING: Final = frozenset({PaymentState.CREATED, PaymentState.AUTHORISING, PaymentState.UNKNOWN})
+_PROCESSING_STATES: Final = frozenset({PaymentState.CREATED, PaymentState.AUTHORISING, PaymentState.UNKNOWN})
 # States in which the customer may switch to another card.
-_REPLACEABLE: Final = _PROCESSING | {PaymentState.REQUIRES_ACTION, PaymentState.VOIDING}
+_REPLACEABLE_STATES: Final = _PROCESSING_STATES | {PaymentState.REQUIRES_ACTION, PaymentState.VOIDING}
 LATE_CAPTURE: Final = "late_capture"
 CAPTURE_REFUSED: Final = "capture_refused"
 PARTLY_PAID: Final = "partly_paid"
@@ -86,10 +86,10 @@ PAID_TWICE: Final = "paid_twice"
 HOLD_LOST: Final = "hold_lost"
 # Time allowed to pay again after an authorisation expires, during which stock stays reserved. It covers a weekend,
 # since the customer has to be contacted first.
-PAY_AGAIN_MS: Final = 3 * 24 * 3600 * 1000
+PAY_AGAIN_WINDOW_MS: Final = 3 * 24 * 3600 * 1000
 
 IfSoldOut = Literal["reject", "refund", "wait"]
-_NO_ACTION: Final = {"action_url": "", "action_qr": "", "instructions": ""}
+_EMPTY_ACTION_FIELDS: Final = {"action_url": "", "action_qr": "", "instructions": ""}
 
 
 # --- customer and staff commands --------------------------------------------------------------------------------------
@@ -200,11 +200,11 @@ def _abandon_pending_payments(draft: Draft, method: Method, token: str) -> None:
     for payment in (live, queued):
         if payment is None or (payment.provider, payment.token) != (method.name, token):
             continue
-        if payment.state in _PROCESSING and not payment.is_unwanted:
+        if payment.state in _PROCESSING_STATES and not payment.is_unwanted:
             raise Problem(
                 "payment_in_progress", f"Payment {payment.attempt} is already charging this card: please wait"
             )
-    if live is not None and live.state not in _REPLACEABLE:
+    if live is not None and live.state not in _REPLACEABLE_STATES:
         raise Problem("payment_in_progress", f"Payment {live.attempt} is being refunded: please wait")
     for payment in (queued, live):
         if payment is not None:
@@ -354,8 +354,8 @@ def dismiss_flags(draft: Draft, *codes: str) -> None:
         raise Problem("order_state", "The customer's money has arrived: mark the order as paid, or refund it")
     if REFUND_INCOMPLETE in codes and REFUND_INCOMPLETE in draft.order.attention_codes:
         deduct(draft, grant_totals(draft).unpaid())
-    protected = (*draft.order.holds, *reminders, *undecided, REFUND_INCOMPLETE, PAID_WITHOUT_STOCK)
-    draft.clear_flags(*(codes or [code for code in draft.order.attention_codes if code not in protected]))
+    protected_codes = (*draft.order.holds, *reminders, *undecided, REFUND_INCOMPLETE, PAID_WITHOUT_STOCK)
+    draft.clear_flags(*(codes or [code for code in draft.order.attention_codes if code not in protected_codes]))
 
 
 # --- results from the provider ----------------------------------------------------------------------------------------
@@ -396,7 +396,7 @@ def wait_for_customer(draft: Draft, attempt: int, polled_ms: int = 0) -> None:
     if payment.is_unwanted or draft.now_ms >= order.expires_ms:
         abandon(draft, payment)
     elif payment.poll_ms <= max(draft.now_ms, polled_ms):
-        poll_ms = draft.now_ms + max(ACTION_POLL_MS, (draft.now_ms - payment.created_ms) // 10)
+        poll_ms = draft.now_ms + max(ACTION_POLL_INTERVAL_MS, (draft.now_ms - payment.created_ms) // 10)
         if payment.flow.is_manual:  # no provider to poll
             poll_ms = order.expires_ms
         draft.put(payment, poll_ms=poll_ms)
@@ -421,7 +421,9 @@ def on_authorised(draft: Draft, attempt: int, charge: Charge) -> None:
     payment = draft.find(Payment, attempt)
     if charge.is_risky:
         draft.hold(HoldReason.PAYMENT_RISKY)
-    payment = draft.move(payment, PaymentEvent.AUTHORISE, charge=charge.id, authorised=charge.authorised, **_NO_ACTION)
+    payment = draft.move(
+        payment, PaymentEvent.AUTHORISE, charge=charge.id, authorised=charge.authorised, **_EMPTY_ACTION_FIELDS
+    )
     order = draft.order
     draft.set(authorised=charge.authorised)
     is_wanted = not payment.is_unwanted and order.state is OrderState.PENDING_PAYMENT
@@ -461,7 +463,7 @@ def on_declined(draft: Draft, attempt: int, code: str, detail: str, charge: str 
     """Record that the provider declined the payment. This is final."""
     payment = draft.find(Payment, attempt)
     charge = charge or payment.charge
-    draft.move(payment, PaymentEvent.DECLINE, failure=code, detail=detail, **_NO_ACTION, charge=charge)
+    draft.move(payment, PaymentEvent.DECLINE, failure=code, detail=detail, **_EMPTY_ACTION_FIELDS, charge=charge)
     settle(draft)
 
 
@@ -479,7 +481,7 @@ def on_captured(draft: Draft, attempt: int, charge: Charge) -> None:
     draft.set(authorised=charge.authorised, captured=draft.order.captured + newly_captured)
     _reduce_uncharged(draft)
     payment = draft.move(
-        payment, event, charge=charge.id, authorised=charge.authorised, captured=charge.captured, **_NO_ACTION
+        payment, event, charge=charge.id, authorised=charge.authorised, captured=charge.captured, **_EMPTY_ACTION_FIELDS
     )
     if draft.order.state is OrderState.PENDING_PAYMENT and charge.captured >= draft.order.owed:
         confirm(draft)
@@ -501,12 +503,12 @@ def _reduce_uncharged(draft: Draft) -> None:
     order = draft.order
     excess = order.captured + sum(line.uncharged for line in order.lines) - order.total
     if excess > 0:
-        changed = []
+        changed_lines = []
         for line in order.lines:
             share = min(excess, line.uncharged)
             excess -= share
-            changed.append(replace(line, uncharged=line.uncharged - share))
-        draft.set_lines(changed)
+            changed_lines.append(replace(line, uncharged=line.uncharged - share))
+        draft.set_lines(changed_lines)
 
 
 def on_late_payment(draft: Draft, attempt: int, charge: Charge) -> None:
@@ -554,7 +556,7 @@ def on_capture_rejected(draft: Draft, attempt: int, charge: Charge | None = None
 def on_authorisation_lost(draft: Draft, attempt: int) -> None:
     """Record that the authorisation expired or was voided in the provider's dashboard.
 
-    If money is still owed, the order awaits payment for another `PAY_AGAIN_MS` with its stock reserved. Nothing can
+    If money is still owed, the order awaits payment for another `PAY_AGAIN_WINDOW_MS` with its stock reserved. Nothing can
     have shipped yet, because shipping requires a capture.
     """
     payment = draft.find(Payment, attempt)
@@ -562,7 +564,7 @@ def on_authorisation_lost(draft: Draft, attempt: int) -> None:
     draft.set(authorised=0)
     if draft.order.state is OrderState.CONFIRMED and draft.order.owed:
         draft.hold_stock_as(StockHeld.RESERVED)
-        draft.set(expires_ms=draft.now_ms + PAY_AGAIN_MS)
+        draft.set(expires_ms=draft.now_ms + PAY_AGAIN_WINDOW_MS)
         draft.advance(OrderEvent.LOSE_PAYMENT)
         draft.flag_for_review(HOLD_LOST)
     settle(draft)
@@ -574,9 +576,11 @@ def on_voided(draft: Draft, attempt: int, charge: str = "") -> None:
     `charge` is the provider's charge id, which may have changed if the customer paid on the provider's page.
     """
     payment = draft.find(Payment, attempt)
-    draft.move(payment, PaymentEvent.FINISH_VOID, **_NO_ACTION, charge=payment.charge and (charge or payment.charge))
+    draft.move(
+        payment, PaymentEvent.FINISH_VOID, **_EMPTY_ACTION_FIELDS, charge=payment.charge and (charge or payment.charge)
+    )
     if payment.charge and payment.flow.may_arrive_late and not payment.flow.is_manual:
-        draft.schedule(PAYMENT_JOB, payment_subject(payment.order_id, attempt), at_ms=draft.now_ms + LATE_POLL_MS)
+        draft.schedule(PAYMENT_JOB, payment_subject(payment.order_id, attempt), at_ms=draft.now_ms + LATE_POLL_DELAY_MS)
     draft.set(authorised=0)
     settle(draft)
 

@@ -44,13 +44,13 @@ def reconcile(draft: Draft, attempt: int, charge: Charge) -> None:
     shop_refunds = [
         refund for refund in _charge_refunds(draft.refunds.values(), attempt) if refund.origin is RefundOrigin.SHOP
     ]
-    succeeded = sum(refund.amount for refund in shop_refunds if refund.state is RefundState.SUCCEEDED)
-    pending = sum(refund.amount for refund in shop_refunds if refund.state is RefundState.PENDING)
-    external = charge.refunded - succeeded
+    succeeded_amount = sum(refund.amount for refund in shop_refunds if refund.state is RefundState.SUCCEEDED)
+    pending_amount = sum(refund.amount for refund in shop_refunds if refund.state is RefundState.PENDING)
+    external_amount = charge.refunded - succeeded_amount
     before = draft.order
-    _compare_refunds(draft, attempt, external - pending, external)
+    _compare_refunds(draft, attempt, external_amount - pending_amount, external_amount)
     _compare_disputes(draft, charge)
-    if not pending:
+    if not pending_amount:
         _record_double_refund(draft, attempt, charge)
     if draft.order.refunded > before.refunded or draft.order.disputes.taken > before.disputes.taken:
         refund_rules.hold_if_refunded_twice(draft)
@@ -65,9 +65,11 @@ def refunds_to_recheck(refunds: Iterable[Refund], attempt: int, charge: Charge, 
     them with the provider before calling `reconcile`, which would mistake the difference for an external change.
     """
     succeeded = [refund for refund in _charge_refunds(refunds, attempt) if refund.state is RefundState.SUCCEEDED]
-    differs = charge.refunded != sum(refund.amount for refund in succeeded)
+    totals_differ = charge.refunded != sum(refund.amount for refund in succeeded)
     return [
-        refund for refund in succeeded if refund.origin is RefundOrigin.SHOP and (differs or refund.number == number)
+        refund
+        for refund in succeeded
+        if refund.origin is RefundOrigin.SHOP and (totals_differ or refund.number == number)
     ]
 
 

@@ -67,13 +67,13 @@ class GrantTotals:
         self._order = order
         self._grants = [grant for grant in grants if grant.is_valid and grant.origin is not GrantOrigin.PROVIDER]
         self._amounts: Counter[str] = Counter()
-        self._units, self.manual, self.manual_units = Counter[str](), Counter[str](), Counter[str]()
+        self._units, self.manual_amounts, self.manual_units = Counter[str](), Counter[str](), Counter[str]()
         for grant in self._grants:
             for line in grant.lines:
                 self._amounts[line.sku] += line.amount
                 self._units[line.sku] += 0 if line.is_cancelled else line.quantity
                 if grant.origin is GrantOrigin.STAFF:
-                    self.manual[line.sku] += line.amount
+                    self.manual_amounts[line.sku] += line.amount
                     self.manual_units[line.sku] += line.quantity
         self._shipping = subtract_by_rate(
             order.quote.shipping, (part for grant in self._grants for part in grant.shipping)
@@ -93,7 +93,7 @@ class GrantTotals:
 
     def needs_decision(self, line: OrderLine) -> bool:
         """Return whether an earlier manual grant may already cover units being returned or cancelled as lost."""
-        return bool(self.manual[line.sku] and self.remaining(line) and self.ungranted)
+        return bool(self.manual_amounts[line.sku] and self.remaining(line) and self.ungranted)
 
     def price_of(self, line: OrderLine, count: int) -> int:
         """Return the amount to grant for `count` more shipped units of a line."""
@@ -128,13 +128,15 @@ class GrantTotals:
             if price > 0:
                 quantity = line.cancelled_or_returned - previous.cancelled_or_returned
                 lines.append(RefundLine(line.sku, quantity, price, line.cancelled > previous.cancelled))
-        lines.sort(key=lambda line: self.manual[line.sku])  # a reduced refund cuts previously refunded lines first
+        lines.sort(
+            key=lambda line: self.manual_amounts[line.sku]
+        )  # a reduced refund cuts previously refunded lines first
         return Purpose(tuple(lines), self.shipping_due() if self._no_units_remain else 0)
 
     def shortfall(self, line: OrderLine) -> int:
         """Return the value of cancelled and returned units, minus deductions and non-manual grants."""
         price = line.total - line.uncharged if self._has_ended else _refund_value(line)
-        return price - (self._amounts[line.sku] - self.manual[line.sku]) - line.deducted
+        return price - (self._amounts[line.sku] - self.manual_amounts[line.sku]) - line.deducted
 
     def unpaid(self) -> Purpose:
         """Return the shortfall for each line and for shipping, capped at what can still be granted."""
@@ -155,8 +157,12 @@ class GrantTotals:
         """
         order, withdrawn = self._order, self._order.withdrawn_units
         is_withdrawal = all(max(line.cancelled, withdrawn[line.sku]) >= line.quantity for line in order.lines)
-        manual = sum(Purpose.from_grant(grant).shipping for grant in self._grants if grant.origin is GrantOrigin.STAFF)
-        return max(0, self.shipping_left - (max(0, order.quote.shipping_surcharge - manual) if is_withdrawal else 0))
+        manual_shipping = sum(
+            Purpose.from_grant(grant).shipping for grant in self._grants if grant.origin is GrantOrigin.STAFF
+        )
+        return max(
+            0, self.shipping_left - (max(0, order.quote.shipping_surcharge - manual_shipping) if is_withdrawal else 0)
+        )
 
     def split(self, amount: int, purpose: Purpose, provisional: Iterable[Grant] = ()) -> tuple[tuple[Taxed, ...], ...]:
         """Return `shipping` and `by_rate` for a new grant. `provisional` lists the provisional grants that stay valid.

@@ -73,7 +73,7 @@ def refund(
     Raises `Problem`: `order_state`, `not_in_order`, `invalid_body`, `amount_too_large`, `too_many_refunds`,
     `refund_outstanding`, and those of `pay_out`.
     """
-    order, granted, purpose = draft.order, grant_totals(draft), NO_PURPOSE
+    order, totals, purpose = draft.order, grant_totals(draft), NO_PURPOSE
     if order.outstanding and not in_addition:
         owed = amount_text(order.outstanding, order.currency)
         raise Problem("refund_outstanding", f"The shop still owes {owed}: pay that grant, or send in_addition")
@@ -86,9 +86,9 @@ def refund(
         purpose = _build_purpose(draft, lines, shipping)
         # Earlier goodwill may leave less than the units cost. Cap computed amounts, but never those entered by staff.
         is_explicit = shipping or any(line.amount for line in lines)
-        amount = purpose.amount if is_explicit else min(purpose.amount, granted.ungranted)
+        amount = purpose.amount if is_explicit else min(purpose.amount, totals.ungranted)
     elif amount is None:
-        amount, purpose = granted.ungranted, granted.all_remaining(is_cancelled=False)
+        amount, purpose = totals.ungranted, totals.all_remaining(is_cancelled=False)
     check_grant(draft, amount)
     grant = add_grant(draft, GrantOrigin.STAFF, amount, reason, purpose)
     return pay_new_grant(draft, grant.number, to_credit=to_credit)
@@ -105,36 +105,36 @@ def pay_new_grant(draft: Draft, number: int, *, to_credit: bool) -> Grant:
 
 def _build_purpose(draft: Draft, lines: Sequence[RefundLine], shipping: int) -> Purpose:
     """Validate and price the requested lines and shipping. Raises `Problem` as `refund` does."""
-    order, granted = draft.order, grant_totals(draft)
+    order, totals = draft.order, grant_totals(draft)
 
     def check(pointer: str, amount: int, remaining: int, label: str) -> None:
         if not 0 < amount <= remaining:
             detail = f"At most {amount_text(remaining, order.currency)} may still be refunded for {label}"
             raise field_problem(pointer, "amount_too_large", detail, problem="amount_too_large")
 
-    priced: dict[str, RefundLine] = {}
+    priced_lines: dict[str, RefundLine] = {}
     for position, item in enumerate(lines):
         line, path = draft.line(item.sku), f"/lines/{position}"
         if line is None:
             detail = f"The order does not contain {item.sku}"
             raise field_problem(f"{path}/sku", "unknown_product", detail, problem="not_in_order")
-        if line.sku in priced:
+        if line.sku in priced_lines:
             raise field_problem(f"{path}/sku", "duplicate", f"{item.sku} is listed twice")
         if bool(item.quantity) == bool(item.amount):
             raise field_problem(path, "not_combinable", "Specify either a quantity or an amount")
         if item.quantity and line.missed:
             detail = f"Some units of {item.sku} did not arrive: first reship them, or cancel them for a refund"
             raise field_problem(f"{path}/quantity", "quantity_too_large", detail, problem="not_in_order")
-        if item.quantity > (limit := line.shipped - granted.shipped_units(line)):
+        if item.quantity > (limit := line.shipped - totals.shipped_units(line)):
             detail = f"Only {limit} shipped unit(s) of {item.sku} can be refunded: cancel unshipped units instead"
             raise field_problem(f"{path}/quantity", "quantity_too_large", detail, problem="not_in_order")
-        amount = item.amount or granted.price_of(line, item.quantity)
+        amount = item.amount or totals.price_of(line, item.quantity)
         if item.amount:
-            check(f"{path}/amount", amount, granted.remaining(line), line.sku)
-        priced[line.sku] = RefundLine(line.sku, item.quantity, amount)
+            check(f"{path}/amount", amount, totals.remaining(line), line.sku)
+        priced_lines[line.sku] = RefundLine(line.sku, item.quantity, amount)
     if shipping:
-        check("/shipping", shipping, granted.shipping_left, "shipping")
-    return Purpose(tuple(priced.values()), shipping)
+        check("/shipping", shipping, totals.shipping_left, "shipping")
+    return Purpose(tuple(priced_lines.values()), shipping)
 
 
 def check_grant(draft: Draft, amount: int) -> None:

@@ -25,17 +25,17 @@ from services.orders.rules.draft import Draft
 from services.orders.rules.fulfilment_rules import PICKUP_WITHDRAWN
 from services.shared.problems import Problem, field_problem
 
-PENDING: Final = "withdrawal"  # an attention code, which doubles as a heading in the owner's digest
+PENDING_WITHDRAWAL: Final = "withdrawal"  # an attention code, which doubles as a heading in the owner's digest
 # Each withdrawal sends an email, and together they add up to 75 KB to the order record. Limits are per source, so an
 # attacker cannot exhaust the customer's quota. The customer's first full withdrawal is exempt.
 _LIMITS: Final = {WithdrawalSource.CUSTOMER: 5, WithdrawalSource.NUMBER_AND_EMAIL: 3, WithdrawalSource.NUMBER: 1}
-_PERIOD_MS: Final = 14 * 24 * 3600_000  # the legal minimum, counted from delivery of the last parcel
-_ACTIVE: Final = (OrderState.PENDING_PAYMENT, OrderState.CONFIRMED, OrderState.COMPLETED)
+_WITHDRAWAL_PERIOD_MS: Final = 14 * 24 * 3600_000  # the legal minimum, counted from delivery of the last parcel
+_ACTIVE_STATES: Final = (OrderState.PENDING_PAYMENT, OrderState.CONFIRMED, OrderState.COMPLETED)
 
 
 def withdrawable(order: Order) -> tuple[LineItem, ...]:
     """Return the units that are neither cancelled nor in a return."""
-    lines = order.lines if order.state in _ACTIVE else ()
+    lines = order.lines if order.state in _ACTIVE_STATES else ()
     return tuple(LineItem(line.sku, count) for line in lines if (count := line.open + line.returnable))
 
 
@@ -63,7 +63,7 @@ def record_unconfirmed(
     """Record an unauthenticated withdrawal (rule 3). Raises `Problem` `too_many_withdrawals`."""
     _check_limit(draft, source)
     _add(draft, source, received_ms, name, email=draft.seal(email), items=draft.seal(items))
-    draft.flag_for_review(PENDING)
+    draft.flag_for_review(PENDING_WITHDRAWAL)
 
 
 def confirm(draft: Draft, number: int, items: tuple[LineItem, ...], *, needs_staff: bool) -> Withdrawal:
@@ -134,7 +134,7 @@ def _apply_or_refer(draft: Draft, withdrawal: Withdrawal, needs_staff: bool) -> 
     """Apply the withdrawal or refer it to staff (rule 2)."""
     is_shipped = bool(draft.shipments) and not any(line.open for line in draft.order.lines)
     may_be_late = is_shipped and all(
-        withdrawal.received_ms > parcel.updated_ms + _PERIOD_MS for parcel in draft.shipments.values()
+        withdrawal.received_ms > parcel.updated_ms + _WITHDRAWAL_PERIOD_MS for parcel in draft.shipments.values()
     )
     needs_staff = needs_staff or may_be_late or draft.order.may_have_left
     if needs_staff or not draft.allows(lambda trial: _cancel_and_return(trial, withdrawal)):
@@ -146,7 +146,7 @@ def _apply_or_refer(draft: Draft, withdrawal: Withdrawal, needs_staff: bool) -> 
 def _cancel_and_return(draft: Draft, withdrawal: Withdrawal) -> None:
     """Cancel the withdrawn units that are not shipped, and approve the return of the others."""
     order = draft.order
-    if order.state not in _ACTIVE:
+    if order.state not in _ACTIVE_STATES:
         return
     withdrawn = list(zip(order.lines, withdrawal.quantities or [line.quantity for line in order.lines], strict=True))
     if all(count >= line.open and not line.shipped for line, count in withdrawn):
@@ -186,8 +186,10 @@ def _decide(draft: Draft, withdrawal: Withdrawal, state: WithdrawalState) -> Wit
     elif draft.order.is_in_progress and any(line.open for line in draft.order.lines):
         draft.hold(HoldReason.WITHDRAWN)
     else:
-        draft.flag_for_review(PENDING)
+        draft.flag_for_review(PENDING_WITHDRAWAL)
     states = {other.state for other in draft.order.withdrawals}
     if WithdrawalState.OPEN not in states:
-        draft.clear_flags(HoldReason.WITHDRAWN, *(() if WithdrawalState.UNCONFIRMED in states else (PENDING,)))
+        draft.clear_flags(
+            HoldReason.WITHDRAWN, *(() if WithdrawalState.UNCONFIRMED in states else (PENDING_WITHDRAWAL,))
+        )
     return decided

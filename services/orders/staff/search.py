@@ -31,7 +31,14 @@ from services.orders.order.contacts import read_contacts
 from services.orders.records.damage import decode_intact
 from services.orders.records.id_indexes import order_id_at, position_range, read_positions, state_index_prefixes
 from services.orders.records.invoices import decode_summary, summary_key
-from services.orders.records.orders import ATTENTION, Order, decode_order, inverted, order_key, user_orders_prefix
+from services.orders.records.orders import (
+    ATTENTION_INDEX,
+    Order,
+    decode_order,
+    encode_descending,
+    order_key,
+    user_orders_prefix,
+)
 from services.orders.records.restores import read_restore
 from services.orders.rules.bodies import build_order_body
 from services.orders.staff.index import OrderIndex, Snapshot
@@ -158,9 +165,9 @@ class _Criteria(Struct, frozen=True):
 
     def time_bounds(self) -> tuple[bytes, bytes]:
         """Return the page's key range in an index ordered by inverted time. An empty end means unbounded."""
-        begin = inverted(self.to_ms - 1) if self.to_ms is not None else b""
+        begin = encode_descending(self.to_ms - 1) if self.to_ms is not None else b""
         # Keys are `{time}/{id}`, and "0" sorts just after "/", so this bound includes every id at that time.
-        end = inverted(self.from_ms) + b"0" if self.from_ms is not None else b""
+        end = encode_descending(self.from_ms) + b"0" if self.from_ms is not None else b""
         return self._after_cursor(begin), end
 
     def id_bounds(self) -> tuple[bytes, bytes]:
@@ -276,7 +283,7 @@ class OrderSearch:
         if query.q is not None or query.oldest_first:
             return await self._from_index(criteria, index)
         if query.needs_attention or query.attention_code is not None:
-            return await self._merge_indexes([ATTENTION], criteria, criteria.scan_limit("needs_attention"))
+            return await self._merge_indexes([ATTENTION_INDEX], criteria, criteria.scan_limit("needs_attention"))
         if query.user_id is not None:
             prefix = user_orders_prefix(query.user_id)
             scan_limit = criteria.scan_limit("user_id", "placed")
@@ -308,7 +315,9 @@ class OrderSearch:
             ids += await find(text)
         ids = sorted({*ids, *(id_ for id_ in direct if id_ in id_range)}, reverse=not query.oldest_first)
         page = ids[:scan_limit]
-        return _Candidates([inverted(id_) for id_ in page], page, len(ids) > scan_limit, bool(fallbacks and page))
+        return _Candidates(
+            [encode_descending(id_) for id_ in page], page, len(ids) > scan_limit, bool(fallbacks and page)
+        )
 
     async def _direct_matches(self, query: StaffQuery) -> list[int]:
         """Return the ids of orders matched by order number, invoice number or `or_user_id`."""

@@ -53,7 +53,9 @@ async def parcel_rows(store: kvstore.Client, orders: Sequence[FullOrder], restor
 
 def exportable_lines(full_order: FullOrder, at_ms: int, restore: Restore) -> list[LineItem]:
     """Return the units to export. Unconfirmed withdrawals are ignored, because anyone can submit one."""
-    if full_order.order.quote.is_pickup or set(full_order.order.attention_codes) - {withdrawal_rules.PENDING}:
+    if full_order.order.quote.is_pickup or set(full_order.order.attention_codes) - {
+        withdrawal_rules.PENDING_WITHDRAWAL
+    }:
         return []
     # The cash collected for an earlier parcel is not recorded, so the amount due for this one is unknown.
     if full_order.order.is_due_on_delivery and any(

@@ -20,7 +20,7 @@ from services.contracts.states import OrderState
 from services.orders.records.damage import decode_intact
 from services.orders.records.id_indexes import order_id_at, position_range, read_positions, state_index_prefixes
 from services.orders.records.movements import (
-    PROMPT_PAYMENT_MS,
+    PROMPT_PAYMENT_WINDOW_MS,
     Movement,
     decode_movement,
     first_movement,
@@ -81,7 +81,9 @@ async def read_statistics(store: kvstore.Client, query: StatisticsQuery) -> Stat
     count = size_bytes = 0
     is_complete = True
     revision = (await store.range(STATE_INDEX)).revision
-    async with aclosing(_order_records(store, starts.start - PROMPT_PAYMENT_MS, starts.stop, revision)) as records:
+    async with aclosing(
+        _order_records(store, starts.start - PROMPT_PAYMENT_WINDOW_MS, starts.stop, revision)
+    ) as records:
         async for record in records:
             count, size_bytes = count + 1, size_bytes + len(record.value)
             if count > ORDERS_MAX or size_bytes > BYTES_MAX:

@@ -23,7 +23,15 @@ from services.contracts.states import LIVE, PaymentState, RefundState
 from services.orders.order.order_store import OrderStore
 from services.orders.payments.lost_webhooks import CHANGES_JOB
 from services.orders.payments.reconciliation_rounds import RECONCILE_JOB, ROUNDS
-from services.orders.records.orders import ATTENTION, PAYMENTS, Payment, Refund, decode_payment, decode_refund, part_key
+from services.orders.records.orders import (
+    ATTENTION_INDEX,
+    PAYMENTS,
+    Payment,
+    Refund,
+    decode_payment,
+    decode_refund,
+    part_key,
+)
 from services.orders.rules.draft import PAYMENT_JOB
 from services.orders.rules.payment_rules import PAID_TWICE
 from services.shared.store.ids import now_ms
@@ -76,7 +84,7 @@ class LateEvents:
                         group.create_task(self._dispute(payment))
 
             async def watch_holds() -> None:
-                async for record in self._changes(ATTENTION):
+                async for record in self._changes(ATTENTION_INDEX):
                     self.holds |= {
                         (record.key, code) for code in record.value.decode().split() if code in set(HoldReason)
                     }

@@ -6,7 +6,7 @@ import asyncio
 import time
 from typing import Any
 
-from services.orders.privacy.erasure import FORGET_CUSTOMER
+from services.orders.privacy.erasure import FORGET_CUSTOMER_JOB
 from services.shared.events.signatures import new_secret, sign
 from services.shared.store.owners import Service
 from services.shared.work import jobs
@@ -55,7 +55,7 @@ async def test_erasure_keeps_orders_but_deletes_addresses_and_carts(paid: PaidSh
     cart = await paid.post_ok(paid.buyer, "/v1/carts")
     details = await paid.get(f"/v1/orders/{order['id']}/details", paid.staff)
     assert details["ship_to"]["line1"] == "1 Street"
-    await paid.shop.store.txn(success=[jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(paid.buyer.id), by_ms=0)])
+    await paid.shop.store.txn(success=[jobs.put(Service.ORDERS, FORGET_CUSTOMER_JOB, str(paid.buyer.id), by_ms=0)])
 
     async def is_address_deleted() -> bool:
         current = await paid.get(f"/v1/orders/{order['id']}/details", paid.staff)

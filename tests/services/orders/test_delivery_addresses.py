@@ -11,7 +11,7 @@ import pytest
 import kvstore
 from kvstore.unstable import Job
 from services.orders.privacy import erasure
-from services.orders.privacy.erasure import ADDRESS_ERASED, FORGET_CUSTOMER
+from services.orders.privacy.erasure import ADDRESS_ERASED, FORGET_CUSTOMER_JOB
 from services.orders.records.orders import Order, address_key, decode_order, order_key
 from services.shared.problems import PROBLEMS
 from services.shared.store.ids import now_ms
@@ -54,7 +54,7 @@ async def has_address(paid: PaidShop, order: dict[str, Any]) -> bool:
 async def erasure_jobs(paid: PaidShop) -> list[Job]:
     records = (await paid.shop.store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
     queued = [job for record in records if (job := jobs.queue_of(Service.ORDERS).read(record)) is not None]
-    return [job for job in queued if job.kind == FORGET_CUSTOMER]
+    return [job for job in queued if job.kind == FORGET_CUSTOMER_JOB]
 
 
 async def run_erasure(paid: PaidShop, by_ms: int | None = None, user_id: int = 0) -> int:
@@ -63,7 +63,7 @@ async def run_erasure(paid: PaidShop, by_ms: int | None = None, user_id: int = 0
     `by_ms` is the deadline for deleting addresses, and defaults to an hour from now.
     """
     by_ms = now_ms() + HOUR_MS if by_ms is None else by_ms
-    job = jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(user_id or paid.buyer.id), by_ms=by_ms)
+    job = jobs.put(Service.ORDERS, FORGET_CUSTOMER_JOB, str(user_id or paid.buyer.id), by_ms=by_ms)
     await paid.shop.store.txn(success=[job])
 
     async def is_done() -> bool:
@@ -312,7 +312,7 @@ async def test_erasure_returns_its_deadlines_and_schedules_the_job(store: kvstor
         await store.txn(
             success=[
                 kvstore.Delete(job_put(job).key),
-                jobs.put(Service.ORDERS, FORGET_CUSTOMER, job.subject, due_ms=now_ms(), **job.arguments),
+                jobs.put(Service.ORDERS, FORGET_CUSTOMER_JOB, job.subject, due_ms=now_ms(), **job.arguments),
             ]
         )
         by_ms = job.arguments["by_ms"]

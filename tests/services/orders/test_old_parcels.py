@@ -30,7 +30,7 @@ async def test_old_parcel_completes_its_order_and_lets_erasure_finish(
     assert [shipment["state"] for shipment in await paid.get(path, paid.staff)] == ["shipped", "shipped"]
     assert await has_address(paid, order)
 
-    monkeypatch.setattr(old_parcels, "ARRIVED_AFTER_MS", 0)
+    monkeypatch.setattr(old_parcels, "TRANSIT_TIME_MAX_MS", 0)
     later_ms = now_ms() + 3_600_000  # keep the workers from picking up the job
     job = jobs.put(Service.ORDERS, reconciliation_rounds.RECONCILE_JOB, "confirmed", due_ms=later_ms)
     await run_job(store, job, partial(reconciliation_rounds.reconcile_page, store))

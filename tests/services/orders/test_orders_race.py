@@ -174,7 +174,7 @@ async def test_concurrent_commands_leave_the_store_consistent(
 ) -> None:
     monkeypatch.setattr(work_jobs.queue_of(Service.ORDERS), "pause_min_s", 0.05)
     monkeypatch.setattr(work_jobs.queue_of(Service.ORDERS), "pause_max_s", 0.5)
-    monkeypatch.setattr(payment_rules, "ACTION_POLL_MS", 300)
+    monkeypatch.setattr(payment_rules, "ACTION_POLL_INTERVAL_MS", 300)
     async with PaidShop(
         store,
         tmp_path,

@@ -17,7 +17,7 @@ from services.orders.emails import sending
 from services.orders.payments.inbox import Inbox
 from services.orders.privacy import erasure_reports
 from services.orders.providers.provider import News, WebhookEvent
-from services.orders.records.orders import UNREPORTED
+from services.orders.records.orders import UNREPORTED_ERASURES
 from services.orders.records.restores import RESTORE_KEY, read_restore
 from services.shared.auth.tokens import Role
 from services.shared.store.ids import now_ms, parse_timestamp
@@ -53,7 +53,7 @@ async def restored_shop(backup: Path, outbox: Outbox | None = None) -> AsyncIter
 
 @pytest.fixture
 def short_delays(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sending, "RESTORE_RETRY_MS", 300)
+    monkeypatch.setattr(sending, "RESTORE_RETRY_DELAY_MS", 300)
     monkeypatch.setattr(erasure_reports, "REPORT_INTERVAL_S", 0.05)
 
 
@@ -263,7 +263,7 @@ async def test_mistyped_email_revived_by_restore_receives_no_link(
     tmp_path: Path, cheap_hashes: None, short_delays: None
 ) -> None:
     async def is_reported() -> bool:
-        return not (await store.range(prefix=UNREPORTED)).records
+        return not (await store.range(prefix=UNREPORTED_ERASURES)).records
 
     async def no_job_is_due() -> bool:
         return not (await paid.get("/v1/due-jobs", paid.staff))["count"]

@@ -18,7 +18,7 @@ from babel.messages.extract import extract_from_dir
 from demo.sandbox.adapter import CARD, PAGE, QR_CODE
 from services.contracts.catalogue.imports import REASONS
 from services.contracts.catalogue.obstacles import OBSTACLES
-from services.orders.emails.seller import _ATTACHED
+from services.orders.emails.seller import _ATTACHED_TEXTS
 from services.pages.presentation import wording
 from services.shared.translations import CATALOGUES
 from tests.support.imports import ROOT
@@ -61,7 +61,7 @@ def _extract_messages(directory: str) -> list[tuple[str, str]]:
 def messages() -> dict[Path, dict[str, str]]:
     """Return the messages for each catalogue directory, each mapped to a file that uses it."""
     extracted = _extract_messages("services/pages") + _extract_messages("services/shared/emails/templates")
-    extracted += [(f"{name}.txt", "the attachments of an email") for name in _ATTACHED]
+    extracted += [(f"{name}.txt", "the attachments of an email") for name in _ATTACHED_TEXTS]
     extracted += [(text, file) for file, texts in _RETIRED.items() for text in texts]
     customers = {
         text: file

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from services.contracts.orders import CLAIM_MS
-from services.orders.privacy.erasure import FORGET_CUSTOMER
+from services.orders.privacy.erasure import FORGET_CUSTOMER_JOB
 from services.shared.api.audit_api import AuditQuery, AuditReader
 from services.shared.auth.tokens import TOKEN_AGE_MAX_S, Role
 from services.shared.store.audit_log import origins_prefix
@@ -159,7 +159,7 @@ async def test_erasure_removes_all_personal_data_from_current_records(shop: Shop
     [(job, by_ms)] = [
         (queued, queued.arguments["by_ms"])
         for record in (await shop.store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
-        if (queued := decode_job(record.value)).kind == FORGET_CUSTOMER
+        if (queued := decode_job(record.value)).kind == FORGET_CUSTOMER_JOB
     ]
     tokens_gone_ms = job.arguments["tokens_gone_ms"]
     assert tokens_gone_ms == tombstone.erased_ms + TOKEN_AGE_MAX_S * 1000

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from services.admin.audit.findings import Difference
 from services.admin.audit.orders.order_case import ORDER_CHECKS, Case
 from services.contracts.orders import is_guest
-from services.orders.privacy.erasure import FORGET_CUSTOMER
-from services.orders.rules.draft import FORGET_ORDER
+from services.orders.privacy.erasure import FORGET_CUSTOMER_JOB
+from services.orders.rules.draft import FORGET_ORDER_JOB
 
 
 @ORDER_CHECKS("erased_address")
@@ -18,7 +18,7 @@ def erased_address(case: Case) -> Iterator[Difference]:
     order = case.order
     if not (order.forget_by_ms and (case.has_address or order.text_key or order.metadata)):
         return
-    kind, subject = (FORGET_ORDER, order.id) if is_guest(order.user_id) else (FORGET_CUSTOMER, order.user_id)
+    kind, subject = (FORGET_ORDER_JOB, order.id) if is_guest(order.user_id) else (FORGET_CUSTOMER_JOB, order.user_id)
     if not (order.is_in_progress or (case.has_address and order.owes_refund)):
         yield Difference(case.key, "no personal data", f"personal data, although the order is {order.state}")
     elif not case.jobs.has(kind, str(subject)):
@@ -32,5 +32,5 @@ def erased_proof(case: Case) -> Iterator[Difference]:
     order = case.order
     if case.has_proof != bool(order.proof_until_ms):
         yield Difference(case.key, "both evidence and a retention deadline, or neither", "only one of them")
-    elif case.has_proof and not case.jobs.has(FORGET_ORDER, str(order.id)) and not order.disputes.open:
-        yield Difference(case.key, f"a job {FORGET_ORDER}/{order.id}", "none")
+    elif case.has_proof and not case.jobs.has(FORGET_ORDER_JOB, str(order.id)) and not order.disputes.open:
+        yield Difference(case.key, f"a job {FORGET_ORDER_JOB}/{order.id}", "none")

@@ -19,11 +19,11 @@ from services.orders.invoices.issuing import FAILED_JOB
 from services.orders.records.invoices import (
     COUNTER_KEY,
     DOCUMENTS,
-    FAILED,
+    FAILED_DOCUMENTS,
     ISSUE_JOB,
+    PENDING_DOCUMENTS,
     SUMMARIES,
-    WAITING,
-    Cause,
+    DocumentRequest,
     decode_cause,
     decode_counter,
     decode_document,
@@ -63,21 +63,21 @@ class DocumentPass:
     def __init__(self, view: View, jobs: DurableJobs) -> None:
         self._view = view
         self._jobs = jobs
-        self._pending: defaultdict[int, list[Cause]] = defaultdict(list)
+        self._pending: defaultdict[int, list[DocumentRequest]] = defaultdict(list)
         self._document_count = 0
         self._net_receipts: Counter[str] = Counter()  # by currency, excluding amounts that need no movement record
 
     async def start(self) -> None:
         """Load the documents that have yet to be issued."""
-        async for record in self._view.scan(WAITING):
+        async for record in self._view.scan(PENDING_DOCUMENTS):
             if (cause := self._view.decode(decode_cause, record)) is not None:
                 self._pending[cause.order_id].append(cause)
         if self._pending and not self._jobs.has(ISSUE_JOB, "all"):
-            self._view.findings.add(MISSING_JOB, WAITING, f"a job {ISSUE_JOB}/all", "none")
-        async for record in self._view.scan(FAILED):
+            self._view.findings.add(MISSING_JOB, PENDING_DOCUMENTS, f"a job {ISSUE_JOB}/all", "none")
+        async for record in self._view.scan(FAILED_DOCUMENTS):
             if (cause := self._view.decode(decode_cause, record)) is not None:
                 self._pending[cause.order_id].append(cause)
-            subject = record.key.removeprefix(FAILED).partition(b"/")[0].decode()
+            subject = record.key.removeprefix(FAILED_DOCUMENTS).partition(b"/")[0].decode()
             if not self._jobs.has(FAILED_JOB, subject):
                 self._view.findings.add(MISSING_JOB, record.key, f"a job {FAILED_JOB}/{subject}", "none")
 
@@ -98,7 +98,7 @@ class DocumentPass:
         """Check the numbering and the movements, and return the number of documents."""
         view, findings = self._view, self._view.findings
         for order_id in self._pending:
-            findings.add(SUMS, WAITING, f"an order {order_id}", "none")
+            findings.add(SUMS, PENDING_DOCUMENTS, f"an order {order_id}", "none")
         last_number, last_issued_at, count = 0, "", 0
         async for batch in batched(view.scan(SUMMARIES), PAGE_RECORDS):
             summaries = [
@@ -132,7 +132,9 @@ class DocumentPass:
         return count
 
 
-def check_documents(case: Case, documents: Sequence[Document], pending: Sequence[Cause]) -> Iterator[Difference]:
+def check_documents(
+    case: Case, documents: Sequence[Document], pending: Sequence[DocumentRequest]
+) -> Iterator[Difference]:
     order = case.order
     if (count := len(documents) + len(pending)) != order.documents or (count and not order.is_invoiced):
         yield Difference(case.key, f"{order.documents if order.is_invoiced else 0} documents", count)
@@ -161,11 +163,13 @@ def check_documents(case: Case, documents: Sequence[Document], pending: Sequence
     yield from _compare_totals(case, [*(_as_cause(document.summary) for document in documents), *pending])
 
 
-def _as_cause(summary: Summary) -> Cause:
-    return Cause(summary.kind, summary.order_id, summary.total, summary.provider, summary.charge, summary.refund)
+def _as_cause(summary: Summary) -> DocumentRequest:
+    return DocumentRequest(
+        summary.kind, summary.order_id, summary.total, summary.provider, summary.charge, summary.refund
+    )
 
 
-def _compare_totals(case: Case, documents: Sequence[Cause]) -> Iterator[Difference]:
+def _compare_totals(case: Case, documents: Sequence[DocumentRequest]) -> Iterator[Difference]:
     """Compare the totals of an order's issued and pending documents with its payments, grants and disputes."""
     order, refunds = case.order, list(filter(counts_as_refunded, case.refunds))
     expected = Counter(

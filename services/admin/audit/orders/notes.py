@@ -9,7 +9,7 @@ from services.admin.audit.findings import declare
 from services.admin.audit.orders.order_case import DurableJobs
 from services.admin.audit.orders.orders import ORPHAN
 from services.admin.audit.view import KEYS_PER_READ, RECORD_KEY, View, batched
-from services.orders.privacy.erasure import FORGET_CUSTOMER
+from services.orders.privacy.erasure import FORGET_CUSTOMER_JOB
 from services.orders.records.orders import NOTES, Note, decode_order
 from services.shared.store.sealing import decode_redacted
 
@@ -38,6 +38,6 @@ async def check_notes(view: View, jobs: DurableJobs) -> int:
             [b"orders/erased-user/%d" % user_id for user_id in customers.values()], keys_only=True
         )
         for (key, user_id), marker in zip(customers.items(), erasure_markers, strict=True):
-            if marker is not None and not jobs.has(FORGET_CUSTOMER, str(user_id)):
-                view.findings.add(ERASED_NOTES, key, f"no note, or a job {FORGET_CUSTOMER}/{user_id}", "a note")
+            if marker is not None and not jobs.has(FORGET_CUSTOMER_JOB, str(user_id)):
+                view.findings.add(ERASED_NOTES, key, f"no note, or a job {FORGET_CUSTOMER_JOB}/{user_id}", "a note")
     return count

@@ -92,7 +92,7 @@ async def test_bank_details_stay_available_when_spam_exhausts_the_budget(paid: P
 async def test_attacker_cannot_flood_a_mailbox(
     paid: PaidShop, outbox: Outbox, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(budget, "UNVERIFIED_MAX", 2)
+    monkeypatch.setattr(budget, "UNVERIFIED_EMAILS_PER_DAY", 2)
     for email in ("ada@gmail.com", "ADA+1@gmail.com", "a.da@gmail.com", "ada+2@GMAIL.com", "a.d.a+@gmail.com"):
         await place_guest_order(paid, email)
     await wait_for_alert(store)

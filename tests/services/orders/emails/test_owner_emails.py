@@ -89,7 +89,7 @@ async def test_flash_sale_notifications_are_merged_into_a_summary(
     await append_notices("decide_return", 1)
     await append_notices("a_code_of_tomorrow", 2)
     assert (len(sent), await pop_summaries(store)) == (owner.BURST_SIZE, [])
-    later_ms = owner.now_ms() + owner.INTERVAL_MS
+    later_ms = owner.now_ms() + owner.DIGEST_INTERVAL_MS
     monkeypatch.setattr(owner, "now_ms", lambda: later_ms)
     (summary,) = await pop_summaries(store)
     assert summary["news"] == {"ship": {"count": 600, "ids": [*range(600, 610)]}, "attention": {"count": 1, "ids": [2]}}

@@ -21,7 +21,7 @@ from services.contracts.states import (
     ShipmentState,
 )
 from services.contracts.withdrawals import WithdrawalSource, WithdrawalState
-from services.orders.emails.owner import Unsent, collect
+from services.orders.emails.owner import PendingDigest, collect
 from services.orders.emails.seller import LegalInfo
 from services.orders.emails.template_values import EXAMPLES, email_values
 from services.orders.records.orders import Grant, Order, OrderLine, Payment, Refund, Return, Shipment, Withdrawal
@@ -180,7 +180,7 @@ def test_hold_notifies_the_owner_but_not_the_customer() -> None:
 
 def test_new_attention_codes_reach_the_owners_summary() -> None:
     for code in ("refund_incomplete", "paid_without_stock", "pickup_withdrawn", "email_correction_lost"):
-        flagged, unsent = with_fields(PAID, needs_attention=code), Unsent()
+        flagged, unsent = with_fields(PAID, needs_attention=code), PendingDigest()
         collect(unsent, list(OwnerMailKind), [(1, name) for name in new_shop_notices(PAID, flagged)])
         assert (len(unsent.news), new_customer_notices(PAID, flagged)) == (1, [])
 
@@ -209,7 +209,7 @@ def test_owner_is_notified_once_per_dispute() -> None:
 
 
 def test_open_grant_appears_once_in_the_owners_summary() -> None:
-    owing, unsent = example_order("grant", GrantState.OPEN), Unsent()
+    owing, unsent = example_order("grant", GrantState.OPEN), PendingDigest()
     assert owing is not None
     notices = new_shop_notices(PAID, with_fields(owing, needs_attention="refund_failed"))
     collect(unsent, list(OwnerMailKind), [(order_id, name) for order_id in range(12) for name in notices])

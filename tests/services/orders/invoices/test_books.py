@@ -18,7 +18,7 @@ from services.contracts.orders import CaptureMode
 from services.contracts.prices import Taxed, by_rate
 from services.orders.invoices.contents import build_document
 from services.orders.prices.calculation import Item, calculate
-from services.orders.records.invoices import ISSUE_JOB, WAITING, Counter, decode_cause
+from services.orders.records.invoices import ISSUE_JOB, PENDING_DOCUMENTS, Counter, decode_cause
 from services.orders.records.orders import OrderLine, order_key
 from services.orders.rules.draft import Draft
 from services.shared.store.records import encode
@@ -40,7 +40,7 @@ class InvoicedRules(OrderRules):
         def issue_immediately(draft: Draft) -> list[kvstore.Operation]:
             remaining = []
             for operation in operations(draft):
-                if isinstance(operation, kvstore.Append) and operation.prefix == WAITING:
+                if isinstance(operation, kvstore.Append) and operation.prefix == PENDING_DOCUMENTS:
                     self.issue(draft, operation.value)
                 elif not (isinstance(operation, kvstore.Put) and ISSUE_JOB.encode() in operation.key):
                     remaining.append(operation)

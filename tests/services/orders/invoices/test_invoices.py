@@ -30,7 +30,7 @@ from services.orders.invoices.export import export
 from services.orders.order.order_store import OrderStore
 from services.orders.privacy import erasure
 from services.orders.providers.provider import Charge
-from services.orders.records.invoices import WAITING, Cause, Counter, buyer_key
+from services.orders.records.invoices import PENDING_DOCUMENTS, Counter, DocumentRequest, buyer_key
 from services.orders.records.orders import Shipment, ShipTo, address_key, part_key
 from services.orders.rules import payment_rules, reconciliation_rules
 from services.orders.rules.draft import Draft
@@ -98,7 +98,7 @@ def test_invoiced_tax_matches_the_quote_however_the_order_is_paid() -> None:
 
 def test_overpayment_can_be_invoiced() -> None:
     order, (first, *_) = random_sale(Random(1))
-    cause = Cause(DocumentKind.INVOICE, order.id, 3 * order.total + 1, "sandbox", "ch_2")
+    cause = DocumentRequest(DocumentKind.INVOICE, order.id, 3 * order.total + 1, "sandbox", "ch_2")
     settings = Invoicing(first.seller, True, "UTC", 10)
     assert build_document(cause, Counter(2, 0), settings, order, None, [first.summary]).summary.total == cause.amount
 
@@ -182,7 +182,7 @@ async def test_concurrent_issuers_leave_no_gaps_in_numbering(paid: PaidShop, mon
     await asyncio.gather(*(issuing.issue_all(store) for _ in range(4)))
     listed = (await paid.get("/v1/documents", paid.staff))["data"]
     assert [(document["number"], document["order_id"]) for document in reversed(listed)] == list(enumerate(ids, 1))
-    assert not (await store.range(prefix=WAITING)).records
+    assert not (await store.range(prefix=PENDING_DOCUMENTS)).records
     assert not (await audit(store)).violations
     middle = listed[5]["issued_at"]
     rows = await export_rows(paid, f"issued_from={middle}&issued_to=2999-01-01T00:00:00Z")
@@ -272,7 +272,7 @@ async def test_invoice_buyer_survives_erasure_until_retention_ends(
     store = paid.shop.store
     order_id = await record_sale(paid)
     path = f"/v1/orders/{order_id}/documents/1"
-    forget = jobs.put(Service.ORDERS, erasure.FORGET_CUSTOMER, str(paid.buyer.id), by_ms=now_ms())
+    forget = jobs.put(Service.ORDERS, erasure.FORGET_CUSTOMER_JOB, str(paid.buyer.id), by_ms=now_ms())
     await run_job(store, forget, partial(erasure.forget_customer, store, OrderStore(store)))
     assert await store.get(address_key(order_id)) is None
     assert await issuing.issue_all(store)
@@ -301,7 +301,7 @@ async def test_invoice_for_cash_received_after_erasure_names_the_buyer(paid: Pai
     await paid.wait_for_order(order, state="confirmed")
     await paid.stop_workers()
     await paid.post_ok(paid.staff, f"{path}/shipments", {"carrier": "DHL", "tracking": "1", "lines": CUPS})
-    forget = jobs.put(Service.ORDERS, erasure.FORGET_CUSTOMER, str(paid.buyer.id), by_ms=now_ms() + 3_600_000)
+    forget = jobs.put(Service.ORDERS, erasure.FORGET_CUSTOMER_JOB, str(paid.buyer.id), by_ms=now_ms() + 3_600_000)
     await run_job(store, forget, partial(erasure.forget_customer, store, OrderStore(store)))
     await paid.post_ok(paid.staff, f"{path}/shipments/1/deliver")
     assert await store.get(address_key(order["id"])) is None
@@ -318,7 +318,7 @@ async def test_buyer_is_frozen_at_the_first_invoice_and_erased_without_one(paid:
     await record_payment(paid, order["id"])
     await paid.post_ok(paid.buyer, f"{path}/ship-to", {**ADDRESS, "name": "After"})
     await paid.post_ok(paid.buyer, f"/v1/orders/{unpaid['id']}/cancel", {"reason": "no"})
-    forget = jobs.put(Service.ORDERS, erasure.FORGET_CUSTOMER, str(paid.buyer.id), by_ms=now_ms())
+    forget = jobs.put(Service.ORDERS, erasure.FORGET_CUSTOMER_JOB, str(paid.buyer.id), by_ms=now_ms())
     await run_job(store, forget, partial(erasure.forget_customer, store, OrderStore(store)))
     for record in [job for job in await all_jobs(store) if b"/forget-buyer/" in job.key]:
         await run_job(store, kvstore.Put(record.key, record.value), partial(issuing.forget_buyer, store))

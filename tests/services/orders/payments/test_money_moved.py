@@ -259,7 +259,7 @@ async def test_new_payment_excludes_cancelled_lines(paid: PaidShop) -> None:
 async def test_order_expires_if_not_paid_again_after_hold_is_lost(
     paid: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("services.orders.rules.payment_rules.PAY_AGAIN_MS", 200)
+    monkeypatch.setattr("services.orders.rules.payment_rules.PAY_AGAIN_WINDOW_MS", 200)
     order = await _paid_order(paid, capture="manual")
     await _act_at_provider(paid, "lapse", api="control")
     await paid.wait_for_order(order, state="expired")
@@ -369,7 +369,7 @@ async def test_repeated_requests_during_provider_outage_leave_one_job(
 ) -> None:
     """Regression test: every return from the bank's page used to add a job that was retried for hours."""
     # Keep the whole test within one polling interval.
-    monkeypatch.setattr("services.orders.payments.payment_jobs.POLL_AGAIN_MS", 10**13)
+    monkeypatch.setattr("services.orders.payments.payment_jobs.POLL_RETRY_WINDOW_MS", 10**13)
     order = await _paid_order(paid)
     await paid.stop_workers()
     store = paid.shop.store

@@ -15,7 +15,7 @@ from services.admin.audit.run import audit
 from services.orders.order.order_store import OrderStore
 from services.orders.payments import waiting_requests
 from services.orders.providers.provider import Ability, Authorise, Capture, Refund
-from services.orders.records.declined_cards import DECLINED
+from services.orders.records.declined_cards import DECLINES
 from services.orders.records.orders import part_key
 from services.orders.records.public_events import EVENT_LOG
 from services.shared.events.signatures import sign
@@ -158,7 +158,7 @@ async def test_waiting_request_watches_only_its_payment_and_sees_earlier_result(
         order = await paid.post_ok(paid.buyer, f"/v1/orders?wait={waiting_requests.WAIT_MAX_S}", sale())
     assert order["state"] == "confirmed"
     watched = {call.kwargs.get("prefix") or call.args[1] for call in watch.call_args_list}
-    payment_keys = {key for key in watched if key.startswith(b"orders/payment") and key != DECLINED}
+    payment_keys = {key for key in watched if key.startswith(b"orders/payment") and key != DECLINES}
     assert payment_keys == {part_key("payment", order["id"], 1)}
 
 
@@ -278,7 +278,7 @@ async def test_waiting_requests_are_limited_per_user_and_end_on_shutdown(paid: P
     )
     start_s = time.monotonic()
     await problem(await paid.shop.orders.get(path, headers=eve.headers), 404, "not_found")
-    with patch.object(waiting_requests, "WAITING_PER_USER_MAX", 1), watch_patch as watch:
+    with patch.object(waiting_requests, "WAITERS_PER_USER_MAX", 1), watch_patch as watch:
         waiting = asyncio.create_task(paid.get(path))
         await until(lambda: watch.called)
         assert app[STATE].in_flight == 0

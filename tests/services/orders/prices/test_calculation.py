@@ -14,7 +14,7 @@ from random import Random
 import pytest
 
 from services.contracts.prices import PERCENT, PriceMode, Taxed, by_rate, prorate_units, rate_text, remaining_total
-from services.orders.prices.calculation import Discount, Item, Priced, calculate
+from services.orders.prices.calculation import Discount, Item, PriceResult, calculate
 from services.orders.records.orders import OrderLine
 from tests.services.orders.prices import reference
 from tests.services.orders.prices.reference import Json
@@ -25,7 +25,7 @@ FIRST_SEED = int(os.environ.get("FIRST_SEED", "0"))
 RATES = ("0", "2.1", "5.5", "7", "9.975", "19", "20", "25.5", "100")
 
 
-def run_calculation(inputs: Json) -> tuple[Priced, list[OrderLine]]:
+def run_calculation(inputs: Json) -> tuple[PriceResult, list[OrderLine]]:
     items = [
         Item(line["price"], line["quantity"], int(Fraction(line["rate"]) * PERCENT), line.get("needs_shipping", True))
         for line in inputs["lines"]
@@ -40,7 +40,7 @@ def run_calculation(inputs: Json) -> tuple[Priced, list[OrderLine]]:
     ]
 
 
-def as_json(priced: Priced) -> Json:
+def as_json(priced: PriceResult) -> Json:
     def taxed(parts: tuple[Taxed, ...]) -> list[Json]:
         return [{"rate": rate_text(part.rate), "net": part.net, "tax": part.tax, "gross": part.gross} for part in parts]
 

@@ -239,7 +239,7 @@ async def test_auto_delivered_cash_parcel_stays_unpaid_and_returnable(
 ) -> None:
     order, _ = await start_payment(paid, "cash_on_delivery", "authorised")
     await paid.post_ok(paid.staff, path(order, "/shipments"), PARCEL)
-    monkeypatch.setattr(old_parcels, "ARRIVED_AFTER_MS", 0)
+    monkeypatch.setattr(old_parcels, "TRANSIT_TIME_MAX_MS", 0)
     await OrderStore(store).apply(order["id"], partial(old_parcels.deliver_if_old, number=1))
     unpaid = {"state": "confirmed", "payment_status": "due_on_delivery", "captured": 0}
     await paid.wait_for_order(order, fulfilment_status="delivered", **unpaid)

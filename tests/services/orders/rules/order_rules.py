@@ -37,7 +37,7 @@ from services.contracts.prices import Quote
 from services.contracts.states import OrderState
 from services.orders.prices.calculation import Item, calculate
 from services.orders.privacy import erasure
-from services.orders.privacy.erasure import FORGET_CUSTOMER
+from services.orders.privacy.erasure import FORGET_CUSTOMER_JOB
 from services.orders.providers.provider import RequiresAction
 from services.orders.records.orders import EventRecord, Order, OrderLine, Payment, ShipTo, StockHeld, decode_event
 from services.orders.records.restores import Restore
@@ -86,7 +86,7 @@ class OrderRules(RuleBasedStateMachine):
         self.patches += [
             patch.object(fulfilment_rules, name, 3) for name in ("SHIPMENTS_MAX", "RETURNS_MAX", "OPEN_RETURNS_MAX")
         ]
-        self.patches.append(patch.object(payment_rules, "PAY_AGAIN_MS", EXPIRES_MS))
+        self.patches.append(patch.object(payment_rules, "PAY_AGAIN_WINDOW_MS", EXPIRES_MS))
         self.patches.append(patch.object(jobs, "now_ms", lambda: self.now_ms))
         for patcher in self.patches:
             patcher.start()
@@ -730,7 +730,7 @@ class OrderRules(RuleBasedStateMachine):
             events=tuple(decode_event(record.value) for record in self.shelf.prefixed(b"orders/order-event/12/")),
             # Include the job that a real erasure would have queued.
             jobs=DurableJobs(
-                frozenset([f"{FORGET_CUSTOMER}/7", *(f"{job.kind}/{job.subject}" for job in self.jobs())]),
+                frozenset([f"{FORGET_CUSTOMER_JOB}/7", *(f"{job.kind}/{job.subject}" for job in self.jobs())]),
                 frozenset(),
             ),
             in_state_index=states == [state_index_key(order)],

@@ -19,7 +19,7 @@ from services.orders.invoices.contents import build_document
 from services.orders.prices.calculation import Discount, Item, calculate
 from services.orders.providers.offline import BankTransfer, CashOnDelivery
 from services.orders.providers.provider import Charge, RequiresAction
-from services.orders.records.invoices import WAITING, Counter, decode_cause
+from services.orders.records.invoices import PENDING_DOCUMENTS, Counter, decode_cause
 from services.orders.records.orders import OrderLine, order_key
 from services.orders.records.restores import Restore
 from services.orders.rules import fulfilment_rules, payment_rules, reconciliation_rules, refund_rules
@@ -67,7 +67,7 @@ class Sale:
         draft, writes = Draft(self.full_order, self._shop.now_ms), []
         rule(draft, *arguments, **options)
         for operation in draft.operations():
-            if isinstance(operation, kvstore.Append) and operation.prefix == WAITING:
+            if isinstance(operation, kvstore.Append) and operation.prefix == PENDING_DOCUMENTS:
                 cause, earlier = decode_cause(operation.value), [document.summary for document in self.documents]
                 number, grant = Counter(cause.place, 0), draft.grants.get(cause.refund)
                 self.documents.append(build_document(cause, number, _INVOICING, draft.order, grant, earlier))

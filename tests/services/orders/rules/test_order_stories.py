@@ -70,7 +70,7 @@ async def test_authorisations(story: OrderStory) -> None:
     await work(None, BUSY)
     await work(PENDING)
     await work(ACTION)
-    poll_ms = story.now_ms + payment_rules.ACTION_POLL_MS
+    poll_ms = story.now_ms + payment_rules.ACTION_POLL_INTERVAL_MS
     await work(ACTION, once=True)
     await work(ACTION, due_ms=poll_ms)
     await work(None)

@@ -16,7 +16,7 @@ import kvstore
 from services.contracts.orders import WaitsFor
 from services.contracts.states import OrderState
 from services.orders.order.order_store import OrderStore
-from services.orders.privacy.erasure import FORGET_CUSTOMER, forget_customer
+from services.orders.privacy.erasure import FORGET_CUSTOMER_JOB, forget_customer
 from services.orders.records.orders import Order, OrderLine, ShipTo, address_key, order_key
 from services.orders.records.public_events import EVENT_LOG
 from services.orders.rules.draft import new_order_writes
@@ -89,7 +89,7 @@ async def test_erasure_clears_the_index_even_if_an_order_is_damaged(store: kvsto
     order_index = OrderIndex(store)
     assert await (await order_index.snapshot()).has_match("name2")
     await store.put(order_key(2), b"damaged")
-    job = jobs.put(Service.ORDERS, FORGET_CUSTOMER, "7", by_ms=1)
+    job = jobs.put(Service.ORDERS, FORGET_CUSTOMER_JOB, "7", by_ms=1)
     with pytest.raises(msgspec.DecodeError):
         await run_job(store, job, partial(forget_customer, store, OrderStore(store)))
     assert not await (await order_index.snapshot()).has_match("smith")

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from services.contracts.addresses import AddressInput
-from services.orders.privacy.erasure import FORGET_CUSTOMER
+from services.orders.privacy.erasure import FORGET_CUSTOMER_JOB
 from services.orders.records.texts import FREE_TEXT_FIELDS, decrypt_strings
 from services.shared.api.endpoints import Endpoint
 from services.shared.auth.tokens import Role
@@ -98,7 +98,9 @@ async def test_free_text_is_encrypted_exported_and_erased(pages: Pages) -> None:
 
     await (await admin.open(f"/staff/customers/{buyer.id}")).submit("erase", {"password": "not mine"}, 403)
     await admin.submit("erase", {"password": PASSWORD})
-    job = jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(buyer.id), by_ms=now_ms() + 60_000)  # skip the ten-minute delay
+    job = jobs.put(
+        Service.ORDERS, FORGET_CUSTOMER_JOB, str(buyer.id), by_ms=now_ms() + 60_000
+    )  # skip the ten-minute delay
     await pages.store.txn(success=[job])
 
     async def is_done() -> bool:

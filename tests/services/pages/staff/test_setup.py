@@ -139,7 +139,7 @@ async def test_setup_explains_why_imported_variants_cannot_be_bought(pages: Page
 
 
 async def test_sample_of_large_catalogue_includes_outliers(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(unsellable, "_PAGE_ITEMS", 1)
+    monkeypatch.setattr(unsellable, "_PAGE_SIZE", 1)
     await run_import(
         pages.store,
         "Handle,Title,Variant SKU,Variant Price,Variant Tax Class,Variant Grams,Currency\n"
