@@ -20,7 +20,7 @@ from bench.common.results import BenchError
 from bench.sale.connections import ConnectionPool
 from bench.sale.orders import Order
 from services.contracts.states import AWAITING_PROVIDER
-from services.orders.payments.waiting_requests import WAIT_MAX_S
+from services.orders.payments.long_polling import WAIT_MAX_S
 from services.shared.auth.tokens import TOKEN_TTL_S, Role
 from services.users.authentication.signing_keys import KeyRing
 

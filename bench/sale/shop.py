@@ -31,7 +31,7 @@ from services.admin.access_keys import provision_access_keys
 from services.admin.audit.orders.orders import ORDERS
 from services.admin.audit.run import Report
 from services.contracts.catalogue.products import quote_segment
-from services.orders.emails.following import BATCH_SIZE
+from services.orders.emails.follower import BATCH_SIZE
 from services.orders.emails.owner import decode_unsent
 from services.orders.records.invoices import PENDING_DOCUMENTS
 from services.orders.records.orders import decode_order, order_key

@@ -42,13 +42,13 @@ from services.orders.catalogue.stock_counts import StockCounts
 from services.orders.checkout.cart_bodies import Quotes
 from services.orders.checkout.carts import Carts
 from services.orders.checkout.placement import OrderPlacement
-from services.orders.emails.following import NotificationFollower
+from services.orders.emails.follower import NotificationFollower
 from services.orders.emails.sending import OrderEmails
 from services.orders.migrations import MIGRATIONS
 from services.orders.order.contacts import verify_guest
 from services.orders.order.order_store import OrderStore
 from services.orders.payments.declines import CardLimit
-from services.orders.payments.waiting_requests import PaymentResults
+from services.orders.payments.long_polling import PaymentResults
 from services.orders.prices.pricing import Pricing
 from services.orders.prices.unsellable import ShopSurvey
 from services.orders.privacy.erasure_reports import ErasureReports

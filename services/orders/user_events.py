@@ -221,7 +221,7 @@ class UserEventEndpoints:
         for record in owner.records:
             if reason is ApiKeyState.RESTORED and owner.is_from_backup(record):
                 continue  # restored along with the accounts, and needed to alert the owner to the restore
-            # No emails are sent for a damaged record, and `emails/following.py` reports it.
+            # No emails are sent for a damaged record, and `emails/follower.py` reports it.
             with suppress(*DECODE_ERRORS):
                 if should_revoke(decode_redacted(StoredOwner, record.value).grant):
                     write(txn, [kvstore.Delete(OWNER_KEY), put_alert(Alarm.OWNER_EMAIL_REMOVED)])

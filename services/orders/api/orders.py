@@ -43,7 +43,7 @@ from services.orders.invoices.buyers import preserve_buyer
 from services.orders.invoices.issuing import read_summaries
 from services.orders.order.contacts import guest_number, network_number, read_ship_to, signed_token
 from services.orders.order.order_store import OrderStore, may_see, order_not_found
-from services.orders.payments.waiting_requests import PaymentResults
+from services.orders.payments.long_polling import PaymentResults
 from services.orders.prices.pricing import Shopper
 from services.orders.privacy.erasure import forget_guest
 from services.orders.privacy.erasure_reports import ErasureReports

@@ -1,7 +1,7 @@
 """Endpoints for payments, refunds and provider webhooks.
 
 Endpoints do not send payment requests themselves. They enqueue a job for a worker, and clients long-poll for the result
-(`payments/waiting_requests.py`) or stream the order's events. A webhook and a customer returning from their bank have
+(`payments/long_polling.py`) or stream the order's events. A webhook and a customer returning from their bank have
 the same effect: a worker looks up the payment immediately.
 
 Most webhooks merely echo the provider's response to one of our requests, and are acknowledged without touching the
@@ -43,7 +43,7 @@ from services.orders.fulfilment.blocked_customers import is_customer_blocked
 from services.orders.order.contacts import confirmation_code, is_own_mailbox, network_number, read_ship_to
 from services.orders.order.order_store import OrderStore, may_see
 from services.orders.payments.inbox import Inbox
-from services.orders.payments.waiting_requests import WAIT_MAX_S, PaymentResults
+from services.orders.payments.long_polling import WAIT_MAX_S, PaymentResults
 from services.orders.providers.methods import PaymentMethods
 from services.orders.providers.provider import AMOUNT_MAX, InvalidWebhook, News, ProviderUnknown
 from services.orders.records.orders import Grant, Payment, Refund, Reservation, part_key

@@ -55,13 +55,13 @@ class CustomerLimits:
             return kvstore.Compare(prefix, kvstore.Target.COUNT, kvstore.Relation.EQUAL, 0, end)
         recent_orders = await self._store.range(prefix, end, limit=_SCANNED_ORDERS_MAX, keys_only=True)
         ids = [int(record.key.rpartition(b"/")[2]) for record in recent_orders.records]
-        unpaid_units: Counter[str] = Counter()
+        held: Counter[str] = Counter()
         for order in await read_values(self._store, map(order_key, ids), decode_order):
             if order.is_unpaid or (order.stock is not StockHeld.NONE and not order.total):
-                unpaid_units.update({line.sku: line.quantity for line in order.lines})
+                held.update({line.sku: line.quantity for line in order.lines})
         for line in new_order.lines:
-            if line.sku in limits and line.quantity > (remaining := limits[line.sku] - unpaid_units[line.sku]):
-                detail = f"Unpaid orders are limited to {limits[line.sku]} of {line.sku}, and you have {unpaid_units[line.sku]}"
+            if line.sku in limits and line.quantity > (remaining := limits[line.sku] - held[line.sku]):
+                detail = f"Unpaid orders are limited to {limits[line.sku]} of {line.sku}, and you have {held[line.sku]}"
                 advice = f"order at most {remaining}" if remaining > 0 else "pay for those first"
                 raise Problem("unpaid_limit", f"{detail}: {advice}")
         if recent_orders.more:

@@ -1,8 +1,8 @@
 """Rate limits for emails about unpaid orders.
 
 Anyone can trigger these emails to any address, and spam damages the sender reputation that receipts and password resets
-depend on. The shop sends at most `Budget.emails_per_hour` of them, and at most `UNVERIFIED_EMAILS_PER_DAY` a day to any unverified
-address.
+depend on. The shop sends at most `Budget.emails_per_hour` of them, and at most `UNVERIFIED_EMAILS_PER_DAY` to any
+unverified address.
 
 Each counter is the version of an empty key that expires after a day:
 

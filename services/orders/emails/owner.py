@@ -1,7 +1,7 @@
 """Builds the shop owner's digests of notifications (`rules/notifications.py`) and alerts.
 
-Digests add no writes to a sale. `following.py` collects notifications from the event log into a single `PendingDigest` record.
-When the rate limit allows, one compare-and-set empties that record and enqueues the email.
+Digests add no writes to a sale. `follower.py` collects notifications from the event log into a single `PendingDigest`
+record. When the rate limit allows, one compare-and-set empties that record and enqueues the email.
 
 In a quiet shop, the owner is emailed within seconds of an order. In a flash sale, a short burst is followed by one
 email every `DIGEST_INTERVAL_MS`.

@@ -1,6 +1,6 @@
 """Sends order emails. Every order service process runs a sender.
 
-`following.py` enqueues emails in batches on a dedicated queue, so that a slow or unavailable mail server cannot delay
+`follower.py` enqueues emails in batches on a dedicated queue, so that a slow or unavailable mail server cannot delay
 payments. A batch is sent concurrently and finished in one transaction, which creates an individual job for each failed
 or deferred email. Those jobs are retried for about three days. After that, or on a permanent rejection, they become
 dead letters that staff can retry.
@@ -31,7 +31,7 @@ from kvstore.unstable import JobRun
 from services.contracts.orders import is_guest
 from services.contracts.shop import ShopCache
 from services.orders.emails.budget import HOUR_MS, EmailBudget, is_rate_limited
-from services.orders.emails.following import BATCH_SIZE
+from services.orders.emails.follower import BATCH_SIZE
 from services.orders.emails.owner import summary_values
 from services.orders.emails.seller import LegalInfoCache
 from services.orders.emails.template_values import OWNER_SUMMARY, email_values

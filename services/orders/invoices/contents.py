@@ -1,4 +1,4 @@
-"""Pure functions that build an invoice or credit note from its `DocumentRequest` and the order's frozen quote."""
+"""Pure functions that build an invoice or credit note from its `Cause` and the order's frozen quote."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from functools import partial
 from services.contracts.addresses import EU_COUNTRIES
 from services.contracts.invoices import DocumentKind, DocumentLine, Invoicing, LineKind, Reference, Summary
 from services.contracts.prices import Taxed, by_rate, line_amount, price_of_units, prorate
-from services.orders.records.invoices import Counter, DocumentRequest, StoredDocument
+from services.orders.records.invoices import Cause, Counter, StoredDocument
 from services.orders.records.orders import Grant, Order
 from services.orders.rules.refund_parts import allocate_by_rate, subtract_by_rate
 from services.shared.store.ids import timestamp
@@ -18,7 +18,7 @@ from services.shared.time_zone import shop_zone
 
 
 def build_document(
-    cause: DocumentRequest,
+    cause: Cause,
     counter: Counter,
     settings: Invoicing,
     order: Order,
@@ -96,7 +96,7 @@ def _local_date(at_ms: int, settings: Invoicing) -> date:
     return datetime.fromtimestamp(at_ms // 1000, shop_zone(settings.time_zone)).date()
 
 
-def _invoice_lines(cause: DocumentRequest, order: Order, invoices: Sequence[Summary]) -> list[DocumentLine]:
+def _invoice_lines(cause: Cause, order: Order, invoices: Sequence[Summary]) -> list[DocumentLine]:
     """Return an invoice's lines.
 
     A full payment lists the goods. Any other amount is split across tax rates according to what is not yet invoiced.
@@ -114,7 +114,7 @@ def _invoice_lines(cause: DocumentRequest, order: Order, invoices: Sequence[Summ
     return _amount_lines(allocate_by_rate(uninvoiced, cause.amount))
 
 
-def _charged_lines(cause: DocumentRequest, order: Order) -> list[DocumentLine]:
+def _charged_lines(cause: Cause, order: Order) -> list[DocumentLine]:
     """Return the lines for charged goods and shipping.
 
     Units that were cancelled too late to avoid the charge are included, because their refund gets a credit note.

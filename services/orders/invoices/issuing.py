@@ -1,6 +1,6 @@
 """Issues invoices and credit notes with gapless numbers, and erases their buyers after the retention period.
 
-To avoid conflicts, a sale never touches the counter. It only appends a `DocumentRequest`, which is a request for a document. One
+To avoid conflicts, a sale never touches the counter. It only appends a `Cause`, which is a request for a document. One
 transaction then deletes a batch of causes, writes their documents and advances the counter by compare-and-set. However
 many processes compete or crash, no number is skipped and no cause is numbered twice.
 
@@ -30,8 +30,8 @@ from services.orders.records.invoices import (
     PENDING_DOCUMENTS,
     REISSUES_MAX,
     SETTINGS_KEY,
+    Cause,
     Counter,
-    DocumentRequest,
     StoredDocument,
     StoredSummary,
     buyer_key,
@@ -90,7 +90,7 @@ async def issue_batch(store: kvstore.Client, prefix: bytes = PENDING_DOCUMENTS) 
     values = {record.key: record.value for record in await store.get_many(keys) if record is not None}
     earlier = await read_summaries(store, list({cause.order_id for cause in causes if cause.place > 1}))
 
-    def build(cause: DocumentRequest, counter: Counter) -> StoredDocument:
+    def build(cause: Cause, counter: Counter) -> StoredDocument:
         previous = earlier.setdefault(cause.order_id, [])
         del previous[cause.place - 1 :]  # if another process got here first, the comparison below fails
         if len(previous) < cause.place - 1:

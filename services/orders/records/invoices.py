@@ -3,8 +3,8 @@
 | key, after `orders/` | holds |
 |---|---|
 | `invoicing` | `StoredInvoicing`. Never deleted. Updating it also bumps the price tables' version |
-| `document-waiting/{revision}-{n}` | `DocumentRequest`: a document awaiting its number, in commit order |
-| `document-failed/{order}/{revision}-{n}` | `DocumentRequest`: a document that could not be built. The order is 0 if unknown |
+| `document-waiting/{revision}-{n}` | `Cause`: a document awaiting its number, in commit order |
+| `document-failed/{order}/{revision}-{n}` | `Cause`: a document that could not be built. The order is 0 if unknown |
 | `document-counter` | `Counter`: the last number issued |
 | `document/{number}` | `StoredSummary` |
 | `order-document/{order}/{number}` | `StoredDocument` |
@@ -81,7 +81,7 @@ class Counter(Struct, frozen=True, tag_field="v", tag=1):
     issued_ms: int = 0
 
 
-class DocumentRequest(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
+class Cause(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     """A movement of money that requires a document.
 
     - `place`: the 1-based position among the order's documents.
@@ -108,7 +108,7 @@ decode_settings = msgspec.json.Decoder(StoredInvoicing).decode
 decode_summary = msgspec.json.Decoder(StoredSummary).decode
 decode_document = msgspec.json.Decoder(StoredDocument).decode
 decode_counter = msgspec.json.Decoder(Counter).decode
-decode_cause = msgspec.json.Decoder(DocumentRequest).decode
+decode_cause = msgspec.json.Decoder(Cause).decode
 
 
 def summary_key(number: int) -> bytes:
@@ -150,7 +150,7 @@ class Books(Protocol):
     def refunds(self) -> Mapping[int, Refund]: ...
 
 
-def required_documents(old: Books, new: Books) -> Iterator[DocumentRequest]:
+def required_documents(old: Books, new: Books) -> Iterator[Cause]:
     """Yield the documents that an update requires. They are derived from a diff, so no rule can omit one."""
     edition = old.order.edition
     for cause in _movement_documents(old, new):
@@ -162,7 +162,7 @@ def required_documents(old: Books, new: Books) -> Iterator[DocumentRequest]:
 
 def _reissue_documents(
     books: Books, payment: Payment, invoiced: int, old_edition: int = 0, new_edition: int = 0
-) -> Iterator[DocumentRequest]:
+) -> Iterator[Cause]:
     """Yield the documents that replace the existing invoices with one for the full captured amount.
 
     `invoiced` is their total in minor units. Credit notes are replaced too, so that they refer to the new invoice and
@@ -171,12 +171,12 @@ def _reissue_documents(
     grants = [grant for grant in books.grants.values() if grant.is_valid]
     account = payment.provider, payment.charge
     yield from (_grant_document(DocumentKind.CORRECTION, grant, books, old_edition) for grant in grants)
-    yield DocumentRequest(DocumentKind.CANCELLATION, payment.order_id, invoiced, *account, edition=old_edition)
-    yield DocumentRequest(DocumentKind.INVOICE, payment.order_id, payment.captured, *account, edition=new_edition)
+    yield Cause(DocumentKind.CANCELLATION, payment.order_id, invoiced, *account, edition=old_edition)
+    yield Cause(DocumentKind.INVOICE, payment.order_id, payment.captured, *account, edition=new_edition)
     yield from (_grant_document(DocumentKind.CREDIT_NOTE, grant, books, new_edition) for grant in grants)
 
 
-def _movement_documents(old: Books, new: Books) -> Iterator[DocumentRequest]:
+def _movement_documents(old: Books, new: Books) -> Iterator[Cause]:
     for attempt, payment in new.payments.items():
         previous = old.payments.get(attempt)
         account, invoiced = (payment.provider, payment.charge), previous.captured if previous else 0
@@ -185,9 +185,9 @@ def _movement_documents(old: Books, new: Books) -> Iterator[DocumentRequest]:
         if invoiced and payment.captured == new.order.captured and _is_paid(new.order) and not _is_paid(old.order):
             yield from _reissue_documents(old, payment, invoiced)
         elif payment.captured > invoiced:
-            yield DocumentRequest(DocumentKind.INVOICE, payment.order_id, payment.captured - invoiced, *account)
+            yield Cause(DocumentKind.INVOICE, payment.order_id, payment.captured - invoiced, *account)
         if excess := payment.given_twice - (previous.given_twice if previous else 0):
-            yield DocumentRequest(
+            yield Cause(
                 DocumentKind.LOSS if excess > 0 else DocumentKind.RECOVERY, payment.order_id, abs(excess), *account
             )
     if new.grants:
@@ -200,20 +200,20 @@ def _movement_documents(old: Books, new: Books) -> Iterator[DocumentRequest]:
         for account in new_totals | old_totals:
             if change := new_totals[account] - old_totals[account]:
                 kind = DocumentKind.ADJUSTMENT_IN if change > 0 else DocumentKind.ADJUSTMENT_OUT
-                yield DocumentRequest(kind, new.order.id, abs(change), *account)
+                yield Cause(kind, new.order.id, abs(change), *account)
     for event, amount in new.order.disputes.changes_since(old.order.disputes):
         payment = new.payments[new.order.live_payment]
-        yield DocumentRequest(DocumentKind(event), payment.order_id, amount, payment.provider, payment.charge)
+        yield Cause(DocumentKind(event), payment.order_id, amount, payment.provider, payment.charge)
 
 
 def _is_paid(order: Order) -> bool:
     return order.captured + sum(line.uncharged for line in order.lines) >= order.total
 
 
-def _grant_document(kind: DocumentKind, grant: Grant, books: Books, edition: int = 0) -> DocumentRequest:
+def _grant_document(kind: DocumentKind, grant: Grant, books: Books, edition: int = 0) -> Cause:
     payment = books.payments[books.order.live_payment]
     account = payment.provider, payment.charge
-    return DocumentRequest(kind, grant.order_id, grant.amount, *account, grant.number, grant.by_rate, edition=edition)
+    return Cause(kind, grant.order_id, grant.amount, *account, grant.number, grant.by_rate, edition=edition)
 
 
 def _adjustments(books: Books) -> defaultdict[tuple[str, str], int]:

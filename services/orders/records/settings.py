@@ -9,7 +9,7 @@
 | `home`, `banner` | see `home.py` |
 | `test-mail` | `StoredTestEmail` |
 | `owner` | `StoredOwner`, present only if an email address is set |
-| `unsent` | `Unsent` (`emails/owner.py`), including the email cursor. If it is lost, old emails are resent |
+| `unsent` | `PendingDigest` (`emails/owner.py`), including the email cursor. If it is lost, old emails are resent |
 | `alarm/{kind}` | `StoredAlert` |
 | `backup` | `StoredBackup` (`backups.py`) |
 """
@@ -145,7 +145,7 @@ async def read_shop_and_revision(store: kvstore.Client) -> tuple[ShopBody, int]:
 def _charges_tax_now(tables: StoredTables) -> bool:
     """Return whether a tax rate above 0 is in force. A small business may enter next year's rates in advance."""
     now = timestamp(now_ms())
-    rates_in_force = sorted(
+    started_rates = sorted(
         (row for row in tables.tax_rates if (row.starts_at or "") <= now), key=lambda row: row.starts_at or ""
     )
-    return any({(country, row.tax_class): row.rate for row in rates_in_force for country in row.countries}.values())
+    return any({(country, row.tax_class): row.rate for row in started_rates for country in row.countries}.values())

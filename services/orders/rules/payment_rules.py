@@ -556,8 +556,8 @@ def on_capture_rejected(draft: Draft, attempt: int, charge: Charge | None = None
 def on_authorisation_lost(draft: Draft, attempt: int) -> None:
     """Record that the authorisation expired or was voided in the provider's dashboard.
 
-    If money is still owed, the order awaits payment for another `PAY_AGAIN_WINDOW_MS` with its stock reserved. Nothing can
-    have shipped yet, because shipping requires a capture.
+    If money is still owed, the order awaits payment for another `PAY_AGAIN_WINDOW_MS` with its stock reserved. Nothing
+    can have shipped yet, because shipping requires a capture.
     """
     payment = draft.find(Payment, attempt)
     draft.move(payment, PaymentEvent.LAPSE, capture_amount=0, failure=HOLD_LOST)

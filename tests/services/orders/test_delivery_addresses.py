@@ -262,7 +262,7 @@ async def test_staff_can_correct_a_retained_address(paid: PaidShop) -> None:
 async def test_erasure_covers_every_batch_of_orders_and_is_idempotent(
     paid: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(erasure, "_BATCH", 2)
+    monkeypatch.setattr(erasure, "_BATCH_SIZE", 2)
     orders = [await paid.place_order({"cup": 1}) for _ in range(5)]
     for order in orders[1:4]:
         await paid.post_ok(paid.buyer, f"{order_path(order)}/cancel", {"reason": "no"})
@@ -280,7 +280,7 @@ async def test_any_open_order_keeps_the_erasure_job_scheduled(
     paid: PaidShop, monkeypatch: pytest.MonkeyPatch, newest: str, batch: int
 ) -> None:
     """If only the last order read were considered, the job could be dropped and an address kept for ever."""
-    monkeypatch.setattr(erasure, "_BATCH", batch)
+    monkeypatch.setattr(erasure, "_BATCH_SIZE", batch)
     first, second = await paid.place_order({"cup": 1}), await paid.place_order({"cup": 1})
     closed_order, open_order = (second, first) if newest == "ended" else (first, second)
     await paid.post_ok(paid.buyer, f"{order_path(closed_order)}/cancel", {"reason": "no"})

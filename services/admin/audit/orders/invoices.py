@@ -23,7 +23,7 @@ from services.orders.records.invoices import (
     ISSUE_JOB,
     PENDING_DOCUMENTS,
     SUMMARIES,
-    DocumentRequest,
+    Cause,
     decode_cause,
     decode_counter,
     decode_document,
@@ -63,7 +63,7 @@ class DocumentPass:
     def __init__(self, view: View, jobs: DurableJobs) -> None:
         self._view = view
         self._jobs = jobs
-        self._pending: defaultdict[int, list[DocumentRequest]] = defaultdict(list)
+        self._pending: defaultdict[int, list[Cause]] = defaultdict(list)
         self._document_count = 0
         self._net_receipts: Counter[str] = Counter()  # by currency, excluding amounts that need no movement record
 
@@ -132,9 +132,7 @@ class DocumentPass:
         return count
 
 
-def check_documents(
-    case: Case, documents: Sequence[Document], pending: Sequence[DocumentRequest]
-) -> Iterator[Difference]:
+def check_documents(case: Case, documents: Sequence[Document], pending: Sequence[Cause]) -> Iterator[Difference]:
     order = case.order
     if (count := len(documents) + len(pending)) != order.documents or (count and not order.is_invoiced):
         yield Difference(case.key, f"{order.documents if order.is_invoiced else 0} documents", count)
@@ -163,13 +161,11 @@ def check_documents(
     yield from _compare_totals(case, [*(_as_cause(document.summary) for document in documents), *pending])
 
 
-def _as_cause(summary: Summary) -> DocumentRequest:
-    return DocumentRequest(
-        summary.kind, summary.order_id, summary.total, summary.provider, summary.charge, summary.refund
-    )
+def _as_cause(summary: Summary) -> Cause:
+    return Cause(summary.kind, summary.order_id, summary.total, summary.provider, summary.charge, summary.refund)
 
 
-def _compare_totals(case: Case, documents: Sequence[DocumentRequest]) -> Iterator[Difference]:
+def _compare_totals(case: Case, documents: Sequence[Cause]) -> Iterator[Difference]:
     """Compare the totals of an order's issued and pending documents with its payments, grants and disputes."""
     order, refunds = case.order, list(filter(counts_as_refunded, case.refunds))
     expected = Counter(

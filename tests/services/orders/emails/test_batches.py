@@ -16,8 +16,8 @@ from msgspec.structs import replace
 import kvstore
 from kvstore import unstable
 from services.contracts.shop import Alarm, ShopCache
-from services.orders.emails import following
-from services.orders.emails.following import BATCH_SIZE, NotificationFollower
+from services.orders.emails import follower
+from services.orders.emails.follower import BATCH_SIZE, NotificationFollower
 from services.orders.emails.sending import DUPLICATES_MAX, OrderEmails, email_job
 from services.orders.records.alerts import recent_alerts
 from services.orders.records.orders import address_key, order_key
@@ -102,7 +102,7 @@ async def test_instant_card_payment_sends_one_email_through_a_batch_job(store: k
 async def test_racing_processes_enqueue_each_email_once(
     store: kvstore.Client, order_id: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(following, "_RECORDS_PER_STEP", 40)
+    monkeypatch.setattr(follower, "_RECORDS_PER_STEP", 40)
     await catch_up(store)
     assert await enqueued_versions(store) == [], "adding a mail server must not trigger emails about earlier orders"
     await append_events(store, order_id, range(200))

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 import kvstore
 from services.contracts.states import RefundState
-from services.orders.emails.following import NotificationFollower
+from services.orders.emails.follower import NotificationFollower
 from services.orders.emails.sending import email_job
 from services.orders.order.order_store import OrderStore
 from services.orders.records.public_events import EVENT_LOG

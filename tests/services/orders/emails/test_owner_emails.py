@@ -9,7 +9,7 @@ import pytest
 
 import kvstore
 from services.contracts.shop import Alarm, OwnerMailKind
-from services.orders.emails import following, owner
+from services.orders.emails import follower, owner
 from services.orders.records.alerts import raise_alert
 from services.orders.records.public_events import EVENT_LOG, shop_notice_entries
 from services.orders.records.settings import StoredOwner, alert_key, owner_write
@@ -24,7 +24,7 @@ from tests.support.shop.shop import Outbox, problem
 
 async def pop_summaries(store: kvstore.Client) -> list[dict[str, object]]:
     """Run two followers concurrently, then remove the queued email jobs and return their arguments."""
-    await asyncio.gather(*(following.NotificationFollower(store, has_mailer=True).catch_up() for _ in range(2)))
+    await asyncio.gather(*(follower.NotificationFollower(store, has_mailer=True).catch_up() for _ in range(2)))
     queued = [QUEUE.read(record) async for record in store.scan(prefix=QUEUE.jobs_prefix)]
     await store.txn(success=[kvstore.Delete(QUEUE.jobs_prefix, kvstore.prefix_end(QUEUE.jobs_prefix))])
     return [dict(job.arguments) for job in queued if job is not None]
@@ -33,7 +33,7 @@ async def pop_summaries(store: kvstore.Client) -> list[dict[str, object]]:
 async def test_owner_is_notified_of_orders_returns_and_holds(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(following, "POLL_INTERVAL_S", 0.02)
+    monkeypatch.setattr(follower, "POLL_INTERVAL_S", 0.02)
     outbox, settings = Outbox(), {"email": "owner@example.com"}
     async with PaidShop(store, tmp_path, mailer=outbox) as paid:
         put = paid.shop.orders.put
@@ -78,7 +78,7 @@ async def test_flash_sale_notifications_are_merged_into_a_summary(
             ]
         )
 
-    monkeypatch.setattr(following, "_RECORDS_PER_STEP", 100)
+    monkeypatch.setattr(follower, "_RECORDS_PER_STEP", 100)
     await append_notices("ship", 999)  # before the owner subscribes
     kinds = (OwnerMailKind.ORDERS, OwnerMailKind.ATTENTION)
     await store.txn(success=[await owner_write(store, StoredOwner("owner@example.com", "en", kinds))])

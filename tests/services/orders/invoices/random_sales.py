@@ -13,7 +13,7 @@ from services.contracts.prices import PriceMode, price_of_units, prorate_units, 
 from services.contracts.states import GrantState, OrderState
 from services.orders.invoices.contents import build_document
 from services.orders.prices.calculation import Discount, Item, calculate
-from services.orders.records.invoices import Counter, DocumentRequest
+from services.orders.records.invoices import Cause, Counter
 from services.orders.records.orders import Grant, Order, OrderLine
 
 _NAMES = ("Lamp", "Tea <green> & black", "茶杯", "Odd \uffff sign")
@@ -56,7 +56,7 @@ def random_sale(rng: Random) -> tuple[Order, list[DocumentBody]]:
 
     def issue(kind: DocumentKind, amount: int, refund: Grant | None = None, cancelled: tuple[int, ...] = ()) -> None:
         uncharged = tuple(map(price_of_units, order.lines, cancelled))
-        cause = DocumentRequest(
+        cause = Cause(
             kind,
             order.id,
             amount,

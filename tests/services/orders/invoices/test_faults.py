@@ -16,7 +16,7 @@ from services.orders.invoices.contents import build_document
 from services.orders.jobs import OrderJobs
 from services.orders.order.order_store import OrderStore
 from services.orders.payments import reconciliation_rounds
-from services.orders.records.invoices import BUYERS, PENDING_DOCUMENTS, DocumentRequest, summary_key
+from services.orders.records.invoices import BUYERS, PENDING_DOCUMENTS, Cause, summary_key
 from services.orders.records.orders import address_key, order_key
 from services.orders.rules import refund_rules
 from services.shared.store.owners import Service
@@ -78,7 +78,7 @@ async def test_invoice_can_be_reissued_with_a_corrected_name(paid: PaidShop, mon
 async def test_failed_document_blocks_only_its_own_order(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
     store, faulty, healthy = paid.shop.store, await record_sale(paid), await record_sale(paid, "ch_2")
 
-    def buggy_build(cause: DocumentRequest, *args: Any) -> Any:
+    def buggy_build(cause: Cause, *args: Any) -> Any:
         assert (cause.order_id, cause.place) != (faulty, 1)
         return build_document(cause, *args)
 

@@ -30,7 +30,7 @@ from services.orders.invoices.export import export
 from services.orders.order.order_store import OrderStore
 from services.orders.privacy import erasure
 from services.orders.providers.provider import Charge
-from services.orders.records.invoices import PENDING_DOCUMENTS, Counter, DocumentRequest, buyer_key
+from services.orders.records.invoices import PENDING_DOCUMENTS, Cause, Counter, buyer_key
 from services.orders.records.orders import Shipment, ShipTo, address_key, part_key
 from services.orders.rules import payment_rules, reconciliation_rules
 from services.orders.rules.draft import Draft
@@ -98,7 +98,7 @@ def test_invoiced_tax_matches_the_quote_however_the_order_is_paid() -> None:
 
 def test_overpayment_can_be_invoiced() -> None:
     order, (first, *_) = random_sale(Random(1))
-    cause = DocumentRequest(DocumentKind.INVOICE, order.id, 3 * order.total + 1, "sandbox", "ch_2")
+    cause = Cause(DocumentKind.INVOICE, order.id, 3 * order.total + 1, "sandbox", "ch_2")
     settings = Invoicing(first.seller, True, "UTC", 10)
     assert build_document(cause, Counter(2, 0), settings, order, None, [first.summary]).summary.total == cause.amount
 

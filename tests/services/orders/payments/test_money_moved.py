@@ -273,7 +273,7 @@ async def test_reconciliation_finds_changes_without_webhooks(
     """Both the confirmed and the completed orders span more than one page."""
     monkeypatch.setattr(reconciliation_rounds, "PAGE_SIZE", 2)
     monkeypatch.setattr(reconciliation_rounds, "PAGE_DELAY_MS", 10)
-    monkeypatch.setattr(reconciliation_rounds, "ROUND_MS", 50)
+    monkeypatch.setattr(reconciliation_rounds, "ROUND_INTERVAL_MS", 50)
     async with PaidShop(store, tmp_path, webhooks=False) as paid:
         await paid.shop.stock(paid.staff, "cup", 100)
         orders = []
@@ -306,7 +306,7 @@ async def test_reconciliation_finds_chargeback_on_cancelled_order(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reconciliation_rounds, "PAGE_DELAY_MS", 10)
-    monkeypatch.setattr(reconciliation_rounds, "ROUND_MS", 50)
+    monkeypatch.setattr(reconciliation_rounds, "ROUND_INTERVAL_MS", 50)
     async with PaidShop(store, tmp_path, webhooks=False) as paid:
         await paid.shop.stock(paid.staff, "cup", 100)
         order = await _paid_order(paid)

@@ -13,7 +13,7 @@ import kvstore
 from demo.sandbox.adapter import CARD, SandboxProvider
 from services.admin.audit.run import audit
 from services.orders.order.order_store import OrderStore
-from services.orders.payments import waiting_requests
+from services.orders.payments import long_polling
 from services.orders.providers.provider import Ability, Authorise, Capture, Refund
 from services.orders.records.declined_cards import DECLINES
 from services.orders.records.orders import part_key
@@ -33,7 +33,7 @@ def sale(token: str = "tok_ok", **options: str) -> dict[str, Any]:
 
 
 async def wait_for_payment(paid: PaidShop, order: dict[str, Any], attempt: int = 1) -> Any:
-    return await paid.get(f"/v1/orders/{order['id']}/payments/{attempt}?wait={waiting_requests.WAIT_MAX_S}")
+    return await paid.get(f"/v1/orders/{order['id']}/payments/{attempt}?wait={long_polling.WAIT_MAX_S}")
 
 
 async def assert_audit_clean(paid: PaidShop) -> None:
@@ -68,7 +68,7 @@ async def test_sale_transactions_have_the_documented_size(paid: PaidShop) -> Non
     """These figures are quoted in docs/store/performance.md."""
     await paid.stop_workers()
     paid.start_patient_worker()
-    path = f"/v1/orders?wait={waiting_requests.WAIT_MAX_S}"
+    path = f"/v1/orders?wait={long_polling.WAIT_MAX_S}"
     skus = [f"p{number}" for number in range(23)]
     await asyncio.gather(*(paid.shop.stock(paid.staff, sku, 10) for sku in skus))
 
@@ -124,7 +124,7 @@ async def test_stock_shows_as_reserved_while_card_payment_is_in_flight(paid: Pai
 async def test_order_request_with_wait_returns_the_same_body_as_a_get(paid: PaidShop) -> None:
     async def place_and_check(headers: dict[str, str], token: str, state: str) -> str:
         response = await paid.shop.orders.post(
-            f"/v1/orders?wait={waiting_requests.WAIT_MAX_S}", json=sale(token), headers=headers
+            f"/v1/orders?wait={long_polling.WAIT_MAX_S}", json=sale(token), headers=headers
         )
         assert (response.status, (await response.json())["state"]) == (201, state)
         assert await response.json() == await paid.get(response.headers["Location"])
@@ -139,23 +139,23 @@ async def test_order_request_with_wait_returns_the_same_body_as_a_get(paid: Paid
 
 
 async def test_waiting_request_watches_only_its_payment_and_sees_earlier_result(paid: PaidShop) -> None:
-    wait = waiting_requests.PaymentResults.wait
+    wait = long_polling.PaymentResults.wait
 
     async def delayed_wait(
-        results: waiting_requests.PaymentResults, request: Any, user_id: int, key: bytes, *args: Any
+        results: long_polling.PaymentResults, request: Any, user_id: int, key: bytes, *args: Any
     ) -> Any:
         assert await wait(results, request, user_id, key, *args[:-1]) is not None  # the result is now stored
         return await wait(results, request, user_id, key, *args)
 
     with (
-        patch.object(waiting_requests.PaymentResults, "wait", delayed_wait),
+        patch.object(long_polling.PaymentResults, "wait", delayed_wait),
         patch.object(kvstore.Client, "watch", autospec=True, side_effect=kvstore.Client.watch) as watch,
         patch(
             "services.orders.api.orders.encode_order_body",
             side_effect=AssertionError("the watch should have delivered the result"),
         ),
     ):
-        order = await paid.post_ok(paid.buyer, f"/v1/orders?wait={waiting_requests.WAIT_MAX_S}", sale())
+        order = await paid.post_ok(paid.buyer, f"/v1/orders?wait={long_polling.WAIT_MAX_S}", sale())
     assert order["state"] == "confirmed"
     watched = {call.kwargs.get("prefix") or call.args[1] for call in watch.call_args_list}
     payment_keys = {key for key in watched if key.startswith(b"orders/payment") and key != DECLINES}
@@ -261,7 +261,7 @@ async def test_placed_order_returns_201_even_if_store_fails_during_wait(paid: Pa
     """A 503 would imply that nothing had changed, so the customer would order and pay again."""
     await paid.stop_workers()
     headers, error = paid.buyer.command_headers(), kvstore.Refused("not now", code="too_many_sessions")
-    with patch.object(waiting_requests.PaymentResults, "wait", side_effect=error):
+    with patch.object(long_polling.PaymentResults, "wait", side_effect=error):
         for _ in ("the request", "its copy"):
             response = await paid.shop.orders.post("/v1/orders?wait=1", json=sale(), headers=headers)
             assert (response.status, (await response.json()).get("state")) == (201, "pending_payment")
@@ -270,15 +270,15 @@ async def test_placed_order_returns_201_even_if_store_fails_during_wait(paid: Pa
 async def test_waiting_requests_are_limited_per_user_and_end_on_shutdown(paid: PaidShop) -> None:
     await paid.stop_workers()
     order = await paid.post_ok(paid.buyer, "/v1/orders", sale())
-    app, path = paid.shop.orders.app, f"/v1/orders/{order['id']}/payments/1?wait={waiting_requests.WAIT_MAX_S}"
+    app, path = paid.shop.orders.app, f"/v1/orders/{order['id']}/payments/1?wait={long_polling.WAIT_MAX_S}"
     assert app is not None
     eve = await paid.shop.customer()
     watch_patch = patch.object(
-        waiting_requests.PaymentResults, "_watch", autospec=True, side_effect=waiting_requests.PaymentResults._watch
+        long_polling.PaymentResults, "_watch", autospec=True, side_effect=long_polling.PaymentResults._watch
     )
     start_s = time.monotonic()
     await problem(await paid.shop.orders.get(path, headers=eve.headers), 404, "not_found")
-    with patch.object(waiting_requests, "WAITERS_PER_USER_MAX", 1), watch_patch as watch:
+    with patch.object(long_polling, "WAITERS_PER_USER_MAX", 1), watch_patch as watch:
         waiting = asyncio.create_task(paid.get(path))
         await until(lambda: watch.called)
         assert app[STATE].in_flight == 0
@@ -286,14 +286,14 @@ async def test_waiting_requests_are_limited_per_user_and_end_on_shutdown(paid: P
     assert not waiting.done()
     await watch.call_args.args[0].close(app)
     assert (await waiting)["state"] == "authorising"
-    assert time.monotonic() - start_s < waiting_requests.WAIT_MAX_S
+    assert time.monotonic() - start_s < long_polling.WAIT_MAX_S
 
 
 async def test_request_with_etag_waits_for_bank_challenge_to_finish(paid: PaidShop) -> None:
     order = await paid.post_ok(paid.buyer, "/v1/orders", sale("tok_requires_action"))
     await wait_for_payment(paid, order)
     await paid.stop_workers()
-    path = f"/v1/orders/{order['id']}/payments/1?wait={waiting_requests.WAIT_MAX_S}"
+    path = f"/v1/orders/{order['id']}/payments/1?wait={long_polling.WAIT_MAX_S}"
     response = await paid.shop.orders.get(path, headers=paid.buyer.headers)
     headers = {**paid.buyer.headers, "If-None-Match": response.headers["ETag"]}
     waiting = asyncio.ensure_future(paid.shop.orders.get(path, headers=headers))

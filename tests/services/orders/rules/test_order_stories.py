@@ -45,7 +45,7 @@ def story(monkeypatch: pytest.MonkeyPatch) -> OrderStory:
     for module in (order_store, payment_jobs):
         monkeypatch.setattr(module, "now_ms", lambda: story.now_ms)
     monkeypatch.setattr(payment_jobs, "traceparent", lambda: TRACE)
-    monkeypatch.setattr(payment_jobs, "_POLLS_MAX", 2)
+    monkeypatch.setattr(payment_jobs, "_POLL_ATTEMPTS_MAX", 2)
     monkeypatch.setattr(payment_rules, "PAYMENTS_MAX", 3)
     monkeypatch.setattr(refund_rules, "GRANTS_MAX", 3)
     for name, limit in {"SHIPMENTS_MAX": 3, "RETURNS_MAX": 3, "OPEN_RETURNS_MAX": 2}.items():
