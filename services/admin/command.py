@@ -24,7 +24,7 @@ from services.shared.store.owners import Service
 
 @click.group(context_settings={"help_option_names": ["-h", "--help"]})
 def main() -> None:
-    """Commands for operators. The services do not depend on them."""
+    """Administrative commands for shop operators."""
 
 
 main.command_class = Command

@@ -107,7 +107,8 @@ def _expected_credit(order: FullOrder | None, current: OrderCredit) -> OrderCred
         name = f"{payment.order_id}:{payment.attempt}"
         new_hold = Hold(payment.user_id, payment.amount, payment.currency)
         hold = current.holds.get(name)
-        # A hold that does not match belongs to a payment with the same key, which the restore lost.
+        # If the hold does not match, it was left by a different payment that had the same key and was lost in the
+        # restore.
         if hold is None or Hold(hold.user_id, hold.amount, hold.currency) != new_hold:
             hold = new_hold if payment.authorised else None
         elif payment.state is PaymentState.CREATED or (payment.state is PaymentState.FAILED and not payment.authorised):

@@ -25,7 +25,7 @@ from services.shared.private_files import create_private_file, make_private_dire
 LOGS: Final = MAIN_STORE.directory / "logs"
 _LOG_BYTES_MAX: Final = 20 * 2**20  # about 100,000 requests; keeps a shop's logs below 250 MiB in total
 _TAIL_LINES: Final = 6  # log lines to print when a process exits unexpectedly
-_STOP_TIMEOUT_S: Final = 30.0  # as in deploy/: a worker takes up to 20 s, and then a store up to 8 s
+_STOP_TIMEOUT_S: Final = 30.0  # matches deploy/: allows 20 s for workers to stop, plus 8 s for the store
 _POLL_S: Final = 0.1
 # Each start costs a second or two of CPU time, so an unthrottled crash loop would starve the other processes.
 _BACKOFF_S_MIN, _BACKOFF_S_MAX = 0.5, 30.0
@@ -106,10 +106,11 @@ def supervise(
 ) -> int:
     """Run the named shell commands until Ctrl-C or until one exits, and return the exit code (0 after Ctrl-C).
 
-    `foreground` names the command that writes to the terminal. `home` is the working directory to show in messages.
+    `foreground` names the command that writes to the terminal. `display_dir` is the working directory to show in
+    messages.
 
-    With `restarts`, the foreground command signals a successful startup by exiting with 0. From then on, a process that
-    exits is restarted with exponential backoff while the others keep running.
+    With `auto_restart`, the foreground command signals a successful startup by exiting with 0. From then on, a process
+    that exits is restarted with exponential backoff while the others keep running.
     """
     environment = process_environment(variables)
     if sys.stdout.isatty() and not os.environ.get("NO_COLOR"):

@@ -10,7 +10,8 @@ from services.contracts.catalogue.products import LINE_PATTERN
 from services.shared.problems import field_problem
 from services.shared.store.records import encode
 
-# As JSON; enough for 20 UUIDs. Kept small because anonymous clients can send metadata, and every event copies it.
+# The maximum size as JSON, which is enough for 20 UUIDs. It is kept small because anonymous clients can send metadata,
+# and events include a copy.
 BYTES_MAX: Final = 1024
 
 Metadata = Annotated[

@@ -23,8 +23,8 @@ from services.contracts.withdrawals import WithdrawalSource, WithdrawalState
 from services.shared.api.paging import Page
 from services.shared.store.ids import ID_MAX, Timestamp
 
-# Lines per order, cart or command, which covers 99 % of a wholesaler's orders. All lines must fit in one transaction of
-# 1,024 operations: each takes three, and the rest of an update fewer than 50.
+# The maximum number of lines in an order, cart or command. It is enough for 99 % of a wholesaler's orders. A
+# transaction is limited to 1,024 operations: each line takes three, and the rest of an update takes fewer than 50.
 LINES_MAX: Final = 250
 LINES_BYTES_MAX: Final = LINES_MAX * 1280  # the lines in a request body; one JSON-escaped character can take 12 bytes
 SOLD_OUT: Final = "sold_out"  # the `cancel_reason` of an unreserved order that sold out before it was paid

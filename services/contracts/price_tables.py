@@ -70,7 +70,7 @@ def shipping_options(
 ) -> tuple[ShippingOption, ...]:
     """Return the methods available for an order, cheapest first, with pickups last.
 
-    `rates` must be for a single country. `goods` is the discounted subtotal. `chosen_id` defaults to the first option.
+    `rates` must be for a single country. `subtotal` is net of discounts. `chosen_id` defaults to the first option.
     """
     cheapest: dict[tuple[str, bool], ShippingRate] = {}
     for row in sorted(rates, key=lambda row: (row.is_pickup, row.price)):

@@ -54,8 +54,8 @@ class ShippingMethod(Struct, frozen=True, omit_defaults=True, gc=False):
 class Quote(Struct, frozen=True, omit_defaults=True, gc=False):
     """The breakdown of a total. An order's quote is unaffected by later changes to the price tables.
 
-    The total is `subtotal` − `discount` + `shipping_price`, plus `tax` if prices are `net`. It also equals the line
-    totals plus the gross amounts in `shipping`, and the sum of the gross amounts in `by_rate`.
+    The total is `subtotal` − `discount` + `shipping_price`, plus `tax` if prices are `net`. Adding the line totals
+    to the gross amounts in `shipping` gives the same total. The gross amounts in `by_rate` also add up to it.
 
     Fields that are 0, empty or false are omitted, as is `prices` if it is `gross`.
 
@@ -122,9 +122,10 @@ def apportion(amount: int, weights: Sequence[int]) -> list[int]:
 
 
 def prorate(whole: Taxed, offset: int, amount: int) -> Taxed:
-    """Return a gross `amount` of `whole` with its share of the tax. `offset` is the gross taken by earlier parts.
+    """Split the gross `amount` off `whole`, with a proportional share of the tax.
 
-    However `whole` is split, the taxes of the parts add up to exactly its tax.
+    `offset` is the gross amount that has already been split off. However `whole` is split, the taxes of the parts add
+    up to exactly its tax.
     """
     assert 0 <= offset <= offset + amount <= whole.gross, (whole, offset, amount)
     gross = whole.gross or 1

@@ -316,5 +316,5 @@ async def fetch_public(orders_url: str, path: str, body_type: type[T]) -> T | No
                 raise aiohttp.ClientPayloadError("Content-Length is missing or too large")
             return msgspec.json.decode(await response.read(), type=body_type)
     except (aiohttp.ClientError, TimeoutError, msgspec.DecodeError) as error:
-        log.debug("cannot read from the order service", path=path, error=str(error) or type(error).__name__)
+        log.debug("request to the order service failed", path=path, error=str(error) or type(error).__name__)
         return None

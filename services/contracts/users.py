@@ -89,7 +89,7 @@ class SessionItem(SessionExport, frozen=True):
 
 
 class SessionList(Struct, frozen=True):
-    """All sessions: at most twenty, so there is only one page."""
+    """An account's sessions. There are at most twenty, so the list is never paginated."""
 
     data: list[SessionItem]
     has_more: bool = False

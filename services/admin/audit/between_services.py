@@ -66,9 +66,10 @@ _decode_events: Final = msgspec.json.Decoder(_EventRecord).decode
 
 
 class DeliveryProgress(Struct, frozen=True):
-    """How far the user service has got in delivering its events to the order service.
+    """The user service's progress in delivering its events to the order service.
 
-    Nothing remains to be sent up to the sequence `cursor`. `acknowledged` is the id of the last event delivered.
+    Every event up to the sequence number `cursor` has been processed. `acknowledged` is the id of the last one
+    delivered.
     """
 
     cursor: str = ""

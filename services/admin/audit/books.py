@@ -44,7 +44,7 @@ REFUND_AMOUNTS: Final = declare(
 )
 
 _REQUEST_KEY: Final = re.compile(r"([0-9]{1,16}):([0-9]{1,6}):(authorise|refund)(?:-([0-9]{1,6}))?")
-# Each order takes three ranges of records of about 500 bytes, and the whole response must fit in 1 MiB.
+# Each order needs three range reads, whose records are about 500 bytes each. The response must fit in 1 MiB.
 _ORDERS_PER_READ: Final = 10
 # Attempts at a consistent read of an order. Real orders do not change fast enough to exhaust them.
 _READ_ATTEMPTS_MAX: Final = 8
@@ -77,7 +77,7 @@ E = TypeVar("E", bound=Entry)
 class BooksPass:
     """A single pass over a provider's books.
 
-    `charged` lists the payments (`order:attempt`) and `refunded` the refunds (`order:number`) that must appear there.
+    `expected_charges` (as `order:attempt`) and `expected_refunds` (as `order:number`) must appear on the books.
     """
 
     def __init__(
@@ -202,7 +202,7 @@ class BooksPass:
             )
             return
         if entry.user_id not in (0, payment.user_id):
-            self._findings.add(CHARGE_UNKNOWN, key, f"a charge of user {payment.user_id}", f"user {entry.user_id}")
+            self._findings.add(CHARGE_UNKNOWN, key, f"a charge to user {payment.user_id}", f"user {entry.user_id}")
         may_be_late = payment.state in ("voided", "failed") and payment.flow in ("redirect", "qr")
         if may_be_late and 0 < charge.captured == charge.refunded:  # staff have refunded it at the provider
             return

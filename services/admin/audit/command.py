@@ -96,7 +96,8 @@ def print_report(report: Report) -> None:
     click.echo(f"Revision {report.revision:,} in {report.duration_s:.1f} s: {checked}.")
     if report.books_unsettled:
         click.echo(
-            f"{report.books_unsettled} charges could not be compared with the books, because they kept changing."
+            f"{report.books_unsettled} charges or refunds could not be compared with the books, because their orders "
+            "kept changing."
         )
     books = "with the provider's books" if report.with_books else "without the provider's books"
     verdict = "no violations" if report.is_clean else f"{sum(report.counts.values())} VIOLATIONS"

@@ -71,7 +71,7 @@ class Report(Struct, frozen=True):
     - `checked`: the number of records of each kind.
     - `counts`: the number of violations per code.
     - `violations`: details of the first violations of each code.
-    - `books_unsettled`: the number of charges that changed too often to be compared.
+    - `books_unsettled`: the number of charges and refunds whose orders changed too often to be compared.
     """
 
     revision: int

@@ -137,7 +137,8 @@ def prepare_backups(directory: Path, target: str) -> None:
         click.echo("This is a trial, without emails, webhooks, payments or backups. Delete this clone afterwards.")
         return
     ensure_keys(Path())
-    # Backups need this list. Create it only on the first run, because recreating it would mask its loss.
+    # Backups require the list of erased accounts. Create it only on the first run, because recreating it later would
+    # hide the fact that it was lost.
     if not FIRST_ADMIN.exists():
         open(ERASURES, "ab", opener=private_opener).close()
     click.echo(f"Keep a copy of {directory / KEYS} in a safe place. Backups cannot be restored without it.")
@@ -163,7 +164,7 @@ def check_payments(variables: Mapping[str, str]) -> None:
     third_party = [name for name in variables.get("PAYMENT_PROVIDERS", "").split() if name not in BUILT_IN]
     if host and not is_loopback(host) and (test_providers := asyncio.run(find_test_providers(third_party))):
         raise kvstore.StartupError(
-            f"it accepts test cards, so anyone could order from {host} without paying. In {SETTINGS}, remove "
+            f"test cards are accepted, so anyone could order from {host} without paying. In {SETTINGS}, remove "
             f"{test_providers[0]} from PAYMENT_PROVIDERS, or set SHOP_URL='http://127.0.0.1:8000'"
         )
 

@@ -50,12 +50,12 @@ from services.shared.untrusted_files import open_inside, read_inside
 _DAY_S: Final = 24 * 3600
 # A generation spans up to 8 days and is retained for 7 more, well within the 30 days promised for erasure.
 _RETENTION_S: Final = 7 * _DAY_S
-_POLL_S: Final = 1.0  # back up erasures as promptly as orders
+_POLL_S: Final = 1.0  # short, so that the erasure list is backed up as promptly as the store
 _RETRY_S: Final = 10.0  # minimum interval between attempts, each of which spawns processes
 _GENERATIONS_MAX: Final = 4  # per cluster, so that a faulty disk that fails every check does not fill up
 # Keep reporting damage after a repair, because the order service must see it twice before it alerts the owner.
 _DAMAGE_REPORT_S: Final = 180.0
-_REPAIR_MARKER: Final = "repair"  # a file in the new generation, which keeps that report alive across restarts
+_REPAIR_MARKER: Final = "repair"  # a file in the new generation, so that damage is still reported after a restart
 _GENERATION: Final = re.compile(r".+-[0-9a-f]{8}(\.[0-9]+)?")
 _FSTAB: Final = Path("/etc/fstab")
 

@@ -101,7 +101,7 @@ _RECIPIENTS: Final = {
 _HOST: Final = r"([a-z0-9][a-z0-9-]*\.)+[a-z][a-z0-9-]*"
 _BAD_BACKUP_DIR: Final = (
     "backups cannot be written to {}. Run `install --backups` with an absolute path such as /mnt/disk, outside /etc, "
-    "/home, /root, /tmp, /var/lib and /var/log"
+    "/home, /root, /tmp, /var/lib, /var/log and /var/tmp"
 )
 _BACKUP_TIMEOUT_S: Final = 120.0  # the store's threshold for reporting a backup as late
 _RESTORE_OPTIONS: Final = [
@@ -166,7 +166,8 @@ def restore(context: click.Context, /, my_shop: Path, **options: Any) -> None:
         if is_installed:
             _run("systemctl", "start", *_UNITS)
         raise
-    # The restored cluster may not descend from the one that the units remember. Use find, which follows no links.
+    # Delete the cluster ids that the services have pinned, since they may not match the restored cluster. Use `find`,
+    # because it does not follow symlinks.
     for state in (*_STATE.glob("shop/*"), *_STATE.glob("kvstore-backup")):
         _run("find", state, "-maxdepth", "2", "-type", "f", "-path", "*/data/*-cluster-id", "-delete")
     backups = read_settings(SERVER_DIR / SETTINGS).get("BACKUP_DIRECTORY")
@@ -330,7 +331,8 @@ def _prepare_shop_dir(backups: str) -> None:
         replace_file(TOKEN, secrets.token_hex(16).encode())
     for name in (ADMIN, *DEFAULT_PROGRAMS):
         access_key(_STORE.access, name)
-    # For rotate-master-key. A link planted there exposes nothing that this user cannot already read.
+    # The operator user must write here to run rotate-master-key. It gains nothing by planting a symlink, because it can
+    # already read every file.
     shutil.chown(SECRETS, _OPERATOR)
     _chown_tree("kvstore", node)
     _chown_tree("kvstore", _STORE.access / ADMIN)
@@ -448,7 +450,7 @@ def _chown_tree(user: str, path: Path) -> None:
     """Make `user` the owner of a file or directory tree. Raises OSError if it contains a link or special file."""
     account = pwd.getpwnam(user)
     if path.stat().st_uid != account.pw_uid:
-        for entry in chain(path.rglob("*"), [path]):  # the root goes last, so that an interrupted run is redone
+        for entry in chain(path.rglob("*"), [path]):  # the top directory goes last, so an interrupted run is redone
             handle = open_inside(path.parent, entry.relative_to(path.parent))
             try:
                 os.fchown(handle, account.pw_uid, account.pw_gid)

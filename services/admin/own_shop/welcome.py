@@ -30,8 +30,8 @@ _POLL_S: Final = 0.1
 async def welcome(endpoints: str, email: str, first_admin: str, pages_url: str, *service_urls: str) -> None:
     """Set up the shop, and print its URL.
 
-    If `email` is given, create an admin account that also receives the owner's emails, and then the marker file
-    `first_admin`, unless that is empty.
+    If `email` is given, create an admin account and send the owner's notifications to it. Then create the file
+    `marker_path`, if given.
     """
     store = LocalStore(MAIN_STORE.directory, endpoints)
     await _wait_for(

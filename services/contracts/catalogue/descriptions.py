@@ -40,9 +40,9 @@ _CLEANER: Final = nh3.Cleaner(
     url_schemes={"http", "https", "mailto", "tel"},
 )
 _START_TAG: Final = re.compile("<[A-Za-z]")
-# HTML parsers reopen these tags in every paragraph until they are closed, and cap only identical ones, at three. With
-# distinct attributes, 2,500 tags would expand to millions, so the attributes are moved to a `span` that the cleaner
-# removes.
+# An HTML parser reopens unclosed formatting tags in every paragraph. It reopens at most three identical tags, but there
+# is no limit if their attributes differ, so 2,500 tags could expand to millions. To prevent that, the attributes are
+# moved to a `span`, which the cleaner then removes.
 _REOPENED: Final = re.compile(r"<(b|big|code|em|font|i|nobr|s|small|strike|strong|tt|u)(?=[\s/])", re.IGNORECASE)
 # In sanitised HTML, "<" and ">" occur only as tag delimiters or in quoted attribute values.
 _TAG: Final = re.compile(r'</?([a-z0-9]+)(?: [a-z]+="[^"]*")*>')

@@ -99,7 +99,8 @@ def product_write(
     """Build the transaction that creates `product` or replaces `before` with it.
 
     The transaction fails if the handle or a new SKU is taken, or if a new image is neither stored nor in `files`. To
-    reuse the SKU of a removed variant, pass its item's revision in `removed`. Raises `Problem` `product_too_large`.
+    reuse the SKU of a removed variant, pass its item's revision in `reused_revisions`. Raises `Problem`
+    `product_too_large`.
     """
     old, revision = (before.product, before.revision) if before is not None else (None, 0)
     write = ProductWrite(product, revision, [kvstore.unchanged(product_key(product.id), revision)], [], Change())

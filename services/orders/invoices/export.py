@@ -58,7 +58,7 @@ async def export(store: kvstore.Client, from_ms: int, to_ms: int) -> bytes:
     writer.writerow(COLUMNS)
     while first < end:  # summaries are immutable, so pages need not share a revision
         page = (await store.range(summary_key(first), summary_key(end), limit=_PAGE_SIZE)).records
-        assert page, "document `end - 1` must exist"
+        assert page, "expected at least one more document in the period"
         for record in page:
             number = int(record.key.removeprefix(SUMMARIES))
             rows = [row for summary in await decode_intact(store, [record], decode_summary) for row in _rows(summary)]
@@ -70,8 +70,8 @@ async def export(store: kvstore.Client, from_ms: int, to_ms: int) -> bytes:
 async def _first_number_at(store: kvstore.Client, at_ms: int, counter: Counter) -> int:
     """Return the number that follows the last document issued before `at_ms`.
 
-    Issue times never decrease, which allows a binary search. There are gaps between number series, and a damaged
-    document is dated like its successor.
+    Issue times never decrease, which allows a binary search. A number that is unused (between two series) or whose
+    document is damaged takes the issue time of the next readable document.
     """
     low, high = 1, counter.number + 1
     while low < high:

@@ -54,7 +54,7 @@ from services.shared.time_zone import shop_zone
 from services.shared.work import jobs
 
 FAILED_JOB: Final = "failed-documents"  # the subject is an order id, or 0 for unreadable causes
-DOCUMENT_FAILED: Final = "document_failed"  # both an attention code and that job's retry code
+DOCUMENT_FAILED: Final = "document_failed"  # used as the order's attention code and as the job's retry reason
 FORGET_BUYER: Final = "forget-buyer"  # the subject is an order id
 
 # Each document takes three of a transaction's 1,024 operations. The largest orders are about 270 KB, so a batch uses at

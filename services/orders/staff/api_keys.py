@@ -129,7 +129,10 @@ class ApiKeys:
         return await command.run(self._store, prepare)
 
     async def disable(self, txn: kvstore.Transaction, state: ApiKeyState, is_void: Callable[[Grant], bool]) -> None:
-        """Disable the keys whose grant is void, within `txn`. They stay listed, so that admins see what to replace."""
+        """Disable, within `txn`, each key for which `is_void` rejects its creator and creation time.
+
+        The keys stay listed, so that admins can see which ones to replace.
+        """
         for key in await self._decode_keys(await txn.range(prefix=API_KEYS)):
             if is_void(Grant(key.created_by, key.created_ms)) and key.state is ApiKeyState.ACTIVE:
                 txn.put(_KEY % key.id, encode(replace(key, state=state)))

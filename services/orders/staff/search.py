@@ -2,7 +2,7 @@
 
 Candidates come from one of four indexes:
 
-- the staff index (`index.py`), if the query contains search terms, filters by pending action or sorts oldest first;
+- the staff index (`index.py`), for search terms, oldest-first order, or a pending action if the next two do not apply;
 - the attention index, if the query asks for orders that need attention;
 - the per-user index, if the query specifies a user, as a customer's always does;
 - otherwise the state index. Without a state filter, all states are read in one transaction and merged newest first.
@@ -68,7 +68,7 @@ class OrderQuery(PageQuery, frozen=True):
     """Search filters, all of which must match."""
 
     state: OrderState | None = None
-    user_id: Annotated[int, Meta(ge=1, le=ID_MAX, description="For staff.")] | None = None
+    user_id: Annotated[int, Meta(ge=1, le=ID_MAX, description="For staff: the customer's user id.")] | None = None
     number: OrderNumber | None = None
     sku: Annotated[Sku, Meta(description="Only orders that contain this SKU.")] | None = None
     placed_from: (
@@ -98,7 +98,8 @@ class StaffQuery(OrderQuery, frozen=True):
         | None
     ) = None
     or_user_id: (
-        Annotated[int, Meta(ge=1, le=ID_MAX, description="This account's latest 500 orders also match `q`.")] | None
+        Annotated[int, Meta(ge=1, le=ID_MAX, description="With `q`, also include this account's latest 500 orders.")]
+        | None
     ) = None
     oldest_first: bool = False
 

@@ -12,8 +12,9 @@ from services.admin.audit.view import View
 from services.contracts.orders import is_guest
 from services.orders.records.unpaid_counts import COUNTS
 
-# The rate limit allows a burst plus an hour's refill, and successful payments can double both. Each additional order
-# service process may admit another burst before it sees a decline, so this factor covers three processes.
+# In one hour, the rate limiter admits twice its limit: a full bucket plus its refill. Successful payments can double
+# that to four times. Each additional order service process may admit another bucket before it sees a decline, so a
+# factor of six covers three processes.
 _LIMIT_FACTOR: Final = 6
 CARD_TESTING: Final = declare(
     "card_testing",

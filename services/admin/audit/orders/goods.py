@@ -66,8 +66,9 @@ def line_bounds(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("line_shipped")
 def line_shipped(case: Case) -> Iterator[Difference]:
-    """A line's shipped quantity is the sum of its shipments, excluding lost and missing units. Only confirmed and
-    completed orders have shipments, except for cash-on-delivery orders that were fully returned or written off."""
+    """A line's shipped quantity is the sum of its shipments, excluding missing units and shipments that were lost or
+    returned to the sender. Only confirmed and completed orders have shipped units, except for cash-on-delivery orders
+    that were fully returned or written off."""
     shipments = [shipment for shipment in case.shipments if shipment.state not in FAILED_SHIPMENT_STATES]
     yield from _compare_lines(case, "shipped", _contents(shipments))
     if shipments and case.order.state not in ("confirmed", "completed") and not is_cancelled_unpaid(case):
@@ -76,8 +77,8 @@ def line_shipped(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("line_unheld")
 def line_unheld(case: Case) -> Iterator[Difference]:
-    """A line's units without reserved stock (`unheld`) do not exceed those lost in transit or written off with a
-    cancelled order. Only cancelled units are written off."""
+    """A line's units without reserved stock (`unheld`) do not exceed those that were lost in transit, returned to the
+    sender, or written off with a cancelled order. Only cancelled units are written off."""
     lost = sum_quantities(
         shipment.lines if shipment.state in FAILED_SHIPMENT_STATES else shipment.missing for shipment in case.shipments
     )

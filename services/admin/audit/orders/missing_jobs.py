@@ -1,6 +1,7 @@
 """Checks that all outstanding background work has a durable job.
 
-Running jobs count because their records remain until they finish, and dead-lettered ones because staff know of them.
+A running job satisfies the checks, because its record remains until it finishes. A dead-lettered job does too, because
+it is visible to staff.
 """
 
 from __future__ import annotations
@@ -40,7 +41,8 @@ JOB_KEY: Final = declare("job_key", "The key of each durable job matches its kin
 
 @ORDER_CHECKS("forgotten_expiry")
 def missing_expiry_job(case: Case) -> Iterator[Difference]:
-    """An unpaid order has an expiry job, unless it awaits stock or has an undecided payment whose job expires it."""
+    """An unpaid order has an expiry job, unless it is waiting for stock or for the result of a payment. In the latter
+    case, the payment's job expires the order."""
     if case.order.state != "pending_payment" or any(payment.state in UNDECIDED for payment in case.payments):
         return
     if not (case.jobs.has("expire", str(case.order.id)) or case.order.waits_for_stock):

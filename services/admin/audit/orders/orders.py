@@ -68,8 +68,8 @@ _BATCH_SIZE: Final = 64
 class OrderPass:
     """A single pass over all orders in a view.
 
-    `counts` holds the number of records of each kind. For each of the `audited_providers`, `charged` and `refunded`
-    collect the payments and refunds that must appear on its books.
+    `counts` holds the number of records of each kind. For each of the `audited_providers`, `expected_charges` and
+    `expected_refunds` collect the payments and refunds that must appear on its books.
     """
 
     def __init__(self, view: View, jobs: DurableJobs, audited_providers: Iterable[str], declined_cards: int) -> None:

@@ -68,7 +68,7 @@ def grant_payouts(case: Case) -> Iterator[Difference]:
 @ORDER_CHECKS("grant_set_off")
 def grant_set_off(case: Case) -> Iterator[Difference]:
     """Lost disputes and refunds issued in the provider's dashboard are offset against outstanding grants. Dashboard
-    refunds are offset first, and any excess of them is covered by provisional grants."""
+    refunds are offset first. If they exceed the grants, provisional grants cover the difference."""
     dashboard_refunds = sum(
         refund.amount for refund in case.refunds if counts_as_refunded(refund) and refund.origin != "shop"
     )

@@ -157,7 +157,7 @@ def is_valid(value: str, kind: object) -> bool:
 
 
 def is_yes(cell: str) -> bool:
-    """Parse a boolean cell. An empty cell is true, which is the default for all such columns."""
+    """Parse a boolean cell. Anything but a recognised false value is true, including an empty cell."""
     return not _NO.fullmatch(cell)
 
 
@@ -226,8 +226,9 @@ def parse_currency(row: Row) -> str:
 def parse_price(entry: Entry, row: Row, column: str, currency: str) -> int:
     """Return a price in minor units, or 0 if the cell is empty. Raises `Refused`.
 
-    An ambiguous price such as `1,299` follows the file's decimal mark, and means 1299 if that is unknown. In a currency
-    with three decimal places, the separator is always a decimal mark.
+    An ambiguous price such as `1,299` or `1.299` follows the file's decimal mark. If that is unknown, a comma is read
+    as a thousands separator, and a point as a decimal mark unless the currency has no decimal places. In a currency
+    with three decimal places, a lone separator is always a decimal mark.
     """
     cell, digits = row[column], MINOR_DIGITS[currency]
     plain = _THOUSANDS.sub(r"\1\2", cell)

@@ -414,7 +414,7 @@ class Importer:
 
         async def prepare_reorder() -> ProductWrite:
             before = await self._catalogue.product(product_id)
-            assert before is not None, "products are never deleted"
+            assert before is not None, "the product should exist, because products are never deleted"
             data = to_input(before.product)
             stored_hashes = {picture.hash for picture in data.pictures or ()}
             attached = {source: image_hash for source, image_hash in hashes.items() if image_hash in stored_hashes}

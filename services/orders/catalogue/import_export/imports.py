@@ -3,9 +3,9 @@
 | key, after `orders/import/` | value |
 |---|---|
 | `latest` | `Import` |
-| `file/{id}/{number}` | a compressed chunk of the file, deleted once the import completes |
-| `remarks/{id}/{position}/{number}` | a compressed list of `Remark` |
-| `remarks/{id}/{position}/{number}/changes` | a compressed list of `FieldChange` |
+| `file/{id}/{offset}` | a compressed chunk of the file, deleted once the import completes |
+| `remarks/{id}/{position}/{offset}` | a compressed list of `Remark` |
+| `remarks/{id}/{position}/{offset}/changes` | a compressed list of `FieldChange` |
 
 Each import replaces the previous one, so these records do not accumulate.
 
@@ -56,7 +56,7 @@ _CHANGES_KEPT_MAX: Final = 100_000  # per import, because the download is built 
 _DELETE_BATCH_SIZE: Final = 32  # up to 16 MiB of file chunks
 _HEARTBEAT_INTERVAL_S: Final = 2.0  # bounds how long an import takes to notice a stop request
 HEARTBEAT_TIMEOUT_MS: Final = TOKEN_TTL_S * 1000 // 2
-_ATTEMPTS_MAX: Final = 16  # a running import writes its record a few times a second
+_ATTEMPTS_MAX: Final = 16  # on conflict; a running import rewrites its record a few times a second
 
 
 class Import(Struct, frozen=True, tag_field="v", tag=1):
@@ -195,7 +195,7 @@ class Imports:
         if latest is not None and str(latest.id) == job.job.subject and latest.is_running:
             if not latest.place:  # any remarks are left over from an earlier import or a dry run
                 await self._delete(_REMARKS, kvstore.prefix_end(_REMARKS), kvstore.unchanged(LATEST, revision))
-            assert latest.starter is not None, "a running import always has a starter"
+            assert latest.starter is not None, "a running import should record the request that started it"
             run = _Run(self._store, latest, revision, latest.starter)
             try:
                 await run.execute()

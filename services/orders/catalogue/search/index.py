@@ -40,7 +40,8 @@ from services.orders.catalogue.search.words import (
 from services.orders.records.compliance import brand_code
 from services.orders.records.products import Product, Variant
 
-# (currency, tax class, kind of extreme, value), where the most extreme variant has the lowest value.
+# Identifies a boundary variant (the cheapest, most expensive or heaviest) as (currency, tax class, kind, value). The
+# value is negated where necessary, so that the boundary variant sorts first.
 Extreme = tuple[str, str, str, int]
 K = TypeVar("K", str, int, Extreme)
 SortKey = tuple[int, str, int]  # (numeric key, text key, product id)
@@ -338,7 +339,7 @@ class SearchIndex:
         needed = len(words) / (2 if is_loose and not has_exact and len(text.split()) > 1 else 1)
         levels = {0: scope}
         for word in words:
-            if is_loose and word.is_ideograph:  # only a run's last character is a term, and it is the head noun
+            if is_loose and word.is_ideograph:  # in Chinese, the last character of a word is its head noun
                 needed = len(words) / 3
                 hits = self._names.lookup([word.text]), self._names.with_prefix(word.text)
                 matches[word] += zip((_SUFFIX_WEIGHT, _LABEL_WEIGHTS[0]), hits, strict=True)
@@ -412,7 +413,7 @@ class SearchIndex:
         return Results(scope, {0: scope})
 
     def extremes(self) -> Iterator[tuple[Extreme, int]]:
-        """Yield the lowest `extremes_of` key and its product id for each currency, tax class and kind."""
+        """Yield the lowest `BoundaryKey` and its product id for each currency, tax class and kind."""
         lowest = None
         while key := next(self._extremes.between(lowest, None), None):
             yield key, self._entries[self._extremes.lookup([key]).min()].id

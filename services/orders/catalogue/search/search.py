@@ -62,11 +62,11 @@ from services.shared.store.records import StaleReads, body_of, revision_of
 log = structlog.get_logger()
 
 VARIANTS_READ_MAX: Final = 1000  # per page; fits in one request and covers 24 products of 40 variants
-_SITEMAP_PART_SIZE: Final = 1000  # products; sitemaps are public, so a part must be as cheap as a search
-WAIT_S: Final = 5.0  # how long to wait for the index; shorter than the caller's timeout
+_SITEMAP_PART_SIZE: Final = 1000  # products per sitemap file; kept small because the endpoint is public
+WAIT_S: Final = 5.0  # shorter than the caller's timeout
 _PARTIAL_AFTER_S: Final = 1.0  # long enough to index a small shop, which then never shows partial results
-_MENU_LEVEL_MAX: Final = 200  # categories per parent; nobody reads more, and the rest remain searchable
-_EXTREMES_MAX: Final = 60  # covers 20 currency and tax class pairs; each extreme costs a read of up to 400 KB
+_MENU_LEVEL_MAX: Final = 200  # per parent; omitted categories can still be found by searching
+_EXTREMES_MAX: Final = 60  # three for each of 20 (currency, tax class) pairs; each reads up to 400 KB
 _COVER_CANDIDATES: Final = 20  # products examined to find a category's cover image
 _TIME_SLICE_S: Final = 0.002  # how long to index before yielding to other requests
 _WATCH_TIMEOUT_S: Final = 3600.0  # the watch survives outages up to this long, which avoids a rebuild
@@ -87,7 +87,12 @@ InStock = Annotated[bool, Meta(description="If true, list only available product
 IsActive = Annotated[bool, Meta(description="For staff. Customers see only active products.")]
 AllowPartial = Annotated[bool, Meta(description="Accept an incomplete list from a process that has just started.")]
 IncludeSimilar = Annotated[bool, Meta(description="If few products match `q`, append the most similar ones.")]
-SoldOutLast = Annotated[bool, Meta(description="Without `q`, move sold-out products from the first pages to the end.")]
+SoldOutLast = Annotated[
+    bool,
+    Meta(
+        description="List sold-out products last. Applies to the first 1,000 variants. Ignored if `q` or `in_stock` is set."
+    ),
+]
 Stock = dict[int, int | None]  # sellable units by product id, or None if stock is not tracked
 
 
@@ -174,7 +179,7 @@ class ProductSearch:
     ) -> Results:
         """Move the sold-out products among the first `VARIANTS_READ_MAX` variants to the end of the listing.
 
-        The stock of all those variants is read only for a page that might reach the end.
+        Stock is read incrementally, until there are enough available products to fill the page.
         """
         index, after = self._index, _decode_cursor(query.starting_after)
 

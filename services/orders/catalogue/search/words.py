@@ -47,7 +47,7 @@ _ALT_SPELLINGS: Final = str.maketrans({"ä": "ae", "ö": "oe", "ü": "ue", "ø":
 # Optional in a query, like the "for" in "hoodies for men".
 _STOP_WORDS: Final = frozenset(("a", "an", "and", "for", "in", "of", "the", "with", "的"))
 _GERMAN_STOP_WORDS: Final = "am auf aus das dem den der die ein eine fuer fur im mit und von zu zum zur"  # folded
-_COMPOUNDING: Final = ("da", "de", "et", "fi", "hu", "nb", "nl", "nn", "no", "sv")  # "coffee cup" is one word in these
+_COMPOUNDING: Final = ("da", "de", "et", "fi", "hu", "nb", "nl", "nn", "no", "sv")  # e.g. "Kaffeetasse"
 _NOUN_SUFFIXES: Final = re.compile("(?<=[\u3400-\u9fff])[子头頭儿兒](?=[男女]|[^\u3400-\u9fff]|$)")  # 枕头 is 枕
 _TOKEN_CACHE_SIZE: Final = 32_768  # about 10 MB; covers a language's common words with adjacent punctuation
 _CACHED_TOKEN_CHARS_MAX: Final = 24  # longer tokens are whole Chinese sentences, which rarely recur

@@ -71,7 +71,7 @@ def test_launcher_restarts_processes_only_after_a_successful_startup(tmp_path: P
         processes = {"shown": foreground, "store": "echo >> starts; exec sleep 600", "worker": worker}
         program = (
             "import os, services.admin.supervisor as s; s._LOG_BYTES_MAX = 10; "
-            f"exit(s.supervise({processes!r}, os.environ, 'shown', restarts=True))"
+            f"exit(s.supervise({processes!r}, os.environ, 'shown', auto_restart=True))"
         )
         return Process(tmp_path / "terminal", [sys.executable, "-c", program], directory=tmp_path)
 
