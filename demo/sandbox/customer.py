@@ -14,7 +14,7 @@ from demo.sandbox.books import Books
 from demo.sandbox.failures import CARDS
 from demo.sandbox.records import Charge, ChargeStatus, encode
 from demo.sandbox.rules import Refusal
-from services.contracts.currencies import amount_text
+from services.contracts.currencies import format_amount
 
 # Deliberately styled unlike the shop, because it represents a bank's site.
 _HEAD: Final = """<!doctype html><html lang="en"><meta charset="utf-8"><title>Sandbox bank</title>
@@ -57,7 +57,7 @@ class CustomerEndpoints:
 
 
 def _render_page(charge: Charge) -> web.Response:
-    text = f"<strong>{amount_text(charge.amount, charge.currency)}</strong> for {escape(charge.reference)}"
+    text = f"<strong>{format_amount(charge.amount, charge.currency)}</strong> for {escape(charge.reference)}"
     buttons = (
         "<p>Do you want to make this payment? No real money moves.</p>"
         '<form method="post"><button name="decision" value="approve">Approve</button> '

@@ -10,7 +10,7 @@ import msgspec
 from demo.page.local_cluster import DemoFailed
 from demo.shoppers.accounts import ADDRESS
 from demo.shoppers.client import ServiceClient
-from services.contracts.invoices import number_text
+from services.contracts.invoices import format_document_number
 from services.contracts.orders import GuestOrderBody
 
 _COUPON: Final = "WELCOME10"  # created by `python -m demo seed`
@@ -39,4 +39,4 @@ async def fetch_invoice_number(orders: ServiceClient, sale: GuestOrderBody) -> s
     documents = (await orders.send("GET", "/v1/orders/{}/documents", sale.order.id, token=sale.token)).body
     if not documents:
         raise DemoFailed("the order has no invoice")
-    return number_text(documents[0]["number"])
+    return format_document_number(documents[0]["number"])

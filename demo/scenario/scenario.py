@@ -41,7 +41,7 @@ from demo.seed.drawings import image_for
 from demo.shoppers.accounts import Account
 from demo.shoppers.client import Refused, RetryTimeout, ServiceClient, UnexpectedResponse
 from demo.shoppers.tally import Tally
-from services.admin.permissions import EXAMPLES_PREFIX, PROGRAMS
+from services.admin.permissions import EXAMPLES_PREFIX, PROGRAMS_BY_SERVICE
 from services.shared.local_shop import EXAMPLES_KEY, LocalStore
 from services.shared.private_files import ADMIN
 from services.shared.store.owners import Service
@@ -163,8 +163,8 @@ class _Scenario:
     async def wait_until_ready(self, *urls: str) -> None:
         """Wait for the stores, register the services' access keys if required, then wait for the services."""
         report = self._report
-        programs = {self._orders_store: {*PROGRAMS[Service.ORDERS], "redis", EXAMPLES_KEY}}
-        programs.setdefault(self._users_store, set()).update(PROGRAMS[Service.USERS])
+        programs = {self._orders_store: {*PROGRAMS_BY_SERVICE[Service.ORDERS], "redis", EXAMPLES_KEY}}
+        programs.setdefault(self._users_store, set()).update(PROGRAMS_BY_SERVICE[Service.USERS])
         with report.step("wait for the store") as step:
             cluster = await _wait_for(report, "the store", self._cluster.ready, _STARTUP_TIMEOUT_S)
             step.detail = f"{len(cluster.nodes)} nodes, the leader is {(await self._cluster.leader()).name}"

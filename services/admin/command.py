@@ -157,14 +157,14 @@ def access(
     After the upgrade, run it with --drop-old.
     """
     from services.admin.access_keys import provision_access_keys
-    from services.admin.permissions import PERMISSIONS, PROGRAMS
+    from services.admin.permissions import PERMISSIONS, PROGRAMS_BY_SERVICE
 
-    programs += PROGRAMS[Service(service)] if service else ()
+    programs += PROGRAMS_BY_SERVICE[Service(service)] if service else ()
     unknown = sorted(set(programs) - set(PERMISSIONS))
     if unknown:
         raise click.UsageError(f"unknown program {unknown[0]}; choose from {', '.join(PERMISSIONS)}")
     if service is not None:
-        programs = tuple(dict.fromkeys((*PROGRAMS[Service(service)], *programs)))
+        programs = tuple(dict.fromkeys((*PROGRAMS_BY_SERVICE[Service(service)], *programs)))
     for line in uvloop.run(provision_access_keys(endpoints, programs, directory, drop_old=drop_old)):
         print_result(line)
 

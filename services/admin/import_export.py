@@ -28,7 +28,7 @@ from services.shared.events.sending import Networks
 from services.shared.private_files import make_private_directory, private_opener
 from services.shared.store.ids import now_ms
 
-_PROGRESS_ROWS: Final = 5000  # rows between progress messages when the output is not a terminal
+_PROGRESS_INTERVAL_ROWS: Final = 5000  # rows between progress messages when the output is not a terminal
 
 
 async def run_import(
@@ -67,13 +67,16 @@ async def run_import(
                 task_id = bar.add_task("", total=file.rows)
                 async with aclosing(importer.batches(file)) as batches:
                     async for batch in batches:
-                        done_before, report = report.counts.rows_done, report.with_batch(batch)
-                        done = report.counts.rows_done
+                        previous_rows_done, report = report.counts.rows_done, report.with_batch(batch)
+                        rows_done = report.counts.rows_done
                         _print_remarks(batch.remarks if as_json else _remarks_to_print(batch.remarks, report), as_json)
                         _print_changes(batch.changes if is_dry_run else (), as_json)
-                        bar.update(task_id, completed=done)
-                        if not console.is_terminal and done // _PROGRESS_ROWS > done_before // _PROGRESS_ROWS:
-                            print(f"Processed {done} of {file.rows} rows", file=sys.stderr)
+                        bar.update(task_id, completed=rows_done)
+                        if (
+                            not console.is_terminal
+                            and rows_done // _PROGRESS_INTERVAL_ROWS > previous_rows_done // _PROGRESS_INTERVAL_ROWS
+                        ):
+                            print(f"Processed {rows_done} of {file.rows} rows", file=sys.stderr)
         finally:  # even after Ctrl-C or a store outage
             _print_summary(report, is_dry_run, as_json)
     return report.counts

@@ -73,7 +73,7 @@ PERMISSIONS: Final[dict[str, Permissions]] = {
 
 OPTIONAL_PROGRAMS: Final = frozenset({EXAMPLES_KEY, SHOP_BACKUP, "redis"})
 # The programs that connect to each service's cluster, when the services use separate clusters.
-PROGRAMS: Final = {
+PROGRAMS_BY_SERVICE: Final = {
     Service.USERS: ("users", "audit", "backup"),
     Service.ORDERS: ("orders", "worker", "pages", "audit", "backup"),
 }

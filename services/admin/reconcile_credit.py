@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 import kvstore
 from services.contracts.credit import PROVIDER, CreditOperation, CreditRequest, Hold
-from services.contracts.currencies import amount_text
+from services.contracts.currencies import format_amount
 from services.contracts.states import PaymentState, RefundState
 from services.orders.migrations import MIGRATIONS as ORDER_MIGRATIONS
 from services.orders.order.order_store import OrderStore
@@ -64,19 +64,19 @@ async def reconcile_credit(
         if changes is None:
             return None
         return [
-            f"order {order_number(order_id)}: the credit of user {user_id} changes by {amount_text(amount, currency)}"
+            f"order {order_number(order_id)}: the credit of user {user_id} changes by {format_amount(amount, currency)}"
             for (user_id, currency), amount in changes.items()
         ]
 
-    mismatched: list[int] = []
+    mismatched_ids: list[int] = []
     for order_id in sorted(await _find_credit_orders(orders_store, users_store)):
         if (lines := await correct(order_id, writes=False)) is not None:
-            mismatched.append(order_id)
+            mismatched_ids.append(order_id)
             for line in () if apply else lines:
                 yield line
     if apply:
         await ledger.set_closed(True)
-        for order_id in mismatched:
+        for order_id in mismatched_ids:
             for line in await correct(order_id, writes=True) or ():
                 yield line
         await ledger.set_closed(False)

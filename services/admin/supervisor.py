@@ -26,9 +26,9 @@ LOGS: Final = MAIN_STORE.directory / "logs"
 _LOG_BYTES_MAX: Final = 20 * 2**20  # about 100,000 requests; keeps a shop's logs below 250 MiB in total
 _TAIL_LINES: Final = 6  # log lines to print when a process exits unexpectedly
 _STOP_TIMEOUT_S: Final = 30.0  # matches deploy/: allows 20 s for workers to stop, plus 8 s for the store
-_POLL_S: Final = 0.1
+_POLL_INTERVAL_S: Final = 0.1
 # Each start costs a second or two of CPU time, so an unthrottled crash loop would starve the other processes.
-_BACKOFF_S_MIN, _BACKOFF_S_MAX = 0.5, 30.0
+_BACKOFF_MIN_S, _BACKOFF_MAX_S = 0.5, 30.0
 
 
 class _Process:
@@ -51,7 +51,7 @@ class _Process:
         # keep running unnoticed, without its lock.
         script = ["/bin/sh", "-c", f"read _; kill -s TERM -- -{self.child.pid}"]
         watchdog = subprocess.Popen(script, stdin=subprocess.PIPE, start_new_session=True)  # noqa: S603
-        self._started_s = time.monotonic()
+        self._started_at = time.monotonic()
         self.restart_at_s: float | None = None
         self.last_lines: deque[str] = deque(maxlen=_TAIL_LINES)
         self.reader = Thread(target=self._forward_output, args=(self.child.stdout, watchdog), daemon=True)
@@ -59,14 +59,14 @@ class _Process:
 
     def back_off(self) -> float:
         """Kill a dead process's remaining children, and schedule its restart. Return the delay in seconds."""
-        self.send(signal.SIGKILL)
+        self.send_signal(signal.SIGKILL)
         self.reader.join(_STOP_TIMEOUT_S)
-        was_stable = time.monotonic() - self._started_s > _BACKOFF_S_MAX
-        self._backoff_s = max(_BACKOFF_S_MIN, 0 if was_stable else min(2 * self._backoff_s, _BACKOFF_S_MAX))
+        was_stable = time.monotonic() - self._started_at > _BACKOFF_MAX_S
+        self._backoff_s = max(_BACKOFF_MIN_S, 0 if was_stable else min(2 * self._backoff_s, _BACKOFF_MAX_S))
         self.restart_at_s = time.monotonic() + self._backoff_s
         return self._backoff_s
 
-    def send(self, signum: signal.Signals) -> None:
+    def send_signal(self, signum: signal.Signals) -> None:
         if self.reader.is_alive():  # otherwise the group has exited, and its id may have been reused
             with suppress(ProcessLookupError, PermissionError):  # macOS raises PermissionError for zombies
                 os.killpg(self.child.pid, signum)
@@ -101,8 +101,8 @@ def supervise(
     commands: Mapping[str, str],
     variables: Mapping[str, str],
     foreground: str,
-    home: Path = Path(),
-    restarts: bool = False,
+    display_dir: Path = Path(),
+    auto_restart: bool = False,
 ) -> int:
     """Run the named shell commands until Ctrl-C or until one exits, and return the exit code (0 after Ctrl-C).
 
@@ -124,7 +124,7 @@ def supervise(
 
     def report_exit(name: str, consequence: str) -> None:
         if log := processes[name].log:  # the foreground process has already printed its error
-            message = f"The process {name} exited unexpectedly, {consequence}. Last lines of {home / log}:"
+            message = f"The process {name} exited unexpectedly, {consequence}. Last lines of {display_dir / log}:"
             with suppress(OSError):  # the terminal may be gone
                 print(f"\n{message}\n\n{''.join(processes[name].last_lines)}", file=sys.stderr)
 
@@ -133,16 +133,16 @@ def supervise(
             processes[name] = _Process(command, environment, None if name == foreground else LOGS / f"{name}.log")
         while not signals:
             for name in [name for name, process in processes.items() if process.child.poll() is not None]:
-                exited = processes[name]
-                if not restarts or processes[foreground].child.returncode != 0:
+                exited_process = processes[name]
+                if not auto_restart or processes[foreground].child.returncode != 0:
                     _stop(processes)
                     report_exit(name, "so all others were stopped")
-                    return exited.child.returncode or 1
-                if name != foreground and exited.restart_at_s is None:
-                    report_exit(name, f"and will restart in {exited.back_off():g} s")
-                elif exited.restart_at_s is not None and time.monotonic() >= exited.restart_at_s:
-                    exited.start()
-            time.sleep(_POLL_S)
+                    return exited_process.child.returncode or 1
+                if name != foreground and exited_process.restart_at_s is None:
+                    report_exit(name, f"and will restart in {exited_process.back_off():g} s")
+                elif exited_process.restart_at_s is not None and time.monotonic() >= exited_process.restart_at_s:
+                    exited_process.start()
+            time.sleep(_POLL_INTERVAL_S)
         return 0
     finally:
         _stop(processes)
@@ -155,9 +155,9 @@ def _stop(processes: Mapping[str, _Process]) -> None:
     services = [process for process in processes.values() if process not in stores + backups]
     for group in (services, backups, stores):
         for process in group:
-            process.send(signal.SIGTERM)
+            process.send_signal(signal.SIGTERM)
         for process in group:
             process.reader.join(deadline_s - time.monotonic())  # the shell may exit before its command does
-            process.send(signal.SIGKILL)
+            process.send_signal(signal.SIGKILL)
             process.child.kill()
             process.child.wait()

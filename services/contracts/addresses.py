@@ -25,20 +25,22 @@ from services.shared.problems import field_problem, unusable_value
 from services.shared.store.sealing import Personal
 
 # Exclude CLDR's codes for country groups, subdivisions and testing. What remains is ISO 3166-1 plus XK, for Kosovo.
-_NOT_COUNTRIES: Final = frozenset(["AC", "CP", "CQ", "DG", "EA", "EU", "EZ", "IC", "QO", "TA", "UN", "XA", "XB", "ZZ"])
-COUNTRIES: Final = frozenset(filter(re.compile(r"[A-Z]{2}").fullmatch, Locale("en").territories)) - _NOT_COUNTRIES
+_NON_COUNTRY_CODES: Final = frozenset(
+    ["AC", "CP", "CQ", "DG", "EA", "EU", "EZ", "IC", "QO", "TA", "UN", "XA", "XB", "ZZ"]
+)
+COUNTRIES: Final = frozenset(filter(re.compile(r"[A-Z]{2}").fullmatch, Locale("en").territories)) - _NON_COUNTRY_CODES
 EU_COUNTRIES: Final = frozenset(
     {"AT", "BE", "BG", "CY", "CZ", "DE", "DK", "EE", "ES", "FI", "FR", "GR", "HR", "HU"}
     | {"IE", "IT", "LT", "LU", "LV", "MT", "NL", "PL", "PT", "RO", "SE", "SI", "SK"}
 )
 
 # The characters that `Name` allows, or an empty string.
-_OPTIONAL: Final = r"\A[^\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]*\Z"
-_Optional = Annotated[str, Meta(max_length=200, pattern=_OPTIONAL)]
+_OPTIONAL_TEXT_PATTERN: Final = r"\A[^\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]*\Z"
+_OptionalText = Annotated[str, Meta(max_length=200, pattern=_OPTIONAL_TEXT_PATTERN)]
 # Countries with a short, stable list of regions. Elsewhere, spellings vary too much to validate.
-_REGIONS_CHECKED: Final = frozenset({"US", "CA", "AU"})
+_FIXED_REGION_COUNTRIES: Final = frozenset({"US", "CA", "AU"})
 # Countries where the postal code determines the region. Many Australian codes cross state borders.
-_CODES_BY_REGION: Final = frozenset({"US", "CA"})
+_REGIONAL_CODE_COUNTRIES: Final = frozenset({"US", "CA"})
 # Countries where carriers route by district and phone the recipient, and few people know their postal code. The
 # district is still optional, because some cities, such as Dongguan, have none.
 PHONE_REQUIRED_COUNTRIES: Final = frozenset({"CN"})
@@ -77,28 +79,28 @@ class AddressInput(RequestBody, frozen=True):
             extra_json_schema={"enum": sorted(COUNTRIES)},
         ),
     ]
-    line2: _Optional = ""
+    line2: _OptionalText = ""
     postal_code: Annotated[
         str,
         Meta(
             max_length=20,
-            pattern=_OPTIONAL,
+            pattern=_OPTIONAL_TEXT_PATTERN,
             description="Any common format is accepted. Required in countries whose postal service needs it.",
             examples=["WC2A 2JR"],
         ),
     ] = ""
-    region: Annotated[_Optional, Meta(description="The state or province. Required in some countries.")] = ""
+    region: Annotated[_OptionalText, Meta(description="The state or province. Required in some countries.")] = ""
     phone: Annotated[
         str,
         Meta(
             max_length=64,
-            pattern=_OPTIONAL,
+            pattern=_OPTIONAL_TEXT_PATTERN,
             description="Any common format is accepted. The country code defaults to that of the address. Required "
             "for delivery in China.",
             examples=["+44 20 7946 0018"],
         ),
     ] = ""
-    district: Annotated[_Optional, Meta(description="The city district or county, as used in China.")] = ""
+    district: Annotated[_OptionalText, Meta(description="The city district or county, as used in China.")] = ""
 
 
 def validate_address(address: AddressInput, pointer: str = "", *, is_for_invoice: bool = False) -> AddressInput:
@@ -157,7 +159,7 @@ def _country_rules(country: str) -> _Rules:
     except ValueError:  # unknown country
         return _Rules(False, None, False, {})
     matchers = rules.postal_code_matchers
-    regions = rules.country_area_choices if country in _REGIONS_CHECKED else ()
+    regions = rules.country_area_choices if country in _FIXED_REGION_COUNTRIES else ()
     return _Rules(
         "postal_code" in rules.required_fields and country not in PHONE_REQUIRED_COUNTRIES,
         PostalCodeFormat(country, matchers[0].pattern, rules.postal_code_examples) if matchers else None,
@@ -167,7 +169,9 @@ def _country_rules(country: str) -> _Rules:
 
 
 def _region_code_pattern(country: str, region: str) -> re.Pattern[str] | None:
-    prefixes = _validation_data(country)[f"{country}/{region}"].get("zip") if country in _CODES_BY_REGION else None
+    prefixes = (
+        _validation_data(country)[f"{country}/{region}"].get("zip") if country in _REGIONAL_CODE_COUNTRIES else None
+    )
     return re.compile(prefixes, re.ASCII | re.IGNORECASE) if prefixes else None
 
 
@@ -221,8 +225,8 @@ def address_lines(address: PostalAddress, country: str, *, is_latin: bool) -> li
     # Drop rows whose fields are all empty, together with their literal symbols, such as 〒.
     rows = [row for row in layout.split("%n") if any(parts.get(code) for code in re.findall("%.", row))]
     rows += [code for code in parts if code not in layout]
-    filled = re.sub("%.", lambda code: parts.get(code[0], ""), "\n".join(rows))
-    lines = [" ".join(line.split()).strip(", ") for line in filled.split("\n")]
+    text = re.sub("%.", lambda code: parts.get(code[0], ""), "\n".join(rows))
+    lines = [" ".join(line.split()).strip(", ") for line in text.split("\n")]
     return [line for line in (*lines, country) if line]
 
 

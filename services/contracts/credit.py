@@ -19,7 +19,7 @@ CREDIT_MAX: Final = 2**53 - 1  # the largest safe integer in JavaScript
 # The daily cap on grants, in minor units per currency. A small shop refunds far less than €10,000 a day as credit.
 DAILY_GRANT_LIMIT: Final = 1_000_000
 
-_KEY: Final = r"\A[1-9][0-9]{0,15}:[1-9][0-9]{0,5}:(authorise|(capture|void|refund)(-[1-9][0-9]{0,5})?)\Z"
+_KEY_PATTERN: Final = r"\A[1-9][0-9]{0,15}:[1-9][0-9]{0,5}:(authorise|(capture|void|refund)(-[1-9][0-9]{0,5})?)\Z"
 
 
 class CreditOperation(StrEnum):
@@ -59,7 +59,7 @@ class CreditRequest(Struct, frozen=True, omit_defaults=True, forbid_unknown_fiel
     `release` takes no amount.
     """
 
-    key: Annotated[str, Meta(pattern=_KEY)]
+    key: Annotated[str, Meta(pattern=_KEY_PATTERN)]
     operation: CreditOperation | None = None
     amount: Annotated[int, Meta(ge=0, le=CREDIT_MAX)] = 0
     currency: Annotated[str, Meta(pattern=r"\A([A-Z]{3})?\Z")] = ""

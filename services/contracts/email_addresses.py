@@ -24,7 +24,7 @@ EMAIL_BYTES_MAX: Final = 254  # RFC 5321's maximum path length, excluding the an
 EMAIL_SCHEMA: Final = {"format": "email", "not": {"pattern": r"=\?|[@.]([Aa][Rr][Pp][Aa]|invalid|localhost|onion)$"}}
 
 # Major providers that treat `a.da@` and `ada@` as the same mailbox. Most others do not.
-_IGNORE_DOTS: Final = frozenset({"gmail.com", "pm.me", "proton.me", "protonmail.com"})
+_DOT_INSENSITIVE_DOMAINS: Final = frozenset({"gmail.com", "pm.me", "proton.me", "protonmail.com"})
 
 # Some companies use `.local` internally. Modifying this list is the library's documented way to allow it.
 SPECIAL_USE_DOMAIN_NAMES.remove("local")
@@ -64,7 +64,7 @@ def base_address(email: str) -> str:
     local, _, domain = email.lower().rpartition("@")
     local = local.partition("+")[0] or local
     domain = "gmail.com" if domain == "googlemail.com" else domain
-    return f"{local.replace('.', '') if domain in _IGNORE_DOTS else local}@{domain}"
+    return f"{local.replace('.', '') if domain in _DOT_INSENSITIVE_DOMAINS else local}@{domain}"
 
 
 def index_name(email: str) -> str:

@@ -10,8 +10,8 @@ from services.contracts.catalogue.product_lists import ProductSummary
 
 HEADLINE_CHARS_MAX: Final = 100  # four lines on a phone
 INTRO_CHARS_MAX: Final = 300  # a short paragraph, which search engines also show
-FEATURED_MAX: Final = 12  # fills three rows
-TILES_MAX: Final = 8  # fills two rows
+FEATURED_PRODUCTS_MAX: Final = 12  # fills three rows
+CATEGORY_TILES_MAX: Final = 8  # fills two rows
 
 
 class HomeSettings(Struct, frozen=True):

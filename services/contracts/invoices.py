@@ -178,7 +178,7 @@ class DocumentBody(Document, frozen=True, kw_only=True):
     buyer: PostalAddress | None
 
 
-def number_text(number: int) -> str:
+def format_document_number(number: int) -> str:
     """Format a document number for printing: "000042", or "1798302602-000042" after a restore."""
     series, sequence = divmod(number, _SERIES_STEP)
     return f"{series}-{sequence:06}" if number >= _RESTORED_SERIES_MIN else f"{number:06}"

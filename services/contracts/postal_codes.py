@@ -21,7 +21,7 @@ from typing import Final
 
 # Pasted text contains dashes and invisible characters, and Japanese keyboards produce a minus or a long vowel mark.
 _HYPHENS: Final = re.compile(r"[\u2010-\u2015\u2212\u30fc]")
-_IGNORED: Final = re.compile(r"[.,:/()〒。・·\u00ad\u200b-\u200f\u2060\ufeff]")
+_IGNORED_CHARS: Final = re.compile(r"[.,:/()〒。・·\u00ad\u200b-\u200f\u2060\ufeff]")
 _ALLOWED_CHARS: Final = re.compile(r"[A-Za-z0-9 -]*")
 # Common prefixes other than the ISO 3166-1 code: vehicle registration codes, and local terms for "postal code".
 _PREFIXES: Final = {
@@ -39,7 +39,7 @@ def clean_postal_code(text: str) -> str | None:
     if not text.isascii():
         text = _HYPHENS.sub("-", unicodedata.normalize("NFKC", text))
         text = "".join(str(unicodedata.decimal(char, char)) for char in text)
-    text = " ".join(_IGNORED.sub("", text).split()).strip(" -")
+    text = " ".join(_IGNORED_CHARS.sub("", text).split()).strip(" -")
     return text.upper() if _ALLOWED_CHARS.fullmatch(text) else None
 
 
@@ -50,8 +50,8 @@ class PostalCodeFormat:
         self.example = next(iter(examples), "")
         self._pattern = re.compile(_PATTERN_OVERRIDES.get(country, pattern), re.ASCII)
         self._prefixes = (country, *_PREFIXES.get(country, "").split())
-        fixed = re.match(r"\^([A-Z]{2})", pattern)
-        self._fixed_letters = fixed[1] if fixed else ""  # every code in the country starts with these
+        prefix_match = re.match(r"\^([A-Z]{2})", pattern)
+        self._fixed_letters = prefix_match[1] if prefix_match else ""  # every code in the country starts with these
         preferred = [separator for separator in "- " if separator in "".join(examples)]
         self._separators = tuple(dict.fromkeys((*preferred, "", "-", " ")))
 

@@ -66,7 +66,7 @@ class ShippingOption(Struct, frozen=True, gc=False):
 
 
 def shipping_options(
-    rates: Iterable[ShippingRate], currency: str, weight_g: int, goods: int, chosen_id: str = ""
+    rates: Iterable[ShippingRate], currency: str, weight_g: int, subtotal: int, chosen_id: str = ""
 ) -> tuple[ShippingOption, ...]:
     """Return the methods available for an order, cheapest first, with pickups last.
 
@@ -74,7 +74,7 @@ def shipping_options(
     """
     cheapest: dict[tuple[str, bool], ShippingRate] = {}
     for row in sorted(rates, key=lambda row: (row.is_pickup, row.price)):
-        if row.currency == currency and goods >= row.goods_min and weight_g <= (row.weight_max_g or weight_g):
+        if row.currency == currency and subtotal >= row.goods_min and weight_g <= (row.weight_max_g or weight_g):
             cheapest.setdefault((row.name, row.is_pickup), row)
     options: list[ShippingOption] = []
     for row in cheapest.values():

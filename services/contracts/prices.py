@@ -55,7 +55,7 @@ class Quote(Struct, frozen=True, omit_defaults=True, gc=False):
     """The breakdown of a total. An order's quote is unaffected by later changes to the price tables.
 
     The total is `subtotal` − `discount` + `shipping_price`, plus `tax` if prices are `net`. Adding the line totals
-    to the gross amounts in `shipping` gives the same total. The gross amounts in `by_rate` also add up to it.
+    to the gross amounts in `shipping` gives the same total. The gross amounts in `sum_by_rate` also add up to it.
 
     Fields that are 0, empty or false are omitted, as is `prices` if it is `gross`.
 
@@ -64,7 +64,7 @@ class Quote(Struct, frozen=True, omit_defaults=True, gc=False):
     - `subtotal`: the sum of unit price × quantity.
     - `coupon`: the code that gave the `discount`.
     - `shipping`: the shipping cost per tax rate, highest rate first.
-    - `by_rate`: the lines plus shipping per tax rate, highest rate first.
+    - `sum_by_rate`: the lines plus shipping per tax rate, highest rate first.
     - `shipping_method`: omitted if nothing is shipped, or if the shipping rate specifies only a price.
     - `shipping_surcharge`: the extra cost over the cheapest delivery method, including tax.
     """
@@ -148,8 +148,8 @@ def prorate_units(line: QuotedLine, offset: int, count: int) -> Taxed:
 
     However the line is split, the parts add up to exactly its total.
     """
-    taken = price_of_units(line, offset)
-    return prorate(line_amount(line), taken, price_of_units(line, offset + count) - taken)
+    offset_amount = price_of_units(line, offset)
+    return prorate(line_amount(line), offset_amount, price_of_units(line, offset + count) - offset_amount)
 
 
 def remaining_total(total: int, removed: Iterable[tuple[QuotedLine, int]]) -> int:
@@ -164,7 +164,7 @@ def remaining_total(total: int, removed: Iterable[tuple[QuotedLine, int]]) -> in
     return 0 if all_removed else total
 
 
-def by_rate(parts: Iterable[Taxed]) -> tuple[Taxed, ...]:
+def sum_by_rate(parts: Iterable[Taxed]) -> tuple[Taxed, ...]:
     """Sum the parts per tax rate, highest rate first."""
     sums: dict[int, tuple[int, int]] = {}
     for part in parts:
@@ -173,6 +173,6 @@ def by_rate(parts: Iterable[Taxed]) -> tuple[Taxed, ...]:
     return tuple(Taxed(rate, net, tax, net + tax) for rate, (net, tax) in sorted(sums.items(), reverse=True))
 
 
-def rate_text(rate: int) -> str:
+def format_rate(rate: int) -> str:
     """Format a tax rate as a percentage, without the percent sign: "19", "5.5"."""
     return f"{rate // PERCENT}.{rate % PERCENT:03}".rstrip("0").rstrip(".")

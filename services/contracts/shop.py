@@ -28,7 +28,7 @@ from services.shared.store.sealing import Personal
 
 NAME_CHARS_MAX: Final = 60  # fits on two lines of a phone's page header
 TEXT_CHARS_MAX: Final = 60_000  # about twenty printed pages
-PAGE_NAME: Final = "[a-z0-9][a-z0-9-]{0,59}"  # matches the last segment of a page's URL
+PAGE_NAME_PATTERN: Final = "[a-z0-9][a-z0-9-]{0,59}"  # matches the last segment of a page's URL
 PAGES_MAX: Final = 60  # across all languages; limited because the footer lists them
 SHOP_CACHE_TTL_S: Final = 10.0  # how often each process refreshes the name and logo
 _REQUEST_TIMEOUT_S: Final = 2.0  # after this, the page or email is rendered without the response
@@ -275,24 +275,24 @@ class ShopCache:
     def __init__(self, read: Callable[[], Awaitable[ShopBody | None]]) -> None:
         self.shop = ShopBody()
         self._read = read
-        self._updated_s = float("-inf")
+        self._updated_at = float("-inf")
         self._lock = asyncio.Lock()
 
     def set(self, shop: ShopBody) -> None:
         """Replace the cached value."""
-        self.shop, self._updated_s = shop, time.monotonic()
+        self.shop, self._updated_at = shop, time.monotonic()
 
     async def get(self) -> ShopBody:
         """Return the cached value, first trying to refresh it if it is older than `SHOP_CACHE_TTL_S`."""
         async with self._lock:
-            if time.monotonic() - self._updated_s >= SHOP_CACHE_TTL_S and not await self.refresh():
+            if time.monotonic() - self._updated_at >= SHOP_CACHE_TTL_S and not await self.refresh():
                 self.set(self.shop)  # renew the stale value, so that queued emails don't each time out
         return self.shop
 
     async def refresh(self) -> bool:
         """Fetch the value again, and return whether that succeeded."""
-        before_s, shop = self._updated_s, await self._read()
-        if shop is not None and self._updated_s == before_s:  # don't overwrite a concurrent update
+        last_updated_at, shop = self._updated_at, await self._read()
+        if shop is not None and self._updated_at == last_updated_at:  # don't overwrite a concurrent update
             self.set(shop)
         return shop is not None
 

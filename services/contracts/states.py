@@ -158,7 +158,7 @@ class PaymentEvent(StrEnum):
 
 _P, _PE = PaymentState, PaymentEvent
 # Orders in these states have released their stock, and retain no money.
-ENDED_EARLY: Final = frozenset({_O.EXPIRED, _O.CANCELLED})
+ABORTED_ORDER_STATES: Final = frozenset({_O.EXPIRED, _O.CANCELLED})
 
 PAYMENT: Final = StateMachine(
     "payment",
@@ -243,12 +243,14 @@ PAYMENT: Final = StateMachine(
 
 # Payments that are in progress, authorised or captured. An order has at most one, apart from a `created` payment queued
 # behind it, which the provider does not know about yet.
-LIVE: Final = frozenset(_P) - {_P.VOIDED, _P.FAILED}
+LIVE_STATES: Final = frozenset(_P) - {_P.VOIDED, _P.FAILED}
 CAPTURED_STATES: Final = frozenset({_P.CAPTURED, _P.PARTIALLY_CAPTURED})
 # The outcome is not yet known.
-IN_FLIGHT: Final = frozenset({_P.CREATED, _P.AUTHORISING, _P.UNKNOWN, _P.REQUIRES_ACTION, _P.CAPTURING, _P.VOIDING})
+IN_FLIGHT_STATES: Final = frozenset(
+    {_P.CREATED, _P.AUTHORISING, _P.UNKNOWN, _P.REQUIRES_ACTION, _P.CAPTURING, _P.VOIDING}
+)
 # In flight, with no action required from the customer.
-AWAITING_PROVIDER: Final = IN_FLIGHT - {_P.REQUIRES_ACTION}
+AWAITING_PROVIDER: Final = IN_FLIGHT_STATES - {_P.REQUIRES_ACTION}
 
 
 # --- Grants, refunds, shipments and returns ---------------------------------------------------------------------------

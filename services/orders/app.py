@@ -173,7 +173,7 @@ def create_app(
     api.add(PaymentEndpoints(store, orders, results, methods, pay_within_ms), tag="Payments and refunds")
     api.add(FulfilmentEndpoints(store, orders), tag="Shipments and returns")
     api.add(InvoiceApi(store, orders), tag="Invoices")
-    shop_cache, survey = ShopCache(partial(read_shop, store)), ShopSurvey(store, pricing, search.extreme_items)
+    shop_cache, survey = ShopCache(partial(read_shop, store)), ShopSurvey(store, pricing, search.boundary_items)
     api.add(WithdrawalEndpoints(store, orders, shop_cache), tag="Shipments and returns")
     compliance = ComplianceApi(store, catalogue, search)
     shop = ShopApi(store, shop_cache, methods, survey, settings.mailer, settings.templates, compliance.read_status)

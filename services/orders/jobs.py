@@ -18,7 +18,7 @@ from services.orders.invoices.issuing import (
     FORGET_BUYER,
     forget_buyer,
     issue_documents,
-    issue_failed,
+    retry_failed_documents,
 )
 from services.orders.migrations import MIGRATIONS
 from services.orders.order.order_store import OrderStore
@@ -79,7 +79,7 @@ class OrderJobs:
             OLD_PARCELS_JOB: partial(deliver_old_parcels, orders),
             MATCH_JOB: partial(match_withdrawal, store, orders),
             ISSUE_JOB: partial(issue_documents, store),
-            FAILED_JOB: partial(issue_failed, store, orders),
+            FAILED_JOB: partial(retry_failed_documents, store, orders),
             FORGET_BUYER: partial(forget_buyer, store),
             IMPORT_JOB: partial(_run_import, store, Imports(store)),
             FORGET_CUSTOMER_JOB: partial(forget_customer, store, orders),

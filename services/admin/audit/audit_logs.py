@@ -23,8 +23,8 @@ from services.shared.store.audit_log import (
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 
-REMOVED: Final = declare("audit_entry_removed", "Every audit log entry that an index refers to exists.")
-CHANGED: Final = declare(
+ENTRY_REMOVED: Final = declare("audit_entry_removed", "Every audit log entry that an index refers to exists.")
+ENTRY_CHANGED: Final = declare(
     "audit_entry_changed",
     "Audit log entries are never rewritten, and keep their original network address unless the account was erased.",
 )
@@ -42,21 +42,24 @@ async def check_audit_log(view: View, service: Service) -> int:
             for key, entry_record in zip(index_keys, await view.get(list(index_keys), keys_only=True), strict=True):
                 if entry_record is None and key < first_expired_key:
                     view.findings.add(
-                        REMOVED, key, f"the entry referenced by {index_keys[key].decode(errors='replace')}", "none"
+                        ENTRY_REMOVED,
+                        key,
+                        f"the entry referenced by {index_keys[key].decode(errors='replace')}",
+                        "none",
                     )
     async for batch in batched(view.scan(prefix), KEYS_PER_READ):
         count += len(batch)
         origins = await view.get([origins_prefix(service) + record.key[len(prefix) :] for record in batch])
         for record, origin in zip(batch, origins, strict=True):
             if record.version > 1:
-                view.findings.add(CHANGED, record.key, "one write", f"{record.version} writes")
+                view.findings.add(ENTRY_CHANGED, record.key, "one write", f"{record.version} writes")
             elif (entry := view.decode(decode_entry, record)) is None:
                 continue
             elif origin is not None:
                 if hash_origin(origin.value) != entry.origin_hash:
-                    view.findings.add(CHANGED, record.key, "the original network address", "a different one")
+                    view.findings.add(ENTRY_CHANGED, record.key, "the original network address", "a different one")
             elif record.key < first_expired_key and (
                 service is Service.ORDERS or await view.get([b"users/erased-user/%d" % entry.subject]) == [None]
             ):
-                view.findings.add(CHANGED, record.key, "a network address", "none")
+                view.findings.add(ENTRY_CHANGED, record.key, "a network address", "none")
     return count

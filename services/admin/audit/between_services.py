@@ -33,7 +33,7 @@ from services.shared.store.ids import now_ms
 from services.users.records import decode_erased
 
 # Events normally arrive within seconds. An hour's delay calls for investigation.
-OVERDUE_MS: Final = 3_600_000
+DELIVERY_TIMEOUT_MS: Final = 3_600_000
 
 ERASURE_LOST: Final = declare("erasure_lost", "Every erasure has reached the order service, or its event is in flight.")
 ERASURE_LATE: Final = declare("erasure_late", "No erasure event has been in flight for more than an hour.")
@@ -42,10 +42,10 @@ SIGN_OUT_LOST: Final = declare(
     "Every session revocation whose tokens may still be valid has reached the order service, or its event is in "
     "flight.",
 )
-ERASED_EXISTS: Final = declare(
+ERASED_ACCOUNT_EXISTS: Final = declare(
     "erased_account_exists", "Accounts that the order service has marked as erased no longer exist."
 )
-ERASED_ORDERS: Final = declare(
+ORDER_AFTER_ERASURE: Final = declare(
     "erased_customer_orders", "No order was placed after the order service learned of its customer's erasure."
 )
 
@@ -97,9 +97,9 @@ async def check_event_delivery(
 ) -> dict[str, int]:
     """Check erasures and session revocations, and return counts for the report."""
     pending = await _read_pending_events(orders, users, progress)
-    erasures = sessions = in_flight = 0
+    erasure_count = session_count = in_flight_count = 0
     async for batch in batched(users.scan(_ERASED_USERS), KEYS_PER_READ):
-        erasures += len(batch)
+        erasure_count += len(batch)
         markers = await orders.get(
             [_ERASURE_MARKERS + _last_segment(record).encode() for record in batch], keys_only=True
         )
@@ -107,21 +107,21 @@ async def check_event_delivery(
             if _last_segment(record) not in pending.erasures:
                 users.findings.add(ERASURE_LOST, record.key, "a marker in the order service, or an event", "neither")
                 continue
-            in_flight += 1
-            erased = users.decode(decode_erased, record)
-            if erased is not None and (age_ms := now_ms() - erased.erased_ms) > OVERDUE_MS:
+            in_flight_count += 1
+            erasure = users.decode(decode_erased, record)
+            if erasure is not None and (age_ms := now_ms() - erasure.erased_ms) > DELIVERY_TIMEOUT_MS:
                 users.findings.add(ERASURE_LATE, record.key, "at most 60 minutes", f"{age_ms // 60_000} minutes")
     async for record, is_delivered in _revoked_sessions(orders, users):
-        sessions += 1
+        session_count += 1
         if is_delivered:
             continue
         session_id = _last_segment(record)
         if (_ALL_SESSIONS if session_id.startswith(_ALL_SESSIONS) else session_id) in pending.sessions:
-            in_flight += 1
+            in_flight_count += 1
         else:
             users.findings.add(SIGN_OUT_LOST, record.key, "a marker in the order service, or an event", "neither")
-    await _check_erased(orders, users, jobs)
-    return {"erasures": erasures, "ended sessions": sessions, "events on their way": in_flight}
+    await _check_erased_customers(orders, users, jobs)
+    return {"erasures": erasure_count, "ended sessions": session_count, "events on their way": in_flight_count}
 
 
 async def _read_pending_events(orders: View, users: View, progress: DeliveryProgress) -> _PendingEvents:
@@ -132,8 +132,8 @@ async def _read_pending_events(orders: View, users: View, progress: DeliveryProg
     pending = _PendingEvents(set(), set())
     for log in (b"users/event-lasting/", b"users/events/"):
         async for record in users.scan(log, start=after.rpartition("-")[0].encode()):
-            stored = users.decode(_decode_events, record)
-            for number, (kind, _, data) in enumerate(stored.events if stored else ()):
+            event_record = users.decode(_decode_events, record)
+            for number, (kind, _, data) in enumerate(event_record.events if event_record else ()):
                 if f"{_last_segment(record)}-{number:03d}" <= after:
                     continue
                 if kind == "account.erased":
@@ -146,17 +146,17 @@ async def _read_pending_events(orders: View, users: View, progress: DeliveryProg
 async def _revoked_sessions(orders: View, users: View) -> AsyncIterator[tuple[kvstore.Record, bool]]:
     """Yield (record, is_delivered) for each session revoked within the last token lifetime."""
     since_ms = now_ms() - TOKEN_TTL_S * 1000
-    delivered = {_last_segment(record) async for record in orders.scan(b"orders/ended-session/", keys_only=True)}
+    delivered_ids = {_last_segment(record) async for record in orders.scan(b"orders/ended-session/", keys_only=True)}
     revoked_before_s = max(
-        (int(name[1:]) for name in delivered if name.startswith(_ALL_SESSIONS) and name[1:].isdecimal()), default=0
+        (int(name[1:]) for name in delivered_ids if name.startswith(_ALL_SESSIONS) and name[1:].isdecimal()), default=0
     )
     async for record in users.scan(b"users/ended-session/", start=b"%016d" % since_ms, keys_only=True):
         name = _last_segment(record)
         revokes_all = name.startswith(_ALL_SESSIONS) and name[1:].isdecimal()
-        yield record, int(name[1:]) <= revoked_before_s + _CLOCK_SKEW_S if revokes_all else name in delivered
+        yield record, int(name[1:]) <= revoked_before_s + _CLOCK_SKEW_S if revokes_all else name in delivered_ids
 
 
-async def _check_erased(orders: View, users: View, jobs: DurableJobs) -> None:
+async def _check_erased_customers(orders: View, users: View, jobs: DurableJobs) -> None:
     """Check the accounts and orders of customers that the order service has marked as erased."""
     async for markers in batched(orders.scan(_ERASURE_MARKERS, keys_only=True), KEYS_PER_READ):
         accounts = await users.get(
@@ -164,19 +164,19 @@ async def _check_erased(orders: View, users: View, jobs: DurableJobs) -> None:
         )
         for marker, account in zip(markers, accounts, strict=True):
             if account is not None:
-                users.findings.add(ERASED_EXISTS, account.key, "no account", "an account")
-            user = _last_segment(marker)
-            index = orders.scan(b"%b%b/" % (order_indexes.USERS, user.encode()), keys_only=True)
+                users.findings.add(ERASED_ACCOUNT_EXISTS, account.key, "no account", "an account")
+            user_id = _last_segment(marker)
+            index = orders.scan(b"%b%b/" % (order_indexes.USERS, user_id.encode()), keys_only=True)
             async for entries in batched(index, KEYS_PER_READ):
                 order_ids = [_last_segment(entry).lstrip("0").encode() for entry in entries]
                 order_keys = [b"orders/order/" + order_id for order_id in order_ids]
                 for order in filter(None, await orders.get(order_keys, keys_only=True)):
                     if order.create_revision > marker.create_revision:
-                        orders.findings.add(ERASED_ORDERS, order.key, "no order", f"an order of user {user}")
-                if not jobs.has(FORGET_CUSTOMER_JOB, user):
+                        orders.findings.add(ORDER_AFTER_ERASURE, order.key, "no order", f"an order of user {user_id}")
+                if not jobs.has(FORGET_CUSTOMER_JOB, user_id):
                     address_keys = [ADDRESSES + order_id for order_id in order_ids]
                     for address in filter(None, await orders.get(address_keys, keys_only=True)):
-                        expected = f"no address, or a job {FORGET_CUSTOMER_JOB}/{user}"
+                        expected = f"no address, or a job {FORGET_CUSTOMER_JOB}/{user_id}"
                         orders.findings.add("erased_address", address.key, expected, "an address")
 
 

@@ -19,7 +19,7 @@ from msgspec import Struct
 
 import kvstore
 from services.admin.audit.findings import Findings, declare
-from services.admin.audit.view import View, batches
+from services.admin.audit.view import View, chunks
 from services.contracts.orders import Disputes
 from services.orders.providers.provider import Books, Charge, ChargeEntry, RefundEntry
 from services.orders.records.orders import Payment, Refund, decode_order, decode_payment, decode_refund
@@ -28,7 +28,9 @@ CHARGE_UNKNOWN: Final = declare(
     "charge_unknown",
     "Every charge on the provider's books belongs to a payment that references it, or is fully refunded.",
 )
-CHARGE_TWICE: Final = declare("charge_twice", "No payment or refund appears on the provider's books more than once.")
+DUPLICATE_CHARGE: Final = declare(
+    "charge_twice", "No payment or refund appears on the provider's books more than once."
+)
 CHARGE_AMOUNTS: Final = declare(
     "charge_amounts",
     "A charge's authorised, captured, refunded and charged-back amounts match its payment.",
@@ -57,7 +59,7 @@ _PROVIDER_STATES: Final[dict[str, tuple[str, ...]]] = {
 }  # fmt: skip
 
 
-class OrderMoney(Struct, frozen=True):
+class OrderPayments(Struct, frozen=True):
     """An order's payments and refunds, keyed by number, as of `revision`."""
 
     revision: int
@@ -81,50 +83,55 @@ class BooksPass:
     """
 
     def __init__(
-        self, store: kvstore.Client, books: Books, findings: Findings, charged: Iterable[str], refunded: Iterable[str]
+        self,
+        store: kvstore.Client,
+        books: Books,
+        findings: Findings,
+        expected_charges: Iterable[str],
+        expected_refunds: Iterable[str],
     ) -> None:
         self._view = View(store, 0, findings)
         self._books = books
         self._findings = findings
-        self._charged, self._refunded = set(charged), set(refunded)
-        self.charges = self.refunds = self.foreign = self.unsettled = 0
+        self._unseen_charges, self._unseen_refunds = set(expected_charges), set(expected_refunds)
+        self.charges = self.refunds = self.foreign_count = self.skipped_count = 0
 
     async def run(self) -> None:
         """Compare all charges and refunds. Raises `ProviderUnknown`."""
         seen: set[str] = set()
 
-        def check_charge(entry: ChargeEntry, order: OrderMoney | None) -> None:
+        def check_charge(entry: ChargeEntry, order: OrderPayments | None) -> None:
             order_id, attempt, _ = _parse_key(entry.key)
-            self._charged.discard(f"{order_id}:{attempt}")
+            self._unseen_charges.discard(f"{order_id}:{attempt}")
             self._compare_charge(entry, order.payments.get(attempt) if order is not None else None, order)
 
-        def check_refund(entry: RefundEntry, order: OrderMoney | None) -> None:
+        def check_refund(entry: RefundEntry, order: OrderPayments | None) -> None:
             order_id, _, number = _parse_key(entry.key)
-            self._refunded.discard(f"{order_id}:{number}")
+            self._unseen_refunds.discard(f"{order_id}:{number}")
             self._compare_refund(entry, order)
 
         self.charges = await self._compare_all(self._books.charges, lambda entry: entry.charge.id, check_charge, seen)
         self.refunds = await self._compare_all(self._books.refunds, lambda entry: entry.id, check_refund, seen)
-        for name in sorted(self._charged):
+        for name in sorted(self._unseen_charges):
             self._findings.add(CHARGE_MISSING, b"orders/payment/" + name.encode(), "a charge on the books", "none")
-        for name in sorted(self._refunded):
+        for name in sorted(self._unseen_refunds):
             self._findings.add(CHARGE_MISSING, b"orders/refund/" + name.encode(), "a refund on the books", "none")
 
     async def _compare_all(
         self,
         read_page: Callable[[str], Awaitable[list[E]]],
         get_id: Callable[[E], str],
-        compare: Callable[[E, OrderMoney | None], None],
+        compare: Callable[[E, OrderPayments | None], None],
         seen: set[str],
     ) -> int:
         count, after = 0, ""
         while entries := await read_page(after):
             count += len(entries)
             own_entries = {get_id(entry): entry for entry in entries if _REQUEST_KEY.fullmatch(entry.key)}
-            self.foreign += len(entries) - len(own_entries)
+            self.foreign_count += len(entries) - len(own_entries)
             for entry_id, entry in own_entries.items():
                 if entry.key in seen:
-                    self._findings.add(CHARGE_TWICE, entry.key.encode(), "a single entry", f"duplicate {entry_id}")
+                    self._findings.add(DUPLICATE_CHARGE, entry.key.encode(), "a single entry", f"duplicate {entry_id}")
                 seen.add(entry.key)
             await self._compare_page(own_entries, after, read_page, get_id, compare)
             after = get_id(entries[-1])
@@ -136,7 +143,7 @@ class BooksPass:
         after: str,
         read_page: Callable[[str], Awaitable[list[E]]],
         get_id: Callable[[E], str],
-        compare: Callable[[E, OrderMoney | None], None],
+        compare: Callable[[E, OrderPayments | None], None],
     ) -> None:
         remaining = dict(entries)
         for _ in range(_READ_ATTEMPTS_MAX):
@@ -152,11 +159,11 @@ class BooksPass:
                 if entry_id in current_entries and revisions[order_id] == (order.revision if order is not None else 0):
                     compare(current_entries[entry_id], order)
                     del remaining[entry_id]
-        self.unsettled += len(remaining)
+        self.skipped_count += len(remaining)
 
-    async def _read_orders(self, ids: list[int]) -> dict[int, OrderMoney | None]:
-        money_by_order: dict[int, OrderMoney | None] = {}
-        for batch in batches(ids, _ORDERS_PER_READ):
+    async def _read_orders(self, ids: list[int]) -> dict[int, OrderPayments | None]:
+        payments_by_order: dict[int, OrderPayments | None] = {}
+        for batch in chunks(ids, _ORDERS_PER_READ):
             ranges: list[kvstore.Range] = []
             for order_id in batch:
                 ranges.append(kvstore.Range(b"orders/order/%d" % order_id))
@@ -165,19 +172,19 @@ class BooksPass:
             records = await self._view.read(ranges)
             for index, order_id in enumerate(batch):
                 orders, payments, refunds = records[3 * index : 3 * index + 3]
-                money_by_order[order_id] = self._decode_money(orders[0], payments, refunds) if orders else None
-        return money_by_order
+                payments_by_order[order_id] = self._decode_payments(orders[0], payments, refunds) if orders else None
+        return payments_by_order
 
-    def _decode_money(
+    def _decode_payments(
         self,
         order_record: kvstore.Record,
         payment_records: Iterable[kvstore.Record],
         refund_records: Iterable[kvstore.Record],
-    ) -> OrderMoney:
+    ) -> OrderPayments:
         payments = [self._view.decode(decode_payment, record) for record in payment_records]
         refunds = [self._view.decode(decode_refund, record) for record in refund_records]
         order = self._view.decode(decode_order, order_record)
-        return OrderMoney(
+        return OrderPayments(
             order_record.mod_revision,
             {payment.attempt: payment for payment in payments if payment is not None},
             {refund.number: refund for refund in refunds if refund is not None},
@@ -190,7 +197,7 @@ class BooksPass:
 
     # --- Comparisons --------------------------------------------------------------------------------------------------
 
-    def _compare_charge(self, entry: ChargeEntry, payment: Payment | None, order: OrderMoney | None) -> None:
+    def _compare_charge(self, entry: ChargeEntry, payment: Payment | None, order: OrderPayments | None) -> None:
         key, charge = entry.key.encode(), entry.charge
         if payment is None or order is None:
             if not 0 < charge.captured == charge.refunded:  # staff fully refund charges orphaned by a restore
@@ -213,7 +220,7 @@ class BooksPass:
             return
         self._compare_amounts(key, charge, payment, order)
 
-    def _compare_amounts(self, key: bytes, charge: Charge, payment: Payment, order: OrderMoney) -> None:
+    def _compare_amounts(self, key: bytes, charge: Charge, payment: Payment, order: OrderPayments) -> None:
         refunds = [
             refund for refund in order.refunds.values() if refund.attempt == payment.attempt and not refund.to_credit
         ]
@@ -244,7 +251,7 @@ class BooksPass:
             )
             self._findings.add(CHARGE_AMOUNTS, key, expected, actual)
 
-    def _compare_refund(self, entry: RefundEntry, order: OrderMoney | None) -> None:
+    def _compare_refund(self, entry: RefundEntry, order: OrderPayments | None) -> None:
         _, attempt, number = _parse_key(entry.key)
         refund = order.refunds.get(number) if order is not None else None
         key = entry.key.encode()

@@ -31,12 +31,14 @@ from services.orders.records.products import (
     product_key,
 )
 
-ITEM: Final = declare(
+PRODUCT_ITEM: Final = declare(
     "product_item", "Each SKU belongs to one product, and is sold at the price and on the terms that the product shows."
 )
-HANDLE: Final = declare("product_handle", "Every product's handle is indexed, and resolves to that product.")
-IMAGE: Final = declare("product_picture", "The stored image files are exactly those that products refer to.")
-TREE: Final = declare("category_tree", "Every category has a path to the root, and siblings have distinct names.")
+PRODUCT_HANDLE: Final = declare("product_handle", "Every product's handle is indexed, and resolves to that product.")
+PRODUCT_IMAGE: Final = declare("product_picture", "The stored image files are exactly those that products refer to.")
+CATEGORY_TREE: Final = declare(
+    "category_tree", "Every category has a path to the root, and siblings have distinct names."
+)
 
 
 async def check_catalogue(view: View) -> tuple[int, set[str]]:
@@ -52,27 +54,27 @@ async def check_catalogue(view: View) -> tuple[int, set[str]]:
         if record.key != product_key(product.id):
             view.findings.add(RECORD_KEY, record.key, f"product {product.id}", "a different key")
         if handles.setdefault(handle_key(product.handle), b"%d" % product.id) != b"%d" % product.id:
-            view.findings.add(HANDLE, record.key, "a unique handle", product.handle)
+            view.findings.add(PRODUCT_HANDLE, record.key, "a unique handle", product.handle)
         for image in product.pictures:
             images |= {image_file_key(image.hash, size) for size in ("small", "large")}
             images.add(image_user_key(image.hash, product.id))
         for variant in product.variants:
             if variant.sku in terms:
-                view.findings.add(ITEM, record.key, "unique SKUs", variant.sku)
+                view.findings.add(PRODUCT_ITEM, record.key, "unique SKUs", variant.sku)
             terms[variant.sku] = _advertised_terms(product, variant)
     skus = await _check_items(view, terms)
     ids = set(handles.values())
     async for record in view.scan(FORMER_HANDLES):
         if record.value not in ids:
-            view.findings.add(HANDLE, record.key, "a product id", record.value)
+            view.findings.add(PRODUCT_HANDLE, record.key, "a product id", record.value)
     async for record in view.scan(HANDLES):
         if (expected := handles.pop(record.key, None)) != record.value:
-            view.findings.add(HANDLE, record.key, expected or "no such handle", record.value)
+            view.findings.add(PRODUCT_HANDLE, record.key, expected or "no such handle", record.value)
     for key, product_id in handles.items():
-        view.findings.add(HANDLE, key, product_id, "none")
+        view.findings.add(PRODUCT_HANDLE, key, product_id, "none")
     stored_images = {record.key async for record in view.scan(PICTURES, keys_only=True)}
     for key in sorted(stored_images ^ images):
-        view.findings.add(IMAGE, key, *(("none", "a record") if key in stored_images else ("a record", "none")))
+        view.findings.add(PRODUCT_IMAGE, key, *(("none", "a record") if key in stored_images else ("a record", "none")))
     await _check_categories(view)
     return count, skus
 
@@ -98,13 +100,13 @@ async def _check_items(view: View, terms: dict[str, tuple[object, ...]]) -> set[
             view.findings.add(RECORD_KEY, record.key, item.sku, "a different key")
         if item.sku not in terms:
             if item.is_active or not item.is_removed:
-                view.findings.add(ITEM, record.key, "a removed item", "an item without a product")
+                view.findings.add(PRODUCT_ITEM, record.key, "a removed item", "an item without a product")
         elif item.is_removed or _sale_terms(item) != terms[item.sku]:
             view.findings.add(
-                ITEM, record.key, terms[item.sku], "a removed item" if item.is_removed else _sale_terms(item)
+                PRODUCT_ITEM, record.key, terms[item.sku], "a removed item" if item.is_removed else _sale_terms(item)
             )
     for sku in sorted(terms.keys() - skus):
-        view.findings.add(ITEM, item_key(sku), "an item", "none")
+        view.findings.add(PRODUCT_ITEM, item_key(sku), "an item", "none")
     return skus
 
 
@@ -114,7 +116,7 @@ async def _check_categories(view: View) -> None:
     async for record in view.scan(CATEGORIES):
         if (category := view.decode(decode_category, record)) is not None:
             if (category.parent_id, category.name) in sibling_names:
-                view.findings.add(TREE, record.key, "a unique name", category.name)
+                view.findings.add(CATEGORY_TREE, record.key, "a unique name", category.name)
             sibling_names.add((category.parent_id, category.name))
             tree[category.id] = category
     for category in tree.values():
@@ -123,4 +125,6 @@ async def _check_categories(view: View) -> None:
             seen.add(ancestor_id)
             ancestor_id = tree[ancestor_id].parent_id
         if ancestor_id:
-            view.findings.add(TREE, category_key(category.id), "a path to the root", f"a path ending at {ancestor_id}")
+            view.findings.add(
+                CATEGORY_TREE, category_key(category.id), "a path to the root", f"a path ending at {ancestor_id}"
+            )

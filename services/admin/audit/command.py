@@ -25,8 +25,8 @@ from services.shared.store.connecting import connect_service
 from services.shared.store.owners import Service
 
 EXIT_CLEAN, EXIT_VIOLATIONS, EXIT_ERROR = 0, 1, 2
-_CELL_CHARS: Final = 90  # longer cells are wrapped
-_WIDTH_UNBOUNDED: Final = 100_000  # avoids truncation when the output is not a terminal
+_CELL_WIDTH_MAX: Final = 90  # longer cells are wrapped
+_UNBOUNDED_WIDTH: Final = 100_000  # avoids truncation when the output is not a terminal
 
 
 async def run_audit(
@@ -105,12 +105,12 @@ def print_report(report: Report) -> None:
 
 
 def _print_table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
-    table_columns = (Column(name, overflow="fold", max_width=_CELL_CHARS) for name in columns)
+    table_columns = (Column(name, overflow="fold", max_width=_CELL_WIDTH_MAX) for name in columns)
     table = Table(*table_columns, box=None, pad_edge=False)
     for row in rows:
         # A record may contain control characters, which must not reach the terminal.
         table.add_row(*(Text(cell if cell.isprintable() else ascii(cell)[1:-1]) for cell in row))
-    Console(width=None if sys.stdout.isatty() else _WIDTH_UNBOUNDED).print(table)
+    Console(width=None if sys.stdout.isatty() else _UNBOUNDED_WIDTH).print(table)
 
 
 def _require_books(provider: Provider) -> Books:

@@ -36,11 +36,11 @@ T = TypeVar("T")
 
 
 async def _scan_decoded(
-    view: View, prefix: bytes, kind: type[T], after: str = ""
+    view: View, prefix: bytes, value_type: type[T], after: str = ""
 ) -> AsyncGenerator[tuple[str, T], None]:
     """Yield (key suffix, decoded value) for the records under `prefix`, starting after the key `prefix + after`."""
     async for record in view.scan(prefix, start=after.encode() + b"\0" if after else b""):
-        if (value := view.decode(partial(msgspec.json.decode, type=kind), record)) is not None:
+        if (value := view.decode(partial(msgspec.json.decode, type=value_type), record)) is not None:
             yield record.key[len(prefix) :].decode(errors="replace"), value
 
 
@@ -67,9 +67,9 @@ async def check_ledger(users: View) -> int:
         expected = (line_counts[user], max(0, total) if entry.operation == "hold" else total)
         if (entry.number, entry.available) != expected:
             users.findings.add(CREDIT_STATEMENT, ENTRIES + name.encode(), expected, (entry.number, entry.available))
-    accounts = 0
+    account_count = 0
     async for user, account in _scan_decoded(users, ACCOUNTS, CreditAccount):
-        accounts += 1
+        account_count += 1
         key = ACCOUNTS + user.encode()
         if account.entries != line_counts[user]:
             users.findings.add(CREDIT_STATEMENT, key, f"{line_counts[user]} lines", account.entries)
@@ -83,7 +83,7 @@ async def check_ledger(users: View) -> int:
                 users.findings.add(CREDIT_STATEMENT, key, f"{statement_total} {currency}", balance.available)
     for user, currency in sorted({*net_credit, *held, *statement_totals}):
         users.findings.add(CREDIT_CONSERVED, ACCOUNTS + user.encode(), f"a balance in {currency}", "none")
-    return accounts
+    return account_count
 
 
 def _has_valid_amounts(hold: Hold) -> bool:

@@ -16,7 +16,7 @@ from collections.abc import Container, Mapping
 from typing import Final, NamedTuple
 
 from services.admin.audit.findings import declare
-from services.admin.audit.view import KEYS_PER_READ, View, batches
+from services.admin.audit.view import KEYS_PER_READ, View, chunks
 from services.orders.records.orders import decode_payment
 from services.orders.records.products import decode_product, product_key
 from services.shared.auth.tokens import Role
@@ -25,11 +25,13 @@ from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.users.records import USERS, redacted_user
 
-PRICE: Final = declare(
+UNRECORDED_PRICE: Final = declare(
     "unrecorded_price", "The audit log records every price change, except those made by operator commands."
 )
-ROLE: Final = declare("unrecorded_role", "The audit log records every role change and every new staff account.")
-FORGED: Final = declare(
+UNRECORDED_ROLE: Final = declare(
+    "unrecorded_role", "The audit log records every role change and every new staff account."
+)
+FORGED_ROLE: Final = declare(
     "forged_role", "The order service has accepted no staff action from a user who was never staff."
 )
 ADMIN_REQUIRED: Final = declare(
@@ -55,14 +57,14 @@ class CurrentValue(NamedTuple):
 class AuditTrail:
     """The logged changes to one value.
 
-    `_balance` counts how often each value appears as the new value, minus how often as the old one. `unrecorded` is the
+    `_balance` counts how often each value appears as the new value, minus how often as the old one. `unlogged_writes` is the
     number of unlogged writes by operator commands, each of which may have changed the value.
     """
 
     def __init__(self) -> None:
         self._balance: Counter[object] = Counter()
         self._new_values: set[object] = set()
-        self.unrecorded = 0
+        self.unlogged_writes = 0
 
     def add(self, before: object, after: object, *, is_expired: bool) -> None:
         self._balance[before] -= 1
@@ -72,15 +74,15 @@ class AuditTrail:
     def leads_to(self, current: CurrentValue) -> bool:
         """Return whether the changes form a chain that ends at the current value."""
         gaps = (self._balance - Counter([current.value])).total()
-        unrecorded = self.unrecorded + (not current.is_recorded)
-        return gaps <= unrecorded and (unrecorded > 0 or current.value in self._new_values)
+        allowed_gaps = self.unlogged_writes + (not current.is_recorded)
+        return gaps <= allowed_gaps and (allowed_gaps > 0 or current.value in self._new_values)
 
 
 async def check_recorded_changes(orders: View, users: View) -> int:
     """Check all logged price and role changes, and return their count. `users` must not be older than `orders`."""
     # Keyed by product id and SKU.
     prices: defaultdict[int, defaultdict[str, AuditTrail]] = defaultdict(lambda: defaultdict(AuditTrail))
-    unrecorded: Counter[int] = Counter()
+    unlogged_writes: Counter[int] = Counter()
     roles: defaultdict[str, AuditTrail] = defaultdict(AuditTrail)
     staff_actions: dict[int, bytes] = {}  # user id -> the key of an entry that requires staff
     admin_actions: dict[int, bytes] = {}  # user id -> the key of an entry that requires an admin
@@ -95,7 +97,7 @@ async def check_recorded_changes(orders: View, users: View) -> int:
         kind, _, target_id = entry.target.partition("/")
         if kind != "products" or not target_id.isdecimal():
             continue
-        unrecorded[int(target_id)] += entry.before.get("changed_by") == 0
+        unlogged_writes[int(target_id)] += entry.before.get("changed_by") == 0
         for sku, after in entry.after.get("variants", {}).items():
             if after is None or "price" in after:  # the price of a nonexistent variant is None
                 before = entry.before.get("variants", {}).get(sku)
@@ -116,7 +118,7 @@ async def check_recorded_changes(orders: View, users: View) -> int:
             admin_actions.pop(entry.subject, None)
         roles[f"users/user/{entry.subject}"].add(*change, is_expired=entry.at_ms < oldest_ms)
         count += 1
-    await _compare_prices(orders, prices, unrecorded)
+    await _compare_prices(orders, prices, unlogged_writes)
     await _compare_roles(users, roles)
     await _check_actors(users, roles, staff_actions, admin_actions, oldest_ms)
     return count
@@ -134,9 +136,13 @@ async def _check_actors(
         if record.key.decode(errors="replace") in roles or (user := users.decode(redacted_user, record)) is None:
             continue
         if user.role is not Role.CUSTOMER and user.created_ms >= oldest_ms:
-            users.findings.add(ROLE, record.key, "an entry granting the role", f"unlogged role {user.role.value}")
+            users.findings.add(
+                UNRECORDED_ROLE, record.key, "an entry granting the role", f"unlogged role {user.role.value}"
+            )
         elif user.role is Role.CUSTOMER and user.id in staff_actions:
-            users.findings.add(FORGED, staff_actions[user.id], "an action by staff", f"an action by customer {user.id}")
+            users.findings.add(
+                FORGED_ROLE, staff_actions[user.id], "an action by staff", f"an action by customer {user.id}"
+            )
 
 
 async def _needs_admin(orders: View, entry: AuditEntry) -> bool:
@@ -149,24 +155,28 @@ async def _needs_admin(orders: View, entry: AuditEntry) -> bool:
     return any([(payment := orders.decode(decode_payment, record)) and payment.reference async for record in payments])
 
 
-async def _compare_prices(view: View, trails: Mapping[int, Mapping[str, AuditTrail]], unrecorded: Counter[int]) -> None:
-    """Compare the trails with the current prices. `unrecorded` counts operator writes per product."""
-    for ids in batches(list(trails), KEYS_PER_READ):
+async def _compare_prices(
+    view: View, trails: Mapping[int, Mapping[str, AuditTrail]], unlogged_writes: Counter[int]
+) -> None:
+    """Compare the trails with the current prices. `unlogged_writes` counts operator writes per product."""
+    for ids in chunks(list(trails), KEYS_PER_READ):
         for record in filter(None, await view.get([product_key(product_id) for product_id in ids])):
             if (product := view.decode(decode_product, record)) is None:
                 continue
             prices = {variant.sku: variant.price for variant in product.variants}
             for sku, trail in trails[product.id].items():
-                trail.unrecorded = unrecorded[product.id]
+                trail.unlogged_writes = unlogged_writes[product.id]
                 if not trail.leads_to(CurrentValue(prices.get(sku), product.changed_by > 0)):
                     actual = f"unlogged price {prices.get(sku)} for {sku}"
-                    view.findings.add(PRICE, record.key, "an entry for each change", actual)
+                    view.findings.add(UNRECORDED_PRICE, record.key, "an entry for each change", actual)
 
 
 async def _compare_roles(view: View, trails: Mapping[str, AuditTrail]) -> None:
     """Compare the trails, indexed by account key, with the current roles. Erased accounts are skipped."""
-    for keys in batches(list(trails), KEYS_PER_READ):
+    for keys in chunks(list(trails), KEYS_PER_READ):
         for record in filter(None, await view.get([key.encode() for key in keys])):
             user = view.decode(redacted_user, record)
             if user is not None and not trails[record.key.decode()].leads_to(CurrentValue(user.role.value, True)):
-                view.findings.add(ROLE, record.key, "an entry for each change", f"unlogged role {user.role.value}")
+                view.findings.add(
+                    UNRECORDED_ROLE, record.key, "an entry for each change", f"unlogged role {user.role.value}"
+                )

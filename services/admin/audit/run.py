@@ -50,12 +50,12 @@ from services.shared.store.owners import Service
 from services.users.migrations import MIGRATIONS as USER_MIGRATIONS
 
 # Three compactions in a row mean that the store retains too little history for its size.
-RUNS_MAX: Final = 3
+ATTEMPTS_MAX: Final = 3
 _SCANNED_PREFIXES: Final = (
     orders.ORDERS, ADDRESSES, NOTES, *(prefix for prefix, _ in orders.PARTS.values()),
     order_indexes.STATES, order_indexes.USERS, order_indexes.ATTENTION, order_indexes.OPEN_RETURNS,
     STOCK, UNITS, PRODUCTS, ITEMS, HANDLES, FORMER_HANDLES, PICTURES, CATEGORIES,
-    responses.RESPONSES, responses.CARTS, missing_jobs.JOBS, missing_jobs.PARKED,
+    responses.RESPONSES, responses.CARTS, missing_jobs.JOBS, missing_jobs.DEAD_LETTERS,
     entries_prefix(Service.ORDERS), DOCUMENTS, SUMMARIES, PENDING_DOCUMENTS, FAILED_DOCUMENTS, MOVEMENTS,
 )  # fmt: skip
 
@@ -99,10 +99,10 @@ async def audit(
     Pass `users_store` if the user service has a separate store. `declined_cards` must match the order service's limit.
     Raises `CannotAudit`, `ProviderUnknown` or `KvError` on failure, including when migrations are pending.
     """
-    start_s = time.monotonic()
+    started_at = time.monotonic()
     await ORDER_MIGRATIONS.check(store)
     await USER_MIGRATIONS.check(users_store or store)
-    for attempt in range(1, RUNS_MAX + 1):
+    for attempt in range(1, ATTEMPTS_MAX + 1):
         try:
             report = await _run(
                 store,
@@ -115,9 +115,9 @@ async def audit(
             if error.code != "revision_compacted":
                 raise
         else:
-            duration_s = round(time.monotonic() - start_s, 3)
+            duration_s = round(time.monotonic() - started_at, 3)
             return msgspec.structs.replace(report, runs=attempt, duration_s=duration_s)
-    raise CannotAudit(f"the audited revision was compacted {RUNS_MAX} times: increase --history-age on the nodes")
+    raise CannotAudit(f"the audited revision was compacted {ATTEMPTS_MAX} times: increase --history-age on the nodes")
 
 
 async def _run(
@@ -162,19 +162,19 @@ async def _run(
     checked["accounts with credit"] = await check_ledger(users)
     await check_encrypted(views)
     checked["jobs due"], checked["jobs parked"] = len(jobs.due), len(jobs.parked)
-    unsettled = 0
+    skipped_count = 0
     for names, provider in {provider.method.names_on_books: provider for provider in all_books}.items():
-        charged = [payment for name in names for payment in order_pass.charged[name]]
-        refunded = [refund for name in names for refund in order_pass.refunded[name]]
-        books_pass = BooksPass(store, provider, findings, charged, refunded)
+        expected_charges = [payment for name in names for payment in order_pass.expected_charges[name]]
+        expected_refunds = [refund for name in names for refund in order_pass.expected_refunds[name]]
+        books_pass = BooksPass(store, provider, findings, expected_charges, expected_refunds)
         await books_pass.run()
         for label, count in (
             ("charges on the books", books_pass.charges),
             ("refunds on the books", books_pass.refunds),
-            ("charges of others", books_pass.foreign),
+            ("charges of others", books_pass.foreign_count),
         ):
             checked[label] = checked.get(label, 0) + count
-        unsettled += books_pass.unsettled
+        skipped_count += books_pass.skipped_count
     return Report(
         revision=revision,
         is_clean=findings.total == 0,
@@ -183,7 +183,7 @@ async def _run(
         counts=dict(sorted(findings.counts.items())),
         violations=findings.violations,
         with_books=bool(books),
-        books_unsettled=unsettled,
+        books_unsettled=skipped_count,
         runs=1,
         duration_s=0.0,
     )

@@ -30,7 +30,9 @@ from services.orders.records.settings import (
 )
 from services.orders.staff.api_keys import API_KEYS, decode_api_key
 
-LOGO: Final = declare("shop_logo", "The stored logo and banner files are exactly those that the settings refer to.")
+SHOP_LOGO: Final = declare(
+    "shop_logo", "The stored logo and banner files are exactly those that the settings refer to."
+)
 EMAIL_CURSOR: Final = declare(
     "email_cursor", "The email cursor is neither ahead of the event log nor behind its retained events."
 )
@@ -42,12 +44,12 @@ async def check_shop(view: View) -> None:
     shop = StoredShop() if identity is None else view.decode(decode_shop, identity)
     actual_hash = "" if logo is None else logo_hash(logo.value)
     if shop is not None and shop.logo != actual_hash:
-        view.findings.add(LOGO, LOGO_KEY, shop.logo or "no logo", actual_hash or "no logo")
+        view.findings.add(SHOP_LOGO, LOGO_KEY, shop.logo or "no logo", actual_hash or "no logo")
     settings, banner = await view.get([HOME_KEY, BANNER_KEY])
     home = StoredHome() if settings is None else view.decode(decode_home, settings)
     actual_hash = "" if banner is None else logo_hash(banner.value)
     if home is not None and home.banner != actual_hash:
-        view.findings.add(LOGO, BANNER_KEY, home.banner or "no banner", actual_hash or "no banner")
+        view.findings.add(SHOP_LOGO, BANNER_KEY, home.banner or "no banner", actual_hash or "no banner")
     async for record in view.scan(TEXTS):
         view.decode(decode_text, record)
     async for record in view.scan(TITLES):
@@ -70,12 +72,12 @@ async def check_shop(view: View) -> None:
 
 
 async def _check_email_cursor(view: View) -> None:
-    record, swept = await view.get([UNSENT_KEY, EVENT_LOG.swept_key])
-    unsent = None if record is None else view.decode(decode_unsent, record)
-    if record is None or unsent is None:
+    record, sweep_marker = await view.get([UNSENT_KEY, EVENT_LOG.swept_key])
+    email_cursor = None if record is None else view.decode(decode_unsent, record)
+    if record is None or email_cursor is None:
         return
     prefix = EVENT_LOG.prefix.decode()
-    lowest = "" if swept is None else prefix + swept.value.decode(errors="replace").rsplit("-", 2)[0]
+    lowest = "" if sweep_marker is None else prefix + sweep_marker.value.decode(errors="replace").rsplit("-", 2)[0]
     end = f"{prefix}{record.mod_revision:019d}"  # the cursor is written after the events that it covers
-    if unsent.after and not lowest <= unsent.after < end:  # without a cursor, the whole log is read
-        view.findings.add(EMAIL_CURSOR, UNSENT_KEY, f"from {lowest or 'the start'} to {end}", unsent.after)
+    if email_cursor.after and not lowest <= email_cursor.after < end:  # without a cursor, the whole log is read
+        view.findings.add(EMAIL_CURSOR, UNSENT_KEY, f"from {lowest or 'the start'} to {end}", email_cursor.after)

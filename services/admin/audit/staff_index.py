@@ -26,13 +26,13 @@ _FLAG_BITS: Final = {"capture": 2, "shipment": 4, "delivery": 8, "personal data"
 
 async def check_staff_index(view: View) -> int:
     """Compare the index entries with their orders, and return the number of entries."""
-    (stored,) = await view.get([POSITION_KEY])
-    position = None if stored is None else view.decode(decode_position, stored)
+    (position_record,) = await view.get([POSITION_KEY])
+    position = None if position_record is None else view.decode(decode_position, position_record)
     if position is None or position.next_order:  # the index has not been fully built yet
         return 0
-    changed: set[object] = set()
+    changed_ids: set[object] = set()
     async for record in view.scan(EVENT_LOG.prefix, start=position.event.encode() + b"\0"):
-        changed.update(event.data.get("order_id") for event in EVENT_LOG.events_of(record))
+        changed_ids.update(event.data.get("order_id") for event in EVENT_LOG.events_of(record))
     flags_by_order = await _read_flags(view)
     count = len(flags_by_order)
     async for batch in batched(view.scan(b"orders/order/"), KEYS_PER_READ):
@@ -48,7 +48,7 @@ async def check_staff_index(view: View) -> int:
                 if not any(map(GrantTotals(order, filter(None, grants)).shippable, order.lines)):
                     expected.remove("shipment")
             actual = "no entry" if flags is None else [name for name, bit in _FLAG_BITS.items() if flags & bit]
-            if order.id not in changed and actual != expected:
+            if order.id not in changed_ids and actual != expected:
                 view.findings.add(STAFF_INDEX, BLOCKS, f"order {order.id} with {expected}", actual)
     for order_id in flags_by_order:
         view.findings.add(STAFF_INDEX, BLOCKS, "an order for every entry", f"no order {order_id}")

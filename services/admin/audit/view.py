@@ -16,7 +16,7 @@ from services.shared.store.records import read_ranges
 
 # This many orders of a few KB each fit in a 1 MiB response. If they are larger, `read_ranges` splits the request.
 KEYS_PER_READ: Final = 40
-PAGE_RECORDS: Final = 500
+SCAN_PAGE_SIZE: Final = 500
 
 UNREADABLE: Final = declare("unreadable", "Every record can be decoded as the type that its key implies.")
 RECORD_KEY: Final = declare("record_key", "Every record's key matches its content.")
@@ -53,18 +53,18 @@ class View:
             kvstore.prefix_end(prefix),
             revision=self.revision,
             keys_only=keys_only,
-            page_records=PAGE_RECORDS,
+            page_records=SCAN_PAGE_SIZE,
         )
         async for record in records:
             self._scanned += 1
-            if self._progress is not None and self._scanned % PAGE_RECORDS == 0:
+            if self._progress is not None and self._scanned % SCAN_PAGE_SIZE == 0:
                 self._progress(self._scanned, self._total)
             yield record
 
     async def get(self, keys: Sequence[bytes], *, keys_only: bool = False) -> list[kvstore.Record | None]:
         """Return the record for each key, with None for missing keys."""
         results: list[kvstore.Record | None] = []
-        for batch in batches(keys, KEYS_PER_READ):
+        for batch in chunks(keys, KEYS_PER_READ):
             ranges = [kvstore.Range(key, revision=self.revision, keys_only=keys_only) for key in batch]
             results += [records[0] if records else None for records in await self.read(ranges)]
         return results
@@ -104,14 +104,14 @@ class GroupedScan:
         self._next: kvstore.Record | None = None
         self._started = False
 
-    async def take(self, order: bytes) -> list[kvstore.Record]:
+    async def take(self, order_id: bytes) -> list[kvstore.Record]:
         """Return an order's records. Orders must be requested in ascending key order."""
         if not self._started:
             self._started = True
             await self._advance()
         records: list[kvstore.Record] = []
-        while self._next is not None and (owner := self._owner(self._next)) <= order:
-            if owner == order:
+        while self._next is not None and (owner := self._owner(self._next)) <= order_id:
+            if owner == order_id:
                 records.append(self._next)
             else:
                 self._on_orphan(self._next)
@@ -129,7 +129,7 @@ class GroupedScan:
         self._next = await anext(self._records, None)
 
 
-def batches(items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
+def chunks(items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
     """Split a sequence into parts of at most `size` items."""
     for start in range(0, len(items), size):
         yield items[start : start + size]

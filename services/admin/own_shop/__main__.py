@@ -22,11 +22,11 @@ from services.admin.own_shop.archive import ERASURES, ensure_keys
 from services.admin.own_shop.backup import require_disk
 from services.admin.own_shop.layout import (
     CLIENT_PORT_OFFSET,
-    FIRST_ADMIN,
-    KEYS,
+    FIRST_ADMIN_MARKER,
+    KEYS_FILE,
     SERVER_DIR,
     SETTINGS,
-    TRIAL,
+    TRIAL_MARKER,
     exit_if_installed,
     exit_if_store_missing,
     local_backups,
@@ -45,7 +45,7 @@ from services.shared.private_files import ADMIN, access_key, make_private_direct
 from services.shared.serving.serve import CannotServe, is_loopback
 from services.shared.time_zone import shop_zone
 
-_WELCOME: Final = "welcome"
+_WELCOME_PROCESS: Final = "welcome"
 # These override both the settings file and the environment. SHOP_IS_TRIAL disables webhooks (services/shared/events).
 _TRIAL_OVERRIDES: Final = {"MAIL_URL": "", "PAYMENT_PROVIDERS": "", "SHOP_IS_TRIAL": "1"}
 
@@ -62,9 +62,9 @@ def main(email: str, directory: Path, port: int, store_port: int) -> None:
     """Run your own shop until you press Ctrl-C. The first run creates an empty shop."""
     exit_if_installed(directory)
     exit_if_store_missing(directory)
-    if (directory / TRIAL).exists() and SERVER_DIR.exists():
+    if (directory / TRIAL_MARKER).exists() and SERVER_DIR.exists():
         sys.exit("This server's proxy would expose the trial to your customers. Run it on another machine.")
-    if (directory / FIRST_ADMIN).exists():
+    if (directory / FIRST_ADMIN_MARKER).exists():
         email = ""
     elif email_or_none(email) is None:
         sys.exit("An email address is required to create your admin account: make shop EMAIL=you@example.com")
@@ -83,7 +83,7 @@ def main(email: str, directory: Path, port: int, store_port: int) -> None:
         "SHOP_URL": f"http://127.0.0.1:{port}",
         "STORE_CREDIT_URL": f"http://127.0.0.1:{port + 1}",
     }
-    if code := supervise(processes, defaults | variables, _WELCOME, directory, restarts=True):
+    if code := supervise(processes, defaults | variables, _WELCOME_PROCESS, directory, auto_restart=True):
         sys.exit(code)
     click.echo("\nStopped. Run `make shop` to resume with the same data.")
 
@@ -102,7 +102,7 @@ def load_settings() -> dict[str, str]:
     Raises OSError, ValueError, `CannotServe` or `kvstore.StartupError`.
     """
     sys.path.insert(0, os.getcwd())  # import custom providers from here, as the services do
-    os.environ.update(read_settings(SETTINGS) | (_TRIAL_OVERRIDES if TRIAL.exists() else {}))
+    os.environ.update(read_settings(SETTINGS) | (_TRIAL_OVERRIDES if TRIAL_MARKER.exists() else {}))
     check_paths(os.environ)
     os.environ["SHOP_OVERLAY"] = "overlay"
     return validate_environment()
@@ -133,25 +133,27 @@ def validate_environment() -> dict[str, str]:
 
 def prepare_backups(directory: Path, target: str) -> None:
     """Create the backup keys, and print advice for the owner. A missing backup disk only causes a warning."""
-    if TRIAL.exists():
+    if TRIAL_MARKER.exists():
         click.echo("This is a trial, without emails, webhooks, payments or backups. Delete this clone afterwards.")
         return
     ensure_keys(Path())
     # Backups require the list of erased accounts. Create it only on the first run, because recreating it later would
     # hide the fact that it was lost.
-    if not FIRST_ADMIN.exists():
+    if not FIRST_ADMIN_MARKER.exists():
         open(ERASURES, "ab", opener=private_opener).close()
-    click.echo(f"Keep a copy of {directory / KEYS} in a safe place. Backups cannot be restored without it.")
-    local = local_backups(Path.cwd())
+    click.echo(f"Keep a copy of {directory / KEYS_FILE} in a safe place. Backups cannot be restored without it.")
+    default_target = local_backups(Path.cwd())
     try:
-        require_disk(Path(target or local), local)
+        require_disk(Path(target or default_target), default_target)
     except kvstore.StartupError as error:
         click.echo(f"Warning: the shop is not being backed up: {error.message}.")
     else:
         if not target or os.stat(target).st_dev == MAIN_STORE.directory.stat().st_dev:
             click.echo("Warning: the backups are on the same disk as the shop. Set BACKUP_DIRECTORY to another disk.")
-    for replaced in replaced_directories(Path.cwd()):
-        click.echo(f"Delete {replaced} once you have checked the restore. Erasures do not apply to its personal data.")
+    for old_directory in replaced_directories(Path.cwd()):
+        click.echo(
+            f"Delete {old_directory} once you have checked the restore. Erasures do not apply to its personal data."
+        )
 
 
 def check_payments(variables: Mapping[str, str]) -> None:
@@ -182,14 +184,14 @@ def _build_commands(variables: dict[str, str], email: str, port: int, store_port
     store = LocalStore(MAIN_STORE.directory, f"127.0.0.1:{store_port + CLIENT_PORT_OFFSET}")
     access_key(store.access, ADMIN)  # the store is bootstrapped with this key
     pages, users, orders = (f"http://127.0.0.1:{port + offset}" for offset in range(3))
-    credit = "--store-credit" if "store_credit" in variables.get("PAYMENT_PROVIDERS", "").split() else ""
-    proxy = "--trusted-proxy 127.0.0.1"
+    credit_option = "--store-credit" if "store_credit" in variables.get("PAYMENT_PROVIDERS", "").split() else ""
+    proxy_option = "--trusted-proxy 127.0.0.1"
     arguments = {
-        "users": f"--port {port + 1} --orders-url {orders} {proxy} {credit}",
+        "users": f"--port {port + 1} --orders-url {orders} {proxy_option} {credit_option}",
         # No --email-directory: customers would be asked to confirm orders through emails that are never sent.
-        "orders": f"--port {port + 2} --users-url {users} {proxy}",
+        "orders": f"--port {port + 2} --users-url {users} {proxy_option}",
         "worker": "",
-        "pages": f"--port {port} --users-url {users} --orders-url {orders} {proxy}",
+        "pages": f"--port {port} --users-url {users} --orders-url {orders} {proxy_option}",
     }
     if public_url := variables.get("SHOP_URL"):
         arguments["pages"] += f" --public-url {shlex.quote(public_url)}"
@@ -201,11 +203,11 @@ def _build_commands(variables: dict[str, str], email: str, port: int, store_port
             for name, options in arguments.items()
         },
         "backup": f"services.admin.own_shop.backup --endpoints {shlex.quote(store.url(SHOP_BACKUP))}",
-        _WELCOME: shlex.join(
-            ["services.admin.own_shop.welcome", store.endpoints, email, str(FIRST_ADMIN), pages, users, orders]
+        _WELCOME_PROCESS: shlex.join(
+            ["services.admin.own_shop.welcome", store.endpoints, email, str(FIRST_ADMIN_MARKER), pages, users, orders]
         ),
     }
-    if TRIAL.exists():
+    if TRIAL_MARKER.exists():
         del commands["worker"], commands["backup"]
     return {name: f"{shlex.quote(sys.executable)} -m {command}" for name, command in commands.items()}
 

@@ -30,7 +30,7 @@ import msgspec
 import pyrage
 
 import kvstore
-from services.admin.own_shop.layout import FIRST_ADMIN, KEYS, SETTINGS, TOKEN
+from services.admin.own_shop.layout import FIRST_ADMIN_MARKER, KEYS_FILE, SETTINGS, TOKEN_FILE
 from services.shared.overlay import overlay_files
 from services.shared.private_files import SECRETS, replace_file
 from services.shared.store.master_keys import MASTER_KEY
@@ -39,10 +39,19 @@ from services.shared.untrusted_files import read_inside
 ERASURES: Final = "data/erased-accounts"
 SAVED_AT: Final = "saved-at"  # a pseudo-file added by `unpack`: Unix time in ms, or 0 for archives from 2.0.0
 MASTER_KEYS: Final = tuple(str(SECRETS / name) for name in MASTER_KEY.values())
-_INCLUDE_PATTERNS: Final = (SETTINGS, "overlay", "*.py", SECRETS, "data/access", ERASURES, FIRST_ADMIN, TOKEN)
+_INCLUDE_PATTERNS: Final = (
+    SETTINGS,
+    "overlay",
+    "*.py",
+    SECRETS,
+    "data/access",
+    ERASURES,
+    FIRST_ADMIN_MARKER,
+    TOKEN_FILE,
+)
 _MANIFEST: Final = "store/MANIFEST"
-_BYTES_MAX: Final = 100 * 2**20  # the archive is built in memory, and rebuilt after every erasure
-_READ_BYTES_MAX: Final = 2 * _BYTES_MAX  # leaves room for zip and age headers
+_ARCHIVE_BYTES_MAX: Final = 100 * 2**20  # the archive is built in memory, and rebuilt after every erasure
+_READ_BYTES_MAX: Final = 2 * _ARCHIVE_BYTES_MAX  # leaves room for zip and age headers
 _TimeMs = Annotated[int, msgspec.Meta(ge=0, lt=2**47)]  # larger values may not be valid dates
 
 
@@ -77,15 +86,17 @@ def ensure_keys(shop_dir: Path) -> None:
     Raises `kvstore.StartupError` if keys that were in use are missing, because generating new ones would silently
     invalidate the owner's copy. May also raise OSError.
     """
-    if not (shop_dir / KEYS).exists():
+    if not (shop_dir / KEYS_FILE).exists():
         if (marker := shop_dir / "data/backup-cluster-id").exists():
             message = (
-                f"{KEYS} is missing: restore your copy. To generate new keys instead, delete {marker}, and remove the "
+                f"{KEYS_FILE} is missing: restore your copy. To generate new keys instead, delete {marker}, and remove the "
                 "old backups later"
             )
             raise kvstore.StartupError(message, code="key_unusable")
         keys = "".join(f"{pyrage.x25519.Identity.generate()}\n" for _ in range(2))
-        replace_file(shop_dir / KEYS, f"# Keep a copy of these keys, separately from the backups.\n{keys}".encode())
+        replace_file(
+            shop_dir / KEYS_FILE, f"# Keep a copy of these keys, separately from the backups.\n{keys}".encode()
+        )
 
 
 class Keys:
@@ -95,15 +106,15 @@ class Keys:
         try:
             store_identity, self._files_identity = map(pyrage.x25519.Identity.from_str, words)
         except (ValueError, pyrage.IdentityError):
-            message = f"{path} is damaged or is not a {KEYS} file: use your saved copy"
+            message = f"{path} is damaged or is not a {KEYS_FILE} file: use your saved copy"
             raise kvstore.StartupError(message, code="key_unusable") from None
         self.recipient = str(store_identity.to_public())
         self.shop = f"shop-{hashlib.sha256(self.recipient.encode()).hexdigest()[:12]}"
 
     def pack(self, shop_dir: Path, files: list[Path], saved_ms: int = 0) -> bytes:
         """Return an encrypted archive of `files`. Raises OSError or `kvstore.StartupError`."""
-        if sum(path.stat().st_size for path in files) > _BYTES_MAX:
-            raise kvstore.StartupError(f"the shop's files exceed {_BYTES_MAX >> 20} MiB: shrink the overlay")
+        if sum(path.stat().st_size for path in files) > _ARCHIVE_BYTES_MAX:
+            raise kvstore.StartupError(f"the shop's files exceed {_ARCHIVE_BYTES_MAX >> 20} MiB: shrink the overlay")
         with ZipFile(buffer := io.BytesIO(), "w", ZIP_DEFLATED) as archive:
             archive.comment = b"%d" % saved_ms
             for path in files:

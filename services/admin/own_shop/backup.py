@@ -35,7 +35,7 @@ from services.admin.own_shop.archive import (
     list_archives,
     list_series,
 )
-from services.admin.own_shop.layout import KEYS, KVSTORE, SETTINGS, local_backups
+from services.admin.own_shop.layout import KEYS_FILE, KVSTORE_COMMAND, SETTINGS, local_backups
 from services.orders.records.backups import BACKUP_KEY, StoredBackup, is_nearly_full
 from services.shared.command_line import Command
 from services.shared.private_files import SECRETS, make_private_directory, replace_file
@@ -50,13 +50,13 @@ from services.shared.untrusted_files import open_inside, read_inside
 _DAY_S: Final = 24 * 3600
 # A generation spans up to 8 days and is retained for 7 more, well within the 30 days promised for erasure.
 _RETENTION_S: Final = 7 * _DAY_S
-_POLL_S: Final = 1.0  # short, so that the erasure list is backed up as promptly as the store
-_RETRY_S: Final = 10.0  # minimum interval between attempts, each of which spawns processes
+_POLL_INTERVAL_S: Final = 1.0  # short, so that the erasure list is backed up as promptly as the store
+_RETRY_INTERVAL_S: Final = 10.0  # minimum interval between attempts, each of which spawns processes
 _GENERATIONS_MAX: Final = 4  # per cluster, so that a faulty disk that fails every check does not fill up
 # Keep reporting damage after a repair, because the order service must see it twice before it alerts the owner.
-_DAMAGE_REPORT_S: Final = 180.0
+_DAMAGE_REPORT_DURATION_S: Final = 180.0
 _REPAIR_MARKER: Final = "repair"  # a file in the new generation, so that damage is still reported after a restart
-_GENERATION: Final = re.compile(r".+-[0-9a-f]{8}(\.[0-9]+)?")
+_GENERATION_PATTERN: Final = re.compile(r".+-[0-9a-f]{8}(\.[0-9]+)?")
 _FSTAB: Final = Path("/etc/fstab")
 
 log = structlog.get_logger("services.backup")
@@ -67,11 +67,11 @@ class Backup:
 
     def __init__(self, endpoints: str, shop_dir: Path, target: Path) -> None:
         self._endpoints, self._shop_dir, self._target = endpoints, shop_dir, target
-        self._local = local_backups(shop_dir)
-        self._keys = Keys(shop_dir / KEYS)
+        self._default_target = local_backups(shop_dir)
+        self._keys = Keys(shop_dir / KEYS_FILE)
         self._write_key = ""  # lets the follower encrypt backups, but not decrypt them
         self._archived_state: object = None  # the newest archive's path, and the metadata of its files
-        self._saved_ms = 0
+        self._saved_at_ms = 0
         self._has_check_failed = False
 
     async def run(self) -> None:
@@ -80,7 +80,7 @@ class Backup:
         assert task is not None
         async with connect_service(self._endpoints, "backup") as store:
             while True:
-                retry_at_s, has_failed = time.monotonic() + _RETRY_S, False
+                retry_at_s, has_failed = time.monotonic() + _RETRY_INTERVAL_S, False
                 try:
                     await self._follow(store, self.generation(await _wait_for_cluster_id(store)))
                 except* (OSError, kvstore.KvError) as errors:
@@ -105,7 +105,7 @@ class Backup:
         return max(list_series(first), key=generation_number, default=first)
 
     async def _follow(self, store: kvstore.Client, generation: Path) -> None:
-        require_disk(self._target, self._local)
+        require_disk(self._target, self._default_target)
         _reject_links(generation)
         try:
             Generation.read(generation)
@@ -119,26 +119,26 @@ class Backup:
             tasks.create_task(self._verify_periodically(generation))
             last_error, label = "", 0
             while follower.returncode is None:
-                require_disk(self._target, self._local)
+                require_disk(self._target, self._default_target)
                 _reject_links(generation)
                 error = self.save_files(generation)  # the store backup continues if this fails
-                if label != self._saved_ms:
-                    follower.stdin.write(b"%d\n" % (label := self._saved_ms))
+                if label != self._saved_at_ms:
+                    follower.stdin.write(b"%d\n" % (label := self._saved_at_ms))
                 if error and error != last_error:
                     log.error("failed to back up the shop's files", error=error)
                 last_error, disk = error, shutil.disk_usage(self._target)
                 status = StoredBackup(
                     has_failed=bool(error) or self._has_check_failed or (generation / _REPAIR_MARKER).exists(),
                     is_on_same_disk=self._target.stat().st_dev == (self._shop_dir / "data").stat().st_dev,
-                    has_directory=self._target != self._local,
+                    has_directory=self._target != self._default_target,
                     is_disk_full=is_nearly_full(disk.free, disk.total),
                 )
                 await _report_status(store, status)
-                await asyncio.sleep(_POLL_S)
+                await asyncio.sleep(_POLL_INTERVAL_S)
             raise kvstore.StartupError(f"`kvstore backup --follow` exited with code {follower.returncode}")
 
     async def _derive_write_key(self) -> str:
-        async with self._spawn_backup("--print-write-key", self._shop_dir / KEYS, output=PIPE) as process:
+        async with self._spawn_backup("--print-write-key", self._shop_dir / KEYS_FILE, output=PIPE) as process:
             write_key, error = map(os.fsdecode, await process.communicate())
         if process.returncode:
             raise kvstore.StartupError(error, code="key_unusable")
@@ -161,14 +161,14 @@ class Backup:
             state = archive, [(path, path.stat().st_ctime_ns, path.stat().st_size) for path in files]
             if state != self._archived_state or not archive.exists():
                 _write(archive, self._keys.pack(self._shop_dir, files, saved_ms := now_ms()))
-                self._archived_state, self._saved_ms = state, saved_ms
+                self._archived_state, self._saved_at_ms = state, saved_ms
         except (OSError, kvstore.StartupError) as error:
             return str(error)
         return ""
 
     async def _verify_periodically(self, generation: Path) -> None:
         while not is_restorable(generation):  # noqa: ASYNC110
-            await asyncio.sleep(_POLL_S)  # poll, because the follower is a separate process
+            await asyncio.sleep(_POLL_INTERVAL_S)  # poll, because the follower is a separate process
         while True:
             try:
                 await self.check(generation)
@@ -185,7 +185,7 @@ class Backup:
                 log.error("failed to delete old backups", error=str(error))
                 self._has_check_failed = True
             if (generation / _REPAIR_MARKER).exists():
-                await asyncio.sleep(_DAMAGE_REPORT_S)
+                await asyncio.sleep(_DAMAGE_REPORT_DURATION_S)
                 with suppress(FileNotFoundError):
                     _delete(os.unlink, generation.parents[1], generation / _REPAIR_MARKER)
             await asyncio.sleep(_DAY_S)
@@ -193,9 +193,9 @@ class Backup:
     async def check(self, generation: Path) -> None:
         """Verify a generation by decrypting and reading all of it. Raises OSError or `kvstore.StartupError`."""
         _reject_links(generation)
-        newest_ms = self._saved_ms
+        newest_ms = self._saved_at_ms
         times = [(await asyncio.to_thread(self._keys.unpack, path))[SAVED_AT] for path in list_archives(generation)]
-        options = ("--identity", self._shop_dir / KEYS)
+        options = ("--identity", self._shop_dir / KEYS_FILE)
         async with self._spawn_backup("--check", generation / "store", *options, output=PIPE) as checker:
             result = b"".join(await checker.communicate()).decode(errors="replace")
         # A gap is reported only if all files are intact. It cannot be repaired, and the follower has already raised an
@@ -212,18 +212,18 @@ class Backup:
             _delete(os.unlink, current.parents[1], archive)
         if not any(map(_covers_retention_period, list_series(current))):
             return  # keep a mistaken restore reversible, even after a long outage or with a fast clock
-        for other in {*current.parent.glob("*/"), *self._local.glob(f"{self._keys.shop}/*/")}:
-            if other.is_symlink() or not _GENERATION.fullmatch(other.name):
+        for other in {*current.parent.glob("*/"), *self._default_target.glob(f"{self._keys.shop}/*/")}:
+            if other.is_symlink() or not _GENERATION_PATTERN.fullmatch(other.name):
                 continue
-            written_s = max(path.stat().st_mtime for path in (other, *other.glob("store")))
-            if not other.samefile(current) and written_s < time.time() - _RETENTION_S:
+            modified_at = max(path.stat().st_mtime for path in (other, *other.glob("store")))
+            if not other.samefile(current) and modified_at < time.time() - _RETENTION_S:
                 _delete(shutil.rmtree, other.parents[1], other)
 
     @asynccontextmanager
     async def _spawn_backup(self, *arguments: str | Path, output: int | None = None) -> AsyncIterator[Process]:
         variables = {**os.environ, "KVSTORE_URL": self._endpoints, "KVSTORE_WRITE_KEYS": self._write_key}
         child = await asyncio.create_subprocess_exec(
-            *KVSTORE, "backup", *arguments, env=variables, stdin=PIPE, stdout=output, stderr=output
+            *KVSTORE_COMMAND, "backup", *arguments, env=variables, stdin=PIPE, stdout=output, stderr=output
         )
         try:
             yield child
@@ -233,30 +233,30 @@ class Backup:
             await child.wait()
 
 
-def require_disk(target: Path, local: Path) -> None:
+def require_disk(target: Path, default_target: Path) -> None:
     """Raise `kvstore.StartupError` if the backup disk is not mounted.
 
     Files written under an empty mount point would be hidden by a later mount, and never expire. Mount points are taken
-    from /etc/fstab and from a list kept in `local`.
+    from /etc/fstab and from a list kept in `default_target`.
     """
-    if target == local:
+    if target == default_target:
         return
     if not target.is_dir():
         raise kvstore.StartupError(f"BACKUP_DIRECTORY {target} is missing: mount its disk, or create it")
-    target, mount_list = target.resolve(), local / "mount-points"
-    mount, known = _mount_point(target), []
+    target, mount_list = target.resolve(), default_target / "mount-points"
+    mount, known_mounts = _mount_point(target), []
     with suppress(OSError):  # this also runs as root, and the backup user may have replaced the list with a link
-        known = os.fsdecode(read_inside(local, mount_list.name)).splitlines()
-    for point in map(Path, [*known, *_fstab_mount_points()]):
+        known_mounts = os.fsdecode(read_inside(default_target, mount_list.name)).splitlines()
+    for point in map(Path, [*known_mounts, *_fstab_mount_points()]):
         if target.is_relative_to(point) and mount in point.parents:
             message = f"no disk is mounted at {point}: mount it, or change BACKUP_DIRECTORY"
             raise kvstore.StartupError(
                 f"{message}. To retire it, remove it from {_FSTAB} and {mount_list}, and restart"
             )
-    if str(mount) not in known:
+    if str(mount) not in known_mounts:
         with suppress(OSError):  # a full system disk must not stop the backups
-            make_private_directory(local)
-            replace_file(mount_list, os.fsencode("\n".join([*known, str(mount)])))
+            make_private_directory(default_target)
+            replace_file(mount_list, os.fsencode("\n".join([*known_mounts, str(mount)])))
 
 
 def _reject_links(generation: Path) -> None:
@@ -302,10 +302,10 @@ def _start_next_generation(generation: Path) -> bool:
 def _covers_retention_period(generation: Path) -> bool:
     """Return whether the oldest base of a generation is older than `_RETENTION_S`. Raises OSError."""
     try:
-        first_s = Generation.read(generation).first_ms / 1000
+        oldest_base_at = Generation.read(generation).first_ms / 1000
     except (OSError, kvstore.StartupError):  # the damaged manifest was reported when its successor was created
-        first_s = min((base.stat().st_mtime for base in generation.glob("store/*.base")), default=0)
-    return 0 < first_s <= time.time() - _RETENTION_S
+        oldest_base_at = min((base.stat().st_mtime for base in generation.glob("store/*.base")), default=0)
+    return 0 < oldest_base_at <= time.time() - _RETENTION_S
 
 
 def _fstab_mount_points() -> Iterator[str]:
@@ -330,7 +330,7 @@ async def _wait_for_cluster_id(store: kvstore.Client) -> str:
             return (await store.status()).cluster_id
         except kvstore.KvError as error:
             log.warning("waiting for the store", error=str(error))
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
 
 
 async def _report_status(store: kvstore.Client, status: StoredBackup) -> None:

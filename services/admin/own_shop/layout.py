@@ -24,13 +24,13 @@ from services.shared.local_shop import MAIN_STORE
 from services.shared.private_files import create_private_file, private_opener, replace_file
 
 SETTINGS: Final = Path("settings.env")
-KEYS: Final = Path("backup-keys")
-FIRST_ADMIN: Final = MAIN_STORE.directory / "admin"
-TOKEN: Final = MAIN_STORE.directory / "token"
+KEYS_FILE: Final = Path("backup-keys")
+FIRST_ADMIN_MARKER: Final = MAIN_STORE.directory / "admin"
+TOKEN_FILE: Final = MAIN_STORE.directory / "token"
 SERVER_DIR: Final = Path("/srv/shop")
-MOVED: Final = Path("moved-to-server")
-TRIAL: Final = Path("trial")
-KVSTORE: Final = (sys.executable, "-m", "kvstore.cli.main")
+MOVED_MARKER: Final = Path("moved-to-server")
+TRIAL_MARKER: Final = Path("trial")
+KVSTORE_COMMAND: Final = (sys.executable, "-m", "kvstore.cli.main")
 CLIENT_PORT_OFFSET: Final = 10  # `kvstore dev` listens for clients this far above its base port
 _SETTINGS_TEMPLATE: Final = """\
 # Your shop's settings, explained in docs/shop/start.md. This file will contain passwords, so keep it private.
@@ -93,8 +93,8 @@ def read_settings(path: Path) -> dict[str, str]:
 def set_setting(path: Path, name: str, value: str) -> None:
     """Atomically set a single-line variable in a settings file. Raises the same errors as `read_settings`."""
     if read_settings(path).get(name) != value:
-        others = re.sub(rf"(?m)^{name}=.*\n?", "", path.read_text(encoding="utf-8-sig"))
-        replace_file(path, f"{others.rstrip()}\n{name}={shlex.quote(value)}\n".encode())
+        other_lines = re.sub(rf"(?m)^{name}=.*\n?", "", path.read_text(encoding="utf-8-sig"))
+        replace_file(path, f"{other_lines.rstrip()}\n{name}={shlex.quote(value)}\n".encode())
 
 
 def local_backups(shop_dir: Path) -> Path:
@@ -109,15 +109,15 @@ def replaced_directories(shop_dir: Path) -> list[Path]:
 
 def exit_if_installed(shop_dir: Path) -> None:
     """Exit if `server.py` has installed this shop, even partially, so that it cannot run twice."""
-    if shop_dir.resolve() == SERVER_DIR or (shop_dir / MOVED).exists() or Path(f"{shop_dir}.moved").exists():
+    if shop_dir.resolve() == SERVER_DIR or (shop_dir / MOVED_MARKER).exists() or Path(f"{shop_dir}.moved").exists():
         sys.exit(f"{shop_dir} is installed on this server. Use `sudo deploy/server.sh install` or `restore`.")
 
 
 def exit_if_store_missing(shop_dir: Path) -> None:
     """Exit if an existing shop's store is missing, because backups of a new, empty one would displace the real ones."""
-    was_used = (shop_dir / FIRST_ADMIN).exists()
+    was_used = (shop_dir / FIRST_ADMIN_MARKER).exists()
     # The first run creates the access keys before the backup keys.
-    has_old_keys = (shop_dir / KEYS).exists() and not (shop_dir / MAIN_STORE.directory / "access").exists()
+    has_old_keys = (shop_dir / KEYS_FILE).exists() and not (shop_dir / MAIN_STORE.directory / "access").exists()
     if (was_used or has_old_keys) and not any((shop_dir / MAIN_STORE.directory).glob("n1/*")):
         sys.exit(
             f"The shop's data is missing from {shop_dir / MAIN_STORE.directory}. Mount its disk, or restore the shop:"

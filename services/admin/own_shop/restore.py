@@ -38,11 +38,11 @@ from services.admin.own_shop.archive import (
 )
 from services.admin.own_shop.layout import (
     CLIENT_PORT_OFFSET,
-    KEYS,
-    KVSTORE,
+    KEYS_FILE,
+    KVSTORE_COMMAND,
     SETTINGS,
-    TOKEN,
-    TRIAL,
+    TOKEN_FILE,
+    TRIAL_MARKER,
     exit_if_installed,
     local_backups,
     lock_shop,
@@ -54,14 +54,14 @@ from services.shared.command_line import Command
 from services.shared.private_files import SECRETS, make_private_directory, replace_file, sync_directory
 
 _CLOCK_SKEW_S = 60  # the same tolerance as `kvstore restore`
-_WATCH_S = 3.0  # the follower of a running shop replaces its manifest about once a second
+_WATCH_DURATION_S = 3.0  # the follower of a running shop replaces its manifest about once a second
 # A trial keeps only these settings, because any other may be a credential.
 _TRIAL_SETTINGS = r"SHOP_(LANGUAGE|TIME_ZONE)|BANK_TRANSFER_INSTRUCTIONS|(USERS|ORDERS)_(MASTER_KEY|KEY_SERVICE)"
 
 
 @click.command(cls=Command)
 @click.option("--from", "source", type=Path, required=True, help="The backup directory, or a .base file in it.")
-@click.option("--keys", "keys_file", type=Path, required=True, help=f"Your copy of the {KEYS} file.")
+@click.option("--keys", "keys_file", type=Path, required=True, help=f"Your copy of the {KEYS_FILE} file.")
 @click.option(
     "--at", type=click.DateTime(["%Y-%m-%dT%H:%M:%S%z"]), help="A point in time, such as 2030-01-31T13:00:00Z."
 )
@@ -117,7 +117,7 @@ def _restore_to_staging(
 ) -> None:  # fmt: skip
     """Verify the backups, and restore them into the staging directory."""
     if not keys_file.exists():
-        message = f"{keys_file} does not exist: pass your copy of {KEYS} as KEYS=FILE (on a server: --keys FILE)"
+        message = f"{keys_file} does not exist: pass your copy of {KEYS_FILE} as KEYS=FILE (on a server: --keys FILE)"
         raise kvstore.StartupError(message, code="key_unusable")
     keys, source, shop_dir = Keys(keys_file), source.resolve(), directory.resolve()
     if source.is_relative_to(shop_dir):
@@ -143,11 +143,11 @@ def _restore_to_staging(
     staging = _staging_dir(shop_dir)
     if not trial:
         _require_stopped(source / keys.shop)
-    elif shop_dir.exists() and not (shop_dir / TRIAL).exists():
+    elif shop_dir.exists() and not (shop_dir / TRIAL_MARKER).exists():
         raise kvstore.StartupError(f"a trial must not replace the shop in {directory}: use another clone")
-    files = {str(TOKEN): secrets.token_hex(16).encode(), **_load_files(keys, archives, shop_dir)}
+    files = {str(TOKEN_FILE): secrets.token_hex(16).encode(), **_load_files(keys, archives, shop_dir)}
     saved_ms = int(files.pop(SAVED_AT))
-    for name, content in {**files, str(KEYS): keys_file.read_bytes()}.items():
+    for name, content in {**files, str(KEYS_FILE): keys_file.read_bytes()}.items():
         make_private_directory((staging / name).parent)
         replace_file(staging / name, content)
     try:
@@ -163,27 +163,27 @@ def _restore_to_staging(
         set_setting(staging / SETTINGS, "BACKUP_DIRECTORY", str(source))
     if allow_unauthenticated:
         restore_args.append("--allow-unauthenticated")
-    restored = _restore_store(restore_args, staging, store_port)
-    if saved_ms < _expected_files_ms(restored) and not allow_older_files:
+    restore_info = _restore_store(restore_args, staging, store_port)
+    if saved_ms < _min_archive_time_ms(restore_info) and not allow_older_files:
         raise kvstore.StartupError(
             f"{archives[0]} is not the newest archive that the shop saved. Recover the newest from another copy, or "
             "pass --allow-older-files, which may bring back rotated secrets and erased customers",
             code="backup_damaged",
         )
     next_step = "Run `make shop` to start this trial" if trial else f"New backups will be written to {source}"
-    click.echo(f"Restored {directory} to its state at {restored['time']}. {next_step}.")
+    click.echo(f"Restored {directory} to its state at {restore_info['time']}. {next_step}.")
     saved_at = time.strftime("%FT%TZ", time.gmtime(saved_ms // 1000)) if saved_ms else "an unknown time"
-    click.echo(f"These backups end at {restored['backup_end']}, and their files were saved at {saved_at}.")
+    click.echo(f"These backups end at {restore_info['backup_end']}, and their files were saved at {saved_at}.")
     click.echo("Check these dates: anyone with write access to the backups could have substituted an older copy.")
 
 
-def _expected_files_ms(restored: dict[str, Any]) -> float:
+def _min_archive_time_ms(restore_info: dict[str, Any]) -> float:
     """Return the earliest acceptable timestamp for the file archive that accompanies a restored store."""
-    if label := restored.get("label"):
+    if label := restore_info.get("label"):
         return int(label)
     # A single base has no label, but files are archived daily. Archives from 2.0.0 have no timestamp.
-    end = datetime.fromisoformat(restored["backup_end"])
-    return (end - timedelta(days=1)).timestamp() * 1000 if restored["authenticated"] else 0
+    end = datetime.fromisoformat(restore_info["backup_end"])
+    return (end - timedelta(days=1)).timestamp() * 1000 if restore_info["authenticated"] else 0
 
 
 def _reject_special_files(backups: Path) -> None:
@@ -224,7 +224,7 @@ def _require_stopped(backups: Path) -> None:
         return digests
 
     before = hash_manifests()
-    time.sleep(_WATCH_S)
+    time.sleep(_WATCH_DURATION_S)
     if hash_manifests() - before:
         message = f"the shop is still running and writing to {backups}. A copy would duplicate emails and refunds"
         raise kvstore.StartupError(f"{message}: stop it, or test the restore with `make shop RESTORE=… TRIAL=1`")
@@ -232,7 +232,7 @@ def _require_stopped(backups: Path) -> None:
 
 def _convert_to_trial(shop_dir: Path, settings: dict[str, str]) -> None:
     """Mark a restored shop as a trial, and remove all credentials except those that decrypt its records."""
-    replace_file(shop_dir / TRIAL, b"")
+    replace_file(shop_dir / TRIAL_MARKER, b"")
     allowed = [pair for pair in settings.items() if re.fullmatch(_TRIAL_SETTINGS, pair[0])]
     replace_file(shop_dir / SETTINGS, "".join(f"{name}={shlex.quote(value)}\n" for name, value in allowed).encode())
     for path in {*(shop_dir / SECRETS).glob("*")} - {shop_dir / name for name in MASTER_KEYS}:
@@ -277,9 +277,9 @@ def _load_files(keys: Keys, archives: list[Path], shop_dir: Path) -> dict[str, b
         else:
             for name in (ERASURES, *MASTER_KEYS):
                 merge(name, older.get(name, b""))
-    for replaced in (shop_dir, *replaced_directories(shop_dir)):  # the shop may have outlived its last backup
-        if (replaced / ERASURES).exists() and not (replaced / TRIAL).exists():
-            merge(ERASURES, (replaced / ERASURES).read_bytes())
+    for old_directory in (shop_dir, *replaced_directories(shop_dir)):  # the shop may have outlived its last backup
+        if (old_directory / ERASURES).exists() and not (old_directory / TRIAL_MARKER).exists():
+            merge(ERASURES, (old_directory / ERASURES).read_bytes())
     return files
 
 
@@ -287,9 +287,9 @@ def _restore_store(restore_args: list[str], shop_dir: Path, port: int) -> dict[s
     """Run `kvstore restore`, and return its parsed output. Raises `click.ClickException`."""
     peers = f"n1=127.0.0.1:{port}/127.0.0.1:{port + CLIENT_PORT_OFFSET}"
     result = subprocess.run(  # noqa: S603  # trusted command
-        [*KVSTORE, "restore", *restore_args, "--identity", shop_dir / KEYS, "--data-dir", shop_dir / "data/n1",
+        [*KVSTORE_COMMAND, "restore", *restore_args, "--identity", shop_dir / KEYS_FILE, "--data-dir", shop_dir / "data/n1",
          "--name", "n1", "--peers", peers, "--output", "json"],
-        env={**os.environ, "KVSTORE_CLUSTER_TOKEN": (shop_dir / TOKEN).read_text().strip()}, stdout=subprocess.PIPE,
+        env={**os.environ, "KVSTORE_CLUSTER_TOKEN": (shop_dir / TOKEN_FILE).read_text().strip()}, stdout=subprocess.PIPE,
     )  # fmt: skip
     if result.returncode:
         raise click.ClickException("the restore failed, and nothing was changed")

@@ -42,13 +42,13 @@ from services.admin.own_shop.__main__ import (
 )
 from services.admin.own_shop.archive import ERASURES, MASTER_KEYS, Keys
 from services.admin.own_shop.layout import (
-    FIRST_ADMIN,
-    KEYS,
-    MOVED,
+    FIRST_ADMIN_MARKER,
+    KEYS_FILE,
+    MOVED_MARKER,
     SERVER_DIR,
     SETTINGS,
-    TOKEN,
-    TRIAL,
+    TOKEN_FILE,
+    TRIAL_MARKER,
     as_user,
     exit_if_store_missing,
     local_backups,
@@ -76,14 +76,14 @@ from services.shared.private_files import (
 from services.shared.untrusted_files import open_inside, read_inside
 
 _STORE: Final = LocalStore(SERVER_DIR / MAIN_STORE.directory, "127.0.0.1:7421")
-_SYSTEMD: Final = Path("/etc/systemd/system")
-_STATE: Final = Path("/var/lib")
-_PUBLIC: Final = Path("/opt/shop")  # copies of the overlay and the owner's modules, readable by all services
-_STAGED: Final = Path("/opt/shop.new")  # new copies awaiting validation
+_SYSTEMD_DIR: Final = Path("/etc/systemd/system")
+_STATE_DIR: Final = Path("/var/lib")
+_PUBLIC_DIR: Final = Path("/opt/shop")  # copies of the overlay and the owner's modules, readable by all services
+_STAGING_DIR: Final = Path("/opt/shop.new")  # new copies awaiting validation
 _OPERATOR: Final = "shop-admin"  # runs operator commands; can read all files and replace those in data/secrets
 _MODULE: Final = "services.admin.own_shop.server"
 # setpriv starts as root, so variables such as LD_PRELOAD must not be set until it has dropped privileges.
-_SET_VARIABLES: Final = (
+_EXEC_WITH_ENV_SCRIPT: Final = (
     "import json, os, sys; os.execve(sys.argv[1], sys.argv[1:], json.loads(os.environ['VARIABLES']))"
 )
 _SERVICES: Final = ("users", "orders", "worker", "pages")
@@ -98,7 +98,7 @@ _RECIPIENTS: Final = {
     ("SHOP_", "OTEL_", "TRACES_", "SSL_"): _SERVICES,
     ("",): ("orders", "worker"),
 }
-_HOST: Final = r"([a-z0-9][a-z0-9-]*\.)+[a-z][a-z0-9-]*"
+_HOST_PATTERN: Final = r"([a-z0-9][a-z0-9-]*\.)+[a-z][a-z0-9-]*"
 _BAD_BACKUP_DIR: Final = (
     "backups cannot be written to {}. Run `install --backups` with an absolute path such as /mnt/disk, outside /etc, "
     "/home, /root, /tmp, /var/lib, /var/log and /var/tmp"
@@ -125,14 +125,16 @@ def install(my_shop: Path, host: str | None, email: str, backups: str | None) ->
         check_ports(8000, 7411)
         if (shop_dir := my_shop.resolve()) == SERVER_DIR:
             raise kvstore.StartupError(f"{SERVER_DIR} is missing: mount its disk, or restore the shop")
-    if (shop_dir / TRIAL).exists():
+    if (shop_dir / TRIAL_MARKER).exists():
         raise kvstore.StartupError(f"{shop_dir} is a trial, and cannot be installed: delete it, and use `restore`")
     exit_if_store_missing(shop_dir)
-    email = "" if (shop_dir / FIRST_ADMIN).exists() else email or click.prompt("Your email, for the admin account")
+    email = (
+        "" if (shop_dir / FIRST_ADMIN_MARKER).exists() else email or click.prompt("Your email, for the admin account")
+    )
     if email and email_or_none(email) is None:
         raise click.UsageError("--email must be a valid address, such as you@example.com")
     settings = read_settings(shop_dir / SETTINGS) if (shop_dir / SETTINGS).exists() else {}
-    answers = _prompt_for_settings(settings, host, backups, is_first=shop_dir != SERVER_DIR)
+    answers = _prompt_for_settings(settings, host, backups, is_first_install=shop_dir != SERVER_DIR)
     make_private_directory(shop_dir)
     move_shop(my_shop, SERVER_DIR)
     os.chdir(SERVER_DIR)
@@ -147,7 +149,7 @@ def install(my_shop: Path, host: str | None, email: str, backups: str | None) ->
     _run("systemctl", "restart", "caddy", *_UNITS)
     urls = "http://127.0.0.1:8000", USERS_URL, ORDERS_URL
     _watch_units(_spawn(_OPERATOR, settings, "services.admin.own_shop.welcome", _STORE.endpoints, email, "", *urls))
-    replace_file(FIRST_ADMIN, b"")
+    replace_file(FIRST_ADMIN_MARKER, b"")
     _wait(_spawn(_OPERATOR, {}, _MODULE, "wait-for-backup", "The shop is still open"))
 
 
@@ -168,7 +170,7 @@ def restore(context: click.Context, /, my_shop: Path, **options: Any) -> None:
         raise
     # Delete the cluster ids that the services have pinned, since they may not match the restored cluster. Use `find`,
     # because it does not follow symlinks.
-    for state in (*_STATE.glob("shop/*"), *_STATE.glob("kvstore-backup")):
+    for state in (*_STATE_DIR.glob("shop/*"), *_STATE_DIR.glob("kvstore-backup")):
         _run("find", state, "-maxdepth", "2", "-type", "f", "-path", "*/data/*-cluster-id", "-delete")
     backups = read_settings(SERVER_DIR / SETTINGS).get("BACKUP_DIRECTORY")
     if backups and not _is_valid_backup_dir(backups):  # e.g. a copy in /home, which must not block the restart
@@ -206,16 +208,16 @@ def _stage_and_validate() -> None:
     """Stage the overlay and the owner's modules, and validate them and the settings before any restart."""
     os.chdir(SERVER_DIR)
     check_paths(settings := read_settings(SETTINGS))
-    _remove(_STAGED)
-    make_private_directory(_STAGED / "overlay")
+    _remove(_STAGING_DIR)
+    make_private_directory(_STAGING_DIR / "overlay")
     for name in overlay_files(Path("overlay")):
-        make_private_directory((copy := _STAGED / "overlay" / name).parent)
+        make_private_directory((copy := _STAGING_DIR / "overlay" / name).parent)
         replace_file(copy, read_inside(SERVER_DIR, f"overlay/{name}"))
     for module in Path().glob("*.py"):
-        shutil.copy(module, _STAGED)
-    _run("chmod", "-R", "u=rwX,go=rX", _STAGED)
+        shutil.copy(module, _STAGING_DIR)
+    _run("chmod", "-R", "u=rwX,go=rX", _STAGING_DIR)
     environment = build_environments(_collect_variables(settings))["orders"]
-    _wait(_spawn("shop-orders", environment, _MODULE, "check-copies", directory=_STAGED))
+    _wait(_spawn("shop-orders", environment, _MODULE, "check-copies", directory=_STAGING_DIR))
 
 
 @main.command("check-copies")
@@ -251,17 +253,17 @@ def run(args: tuple[str, ...]) -> None:
 
 
 def _prompt_for_settings(
-    settings: dict[str, str], host: str | None, backups: str | None, *, is_first: bool
+    settings: dict[str, str], host: str | None, backups: str | None, *, is_first_install: bool
 ) -> dict[str, str]:
     """Return SHOP_URL and BACKUP_DIRECTORY, from the options, the settings or a prompt. Raises `click.UsageError`.
 
     The first installation does not trust a saved backup directory, because the settings may come from another machine.
     """
-    url_match = re.fullmatch(f"https://({_HOST})/?", settings.get("SHOP_URL", ""))
+    url_match = re.fullmatch(f"https://({_HOST_PATTERN})/?", settings.get("SHOP_URL", ""))
     host = host or (url_match[1] if url_match else click.prompt("The shop's host name, such as lamps.example"))
-    if not re.fullmatch(_HOST, host):
+    if not re.fullmatch(_HOST_PATTERN, host):
         raise click.UsageError("--host must be a lower-case ASCII name without https:// or a port, e.g. lamps.example")
-    if backups is None and (is_first or not url_match or "BACKUP_DIRECTORY" not in settings):
+    if backups is None and (is_first_install or not url_match or "BACKUP_DIRECTORY" not in settings):
         previous = settings.get("BACKUP_DIRECTORY", "")
         default = previous if os.path.isdir(previous) and _is_valid_backup_dir(previous) else ""
         question = f"A directory for the backups, on another disk or machine (Enter: {default or 'none yet'})"
@@ -285,7 +287,7 @@ def _is_valid_backup_dir(backups: str) -> bool:
 def move_shop(link: Path, target: Path) -> None:
     """Move a shop directory and its local backups, possibly across file systems, and leave a symlink behind.
 
-    The `MOVED` marker locks out `make shop`, and its random content identifies the directory that `target` was copied
+    The `MOVED_MARKER` marker locks out `make shop`, and its random content identifies the directory that `target` was copied
     from. Raises `kvstore.StartupError` if the shop is running or `target` is a different shop. May also raise OSError.
     """
     source = link.resolve()
@@ -296,7 +298,7 @@ def move_shop(link: Path, target: Path) -> None:
         if not target.exists():
             for name in overlay_files(source / "overlay"):  # reject links before changing anything
                 os.close(open_inside(source, f"overlay/{name}"))
-            replace_file(source / MOVED, secrets.token_hex(16).encode())
+            replace_file(source / MOVED_MARKER, secrets.token_hex(16).encode())
             _remove(staging := Path(f"{target}.moving"))
             copy_directory(source, staging, untrusted="overlay")
             for name in overlay_files(staging / "overlay"):  # a link may have replaced the file during the copy
@@ -308,7 +310,10 @@ def move_shop(link: Path, target: Path) -> None:
             os.sync()
         leftover = Path(f"{source}.moved")
         if source.exists():
-            markers = [(path / MOVED).read_text() if (path / MOVED).exists() else path for path in (source, target)]
+            markers = [
+                (path / MOVED_MARKER).read_text() if (path / MOVED_MARKER).exists() else path
+                for path in (source, target)
+            ]
             if markers[0] != markers[1]:
                 raise kvstore.StartupError(f"{link} is a different shop from the one in {target}: move it away")
             _remove(local_backups(source))
@@ -321,14 +326,14 @@ def _prepare_shop_dir(backups: str) -> None:
     """Create the files that the units cannot create themselves, and make each unit the owner of those it writes."""
     make_private_directory(node := MAIN_STORE.directory / "n1")
     names, settings = ["USERS_EVENTS_SECRET", "STORE_CREDIT_SECRET", "PAGES_SECRET"], read_settings(SETTINGS)
-    if not FIRST_ADMIN.exists():  # only on the first run, because regenerating the keys would mask their loss
+    if not FIRST_ADMIN_MARKER.exists():  # only on the first run, because regenerating the keys would mask their loss
         names += [Path(path).name for path in MASTER_KEYS]
     make_private_directory(SECRETS)
     for name in names:
         if not settings.get(name):
             load_secret(name)
-    if not TOKEN.exists():
-        replace_file(TOKEN, secrets.token_hex(16).encode())
+    if not TOKEN_FILE.exists():
+        replace_file(TOKEN_FILE, secrets.token_hex(16).encode())
     for name in (ADMIN, *DEFAULT_PROGRAMS):
         access_key(_STORE.access, name)
     # The operator user must write here to run rotate-master-key. It gains nothing by planting a symlink, because it can
@@ -344,7 +349,7 @@ def _prepare_shop_dir(backups: str) -> None:
     _chown_tree("shop-backup", local_backups(SERVER_DIR))
     if os.path.isdir(backups):
         try:
-            make_private_directory(shop_backups := Path(backups, Keys(KEYS).shop))
+            make_private_directory(shop_backups := Path(backups, Keys(KEYS_FILE).shop))
             _chown_tree("shop-backup", shop_backups)
         except OSError as error:  # a network share may not allow ownership changes
             click.echo(f"Warning: {error}. Make sure that the shop-backup user can write to {backups}.")
@@ -356,8 +361,8 @@ def build_environments(variables: Mapping[str, str]) -> dict[str, dict[str, str]
     for name, value in variables.items():
         for service in next(services for prefixes, services in _RECIPIENTS.items() if name.startswith(prefixes)):
             by_service[service][name] = value
-    credit = "--store-credit" if "store_credit" in variables.get("PAYMENT_PROVIDERS", "").split() else ""
-    by_service["users"]["OPTIONS"] = f"--erased-list erased-accounts {credit}"
+    credit_option = "--store-credit" if "store_credit" in variables.get("PAYMENT_PROVIDERS", "").split() else ""
+    by_service["users"]["OPTIONS"] = f"--erased-list erased-accounts {credit_option}"
     by_service["pages"]["OPTIONS"] = (
         f"--public-url {variables['SHOP_URL']} --workers {process_count('pages', variables)}"
     )
@@ -369,7 +374,7 @@ def _collect_variables(settings: dict[str, str]) -> dict[str, str]:
     """Return the secrets and the settings of all services."""
     variables = {path.name: load_secret(path.name) for path in SECRETS.glob("[A-Z]*")}
     variables |= {name: value for name, value in settings.items() if value}
-    return variables | {"SHOP_OVERLAY": str(_PUBLIC / "overlay")}
+    return variables | {"SHOP_OVERLAY": str(_PUBLIC_DIR / "overlay")}
 
 
 def _write_configuration(settings: dict[str, str]) -> None:
@@ -377,7 +382,7 @@ def _write_configuration(settings: dict[str, str]) -> None:
     for name, environment in files.items():
         key = SHOP_BACKUP if name == "backup" else name
         environment["KVSTORE_URL"] = f"kvstore://{key}:{access_key(_STORE.access, key)}@{_STORE.endpoints}"
-    files["node"] = {"KVSTORE_CLUSTER_TOKEN": TOKEN.read_text().strip()}
+    files["node"] = {"KVSTORE_CLUSTER_TOKEN": TOKEN_FILE.read_text().strip()}
     # Normalise the networks, because Caddy accepts fewer notations than our validation does.
     proxies = " ".join(str(ip_network(cidr, strict=False)) for cidr in settings.get("SHOP_TRUSTED_PROXIES", "").split())
     files["caddy"] = {"SHOP_URL": settings["SHOP_URL"], "SHOP_TRUSTED_PROXIES": proxies}
@@ -388,15 +393,15 @@ def _write_configuration(settings: dict[str, str]) -> None:
 
     drop_in_dirs = list(Path("/opt/kvstore/deploy/one-machine").glob("*.d"))
     for drop_ins in drop_in_dirs:
-        copy_directory(drop_ins, _SYSTEMD / drop_ins.name)
-    shutil.copy("/opt/kvstore/deploy/one-machine/run-shop-files.mount", _SYSTEMD)
+        copy_directory(drop_ins, _SYSTEMD_DIR / drop_ins.name)
+    shutil.copy("/opt/kvstore/deploy/one-machine/run-shop-files.mount", _SYSTEMD_DIR)
     backups = settings["BACKUP_DIRECTORY"] or local_backups(SERVER_DIR)
-    writable = f'[Service]\nReadWritePaths="-{backups}"\n'
-    replace_file(_SYSTEMD / "kvstore-backup.service.d/directory.conf", writable.encode())
+    drop_in = f'[Service]\nReadWritePaths="-{backups}"\n'
+    replace_file(_SYSTEMD_DIR / "kvstore-backup.service.d/directory.conf", drop_in.encode())
 
-    _run("chmod", "-R", "u=rwX,go=rX", *(_SYSTEMD / path.name for path in drop_in_dirs))
-    _remove(_PUBLIC)
-    _STAGED.rename(_PUBLIC)
+    _run("chmod", "-R", "u=rwX,go=rX", *(_SYSTEMD_DIR / path.name for path in drop_in_dirs))
+    _remove(_PUBLIC_DIR)
+    _STAGING_DIR.rename(_PUBLIC_DIR)
 
 
 def _spawn(
@@ -404,7 +409,7 @@ def _spawn(
 ) -> subprocess.Popen[bytes]:
     """Start `python -m ARGS` as `user`, in `directory` or the shop directory, which supplies the owner's modules."""
     inherited = {name: os.environ[name] for name in ("PATH", "PYTHONPATH", "LANG") if name in os.environ}
-    command = [*as_user(user, may_read_all=user == _OPERATOR), sys.executable, "-Ic", _SET_VARIABLES]
+    command = [*as_user(user, may_read_all=user == _OPERATOR), sys.executable, "-Ic", _EXEC_WITH_ENV_SCRIPT]
     return subprocess.Popen(  # noqa: S603  # trusted command
         [*command, sys.executable, "-m", *args],
         cwd=directory or SERVER_DIR,
@@ -432,13 +437,13 @@ def _watch_units(process: subprocess.Popen[bytes]) -> None:
 
 async def _wait_until_backed_up(hint: str) -> None:
     """Wait until the backups cover the current time, and print that time. Raises `click.ClickException`."""
-    target_s, reason = int(time.time()) + 1, "see `journalctl -u kvstore-backup`"
+    target_time, reason = int(time.time()) + 1, "see `journalctl -u kvstore-backup`"
     try:
         async with kvstore.connect(_STORE.url(ADMIN)) as store:
-            while (waited_s := time.time() - target_s) < _BACKUP_TIMEOUT_S:
+            while (waited_s := time.time() - target_time) < _BACKUP_TIMEOUT_S:
                 age_s = (await store.report()).statistics.get("backup_follower_age_seconds", waited_s)
                 if age_s < waited_s and not (await read_backup(store))[0].has_failed:
-                    click.echo(time.strftime("The backups include all changes up to %FT%TZ.", time.gmtime(target_s)))
+                    click.echo(time.strftime("The backups include all changes up to %FT%TZ.", time.gmtime(target_time)))
                     return
                 await asyncio.sleep(1)
     except kvstore.KvError as error:

@@ -17,7 +17,7 @@ _CORES_PER_PROCESS: Final = {"pages": 2, "orders": 3}
 _BYTES_PER_CORE: Final = 2**30
 # The cgroups that limit a container, and its systemd services.
 _CGROUPS: Final = (Path("/sys/fs/cgroup"), Path("/sys/fs/cgroup/system.slice"))
-_LIMITS: Final = ("cpu.max", "cpuset.cpus.effective", "memory.max")
+_LIMIT_FILES: Final = ("cpu.max", "cpuset.cpus.effective", "memory.max")
 
 
 def process_count(service: str, settings: Mapping[str, str]) -> int:
@@ -35,7 +35,7 @@ def process_count(service: str, settings: Mapping[str, str]) -> int:
 
 def _usable_cores() -> int:
     cores, memory_bytes = os.cpu_count() or 1, os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    for file in (path for group in _CGROUPS for name in _LIMITS for path in group.glob(name)):
+    for file in (path for group in _CGROUPS for name in _LIMIT_FILES for path in group.glob(name)):
         match file.name, file.read_text().split():
             case "cpu.max", [quota_us, period_us] if quota_us != "max":
                 cores = min(cores, math.ceil(int(quota_us) / int(period_us)))

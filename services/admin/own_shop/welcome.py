@@ -24,10 +24,10 @@ from services.shared.local_shop import MAIN_STORE, LocalStore
 from services.shared.private_files import ADMIN, create_private_file
 
 _READY_TIMEOUT_S: Final = 300.0  # enough to load about 100,000 products on a busy machine
-_POLL_S: Final = 0.1
+_POLL_INTERVAL_S: Final = 0.1
 
 
-async def welcome(endpoints: str, email: str, first_admin: str, pages_url: str, *service_urls: str) -> None:
+async def welcome(endpoints: str, email: str, marker_path: str, pages_url: str, *service_urls: str) -> None:
     """Set up the shop, and print its URL.
 
     If `email` is given, create an admin account and send the owner's notifications to it. Then create the file
@@ -55,8 +55,8 @@ async def welcome(endpoints: str, email: str, first_admin: str, pages_url: str, 
             await client.txn(success=[await owner_write(client, owner)])
         print(f"\nSign in as {email} with the password {password}")
         print("It will not be shown again. You can change it under Account.", flush=True)
-        if first_admin:
-            create_private_file(Path(first_admin)).close()
+        if marker_path:
+            create_private_file(Path(marker_path)).close()
     print(f"\nYour shop is running. Its back office is at {os.environ.get('SHOP_URL') or pages_url}/staff", flush=True)
 
 
@@ -69,7 +69,7 @@ async def _wait_for(description: str, attempt: Callable[[], Awaitable[object]]) 
         except (kvstore.KvError, aiohttp.ClientError, TimeoutError) as error:
             if time.monotonic() > deadline_s:
                 sys.exit(f"Waited {_READY_TIMEOUT_S:g} s for {description}: {error}. See data/logs in your shop.")
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
         else:
             return
 

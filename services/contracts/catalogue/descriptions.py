@@ -14,8 +14,8 @@ import nh3
 
 from services.shared.problems import field_problem
 
-_INLINE: Final = {"a", "b", "strong", "i", "em", "u", "s", "del", "ins", "sub", "sup", "small", "code"}
-_BLOCKS: Final = {
+_INLINE_TAGS: Final = {"a", "b", "strong", "i", "em", "u", "s", "del", "ins", "sub", "sup", "small", "code"}
+_BLOCK_TAGS: Final = {
     "p", "div", "br", "hr", "h2", "h3", "h4", "h5", "h6", "ul", "ol", "li", "dl", "dt", "dd", "blockquote", "pre",
     "table", "caption", "thead", "tbody", "tfoot", "tr", "th", "td",
 }  # fmt: skip
@@ -24,7 +24,7 @@ _TAGS_MAX: Final = 5_000
 _LINK_CHARS_MAX: Final = 2048  # bounded, because an unclosed link is repeated in every paragraph
 _UNPRINTABLE: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
 _CLEANER: Final = nh3.Cleaner(
-    tags=_INLINE | _BLOCKS,
+    tags=_INLINE_TAGS | _BLOCK_TAGS,
     clean_content_tags={"script", "style", "title"},
     attributes={
         "*": set(),
@@ -43,10 +43,12 @@ _START_TAG: Final = re.compile("<[A-Za-z]")
 # An HTML parser reopens unclosed formatting tags in every paragraph. It reopens at most three identical tags, but there
 # is no limit if their attributes differ, so 2,500 tags could expand to millions. To prevent that, the attributes are
 # moved to a `span`, which the cleaner then removes.
-_REOPENED: Final = re.compile(r"<(b|big|code|em|font|i|nobr|s|small|strike|strong|tt|u)(?=[\s/])", re.IGNORECASE)
+_FORMATTING_TAG: Final = re.compile(r"<(b|big|code|em|font|i|nobr|s|small|strike|strong|tt|u)(?=[\s/])", re.IGNORECASE)
 # In sanitised HTML, "<" and ">" occur only as tag delimiters or in quoted attribute values.
 _TAG: Final = re.compile(r'</?([a-z0-9]+)(?: [a-z]+="[^"]*")*>')
-_MARKUP: Final = re.compile(rf"</(?:h1|span|{'|'.join(_INLINE | _BLOCKS)})\s*>|<(?:p|br|hr)\s*/?>", re.IGNORECASE)
+_MARKUP: Final = re.compile(
+    rf"</(?:h1|span|{'|'.join(_INLINE_TAGS | _BLOCK_TAGS)})\s*>|<(?:p|br|hr)\s*/?>", re.IGNORECASE
+)
 _LINE_TAG: Final = re.compile(r"<(?:p|div|br|li|tr)>")
 
 
@@ -59,14 +61,14 @@ def clean_html(text: str, pointer: str = "/description") -> str:
     """Remove disallowed HTML, preserving line breaks. Raises `Problem` (`invalid_body`) if there are too many tags."""
     if len(_START_TAG.findall(text)) > _TAGS_MAX:
         raise field_problem(pointer, "invalid_value", f"The text may contain at most {_TAGS_MAX} HTML tags")
-    return _UNPRINTABLE.sub("", _CLEANER.clean(_REOPENED.sub(r"<\1><span", text))).strip()
+    return _UNPRINTABLE.sub("", _CLEANER.clean(_FORMATTING_TAG.sub(r"<\1><span", text))).strip()
 
 
-def with_line_breaks(sanitised: str) -> str:
+def with_line_breaks(safe_html: str) -> str:
     """Convert newlines to `<br>`, unless the HTML already contains line-breaking tags."""
-    return sanitised if _LINE_TAG.search(sanitised) else sanitised.replace("\n", "<br>")
+    return safe_html if _LINE_TAG.search(safe_html) else safe_html.replace("\n", "<br>")
 
 
-def plain_text(sanitised: str) -> str:
+def plain_text(safe_html: str) -> str:
     """Strip the tags from sanitised HTML, and collapse whitespace."""
-    return " ".join(html.unescape(_TAG.sub(lambda tag: "" if tag[1] in _INLINE else " ", sanitised)).split())
+    return " ".join(html.unescape(_TAG.sub(lambda tag: "" if tag[1] in _INLINE_TAGS else " ", safe_html)).split())

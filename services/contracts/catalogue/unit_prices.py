@@ -7,7 +7,7 @@ from typing import Annotated, Final
 
 from msgspec import Meta
 
-from services.contracts.currencies import decimal_text
+from services.contracts.currencies import format_decimal
 
 # Unit -> (base unit, ratio as a power of ten). German law (§ 5 PAngV) allows only these five base units.
 UNITS: Final = {
@@ -47,7 +47,7 @@ def unit_price_data(price: int, currency: str, net_quantity: str) -> dict[str, o
     reference = {"@type": "QuantitativeValue", "value": "1", "unitCode": _UNIT_CODES[base]}
     return {
         "@type": "UnitPriceSpecification",
-        "price": decimal_text(price, currency),
+        "price": format_decimal(price, currency),
         "priceCurrency": currency,
         "referenceQuantity": reference | {"value": f"{quantity:f}", "valueReference": reference},
     }

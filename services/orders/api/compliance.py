@@ -111,7 +111,7 @@ class ComplianceApi:
         if index is None:
             return EuDuties(None, None, bool(languages), has_net_prices)
         incomplete_count = len(index.goods) - len(index.brands.lookup(brands_with_manufacturer))
-        return EuDuties(incomplete_count, len(index.unconfirmed), bool(languages), has_net_prices)
+        return EuDuties(incomplete_count, len(index.unconfirmed_ids), bool(languages), has_net_prices)
 
     @get("/v1/catalogue/brands", {200: list[BrandBody]}, access=Access.STAFF, problems=("search_not_ready",))
     async def list_brands(self, call: Call) -> web.Response:
@@ -167,7 +167,7 @@ class ComplianceApi:
         Returns the variants of the first 20 affected products.
         """
         revision = (await self._store.range(PRODUCTS_CHANGED)).revision
-        ids = (await self._search.fresh_index()).unconfirmed
+        ids = (await self._search.fresh_index()).unconfirmed_ids
         stored_products = await asyncio.gather(*map(self._catalogue.product, ids[:_LISTED_PRODUCTS_MAX]))
         prices = [
             UnconfirmedPrice(
@@ -186,7 +186,7 @@ class ComplianceApi:
         By confirming, you declare that each was the lowest price in the 30 days before the reduction. A request
         confirms at most 50 products, and is safe to repeat.
         """
-        ids = [body.product_id] if body.product_id else (await self._search.fresh_index()).unconfirmed
+        ids = [body.product_id] if body.product_id else (await self._search.fresh_index()).unconfirmed_ids
         start = bisect_right(ids, body.after)
         batch, confirmed_count = ids[start : start + _CONFIRM_BATCH_SIZE], 0
         next_after = batch[-1] if len(ids) > start + len(batch) else None

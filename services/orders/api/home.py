@@ -10,7 +10,14 @@ from msgspec.structs import asdict, replace
 
 import kvstore
 from services.contracts.catalogue.products import IMAGE_BYTES_MAX, LINE_PATTERN
-from services.contracts.home import FEATURED_MAX, HEADLINE_CHARS_MAX, INTRO_CHARS_MAX, TILES_MAX, HomeBody, HomeSettings
+from services.contracts.home import (
+    CATEGORY_TILES_MAX,
+    FEATURED_PRODUCTS_MAX,
+    HEADLINE_CHARS_MAX,
+    INTRO_CHARS_MAX,
+    HomeBody,
+    HomeSettings,
+)
 from services.contracts.shop import logo_hash
 from services.orders.catalogue.images import Images
 from services.orders.catalogue.search.search import ProductSearch
@@ -34,8 +41,8 @@ class HomeInput(RequestBody, frozen=True):
 
     headline: Annotated[str, Meta(max_length=HEADLINE_CHARS_MAX, pattern=LINE_PATTERN, examples=["Good light"])] = ""
     intro: Annotated[str, Meta(max_length=INTRO_CHARS_MAX, pattern=LINE_PATTERN)] = ""
-    product_ids: Annotated[tuple[Id, ...], Meta(max_length=FEATURED_MAX)] = ()
-    category_ids: Annotated[tuple[Id, ...], Meta(max_length=TILES_MAX)] = ()
+    product_ids: Annotated[tuple[Id, ...], Meta(max_length=FEATURED_PRODUCTS_MAX)] = ()
+    category_ids: Annotated[tuple[Id, ...], Meta(max_length=CATEGORY_TILES_MAX)] = ()
 
 
 class HomeApi:

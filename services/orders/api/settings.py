@@ -20,7 +20,7 @@ from services.contracts.catalogue.products import IMAGE_BYTES_MAX
 from services.contracts.email_addresses import EMAIL_SCHEMA, clean_email
 from services.contracts.shop import (
     NAME_CHARS_MAX,
-    PAGE_NAME,
+    PAGE_NAME_PATTERN,
     PAGES_MAX,
     TEXT_CHARS_MAX,
     AlarmBody,
@@ -93,7 +93,7 @@ Language = Annotated[str, Meta(pattern=r"\A[a-z]{2}\Z", description="A language 
 PageName = Annotated[
     str,
     Meta(
-        pattern=rf"\A{PAGE_NAME}\Z",
+        pattern=rf"\A{PAGE_NAME_PATTERN}\Z",
         description=f"The name of a page. The legal texts are {', '.join(TextName)}.",
         examples=["terms"],
     ),

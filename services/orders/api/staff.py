@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 import kvstore
 from services.contracts.orders import SLIPS_MAX, NoteBody, OrderListBody, PackingSlipBody, WaitsFor
-from services.contracts.shipping import EXPORT_ORDERS_MAX, NEXT_CURSOR
+from services.contracts.shipping import EXPORT_ORDERS_MAX, NEXT_CURSOR_HEADER
 from services.orders.order.contacts import read_contacts
 from services.orders.order.order_store import OrderStore
 from services.orders.records.damage import report_damage
@@ -119,7 +119,7 @@ class BackOfficeEndpoints:
             rows += await parcel_rows(self._store, orders, restore)
             if (cursor := page.next_cursor) is None:
                 break
-        headers = {NEXT_CURSOR: cursor} if cursor else {}
+        headers = {NEXT_CURSOR_HEADER: cursor} if cursor else {}
         return web.Response(body=csv_file(rows), content_type=_CSV, charset="utf-8", headers=headers)
 
     async def _hand_over(

@@ -58,7 +58,7 @@ from services.shared.store.ids import IdGenerator, now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import StaleReads, body_of, encode, read_ranges, record_of, revision_of
 
-_CACHED_MAX: Final = 10_000  # about 10 MB; enough for all frequently bought variants
+_CACHE_SIZE: Final = 10_000  # about 10 MB; enough for all frequently bought variants
 _HANDLE_SUFFIX_MAX: Final = 5  # duplicate names get `mug`, `mug-2` … `mug-5`, then the product id as a suffix
 # The records that make up a `StockLevel`. Its `version` starts with their revisions.
 _PUBLIC_KEYS: Final = (item_key, on_hand_key)
@@ -94,15 +94,15 @@ class StockLevel(Struct, frozen=True):
 class Catalogue:
     """Access to products and stock. One instance per process.
 
-    `by` is the staff request behind a change, or None for an operator command, which is not audited.
+    `staff` is the staff request behind a change, or None for an operator command, which is not audited.
     """
 
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
         self._reads = StaleReads(store)
         self._audit = AuditLog(store, Service.ORDERS)
-        self._cached: FIFOCache[str, StoredItem] = FIFOCache(_CACHED_MAX)
-        self._ids_by_handle: FIFOCache[str, int] = FIFOCache(_CACHED_MAX)
+        self._item_cache: FIFOCache[str, StoredItem] = FIFOCache(_CACHE_SIZE)
+        self._ids_by_handle: FIFOCache[str, int] = FIFOCache(_CACHE_SIZE)
         self._ids = IdGenerator()
         self.categories = Categories(store)
 
@@ -137,7 +137,7 @@ class Catalogue:
 
     async def canonical_skus(self, skus: Sequence[str]) -> list[str]:
         """Return the `canonical_sku` for each of up to 1,000 SKUs, in at most one round trip."""
-        uncached = [sku for sku in skus if sku not in self._cached]
+        uncached = [sku for sku in skus if sku not in self._item_cache]
         prefixes = map(item_prefix, uncached)
         reads = [kvstore.Range(prefix, kvstore.prefix_end(prefix), limit=2, keys_only=True) for prefix in prefixes]
         results = zip(uncached, await read_ranges(self._store, reads), strict=True)
@@ -160,33 +160,33 @@ class Catalogue:
         self,
         data: ProductInput,
         before: StoredProduct | None,
-        by: StaffRequest | None,
+        staff: StaffRequest | None,
         *,
         stock: Mapping[str, int] = EMPTY,
         reason: str = "",
     ) -> StoredProduct:
         """Create a product or replace `before`. Shorthand for `prepare` followed by `commit`."""
-        return await self.commit(await self.prepare(data, before, by, stock=stock, reason=reason), by)
+        return await self.commit(await self.prepare(data, before, staff, stock=stock, reason=reason), staff)
 
     async def prepare(
         self,
         data: ProductInput,
         before: StoredProduct | None,
-        by: StaffRequest | None,
+        staff: StaffRequest | None,
         *,
         stock: Mapping[str, int] = EMPTY,
         reason: str = "",
         files: Sequence[ResizedImage] = (),
-        stock_unchanged: Sequence[kvstore.Compare] = (),
+        stock_guards: Sequence[kvstore.Compare] = (),
         is_imported: bool = False,
     ) -> ProductWrite:
         """Validate a product and build its transaction without committing it.
 
-        `stock` maps SKUs to on-hand adjustments, which are recorded with `reason` and guarded by `stock_unchanged`.
+        `stock` maps SKUs to on-hand adjustments, which are recorded with `reason` and guarded by `stock_guards`.
         `files` are images that may not be stored yet. Raises `Problem`: `invalid_body`, `handle_taken`, `sku_taken`,
         `product_too_large`.
         """
-        old, now, user_id = before.product if before else None, now_ms(), by.user_id if by else 0
+        old, now, user_id = before.product if before else None, now_ms(), staff.user_id if staff else 0
         product = build_product(data, old, self._ids.next(), now, user_id, is_imported=is_imported)
         assert stock.keys() <= {variant.sku for variant in product.variants}
         if old is None or old.handle != product.handle:
@@ -195,35 +195,42 @@ class Catalogue:
         adjustments = [
             Adjustment(self._ids.next(), sku, delta, reason, user_id, now) for sku, delta in stock.items() if delta
         ]
-        removed = await self._reused_item_revisions(product, old)
+        reused_revisions = await self._reused_item_revisions(product, old)
         return product_write(
-            product, before, adjustments=adjustments, stock_unchanged=stock_unchanged, files=files, removed=removed
+            product,
+            before,
+            adjustments=adjustments,
+            stock_guards=stock_guards,
+            files=files,
+            reused_revisions=reused_revisions,
         )
 
-    async def commit(self, write: ProductWrite, by: StaffRequest | None) -> StoredProduct:
+    async def commit(self, write: ProductWrite, staff: StaffRequest | None) -> StoredProduct:
         """Commit a prepared write and return the stored product.
 
         Raises `Problem`: `contended`, `product_too_large`, `insufficient_stock`, `stock_too_large`, `invalid_token`.
         """
         compare, operations = write.compare, write.operations
-        if by is not None:
-            compare = [*compare, *by.session_guards]
-        if by is not None and operations:
-            operations = [*operations, *await self._audit.staff_puts(by, write.change)]
+        if staff is not None:
+            compare = [*compare, *staff.session_guards]
+        if staff is not None and operations:
+            operations = [*operations, *await self._audit.staff_puts(staff, write.change)]
         read = kvstore.Range(product_key(write.product.id), keys_only=True)  # gives the revision even without a write
         try:
-            result = await self._store.txn(compare, [*operations, read], by.revocation_reads if by is not None else ())
+            result = await self._store.txn(
+                compare, [*operations, read], staff.revocation_reads if staff is not None else ()
+            )
         except kvstore.Refused as error:
             raise translate_write_error(write, error) from None
         if not result.succeeded:
-            if by is not None:
-                by.check(result.ranges)
-            raise _contended()
+            if staff is not None:
+                staff.check(result.ranges)
+            raise _conflict_error()
         self.forget(variant.sku for variant in write.product.variants)
         stored = StoredProduct(write.product, result.ranges[-1].records[0].mod_revision)
-        return await self.commit(write.follow_up(stored), by) if write.follow_up else stored
+        return await self.commit(write.follow_up(stored), staff) if write.follow_up else stored
 
-    async def change(self, prepare: Callable[[], Awaitable[ProductWrite]], by: StaffRequest | None) -> StoredProduct:
+    async def change(self, prepare: Callable[[], Awaitable[ProductWrite]], staff: StaffRequest | None) -> StoredProduct:
         """Commit the write that `prepare` returns, retrying on conflict.
 
         `prepare` must re-read the product on each call. Raises the same problems as `prepare` and `commit`.
@@ -231,11 +238,11 @@ class Catalogue:
         for _ in range(UPDATE_ATTEMPTS_MAX):
             write = await prepare()
             try:
-                return await self.commit(write, by)
+                return await self.commit(write, staff)
             except Problem as problem:
                 if problem.code != "contended":
                     raise
-        raise _contended()
+        raise _conflict_error()
 
     async def _unique_handle(self, product: Product, *, is_explicit: bool) -> str:
         """Return an available handle, adding a numeric suffix if necessary unless the handle was set explicitly."""
@@ -261,8 +268,10 @@ class Catalogue:
         return revisions
 
     async def _check_images(self, product: Product, old: Product | None, files: Sequence[ResizedImage]) -> None:
-        known = {image.hash for image in files} | {image.hash for image in (old.pictures if old else ())}
-        new_hashes = {image.hash: index for index, image in enumerate(product.pictures) if image.hash not in known}
+        known_hashes = {image.hash for image in files} | {image.hash for image in (old.pictures if old else ())}
+        new_hashes = {
+            image.hash: index for index, image in enumerate(product.pictures) if image.hash not in known_hashes
+        }
         reads = [kvstore.Range(image_file_key(image_hash, "small"), keys_only=True) for image_hash in new_hashes]
         for index, records in zip(new_hashes.values(), await read_ranges(self._store, reads), strict=True):
             if not records:
@@ -272,22 +281,22 @@ class Catalogue:
 
     def cached(self, sku: str) -> StoredItem | None:
         """Return the cached item, which may be stale, or None on a cache miss."""
-        return self._cached.get(sku)
+        return self._item_cache.get(sku)
 
     def forget(self, skus: Iterable[str]) -> None:
         """Evict items from the cache."""
         for sku in skus:
-            self._cached.pop(sku, None)
+            self._item_cache.pop(sku, None)
 
     async def load(self, skus: list[str]) -> None:
         """Load items into the cache in one round trip, evicting any that do not exist."""
         for sku, record in zip(skus, await self._store.get_many(map(item_key, skus)), strict=True):
             if record is None:
-                self._cached.pop(sku, None)
+                self._item_cache.pop(sku, None)
                 continue
             item = decode_item(record.value)
             unchanged = kvstore.unchanged(record.key, record.mod_revision)
-            self._cached[sku] = StoredItem(item, on_hand_key(sku), unchanged)
+            self._item_cache[sku] = StoredItem(item, on_hand_key(sku), unchanged)
 
     # --- stock --------------------------------------------------------------------------------------------------------
 
@@ -324,22 +333,22 @@ class Catalogue:
         def to_problem(error: kvstore.Refused) -> Problem:
             if error.code != "out_of_range":
                 raise error
-            return _out_of_range(sku, delta)
+            return _out_of_range_error(sku, delta)
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
             record = await self._store.get(item_key(sku))
             if record is None:
                 raise product_not_found(sku)
-            unchanged: list[kvstore.Compare] = []
+            guards: list[kvstore.Compare] = []
             if command.check_match is not None:
                 version = (await self.stocks([sku], for_staff=True))[sku].version
                 command.check_match((etag(*version), etag(*version[: len(_PUBLIC_KEYS)])))
-                unchanged += (kvstore.unchanged(key(sku), rev) for key, rev in zip(_STAFF_KEYS, version, strict=False))
+                guards += (kvstore.unchanged(key(sku), rev) for key, rev in zip(_STAFF_KEYS, version, strict=False))
             adjustment = Adjustment(self._ids.next(), sku, delta, reason, user_id, now_ms())
             target = events.product(decode_item(record.value).product_id)
             return Attempt(
                 Response(201, encode(body_of(AdjustmentBody, adjustment))),
-                compare=[kvstore.absent(adjustment_key(sku, adjustment.id)), *unchanged],
+                compare=[kvstore.absent(adjustment_key(sku, adjustment.id)), *guards],
                 success=adjustment_operations(adjustment),
                 on_refused=to_problem,
                 change=Change(target=target, after={"sku": sku, "adjustment": adjustment.id, "delta": delta}),
@@ -359,13 +368,13 @@ class Catalogue:
 def translate_write_error(write: ProductWrite, error: kvstore.Refused) -> Exception:
     """Return the `Problem` for a rejected write, or `error` itself if the write did not cause it."""
     if error.code == "out_of_range" and isinstance(add := write.operations[error.operation[0]], kvstore.Add):
-        return _out_of_range(unescape_sku(add.key.split(b"/")[-2]), add.delta)
+        return _out_of_range_error(unescape_sku(add.key.split(b"/")[-2]), add.delta)
     if error.code in ("request_too_large", "too_many_operations"):
         return Problem("product_too_large", "Too many variant and image changes: save them in two steps")
     return error
 
 
-def _contended() -> Problem:
+def _conflict_error() -> Problem:
     return Problem("contended", "The product was modified concurrently: try again")
 
 
@@ -373,7 +382,7 @@ def product_not_found(sku: str) -> Problem:
     return Problem("not_found", f"There is no product {sku[:100]!r}")
 
 
-def _out_of_range(sku: str, delta: int) -> Problem:
+def _out_of_range_error(sku: str, delta: int) -> Problem:
     if delta < 0:
         detail = f"There are fewer than {-delta} units of {sku} on hand"
         return field_problem("/delta", "insufficient_stock", detail, problem="insufficient_stock")

@@ -97,7 +97,7 @@ class Tree:
 
 
 class Categories:
-    """Access to categories. One instance per process. `by` is None for an operator command."""
+    """Access to categories. One instance per process. `staff` is None for an operator command."""
 
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
@@ -136,7 +136,7 @@ class Categories:
                 return categories
             start, revision = page.records[-1].key + b"\0", revision or page.revision
 
-    async def ensure(self, names: Sequence[str], by: StaffRequest | None) -> int:
+    async def ensure(self, names: Sequence[str], staff: StaffRequest | None) -> int:
         """Return the id of the category at this path, creating it and any missing ancestors.
 
         Raises `Problem`: `too_many_categories`, `contended`, `invalid_token`.
@@ -149,25 +149,25 @@ class Categories:
                 for name in names:
                     child_id = tree.find([name], parent_id)
                     if child_id is None:
-                        new = Category(self._ids.next(), name, parent_id)
-                        await self._write(tree, new.id, new, by)
+                        category = Category(self._ids.next(), name, parent_id)
+                        await self._write(tree, category.id, category, staff)
                         break
                     parent_id = child_id
                 else:
                     return parent_id
-        raise _contended()
+        raise _conflict_error()
 
     async def create(self, command: IdempotentRequest, name: str, parent_id: int) -> Response:
         """Create a category. Raises the same problems as `Tree.check`."""
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
-            tree, new = await self.tree(), Category(self._ids.next(), name, parent_id)
-            compare, operations, change = _transaction(tree, new.id, new)
-            return Attempt(Response(201, encode(tree.body(new))), compare, operations, change=change)
+            tree, category = await self.tree(), Category(self._ids.next(), name, parent_id)
+            compare, operations, change = _build_transaction(tree, category.id, category)
+            return Attempt(Response(201, encode(tree.body(category))), compare, operations, change=change)
 
         return await command.run(self._store, prepare)
 
-    async def change(self, category_id: int, category: Category | None, by: StaffRequest) -> Tree:
+    async def change(self, category_id: int, category: Category | None, staff: StaffRequest) -> Tree:
         """Replace a category, or delete it if `category` is None. Return the previous tree.
 
         Raises `Problem`: `not_found`, `category_not_empty`, `contended`, `invalid_token`, and those of `Tree.check`.
@@ -179,21 +179,21 @@ class Categories:
                     raise Problem("not_found", "There is no such category")
                 if category is None and any(tree.descendants(category_id)):
                     raise Problem("category_not_empty", "Move or delete its subcategories first")
-                if await self._write(tree, category_id, category, by):
+                if await self._write(tree, category_id, category, staff):
                     return tree
-        raise _contended()
+        raise _conflict_error()
 
-    async def _write(self, tree: Tree, category_id: int, category: Category | None, by: StaffRequest | None) -> bool:
+    async def _write(self, tree: Tree, category_id: int, category: Category | None, staff: StaffRequest | None) -> bool:
         """Write or delete a category. Return False if `tree` is out of date."""
-        compare, operations, change = _transaction(tree, category_id, category)
-        result = await self._audit.commit(by, change, compare, operations)
+        compare, operations, change = _build_transaction(tree, category_id, category)
+        result = await self._audit.commit(staff, change, compare, operations)
         if result.succeeded and result.revision > self._tree.version:  # saves repeated reloads during an import
             others = {other.id: other for other in tree.by_id.values() if other.id != category_id}
             self._tree = Tree(others | ({category_id: category} if category else {}), result.revision)
         return result.succeeded
 
 
-def _transaction(
+def _build_transaction(
     tree: Tree, category_id: int, category: Category | None
 ) -> tuple[list[kvstore.Compare], list[kvstore.Operation], Change]:
     """Build the transaction that writes or deletes a category. Raises the same problems as `Tree.check`."""
@@ -207,5 +207,5 @@ def _transaction(
     return compare, [write, kvstore.Put(VERSION_KEY, b"")], change
 
 
-def _contended() -> Problem:
+def _conflict_error() -> Problem:
     return Problem("contended", "The categories were modified concurrently: try again")

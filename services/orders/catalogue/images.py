@@ -37,7 +37,7 @@ class Images:
         self,
         product_id: int,
         upload: bytes | ResizedImage,
-        by: StaffRequest | None,
+        staff: StaffRequest | None,
         *,
         alt: str = "",
         source: str = "",
@@ -64,9 +64,9 @@ class Images:
                 replace(variant, picture=image.hash) if variant.sku in skus else variant for variant in data.variants
             )
             data = replace(data, pictures=tuple(images.values()), variants=variants)
-            return await self._catalogue.prepare(data, before, by, files=[image])
+            return await self._catalogue.prepare(data, before, staff, files=[image])
 
-        return await self._catalogue.change(prepare, by)
+        return await self._catalogue.change(prepare, staff)
 
     async def file(self, image_hash: str, size: Size) -> bytes | None:
         """Return an image's WebP file, or None if no product uses the image."""

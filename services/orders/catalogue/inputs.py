@@ -36,7 +36,7 @@ from services.shared.problems import field_problem
 from services.shared.store.ids import Id
 from services.shared.store.records import body_of
 
-_HASH: Final = "[0-9a-f]{16}"
+_HASH_PATTERN: Final = "[0-9a-f]{16}"
 _GENERATED_HANDLE_CHARS_MAX: Final = 80  # enough to recognise the product in a URL
 
 Label = Annotated[str, Meta(min_length=1, max_length=TEXT_CHARS_MAX, pattern=PRINTABLE)]
@@ -50,7 +50,7 @@ Handle = Annotated[
         examples=["blue-mug"],
     ),
 ]
-ImageHash = Annotated[str, Meta(pattern=rf"\A{_HASH}\Z", description="16 hexadecimal digits.")]
+ImageHash = Annotated[str, Meta(pattern=rf"\A{_HASH_PATTERN}\Z", description="16 hexadecimal digits.")]
 Description = Annotated[
     str,
     Meta(
@@ -91,7 +91,7 @@ class VariantInput(RequestBody, frozen=True):
     customer_limit: CustomerLimit = 0
     is_counted: IsCounted = True
     is_active: bool = True
-    picture: Annotated[str, Meta(pattern=rf"\A({_HASH})?\Z")] | None = None
+    picture: Annotated[str, Meta(pattern=rf"\A({_HASH_PATTERN})?\Z")] | None = None
     needs_shipping: NeedsShipping = True
     net_quantity: NetQuantity | None = None
 
@@ -217,7 +217,7 @@ def _build_images(data: ProductInput, before: Product | None) -> tuple[ProductIm
 def _build_variants(data: ProductInput, before: Product | None, hashes: set[str]) -> tuple[Variant, ...]:
     """Build the variant records, clearing references to images that were removed from the product."""
     existing = {variant.sku: variant for variant in before.variants} if before else {}
-    known = {"", *hashes, *(picture.hash for picture in (before.pictures if before else ()))}
+    known_hashes = {"", *hashes, *(picture.hash for picture in (before.pictures if before else ()))}
     variants = []
     for index, variant in enumerate(data.variants):
         if len(variant.sku.encode()) > SKU_BYTES_MAX:
@@ -225,7 +225,7 @@ def _build_variants(data: ProductInput, before: Product | None, hashes: set[str]
             raise field_problem(f"/variants/{index}/sku", "too_many_bytes", detail)
         old = existing.get(variant.sku) or Variant(variant.sku, variant.price)
         image = old.picture if variant.picture is None else variant.picture
-        if image not in known:
+        if image not in known_hashes:
             raise field_problem(f"/variants/{index}/picture", "not_combinable", "Choose one of the product's images")
         quantity = old.net_quantity if variant.net_quantity is None else variant.net_quantity
         variants.append(

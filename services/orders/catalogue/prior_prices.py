@@ -20,16 +20,16 @@ from msgspec.structs import replace
 from services.orders.records.products import PriceHistory, Product, Variant
 
 _DAY_MS: Final = 24 * 3600 * 1000
-PERIOD_MS: Final = 30 * _DAY_MS
-_ANNOUNCE_WITHIN_MS: Final = _DAY_MS  # the price and the former price may be saved in two steps
+LOOKBACK_MS: Final = 30 * _DAY_MS
+_ANNOUNCEMENT_GRACE_MS: Final = _DAY_MS  # the price and the former price may be saved in two steps
 PAST_PRICES_MAX: Final = 4  # per variant, so that 250 histories take a tenth of the product size limit
 
 
 def with_history(product: Product, before: Product | None, at_ms: int, *, is_imported: bool) -> Product:
     """Return the product with its variants' price histories updated for this write."""
     if before is None:  # an imported or already discounted product was previously sold elsewhere
-        new = PriceHistory(at_ms)
-        histories = [None if is_imported or variant.is_reduced else new for variant in product.variants]
+        new_history = PriceHistory(at_ms)
+        histories = [None if is_imported or variant.is_reduced else new_history for variant in product.variants]
     else:  # a new SKU may be a renamed variant, so its history is unknown
         existing = {variant.sku: variant for variant in before.variants if before.currency == product.currency}
         histories = [
@@ -49,12 +49,12 @@ def _history_of(product: Product, variant: Variant) -> PriceHistory:
 
 def _next_history(before: Product, old: Variant, new: Variant, is_for_sale: bool, at_ms: int) -> PriceHistory | None:
     was_for_sale, history = before.is_active and old.is_active, _history_of(before, old)
-    is_announced_late = new.is_reduced and not old.is_reduced and at_ms - history.since_ms > _ANNOUNCE_WITHIN_MS
+    is_announced_late = new.is_reduced and not old.is_reduced and at_ms - history.since_ms > _ANNOUNCEMENT_GRACE_MS
     if new.price == old.price and is_for_sale == was_for_sale and not is_announced_late:
         return (
             replace(history, confirmed=0) if history.confirmed and new.former_price != old.former_price else old.history
         )
-    past = [entry for entry in history.past if entry[1] > at_ms - PERIOD_MS]
+    past = [entry for entry in history.past if entry[1] > at_ms - LOOKBACK_MS]
     if was_for_sale:  # an earlier price that is not lower can never be the lowest again
         past = [*(entry for entry in past if entry[0] < old.price), (old.price, at_ms)]
     if len(past) > PAST_PRICES_MAX:  # merging entries can only lower the prior price, which is safe
@@ -63,7 +63,7 @@ def _next_history(before: Product, old: Variant, new: Variant, is_for_sale: bool
     is_sale_ongoing = was_for_sale and is_for_sale and bool(old.prior_price or old.price_to_confirm)
     if is_sale_ongoing and new.is_reduced and new.price < old.price:
         return history
-    is_complete = bool(past) and history.known_from_ms <= at_ms - PERIOD_MS
+    is_complete = bool(past) and history.known_from_ms <= at_ms - LOOKBACK_MS
     return replace(history, lowest=past[0][0] if past else None, is_complete=is_complete, confirmed=0)
 
 

@@ -32,7 +32,7 @@ _SCANS_MAX: Final = 200
 SIDES: Final[dict[Size, int]] = {"small": 400, "large": 1000}
 FILE_BYTES_MAX: Final[dict[Size, int]] = {"small": 80 * 1024, "large": 400 * 1024}
 _QUALITIES: Final = (75, 60, 30, 5)  # tried in order until the file is small enough
-_EFFORT: Final = 2  # 0 to 6; higher values save a few bytes, but `seed` encodes hundreds of images
+_WEBP_EFFORT: Final = 2  # 0 to 6; higher values save a few bytes, but `seed` encodes hundreds of images
 
 # The transposition that corrects each EXIF orientation.
 _TRANSPOSITIONS: Final = {
@@ -162,7 +162,7 @@ def _shrink_to_fit(image: Image.Image, side: int) -> Image.Image:
 def _encode_webp(image: Image.Image, bytes_max: int) -> bytes:
     for quality in _QUALITIES:
         file = io.BytesIO()
-        image.save(file, "WEBP", quality=quality, method=_EFFORT)
+        image.save(file, "WEBP", quality=quality, method=_WEBP_EFFORT)
         if file.tell() <= bytes_max:
             return file.getvalue()
     raise Problem("invalid_picture", "The image has too much fine detail to be stored. Make it smaller")

@@ -31,7 +31,7 @@ from services.shared.store.ids import IdGenerator, now_ms
 from services.shared.store.records import encode, revision_of
 
 UNITS_MAX: Final = 1_000_000_000  # per count or adjustment; anything larger is a typo
-_KEYS: Final = (item_key, on_hand_key, total_key, shrinkage_key)
+_KEY_FUNCS: Final = (item_key, on_hand_key, total_key, shrinkage_key)
 
 
 class CountInput(RequestBody, frozen=True):
@@ -77,11 +77,11 @@ class StockCounts:
         """
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
-            records = await self._store.get_many(key(count.sku) for count in counts for key in _KEYS)
+            records = await self._store.get_many(key(count.sku) for count in counts for key in _KEY_FUNCS)
             results, adjustments = [], []
             compare: list[kvstore.Compare] = []
             for index, count in enumerate(counts):
-                sku, (item, *counters) = count.sku, records[index * len(_KEYS) : (index + 1) * len(_KEYS)]
+                sku, (item, *counters) = count.sku, records[index * len(_KEY_FUNCS) : (index + 1) * len(_KEY_FUNCS)]
                 if item is None:
                     detail = f"There is no product {sku}: correct or remove this SKU"
                     raise field_problem(f"/counts/{index}/sku", "unknown_product", detail, problem="unknown_product")

@@ -46,7 +46,7 @@ from services.shared.store.records import encode
 # Fits the longest Chinese description. With its items and audit entry, a product this large fills a transaction.
 PRODUCT_BYTES_MAX: Final = 400 * 1024
 # A transaction allows 1,024 operations and comparisons. 250 new variants take 500, and each adjustment takes four.
-_ADJUSTMENTS_WITH_PRODUCT_MAX: Final = 125
+_INLINE_ADJUSTMENTS_MAX: Final = 125
 EMPTY: Final[Mapping[str, int]] = MappingProxyType({})
 
 # Audited fields.
@@ -92,9 +92,9 @@ def product_write(
     before: StoredProduct | None,
     *,
     adjustments: Sequence[Adjustment] = (),
-    stock_unchanged: Sequence[kvstore.Compare] = (),
+    stock_guards: Sequence[kvstore.Compare] = (),
     files: Sequence[ResizedImage] = (),
-    removed: Mapping[str, int] = EMPTY,
+    reused_revisions: Mapping[str, int] = EMPTY,
 ) -> ProductWrite:
     """Build the transaction that creates `product` or replaces `before` with it.
 
@@ -111,14 +111,14 @@ def product_write(
             raise Problem("product_too_large", f"{detail}: shorten its description or split it into several products")
         write.operations.extend((kvstore.Put(product_key(product.id), value), kvstore.Put(PRODUCTS_CHANGED, b"")))
         _write_handle(write, old)
-        skus = _write_items(write, old, removed)
+        skus = _write_items(write, old, reused_revisions)
         _write_images(write, old, files)
         write.operations.append(EVENT_LOG.append(product_event(product, skus, is_new=old is None)))
-        if len(adjustments) > _ADJUSTMENTS_WITH_PRODUCT_MAX:
-            follow_up = partial(product_write, product, adjustments=adjustments, stock_unchanged=stock_unchanged)
+        if len(adjustments) > _INLINE_ADJUSTMENTS_MAX:
+            follow_up = partial(product_write, product, adjustments=adjustments, stock_guards=stock_guards)
             return replace(write, change=_audit_change(old, product, ()), follow_up=follow_up)
     if adjustments:
-        write.compare.extend(stock_unchanged)
+        write.compare.extend(stock_guards)
         write.operations.extend(adjustment_operations(*adjustments))
     return replace(write, change=_audit_change(old, product, adjustments))
 
@@ -133,18 +133,20 @@ def _write_handle(write: ProductWrite, old: Product | None) -> None:
             write.operations.append(kvstore.Put(former_handle_key(old.handle), b"%d" % product.id))
 
 
-def _write_items(write: ProductWrite, old: Product | None, removed: Mapping[str, int]) -> list[str]:
+def _write_items(write: ProductWrite, old: Product | None, reused_revisions: Mapping[str, int]) -> list[str]:
     """Add writes for the changed items, and return their SKUs."""
     old_items, items = _items(old), _items(write.product)
-    write.compare.extend(kvstore.unchanged(item_key(sku), removed.get(sku, 0)) for sku in items if sku not in old_items)
-    changed = [item for item in items.values() if item != old_items.get(item.sku)]
-    changed += [
+    write.compare.extend(
+        kvstore.unchanged(item_key(sku), reused_revisions.get(sku, 0)) for sku in items if sku not in old_items
+    )
+    changed_items = [item for item in items.values() if item != old_items.get(item.sku)]
+    changed_items += [
         replace(item, is_active=False, is_removed=True, picture="")
         for item in old_items.values()
         if item.sku not in items
     ]
-    write.operations.extend(kvstore.Put(item_key(item.sku), encode(item)) for item in changed)
-    return [item.sku for item in changed]
+    write.operations.extend(kvstore.Put(item_key(item.sku), encode(item)) for item in changed_items)
+    return [item.sku for item in changed_items]
 
 
 def _items(product: Product | None) -> dict[str, Item]:

@@ -29,7 +29,7 @@ from msgspec import Struct
 import kvstore
 from services.contracts.carts import CartState
 from services.contracts.orders import LINES_MAX, LineItem
-from services.contracts.states import ENDED_EARLY
+from services.contracts.states import ABORTED_ORDER_STATES
 from services.orders.catalogue.catalogue import product_not_found
 from services.orders.records.orders import decode_order, order_key
 from services.orders.records.products import Item, decode_item, item_key
@@ -141,7 +141,7 @@ async def read_cart(reader: kvstore.Client | kvstore.Transaction, user_id: int |
 
 def _with_current_state(cart: Cart, order: kvstore.Record | None) -> Cart:
     """Return the cart, reactivated if its order has expired or been cancelled."""
-    if order is None or decode_order(order.value).state not in ENDED_EARLY:
+    if order is None or decode_order(order.value).state not in ABORTED_ORDER_STATES:
         return cart
     return msgspec.structs.replace(cart, state=CartState.ACTIVE, order_id=0)
 

@@ -38,7 +38,7 @@ from msgspec.structs import asdict, replace
 import kvstore
 from services.contracts.addresses import AddressInput, PostalAddress, validate_address
 from services.contracts.catalogue.products import ITEM_NAME_CHARS_MAX
-from services.contracts.currencies import amount_text
+from services.contracts.currencies import format_amount
 from services.contracts.email_addresses import EMAIL_BYTES_MAX, EMAIL_SCHEMA, clean_email
 from services.contracts.metadata import Metadata, merge_metadata
 from services.contracts.order_inputs import LineItemInput, PaymentInput
@@ -521,7 +521,7 @@ def _check_for_sale(products: Sequence[StoredItem], requested: RequestedLines) -
 
 
 def _total_changed(order: Order, field: str) -> Problem:
-    detail = f"The total is now {amount_text(order.total, order.currency)}"
+    detail = f"The total is now {format_amount(order.total, order.currency)}"
     return field_problem(f"/{field}", "total_changed", detail, problem="total_changed")
 
 

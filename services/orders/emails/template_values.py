@@ -14,7 +14,7 @@ from babel import Locale, UnknownLocaleError, dates, numbers
 from services.contracts.addresses import PostalAddress, address_lines
 from services.contracts.currencies import MINOR_DIGITS
 from services.contracts.orders import GrantOrigin, LineItem, PaymentFlow
-from services.contracts.prices import PriceMode, rate_text
+from services.contracts.prices import PriceMode, format_rate
 from services.contracts.shipping import tracking_link
 from services.contracts.states import ReturnState, ShipmentState
 from services.contracts.withdrawals import WithdrawalSource, WithdrawalState
@@ -117,7 +117,7 @@ def email_values(
         return format_money(amount, order.currency, language)
 
     def percent(rate: int) -> str:
-        return rate_text(rate).replace(".", numbers.get_decimal_symbol(_locale(language)))
+        return format_rate(rate).replace(".", numbers.get_decimal_symbol(_locale(language)))
 
     def local_time(at_ms: int) -> str:
         zone = shop_zone(legal.invoicing.time_zone if legal.invoicing else "UTC")

@@ -27,22 +27,22 @@ log = structlog.get_logger("services.orders")
 
 async def read_buyer(store: kvstore.Client, order_id: int, edition: int) -> PostalAddress | None:
     """Return the buyer for this edition of an order's documents, or None if it is missing or erased."""
-    preserved, address = await store.get_many((buyer_key(order_id, edition), address_key(order_id)))
-    personal = personal_data(store, Service.ORDERS)
-    if preserved is not None:
-        buyer = await personal.decode(Buyer, preserved.value)
+    buyer_record, address = await store.get_many((buyer_key(order_id, edition), address_key(order_id)))
+    codec = personal_data(store, Service.ORDERS)
+    if buyer_record is not None:
+        buyer = await codec.decode(Buyer, buyer_record.value)
         return None if buyer == _NO_BUYER else body_of(PostalAddress, buyer)
-    return body_of(PostalAddress, Buyer.from_ship_to(await personal.decode(ShipTo, address.value))) if address else None
+    return body_of(PostalAddress, Buyer.from_ship_to(await codec.decode(ShipTo, address.value))) if address else None
 
 
 async def preserve_buyer(store: kvstore.Client, order_id: int) -> None:
     """Copy an invoiced order's buyer into a separate record, unless that record already exists."""
-    personal, key, buyer = personal_data(store, Service.ORDERS), buyer_key(order_id), _NO_BUYER
+    codec, key, buyer = personal_data(store, Service.ORDERS), buyer_key(order_id), _NO_BUYER
     address = await store.get(address_key(order_id))
     if address is not None:
         try:
-            buyer = Buyer.from_ship_to(await personal.decode(ShipTo, address.value))
+            buyer = Buyer.from_ship_to(await codec.decode(ShipTo, address.value))
         except (DecryptionError, msgspec.DecodeError):  # must not block an erasure or address change
             log.error("order address is damaged, its documents will show no buyer", order_id=order_id)
     unchanged = kvstore.unchanged(address_key(order_id), revision_of(address))
-    await store.txn([kvstore.absent(key), unchanged], [kvstore.Put(key, await personal.encode(buyer, SHOP))])
+    await store.txn([kvstore.absent(key), unchanged], [kvstore.Put(key, await codec.encode(buyer, SHOP))])

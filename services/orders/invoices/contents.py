@@ -9,7 +9,7 @@ from functools import partial
 
 from services.contracts.addresses import EU_COUNTRIES
 from services.contracts.invoices import DocumentKind, DocumentLine, Invoicing, LineKind, Reference, Summary
-from services.contracts.prices import Taxed, by_rate, line_amount, price_of_units, prorate
+from services.contracts.prices import Taxed, line_amount, price_of_units, prorate, sum_by_rate
 from services.orders.records.invoices import Cause, Counter, StoredDocument
 from services.orders.records.orders import Grant, Order
 from services.orders.rules.refund_parts import allocate_by_rate, subtract_by_rate
@@ -42,7 +42,7 @@ def build_document(
             sold_on = earlier[0].issued_on
     elif cause.kind is DocumentKind.CANCELLATION:
         lines, references = _charged_lines(cause, order), invoices
-        if by_rate(line.amount for line in lines) != _balance(invoices):  # the invoices covered partial payments
+        if sum_by_rate(line.amount for line in lines) != _balance(invoices):  # the invoices covered partial payments
             lines = _amount_lines(_balance(invoices))
     elif cause.kind is DocumentKind.CREDIT_NOTE:
         # A grant's tax split assumes full payment. After a partial payment, less tax has been invoiced.
@@ -65,7 +65,7 @@ def build_document(
         order_id=order.id,
         currency=order.currency,
         total=cause.amount,
-        by_rate=by_rate(line.amount for line in lines),
+        by_rate=sum_by_rate(line.amount for line in lines),
         country=quote.country,
         is_export=quote.is_export,
         provider=cause.provider,
@@ -102,13 +102,13 @@ def _invoice_lines(cause: Cause, order: Order, invoices: Sequence[Summary]) -> l
     A full payment lists the goods. Any other amount is split across tax rates according to what is not yet invoiced.
     """
     lines = _charged_lines(cause, order)
-    charged = by_rate(line.amount for line in lines)
+    charged = sum_by_rate(line.amount for line in lines)
     if sum(part.gross for part in charged) == cause.amount:
         return lines
     uninvoiced = subtract_by_rate(charged, _balance(invoices))
     if sum(part.gross for part in uninvoiced) < cause.amount:  # a repeat payment, or the provider overcharged
         factor = cause.amount // order.total + 1
-        uninvoiced = by_rate(
+        uninvoiced = sum_by_rate(
             Taxed(part.rate, part.net * factor, part.tax * factor, part.gross * factor) for part in order.quote.by_rate
         )
     return _amount_lines(allocate_by_rate(uninvoiced, cause.amount))

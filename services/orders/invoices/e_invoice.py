@@ -11,12 +11,12 @@ from functools import partial
 from typing import Any, Final
 
 from services.contracts.addresses import PostalAddress
-from services.contracts.currencies import MINOR_DIGITS, decimal_text
-from services.contracts.invoices import DocumentBody, DocumentKind, DocumentLine, LineKind, number_text
-from services.contracts.prices import rate_text
+from services.contracts.currencies import MINOR_DIGITS, format_decimal
+from services.contracts.invoices import DocumentBody, DocumentKind, DocumentLine, LineKind, format_document_number
+from services.contracts.prices import format_rate
 from services.shared.problems import Problem
 
-_TYPES: Final = {
+_TYPE_CODES: Final = {
     DocumentKind.INVOICE: "380",
     DocumentKind.CANCELLATION: "381",
     DocumentKind.CREDIT_NOTE: "381",
@@ -32,24 +32,26 @@ def render_xml(document: DocumentBody) -> bytes:
     from facturx import generate_cii_xml  # slow to import, and most processes never need it
 
     summary, seller = document.summary, document.seller
-    if summary.kind not in _TYPES:
+    if summary.kind not in _TYPE_CODES:
         raise Problem("no_e_invoice", "This document is for internal accounting only")
     if MINOR_DIGITS.get(summary.currency, 0) > 2:
         raise Problem(
             "no_e_invoice", f"EN 16931 allows two decimals, but {summary.currency} has more: print the document instead"
         )
-    money = partial(decimal_text, currency=summary.currency)
+    format_money = partial(format_decimal, currency=summary.currency)
     net, reference = sum(part.net for part in summary.by_rate), summary.refers_to
     anonymous_buyer = {"name": "Customer", "country_code": _country(summary.country or seller.address.country)}
-    refunded = [*document.refunded_goods, *["Shipping"] * document.refunds_shipping]
+    refunded_items = [*document.refunded_goods, *["Shipping"] * document.refunds_shipping]
     fields = {
-        "BT-1": number_text(summary.number),
+        "BT-1": format_document_number(summary.number),
         "BT-2": summary.issued_on,
-        "BT-3": _TYPES[summary.kind],
+        "BT-3": _TYPE_CODES[summary.kind],
         "BT-5": summary.currency,
         "BT-14": document.order_number,
-        "BG-1": [{"BT-22": note} for note in (", ".join(refunded), seller.footer) if note.strip()],
-        "BG-3": [{"BT-25": number_text(reference.number), "BT-26": reference.issued_on}] if reference else [],
+        "BG-1": [{"BT-22": note} for note in (", ".join(refunded_items), seller.footer) if note.strip()],
+        "BG-3": [{"BT-25": format_document_number(reference.number), "BT-26": reference.issued_on}]
+        if reference
+        else [],
         "BG-4": _party(seller.address)
         | {"vat_identifier": seller.vat_id, "tax_identifier": seller.tax_number}
         | ({} if seller.vat_id else {"identifiers": {None: seller.tax_number}}),
@@ -57,16 +59,16 @@ def render_xml(document: DocumentBody) -> bytes:
         "BT-72": document.delivered_on or document.sold_on or summary.issued_on,
         "BG-25": [_line(document, position, line) for position, line in enumerate(document.lines, 1)],
         "BG-23": [
-            {"BT-116": money(part.net), "BT-117": money(part.tax), "BT-119": rate_text(part.rate)}
+            {"BT-116": format_money(part.net), "BT-117": format_money(part.tax), "BT-119": format_rate(part.rate)}
             | _category(document, part.rate)
             for part in summary.by_rate
         ],
-        "BT-106": money(net),
-        "BT-109": money(net),
-        "BT-110": money(summary.total - net),
-        "BT-112": money(summary.total),
-        "BT-113": money(summary.total),  # documents are issued after payment, so nothing is due
-        "BT-115": money(0),
+        "BT-106": format_money(net),
+        "BT-109": format_money(net),
+        "BT-110": format_money(summary.total - net),
+        "BT-112": format_money(summary.total),
+        "BT-113": format_money(summary.total),  # documents are issued after payment, so nothing is due
+        "BT-115": format_money(0),
     }
     xml: bytes = generate_cii_xml(_sanitise(fields), level="en16931", check_xsd=False, check_schematron=False)
     return xml
@@ -74,7 +76,7 @@ def render_xml(document: DocumentBody) -> bytes:
 
 def _line(document: DocumentBody, position: int, line: DocumentLine) -> dict[str, Any]:
     """Return a line's fields, priced for the whole quantity (BT-149) because a net unit price may not be exact."""
-    net = decimal_text(line.amount.net, document.summary.currency)
+    net = format_decimal(line.amount.net, document.summary.currency)
     default_name = "Shipping" if line.kind is LineKind.SHIPPING else f"Part of order {document.order_number}"
     return {
         "BT-126": str(position),
@@ -86,7 +88,7 @@ def _line(document: DocumentBody, position: int, line: DocumentLine) -> dict[str
         "BT-149": str(line.quantity),
         "BT-131": net,
         "BT-151": _category(document, line.amount.rate)["BT-118"],
-        "BT-152": rate_text(line.amount.rate),
+        "BT-152": format_rate(line.amount.rate),
     }
 
 

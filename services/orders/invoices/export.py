@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from typing import Final
 
 import kvstore
-from services.contracts.currencies import decimal_text
-from services.contracts.invoices import Summary, number_text
-from services.contracts.prices import rate_text
+from services.contracts.currencies import format_decimal
+from services.contracts.invoices import Summary, format_document_number
+from services.contracts.prices import format_rate
 from services.orders.invoices.issuing import issue_all
 from services.orders.records.damage import decode_intact
 from services.orders.records.invoices import (
@@ -43,9 +43,11 @@ async def export(store: kvstore.Client, from_ms: int, to_ms: int) -> bytes:
     """
     if from_ms > to_ms:
         raise parameter_problem("issued_to", "not_combinable", "issued_to is before issued_from")
-    waiting = (await store.range(prefix=PENDING_DOCUMENTS, limit=1)).records  # these pile up if no worker is running
-    is_due = all(cause.at_ms < to_ms for cause in await decode_intact(store, waiting, decode_cause))
-    if waiting and is_due and not await issue_all(store):
+    pending_records = (
+        await store.range(prefix=PENDING_DOCUMENTS, limit=1)
+    ).records  # these pile up if no worker is running
+    is_due = all(cause.at_ms < to_ms for cause in await decode_intact(store, pending_records, decode_cause))
+    if pending_records and is_due and not await issue_all(store):
         raise Problem("documents_waiting", "Check that a worker is running, and try again")
     (counter,) = await read_values(store, [COUNTER_KEY], decode_counter) or [Counter()]
     first, end = [await _first_number_at(store, at_ms, counter) for at_ms in (from_ms, to_ms)]
@@ -62,7 +64,7 @@ async def export(store: kvstore.Client, from_ms: int, to_ms: int) -> bytes:
         for record in page:
             number = int(record.key.removeprefix(SUMMARIES))
             rows = [row for summary in await decode_intact(store, [record], decode_summary) for row in _rows(summary)]
-            writer.writerows(rows or [[number_text(number), "damaged", *[""] * (len(COLUMNS) - 2)]])
+            writer.writerows(rows or [[format_document_number(number), "damaged", *[""] * (len(COLUMNS) - 2)]])
             first = number + 1
     return text.getvalue().encode()
 
@@ -93,12 +95,12 @@ async def _next_readable(store: kvstore.Client, first: int, counter: Counter) ->
 
 def _rows(summary: Summary) -> Iterator[list[str]]:
     cells = [
-        number_text(summary.number),
+        format_document_number(summary.number),
         summary.kind.value,
         summary.issued_on.isoformat(),
         summary.issued_at,
         order_number(summary.order_id),
-        number_text(summary.refers_to.number) if summary.refers_to else "",
+        format_document_number(summary.refers_to.number) if summary.refers_to else "",
         summary.country,
         "yes" if summary.is_export else "no",
         summary.provider,
@@ -107,6 +109,6 @@ def _rows(summary: Summary) -> Iterator[list[str]]:
     ]
     for taxed in summary.by_rate:
         amounts = (
-            decimal_text(summary.kind.sign * part, summary.currency) for part in (taxed.net, taxed.tax, taxed.gross)
+            format_decimal(summary.kind.sign * part, summary.currency) for part in (taxed.net, taxed.tax, taxed.gross)
         )
-        yield [*map(escape_formulas, cells), rate_text(taxed.rate), *amounts]  # the charge id is untrusted
+        yield [*map(escape_formulas, cells), format_rate(taxed.rate), *amounts]  # the charge id is untrusted

@@ -60,7 +60,7 @@ FORGET_BUYER: Final = "forget-buyer"  # the subject is an order id
 # Each document takes three of a transaction's 1,024 operations. The largest orders are about 270 KB, so a batch uses at
 # most 27 MB of memory.
 BATCH_SIZE: Final = 100
-_BATCH_BYTES: Final = 256 * 1024  # a batch ends once it exceeds this, which keeps it below 1 MiB
+_BATCH_TARGET_BYTES: Final = 256 * 1024  # a batch ends once it exceeds this, which keeps it below 1 MiB
 _BATCHES_MAX: Final = 50  # per job attempt; a new job handles the rest
 _DAY_MS: Final = 24 * 3_600_000
 
@@ -76,22 +76,22 @@ async def issue_batch(store: kvstore.Client, prefix: bytes = PENDING_DOCUMENTS) 
         kvstore.Range(prefix, kvstore.prefix_end(prefix), BATCH_SIZE),
         *map(kvstore.Range, (COUNTER_KEY, SETTINGS_KEY)),
     ]
-    waiting, counter_read, settings_read = (await store.txn(success=reads)).ranges
-    if not waiting.records:
+    pending_page, counter_read, settings_read = (await store.txn(success=reads)).ranges
+    if not pending_page.records:
         return True
     settings = decode_settings(settings_read.records[0].value)
     counter = decode_counter(counter_read.records[0].value) if counter_read.records else Counter()
     if counter_read.is_from_backup(record_of(counter_read)):  # the next numbers may already have been issued
         counter = Counter(max(counter.number, series_base(now_ms())), counter.issued_ms)
-    causes = await decode_intact(store, waiting.records, decode_cause)
+    causes = await decode_intact(store, pending_page.records, decode_cause)
     keys = {order_key(cause.order_id) for cause in causes}
     keys.update(part_key("grant", cause.order_id, cause.refund) for cause in causes if cause.refund)
     keys.update(part_key("shipment", cause.order_id, 1) for cause in causes if cause.kind is DocumentKind.INVOICE)
     values = {record.key: record.value for record in await store.get_many(keys) if record is not None}
-    earlier = await read_summaries(store, list({cause.order_id for cause in causes if cause.place > 1}))
+    summaries_by_order = await read_summaries(store, list({cause.order_id for cause in causes if cause.place > 1}))
 
     def build(cause: Cause, counter: Counter) -> StoredDocument:
-        previous = earlier.setdefault(cause.order_id, [])
+        previous = summaries_by_order.setdefault(cause.order_id, [])
         del previous[cause.place - 1 :]  # if another process got here first, the comparison below fails
         if len(previous) < cause.place - 1:
             raise LookupError("an earlier document for this order failed or is damaged")
@@ -105,7 +105,7 @@ async def issue_batch(store: kvstore.Client, prefix: bytes = PENDING_DOCUMENTS) 
 
     writes: dict[bytes, kvstore.Operation] = {}  # by key, so the counter is written once
     size_bytes = processed = 0
-    for record in waiting.records:
+    for record in pending_page.records:
         order_id = 0
         try:
             cause = decode_cause(record.value)
@@ -134,16 +134,16 @@ async def issue_batch(store: kvstore.Client, prefix: bytes = PENDING_DOCUMENTS) 
             ]
         writes |= {put.key: put for put in puts} | {record.key: kvstore.Delete(record.key)}
         size_bytes, processed = size_bytes + sum(len(put.value) for put in puts), processed + 1
-        if size_bytes > _BATCH_BYTES:
+        if size_bytes > _BATCH_TARGET_BYTES:
             break
     # Compare the oldest cause too, because a batch that only sets causes aside does not advance the counter.
-    oldest = waiting.records[0]
+    oldest = pending_page.records[0]
     compare = [
         kvstore.unchanged(COUNTER_KEY, revision_of(record_of(counter_read))),
         kvstore.unchanged(oldest.key, oldest.mod_revision),
     ]
     result = await store.txn(compare, list(writes.values()))
-    return result.succeeded and processed == len(waiting.records) and not waiting.more
+    return result.succeeded and processed == len(pending_page.records) and not pending_page.more
 
 
 async def issue_all(store: kvstore.Client, prefix: bytes = PENDING_DOCUMENTS) -> bool:
@@ -160,7 +160,7 @@ async def issue_documents(store: kvstore.Client, run: JobRun) -> None:
     await run.finish(success=[] if is_done else [issue_job(max(now_ms(), run.job.due_ms))])
 
 
-async def issue_failed(store: kvstore.Client, orders: OrderStore, run: JobRun) -> None:
+async def retry_failed_documents(store: kvstore.Client, orders: OrderStore, run: JobRun) -> None:
     """Handle `FAILED_JOB` by retrying an order's failed documents."""
     order_id = int(run.job.subject)
     try:

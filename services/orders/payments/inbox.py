@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 import kvstore
-from services.contracts.states import IN_FLIGHT, LIVE, RefundState
+from services.contracts.states import IN_FLIGHT_STATES, LIVE_STATES, RefundState
 from services.orders.order.order_store import OrderStore
 from services.orders.payments.unknown_payments import UNKNOWN_PAYMENT_JOB
 from services.orders.providers.provider import News, Operation, WebhookEvent, parts_of_key, payment_key
@@ -51,8 +51,8 @@ class Inbox:
             is_stored = state is not RefundState.PENDING and not may_be_reversed
         for payment in await decode_intact(self._store, [] if is_refund else [record], decode_payment):
             is_known = operation == Operation.AUTHORISE or event.key == payment.request_key
-            may_be_late = payment.flow.may_arrive_late and payment.state not in LIVE
-            is_stored = is_known and payment.state not in IN_FLIGHT and not may_be_late
+            may_be_late = payment.flow.may_arrive_late and payment.state not in LIVE_STATES
+            is_stored = is_known and payment.state not in IN_FLIGHT_STATES and not may_be_late
         if marker is not None or (is_stored and event.news is not News.CHANGE):
             return
         if (warning := event.warning) is not None:  # before the marker, so that a crash cannot lose it

@@ -9,7 +9,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 import kvstore
-from services.contracts.currencies import amount_text
+from services.contracts.currencies import format_amount
 from services.contracts.price_tables import (
     CountriesBody,
     Coupon,
@@ -135,7 +135,7 @@ class Tables:
                 return option, options
         if options:
             raise _method_unavailable()
-        detail = f"No shipping rate covers {weight_g} g worth {amount_text(goods_total, currency)} to {country}"
+        detail = f"No shipping rate covers {weight_g} g worth {format_amount(goods_total, currency)} to {country}"
         raise _country_problem("no_shipping_rate", f"{detail}: change the order, or contact the shop")
 
 
@@ -200,7 +200,7 @@ class Terms(Struct, frozen=True):
             raise coupon_problem("coupon_not_applicable", f"This coupon is for orders in {coupon.currency}")
         priced = self.tables.price(goods, country, offer.discount, at_ms, method_id)
         if priced.quote.subtotal < coupon.goods_min:
-            detail = f"This coupon requires a subtotal of at least {amount_text(coupon.goods_min, currency)}"
+            detail = f"This coupon requires a subtotal of at least {format_amount(coupon.goods_min, currency)}"
             raise coupon_problem("coupon_not_applicable", detail)
         return priced
 

@@ -9,12 +9,12 @@ from __future__ import annotations
 from typing import Final
 
 import kvstore
-from services.contracts.states import IN_FLIGHT, PaymentState
+from services.contracts.states import IN_FLIGHT_STATES, PaymentState
 from services.orders.records.orders import Payment
 
 DECLINES: Final = b"orders/payment-declined/"
 DECLINE_WINDOW_MS: Final = 3_600_000
-UNRESOLVED_STATES: Final = frozenset({*IN_FLIGHT, PaymentState.CREATED})  # payment states without an outcome yet
+UNRESOLVED_STATES: Final = frozenset({*IN_FLIGHT_STATES, PaymentState.CREATED})  # payment states without an outcome yet
 
 
 def window_start_key(now_ms: int) -> bytes:

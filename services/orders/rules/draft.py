@@ -41,11 +41,11 @@ from msgspec.structs import asdict, replace
 
 import kvstore
 from services.contracts.metadata import merge_metadata
-from services.contracts.orders import CLAIM_MS, HoldReason, PaymentFlow
+from services.contracts.orders import DISPUTE_WINDOW_MS, HoldReason, PaymentFlow
 from services.contracts.states import (
     CAPTURED_STATES,
-    IN_FLIGHT,
-    LIVE,
+    IN_FLIGHT_STATES,
+    LIVE_STATES,
     ORDER,
     OrderEvent,
     OrderState,
@@ -387,10 +387,10 @@ class Draft:
         live = self.order.live_payment
         if payment.flow is PaymentFlow.ON_DELIVERY and live == payment.attempt:
             self.set(is_due_on_delivery=payment.state is PaymentState.AUTHORISED)
-        if payment.state in LIVE and live != payment.attempt:
+        if payment.state in LIVE_STATES and live != payment.attempt:
             assert not live or payment.state is PaymentState.CREATED, "expected at most one live payment"
             self.set(live_payment=live or payment.attempt)
-        elif payment.state not in LIVE and live == payment.attempt:
+        elif payment.state not in LIVE_STATES and live == payment.attempt:
             self.set(live_payment=0)
             queued = self.queued_payment
             if queued is not None and self.now_ms >= self.order.expires_ms:
@@ -499,7 +499,7 @@ class Draft:
             self.set(proof_until_ms=0)
         for payment in list(self.payments.values()):
             scrubbed = replace(payment, token="", return_url="", detail="", network=0)
-            if scrubbed != payment and payment.state not in IN_FLIGHT:  # a retry has to send the same request
+            if scrubbed != payment and payment.state not in IN_FLIGHT_STATES:  # a retry has to send the same request
                 self.put(scrubbed)
         if self.order.text_key or self.order.metadata:
             self.set(text_key=b"", metadata={})
@@ -509,7 +509,9 @@ class Draft:
         order = self.order
         if not order.captured or (not order.shipments and order.captured == order.refunded):
             return 0
-        return max((parcel.updated_ms for parcel in self.shipments.values()), default=order.created_ms) + CLAIM_MS
+        return (
+            max((parcel.updated_ms for parcel in self.shipments.values()), default=order.created_ms) + DISPUTE_WINDOW_MS
+        )
 
     def _write(self, *writes: kvstore.Put | kvstore.Delete) -> None:
         self._writes |= {write.key if isinstance(write, kvstore.Put) else write.start: write for write in writes}

@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from services.contracts.currencies import amount_text
+from services.contracts.currencies import format_amount
 from services.contracts.orders import GrantOrigin, HoldReason, LineItem, merge_lines
 from services.contracts.states import (
     RETURN,
@@ -83,7 +83,7 @@ def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str,
     if order.state is not OrderState.CONFIRMED:
         raise Problem("order_state", f"An order that is {order.state} cannot be shipped")
     if order.captured < order.owed and not order.is_due_on_delivery:
-        captured, owed = (amount_text(amount, order.currency) for amount in (order.captured, order.owed))
+        captured, owed = (format_amount(amount, order.currency) for amount in (order.captured, order.owed))
         raise Problem("not_paid", f"Only {captured} of {owed} is captured: capture the rest, or cancel unpaid items")
     _check_dispatch(draft, has_left=has_left)
     goods = resolve_lines(draft, items, lambda line: line.open, "are still to be shipped")

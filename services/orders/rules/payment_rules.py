@@ -24,10 +24,10 @@ from typing import Any, Final, Literal
 
 from msgspec.structs import replace
 
-from services.contracts.currencies import amount_text
+from services.contracts.currencies import format_amount
 from services.contracts.orders import SOLD_OUT, CaptureMode, HoldReason, PaymentFlow, is_guest
 from services.contracts.states import (
-    IN_FLIGHT,
+    IN_FLIGHT_STATES,
     PAYMENT,
     OrderEvent,
     OrderState,
@@ -183,11 +183,11 @@ def verify_email(draft: Draft) -> None:
 
 def _amount_problem(order: Order, method: Method, amounts: range) -> Problem:
     if amounts and order.owed < amounts.start:
-        minimum = amount_text(amounts.start, order.currency)
+        minimum = format_amount(amounts.start, order.currency)
         return Problem(
             "amount_too_small", f"{method.title} requires at least {minimum}: add items, or choose another method"
         )
-    limit = f"at most {amount_text(amounts[-1], order.currency)}" if amounts else f"no {order.currency}"
+    limit = f"at most {format_amount(amounts[-1], order.currency)}" if amounts else f"no {order.currency}"
     return Problem("payment_method_unavailable", f"{method.title} accepts {limit}: choose another method")
 
 
@@ -259,8 +259,8 @@ def mark_paid(
     due = min(payment.amount, draft.order.owed) if is_cash else payment.amount
     if amount is not None and amount != due:
         advice = "send {} back" if amount > due else "wait for the missing {}"
-        advice = advice.format(amount_text(abs(amount - due), payment.currency))
-        detail = f"The amount due is {amount_text(due, payment.currency)}: {advice}, then record the amount due"
+        advice = advice.format(format_amount(abs(amount - due), payment.currency))
+        detail = f"The amount due is {format_amount(due, payment.currency)}: {advice}, then record the amount due"
         raise field_problem("/amount", "amount_not_due", detail, problem="amount_not_due")
     if draft.is_sold_out and if_sold_out == "reject":
         raise Problem("insufficient_stock", "The stock or coupon has run out: set if_sold_out to wait or refund")
@@ -310,7 +310,7 @@ def abandon(draft: Draft, payment: Payment) -> None:
         draft.move(payment, PaymentEvent.WITHDRAW, failure=WITHDRAWN)
     elif payment.state in (PaymentState.REQUIRES_ACTION, PaymentState.AUTHORISED):
         _void(draft, payment, is_unwanted=True)
-    elif payment.state in IN_FLIGHT:
+    elif payment.state in IN_FLIGHT_STATES:
         if payment.state is PaymentState.AUTHORISING:
             draft.unschedule(PAYMENT_JOB, payment_subject(payment.order_id, payment.attempt), payment.created_ms)
         _send(draft, payment, is_unwanted=True)

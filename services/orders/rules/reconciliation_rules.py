@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from services.contracts.orders import Disputes, HoldReason, RefundOrigin
-from services.contracts.states import LIVE, PAYMENT, PaymentEvent, PaymentState, RefundEvent, RefundState
+from services.contracts.states import LIVE_STATES, PAYMENT, PaymentEvent, PaymentState, RefundEvent, RefundState
 from services.orders.providers.provider import Charge
 from services.orders.records.orders import Payment, Refund
 from services.orders.rules import payment_rules, refund_rules
@@ -32,7 +32,7 @@ def reconcile(draft: Draft, attempt: int, charge: Charge) -> None:
     The payment must not be in progress, and the draft's snapshot must predate the request to the provider.
     """
     payment = draft.find(Payment, attempt)
-    if payment.state not in LIVE:
+    if payment.state not in LIVE_STATES:
         payment_rules.on_late_payment(draft, attempt, charge)
         return
     if charge.is_voided and payment.state is PaymentState.AUTHORISED:

@@ -23,7 +23,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from services.contracts.orders import GrantOrigin, RefundLine
-from services.contracts.prices import Taxed, apportion, by_rate, line_amount, price_of_units, prorate
+from services.contracts.prices import Taxed, apportion, line_amount, price_of_units, prorate, sum_by_rate
 from services.contracts.states import OrderState
 from services.orders.records.orders import Grant, Order, OrderLine
 
@@ -165,7 +165,7 @@ class GrantTotals:
         )
 
     def split(self, amount: int, purpose: Purpose, provisional: Iterable[Grant] = ()) -> tuple[tuple[Taxed, ...], ...]:
-        """Return `shipping` and `by_rate` for a new grant. `provisional` lists the provisional grants that stay valid.
+        """Return `shipping` and `sum_by_rate` for a new grant. `provisional` lists the provisional grants that stay valid.
 
         Lines and shipping use their own tax rates. Goodwill is spread over the remaining balance at each rate, as is
         any part of a line whose rate has no balance left. For a partly paid order the whole amount is spread, to match
@@ -191,8 +191,8 @@ def _refund_value(line: OrderLine) -> int:
 
 def subtract_by_rate(whole: Iterable[Taxed], deductions: Iterable[Taxed]) -> tuple[Taxed, ...]:
     """Return the difference at each tax rate, clamping the net amount and the tax at 0."""
-    differences = by_rate([*whole, *(Taxed(part.rate, -part.net, -part.tax, -part.gross) for part in deductions)])
-    return by_rate(
+    differences = sum_by_rate([*whole, *(Taxed(part.rate, -part.net, -part.tax, -part.gross) for part in deductions)])
+    return sum_by_rate(
         Taxed(part.rate, net := max(0, part.net), tax := max(0, part.tax), net + tax) for part in differences
     )
 
@@ -204,11 +204,11 @@ def allocate_by_rate(remaining: Sequence[Taxed], amount: int, itemised: Iterable
     the provider captured more than the order total, the excess is refunded without tax.
     """
     balances = {part.rate: part for part in remaining}
-    parts = [_clamp(part, balances[part.rate]) for part in by_rate(itemised) if part.rate in balances]
+    parts = [_clamp(part, balances[part.rate]) for part in sum_by_rate(itemised) if part.rate in balances]
     excess = max(0, amount - sum(part.gross for part in remaining))
     parts += _spread_over(subtract_by_rate(remaining, parts), amount - excess - sum(part.gross for part in parts))
     parts.append(Taxed(0, excess, 0, excess))
-    return by_rate(part for part in parts if part.gross)
+    return sum_by_rate(part for part in parts if part.gross)
 
 
 def _spread_over(remaining: Sequence[Taxed], amount: int) -> tuple[Taxed, ...]:

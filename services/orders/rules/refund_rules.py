@@ -24,7 +24,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from services.contracts.currencies import amount_text
+from services.contracts.currencies import format_amount
 from services.contracts.orders import LINES_MAX, SOLD_OUT, GrantOrigin, HoldReason, Payout, RefundLine, is_guest
 from services.contracts.states import GRANT, REFUND, GrantEvent, GrantState, OrderState, RefundEvent, RefundState
 from services.orders.providers.provider import DeclineCode, Operation, request_key
@@ -75,7 +75,7 @@ def refund(
     """
     order, totals, purpose = draft.order, grant_totals(draft), NO_PURPOSE
     if order.outstanding and not in_addition:
-        owed = amount_text(order.outstanding, order.currency)
+        owed = format_amount(order.outstanding, order.currency)
         raise Problem("refund_outstanding", f"The shop still owes {owed}: pay that grant, or send in_addition")
     if order.captured < order.owed and (lines or shipping or order.state is OrderState.CONFIRMED):
         # The tax cannot be determined until it is known which goods were paid for.
@@ -109,7 +109,7 @@ def _build_purpose(draft: Draft, lines: Sequence[RefundLine], shipping: int) -> 
 
     def check(pointer: str, amount: int, remaining: int, label: str) -> None:
         if not 0 < amount <= remaining:
-            detail = f"At most {amount_text(remaining, order.currency)} may still be refunded for {label}"
+            detail = f"At most {format_amount(remaining, order.currency)} may still be refunded for {label}"
             raise field_problem(pointer, "amount_too_large", detail, problem="amount_too_large")
 
     priced_lines: dict[str, RefundLine] = {}
@@ -147,7 +147,7 @@ def check_grant(draft: Draft, amount: int) -> None:
     if not order.captured:
         raise Problem("order_state", "Nothing was captured for this order")
     if not 0 < amount <= remaining:
-        limit = amount_text(remaining, order.currency)
+        limit = format_amount(remaining, order.currency)
         detail = f"At most {limit} may be refunded" if amount else "Nothing is left to refund for these units"
         raise field_problem("/amount", "amount_too_large", detail, problem="amount_too_large")
 
@@ -162,7 +162,7 @@ def resolve_refund_amount(draft: Draft, due: Purpose, chosen: int | None, *, nee
         rebalance(draft)
         return chosen
     if needs_decision:
-        price = amount_text(due.amount, draft.order.currency)
+        price = format_amount(due.amount, draft.order.currency)
         detail = f"An earlier refund may cover these units: specify refund_amount ({price} if it does not)"
         raise field_problem("/refund_amount", "missing", detail, problem="refund_amount_required")
     return min(due.amount, grant_totals(draft).ungranted)

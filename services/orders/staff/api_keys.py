@@ -43,8 +43,8 @@ from services.shared.store.records import body_of, encode, write
 
 API_KEYS: Final = b"orders/api-key/"
 KEYS_MAX: Final = 100  # so that one response lists them all, and one transaction can disable them all
-_END: Final = kvstore.prefix_end(API_KEYS)
-_KEY: Final = API_KEYS + b"%d"
+_RANGE_END: Final = kvstore.prefix_end(API_KEYS)
+_KEY_FORMAT: Final = API_KEYS + b"%d"
 _DISABLED_REASONS: Final = {
     ApiKeyState.RESTORED: "This API key was disabled by a restore from backup",
     ApiKeyState.ADMIN_LEFT: "The user who created this API key is no longer an admin",
@@ -74,7 +74,7 @@ class ApiKeys:
     def __init__(self, store: kvstore.Client, ended_sessions: EndedSessions) -> None:
         self._store = store
         self._ended_sessions = ended_sessions
-        self._personal = personal_data(store, Service.ORDERS)
+        self._personal_data = personal_data(store, Service.ORDERS)
 
     async def verify(self, secret: str) -> Caller:
         """Authenticate a secret and return its caller. Raises `Problem` `invalid_token`."""
@@ -86,12 +86,12 @@ class ApiKeys:
         if key.state is not ApiKeyState.ACTIVE:
             raise token_problem("invalid_token", f"{_DISABLED_REASONS[key.state]}. Ask for a new one")
         now_s = time.time()
-        expires_s = now_s + TOKEN_TTL_S  # a stream must not outlive a revocation marker
-        return Caller(key.id, Role.STAFF, key.session_id, expires_s, now_s, api_key=key.name, scopes=key.scopes)
+        expires_at = now_s + TOKEN_TTL_S  # a stream must not outlive a revocation marker
+        return Caller(key.id, Role.STAFF, key.session_id, expires_at, now_s, api_key=key.name, scopes=key.scopes)
 
     async def read_all(self) -> list[ApiKeyBody]:
         """Return all keys, oldest first."""
-        keys = await self._decode_keys(await self._store.range(API_KEYS, _END))
+        keys = await self._decode_keys(await self._store.range(API_KEYS, _RANGE_END))
         return sorted(map(_body, keys), key=lambda key: key.created_at)
 
     async def create(self, command: IdempotentRequest, admin: int, name: str, scopes: tuple[Scope, ...]) -> Response:
@@ -103,11 +103,11 @@ class ApiKeys:
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
             if len(await self.read_all()) >= KEYS_MAX:
                 raise Problem("too_many_api_keys", f"The limit is {KEYS_MAX} API keys: revoke one first")
-            has_room = kvstore.Compare(API_KEYS, kvstore.Target.COUNT, kvstore.Relation.LESS, KEYS_MAX, _END)
+            has_room = kvstore.Compare(API_KEYS, kvstore.Target.COUNT, kvstore.Relation.LESS, KEYS_MAX, _RANGE_END)
             return Attempt(
                 Response(201, encode(_body(key))),
-                [has_room, kvstore.absent(_KEY % key_id)],
-                [kvstore.Put(_KEY % key_id, encode(key)), put_alert(Alarm.API_KEY_CREATED)],
+                [has_room, kvstore.absent(_KEY_FORMAT % key_id)],
+                [kvstore.Put(_KEY_FORMAT % key_id, encode(key)), put_alert(Alarm.API_KEY_CREATED)],
                 change=Change(target=f"api-keys/{key_id}", after={"name": name, "scopes": key.scopes}),
             )
 
@@ -121,7 +121,7 @@ class ApiKeys:
             if (key := await self._read(key_id)) is None:
                 raise Problem("not_found", "There is no such API key. It may already have been revoked")
             writes: list[kvstore.Operation] = [
-                kvstore.Delete(_KEY % key_id),
+                kvstore.Delete(_KEY_FORMAT % key_id),
                 *self._ended_sessions.session_revocations([key.session_id]),
             ]
             return Attempt(Response(200, encode(_body(key))), [], writes, change=Change(before={"name": key.name}))
@@ -135,11 +135,11 @@ class ApiKeys:
         """
         for key in await self._decode_keys(await txn.range(prefix=API_KEYS)):
             if is_void(Grant(key.created_by, key.created_ms)) and key.state is ApiKeyState.ACTIVE:
-                txn.put(_KEY % key.id, encode(replace(key, state=state)))
+                txn.put(_KEY_FORMAT % key.id, encode(replace(key, state=state)))
                 write(txn, self._ended_sessions.session_revocations([key.session_id]))
 
     async def _read(self, key_id: int) -> ApiKey | None:
-        return next(iter(await self._decode_keys(await self._store.range(_KEY % key_id))), None)
+        return next(iter(await self._decode_keys(await self._store.range(_KEY_FORMAT % key_id))), None)
 
     async def _decode_keys(self, result: kvstore.RangeResult) -> list[ApiKey]:
         """Decode keys, marking those from a backup as restored. Damaged records are reported and skipped."""
@@ -150,7 +150,7 @@ class ApiKeys:
         ]
 
     async def _sign(self, text: str) -> str:
-        return f"{text}_{await self._personal.pseudonym(f'api key {text}')}"
+        return f"{text}_{await self._personal_data.pseudonym(f'api key {text}')}"
 
 
 def _body(key: ApiKey, secret: str | None = None) -> ApiKeyBody:

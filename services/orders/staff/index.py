@@ -67,7 +67,7 @@ POSITION_KEY: Final = b"orders/order-index-position"
 _ORDERS: Final = b"orders/order/"
 
 # The flags in an entry's `marks` byte. They are persisted and must never change.
-BITS: Final = {
+ACTION_BITS: Final = {
     WaitsFor.TRANSFER: 1,
     WaitsFor.CAPTURE: 2,
     WaitsFor.SHIPMENT: 4,
@@ -78,7 +78,7 @@ BITS: Final = {
 }
 HAS_PERSONAL_DATA: Final = 64
 # `bytes.translate` tables that map a byte to 1 if the flag is set.
-_BIT_TABLES: Final = {action: bytes(bool(mark & bit) for mark in range(256)) for action, bit in BITS.items()}
+_BIT_TABLES: Final = {action: bytes(bool(mark & bit) for mark in range(256)) for action, bit in ACTION_BITS.items()}
 _RETURN_ACTIONS: Final = {ReturnWait.DECISION: WaitsFor.RETURN_DECISION, ReturnWait.GOODS: WaitsFor.RETURN_GOODS}
 
 # Blocks split at twice this size. This is a trade-off: each change rewrites a block, and a search lists all block keys.
@@ -89,7 +89,7 @@ _ORDERS_PER_STEP: Final = 200
 _BLOCKS_PER_STEP: Final = 6
 _SHIPMENTS_PER_READ: Final = 100  # up to 70 KB each
 _STEPS_MAX: Final = 25  # per `catch_up`: about 5,000 new orders, or one second
-_INTERVAL_S: Final = 1.0
+_INDEXING_INTERVAL_S: Final = 1.0
 _TIME_SLICE_S: Final = 0.005  # how long to search before yielding to other requests
 _SAMPLE_BLOCKS: Final = 8
 
@@ -125,7 +125,7 @@ def block_key(lowest_id: int) -> bytes:
 
 
 class _CachedBlock(NamedTuple):
-    """A decrypted block in memory. `counts` follows the order of `BITS`."""
+    """A decrypted block in memory. `counts` follows the order of `ACTION_BITS`."""
 
     revision: int
     ids: Sequence[int]
@@ -143,15 +143,15 @@ class Snapshot(NamedTuple):
 
     def counts(self) -> dict[WaitsFor, int]:
         """Return the number of orders waiting for each action."""
-        sums = map(sum, zip((0,) * len(BITS), *(block.counts for block in self.blocks), strict=True))
-        return dict(zip(BITS, sums, strict=True))
+        sums = map(sum, zip((0,) * len(ACTION_BITS), *(block.counts for block in self.blocks), strict=True))
+        return dict(zip(ACTION_BITS, sums, strict=True))
 
     def waits_for(self, order_id: int, action: WaitsFor) -> bool:
         if not self.blocks:
             return False
         block = self.blocks[bisect.bisect(self.lowest_ids, order_id) - 1]
         index = bisect.bisect(block.ids, order_id) - 1
-        return index >= 0 and block.ids[index] == order_id and bool(block.marks[index] & BITS[action])
+        return index >= 0 and block.ids[index] == order_id and bool(block.marks[index] & ACTION_BITS[action])
 
     async def find(
         self, text: str | None, action: WaitsFor | None, id_range: range, limit: int, *, oldest_first: bool
@@ -161,20 +161,20 @@ class Snapshot(NamedTuple):
         first = max(0, bisect.bisect(self.lowest_ids, id_range.start) - 1)
         blocks = self.blocks[first : bisect.bisect_left(self.lowest_ids, id_range.stop)]
         if action is not None:
-            column = list(BITS).index(action)
+            column = list(ACTION_BITS).index(action)
             blocks = [block for block in blocks if block.counts[column]]
         step = 1 if oldest_first else -1
         matches: list[int] = []
-        started_s = time.perf_counter()
+        slice_started_at = time.perf_counter()
         for block in blocks[::step]:
             indexes = range(len(block.ids)) if terms is None else terms.matching_lines(block.lines)
-            ids = [block.ids[index] for index in indexes if action is None or block.marks[index] & BITS[action]]
+            ids = [block.ids[index] for index in indexes if action is None or block.marks[index] & ACTION_BITS[action]]
             matches += [order_id for order_id in ids[::step] if order_id in id_range]
             if len(matches) >= limit:
                 break
-            if time.perf_counter() - started_s > _TIME_SLICE_S:
+            if time.perf_counter() - slice_started_at > _TIME_SLICE_S:
                 await asyncio.sleep(0)
-                started_s = time.perf_counter()
+                slice_started_at = time.perf_counter()
         return matches[:limit]
 
     async def has_match(self, text: str) -> bool:
@@ -186,17 +186,17 @@ class Snapshot(NamedTuple):
 
         Words that match no order are dropped. If the rest still do not match together, each query drops one more word.
         """
-        known: list[str] = []
+        matching_words: list[str] = []
         for forms in word_forms(text):
             longest = ""
             for form in forms:
                 if not await self.has_match(form):
                     break
                 longest = form
-            known += filter(None, [longest])
-        if len(known) == 1 or (known and await self.has_match(" ".join(known))):
-            return [" ".join(known)]
-        return [" ".join(known[:index] + known[index + 1 :]) for index in range(len(known))]
+            matching_words += filter(None, [longest])
+        if len(matching_words) == 1 or (matching_words and await self.has_match(" ".join(matching_words))):
+            return [" ".join(matching_words)]
+        return [" ".join(matching_words[:index] + matching_words[index + 1 :]) for index in range(len(matching_words))]
 
 
 class OrderIndex:
@@ -204,9 +204,9 @@ class OrderIndex:
 
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
-        self._personal = personal_data(store, Service.ORDERS)
+        self._personal_data = personal_data(store, Service.ORDERS)
         self._lock = asyncio.Lock()
-        self._listed_at = -1  # the position revision at which `_revisions` is valid
+        self._listed_revision = -1  # the position revision at which `_revisions` is valid
         self._revisions: dict[int, int] = {}  # block revisions by lowest id
         self._cache: dict[int, _CachedBlock] = {}
 
@@ -229,7 +229,7 @@ class OrderIndex:
             async with self._lock:
                 return await self._catch_up(stop_on_conflict=True)
 
-        await _repeat(write, _INTERVAL_S)
+        await _repeat(write, _INDEXING_INTERVAL_S)
 
     async def run_cache_refresh(self) -> None:
         """Refresh the cached blocks periodically until cancelled."""
@@ -246,18 +246,18 @@ class OrderIndex:
     async def _list_blocks(self, position: kvstore.RangeResult) -> None:
         """Refresh `_revisions` as of the revision at which `position` was read."""
         revision = revision_of(record_of(position))
-        if revision != self._listed_at or not revision:  # a missing position says nothing about the blocks
+        if revision != self._listed_revision or not revision:  # a missing position says nothing about the blocks
             records = self._store.scan(prefix=BLOCKS, revision=position.revision, keys_only=True)
             self._revisions = {int(record.key[len(BLOCKS) :]): record.mod_revision async for record in records}
-            self._listed_at = revision
+            self._listed_revision = revision
 
     async def _load(self) -> None:
         position = await self._store.range(POSITION_KEY)
         await self._list_blocks(position)
         cache = self._cache
-        changed = [id_ for id_, rev in self._revisions.items() if id_ not in cache or cache[id_].revision != rev]
-        for start in range(0, len(changed), 2 * _BLOCKS_PER_STEP):
-            batch = changed[start : start + 2 * _BLOCKS_PER_STEP]
+        changed_ids = [id_ for id_, rev in self._revisions.items() if id_ not in cache or cache[id_].revision != rev]
+        for start in range(0, len(changed_ids), 2 * _BLOCKS_PER_STEP):
+            batch = changed_ids[start : start + 2 * _BLOCKS_PER_STEP]
             for lowest_id, block in (await self._read_blocks(batch, position.revision)).items():
                 counts = tuple(block.marks.translate(table).count(1) for table in _BIT_TABLES.values())
                 ids = array("q", block.ids)
@@ -271,7 +271,7 @@ class OrderIndex:
             self._store, [kvstore.Range(block_key(id_), revision=revision) for id_ in lowest_ids]
         )
         return {
-            lowest_id: await self._personal.decode(Block, records[0].value) if records else Block([], b"", "")
+            lowest_id: await self._personal_data.decode(Block, records[0].value) if records else Block([], b"", "")
             for lowest_id, records in zip(lowest_ids, results, strict=True)
         }
 
@@ -281,18 +281,18 @@ class OrderIndex:
         target = None
         for _ in range(_STEPS_MAX):
             reads = [kvstore.Range(POSITION_KEY), kvstore.Range(EVENT_LOG.swept_key), EVENT_LOG.newest]
-            stored, swept, newest = (await self._store.txn(success=reads)).ranges
-            if await EVENT_LOG.quarantine_stray(self._store, newest.records):
+            position_read, sweep_read, newest_read = (await self._store.txn(success=reads)).ranges
+            if await EVENT_LOG.quarantine_stray(self._store, newest_read.records):
                 continue
-            last_swept = sequence_of(swept.records[0].text).rpartition("-")[0] if swept.records else ""
-            last = _event_position(newest.records[0]) if newest.records else last_swept
+            last_swept = sequence_of(sweep_read.records[0].text).rpartition("-")[0] if sweep_read.records else ""
+            last = _event_position(newest_read.records[0]) if newest_read.records else last_swept
             target = last if target is None else target
-            position = decode_position(stored.records[0].value) if stored.records else None
+            position = decode_position(position_read.records[0].value) if position_read.records else None
             rebuild_start = Position(last, _ORDERS.decode(), FORMAT_VERSION)
             if position is None or position.form != FORMAT_VERSION or position.event < last_swept:
                 position = rebuild_start
             if position.next_order or position.event < target:
-                position = await self._step(stored, position, rebuild_start)
+                position = await self._step(position_read, position, rebuild_start)
             if position is None:
                 if stop_on_conflict:
                     return True
@@ -300,36 +300,38 @@ class OrderIndex:
                 return True
         return False
 
-    async def _step(self, stored: kvstore.RangeResult, position: Position, rebuild_start: Position) -> Position | None:
+    async def _step(
+        self, position_read: kvstore.RangeResult, position: Position, rebuild_start: Position
+    ) -> Position | None:
         """Index one batch of orders. Return the new position, or None if another process won the race."""
-        await self._list_blocks(stored)
+        await self._list_blocks(position_read)
         lowest_ids = sorted({0, *self._revisions})
         block_ids: dict[int, int] = {}  # by order id
-        touched: set[int] = set()
-        for next_position, ids in await self._next_orders(position, rebuild_start, stored.revision):
+        touched_blocks: set[int] = set()
+        for next_position, ids in await self._next_orders(position, rebuild_start, position_read.revision):
             position = next_position
             for order_id in ids:
                 block_ids[order_id] = lowest_ids[bisect.bisect(lowest_ids, order_id) - 1]
-                touched.add(block_ids[order_id])
-            if len(block_ids) >= _ORDERS_PER_STEP or len(touched) >= _BLOCKS_PER_STEP:
+                touched_blocks.add(block_ids[order_id])
+            if len(block_ids) >= _ORDERS_PER_STEP or len(touched_blocks) >= _BLOCKS_PER_STEP:
                 break
         changes: defaultdict[int, dict[int, _Entry]] = defaultdict(dict)
         for order_id, entry in (await self._readable_entries(list(block_ids))).items():
             changes[block_ids[order_id]][order_id] = entry
-        written: dict[int, bytes] = {}
-        for block_id, block in (await self._read_blocks(changes, stored.revision)).items():
+        encoded_blocks: dict[int, bytes] = {}
+        for block_id, block in (await self._read_blocks(changes, position_read.revision)).items():
             before = dict(zip(block.ids, zip(block.marks, block.text.split("\n")[:-1], strict=True), strict=True))
             if not changes[block_id].items() <= before.items():
                 for lowest_id, part in _split(block_id, before | changes[block_id]).items():
-                    written[lowest_id] = await self._personal.encode(part, SHOP)
-        puts: list[kvstore.Operation] = [kvstore.Put(block_key(id_), value) for id_, value in written.items()]
+                    encoded_blocks[lowest_id] = await self._personal_data.encode(part, SHOP)
+        puts: list[kvstore.Operation] = [kvstore.Put(block_key(id_), value) for id_, value in encoded_blocks.items()]
         # Use the reserve, so that erased data leaves the index even when the store is full.
         puts += [kvstore.Put(POSITION_KEY, encode(position)), use_reserve(Service.ORDERS)]
-        result = await self._store.txn([kvstore.unchanged(POSITION_KEY, self._listed_at)], puts)
+        result = await self._store.txn([kvstore.unchanged(POSITION_KEY, self._listed_revision)], puts)
         if not result.succeeded:
             return None
-        self._revisions |= dict.fromkeys(written, result.revision)
-        self._listed_at = result.revision
+        self._revisions |= dict.fromkeys(encoded_blocks, result.revision)
+        self._listed_revision = result.revision
         return position
 
     async def _next_orders(
@@ -380,37 +382,39 @@ class OrderIndex:
 
         entries = {}
         for order, address in zip(orders, addresses, strict=True):
-            ship_to = None if address is None else await self._personal.decode(ShipTo, address.value)
+            ship_to = None if address is None else await self._personal_data.decode(ShipTo, address.value)
             mark = marks[order.id] | (0 if ship_to is None else HAS_PERSONAL_DATA)
             entries[order.id] = mark, index_line(order, ship_to, tracking.get(order.id, ()))
         return entries
 
     async def _action_flags(self, orders: Sequence[Order]) -> dict[int, int]:
-        """Return the `BITS` of each order's pending actions, by order id."""
-        marks = {order.id: sum(BITS[action] for action in _pending_actions(order)) for order in orders}
+        """Return the `ACTION_BITS` of each order's pending actions, by order id."""
+        marks = {order.id: sum(ACTION_BITS[action] for action in _pending_actions(order)) for order in orders}
 
         for order in orders:
-            if (order.grants or order.disputes.taken) and marks[order.id] & BITS[WaitsFor.SHIPMENT]:
+            if (order.grants or order.disputes.taken) and marks[order.id] & ACTION_BITS[WaitsFor.SHIPMENT]:
                 keys = [part_key("grant", order.id, number + 1) for number in range(order.grants)]
                 granted = GrantTotals(order, await read_values(self._store, keys, decode_grant))
                 if not any(map(granted.shippable, order.lines)):
-                    marks[order.id] -= BITS[WaitsFor.SHIPMENT]
+                    marks[order.id] -= ACTION_BITS[WaitsFor.SHIPMENT]
                 if any(granted.shippable(line) < line.open for line in order.lines) and not order.has_open_dispute:
-                    marks[order.id] |= BITS[WaitsFor.CANCELLATION]
+                    marks[order.id] |= ACTION_BITS[WaitsFor.CANCELLATION]
             if order.needs_attention and order.holds:
-                marks[order.id] &= ~BITS[WaitsFor.SHIPMENT]
+                marks[order.id] &= ~ACTION_BITS[WaitsFor.SHIPMENT]
 
-        paying = [order for order in orders if order.state is OrderState.PENDING_PAYMENT and order.live_payment]
-        keys = [part_key("payment", order.id, order.live_payment) for order in paying if not order.waits_for_stock]
+        unpaid_orders = [order for order in orders if order.state is OrderState.PENDING_PAYMENT and order.live_payment]
+        keys = [
+            part_key("payment", order.id, order.live_payment) for order in unpaid_orders if not order.waits_for_stock
+        ]
         for payment in await read_values(self._store, keys, decode_payment):
             if payment.flow is PaymentFlow.TRANSFER and payment.state is PaymentState.REQUIRES_ACTION:
-                marks[payment.order_id] |= BITS[WaitsFor.TRANSFER]
+                marks[payment.order_id] |= ACTION_BITS[WaitsFor.TRANSFER]
 
         waits = [(wait, order.id) for order in orders if order.returns for wait in ReturnWait]
         records = await self._store.get_many([open_return_key(*pair) for pair in waits])
         for (wait, order_id), record in zip(waits, records, strict=True):
             if record is not None:
-                marks[order_id] |= BITS[_RETURN_ACTIONS[wait]]
+                marks[order_id] |= ACTION_BITS[_RETURN_ACTIONS[wait]]
         return marks
 
 
@@ -437,12 +441,12 @@ def _split(lowest_id: int, entries: Mapping[int, _Entry]) -> dict[int, Block]:
     sizes = [len(entries[order_id][1].encode()) + _ENTRY_BYTES for order_id in ids]
     groups: dict[int, list[int]] = {lowest_id: ids}
     if sum(sizes) > 2 * BLOCK_BYTES:
-        groups[lowest_id], filled = [], 0
+        groups[lowest_id], block_bytes = [], 0
         for order_id, size in zip(ids, sizes, strict=True):
-            if filled >= BLOCK_BYTES:
-                lowest_id, groups[order_id], filled = order_id, [], 0
+            if block_bytes >= BLOCK_BYTES:
+                lowest_id, groups[order_id], block_bytes = order_id, [], 0
             groups[lowest_id].append(order_id)
-            filled += size
+            block_bytes += size
     return {
         lowest: Block(
             group, bytes([entries[id_][0] for id_ in group]), "".join([f"{entries[id_][1]}\n" for id_ in group])

@@ -35,7 +35,7 @@ class OrderNotes:
 
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
-        self._personal = personal_data(store, Service.ORDERS)
+        self._personal_data = personal_data(store, Service.ORDERS)
         self._audit = AuditLog(store, Service.ORDERS)
 
     async def add(self, command: IdempotentRequest, user_id: int, order_id: int, text: str) -> Response:
@@ -61,7 +61,7 @@ class OrderNotes:
                 ),
                 # Without the second comparison, a slow request could write its note after the erasure has run.
                 compare=[kvstore.absent(key), kvstore.absent(erased_key(Service.ORDERS, customer))],
-                success=[kvstore.Put(key, await self._personal.encode(note, SHOP)), event],
+                success=[kvstore.Put(key, await self._personal_data.encode(note, SHOP)), event],
                 change=Change((customer,), after={"note": note.number}),
             )
 
@@ -73,7 +73,7 @@ class OrderNotes:
         Raises `Problem`: `not_found`, `invalid_token`.
         """
         order, records = await self._read(order_id)
-        notes = await self._personal.decode_all(Note, [record.value for record in records])
+        notes = await self._personal_data.decode_all(Note, [record.value for record in records])
         if notes:
             await self._audit.record_view(staff, order.user_id)
         return [body_of(NoteBody, note) for note in notes]

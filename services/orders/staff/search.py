@@ -8,7 +8,7 @@ Candidates come from one of four indexes:
 - otherwise the state index. Without a state filter, all states are read in one transaction and merged newest first.
 
 A date filter narrows the index range. Each candidate is then loaded and checked against all filters. A page may be
-short or even empty, because at most `SCANNED_MAX` candidates are examined, and fewer if they have many lines. Its
+short or even empty, because at most `CANDIDATES_MAX` candidates are examined, and fewer if they have many lines. Its
 cursor resumes after them.
 
 Listing a customer's orders is audited: a single order identifies nobody, but the list reveals what a person buys.
@@ -49,7 +49,7 @@ from services.shared.store.audit_log import AuditLog, StaffRequest
 from services.shared.store.ids import ID_MAX, TimestampInput, parse_order_number
 
 NUMBER_CHARS_MAX: Final = 40
-_INVOICE: Final = re.compile(r"#?([0-9]{10}-[0-9]{6}|[0-9]{1,16})")
+_INVOICE_NUMBER: Final = re.compile(r"#?([0-9]{10}-[0-9]{6}|[0-9]{1,16})")
 _NO_INDEX: Final = Snapshot((), (), True)
 
 
@@ -105,7 +105,7 @@ class StaffQuery(OrderQuery, frozen=True):
 
 
 # The maximum candidates examined per page when the index cannot apply every filter.
-SCANNED_MAX: Final = 500
+CANDIDATES_MAX: Final = 500
 _READ_BATCH_SIZE: Final = 100  # a full page if every candidate matches
 # Caps the order lines in a page, at about 0.5 MB, or 3 MB with the longest names. Only large orders reach this.
 _LINES_SHOWN_MAX: Final = 10 * LINES_MAX
@@ -162,24 +162,24 @@ class _Criteria(Struct, frozen=True):
             "waits_for": self.query.waits_for is not None,
         }
         is_exact = all(name in indexed for name, is_set in filters.items() if is_set)
-        return self.query.limit if is_exact else SCANNED_MAX
+        return self.query.limit if is_exact else CANDIDATES_MAX
 
     def time_bounds(self) -> tuple[bytes, bytes]:
         """Return the page's key range in an index ordered by inverted time. An empty end means unbounded."""
-        begin = encode_descending(self.to_ms - 1) if self.to_ms is not None else b""
+        start = encode_descending(self.to_ms - 1) if self.to_ms is not None else b""
         # Keys are `{time}/{id}`, and "0" sorts just after "/", so this bound includes every id at that time.
         end = encode_descending(self.from_ms) + b"0" if self.from_ms is not None else b""
-        return self._after_cursor(begin), end
+        return self._after_cursor(start), end
 
     def id_bounds(self) -> tuple[bytes, bytes]:
         """Return the page's key range in an index ordered by inverted id. It may be a few seconds too wide."""
-        begin, end = position_range(self.from_ms, self.to_ms)
-        return self._after_cursor(begin), end
+        start, end = position_range(self.from_ms, self.to_ms)
+        return self._after_cursor(start), end
 
     def ids(self) -> range:
         """Return the page's id range, which may be a few seconds too wide. Raises `Problem` `invalid_parameter`."""
-        begin, end = position_range(self.from_ms, self.to_ms)
-        start, stop = order_id_at(end[:-1]) if end else 0, (order_id_at(begin) if begin else ID_MAX) + 1
+        start_key, end_key = position_range(self.from_ms, self.to_ms)
+        start, stop = order_id_at(end_key[:-1]) if end_key else 0, (order_id_at(start_key) if start_key else ID_MAX) + 1
         if position := key_after_cursor(self.query.starting_after)[:-1]:
             if not position.isdigit():
                 raise parameter_problem("starting_after", "invalid_cursor", "Use a next_cursor from this list")
@@ -187,8 +187,8 @@ class _Criteria(Struct, frozen=True):
             return range(max(start, last + 1), stop) if self.query.oldest_first else range(start, min(stop, last))
         return range(start, stop)
 
-    def _after_cursor(self, begin: bytes) -> bytes:
-        return max(begin, key_after_cursor(self.query.starting_after))
+    def _after_cursor(self, start: bytes) -> bytes:
+        return max(start, key_after_cursor(self.query.starting_after))
 
 
 def _parse_criteria(query: StaffQuery) -> _Criteria:
@@ -236,7 +236,7 @@ class OrderSearch:
         customers = {order.user_id for order in page.data} | ({query.user_id} if query.user_id else set())
         if customers or query.q is not None:
             await self._audit.record_view(staff, *customers)
-        listed = [
+        order_bodies = [
             ListedOrderBody(build_order_body(order), contacts.get(order.id), order.attention_codes, order.version)
             for order in page.data
         ]
@@ -244,7 +244,7 @@ class OrderSearch:
         if counts[WaitsFor.SHIPMENT] and (await read_restore(self._store)).is_open:
             counts[WaitsFor.SHIPMENT] = 0
         return OrderListBody(
-            listed, page.has_more, page.next_cursor, counts, index.is_complete, candidates.is_approximate
+            order_bodies, page.has_more, page.next_cursor, counts, index.is_complete, candidates.is_approximate
         )
 
     async def _build_page(self, criteria: _Criteria, index: Snapshot, candidates: _Candidates) -> Page[Order]:
@@ -288,11 +288,11 @@ class OrderSearch:
         if query.user_id is not None:
             prefix = user_orders_prefix(query.user_id)
             scan_limit = criteria.scan_limit("user_id", "placed")
-            begin, end = criteria.time_bounds()
-            if end and begin >= end:
+            start, end = criteria.time_bounds()
+            if end and start >= end:
                 return _NO_CANDIDATES
-            until = prefix + end if end else kvstore.prefix_end(prefix)
-            page = await self._store.range(prefix + begin, until, limit=scan_limit + 1, keys_only=True)
+            range_end = prefix + end if end else kvstore.prefix_end(prefix)
+            page = await self._store.range(prefix + start, range_end, limit=scan_limit + 1, keys_only=True)
             positions = [record.key[len(prefix) :] for record in page.records[:scan_limit]]
             ids = [int(position.rpartition(b"/")[2]) for position in positions]
             return _Candidates(positions, ids, len(page.records) > scan_limit)
@@ -307,14 +307,14 @@ class OrderSearch:
         async def find(text: str | None) -> list[int]:
             return await index.find(text, query.waits_for, id_range, scan_limit + 1, oldest_first=query.oldest_first)
 
-        ids, direct, fallbacks = await find(query.q), await self._direct_matches(query), []
+        ids, direct_ids, fallbacks = await find(query.q), await self._direct_matches(query), []
         # Fall back only if no order at all matches, so that a cursor or filter cannot change what the query means.
         is_narrowed = query.waits_for is not None or id_range != range(ID_MAX + 1)
-        if query.q is not None and not ids and not direct and not (is_narrowed and await index.has_match(query.q)):
+        if query.q is not None and not ids and not direct_ids and not (is_narrowed and await index.has_match(query.q)):
             fallbacks = await index.fallback_queries(query.q)
         for text in fallbacks:
             ids += await find(text)
-        ids = sorted({*ids, *(id_ for id_ in direct if id_ in id_range)}, reverse=not query.oldest_first)
+        ids = sorted({*ids, *(id_ for id_ in direct_ids if id_ in id_range)}, reverse=not query.oldest_first)
         page = ids[:scan_limit]
         return _Candidates(
             [encode_descending(id_) for id_ in page], page, len(ids) > scan_limit, bool(fallbacks and page)
@@ -327,7 +327,7 @@ class OrderSearch:
         ids = [*filter(None, [parse_order_number(query.q)])]
         if ids and await self._store.get(order_key(ids[0])) is None:  # "Mrs Schmidtke" parses as an order number
             ids = []
-        if invoice := _INVOICE.fullmatch(query.q.strip()):
+        if invoice := _INVOICE_NUMBER.fullmatch(query.q.strip()):
             key = summary_key(int(invoice[1].replace("-", "")))
             ids += [
                 summary.order_id
@@ -335,7 +335,7 @@ class OrderSearch:
             ]
         if query.or_user_id is not None:
             page = await self._store.range(
-                prefix=user_orders_prefix(query.or_user_id), limit=SCANNED_MAX, keys_only=True
+                prefix=user_orders_prefix(query.or_user_id), limit=CANDIDATES_MAX, keys_only=True
             )
             ids += [int(record.key.rpartition(b"/")[2]) for record in page.records]
         return ids

@@ -38,17 +38,17 @@ FORMAT_VERSION: Final = 3
 LINE_BYTES_MAX: Final = 2000
 _WORDS_BYTES_MAX: Final = 300  # for all spellings of one name, which leaves room for the order number
 _TERMS_MAX: Final = 8  # further terms cost time without narrowing the results
-_SCANNED_BYTES_PER_LINE: Final = 4000  # scanning this many bytes costs as much as fully checking one line
+_LINE_CHECK_COST_BYTES: Final = 4000  # scanning this many bytes costs as much as fully checking one line
 _PART_CHARS_MIN: Final = 3  # shorter number suffixes or email fragments would match too many orders
 # Phone numbers match on their last digits, because country and trunk prefixes vary.
 _PHONE_DIGITS: Final = range(6, 10)
 _NAME_CHARS_MAX: Final = 6  # in an unspaced script; longer names are rare
 
 # Thai to Burmese, Khmer, Japanese, Chinese and Korean, in which a word may start at any character.
-_UNSPACED: Final = "\u0e00-\u109f\u1780-\u17ff\u3041-\u30fa\u30fc-\u9fff\uac00-\ud7af\U00020000-\U0003ffff"
-_UNSPACED_RUN: Final = re.compile(f"([{_UNSPACED}]+)")
-_WORD: Final = re.compile(f"[a-z0-9]+|[{_UNSPACED}]+")
-_SEPARATORS: Final = re.compile(f"[^a-z0-9@{_UNSPACED}]+")
+_UNSPACED_CHARS: Final = "\u0e00-\u109f\u1780-\u17ff\u3041-\u30fa\u30fc-\u9fff\uac00-\ud7af\U00020000-\U0003ffff"
+_UNSPACED_RUN: Final = re.compile(f"([{_UNSPACED_CHARS}]+)")
+_WORD: Final = re.compile(f"[a-z0-9]+|[{_UNSPACED_CHARS}]+")
+_SEPARATORS: Final = re.compile(f"[^a-z0-9@{_UNSPACED_CHARS}]+")
 _SYLLABLE: Final = re.compile(r"[A-Z][a-z]*")
 _DIGRAPHS: Final = str.maketrans({"ä": "ae", "ö": "oe", "ü": "ue", "ø": "oe", "å": "aa"})
 _DIGRAPH_E: Final = re.compile(r"(?<=[aou])e")
@@ -110,24 +110,24 @@ def index_line(order: Order, ship_to: ShipTo | None, tracking: Iterable[str]) ->
 class _Term:
     """A single search term.
 
-    It matches a line that contains any of `patterns`, or whose email contains `in_email`. Every matching line contains
+    It matches a line that contains any of `patterns`, or whose email contains `email_fragment`. Every matching line contains
     at least one of `needles`, which serve as a prefilter.
     """
 
     def __init__(self, text: bytes) -> None:
         self.patterns = [b" " + text, b"=%b=" % text] if text.isascii() else [text]
-        self.in_email = text if len(text) >= _PART_CHARS_MIN or b"@" in text else None
+        self.email_fragment = text if len(text) >= _PART_CHARS_MIN or b"@" in text else None
         if len(text) >= _PART_CHARS_MIN:
             self.patterns += [text + b";", (text if text.isalpha() else text.translate(_LOOKALIKES)) + b"#"]
         if digits := _phone_digits(text):
             self.patterns.append(digits)
-        self.needles = self.patterns if self.in_email is None else [_required_part(text) or b"#"]
+        self.needles = self.patterns if self.email_fragment is None else [_required_part(text) or b"#"]
 
     def matches(self, line: bytes) -> bool:
         for pattern in self.patterns:
             if line.find(pattern) >= 0:
                 return True
-        return self.in_email is not None and line.find(self.in_email, line.rfind(b"|")) >= 0
+        return self.email_fragment is not None and line.find(self.email_fragment, line.rfind(b"|")) >= 0
 
 
 def _phone_digits(term: bytes) -> bytes:
@@ -184,7 +184,7 @@ class Terms:
         parts = set(filter(None, map(_required_part, terms))) or {b"#"}
         self._rarest_parts = sorted(parts, key=lambda part: (count(part), -len(part)))[:3]
         # Choose the cheapest prefilter. A short term occurs in most lines, but rarely next to the right separator.
-        scan_cost = sum(map(len, sample)) / _SCANNED_BYTES_PER_LINE
+        scan_cost = sum(map(len, sample)) / _LINE_CHECK_COST_BYTES
         choices = [self._rarest_parts[:1], *map(self._needles_for, range(len(terms)))]
         self._needles = min(choices, key=lambda needles: sum(scan_cost + count(needle) for needle in needles))
 
@@ -219,10 +219,10 @@ class Terms:
                     yield index
 
     def _matches(self, line: bytes) -> bool:
-        reached = {0}
+        reachable_positions = {0}
         for start, terms in enumerate(self._spans):
-            if start in reached:
+            if start in reachable_positions:
                 for end, term in terms:
                     if term.matches(line):
-                        reached.add(end)
-        return len(self._spans) in reached
+                        reachable_positions.add(end)
+        return len(self._spans) in reachable_positions

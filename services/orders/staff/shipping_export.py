@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import Final
 
 import kvstore
-from services.contracts.currencies import decimal_text
+from services.contracts.currencies import format_decimal
 from services.contracts.orders import LineItem
 from services.orders.order.contacts import read_contacts
 from services.orders.records.damage import decode_intact
@@ -21,8 +21,17 @@ from services.orders.rules.draft import FullOrder
 from services.shared.spreadsheets import escape_formulas
 from services.shared.store.ids import now_ms
 
-_ADDRESS: Final = ("name", "line1", "line2", "postal_code", "city", "district", "region", "country")
-COLUMNS: Final = ("order", *_ADDRESS, "phone", "email", "shipping_method", "weight_g", "cash_on_delivery", "currency")
+_ADDRESS_FIELDS: Final = ("name", "line1", "line2", "postal_code", "city", "district", "region", "country")
+COLUMNS: Final = (
+    "order",
+    *_ADDRESS_FIELDS,
+    "phone",
+    "email",
+    "shipping_method",
+    "weight_g",
+    "cash_on_delivery",
+    "currency",
+)
 
 
 async def parcel_rows(store: kvstore.Client, orders: Sequence[FullOrder], restore: Restore) -> list[list[str]]:
@@ -39,12 +48,12 @@ async def parcel_rows(store: kvstore.Client, orders: Sequence[FullOrder], restor
             continue
         row = [
             order.number,
-            *(getattr(contact.ship_to, name) for name in _ADDRESS),
+            *(getattr(contact.ship_to, name) for name in _ADDRESS_FIELDS),
             re.sub(r"\A\+", "00", contact.ship_to.phone),  # "+" would be escaped, which carriers reject
             contact.email or "",
             order.quote.shipping_method.name if order.quote.shipping_method else "",
             str(sum(weights_g.get(line.sku, 0) * line.quantity for line in lines) or ""),
-            decimal_text(order.owed, order.currency) if order.is_due_on_delivery else "",
+            format_decimal(order.owed, order.currency) if order.is_due_on_delivery else "",
             order.currency,
         ]
         rows.append([escape_formulas(cell) for cell in row])
@@ -62,8 +71,8 @@ def exportable_lines(full_order: FullOrder, at_ms: int, restore: Restore) -> lis
         line.shipped and line.needs_shipping for line in full_order.order.lines
     ):
         return []
-    physical = {line.sku for line in full_order.order.lines if line.needs_shipping}
-    return [line for line in lines_to_pack(full_order, at_ms, restore) if line.sku in physical]
+    shippable_skus = {line.sku for line in full_order.order.lines if line.needs_shipping}
+    return [line for line in lines_to_pack(full_order, at_ms, restore) if line.sku in shippable_skus]
 
 
 def csv_file(rows: Sequence[Sequence[str]]) -> bytes:

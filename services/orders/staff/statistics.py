@@ -72,7 +72,7 @@ class _Sums(Struct):
 
 async def read_statistics(store: kvstore.Client, query: StatisticsQuery) -> StatisticsBody:
     """Return the statistics of a period. Raises `Problem` `invalid_parameter`."""
-    starts = _starts_ms(query)
+    starts = _interval_starts_ms(query)
     sums = [_Sums() for _ in starts]
 
     def sums_at(at_ms: int) -> _Sums:
@@ -93,9 +93,9 @@ async def read_statistics(store: kvstore.Client, query: StatisticsQuery) -> Stat
                 sums_at(order.created_ms).placed += 1
                 if movement := first_movement(order):
                     sums_at(movement.at_ms).add(movement)
-    begin, end, remaining = movements_from(starts.start), movements_from(starts.stop), MOVEMENTS_MAX
-    while begin < end:
-        page = await store.range(begin, end, limit=min(remaining, _PAGE_SIZE), revision=revision, reverse=True)
+    start, end, remaining = movements_from(starts.start), movements_from(starts.stop), MOVEMENTS_MAX
+    while start < end:
+        page = await store.range(start, end, limit=min(remaining, _PAGE_SIZE), revision=revision, reverse=True)
         for movement in await decode_intact(store, page.records, decode_movement):
             sums_at(movement.at_ms).add(movement)
         remaining -= len(page.records)
@@ -112,7 +112,7 @@ async def read_statistics(store: kvstore.Client, query: StatisticsQuery) -> Stat
     return StatisticsBody(intervals, is_complete)
 
 
-def _starts_ms(query: StatisticsQuery) -> range:
+def _interval_starts_ms(query: StatisticsQuery) -> range:
     """Return the start time of each interval. Raises `Problem` `invalid_parameter`."""
     from_ms = parse_time_parameter("placed_from", query.placed_from)
     to_ms = parse_time_parameter("placed_to", query.placed_to)
@@ -131,11 +131,11 @@ async def _order_records(
     store: kvstore.Client, from_ms: int, to_ms: int, revision: int
 ) -> AsyncGenerator[kvstore.Record, None]:
     """Yield the order records for a period, plus a margin of a few seconds, newest first."""
-    indexes, (begin, end) = state_index_prefixes(OrderState), position_range(from_ms, to_ms)
-    while positions := await read_positions(store, indexes, begin, end, _PAGE_SIZE, revision):
+    indexes, (start, end) = state_index_prefixes(OrderState), position_range(from_ms, to_ms)
+    while positions := await read_positions(store, indexes, start, end, _PAGE_SIZE, revision):
         reads = [kvstore.Range(order_key(order_id_at(position)), revision=revision) for position in positions]
         for offset in range(0, len(reads), _ORDERS_PER_READ):
             for records in await read_ranges(store, reads[offset : offset + _ORDERS_PER_READ]):
                 for record in records:
                     yield record
-        begin = positions[-1] + b"\0"
+        start = positions[-1] + b"\0"

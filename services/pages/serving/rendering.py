@@ -31,8 +31,8 @@ from services.contracts.catalogue import obstacles
 from services.contracts.catalogue.product_lists import ProductSummary
 from services.contracts.catalogue.products import ProductBody
 from services.contracts.catalogue.unit_prices import unit_price_data
-from services.contracts.currencies import decimal_text
-from services.contracts.invoices import number_text
+from services.contracts.currencies import format_decimal
+from services.contracts.invoices import format_document_number
 from services.contracts.orders import OrderBody
 from services.contracts.shop import ShopCache
 from services.pages.presentation import next_steps, plots, wording
@@ -319,8 +319,8 @@ def _templates(language: str, overlay: Overlay) -> OverlaidTemplates:
         script=Markup(_LIVE_SCRIPT),  # noqa: S704  # our own file
         retry_script=Markup(_RETRY_SCRIPT),  # noqa: S704  # a constant
         languages={code: language_name(code) for code in sorted(overlay.languages)},
-        decimal_text=decimal_text,
-        number_text=number_text,
+        decimal_text=format_decimal,
+        number_text=format_document_number,
         unit_price_data=unit_price_data,
         option_list=_option_list,
         personal=_personal_fragment,

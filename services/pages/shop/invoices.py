@@ -6,7 +6,7 @@ from typing import Final
 
 from aiohttp import web
 
-from services.contracts.invoices import DocumentBody, DocumentKind, Summary, number_text
+from services.contracts.invoices import DocumentBody, DocumentKind, Summary, format_document_number
 from services.pages.presentation.order_view import order_path
 from services.pages.serving.rendering import View
 from services.pages.serving.routing import Access, Page, redirect
@@ -36,7 +36,7 @@ async def redirect_to_document(visit: Visit) -> web.Response:
 
 async def download_xml(visit: Visit) -> web.Response:
     reply = await visit.orders.send("GET", order_path(visit, f"/documents/{visit.path_param('number')}/xml"))
-    return attachment(reply, "application/xml", f"{number_text(int(visit.path_param('number')))}.xml")
+    return attachment(reply, "application/xml", f"{format_document_number(int(visit.path_param('number')))}.xml")
 
 
 def attachment(reply: Reply, content_type: str, file_name: str) -> web.Response:

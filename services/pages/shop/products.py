@@ -12,7 +12,7 @@ from markupsafe import Markup
 from services.contracts.catalogue.product_lists import ProductSummary, Sort
 from services.contracts.catalogue.products import quote_segment
 from services.contracts.catalogue.unit_prices import unit_price_data
-from services.contracts.currencies import decimal_text
+from services.contracts.currencies import format_decimal
 from services.contracts.home import HomeBody
 from services.contracts.shop import logo_hash
 from services.pages.presentation.product_list import LISTING_PARAMETERS, read_listing
@@ -58,8 +58,8 @@ def _item_list(origin: str, products: list[ProductSummary]) -> Markup:
     for position, product in enumerate(products, 1):
         offers: dict[str, object] = {
             "@type": "AggregateOffer",
-            "lowPrice": decimal_text(product.price, product.currency),
-            "highPrice": decimal_text(product.highest_price, product.currency),
+            "lowPrice": format_decimal(product.price, product.currency),
+            "highPrice": format_decimal(product.highest_price, product.currency),
             "priceCurrency": product.currency,
             "availability": f"https://schema.org/{'OutOfStock' if product.available == 0 else 'InStock'}",
         }

@@ -9,7 +9,7 @@ from aiohttp import web
 from markupsafe import Markup
 
 from services.contracts.catalogue.descriptions import clean_html, with_line_breaks
-from services.contracts.shop import PAGE_NAME, PAGES_MAX, TextBody, TextName
+from services.contracts.shop import PAGE_NAME_PATTERN, PAGES_MAX, TextBody, TextName
 from services.pages.presentation.wording import LEGAL_TEXTS
 from services.pages.serving.rendering import IMAGE_CACHE_CONTROL, View
 from services.pages.serving.routing import Moved, Page
@@ -51,7 +51,7 @@ async def serve_logo(background: str, visit: Visit) -> web.Response:
 
 PAGES: Final = [
     *(Page(f"/{name}", partial(_show_text, name), shared=()) for name in TextName),
-    Page(f"/pages/{{name:{PAGE_NAME}}}", show_page, shared=()),
+    Page(f"/pages/{{name:{PAGE_NAME_PATTERN}}}", show_page, shared=()),
     Page("/logo", partial(serve_logo, "light"), shared=("v",), is_file=True),
     Page("/logo/dark", partial(serve_logo, "dark"), shared=("v",), is_file=True),
 ]

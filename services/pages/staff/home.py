@@ -32,7 +32,10 @@ async def save(visit: Visit) -> None:
         if not results.data:
             raise invalid_field("product", "no_such_product")
         products.append(results.data[0].id)
-    for name, ids, limit in (("product", products, home.FEATURED_MAX), ("categories", categories, home.TILES_MAX)):
+    for name, ids, limit in (
+        ("product", products, home.FEATURED_PRODUCTS_MAX),
+        ("categories", categories, home.CATEGORY_TILES_MAX),
+    ):
         if len(ids) > limit:
             raise invalid_field(name, "too_many_featured")
     text_fields = {name: visit.text(name) for name in ("headline", "intro")}

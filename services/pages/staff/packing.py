@@ -8,7 +8,7 @@ from aiohttp import web
 from markupsafe import Markup
 
 from services.contracts.orders import SLIPS_MAX, OrderListBody, PackingSlipBody
-from services.contracts.shipping import EXPORT_ORDERS_MAX, NEXT_CURSOR
+from services.contracts.shipping import EXPORT_ORDERS_MAX, NEXT_CURSOR_HEADER
 from services.contracts.shop import RestoreBody
 from services.pages.presentation.wording import N_
 from services.pages.serving.rendering import View
@@ -35,7 +35,7 @@ async def show_packing(visit: Visit) -> View:
 async def export(visit: Visit) -> web.Response:
     """Download the orders to ship. The file name indicates whether the list was truncated."""
     reply = await visit.orders.send("GET", "/v1/shipping-export", is_large=True)
-    name = "oldest-orders-to-ship" if NEXT_CURSOR in reply.headers else "orders-to-ship"
+    name = "oldest-orders-to-ship" if NEXT_CURSOR_HEADER in reply.headers else "orders-to-ship"
     headers = {"Content-Disposition": f'attachment; filename="{name}-{visit.reader.now():%Y-%m-%d}.csv"'}
     return web.Response(body=reply.body, content_type="text/csv", charset="utf-8", headers=headers)
 

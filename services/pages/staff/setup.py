@@ -12,7 +12,7 @@ from services.contracts import credit
 from services.contracts.catalogue.compliance import EuDuties
 from services.contracts.shop import (
     NAME_CHARS_MAX,
-    PAGE_NAME,
+    PAGE_NAME_PATTERN,
     TEXT_CHARS_MAX,
     Budget,
     MailDelivery,
@@ -172,7 +172,7 @@ async def move_text(visit: Visit) -> None:
     visit.flash(N_("Your changes have been saved."))
 
 
-_TEXT_EDITOR_PATH: Final = f"/staff/setup/{{name:{PAGE_NAME}}}/{{language:[a-z][a-z]}}"
+_TEXT_EDITOR_PATH: Final = f"/staff/setup/{{name:{PAGE_NAME_PATTERN}}}/{{language:[a-z][a-z]}}"
 _ACTIONS: Final = {
     "name": save_branding,
     "no-logo": remove_logo,

@@ -21,7 +21,7 @@ from babel import Locale, UnknownLocaleError, dates, localedata, numbers, units
 from services.contracts.addresses import COUNTRIES, PHONE_REQUIRED_COUNTRIES, PostalAddress, address_lines
 from services.contracts.catalogue.unit_prices import UNITS, format_net_quantity, price_per_base_unit
 from services.contracts.currencies import MINOR_DIGITS
-from services.contracts.prices import rate_text
+from services.contracts.prices import format_rate
 from services.shared.language import shop_language, shop_language_tag
 from services.shared.overlay import NO_OVERLAY, Overlay
 
@@ -139,7 +139,7 @@ class Reader:
 
     def rate(self, rate: int) -> str:
         """Format a tax rate as a percentage, without the percent sign."""
-        return rate_text(rate).replace(".", numbers.get_decimal_symbol(self._locale))
+        return format_rate(rate).replace(".", numbers.get_decimal_symbol(self._locale))
 
     def datetime_input(self, timestamp: str | None) -> str:
         """Format an ISO timestamp for a `datetime-local` input, in the shop's time zone."""

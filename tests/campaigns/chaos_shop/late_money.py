@@ -19,7 +19,7 @@ from demo.sandbox.adapter import CARD, PAGE, QR_CODE
 from demo.shoppers.ledger import Ledger
 from kvstore import unstable
 from services.contracts.orders import HoldReason
-from services.contracts.states import LIVE, PaymentState, RefundState
+from services.contracts.states import LIVE_STATES, PaymentState, RefundState
 from services.orders.order.order_store import OrderStore
 from services.orders.payments.lost_webhooks import CHANGES_JOB
 from services.orders.payments.reconciliation_rounds import RECONCILE_JOB, ROUNDS
@@ -145,7 +145,7 @@ class LateEvents:
             stored = await OrderStore(self._store).read(order_id)
             assert stored is not None
             payment = stored.payments[attempt]
-            is_flagged = PAID_TWICE in stored.order.attention_codes and payment.state not in LIVE
+            is_flagged = PAID_TWICE in stored.order.attention_codes and payment.state not in LIVE_STATES
             if is_flagged and not payment.flow.is_manual and await self._sandbox.refund_directly(payment.charge):
                 self.refunded_directly.add(payment.charge)
 
@@ -158,7 +158,7 @@ async def fast_forward_reconciliation(store: kvstore.Client, timeout_s: float) -
     for record, job in await _scheduled_jobs(store, lambda job: job.kind in (PAYMENT_JOB, CHANGES_JOB)):
         if job.kind == PAYMENT_JOB:
             payment = await store.get(part_key("payment", *map(int, job.subject.split("-"))))
-            if payment is None or decode_payment(payment.value).state in LIVE:
+            if payment is None or decode_payment(payment.value).state in LIVE_STATES:
                 continue
         await _make_due(store, record, job)
     starts: dict[str, set[int]] = {state: set() for state in ROUNDS}  # a round is over once the next is scheduled

@@ -115,7 +115,7 @@ async def test_auditor_reads_at_a_single_revision(damaged: DamagedShop, monkeypa
     assert report.checked["orders"] == len(damaged.orders)
 
 
-@pytest.mark.parametrize("times", [1, run.RUNS_MAX])
+@pytest.mark.parametrize("times", [1, run.ATTEMPTS_MAX])
 async def test_audit_restarts_at_newer_revision_after_compaction(
     damaged: DamagedShop, monkeypatch: pytest.MonkeyPatch, times: int
 ) -> None:
@@ -130,7 +130,7 @@ async def test_audit_restarts_at_newer_revision_after_compaction(
         return await read_jobs(view)
 
     monkeypatch.setattr(run.missing_jobs, "read_jobs", compact_then_read)
-    if times == run.RUNS_MAX:
+    if times == run.ATTEMPTS_MAX:
         with pytest.raises(CannotAudit, match="history"):
             await audit(damaged.store)
     else:

@@ -37,9 +37,9 @@ from services.admin.own_shop.archive import (
     list_archives,
 )
 from services.admin.own_shop.layout import (
-    KEYS,
+    KEYS_FILE,
     SETTINGS,
-    TRIAL,
+    TRIAL_MARKER,
     local_backups,
     lock_shop,
     read_settings,
@@ -69,9 +69,9 @@ class Machine:
             self.write(name, "first\n")
         read_settings(self.shop_dir / SETTINGS)
         ensure_keys(self.shop_dir)
-        shutil.copy(self.shop_dir / KEYS, path)
+        shutil.copy(self.shop_dir / KEYS_FILE, path)
         self.disk.mkdir()
-        self.keys = Keys(path / KEYS)
+        self.keys = Keys(path / KEYS_FILE)
         self.backup = backup.Backup(self.url, self.shop_dir, self.disk)
 
     def write(self, name: str, text: str) -> None:
@@ -97,7 +97,9 @@ class Machine:
         return datetime.fromtimestamp(second, UTC).isoformat()
 
     def restore(self, *extra_args: str, code: int = 0) -> str:
-        options = f"--from {self.disk} --keys {self.path / KEYS} --directory {self.shop_dir} --store-port {self.port}"
+        options = (
+            f"--from {self.disk} --keys {self.path / KEYS_FILE} --directory {self.shop_dir} --store-port {self.port}"
+        )
         result = CliRunner().invoke(restore.main, [*options.split(), *extra_args], catch_exceptions=False)
         assert result.exit_code == code, result.output
         return result.output
@@ -139,7 +141,7 @@ async def test_shop_can_be_restored_twice_with_its_original_keys(machine: Machin
 
     (other := machine.path / "other").mkdir()
     ensure_keys(other)
-    assert "has no backups for the keys" in machine.restore("--keys", str(other / KEYS), code=1)
+    assert "has no backups for the keys" in machine.restore("--keys", str(other / KEYS_FILE), code=1)
     assert "is not a backup-keys file" in machine.restore("--keys", str(shop_dir / SETTINGS), code=1)
     assert "nothing was changed" in machine.restore("--at", "2001-01-01T00:00:00Z", code=1)
     with lock_shop(shop_dir):
@@ -182,7 +184,7 @@ async def test_intact_part_of_damaged_backup_can_be_restored(
         await machine.wait_for_backup()
         await store.put("order", "the last")
         await machine.wait_for_backup()
-    write_keys = Identity(str(machine.shop_dir / KEYS)).write_keys[:1]
+    write_keys = Identity(str(machine.shop_dir / KEYS_FILE)).write_keys[:1]
     with closing(DirectoryWriter(str(machine.generation / "store"), write_keys)) as writer:
         writer.start_chain((99, 0), now_ms(), 0)  # simulate a crash before this chain gets a base
         writer.commit()
@@ -241,7 +243,7 @@ async def test_damaged_base_is_replaced_and_trial_restore_is_isolated(
     (trial / ERASURES).write_text("only tried\n")
     machine.restore("--directory", str(trial))
     assert (trial / ERASURES).read_text() == "first\n"
-    assert not (trial / TRIAL).exists()
+    assert not (trial / TRIAL_MARKER).exists()
 
 
 @pytest.mark.slow
@@ -325,7 +327,7 @@ async def test_server_restore_does_not_read_backups_as_root(
     monkeypatch.setattr(restore, "Keys", None)  # affects only this process, which runs as root
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     monkeypatch.chdir(machine.path)
-    options = ["--my-shop", "shop", "--keys", str(KEYS), "--at", timestamp, "--allow-older-files", "--from"]
+    options = ["--my-shop", "shop", "--keys", str(KEYS_FILE), "--at", timestamp, "--allow-older-files", "--from"]
     assert CliRunner().invoke(server.restore, [*options, "missing"]).exit_code == 1
     assert "has no backups" in capfd.readouterr().err
     assert (systemctl.call_args.args[1], (machine.shop_dir / "later.py").exists()) == ("start", True)
@@ -368,7 +370,7 @@ async def test_failed_verification_is_still_reported_after_restart(
     machine.backup = backup.Backup(machine.url, machine.shop_dir, machine.disk)
     async with machine.run() as store:
         assert await reports_failure(store)
-        monkeypatch.setattr(backup, "_DAMAGE_REPORT_S", 0)
+        monkeypatch.setattr(backup, "_DAMAGE_REPORT_DURATION_S", 0)
         async with running(machine.backup._verify_periodically(machine.generation)), asyncio.timeout(PATIENCE_S):
             while await reports_failure(store):
                 pass
@@ -387,7 +389,7 @@ async def test_replacement_generations_are_capped_on_a_failing_disk(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(backup, "is_restorable", lambda _: True)
-    monkeypatch.setattr(backup, "_DAMAGE_REPORT_S", 0)
+    monkeypatch.setattr(backup, "_DAMAGE_REPORT_DURATION_S", 0)
     monkeypatch.setattr(backup, "_DAY_S", 0.01)
     monkeypatch.setattr(machine.backup, "expire", lambda _: None)
     monkeypatch.setattr(machine.backup, "check", check := AsyncMock(side_effect=OSError))
@@ -499,7 +501,7 @@ def test_missing_key_is_reported_and_nothing_is_overwritten(machine: Machine) ->
     assert "MASTER_KEY is missing" in machine.backup.save_files(machine.disk)
     assert MASTER_KEYS[0] in machine.keys.unpack(list_archives(machine.disk)[0])
     machine.write("data/backup-cluster-id", "used")
-    (machine.shop_dir / KEYS).unlink()
+    (machine.shop_dir / KEYS_FILE).unlink()
     with pytest.raises(kvstore.StartupError, match="restore your copy"):
         ensure_keys(machine.shop_dir)
 

@@ -72,7 +72,7 @@ def test_link_in_overlay_is_neither_installed_nor_moved(shop: Path, plant: Creat
     assert (result.exit_code, f"static/{name}" in result.output) == (1, True)
     with pytest.raises(OSError, match="link or a special file"):
         server.move_shop(shop, shop.parent / "moved")
-    assert not (shop / layout.MOVED).exists()
+    assert not (shop / layout.MOVED_MARKER).exists()
 
 
 def test_symlinked_overlay_is_neither_installed_nor_moved(shop: Path) -> None:

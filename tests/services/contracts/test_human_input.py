@@ -9,7 +9,7 @@ import pytest
 
 import kvstore
 from services.contracts.addresses import COUNTRIES, AddressInput, validate_address
-from services.contracts.currencies import amount_text
+from services.contracts.currencies import format_amount
 from services.contracts.email_addresses import clean_email, index_name, normalise_email
 from services.orders.catalogue.writes import product_write
 from services.orders.records.products import Product, Variant
@@ -271,10 +271,10 @@ async def test_existing_product_may_keep_an_obsolete_currency(shop: Shop) -> Non
 
 
 def test_amounts_are_formatted_with_their_currency_precision() -> None:
-    assert [amount_text(1250, currency) for currency in ("EUR", "JPY", "KWD", "OLD")] == [
+    assert [format_amount(1250, currency) for currency in ("EUR", "JPY", "KWD", "OLD")] == [
         "12.50 EUR", "1250 JPY", "1.250 KWD", "1250 minor units of OLD",
     ]  # fmt: skip
-    assert amount_text(5, "EUR") == "0.05 EUR"
+    assert format_amount(5, "EUR") == "0.05 EUR"
 
 
 # --- SKUs -------------------------------------------------------------------------------------------------------------

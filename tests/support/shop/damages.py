@@ -14,7 +14,7 @@ from typing import Any, Final
 import msgspec
 
 import kvstore
-from services.admin.audit.between_services import OVERDUE_MS
+from services.admin.audit.between_services import DELIVERY_TIMEOUT_MS
 from services.admin.audit.run import Report, audit
 from services.orders.providers.provider import Charge, ChargeEntry, RefundEntry
 from services.orders.records.orders import ADDRESSES
@@ -1012,7 +1012,7 @@ async def erasure_without_event(shop: DamagedShop) -> str:
 
 @damage("erasure_late")
 async def erasure_event_never_delivered(shop: DamagedShop) -> str:
-    await shop.put("users/erased-user/7", encode(ErasedUser(7, now_ms() - 2 * OVERDUE_MS, 0, 0)))
+    await shop.put("users/erased-user/7", encode(ErasedUser(7, now_ms() - 2 * DELIVERY_TIMEOUT_MS, 0, 0)))
     await shop.store.txn(success=[EVENTS.append(("account.erased", "users/7", {"user_id": 7}))])
     await shop.store.delete(b"users/events-progress/orders")
     return "users/erased-user/7"

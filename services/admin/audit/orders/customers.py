@@ -72,7 +72,7 @@ class CardTestingDetector:
     def __init__(self, findings: Findings, limit: int) -> None:
         self._threshold = _LIMIT_FACTOR * limit
         self._findings = findings
-        self._declined: Counter[tuple[int, int]] = Counter()
+        self._decline_counts: Counter[tuple[int, int]] = Counter()
 
     def add(self, case: Case) -> None:
         for payment in case.payments:
@@ -80,7 +80,7 @@ class CardTestingDetector:
                 continue
             bucket = (case.order.user_id, payment.created_ms // _HOUR_MS)
             if payment.state == "failed" and payment.failure != "withdrawn":
-                self._declined[bucket] += 1
-                if self._declined[bucket] > self._threshold:
-                    actual = f"{self._declined[bucket]} for user {case.order.user_id}"
+                self._decline_counts[bucket] += 1
+                if self._decline_counts[bucket] > self._threshold:
+                    actual = f"{self._decline_counts[bucket]} for user {case.order.user_id}"
                     self._findings.add(CARD_TESTING, case.key, f"at most {self._threshold} declined cards", actual)

@@ -12,7 +12,7 @@ import kvstore
 from services.admin.audit.findings import Difference, declare
 from services.admin.audit.orders.money import MANUAL_FLOWS, counts_as_refunded
 from services.admin.audit.orders.order_case import Case, DurableJobs
-from services.admin.audit.view import PAGE_RECORDS, View, batched
+from services.admin.audit.view import SCAN_PAGE_SIZE, View, batched
 from services.contracts.invoices import Document, Summary, is_series_start
 from services.contracts.prices import Taxed
 from services.orders.invoices.issuing import FAILED_JOB
@@ -31,12 +31,12 @@ from services.orders.records.invoices import (
 )
 from services.orders.records.movements import MOVEMENTS, decode_movement
 
-NUMBERS: Final = declare(
+DOCUMENT_NUMBERS: Final = declare(
     "document_numbers",
     "Documents are numbered in chronological order from 1 to the counter, with gaps only where a new series starts.",
 )
-CHANGED: Final = declare("document_changed", "Documents are never rewritten, and match their summaries.")
-SUMS: Final = declare(
+DOCUMENT_CHANGED: Final = declare("document_changed", "Documents are never rewritten, and match their summaries.")
+DOCUMENT_SUMS: Final = declare(
     "document_sums",
     "Each document adds up. An order's invoices, net of cancellations, match its captured amount and its quoted tax. "
     "Each grant has exactly one credit note, net of corrections. Accounting entries exist for disputes, and for "
@@ -45,7 +45,7 @@ SUMS: Final = declare(
 MISSING_JOB: Final = declare("forgotten_document", "A job is scheduled for documents that await a number.")
 MOVEMENT_SUMS: Final = declare("movement_sums", "The totals in the statistics match the orders' net receipts.")
 # Document kind -> (the total that it contributes to, sign).
-_KINDS: Final = {
+_TOTAL_BY_KIND: Final = {
     "invoice": ("captured", 1), "cancellation": ("captured", -1),
     "credit_note": ("grant {}", -1), "correction": ("grant {}", 1),
     "loss": ("refunded twice", -1), "recovery": ("refunded twice", 1),
@@ -87,7 +87,7 @@ class DocumentPass:
         self._document_count += len(records)
         documents = [document for record in records if (document := view.decode(decode_document, record)) is not None]
         for difference in check_documents(case, documents, self._pending.pop(order.id, [])):
-            view.findings.add(SUMS, *difference)
+            view.findings.add(DOCUMENT_SUMS, *difference)
         was_paid_promptly = order.paid_ms and 0 <= order.paid_ms - order.created_ms < 60_000
         net = order.captured - order.refunded + order.refunds_pending
         net -= sum(payment.given_twice for payment in case.payments)
@@ -98,9 +98,9 @@ class DocumentPass:
         """Check the numbering and the movements, and return the number of documents."""
         view, findings = self._view, self._view.findings
         for order_id in self._pending:
-            findings.add(SUMS, PENDING_DOCUMENTS, f"an order {order_id}", "none")
+            findings.add(DOCUMENT_SUMS, PENDING_DOCUMENTS, f"an order {order_id}", "none")
         last_number, last_issued_at, count = 0, "", 0
-        async for batch in batched(view.scan(SUMMARIES), PAGE_RECORDS):
+        async for batch in batched(view.scan(SUMMARIES), SCAN_PAGE_SIZE):
             summaries = [
                 (record, decoded) for record in batch if (decoded := view.decode(decode_summary, record)) is not None
             ]
@@ -110,19 +110,21 @@ class DocumentPass:
             for (record, summary), stored in zip(summaries, document_records, strict=True):
                 is_next = summary.number == last_number + 1 or is_series_start(summary.number)
                 if not is_next or record.key != b"%b%016d" % (SUMMARIES, summary.number):
-                    findings.add(NUMBERS, record.key, f"number {last_number + 1}", summary.number)
+                    findings.add(DOCUMENT_NUMBERS, record.key, f"number {last_number + 1}", summary.number)
                 if summary.issued_at < last_issued_at:
-                    findings.add(NUMBERS, record.key, f"{last_issued_at} or later", summary.issued_at)
+                    findings.add(DOCUMENT_NUMBERS, record.key, f"{last_issued_at} or later", summary.issued_at)
                 last_number, last_issued_at, count = summary.number, summary.issued_at, count + 1
                 document = stored and view.decode(decode_document, stored)
                 if not (stored and document) or astuple(document.summary) != astuple(summary):
-                    findings.add(CHANGED, record.key, "a document with this summary", "a mismatch or no document")
+                    findings.add(
+                        DOCUMENT_CHANGED, record.key, "a document with this summary", "a mismatch or no document"
+                    )
                 elif (record.version, stored.version) != (1, 1):
-                    findings.add(CHANGED, record.key, "one write", max(record.version, stored.version))
+                    findings.add(DOCUMENT_CHANGED, record.key, "one write", max(record.version, stored.version))
         (counter_record,) = await view.get([COUNTER_KEY])
         counter = counter_record and view.decode(decode_counter, counter_record)
         if (actual := (counter.number if counter else 0, self._document_count)) != (last_number, count):
-            findings.add(NUMBERS, COUNTER_KEY, f"counter {last_number} and {count} documents", actual)
+            findings.add(DOCUMENT_NUMBERS, COUNTER_KEY, f"counter {last_number} and {count} documents", actual)
         async for record in view.scan(MOVEMENTS):
             if (movement := view.decode(decode_movement, record)) is not None:
                 self._net_receipts[movement.currency] -= movement.amount
@@ -180,7 +182,7 @@ def _compare_totals(case: Case, documents: Sequence[Cause]) -> Iterator[Differen
             expected.update({f"grant {grant.number}": -grant.amount, f"credit notes of grant {grant.number}": -1})
     actual: Counter[str] = Counter()
     for document in documents:
-        name, sign = _KINDS[document.kind]
+        name, sign = _TOTAL_BY_KIND[document.kind]
         actual[name.format(document.refund)] += sign * document.amount
         if document.refund:
             actual[f"credit notes of grant {document.refund}"] += sign
@@ -195,7 +197,9 @@ def _compare_totals(case: Case, documents: Sequence[Cause]) -> Iterator[Differen
         expected["paid elsewhere"] = -settled_externally - sum(refund.amount for refund in refunds if refund.to_credit)
         charges = {(payment.provider, payment.charge) for payment in case.payments if payment.captured}
         external_documents = (document for document in documents if (document.provider, document.charge) not in charges)
-        actual["paid elsewhere"] = sum(_KINDS[document.kind][1] * document.amount for document in external_documents)
+        actual["paid elsewhere"] = sum(
+            _TOTAL_BY_KIND[document.kind][1] * document.amount for document in external_documents
+        )
     for name in sorted(expected.keys() | actual.keys()):
         if expected[name] != actual[name]:
             yield Difference(case.key, f"documents for {expected[name]} ({name})", actual[name])

@@ -22,15 +22,15 @@ from services.orders.payments.reconciliation_rounds import JOBS_CREATED_KEY, REC
 from services.shared.store.owners import Service
 from services.shared.work.jobs import queue_of
 
-UNFINISHED: Final = ("created", "authorising", "unknown", "requires_action", "capturing", "voiding")
-UNDECIDED: Final = ("authorising", "unknown", "requires_action", "voiding")
+UNFINISHED_STATES: Final = ("created", "authorising", "unknown", "requires_action", "capturing", "voiding")
+UNDECIDED_STATES: Final = ("authorising", "unknown", "requires_action", "voiding")
 _QUEUE: Final = queue_of(Service.ORDERS)
 JOBS: Final = _QUEUE.jobs_prefix
-PARKED: Final = _QUEUE.parked_prefix
+DEAD_LETTERS: Final = _QUEUE.parked_prefix
 _decode_job = msgspec.json.Decoder(unstable.Job).decode
-_decode_parked = msgspec.json.Decoder(unstable.ParkedJob).decode
+_decode_dead_letter = msgspec.json.Decoder(unstable.ParkedJob).decode
 
-PARKED_REASON: Final = declare(
+DEAD_LETTER_REASON_CHECK: Final = declare(
     "parked_reason", "Every dead-lettered job has a documented reason other than `internal`."
 )
 MISSING_RECONCILIATION: Final = declare(
@@ -43,7 +43,7 @@ JOB_KEY: Final = declare("job_key", "The key of each durable job matches its kin
 def missing_expiry_job(case: Case) -> Iterator[Difference]:
     """An unpaid order has an expiry job, unless it is waiting for stock or for the result of a payment. In the latter
     case, the payment's job expires the order."""
-    if case.order.state != "pending_payment" or any(payment.state in UNDECIDED for payment in case.payments):
+    if case.order.state != "pending_payment" or any(payment.state in UNDECIDED_STATES for payment in case.payments):
         return
     if not (case.jobs.has("expire", str(case.order.id)) or case.order.waits_for_stock):
         yield Difference(case.key, f"a job expire/{case.order.id}", "none")
@@ -56,7 +56,7 @@ def missing_payment_job(case: Case) -> Iterator[Difference]:
         if is_queued(case, payment) or (case.order.waits_for_stock and payment.state == "requires_action"):
             continue
         subject = f"{case.order.id}-{payment.attempt}"
-        if payment.state in UNFINISHED and not case.jobs.has("payment", subject):
+        if payment.state in UNFINISHED_STATES and not case.jobs.has("payment", subject):
             yield Difference(case.part_key("payment", payment.attempt), f"a job payment/{subject}", "none")
 
 
@@ -75,7 +75,7 @@ def stalled_cancellation(case: Case) -> Iterator[Difference]:
     order = case.order
     if order.state != "cancelling":
         return
-    unfinished = [payment.attempt for payment in case.payments if payment.state in UNFINISHED]
+    unfinished = [payment.attempt for payment in case.payments if payment.state in UNFINISHED_STATES]
     has_open_grant = any(grant.state == "open" for grant in case.grants)
     if not unfinished and not order.refunds_pending and not has_open_grant:
         yield Difference(case.key, "an unfinished payment or refund", "none")
@@ -95,19 +95,21 @@ async def check_reconciliation_jobs(view: View, jobs: DurableJobs) -> None:
 
 async def read_jobs(view: View) -> DurableJobs:
     """Read and check all jobs."""
-    due: set[str] = set()
+    scheduled_jobs: set[str] = set()
     async for record in view.scan(JOBS):
         job = view.decode(_decode_job, record)
         if job is not None:
-            due.add(f"{job.kind}/{job.subject}")
+            scheduled_jobs.add(f"{job.kind}/{job.subject}")
             expected = _QUEUE.key(job.kind, job.subject, job.due_ms).decode()
             if record.key != expected.encode():
                 view.findings.add(JOB_KEY, record.key, expected, record.key.decode(errors="replace"))
-    parked: set[str] = set()
-    async for record in view.scan(PARKED):
-        entry = view.decode(_decode_parked, record)
+    dead_letters: set[str] = set()
+    async for record in view.scan(DEAD_LETTERS):
+        entry = view.decode(_decode_dead_letter, record)
         if entry is not None:
-            parked.add(f"{entry.job.kind}/{entry.job.subject}")
+            dead_letters.add(f"{entry.job.kind}/{entry.job.subject}")
             if entry.code not in DEAD_LETTER_REASONS:
-                view.findings.add(PARKED_REASON, record.key, "a documented reason", f"{entry.code}: {entry.detail}")
-    return DurableJobs(frozenset(due), frozenset(parked))
+                view.findings.add(
+                    DEAD_LETTER_REASON_CHECK, record.key, "a documented reason", f"{entry.code}: {entry.detail}"
+                )
+    return DurableJobs(frozenset(scheduled_jobs), frozenset(dead_letters))

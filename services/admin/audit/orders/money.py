@@ -212,7 +212,7 @@ def manual_payment(case: Case) -> Iterator[Difference]:
 
 
 @ORDER_CHECKS("confirmed_paid")
-def confirmed_paid(case: Case) -> Iterator[Difference]:
+def confirmed_order_is_paid(case: Case) -> Iterator[Difference]:
     """The amount owed on a confirmed order is authorised or captured. It is captured before the order completes and,
     except for cash on delivery, before anything ships."""
     order = case.order
@@ -226,7 +226,7 @@ def confirmed_paid(case: Case) -> Iterator[Difference]:
 
 
 @ORDER_CHECKS("ended_settled")
-def ended_settled(case: Case) -> Iterator[Difference]:
+def ended_order_is_settled(case: Case) -> Iterator[Difference]:
     """A cancelled or expired order has no payment that is unfinished or still holds funds."""
     if case.order.state not in ("cancelled", "expired"):
         return

@@ -123,11 +123,11 @@ def return_index(case: Case) -> Iterator[Difference]:
 
 async def check_indexes(view: View) -> int:
     """Check that every index entry matches an order, and return the number of entries."""
-    entries = 0
+    entry_count = 0
     codes = {STATES: "state_index", USERS: "user_index", ATTENTION: "attention_index", OPEN_RETURNS: "return_index"}
     for prefix, code in codes.items():
         async for batch in batched(view.scan(prefix, keys_only=True), KEYS_PER_READ):
-            entries += len(batch)
+            entry_count += len(batch)
             keys = [record.key for record in batch]
             order_records = await view.get([b"orders/order/%d" % _parse_order_id(key) for key in keys])
             for key, record in zip(keys, order_records, strict=True):
@@ -140,7 +140,7 @@ async def check_indexes(view: View) -> int:
                     *return_index_keys(order),
                 ):  # fmt: skip
                     view.findings.add(code, key, "an entry that matches its order", f"the order is {order.state}")
-    return entries
+    return entry_count
 
 
 def _parse_order_id(key: bytes) -> int:

@@ -81,8 +81,8 @@ class OrderPass:
         self._card_testing = CardTestingDetector(view.findings, declined_cards)
         self.documents = DocumentPass(view, jobs)
         self.counts = dict.fromkeys(["order", *PARTS], 0)
-        self.charged: dict[str, set[str]] = {name: set() for name in audited_providers}
-        self.refunded: dict[str, set[str]] = {name: set() for name in self.charged}
+        self.expected_charges: dict[str, set[str]] = {name: set() for name in audited_providers}
+        self.expected_refunds: dict[str, set[str]] = {name: set() for name in self.expected_charges}
 
     async def run(self) -> None:
         """Check all orders."""
@@ -180,10 +180,10 @@ class OrderPass:
         counts["return"] += len(case.returns)
         counts["event"] += len(case.events)
         for payment in case.payments:
-            if payment.authorised and payment.provider in self.charged:
-                self.charged[payment.provider].add(f"{case.order.id}:{payment.attempt}")
+            if payment.authorised and payment.provider in self.expected_charges:
+                self.expected_charges[payment.provider].add(f"{case.order.id}:{payment.attempt}")
         providers = {payment.attempt: payment.provider for payment in case.payments}
         for refund in case.refunds:
             provider = credit.PROVIDER if refund.to_credit else providers.get(refund.attempt, "")
-            if refund.state == "succeeded" and refund.origin == "shop" and provider in self.refunded:
-                self.refunded[provider].add(f"{case.order.id}:{refund.number}")
+            if refund.state == "succeeded" and refund.origin == "shop" and provider in self.expected_refunds:
+                self.expected_refunds[provider].add(f"{case.order.id}:{refund.number}")

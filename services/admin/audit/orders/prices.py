@@ -134,16 +134,16 @@ async def check_coupons(view: View, uses: CouponUses) -> int:
     """Check all coupons, and that the price tables can be decoded. Return the number of coupons."""
     if (tables := (await view.get([b"orders/prices/tables"]))[0]) is not None:
         view.decode(decode_tables, tables)
-    limits, missing, coupons = dict(uses.limits), {name for name in uses.counts if "/" not in name}, 0
+    limits, missing_codes, coupon_count = dict(uses.limits), {name for name in uses.counts if "/" not in name}, 0
     async for record in view.scan(COUPONS):
         if (coupon := view.decode(decode_coupon, record)) is not None:
             if record.key != COUPONS + coupon.code.encode():
                 view.findings.add(RECORD_KEY, record.key, coupon.code, record.key)
-            if coupon.limit and coupon.code in missing:
+            if coupon.limit and coupon.code in missing_codes:
                 limits[coupon.code] = coupon.limit
-            missing.discard(coupon.code)
-            coupons += 1
-    for code in sorted(missing):
+            missing_codes.discard(coupon.code)
+            coupon_count += 1
+    for code in sorted(missing_codes):
         view.findings.add(COUPON_USES, COUPONS + code.encode(), "a coupon", "none")
     for name, limit in limits.items():
         if uses.counts[name] > limit:
@@ -155,4 +155,4 @@ async def check_coupons(view: View, uses: CouponUses) -> int:
             view.findings.add(COUPON_USES, record.key, expected, actual)
     for name, expected in unseen.items():
         view.findings.add(COUPON_USES, USES + name.encode(), expected, "no record")
-    return coupons
+    return coupon_count

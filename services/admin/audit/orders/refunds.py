@@ -85,11 +85,11 @@ def grant_set_off(case: Case) -> Iterator[Difference]:
 def grant_state(case: Case) -> Iterator[Difference]:
     """A grant is settled if and only if the customer has received the full amount. Otherwise it has a pending refund,
     is waiting for an open dispute, or is open and flagged for staff to pay."""
-    being_refunded = {refund.grant for refund in case.refunds if refund.state == "pending"}
+    grants_being_paid = {refund.grant for refund in case.refunds if refund.state == "pending"}
     is_flagged = not {"refund_failed", "refund_by_hand"}.isdisjoint(case.order.needs_attention.split())
     for grant in _active_grants(case):
         key, outstanding = case.part_key("grant", grant.number), _outstanding(grant)
-        expected = ["approved" if grant.number in being_refunded else "settled"]
+        expected = ["approved" if grant.number in grants_being_paid else "settled"]
         if outstanding:
             expected = ["open", "approved"] if case.order.disputes.open else ["open"]
         if grant.state not in expected:
@@ -185,21 +185,21 @@ def grant_goods(case: Case) -> Iterator[Difference]:
 
 
 @ORDER_CHECKS("refunded_shipped")
-def refunded_shipped(case: Case) -> Iterator[Difference]:
+def shipped_after_refund(case: Case) -> Iterator[Difference]:
     """A line is never shipped after being fully refunded."""
     grants = {grant.number: grant for grant in _active_grants(case) if not grant.is_migrated}
     shipments = {shipment.number: shipment for shipment in case.shipments}
     remaining = {line.sku: line.total for line in case.order.lines}
-    refunded: set[str] = set()
+    refunded_skus: set[str] = set()
     for event in _events_without_retries(case):
         number = event.data.get("number", 0)
         if event.type == "grant.approved" and number in grants:
             for line in grants[number].lines:
                 remaining[line.sku] = remaining.get(line.sku, 0) - line.amount
                 if line.amount and remaining[line.sku] <= 0:
-                    refunded.add(line.sku)
+                    refunded_skus.add(line.sku)
         elif event.type == "shipment.shipped" and number in shipments:
-            for sku in sorted(refunded.intersection(line.sku for line in shipments[number].lines)):
+            for sku in sorted(refunded_skus.intersection(line.sku for line in shipments[number].lines)):
                 yield Difference(case.part_key("shipment", number), f"no shipment of refunded {sku}", "a shipment")
 
 

@@ -14,13 +14,13 @@ from services.admin.audit.orders.order_case import ORDER_CHECKS, Case
 from services.admin.audit.view import KEYS_PER_READ, RECORD_KEY, View, batched
 from services.contracts.carts import CartState
 from services.contracts.orders import is_guest
-from services.contracts.states import ENDED_EARLY
+from services.contracts.states import ABORTED_ORDER_STATES
 from services.orders.checkout.carts import Cart, decode_cart
 from services.orders.records.orders import decode_order
 
 RESPONSES: Final = b"orders/idem/"
 CARTS: Final = b"orders/cart/"
-RESPONSE: Final = declare(
+RESPONSE_TARGET: Final = declare(
     "answered_order",
     "Stored responses refer only to records that exist, and each order belongs to the user who placed it.",
 )
@@ -39,7 +39,7 @@ _decode_response = msgspec.json.Decoder(_Response).decode
 
 async def check_responses(view: View) -> int:
     """Check all stored responses, and return their count."""
-    responses = 0
+    response_count = 0
     async for batch in batched(view.scan(RESPONSES), KEYS_PER_READ):
         targets: dict[bytes, tuple[bytes, bool]] = {}
         for record in batch:
@@ -50,24 +50,24 @@ async def check_responses(view: View) -> int:
             order_id, kind, number = match.groups()
             target_key = f"orders/order/{order_id}" if kind is None else f"orders/{kind}/{order_id}/{int(number):06d}"
             targets[record.key] = (target_key.encode(), kind is None)
-        responses += len(batch)
+        response_count += len(batch)
         target_records = await view.get([key for key, _ in targets.values()])
         for (response_key, (key, is_order)), target in zip(targets.items(), target_records, strict=True):
             if target is None:
-                view.findings.add(RESPONSE, response_key, key.decode(), "no such record")
+                view.findings.add(RESPONSE_TARGET, response_key, key.decode(), "no such record")
             elif is_order:
                 caller = response_key[len(RESPONSES) :].partition(b" ")[0].decode()
                 order = view.decode(decode_order, target)
                 if order is not None and caller != ("0" if is_guest(order.user_id) else str(order.user_id)):
                     view.findings.add(
-                        RESPONSE, response_key, f"an order by user {caller}", f"an order by user {order.user_id}"
+                        RESPONSE_TARGET, response_key, f"an order by user {caller}", f"an order by user {order.user_id}"
                     )
-    return responses
+    return response_count
 
 
 def _has_released_cart(case: Case) -> bool:
     """Return whether the order has ever expired or been cancelled, even if a late transfer has since reopened it."""
-    return case.order.state in ENDED_EARLY or any(
+    return case.order.state in ABORTED_ORDER_STATES or any(
         event.type in ("order.expired", "order.cancelled") for event in case.events
     )
 
@@ -95,10 +95,10 @@ def cart_lines(case: Case) -> Iterator[Difference]:
 
 async def check_carts(view: View) -> int:
     """Check that each checked-out cart's order refers back to it. Return the number of carts."""
-    carts = 0
+    cart_count = 0
     async for batch in batched(view.scan(CARTS), KEYS_PER_READ):
-        carts += len(batch)
-        ordered: list[Cart] = []
+        cart_count += len(batch)
+        ordered_carts: list[Cart] = []
         for record in batch:
             cart = view.decode(decode_cart, record)
             if cart is None:
@@ -106,14 +106,14 @@ async def check_carts(view: View) -> int:
             if record.key != b"orders/cart/%d" % cart.id:
                 view.findings.add(RECORD_KEY, record.key, f"orders/cart/{cart.id}", record.key.decode(errors="replace"))
             if cart.state is CartState.ORDERED:
-                ordered.append(cart)
+                ordered_carts.append(cart)
             elif cart.order_id:
                 view.findings.add("ordered_cart", record.key, "no order", cart.order_id)
-        order_records = await view.get([b"orders/order/%d" % cart.order_id for cart in ordered])
-        for cart, order_record in zip(ordered, order_records, strict=True):
+        order_records = await view.get([b"orders/order/%d" % cart.order_id for cart in ordered_carts])
+        for cart, order_record in zip(ordered_carts, order_records, strict=True):
             order = view.decode(decode_order, order_record) if order_record is not None else None
             if order is None or (order.cart_id, order.user_id) != (cart.id, cart.user_id):
                 actual = "no order" if order is None else f"an order for cart {order.cart_id} and user {order.user_id}"
                 expected = f"an order for this cart and user {cart.user_id}"
                 view.findings.add("ordered_cart", b"orders/cart/%d" % cart.id, expected, actual)
-    return carts
+    return cart_count

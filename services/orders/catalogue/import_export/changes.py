@@ -8,18 +8,27 @@ from typing import Final
 from msgspec.structs import asdict
 
 from services.contracts.catalogue.imports import FieldChange
-from services.contracts.currencies import amount_text
+from services.contracts.currencies import format_amount
 from services.orders.catalogue.import_export.entries import Entry
-from services.orders.catalogue.import_export.merging import Merged, image_rows, known_images
+from services.orders.catalogue.import_export.merging import MergedProduct, image_rows, known_images
 from services.orders.records.products import Product
 
-_COMPARED: Final = ("name", "description", "brand", "tags", "currency", "options", "is_active", "safety_information")
+_COMPARED_FIELDS: Final = (
+    "name",
+    "description",
+    "brand",
+    "tags",
+    "currency",
+    "options",
+    "is_active",
+    "safety_information",
+)
 _Fields = dict[str, dict[str, object]]  # by SKU; product-level fields are under ""
 
 
 def field_changes(
     entry: Entry,
-    merged: Merged,
+    merged: MergedProduct,
     products: tuple[Product, Product],
     old_categories: Sequence[tuple[str, ...]],
     stock: Mapping[str, tuple[int, int]],
@@ -41,7 +50,14 @@ def field_changes(
             new[sku] |= {"picture": variant.picture} if variant.picture in pending else {}
     rows = {sku: variant.row for sku, variant in merged.variants.items()}
     return [
-        FieldChange.of(rows.get(sku, entry.rows[0]), products[0].name, sku, name, _text(value), _text(new[sku][name]))
+        FieldChange.of(
+            rows.get(sku, entry.rows[0]),
+            products[0].name,
+            sku,
+            name,
+            _format_value(value),
+            _format_value(new[sku][name]),
+        )
         for sku, fields in old.items()
         for name, value in fields.items()
         if value != new[sku][name]
@@ -54,7 +70,7 @@ def _image_names(product: Product) -> dict[str, str]:
 
 def _fields(product: Product) -> _Fields:
     images = _image_names(product)
-    product_fields = {name: getattr(product, name) for name in _COMPARED} | {
+    product_fields = {name: getattr(product, name) for name in _COMPARED_FIELDS} | {
         "variants": tuple(variant.sku for variant in product.variants),
         "pictures": tuple(images.values()),
         "picture_texts": tuple(image.alt for image in product.pictures if image.alt),
@@ -62,8 +78,8 @@ def _fields(product: Product) -> _Fields:
     return {"": product_fields} | {
         variant.sku: asdict(variant)
         | {
-            "price": amount_text(variant.price, product.currency),
-            "former_price": amount_text(variant.former_price, product.currency) if variant.former_price else "",
+            "price": format_amount(variant.price, product.currency),
+            "former_price": format_amount(variant.former_price, product.currency) if variant.former_price else "",
             "history": None,  # derived from the prices
             "picture": images.get(variant.picture, ""),
         }
@@ -71,7 +87,7 @@ def _fields(product: Product) -> _Fields:
     }
 
 
-def _text(value: object) -> str:
+def _format_value(value: object) -> str:
     if isinstance(value, bool):
         return str(value).lower()
     return ", ".join(value) if isinstance(value, tuple) else str(value)

@@ -23,8 +23,12 @@ GRAMS_PER_UNIT: Final = {
     "oz": Decimal("28.349523125"),
 }
 # Spreadsheets localise TRUE and FALSE, and some programs add decimals to every number.
-_NO: Final = re.compile(r"(0|-1)([.,]0+)?|false|no?|falsch|faux|falso|onwaar|ложь|否|draft|private", re.IGNORECASE)
-_YES: Final = re.compile(r"1([.,]0+)?|2|true|y(es)?|wahr|vrai|verdade(ro|iro)|vero|waar|истина|是", re.IGNORECASE)
+_FALSE_PATTERN: Final = re.compile(
+    r"(0|-1)([.,]0+)?|false|no?|falsch|faux|falso|onwaar|ложь|否|draft|private", re.IGNORECASE
+)
+_TRUE_PATTERN: Final = re.compile(
+    r"1([.,]0+)?|2|true|y(es)?|wahr|vrai|verdade(ro|iro)|vero|waar|истина|是", re.IGNORECASE
+)
 # A currency symbol may precede or follow the number. Thousands separators require groups of three digits.
 _NUMBER: Final = re.compile(
     r"[^\d.,-]{0,4}(-?)(\d{0,15}|[1-9]\d{0,2}([.,' ])\d{3}(?:\3\d{3}){0,3})(?:(?!\3)[.,](\d{0,20}))?[^\d.,-]{0,4}"
@@ -147,10 +151,10 @@ def parse_cells(row: Row, **parsers: Callable[[str], Any]) -> dict[str, Any]:
     return {name: parse(row[name]) for name, parse in parsers.items() if name in row.cells}
 
 
-def is_valid(value: str, kind: object) -> bool:
-    """Return whether `value` satisfies the constraints of the annotated type `kind`."""
+def is_valid(value: str, value_type: object) -> bool:
+    """Return whether `value` satisfies the constraints of the annotated type `value_type`."""
     try:
-        msgspec.convert(value, kind)
+        msgspec.convert(value, value_type)
     except msgspec.ValidationError:
         return False
     return True
@@ -158,12 +162,12 @@ def is_valid(value: str, kind: object) -> bool:
 
 def is_yes(cell: str) -> bool:
     """Parse a boolean cell. Anything but a recognised false value is true, including an empty cell."""
-    return not _NO.fullmatch(cell)
+    return not _FALSE_PATTERN.fullmatch(cell)
 
 
 def is_yes_or_no(cell: str) -> bool:
     """Return whether a cell is a recognised boolean. A value such as `#N/A` must not publish a draft."""
-    return bool(_YES.fullmatch(cell) or _NO.fullmatch(cell))
+    return bool(_TRUE_PATTERN.fullmatch(cell) or _FALSE_PATTERN.fullmatch(cell))
 
 
 def clean_line(cell: str) -> str:
@@ -231,18 +235,18 @@ def parse_price(entry: Entry, row: Row, column: str, currency: str) -> int:
     with three decimal places, a lone separator is always a decimal mark.
     """
     cell, digits = row[column], MINOR_DIGITS[currency]
-    plain = _THOUSANDS.sub(r"\1\2", cell)
+    text = _THOUSANDS.sub(r"\1\2", cell)
     if digits >= 3 or (row.decimal_mark and row.decimal_mark in cell):
-        plain = cell
-    elif digits and plain != cell and not row.decimal_mark:
+        text = cell
+    elif digits and text != cell and not row.decimal_mark:
         entry.warn(row.number, "price_unclear", cell)
-        plain = plain if "," in cell else cell
-    exact = parse_number(plain or "0").scaleb(digits)
-    if exact < 0:
+        text = text if "," in cell else cell
+    minor_units = parse_number(text or "0").scaleb(digits)
+    if minor_units < 0:
         raise Refused("invalid_number", cell)
-    if exact != round_half_up(exact):
+    if minor_units != round_half_up(minor_units):
         entry.warn(row.number, "price_rounded", cell)
-    return round_half_up(exact)
+    return round_half_up(minor_units)
 
 
 def parse_stock(entry: Entry, row: Row, column: str = "stock") -> int | None:

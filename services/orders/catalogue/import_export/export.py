@@ -16,7 +16,7 @@ import kvstore
 from services.contracts.catalogue.imports import REASONS, FieldChange, Remark
 from services.contracts.catalogue.products import OPTIONS_MAX
 from services.contracts.catalogue.unit_prices import UNITS
-from services.contracts.currencies import decimal_text
+from services.contracts.currencies import format_decimal
 from services.orders.catalogue.categories import Categories, Tree
 from services.orders.catalogue.import_export.entries import escape
 from services.orders.catalogue.import_export.sheet import escape_formula
@@ -37,8 +37,8 @@ BYTE_ORDER_MARK: Final = "\ufeff".encode()
 _PAGE_SIZE: Final = 100  # bounds how long the export blocks other requests
 _READ_BATCH_SIZE: Final = 1000  # a transaction has at most 1,024 operations
 # `Published` is omitted because it overlaps with `Status`: editing only one of the two might have no effect.
-_OMITTED: Final = ("type", "taxonomy", "published", "backorders", "taxable", "gift_card", "option #", "value #")
-_HEADER: Final = {name: titles.split("|")[0] for name, titles in COLUMNS.items() if name not in _OMITTED} | {
+_OMITTED_COLUMNS: Final = ("type", "taxonomy", "published", "backorders", "taxable", "gift_card", "option #", "value #")
+_HEADER: Final = {name: titles.split("|")[0] for name, titles in COLUMNS.items() if name not in _OMITTED_COLUMNS} | {
     name.replace("#", str(number)): COLUMNS[name].replace("#", str(number))
     for number in range(1, OPTIONS_MAX + 1)
     for name in ("option #", "value #")
@@ -85,11 +85,11 @@ def remark_lines(remarks: Iterable[Remark | FieldChange]) -> bytes:
 def _encode_rows(rows: Iterable[Iterable[object]]) -> bytes:
     """Encode rows as CSV. Rows that contain a semicolon or tab are quoted, because some spreadsheets split on those."""
     text = io.StringIO()
-    plain, quoting = csv.writer(text), csv.writer(text, quoting=csv.QUOTE_ALL)
+    plain_writer, quoting_writer = csv.writer(text), csv.writer(text, quoting=csv.QUOTE_ALL)
     for row in rows:
         cells = [_format_cell(value) if value != "" else "" for value in row]
         joined = "".join(cells)
-        (quoting if ";" in joined or "\t" in joined else plain).writerow(cells)
+        (quoting_writer if ";" in joined or "\t" in joined else plain_writer).writerow(cells)
     return text.getvalue().encode()
 
 
@@ -135,8 +135,8 @@ def _variant_cells(variant: Variant, currency: str, on_hand: kvstore.Record | No
         "tracker": "shopify" if variant.is_counted else "",
         "stock": available_units(on_hand),
         "stock_revision": revision_of(on_hand),
-        "price": decimal_text(variant.price, currency),
-        "former_price": decimal_text(variant.former_price, currency) if variant.former_price else "",
+        "price": format_decimal(variant.price, currency),
+        "former_price": format_decimal(variant.former_price, currency) if variant.former_price else "",
         "tax_class": variant.tax_class,
         "customer_limit": variant.customer_limit,
         "is_active": str(variant.is_active).lower(),

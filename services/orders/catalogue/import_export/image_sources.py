@@ -26,7 +26,7 @@ from services.shared.events.sending import Networks, is_internal_address_error, 
 from services.shared.problems import Problem
 
 TIMEOUT_S: Final = 20.0  # per image, including redirects
-_RECENT_MAX: Final = 32  # products often share an image
+_CACHE_SIZE: Final = 32  # products often share an image
 _CONCURRENCY: Final = 8  # buffers at most 64 MiB in total
 _REDIRECTS_MAX: Final = 5
 # A host is skipped after this many consecutive connection failures. If this many hosts fail in a row, the machine is
@@ -57,7 +57,7 @@ class ImageSources:
         self._failures: Counter[str] = Counter()  # by host, since its last response
         self._failed_hosts: set[str] = set()  # since the last response from any host
         self._semaphore = asyncio.Semaphore(_CONCURRENCY)
-        self._recent: LRUCache[str, ResizedImage] = LRUCache(_RECENT_MAX)
+        self._recent: LRUCache[str, ResizedImage] = LRUCache(_CACHE_SIZE)
         self._resize_lock = asyncio.Lock()  # one resize can take a full core and several hundred MB
 
     async def get(self, source: str) -> ResizedImage:
@@ -104,13 +104,13 @@ class ImageSources:
     def _convert(self, content: bytes, expected_hash: str) -> ResizedImage:
         """Resize an image. A pair of files from our own export is reused unchanged to avoid losing quality."""
         image = resize_upload(content)
-        small = (
+        small_path = (
             self._directory / file_name(expected_hash, "small")
             if self._directory is not None and expected_hash
             else None
         )
-        if small is not None and small.is_file() and len(content) <= FILE_BYTES_MAX["large"]:
-            original = image_from_files({"small": _read(small, FILE_BYTES_MAX["small"]), "large": content})
+        if small_path is not None and small_path.is_file() and len(content) <= FILE_BYTES_MAX["large"]:
+            original = image_from_files({"small": _read(small_path, FILE_BYTES_MAX["small"]), "large": content})
             return original if original.hash == expected_hash else image
         return image
 

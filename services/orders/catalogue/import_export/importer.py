@@ -39,7 +39,7 @@ from services.orders.catalogue.import_export.changes import field_changes
 from services.orders.catalogue.import_export.entries import Entry, Refused, is_valid
 from services.orders.catalogue.import_export.image_sources import ImageSources
 from services.orders.catalogue.import_export.merging import (
-    Merged,
+    MergedProduct,
     image_rows,
     known_images,
     merge_entry,
@@ -73,8 +73,8 @@ from services.shared.store.records import read_ranges, revision_of
 
 ADJUSTMENT_REASON: Final = "Import"
 # A batch ends at either limit. Its products are written concurrently, so this bounds how long orders are delayed.
-_BATCH_PRODUCTS: Final = 32
-_BATCH_ROWS: Final = 500
+_BATCH_PRODUCTS_MAX: Final = 32
+_BATCH_ROWS_MAX: Final = 500
 _SKUS_READ_MAX: Final = 1000  # per product, to fit in one request
 _RENAME_CANDIDATES_MAX: Final = 8  # SKUs examined to find a renamed product; they usually all belong to one
 _REMARKS_SHOWN_MAX: Final = 10  # per remark code in a `Report`
@@ -101,7 +101,7 @@ class Batch(Struct, frozen=True):
 class _ProductResult(Struct, frozen=True):
     """The result of importing one product. `stock` pairs each imported item with its new quantity on hand."""
 
-    merged: Merged
+    merged: MergedProduct
     write: ProductWrite
     changes: list[FieldChange]
     stock: list[tuple[Item, int]]
@@ -146,7 +146,7 @@ async def open_file(content: BinaryIO, currency: str, at_ms: int, encoding: str 
 class Importer:
     """Runs one import. A dry run writes nothing and fetches no images.
 
-    `by` is None for an operator command. Products created after `started_ms` are attributed to an earlier attempt at
+    `staff` is None for an operator command. Products created after `started_ms` are attributed to an earlier attempt at
     the same import.
     """
 
@@ -154,7 +154,7 @@ class Importer:
         self,
         store: kvstore.Client,
         sources: ImageSources,
-        by: StaffRequest | None,
+        staff: StaffRequest | None,
         started_ms: int,
         *,
         is_dry_run: bool = False,
@@ -163,7 +163,7 @@ class Importer:
         self._catalogue = Catalogue(store)
         self._images = Images(store, self._catalogue)
         self._sources = sources
-        self._by = by
+        self._staff = staff
         self._started_ms = started_ms
         self._is_dry_run = is_dry_run
         self._categories: dict[tuple[str, ...], int] = {}  # cleared for each batch
@@ -178,8 +178,8 @@ class Importer:
         """
         tables, survey = (await Pricing(self._store).read()).tables, survey or Survey()
         if not after:
-            unread = _wrap_names(file.unread_columns)
-            remarks = [Remark.of(1, "unread_columns", columns, is_refusal=False) for columns in unread]
+            ignored_columns = _wrap_names(file.unread_columns)
+            remarks = [Remark.of(1, "unread_columns", columns, is_refusal=False) for columns in ignored_columns]
             yield Batch(1, Counts(rows=file.rows, warnings=len(remarks)), remarks, [], survey)
         entries = file.entries(after)
         while batch := _next_batch(entries):
@@ -195,15 +195,15 @@ class Importer:
                 await asyncio.gather(*tasks, return_exceptions=True)
             for _, entry in batch:
                 rejected_rows = {remark.row for remark in entry.remarks if remark.is_refusal}
-                relevant = [
+                entry_remarks = [
                     remark
                     for remark in dict.fromkeys(entry.remarks)
                     if remark.is_refusal or remark.row not in rejected_rows
                 ]
-                remarks += sorted(relevant, key=lambda remark: remark.row)
+                remarks += sorted(entry_remarks, key=lambda remark: remark.row)
                 counts.rows_done += len(entry.rows)
                 counts.rows_refused += len(rejected_rows)
-                counts.warnings += sum(not remark.is_refusal for remark in relevant)
+                counts.warnings += sum(not remark.is_refusal for remark in entry_remarks)
             surveyor = Surveyor(tables, survey)
             for item, on_hand in (pair for result in results for pair in result.stock):
                 surveyor.add(item, on_hand)
@@ -245,7 +245,7 @@ class Importer:
                     before = await self._catalogue.product(product_id) if product_id else None
                     result = await self._prepare(entry, before, taken_skus, category_ids)
                     if not self._is_dry_run:
-                        await self._catalogue.commit(result.write, self._by)
+                        await self._catalogue.commit(result.write, self._staff)
                     return result
             except Problem as problem:
                 if problem.code in _REJECTIONS:
@@ -273,15 +273,15 @@ class Importer:
         stock, compare = await self._stock_changes(entry, product)
         deltas = {sku: new - old for sku, (old, new) in stock.items() if new != old}
         # Changing the quantity implies that stock should be tracked.
-        tracked = {sku for sku in deltas if product.variants[sku].defaults.get("is_counted")}
+        tracked_skus = {sku for sku in deltas if product.variants[sku].defaults.get("is_counted")}
         variants = (
-            replace(variant, is_counted=True) if variant.sku in tracked else variant for variant in data.variants
+            replace(variant, is_counted=True) if variant.sku in tracked_skus else variant for variant in data.variants
         )
         data = replace(data, variants=tuple(variants))
         # A later import may overwrite an imported quantity, but not a physical count.
         reason = ADJUSTMENT_REASON if all(product.variants[sku].on_shelf is None for sku in deltas) else "stock count"
         write = await self._catalogue.prepare(
-            data, before, self._by, stock=deltas, reason=reason, stock_unchanged=compare, is_imported=True
+            data, before, self._staff, stock=deltas, reason=reason, stock_guards=compare, is_imported=True
         )
         items = [
             (build_item(write.product, variant), stock[variant.sku][1])
@@ -321,7 +321,7 @@ class Importer:
                 if path not in self._categories:
                     category_id = (await self._catalogue.categories.tree()).find(path)
                     if category_id is None and not self._is_dry_run:
-                        category_id = await self._catalogue.categories.ensure(path, self._by)
+                        category_id = await self._catalogue.categories.ensure(path, self._staff)
                     self._categories[path] = category_id or 1  # 1 is a placeholder id for dry runs
                 ids.append(self._categories[path])
             except Problem as problem:
@@ -369,7 +369,7 @@ class Importer:
         return 0
 
     async def _stock_changes(
-        self, entry: Entry, product: Merged
+        self, entry: Entry, product: MergedProduct
     ) -> tuple[dict[str, tuple[int, int]], list[kvstore.Compare]]:
         """Return each SKU's old and new stock, and comparisons that guard against concurrent changes."""
         target = {sku: variant.stock for sku, variant in product.variants.items() if variant.stock is not None}
@@ -382,12 +382,14 @@ class Importer:
         counters = zip(counts, await self._store.get_many(map(total_key, counts)), strict=True)
         totals = {sku: int(counter.value) if counter else 0 for sku, counter in counters}
         target |= {sku: current[sku] + count - totals[sku] for sku, count in counts.items()}
-        differing = {sku: record for sku, count in target.items() if (record := records[sku]) and current[sku] != count}
-        prefixes = map(adjustments_prefix, differing)
-        newest = await read_ranges(
+        differing_records = {
+            sku: record for sku, count in target.items() if (record := records[sku]) and current[sku] != count
+        }
+        prefixes = map(adjustments_prefix, differing_records)
+        latest_adjustments = await read_ranges(
             self._store, [kvstore.Range(prefix, kvstore.prefix_end(prefix), limit=1) for prefix in prefixes]
         )
-        for (sku, record), adjustments in zip(differing.items(), newest, strict=True):
+        for (sku, record), adjustments in zip(differing_records.items(), latest_adjustments, strict=True):
             is_imported = any(
                 adjustment.mod_revision == record.mod_revision
                 and decode_adjustment(adjustment.value).reason == ADJUSTMENT_REASON
@@ -404,13 +406,13 @@ class Importer:
             elif target[sku] < 0:
                 entry.warn(variant.row, "count_too_low", str(counts[sku]))
                 target[sku] = min(0, current[sku])
-        changed = [sku for sku, count in target.items() if count != current[sku]]
+        changed_skus = [sku for sku, count in target.items() if count != current[sku]]
         stock = {sku: (count, target.get(sku, count)) for sku, count in current.items()}
-        return stock, [kvstore.unchanged(on_hand_key(sku), revision_of(records[sku])) for sku in changed]
+        return stock, [kvstore.unchanged(on_hand_key(sku), revision_of(records[sku])) for sku in changed_skus]
 
-    async def _add_images(self, entry: Entry, product: Merged, product_id: int) -> bool:
+    async def _add_images(self, entry: Entry, product: MergedProduct, product_id: int) -> bool:
         """Add the images that the product is missing, and return whether any were added."""
-        hashes, added = known_images(entry, product.data), False
+        hashes, has_added = known_images(entry, product.data), False
 
         async def prepare_reorder() -> ProductWrite:
             before = await self._catalogue.product(product_id)
@@ -419,7 +421,7 @@ class Importer:
             stored_hashes = {picture.hash for picture in data.pictures or ()}
             attached = {source: image_hash for source, image_hash in hashes.items() if image_hash in stored_hashes}
             data = with_images(entry, replace(product, data=data), attached)
-            return await self._catalogue.prepare(data, before, self._by)
+            return await self._catalogue.prepare(data, before, self._staff)
 
         for source, row in image_rows(entry).items():
             try:
@@ -427,18 +429,20 @@ class Importer:
                     self._sources.check(source)
                 elif source not in hashes:
                     image = await self._sources.get(source)
-                    await self._images.add(product_id, image, self._by, source=stored_source(source))
-                    hashes[source], added = image.hash, True
+                    await self._images.add(product_id, image, self._staff, source=stored_source(source))
+                    hashes[source], has_added = image.hash, True
             except Refused as error:
                 entry.warn(row, error.code, error.value)
             except Problem as problem:
                 _warn_image_skipped(problem, entry, row, source)
-        if added:
+        if has_added:
             try:
-                added = (await self._catalogue.change(prepare_reorder, self._by)).product.updated_ms > self._started_ms
+                has_added = (
+                    await self._catalogue.change(prepare_reorder, self._staff)
+                ).product.updated_ms > self._started_ms
             except Problem as problem:
                 _warn_image_skipped(problem, entry, entry.rows[0], "")
-        return added
+        return has_added
 
 
 def _warn_image_skipped(problem: Problem, entry: Entry, row: int, source: str) -> None:
@@ -452,8 +456,8 @@ def _wrap_names(names: list[str]) -> list[str]:
     """Join names with commas into lines that fit in a remark, without splitting any name."""
     lines: list[str] = []
     for name in filter(None, names):
-        if lines and len(longer := f"{lines[-1]}, {name}") <= VALUE_CHARS_MAX:
-            lines[-1] = longer
+        if lines and len(extended_line := f"{lines[-1]}, {name}") <= VALUE_CHARS_MAX:
+            lines[-1] = extended_line
         else:
             lines.append(name)
     return lines
@@ -473,7 +477,7 @@ def _next_batch(entries: Iterator[tuple[int, Entry]]) -> list[tuple[int, Entry]]
     for position, entry in entries:
         batch.append((position, entry))
         rows += len(entry.rows)
-        if len(batch) >= _BATCH_PRODUCTS or rows >= _BATCH_ROWS:
+        if len(batch) >= _BATCH_PRODUCTS_MAX or rows >= _BATCH_ROWS_MAX:
             break
     return batch
 

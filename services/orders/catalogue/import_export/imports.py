@@ -46,12 +46,12 @@ from services.shared.store.records import encode, revision_of
 from services.shared.work import jobs
 
 IMPORT_JOB: Final = "import-products"
-LATEST: Final = b"orders/import/latest"
-_FILES: Final = b"orders/import/file/"
-_REMARKS: Final = b"orders/import/remarks/"
+LATEST_KEY: Final = b"orders/import/latest"
+_FILES_PREFIX: Final = b"orders/import/file/"
+_REMARKS_PREFIX: Final = b"orders/import/remarks/"
 _CHUNK_BYTES: Final = 512 * 1024  # half the maximum value size
 _REMARKS_PER_CHUNK: Final = 250  # also applies to changes; at most 700 KB
-_CHANGES: Final = b"/changes"
+_CHANGES_SUFFIX: Final = b"/changes"
 _CHANGES_KEPT_MAX: Final = 100_000  # per import, because the download is built in memory
 _DELETE_BATCH_SIZE: Final = 32  # up to 16 MiB of file chunks
 _HEARTBEAT_INTERVAL_S: Final = 2.0  # bounds how long an import takes to notice a stop request
@@ -110,7 +110,7 @@ class Imports:
 
     async def latest(self) -> tuple[Import | None, int]:
         """Return the latest import, if there is one, and the revision of its record."""
-        record = await self._store.get(LATEST)
+        record = await self._store.get(LATEST_KEY)
         return decode_import(record.value) if record is not None else None, revision_of(record)
 
     async def read(self, import_id: int) -> tuple[Import, int]:
@@ -120,25 +120,25 @@ class Imports:
             raise Problem("not_found", "There is no such import. Only the latest one is kept")
         return latest, revision
 
-    async def create(self, content: bytes, currency: str, by: StaffRequest, *, is_dry_run: bool) -> Import:
+    async def create(self, content: bytes, currency: str, staff: StaffRequest, *, is_dry_run: bool) -> Import:
         """Store a file and start importing it. Raises `Problem`: `invalid_file`, `import_running`, `invalid_token`."""
         await asyncio.to_thread(check_header, io.BytesIO(content))
         latest, revision = await self.latest()
-        busy = Problem("import_running", "Another import is running: wait for it to finish, or stop it")
+        busy_error = Problem("import_running", "Another import is running: wait for it to finish, or stop it")
         if latest is not None and latest.is_running:
-            raise busy
-        new = _as_running(Import(self._ids.next(), currency, is_dry_run, now_ms()), by)
-        prefix, unchanged = _key_prefix(_FILES, new.id), kvstore.unchanged(LATEST, revision)
+            raise busy_error
+        new_import = _as_running(Import(self._ids.next(), currency, is_dry_run, now_ms()), staff)
+        prefix, guard = _key_prefix(_FILES_PREFIX, new_import.id), kvstore.unchanged(LATEST_KEY, revision)
         for offset in range(0, len(content), _CHUNK_BYTES):
             chunk = await asyncio.to_thread(zlib.compress, content[offset : offset + _CHUNK_BYTES], 1)
             put = kvstore.Put(b"%b%010d" % (prefix, offset), chunk)
-            if not (await self._store.txn([*by.session_guards, unchanged], [put])).succeeded:
+            if not (await self._store.txn([*staff.session_guards, guard], [put])).succeeded:
                 break  # the write below fails for the same reason and reports it
-        if not await self._write(new, revision, by):
-            raise busy
-        return new
+        if not await self._write(new_import, revision, staff):
+            raise busy_error
+        return new_import
 
-    async def start(self, import_id: int, by: StaffRequest) -> Import:
+    async def start(self, import_id: int, staff: StaffRequest) -> Import:
         """Apply a finished dry run or resume a stopped import. Any other import is returned unchanged.
 
         Raises `Problem`: `not_found`, `contended`, `invalid_token`.
@@ -150,39 +150,41 @@ class Imports:
                 current = Import(current.id, current.currency, False, now_ms())
             elif state is not ImportState.STOPPED:
                 return current
-            if await self._write(current := _as_running(current, by), revision, by):
+            if await self._write(current := _as_running(current, staff), revision, staff):
                 return current
         raise Problem("contended", "The import was modified concurrently: try again")
 
-    async def stop(self, import_id: int, by: StaffRequest) -> Import:
+    async def stop(self, import_id: int, staff: StaffRequest) -> Import:
         """Stop an import, if it is running. Raises `Problem`: `not_found`, `contended`, `invalid_token`."""
         for _ in range(_ATTEMPTS_MAX):
             current, revision = await self.read(import_id)
             if not current.is_running:
                 return current
             stopped = _as_ended(current, ImportState.STOPPED)
-            if await self._write(stopped, revision, by):
+            if await self._write(stopped, revision, staff):
                 return stopped
         raise Problem("contended", "The import was modified concurrently: try again")
 
     async def remarks(self, import_id: int) -> AsyncIterator[list[Remark] | list[FieldChange]]:
         """Yield an import's remarks and changes in chunks."""
-        prefix = _key_prefix(_REMARKS, import_id)
+        prefix = _key_prefix(_REMARKS_PREFIX, import_id)
         async for record in self._store.scan(prefix, kvstore.prefix_end(prefix)):
-            yield (_decode_changes if record.key.endswith(_CHANGES) else _decode_remarks)(zlib.decompress(record.value))
+            yield (_decode_changes if record.key.endswith(_CHANGES_SUFFIX) else _decode_remarks)(
+                zlib.decompress(record.value)
+            )
 
-    async def _write(self, new: Import, revision: int, by: StaffRequest) -> bool:
+    async def _write(self, new: Import, revision: int, staff: StaffRequest) -> bool:
         """Save and audit a state change requested by staff. Return False on conflict."""
         change = Change(target=f"imports/{new.id}", after={"state": new.state.value, "is_dry_run": new.is_dry_run})
-        writes: list[kvstore.Operation] = [kvstore.Put(LATEST, encode(new))]
+        writes: list[kvstore.Operation] = [kvstore.Put(LATEST_KEY, encode(new))]
         if new.state is ImportState.RUNNING:
             writes.append(jobs.put(Service.ORDERS, IMPORT_JOB, str(new.id)))
-        return (await self._audit.commit(by, change, [kvstore.unchanged(LATEST, revision)], writes)).succeeded
+        return (await self._audit.commit(staff, change, [kvstore.unchanged(LATEST_KEY, revision)], writes)).succeeded
 
-    async def _delete(self, start: bytes, end: bytes, unchanged: kvstore.Compare) -> None:
+    async def _delete(self, start: bytes, end: bytes, guard: kvstore.Compare) -> None:
         """Delete a range in batches, because a large file exceeds the limit for one request."""
         while records := (await self._store.range(start, end, limit=_DELETE_BATCH_SIZE, keys_only=True)).records:
-            if not (await self._store.txn([unchanged], [kvstore.Delete(start, records[-1].key + b"\0")])).succeeded:
+            if not (await self._store.txn([guard], [kvstore.Delete(start, records[-1].key + b"\0")])).succeeded:
                 return
 
     # --- the job ------------------------------------------------------------------------------------------------------
@@ -191,10 +193,14 @@ class Imports:
         """Import the rest of the file."""
         latest, revision = await self.latest()
         if latest is not None:  # delete files left by earlier imports and interrupted uploads
-            await self._delete(_FILES, _key_prefix(_FILES, latest.id), kvstore.unchanged(LATEST, revision))
+            await self._delete(
+                _FILES_PREFIX, _key_prefix(_FILES_PREFIX, latest.id), kvstore.unchanged(LATEST_KEY, revision)
+            )
         if latest is not None and str(latest.id) == job.job.subject and latest.is_running:
             if not latest.place:  # any remarks are left over from an earlier import or a dry run
-                await self._delete(_REMARKS, kvstore.prefix_end(_REMARKS), kvstore.unchanged(LATEST, revision))
+                await self._delete(
+                    _REMARKS_PREFIX, kvstore.prefix_end(_REMARKS_PREFIX), kvstore.unchanged(LATEST_KEY, revision)
+                )
             assert latest.starter is not None, "a running import should record the request that started it"
             run = _Run(self._store, latest, revision, latest.starter)
             try:
@@ -212,18 +218,20 @@ class Imports:
                 await run.end(ImportState.DONE)
         latest, revision = await self.latest()
         if latest is not None and latest.state is ImportState.DONE and not latest.is_dry_run:
-            await self._delete(_FILES, _key_prefix(_FILES, latest.id + 1), kvstore.unchanged(LATEST, revision))
+            await self._delete(
+                _FILES_PREFIX, _key_prefix(_FILES_PREFIX, latest.id + 1), kvstore.unchanged(LATEST_KEY, revision)
+            )
         await job.finish()
 
 
 class _Run:
     """One attempt at an import."""
 
-    def __init__(self, store: kvstore.Client, current: Import, revision: int, by: StaffRequest) -> None:
+    def __init__(self, store: kvstore.Client, current: Import, revision: int, staff: StaffRequest) -> None:
         self._store = store
         self._import = current
         self._revision = revision
-        self._by = by
+        self._staff = staff
         self._write_lock = asyncio.Lock()
 
     async def execute(self) -> None:
@@ -243,8 +251,8 @@ class _Run:
 
     async def end(self, state: ImportState, failure: str = "") -> None:
         """Record the final state, unless staff have since changed the import."""
-        put = kvstore.Put(LATEST, encode(_as_ended(self._import, state, failure)))
-        await self._store.txn([kvstore.unchanged(LATEST, self._revision)], [put])
+        put = kvstore.Put(LATEST_KEY, encode(_as_ended(self._import, state, failure)))
+        await self._store.txn([kvstore.unchanged(LATEST_KEY, self._revision)], [put])
 
     async def _heartbeat_loop(self) -> None:
         while True:
@@ -258,7 +266,9 @@ class _Run:
             file = await open_file(content, current.currency, current.created_ms)
         with closing(file):
             async with image_sources() as sources:
-                importer = Importer(self._store, sources, self._by, current.created_ms, is_dry_run=current.is_dry_run)
+                importer = Importer(
+                    self._store, sources, self._staff, current.created_ms, is_dry_run=current.is_dry_run
+                )
                 async with aclosing(importer.batches(file, current.place, current.report.survey)) as batches:
                     async for batch in batches:
                         await self._save_remarks(batch)
@@ -266,13 +276,13 @@ class _Run:
 
     async def _save_remarks(self, batch: Batch) -> None:
         remaining = max(_CHANGES_KEPT_MAX - sum(self._import.report.changed_fields.values()), 0)
-        for items, suffix in ((batch.remarks, b""), (batch.changes[:remaining], _CHANGES)):
+        for items, suffix in ((batch.remarks, b""), (batch.changes[:remaining], _CHANGES_SUFFIX)):
             for offset in range(0, len(items), _REMARKS_PER_CHUNK):
-                key = b"%b%010d/%06d%b" % (_key_prefix(_REMARKS, self._import.id), batch.place, offset, suffix)
+                key = b"%b%010d/%06d%b" % (_key_prefix(_REMARKS_PREFIX, self._import.id), batch.place, offset, suffix)
                 await self._store.put(key, zlib.compress(encode(items[offset : offset + _REMARKS_PER_CHUNK]), 1))
 
     async def _copy_file(self, content: BinaryIO) -> None:
-        prefix = _key_prefix(_FILES, self._import.id)
+        prefix = _key_prefix(_FILES_PREFIX, self._import.id)
         async for record in self._store.scan(prefix, kvstore.prefix_end(prefix)):
             await asyncio.to_thread(content.write, zlib.decompress(record.value))
 
@@ -282,17 +292,17 @@ class _Run:
             if not self._import.is_running:
                 raise _Stopped
             new = replace(self._import, looked_ms=now_ms(), **progress)
-            compare = [*self._by.session_guards, kvstore.unchanged(LATEST, self._revision)]
-            result = await self._store.txn(compare, [kvstore.Put(LATEST, encode(new))])
+            compare = [*self._staff.session_guards, kvstore.unchanged(LATEST_KEY, self._revision)]
+            result = await self._store.txn(compare, [kvstore.Put(LATEST_KEY, encode(new))])
             if not result.succeeded:
                 raise _Stopped
             self._import, self._revision = new, result.revision
 
 
-def _as_running(current: Import, by: StaffRequest) -> Import:
+def _as_running(current: Import, staff: StaffRequest) -> Import:
     """Return a running copy. The record is unencrypted, so the IP address is kept only in the audit log."""
-    starter = replace(by, origin=replace(by.origin, address="", user_agent=""))
-    return replace(current, state=ImportState.RUNNING, user_id=by.user_id, starter=starter, looked_ms=now_ms())
+    starter = replace(staff, origin=replace(staff.origin, address="", user_agent=""))
+    return replace(current, state=ImportState.RUNNING, user_id=staff.user_id, starter=starter, looked_ms=now_ms())
 
 
 def _as_ended(current: Import, state: ImportState, failure: str = "") -> Import:

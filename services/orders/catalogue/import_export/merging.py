@@ -27,11 +27,11 @@ from services.orders.records.products import Product
 _OPTIONAL_FIELDS: Final = frozenset(
     {"barcode", "weight_g", "former_price", "net_quantity", "brand", "tags", "description", "category_ids"}
 )
-_PRICES: Final = frozenset({"price", "former_price", "currency"})
+_PRICE_FIELDS: Final = frozenset({"price", "former_price", "currency"})
 _SOURCE_CHARS_MAX: Final = 500  # so that 250 images fit comfortably in a product record
 
 
-class Merged(Struct):
+class MergedProduct(Struct):
     """The product to write, and the imported variant entries by SKU."""
 
     data: ProductInput
@@ -40,7 +40,7 @@ class Merged(Struct):
 
 def merge_entry(
     entry: Entry, before: Product | None, taken_skus: Container[str], category_ids: list[int] | None
-) -> Merged:
+) -> MergedProduct:
     """Merge `entry` into `before`, adding per-row remarks to `entry`.
 
     `taken_skus` belong to other products. Raises `Refused` if no row can be imported.
@@ -68,7 +68,7 @@ def merge_entry(
         fields["category_ids"] = category_ids
     if not (old and old.is_active) and not any(variant["price"] or variant["is_active"] for variant in variants):
         fields["is_active"] = False
-    return Merged(_merge_product_fields(entry, old, fields), merger.imported)
+    return MergedProduct(_merge_product_fields(entry, old, fields), merger.imported)
 
 
 class _VariantMerger:
@@ -231,8 +231,8 @@ def _applicable_rows(entry: Entry, old_skus: set[str]) -> list[VariantEntry]:
             rows.append(replace(first.unexpanded, is_duplicate=first.is_duplicate))  # blank is not "any value" here
         else:
             rows += [first, *others]
-    if len(rows) < len(old_skus) and (sharing := [row for row in rows if row.is_stock_shared]):
-        entry.warn(sharing[0].row, "shared_stock_kept")  # they would also get the unlisted variants' share
+    if len(rows) < len(old_skus) and (shared_rows := [row for row in rows if row.is_stock_shared]):
+        entry.warn(shared_rows[0].row, "shared_stock_kept")  # they would also get the unlisted variants' share
         return [replace(row, stock=None) if row.is_stock_shared else row for row in rows]
     return rows
 
@@ -251,18 +251,20 @@ def _resolve_currency(
         or (entry.has_explicit_currency and any("price" in row.fields for row in rows))
     ):
         return currency, rows
-    if any(_PRICES.intersection(row.fields) for row in rows):
+    if any(_PRICE_FIELDS.intersection(row.fields) for row in rows):
         entry.warn(entry.rows[0], "currency_kept", old.currency)
     return old.currency, [
-        replace(row, fields={name: value for name, value in row.fields.items() if name not in _PRICES}, sole_price="")
+        replace(
+            row, fields={name: value for name, value in row.fields.items() if name not in _PRICE_FIELDS}, sole_price=""
+        )
         for row in rows
     ]
 
 
 def _merge_variant(entry: Entry, row: VariantEntry, sku: str, old: dict[str, Any] | None) -> dict[str, Any]:
     """Return a variant's merged fields. It stays inactive until it has a price. Raises `Refused`."""
-    new: dict[str, Any] = {"sku": sku, "price": 0, "is_counted": False, "is_active": "price" in row.fields}
-    before = old or new | row.defaults
+    defaults: dict[str, Any] = {"sku": sku, "price": 0, "is_counted": False, "is_active": "price" in row.fields}
+    before = old or defaults | row.defaults
     fields = before | row.fields | {"options": row.options}
     fields.pop("currency", None)
     if fields.pop("is_taxed", False) and fields.get("tax_class") == UNTAXED_CLASS:  # other classes are already taxable
@@ -295,12 +297,12 @@ def _merge_sole_price(entry: Entry, row: VariantEntry, price: int, former_price:
 
 
 def _validate(
-    entry: Entry, row: int, fields: dict[str, Any], old: dict[str, Any], kind: type[Struct]
+    entry: Entry, row: int, fields: dict[str, Any], old: dict[str, Any], struct_type: type[Struct]
 ) -> dict[str, Any]:
     """Validate and return `fields`, reverting invalid optional ones to `old`. Raises `Refused` for any other error."""
     while True:
         try:
-            msgspec.convert(fields, kind)
+            msgspec.convert(fields, struct_type)
         except msgspec.ValidationError as error:
             match = re.search(r"at `\$\.(\w+)", str(error))
             name = match[1] if match is not None else ""
@@ -337,21 +339,21 @@ def known_images(entry: Entry, data: ProductInput) -> dict[str, str]:
     return {source: image_hash for source, image_hash in matches.items() if image_hash}
 
 
-def with_images(entry: Entry, product: Merged, hashes: Mapping[str, str]) -> ProductInput:
+def with_images(entry: Entry, product: MergedProduct, hashes: Mapping[str, str]) -> ProductInput:
     """Return the product with the file's image order, alt texts and variant images applied.
 
     Images that the file does not list keep their positions. `hashes` maps sources to the product's existing images.
     """
     images = {picture.hash: picture for picture in product.data.pictures or ()}
-    listed = dict.fromkeys(hashes[source] for source in entry.pictures if source in hashes)
+    listed_hashes = dict.fromkeys(hashes[source] for source in entry.pictures if source in hashes)
     for source, alt in reversed(entry.alt_texts.items()):
         if source in hashes:
             images[hashes[source]] = replace(images[hashes[source]], alt=alt)
-    file_order = iter(listed)
-    assigned = {sku: row.picture and hashes.get(row.picture) for sku, row in product.variants.items()}
+    file_order = iter(listed_hashes)
+    hash_by_sku = {sku: row.picture and hashes.get(row.picture) for sku, row in product.variants.items()}
     variants = (
-        variant if (image := assigned.get(variant.sku)) is None else replace(variant, picture=image)
+        variant if (image := hash_by_sku.get(variant.sku)) is None else replace(variant, picture=image)
         for variant in product.data.variants
     )
-    ordered = (images[next(file_order) if image_hash in listed else image_hash] for image_hash in images)
+    ordered = (images[next(file_order) if image_hash in listed_hashes else image_hash] for image_hash in images)
     return replace(product.data, pictures=tuple(ordered), variants=tuple(variants))

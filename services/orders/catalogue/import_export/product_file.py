@@ -37,27 +37,27 @@ _FILE_ROWS_MAX: Final = 1_000_000  # about the row limit of a spreadsheet
 _CELL_CHARS_MAX: Final = 4096
 _LONG_COLUMNS: Final = frozenset({"description", "summary", "pictures", "tags", "categories"})
 _HEADER_BYTES_MAX: Final = 2**20  # 200 bytes per column at the maximum column count
-_ROWS_MAX: Final = 2500  # per product; Shopify allows 2,048 variants and 250 images
-_CODES: Final = ("sku", "barcode", "parent")  # may be prefixed with an apostrophe to preserve leading zeros
-_PRICES: Final = ("price", "sale_price", "former_price")
-_CLEARABLE: Final = _LONG_COLUMNS - {"pictures"} | {
+_PRODUCT_ROWS_MAX: Final = 2500  # per product; Shopify allows 2,048 variants and 250 images
+_CODE_COLUMNS: Final = ("sku", "barcode", "parent")  # may be prefixed with an apostrophe to preserve leading zeros
+_PRICE_COLUMNS: Final = ("price", "sale_price", "former_price")
+_CLEARABLE_COLUMNS: Final = _LONG_COLUMNS - {"pictures"} | {
     "brand", "type", "taxonomy", "barcode", "former_price", "sale_price", "weight", "customer_limit", "tax_class",
     "tracker", "stock", "alt", "variant_picture", "net_amount", "safety_information",
 }  # fmt: skip
-_BOOLEANS: Final = frozenset({"published", "is_active", "taxable", "needs_shipping", "gift_card"})
+_BOOLEAN_COLUMNS: Final = frozenset({"published", "is_active", "taxable", "needs_shipping", "gift_card"})
 _EMPTY_VALUES: Final = frozenset({"", "0", "false", "FALSE"})
-_UNIT: Final = re.compile(r"[(（]")
+_UNIT_START: Final = re.compile(r"[(（]")
 _END_OF_FILE: Final[list[str]] = []
 _decode = msgspec.msgpack.Decoder(dict[str, str]).decode
 # `rows.product` is the number of the product's main row. A malformed row is stored with the single cell `broken`.
 # `seen` records the rows in which each handle, SKU or parent reference occurs.
-_TABLES: Final = """
+_SCHEMA_SQL: Final = """
     CREATE TABLE rows (number INTEGER PRIMARY KEY, product INTEGER, parent TEXT, cells BLOB);
     CREATE TABLE seen (kind TEXT, text TEXT, number INTEGER, PRIMARY KEY (kind, text, number)) WITHOUT ROWID;
     CREATE TABLE counts (text TEXT PRIMARY KEY, count INTEGER) WITHOUT ROWID;
 """
 # If several parents have the same SKU, a variation belongs to the nearest one above it.
-_FIND_PARENTS: Final = """
+_FIND_PARENTS_SQL: Final = """
     UPDATE rows SET product = coalesce(
         (SELECT max(number) FROM seen WHERE kind = 'parent' AND text = rows.parent AND number < rows.number),
         (SELECT min(number) FROM seen WHERE kind = 'parent' AND text = rows.parent),
@@ -106,7 +106,7 @@ def _match_titles(cells: list[str], columns: Mapping[str, str]) -> dict[int, str
     for index, cell in enumerate(cells):
         text = "GTIN" if cell.startswith("GTIN") else cell[:200]
         if _normalise(re.sub(r"\d{1,2}", "#", text)) not in names:
-            text = _UNIT.split(text)[0]
+            text = _UNIT_START.split(text)[0]
         text = _normalise(text)
         name, rank = names.get(re.sub(r"\d{1,2}", "#", text), ("", 0))
         if name and ".metafields." not in cell and ("#" not in name or re.search(r"\d", text)):
@@ -115,20 +115,22 @@ def _match_titles(cells: list[str], columns: Mapping[str, str]) -> dict[int, str
     return {index: name for name, (_, index) in best.items()}
 
 
-def _match_positions(cells: list[str], known: dict[int, str]) -> dict[int, str]:
+def _match_positions(cells: list[str], known_columns: dict[int, str]) -> dict[int, str]:
     """Identify the remaining columns by position, for a full WooCommerce export with unrecognised titles."""
     order = list(woocommerce.COLUMN_ORDER)
-    if known.get(3) == "barcode":
+    if known_columns.get(3) == "barcode":
         order.insert(3, "barcode")
     # The titles of the weight and the three dimensions include a unit. Older versions put them one column earlier.
     weight = order.index("weight")
-    if len(cells) > weight + 3 and _UNIT.search(cells[weight - 1]) and not _UNIT.search(cells[weight + 3]):
+    if len(cells) > weight + 3 and _UNIT_START.search(cells[weight - 1]) and not _UNIT_START.search(cells[weight + 3]):
         del order[woocommerce.LOW_STOCK_INDEX + ("barcode" in order)]
-    if len(cells) < len(order) or not _UNIT.search(cells[order.index("weight")]):
-        return known
-    if any(order[index] != name for index, name in known.items() if index < len(order)):
-        return known
-    columns = {index: name for index, name in enumerate(order) if name != "-" and name not in known.values()} | known
+    if len(cells) < len(order) or not _UNIT_START.search(cells[order.index("weight")]):
+        return known_columns
+    if any(order[index] != name for index, name in known_columns.items() if index < len(order)):
+        return known_columns
+    columns = {
+        index: name for index, name in enumerate(order) if name != "-" and name not in known_columns.values()
+    } | known_columns
     # Each attribute has four numbered columns: its name, its values, and two that are ignored.
     numbered = ((re.findall(r"\d{1,2}", cell), index) for index, cell in enumerate(cells) if index >= len(order))
     for digits, run in groupby((pair for pair in numbered if ":" not in cells[pair[1]]), key=lambda pair: pair[0]):
@@ -160,15 +162,15 @@ class ProductFile:
         self.encoding = encoding or sheet.detect_encoding(file)
         self.rows = 0
         self._currency, self._today = currency, today
-        self._unread: set[int] = set()
+        self._ignored_indexes: set[int] = set()
         self._decimal_marks: set[str] = set()
         self._database = sqlite3.connect("", check_same_thread=False)
         rows = sheet.read_rows(file, self.encoding)
         try:
             self.header = Header(next(rows, None))
-            self._database.executescript(_TABLES)
+            self._database.executescript(_SCHEMA_SQL)
             self._load(rows)
-            self._database.executescript(_FIND_PARENTS)
+            self._database.executescript(_FIND_PARENTS_SQL)
         except BaseException:
             self.close()
             raise
@@ -181,7 +183,7 @@ class ProductFile:
     @property
     def unread_columns(self) -> list[str]:
         """The titles of unrecognised columns that contain data."""
-        return [self.header.cells[index][:_CELL_CHARS_MAX] for index in sorted(self._unread)]
+        return [self.header.cells[index][:_CELL_CHARS_MAX] for index in sorted(self._ignored_indexes)]
 
     def has_handle(self, handle: str) -> bool:
         return bool(self._first_row("handle", handle.casefold()))
@@ -194,7 +196,8 @@ class ProductFile:
         mark = min(self._decimal_marks) if len(self._decimal_marks) == 1 else ""
         for position, group in groupby(cursor, key=lambda row: row[0]):
             rows = [
-                Row(number, _decode(cells), mark, self.header.titles) for _, number, cells in islice(group, _ROWS_MAX)
+                Row(number, _decode(cells), mark, self.header.titles)
+                for _, number, cells in islice(group, _PRODUCT_ROWS_MAX)
             ]
             entry = self._build_entry(rows)
             for _, number, _ in group:  # rows beyond the limit
@@ -204,7 +207,7 @@ class ProductFile:
 
     def _load(self, rows: Iterator[list[str] | None]) -> None:
         width, product, is_rectangular = len(self.header.cells), 0, False
-        for number, (cells, following) in enumerate(pairwise(chain(rows, [_END_OF_FILE])), 2):
+        for number, (cells, next_cells) in enumerate(pairwise(chain(rows, [_END_OF_FILE])), 2):
             if number > _FILE_ROWS_MAX:
                 raise Problem(
                     "invalid_file", f"The file has more than {_FILE_ROWS_MAX} rows. Split it into smaller files"
@@ -213,13 +216,15 @@ class ProductFile:
                 continue
             self.rows += 1
             # Some programs omit trailing empty cells. If only the last row is short, the file was truncated.
-            is_truncated = is_rectangular and following is _END_OF_FILE and len(cells or ()) <= max(self.header.columns)
+            is_truncated = (
+                is_rectangular and next_cells is _END_OF_FILE and len(cells or ()) <= max(self.header.columns)
+            )
             if cells is None or any(cells[width:]) or is_truncated:
                 self._insert(Row(number, {"broken": ""}), number)
                 continue
             is_rectangular = len(cells) >= width and (is_rectangular or self.rows == 1)
             row = self._parse_row(number, cells[:width])
-            self._decimal_marks.update(mark for name in _PRICES for mark in decimal_marks(row[name]))
+            self._decimal_marks.update(mark for name in _PRICE_COLUMNS for mark in decimal_marks(row[name]))
             if self.header.is_shopify:
                 if handle := shopify.parse_handle(row):
                     product = self._first_row("handle", handle.casefold(), number)
@@ -241,7 +246,7 @@ class ProductFile:
 
     def _parse_row(self, number: int, cells: list[str]) -> Row:
         columns, row = self.header.columns, Row(number, {}, columns=self.header.titles)
-        self._unread.update(
+        self._ignored_indexes.update(
             index for index, cell in enumerate(cells) if cell not in _EMPTY_VALUES and index not in columns
         )
         for index, name in columns.items():
@@ -249,11 +254,13 @@ class ProductFile:
             cell = raw.strip() if name in _LONG_COLUMNS else raw.strip()[:_CELL_CHARS_MAX]
             if not cell:
                 continue
-            if cell.lower() == sheet.CLEAR and name in _CLEARABLE:
+            if cell.lower() == sheet.CLEAR and name in _CLEARABLE_COLUMNS:
                 row.cells[name] = ""
-            elif cell.lower() == sheet.CLEAR or (name in _BOOLEANS and not is_yes_or_no(sheet.unescape_formula(cell))):
+            elif cell.lower() == sheet.CLEAR or (
+                name in _BOOLEAN_COLUMNS and not is_yes_or_no(sheet.unescape_formula(cell))
+            ):
                 row.cells["left_out"] = f"{row.columns[name]}: {cell}"
-            elif name in _CODES:
+            elif name in _CODE_COLUMNS:
                 row.cells[name] = cell[1:] if cell[:1] == "'" else re.sub(r'\A="([^"]*)"\Z', r"\1", cell)
             else:
                 row.cells[name] = sheet.unescape_formula(raw if name == "description" else cell)

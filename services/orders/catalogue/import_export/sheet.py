@@ -35,7 +35,7 @@ _COMMON_CHARS: Final = {
 # Chinese spreadsheets also accept the full-width forms. A literal `[clear]` is escaped in the same way.
 _FORMULA: Final = re.compile(r"\s*[=+\-@＝＋－＠]|['\t\r]|\s*\[(?i:clear)]\s*\Z")
 CLEAR: Final = "[clear]"  # clears a field, whereas an empty cell leaves it unchanged
-_END: Final = "\ufdd0"  # a Unicode noncharacter, used as an end-of-file sentinel
+_EOF_SENTINEL: Final = "\ufdd0"  # a Unicode noncharacter, used as an end-of-file sentinel
 
 
 def escape_formula(cell: str) -> str:
@@ -117,12 +117,12 @@ def read_rows(file: BinaryIO, encoding: str) -> Generator[list[str] | None, None
         lines = iter(read_line, "")
         header = next((line for line in lines if line.strip() and not line.startswith("sep=")), "").lstrip("\ufeff")
         separator = max(",;\t|", key=re.sub(r'"[^"]*"', "", header).count)
-        for count, row in enumerate(csv.reader(chain([header], lines, [_END]), delimiter=separator), 1):
+        for count, row in enumerate(csv.reader(chain([header], lines, [_EOF_SENTINEL]), delimiter=separator), 1):
             row_chars = 0
             if len(row) > _COLUMNS_MAX:
                 raise Problem("invalid_file", f"Row {count} has more than {_COLUMNS_MAX} columns. Delete unused ones")
-            if row != [_END]:
-                yield None if row and row[-1].endswith(_END) else row
+            if row != [_EOF_SENTINEL]:
+                yield None if row and row[-1].endswith(_EOF_SENTINEL) else row
     except csv.Error:
         raise Problem("invalid_file", f"A cell in row {count + 1} is too long. Check its quotation marks") from None
     finally:

@@ -89,9 +89,9 @@ _UNSUPPORTED_TYPES: Final[dict[str, RemarkCode]] = {
     "external": "external_product",
     "subscription": "subscription",
 }
-_PLAIN_PRICE: Final = ("price", "价格", "價格")  # these titles mean the effective price, even during a sale
+_EFFECTIVE_PRICE_TITLES: Final = ("price", "价格", "價格")  # these titles mean the effective price, even during a sale
 _BLOCK_TAG: Final = re.compile(r"</?(p|div|ul|ol|li|table|tr|td|h[1-6]|blockquote|script|style)\b", re.IGNORECASE)
-_BACKORDERS: Final = ("1", "notify")
+_BACKORDER_VALUES: Final = ("1", "notify")
 _COMBINATIONS_MAX: Final = 100  # per product when expanding "any value"; more would be unusable
 
 
@@ -217,7 +217,11 @@ def _parse_variant(entry: Entry, row: Row, parent: Row, currency: str, unit: str
     fields |= entries.parse_net_quantity(entry, quantity_row, row["net_unit"] or parent["net_unit"])
     if "sale_price" in row.cells and not row["price"]:
         variant.sole_price = "sale"
-    elif "sale_price" not in row.cells and row["price"] and row.columns["price"].strip().lower() not in _PLAIN_PRICE:
+    elif (
+        "sale_price" not in row.cells
+        and row["price"]
+        and row.columns["price"].strip().lower() not in _EFFECTIVE_PRICE_TITLES
+    ):
         variant.sole_price = "regular"
     if row["type"]:
         fields["needs_shipping"] = "virtual" not in row["type"].lower()
@@ -248,9 +252,9 @@ def _parse_variant(entry: Entry, row: Row, parent: Row, currency: str, unit: str
 
 def _is_counted(entry: Entry, row: Row) -> bool:
     """Return whether sales stop when this row's stock runs out."""
-    if row["backorders"] in _BACKORDERS:
+    if row["backorders"] in _BACKORDER_VALUES:
         entry.warn(row.number, "no_backorders")
-    return row["backorders"] not in _BACKORDERS
+    return row["backorders"] not in _BACKORDER_VALUES
 
 
 def _tax_class(name: str) -> str:
@@ -263,17 +267,17 @@ def _prices(entry: Entry, row: Row, currency: str, today: str) -> dict[str, Any]
     if not row["price"] and not row["sale_price"]:
         return {}
     regular, sale = (entries.parse_price(entry, row, column, currency) for column in ("price", "sale_price"))
-    starts, ends = _parse_date(row["sale_starts"]), _parse_date(row["sale_ends"])
-    has_sale = bool(row["sale_price"]) and (not row["price"] or sale < regular) and today <= (ends or today)
-    has_invalid_date = bool(row["sale_starts"] and not starts) or bool(row["sale_ends"] and not ends)
+    start_date, end_date = _parse_date(row["sale_starts"]), _parse_date(row["sale_ends"])
+    has_sale = bool(row["sale_price"]) and (not row["price"] or sale < regular) and today <= (end_date or today)
+    has_invalid_date = bool(row["sale_starts"] and not start_date) or bool(row["sale_ends"] and not end_date)
     if has_sale and regular and not sale:
         has_sale = False
         entry.warn(row.number, "free_sale", row["sale_price"])
     elif has_sale and has_invalid_date:
         entry.warn(row.number, "value_left_out", f"{row['sale_price']} ({row['sale_starts']} … {row['sale_ends']})")
-    elif has_sale and (ends or starts > today):
+    elif has_sale and (end_date or start_date > today):
         entry.warn(row.number, "sale_dates", f"{row['sale_starts']} … {row['sale_ends']}")
-    if has_sale and starts <= today and not has_invalid_date:
+    if has_sale and start_date <= today and not has_invalid_date:
         return {"price": sale, "former_price": regular, "currency": currency}
     sale_reset = {"former_price": 0} if "sale_price" in row.cells else {}
     return {"price": regular, "currency": currency, **sale_reset} if row["price"] else {}
@@ -294,16 +298,16 @@ def _parse_date(cell: str) -> str:
 
 def _share_stock(entry: Entry, parent: Row, variations: list[Row]) -> None:
     """Split the parent's stock among the variations without their own, so that no unit can be sold twice."""
-    sharing = [variant for variant in entry.variants if variant.stock is None]
-    if not (variations and sharing and parent["stock"]):
+    sharing_variants = [variant for variant in entry.variants if variant.stock is None]
+    if not (variations and sharing_variants and parent["stock"]):
         return
     try:
-        share, remainder = divmod(entries.parse_stock(entry, parent) or 0, len(sharing))
+        share, remainder = divmod(entries.parse_stock(entry, parent) or 0, len(sharing_variants))
     except Refused as error:
         entry.reject_all(error)
         return
     entry.warn(parent.number, "shared_stock", parent["stock"])
-    for index, variant in enumerate(sharing):
+    for index, variant in enumerate(sharing_variants):
         variant.stock, variant.is_stock_shared = share + (index < remainder), True
         variant.fields["is_counted"] = _is_counted(entry, parent)
 
@@ -319,23 +323,25 @@ def _expand_wildcards(entry: Entry, choices: dict[str, tuple[str, ...]]) -> None
         for row in entry.variants
     ]
     can_expand = sum(math.prod(map(len, values)) for values in candidates) <= _COMBINATIONS_MAX
-    taken, expanded = {variant.options for variant in entry.variants}, []
+    used_options, expanded = {variant.options for variant in entry.variants}, []
     for variant, values in zip(entry.variants, candidates, strict=True):
-        unused = [options for options in itertools.product(*values) if options not in taken] if can_expand else []
+        new_options = (
+            [options for options in itertools.product(*values) if options not in used_options] if can_expand else []
+        )
         if all(variant.options):
             expanded.append(variant)
-        elif unused:
+        elif new_options:
             entry.warn(variant.row, "any_value", variant.sku)
-            if variant.stock and len(unused) > 1:
+            if variant.stock and len(new_options) > 1:
                 entry.warn(variant.row, "shared_stock", str(variant.stock))
-            taken.update(unused)
-            for index, options in enumerate(unused):
+            used_options.update(new_options)
+            for index, options in enumerate(new_options):
                 added = [value for value, original in zip(options, variant.options, strict=True) if not original]
                 sku = "-".join([variant.sku, *added]) if index and variant.sku else variant.sku
                 stock = (
                     None
                     if variant.stock is None
-                    else variant.stock // len(unused) + (index < variant.stock % len(unused))
+                    else variant.stock // len(new_options) + (index < variant.stock % len(new_options))
                 )
                 expanded.append(replace(variant, sku=sku, options=options, stock=stock, unexpanded=variant))
         else:

@@ -42,8 +42,8 @@ from services.orders.records.products import Product, Variant
 
 # Identifies a boundary variant (the cheapest, most expensive or heaviest) as (currency, tax class, kind, value). The
 # value is negated where necessary, so that the boundary variant sorts first.
-Extreme = tuple[str, str, str, int]
-K = TypeVar("K", str, int, Extreme)
+BoundaryKey = tuple[str, str, str, int]
+K = TypeVar("K", str, int, BoundaryKey)
 SortKey = tuple[int, str, int]  # (numeric key, text key, product id)
 Matches = Iterable[tuple[int, BitMap]]  # (weight, slots) for each way in which a word can match
 
@@ -56,8 +56,8 @@ _CORRECTED_WORDS_MAX: Final = 3  # per query, because each requires a scan for s
 _EXACT_RESULTS_MIN: Final = 4  # similar products are added if the exact matches do not fill one row
 _SIMILAR_RESULTS_TARGET: Final = 12  # with this many similar products, skip weaker ones that miss a word
 _SIMILAR_WORDS_MAX: Final = 12  # longer queries only match exactly, as each word multiplies the relevance levels
-_DISTINCTIVE_CHARS: Final = 5  # shorter words resemble each other by chance: "boot" and "book"
-_SORTED_MAX: Final = 1000  # larger result sets are filtered from the presorted list instead of being sorted
+_FUZZY_CHARS_MIN: Final = 5  # shorter words resemble each other by chance: "boot" and "book"
+_DIRECT_SORT_LIMIT: Final = 1000  # larger result sets are filtered from the presorted list instead of being sorted
 _SORT_CHARS_MAX: Final = 100  # the sort name must fit in a 512-byte cursor
 _MAX_CHAR: Final = "\U0010ffff"
 # Weights for (whole word, prefix) matches.
@@ -221,7 +221,7 @@ class SearchIndex:
 
     - `all`, `active` (for sale) and `unanalysed` (not yet visible to `find`): sets of slots.
     - `goods`: active products that are shipped and therefore need a manufacturer. `brands` covers only these.
-    - `unconfirmed`: the ids of products with an unconfirmed prior price.
+    - `unconfirmed_ids`: the ids of products with an unconfirmed prior price.
     """
 
     def __init__(self, analyser: Analyser) -> None:
@@ -231,14 +231,14 @@ class SearchIndex:
         self.all, self.active, self.unanalysed = BitMap(), BitMap(), BitMap()
         self._names, self._labels, self._descriptions, self._codes = NameTerms(), Terms(), Terms(), Terms()
         self.currencies, self.categories, self.prices = Postings[str](), Postings[int](), Postings[int]()
-        self.goods, self.brands, self.unconfirmed = BitMap(), Postings[str](), SortedList()
+        self.goods, self.brands, self.unconfirmed_ids = BitMap(), Postings[str](), SortedList()
         self._filters: tuple[tuple[Postings[Any], Callable[[Product], set[Any]]], ...] = (
             (self.currencies, lambda product: {product.currency}),
             (self.categories, lambda product: set(product.category_ids)),
             (self.prices, lambda product: {variant.price for variant in _listed_variants(product)}),
             (self.brands, lambda product: {brand_code(product.brand)} if _is_shippable(product) else set()),
         )
-        self._extremes = Postings[Extreme]()
+        self._boundaries = Postings[BoundaryKey]()
         self._sorted: dict[Sort, SortedKeyList] = {}
         self._category_ids: dict[int, int] = {}  # by category slot, which is separate from product slots
         self._category_terms = Terms()
@@ -269,7 +269,7 @@ class SearchIndex:
             (self._labels, self._label_terms),
             (self._descriptions, self._description_terms),
             (self._codes, _codes_of),
-            (self._extremes, lambda product: set(extremes_of(product))),
+            (self._boundaries, lambda product: set(boundary_candidates(product))),
         )
         for postings, keys_of in fields:
             postings.change(slot, keys_of(before) if before else set(), keys_of(after) if after else set())
@@ -280,7 +280,7 @@ class SearchIndex:
         if before is not None:
             for slots in (*self._sorted.values(), self.all, self.active, self.goods):
                 slots.discard(slot)
-            self.unconfirmed.discard(before.id)
+            self.unconfirmed_ids.discard(before.id)
             del self._entries[slot]
         if after is not None:
             entry = self._entries[slot] = _build_entry(after)
@@ -289,7 +289,7 @@ class SearchIndex:
             if _is_shippable(after):
                 self.goods.add(slot)
             if has_unconfirmed_price(after):
-                self.unconfirmed.add(after.id)
+                self.unconfirmed_ids.add(after.id)
 
     def brand_name(self, code: str) -> str:
         """Return the display name for a key of `brands`, taken from one of its products."""
@@ -336,11 +336,11 @@ class SearchIndex:
         if not 0 < len(words) <= _SIMILAR_WORDS_MAX:
             return {}
         matches = self._match_fuzzy(words, has_exact=has_exact, is_loose=is_loose)
-        needed = len(words) / (2 if is_loose and not has_exact and len(text.split()) > 1 else 1)
+        min_matches = len(words) / (2 if is_loose and not has_exact and len(text.split()) > 1 else 1)
         levels = {0: scope}
         for word in words:
             if is_loose and word.is_ideograph:  # in Chinese, the last character of a word is its head noun
-                needed = len(words) / 3
+                min_matches = len(words) / 3
                 hits = self._names.lookup([word.text]), self._names.with_prefix(word.text)
                 matches[word] += zip((_SUFFIX_WEIGHT, _LABEL_WEIGHTS[0]), hits, strict=True)
             factor = 3 if word is words[-1] else 2  # `green mug` is closer to other mugs than to other green things
@@ -349,7 +349,9 @@ class SearchIndex:
         closest: dict[int, BitMap] = {}
         for level in sorted(levels, reverse=True):
             count, weight = divmod(level, _WORD_WEIGHT)
-            is_close = count >= needed and weight > 3 * count * _DESCRIPTION_WEIGHTS[0]  # descriptions are not enough
+            is_close = (
+                count >= min_matches and weight > 3 * count * _DESCRIPTION_WEIGHTS[0]
+            )  # descriptions are not enough
             if count == len(words) or (is_close and sum(map(len, closest.values())) < _SIMILAR_RESULTS_TARGET):
                 closest[level - _WORD_WEIGHT * (len(words) + 1)] = levels[level]
         return closest
@@ -372,7 +374,7 @@ class SearchIndex:
         fields = (self._names, self._labels, self._category_terms, self._descriptions) if is_suspect else ()
         similar = {term for terms in fields for text in word.spellings for term in terms.vocabulary.similar(text)}
         for text in word.spellings:
-            if len(text) >= _DISTINCTIVE_CHARS:
+            if len(text) >= _FUZZY_CHARS_MIN:
                 similar |= spelled_like(
                     text, islice(self._names.between(text[:2], text[:2] + _MAX_CHAR), EXPANSIONS_MAX)
                 )
@@ -388,7 +390,7 @@ class SearchIndex:
         def longest(parts: Iterable[str], match_affix: Callable[[str], BitMap]) -> BitMap:
             for part in parts:
                 slots = self._names.lookup([part])
-                if slots := slots | match_affix(part) if len(part) >= _DISTINCTIVE_CHARS else slots:
+                if slots := slots | match_affix(part) if len(part) >= _FUZZY_CHARS_MIN else slots:
                     return slots
             return BitMap()
 
@@ -402,8 +404,8 @@ class SearchIndex:
 
     def demote(self, slots: BitMap, product_ids: Iterable[int]) -> Results:
         """Return the `slots` that still exist, with the given products ranked last."""
-        last = BitMap(map(self._slots.__getitem__, product_ids))
-        return Results(slots & self.all, {0: slots - last, -1: last})
+        demoted_slots = BitMap(map(self._slots.__getitem__, product_ids))
+        return Results(slots & self.all, {0: slots - demoted_slots, -1: demoted_slots})
 
     def find_in_names(self, text: str, scope: BitMap) -> Results:
         """Return the slots in `scope` whose names contain every word of `text`. Works before `analyse` has run."""
@@ -412,11 +414,11 @@ class SearchIndex:
             scope = BitMap([slot for slot in scope if word in entries[slot].sort_name])
         return Results(scope, {0: scope})
 
-    def extremes(self) -> Iterator[tuple[Extreme, int]]:
+    def boundaries(self) -> Iterator[tuple[BoundaryKey, int]]:
         """Yield the lowest `BoundaryKey` and its product id for each currency, tax class and kind."""
         lowest = None
-        while key := next(self._extremes.between(lowest, None), None):
-            yield key, self._entries[self._extremes.lookup([key]).min()].id
+        while key := next(self._boundaries.between(lowest, None), None):
+            yield key, self._entries[self._boundaries.lookup([key]).min()].id
             lowest = (*key[:3], PRICE_MAX + 1)
 
     def iter_sorted(self, results: Results, sort: Sort, after: Position | None) -> Iterator[tuple[Position, Entry]]:
@@ -431,7 +433,7 @@ class SearchIndex:
             if after is not None and relevance > after.relevance:
                 continue
             slots = levels[relevance] & results.slots
-            is_small = len(slots) <= _SORTED_MAX
+            is_small = len(slots) <= _DIRECT_SORT_LIMIT
             candidates = sorted(slots, key=ordered.key) if is_small else ordered
             start = 0
             if after is not None and relevance == after.relevance:
@@ -515,7 +517,7 @@ def _add_scores(levels: dict[int, BitMap], matches: Matches) -> dict[int, BitMap
     return dict(scored)
 
 
-def extremes_of(product: Product) -> dict[Extreme, Variant]:
+def boundary_candidates(product: Product) -> dict[BoundaryKey, Variant]:
     """Return the active variants, under keys that sort the cheapest, most expensive and heaviest first."""
     return {
         (product.currency, variant.tax_class, kind, value): variant

@@ -37,9 +37,9 @@ from services.contracts.catalogue.product_lists import (
     SitemapPart,
     Sort,
 )
-from services.contracts.home import TILES_MAX, CategoryTile
+from services.contracts.home import CATEGORY_TILES_MAX, CategoryTile
 from services.orders.catalogue.categories import Categories, Tree
-from services.orders.catalogue.search.index import Entry, Position, Results, SearchIndex, extremes_of
+from services.orders.catalogue.search.index import Entry, Position, Results, SearchIndex, boundary_candidates
 from services.orders.catalogue.search.words import Analyser
 from services.orders.records.products import (
     PRODUCTS,
@@ -63,16 +63,16 @@ log = structlog.get_logger()
 
 VARIANTS_READ_MAX: Final = 1000  # per page; fits in one request and covers 24 products of 40 variants
 _SITEMAP_PART_SIZE: Final = 1000  # products per sitemap file; kept small because the endpoint is public
-WAIT_S: Final = 5.0  # shorter than the caller's timeout
-_PARTIAL_AFTER_S: Final = 1.0  # long enough to index a small shop, which then never shows partial results
-_MENU_LEVEL_MAX: Final = 200  # per parent; omitted categories can still be found by searching
-_EXTREMES_MAX: Final = 60  # three for each of 20 (currency, tax class) pairs; each reads up to 400 KB
+INDEX_TIMEOUT_S: Final = 5.0  # shorter than the caller's timeout
+_PARTIAL_TIMEOUT_S: Final = 1.0  # long enough to index a small shop, which then never shows partial results
+_MENU_CHILDREN_MAX: Final = 200  # per parent; omitted categories can still be found by searching
+_BOUNDARY_ITEMS_MAX: Final = 60  # three for each of 20 (currency, tax class) pairs; each reads up to 400 KB
 _COVER_CANDIDATES: Final = 20  # products examined to find a category's cover image
 _TIME_SLICE_S: Final = 0.002  # how long to index before yielding to other requests
 _WATCH_TIMEOUT_S: Final = 3600.0  # the watch survives outages up to this long, which avoids a rebuild
 _RETRY_DELAY_S: Final = 0.5  # roughly the duration of an election
 
-Words = Annotated[
+SearchText = Annotated[
     str,
     Meta(
         min_length=1,
@@ -103,7 +103,7 @@ class ProductsQuery(PageQuery, frozen=True):
     units, so combine them with `currency`.
     """
 
-    q: Words | None = None
+    q: SearchText | None = None
     category: Id | None = None
     currency: Currency | None = None
     min_price: Price | None = None
@@ -141,8 +141,8 @@ class ProductSearch:
         Raises `Problem`: `invalid_parameter` for a bad cursor, `search_not_ready`.
         """
         after = _decode_cursor(query.starting_after)
-        tree, [changed] = await self._categories.tree_and_records([PRODUCTS_CHANGED], may_be_stale=may_be_stale)
-        is_partial = not await self._wait_for_index(query, revision_of(changed))
+        tree, [change_marker] = await self._categories.tree_and_records([PRODUCTS_CHANGED], may_be_stale=may_be_stale)
+        is_partial = not await self._wait_for_index(query, revision_of(change_marker))
         self._index_categories(tree)
         index = self._index
         results = self._find(query, is_staff)
@@ -154,12 +154,12 @@ class ProductSearch:
         if query.sold_out_last and query.q is None and query.in_stock is None:
             results = await self._demote_sold_out(results, query, stock, may_be_stale)
         ordered = index.iter_sorted(results, query.sort, after)
-        examined, has_more = _take_within_budget(
+        candidates, has_more = _take_within_budget(
             islice(ordered, query.limit + 1) if query.in_stock is None else ordered
         )
-        await self._read_stock([entry for _, entry in examined], stock, may_be_stale)
+        await self._read_stock([entry for _, entry in candidates], stock, may_be_stale)
         summaries: list[ProductSummary] = []
-        for position, entry in examined:
+        for position, entry in candidates:
             available, is_similar = stock[entry.id], bool(query.q) and position.relevance < 0
             if query.in_stock in (None, available != 0):
                 if len(summaries) == query.limit:
@@ -168,7 +168,7 @@ class ProductSearch:
                 summaries.append(body_of(ProductSummary, entry, available=available, is_similar=is_similar))
             after = position
         if is_partial and not summaries:  # an empty page would wrongly imply that nothing matches
-            raise _not_ready()
+            raise _not_ready_error()
         cursor = encode_cursor(msgspec.msgpack.encode(after)) if has_more else None
         count = len(results.slots) if query.in_stock is None and not is_partial else None
         is_approximate = 0 < similar_count == len(results.slots)
@@ -191,8 +191,8 @@ class ProductSearch:
             await self._read_stock(list_entries(start, size), stock, may_be_stale)
             if len(stock) == len(results.slots) or sum(units != 0 for units in stock.values()) > query.limit:
                 break
-        movable = stock if after is None else (entry.id for entry in list_entries(None, None))
-        return index.demote(results.slots, (product_id for product_id in movable if stock.get(product_id) == 0))
+        candidate_ids = stock if after is None else (entry.id for entry in list_entries(None, None))
+        return index.demote(results.slots, (product_id for product_id in candidate_ids if stock.get(product_id) == 0))
 
     async def _read_stock(self, entries: list[Entry], stock: Stock, may_be_stale: bool) -> None:
         """Load the stock of any entries that are missing from `stock`."""
@@ -211,9 +211,9 @@ class ProductSearch:
 
         `category_ids` defaults to the first non-empty top-level categories. Products may be missing during startup.
         """
-        tree, [changed] = await self._categories.tree_and_records([PRODUCTS_CHANGED], may_be_stale=may_be_stale)
+        tree, [change_marker] = await self._categories.tree_and_records([PRODUCTS_CHANGED], may_be_stale=may_be_stale)
         if self._revision >= 0:
-            await self._wait_for_revision(revision_of(changed))
+            await self._wait_for_revision(revision_of(change_marker))
         index, tiles = self._index, []
 
         def newest_pictures(slots: BitMap) -> list[str]:
@@ -221,12 +221,14 @@ class ProductSearch:
             return [entry.picture for _, entry in newest if entry.picture]
 
         entries = index.for_sale(product_ids)
-        used = {entry.picture for entry in entries}.union(newest_pictures(index.active))
-        for category_id in category_ids or [top.id for top in islice(self._menu(tree, index.active, None), TILES_MAX)]:
+        used_images = {entry.picture for entry in entries}.union(newest_pictures(index.active))
+        for category_id in category_ids or [
+            top.id for top in islice(self._menu(tree, index.active, None), CATEGORY_TILES_MAX)
+        ]:
             if category_id in tree.by_id:
                 pictures = newest_pictures(index.active & self._in_category(tree, category_id))
                 # Prefer an image not yet on the home page, then the oldest, which is unlikely to be a new arrival.
-                used.add(cover := min(reversed(pictures), key=used.__contains__, default=""))
+                used_images.add(cover := min(reversed(pictures), key=used_images.__contains__, default=""))
                 tiles.append(CategoryTile(category_id, tree.by_id[category_id].name, cover))
         stock: Stock = {}
         await self._read_stock(entries, stock, may_be_stale)
@@ -241,11 +243,11 @@ class ProductSearch:
         def is_loaded() -> bool:
             return self._revision >= 0 and not (query.q and self._index.unanalysed)
 
-        await self._wait_until(is_loaded, _PARTIAL_AFTER_S if query.allow_partial else WAIT_S)
+        await self._wait_until(is_loaded, _PARTIAL_TIMEOUT_S if query.allow_partial else INDEX_TIMEOUT_S)
         if self._revision >= 0:
             await self._wait_for_revision(revision)
         if not (is_loaded() or query.allow_partial):
-            raise _not_ready()
+            raise _not_ready_error()
         return is_loaded()
 
     async def fresh_index(self) -> SearchIndex:
@@ -254,9 +256,9 @@ class ProductSearch:
         return self._index
 
     async def index_if_fresh(self) -> SearchIndex | None:
-        """Return the index if it catches up within `_PARTIAL_AFTER_S`, otherwise None."""
+        """Return the index if it catches up within `_PARTIAL_TIMEOUT_S`, otherwise None."""
         revision = revision_of(await self._store.get(PRODUCTS_CHANGED))
-        await self._wait_until(lambda: self._revision >= revision, _PARTIAL_AFTER_S)
+        await self._wait_until(lambda: self._revision >= revision, _PARTIAL_TIMEOUT_S)
         return self._index if self._revision >= revision else None
 
     async def sitemap(self, part: int) -> SitemapPart:
@@ -268,20 +270,20 @@ class ProductSearch:
         entries = self._index.by_age((part - 1) * _SITEMAP_PART_SIZE, part * _SITEMAP_PART_SIZE)
         return SitemapPart([entry.handle for entry in entries if entry.is_active], parts)
 
-    async def extreme_items(self) -> list[Item]:
+    async def boundary_items(self) -> list[Item]:
         """Return the cheapest, most expensive and heaviest active item per currency and tax class.
 
         This does not wait for the index to catch up. Raises `KvError`.
         """
-        ids = dict(islice(self._index.extremes(), _EXTREMES_MAX))
+        ids = dict(islice(self._index.boundaries(), _BOUNDARY_ITEMS_MAX))
         products = filter(None, map(_try_decode, await self._store.get_many(map(product_key, set(ids.values())))))
-        extremes = {
+        boundary_variants = {
             key: (product, variant)
             for product in products
-            for key, variant in extremes_of(product).items()
+            for key, variant in boundary_candidates(product).items()
             if key in ids
         }
-        return [build_item(*pair) for pair in extremes.values()]
+        return [build_item(*pair) for pair in boundary_variants.values()]
 
     def _find(self, query: ProductsQuery, is_staff: bool) -> Results:
         """Apply every filter except category and stock."""
@@ -314,12 +316,12 @@ class ProductSearch:
         expanded = {category.id for category in tree.path(selected_id or 0)}
 
         def walk(parent_id: int, depth: int) -> Iterator[CategoryCount]:
-            listed = 0
+            listed_count = 0
             for child in tree.children(parent_id):
-                if child in expanded or listed < _MENU_LEVEL_MAX:
+                if child in expanded or listed_count < _MENU_CHILDREN_MAX:
                     count = slots.intersection_cardinality(self._in_category(tree, child))
                     if count or child in expanded:
-                        listed += 1
+                        listed_count += 1
                         yield CategoryCount(child, tree.by_id[child].name, depth, count)
                 if child in expanded:
                     yield from walk(child, depth + 1)
@@ -385,9 +387,9 @@ class ProductSearch:
 
     async def _wait_for_revision(self, revision: int) -> None:
         """Wait until the index reaches `revision`. Raises `Problem` `search_not_ready`."""
-        await self._wait_until(lambda: self._revision >= revision, WAIT_S)
+        await self._wait_until(lambda: self._revision >= revision, INDEX_TIMEOUT_S)
         if self._revision < revision:
-            raise _not_ready()
+            raise _not_ready_error()
 
     async def _wait_until(self, predicate: Callable[[], bool], timeout_s: float) -> None:
         """Wait for `predicate`, returning silently on timeout."""
@@ -401,7 +403,7 @@ def _available(entry: Entry, levels: Iterator[kvstore.Record | None]) -> int | N
     return None if entry.counted_skus is None else sum(map(available_units, islice(levels, len(entry.counted_skus))))
 
 
-def _not_ready() -> Problem:
+def _not_ready_error() -> Problem:
     return Problem("search_not_ready", "The search index is still loading: try again")
 
 
@@ -419,10 +421,10 @@ def _try_decode(record: kvstore.Record | None) -> Product | None:
 def _take_within_budget(ordered: Iterator[tuple[Position, Entry]]) -> tuple[list[tuple[Position, Entry]], bool]:
     """Return the leading products that fit within `VARIANTS_READ_MAX`, and whether more remain."""
     taken: list[tuple[Position, Entry]] = []
-    variants = 0
+    variant_count = 0
     for position, entry in ordered:
-        variants += entry.variants
-        if taken and variants > VARIANTS_READ_MAX:
+        variant_count += entry.variants
+        if taken and variant_count > VARIANTS_READ_MAX:
             return taken, True
         taken.append((position, entry))
     return taken, False

@@ -47,7 +47,7 @@ _ALT_SPELLINGS: Final = str.maketrans({"ä": "ae", "ö": "oe", "ü": "ue", "ø":
 # Optional in a query, like the "for" in "hoodies for men".
 _STOP_WORDS: Final = frozenset(("a", "an", "and", "for", "in", "of", "the", "with", "的"))
 _GERMAN_STOP_WORDS: Final = "am auf aus das dem den der die ein eine fuer fur im mit und von zu zum zur"  # folded
-_COMPOUNDING: Final = ("da", "de", "et", "fi", "hu", "nb", "nl", "nn", "no", "sv")  # e.g. "Kaffeetasse"
+_COMPOUND_LANGUAGES: Final = ("da", "de", "et", "fi", "hu", "nb", "nl", "nn", "no", "sv")  # e.g. "Kaffeetasse"
 _NOUN_SUFFIXES: Final = re.compile("(?<=[\u3400-\u9fff])[子头頭儿兒](?=[男女]|[^\u3400-\u9fff]|$)")  # 枕头 is 枕
 _TOKEN_CACHE_SIZE: Final = 32_768  # about 10 MB; covers a language's common words with adjacent punctuation
 _CACHED_TOKEN_CHARS_MAX: Final = 24  # longer tokens are whole Chinese sentences, which rarely recur
@@ -90,7 +90,7 @@ class Analyser:
 
     def __init__(self, language: str) -> None:
         language = re.split("[-_]", language.lower())[0]
-        self.forms_compounds = language in _COMPOUNDING
+        self.forms_compounds = language in _COMPOUND_LANGUAGES
         self._stop_words = _STOP_WORDS.union(_GERMAN_STOP_WORDS.split() if language == "de" else ())
         try:
             self._stemmer = Stemmer.Stemmer(language, 0)
@@ -100,8 +100,8 @@ class Analyser:
 
     def terms(self, text: str) -> set[str]:
         tokens = set(text.lower().split())
-        long = {token for token in tokens if len(token) > _CACHED_TOKEN_CHARS_MAX}
-        return set().union(*map(self._cached_token_terms, tokens - long), *map(self._token_terms, long))
+        long_tokens = {token for token in tokens if len(token) > _CACHED_TOKEN_CHARS_MAX}
+        return set().union(*map(self._cached_token_terms, tokens - long_tokens), *map(self._token_terms, long_tokens))
 
     def name_terms(self, name: str) -> set[str]:
         """Return a name's terms, also joining very short words to their neighbours and splitting words at digits."""
@@ -123,7 +123,7 @@ class Analyser:
         parts = [part for word in words for run in _script_runs(word) for part in (run if _is_unspaced(run) else [run])]
         isolated_chars = {run for word in words for run in _script_runs(word) if len(run) == 1}
         stems = self._stems(text.lower().translate(_DROP_APOSTROPHES))
-        respelled = {
+        alt_spellings = {
             fold_code(word): fold_code(word.translate(_ALT_SPELLINGS)) for word in _LETTERS.findall(text.lower())
         }
         has_content_words = not self._stop_words.issuperset(parts)
@@ -140,7 +140,7 @@ class Analyser:
                 if part in isolated_chars or (single_characters and _IDEOGRAPH.match(part)):
                     prefixes.add(part)
             is_required = not (has_content_words and part in self._stop_words)
-            spellings = frozenset((part, self._stemmer.stemWord(part), respelled.get(part, part)))
+            spellings = frozenset((part, self._stemmer.stemWord(part), alt_spellings.get(part, part)))
             query.append(QueryWord(frozenset(exact), frozenset(prefixes), is_required, spellings, part))
         return list(dict.fromkeys(query))
 
@@ -160,8 +160,8 @@ class Analyser:
 
     def _token_terms(self, token: str) -> tuple[str, ...]:
         """Return the terms of a lower-case token that contains no spaces."""
-        if plain := _PLAIN_WORD.fullmatch(token):  # fast path
-            return plain[1], self._stemmer.stemWord(plain[1])
+        if match := _PLAIN_WORD.fullmatch(token):  # fast path
+            return match[1], self._stemmer.stemWord(match[1])
         token = unicodedata.normalize("NFC", token)
         words: set[str] = set()
         for spelling in {

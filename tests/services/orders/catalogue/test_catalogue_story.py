@@ -22,7 +22,7 @@ async def test_rejections_identify_the_field_and_leave_stock_unchanged(
 ) -> None:
     monkeypatch.setattr(catalogue, "STOCK_MAX", 9)
     monkeypatch.setattr(writes, "STOCK_MAX", 9)
-    monkeypatch.setattr(catalogue, "_CACHED_MAX", 3)
+    monkeypatch.setattr(catalogue, "_CACHE_SIZE", 3)
     monkeypatch.setattr(placement, "TOTAL_MAX", 30)
     transcript = Transcript()
     async with Shop(store, with_users=False) as shop:

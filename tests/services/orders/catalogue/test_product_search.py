@@ -177,7 +177,7 @@ async def test_lists_are_current_before_text_analysis_finishes(
         await analyse(searcher, revision)
 
     monkeypatch.setattr(ProductSearch, "_analyse", blocked_analyse)
-    monkeypatch.setattr(search, "_PARTIAL_AFTER_S", 0)
+    monkeypatch.setattr(search, "_PARTIAL_TIMEOUT_S", 0)
     async with running_search(store) as searcher:
         assert await initials(searcher, sort=Sort.PRICE, min_price=400) == "CSH"
         assert await initials(searcher, category=ids["Home"]) == "CS"
@@ -247,7 +247,7 @@ async def test_partial_list_contains_the_products_loaded_so_far(
         await may_continue.wait()
 
     monkeypatch.setattr(ProductSearch, "_yield_if_due", blocked_yield)
-    monkeypatch.setattr(search, "_PARTIAL_AFTER_S", 0)
+    monkeypatch.setattr(search, "_PARTIAL_TIMEOUT_S", 0)
     async with running_search(store) as searcher:
         await first_loaded.wait()
         page = await searcher.page(ProductsQuery(allow_partial=True), is_staff=False)

@@ -225,7 +225,7 @@ def test_sku_prefix_matches_do_not_crowd_out_words(monkeypatch: pytest.MonkeyPat
 @pytest.mark.parametrize("sorted_max", [0, 1000])
 def test_updated_index_matches_a_rebuilt_index(monkeypatch: pytest.MonkeyPatch, sorted_max: int) -> None:
     """Pagination must also resume from every position, under both sorting strategies."""
-    monkeypatch.setattr(search_index, "_SORTED_MAX", sorted_max)
+    monkeypatch.setattr(search_index, "_DIRECT_SORT_LIMIT", sorted_max)
     rng, words = random.Random(1), ("cup", "cups", "cupboard", "blue", "茶杯", "t-shirt")
     index, products = build_index(), dict[int, Product]()
     for _ in range(200):

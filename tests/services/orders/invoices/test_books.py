@@ -15,7 +15,7 @@ import kvstore
 from services.admin.audit.orders.invoices import check_documents
 from services.contracts.invoices import Document, Invoicing, Reference
 from services.contracts.orders import CaptureMode
-from services.contracts.prices import Taxed, by_rate
+from services.contracts.prices import Taxed, sum_by_rate
 from services.orders.invoices.contents import build_document
 from services.orders.prices.calculation import Item, calculate
 from services.orders.records.invoices import ISSUE_JOB, PENDING_DOCUMENTS, Counter, decode_cause
@@ -77,7 +77,7 @@ class InvoicedRules(OrderRules):
             for taxed in document.summary.by_rate
             if document.summary.kind.is_for_customer
         )
-        return tuple(taxed for taxed in by_rate(signed) if taxed.net or taxed.tax)
+        return tuple(taxed for taxed in sum_by_rate(signed) if taxed.net or taxed.tax)
 
     def run_to_completion(self) -> None:
         super().run_to_completion()

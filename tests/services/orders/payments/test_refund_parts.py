@@ -11,7 +11,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from services.contracts.orders import CaptureMode, LineItem, RefundLine
-from services.contracts.prices import PriceMode, Taxed, by_rate, line_amount
+from services.contracts.prices import PriceMode, Taxed, line_amount, sum_by_rate
 from services.orders.prices.calculation import Discount, Item, calculate
 from services.orders.records.orders import OrderLine
 from services.orders.rules import cancellation_rules, fulfilment_rules, refund_rules
@@ -64,7 +64,7 @@ def return_unit(rules: OrderRules, sku: str, amount: int | None = None) -> None:
 
 def refunded_by_rate(rules: OrderRules) -> tuple[Taxed, ...]:
     grants = rules.full_order().grants.values()
-    return by_rate(part for grant in grants if grant.is_valid for part in grant.by_rate)
+    return sum_by_rate(part for grant in grants if grant.is_valid for part in grant.by_rate)
 
 
 items = st.builds(Item, st.integers(5, 5000), st.integers(1, 3), st.sampled_from([0, 5500, 7000, 19000, 27000]))

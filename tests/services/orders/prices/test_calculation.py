@@ -13,7 +13,15 @@ from random import Random
 
 import pytest
 
-from services.contracts.prices import PERCENT, PriceMode, Taxed, by_rate, prorate_units, rate_text, remaining_total
+from services.contracts.prices import (
+    PERCENT,
+    PriceMode,
+    Taxed,
+    format_rate,
+    prorate_units,
+    remaining_total,
+    sum_by_rate,
+)
 from services.orders.prices.calculation import Discount, Item, PriceResult, calculate
 from services.orders.records.orders import OrderLine
 from tests.services.orders.prices import reference
@@ -42,7 +50,9 @@ def run_calculation(inputs: Json) -> tuple[PriceResult, list[OrderLine]]:
 
 def as_json(priced: PriceResult) -> Json:
     def taxed(parts: tuple[Taxed, ...]) -> list[Json]:
-        return [{"rate": rate_text(part.rate), "net": part.net, "tax": part.tax, "gross": part.gross} for part in parts]
+        return [
+            {"rate": format_rate(part.rate), "net": part.net, "tax": part.tax, "gross": part.gross} for part in parts
+        ]
 
     def figures(gross: int, tax: int) -> Json:
         return {"net": gross - tax, "tax": tax, "gross": gross}
@@ -108,5 +118,5 @@ def test_random_quotes_match_the_reference_and_refunds_sum_to_the_total() -> Non
             )
             assert min(part.net, part.tax) >= 0, seed
             parts.append(part)
-        assert by_rate(parts) == priced.quote.by_rate, seed
+        assert sum_by_rate(parts) == priced.quote.by_rate, seed
         assert remaining_total(priced.total, zip(lines, refunded, strict=True)) == 0, seed

@@ -10,7 +10,7 @@ import pytest
 import kvstore
 from services.contracts.states import OrderState
 from services.orders.records.orders import Order, OrderLine, order_key, order_state_key, user_order_key
-from services.orders.staff.search import SCANNED_MAX
+from services.orders.staff.search import CANDIDATES_MAX
 from services.shared.store.ids import IdGenerator, first_id, order_number, parse_timestamp, timestamp
 from services.shared.store.records import encode
 from tests.support.shop.shop import Person, Shop, problem
@@ -155,11 +155,11 @@ async def test_customers_can_filter_their_orders_by_time_and_product(shop: Shop)
 
 
 async def test_search_of_an_old_period_skips_newer_index_entries(shop: Shop) -> None:
-    """The first page is full even though there are more than `SCANNED_MAX` newer orders."""
+    """The first page is full even though there are more than `CANDIDATES_MAX` newer orders."""
     staff = await shop.staff()
     noon = to_ms(NOON)
     old = await store_orders(shop.store, 7, [noon + number for number in range(5)])
-    await store_orders(shop.store, 7, [noon + DAY_MS + number for number in range(SCANNED_MAX + 10)])
+    await store_orders(shop.store, 7, [noon + DAY_MS + number for number in range(CANDIDATES_MAX + 10)])
     search = Search(shop, staff)
     for filters in ({}, {"state": "pending_payment"}, {"user_id": 7}):
         assert await search(limit=2, placed_to="2026-03-02T00:00:00Z", **filters) == old[::-1]
@@ -222,8 +222,8 @@ async def test_period_that_ends_before_it_starts_is_rejected(shop: Shop) -> None
 async def test_each_page_scans_a_bounded_number_of_orders(shop: Shop) -> None:
     staff = await shop.staff()
     noon = to_ms(NOON)
-    pots = await store_orders(shop.store, 7, [noon, noon + SCANNED_MAX // 2], "pot")
-    await store_orders(shop.store, 7, [noon + number for number in range(1, SCANNED_MAX + 10)])
+    pots = await store_orders(shop.store, 7, [noon, noon + CANDIDATES_MAX // 2], "pot")
+    await store_orders(shop.store, 7, [noon + number for number in range(1, CANDIDATES_MAX + 10)])
     search = Search(shop, staff)
     for filters in ({}, {"state": "pending_payment"}, {"user_id": 7}):
         assert await search(sku="pot", limit=5, **filters) == pots[::-1]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from services.orders.records.orders import OPEN_RETURNS
-from services.orders.staff.search import SCANNED_MAX, WaitsFor
+from services.orders.staff.search import CANDIDATES_MAX, WaitsFor
 from services.shared.store.ids import now_ms
 from tests.services.orders.staff.test_order_search import Search, assert_query_rejected, store_orders
 from tests.services.orders.test_delivery_addresses import order_path, parcel, place_paid_order
@@ -78,7 +78,7 @@ async def test_open_returns_are_listed_whichever_index_is_searched(paid: PaidSho
 
 async def test_a_return_on_an_old_order_is_on_the_first_page(paid: PaidShop) -> None:
     older, newer = await order_with_return(paid), await order_with_return(paid)
-    await store_orders(paid.shop.store, 7, [now_ms() + 1000 + number for number in range(SCANNED_MAX + 10)])
+    await store_orders(paid.shop.store, 7, [now_ms() + 1000 + number for number in range(CANDIDATES_MAX + 10)])
     search = Search(paid.shop, paid.staff)
     for limit, pages in ((5, [2]), (1, [1, 1])):
         assert await search(waits_for="return_decision", limit=limit) == [newer["id"], older["id"]]

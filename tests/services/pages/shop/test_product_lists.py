@@ -52,6 +52,6 @@ async def test_product_lists_can_be_searched_sorted_and_filtered(
 
 async def test_search_works_while_the_index_is_being_built(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SearchIndex, "unanalysed", property(lambda _: BitMap([99])), raising=False)
-    monkeypatch.setattr(search, "_PARTIAL_AFTER_S", 0)
+    monkeypatch.setattr(search, "_PARTIAL_TIMEOUT_S", 0)
     guest = await (await pages.guest()).open("/?q=cup")
     assert (guest.status, len(guest.page.select(".products li")), guest.text("#count")) == (200, 1, "")

@@ -218,7 +218,7 @@ def test_diff_contains_only_changed_fields() -> None:
 
 def build_trail(*changes: tuple[int | None, int], expired: int = 0, unrecorded: int = 0) -> AuditTrail:
     trail = AuditTrail()
-    trail.unrecorded = unrecorded
+    trail.unlogged_writes = unrecorded
     for number, (before, after) in enumerate(changes):
         trail.add(before, after, is_expired=number < expired)
     return trail

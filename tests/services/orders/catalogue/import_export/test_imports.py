@@ -27,7 +27,7 @@ FILE = "SKU,Name,Regular price,Stock\n" + "".join(f"s{index},P{index},1,5\n" for
 
 @pytest.fixture(autouse=True)
 def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(importer, "_BATCH_PRODUCTS", 2)
+    monkeypatch.setattr(importer, "_BATCH_PRODUCTS_MAX", 2)
 
 
 async def upload(shop: Shop, person: Person, content: str = FILE) -> Any:
