@@ -148,7 +148,7 @@ def scenario(
     type=click.IntRange(1, 99),
     default=20,
     show_default=True,
-    help="Number of products to compete for.",
+    help="Number of products that the customers buy.",
 )
 @click.option(
     "--stock", type=click.IntRange(0, 1_000_000), default=30, show_default=True,

@@ -55,7 +55,7 @@ def launch(stores: int, if_two_stores: bool, command: tuple[str, ...]) -> None:
 def claim_data_directory(stores: int) -> None:
     """Record the number of stores in ./data. Exit with an explanation if the demo would conflict with another shop."""
     if SERVER_DIR.exists():
-        sys.exit(f"The demo needs the ports of the shop in {SERVER_DIR}, which are public. Run it on another machine.")
+        sys.exit(f"The demo would use the public ports of the shop in {SERVER_DIR}. Run it on another machine.")
     backup_name = next(name for number in count(1) if not os.path.lexists(name := f"data.old{number}"))
     advice = f"move it aside with `mv data {backup_name}`"
     make_private_directory(MAIN_STORE.directory)
@@ -63,7 +63,7 @@ def claim_data_directory(stores: int) -> None:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not _STORES_FILE.exists():
             if LOGS.exists() or (MAIN_STORE.directory / "cluster-id").exists():
-                sys.exit(f"./data is from an earlier shop, whose records this one cannot read: {advice}.")
+                sys.exit(f"./data was created by an older, incompatible version of the shop: {advice}.")
             replace_file(_STORES_FILE, b"%d\n" % stores)
     if (recorded := _STORES_FILE.read_text().strip()) != str(stores):
         sys.exit(f"./data was created with STORES={recorded}: use that setting again, or {advice}.")

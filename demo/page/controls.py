@@ -107,7 +107,7 @@ class DemoControls:
         try:
             child = await self._start_child(crowd_url)
             try:
-                assert child.stdout is not None, "started with a pipe"
+                assert child.stdout is not None, "expected stdout to be a pipe"
                 async for line in child.stdout:
                     if line.startswith(b"{"):  # other lines are log output
                         sale = _decode_sale(line)
@@ -134,6 +134,6 @@ async def _kill_child(child: Process) -> None:
     if child.returncode is None:
         with contextlib.suppress(ProcessLookupError):  # it has just exited
             child.kill()
-    assert child.stdin is not None, "started with a pipe"
+    assert child.stdin is not None, "expected stdin to be a pipe"
     child.stdin.close()
     await child.wait()

@@ -1,4 +1,4 @@
-"""Executes payment operations: applies the rules, commits the result to the books and sends webhooks.
+"""Executes payment operations: applies the rules, stores the result in `Books` and sends webhooks.
 
 Double charges are prevented as follows:
 

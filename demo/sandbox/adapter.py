@@ -63,7 +63,7 @@ from services.shared.strict_json import decode_strictly
 
 # A bank takes one or two seconds to authorise, and rarely five. After ten seconds most customers have given up.
 TIMEOUT_S: Final = 10.0
-CONNECT_TIMEOUT_S: Final = 3.0  # allows for two lost SYN packets, which are retransmitted after a second
+CONNECT_TIMEOUT_S: Final = 3.0  # allows for one lost SYN packet, which is retransmitted after a second
 RESPONSE_BYTES_MAX: Final = 256 * 1024  # a full page of results is about 40 KiB
 
 _STATUS_AMBIGUOUS: Final = 408  # "request timeout" may come from a proxy

@@ -21,7 +21,8 @@ from demo.sandbox.journal import Journal
 from demo.sandbox.records import Change, Charge, Event, Operation, Refund, decode_change, encode
 from demo.sandbox.rules import Refusal
 
-# About 1.6 GB of memory, at 1.6 KB per operation and charge. The aged-shop benchmark uses a quarter of this.
+# Caps memory at about 1.6 GB (1.6 KB per operation and its charge). The benchmark with a large order history uses a
+# quarter of this.
 OPERATIONS_MAX: Final = 1_000_000
 
 CHARGE_PREFIX: Final = "ch"

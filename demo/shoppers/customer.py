@@ -251,7 +251,9 @@ class Customer:
             self._tally.outcomes["(orders of guests)"] += 1
         tracked = self._ledger.record_order(placement, responses[0])
         if any(response["id"] != tracked.id for response in responses):
-            self._tally.error(f"placed_twice: one Idempotency-Key, orders {[response['id'] for response in responses]}")
+            self._tally.error(
+                f"placed_twice: one Idempotency-Key created orders {[response['id'] for response in responses]}"
+            )
         self._tally.outcomes["(orders placed)"] += 1
         self._tally.outcomes["(orders with a coupon)"] += bool(self._coupon)
         return tracked
@@ -486,7 +488,7 @@ class Customer:
             if not isinstance(result, RetryTimeout)
         ]
         if len(responses) == 2 and responses[0] != responses[1]:
-            self._tally.error(f"answers_differ: POST {template} with one key: {responses[0]} and {responses[1]}")
+            self._tally.error(f"answers_differ: duplicate POST {template} returned {responses[0]} and {responses[1]}")
         for result in results:
             if isinstance(result, BaseException):
                 raise result

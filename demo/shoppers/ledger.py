@@ -2,7 +2,7 @@
 
 - An acknowledged order exists exactly once, and its lines never change.
 - States change only as the tables in `services/contracts/states.py` allow.
-- Captured and refunded amounts never decrease.
+- Captured and refunded amounts never decrease, unless a refund is reversed.
 - Changes initiated at the provider must be declared beforehand, in `paid_late` or `refunds_failed`.
 - An unanswered request may or may not have placed an order, but no order exists without a request.
 

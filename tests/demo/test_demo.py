@@ -217,4 +217,4 @@ async def test_incompatible_data_directory_gives_one_line_error(tmp_path: Path) 
     hint = "move it aside with `mv data data.old2`.\n"
     assert await startup_error(1) == f"./data was created with STORES=2: use that setting again, or {hint}"
     (tmp_path / "data/stores").unlink()
-    assert await startup_error(2) == f"./data is from an earlier shop, whose records this one cannot read: {hint}"
+    assert await startup_error(2) == f"./data was created by an older, incompatible version of the shop: {hint}"

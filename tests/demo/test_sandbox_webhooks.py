@@ -72,7 +72,7 @@ async def test_webhook_is_abandoned_after_max_attempts(tmp_path: Path, monkeypat
 
 
 async def test_webhook_queue_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(webhooks, "WAITING_MAX", 2)
+    monkeypatch.setattr(webhooks, "PENDING_EVENTS_MAX", 2)
     async with Psp(tmp_path, late_ms=600_000) as psp:
         for _ in range(3):
             await psp.authorise(payment_request("tok_webhook_late"))

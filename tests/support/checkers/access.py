@@ -55,7 +55,9 @@ def check_access(entries: Sequence[Entry]) -> None:
         change = grants.get(operation.number)
         if isinstance(operation, Seen) or entry.result:
             if change is None or change.called > entry.returned:
-                raise Inconsistent("access_without_right", f"{entry}, before the permission was granted")
+                raise Inconsistent(
+                    "access_without_right", f"access was allowed before the permission was granted: {entry}"
+                )
             started = published[operation.value].called if isinstance(operation, Seen) else entry.called
             _check_not_revoked(entry, started, change, changes)
         elif change is not None:
@@ -66,7 +68,10 @@ def _check_not_revoked(entry: Entry, started: int, grant: Entry, changes: Sequen
     """Raise `Inconsistent` if the permission was definitely revoked before the event number `started`."""
     for change in changes:
         if change.is_ok and grant.returned < change.called and change.returned < started:
-            raise Inconsistent("access_after_removal", f"{entry}, after {change} revoked {grant}")
+            raise Inconsistent(
+                "access_after_removal",
+                f"access was allowed after revocation: {entry}, although {change} revoked {grant}",
+            )
 
 
 def _check_denial(entry: Entry, grant: Entry, changes: Sequence[Entry]) -> None:
@@ -77,4 +82,4 @@ def _check_denial(entry: Entry, grant: Entry, changes: Sequence[Entry]) -> None:
         may_be_later = not change.is_failed and (NEVER if change.is_unknown else change.returned) > grant.called
         if change is not grant and may_be_later and change.called < entry.returned:
             return
-    raise Inconsistent("access_refused", f"{entry}, although the permission granted by {grant} was not revoked")
+    raise Inconsistent("access_refused", f"access was wrongly denied: {entry}, although {grant} was still in force")

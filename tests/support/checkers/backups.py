@@ -128,7 +128,7 @@ def check_changes(backup: Backup, keys: Iterable[bytes], entries: Sequence[Entry
         else:  # written by a change whose response was lost or is still in flight
             is_valid = record.mod_revision > revision and _may_have_written(changes, key, record.value)
         if not is_valid:
-            message = f"at revision {backup.revision} {key!r} is {record}"
+            message = f"the backup at revision {backup.revision} has the wrong record for {key!r}, {record}"
             raise Inconsistent("backup_misses", f"{message}:\n{format_entries(changes[-10:])}")
 
 

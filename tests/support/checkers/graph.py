@@ -67,7 +67,7 @@ class Graph:
                         queue.append(target)
                     else:
                         queue.appendleft(target)
-        raise AssertionError("every node of a strongly connected component is on a cycle")
+        raise AssertionError("expected a cycle through every node of a strongly connected component")
 
     def _components(self) -> Iterable[list[int]]:
         """Yield the strongly connected components with more than one node, using Tarjan's algorithm iteratively."""

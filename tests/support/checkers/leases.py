@@ -68,17 +68,19 @@ def check_lease(entries: Sequence[Entry]) -> None:
             for renewal in renewals:
                 is_alive = entry.returned_at_s < renewal.called_at_s + guaranteed_s
                 if renewal.returned < entry.called and is_alive and not _may_be_revoked(revokes, entry):
-                    raise Inconsistent("lease_ended_early", f"{entry}, although the lease was renewed: {renewal}")
+                    raise Inconsistent(
+                        "lease_ended_early", f"the lease ended too early: {entry}, despite the renewal {renewal}"
+                    )
         if (has_ended or isinstance(entry.operation, Revoke)) and ended is None:
             ended = entry
     if ended is not None:
         for entry in entries:
             is_seen = isinstance(entry.operation, (Read, FinalRead)) and entry.is_ok and entry.result
             if entry.called > ended.returned and (is_seen or (entry in renewals and entry is not grant)):
-                raise Inconsistent("lease_came_back", f"{entry}, after {ended}")
+                raise Inconsistent("lease_came_back", f"the lease reappeared: {entry}, after it had ended in {ended}")
     for entry in entries:
         if isinstance(entry.operation, FinalRead) and entry.is_ok and entry.result:
-            raise Inconsistent("lease_outlives_its_time", f"{entry}, although the lease is no longer being renewed")
+            raise Inconsistent("lease_outlives_its_time", f"the lease was not renewed, but never expired: {entry}")
 
 
 def _is_lease_missing(entry: Entry) -> bool:

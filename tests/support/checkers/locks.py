@@ -14,10 +14,10 @@ such a read in its transaction. For each lock:
 - `lock_entered_lost`: a newly acquired lock is guaranteed for a non-zero time.
 
 The last three rules depend on time. A client that reads `valid_for_s` is guaranteed the lock for that long, unless it
-releases the lock or another client revokes its lease. The history uses one clock for all clients, so it is up to the
-product to allow for clock drift.
+releases the lock or another client revokes its lease. The history uses one clock for all clients, so the checker
+makes no allowance for clock drift. The client must do that.
 
-The check takes O(n log n) time, apart from the pairwise comparison of holders.
+The check takes O(n log n) time, apart from comparing each holder with all other holders and reads.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class Write(NamedTuple):
     revision: int
 
     def __str__(self) -> str:
-        return f"write {self.number} of token {self.token} at revision {self.revision}"
+        return f"write {self.number} with token {self.token} at revision {self.revision}"
 
 
 class Acquire(Struct, frozen=True, gc=False):
@@ -187,7 +187,8 @@ def _check_writes(entries: Sequence[Entry], observations: Sequence[Entry]) -> No
         write, entry = known[revision]
         if newest is not None and write.token < newest[0].token:
             raise Inconsistent(
-                "lock_fence_order", f"{write} comes after {newest[0]}:\n{format_entries([newest[1], entry])}"
+                "lock_fence_order",
+                f"stale {write} was accepted after {newest[0]}:\n{format_entries([newest[1], entry])}",
             )
         newest = write, entry
     index = 0
@@ -198,7 +199,7 @@ def _check_writes(entries: Sequence[Entry], observations: Sequence[Entry]) -> No
         if entry.result.register != (expected[0] if expected else None):
             evidence = [entry, *([expected[1]] if expected else [])]
             raise Inconsistent(
-                "lock_writes", f"the newest write was {expected and expected[0]}:\n{format_entries(evidence)}"
+                "lock_writes", f"expected to read {expected and expected[0]}:\n{format_entries(evidence)}"
             )
 
 
@@ -275,7 +276,7 @@ def _check_exclusion(holders: Sequence[Entry], observations: Sequence[Entry], un
         until = until_s[holder.result.token]
         for other in holders:
             if other.result.token > holder.result.token and other.returned_at_s < until:
-                message = f"the lower token was guaranteed the lock until {until:.4f} s"
+                message = f"the lock was acquired while another client was guaranteed it until {until:.4f} s"
                 raise Inconsistent("lock_held_twice", f"{message}:\n{format_entries([holder, other])}")
         for entry in observations:
             if holder.returned < entry.called and entry.returned_at_s < until:

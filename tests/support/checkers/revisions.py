@@ -1,6 +1,6 @@
 """Revision checker: the store's revisions agree with real time and with each other.
 
-Every response carries a revision: either the one that a change created, or the one at which a linearizable read was
+Most responses carry a revision: either the one that a change created, or the one at which a linearizable read was
 served. A single pass over the events of all keys therefore verifies much of strict serializability:
 
 - No two changes create the same revision.

@@ -101,17 +101,21 @@ def _check_order(segment: Segment) -> None:
     for events in segment.revisions:
         revision = events[0].revision
         if revision <= newest or len({event.key for event in events}) != len(events):
-            raise Inconsistent("watch_order", f"{segment}: {events} comes after revision {newest}")
+            raise Inconsistent(
+                "watch_order", f"{segment}: duplicate or out-of-order events after revision {newest}: {events}"
+            )
         for event in events:
             if event.revision != revision:
                 raise Inconsistent("watch_order", f"{segment}: {event} was delivered with revision {revision}")
             before = None if event.prev is None else event.prev.value
             if event.key in records and records[event.key] != (before,):
-                raise Inconsistent("watch_prev", f"{segment}: {event}, after {records[event.key]}")
+                raise Inconsistent(
+                    "watch_prev", f"{segment}: expected the previous value {records[event.key]} in {event}"
+                )
             records[event.key] = (_value(event),)
         newest = revision
     if newest >= segment.next:
-        raise Inconsistent("watch_order", f"{segment} contains an event at revision {newest}")
+        raise Inconsistent("watch_order", f"{segment} contains an out-of-range event at revision {newest}")
 
 
 def _value(event: Event) -> bytes | None:

@@ -160,7 +160,7 @@ class _Change:
 class DeferredWork:
     """A background thread's syncs, in order, and the sectors that it wrote after its first sync."""
 
-    __slots__ = ("late_sectors", "syncs", "writes_late")
+    __slots__ = ("late_sectors", "syncs", "has_written_after_sync")
 
     def __init__(self) -> None:
         # (inode, pending sync) for a file, or (path, last change number) for a directory.
@@ -276,7 +276,7 @@ class FaultyFiles:
 
     def begin_deferred(self) -> DeferredWork:
         """Start a background thread. Operations until `end_deferred` run immediately, but sync only on `commit`."""
-        assert self._work is None, "only one thread can work at a time"
+        assert self._work is None, "another background thread is already running"
         self._work = DeferredWork()
         self._unfinished_work.append(self._work)
         return self._work

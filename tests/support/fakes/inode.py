@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 SECTOR_BYTES = 512
-# Store at most this many of a write's trailing zeroes, because each log segment is padded with 1 MiB of them.
+# Long runs of trailing zeroes are trimmed to this length, because each log segment is padded with 1 MiB of them.
 STORED_ZEROES_MAX = 16 * 1024
 _MANY_ZEROES = bytes(2 * STORED_ZEROES_MAX)
 

@@ -425,7 +425,7 @@ class _HostNetwork:
 class _ConnectAttempt:
     __slots__ = (
         "address",
-        "arrives_s",
+        "arrives_at",
         "deadline_s",
         "factory",
         "failed",

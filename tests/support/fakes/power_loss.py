@@ -12,8 +12,8 @@ acknowledges too early.
 - `replace` is durable when it returns.
 - With `sync_does_nothing`, syncs succeed but nothing reaches the disk. This is a negative control, and must fail.
 
-Sector reordering (see `files.FaultyFiles`) is not modelled. Directory operations, locks and files that RocksDB writes
-itself go straight to the disk. Space is allocated on sync, which is therefore where ENOSPC is raised.
+Sector reordering (see `files.FaultyFiles`) is not modelled. Creating, renaming or removing a directory takes effect
+immediately, as do locks and RocksDB's own writes. Space is allocated on sync, so that is where ENOSPC is raised.
 
 All methods are thread-safe. Memory use is bounded by the data written between syncs, so runs with `sync_does_nothing`
 must be short.

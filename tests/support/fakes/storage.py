@@ -114,7 +114,7 @@ class MemoryDisk:
         if not read_only and path in self._open:
             raise StartupError(f"{path} is in use by another process", code="data_dir_in_use")
         if read_only and path not in self._durable:
-            raise StartupError(f"the state in {path} is damaged: there is none", code="state_damaged")
+            raise StartupError(f"no state found in {path}", code="state_damaged")
         storage = MemoryStorage(self, path, dict(self._durable.setdefault(path, {})), read_only)
         if not read_only:
             self._open[path] = storage

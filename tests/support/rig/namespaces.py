@@ -1,4 +1,4 @@
-"""Runs the unmodified Procfile, with its fixed ports, in Linux namespaces."""
+"""A shell in its own Linux namespaces, where tests can run the Procfile on its fixed ports."""
 
 from __future__ import annotations
 

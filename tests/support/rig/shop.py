@@ -94,7 +94,7 @@ class HttpProcess(ShopProcess):
                 return False
 
         async with aiohttp.ClientSession() as session:
-            await until(responds, PATIENCE_S, f"{self.url} {self._wait_for}")
+            await until(responds, PATIENCE_S, f"{self.url}{self._wait_for} to return 200")
 
 
 class ServiceProcess(HttpProcess):

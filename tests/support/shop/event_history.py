@@ -68,9 +68,9 @@ async def check_every_change_has_its_event(store: kvstore.Client) -> set[re.Patt
                     seen.add(pattern)
                     if f"{kind}/{quote_segment(name := unquote(match[1]))}" not in subjects[change.revision]:
                         # Moving in-flight units to this counter leaves the levels unchanged (`records/stock.py`).
-                        assert change.key == reserved_key(name), f"{change.key!r} has no event"
+                        assert change.key == reserved_key(name), f"{change.key!r} changed without emitting an event"
                         before, after = [await _reserved(store, name, change.revision - offset) for offset in (1, 0)]
-                        assert before == after, f"{change.key!r} has no event"
+                        assert before == after, f"{change.key!r} changed without emitting an event"
             if change.revision >= last:
                 break
     return {pattern for pattern, _ in _TRACKED_KEYS} - seen

@@ -246,7 +246,7 @@ class PaidShop:
         return [event["type"] for event in reversed(page["data"])]
 
     async def fail_refund(self) -> None:
-        """Wait for the provider to receive exactly one refund, then make it fail."""
+        """Wait for a refund to reach the provider, then make it fail. There must be only one."""
 
         async def has_refund() -> bool:
             return bool(await self.books.refunds())

@@ -84,7 +84,7 @@ class Service:
         self._stack = stack
 
     async def client(self, request: bytes = b"") -> Client:
-        """Connect and send `request`. The client reads on demand, buffering at most 4 KiB ahead."""
+        """Connect and send `request`. The client stops reading from the socket once it has buffered over 4 KiB."""
         reader, writer = await asyncio.open_connection(*self._address, limit=2048)
         self._stack.push_async_callback(_abort, writer)
         writer.write(request)

@@ -138,7 +138,7 @@ class WatchWorkload:
                     while watcher.segment.next <= last:
                         await watcher.follow(kv, self._prefix, self._timeout_s, last)
             except TimeoutError:
-                self._violation = Inconsistent("watch_stalls", f"{watcher.segment}, but revision {last} exists")
+                self._violation = Inconsistent("watch_stalls", f"{watcher.segment} never reached revision {last}")
             except Inconsistent as violation:
                 self._violation = violation
 

@@ -73,7 +73,8 @@ def check_raffle(entries: Sequence[Entry], tickets: frozenset[bytes]) -> None:
                 other = readers.setdefault(entry_id, entry)
                 if other is not entry:
                     raise Inconsistent(
-                        "read_twice", f"two readers got {entry_id.decode()}:\n{format_entries([other, entry])}"
+                        "read_twice",
+                        f"entry {entry_id.decode()} was delivered twice:\n{format_entries([other, entry])}",
                     )
 
 

@@ -15,7 +15,7 @@ G2 (several rw edges, as in write skew). The suffix `-realtime` means that it in
 Simpler violations, such as lost, duplicated or partially visible appends, are detected before the graph is built.
 
 A transaction with an unknown outcome counts as committed if one of its elements was observed, and is otherwise ignored.
-The cost is linear in the number of transactions and the total length of the lists read.
+For short lists, a valid history is checked in roughly linear time.
 """
 
 from __future__ import annotations
@@ -167,7 +167,8 @@ def _check_elements(key: str, entry: Entry, seen: tuple[int, ...], writers: dict
             )
         if writer.entry.called > entry.returned:
             raise Inconsistent(
-                "unwritten_element", f"{element} was read too early:\n{format_entries([entry, writer.entry])}"
+                "unwritten_element",
+                f"{element} was read before it was appended:\n{format_entries([entry, writer.entry])}",
             )
         checked.add(element)
 
@@ -179,7 +180,7 @@ def _check_atomic(key: str, entry: Entry, seen: tuple[int, ...], writers: dict[i
     last = writers[seen[-1]]
     if last.entry is entry or last.entry.called > entry.returned:
         raise Inconsistent(
-            "unwritten_element", f"{seen[-1]} was read too early:\n{format_entries([entry, last.entry])}"
+            "unwritten_element", f"{seen[-1]} was read before it was appended:\n{format_entries([entry, last.entry])}"
         )
     torn = not last.is_last
     for index, element in enumerate(seen):

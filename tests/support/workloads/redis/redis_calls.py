@@ -20,14 +20,14 @@ from tests.support.workloads.base import ATTEMPTS
 # Prefixes of the gateway's errors for commands that definitely did not run, and for those whose outcome is unknown (see
 # `kvstore/redis/gateway/cluster/store.py`).
 _FAILED, _UNKNOWN = ("LOADING ", "ERR not run"), "ERR outcome unknown"
-# While all disks are unavailable, an empty cluster takes the place of ours. The client rejects it, so nothing runs.
+# If a fault hides every node's disk, the nodes start a new, empty cluster. The client rejects it, so nothing runs.
 _OTHER_CLUSTER = "[wrong_cluster]"
 # Short stalls let a script's keys change or expire. The longest one outlasts the script's turn.
 _STALLS_S = (0.01, 0.04, 0.04, 0.04, 0.1, 1.2)
 
 
 class _StallingSandbox(InProcessSandbox):
-    """A sandbox that stalls a fraction `share` of scripts between their reads and their commit."""
+    """A sandbox that stalls scripts between their reads and their commit, with the given probability."""
 
     def __init__(self, rng: Random, share: float) -> None:
         super().__init__()

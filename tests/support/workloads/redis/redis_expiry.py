@@ -19,7 +19,7 @@ from tests.support.fakes.gateway import Command
 from tests.support.workloads.redis.redis_calls import Gateways, UnexpectedReply, retry, try_commands
 
 TTL_MAX_S = 2.0
-# Log time may lag, but without faults it advances at the rate of real time, so every key expires within its TTL.
+# Redis time may lag, but without faults it advances at the rate of real time, so this is ample for all keys to expire.
 CLEANUP_TIMEOUT_S = 3 * TTL_MAX_S
 _KEY_COUNT = 8
 _MEMBERS = [b"%d" % number for number in range(10)]

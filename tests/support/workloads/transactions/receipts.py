@@ -14,7 +14,7 @@ from tests.support.checkers.history import Entry, History
 from tests.support.checkers.transactions.receipts import Issue, ReadCounter, Reading
 from tests.support.workloads.base import NOT_INITIALISED, retry, try_call
 
-# The retry limit for conflicting transactions.
+# The maximum number of attempts for a transaction that conflicts.
 ATTEMPTS = 4
 
 
