@@ -65,8 +65,8 @@ def claim_data_directory(stores: int) -> None:
             if LOGS.exists() or (MAIN_STORE.directory / "cluster-id").exists():
                 sys.exit(f"./data was created by an older, incompatible version of the shop: {advice}.")
             replace_file(_STORES_FILE, b"%d\n" % stores)
-    if (recorded := _STORES_FILE.read_text().strip()) != str(stores):
-        sys.exit(f"./data was created with STORES={recorded}: use that setting again, or {advice}.")
+    if (recorded_stores := _STORES_FILE.read_text().strip()) != str(stores):
+        sys.exit(f"./data was created with STORES={recorded_stores}: use that setting again, or {advice}.")
 
 
 if __name__ == "__main__":

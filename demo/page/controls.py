@@ -51,11 +51,11 @@ class DemoControls:
             cluster = self._cluster.read()
         except DemoFailed:
             return []
-        healthy = {
+        healthy_nodes = {
             name: Node(name, "leader" if status.role == "leader" else "follower", status.term)
             for name, status in (await self._cluster.healthy_nodes(cluster)).items()
         }
-        return [healthy.get(node.name) or Node(node.name, "down") for node in cluster.nodes]
+        return [healthy_nodes.get(node.name) or Node(node.name, "down") for node in cluster.nodes]
 
     async def kill(self, name: str) -> None:
         """Send SIGKILL to a node. Raises `ControlRefused`."""
@@ -67,11 +67,11 @@ class DemoControls:
             node = cluster.node(name)
             if node is None:
                 raise ControlRefused("unknown_node")
-            healthy = await self._cluster.healthy_nodes(cluster)
-            if name not in healthy:
+            healthy_nodes = await self._cluster.healthy_nodes(cluster)
+            if name not in healthy_nodes:
                 raise ControlRefused("node_down")
-            voters = {member.name for member in healthy[name].members if member.voter}
-            if len(voters & (healthy.keys() - {name})) <= len(voters) // 2:
+            voters = {member.name for member in healthy_nodes[name].members if member.voter}
+            if len(voters & (healthy_nodes.keys() - {name})) <= len(voters) // 2:
                 raise ControlRefused("would_lose_quorum")
             try:
                 self._cluster.kill(node)

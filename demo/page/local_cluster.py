@@ -152,11 +152,11 @@ class LocalCluster:
         restarted = self.read().node(killed.name)
         if restarted is None or restarted.pid == killed.pid or not _is_kvstore_process(restarted.pid):
             raise DemoFailed("its process has not restarted yet")
-        committed = (await self.status(await self.leader())).commit_index
-        applied = (await self.status(restarted)).applied_index
-        if applied < committed:
-            raise DemoFailed(f"{killed.name} has applied {applied} of {committed} entries")
-        return restarted, applied
+        commit_index = (await self.status(await self.leader())).commit_index
+        applied_index = (await self.status(restarted)).applied_index
+        if applied_index < commit_index:
+            raise DemoFailed(f"{killed.name} has applied {applied_index} of {commit_index} entries")
+        return restarted, applied_index
 
 
 def _is_kvstore_process(pid: int | None) -> bool:

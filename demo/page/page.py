@@ -32,10 +32,10 @@ from services.shared.emails.rendering import split_paragraphs
 from services.shared.http.client_addresses import HEADER as FORWARDED_FOR
 from services.shared.local_shop import MAIN_STORE
 
-_REFRESH_S: Final = 0.5  # frequent enough to show an election, which takes about a second
+_REFRESH_INTERVAL_S: Final = 0.5  # frequent enough to show an election, which takes about a second
 _PLOT_SPAN_MIN_S: Final = 15.0  # most sales are shorter
-_EMAILS_SHOWN: Final = 30
-_EMAILS_SCANNED: Final = 1000  # files read when filtering by recipient
+_EMAIL_DISPLAY_LIMIT: Final = 30
+_EMAIL_SCAN_LIMIT: Final = 1000  # files read when filtering by recipient
 _KILL_MARKERS_MAX: Final = 20  # ample for one plot, since a killed node takes five seconds to restart
 _HERE: Final = Path(__file__).parent
 TEST_CARDS: Final = {
@@ -95,9 +95,9 @@ class DemoPage:
     async def _show_emails(self, visit: Visit) -> View:
         recipient = visit.parameter("to")
         messages = [
-            message for message in await self._controls.emails(_EMAILS_SCANNED) if recipient in ("", message.to)
+            message for message in await self._controls.emails(_EMAIL_SCAN_LIMIT) if recipient in ("", message.to)
         ]
-        return View("demo_emails.html", emails=messages[:_EMAILS_SHOWN], paragraphs_of=split_paragraphs)
+        return View("demo_emails.html", emails=messages[:_EMAIL_DISPLAY_LIMIT], paragraphs_of=split_paragraphs)
 
     async def _show(self, visit: Visit) -> View:
         nodes, sale = await self._controls.nodes(), await self._controls.sale()
@@ -125,5 +125,5 @@ class DemoPage:
 
 async def _refresh_ticks(visit: Visit) -> AsyncGenerator[None, None]:
     while True:
-        await asyncio.sleep(_REFRESH_S)
+        await asyncio.sleep(_REFRESH_INTERVAL_S)
         yield

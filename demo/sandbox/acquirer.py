@@ -41,7 +41,7 @@ from demo.sandbox.records import (
 from demo.sandbox.rules import Refusal
 from demo.sandbox.webhooks import Webhooks
 
-_NOT_FINAL = (ChargeStatus.REQUIRES_ACTION, ChargeStatus.PENDING)  # webhooks are sent only for final statuses
+_NON_FINAL_STATUSES = (ChargeStatus.REQUIRES_ACTION, ChargeStatus.PENDING)  # webhooks are sent only for final statuses
 
 
 class Outcome(Struct, frozen=True):
@@ -198,9 +198,9 @@ class Acquirer:
             event = self._build_event(f"refund.{refund.status}", refund.key, charge, refund)
             self._commit(Change(charge, refund, event=event))
             return True
-        pending = self._books.charges.get(record_id)
-        if pending is not None and pending.status is ChargeStatus.PENDING:
-            charge = rules.decide(pending, plan_for(pending.token).decline)
+        pending_charge = self._books.charges.get(record_id)
+        if pending_charge is not None and pending_charge.status is ChargeStatus.PENDING:
+            charge = rules.decide(pending_charge, plan_for(pending_charge.token).decline)
             self._commit(Change(charge, event=self._build_event(f"charge.{charge.status}", charge.key, charge)))
             return True
         return False
@@ -259,7 +259,7 @@ def _event_type(charge: Charge, refund: Refund | None) -> str:
     """Return the event type for an operation, or "" if its outcome is not final yet."""
     if refund is not None:
         return "" if refund.status is RefundStatus.PENDING else f"refund.{refund.status}"
-    return "" if charge.status in _NOT_FINAL else f"charge.{charge.status}"
+    return "" if charge.status in _NON_FINAL_STATUSES else f"charge.{charge.status}"
 
 
 def _now_ms() -> int:

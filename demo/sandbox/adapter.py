@@ -66,9 +66,9 @@ TIMEOUT_S: Final = 10.0
 CONNECT_TIMEOUT_S: Final = 3.0  # allows for one lost SYN packet, which is retransmitted after a second
 RESPONSE_BYTES_MAX: Final = 256 * 1024  # a full page of results is about 40 KiB
 
-_STATUS_AMBIGUOUS: Final = 408  # "request timeout" may come from a proxy
+_AMBIGUOUS_STATUS: Final = 408  # "request timeout" may come from a proxy
 # 429 is rate limiting. After 401 or 403, the same request succeeds once the operator fixes the API key.
-_STATUS_RETRYABLE: Final = (401, 403, 429)
+_RETRYABLE_STATUSES: Final = (401, 403, 429)
 # Events that resolve a pending charge or refund.
 _RESULT_EVENTS: Final = ("charge.authorised", "charge.captured", "charge.declined", "refund.succeeded", "refund.failed")
 
@@ -242,11 +242,11 @@ class SandboxProvider:
         key = event.key if is_request_key(event.key) else event.charge_key
         if not is_request_key(key):
             return Webhook()
-        news = News.CHANGE
+        event_kind = News.CHANGE
         if key == event.key and (event.in_answer or event.type in _RESULT_EVENTS):
-            news = News.ANSWER if event.in_answer else News.RESULT
+            event_kind = News.ANSWER if event.in_answer else News.RESULT
         warning = HoldReason.FRAUD_WARNING if event.type == "charge.fraud_warning" else None
-        return Webhook((WebhookEvent(event.id, event.type, key, event.charge, event.created_ms, news, warning),))
+        return Webhook((WebhookEvent(event.id, event.type, key, event.charge, event.created_ms, event_kind, warning),))
 
     # --- listings for the auditor -------------------------------------------------------------------------------------
 
@@ -268,8 +268,8 @@ class SandboxProvider:
         if 200 <= status < 300:
             return _to_result(_decode(raw, _Operation))
         error = _decode_error(raw)
-        if 400 <= status < 500 and status != _STATUS_AMBIGUOUS and error is not None:
-            raise ProviderRefused(error.code, error.message, is_retryable=status in _STATUS_RETRYABLE)
+        if 400 <= status < 500 and status != _AMBIGUOUS_STATUS and error is not None:
+            raise ProviderRefused(error.code, error.message, is_retryable=status in _RETRYABLE_STATUSES)
         raise ProviderUnknown("provider_failed", f"the provider responded with {status}")
 
     async def _list(self, path: str, after: str, body_type: type[T]) -> T:

@@ -76,7 +76,7 @@ def create_app(
     """
     faults = ConnectionFaults()
     operations = Operations(books, failures, acquirer, faults, public_url)
-    lists, customer = ReadEndpoints(books, operations), CustomerEndpoints(books, acquirer)
+    read_endpoints, customer = ReadEndpoints(books, operations), CustomerEndpoints(books, acquirer)
     control = ControlEndpoints(books, failures, acquirer, webhooks, operations)
     middlewares = [*tracing.server_middlewares(), _create_middleware(books, api_key)]
     app = web.Application(middlewares=middlewares, client_max_size=BODY_BYTES_MAX)
@@ -88,10 +88,10 @@ def create_app(
             web.post("/v1/charges/{charge}/refunds", operations.refund),
             web.post("/v1/voids", operations.void_by_key),
             web.get("/v1/operations", operations.find),
-            web.get("/v1/charges", lists.list_charges),
-            web.get("/v1/charges/{charge}", lists.read_charge),
-            web.get("/v1/refunds", lists.list_refunds),
-            web.get("/v1/refunds/{refund}", lists.read_refund),
+            web.get("/v1/charges", read_endpoints.list_charges),
+            web.get("/v1/charges/{charge}", read_endpoints.read_charge),
+            web.get("/v1/refunds", read_endpoints.list_refunds),
+            web.get("/v1/refunds/{refund}", read_endpoints.read_refund),
             web.post("/v1/tokens", customer.create_token),
             web.get("/actions/{action}", customer.show_action),
             web.post("/actions/{action}", customer.decide_action),

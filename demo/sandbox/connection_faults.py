@@ -17,7 +17,7 @@ from demo.sandbox.rules import Refusal
 
 # Limit on held connections and, separately, on delayed requests. Beyond it, connections are not held and delayed
 # requests are dropped. The process accepts about 12,000 connections, which leaves room for normal traffic.
-HELD_MAX: Final = 10_000
+HELD_REQUESTS_MAX: Final = 10_000
 
 
 class ConnectionFaults:
@@ -39,7 +39,7 @@ class ConnectionFaults:
 
     async def pause(self, delay_ms: int) -> None:
         """Sleep for `delay_ms`, or until shutdown."""
-        if len(self._held) >= HELD_MAX or self._is_closing:
+        if len(self._held) >= HELD_REQUESTS_MAX or self._is_closing:
             return
         loop = asyncio.get_running_loop()
         waiter: asyncio.Future[None] = loop.create_future()
@@ -53,7 +53,7 @@ class ConnectionFaults:
 
     def call_later(self, delay_ms: int, callback: Callable[[], object]) -> None:
         """Run `callback` after a delay, even if the client has disconnected. Rejections are ignored."""
-        if len(self._delayed_tasks) >= HELD_MAX:
+        if len(self._delayed_tasks) >= HELD_REQUESTS_MAX:
             return
         task = asyncio.ensure_future(_run_delayed(delay_ms, callback))
         self._delayed_tasks.add(task)

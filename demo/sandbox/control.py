@@ -18,11 +18,11 @@ from demo.sandbox.records import Charge, Refund, charge_body, encode
 from demo.sandbox.rules import Refusal
 from demo.sandbox.webhooks import Webhooks
 
-PAGE_MAX: Final = 100
+PAGE_SIZE_MAX: Final = 100
 
 
 class _PageQuery(Struct, frozen=True, forbid_unknown_fields=True):
-    limit: Annotated[int, Meta(ge=1, le=PAGE_MAX)] = PAGE_MAX
+    limit: Annotated[int, Meta(ge=1, le=PAGE_SIZE_MAX)] = PAGE_SIZE_MAX
     starting_after: Annotated[str, Meta(max_length=100)] = ""
 
 

@@ -49,25 +49,25 @@ class Journal:
             os.close(self._file)
             raise
         self._buffer: list[bytes] = []
-        self._appended = self._synced = 0
-        self._failed = False
+        self._appended_count = self._synced_count = 0
+        self._has_failed = False
         self._waiters: deque[tuple[int, asyncio.Future[None]]] = deque()  # (records to wait for, future)
         self._writer: asyncio.Task[None] | None = None
 
     def append(self, record: bytes) -> None:
         """Buffer a record, which must not contain a newline. Never blocks."""
-        if self._failed:
+        if self._has_failed:
             raise OSError("an earlier write to the journal failed")
         self._buffer.append(_encode_line(record))
-        self._appended += 1
+        self._appended_count += 1
 
     async def synced(self) -> None:
         """Wait until all appended records are on disk. Cancellation does not abort the write. Raises OSError."""
-        if self._failed:
+        if self._has_failed:
             raise OSError("an earlier write to the journal failed")
-        if self._synced < self._appended:
+        if self._synced_count < self._appended_count:
             waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._waiters.append((self._appended, waiter))
+            self._waiters.append((self._appended_count, waiter))
             if self._writer is None:
                 self._writer = asyncio.create_task(self._flush_loop())
             await waiter
@@ -75,7 +75,7 @@ class Journal:
     async def close(self) -> None:
         """Flush and close the file. Raises OSError if the flush fails, but not for an earlier fatal error."""
         try:
-            if not self._failed:
+            if not self._has_failed:
                 await self.synced()
         finally:
             os.close(self._file)
@@ -84,7 +84,7 @@ class Journal:
         try:
             while self._waiters:
                 await self._flush()
-                while self._waiters and self._waiters[0][0] <= self._synced:
+                while self._waiters and self._waiters[0][0] <= self._synced_count:
                     _, waiter = self._waiters.popleft()
                     if not waiter.cancelled():
                         waiter.set_result(None)
@@ -97,17 +97,17 @@ class Journal:
             self._writer = None
 
     async def _flush(self) -> None:
-        lines, record_count = self._buffer, self._appended
+        lines, record_count = self._buffer, self._appended_count
         self._buffer = []
         try:
             await asyncio.get_running_loop().run_in_executor(None, self._write, b"".join(lines))
         except (OSError, RuntimeError) as error:  # RuntimeError: no thread can be started
             if isinstance(error, OSError) and error.errno not in _TRANSIENT_ERRNOS:
-                self._failed = True
+                self._has_failed = True
                 raise
             self._buffer = lines + self._buffer
             raise OSError(f"the journal is temporarily unwritable: {error}") from error
-        self._synced = record_count
+        self._synced_count = record_count
 
     def _write(self, data: bytes) -> None:
         if os.fstat(self._file).st_size > self._durable_bytes:

@@ -32,7 +32,7 @@ from services.shared.serving.serve import CannotServe, check_host, install_stop_
 from services.shared.telemetry import tracing
 from services.shared.telemetry.logs import configure_logs
 
-GRACE_S: Final = 2.0  # for in-flight requests at shutdown; deliberately held connections close immediately
+SHUTDOWN_TIMEOUT_S: Final = 2.0  # for in-flight requests at shutdown; deliberately held connections close immediately
 
 log = structlog.get_logger("sandbox_psp")
 
@@ -112,7 +112,7 @@ async def _serve(options: Options) -> None:
         tune_gc()
         # Cancel handlers when the client disconnects, to free held connections.
         runner = BoundedRunner(
-            app, access_log=None, handle_signals=False, handler_cancellation=True, shutdown_timeout=GRACE_S
+            app, access_log=None, handle_signals=False, handler_cancellation=True, shutdown_timeout=SHUTDOWN_TIMEOUT_S
         )
         async with listening(runner, options.host, options.port):
             await stop.wait()

@@ -8,8 +8,8 @@ from msgspec import structs
 
 from demo.sandbox.records import Charge, ChargeStatus, ErrorBody, ErrorDetail, Mode, Refund, RefundStatus, encode
 
-_WAITING: Final = (ChargeStatus.REQUIRES_ACTION, ChargeStatus.PENDING)
-_CAPTURED: Final = (ChargeStatus.CAPTURED, ChargeStatus.PARTIALLY_CAPTURED)
+_WAITING_STATUSES: Final = (ChargeStatus.REQUIRES_ACTION, ChargeStatus.PENDING)
+_CAPTURED_STATUSES: Final = (ChargeStatus.CAPTURED, ChargeStatus.PARTIALLY_CAPTURED)
 
 
 class Refusal(Exception):
@@ -29,13 +29,13 @@ class Refusal(Exception):
 def set_initial_status(charge: Charge, status: ChargeStatus, decline_code: str) -> Charge:
     if status is ChargeStatus.AUTHORISED:
         return _approve(charge)
-    assert status in (*_WAITING, ChargeStatus.DECLINED), status
+    assert status in (*_WAITING_STATUSES, ChargeStatus.DECLINED), status
     return structs.replace(charge, status=status, decline_code=decline_code if status is ChargeStatus.DECLINED else "")
 
 
 def decide(charge: Charge, decline_code: str) -> Charge:
     """Decline a waiting charge if `decline_code` is set, and approve it otherwise."""
-    assert charge.status in _WAITING, charge
+    assert charge.status in _WAITING_STATUSES, charge
     if decline_code:
         return _next_version(charge, status=ChargeStatus.DECLINED, decline_code=decline_code)
     return _next_version(_approve(charge))
@@ -57,14 +57,14 @@ def capture(charge: Charge, amount: int, currency: str) -> Charge:
 
 
 def void(charge: Charge) -> Charge:
-    if charge.status not in (ChargeStatus.AUTHORISED, *_WAITING):
+    if charge.status not in (ChargeStatus.AUTHORISED, *_WAITING_STATUSES):
         raise _wrong_state(charge, "voided")
     return _next_version(charge, status=ChargeStatus.VOIDED)
 
 
 def refund(charge: Charge, refund: Refund) -> Charge:
     """Add a refund to the charge's refunded amount, even if it is still pending."""
-    if charge.status not in _CAPTURED:
+    if charge.status not in _CAPTURED_STATUSES:
         raise _wrong_state(charge, "refunded")
     _check_currency(charge, refund.currency)
     _check_amount(refund.amount, _balance(charge), "refund")
@@ -106,7 +106,7 @@ def charge_back(charge: Charge, amount: int | None) -> Charge:
 
     `amount` may include refunded money, because the bank may be unaware of refunds.
     """
-    if charge.status not in _CAPTURED:
+    if charge.status not in _CAPTURED_STATUSES:
         raise _wrong_state(charge, "charged back")
     amount = _balance(charge) if amount is None else amount
     _check_amount(amount, charge.captured - charge.charged_back, "charge back")

@@ -22,10 +22,10 @@ from services.shared.events.signatures import sign
 from services.shared.private_files import Reloadable, current_value
 
 # About 50 MB, at a few KiB per task. Further events are dropped, and the merchant has to poll instead.
-WAITING_MAX: Final = 10_000
+PENDING_EVENTS_MAX: Final = 10_000
 CONCURRENCY_MAX: Final = 256  # 2,500 per second at 100 ms each; more would overload the merchant
 TIMEOUT_S: Final = 5.0  # the merchant only has to store the event
-_TIMEOUT: Final = aiohttp.ClientTimeout(total=TIMEOUT_S)
+_CLIENT_TIMEOUT: Final = aiohttp.ClientTimeout(total=TIMEOUT_S)
 # Back off for 0.5, 1, 2 … 60 s, about ten minutes in total. Real providers retry for days, but no test waits that long.
 ATTEMPTS_MAX: Final = 16
 BACKOFF_MIN_S: Final = 0.5
@@ -60,7 +60,7 @@ class Webhooks:
 
     def deliver(self, event: Event) -> None:
         """Deliver an event in the background."""
-        if len(self._tasks) >= WAITING_MAX:
+        if len(self._tasks) >= PENDING_EVENTS_MAX:
             self._mark_done(event, "overflown")
             return
         task = asyncio.ensure_future(self._deliver(event))
@@ -131,7 +131,7 @@ class Webhooks:
         async with self._semaphore:
             try:
                 async with self._session.post(
-                    self._url, data=body, headers=headers, timeout=_TIMEOUT, allow_redirects=False
+                    self._url, data=body, headers=headers, timeout=_CLIENT_TIMEOUT, allow_redirects=False
                 ) as response:
                     return 200 <= response.status < 300
             except (aiohttp.ClientError, OSError, TimeoutError):

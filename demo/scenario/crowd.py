@@ -9,7 +9,7 @@ import aiohttp
 
 from services.shared.http.connections import connections_max, raise_descriptor_limit
 
-_VISITORS: Final = 1000  # twice the queue capacity of one process
+_VISITOR_COUNT: Final = 1000  # twice the queue capacity of one process
 
 
 async def run_crowd(pages_url: str, sku: str) -> None:
@@ -22,12 +22,12 @@ async def run_crowd(pages_url: str, sku: str) -> None:
             try:
                 async with session.post(f"{pages_url}/products/{sku}", data=form, allow_redirects=False) as response:
                     await response.read()
-                    retry_s = int(response.headers.get("Retry-After", 0))
+                    retry_delay_s = int(response.headers.get("Retry-After", 0))
             except (aiohttp.ClientError, TimeoutError):  # this visitor gives up
-                retry_s = 1
-            await asyncio.sleep(retry_s)
+                retry_delay_s = 1
+            await asyncio.sleep(retry_delay_s)
 
     async with aiohttp.ClientSession(
         connector=aiohttp.TCPConnector(limit=0), cookie_jar=aiohttp.DummyCookieJar(), headers={"Origin": pages_url}
     ) as session:
-        await asyncio.gather(*(send_visitors() for _ in range(min(_VISITORS, connections_max() // 2))))
+        await asyncio.gather(*(send_visitors() for _ in range(min(_VISITOR_COUNT, connections_max() // 2))))

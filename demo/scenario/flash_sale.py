@@ -54,8 +54,8 @@ _RETRY_TIMEOUT_S: Final = 30.0  # per request; far longer than an election plus 
 _PAYMENT_TIMEOUT_S: Final = 90.0  # allows for retries after a lost lease or a provider failure
 _RETRY_DELAY_S: Final = (0.1, 0.4)  # buyers in a sale are impatient
 _POLL_INTERVAL_S: Final = 0.25  # twice per refresh of the demo page
-_POINTS_MAX: Final = 240  # one minute of stock samples, after which every other sample is dropped
-_CROWD_S: Final = 60.0  # enough for a person to get through the queue and the checkout
+_STOCK_SAMPLES_MAX: Final = 240  # one minute of stock samples, after which every other sample is dropped
+_CROWD_DURATION_S: Final = 60.0  # enough for a person to get through the queue and the checkout
 _SOLD_OUT: Final = "insufficient_stock"
 _RELEASED_STATES: Final = (OrderState.CANCELLED, OrderState.EXPIRED)  # orders in these states have released their stock
 
@@ -91,7 +91,7 @@ class FlashSale:
         self._buyers_tally = Tally()
         self._acknowledged: dict[int, int] = {}  # order id -> quantity
         self._created_at = ""  # the product's creation time, a lower bound for its orders
-        self._started_s: float | None = None
+        self._started_at: float | None = None
         self._staff_password = secrets.token_urlsafe(18)
         self._staff = self._create_account(STAFF_EMAIL, self._staff_password, Tally())
         self._accounts: list[Account] = []
@@ -105,14 +105,14 @@ class FlashSale:
                 self._update(state="crowded")
                 self._on_progress(self._sale)
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(run_crowd(self._options.crowd_url, self._sku), _CROWD_S)
+                    await asyncio.wait_for(run_crowd(self._options.crowd_url, self._sku), _CROWD_DURATION_S)
             async with asyncio.TaskGroup() as group:
-                polling = group.create_task(self._poll_forever())
+                poll_task = group.create_task(self._poll_forever())
                 await self._sell()
                 self._update(state="paying")
                 await self._archive(self._sku)
                 await self._wait_until_paid()
-                polling.cancel()
+                poll_task.cancel()
             await self._check()
         except* (DemoFailed, UnexpectedResponse, RetryTimeout, Problem, kvstore.KvError) as errors:
             self._update(state="failed", failure=_first_error_message(errors))
@@ -168,13 +168,13 @@ class FlashSale:
     # --- selling ------------------------------------------------------------------------------------------------------
 
     async def _sell(self) -> None:
-        units, requested, self._started_s = self._options.units, 0, time.monotonic()
+        units, requested, self._started_at = self._options.units, 0, time.monotonic()
         self._update(state="selling")
         # Add headroom, because the last few buyers fall back to ordering a single unit.
         demand = max(units * _DEMAND_FACTOR, units + _QUANTITY_MAX**2)
         async with asyncio.TaskGroup() as group:
             while requested < demand:
-                await asyncio.sleep(self._started_s + self._options.seconds * requested / units - time.monotonic())
+                await asyncio.sleep(self._started_at + self._options.seconds * requested / units - time.monotonic())
                 quantity = self._rng.randint(1, _QUANTITY_MAX)
                 requested += quantity
                 group.create_task(self._buy(self._sale.buyers, quantity))
@@ -209,8 +209,8 @@ class FlashSale:
             sold=sold,
             paid=sold - stock["reserved"],
             retries=sum(count for code, count in self._buyers_tally.problems().items() if code != _SOLD_OUT),
-            seconds=round(time.monotonic() - (self._started_s or time.monotonic()), 1),
-            stock=[*(curve if len(curve) < _POINTS_MAX else curve[::2]), (round(time.time(), 2), left)],
+            seconds=round(time.monotonic() - (self._started_at or time.monotonic()), 1),
+            stock=[*(curve if len(curve) < _STOCK_SAMPLES_MAX else curve[::2]), (round(time.time(), 2), left)],
         )
         self._on_progress(self._sale)
 
@@ -221,12 +221,12 @@ class FlashSale:
         while True:
             # Check `captured` rather than the state, because an order is confirmed shortly before capture.
             orders = [order for order in await self._orders() if order["id"] in self._acknowledged]
-            unpaid = sum(not order["captured"] and order["state"] not in _RELEASED_STATES for order in orders)
-            if not unpaid:
+            unpaid_count = sum(not order["captured"] and order["state"] not in _RELEASED_STATES for order in orders)
+            if not unpaid_count:
                 return
             if time.monotonic() > deadline_s:
                 raise DemoFailed(
-                    f"{unpaid} orders are still unpaid after {_PAYMENT_TIMEOUT_S:g} s. Is a worker running?"
+                    f"{unpaid_count} orders are still unpaid after {_PAYMENT_TIMEOUT_S:g} s. Is a worker running?"
                 )
             await asyncio.sleep(_POLL_INTERVAL_S)
 
@@ -260,18 +260,18 @@ def reconcile(sale: Sale, orders: Sequence[Any], acknowledged: dict[int, int], b
     def count_units(order: Any, field: str = "quantity") -> int:
         return sum(line[field] for line in order["lines"] if line["sku"] == sale.sku)
 
-    active = [
+    active_orders = [
         (order, count_units(order) - count_units(order, "cancelled"))
         for order in orders
         if order["state"] not in _RELEASED_STATES
     ]
-    sold, deducted = sum(units for _, units in active), sale.units - sale.left
-    paid = sum(units for order, units in active if order["captured"])
-    stored = {order["id"]: count_units(order) for order in orders if order["user_id"] in buyers}
+    sold, deducted = sum(units for _, units in active_orders), sale.units - sale.left
+    paid = sum(units for order, units in active_orders if order["captured"])
+    stored_quantities = {order["id"]: count_units(order) for order in orders if order["user_id"] in buyers}
     failure = ""
-    if lost := acknowledged.items() - stored.items():
+    if lost := acknowledged.items() - stored_quantities.items():
         failure = f"{len(lost)} acknowledged orders are missing or have the wrong quantity"
-    elif unknown := stored.keys() - acknowledged.keys():
+    elif unknown := stored_quantities.keys() - acknowledged.keys():
         failure = f"{len(unknown)} orders were never acknowledged to a buyer"
     elif sold != deducted or sale.left < 0:
         failure = f"the orders have {sold} units, but the stock went from {sale.units} to {sale.left}"

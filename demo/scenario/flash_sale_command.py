@@ -17,7 +17,7 @@ from services.shared.local_shop import ORDERS_URL, USERS_URL
 from services.shared.serving.serve import install_stop_signals, stop_with_parent
 from services.shared.store.owners import Service
 
-_INTERRUPTED = 130  # conventional exit code after SIGINT
+_EXIT_INTERRUPTED = 130  # conventional exit code after SIGINT
 
 
 @click.command("flash-sale", cls=Command)
@@ -60,5 +60,5 @@ async def _run(endpoints: str, options: dict[str, Any], *, with_parent: bool) ->
         stop_task.cancel()
         if sale_task.cancel():
             await asyncio.wait([sale_task])
-            return _INTERRUPTED
+            return _EXIT_INTERRUPTED
         return 0 if sale_task.result().state == "done" else 1

@@ -12,7 +12,7 @@ from msgspec import Struct
 from rich.console import Console
 from rich.markup import escape
 
-_WAITING_CHARACTERS_MAX = 110  # keeps a "waiting for" message on one line
+_WAIT_MESSAGE_WIDTH = 110  # keeps a "waiting for" message on one line
 
 
 class Step(Struct):
@@ -55,18 +55,18 @@ class Report:
         """Print a line verbatim, so that it can be copied."""
         self._console.print(text, markup=False, highlight=False)
 
-    def waiting(self, description: str) -> None:
+    def print_waiting(self, description: str) -> None:
         """Print what the demo is waiting for."""
-        text = textwrap.shorten(f"waiting for {description}", _WAITING_CHARACTERS_MAX, placeholder=" …")
+        text = textwrap.shorten(f"waiting for {description}", _WAIT_MESSAGE_WIDTH, placeholder=" …")
         self._console.print(f"  [dim]… {escape(text)}[/]")
 
     @contextmanager
     def step(self, name: str) -> Iterator[Step]:
         """Time the `with` block and print the step when it completes. The block may set `detail`."""
         step = Step(name, 0.0, "")
-        started = time.perf_counter()
+        started_at = time.perf_counter()
         yield step
-        self.add(step, (time.perf_counter() - started) * 1000)
+        self.add(step, (time.perf_counter() - started_at) * 1000)
 
     def add(self, step: Step, duration_ms: float) -> None:
         """Record and print a completed step."""

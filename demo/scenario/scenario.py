@@ -48,7 +48,7 @@ from services.shared.store.owners import Service
 
 _STARTUP_TIMEOUT_S: Final = 90.0  # enough for a first start on a busy machine
 _RECOVERY_TIMEOUT_S: Final = 60.0  # `kvstore dev` restarts a dead node after 5 s, and it must then catch up
-_POLL_S: Final = 0.1
+_POLL_INTERVAL_S: Final = 0.1
 _RETRY_TIMEOUT_S: Final = 15.0  # an election takes about a second, so a longer outage has some other cause
 _RETRY_DELAY_S: Final = (0.02, 0.02)  # short, because the demo measures failover time
 # Each run picks new IP addresses, so that repeated runs do not hit the registration limit. The services see these
@@ -309,7 +309,7 @@ class _Scenario:
             statistics.kill_to_order_ms,
         )
         statistics.new_leader = (await self._cluster.leader()).name
-        restarted, applied = await _wait_for(
+        restarted, applied_index = await _wait_for(
             report, f"{killed.name} to restart", lambda: self._cluster.check_caught_up(killed), _RECOVERY_TIMEOUT_S
         )
         statistics.kill_to_back_ms = (time.perf_counter() - killed_at) * 1000
@@ -317,7 +317,7 @@ class _Scenario:
             Step(
                 "the killed node is back",
                 0.0,
-                f"{restarted.name}, process {restarted.pid}, caught up to entry {applied}; "
+                f"{restarted.name}, process {restarted.pid}, caught up to entry {applied_index}; "
                 f"the leader is {statistics.new_leader}",
             ),
             statistics.kill_to_back_ms,
@@ -376,22 +376,22 @@ class _Scenario:
 
 async def _wait_for(report: Report, description: str, attempt: Callable[[], Awaitable[T]], timeout_s: float) -> T:
     """Retry `attempt` until it succeeds, and return its result. Raises `DemoFailed` after `timeout_s`."""
-    started = last_reported = time.monotonic()
+    started_at = last_reported_at = time.monotonic()
     is_announced = False
     while True:
         try:
             return await attempt()
         except (DemoFailed, kvstore.KvError) as error:
             now = time.monotonic()
-            if now - started > timeout_s:
+            if now - started_at > timeout_s:
                 raise DemoFailed(f"waited {timeout_s:g} s for {description}: {error}") from None
-            if now - last_reported > _ERROR_REPORT_INTERVAL_S:
-                last_reported = now
-                report.waiting(f"{description}: {error}")
-            elif not is_announced and now - started > _ANNOUNCE_WAIT_AFTER_S:
+            if now - last_reported_at > _ERROR_REPORT_INTERVAL_S:
+                last_reported_at = now
+                report.print_waiting(f"{description}: {error}")
+            elif not is_announced and now - started_at > _ANNOUNCE_WAIT_AFTER_S:
                 is_announced = True
-                report.waiting(description)
-        await asyncio.sleep(_POLL_S)
+                report.print_waiting(description)
+        await asyncio.sleep(_POLL_INTERVAL_S)
 
 
 async def _has_access_keys(local_store: LocalStore) -> bool:

@@ -44,30 +44,32 @@ async def run_seed(
     endpoints: str, users_endpoints: str, products: int, users: int, seed: int, password: str, as_json: bool
 ) -> None:
     """Load the test data, and print a summary. Raises `KvError`, `Problem`."""
-    started = time.perf_counter()
+    started_at = time.perf_counter()
     console = Console(stderr=True)
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
     async with kvstore.connect(endpoints) as store, kvstore.connect(users_endpoints) as users_store:
         with Progress(*columns, console=console, transient=True, disable=as_json or not console.is_terminal) as bar:
             totals = {"products": products, "pictures": products, "users": users}
             tasks = [bar.add_task(name, total=total) for name, total in totals.items()]
-            catalogue = await load_products(store, seed, products, lambda count: bar.advance(tasks[0], count))
+            product_counts = await load_products(store, seed, products, lambda count: bar.advance(tasks[0], count))
             if products:
                 await load_prices(store)
                 await load_texts(store)
                 await load_manufacturers(store)
             await load_images(store, seed, products, lambda count: bar.advance(tasks[1], count))
-            people = await load_users(users_store, seed, users, password, lambda count: bar.advance(tasks[2], count))
+            user_counts = await load_users(
+                users_store, seed, users, password, lambda count: bar.advance(tasks[2], count)
+            )
         email = generate_user(seed, 1, password).account.email if users else None
         if email is not None and not await can_sign_in(users_store, email, password):
             email = None
     summary = Summary(
         seed,
-        catalogue.created,
-        catalogue.existing,
-        people.created,
-        people.existing,
-        round(time.perf_counter() - started, 2),
+        product_counts.created,
+        product_counts.existing,
+        user_counts.created,
+        user_counts.existing,
+        round(time.perf_counter() - started_at, 2),
         email,
         password if email is not None else None,
     )

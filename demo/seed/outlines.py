@@ -30,7 +30,7 @@ from collections.abc import Iterator
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-_STEPS: Final = 12  # segments per curve or corner, enough to look smooth
+_CURVE_SEGMENTS: Final = 12  # segments per curve or corner, enough to look smooth
 _STROKE_WIDTH: Final = 1.0  # filled areas are stroked to round their corners
 
 Points = list[complex]  # the real part is x, and the imaginary part is y
@@ -87,7 +87,7 @@ def _parse_path(args: list[str]) -> Points:
     for index, arg in enumerate(args):
         if arg.startswith("~"):
             start, control, end = vertices[index - 1 : index + 2]
-            fractions = (step / _STEPS for step in range(1, _STEPS))
+            fractions = (step / _CURVE_SEGMENTS for step in range(1, _CURVE_SEGMENTS))
             points += [(1 - t) ** 2 * start + 2 * t * (1 - t) * control + t**2 * end for t in fractions]
         else:
             points.append(vertices[index])
@@ -98,13 +98,19 @@ def _line(points: Points, width: float) -> Iterator[Points]:
     """Yield a round-capped polygon for each segment of a line."""
     for start, end in pairwise(points):
         angle = cmath.phase(end - start)
-        cap = [cmath.rect(width / 2, angle + math.pi * (step / _STEPS - 0.5)) for step in range(_STEPS + 1)]
+        cap = [
+            cmath.rect(width / 2, angle + math.pi * (step / _CURVE_SEGMENTS - 0.5))
+            for step in range(_CURVE_SEGMENTS + 1)
+        ]
         yield [end + offset for offset in cap] + [start - offset for offset in cap]
 
 
 def _circle(centre: complex, radius: float) -> Points:
     """Return a closed circle, clockwise from its rightmost point."""
-    return [centre + cmath.rect(radius, math.pi / 2 * step / (2 * _STEPS)) for step in range(8 * _STEPS + 1)]
+    return [
+        centre + cmath.rect(radius, math.pi / 2 * step / (2 * _CURVE_SEGMENTS))
+        for step in range(8 * _CURVE_SEGMENTS + 1)
+    ]
 
 
 def _box(left: float, top: float, right: float, bottom: float, radius: float) -> Points:
@@ -112,7 +118,7 @@ def _box(left: float, top: float, right: float, bottom: float, radius: float) ->
     left, top, right, bottom = left + radius, top + radius, right - radius, bottom - radius
     corners = (complex(right, bottom), complex(left, bottom), complex(left, top), complex(right, top))
     return [
-        corner + cmath.rect(radius, math.pi / 2 * (quarter + step / _STEPS))
+        corner + cmath.rect(radius, math.pi / 2 * (quarter + step / _CURVE_SEGMENTS))
         for quarter, corner in enumerate(corners)
-        for step in range(_STEPS + 1)
+        for step in range(_CURVE_SEGMENTS + 1)
     ]

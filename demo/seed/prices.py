@@ -11,8 +11,8 @@ _RATES: Final = {
 }  # fmt: skip
 _EXPORT_COUNTRIES: Final = ["CH", "CN", "GB", "JP", "NO", "US"]
 _OTHER_EU: Final = sorted(_RATES.keys() - {"DE"})
-_PICKUP: Final = "Musterstraße 1, 10115 Berlin, 10:00–18:00"
-REDUCED: Final = "reduced"
+_PICKUP_DETAILS: Final = "Musterstraße 1, 10115 Berlin, 10:00–18:00"
+REDUCED_TAX_CLASS: Final = "reduced"
 
 # The bodies of `PUT /v1/price-tables` and of `PUT /v1/coupons/{code}`.
 TABLES: Final[dict[str, Any]] = {
@@ -20,14 +20,21 @@ TABLES: Final[dict[str, Any]] = {
     "tax_rates": [
         {"countries": [country], "tax_class": tax_class, "rate": rate}
         for country, rates in _RATES.items()
-        for tax_class, rate in zip(("standard", REDUCED), rates, strict=True)
+        for tax_class, rate in zip(("standard", REDUCED_TAX_CLASS), rates, strict=True)
     ],
     "export_countries": _EXPORT_COUNTRIES,
     "shipping_rates": [
         {"countries": ["DE"], "currency": "EUR", "price": 490, "days_min": 2, "days_max": 4},
         {"countries": ["DE"], "currency": "EUR", "price": 0, "goods_min": 5000, "days_min": 2, "days_max": 4},
         {"countries": ["DE"], "currency": "EUR", "price": 1290, "name": "Express", "days_max": 1},
-        {"countries": ["DE"], "currency": "EUR", "price": 0, "is_pickup": True, "days_max": 1, "details": _PICKUP},
+        {
+            "countries": ["DE"],
+            "currency": "EUR",
+            "price": 0,
+            "is_pickup": True,
+            "days_max": 1,
+            "details": _PICKUP_DETAILS,
+        },
         {"countries": _OTHER_EU, "currency": "EUR", "price": 990, "weight_max_g": 2000, "days_min": 4, "days_max": 7},
         {"countries": _OTHER_EU, "currency": "EUR", "price": 1690, "days_min": 4, "days_max": 7},
         {"countries": _EXPORT_COUNTRIES, "currency": "EUR", "price": 1990, "days_min": 7, "days_max": 14},

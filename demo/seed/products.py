@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Struct
 
 from demo.seed.assortment import CATEGORIES, OPTIONS, SERIES, ProductType
-from demo.seed.prices import REDUCED
+from demo.seed.prices import REDUCED_TAX_CLASS
 from services.contracts.prices import STANDARD_CLASS
 from services.orders.catalogue.inputs import ProductInput, slugify
 
@@ -58,12 +58,12 @@ def generate_product(seed: int, number: int) -> SeedProduct:
     combinations = _shuffled_combinations(seed, category_index)
     product_type, brand, series = combinations[position % len(combinations)]
     name, sku = f"{brand} {series} {product_type.noun}", f"{category.code}-{seed_tag(seed)}-{number:05d}"
-    shared = {
-        "tax_class": REDUCED if category.code in _REDUCED_TAX_CATEGORIES else STANDARD_CLASS,
+    shared_fields = {
+        "tax_class": REDUCED_TAX_CLASS if category.code in _REDUCED_TAX_CATEGORIES else STANDARD_CLASS,
         "weight_g": 10 * (product_type.min_price + product_type.max_price),
         "net_quantity": product_type.net_quantity,
     }
-    variants = [variant | shared for variant in _variants(rng, product_type, sku)]
+    variants = [variant | shared_fields for variant in _variants(rng, product_type, sku)]
     fields = {
         "name": name,
         "handle": slugify(f"{name} {seed_tag(seed)} {number}"),

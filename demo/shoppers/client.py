@@ -25,7 +25,7 @@ from services.shared.problems import PROBLEMS
 
 # The services respond within 5 s even if the store is down. Only a suspended process takes longer.
 ATTEMPT_TIMEOUT_S: Final = 12.0
-_TIMEOUT: Final = aiohttp.ClientTimeout(ATTEMPT_TIMEOUT_S)
+_CLIENT_TIMEOUT: Final = aiohttp.ClientTimeout(ATTEMPT_TIMEOUT_S)
 # The range of delays between attempts, roughly how long a person waits before clicking again.
 RETRY_DELAY_S: Final = (0.2, 1.5)
 _EXCERPT_BYTES: Final = 400  # how much of a response body to quote in error messages
@@ -110,19 +110,19 @@ class ServiceClient:
         content: dict[str, Any] = {"data" if isinstance(body, bytes) else "json": body}
         while True:
             attempts += 1
-            started = time.monotonic()
+            started_at = time.monotonic()
             delay_s = self._rng.uniform(*self._retry_delay_s)
             url = self._rng.choice(self._urls)
             try:
                 async with self._session.request(
-                    method, url + path, headers=headers, allow_redirects=False, timeout=_TIMEOUT, **content
+                    method, url + path, headers=headers, allow_redirects=False, timeout=_CLIENT_TIMEOUT, **content
                 ) as response:
                     raw = await response.read()
             except (aiohttp.ClientError, TimeoutError, OSError) as error:
                 outcome = "no_response" if isinstance(error, TimeoutError) else "connection_lost"
-                self._tally.record(endpoint, outcome, _elapsed_ms(started))
+                self._tally.record(endpoint, outcome, _elapsed_ms(started_at))
             else:
-                result = self._check_response(endpoint, path, response, raw, started, attempts, allowed)
+                result = self._check_response(endpoint, path, response, raw, started_at, attempts, allowed)
                 if result is not None:
                     return result
             if time.monotonic() + delay_s > deadline:
@@ -135,7 +135,7 @@ class ServiceClient:
         path: str,
         response: aiohttp.ClientResponse,
         raw: bytes,
-        started: float,
+        started_at: float,
         attempts: int,
         allowed: Sequence[str],
     ) -> Response | None:
@@ -146,16 +146,16 @@ class ServiceClient:
         except msgspec.DecodeError:
             body = None
         if 200 <= status < 300:
-            self._tally.record(endpoint, str(status), _elapsed_ms(started))
+            self._tally.record(endpoint, str(status), _elapsed_ms(started_at))
             replayed = response.headers.get("Idempotent-Replayed") == "true"
             return Response(status, body, replayed, attempts)
         code = body.get("code") if isinstance(body, dict) else None
         kind = PROBLEMS.get(code) if isinstance(code, str) else None
         if kind is None or kind.status != status or response.content_type != PROBLEM_TYPE:
-            self._tally.record(endpoint, f"unknown_{status}", _elapsed_ms(started))
+            self._tally.record(endpoint, f"unknown_{status}", _elapsed_ms(started_at))
             self._fail(f"{endpoint} ({path}) returned {status} without a known problem: {_excerpt(raw)}")
         assert isinstance(code, str)
-        self._tally.record(endpoint, code, _elapsed_ms(started))
+        self._tally.record(endpoint, code, _elapsed_ms(started_at))
         if status == 503 or status == 429:
             if "Retry-After" not in response.headers:
                 self._fail(f"{endpoint} ({path}) returned {code} without Retry-After: {_excerpt(raw)}")
@@ -172,16 +172,16 @@ class ServiceClient:
         if after:
             headers["Last-Event-ID"] = str(after)
         timeout = aiohttp.ClientTimeout(total=None, connect=ATTEMPT_TIMEOUT_S)
-        started = time.monotonic()
+        started_at = time.monotonic()
         try:
             async with self._session.get(url, headers=headers, timeout=timeout) as response:
                 if response.status != 200:
                     with suppress(Refused):  # the session was just revoked; the next request renews the token
                         self._check_response(
-                            endpoint, template, response, await response.read(), started, 1, ("invalid_token",)
+                            endpoint, template, response, await response.read(), started_at, 1, ("invalid_token",)
                         )
                     return
-                self._tally.record(endpoint, "200", _elapsed_ms(started))
+                self._tally.record(endpoint, "200", _elapsed_ms(started_at))
                 seq, type_ = 0, ""
                 async for line in response.content:
                     name, _, value = line.rstrip(b"\n").partition(b": ")
@@ -195,15 +195,15 @@ class ServiceClient:
                             self._fail(f"{url}: received event {seq}, expected {after}")
                         yield StreamEvent(seq, type_, msgspec.json.decode(value))
         except (aiohttp.ClientError, TimeoutError, OSError):
-            self._tally.record(endpoint, "connection_lost", _elapsed_ms(started))
+            self._tally.record(endpoint, "connection_lost", _elapsed_ms(started_at))
 
     def _fail(self, message: str) -> None:
         self._tally.error(message)
         raise UnexpectedResponse(message)
 
 
-def _elapsed_ms(started: float) -> float:
-    return (time.monotonic() - started) * 1000
+def _elapsed_ms(started_at: float) -> float:
+    return (time.monotonic() - started_at) * 1000
 
 
 def _excerpt(raw: bytes) -> str:

@@ -21,7 +21,7 @@ from services.shared.auth.tokens import Role
 from services.users.service import create_staff
 
 STAFF_EMAIL: Final = "shoppers-staff@example.com"
-_REFRESH_S: Final = 0.25
+_REFRESH_INTERVAL_S: Final = 0.25
 _WIDTH: Final = 120  # table width when the output is not a terminal
 
 
@@ -50,22 +50,22 @@ async def run_shoppers(endpoints: str, options: Options, as_json: bool) -> int:
     """Run a simulation, print its report and return the exit code, which is 0 if no errors were found."""
     console = Console(stderr=as_json, highlight=False)
     credentials = await create_staff_account(endpoints)
-    started = time.monotonic()
+    started_at = time.monotonic()
     try:
         async with Simulation.open(options, credentials) as simulation:
-            started = time.monotonic()
-            progress_task = asyncio.create_task(_show_progress(console, simulation, started))
+            started_at = time.monotonic()
+            progress_task = asyncio.create_task(_show_progress(console, simulation, started_at))
             try:
                 await simulation.run()
-                duration_s = time.monotonic() - started
-                read_back = await simulation.read_back()
+                duration_s = time.monotonic() - started_at
+                checked_count = await simulation.read_back()
             finally:
                 progress_task.cancel()
                 await asyncio.gather(progress_task, return_exceptions=True)
     except (RetryTimeout, UnexpectedResponse) as error:
         console.print(f"[red]✗[/] the simulation failed: {error}", soft_wrap=True)
         return 1
-    report = build_report(simulation, duration_s, read_back)
+    report = build_report(simulation, duration_s, checked_count)
     if as_json:
         print(msgspec.json.encode(report).decode(), flush=True)
     else:
@@ -129,7 +129,7 @@ def show_report(console: Console, report: ShoppersReport) -> None:
     )
 
 
-async def _show_progress(console: Console, simulation: Simulation, started: float) -> None:
+async def _show_progress(console: Console, simulation: Simulation, started_at: float) -> None:
     """Display a progress bar with running totals until cancelled."""
     total_s = 60 * simulation.options.minutes
     tally: Tally = simulation.tally
@@ -137,11 +137,11 @@ async def _show_progress(console: Console, simulation: Simulation, started: floa
     with Progress(*columns, console=console, auto_refresh=False, disable=not console.is_terminal) as progress:
         bar = progress.add_task("", total=total_s)
         while True:
-            elapsed_s = min(time.monotonic() - started, total_s)
+            elapsed_s = min(time.monotonic() - started_at, total_s)
             is_over = elapsed_s >= total_s and not simulation.visitors
             phase = "checking all orders" if is_over else f"{simulation.visitors} customers"
             orders = len(simulation.ledger.orders)
             text = f"{phase}, {orders} orders, {tally.requests} requests, {tally.error_count} errors"
             progress.update(bar, completed=elapsed_s, description=text)
             progress.refresh()
-            await asyncio.sleep(_REFRESH_S)
+            await asyncio.sleep(_REFRESH_INTERVAL_S)

@@ -41,11 +41,11 @@ ACTION_TOKENS: Final = ("tok_requires_action",)
 TOKEN_WEIGHTS: Final = ((VALID_TOKENS, 50), (DECLINED_TOKENS, 10), (UNRELIABLE_TOKENS, 25), (ACTION_TOKENS, 15))
 
 GUEST_PROBABILITY: Final = 0.2
-PAYMENTS_MAX: Final = 3  # payment attempts before a customer gives up
+PAYMENT_ATTEMPTS_MAX: Final = 3  # payment attempts before a customer gives up
 ABANDONED_CARTS_MAX: Final = 8  # per account; leaves room for active carts within the service's limit of 20
-POLL_MIN_S: Final = 0.3
-POLL_MAX_S: Final = 2.0
-_LONG_POLL_S: Final = 2
+POLL_INTERVAL_MIN_S: Final = 0.3
+POLL_INTERVAL_MAX_S: Final = 2.0
+_LONG_POLL_TIMEOUT_S: Final = 2
 _ACTION_TIMEOUT_S: Final = 5.0
 _FINAL_PAYMENT_STATES: Final = frozenset({"partially_captured", "captured", "voided", "failed"})
 _LATE_TRANSFER_ERRORS: Final = ("insufficient_stock", "coupon_used_up", "order_state", "customer_erased")
@@ -302,7 +302,7 @@ class Customer:
 
         `is_started` means that the first payment was submitted with the order.
         """
-        for number in range(PAYMENTS_MAX):
+        for number in range(PAYMENT_ATTEMPTS_MAX):
             attempt, is_manual = 1, False
             if number or not is_started:
                 is_manual = self._with_probability(0.25) and (
@@ -386,9 +386,9 @@ class Customer:
             _FINAL_PAYMENT_STATES | ({"authorised"} if is_manual else set()) | ({"requires_action"} - {ignore_state})
         )
         use_stream = self._with_probability(0.3)
-        query = f"?wait={_LONG_POLL_S}" if not use_stream and self._with_probability(0.6) else ""
+        query = f"?wait={_LONG_POLL_TIMEOUT_S}" if not use_stream and self._with_probability(0.6) else ""
         deadline = time.monotonic() + self._settings.patience_s
-        delay_s = POLL_MIN_S
+        delay_s = POLL_INTERVAL_MIN_S
         while time.monotonic() < deadline:
             snapshot = tracked.snapshot()
             payment = (
@@ -402,7 +402,7 @@ class Customer:
                 await self._next_event(tracked, deadline)
             else:
                 await asyncio.sleep(delay_s)
-                delay_s = min(POLL_MAX_S, 1.5 * delay_s)
+                delay_s = min(POLL_INTERVAL_MAX_S, 1.5 * delay_s)
         raise CustomerLeft("left_waiting_for_payment")
 
     async def _next_event(self, tracked: TrackedOrder, deadline: float) -> None:
@@ -417,7 +417,7 @@ class Customer:
                     return
         except TimeoutError:
             return
-        await asyncio.sleep(POLL_MIN_S)
+        await asyncio.sleep(POLL_INTERVAL_MIN_S)
 
     # --- after payment ------------------------------------------------------------------------------------------------
 
@@ -434,7 +434,7 @@ class Customer:
 
     async def _wait_for_parcel(self, tracked: TrackedOrder) -> str:
         deadline = time.monotonic() + self._settings.patience_s
-        delay_s = POLL_MIN_S
+        delay_s = POLL_INTERVAL_MIN_S
         while True:
             snapshot = tracked.snapshot()
             order = (await self._account.request("GET", "/v1/orders/{}", tracked.id)).body
@@ -444,7 +444,7 @@ class Customer:
             if time.monotonic() > deadline:
                 return "left_waiting_for_parcel"
             await asyncio.sleep(delay_s)
-            delay_s = min(POLL_MAX_S, 1.5 * delay_s)
+            delay_s = min(POLL_INTERVAL_MAX_S, 1.5 * delay_s)
         if order["fulfilment_status"] != "delivered":
             return str(order["state"])
         if not self._with_probability(0.2):

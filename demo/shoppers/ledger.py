@@ -192,15 +192,17 @@ class Ledger:
 
         Raises `RetryTimeout` or `UnexpectedResponse`.
         """
-        listed: dict[int, Any] = {}
+        listed_orders: dict[int, Any] = {}
         for account in accounts:
             orders = await self._list_orders(account)
             self._check_unacknowledged(account, orders)
-            listed.update(orders)
+            listed_orders.update(orders)
         semaphore = asyncio.Semaphore(_READ_BACK_CONCURRENCY)
         async with asyncio.TaskGroup() as group:
             for tracked in self.orders.values():
-                if tracked.id not in listed and not isinstance(tracked.account, Guest):  # guests cannot list orders
+                if tracked.id not in listed_orders and not isinstance(
+                    tracked.account, Guest
+                ):  # guests cannot list orders
                     self._report_violation(
                         "order_lost", f"order {tracked.id} of user {tracked.account.user_id} is not listed"
                     )
@@ -226,12 +228,12 @@ class Ledger:
                 return orders
             query = f"?limit=100&starting_after={page['next_cursor']}"
 
-    def _check_unacknowledged(self, account: Account, listed: Mapping[int, Any]) -> None:
+    def _check_unacknowledged(self, account: Account, listed_orders: Mapping[int, Any]) -> None:
         """Check that each unacknowledged order matches a distinct unanswered request."""
         unanswered = Counter(
             (placement.lines, placement.cart_id) for placement in self._unanswered if placement.account is account
         )
-        for order_id, body in listed.items():
+        for order_id, body in listed_orders.items():
             if order_id in self.orders:
                 continue
             contents = (_lines(body), body["cart_id"])

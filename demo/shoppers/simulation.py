@@ -1,7 +1,7 @@
 """Sets up accounts and products, and runs the simulated customers and staff.
 
 Up to `shoppers` customers are active at a time. Each one who leaves is replaced, subject to `rate`. When time is up,
-active customers get `GRACE_S` to finish. Staff then process the remaining returns, and all acknowledged orders are
+active customers get `GRACE_PERIOD_S` to finish. Staff then process the remaining returns, and all acknowledged orders are
 checked.
 """
 
@@ -26,7 +26,7 @@ from demo.shoppers.tally import Tally
 from services.shared.private_files import load_secret
 
 # Longer than a customer's wait plus the retries of their last request.
-GRACE_S: Final = 60.0
+GRACE_PERIOD_S: Final = 60.0
 
 
 class Options(Struct, frozen=True, kw_only=True):
@@ -113,8 +113,8 @@ class Simulation:
         staff = [
             asyncio.create_task(coroutine)
             for coroutine in (
-                self._staff.run_stock(self.options.restock_s),
-                self._staff.run_attention(),
+                self._staff.run_restocking(self.options.restock_s),
+                self._staff.run_order_triage(),
                 self._staff.run_returns(),
                 *(self._staff.run_fulfilment() for _ in range(self.options.packers)),
             )
@@ -139,9 +139,9 @@ class Simulation:
     async def _wait_for_shoppers(self, shoppers: list[asyncio.Task[None]], staff: list[asyncio.Task[None]]) -> None:
         """Wait for all customers to finish. Exceptions from tasks indicate a simulation bug, and are propagated."""
         pending = set(shoppers)
-        while pending and (remaining_s := self._ends_at + GRACE_S - time.monotonic()) > 0:
+        while pending and (remaining_s := self._ends_at + GRACE_PERIOD_S - time.monotonic()) > 0:
             done, _ = await asyncio.wait(
-                (*pending, *staff), timeout=min(remaining_s, GRACE_S), return_when=asyncio.FIRST_COMPLETED
+                (*pending, *staff), timeout=min(remaining_s, GRACE_PERIOD_S), return_when=asyncio.FIRST_COMPLETED
             )
             for task in done:
                 task.result()

@@ -14,7 +14,7 @@ from random import Random
 from typing import Any, Final
 from urllib.parse import urlencode
 
-from demo.seed.prices import INVOICING, REDUCED, TABLES
+from demo.seed.prices import INVOICING, REDUCED_TAX_CLASS, TABLES
 from demo.shoppers.accounts import ADDRESS, Account
 from demo.shoppers.client import Refused, RetryTimeout, UnexpectedResponse
 from demo.shoppers.ledger import Ledger, TrackedOrder
@@ -22,8 +22,8 @@ from demo.shoppers.tally import Tally
 from services.contracts import credit
 from services.contracts.orders import is_guest
 
-IDLE_S: Final = 0.5  # delay between polls for work
-LOW_STOCK: Final = 3
+POLL_INTERVAL_S: Final = 0.5  # delay between polls for work
+RESTOCK_THRESHOLD: Final = 3
 RESTOCK_RANGE: Final = (8, 20)  # units; deliberately low, so that products sell out
 # Capacity of the returns queue. Further returns are dropped.
 RETURNS_MAX: Final = 10_000
@@ -43,7 +43,7 @@ _CONFLICT_CODES: Final = (
 COUPON_TWICE: Final = "HOT-TWICE"  # usable twice per customer
 COUPON_SCARCE: Final = "HOT-SCARCE"
 COUPONS: Final = ("HOT-ALWAYS", COUPON_TWICE, COUPON_SCARCE)
-_SCARCE_USES: Final = 5  # uses added per top-up; low, so that customers often hit the limit
+_SCARCE_COUPON_TOP_UP: Final = 5  # uses added per top-up; low, so that customers often hit the limit
 _NO_ADDRESS: Final = "no_delivery_address"
 _SOLD_OUT: Final = "insufficient_stock"
 
@@ -115,7 +115,7 @@ class Staff:
             if level["on_hand"] < stock:
                 await self._adjust_stock(sku, stock - level["on_hand"], "opening stock")
 
-    async def run_stock(self, interval_s: float) -> None:
+    async def run_restocking(self, interval_s: float) -> None:
         """Restock, write off broken units and occasionally change prices, coupons and tables, until cancelled."""
         while True:
             await asyncio.sleep(self._rng.expovariate(1.0) * interval_s)
@@ -123,7 +123,7 @@ class Staff:
 
     async def _maintain_product(self, sku: str) -> None:
         level = (await self._account.request("GET", "/v1/products/{}/stock", sku)).body
-        if level["on_hand"] < LOW_STOCK:
+        if level["on_hand"] < RESTOCK_THRESHOLD:
             await self._adjust_stock(sku, self._rng.randint(*RESTOCK_RANGE), "delivery")
         elif self._with_probability(0.1):
             await self._adjust_stock(sku, -1, "broken")
@@ -160,10 +160,10 @@ class Staff:
         if code == COUPON_TWICE:
             body = {"amount": 333, "currency": "EUR", "customer_limit": 2}
         elif code == COUPON_SCARCE:
-            body["limit"] = _SCARCE_USES
+            body["limit"] = _SCARCE_COUPON_TOP_UP
             with suppress(Refused):  # it does not exist yet
                 coupon = (await self._account.request("GET", "/v1/coupons/{}", code, allowed=("not_found",))).body
-                body["limit"] = max(coupon["limit"], coupon["used"] + _SCARCE_USES)
+                body["limit"] = max(coupon["limit"], coupon["used"] + _SCARCE_COUPON_TOP_UP)
         await self._account.request("PUT", "/v1/coupons/{}", code, body=body)
 
     async def _put_product(self, sku: str, number: int) -> None:
@@ -176,7 +176,7 @@ class Staff:
             "price": self._rng.choice((499, 990, 1250, 2000, 4999)),
             "currency": "EUR",
             "category": "hot",
-            "tax_class": REDUCED if number % 3 == 1 else "standard",
+            "tax_class": REDUCED_TAX_CLASS if number % 3 == 1 else "standard",
             "weight_g": 300 * (number % 4 + 1),
         }
         await self._account.request("PUT", "/v1/products/{}", sku, body=body)
@@ -217,21 +217,21 @@ class Staff:
         while True:
             await self._attempt(self._for_each_order("?state=confirmed&limit=50", self._fulfil))
             await self._attempt(self._simulate_support_call())
-            await asyncio.sleep(IDLE_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
-    async def run_attention(self) -> None:
+    async def run_order_triage(self) -> None:
         """Resolve orders that need attention and retry dead-lettered jobs, until cancelled."""
         while True:
             await self._attempt(self._for_each_order("?needs_attention=true&limit=50", self._resolve_attention))
             await self._attempt(self._retry_dead_letters())
-            await asyncio.sleep(4 * IDLE_S)
+            await asyncio.sleep(4 * POLL_INTERVAL_S)
 
     async def run_returns(self) -> None:
         """Process returns as they arrive, until cancelled."""
         while True:
             pending = self._desk.next()
             if pending is None:
-                await asyncio.sleep(IDLE_S)
+                await asyncio.sleep(POLL_INTERVAL_S)
             else:
                 await self._attempt(self._process_return(*pending))
 
@@ -445,11 +445,11 @@ class Staff:
 
     async def _settle_grants(self, order_id: int) -> None:
         """Retry some open grants, withdraw a few, and pay the others by transfer."""
-        retriable = {action["number"] for action in await self._actions(order_id, "retry_refund")}
+        retriable_grants = {action["number"] for action in await self._actions(order_id, "retry_refund")}
         path = "/v1/orders/{}/grants/{}/"
         for action in await self._actions(order_id, "settle_outside"):
             kind, verb, body = "refund", "pay", {"via": "outside", "note": "by transfer"}
-            if action["number"] in retriable and self._with_probability(0.3):
+            if action["number"] in retriable_grants and self._with_probability(0.3):
                 body = {"via": "provider"}
             elif self._with_probability(0.1):
                 kind, verb, body = "grant", "withdraw", {"note": "you took a replacement"}
@@ -466,10 +466,10 @@ class Staff:
         if self._with_probability(0.15):
             await self._update_part("return", path + "reject", tracked.id, number, body={"note": "it was worn"})
             return
-        approved = await self._update_part(
+        approved_return = await self._update_part(
             "return", path + "approve", tracked.id, number, body={"note": "send it back"}
         )
-        lines = approved["lines"]
+        lines = approved_return["lines"]
         if self._with_probability(0.2):  # only one unit arrives; the rest may follow
             lines = [{**lines[0], "quantity": 1}]
         receipt: dict[str, Any] = {"note": "checked", "received": lines, "restocked": lines}
@@ -480,10 +480,10 @@ class Staff:
             receipt["refund_amount"] = 0
         if not self._with_probability(0.1):
             snapshot = tracked.snapshot()
-            received = await self._update_part("return", path + "receive", tracked.id, number, body=receipt)
-            if received["grant"]:
-                self._ledger.check_state(tracked, snapshot, ("grant", received["grant"]), "approved")
-            if received["state"] == "received":
+            received_return = await self._update_part("return", path + "receive", tracked.id, number, body=receipt)
+            if received_return["grant"]:
+                self._ledger.check_state(tracked, snapshot, ("grant", received_return["grant"]), "approved")
+            if received_return["state"] == "received":
                 return
         action, body = ("close", {"note": "it never came"})
         if self._with_probability(0.5):

@@ -9,9 +9,9 @@ from typing import Final
 from msgspec import Struct
 
 # Buckets span 0.1 ms to 10 min and grow by 5 %, so percentiles are overestimated by at most 5 %.
-_GROWTH: Final = math.log(1.05)
+_LOG_GROWTH_FACTOR: Final = math.log(1.05)
 _LATENCY_MIN_MS: Final = 0.1
-_BUCKETS: Final = 321
+_BUCKET_COUNT: Final = 321
 # Further errors are only counted.
 ERROR_MESSAGES_MAX: Final = 100
 
@@ -22,13 +22,13 @@ class Histogram:
     __slots__ = ("_buckets", "count", "longest_ms")
 
     def __init__(self) -> None:
-        self._buckets = [0] * _BUCKETS
+        self._buckets = [0] * _BUCKET_COUNT
         self.count = 0
         self.longest_ms = 0.0
 
     def add(self, latency_ms: float) -> None:
-        bucket = int(math.log(max(latency_ms, _LATENCY_MIN_MS) / _LATENCY_MIN_MS) / _GROWTH)
-        self._buckets[min(bucket, _BUCKETS - 1)] += 1
+        bucket = int(math.log(max(latency_ms, _LATENCY_MIN_MS) / _LATENCY_MIN_MS) / _LOG_GROWTH_FACTOR)
+        self._buckets[min(bucket, _BUCKET_COUNT - 1)] += 1
         self.count += 1
         self.longest_ms = max(self.longest_ms, latency_ms)
 
@@ -39,7 +39,7 @@ class Histogram:
         for bucket, count in enumerate(self._buckets):
             cumulative += count
             if cumulative >= rank > 0:
-                return min(_LATENCY_MIN_MS * math.exp((bucket + 1) * _GROWTH), self.longest_ms)
+                return min(_LATENCY_MIN_MS * math.exp((bucket + 1) * _LOG_GROWTH_FACTOR), self.longest_ms)
         return 0.0
 
 

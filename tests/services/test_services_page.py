@@ -29,11 +29,11 @@ from services.shared.work.worker import Worker
 from services.users.command import create_staff as create_staff_command
 from services.users.service import create_staff
 from tests.support.rig.cluster import ROOT
-from tests.support.shop.event_history import check_every_change_has_its_event
+from tests.support.shop.event_history import check_changes_emit_events
 from tests.support.shop.page_lines import Shell, extract_commands, extract_functions
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET
-from tests.support.time_limits import TEST_S
+from tests.support.time_limits import TEST_TIME_LIMIT_S
 
 DOCS = ROOT / "docs/shop"
 # The curl examples run in this page order.
@@ -53,12 +53,14 @@ async def paid(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]
 async def test_curl_examples_get_documented_responses(
     store: kvstore.Client, paid: PaidShop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("services.shared.auth.tokens.RECENT_SIGN_IN_S", TEST_S)  # a slow machine needs minutes
+    monkeypatch.setattr(
+        "services.shared.auth.tokens.RECENT_SIGN_IN_S", TEST_TIME_LIMIT_S
+    )  # a slow machine needs minutes
     shell = await _create_shell(store, paid, tmp_path)
     for line in extract_commands(TEXT):
         await shell.run(line)
     assert shell.variables["SAME"] == shell.variables["FIRST"]
-    unchanged = await check_every_change_has_its_event(store)
+    unchanged = await check_changes_emit_events(store)
     assert not unchanged, "the examples must change every kind of record that has events"
 
 

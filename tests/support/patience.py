@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 
 PATIENCE_S = 120.0
-_POLL_S = 0.002
+_POLL_INTERVAL_S = 0.002
 
 
 async def until(condition: Callable[[], object], within_s: float = PATIENCE_S) -> None:
@@ -19,7 +19,7 @@ async def until(condition: Callable[[], object], within_s: float = PATIENCE_S) -
     deadline = asyncio.get_running_loop().time() + within_s
     while not condition():
         assert asyncio.get_running_loop().time() < deadline, "the condition did not hold in time"
-        await asyncio.sleep(_POLL_S)
+        await asyncio.sleep(_POLL_INTERVAL_S)
 
 
 def block_until(condition: Callable[[], object]) -> None:
@@ -27,4 +27,4 @@ def block_until(condition: Callable[[], object]) -> None:
     deadline = time.monotonic() + PATIENCE_S
     while not condition():
         assert time.monotonic() < deadline, "the condition did not hold in time"
-        time.sleep(_POLL_S)
+        time.sleep(_POLL_INTERVAL_S)

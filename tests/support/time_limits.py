@@ -27,11 +27,11 @@ import pytest
 from tests.support.patience import PATIENCE_S
 
 # The slowest test takes a minute or two, or five times that on a slow or busy machine.
-TEST_S = 900.0
+TEST_TIME_LIMIT_S = 900.0
 # Longer than `PATIENCE_S`, so that a failed wait is reported with its own, more specific message.
-TEARDOWN_S = 2.5 * PATIENCE_S
-_POLL_S = 0.5
-_REPORT_S = 30.0  # grace period for the watchdog's report
+TEARDOWN_TIME_LIMIT_S = 2.5 * PATIENCE_S
+_POLL_INTERVAL_S = 0.5
+_REPORT_TIMEOUT_S = 30.0  # grace period for the watchdog's report
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -54,17 +54,17 @@ class _Watchdog:
     @pytest.hookimpl(wrapper=True, tryfirst=True)
     def pytest_runtest_setup(self, item: pytest.Item) -> Generator[None]:
         self._failure = ""
-        with self._time_limit(f"The setup of {item.nodeid}", TEST_S):
+        with self._time_limit(f"The setup of {item.nodeid}", TEST_TIME_LIMIT_S):
             return (yield)
 
     @pytest.hookimpl(wrapper=True, tryfirst=True)
     def pytest_runtest_call(self, item: pytest.Item) -> Generator[None]:
-        with self._time_limit(item.nodeid, TEST_S):
+        with self._time_limit(item.nodeid, TEST_TIME_LIMIT_S):
             return (yield)
 
     @pytest.hookimpl(wrapper=True, tryfirst=True)
     def pytest_runtest_teardown(self, item: pytest.Item) -> Generator[None]:
-        with self._time_limit(f"The teardown of {item.nodeid}", TEARDOWN_S):
+        with self._time_limit(f"The teardown of {item.nodeid}", TEARDOWN_TIME_LIMIT_S):
             return (yield)
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
@@ -74,12 +74,12 @@ class _Watchdog:
     @pytest.hookimpl(wrapper=True, tryfirst=True)
     def pytest_sessionfinish(self) -> Generator[None]:
         """Limit the teardown of the fixtures that remain after an interruption."""
-        with self._time_limit("The end of the session", TEARDOWN_S):
+        with self._time_limit("The end of the session", TEARDOWN_TIME_LIMIT_S):
             return (yield)
 
     def pytest_unconfigure(self) -> None:
         """Limit interpreter exit. The hook runs before Python joins any threads that tests have leaked."""
-        threading._register_atexit(self._arm, "The end of the process", TEARDOWN_S)  # type: ignore[attr-defined]
+        threading._register_atexit(self._arm, "The end of the process", TEARDOWN_TIME_LIMIT_S)  # type: ignore[attr-defined]
 
     @contextmanager
     def _time_limit(self, phase: str, limit_s: float) -> Generator[None]:
@@ -93,11 +93,11 @@ class _Watchdog:
     def _arm(self, phase: str, limit_s: float) -> None:
         limit_s = self._limit_s or limit_s
         self._message, self._deadline_s = f"{phase} took more than {limit_s:g} s", _monotonic() + limit_s
-        faulthandler.dump_traceback_later(limit_s + _REPORT_S, exit=True, file=self._stderr)
+        faulthandler.dump_traceback_later(limit_s + _REPORT_TIMEOUT_S, exit=True, file=self._stderr)
 
     def _watch(self) -> None:
         while _monotonic() < self._deadline_s:
-            _sleep(_POLL_S)
+            _sleep(_POLL_INTERVAL_S)
         with open(self._stderr, "w", errors="backslashreplace", closefd=False) as out:
             print(f"\nTIME LIMIT: {self._message}.", file=out)
             if self._failure:

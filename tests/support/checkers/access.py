@@ -47,7 +47,7 @@ def check_access(entries: Sequence[Entry]) -> None:
         (entry for entry in entries if isinstance(entry.operation, Change)), key=lambda entry: entry.called
     )
     grants = {entry.operation.number: entry for entry in changes}
-    published = {entry.operation.value: entry for entry in entries if isinstance(entry.operation, Publish)}
+    writes_by_value = {entry.operation.value: entry for entry in entries if isinstance(entry.operation, Publish)}
     for entry in entries:
         operation = entry.operation
         if not isinstance(operation, (Use, Seen)) or not entry.is_ok:
@@ -58,16 +58,16 @@ def check_access(entries: Sequence[Entry]) -> None:
                 raise Inconsistent(
                     "access_without_right", f"access was allowed before the permission was granted: {entry}"
                 )
-            started = published[operation.value].called if isinstance(operation, Seen) else entry.called
-            _check_not_revoked(entry, started, change, changes)
+            start_event = writes_by_value[operation.value].called if isinstance(operation, Seen) else entry.called
+            _check_not_revoked(entry, start_event, change, changes)
         elif change is not None:
             _check_denial(entry, change, changes)
 
 
-def _check_not_revoked(entry: Entry, started: int, grant: Entry, changes: Sequence[Entry]) -> None:
-    """Raise `Inconsistent` if the permission was definitely revoked before the event number `started`."""
+def _check_not_revoked(entry: Entry, start_event: int, grant: Entry, changes: Sequence[Entry]) -> None:
+    """Raise `Inconsistent` if the permission was definitely revoked before the event number `start_event`."""
     for change in changes:
-        if change.is_ok and grant.returned < change.called and change.returned < started:
+        if change.is_ok and grant.returned < change.called and change.returned < start_event:
             raise Inconsistent(
                 "access_after_removal",
                 f"access was allowed after revocation: {entry}, although {change} revoked {grant}",

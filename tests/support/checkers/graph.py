@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 # Start nodes tried per strongly connected component, limited because each search visits all of the component's edges. A
 # shorter cycle that avoids these nodes may be missed.
-STARTS_MAX = 300
+START_NODES_MAX = 300
 
 
 class Graph:
@@ -16,9 +16,9 @@ class Graph:
     Only the first edge from one node to another is kept.
     """
 
-    def __init__(self, nodes: int, helpers: int = 0) -> None:
-        self.edges: list[dict[int, str]] = [{} for _ in range(nodes + helpers)]
-        self._nodes = nodes
+    def __init__(self, node_count: int, helper_count: int = 0) -> None:
+        self.edges: list[dict[int, str]] = [{} for _ in range(node_count + helper_count)]
+        self._node_count = node_count
 
     def add(self, source: int, target: int, label: str) -> None:
         if source != target:
@@ -30,10 +30,10 @@ class Graph:
         best_length = len(self.edges) + 1
         for component in self._components():
             members = set(component)
-            for start in [node for node in component if node < self._nodes][:STARTS_MAX]:
+            for start in [node for node in component if node < self._node_count][:START_NODES_MAX]:
                 cycle = self._shortest_cycle_from(start, members, best_length)
                 if cycle:
-                    best, best_length = cycle, sum(1 for node, _ in cycle if node < self._nodes)
+                    best, best_length = cycle, sum(1 for node, _ in cycle if node < self._node_count)
         return best
 
     def _shortest_cycle_from(self, start: int, members: set[int], shorter_than: int) -> list[tuple[int, str]]:
@@ -59,7 +59,7 @@ class Graph:
                         path.append(came_from[path[-1]])
                     path.reverse()
                     return [(tail, self.edges[tail][head]) for tail, head in zip(path, [*path[1:], start], strict=True)]
-                cost = 1 if target < self._nodes else 0
+                cost = 1 if target < self._node_count else 0
                 if target in members and length[node] + cost < length.get(target, len(self.edges)):
                     length[target] = length[node] + cost
                     came_from[target] = node

@@ -53,31 +53,33 @@ LEASE_NOT_FOUND = "lease_not_found"
 def check_lease(entries: Sequence[Entry]) -> None:
     """Check the history of one lease, raising `Inconsistent` on a violation."""
     (grant,) = [entry for entry in entries if isinstance(entry.operation, Grant)]
-    guaranteed_s = grant.operation.ttl_s * GUARANTEED_TTL_FRACTION
+    guaranteed_ttl_s = grant.operation.ttl_s * GUARANTEED_TTL_FRACTION
     renewals = [
         entry
         for entry in entries
         if isinstance(entry.operation, (Grant, KeepAlive)) and entry.is_ok and not _is_lease_missing(entry)
     ]
     revokes = [entry for entry in entries if isinstance(entry.operation, Revoke) and not entry.is_failed]
-    attached = [entry for entry in entries if isinstance(entry.operation, Attach) and entry.is_ok]
-    ended: Entry | None = None  # the earliest response showing that the lease had ended
+    attachments = [entry for entry in entries if isinstance(entry.operation, Attach) and entry.is_ok]
+    end_entry: Entry | None = None  # the earliest response showing that the lease had ended
     for entry in sorted((entry for entry in entries if entry.is_ok), key=lambda entry: entry.returned):
-        has_ended = _is_lease_missing(entry) or _is_record_missing(entry, attached)
+        has_ended = _is_lease_missing(entry) or _is_record_missing(entry, attachments)
         if has_ended:
             for renewal in renewals:
-                is_alive = entry.returned_at_s < renewal.called_at_s + guaranteed_s
+                is_alive = entry.returned_at_s < renewal.called_at_s + guaranteed_ttl_s
                 if renewal.returned < entry.called and is_alive and not _may_be_revoked(revokes, entry):
                     raise Inconsistent(
                         "lease_ended_early", f"the lease ended too early: {entry}, despite the renewal {renewal}"
                     )
-        if (has_ended or isinstance(entry.operation, Revoke)) and ended is None:
-            ended = entry
-    if ended is not None:
+        if (has_ended or isinstance(entry.operation, Revoke)) and end_entry is None:
+            end_entry = entry
+    if end_entry is not None:
         for entry in entries:
             is_seen = isinstance(entry.operation, (Read, FinalRead)) and entry.is_ok and entry.result
-            if entry.called > ended.returned and (is_seen or (entry in renewals and entry is not grant)):
-                raise Inconsistent("lease_came_back", f"the lease reappeared: {entry}, after it had ended in {ended}")
+            if entry.called > end_entry.returned and (is_seen or (entry in renewals and entry is not grant)):
+                raise Inconsistent(
+                    "lease_came_back", f"the lease reappeared: {entry}, after it had ended in {end_entry}"
+                )
     for entry in entries:
         if isinstance(entry.operation, FinalRead) and entry.is_ok and entry.result:
             raise Inconsistent("lease_outlives_its_time", f"the lease was not renewed, but never expired: {entry}")
@@ -87,10 +89,10 @@ def _is_lease_missing(entry: Entry) -> bool:
     return isinstance(entry.operation, (KeepAlive, Attach, Revoke)) and entry.result == LEASE_NOT_FOUND
 
 
-def _is_record_missing(entry: Entry, attached: Sequence[Entry]) -> bool:
+def _is_record_missing(entry: Entry, attachments: Sequence[Entry]) -> bool:
     if not isinstance(entry.operation, (Read, FinalRead)) or entry.result:
         return False
-    return any(attach.returned < entry.called and not _is_lease_missing(attach) for attach in attached)
+    return any(attach.returned < entry.called and not _is_lease_missing(attach) for attach in attachments)
 
 
 def _may_be_revoked(revokes: Sequence[Entry], entry: Entry) -> bool:

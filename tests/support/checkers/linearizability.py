@@ -34,7 +34,7 @@ STEPS_MAX = 1_000_000
 # is spent, the counterexample is left larger than necessary.
 SHORTEN_STEPS_MAX = 1_000_000
 # The number of operations listed in each section of a failure message, to keep it readable.
-LISTED_MAX = 8
+LISTED_OPERATIONS_MAX = 8
 _RESPONSE_IGNORED = "response ignored"
 UNKNOWN: Any = type("Unknown", (), {"__repr__": lambda _: "unknown"})()
 """The placeholder result of an operation with an unknown outcome."""
@@ -187,15 +187,15 @@ class _Search:
             window.append(tags[node] - 1)
             node = successors[node]
         bound = self._event[node]  # the first return: operations called after it cannot come next
-        direct: list[tuple[bool, Any]] = []
+        direct_responses: list[tuple[bool, Any]] = []
         self._spend(len(window))
         for op_index in window:
             response = step(state, *operations[op_index])
-            direct.append(response)
+            direct_responses.append(response)
             if response[0]:
                 yield _Move(op_index, (), response[1], used)
         unknown, duplicates = self._unknown, self._duplicates
-        smallest: dict[Any, list[int]] = {state: [used]}
+        used_sets_by_state: dict[Any, list[int]] = {state: [used]}
         frontier: list[tuple[Any, int, tuple[int, ...]]] = [(state, used, ())]
         while frontier:
             next_frontier: list[tuple[Any, int, tuple[int, ...]]] = []
@@ -211,14 +211,14 @@ class _Search:
                     if not is_possible:
                         continue
                     next_used = chain_used | bit
-                    known_sets = smallest.setdefault(next_state, [])
+                    known_sets = used_sets_by_state.setdefault(next_state, [])
                     if any(smaller & next_used == smaller for smaller in known_sets):
                         continue
                     known_sets.append(next_used)
                     next_chain = (*chain, number)
                     next_frontier.append((next_state, next_used, next_chain))
                     self._spend(len(window))
-                    for op_index, direct_response in zip(window, direct, strict=True):
+                    for op_index, direct_response in zip(window, direct_responses, strict=True):
                         response = step(next_state, *operations[op_index])
                         if response[0] and response != direct_response:
                             yield _Move(op_index, next_chain, response[1], next_used)
@@ -267,14 +267,14 @@ def _explain(model: Model[Any], key: Hashable, entries: list[Entry], partial_ord
         "response is:",
         f"  {culprit}",
         f"A valid order of the other operations leaves {model.describe(order.state)}, and ends with:",
-        *(f"  {entry}" for entry in order.placed[-LISTED_MAX:]),
+        *(f"  {entry}" for entry in order.placed[-LISTED_OPERATIONS_MAX:]),
     ]
     if pending:
-        lines += ["Pending operations that this order does not use:", format_entries(pending, LISTED_MAX)]
+        lines += ["Pending operations that this order does not use:", format_entries(pending, LISTED_OPERATIONS_MAX)]
     core = shorten(
         model, [culprit if _is_same(entry, culprit) else entry for entry in before], max(partial_order.steps, 1)
     )
-    if len(core) <= LISTED_MAX and not any(entry.reason == _RESPONSE_IGNORED for entry in core):
+    if len(core) <= LISTED_OPERATIONS_MAX and not any(entry.reason == _RESPONSE_IGNORED for entry in core):
         lines += ["Minimal counterexample:", format_entries(core)]
     return "\n".join(lines)
 

@@ -116,26 +116,26 @@ def _record_entry(keys: dict[bytes, _KeyHistory], entry: Entry) -> None:
 def _record_change(key: _KeyHistory, revision: int, value: bytes | None, entry: Entry) -> None:
     if revision == UNSEEN:
         return
-    known, first = key.changes.setdefault(revision, (value, entry))
-    if known != value:
+    known_value, first_entry = key.changes.setdefault(revision, (value, entry))
+    if known_value != value:
         raise Inconsistent(
-            "two_values_of_one_revision", f"revision {revision} has two values:\n{format_entries([first, entry])}"
+            "two_values_of_one_revision", f"revision {revision} has two values:\n{format_entries([first_entry, entry])}"
         )
 
 
 def _check_read(key: _KeyHistory, revisions: list[int], seen: Seen, read_revision: int, entry: Entry) -> None:
-    newest = bisect_right(revisions, read_revision) - 1
-    if newest >= 0:
-        value, writer = key.changes[revisions[newest]]
+    latest_index = bisect_right(revisions, read_revision) - 1
+    if latest_index >= 0:
+        value, writer = key.changes[revisions[latest_index]]
         if seen.value is None:
             misses_change = value is not None and not key.has_unknown_deletes
         else:
-            misses_change = UNSEEN != seen.revision < revisions[newest]
+            misses_change = UNSEEN != seen.revision < revisions[latest_index]
         if misses_change:
             raise Inconsistent(
                 "replica_lacks_a_change",
                 f"a read at revision {read_revision} missed the change at revision "
-                f"{revisions[newest]}:\n{format_entries([writer, entry] if writer is not entry else [entry])}",
+                f"{revisions[latest_index]}:\n{format_entries([writer, entry] if writer is not entry else [entry])}",
             )
     if seen.value is None or key.has_sums:
         return

@@ -162,10 +162,10 @@ def _check_fences(observations: Sequence[Entry]) -> None:
 
 def _check_writes(entries: Sequence[Entry], observations: Sequence[Entry]) -> None:
     attempts = {entry.operation.number: entry for entry in entries if isinstance(entry.operation, FencedWrite)}
-    known: dict[int, tuple[Write, Entry]] = {}  # by revision
+    known_writes: dict[int, tuple[Write, Entry]] = {}  # by revision
     for entry in observations:
         if isinstance(entry.operation, FencedWrite) and entry.result.written:
-            known[entry.revision] = Write(entry.operation.number, entry.operation.token, entry.revision), entry
+            known_writes[entry.revision] = Write(entry.operation.number, entry.operation.token, entry.revision), entry
     for entry in observations:
         seen = entry.result.register
         if seen is None:
@@ -180,22 +180,22 @@ def _check_writes(entries: Sequence[Entry], observations: Sequence[Entry]) -> No
         if not is_valid:
             evidence = [entry] if writer is None else [writer, entry]
             raise Inconsistent("lock_writes", f"{seen} should not exist:\n{format_entries(evidence)}")
-        known.setdefault(seen.revision, (seen, entry))
-    newest: tuple[Write, Entry] | None = None
-    revisions = sorted(known)
+        known_writes.setdefault(seen.revision, (seen, entry))
+    latest_write: tuple[Write, Entry] | None = None
+    revisions = sorted(known_writes)
     for revision in revisions:
-        write, entry = known[revision]
-        if newest is not None and write.token < newest[0].token:
+        write, entry = known_writes[revision]
+        if latest_write is not None and write.token < latest_write[0].token:
             raise Inconsistent(
                 "lock_fence_order",
-                f"stale {write} was accepted after {newest[0]}:\n{format_entries([newest[1], entry])}",
+                f"stale {write} was accepted after {latest_write[0]}:\n{format_entries([latest_write[1], entry])}",
             )
-        newest = write, entry
+        latest_write = write, entry
     index = 0
     for entry in sorted(observations, key=_read_revision):
         while index < len(revisions) and revisions[index] <= _read_revision(entry):
             index += 1
-        expected = known[revisions[index - 1]] if index else None
+        expected = known_writes[revisions[index - 1]] if index else None
         if entry.result.register != (expected[0] if expected else None):
             evidence = [entry, *([expected[1]] if expected else [])]
             raise Inconsistent(
@@ -211,7 +211,7 @@ def _read_revision(entry: Entry) -> int:
 
 def _check_tokens(holders: Sequence[Entry]) -> None:
     by_token: dict[int, Entry] = {}
-    greatest: Entry | None = None  # the highest token among the acquisitions that have returned
+    latest_holder: Entry | None = None  # the highest token among the acquisitions that have returned
     events = [(entry.called, entry) for entry in holders] + [(entry.returned, entry) for entry in holders]
     for event, entry in sorted(events, key=lambda event: event[0]):
         token = entry.result.token
@@ -219,12 +219,12 @@ def _check_tokens(holders: Sequence[Entry]) -> None:
             other = by_token.setdefault(token, entry)
             if other is not entry:
                 raise Inconsistent("lock_token", f"two holders share a token:\n{format_entries([other, entry])}")
-            if greatest is not None and token < greatest.result.token:
+            if latest_holder is not None and token < latest_holder.result.token:
                 raise Inconsistent(
-                    "lock_token", f"the later request got a lower token:\n{format_entries([greatest, entry])}"
+                    "lock_token", f"the later request got a lower token:\n{format_entries([latest_holder, entry])}"
                 )
-        elif greatest is None or token > greatest.result.token:
-            greatest = entry
+        elif latest_holder is None or token > latest_holder.result.token:
+            latest_holder = entry
 
 
 def _check_order(holders: Sequence[Entry], observations: Sequence[Entry]) -> None:
@@ -232,48 +232,50 @@ def _check_order(holders: Sequence[Entry], observations: Sequence[Entry]) -> Non
 
     Create revisions are immutable and unique, so a waiter that is seen later must have been queued all along.
     """
-    greatest: Entry | None = None
+    latest_holder: Entry | None = None
     events = [(entry.returned, entry) for entry in holders] + [(entry.called, entry) for entry in observations]
     for _, entry in sorted(events, key=lambda event: event[0]):
         if isinstance(entry.operation, Acquire):
-            if greatest is None or entry.result.token > greatest.result.token:
-                greatest = entry
-        elif greatest is not None:
+            if latest_holder is None or entry.result.token > latest_holder.result.token:
+                latest_holder = entry
+        elif latest_holder is not None:
             for waiter in entry.result.queue:
-                if waiter.create_revision < greatest.result.token:
+                if waiter.create_revision < latest_holder.result.token:
                     message = f"the earlier request at revision {waiter.create_revision} is still queued"
-                    raise Inconsistent("lock_out_of_order", f"{message}:\n{format_entries([greatest, entry])}")
+                    raise Inconsistent("lock_out_of_order", f"{message}:\n{format_entries([latest_holder, entry])}")
 
 
 def _guaranteed_until(entries: Sequence[Entry], holders: Sequence[Entry]) -> dict[int, float]:
     """Map each token to the time until which its holder was guaranteed the lock."""
-    until_s: dict[int, float] = {}
-    ends_s: dict[int, float] = {}
+    valid_until: dict[int, float] = {}
+    released_at: dict[int, float] = {}
     token_by_key = {entry.result.key: entry.result.token for entry in holders}
     for entry in holders:
         token = entry.result.token
-        until_s[token] = entry.returned_at_s + entry.result.valid_for_s
+        valid_until[token] = entry.returned_at_s + entry.result.valid_for_s
     for entry in entries:
         match entry.operation:
             case FencedWrite(token=token) if entry.is_ok and entry.result.valid_for_s:
-                until_s[token] = max(until_s[token], entry.returned_at_s + entry.result.valid_for_s)
+                valid_until[token] = max(valid_until[token], entry.returned_at_s + entry.result.valid_for_s)
             case Release(token=token, valid_for_s=valid_for_s):
                 if valid_for_s:
-                    until_s[token] = max(until_s[token], entry.called_at_s + valid_for_s)
-                ends_s[token] = min(ends_s.get(token, entry.called_at_s), entry.called_at_s)
+                    valid_until[token] = max(valid_until[token], entry.called_at_s + valid_for_s)
+                released_at[token] = min(released_at.get(token, entry.called_at_s), entry.called_at_s)
             case Evict(key=key) if not entry.is_failed and key in token_by_key:
-                ends_s[token_by_key[key]] = min(ends_s.get(token_by_key[key], entry.called_at_s), entry.called_at_s)
-    return {token: min(until, ends_s.get(token, until)) for token, until in until_s.items()}
+                released_at[token_by_key[key]] = min(
+                    released_at.get(token_by_key[key], entry.called_at_s), entry.called_at_s
+                )
+    return {token: min(until, released_at.get(token, until)) for token, until in valid_until.items()}
 
 
-def _check_exclusion(holders: Sequence[Entry], observations: Sequence[Entry], until_s: dict[int, float]) -> None:
+def _check_exclusion(holders: Sequence[Entry], observations: Sequence[Entry], valid_until: dict[int, float]) -> None:
     for entry in holders:
         if not entry.result.valid_for_s:
             raise Inconsistent(
                 "lock_entered_lost", f"the lock was acquired with an expired lease:\n{format_entries([entry])}"
             )
     for holder in holders:
-        until = until_s[holder.result.token]
+        until = valid_until[holder.result.token]
         for other in holders:
             if other.result.token > holder.result.token and other.returned_at_s < until:
                 message = f"the lock was acquired while another client was guaranteed it until {until:.4f} s"

@@ -96,13 +96,13 @@ def _key_values(events: Iterable[Event]) -> list[tuple[bytes, bytes | None]]:
 
 
 def _check_order(segment: Segment) -> None:
-    newest = segment.first - 1
+    last_revision = segment.first - 1
     records: dict[bytes, tuple[bytes | None]] = {}
     for events in segment.revisions:
         revision = events[0].revision
-        if revision <= newest or len({event.key for event in events}) != len(events):
+        if revision <= last_revision or len({event.key for event in events}) != len(events):
             raise Inconsistent(
-                "watch_order", f"{segment}: duplicate or out-of-order events after revision {newest}: {events}"
+                "watch_order", f"{segment}: duplicate or out-of-order events after revision {last_revision}: {events}"
             )
         for event in events:
             if event.revision != revision:
@@ -113,9 +113,9 @@ def _check_order(segment: Segment) -> None:
                     "watch_prev", f"{segment}: expected the previous value {records[event.key]} in {event}"
                 )
             records[event.key] = (_value(event),)
-        newest = revision
-    if newest >= segment.next:
-        raise Inconsistent("watch_order", f"{segment} contains an out-of-range event at revision {newest}")
+        last_revision = revision
+    if last_revision >= segment.next:
+        raise Inconsistent("watch_order", f"{segment} contains an out-of-range event at revision {last_revision}")
 
 
 def _value(event: Event) -> bytes | None:

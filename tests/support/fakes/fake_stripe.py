@@ -199,19 +199,19 @@ class FakeStripe:
             intent = await self.post_upstream("/v1/payment_intents", form)
         else:
             intent = self.ledger.pay(amount, currency, data)
-        paid = "paid" if intent["amount_received"] else "unpaid"
-        session |= {"status": "complete", "payment_status": paid, "payment_intent": intent["id"], "url": None}
+        payment_status = "paid" if intent["amount_received"] else "unpaid"
+        session |= {"status": "complete", "payment_status": payment_status, "payment_intent": intent["id"], "url": None}
         self._emit("checkout.session.completed", session)
         return str(intent["id"])
 
     async def pay_by_debit(self, checkout_url: str) -> Callable[[], None]:
         """Pay with a delayed payment method, and return a function that confirms the payment."""
         intent = self.ledger.objects["payment_intents"][await self.pay(checkout_url)]
-        paid = dict(intent)
+        paid_intent = dict(intent)
         intent |= {"status": "processing", "amount_received": 0, "latest_charge": None}
 
         def confirm() -> None:
-            intent.update(paid)
+            intent.update(paid_intent)
             self._emit("checkout.session.async_payment_succeeded", self.sessions[checkout_url.rpartition("/")[2]])
 
         return confirm

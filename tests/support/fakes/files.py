@@ -160,13 +160,13 @@ class _Change:
 class DeferredWork:
     """A background thread's syncs, in order, and the sectors that it wrote after its first sync."""
 
-    __slots__ = ("late_sectors", "syncs", "has_written_after_sync")
+    __slots__ = ("has_written_after_sync", "late_sectors", "syncs")
 
     def __init__(self) -> None:
         # (inode, pending sync) for a file, or (path, last change number) for a directory.
         self.syncs: list[tuple[Inode, PendingSync] | tuple[str, int]] = []
         self.late_sectors: dict[Inode, dict[int, int]] = {}  # sector -> number of the thread's syncs before it
-        self.writes_late = False
+        self.has_written_after_sync = False
 
 
 class FaultyFiles:
@@ -216,13 +216,13 @@ class FaultyFiles:
         A prefix of the pending directory changes and background syncs also survives: none with `keep_nothing`, all with
         `keep_everything`, and a random number otherwise.
         """
-        late: dict[Inode, set[int]] = {}
+        lost_sectors: dict[Inode, set[int]] = {}
         for work in self._unfinished_work:
-            completed = self._surviving_count(keep, len(work.syncs))
-            self._complete_syncs(work, completed)
+            completed_count = self._surviving_count(keep, len(work.syncs))
+            self._complete_syncs(work, completed_count)
             for inode, sectors in work.late_sectors.items():
-                unwritten = {number for number, syncs in sectors.items() if syncs > completed}
-                late.setdefault(inode, set()).update(unwritten)
+                unwritten = {number for number, syncs in sectors.items() if syncs > completed_count}
+                lost_sectors.setdefault(inode, set()).update(unwritten)
         for change in self._changes[: self._surviving_count(keep, len(self._changes))]:
             if change.may_survive:
                 self._make_durable(change)
@@ -231,7 +231,7 @@ class FaultyFiles:
         self._names = dict(self._durable)
         for path, inode in sorted(self._names.items()):
             keep_size = keep is keep_everything or (keep is not keep_nothing and self.rng.random() < 0.5)
-            inode.crash(path, keep, keep_size, late.get(inode, set()))
+            inode.crash(path, keep, keep_size, lost_sectors.get(inode, set()))
             inode.links = 1
             self.make_dirs(_parent(path))  # the removal of its directory may have been undone
         self.used_bytes = sum(inode.size_bytes for inode in self._names.values())
@@ -248,7 +248,7 @@ class FaultyFiles:
         A background thread's syncs are abandoned, unless it wrote something after one, in which case they all complete.
         """
         for work in self._unfinished_work:
-            if work.writes_late:
+            if work.has_written_after_sync:
                 self._complete_syncs(work, len(work.syncs))
             self._detach_work(work)
         self._unfinished_work.clear()
@@ -304,7 +304,7 @@ class FaultyFiles:
         """Record the sectors that the current thread modifies after a sync. Call this before each modification."""
         work = self._work
         if work is not None and work.syncs:
-            work.writes_late = True
+            work.has_written_after_sync = True
             sectors = work.late_sectors.setdefault(inode, {})
             for number in range(start // SECTOR_BYTES, -(-end // SECTOR_BYTES)):
                 sectors[number] = len(work.syncs)
@@ -551,16 +551,16 @@ class FaultyFiles:
         self._change_count += 1
         work = self._work
         if work is not None and work.syncs:
-            work.writes_late = True
+            work.has_written_after_sync = True
         self._changes.append(_Change(self._change_count, names, directories, work))
 
-    def _make_names_durable(self, until: int, work: DeferredWork | None) -> None:
-        """Persist the changes up to number `until`, except those that follow another thread's unfinished sync."""
-        if until == 0:
+    def _make_names_durable(self, last_number: int, work: DeferredWork | None) -> None:
+        """Persist the changes up to number `last_number`, except those that follow another thread's unfinished sync."""
+        if last_number == 0:
             return
         remaining = []
         for index, change in enumerate(self._changes):
-            if change.number > until:
+            if change.number > last_number:
                 remaining += self._changes[index:]
                 break
             if change.work is work or change.may_survive:

@@ -27,7 +27,7 @@ from kvstore.redis.gateway.scripts.runs import Outcome, Query, Task, execute_tas
 from kvstore.redis.gateway.scripts.sandbox import QueryHandler, Sandboxes
 
 # A simulated second can take many real seconds, which must not make scripts time out.
-_SCRIPT_SECONDS_MAX = 3600.0
+_SCRIPT_TIME_LIMIT_S = 3600.0
 
 Command = tuple[bytes, ...]
 
@@ -37,7 +37,7 @@ class InProcessSandbox:
 
     is_open = True
 
-    def __init__(self, seconds_max: float = _SCRIPT_SECONDS_MAX) -> None:
+    def __init__(self, seconds_max: float = _SCRIPT_TIME_LIMIT_S) -> None:
         self._scripts = ScriptEngine(time_limit_s=seconds_max)
         self._hints = Hints()
         self._mirror = Mirror()
@@ -82,7 +82,7 @@ class RedisClient(asyncio.Transport):
     def __init__(self, gateway: InProcessGateway) -> None:
         super().__init__({"peername": ("127.0.0.1", 1), "sockname": ("127.0.0.1", 6379)})
         self._reader = hiredis.Reader()
-        self._waiting: deque[asyncio.Future[Any]] = deque()
+        self._pending_replies: deque[asyncio.Future[Any]] = deque()
         self._gateway = gateway
         self._connect()
 
@@ -96,13 +96,13 @@ class RedisClient(asyncio.Transport):
             self._connect()
         loop = asyncio.get_running_loop()
         replies = [loop.create_future() for _ in commands]
-        self._waiting.extend(replies)
+        self._pending_replies.extend(replies)
         self._connection.data_received(b"".join(map(_encode, commands)))
         return [await reply for reply in replies]
 
     async def pushed(self) -> Any:
         """Wait for the next push message."""
-        self._waiting.append(message := asyncio.get_running_loop().create_future())
+        self._pending_replies.append(message := asyncio.get_running_loop().create_future())
         return await message
 
     # --- asyncio.Transport --------------------------------------------------------------------------------------------
@@ -110,7 +110,7 @@ class RedisClient(asyncio.Transport):
     def write(self, data: bytes | bytearray | memoryview[int]) -> None:
         self._reader.feed(bytes(data))
         while (reply := self._reader.gets()) is not False:
-            waiter = self._waiting.popleft()
+            waiter = self._pending_replies.popleft()
             if not waiter.done():  # the caller may have been cancelled
                 waiter.set_result(reply)
 

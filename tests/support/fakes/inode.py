@@ -104,17 +104,17 @@ class Inode:
         end = offset + len(content)
         if end > self.size_bytes:
             self.size_bytes = end
-        stored = len(self.data)
-        if end > stored and content.endswith(_MANY_ZEROES) and not self.forgotten:
+        stored_bytes = len(self.data)
+        if end > stored_bytes and content.endswith(_MANY_ZEROES) and not self.forgotten:
             # Zeroes beyond the stored data are implicit. Keep a few for code that reads `data` directly.
-            needed = max(stored, offset + len(content.rstrip(b"\0")))
-            content = content[: max(0, needed + STORED_ZEROES_MAX - offset)]
+            needed_bytes = max(stored_bytes, offset + len(content.rstrip(b"\0")))
+            content = content[: max(0, needed_bytes + STORED_ZEROES_MAX - offset)]
             end = offset + len(content)
         if not content or (self.data[offset:end] == content and not self.forgotten):
             return  # the content is unchanged
         self.mark_dirty(offset, end)
-        if stored < offset:
-            self.data.extend(bytes(offset - stored))
+        if stored_bytes < offset:
+            self.data.extend(bytes(offset - stored_bytes))
         self.data[offset:end] = content
 
     def resize(self, size_bytes: int) -> None:
@@ -159,8 +159,8 @@ class Inode:
             else:
                 disk_sectors.pop(number, None)
 
-    def crash(self, path: str, keep: Keep, keep_size: bool, late: set[int]) -> None:
-        """Set the content to what the disk holds after a power loss. Sectors in `late` are always lost."""
+    def crash(self, path: str, keep: Keep, keep_size: bool, lost_sectors: set[int]) -> None:
+        """Set the content to what the disk holds after a power loss. Sectors in `lost_sectors` are always lost."""
         self.pending_syncs.clear()
         if not keep_size:
             self.size_bytes = self.durable_bytes
@@ -168,7 +168,9 @@ class Inode:
         for number, old in sorted((self.old | self.forgotten).items()):
             offset = number * SECTOR_BYTES
             surviving = (
-                keep(path, offset, old, self.sector(number)) if number in self.old and number not in late else old
+                keep(path, offset, old, self.sector(number))
+                if number in self.old and number not in lost_sectors
+                else old
             )
             end = min(offset + SECTOR_BYTES, size)
             if end > offset:

@@ -92,14 +92,14 @@ class _Link:
         self.bytes_per_s: float | None = None
         self.free_at_s = 0.0  # when the link finishes transmitting its backlog
 
-    def arrival_s(self, departs_s: float, size_bytes: int, network: FakeNetwork) -> float:
+    def arrival_s(self, departs_at: float, size_bytes: int, network: FakeNetwork) -> float:
         """Reserve bandwidth for a chunk and return its arrival time. Call this once per chunk."""
         if self.bytes_per_s is not None:
-            departs_s = max(departs_s, self.free_at_s) + size_bytes / self.bytes_per_s
-            self.free_at_s = departs_s
+            departs_at = max(departs_at, self.free_at_s) + size_bytes / self.bytes_per_s
+            self.free_at_s = departs_at
         if self.jitter_s:
-            departs_s += self.jitter_s * network.rng.random()
-        return departs_s + (network.latency_s if self.latency_s is None else self.latency_s)
+            departs_at += self.jitter_s * network.rng.random()
+        return departs_at + (network.latency_s if self.latency_s is None else self.latency_s)
 
 
 class _Stream(asyncio.Transport):
@@ -123,7 +123,7 @@ class _Stream(asyncio.Transport):
         self._is_waiting = False  # waiting for the link to heal or the peer to boot
         self._is_powered_off = False  # no kernel is left to retransmit
         self._is_eof_pending = False  # delivered once the inbox is drained
-        self._high, self._low = 64 * 1024, 16 * 1024
+        self._high_water, self._low_water = 64 * 1024, 16 * 1024
 
     # --- asyncio.Transport --------------------------------------------------------------------------------------------
 
@@ -132,7 +132,7 @@ class _Stream(asyncio.Transport):
             return
         self._outbox_bytes += len(data)
         self._send(data if type(data) is bytes else bytes(data), len(data))
-        if self._outbox_bytes > self._high and not self._is_writing_paused:
+        if self._outbox_bytes > self._high_water and not self._is_writing_paused:
             self._is_writing_paused = True
             self.protocol.pause_writing()
 
@@ -143,7 +143,7 @@ class _Stream(asyncio.Transport):
         if not self._is_closing:
             self._is_closing = True
             self._send(_END, 0)
-            if self._outbox_bytes <= self._high:
+            if self._outbox_bytes <= self._high_water:
                 self.lose_soon(None)  # otherwise wait for the outbox to drain
 
     def can_write_eof(self) -> bool:
@@ -169,8 +169,8 @@ class _Stream(asyncio.Transport):
         return self._outbox_bytes
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        self._high = high if high is not None else 64 * 1024
-        self._low = low if low is not None else self._high // 4
+        self._high_water = high if high is not None else 64 * 1024
+        self._low_water = low if low is not None else self._high_water // 4
 
     def pause_reading(self) -> None:
         self._is_reading_paused = True
@@ -183,21 +183,21 @@ class _Stream(asyncio.Transport):
 
     def _send(self, payload: bytes | _Control, size_bytes: int) -> None:
         network = self.network
-        departs_s = network.time.now_s
-        if (ready_s := network.ready_at(self.host)) > departs_s:
-            departs_s = ready_s
-        self._transmit(payload, size_bytes, departs_s)
+        departs_at = network.time.now_s
+        if (resumes_at := network.ready_at(self.host)) > departs_at:
+            departs_at = resumes_at
+        self._transmit(payload, size_bytes, departs_at)
 
-    def _transmit(self, payload: bytes | _Control, size_bytes: int, departs_s: float) -> None:
-        arrives_s = self._link.arrival_s(departs_s, size_bytes, self.network)
-        if arrives_s < self._last_arrival_s:
-            arrives_s = self._last_arrival_s
+    def _transmit(self, payload: bytes | _Control, size_bytes: int, departs_at: float) -> None:
+        arrives_at = self._link.arrival_s(departs_at, size_bytes, self.network)
+        if arrives_at < self._last_arrival_s:
+            arrives_at = self._last_arrival_s
         else:
-            self._last_arrival_s = arrives_s
-        self._outbox.append((arrives_s, departs_s, payload))
+            self._last_arrival_s = arrives_at
+        self._outbox.append((arrives_at, departs_at, payload))
         if not self._is_scheduled and not self._is_waiting:
             self._is_scheduled = True
-            self.network.time.call_at(arrives_s, self._deliver)
+            self.network.time.call_at(arrives_at, self._deliver)
 
     def deliver_at(self, at_s: float) -> None:
         if self._outbox and not self._is_scheduled:
@@ -229,8 +229,8 @@ class _Stream(asyncio.Transport):
                 break
             if peer.protocol is None:
                 return  # `accepted` resumes delivery
-            if (ready_s := ready_at(target)) > now_s:
-                self.deliver_at(ready_s)
+            if (resumes_at := ready_at(target)) > now_s:
+                self.deliver_at(resumes_at)
                 return
             payload = outbox[0][2]
             if type(payload) is not bytes:
@@ -268,13 +268,13 @@ class _Stream(asyncio.Transport):
         if self.is_lost:
             if not self._outbox:
                 self.network.lingering.pop(self, None)
-        elif self._outbox_bytes <= self._low and self._is_writing_paused:
+        elif self._outbox_bytes <= self._low_water and self._is_writing_paused:
             self.network.call(self.host, self._resume_writing)
-        elif self._outbox_bytes <= self._high and self._is_closing:
+        elif self._outbox_bytes <= self._high_water and self._is_closing:
             self.lose_soon(None)
 
     def _resume_writing(self) -> None:
-        if self._is_writing_paused and self._outbox_bytes <= self._low and not self.is_lost:
+        if self._is_writing_paused and self._outbox_bytes <= self._low_water and not self.is_lost:
             self._is_writing_paused = False
             self.protocol.resume_writing()
             if self._is_closing:
@@ -318,8 +318,8 @@ class _Stream(asyncio.Transport):
         """Pass buffered data to the protocol, followed by any pending EOF."""
         network, local, remote = self.network, self.host, self.other.host
         while self._inbox and not self._is_reading_paused and not self.is_lost:
-            if (ready_s := network.ready_at(local)) > network.time.now_s:
-                network.time.call_at(ready_s, self._resume_delivery)
+            if (resumes_at := network.ready_at(local)) > network.time.now_s:
+                network.time.call_at(resumes_at, self._resume_delivery)
                 return
             data = self._inbox.popleft()
             self._inbox_bytes -= len(data)
@@ -345,8 +345,8 @@ class _Stream(asyncio.Transport):
         if self.is_lost:
             return
         network = self.network
-        if (ready_s := network.ready_at(self.host)) > network.time.now_s:
-            network.time.call_at(ready_s, self.lose, error)
+        if (resumes_at := network.ready_at(self.host)) > network.time.now_s:
+            network.time.call_at(resumes_at, self.lose, error)
             return
         self._unregister()
         if error is not None:
@@ -419,7 +419,7 @@ class _HostNetwork:
 
     def connect(self, address: str, factory: Factory, failed: ErrorCallback, timeout_s: float) -> None:
         attempt = _ConnectAttempt(self._network, self._host, address, factory, failed, timeout_s)
-        self._network.time.call_at(attempt.arrives_s, attempt.on_arrival)
+        self._network.time.call_at(attempt.arrives_at, attempt.on_arrival)
 
 
 class _ConnectAttempt:
@@ -445,10 +445,10 @@ class _ConnectAttempt:
         self.address = address
         self.factory = factory
         self.failed = failed
-        departs_s = max(network.time.now_s, network.ready_at(source))
+        departs_at = max(network.time.now_s, network.ready_at(source))
         self.link_back = network.link(self.target, source)
-        self.arrives_s = network.link(source, self.target).arrival_s(departs_s, 0, network)
-        self.deadline_s = departs_s + timeout_s
+        self.arrives_at = network.link(source, self.target).arrival_s(departs_at, 0, network)
+        self.deadline_s = departs_at + timeout_s
 
     def on_arrival(self) -> None:
         network = self.network
@@ -612,8 +612,8 @@ class FakeNetwork:
 
     def call(self, host: str, callback: Callable[..., object], *args: Any) -> None:
         """Run `callback` on `host` once it is ready, unless its process dies first."""
-        if (ready_s := self.ready_at(host)) > self.time.now_s:
-            self.time.call_at(ready_s, self._call_if_alive, self.generations.get(host, 0), host, callback, *args)
+        if (resumes_at := self.ready_at(host)) > self.time.now_s:
+            self.time.call_at(resumes_at, self._call_if_alive, self.generations.get(host, 0), host, callback, *args)
         else:
             self.enter(host, callback, *args)
 
@@ -624,8 +624,8 @@ class FakeNetwork:
     def reset(self, stream: _Stream) -> None:
         """Send a single reset to the peer of `stream`. It is lost if the link is cut."""
         now_s = max(self.time.now_s, self.ready_at(stream.host))
-        arrives_s = max(stream._link.arrival_s(now_s, 0, self), stream._last_arrival_s)
-        self.time.call_at(arrives_s, self._deliver_reset, stream)
+        arrives_at = max(stream._link.arrival_s(now_s, 0, self), stream._last_arrival_s)
+        self.time.call_at(arrives_at, self._deliver_reset, stream)
 
     def _deliver_reset(self, stream: _Stream) -> None:
         if not self.is_cut(stream.host, stream.other.host):

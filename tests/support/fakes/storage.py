@@ -123,7 +123,7 @@ class MemoryDisk:
     def crash(self) -> None:
         """Simulate a power loss: close every storage and discard unflushed writes."""
         for storage in list(self._open.values()):
-            storage.dead = True
+            storage.is_closed = True
         self._open.clear()
 
     def fail(self, reason: str | None) -> None:
@@ -169,7 +169,7 @@ class MemoryStorage(BaseMemoryStorage):
         self._map = SortedMap(values)
         self._unflushed: list[tuple[Any, ...]] = []
         self._read_only = read_only
-        self.dead = False
+        self.is_closed = False
 
     def write(self, batch: MemoryBatch) -> None:
         self._check("writing")
@@ -189,11 +189,11 @@ class MemoryStorage(BaseMemoryStorage):
         self._disk.add_copy(path, dict(self._map.values))
 
     def close(self) -> None:
-        if not self.dead:
-            self.dead = True
+        if not self.is_closed:
+            self.is_closed = True
             if not self._read_only:
                 self._disk.release(self._path)
 
     def _check(self, action: str) -> None:
-        if self.dead:
+        if self.is_closed:
             raise StorageFailed(errno.EBADF, f"{action} failed: the storage is closed")

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 # The heap is compacted once cancelled timers exceed both this number and half of its size.
-CANCELLED_MAX = 256
+CANCELLED_TIMERS_MAX = 256
 
 
 class _Timer:
@@ -90,7 +90,7 @@ class VirtualTime:
     def on_timer_cancelled(self) -> None:
         """Count a cancelled timer, and compact the heap in amortised O(1) time, because long runs cancel many."""
         self._cancelled += 1
-        if self._cancelled > CANCELLED_MAX and 2 * self._cancelled > len(self._later):
+        if self._cancelled > CANCELLED_TIMERS_MAX and 2 * self._cancelled > len(self._later):
             # Change the list in place, because `_step` may be running.
             self._later[:] = [entry for entry in self._later if entry[2].callback is not None]
             heapq.heapify(self._later)
@@ -128,9 +128,9 @@ class VirtualTime:
 
     def run_until(self, condition: Callable[[], object], within_s: float = 10.0) -> float:
         """Run callbacks until `condition` holds and return the elapsed seconds. Raise AssertionError on timeout."""
-        started_s = self.now_s
-        until_s = started_s + within_s
+        started_at = self.now_s
+        until_s = started_at + within_s
         step = self._step
         while not condition():
             assert step(until_s), f"the condition did not hold within {within_s} virtual seconds"
-        return self.now_s - started_s
+        return self.now_s - started_at

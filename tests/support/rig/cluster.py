@@ -39,10 +39,10 @@ from tests.support.rig.process import Process, launch, python
 
 ROOT = Path(__file__).parents[3]
 TOKEN = "a token for tests"
-_POLL_S = 0.02
+_POLL_INTERVAL_S = 0.02
 HELLO_FRAME = codec.encode_frame(codec.Hello(1, codec.PROTOCOL_VERSION))
 # A file size limit that simulates a full disk.
-_FULL_BYTES = 1
+_FULL_DISK_LIMIT_BYTES = 1
 
 Main = str
 """The module that a node runs: the real CLI, or a variant that takes the same arguments."""
@@ -56,9 +56,11 @@ def _port_sequence(pid: int) -> Iterator[int]:
     A port looks free until its program has started, so neither this process nor another pytest worker may reuse it
     soon.
     """
-    ephemeral = int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
+    first_ephemeral_port = int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
-    ports = range(10_000 + worker, max(ephemeral, 20_000), int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")))
+    ports = range(
+        10_000 + worker, max(first_ephemeral_port, 20_000), int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
+    )
     return itertools.cycle(random.SystemRandom().sample(ports, len(ports)))
 
 
@@ -98,7 +100,7 @@ def free_base_port(other_than: int = 0) -> int:
 
 
 async def until(
-    condition: Callable[[], Awaitable[object]], within_s: float, description: str, poll_s: float = _POLL_S
+    condition: Callable[[], Awaitable[object]], within_s: float, description: str, poll_s: float = _POLL_INTERVAL_S
 ) -> None:
     """Poll `condition` until it holds. Raise AssertionError on timeout."""
     loop = asyncio.get_running_loop()
@@ -202,8 +204,8 @@ class Cluster:
     @property
     def peers(self) -> str:
         """The initial members, formatted for --peers."""
-        initial = (self.nodes[name] for name in self._initial)
-        return ",".join(f"{node.name}={node.peer_address}/{node.client_address}" for node in initial)
+        initial_nodes = (self.nodes[name] for name in self._initial)
+        return ",".join(f"{node.name}={node.peer_address}/{node.client_address}" for node in initial_nodes)
 
     def serve_arguments(self, name: str) -> list[str]:
         node = self.nodes[name]
@@ -246,7 +248,7 @@ class Cluster:
 
     def fill_disk(self, name: str) -> None:
         """Simulate a full disk by preventing the node's files from growing."""
-        self._limit_files(name, _FULL_BYTES)
+        self._limit_files(name, _FULL_DISK_LIMIT_BYTES)
 
     def free_disk(self, name: str) -> None:
         self._limit_files(name, resource.RLIM_INFINITY)
@@ -367,7 +369,7 @@ async def run_command(
         try:
             async with asyncio.timeout(within_s):
                 while (code := process.poll()) is None:
-                    await asyncio.sleep(_POLL_S)
+                    await asyncio.sleep(_POLL_INTERVAL_S)
         finally:
             process.kill()
             process.wait(PATIENCE_S)

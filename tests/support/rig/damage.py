@@ -19,9 +19,9 @@ from kvstore.system.env import SystemFiles
 from tests.support.rig.cluster import Cluster, until
 
 # A repair fetches a snapshot of a few megabytes, which takes a second or two on an idle machine.
-_REPAIR_S = 40.0
-_ALARM_S = 10.0
-_POLL_S = 0.05
+_REPAIR_TIMEOUT_S = 40.0
+_ALARM_TIMEOUT_S = 10.0
+_POLL_INTERVAL_S = 0.05
 
 
 def flip_flushed_entry(data_dir: Path) -> int:
@@ -50,9 +50,11 @@ async def clear_alarm(cluster: Cluster, name: str, damaged_dir: Path) -> None:
         status = await cluster.status(name)
         return status is not None and alarm not in (*status.alarms, *await cluster.alarms())  # peers raise it too
 
-    await until(has_alarm, _ALARM_S, f"the alarm {alarm}", _POLL_S)
+    await until(has_alarm, _ALARM_TIMEOUT_S, f"the alarm {alarm}", _POLL_INTERVAL_S)
     shutil.rmtree(damaged_dir)
-    await until(is_cleared, _ALARM_S, f"{alarm} to clear after the damaged files were deleted", _POLL_S)
+    await until(
+        is_cleared, _ALARM_TIMEOUT_S, f"{alarm} to clear after the damaged files were deleted", _POLL_INTERVAL_S
+    )
 
 
 class TableDamage:
@@ -72,10 +74,10 @@ class TableDamage:
     async def flip(self) -> None:
         """Wait until the node has a table file, then flip a random bit in it."""
 
-        async def is_flipped() -> bool:
+        async def try_flip() -> bool:
             return self._flip(in_records=False)
 
-        await until(is_flipped, self._detection_timeout_s, f"a table file on {self._name}", _POLL_S)
+        await until(try_flip, self._detection_timeout_s, f"a table file on {self._name}", _POLL_INTERVAL_S)
 
     async def wait_for_repair(self) -> None:
         """Wait for the node to detect and repair the damage, then clear its alarm. Raise AssertionError on failure."""
@@ -88,7 +90,7 @@ class TableDamage:
             return status is not None and status.role in ("follower", "leader")
 
         await self.wait_for_detection()
-        await until(is_repaired, _REPAIR_S, f"{name} to repair itself", _POLL_S)
+        await until(is_repaired, _REPAIR_TIMEOUT_S, f"{name} to repair itself", _POLL_INTERVAL_S)
         damaged_dirs = list(self._directory.glob("damaged-*"))
         assert len(damaged_dirs) == 1, f"expected one damaged directory on {name}, found {damaged_dirs}"
         assert any(damaged_dirs[0].rglob("*.sst")), (
@@ -110,7 +112,7 @@ class TableDamage:
             )
             if (is_overdue or not self._table.exists()) and self._flip(in_records=True):
                 is_in_records = True
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
 
     def _is_detected(self) -> bool:
         """Return whether the state is marked as damaged, is being repaired, or has been repaired."""

@@ -48,7 +48,7 @@ _PRELOADS = {"kvstore.cli.main": _STORE_MODULES, "tests.cluster.programs": _STOR
 # Variables with these prefixes take effect before the fork, so each combination of values needs its own server.
 _STARTUP_VARIABLES = ("PYTHON", "LD_", "MALLOC_", "LANG", "LC_", "TZ", "SSL_CERT_")
 _REQUEST_BYTES_MAX = 1024 * 1024  # more than a socket's default send buffer
-_NUMBER = struct.Struct("i")
+_STATUS_FORMAT = struct.Struct("i")
 _is_enabled = False
 
 
@@ -84,8 +84,8 @@ class Fork:
         self._pid: int | None = None
         self._exit_code: int | None = None
         self._lock = threading.Lock()
-        startup = frozenset(item for item in env.items() if item[0].startswith(_STARTUP_VARIABLES))
-        control, self._server = _start_server(_preloads(command[2]), startup)
+        startup_variables = frozenset(item for item in env.items() if item[0].startswith(_STARTUP_VARIABLES))
+        control, self._server = _start_server(_preloads(command[2]), startup_variables)
         self.stdin: IO[bytes] | None = None
         if stdin == subprocess.PIPE:
             stdin, write_end = os.pipe()
@@ -133,9 +133,9 @@ class Fork:
         return bool(poller.poll(within_s * 1000))
 
     def _read_status(self) -> int:
-        data = os.read(self._status, _NUMBER.size)
+        data = os.read(self._status, _STATUS_FORMAT.size)
         assert data, f"the fork server has exited:\n{self._server.communicate()[0]}"
-        return int(_NUMBER.unpack(data)[0])
+        return int(_STATUS_FORMAT.unpack(data)[0])
 
 
 @functools.cache
@@ -170,15 +170,15 @@ def _serve() -> tuple[Any, list[int]]:
 
     def report(pid: int, number: int) -> None:
         with suppress(BrokenPipeError):  # the `Fork` was discarded
-            os.write(status_pipes[pid], _NUMBER.pack(number))
+            os.write(status_pipes[pid], _STATUS_FORMAT.pack(number))
 
-    exits, wakeup = os.pipe2(os.O_NONBLOCK)
-    signal.set_wakeup_fd(wakeup)
+    wakeup_reader, wakeup_writer = os.pipe2(os.O_NONBLOCK)
+    signal.set_wakeup_fd(wakeup_writer)
     signal.signal(signal.SIGCHLD, lambda *_: None)
     with socket.socket(fileno=os.dup(0)) as control:
         while True:
-            if exits in select.select([control.fileno(), exits], [], [])[0]:
-                os.read(exits, 1)
+            if wakeup_reader in select.select([control.fileno(), wakeup_reader], [], [])[0]:
+                os.read(wakeup_reader, 1)
                 while status_pipes and (exited := os.waitpid(-1, os.WNOHANG))[0]:
                     report(exited[0], os.waitstatus_to_exitcode(exited[1]))
                     os.close(status_pipes.pop(exited[0]))
@@ -197,7 +197,7 @@ def _serve() -> tuple[Any, list[int]]:
                 os.close(stream)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     signal.set_wakeup_fd(-1)
-    for descriptor in (exits, wakeup, *status_pipes.values()):
+    for descriptor in (wakeup_reader, wakeup_writer, *status_pipes.values()):
         os.close(descriptor)
     return json.loads(request), streams
 

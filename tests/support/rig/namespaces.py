@@ -16,7 +16,7 @@ from tests.support.rig.process import Process, wait_until
 
 # A new network namespace has all ports free, and a PID namespace kills all its processes when the first one exits.
 _UNSHARE = ("unshare", "--map-root-user", "--net", "--pid", "--fork", "--mount-proc", "--kill-child")
-_DONE = "end of block"
+_END_MARKER = "end of block"
 
 
 def isolated_shell(directory: Path, *programs: str) -> Process:
@@ -39,8 +39,8 @@ def run(shell: Process, commands: str, output: Path) -> str:
     """Run commands in the shell, and return their standard output."""
     assert shell.process is not None
     assert shell.process.stdin is not None
-    finished = shell.log().count(_DONE)
-    shell.process.stdin.write(f"{{\n{commands}\n}} < /dev/null > '{output}'; echo {_DONE}\n".encode())
+    marker_count = shell.log().count(_END_MARKER)
+    shell.process.stdin.write(f"{{\n{commands}\n}} < /dev/null > '{output}'; echo {_END_MARKER}\n".encode())
     shell.process.stdin.flush()
-    wait_until(commands, lambda: shell.log().count(_DONE) > finished, [shell], within_s=5 * PATIENCE_S)
+    wait_until(commands, lambda: shell.log().count(_END_MARKER) > marker_count, [shell], within_s=5 * PATIENCE_S)
     return output.read_text(encoding="utf-8")

@@ -25,8 +25,8 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.forks import Fork, can_fork
 
 _T = TypeVar("_T")
-_POLL_S = 0.02  # short relative to start-up, which takes at least 0.3 s
-_LOG_LINES_SHOWN = 40
+_POLL_INTERVAL_S = 0.02  # short relative to start-up, which takes at least 0.3 s
+_LOG_TAIL_LINES = 40
 
 
 class ProcessError(AssertionError):
@@ -198,7 +198,7 @@ class Process:
     def describe(self) -> str:
         """Return a status line followed by the tail of the log."""
         heading = f"--- {self.name}: {'running' if self.running else 'not running'}"
-        return "\n".join([heading, *self.log().splitlines()[-_LOG_LINES_SHOWN:]])
+        return "\n".join([heading, *self.log().splitlines()[-_LOG_TAIL_LINES:]])
 
 
 def wait_until(
@@ -219,7 +219,7 @@ def wait_until(
             return result
         if time.monotonic() > deadline:
             raise ProcessError("\n".join([f"waited {within_s:g} s for {description}", *map(Process.describe, watched)]))
-        time.sleep(_POLL_S)
+        time.sleep(_POLL_INTERVAL_S)
 
 
 def _is_listening(port: int) -> bool:

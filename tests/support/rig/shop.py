@@ -33,8 +33,8 @@ from tests.support.rig.process import Process, python
 SANDBOX = ("demo", "sandbox-psp")
 SANDBOX_AUDIT_OPTION = f"--provider={PROVIDERS[0]}"
 # Longer than a cold start on two busy cores, or an election while all processes compete for them.
-_READY_S = 60.0
-_STATUS_S = 5.0
+_READY_TIMEOUT_S = 60.0
+_STATUS_TIMEOUT_S = 5.0
 _LOGGED_EXCEPTION = re.compile(rb'"exception":"|Traceback \(most recent call last\)')
 _LINE_CHARS_MAX = 1500
 _P = TypeVar("_P", bound="ShopProcess")
@@ -206,7 +206,7 @@ class Shop:
                 self.clusters[service].start(node)
         for name in names:
             if name in self.services:
-                await asyncio.wait_for(self.services[name].ready(), _READY_S)
+                await asyncio.wait_for(self.services[name].ready(), _READY_TIMEOUT_S)
             else:
                 await self.leader(_parse_node_name(name)[1])
 
@@ -217,13 +217,13 @@ class Shop:
         async def has_leader() -> bool:
             nonlocal leader
             running = [name for name, node in cluster.nodes.items() if node.running]
-            responses = await asyncio.gather(*(cluster.status(name, timeout_s=_STATUS_S) for name in running))
+            responses = await asyncio.gather(*(cluster.status(name, timeout_s=_STATUS_TIMEOUT_S) for name in running))
             statuses = [response for response in responses if response is not None]
             term = max((status.term for status in statuses), default=0)
             leader = next((status.name for status in statuses if status.role == "leader" and status.term == term), "")
             return bool(leader)
 
-        await until(has_leader, _READY_S, "a leader", poll_s=0.1)
+        await until(has_leader, _READY_TIMEOUT_S, "a leader", poll_s=0.1)
         return f"{leader} of {service}"
 
     def check(self) -> None:

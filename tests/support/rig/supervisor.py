@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager, suppress
 from tests.support.rig.cluster import Cluster
 
 FINAL_EXIT_CODES = (0, 1, 2, 5)
-_RESTART_S = 0.5
+_POLL_INTERVAL_S = 0.5
 
 
 @asynccontextmanager
@@ -18,7 +18,7 @@ async def supervised(cluster: Cluster) -> AsyncIterator[None]:
 
     async def supervise() -> None:
         while True:
-            await asyncio.sleep(_RESTART_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
             for name, node in cluster.nodes.items():
                 if node.exit_code not in (None, *FINAL_EXIT_CODES):
                     cluster.start(name)

@@ -62,15 +62,15 @@ def take_snapshot() -> Snapshot:
             async with (
                 embedded_store(f"{path}/store") as store,
                 with_programs(store),
-                PaidShop(store, Path(path)) as paid,
+                PaidShop(store, Path(path)) as paid_shop,
             ):
                 await store.txn(success=[UNLIMITED_BUDGET])
-                orders = await run_scenarios(paid)
-                await paid.stop_workers()
+                orders = await run_scenarios(paid_shop)
+                await paid_shop.stop_workers()
                 await issue_all(store)
-                await _add_unprocessed_orders(paid, orders)
-                charges = await paid.books.charges()
-                refunds = await paid.books.refunds()
+                await _add_unprocessed_orders(paid_shop, orders)
+                charges = await paid_shop.books.charges()
+                refunds = await paid_shop.books.refunds()
                 records = {record.key: record.value async for record in store.scan(b"\0", b"")}
         return Snapshot(
             {key: value for key, value in records.items() if b"/worker/" not in key}, charges, refunds, orders
@@ -79,159 +79,167 @@ def take_snapshot() -> Snapshot:
     return asyncio.run(run())
 
 
-async def run_scenarios(paid: PaidShop) -> dict[str, int]:
+async def run_scenarios(paid_shop: PaidShop) -> dict[str, int]:
     """Run the scenarios that need a worker, and return the order ids by scenario name."""
-    staff, buyer = paid.staff, paid.buyer
-    await paid.shop.stock(staff, "cup", 100, price=1250)
-    await paid.shop.stock(staff, "pot", 50, price=4000)
-    await paid.shop.stock(staff, "leaflet", 50, price=0)
-    await paid.post_ok(staff, "/v1/products/cup/stock", {"delta": -3, "reason": "broken"})
-    assert (await paid.shop.orders.put("/v1/invoicing", json=INVOICING, headers=(await paid.shop.admin()).headers)).ok
+    staff, buyer = paid_shop.staff, paid_shop.buyer
+    await paid_shop.shop.stock(staff, "cup", 100, price=1250)
+    await paid_shop.shop.stock(staff, "pot", 50, price=4000)
+    await paid_shop.shop.stock(staff, "leaflet", 50, price=0)
+    await paid_shop.post_ok(staff, "/v1/products/cup/stock", {"delta": -3, "reason": "broken"})
+    assert (
+        await paid_shop.shop.orders.put("/v1/invoicing", json=INVOICING, headers=(await paid_shop.shop.admin()).headers)
+    ).ok
     orders: dict[str, int] = {}
 
     def path(name: str) -> str:
         return f"/v1/orders/{orders[name]}"
 
     async def start_order(name: str, lines: dict[str, int], token: str = "", **payment_fields: str) -> dict[str, int]:
-        order = await paid.place_order(lines)
+        order = await paid_shop.place_order(lines)
         orders[name] = order["id"]
         if token:
-            await paid.pay(order, token, **payment_fields)
+            await paid_shop.pay(order, token, **payment_fields)
         return order
 
     def units(sku: str, quantity: int) -> list[dict[str, object]]:
         return [{"sku": sku, "quantity": quantity}]
 
     # Ordered from a cart, shipped, delivered and partly returned.
-    cart = await paid.post_ok(buyer, "/v1/carts")
-    line = await paid.shop.orders.put(f"/v1/carts/{cart['id']}/lines/cup", json={"quantity": 4}, headers=buyer.headers)
+    cart = await paid_shop.post_ok(buyer, "/v1/carts")
+    line = await paid_shop.shop.orders.put(
+        f"/v1/carts/{cart['id']}/lines/cup", json={"quantity": 4}, headers=buyer.headers
+    )
     assert line.status == 200, await line.text()
-    order = await paid.post_ok(buyer, "/v1/orders", {"cart_id": cart["id"], "ship_to": _ADDRESS})
+    order = await paid_shop.post_ok(buyer, "/v1/orders", {"cart_id": cart["id"], "ship_to": _ADDRESS})
     orders["returned"] = order["id"]
-    await paid.pay(order, "tok_ok")
-    await paid.wait_for_order(order, payment_status="paid")
+    await paid_shop.pay(order, "tok_ok")
+    await paid_shop.wait_for_order(order, payment_status="paid")
     for quantity in (3, 1):
         parcel = {"lines": units("cup", quantity), "carrier": "Post", "tracking": "P"}
-        await paid.post_ok(staff, f"{path('returned')}/shipments", parcel)
+        await paid_shop.post_ok(staff, f"{path('returned')}/shipments", parcel)
     for number in (1, 2):
-        await paid.post_ok(staff, f"{path('returned')}/shipments/{number}/deliver")
+        await paid_shop.post_ok(staff, f"{path('returned')}/shipments/{number}/deliver")
     for number, quantity in ((1, 2), (2, 1), (3, 1)):
         request = {"lines": units("cup", quantity), "reason": "too blue"}
-        await paid.post_ok(buyer, f"{path('returned')}/returns", request)
+        await paid_shop.post_ok(buyer, f"{path('returned')}/returns", request)
         if number == 2:
-            await paid.post_ok(staff, f"{path('returned')}/returns/2/reject", {"note": "no"})
+            await paid_shop.post_ok(staff, f"{path('returned')}/returns/2/reject", {"note": "no"})
         elif number == 1:
-            await paid.post_ok(staff, f"{path('returned')}/returns/1/approve", {"note": "send it"})
-            await paid.post_ok(
+            await paid_shop.post_ok(staff, f"{path('returned')}/returns/1/approve", {"note": "send it"})
+            await paid_shop.post_ok(
                 staff, f"{path('returned')}/returns/1/receive", {"note": "one is broken", "restocked": units("cup", 1)}
             )
-    await paid.post_ok(staff, f"{path('returned')}/notes", {"text": "She prefers green."})
-    await paid.wait_for_order(order, state="completed", payment_status="partially_refunded")
+    await paid_shop.post_ok(staff, f"{path('returned')}/notes", {"text": "She prefers green."})
+    await paid_shop.wait_for_order(order, state="completed", payment_status="partially_refunded")
 
     # Only one of two units arrived back. A second return was closed because nothing arrived.
     order = await start_order("short return", {"cup": 3}, "tok_ok")
-    await paid.wait_for_order(order, payment_status="paid")
+    await paid_shop.wait_for_order(order, payment_status="paid")
     parcel = {"lines": units("cup", 3), "carrier": "Post", "tracking": "P"}
-    await paid.post_ok(staff, f"{path('short return')}/shipments", parcel)
-    await paid.post_ok(staff, f"{path('short return')}/shipments/1/deliver")
+    await paid_shop.post_ok(staff, f"{path('short return')}/shipments", parcel)
+    await paid_shop.post_ok(staff, f"{path('short return')}/shipments/1/deliver")
     for number, quantity, ending in ((1, 2, "receive"), (2, 1, "close")):
         request = {"lines": units("cup", quantity), "reason": "too blue"}
-        await paid.post_ok(buyer, f"{path('short return')}/returns", request)
-        await paid.post_ok(staff, f"{path('short return')}/returns/{number}/approve", {"note": "send it"})
+        await paid_shop.post_ok(buyer, f"{path('short return')}/returns", request)
+        await paid_shop.post_ok(staff, f"{path('short return')}/returns/{number}/approve", {"note": "send it"})
         received = {"received": units("cup", 1)} if ending == "receive" else {}
-        await paid.post_ok(staff, f"{path('short return')}/returns/{number}/{ending}", {"note": "checked", **received})
-    await paid.wait_for_order(order, state="completed", refunded=1250)
+        await paid_shop.post_ok(
+            staff, f"{path('short return')}/returns/{number}/{ending}", {"note": "checked", **received}
+        )
+    await paid_shop.wait_for_order(order, state="completed", refunded=1250)
 
     # One parcel was lost, and another came back with a broken unit. Two units were then shipped again.
     order = await start_order("lost parcel", {"cup": 4}, "tok_ok")
-    await paid.wait_for_order(order, payment_status="paid")
+    await paid_shop.wait_for_order(order, payment_status="paid")
     for quantity in (2, 2):
         parcel = {"lines": units("cup", quantity), "carrier": "Post", "tracking": "P"}
-        await paid.post_ok(staff, f"{path('lost parcel')}/shipments", parcel)
-    await paid.post_ok(staff, f"{path('lost parcel')}/shipments/1/lose", {"reason": "nobody has seen it"})
+        await paid_shop.post_ok(staff, f"{path('lost parcel')}/shipments", parcel)
+    await paid_shop.post_ok(staff, f"{path('lost parcel')}/shipments/1/lose", {"reason": "nobody has seen it"})
     undeliverable = {"reason": "moved", "restocked": units("cup", 1)}
-    await paid.post_ok(staff, f"{path('lost parcel')}/shipments/2/take-back", undeliverable)
+    await paid_shop.post_ok(staff, f"{path('lost parcel')}/shipments/2/take-back", undeliverable)
     parcel = {"lines": units("cup", 2), "carrier": "Post", "tracking": "P"}
-    await paid.post_ok(staff, f"{path('lost parcel')}/shipments", parcel)
+    await paid_shop.post_ok(staff, f"{path('lost parcel')}/shipments", parcel)
 
     order = await start_order("lines cancelled", {"cup": 2, "pot": 2}, "tok_ok")
-    await paid.wait_for_order(order, payment_status="paid")
+    await paid_shop.wait_for_order(order, payment_status="paid")
     parcel = {"lines": units("cup", 1), "carrier": "Post", "tracking": "P"}
-    await paid.post_ok(staff, f"{path('lines cancelled')}/shipments", parcel)
+    await paid_shop.post_ok(staff, f"{path('lines cancelled')}/shipments", parcel)
     lines = {"lines": units("pot", 1), "reason": "dropped"}
-    await paid.post_ok(staff, f"{path('lines cancelled')}/cancel-lines", lines)
-    await paid.wait_for_order(order, refunded=4000)
+    await paid_shop.post_ok(staff, f"{path('lines cancelled')}/cancel-lines", lines)
+    await paid_shop.wait_for_order(order, refunded=4000)
 
     order = await start_order("in parts", {"pot": 2}, "tok_ok", capture="manual")
-    await paid.wait_for_order(order, state="confirmed")
-    (charge,) = (entry.charge.id for entry in await paid.books.charges() if entry.key == f"{order['id']}:1:authorise")
-    await paid.books.capture(Capture(key=f"{order['id']}:1:capture", amount=1000, currency="EUR", charge=charge))
-    await paid.post_ok(staff, f"{path('in parts')}/payments/1/complete")
-    await paid.wait_for_order(order, captured=1000)
+    await paid_shop.wait_for_order(order, state="confirmed")
+    (charge,) = (
+        entry.charge.id for entry in await paid_shop.books.charges() if entry.key == f"{order['id']}:1:authorise"
+    )
+    await paid_shop.books.capture(Capture(key=f"{order['id']}:1:capture", amount=1000, currency="EUR", charge=charge))
+    await paid_shop.post_ok(staff, f"{path('in parts')}/payments/1/complete")
+    await paid_shop.wait_for_order(order, captured=1000)
 
     order = await start_order("cancelled", {"cup": 1}, "tok_ok")
-    await paid.wait_for_order(order, payment_status="paid")
-    await paid.post_ok(buyer, f"{path('cancelled')}/cancel", {"reason": "no"})
-    await paid.wait_for_order(order, state="cancelled")
+    await paid_shop.wait_for_order(order, payment_status="paid")
+    await paid_shop.post_ok(buyer, f"{path('cancelled')}/cancel", {"reason": "no"})
+    await paid_shop.wait_for_order(order, state="cancelled")
 
     order = await start_order("voided", {"cup": 1}, "tok_ok", capture="manual")
-    await paid.wait_for_order(order, state="confirmed")
-    await paid.post_ok(buyer, f"{path('voided')}/cancel", {"reason": "no"})
-    await paid.wait_for_order(order, state="cancelled")
+    await paid_shop.wait_for_order(order, state="confirmed")
+    await paid_shop.post_ok(buyer, f"{path('voided')}/cancel", {"reason": "no"})
+    await paid_shop.wait_for_order(order, state="cancelled")
 
     order = await start_order("second attempt", {"pot": 1}, "tok_insufficient_funds")
-    await paid.wait_for_payment(order, "failed")
-    await paid.pay(order, "tok_timeout_after")
-    await paid.wait_for_order(order, payment_status="paid")
+    await paid_shop.wait_for_payment(order, "failed")
+    await paid_shop.pay(order, "tok_timeout_after")
+    await paid_shop.wait_for_order(order, payment_status="paid")
 
     order = await start_order("refund failed", {"cup": 2}, "tok_refund_fails")
-    await paid.wait_for_order(order, payment_status="paid")
-    await paid.post_ok(staff, f"{path('refund failed')}/refunds", {"amount": 100, "reason": "late"})
+    await paid_shop.wait_for_order(order, payment_status="paid")
+    await paid_shop.post_ok(staff, f"{path('refund failed')}/refunds", {"amount": 100, "reason": "late"})
 
     async def needs_attention() -> bool:
-        details = await paid.get(f"{path('refund failed')}/details", staff)
+        details = await paid_shop.get(f"{path('refund failed')}/details", staff)
         return bool(details["needs_attention"])
 
     await until(needs_attention, PATIENCE_S, "the refund to fail", poll_s=0.02)
 
     order = await start_order("at the bank", {"cup": 1}, "tok_requires_action")
-    await paid.wait_for_payment(order, "requires_action")
+    await paid_shop.wait_for_payment(order, "requires_action")
     await start_order("free", {"leaflet": 1})
     return orders
 
 
-async def _add_unprocessed_orders(paid: PaidShop, orders: dict[str, int]) -> None:
+async def _add_unprocessed_orders(paid_shop: PaidShop, orders: dict[str, int]) -> None:
     """Add orders that stay in an intermediate state because the workers have stopped."""
-    order = await paid.place_order({"cup": 1})
+    order = await paid_shop.place_order({"cup": 1})
     orders["placed"] = order["id"]
-    order = await paid.place_order({"cup": 3})
+    order = await paid_shop.place_order({"cup": 3})
     orders["just paid"] = order["id"]
-    await paid.pay(order)
-    await paid.pay({"id": orders["at the bank"]}, "tok_ok")  # a second card, queued behind the first
-    pending = {"amount": 300, "reason": "late"}
-    await paid.post_ok(paid.staff, f"/v1/orders/{orders['second attempt']}/refunds", pending)
-    order = await paid.place_order({"cup": 1})
+    await paid_shop.pay(order)
+    await paid_shop.pay({"id": orders["at the bank"]}, "tok_ok")  # a second card, queued behind the first
+    refund_body = {"amount": 300, "reason": "late"}
+    await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{orders['second attempt']}/refunds", refund_body)
+    order = await paid_shop.place_order({"cup": 1})
     orders["expired"] = order["id"]
-    await _expire(paid, order["id"])
-    await paid.post_ok(paid.buyer, "/v1/carts")
-    await _add_coupon_orders(paid, orders)
+    await _expire(paid_shop, order["id"])
+    await paid_shop.post_ok(paid_shop.buyer, "/v1/carts")
+    await _add_coupon_orders(paid_shop, orders)
 
 
-async def _add_coupon_orders(paid: PaidShop, orders: dict[str, int]) -> None:
+async def _add_coupon_orders(paid_shop: PaidShop, orders: dict[str, int]) -> None:
     tables = {
         "home": "DE",
         "tax_rates": [{"countries": ["DE"], "rate": 19000}],
         "shipping_rates": [{"countries": ["DE"], "currency": "EUR", "price": 495}],
     }
     for path, body in (("price-tables", tables), ("coupons/TEN", {"percent": 10, "limit": 2, "customer_limit": 2})):
-        assert (await paid.shop.orders.put(f"/v1/{path}", json=body, headers=paid.staff.headers)).ok
+        assert (await paid_shop.shop.orders.put(f"/v1/{path}", json=body, headers=paid_shop.staff.headers)).ok
     order = {"lines": [{"sku": "cup", "quantity": 1}, {"sku": "pot", "quantity": 1}], "coupon": "TEN"}
-    buyer = await paid.shop.customer()
+    buyer = await paid_shop.shop.customer()
     for name in ("coupon", "coupon again"):
-        orders[name] = (await paid.post_ok(buyer, "/v1/orders", order))["id"]
+        orders[name] = (await paid_shop.post_ok(buyer, "/v1/orders", order))["id"]
 
 
-async def _expire(paid: PaidShop, order_id: int) -> None:
+async def _expire(paid_shop: PaidShop, order_id: int) -> None:
     """Expire an order now instead of waiting for its job."""
     from services.orders.order.order_store import OrderStore
     from services.orders.rules import cancellation_rules
@@ -241,7 +249,7 @@ async def _expire(paid: PaidShop, order_id: int) -> None:
         draft.now_ms = draft.order.expires_ms
         cancellation_rules.expire(draft)
 
-    assert await OrderStore(paid.shop.store).apply(order_id, expire)
+    assert await OrderStore(paid_shop.shop.store).apply(order_id, expire)
 
 
 _ADDRESS = {"name": "Ada", "line1": "1 Road", "postal_code": "12345", "city": "Town", "country": "DE"}

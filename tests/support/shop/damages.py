@@ -458,11 +458,12 @@ async def guest_order_with_customer_only_coupon(shop: DamagedShop) -> str:
 
 @damage("card_testing")
 async def hundred_declined_cards_for_one_customer(shop: DamagedShop) -> str:
-    paid = await shop.read(shop.part("payment", "returned"))
-    declined = {**paid, "state": "failed", "authorised": 0, "failure": "stolen_card"}
+    paid_payment = await shop.read(shop.part("payment", "returned"))
+    declined_payment = {**paid_payment, "state": "failed", "authorised": 0, "failure": "stolen_card"}
     for attempt in range(2, 202):  # alternate declined and successful payments
         await shop.put(
-            shop.part("payment", "returned", attempt), {**(paid if attempt % 2 else declined), "attempt": attempt}
+            shop.part("payment", "returned", attempt),
+            {**(paid_payment if attempt % 2 else declined_payment), "attempt": attempt},
         )
     return shop.order("returned")
 
@@ -1077,9 +1078,16 @@ async def category_cycle(shop: DamagedShop) -> str:
 async def admin_role_contradicts_audit_log(shop: DamagedShop) -> str:
     origin = {"request_id": ""}
     for index, (before, after) in enumerate([("customer", "staff"), ("staff", "customer")]):
-        changed = {"id": "a", "at_ms": now_ms() + index, "action": "role_changed", "actor": 1, "subject": 7, **origin}
+        role_change = {
+            "id": "a",
+            "at_ms": now_ms() + index,
+            "action": "role_changed",
+            "actor": 1,
+            "subject": 7,
+            **origin,
+        }
         await shop.put(
-            f"users/audit/entry/{index:016d}/a", {"v": 1, **changed, "details": {"from": before, "to": after}}
+            f"users/audit/entry/{index:016d}/a", {"v": 1, **role_change, "details": {"from": before, "to": after}}
         )
     return await _put_account(shop, 7, "admin")
 
@@ -1193,8 +1201,8 @@ async def spurious_open_return_entry(shop: DamagedShop) -> str:
 
 @damage("staff_index")
 async def erased_address_still_indexed(shop: DamagedShop) -> str:
-    newest = (await shop.keys("orders/events/"))[-1].rpartition("/")[2]
-    await shop.put("orders/order-index-position", {"v": 1, "event": newest, "next_order": "", "form": 1})
+    last_event = (await shop.keys("orders/events/"))[-1].rpartition("/")[2]
+    await shop.put("orders/order-index-position", {"v": 1, "event": last_event, "next_order": "", "form": 1})
     block = {"v": 1, "ids": sorted(shop.orders.values()), "marks": base64.b64encode(b"@" * len(shop.orders)).decode()}
     await shop.put(f"orders/order-index/{0:016d}", {**block, "text": ""})
     await shop.delete_all("orders/order-address/")

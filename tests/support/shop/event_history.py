@@ -35,7 +35,7 @@ def assert_has_type(data: dict[str, Any], kind: type) -> None:
     assert json.loads(msgspec.json.encode(msgspec.convert(data, kind))) == data
 
 
-async def check_every_change_has_its_event(store: kvstore.Client) -> set[re.Pattern[str]]:
+async def check_changes_emit_events(store: kvstore.Client) -> set[re.Pattern[str]]:
     """Check that every change emitted an event in its transaction, and that stock events add up to the stock levels.
 
     The store must not have been compacted. Return the key patterns that no change matched.
@@ -59,21 +59,21 @@ async def check_every_change_has_its_event(store: kvstore.Client) -> set[re.Patt
             for name in _STOCK_FIELDS
         }
     )
-    last = max(subjects)
-    seen = set()
+    last_revision = max(subjects)
+    matched_patterns = set()
     async with store.watch(b"", b"", from_revision=1) as changes:
         async for change in changes:
             for pattern, kind in _TRACKED_KEYS:
                 if match := pattern.match(change.key.decode(errors="replace")):
-                    seen.add(pattern)
+                    matched_patterns.add(pattern)
                     if f"{kind}/{quote_segment(name := unquote(match[1]))}" not in subjects[change.revision]:
                         # Moving in-flight units to this counter leaves the levels unchanged (`records/stock.py`).
                         assert change.key == reserved_key(name), f"{change.key!r} changed without emitting an event"
                         before, after = [await _reserved(store, name, change.revision - offset) for offset in (1, 0)]
                         assert before == after, f"{change.key!r} changed without emitting an event"
-            if change.revision >= last:
+            if change.revision >= last_revision:
                 break
-    return {pattern for pattern, _ in _TRACKED_KEYS} - seen
+    return {pattern for pattern, _ in _TRACKED_KEYS} - matched_patterns
 
 
 async def _reserved(store: kvstore.Client, sku: str, revision: int) -> int:

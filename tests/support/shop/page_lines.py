@@ -31,7 +31,7 @@ _COMMENT: Final = re.compile(r"\s# (?P<status>\d{3})(?P<keep>( [A-Z_]+=\S+)*)( u
 _HEADER: Final = re.compile(rb"\AHTTP/1\.1 (\d{3}).*?\r\n\r\n", re.DOTALL)
 
 
-class Line(Struct, frozen=True):
+class CurlExample(Struct, frozen=True):
     """A documented command. `captures` maps shell variables to JSON paths in the response."""
 
     number: int
@@ -50,9 +50,9 @@ def extract_functions(page: str) -> str:
     return "\n".join(_FUNCTION.findall(page))
 
 
-def extract_commands(page: str) -> list[Line]:
+def extract_commands(page: str) -> list[CurlExample]:
     """Return the page's curl commands. Raise ValueError if one has no expected status."""
-    commands: list[Line] = []
+    commands: list[CurlExample] = []
     for block in _BLOCK.finditer(page):
         first = page.count("\n", 0, block.start(1)) + 1
         joined, number = "", first
@@ -76,12 +76,14 @@ def _has_open_quote(text: str) -> bool:
     return False
 
 
-def _parse_command(number: int, text: str) -> Line:
+def _parse_command(number: int, text: str) -> CurlExample:
     comment = _COMMENT.search(text)
     if comment is None:
         raise ValueError(f"line {number} has no expected status: {text}")
     captures = dict(pair.split("=", 1) for pair in comment["keep"].split())
-    return Line(number, text[: comment.start()].rstrip(), int(comment["status"]), captures, comment["event"] or "")
+    return CurlExample(
+        number, text[: comment.start()].rstrip(), int(comment["status"]), captures, comment["event"] or ""
+    )
 
 
 class Shell:
@@ -96,26 +98,26 @@ class Shell:
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         self._environment = {"PATH": path, "CURL_HOME": str(directory), "NO_PROXY": "*"}
 
-    async def run(self, line: Line) -> None:
+    async def run(self, example: CurlExample) -> None:
         """Run a command. Raise AssertionError if the response is not the documented one."""
 
         async def attempt() -> bool:
-            status, body = await self._execute(line)
+            status, body = await self._execute(example)
             text = body.decode(errors="replace")
-            assert status == line.status, f"line {line.number} of the page: {line.command}\n{status}: {text}"
-            for name, json_path in line.captures.items():
+            assert status == example.status, f"line {example.number} of the page: {example.command}\n{status}: {text}"
+            for name, json_path in example.captures.items():
                 value = _extract_value(json_path, body)
                 if value is None:
-                    assert line.is_get, f"line {line.number} of the page: {text} has no {json_path}"
+                    assert example.is_get, f"line {example.number} of the page: {text} has no {json_path}"
                     return False
                 self.variables[name] = value
             return True
 
-        await until(attempt, PATIENCE_S, f"the expected response to line {line.number} of the page", poll_s=0.05)
+        await until(attempt, PATIENCE_S, f"the expected response to line {example.number} of the page", poll_s=0.05)
 
-    async def _execute(self, line: Line) -> tuple[int, bytes]:
+    async def _execute(self, example: CurlExample) -> tuple[int, bytes]:
         process = await asyncio.create_subprocess_exec(
-            "sh", "-c", f"{self._functions}\nexec {line.command}",
+            "sh", "-c", f"{self._functions}\nexec {example.command}",
             cwd=self._directory, env={**self._environment, **self.variables},
             stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
         )  # fmt: skip
@@ -123,21 +125,23 @@ class Shell:
         assert process.stderr is not None
         try:
             async with asyncio.timeout(PATIENCE_S):
-                if line.event:
-                    marker = f"event: {line.event}\n".encode()
+                if example.event:
+                    marker = f"event: {example.event}\n".encode()
                     output = b""
                     while marker not in output and (chunk := await process.stdout.read(65_536)):
                         output += chunk
-                    assert marker in output, f"line {line.number} of the page: no {line.event} in {output.decode()}"
+                    assert marker in output, (
+                        f"line {example.number} of the page: no {example.event} in {output.decode()}"
+                    )
                 else:
                     output, errors = await process.communicate()
-                    assert process.returncode == 0, f"line {line.number} of the page: {errors.decode()}"
+                    assert process.returncode == 0, f"line {example.number} of the page: {errors.decode()}"
         finally:
             if process.returncode is None:
                 process.kill()
                 await process.communicate()
         head = _HEADER.match(output)
-        assert head is not None, f"line {line.number} of the page: {output[:200]!r}"
+        assert head is not None, f"line {example.number} of the page: {output[:200]!r}"
         return int(head[1]), output[head.end() :]
 
 

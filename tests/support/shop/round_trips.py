@@ -22,39 +22,39 @@ async def round_trips(clients: Collection[kvstore.Client]) -> AsyncIterator[list
     """Yield a list that collects the requests of each round trip that `clients` make within the block."""
     loop: Any = asyncio.get_running_loop()
     trips: list[list[object]] = []
-    held: list[tuple[object, asyncio.Event]] = []
-    running = 0  # requests in flight from any client, including the sandbox provider
+    held_requests: list[tuple[object, asyncio.Event]] = []
+    in_flight = 0  # requests in flight from any client, including the sandbox provider
 
     def gated(send: Callable[..., Awaitable[object]]) -> Callable[..., Awaitable[object]]:
         async def wait_and_send(client: kvstore.Client, request: object, *arguments: object) -> object:
-            nonlocal running
+            nonlocal in_flight
             if client in clients:
-                held.append((request, released := asyncio.Event()))
+                held_requests.append((request, released := asyncio.Event()))
                 await released.wait()
-            running += 1
+            in_flight += 1
             try:
                 return await send(client, request, *arguments)
             finally:
-                running -= 1
+                in_flight -= 1
 
         return wait_and_send
 
     def release() -> None:
-        while held:
-            held.pop(0)[1].set()
+        while held_requests:
+            held_requests.pop(0)[1].set()
 
     async def release_when_idle() -> None:
         while True:
-            await asyncio.sleep(0.001 if running or not held else 0)
-            if held and not (running or loop._ready or loop._selector.select(0)):
-                trips.append([request for request, _ in held])
+            await asyncio.sleep(0.001 if in_flight or not held_requests else 0)
+            if held_requests and not (in_flight or loop._ready or loop._selector.select(0)):
+                trips.append([request for request, _ in held_requests])
                 release()
 
     with patch.multiple(kvstore.Client, _read=gated(kvstore.Client._read), _write=gated(kvstore.Client._write)):
-        releasing = asyncio.create_task(release_when_idle())
+        release_task = asyncio.create_task(release_when_idle())
         try:
             yield trips
         finally:
-            releasing.cancel()
+            release_task.cancel()
             release()
-    await asyncio.wait([releasing])
+    await asyncio.wait([release_task])

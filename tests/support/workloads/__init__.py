@@ -29,7 +29,7 @@ from tests.support.workloads.watches import WatchWorkload
 __all__ = ["Workload", "all_workloads", "redis_workloads"]
 
 # The fraction of the sale workload's steps that place an order. The rest are reads.
-_ORDERS_SHARE = 0.75
+_ORDER_FRACTION = 0.75
 
 
 def all_workloads(
@@ -48,8 +48,8 @@ def all_workloads(
     cluster. `backups` adds in-process backups of the whole store. `connect`, a factory for authenticated clients, adds
     the access workload, which enables access control on the cluster.
     """
-    steps_each = max(1, size // 10)
-    products = max(1, round(steps_each * _ORDERS_SHARE / ORDERS_PER_PRODUCT))
+    steps_per_workload = max(1, size // 10)
+    products = max(1, round(steps_per_workload * _ORDER_FRACTION / ORDERS_PER_PRODUCT))
     append = AppendWorkload(history, timeout_s=timeout_s, hot_lists=rng.randint(2, 5), prefix=prefix + b"append/")
     bank = BankWorkload(history, timeout_s=timeout_s, accounts=rng.randint(2, 5), prefix=prefix + b"bank/")
     workloads: list[Workload] = [
@@ -78,12 +78,12 @@ def all_workloads(
     return workloads
 
 
-def redis_workloads(history: History, rng: Random, *, stall_share: float = 0.0) -> list[Workload]:
+def redis_workloads(history: History, rng: Random, *, stall_probability: float = 0.0) -> list[Workload]:
     """Return the Redis workloads. Finish them in this order, because the last one inspects all their records.
 
-    `stall_share` is the fraction of script runs that stall before committing.
+    `stall_probability` is the fraction of script runs that stall before committing.
     """
-    gateways = Gateways(rng, stall_share)
+    gateways = Gateways(rng, stall_probability)
     return [
         RedisKeysWorkload(history, gateways, hot=rng.randint(1, 3)),
         RedisLockWorkload(history, gateways, hot=rng.randint(1, 3)),

@@ -20,7 +20,7 @@ from tests.support.workloads.base import retry, try_call
 NAME, SECRET = "subject", "secret-of-the-subject-of-this-workload"
 DENIED = "access_denied"
 # Long enough for the permissions to change several times during a watch.
-WATCH_MAX_S = 4.0
+WATCH_DURATION_MAX_S = 4.0
 
 
 class AccessWorkload:
@@ -40,7 +40,7 @@ class AccessWorkload:
         self._prefix = prefix
         self._numbers = itertools.count(1)
         self._values = itertools.count(1)
-        self._current = 0
+        self._current_number = 0
         self._is_changing = False
         self._subject: Client
         self._watch_tasks: set[asyncio.Task[None]] = set()
@@ -60,7 +60,7 @@ class AccessWorkload:
 
     async def step(self, kv: Client, worker: int, rng: Random) -> None:
         roll = rng.random()
-        number = max(1, self._current + rng.choice([1, 0, 0, -1, -2]))
+        number = max(1, self._current_number + rng.choice([1, 0, 0, -1, -2]))
         if roll < 0.25 and not self._is_changing:
             await self._change(kv, worker, rng)
         elif roll < 0.4:
@@ -70,7 +70,7 @@ class AccessWorkload:
             if put is not None:
                 entry.ok()
         elif roll < 0.5:
-            task = asyncio.ensure_future(self._watch(worker, number, WATCH_MAX_S * rng.random()))
+            task = asyncio.ensure_future(self._watch(worker, number, WATCH_DURATION_MAX_S * rng.random()))
             self._watch_tasks.add(task)
             task.add_done_callback(self._watch_tasks.discard)
         else:
@@ -100,7 +100,7 @@ class AccessWorkload:
             entry.unknown(error.code)  # the first of two requests may have taken effect
             await self._restore(kv)
         finally:
-            self._current = number
+            self._current_number = number
             self._is_changing = False
 
     async def _restore(self, kv: Client) -> None:

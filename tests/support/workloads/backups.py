@@ -33,15 +33,15 @@ from tests.support.checkers.revisions import check_revisions
 from tests.support.checkers.verdict import Inconsistent
 from tests.support.workloads.base import BackupReader, retry, run_step_or_burst, try_call
 
-KEYS = 12
+KEY_COUNT = 12
 # The fraction of steps that take a backup. It is small because each backup reads the whole store.
-BACKUP_SHARE = 0.05
+BACKUP_PROBABILITY = 0.05
 # Small enough that most backups span several pages, between which history may be compacted.
 PAGE_SIZES = (30, 100, 1000)
 # Slow writers widen the window for changes between pages.
 PAGE_DELAYS_S = (0.0, 0.0, 0.1)
 # The number of backups kept for the final comparison.
-RETAINED_MAX = 2
+RETAINED_BACKUPS_MAX = 2
 
 
 class _SmallPageClient:
@@ -68,17 +68,17 @@ class BackupWorkload:
         self.history = history.part(self.name)
         self._timeout_s = timeout_s
         self._readers = readers
-        self._keys = [prefix + b"%d" % number for number in range(KEYS)]
+        self._keys = [prefix + b"%d" % number for number in range(KEY_COUNT)]
         self._numbers = itertools.count(1)
         self._is_busy = False
-        self._retained: list[Backup] = []
+        self._recent_backups: list[Backup] = []
         self._violation: Inconsistent | None = None
 
     async def set_up(self, kv: Client) -> None:
         """Do nothing, because the keys start out absent."""
 
     async def step(self, kv: Client, worker: int, rng: Random) -> None:
-        if rng.random() < BACKUP_SHARE and not self._is_busy:
+        if rng.random() < BACKUP_PROBABILITY and not self._is_busy:
             self._is_busy = True
             try:
                 await self._take_backup(kv, worker, rng)
@@ -113,7 +113,7 @@ class BackupWorkload:
         for reading, build_result in readings:
             reading.ok(build_result(backup.records), revision=backup.revision)
         entry.ok(f"{len(backup.records)} records", revision=backup.revision)
-        self._retained = [*self._retained, backup][-RETAINED_MAX:]
+        self._recent_backups = [*self._recent_backups, backup][-RETAINED_BACKUPS_MAX:]
         check_changes(backup, self._keys, [entry for entry in self.history.entries if _is_change(entry.operation)])
         await self._compare(kv, backup, rng)
 
@@ -146,7 +146,7 @@ class BackupWorkload:
             entry.ok(revision=result.revision, changed=changed)
 
     async def finish(self, kv: Client) -> None:
-        for backup in self._retained:
+        for backup in self._recent_backups:
 
             async def scan(backup: Backup = backup) -> list[Record]:
                 return [record async for record in kv.scan(prefix=b"", revision=backup.revision)]

@@ -23,7 +23,7 @@ ATTEMPTS = 5
 
 # The fraction of steps that issue a concurrent burst, and its maximum size. This gives dozens of bursts per run while
 # leaving most operations uncontended.
-BURST_SHARE, BURST_MAX = 0.1, 4
+BURST_PROBABILITY, BURST_SIZE_MAX = 0.1, 4
 
 # The failure reason for a local read from a replica that has not applied the initial state yet, which is legal.
 NOT_INITIALISED = "replica not initialised yet"
@@ -60,10 +60,10 @@ async def run_step_or_burst(step: Callable[[], Awaitable[None]], rng: Random) ->
 
     The steps of a burst share a session and race more tightly than separate workers do.
     """
-    if rng.random() >= BURST_SHARE:
+    if rng.random() >= BURST_PROBABILITY:
         await step()
         return
-    await asyncio.gather(*(step() for _ in range(rng.randint(2, BURST_MAX))))
+    await asyncio.gather(*(step() for _ in range(rng.randint(2, BURST_SIZE_MAX))))
 
 
 async def try_call(entry: Entry, call: Awaitable[_T], expected_codes: Collection[str] = ()) -> _T | Refused | None:

@@ -43,10 +43,10 @@ class LeaseWorkload:
     def __init__(self, history: History, *, timeout_s: float, hot: int = 3, prefix: bytes = b"leases/") -> None:
         self.history = history.part(self.name)
         self._timeout_s = timeout_s
-        self._hot = hot
+        self._hot_count = hot
         self._prefix = prefix
         self._numbers = itertools.count(1)
-        self._granted: list[_Lease] = []
+        self._leases: list[_Lease] = []
 
     async def set_up(self, kv: Client) -> None:
         """Do nothing, because leases are granted during the run."""
@@ -56,11 +56,11 @@ class LeaseWorkload:
 
     async def _step(self, kv: Client, worker: int, rng: Random) -> None:
         roll = rng.random()
-        if roll < 0.15 or not self._granted:
+        if roll < 0.15 or not self._leases:
             create = self._put_with_ttl if roll < 0.04 else self._grant
             await create(kv, worker, rng.choice(TTLS_S))
             return
-        lease = rng.choice(self._granted[-self._hot :])
+        lease = rng.choice(self._leases[-self._hot_count :])
         if roll < 0.5 and lease.id:
             entry = self.history.begin(worker, KeepAlive(lease.name))
             result = await try_call(
@@ -89,7 +89,7 @@ class LeaseWorkload:
             return
         entry.ok()
         lease = _Lease(name, result.lease, self._prefix + name.encode())
-        self._granted.append(lease)
+        self._leases.append(lease)
         entry = self.history.begin(worker, Attach(name))
         put = await try_call(
             entry, kv.put(lease.key, b"", lease=lease.id, timeout=self._timeout_s), expected_codes=(LEASE_NOT_FOUND,)
@@ -105,16 +105,16 @@ class LeaseWorkload:
         if result is not None and not isinstance(result, Refused):
             entry.ok()
             self.history.begin(worker, Attach(name)).ok()
-            self._granted.append(record)
+            self._leases.append(record)
 
     async def finish(self, kv: Client) -> None:
-        surviving = list(self._granted)
+        surviving = list(self._leases)
         for _ in range(FINAL_POLLS):
             surviving = [lease for lease in surviving if await self._record_exists(kv, lease)]
             if not surviving:
                 break
             await asyncio.sleep(FINAL_POLL_INTERVAL_S)
-        for lease in self._granted:
+        for lease in self._leases:
             self.history.begin(-1, FinalRead(lease.name)).ok(lease in surviving)
 
     async def _record_exists(self, kv: Client, lease: _Lease) -> bool:
@@ -124,5 +124,5 @@ class LeaseWorkload:
             return True  # unknown, so poll again
 
     def check(self) -> None:
-        for lease in self._granted:
+        for lease in self._leases:
             check_lease([entry for entry in self.history.entries if entry.operation.lease == lease.name])

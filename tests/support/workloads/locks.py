@@ -36,13 +36,13 @@ from tests.support.workloads.base import try_call
 
 # Short TTLs make many locks expire during a run, and the longer ones survive an election.
 TTLS_S = (1.0, 2.0, 4.0)
-WAITS_S = (0.0, 1.0, 4.0)
-HOLD_MAX_S = 0.6
+ACQUIRE_TIMEOUTS_S = (0.0, 1.0, 4.0)
+WRITE_INTERVAL_MAX_S = 0.6
 # Enough contenders that some wait behind another waiting client.
 CONTENDERS_MAX = 4
-CONTEND_SHARE, ABANDON_SHARE, LATE_SHARE, REVOKE_SHARE = 0.3, 0.15, 0.1, 0.02
+CONTEND_PROBABILITY, ABANDON_PROBABILITY, LAG_PROBABILITY, REVOKE_PROBABILITY = 0.3, 0.15, 0.1, 0.02
 # A delayed grant uses up most of the TTL, which the holder must take into account.
-LATE_SHARE_OF_TTL = 0.7
+LAG_TTL_FRACTION = 0.7
 # At the end, abandoned leases must expire within their TTL plus a second or two. A few clients then take turns for
 # several rounds, so that some release the lock just as another starts waiting.
 FINAL_CONTENDERS, FINAL_ROUNDS, FINAL_DELAY_S, FINAL_TIMEOUT_S = 3, 3, 0.02, 12.0
@@ -90,15 +90,19 @@ class LockWorkload:
 
     async def step(self, kv: Client, worker: int, rng: Random) -> None:
         lock = rng.choice(self._locks)
-        if len(self._contenders) < CONTENDERS_MAX and rng.random() < CONTEND_SHARE:
+        if len(self._contenders) < CONTENDERS_MAX and rng.random() < CONTEND_PROBABILITY:
             self._start_contender(kv, worker, lock, Random(rng.getrandbits(64)))
-        elif lock in self._holder_keys and rng.random() < REVOKE_SHARE:
+        elif lock in self._holder_keys and rng.random() < REVOKE_PROBABILITY:
             await self._revoke(kv, worker, lock)
         else:
             await self._observe(kv, worker, lock)
 
     def _start_contender(self, kv: Client, worker: int, lock: str, rng: Random) -> None:
-        work = self._abandon(kv, worker, lock) if rng.random() < ABANDON_SHARE else self._contend(kv, worker, lock, rng)
+        work = (
+            self._abandon(kv, worker, lock)
+            if rng.random() < ABANDON_PROBABILITY
+            else self._contend(kv, worker, lock, rng)
+        )
         task = asyncio.get_running_loop().create_task(work)
         self._contenders[task] = None
         task.add_done_callback(self._on_contender_done)
@@ -147,9 +151,9 @@ class LockWorkload:
     # --- contenders ---------------------------------------------------------------------------------------------------
 
     async def _contend(self, kv: Client, worker: int, lock: str, rng: Random) -> None:
-        ttl_s, wait_s, writes = rng.choice(TTLS_S), rng.choice(WAITS_S), rng.choice([0, 1, 1, 2])
-        if rng.random() < LATE_SHARE:
-            kv, writes = cast(Client, _LaggingClient(kv, LATE_SHARE_OF_TTL * ttl_s)), -1
+        ttl_s, wait_s, writes = rng.choice(TTLS_S), rng.choice(ACQUIRE_TIMEOUTS_S), rng.choice([0, 1, 1, 2])
+        if rng.random() < LAG_PROBABILITY:
+            kv, writes = cast(Client, _LaggingClient(kv, LAG_TTL_FRACTION * ttl_s)), -1
         await self._hold_once(kv, worker, lock, ttl_s, wait_s, rng, writes)
 
     async def _hold_once(
@@ -164,11 +168,11 @@ class LockWorkload:
         if await try_call(entry, lock.__aenter__()) is None:
             return False
         entry.ok(Held(lock.key, lock.token, lock.valid_for_s))
-        held, key, token = lock.held, lock.key, lock.token
+        fence, key, token = lock.held, lock.key, lock.token
         try:
             for _ in range(writes):
-                await self._write(kv, worker, name, held, key, token, lock)
-                await asyncio.sleep(HOLD_MAX_S * rng.random())
+                await self._write(kv, worker, name, fence, key, token, lock)
+                await asyncio.sleep(WRITE_INTERVAL_MAX_S * rng.random())
             while writes < 0 and not lock.lost:
                 # Add a margin, because the remaining time may be below the clock's resolution.
                 await asyncio.sleep(lock.valid_for_s + 0.001)
@@ -177,7 +181,7 @@ class LockWorkload:
             if await try_call(release, _release(lock)):
                 release.ok()
         if rng.random() < 0.3:
-            await self._write(kv, worker, name, held, key, token, lock)  # a stale write, which must be fenced
+            await self._write(kv, worker, name, fence, key, token, lock)  # a stale write, which must be fenced
         return True
 
     async def _abandon(self, kv: Client, worker: int, name: str) -> None:
@@ -195,13 +199,13 @@ class LockWorkload:
     # --- requests -----------------------------------------------------------------------------------------------------
 
     async def _write(
-        self, kv: Client, worker: int, name: str, held: Compare, key: bytes, token: int, lock: Lock
+        self, kv: Client, worker: int, name: str, fence: Compare, key: bytes, token: int, lock: Lock
     ) -> None:
         number = next(self._numbers)
         reads = self._state_reads(name)
         write = Put(self._register_key(name), b"%d %d" % (number, token))
         entry = self.history.begin(worker, FencedWrite(name, key, token, number))
-        call = kv.txn(compare=[held], success=[*reads, write], failure=reads, timeout=self._timeout_s)
+        call = kv.txn(compare=[fence], success=[*reads, write], failure=reads, timeout=self._timeout_s)
         result = await try_call(entry, call)
         if isinstance(result, TxnResult):
             queue, register = _parse_state(result.results)

@@ -15,9 +15,9 @@ from tests.support.checkers.watches import Change, Segment, check_watches
 from tests.support.workloads.base import ATTEMPTS, run_step_or_burst, try_call
 
 # Only a few keys, so that transactions touch the same ones, and most changes have a previous record.
-KEYS = 6
+KEY_COUNT = 6
 # The longest that an intermittent watcher stays connected.
-WATCH_MAX_S = 1.0
+WATCH_DURATION_MAX_S = 1.0
 # Enough to reconnect, pass a read barrier and receive the remaining events once all faults have healed.
 CATCH_UP_TIMEOUT_S = 10.0
 
@@ -72,8 +72,8 @@ class WatchWorkload:
         self._timeout_s = timeout_s
         self._prefix = prefix
         self._numbers = itertools.count(1)
-        self._permanent = _Watcher("permanent watcher")
-        self._intermittent = [_Watcher(f"watcher {number}") for number in range(1, watchers + 1)]
+        self._permanent_watcher = _Watcher("permanent watcher")
+        self._intermittent_watchers = [_Watcher(f"watcher {number}") for number in range(1, watchers + 1)]
         self._task: asyncio.Task[None] | None = None
         self._violation: Inconsistent | None = None  # a violation detected while watching
 
@@ -83,20 +83,20 @@ class WatchWorkload:
     async def _watch_forever(self, kv: Client) -> None:
         try:
             while True:
-                await self._permanent.follow(kv, self._prefix, self._timeout_s)
+                await self._permanent_watcher.follow(kv, self._prefix, self._timeout_s)
         except Inconsistent as violation:
             self._violation = violation
 
     async def step(self, kv: Client, worker: int, rng: Random) -> None:
         if rng.random() < 0.2:
-            idle = [watcher for watcher in self._intermittent if not watcher.is_busy]
+            idle = [watcher for watcher in self._intermittent_watchers if not watcher.is_busy]
             if idle:
                 # Sometimes resume all idle watchers concurrently, each from its own revision.
                 watchers = idle if rng.random() < 0.4 else [rng.choice(idle)]
                 for watcher in watchers:
                     watcher.is_busy = True
                 await asyncio.gather(
-                    *(self._watch_briefly(kv, watcher, WATCH_MAX_S * rng.random()) for watcher in watchers)
+                    *(self._watch_briefly(kv, watcher, WATCH_DURATION_MAX_S * rng.random()) for watcher in watchers)
                 )
                 return
         await run_step_or_burst(lambda: self._change(kv, worker, rng), rng)
@@ -114,7 +114,7 @@ class WatchWorkload:
 
     async def _change(self, kv: Client, worker: int, rng: Random) -> None:
         writes: dict[bytes, bytes | None] = {}
-        for number in rng.sample(range(KEYS), rng.choice([1, 1, 1, 2, 4, 6])):
+        for number in rng.sample(range(KEY_COUNT), rng.choice([1, 1, 1, 2, 4, 6])):
             is_delete = rng.random() < 0.2
             writes[self._prefix + b"%d" % number] = None if is_delete else b"%d" % next(self._numbers)
         operations: list[Operation] = [
@@ -131,14 +131,16 @@ class WatchWorkload:
         assert self._task is not None
         self._task.cancel()
         await asyncio.wait([self._task])
-        last = await self._put_last(kv)
-        for watcher in (self._permanent, *self._intermittent):
+        last_revision = await self._put_last(kv)
+        for watcher in (self._permanent_watcher, *self._intermittent_watchers):
             try:
                 async with asyncio.timeout(CATCH_UP_TIMEOUT_S):
-                    while watcher.segment.next <= last:
-                        await watcher.follow(kv, self._prefix, self._timeout_s, last)
+                    while watcher.segment.next <= last_revision:
+                        await watcher.follow(kv, self._prefix, self._timeout_s, last_revision)
             except TimeoutError:
-                self._violation = Inconsistent("watch_stalls", f"{watcher.segment} never reached revision {last}")
+                self._violation = Inconsistent(
+                    "watch_stalls", f"{watcher.segment} never reached revision {last_revision}"
+                )
             except Inconsistent as violation:
                 self._violation = violation
 
@@ -157,5 +159,9 @@ class WatchWorkload:
     def check(self) -> None:
         if self._violation is not None:
             raise self._violation
-        segments = [segment for watcher in (self._permanent, *self._intermittent) for segment in watcher.segments]
+        segments = [
+            segment
+            for watcher in (self._permanent_watcher, *self._intermittent_watchers)
+            for segment in watcher.segments
+        ]
         check_watches(self.history.entries, [segment for segment in segments if segment.first])

@@ -317,7 +317,9 @@ class World:
 
     async def _start_redis(self) -> None:
         """Set up the Redis workloads and start their workers."""
-        workloads = redis_workloads(self.history, Random(self.rng.getrandbits(64)), stall_share=REDIS_STALL_PROBABILITY)
+        workloads = redis_workloads(
+            self.history, Random(self.rng.getrandbits(64)), stall_probability=REDIS_STALL_PROBABILITY
+        )
         for workload in workloads:
             await workload.set_up(self.operator.client)
         self.workloads = [*self.workloads, *workloads]

@@ -22,7 +22,7 @@ from services.shared.events.signatures import sign
 from services.shared.http.in_flight import STATE
 from services.shared.store.ids import now_ms
 from tests.support.patience import until
-from tests.support.shop.event_history import check_every_change_has_its_event
+from tests.support.shop.event_history import check_changes_emit_events
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.psp import WEBHOOK_SECRET
 from tests.support.shop.shop import problem
@@ -118,7 +118,7 @@ async def test_stock_shows_as_reserved_while_card_payment_is_in_flight(paid: Pai
     paid.start_patient_worker()
     await wait_for_payment(paid, order)
     assert await check_stock(2, 4, 4) != before, "the ETag must change even though no counter did"
-    await check_every_change_has_its_event(paid.shop.store)
+    await check_changes_emit_events(paid.shop.store)
 
 
 async def test_order_request_with_wait_returns_the_same_body_as_a_get(paid: PaidShop) -> None:

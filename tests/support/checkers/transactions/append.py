@@ -31,7 +31,7 @@ from tests.support.checkers.history import NEVER, Entry, format_entries
 from tests.support.checkers.verdict import Inconsistent
 
 # Print only the end of a long list.
-LIST_TAIL = 12
+LIST_TAIL_LENGTH = 12
 
 
 class Append(Struct, frozen=True, gc=False):
@@ -68,8 +68,8 @@ class Lists(Struct, frozen=True):
 
 
 def _format_list(seen: tuple[int, ...]) -> str:
-    skipped = f"{len(seen) - LIST_TAIL} more, then " if len(seen) > LIST_TAIL else ""
-    return f"[{skipped}{' '.join(map(str, seen[-LIST_TAIL:]))}]"
+    skipped = f"{len(seen) - LIST_TAIL_LENGTH} more, then " if len(seen) > LIST_TAIL_LENGTH else ""
+    return f"[{skipped}{' '.join(map(str, seen[-LIST_TAIL_LENGTH:]))}]"
 
 
 class _Writer(NamedTuple):
@@ -182,11 +182,11 @@ def _check_atomic(key: str, entry: Entry, seen: tuple[int, ...], writers: dict[i
         raise Inconsistent(
             "unwritten_element", f"{seen[-1]} was read before it was appended:\n{format_entries([entry, last.entry])}"
         )
-    torn = not last.is_last
+    is_torn = not last.is_last
     for index, element in enumerate(seen):
         previous = writers[element].previous
-        torn = torn or (previous is not None and (index == 0 or seen[index - 1] != previous))
-    if torn:
+        is_torn = is_torn or (previous is not None and (index == 0 or seen[index - 1] != previous))
+    if is_torn:
         raise Inconsistent(
             "intermediate_read",
             f"{key} was read in the middle of a transaction:\n{format_entries([last.entry, entry])}",
@@ -220,15 +220,15 @@ def _check_cycles(
     nodes = [entry for entry in entries if entry.is_ok or id(entry) in observed]
     node_by_id = {id(entry): index for index, entry in enumerate(nodes)}
     graph = Graph(len(nodes), len(nodes))
-    unseen: dict[str, list[int]] = {}
+    unobserved_writers: dict[str, list[int]] = {}
     for index, entry in enumerate(nodes):
         for step in entry.operation.steps:
             if isinstance(step, Append) and step.element not in orders.get(step.key, ()):
-                unseen.setdefault(step.key, []).append(index)
+                unobserved_writers.setdefault(step.key, []).append(index)
     for key, order in orders.items():
         writer_nodes = [node_by_id[id(writers[element].entry)] for element in order]
         # Committed elements that were never observed must follow all observed ones.
-        later_writers = unseen.get(key, ())
+        later_writers = unobserved_writers.get(key, ())
         for earlier, later in pairwise(writer_nodes):
             graph.add(earlier, later, f"ww on {key}")
         for target in later_writers:

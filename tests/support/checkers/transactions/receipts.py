@@ -84,16 +84,16 @@ def _check_sums(issues: Sequence[Entry], initial: int, delta: int) -> None:
         [(entry.called, entry) for entry in acknowledged] + [(entry.returned, entry) for entry in acknowledged],
         key=lambda event: event[0],
     )
-    furthest: Entry | None = None
+    latest_addition: Entry | None = None
     for event, entry in events:
         if event == entry.called:
-            if furthest is not None and (entry.result - furthest.result) * delta < 0:
+            if latest_addition is not None and (entry.result - latest_addition.result) * delta < 0:
                 raise Inconsistent(
                     "number_given_twice",
-                    f"the later addition got the earlier sum:\n{format_entries([furthest, entry])}",
+                    f"the later addition got the earlier sum:\n{format_entries([latest_addition, entry])}",
                 )
-        elif furthest is None or (entry.result - furthest.result) * delta > 0:
-            furthest = entry
+        elif latest_addition is None or (entry.result - latest_addition.result) * delta > 0:
+            latest_addition = entry
 
 
 def _check_reading(entry: Entry, by_receipt: dict[str, Entry], initial: int, delta: int) -> None:

@@ -97,11 +97,11 @@ class AccountStory(Transcript):
         return re.sub(r"\w+", lambda word: self.names.get(word[0], word[0]), str(value)).replace("2030-01-01T", "")
 
     async def _run_jobs(self) -> None:
-        sent = len(self.outbox.mails)
+        sent_count = len(self.outbox.mails)
         for record in (await self._store.range(prefix=jobs.queue_of(Service.USERS).jobs_prefix)).records:
             run = create_job_run(self._store, Service.USERS, record)
             await (self.users.erasure.forget_activity if run.job.kind == FORGET_KIND else self._email_jobs.handle)(run)
-        for message in self.outbox.mails[sent:]:
+        for message in self.outbox.mails[sent_count:]:
             self.effect("mail:", message.kind, "to", message.to)
 
     async def _ttl(self, lease: int) -> str:
@@ -111,19 +111,19 @@ class AccountStory(Transcript):
 
     async def _record_changes(self) -> None:
         snapshot = await self._store.range(b"", b"", reverse=True)
-        written = [record for record in snapshot.records if record.mod_revision > self._revision]
+        changed_records = [record for record in snapshot.records if record.mod_revision > self._revision]
         self._revision = snapshot.revision
-        for record in written:
+        for record in changed_records:
             if record.key.startswith(entries_prefix(Service.USERS)):
                 origin = await self._store.get(
                     record.key.replace(entries_prefix(Service.USERS), origins_prefix(Service.USERS))
                 )
                 entry = msgspec.structs.asdict(decode_entry(record.value)) | {"id": "", "at_ms": 0, "origin_hash": ""}
                 if origin is not None:
-                    personal = personal_data(self._store, Service.USERS)
-                    entry |= msgspec.structs.asdict(await personal.decode(EntryOrigin, origin.value))
+                    personal_codec = personal_data(self._store, Service.USERS)
+                    entry |= msgspec.structs.asdict(await personal_codec.decode(EntryOrigin, origin.value))
                 self.effect("audit log:", changed_fields({}, entry))
-        leases = {(record.key.split(b"/")[1].decode(), record.lease) for record in written if record.lease}
+        leases = {(record.key.split(b"/")[1].decode(), record.lease) for record in changed_records if record.lease}
         lifetimes = {f"{kind} {await self._ttl(lease)}" for kind, lease in leases}
         if lifetimes:
             self.effect("kept:", ", ".join(sorted(lifetimes)))

@@ -145,8 +145,8 @@ class OrderStory(Transcript):
         self.action("worker:", job, options or "", f"(at {self.now_ms})")
         kind, subject = job.split()
         put, store = jobs.put(Service.ORDERS, kind, subject, **{"due_ms": 1, **options}), cast(Any, self.store)
-        older = [key for key in store.records if key.endswith(f"/{kind}/{subject}".encode())]
-        store.write([kvstore.Delete(key) for key in older])
+        old_job_keys = [key for key in store.records if key.endswith(f"/{kind}/{subject}".encode())]
+        store.write([kvstore.Delete(key) for key in old_job_keys])
         before = self._order(), dict(store.records)
         store.write([put])
         run = create_job_run(store, Service.ORDERS, store.records[put.key])

@@ -44,7 +44,7 @@ class RaffleWorkload:
         self._prefix = prefix
         self._numbers = itertools.count(1)
         self._raffles: list[str] = []
-        self._operations = 0  # in the current raffle
+        self._operation_count = 0  # in the current raffle
 
     async def set_up(self, kv: Client) -> None:
         with self._gateways.for_client(kv).connected() as redis:
@@ -56,16 +56,16 @@ class RaffleWorkload:
         return await redis.run((b"EVAL", CREATE_SCRIPT, b"2", *self._keys(name)[:2], *sorted(TICKETS)))
 
     async def _start_next(self, redis: RedisClient) -> None:
-        self._operations = 0
+        self._operation_count = 0
         name = f"r{next(self._numbers)}"
         if not find_failure(await self._create(redis, name)):
             self._raffles.append(name)
 
     async def step(self, kv: Client, worker: int, rng: Random) -> None:
         name, roll = self._raffles[-1], rng.random()
-        self._operations += 1
+        self._operation_count += 1
         with self._gateways.for_client(kv).connected() as redis:
-            if self._operations > OPERATIONS_PER_RAFFLE:
+            if self._operation_count > OPERATIONS_PER_RAFFLE:
                 await self._start_next(redis)
             elif roll < 0.7:
                 await self._draw(redis, worker, name)

@@ -19,34 +19,34 @@ from tests.support.workloads.base import ATTEMPTS
 
 # Prefixes of the gateway's errors for commands that definitely did not run, and for those whose outcome is unknown (see
 # `kvstore/redis/gateway/cluster/store.py`).
-_FAILED, _UNKNOWN = ("LOADING ", "ERR not run"), "ERR outcome unknown"
+_FAILED_PREFIXES, _UNKNOWN_PREFIX = ("LOADING ", "ERR not run"), "ERR outcome unknown"
 # If a fault hides every node's disk, the nodes start a new, empty cluster. The client rejects it, so nothing runs.
-_OTHER_CLUSTER = "[wrong_cluster]"
+_WRONG_CLUSTER_SUFFIX = "[wrong_cluster]"
 # Short stalls let a script's keys change or expire. The longest one outlasts the script's turn.
-_STALLS_S = (0.01, 0.04, 0.04, 0.04, 0.1, 1.2)
+_STALL_DURATIONS_S = (0.01, 0.04, 0.04, 0.04, 0.1, 1.2)
 
 
 class _StallingSandbox(InProcessSandbox):
     """A sandbox that stalls scripts between their reads and their commit, with the given probability."""
 
-    def __init__(self, rng: Random, share: float) -> None:
+    def __init__(self, rng: Random, probability: float) -> None:
         super().__init__()
         self._rng = rng
-        self._share = share
+        self._probability = probability
 
     async def run(self, task: Task, answer: QueryHandler, limit_s: float) -> Outcome:
         outcome = await super().run(task, answer, limit_s)
-        if self._rng.random() < self._share:
-            await asyncio.sleep(self._rng.choice(_STALLS_S))
+        if self._rng.random() < self._probability:
+            await asyncio.sleep(self._rng.choice(_STALL_DURATIONS_S))
         return outcome
 
 
 class Gateways:
     """A separate gateway for each store client, as if each were its own process."""
 
-    def __init__(self, rng: Random, stall_share: float) -> None:
+    def __init__(self, rng: Random, stall_probability: float) -> None:
         self._rng = rng
-        self._sandbox = partial(_StallingSandbox, rng, stall_share)
+        self._sandbox = partial(_StallingSandbox, rng, stall_probability)
         self._by_client: dict[tuple[Client, int], InProcessGateway] = {}
 
     def for_client(self, kv: Client, number: int = 0) -> InProcessGateway:
@@ -66,7 +66,7 @@ def find_failure(replies: list[Any]) -> str:
     for reply in replies:
         if isinstance(reply, hiredis.ReplyError):
             text = str(reply)
-            if not text.startswith((*_FAILED, _UNKNOWN)) and not text.endswith(_OTHER_CLUSTER):
+            if not text.startswith((*_FAILED_PREFIXES, _UNKNOWN_PREFIX)) and not text.endswith(_WRONG_CLUSTER_SUFFIX):
                 raise UnexpectedReply(text)
             return text
         if isinstance(reply, list) and (text := find_failure(reply)):
@@ -80,7 +80,9 @@ async def try_commands(entry: Entry, call: Awaitable[list[Any]]) -> list[Any] | 
     failure = find_failure(replies)
     if not failure:
         return replies
-    if failure.startswith(_FAILED) or (failure.endswith(_OTHER_CLUSTER) and not failure.startswith(_UNKNOWN)):
+    if failure.startswith(_FAILED_PREFIXES) or (
+        failure.endswith(_WRONG_CLUSTER_SUFFIX) and not failure.startswith(_UNKNOWN_PREFIX)
+    ):
         entry.failed("loading")
     else:
         entry.unknown("outcome unknown")

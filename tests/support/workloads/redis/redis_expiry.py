@@ -74,7 +74,7 @@ class RedisExpiryWorkload:
 
     async def finish(self, kv: Client) -> None:
         """Expire all keys, run the cleanup to completion, and read the remaining records."""
-        gateway, until_s = self._gateways.for_client(kv), self.history.now_s() + CLEANUP_TIMEOUT_S
+        gateway, deadline = self._gateways.for_client(kv), self.history.now_s() + CLEANUP_TIMEOUT_S
         with gateway.connected() as redis:
             expire = [(b"PEXPIRE", self._prefix + b"%d" % number, b"50") for number in range(_KEY_COUNT)]
             await retry(lambda: redis.run(*expire))
@@ -85,7 +85,7 @@ class RedisExpiryWorkload:
             except _CLEANUP_ERRORS as error:
                 raise UnexpectedReply(f"cleanup failed: {error}") from error
             self._records = {record.key: record.value async for record in kv.scan(prefix=REDIS_ROOT)}
-            if not leftovers(self._records, REDIS_ROOT) or self.history.now_s() > until_s:
+            if not leftovers(self._records, REDIS_ROOT) or self.history.now_s() > deadline:
                 return
             await asyncio.sleep(0.1)
 

@@ -43,7 +43,7 @@ _READS: tuple[Command, ...] = (
     (b"ZRANGE", b"z", b"0", b"-1", b"WITHSCORES"),
 )
 # At the end, each waiter blocks on a list that receives an element after a different multiple of this delay.
-_STAGGER_S, _WAITERS = 0.0005, 20
+_PUSH_DELAY_STEP_S, _WAITER_COUNT = 0.0005, 20
 BLPOP_TIMEOUT_S = 8
 
 
@@ -69,9 +69,9 @@ class RedisKeysWorkload:
         self._prefix = prefix
         self._values = itertools.count(1)
         self._groups = [_Group(f"g{number}") for number in range(1, hot + 1)]
-        self._hot = list(self._groups)
+        self._active_groups = list(self._groups)
         self._missed_wakeup = ""
-        self._observed: set[InProcessGateway] = set()
+        self._patched_gateways: set[InProcessGateway] = set()
         self._compensations: list[model.Block] = []
 
     async def set_up(self, kv: Client) -> None:
@@ -79,12 +79,12 @@ class RedisKeysWorkload:
 
     async def step(self, kv: Client, worker: int, rng: Random) -> None:
         gateway = self._gateways.for_client(kv)
-        self._observe(gateway)
-        index = rng.randrange(len(self._hot))
-        if self._hot[index].is_exhausted:
-            self._hot[index] = _Group(f"g{len(self._groups) + 1}")
-            self._groups.append(self._hot[index])
-        group = self._hot[index]
+        self._record_compensations(gateway)
+        index = rng.randrange(len(self._active_groups))
+        if self._active_groups[index].is_exhausted:
+            self._active_groups[index] = _Group(f"g{len(self._groups) + 1}")
+            self._groups.append(self._active_groups[index])
+        group = self._active_groups[index]
         if not group.entries:
             with gateway.connected() as redis:
                 # If these members exceed the inline limit, both keys get tables in the same transaction.
@@ -111,14 +111,14 @@ class RedisKeysWorkload:
             actions = [self._step] * rng.randint(1, CONCURRENCY_MAX)
         await gather_all(map(run_action, actions))
 
-    def _observe(self, gateway: InProcessGateway) -> None:
+    def _record_compensations(self, gateway: InProcessGateway) -> None:
         """Record the gateway's compensating pushes as operations with an unknown outcome.
 
         The gateway pushes an element back if a BLPOP with an unknown outcome turns out to have popped it.
         """
-        if gateway in self._observed:
+        if gateway in self._patched_gateways:
             return
-        self._observed.add(gateway)
+        self._patched_gateways.add(gateway)
         run = gateway.backend.default_store.run
 
         def recording_run(block: model.Block, *args: Any, **options: Any) -> None:
@@ -170,16 +170,16 @@ class RedisKeysWorkload:
                 entry = self._begin(-1, group, _READS)
                 (replies,) = await retry(lambda group=group: self._send(redis, group, _READS))  # type: ignore[misc]
                 entry.ok(_normalise_replies(_READS, replies))
-        await asyncio.gather(*(self._check_blpop_wakes(gateway, number) for number in range(_WAITERS)))
+        await asyncio.gather(*(self._check_blpop_wakes(gateway, number) for number in range(_WAITER_COUNT)))
 
     async def _check_blpop_wakes(self, gateway: InProcessGateway, number: int) -> None:
         """Check that a blocked BLPOP receives an element pushed shortly afterwards."""
         key = self._prefix + b"last%d" % number
         with gateway.connected() as redis, gateway.connected() as other:
-            waiting = asyncio.ensure_future(redis.run((b"BLPOP", key, b"%d" % BLPOP_TIMEOUT_S)))
-            await asyncio.sleep(_STAGGER_S * number)
+            blpop_task = asyncio.ensure_future(redis.run((b"BLPOP", key, b"%d" % BLPOP_TIMEOUT_S)))
+            await asyncio.sleep(_PUSH_DELAY_STEP_S * number)
             await retry(lambda: other.run((b"RPUSH", key, b"element")))
-            if (replies := await waiting) != [[key, b"element"]]:
+            if (replies := await blpop_task) != [[key, b"element"]]:
                 self._missed_wakeup = (
                     f"BLPOP did not receive an available element within {BLPOP_TIMEOUT_S} s: {replies!r}"
                 )

@@ -25,7 +25,7 @@ TTLS_S = (0.2, 0.5, 2.0)
 _POLLS_MAX, _POLLS_AFTER_EXPIRY, _POLL_INTERVAL_S = 25, 4, 0.01
 _LEAD_TIME_S = 0.02
 # Other workers join the polling if the lock expires within this time.
-_JOIN_S = 0.5
+_JOIN_WINDOW_S = 0.5
 
 ACQUIRE = b"return redis.call('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2])"
 RELEASE = b"if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0"
@@ -55,7 +55,7 @@ class RedisLockWorkload:
             self._operation_counts[self._locks[index]] = 0
         lock = self._locks[index]
         with self._gateways.for_client(kv).connected() as redis:
-            if 0.0 < self._expires_at_s.get(lock, 0.0) - self.history.now_s() < _JOIN_S:
+            if 0.0 < self._expires_at_s.get(lock, 0.0) - self.history.now_s() < _JOIN_WINDOW_S:
                 await self._poll_through_expiry(redis, worker, lock)
                 return
             if rng.random() < 0.2:
@@ -74,8 +74,10 @@ class RedisLockWorkload:
                 await self._change(redis, worker, Release(lock, token))
             elif roll < 0.6:
                 await asyncio.sleep(renewed_at_s + ttl_s - _LEAD_TIME_S / 2 - self.history.now_s())
-                late = Extend(lock, token, min(TTLS_S), self.history.now_s())
-                await gather_all([self._change(redis, worker, late), self._observe_after_write(kv, worker, lock)])
+                late_extend = Extend(lock, token, min(TTLS_S), self.history.now_s())
+                await gather_all(
+                    [self._change(redis, worker, late_extend), self._observe_after_write(kv, worker, lock)]
+                )
             else:
                 self._expires_at_s[lock] = renewed_at_s + ttl_s
                 await self._poll_through_expiry(redis, worker, lock)

@@ -56,7 +56,7 @@ class AppendWorkload:
         self._names = itertools.count(1)
         self._all_lists: list[str] = []
         self._last_seen: dict[str, _ListState] = {}
-        self._hot = [self._new_list() for _ in range(hot_lists)]
+        self._active_lists = [self._new_list() for _ in range(hot_lists)]
 
     def _new_list(self) -> str:
         name = f"l{next(self._names)}"
@@ -71,14 +71,14 @@ class AppendWorkload:
         await run_step_or_burst(lambda: self._step(kv, worker, rng), rng)
 
     async def _step(self, kv: Client, worker: int, rng: Random) -> None:
-        lists = rng.sample(self._hot, rng.randint(1, min(3, len(self._hot))))
+        lists = rng.sample(self._active_lists, rng.randint(1, min(3, len(self._active_lists))))
         if rng.random() < 0.5:
             await self._single_txn(kv, worker, rng, lists)
         else:
-            await self._optimistic(kv, worker, rng, lists)
-        for index, name in enumerate(self._hot):
+            await self._optimistic_txn(kv, worker, rng, lists)
+        for index, name in enumerate(self._active_lists):
             if len(self._last_seen[name].elements) >= ELEMENTS_PER_LIST:
-                self._hot[index] = self._new_list()
+                self._active_lists[index] = self._new_list()
 
     async def finish(self, kv: Client) -> None:
         async def read_all() -> None:
@@ -144,7 +144,7 @@ class AppendWorkload:
 
     # --- optimistic transactions --------------------------------------------------------------------------------------
 
-    async def _optimistic(self, kv: Client, worker: int, rng: Random, lists: list[str]) -> None:
+    async def _optimistic_txn(self, kv: Client, worker: int, rng: Random, lists: list[str]) -> None:
         is_read_only = rng.random() < 0.25
         steps: list[Append | Read] = []
         for name in lists:

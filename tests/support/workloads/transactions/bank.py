@@ -35,7 +35,7 @@ INITIAL_BALANCE = 50
 AMOUNT_MAX = 30
 ATTEMPTS = 4
 # Reads during the run include the ledger only up to this size, beyond which it would dominate the traffic.
-LEDGER_MAX = 300
+LEDGER_ENTRIES_MAX = 300
 
 
 class BankWorkload:
@@ -47,7 +47,7 @@ class BankWorkload:
         self._prefix = prefix
         self._initial = {f"a{number}": INITIAL_BALANCE for number in range(1, accounts + 1)}
         self._names = list(self._initial)
-        self._transfers = 0
+        self._transfer_count = 0
 
     async def set_up(self, kv: Client) -> None:
         puts = [Put(self._account_key(name), b"%d" % amount) for name, amount in self._initial.items()]
@@ -60,13 +60,13 @@ class BankWorkload:
         roll = rng.random()
         if roll < 0.65:
             source, target = rng.sample(self._names, 2)
-            self._transfers += 1
-            transfer = Transfer(f"t{self._transfers}", source, target, rng.randint(1, AMOUNT_MAX))
+            self._transfer_count += 1
+            transfer = Transfer(f"t{self._transfer_count}", source, target, rng.randint(1, AMOUNT_MAX))
             entry = self.history.begin(worker, transfer)
             if roll < 0.25:
                 await self._transfer_blind(kv, entry, transfer, rng)
             elif roll < 0.35:
-                await self._transfer_compared(kv, entry, transfer)
+                await self._transfer_with_compare(kv, entry, transfer)
             else:
                 await self._transfer_optimistic(kv, entry, transfer)
         elif roll < 0.80:
@@ -112,7 +112,7 @@ class BankWorkload:
         if isinstance(result, TxnResult):
             entry.ok(revision=result.revision, changed=True)
 
-    async def _transfer_compared(self, kv: Client, entry: Entry, transfer: Transfer) -> None:
+    async def _transfer_with_compare(self, kv: Client, entry: Entry, transfer: Transfer) -> None:
         compare = [Compare(self._account_key(transfer.source), Target.NUMBER, Relation.GREATER, transfer.amount - 1)]
         success: list[Operation] = [
             Put(self._ledger_key(transfer.id), transfer.text()),
@@ -155,7 +155,7 @@ class BankWorkload:
     # --- reads --------------------------------------------------------------------------------------------------------
 
     async def _read_range(self, kv: Client, worker: int, *, with_ledger: bool, is_local: bool) -> None:
-        with_ledger = with_ledger and self._transfers < LEDGER_MAX
+        with_ledger = with_ledger and self._transfer_count < LEDGER_ENTRIES_MAX
         entry = self.history.begin(worker, ReadAccounts(with_ledger, is_local, "range"))
         prefix = self._prefix if with_ledger else self._account_key("")
         level = "local" if is_local else "linearizable"

@@ -27,12 +27,12 @@ class CounterWorkload:
         self.history = history.part(self.name)
         self._receipts = Receipts(self.history, timeout_s, prefix)
         self._numbers = itertools.count(1)
-        self._issued: dict[str, int] = {}
-        self._hot = [self._new_counter() for _ in range(hot)]
+        self._receipt_counts: dict[str, int] = {}
+        self._active_counters = [self._new_counter() for _ in range(hot)]
 
     def _new_counter(self) -> str:
         name = f"c{next(self._numbers)}"
-        self._issued[name] = 0
+        self._receipt_counts[name] = 0
         return name
 
     async def set_up(self, kv: Client) -> None:
@@ -42,15 +42,15 @@ class CounterWorkload:
         await run_step_or_burst(lambda: self._step(kv, worker, rng), rng)
 
     async def _step(self, kv: Client, worker: int, rng: Random) -> None:
-        index = rng.randrange(len(self._hot))
-        name = self._hot[index]
+        index = rng.randrange(len(self._active_counters))
+        name = self._active_counters[index]
         roll = rng.random()
         if roll >= 0.8:
             await self._receipts.read(kv, worker, name, is_local=roll >= 0.9)
             return
-        self._issued[name] += 1
-        if self._issued[name] == RECEIPTS_PER_COUNTER:
-            self._hot[index] = self._new_counter()
+        self._receipt_counts[name] += 1
+        if self._receipt_counts[name] == RECEIPTS_PER_COUNTER:
+            self._active_counters[index] = self._new_counter()
         if roll < 0.2:
             await self._receipts.issue_counted(kv, worker, name)
             return
@@ -60,10 +60,10 @@ class CounterWorkload:
         )
 
     async def finish(self, kv: Client) -> None:
-        for name in self._issued:
+        for name in self._receipt_counts:
             await self._receipts.final_read(kv, name)
 
     def check(self) -> None:
         check_revisions(self.history.root.entries)
-        for name in self._issued:
+        for name in self._receipt_counts:
             check_receipts(self._receipts.entries(name), 0, 1)

@@ -85,12 +85,12 @@ class QueueWorkload:
 
         async def body(txn: Transaction) -> str:
             last_txn[:] = [txn]
-            waiting = self._key(queue, "waiting", "")
-            page = await txn.range(prefix=waiting, limit=1, reverse=newest)
+            waiting_prefix = self._key(queue, "waiting", "")
+            page = await txn.range(prefix=waiting_prefix, limit=1, reverse=newest)
             if not page.records:
                 return ""
             key = page.records[0].key
-            job = key[len(waiting) :].decode()
+            job = key[len(waiting_prefix) :].decode()
             txn.delete(key)
             txn.put(self._key(queue, "done", job), taker.encode())
             return job

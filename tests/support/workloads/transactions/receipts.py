@@ -50,17 +50,19 @@ class Receipts:
         put = Put(self._receipt_key(name, receipt), receipt.encode())
         entry = self.history.begin(worker, Issue(name, receipt))
         operations: tuple[Put | Add, ...] = (put, add) if receipt_first else (add, put)
-        call = self._optimistic(kv, operations) if optimistic else kv.txn(success=operations, timeout=self.timeout_s)
+        call = (
+            self._optimistic_txn(kv, operations) if optimistic else kv.txn(success=operations, timeout=self.timeout_s)
+        )
         result = await try_call(entry, call, expected_codes)
         if isinstance(result, Refused):
             return entry, result
         if result is not None:
-            added = result.results[operations.index(add)]
-            assert isinstance(added, AddResult)
-            entry.ok(added.value, revision=result.revision, changed=True)
+            add_result = result.results[operations.index(add)]
+            assert isinstance(add_result, AddResult)
+            entry.ok(add_result.value, revision=result.revision, changed=True)
         return entry, None
 
-    async def _optimistic(self, kv: Client, operations: Sequence[Put | Add]) -> TxnResult:
+    async def _optimistic_txn(self, kv: Client, operations: Sequence[Put | Add]) -> TxnResult:
         async with kv.transaction(timeout=self.timeout_s) as txn:
             for operation in operations:
                 if isinstance(operation, Add):

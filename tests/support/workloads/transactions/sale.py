@@ -27,7 +27,7 @@ class SaleWorkload:
         self.history = history.part(self.name)
         self._receipts = Receipts(self.history, timeout_s, prefix)
         self._products = [f"p{number}" for number in range(1, products + 1)]
-        self._orders = 0
+        self._order_count = 0
 
     async def set_up(self, kv: Client) -> None:
         puts = [Put(self._receipts.number_key(product), b"%d" % STOCK) for product in self._products]
@@ -37,12 +37,12 @@ class SaleWorkload:
         await run_step_or_burst(lambda: self._step(kv, worker, rng), rng)
 
     async def _step(self, kv: Client, worker: int, rng: Random) -> None:
-        product = self._products[min(self._orders // ORDERS_PER_PRODUCT, len(self._products) - 1)]
+        product = self._products[min(self._order_count // ORDERS_PER_PRODUCT, len(self._products) - 1)]
         roll = rng.random()
         if roll >= 0.75:
             await self._receipts.read(kv, worker, product, is_local=roll >= 0.87)
             return
-        self._orders += 1
+        self._order_count += 1
         decrement = Add(self._receipts.number_key(product), -1, min=0)
         entry, rejection = await self._receipts.issue(
             kv,
