@@ -33,7 +33,7 @@ OWNER = "owner@example.com"
 
 
 class GuideReader(Person):
-    """A user restricted to the buttons and links named in the guide.
+    """A user who follows the guide. Buttons and links pressed by exact name must appear in it.
 
     `snapshots` maps each kind of page visited to its latest HTML.
     """

@@ -228,7 +228,7 @@ def test_variants_of_every_example_postal_code_are_normalised() -> None:
                     continue
                 stored = stored_code(country, example, region)
                 assert re.sub("[ -]", "", stored) == compact
-                assert stored == example or compact == example, "normalisation may only add a missing separator"
+                assert stored == example or compact == example, "normalisation should only add a missing separator"
                 variants = [compact.lower(), example.translate(to_full_width), f" 〒{example} ", f"{country}-{example}"]
                 variants += [
                     compact[:index] + separator + compact[index:]

@@ -61,13 +61,13 @@ async def test_erasure_keeps_orders_but_deletes_addresses_and_carts(paid: PaidSh
         current = await paid.get(f"/v1/orders/{order['id']}/details", paid.staff)
         return current["ship_to"] is None
 
-    await until(is_address_deleted, PATIENCE_S, "the address is deleted", poll_s=0.02)
+    await until(is_address_deleted, PATIENCE_S, "the address to be deleted", poll_s=0.02)
     assert (await paid.get(f"/v1/orders/{order['id']}"))["total"] == 1250
 
     async def is_cart_deleted() -> bool:
         return (await paid.shop.orders.get(f"/v1/carts/{cart['id']}", headers=paid.buyer.headers)).status == 404
 
-    await until(is_cart_deleted, PATIENCE_S, "the cart is deleted", poll_s=0.02)
+    await until(is_cart_deleted, PATIENCE_S, "the cart to be deleted", poll_s=0.02)
     assert (await paid.shop.store.range(prefix=b"orders/user-carts/")).records == ()
     assert (await paid.shop.store.range(prefix=b"orders/user-active-carts/")).records == ()
 

@@ -69,7 +69,7 @@ async def run_erasure(paid: PaidShop, by_ms: int | None = None, user_id: int = 0
     async def is_done() -> bool:
         return await paid.shop.store.get(job.key) is None
 
-    await until(is_done, PATIENCE_S, "the erasure job finishes", poll_s=0.02)
+    await until(is_done, PATIENCE_S, "the erasure job to finish", poll_s=0.02)
     return by_ms
 
 
@@ -320,7 +320,7 @@ async def test_erasure_returns_its_deadlines_and_schedules_the_job(store: kvstor
         async def is_marked() -> bool:
             return (await stored_order(paid, order)).forget_by_ms == by_ms
 
-        await until(is_marked, PATIENCE_S, "the order is marked for erasure", poll_s=0.02)
+        await until(is_marked, PATIENCE_S, "the order to be marked for erasure", poll_s=0.02)
         assert await has_address(paid, order)
         await paid.post_ok(paid.staff, f"{order_path(order)}/shipments", parcel())
         await paid.post_ok(paid.staff, f"{order_path(order)}/shipments/1/deliver")

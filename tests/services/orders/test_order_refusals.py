@@ -66,7 +66,7 @@ def test_order_can_only_be_paid_before_it_expires(rules: OrderRules) -> None:
 
 
 def test_refunds_are_limited_in_number_and_amount(rules: OrderRules) -> None:
-    """`OrderRules` lowers the limit to three refunds. The amount paid is 9."""
+    """`OrderRules` lowers the limit to three grants. The amount paid is 9."""
     rules.set_up([3], [3], CaptureMode.AUTOMATIC, 2)
 
     def refund(amount: int) -> str:

@@ -29,7 +29,7 @@ ACTORS: Final = 8
 ACTIONS_EACH: Final = 80
 ROUNDS_MAX: Final = 5
 PAY_WITHIN_S: Final = 1.0  # short enough that some orders expire mid-test
-THINK_S: Final = 0.04  # think time, so that workers usually outpace users
+THINK_S: Final = 0.04  # lets the workers usually keep up with the actors
 SKUS: Final = ("cup", "pot", "tin")
 TOKENS: Final = (
     *["tok_ok"] * 6, "tok_requires_action", "tok_requires_action", "tok_pending", "tok_pending_declined",
@@ -244,6 +244,6 @@ async def _drain_jobs(store: kvstore.Client, paid: PaidShop) -> None:
 
     await control_sandbox("PUT", "/control/failures")
     try:
-        await until(is_drained, PATIENCE_S, "all jobs are done", poll_s=0.1)
+        await until(is_drained, PATIENCE_S, "all jobs to finish", poll_s=0.1)
     except AssertionError as error:
         raise AssertionError(f"{error}: {remaining}") from None

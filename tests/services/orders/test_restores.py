@@ -120,7 +120,7 @@ async def test_nothing_ships_or_expires_until_an_admin_confirms_the_restore(tmp_
         async def no_job_is_due() -> bool:
             return not (await paid.get("/v1/due-jobs", admin))["count"]
 
-        await until(no_job_is_due, PATIENCE_S, "all due jobs finish", poll_s=0.02)
+        await until(no_job_is_due, PATIENCE_S, "all due jobs to finish", poll_s=0.02)
         remaining_jobs = (await store.range(prefix=jobs.queue_of(Service.ORDERS, "expire").jobs_prefix)).records
         expiries = [job for job in remaining_jobs if b"expire" in job.key and b"%d" % transfer["id"] in job.key]
         assert len(expiries) == 2, "expected the original expiry job and the postponed one"
@@ -187,10 +187,10 @@ async def test_webhook_for_unknown_payment_lists_it_until_refunded(paid: PaidSho
     charge = result["charge"]["id"]
     event = WebhookEvent("late", "charge.captured", "77:1:authorise", charge, now_ms(), News.RESULT)
     await Inbox(paid.shop.store).receive("sandbox", event)
-    await until(lambda: is_listed([77]), PATIENCE_S, "the payment in the list", poll_s=0.02)
+    await until(lambda: is_listed([77]), PATIENCE_S, "the unknown payment to be listed", poll_s=0.02)
     assert "unknown_payment" in str(await paid.get("/v1/shop/alarms", paid.staff))
     await post_to_provider(f"/v1/charges/{charge}/refunds", "at-the-desk")
-    await until(lambda: is_listed([]), PATIENCE_S, "an empty list", poll_s=0.02)
+    await until(lambda: is_listed([]), PATIENCE_S, "no unknown payments", poll_s=0.02)
 
 
 async def test_revoked_guest_link_stays_invalid_and_is_replaced_after_restore(
@@ -279,7 +279,7 @@ async def test_mistyped_email_revived_by_restore_receives_no_link(
         await paid.post_ok(paid.staff, f"{kept_path}/email", {"email": "kept@example.com"})
         await store.backup(tmp_path / "backup")
         await paid.post_ok(paid.staff, f"{path}/email", {"email": "right@example.com"})
-        await until(is_reported, PATIENCE_S, "the reports", poll_s=0.02)
+        await until(is_reported, PATIENCE_S, "the email corrections to be reported", poll_s=0.02)
         await sync_erased_list(store, erasure_list)
 
     async with embedded_store(await restore_backup(tmp_path / "backup")) as store:

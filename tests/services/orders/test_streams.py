@@ -71,7 +71,7 @@ async def test_stream_ends_soon_after_client_disconnects(paid: PaidShop) -> None
     async def has_ended() -> bool:
         return state.streams == 0
 
-    await until(has_ended, HEARTBEAT_INTERVAL_S / 3, "the stream ends", poll_s=0.01)
+    await until(has_ended, HEARTBEAT_INTERVAL_S / 3, "the stream to end", poll_s=0.01)
     assert state.in_flight == 0
 
 
@@ -92,7 +92,7 @@ async def test_streams_have_a_separate_per_caller_limit(paid: PaidShop, monkeypa
     async def has_ended() -> bool:
         return state.streams <= 1
 
-    await until(has_ended, HEARTBEAT_INTERVAL_S / 3, "the streams end", poll_s=0.01)
+    await until(has_ended, HEARTBEAT_INTERVAL_S / 3, "the streams to end", poll_s=0.01)
     assert (await orders.get(stream_url(order), headers=paid.buyer.headers)).status == 200
 
 

@@ -1,4 +1,4 @@
-"""Responses to stock changes and rejected orders, compared with the expected output in `transcripts/`."""
+"""Compare the responses to stock changes and rejected orders with a recorded transcript."""
 
 from __future__ import annotations
 

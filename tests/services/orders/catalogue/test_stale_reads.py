@@ -44,7 +44,7 @@ async def test_only_anonymous_reads_survive_quorum_loss_for_one_second(
             assert await statuses() == {200}
             assert await statuses(staff.headers) == await statuses(customer.headers) == {503}
             assert await quote_status(5) == 200
-            assert await quote_status(6) == 503, "a shortage must be confirmed by a quorum"
+            assert await quote_status(6) == 503, "an out-of-stock quote should require a quorum"
             assert (await get("/v1/products/cup/stock")).status == 503
             clock.monotonic = lambda: 100.0 + records.STALENESS_MAX_S
             assert await statuses() == {await quote_status(1)} == {503}

@@ -149,4 +149,7 @@ async def test_exactly_the_available_units_of_a_hot_product_are_sold(tmp_path: P
         assert len(index) == STOCK
         stored_statuses = [json.loads(record.value)["status"] async for record in store.scan(prefix=b"orders/idem/")]
         assert stored_statuses.count(201) == STOCK + 1  # plus the stock adjustment
-        print(f"resent {sale.resent}, replayed {sale.replayed}, at the kill {placed_at_kill}, {dict(sale.errors)}")
+        print(
+            f"{sale.resent} retries, {sale.replayed} replays, {placed_at_kill} orders before the leader was killed, "
+            f"errors: {dict(sale.errors)}"
+        )

@@ -132,7 +132,7 @@ async def test_failing_or_slow_email_does_not_block_others(
     await append_events(store, order_id, range(count))
     await catch_up(store)
     async with running_worker(store, outbox):
-        await until(others_are_sent, PATIENCE_S, "the other emails are sent", poll_s=0.01)
+        await until(others_are_sent, PATIENCE_S, "the other emails to be sent", poll_s=0.01)
         unblock.set()
         await drain_emails(store, left=2)
     assert sorted(map(version_of, outbox.mails)) == [*range(3, count)]
@@ -160,7 +160,7 @@ async def test_worst_case_kill_sends_a_bounded_number_of_duplicates(
     with monkeypatch.context() as patched:
         patched.setattr(unstable.JobRun, "finish", never_finish)
         async with running_worker(store, outbox):
-            await until(is_stuck, PATIENCE_S, "all sending slots are in use", poll_s=0.01)
+            await until(is_stuck, PATIENCE_S, "the worker to stall", poll_s=0.01)
     async with running_worker(store, outbox), running_worker(store, outbox):
         await drain_emails(store)
     copies = Counter(map(version_of, outbox.mails))

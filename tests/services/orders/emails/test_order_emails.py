@@ -57,7 +57,7 @@ async def drain_emails(store: kvstore.Client, left: int = 0) -> None:
         kinds = [decode_job(record.value).kind for record in waiting.records]
         return newest.records[0].key in cursor.records[0].value and kinds == [EMAIL_JOB] * left
 
-    await until(is_drained, PATIENCE_S, f"{left} emails are left", poll_s=0.01)
+    await until(is_drained, PATIENCE_S, f"exactly {left} queued emails", poll_s=0.01)
 
 
 async def test_pickup_emails_give_the_location_instead_of_delivery_details(
@@ -103,7 +103,7 @@ async def test_shipping_email_is_resent_only_if_tracking_changes(store: kvstore.
         await paid.post_ok(paid.staff, f"{path}/1/tracking", {"tracking": "1Z 99"})
         await drain_emails(store)
     assert (outbox.mails, "1Z 99" in second.text) == ([], True)
-    assert first.id != second.id, "a mail client would discard the correction as a duplicate"
+    assert first.id != second.id, "the corrected email should have a new id, or mail clients will discard it"
 
 
 async def test_guest_is_notified_of_each_step(store: kvstore.Client, tmp_path: Path) -> None:

@@ -109,7 +109,7 @@ def example_order(noun: str, state: Any, source: Any = None) -> FullOrder | None
         return replace(
             PAID, shipments={1: Shipment(1, 1, ShipmentState(state), CUP * 2, "", "", 1, 1, missing=missing)}
         )
-    assert noun == "return", f"add an example of a {noun}"
+    assert noun == "return", f"example_order() has no example for {noun}"
     return replace(
         PAID, returns={1: Return(1, 1, ReturnState(state), CUP * 2, "", 1, 1, received=CUP * (state is source))}
     )
@@ -155,8 +155,8 @@ def test_every_change_notifies_someone_or_is_listed_as_silent() -> None:
             reasons = {event, f"{event} after {source}"} & SILENT.keys()
             used |= reasons
             silent += [] if reasons else [f"{event} after {source}"]
-    assert not silent, "add a notification in rules/notifications.py, or a reason to SILENT"
-    assert used == SILENT.keys(), "remove the unused entries from SILENT"
+    assert not silent, "add a notification in rules/notifications.py, or a reason to SILENT_EVENTS"
+    assert used == SILENT.keys(), "remove the unused entries from SILENT_EVENTS"
 
 
 def test_party_that_must_act_next_is_notified() -> None:

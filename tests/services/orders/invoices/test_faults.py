@@ -97,7 +97,9 @@ async def test_failed_document_blocks_only_its_own_order(paid: PaidShop, monkeyp
         assert not (await audit(store)).violations
     monkeypatch.setattr(issuing, "now_ms", lambda: 2**42)
     await retry_failed_documents(store)
-    assert [row["date"][:4] for row in await export_rows(paid)][1:] == ["2109"] * 2, "must not be backdated"
+    assert [row["date"][:4] for row in await export_rows(paid)][1:] == ["2109"] * 2, (
+        "retried documents should not be backdated"
+    )
     rows = [(row["number"], row["kind"], row["refers_to"]) for row in await export_rows(paid)]
     assert rows == [("000001", "invoice", ""), ("000002", "invoice", ""), ("000003", "credit_note", "000002")]
     assert await attention_codes() == []

@@ -40,7 +40,7 @@ async def _wait_for_attention(paid: PaidShop, order: dict[str, Any], code: str) 
         details = await paid.get(f"/v1/orders/{order['id']}/details", paid.staff)
         return code in details["attention_codes"]
 
-    await until(is_flagged, PATIENCE_S, f"the order needs attention: {code}", poll_s=0.02)
+    await until(is_flagged, PATIENCE_S, f"attention code {code}", poll_s=0.02)
 
 
 async def _assert_audit_clean(paid: PaidShop) -> None:
@@ -355,7 +355,7 @@ async def test_failed_lookup_is_retried_unless_it_is_periodic(paid: PaidShop, is
     async def is_job_done() -> bool:
         return await store.get(enqueue.key) is None
 
-    await until(is_job_done, PATIENCE_S, "the job finishes", poll_s=0.02)
+    await until(is_job_done, PATIENCE_S, "the job to finish", poll_s=0.02)
     await paid.stop_workers()
     remaining = [
         decode_job(record.value).kind
@@ -384,6 +384,6 @@ async def test_repeated_requests_during_provider_outage_leave_one_job(
 
     for _ in range(3):
         await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/payments/1/complete")
-        await until(is_job_done, PATIENCE_S, "the job finishes", poll_s=0.02)
+        await until(is_job_done, PATIENCE_S, "the job to finish", poll_s=0.02)
     await paid.stop_workers()
     assert len((await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records) == 1

@@ -46,7 +46,9 @@ async def test_sale_is_idempotent_and_needs_one_provider_call_and_no_read(paid: 
     paid.start_patient_worker()
     headers = paid.buyer.command_headers()
     with (
-        patch.object(OrderStore, "read", side_effect=AssertionError("the job should already carry the order")),
+        patch.object(
+            OrderStore, "read", side_effect=AssertionError("unexpected read: the job should already contain the order")
+        ),
         patch.object(paid.provider, "authorise", wraps=paid.provider.authorise) as authorise,
         patch.object(paid.provider, "find", wraps=paid.provider.find) as find,
     ):
@@ -88,7 +90,9 @@ async def test_sale_transactions_have_the_documented_size(paid: PaidShop) -> Non
     assert [size[:2] for size in sizes] == [(6, 9), (3, 7)]
     assert sum(size[2] for size in sizes) < 5000
     larger = await transaction_sizes(sale() | {"lines": [{"sku": sku, "quantity": 2} for sku in skus]})
-    assert [size[:2] for size in larger] == [(6 + 22, 9 + 22), (3, 7)], "each extra line adds one operation"
+    assert [size[:2] for size in larger] == [(6 + 22, 9 + 22), (3, 7)], (
+        "each extra line should add one comparison and one operation"
+    )
 
 
 async def test_stock_shows_as_reserved_while_card_payment_is_in_flight(paid: PaidShop) -> None:
@@ -117,7 +121,7 @@ async def test_stock_shows_as_reserved_while_card_payment_is_in_flight(paid: Pai
     before = await check_stock(2, 6, 2)
     paid.start_patient_worker()
     await wait_for_payment(paid, order)
-    assert await check_stock(2, 4, 4) != before, "the ETag must change even though no counter did"
+    assert await check_stock(2, 4, 4) != before, "the ETag should change when reserved stock becomes allocated"
     await check_changes_emit_events(paid.shop.store)
 
 
@@ -227,7 +231,8 @@ async def test_webhook_queues_a_job_only_if_it_may_carry_new_information(paid: P
         return await paid.shop.store.get(inbox_key) != before
 
     with patch(
-        "kvstore.Client.get_many", side_effect=AssertionError("no read is needed: the job gets the same result")
+        "kvstore.Client.get_many",
+        side_effect=AssertionError("this webhook should be dropped without reading the store"),
     ):
         assert not await is_queued("before the answer", unsent, "charge.captured", in_answer=True)
     assert not await is_queued("late, and stored", confirmed, "charge.captured", 60_000, in_answer=True)

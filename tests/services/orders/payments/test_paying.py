@@ -330,7 +330,7 @@ async def test_cancellation_completes_once_staff_settle_the_failed_refund(paid: 
     async def has_failed() -> bool:
         return bool((await paid.get(f"{path}/refunds/1"))["state"] == "failed")
 
-    await until(has_failed, PATIENCE_S, "the refund has failed", poll_s=0.02)
+    await until(has_failed, PATIENCE_S, "the refund to fail", poll_s=0.02)
     assert (await paid.get(path))["state"] == "cancelling"
     await problem(await paid.post(paid.buyer, f"{path}/grants/1/pay", settlement), 403, "forbidden")
     refund = await paid.post_ok(paid.staff, f"{path}/grants/1/pay", settlement)
@@ -353,10 +353,10 @@ async def test_failed_refund_is_retried_rather_than_granted_again(paid: PaidShop
         return bool((await paid.get(f"{path}/grants/1"))["state"] == "open")
 
     await paid.post_ok(paid.staff, f"{path}/refunds", goodwill)
-    await until(is_open, PATIENCE_S, "the refund has failed", poll_s=0.02)
+    await until(is_open, PATIENCE_S, "the refund to fail", poll_s=0.02)
     await problem(await paid.post(paid.staff, f"{path}/refunds", goodwill), 409, "refund_outstanding")
     assert (await paid.post_ok(paid.staff, f"{path}/grants/1/pay", {"via": "provider"}))["number"] == 2
-    await until(is_open, PATIENCE_S, "the retry has failed", poll_s=0.02)
+    await until(is_open, PATIENCE_S, "the retried refund to fail", poll_s=0.02)
     await paid.stop_workers()
     await paid.post_ok(paid.staff, f"{path}/refunds", {**goodwill, "in_addition": True})
     balance = {"paid": 2500, "granted": 2000, "paid_out": 0, "pending": 1000, "owed": 1000, "unassigned": 0}
@@ -419,7 +419,7 @@ async def test_early_expiry_job_does_not_expire_the_order(paid: PaidShop) -> Non
     async def is_job_done() -> bool:
         return await paid.shop.store.get(early_job.key) is None
 
-    await until(is_job_done, PATIENCE_S, "the job is done", poll_s=0.02)
+    await until(is_job_done, PATIENCE_S, "the job to finish", poll_s=0.02)
     assert (await paid.get(f"/v1/orders/{order['id']}"))["state"] == "pending_payment"
     (remaining,) = (await paid.shop.store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
     assert timestamp(decode_job(remaining.value).due_ms) == order["expires_at"]
@@ -439,7 +439,7 @@ async def test_repeated_complete_requests_leave_one_job(paid: PaidShop) -> None:
 
     for _ in range(3):
         await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/payments/1/complete")
-        await until(no_immediate_jobs, PATIENCE_S, "the check is done", poll_s=0.02)
+        await until(no_immediate_jobs, PATIENCE_S, "the payment check to finish", poll_s=0.02)
     assert len(await payment_jobs()) == 1
 
 
@@ -631,7 +631,7 @@ async def test_order_with_rejected_capture_is_flagged_and_can_be_cancelled(paid:
         details = await paid.get(f"{path}/details", paid.staff)
         return bool(details["needs_attention"] == "capture_refused")
 
-    await until(is_rejected, PATIENCE_S, "the capture is rejected", poll_s=0.02)
+    await until(is_rejected, PATIENCE_S, "the capture to be rejected", poll_s=0.02)
     assert (await paid.get(f"{path}/payments/1"))["state"] == "authorised"
     await paid.post_ok(paid.buyer, f"{path}/cancel", {"reason": "no"})
     await paid.wait_for_order(order, state="cancelled")

@@ -245,7 +245,8 @@ async def test_credit_is_reconciled_after_either_store_is_restored(paid: PaidSho
         assert (await ledger.execute(spend)).refusal == "not_enough"
     async with embedded_store(await restore_backup(tmp_path / "orders")) as old_orders:
         assert await reconciled_balance(old_orders, users_store) == (2000, 0)
-    assert await reconciled_balance(orders_store, users_store) == (300, 0)  # undoes the run against stale orders
+    # Reconciling with the current orders reverts the corrections made from the stale backup.
+    assert await reconciled_balance(orders_store, users_store) == (300, 0)
 
 
 async def test_revoking_credit_already_spent_leaves_a_negative_balance(paid: PaidShop) -> None:

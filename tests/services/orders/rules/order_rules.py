@@ -770,7 +770,7 @@ class OrderRules(RuleBasedStateMachine):
             self.run_job(due[0], "authorised", 0, lost=False)
             self.check_audit()
             self.check_bank()
-        assert not self.jobs(), f"jobs remain after running {JOBS_MAX}: {self.jobs()}"
+        assert not self.jobs(), f"the queue is not empty after running {JOBS_MAX} jobs: {self.jobs()}"
 
     def run_to_completion(self) -> None:
         """Poll every payment for unreported changes, drain the job queue, and check the final state."""

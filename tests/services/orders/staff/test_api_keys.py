@@ -171,7 +171,7 @@ async def test_restoring_accounts_disables_keys_created_since_the_backup(shop: S
         keys = [await new_key(shop, admin) for _ in range(3)]
     await publish_user_event(shop, events.ALL_SESSIONS_ENDED, known_until_ms=now - 20, ended_ms=now - 10)
     assert await request_statuses(shop, *keys) == [200, 401, 401], (
-        "old tokens could create keys until the event arrived"
+        "keys created between the backup and the event's arrival should be disabled"
     )
     later = await new_key(shop, await shop.admin())
     await publish_user_event(shop, events.ALL_SESSIONS_ENDED, known_until_ms=now - 20, ended_ms=now - 10)

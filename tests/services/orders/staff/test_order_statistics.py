@@ -49,7 +49,7 @@ async def test_each_event_counts_in_the_interval_when_it_happened(shop: Shop) ->
 
     sold = {"state": OrderState.CONFIRMED, "captured": 5}
     cancelling = {"state": OrderState.CANCELLING, "refunded": 5, "refunds_pending": 5}
-    assert not change(9, {}, sold | {"paid_ms": NOON_MS + 9}), "an ordinary sale needs no movement record"
+    assert not change(9, {}, sold | {"paid_ms": NOON_MS + 9}), "an ordinary sale should not write a movement record"
     for writes in (
         order_at(-2, "completed", captured=5, paid_ms=NOON_MS - 1),
         order_at(-1, "completed", "JPY", captured=5, paid_ms=NOON_MS),

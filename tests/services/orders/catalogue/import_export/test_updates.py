@@ -191,7 +191,8 @@ async def test_shelf_count_includes_unshipped_units_and_applies_once(store: kvst
         (row,) = csv.DictReader(io.StringIO((await export_csv(store)).lstrip("\ufeff")))
         assert await import_count("11") == []
         await paid.post_ok(paid.staff, f"{path}/shipments", {"lines": [{"sku": "cup", "quantity": 1}]})
-        assert await import_count("11") == ["stock_kept"]  # even though the expected 10 are on the shelf again
+        # The export predates the shipment, although the shelf again holds 10 units.
+        assert await import_count("11") == ["stock_kept"]
         assert await paid.shop.on_hand("cup") == 9
 
         row = {"SKU": "cup"}
