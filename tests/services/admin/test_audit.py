@@ -33,7 +33,7 @@ def snapshot() -> Snapshot:
 
 
 @pytest.fixture
-async def damaged(store: kvstore.Client, snapshot: Snapshot) -> DamagedShop:
+async def damaged_shop(store: kvstore.Client, snapshot: Snapshot) -> DamagedShop:
     await snapshot.restore(store)
     return DamagedShop(store, snapshot)
 
@@ -45,21 +45,21 @@ def format_violations(report: Report) -> str:
     )
 
 
-async def test_undamaged_store_has_no_violations(damaged: DamagedShop) -> None:
-    report = await damaged.audit()
+async def test_undamaged_store_has_no_violations(damaged_shop: DamagedShop) -> None:
+    report = await damaged_shop.audit()
     assert report.is_clean, format_violations(report)
-    assert report.checked["orders"] == len(damaged.orders)
-    assert report.checked["charges on the books"] == len(damaged.charges) >= 9
-    assert report.checked["refunds on the books"] == len(damaged.refunds) >= 4
+    assert report.checked["orders"] == len(damaged_shop.orders)
+    assert report.checked["charges on the books"] == len(damaged_shop.charges) >= 9
+    assert report.checked["refunds on the books"] == len(damaged_shop.refunds) >= 4
     assert report.checked["payments"] > report.checked["charges on the books"]  # one payment has not been sent yet
     assert report.books_unsettled == 0
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("code", "inject"), DAMAGES, ids=[f"{code}-{inject.__name__}" for code, inject in DAMAGES])
-async def test_auditor_reports_each_kind_of_damage(damaged: DamagedShop, code: str, inject: Damage) -> None:
-    key = await inject(damaged)
-    report = await damaged.audit()
+async def test_auditor_reports_each_kind_of_damage(damaged_shop: DamagedShop, code: str, inject: Damage) -> None:
+    key = await inject(damaged_shop)
+    report = await damaged_shop.audit()
     assert (code, key) in {(violation.code, violation.key) for violation in report.violations}, format_violations(
         report
     )
@@ -91,56 +91,56 @@ def test_every_check_has_a_damage_case() -> None:
 # --- running an audit -------------------------------------------------------------------------------------------------
 
 
-async def test_report_caps_listed_violations_but_counts_all(damaged: DamagedShop) -> None:
+async def test_report_caps_listed_violations_but_counts_all(damaged_shop: DamagedShop) -> None:
     for number in range(VIOLATIONS_PER_CODE_MAX + 10):
-        await damaged.put(f"orders/order-state/confirmed/{number:016d}", b"")
-    report = await damaged.audit()
+        await damaged_shop.put(f"orders/order-state/confirmed/{number:016d}", b"")
+    report = await damaged_shop.audit()
     assert report.counts == {"state_index": VIOLATIONS_PER_CODE_MAX + 10}
     assert len(report.violations) == VIOLATIONS_PER_CODE_MAX
 
 
-async def test_auditor_reads_at_a_single_revision(damaged: DamagedShop, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_auditor_reads_at_a_single_revision(damaged_shop: DamagedShop, monkeypatch: pytest.MonkeyPatch) -> None:
     """The orders are deleted after the audit starts but before it reads them."""
     read_jobs = run.missing_jobs.read_jobs
 
     async def read_then_delete(view: Any) -> Any:
         jobs = await read_jobs(view)
         for prefix in ("orders/order/", "orders/payment/", "orders/stock/", "orders/units/"):
-            await damaged.delete_all(prefix)
+            await damaged_shop.delete_all(prefix)
         return jobs
 
     monkeypatch.setattr(run.missing_jobs, "read_jobs", read_then_delete)
-    report = await audit(damaged.store)
+    report = await audit(damaged_shop.store)
     assert report.is_clean, format_violations(report)
-    assert report.checked["orders"] == len(damaged.orders)
+    assert report.checked["orders"] == len(damaged_shop.orders)
 
 
-@pytest.mark.parametrize("times", [1, run.ATTEMPTS_MAX])
+@pytest.mark.parametrize("compaction_count", [1, run.ATTEMPTS_MAX])
 async def test_audit_restarts_at_newer_revision_after_compaction(
-    damaged: DamagedShop, monkeypatch: pytest.MonkeyPatch, times: int
+    damaged_shop: DamagedShop, monkeypatch: pytest.MonkeyPatch, compaction_count: int
 ) -> None:
-    read_jobs, runs = run.missing_jobs.read_jobs, 0
+    read_jobs, run_count = run.missing_jobs.read_jobs, 0
 
     async def compact_then_read(view: Any) -> Any:
-        nonlocal runs
-        runs += 1
-        if runs <= times:
-            newest = (await damaged.store.put(b"other", b"")).revision
-            await damaged.store.compact(newest)
+        nonlocal run_count
+        run_count += 1
+        if run_count <= compaction_count:
+            revision = (await damaged_shop.store.put(b"other", b"")).revision
+            await damaged_shop.store.compact(revision)
         return await read_jobs(view)
 
     monkeypatch.setattr(run.missing_jobs, "read_jobs", compact_then_read)
-    if times == run.ATTEMPTS_MAX:
+    if compaction_count == run.ATTEMPTS_MAX:
         with pytest.raises(CannotAudit, match="history"):
-            await audit(damaged.store)
+            await audit(damaged_shop.store)
     else:
-        report = await audit(damaged.store)
-        assert (report.is_clean, report.runs) == (True, times + 1)
+        report = await audit(damaged_shop.store)
+        assert (report.is_clean, report.runs) == (True, compaction_count + 1)
 
 
-async def test_order_that_disagrees_with_provider_is_rechecked(damaged: DamagedShop) -> None:
+async def test_order_that_disagrees_with_provider_is_rechecked(damaged_shop: DamagedShop) -> None:
     """The provider's books may be newer than the audited revision, so only a persistent mismatch is a violation."""
-    payment, order = damaged.part("payment", "in parts"), damaged.order("in parts")
+    payment, order = damaged_shop.part("payment", "in parts"), damaged_shop.order("in parts")
 
     class ChangingBooks(FixedBooks):
         reads = 0
@@ -148,21 +148,21 @@ async def test_order_that_disagrees_with_provider_is_rechecked(damaged: DamagedS
         async def charges(self, after: str = "") -> list[ChargeEntry]:
             self.reads += 1
             if self.reads == 2:  # the first page is being reread
-                await damaged.set(payment, captured=2000)
-                await damaged.set(order, captured=2000)
+                await damaged_shop.set(payment, captured=2000)
+                await damaged_shop.set(order, captured=2000)
                 self._charges[index] = after_capture
             return await super().charges(after)
 
-    index = damaged.charge_index("in parts")
-    entry = damaged.charges[index]
+    index = damaged_shop.charge_index("in parts")
+    entry = damaged_shop.charges[index]
     after_capture = ChargeEntry(entry.key, msgspec.structs.replace(entry.charge, captured=2000))
-    report = await audit(damaged.store, ChangingBooks(damaged.charges, damaged.refunds, page=100))
+    report = await audit(damaged_shop.store, ChangingBooks(damaged_shop.charges, damaged_shop.refunds, page=100))
     assert (report.is_clean, report.books_unsettled) == (True, 0), format_violations(report)
 
 
-async def test_charges_from_other_applications_are_ignored(damaged: DamagedShop) -> None:
-    damaged.charges.append(ChargeEntry("invoice 7", Charge("ch_7", "EUR", 100, 100, 0)))
-    report = await damaged.audit()
+async def test_charges_from_other_applications_are_ignored(damaged_shop: DamagedShop) -> None:
+    damaged_shop.charges.append(ChargeEntry("invoice 7", Charge("ch_7", "EUR", 100, 100, 0)))
+    report = await damaged_shop.audit()
     assert (report.is_clean, report.checked["charges of others"]) == (True, 1)
 
 

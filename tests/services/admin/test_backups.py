@@ -84,7 +84,7 @@ class Machine:
         command = python("kvstore.cli.main", "serve", *options.split())
         with Process(self.path / "node.log", command, directory=self.shop_dir) as node:
             node.wait_for_port(self.port + 10)
-            async with kvstore.connect(self.url) as store, running(self.backup.run()):
+            async with kvstore.connect(self.url) as store, run_in_background(self.backup.run()):
                 await store.get("ready")
                 self.generation = self.backup.generation((await store.status()).cluster_id)
                 yield store
@@ -117,7 +117,7 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machine:
 
 
 @asynccontextmanager
-async def running(coroutine: Coroutine[None, None, None]) -> AsyncIterator[None]:
+async def run_in_background(coroutine: Coroutine[None, None, None]) -> AsyncIterator[None]:
     task = asyncio.create_task(coroutine)
     try:
         yield
@@ -136,12 +136,12 @@ async def test_shop_can_be_restored_twice_with_its_original_keys(machine: Machin
         machine.write(ERASURES, "first\nlater\n")
         machine.write("overlay/static/a.css", "a colour")
         await machine.wait_for_backup()
-    first = machine.generation
+    first_generation = machine.generation
     machine.write(ERASURES, "never saved\n")
 
-    (other := machine.path / "other").mkdir()
-    ensure_keys(other)
-    assert "has no backups for the keys" in machine.restore("--keys", str(other / KEYS_FILE), code=1)
+    (other_shop_dir := machine.path / "other").mkdir()
+    ensure_keys(other_shop_dir)
+    assert "has no backups for the keys" in machine.restore("--keys", str(other_shop_dir / KEYS_FILE), code=1)
     assert "is not a backup-keys file" in machine.restore("--keys", str(shop_dir / SETTINGS), code=1)
     assert "nothing was changed" in machine.restore("--at", "2001-01-01T00:00:00Z", code=1)
     with lock_shop(shop_dir):
@@ -164,11 +164,11 @@ async def test_shop_can_be_restored_twice_with_its_original_keys(machine: Machin
     assert (shop_dir / "overlay/static/a.css").read_text() == "a colour"
     assert read_settings(shop_dir / SETTINGS) == {"BACKUP_DIRECTORY": str(machine.disk)}
 
-    (base,) = first.glob("store/*.base")
+    (base,) = first_generation.glob("store/*.base")
     assert base.read_bytes().startswith(b"age-encryption")
     base.write_bytes(base.read_bytes()[:-1])
     with pytest.raises(kvstore.StartupError, match="base is damaged"):
-        await machine.backup.check(first)
+        await machine.backup.check(first_generation)
 
 
 @pytest.mark.slow
@@ -341,14 +341,14 @@ async def test_server_restore_does_not_read_backups_as_root(
 async def test_damaged_manifest_blocks_neither_backup_nor_restore(machine: Machine) -> None:
     async with machine.run():
         await machine.wait_for_backup()
-    first = machine.generation
-    for path in (first / "store/MANIFEST", *list_archives(first)):
+    first_generation = machine.generation
+    for path in (first_generation / "store/MANIFEST", *list_archives(first_generation)):
         path.write_bytes(b"damaged")
-    (first / "files-2000-01-01.zip.age").mkdir()  # reading it raises OSError, like a bad sector
+    (first_generation / "files-2000-01-01.zip.age").mkdir()  # reading it raises OSError, like a bad sector
     async with machine.run():
-        await until(lambda: is_restorable(first.with_suffix(".1")))
+        await until(lambda: is_restorable(first_generation.with_suffix(".1")))
     machine.write("overlay/style.css", "the newest")
-    assert machine.backup.save_files(first.with_suffix(".2")) == ""  # simulate a crash before the first base
+    assert machine.backup.save_files(first_generation.with_suffix(".2")) == ""  # simulate a crash before the first base
     assert machine.restore().count("skipping a damaged file") >= 3
     assert (machine.shop_dir / "overlay/style.css").read_text() == "the newest"
 
@@ -371,7 +371,10 @@ async def test_failed_verification_is_still_reported_after_restart(
     async with machine.run() as store:
         assert await reports_failure(store)
         monkeypatch.setattr(backup, "_DAMAGE_REPORT_DURATION_S", 0)
-        async with running(machine.backup._verify_periodically(machine.generation)), asyncio.timeout(PATIENCE_S):
+        async with (
+            run_in_background(machine.backup._verify_periodically(machine.generation)),
+            asyncio.timeout(PATIENCE_S),
+        ):
             while await reports_failure(store):
                 pass
 
@@ -397,25 +400,25 @@ async def test_replacement_generations_are_capped_on_a_failing_disk(
     for _ in range(3):
         with pytest.raises(OSError):
             await machine.backup._verify_periodically(machine.backup.generation("cluster"))
-    async with running(machine.backup._verify_periodically(machine.backup.generation("cluster"))):
+    async with run_in_background(machine.backup._verify_periodically(machine.backup.generation("cluster"))):
         await until(lambda: check.call_count > 5)
     assert sorted(path.suffix for path in machine.disk.glob("*/*")) == ["", ".1", ".2", ".3"]
 
 
-@pytest.mark.parametrize("failing", ["check", "expire"])
+@pytest.mark.parametrize("failing_method", ["check", "expire"])
 async def test_generation_is_not_replaced_when_that_would_not_help(
-    machine: Machine, monkeypatch: pytest.MonkeyPatch, failing: str
+    machine: Machine, monkeypatch: pytest.MonkeyPatch, failing_method: str
 ) -> None:
     """In the "check" case there is no room for a new base. In the "expire" case nothing is damaged."""
     write_manifest(generation := machine.backup.generation("cluster"), days_ago=1)
     assert machine.backup.save_files(generation) == ""
     (generation / "store/1.base").write_bytes(b"a base")
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: Mock(free=5 if failing == "check" else 500))
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: Mock(free=5 if failing_method == "check" else 500))
     monkeypatch.setattr(backup, "_DAY_S", 0.01)
     monkeypatch.setattr(machine.backup, "check", check := AsyncMock())
     monkeypatch.setattr(machine.backup, "expire", Mock())
-    getattr(machine.backup, failing).side_effect = OSError
-    async with running(machine.backup._verify_periodically(generation)):
+    getattr(machine.backup, failing_method).side_effect = OSError
+    async with run_in_background(machine.backup._verify_periodically(generation)):
         await until(lambda: check.call_count > 1 or generation.with_suffix(".1").exists())
     assert machine.backup.generation("cluster") == generation
 
@@ -522,7 +525,7 @@ async def test_each_backup_problem_raises_an_alert(store: kvstore.Client, monkey
     assert await problems(is_disk_full=True) == {Alarm.DISK_FULL}
     await store.note_backup(1, age_s=121, following=True)
     assert await problems() == {Alarm.BACKUP_FAILED}
-    async with store.watch(alert_key(Alarm.BACKUP_FAILED)) as alerts, running(watch_backups(store)):
+    async with store.watch(alert_key(Alarm.BACKUP_FAILED)) as alerts, run_in_background(watch_backups(store)):
         await asyncio.wait_for(anext(alerts), PATIENCE_S)
     assert list(await recent_alerts(store)) == [Alarm.BACKUP_FAILED]
 
@@ -548,17 +551,17 @@ def test_file_replaced_by_link_after_listing_is_rejected(machine: Machine) -> No
 @pytest.mark.parametrize("name", ["../outside/x", "overlay/../../outside/x", "{}/outside/x", "data/n1/x", "a/b.py"])
 def test_restore_rejects_unexpected_paths_in_archive(machine: Machine, name: str) -> None:
     write_manifest(generation := machine.backup.generation("cluster"), days_ago=1)
-    with ZipFile(packed := io.BytesIO(), "w") as archive:
+    with ZipFile(buffer := io.BytesIO(), "w") as archive:
         archive.writestr(name.format(machine.path), "planted")
-    forged = pyrage.encrypt(packed.getvalue(), [machine.keys._files_identity.to_public()])
-    (generation / "files-2030-01-01.zip.age").write_bytes(forged)
+    forged_archive = pyrage.encrypt(buffer.getvalue(), [machine.keys._files_identity.to_public()])
+    (generation / "files-2030-01-01.zip.age").write_bytes(forged_archive)
     output = machine.restore(code=1)
     assert not (machine.path / "outside").exists()
     assert "unexpected file" in output
 
 
-@pytest.mark.parametrize("plant", [os.mkfifo, partial(os.symlink, os.devnull)], ids=["pipe", "link"])
-def test_restore_reports_special_file_in_backup(machine: Machine, plant: Callable[[Path], None]) -> None:
+@pytest.mark.parametrize("create_file", [os.mkfifo, partial(os.symlink, os.devnull)], ids=["pipe", "link"])
+def test_restore_reports_special_file_in_backup(machine: Machine, create_file: Callable[[Path], None]) -> None:
     (store := machine.backup.generation("cluster") / "store").mkdir(parents=True)
-    plant(store / "1.base")
+    create_file(store / "1.base")
     assert "1.base is a link or a special file" in machine.restore(code=1)

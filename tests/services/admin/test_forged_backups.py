@@ -38,20 +38,22 @@ async def test_forged_step_appended_to_backup_is_rejected(machine: Machine, capf
 async def test_only_the_newest_archive_is_restored(machine: Machine) -> None:
     async with machine.run():
         await machine.wait_for_backup()
-        older = list_archives(machine.generation)[0].read_bytes()
+        older_archive = list_archives(machine.generation)[0].read_bytes()
         machine.write(ERASURES, "first\nlater\n")
         await machine.wait_for_backup()
-    planted = machine.generation / "files-2999-01-01.zip.age"
-    planted.write_bytes(older)
+    planted_archive = machine.generation / "files-2999-01-01.zip.age"
+    planted_archive.write_bytes(older_archive)
     assert "is not the newest archive" in machine.restore(code=1)
     with pytest.raises(kvstore.StartupError, match="missing or old"):
         await machine.backup.check(machine.generation)
-    planted.write_bytes(machine.keys.pack(machine.shop_dir, [machine.shop_dir / SETTINGS], now_ms() - 2 * 86_400_000))
+    planted_archive.write_bytes(
+        machine.keys.pack(machine.shop_dir, [machine.shop_dir / SETTINGS], now_ms() - 2 * 86_400_000)
+    )
     base = str(max(machine.generation.glob("store/*.base")))
     assert "is not the newest archive" in machine.restore("--from", base, code=1)
     assert "their files were saved at 2" in machine.restore("--allow-older-files")
 
-    planted.write_bytes(pyrage.encrypt(b"", [pyrage.x25519.Recipient.from_str(machine.keys.recipient)]))
+    planted_archive.write_bytes(pyrage.encrypt(b"", [pyrage.x25519.Recipient.from_str(machine.keys.recipient)]))
     assert "is damaged" in machine.restore("--allow-older-files", "--allow-unauthenticated", code=1)
 
 
@@ -61,12 +63,12 @@ def test_generation_from_earlier_release_is_not_reused(machine: Machine) -> None
     assert machine.backup.generation("cluster").stem != old.stem
 
 
-@pytest.mark.parametrize("linked", ["..", ".", "store"])
+@pytest.mark.parametrize("link_location", ["..", ".", "store"])
 async def test_nothing_is_written_through_a_linked_directory(
-    machine: Machine, store: kvstore.Client, linked: str
+    machine: Machine, store: kvstore.Client, link_location: str
 ) -> None:
     generation = machine.backup.generation("cluster")
-    (link := (generation / linked).resolve()).parent.mkdir(parents=True, exist_ok=True)
+    (link := (generation / link_location).resolve()).parent.mkdir(parents=True, exist_ok=True)
     (home := machine.path / "home").mkdir()
     link.symlink_to(home)
     with pytest.raises(kvstore.StartupError, match="is a link"):
@@ -88,12 +90,12 @@ def test_expiry_does_not_delete_through_a_newly_planted_link(machine: Machine, m
     (victim.parent / generation.name).mkdir()
     os.utime(victim, (0, 0))
 
-    def plant(_: Path) -> bool:
+    def replace_with_link(_: Path) -> bool:
         shutil.rmtree(generation.parent)
         generation.parent.symlink_to(victim.parent)
         return True
 
-    monkeypatch.setattr(backup, "_covers_retention_period", plant)
+    monkeypatch.setattr(backup, "_covers_retention_period", replace_with_link)
     with pytest.raises(OSError, match="is a link"):
         machine.backup.expire(generation)
     assert victim.exists()

@@ -255,14 +255,14 @@ def test_settings_syntax_error_does_not_reveal_secrets(tmp_path: Path) -> None:
 
 
 def test_public_shop_rejects_test_payment_providers() -> None:
-    public = {"SHOP_URL": "https://lamps.example"}
+    public_settings = {"SHOP_URL": "https://lamps.example"}
     for provider in PROVIDERS:
         with pytest.raises(kvstore.StartupError, match="without paying"):
-            check_payments({**public, "PAYMENT_PROVIDERS": f"bank_transfer {provider}"})
+            check_payments({**public_settings, "PAYMENT_PROVIDERS": f"bank_transfer {provider}"})
     with pytest.raises(CannotServe, match="Unknown provider sandbox"):
-        check_payments({**public, "PAYMENT_PROVIDERS": "sandbox"})
-    local = {"SHOP_URL": "http://localhost:8000", "PAYMENT_PROVIDERS": PROVIDERS[0]}
-    for variables in ({}, local, public, {**public, "PAYMENT_PROVIDERS": "bank_transfer"}):
+        check_payments({**public_settings, "PAYMENT_PROVIDERS": "sandbox"})
+    local_settings = {"SHOP_URL": "http://localhost:8000", "PAYMENT_PROVIDERS": PROVIDERS[0]}
+    for variables in ({}, local_settings, public_settings, {**public_settings, "PAYMENT_PROVIDERS": "bank_transfer"}):
         check_payments(variables)
 
 

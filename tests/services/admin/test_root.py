@@ -59,15 +59,15 @@ def test_owner_code_and_settings_are_loaded_only_without_privileges(shop: Path) 
     assert int(pid) != os.getpid()
     assert "REPORT" not in os.environ
     assert (shop.parent / "users").read_text() == "shop-orders\n"
-    checked = {
+    staged_files = {
         str(path.relative_to(directory)) for path in Path(directory).rglob("*") if path.suffix in (".png", ".py")
     }
-    assert checked == {"own.py", "overlay/static/a.png"}
+    assert staged_files == {"own.py", "overlay/static/a.png"}
 
 
-@pytest.mark.parametrize(("plant", "name"), [(os.symlink, "fonts~"), (os.symlink, "a.mo"), (os.link, "key")])
-def test_link_in_overlay_is_neither_installed_nor_moved(shop: Path, plant: CreateLink, name: str) -> None:
-    plant(shop / "data/key", shop / "overlay/static" / name)
+@pytest.mark.parametrize(("create_link", "name"), [(os.symlink, "fonts~"), (os.symlink, "a.mo"), (os.link, "key")])
+def test_link_in_overlay_is_neither_installed_nor_moved(shop: Path, create_link: CreateLink, name: str) -> None:
+    create_link(shop / "data/key", shop / "overlay/static" / name)
     result = CliRunner().invoke(server.main, ["check"])
     assert (result.exit_code, f"static/{name}" in result.output) == (1, True)
     with pytest.raises(OSError, match="link or a special file"):
@@ -88,15 +88,17 @@ def test_move_follows_only_the_owners_links(shop: Path) -> None:
     layout.local_backups(shop).mkdir()
     for link in (shop / "own", shop / "overlay/.hidden", layout.local_backups(shop) / "planted"):
         link.symlink_to(shop / "data/key")
-    server.move_shop(shop, moved := shop.parent / "moved")
-    assert (moved / "own").read_text() == "secret"
-    assert [*(moved / "overlay").iterdir(), *layout.local_backups(moved).iterdir()] == [moved / "overlay/static"]
+    server.move_shop(shop, target_dir := shop.parent / "moved")
+    assert (target_dir / "own").read_text() == "secret"
+    assert [*(target_dir / "overlay").iterdir(), *layout.local_backups(target_dir).iterdir()] == [
+        target_dir / "overlay/static"
+    ]
 
 
-@pytest.mark.parametrize("plant", [os.symlink, os.link])
-def test_linked_mount_point_list_does_not_expose_its_target(tmp_path: Path, plant: CreateLink) -> None:
+@pytest.mark.parametrize("create_link", [os.symlink, os.link])
+def test_linked_mount_point_list_does_not_expose_its_target(tmp_path: Path, create_link: CreateLink) -> None:
     write_files(tmp_path, {"shadow": "secret", "local/a": "", "disk/a": ""})
-    plant(tmp_path / "shadow", mount_points := tmp_path / "local/mount-points")
+    create_link(tmp_path / "shadow", mount_points := tmp_path / "local/mount-points")
     require_disk(tmp_path / "disk", tmp_path / "local")
     assert ("secret" in mount_points.read_text(), (tmp_path / "shadow").read_text()) == (False, "secret")
 
@@ -114,10 +116,10 @@ def test_restore_does_not_delete_through_a_link(shop: Path, monkeypatch: pytest.
 
 
 @needs_root
-@pytest.mark.parametrize("plant", [os.symlink, os.link])
-def test_chown_tree_rejects_links(tmp_path: Path, plant: CreateLink) -> None:
+@pytest.mark.parametrize("create_link", [os.symlink, os.link])
+def test_chown_tree_rejects_links(tmp_path: Path, create_link: CreateLink) -> None:
     write_files(tmp_path, {"shadow": "", "share/own/store/a": ""})
-    plant(tmp_path / "shadow", link := tmp_path / "share/own/store/link")
+    create_link(tmp_path / "shadow", link := tmp_path / "share/own/store/link")
     with pytest.raises(OSError, match="store/link"):
         server._chown_tree("daemon", tmp_path / "share/own")
     link.unlink()

@@ -105,17 +105,18 @@ def test_reinstall_does_not_prompt_even_if_backup_disk_is_missing() -> None:
 
 
 @pytest.mark.parametrize(
-    ("previous", "typed", "expected"), [("/no/disk", "/usr", "/usr"), ("/no/disk", "", ""), ("/usr", "", "/usr")]
+    ("previous_dir", "user_input", "expected"),
+    [("/no/disk", "/usr", "/usr"), ("/no/disk", "", ""), ("/usr", "", "/usr")],
 )
 @pytest.mark.parametrize(
     ("url", "is_first"), [("https://a.example", True), ("http://127.0.0.1:8000", False)], ids=["first", "killed"]
 )
 def test_installing_a_copied_shop_prompts_for_backup_directory(
-    previous: str, typed: str, expected: str, url: str, is_first: bool
+    previous_dir: str, user_input: str, expected: str, url: str, is_first: bool
 ) -> None:
-    with CliRunner().isolation(f"{typed}\n"):
+    with CliRunner().isolation(f"{user_input}\n"):
         answers = _prompt_for_settings(
-            {"SHOP_URL": url, "BACKUP_DIRECTORY": previous}, "a.example", None, is_first=is_first
+            {"SHOP_URL": url, "BACKUP_DIRECTORY": previous_dir}, "a.example", None, is_first=is_first
         )
     assert answers["BACKUP_DIRECTORY"] == expected
 

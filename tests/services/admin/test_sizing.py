@@ -13,7 +13,7 @@ from services.admin.own_shop.server import build_environments
 from tests.services.pages.test_overlay import write_files
 
 
-def options(**settings: str) -> tuple[str, str]:
+def service_options(**settings: str) -> tuple[str, str]:
     environments = build_environments({"SHOP_URL": "https://a.example", **settings})
     return environments["pages"]["OPTIONS"].removeprefix("--public-url https://a.example "), environments["orders"][
         "OPTIONS"
@@ -40,15 +40,15 @@ def test_default_process_counts_depend_on_cpu_and_memory(
     monkeypatch.setattr(os, "cpu_count", lambda: cores)
     monkeypatch.setattr(os, "sysconf", {"SC_PHYS_PAGES": int(memory_gib * 2**18), "SC_PAGE_SIZE": 4096}.get)
     monkeypatch.setattr(sizing, "_CGROUPS", (write_files(tmp_path, limits), tmp_path / "slice"))
-    assert options() == (f"--workers {pages}", f"--workers {orders}")
+    assert service_options() == (f"--workers {pages}", f"--workers {orders}")
 
 
 def test_explicit_process_counts_preserve_other_options() -> None:
-    result = options(PAGES_PROCESSES="7", ORDERS_PROCESSES="5", OPTIONS="--log-level debug")
+    result = service_options(PAGES_PROCESSES="7", ORDERS_PROCESSES="5", OPTIONS="--log-level debug")
     assert result == ("--workers 7", "--workers 5 --log-level debug")
 
 
 @pytest.mark.parametrize("value", ["0", "65", "two", "2 --insecure", "²"])
 def test_invalid_process_count_is_rejected(value: str) -> None:
     with pytest.raises(kvstore.StartupError, match="PAGES_PROCESSES must be a number from 1 to 64"):
-        options(PAGES_PROCESSES=value)
+        service_options(PAGES_PROCESSES=value)

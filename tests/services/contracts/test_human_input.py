@@ -49,7 +49,7 @@ def test_anything_but_a_plain_email_address_is_rejected(email: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("typed", "stored"),
+    ("raw_email", "expected"),
     [
         (" Ada.Lovelace@Example.com ", "Ada.Lovelace@Example.com"),
         ("o'brien+shop@example.com", "o'brien+shop@example.com"),
@@ -59,10 +59,10 @@ def test_anything_but_a_plain_email_address_is_rejected(email: str) -> None:
         ("ada@office.local", "ada@office.local"),
     ],
 )
-def test_email_address_is_stored_in_canonical_form(typed: str, stored: str) -> None:
-    assert clean_email(typed) == stored
-    assert index_name(typed) == normalise_email(stored)
-    assert clean_email(stored) == stored
+def test_email_address_is_stored_in_canonical_form(raw_email: str, expected: str) -> None:
+    assert clean_email(raw_email) == expected
+    assert index_name(raw_email) == normalise_email(expected)
+    assert clean_email(expected) == expected
 
 
 async def test_address_with_display_name_cannot_register_or_receive_email(shop: Shop) -> None:
@@ -130,7 +130,7 @@ def address(**fields: str) -> AddressInput:
 
 
 @pytest.mark.parametrize(
-    ("country", "typed", "stored"),
+    ("country", "raw_phone", "expected"),
     [
         ("US", "(212) 555-0100", "+1 212-555-0100"),
         ("US", "212.555.0100 ext. 12", "+1 212-555-0100 ext. 12"),
@@ -142,8 +142,8 @@ def address(**fields: str) -> AddressInput:
         ("DE", " ", ""),
     ],
 )
-def test_phone_number_is_normalised_from_local_formats(country: str, typed: str, stored: str) -> None:
-    assert validate_address(address(country=country, phone=typed)).phone == stored
+def test_phone_number_is_normalised_from_local_formats(country: str, raw_phone: str, expected: str) -> None:
+    assert validate_address(address(country=country, phone=raw_phone)).phone == expected
 
 
 @pytest.mark.parametrize("phone", ["call me", "12", "+999 1234567", "555-0100 or 555-0101 or 555-0102"])
@@ -181,12 +181,14 @@ def test_full_state_name_is_accepted() -> None:
     assert validate_address(new_york) == new_york
 
 
-def stored_code(country: str, typed: str, region: str = "Somewhere") -> str:
-    return validate_address(address(country=country, postal_code=typed, region=region), is_for_invoice=True).postal_code
+def normalised_postal_code(country: str, raw_code: str, region: str = "Somewhere") -> str:
+    return validate_address(
+        address(country=country, postal_code=raw_code, region=region), is_for_invoice=True
+    ).postal_code
 
 
 @pytest.mark.parametrize(
-    ("country", "typed", "stored"),
+    ("country", "raw_code", "expected"),
     [
         ("BR", "01.310-100", "01310-100"),
         ("BR", "CEP: 01310100", "01310-100"),
@@ -202,17 +204,17 @@ def stored_code(country: str, typed: str, region: str = "Somewhere") -> str:
         ("HK", "-", ""),
     ],
 )
-def test_postal_code_is_stored_in_official_format(country: str, typed: str, stored: str) -> None:
-    assert stored_code(country, typed) == stored
+def test_postal_code_is_stored_in_official_format(country: str, raw_code: str, expected: str) -> None:
+    assert normalised_postal_code(country, raw_code) == expected
 
 
 @pytest.mark.parametrize(
-    ("country", "typed"),
+    ("country", "raw_code"),
     [("CH", "A-1010"), ("DE", "1067"), ("DE", "1O115"), ("DE", "10115/7"), ("IE", "Dublin 4"), ("BM", "12")],
 )
-def test_malformed_postal_code_is_rejected_rather_than_guessed(country: str, typed: str) -> None:
+def test_malformed_postal_code_is_rejected_rather_than_guessed(country: str, raw_code: str) -> None:
     with pytest.raises(Problem, match="looks like"):
-        stored_code(country, typed)
+        normalised_postal_code(country, raw_code)
 
 
 def test_variants_of_every_example_postal_code_are_normalised() -> None:
@@ -226,7 +228,7 @@ def test_variants_of_every_example_postal_code_are_normalised() -> None:
                 compact, region = re.sub("[ -]", "", example), place["key"]
                 if not re.fullmatch(data[country]["zip"], example):  # some regions list only a prefix
                     continue
-                stored = stored_code(country, example, region)
+                stored = normalised_postal_code(country, example, region)
                 assert re.sub("[ -]", "", stored) == compact
                 assert stored == example or compact == example, "normalisation should only add a missing separator"
                 variants = [compact.lower(), example.translate(to_full_width), f" 〒{example} ", f"{country}-{example}"]
@@ -235,8 +237,8 @@ def test_variants_of_every_example_postal_code_are_normalised() -> None:
                     for index in (2, -3)
                     for separator in (" ", "-", ".", " - ")
                 ]
-                for typed in variants:
-                    assert stored_code(country, typed, region) == stored, (country, typed)
+                for variant in variants:
+                    assert normalised_postal_code(country, variant, region) == stored, (country, variant)
                 example_count += 1
     assert example_count > 400
 
@@ -298,10 +300,10 @@ async def test_skus_are_case_insensitive(shop: Shop) -> None:
     cart = await (await shop.orders.post("/v1/carts", headers=ada.command_headers())).json()
     for sku in ("mug-1", "MUG-1"):
         path = f"/v1/carts/{cart['id']}/lines/{sku}"
-        filled = await (await shop.orders.put(path, json={"quantity": 2}, headers=ada.headers)).json()
-        assert [(line["sku"], line["quantity"]) for line in filled["lines"]] == [("Mug-1", 2)]
-    emptied = await shop.orders.delete(f"/v1/carts/{cart['id']}/lines/muG-1", headers=ada.headers)
-    assert (await emptied.json())["lines"] == []
+        updated_cart = await (await shop.orders.put(path, json={"quantity": 2}, headers=ada.headers)).json()
+        assert [(line["sku"], line["quantity"]) for line in updated_cart["lines"]] == [("Mug-1", 2)]
+    response = await shop.orders.delete(f"/v1/carts/{cart['id']}/lines/muG-1", headers=ada.headers)
+    assert (await response.json())["lines"] == []
 
 
 @pytest.mark.parametrize("sku", ["mug%20", "%20mug", "blue%0Amug", "mug%E2%80%AE", "x" * 101])
@@ -309,8 +311,8 @@ async def test_invalid_sku_error_explains_the_format(shop: Shop, sku: str) -> No
     staff = await shop.staff()
     body = {"name": "A cup", "price": 100, "currency": "EUR"}
     response = await shop.orders.put(f"/v1/products/{sku}", json=body, headers=staff.headers)
-    invalid = await problem(response, 400, "invalid_parameter")
-    assert invalid["errors"][0]["pointer"] == "/sku"
-    missing = await problem(await shop.orders.get(f"/v1/products/{sku}"), 404, "not_found")
-    for detail in (invalid["detail"], missing["detail"]):
+    put_error = await problem(response, 400, "invalid_parameter")
+    assert put_error["errors"][0]["pointer"] == "/sku"
+    get_error = await problem(await shop.orders.get(f"/v1/products/{sku}"), 404, "not_found")
+    for detail in (put_error["detail"], get_error["detail"]):
         assert "printable characters and 128 bytes of UTF-8, without leading or trailing whitespace" in detail

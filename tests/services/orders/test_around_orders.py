@@ -95,10 +95,10 @@ async def test_order_event_stream_can_be_resumed(paid: PaidShop) -> None:
     async with asyncio.timeout(PATIENCE_S):
         reader = asyncio.create_task(read("order.confirmed"))
         await paid.pay(order)
-        live = await reader
-        assert [name for _, name in live] == (await paid.event_types(order))
-        assert [number for number, _ in live] == list(range(1, len(live) + 1))
-        assert await read("order.confirmed", last_id=live[1][0]) == live[2:]
+        live_events = await reader
+        assert [name for _, name in live_events] == (await paid.event_types(order))
+        assert [number for number, _ in live_events] == list(range(1, len(live_events) + 1))
+        assert await read("order.confirmed", last_id=live_events[1][0]) == live_events[2:]
     malformed = await paid.shop.orders.get(url, headers={**paid.buyer.headers, "Last-Event-ID": "x"})
     await problem(malformed, 400, "malformed_request")
 

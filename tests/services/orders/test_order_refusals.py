@@ -81,7 +81,7 @@ def test_refunds_are_limited_in_number_and_amount(rules: OrderRules) -> None:
     assert refund(1) == "too_many_refunds"
 
 
-def test_only_delivered_units_can_be_returned(rules: OrderRules) -> None:
+def test_returns_are_limited_to_shipped_units(rules: OrderRules) -> None:
     rules.set_up([2], [3], CaptureMode.AUTOMATIC, 2)
 
     def request_return(count: int) -> str:

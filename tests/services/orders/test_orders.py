@@ -23,8 +23,8 @@ from tests.support.shop.shop import Person, Shop, bearer_header, problem
 
 @pytest.fixture
 async def shop(store: kvstore.Client) -> AsyncIterator[Shop]:
-    async with Shop(store, with_users=False) as orders_only:
-        yield orders_only
+    async with Shop(store, with_users=False) as shop:
+        yield shop
 
 
 async def orders_in_store(shop: Shop) -> list[dict[str, Any]]:

@@ -25,11 +25,11 @@ from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.psp import API_KEY
 
 SEED: Final = 1
-ACTORS: Final = 8
-ACTIONS_EACH: Final = 80
+ACTOR_COUNT: Final = 8
+ACTIONS_PER_ACTOR: Final = 80
 ROUNDS_MAX: Final = 5
 PAY_WITHIN_S: Final = 1.0  # short enough that some orders expire mid-test
-THINK_S: Final = 0.04  # lets the workers usually keep up with the actors
+THINK_TIME_S: Final = 0.04  # lets the workers usually keep up with the actors
 SKUS: Final = ("cup", "pot", "tin")
 TOKENS: Final = (
     *["tok_ok"] * 6, "tok_requires_action", "tok_requires_action", "tok_pending", "tok_pending_declined",
@@ -48,7 +48,7 @@ EXPECTED_ERRORS: Final = {
 }  # fmt: skip
 
 
-class Crowd:
+class Workload:
     """Customers and staff who issue seeded random commands."""
 
     def __init__(self, paid: PaidShop, seed: int) -> None:
@@ -57,12 +57,12 @@ class Crowd:
         self.orders: list[int] = []
 
     async def act(self) -> None:
-        for _ in range(ACTIONS_EACH):
-            if len(self.orders) < ACTORS or self.rng.random() < 0.08:
+        for _ in range(ACTIONS_PER_ACTOR):
+            if len(self.orders) < ACTOR_COUNT or self.rng.random() < 0.08:
                 await self._place()
             else:
                 await self._act_on(self.rng.choice(self.orders[-12:]))
-            await asyncio.sleep(self.rng.uniform(0.0, THINK_S))
+            await asyncio.sleep(self.rng.uniform(0.0, THINK_TIME_S))
 
     async def _place(self) -> None:
         lines = self._random_lines(self.rng.randint(1, 3))
@@ -88,10 +88,10 @@ class Crowd:
         number = rng.randint(1, 2)
         amount = {} if rng.random() < 0.5 else {"amount": rng.randint(1, 3000)}
         goods = {"lines": self._random_lines(1)}
-        likely: list[str] = []
+        likely_commands: list[str] = []
         if rng.random() < 0.7:  # prefer commands that are currently valid, though another actor may get there first
             current = await self.paid.get(path)
-            likely = _likely_commands(current)
+            likely_commands = _likely_commands(current)
             unshipped = [
                 {"sku": line["sku"], "quantity": line["quantity"] - line["shipped"]} for line in current["lines"]
             ]
@@ -112,7 +112,7 @@ class Crowd:
             ("attend", "/attended", None, True, 1),
             ("3-D Secure", "", None, False, 2),
         ]
-        commands = [command for command in commands if command[0] in likely] or commands
+        commands = [command for command in commands if command[0] in likely_commands] or commands
         name, suffix, body, by_staff, _ = rng.choices(commands, [weight for *_, weight in commands])[0]
         if name == "3-D Secure":
             await self._answer_bank_challenge(path)
@@ -185,16 +185,16 @@ async def test_concurrent_commands_leave_the_store_consistent(
         late_ms=300,
         settle_ms=200,
     ) as paid:
-        crowd = Crowd(paid, SEED)
+        workload = Workload(paid, SEED)
         # Coverage depends on timing, so repeat the race until every outcome has occurred.
         for _ in range(ROUNDS_MAX):
             for sku, stock, price in (("cup", 60, 1250), ("pot", 40, 4000), ("tin", 30, 0)):
                 await paid.shop.stock(paid.staff, sku, stock, price=price)
-            await _race(store, paid, crowd)
+            await _race(store, paid, workload)
             await _drain_jobs(store, paid)
             report = await audit(store, paid.books)
             assert report.is_clean, format_violations(report)
-            assert report.checked["orders"] == len(crowd.orders)
+            assert report.checked["orders"] == len(workload.orders)
             assert report.checked["jobs parked"] == 0
             states = Counter[str]()
             async for record in store.scan(prefix=b"orders/order-state/", keys_only=True):
@@ -212,9 +212,9 @@ async def test_concurrent_commands_leave_the_store_consistent(
         pytest.fail(f"some outcomes never occurred: {outcomes}")
 
 
-async def _race(store: kvstore.Client, paid: PaidShop, crowd: Crowd) -> None:
+async def _race(store: kvstore.Client, paid: PaidShop, workload: Workload) -> None:
     """Run the actors while auditing the store repeatedly."""
-    actors = asyncio.gather(*(crowd.act() for _ in range(ACTORS)))
+    actors = asyncio.gather(*(workload.act() for _ in range(ACTOR_COUNT)))
     audit_count = 0
     while not actors.done():
         report = await audit(store, paid.books if audit_count % 2 else ())

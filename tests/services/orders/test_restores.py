@@ -61,7 +61,7 @@ async def unknown_orders(paid: PaidShop) -> list[int]:
     return [payment["order_id"] for payment in (await paid.get("/v1/unknown-payments", paid.staff))["data"]]
 
 
-async def are_queued(paid: PaidShop, kind: str, count: int) -> bool:
+async def has_queued_emails(paid: PaidShop, kind: str, count: int) -> bool:
     queued = await paid.shop.store.range(prefix=jobs.queue_of(Service.ORDERS, jobs.EMAIL_JOB).jobs_prefix)
     return sum(kind.encode() in job.key for job in queued.records) == count
 
@@ -94,11 +94,11 @@ async def test_nothing_ships_or_expires_until_an_admin_confirms_the_restore(tmp_
         await paid.shop.store.backup(tmp_path / "second")  # the first restore is still unconfirmed
 
     async with restored_shop(tmp_path / "second") as paid:
-        store, admin, ship = paid.shop.store, await paid.shop.admin(), f"/v1/orders/{shipped['id']}/shipments"
+        store, admin, shipments_path = paid.shop.store, await paid.shop.admin(), f"/v1/orders/{shipped['id']}/shipments"
         assert (await paid.get("/v1/restore", admin))["orders"]["since"] == first_restore["orders"]["since"]
         assert (await paid.get(f"/v1/packing-slips?orders={shipped['id']}", admin))[0]["lines"] == []
-        await problem(await paid.post(admin, ship, {}), 409, "order_held")
-        await problem(await paid.post(paid.staff, ship, {"has_left": True}), 409, "order_held")
+        await problem(await paid.post(admin, shipments_path, {}), 409, "order_held")
+        await problem(await paid.post(paid.staff, shipments_path, {"has_left": True}), 409, "order_held")
         owner = Person(shipped["user_id"], "", (await paid.shop.signing_key()).sign(shipped["user_id"], Role.CUSTOMER))
         await problem(
             await paid.post(owner, f"/v1/orders/{shipped['id']}/cancel", {"reason": "no"}), 409, "order_in_doubt"
@@ -106,12 +106,12 @@ async def test_nothing_ships_or_expires_until_an_admin_confirms_the_restore(tmp_
         url = paid.psp.make_url(f"/control/charges/{(await paid.charges())[0].id}/chargeback")
         async with paid.session.post(url, json={}, headers={"Authorization": f"Bearer {API_KEY}"}):
             await assert_held(paid, shipped, "charged_back")
-        await paid.post_ok(admin, ship, {"has_left": True})
+        await paid.post_ok(admin, shipments_path, {"has_left": True})
 
-        async def are_listed() -> bool:
+        async def are_payments_listed() -> bool:
             return bool((await paid.get("/v1/restore", admin))["are_payments_listed"])
 
-        await until(are_listed, PATIENCE_S, "the list of unknown payments", poll_s=0.02)
+        await until(are_payments_listed, PATIENCE_S, "the list of unknown payments", poll_s=0.02)
         assert await unknown_orders(paid) == [lost["id"]]
 
         await paid.expire_payment_deadline(transfer)
@@ -126,8 +126,8 @@ async def test_nothing_ships_or_expires_until_an_admin_confirms_the_restore(tmp_
         assert len(expiries) == 2, "expected the original expiry job and the postponed one"
         overview = await paid.get(f"/v1/orders/{transfer['id']}/overview", admin)
         assert (overview["payments"][0]["state"], overview["shipping_hold"]) == ("requires_action", "restored")
-        received = {"amount": transfer["total"], "reference": "statement 1"}
-        await paid.post_ok(admin, f"/v1/orders/{transfer['id']}/payments/1/mark-paid", received)
+        receipt = {"amount": transfer["total"], "reference": "statement 1"}
+        await paid.post_ok(admin, f"/v1/orders/{transfer['id']}/payments/1/mark-paid", receipt)
         assert await ids_to_pack(paid) == []
 
         stale_confirmation = {"noticed_at": first_restore["noticed_at"]}
@@ -146,7 +146,7 @@ async def test_refund_is_not_paid_twice_if_restore_loses_its_retry(tmp_path: Pat
     async def wait_for_refund(number: int, state: str) -> None:
         async def has_state() -> bool:
             return (number, state) in [
-                (refund["number"], refund["state"]) for refund in await paid.get(refunds, paid.staff)
+                (refund["number"], refund["state"]) for refund in await paid.get(refunds_path, paid.staff)
             ]
 
         await until(has_state, PATIENCE_S, f"a refund that has {state}", poll_s=0.02)
@@ -154,21 +154,21 @@ async def test_refund_is_not_paid_twice_if_restore_loses_its_retry(tmp_path: Pat
     async with embedded_store(tmp_path / "store") as store, PaidShop(store, tmp_path, all_methods=True) as paid:
         await paid.shop.stock(paid.staff, "cup", 100)
         order = await place_paid_order(paid, paid.buyer)
-        refunds = f"/v1/orders/{order['id']}/refunds"
-        await paid.post_ok(paid.staff, refunds, goodwill)
+        refunds_path = f"/v1/orders/{order['id']}/refunds"
+        await paid.post_ok(paid.staff, refunds_path, goodwill)
         await wait_for_refund(1, "succeeded")
         await paid.fail_refund()
         await wait_for_refund(1, "failed")
         await paid.stop_workers()
         await store.backup(tmp_path / "backup")
         paid.start_workers(1)
-        pay = f"/v1/orders/{order['id']}/grants/1/pay"
-        await paid.post_ok(paid.staff, pay, {"via": "provider"})
+        pay_path = f"/v1/orders/{order['id']}/grants/1/pay"
+        await paid.post_ok(paid.staff, pay_path, {"via": "provider"})
         await wait_for_refund(2, "succeeded")
 
     async with restored_shop(tmp_path / "backup") as paid:
         await wait_for_refund(2, "succeeded")
-        await problem(await paid.post(paid.staff, pay, {"via": "outside"}), 409, "order_state")
+        await problem(await paid.post(paid.staff, pay_path, {"via": "outside"}), 409, "order_state")
         assert (await paid.charges())[0].refunded == 300
 
 
@@ -219,9 +219,9 @@ async def test_revoked_guest_link_stays_invalid_and_is_replaced_after_restore(
         for _ in range(2):
             response = await paid.shop.orders.get(path, headers={"Authorization": f"Bearer {placed['token']}"})
             await problem(response, 401, "invalid_token")
-        await until(lambda: are_queued(paid, "order-new-link", 2), PATIENCE_S, "postponed links", poll_s=0.02)
+        await until(lambda: has_queued_emails(paid, "order-new-link", 2), PATIENCE_S, "postponed links", poll_s=0.02)
         await paid.post_ok(await paid.shop.admin(), f"{path}/shipments", {"has_left": True})
-        await until(lambda: are_queued(paid, "order-shipped", 1), PATIENCE_S, "a postponed email", poll_s=0.02)
+        await until(lambda: has_queued_emails(paid, "order-shipped", 1), PATIENCE_S, "a postponed email", poll_s=0.02)
         assert not {"order-new-link", "order-shipped"} & {message.kind for message in outbox.mails}
         await confirm_restore(paid, await paid.shop.admin())
         texts = {email.to: email.text for email in [await outbox.next("order-new-link") for _ in range(2)]}
@@ -244,12 +244,12 @@ async def test_cancelling_a_restored_paid_order_needs_staff_approval(tmp_path: P
             handed_over["user_id"], "", (await paid.shop.signing_key()).sign(handed_over["user_id"], Role.CUSTOMER)
         )
         assert (await paid.get("/v1/restore", paid.staff))["is_open"]
-        new = await place_paid_order(paid, paid.buyer)
+        new_order = await place_paid_order(paid, paid.buyer)
         await confirm_restore(paid, await paid.shop.admin())
-        received = {"amount": transfer["total"], "reference": "statement 1"}
-        await paid.post_ok(paid.staff, f"/v1/orders/{transfer['id']}/payments/1/mark-paid", received)
-        assert await ids_to_pack(paid) == [handed_over["id"], transfer["id"], new["id"]]
-        for customer, order, status in (owner, handed_over, 202), (owner, unpaid, 200), (paid.buyer, new, 200):
+        receipt = {"amount": transfer["total"], "reference": "statement 1"}
+        await paid.post_ok(paid.staff, f"/v1/orders/{transfer['id']}/payments/1/mark-paid", receipt)
+        assert await ids_to_pack(paid) == [handed_over["id"], transfer["id"], new_order["id"]]
+        for customer, order, status in (owner, handed_over, 202), (owner, unpaid, 200), (paid.buyer, new_order, 200):
             response = await paid.post(customer, f"/v1/orders/{order['id']}/cancel", {})
             assert (response.status, (await response.json())["is_handed_over"]) == (status, False)
         assert (await paid.post(owner, f"/v1/orders/{transfer['id']}/cancel", {})).status == 202
@@ -274,9 +274,9 @@ async def test_mistyped_email_revived_by_restore_receives_no_link(
         PaidShop(store, tmp_path, with_users=True, mailer=Outbox()) as paid,
     ):
         await paid.shop.stock(paid.staff, "cup", 100)
-        lost, kept = [await guest_order(paid, "typo@example.com") for _ in range(2)]
-        path, kept_path = (f"/v1/orders/{placed['order']['id']}" for placed in (lost, kept))
-        await paid.post_ok(paid.staff, f"{kept_path}/email", {"email": "kept@example.com"})
+        reverted_order, corrected_order = [await guest_order(paid, "typo@example.com") for _ in range(2)]
+        path, corrected_path = (f"/v1/orders/{placed['order']['id']}" for placed in (reverted_order, corrected_order))
+        await paid.post_ok(paid.staff, f"{corrected_path}/email", {"email": "kept@example.com"})
         await store.backup(tmp_path / "backup")
         await paid.post_ok(paid.staff, f"{path}/email", {"email": "right@example.com"})
         await until(is_reported, PATIENCE_S, "the email corrections to be reported", poll_s=0.02)
@@ -285,23 +285,23 @@ async def test_mistyped_email_revived_by_restore_receives_no_link(
     async with embedded_store(await restore_backup(tmp_path / "backup")) as store:
         await sync_erased_list(store, erasure_list)
         async with PaidShop(store, tmp_path, with_users=True, mailer=outbox) as paid:
-            old_headers = {"Authorization": f"Bearer {lost['token']}"}
+            old_headers = {"Authorization": f"Bearer {reverted_order['token']}"}
             await problem(await paid.shop.orders.get(path, headers=old_headers), 401, "invalid_token")
             await paid.shop.wait_for_user_events()
             await until(no_job_is_due, PATIENCE_S, "the replayed corrections", poll_s=0.02)
-            assert [await attention_codes(paid, placed["order"]) for placed in (lost, kept)] == [
+            assert [await attention_codes(paid, placed["order"]) for placed in (reverted_order, corrected_order)] == [
                 ["email_correction_lost"],
                 [],
             ]
             await confirm_restore(paid, await paid.shop.admin())
-            for order_path in (path, kept_path):
+            for order_path in (path, corrected_path):
                 await paid.post_ok(paid.staff, f"{order_path}/shipments", {})
             assert (await outbox.next("order-shipped")).to == "kept@example.com"
             await paid.post_ok(paid.staff, f"{path}/email", {"email": "right@example.com"})
             while (email := await outbox.next("order-new-link")).to != "right@example.com":
                 assert email.to == "kept@example.com"
             assert ("order-shipped", "typo@example.com") not in [(email.kind, email.to) for email in outbox.mails]
-            assert await attention_codes(paid, lost["order"]) == []
+            assert await attention_codes(paid, reverted_order["order"]) == []
             await paid.stop_workers()
             assert (await audit(store)).violations == []
 

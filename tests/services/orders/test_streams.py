@@ -161,17 +161,17 @@ async def test_stream_ends_on_sign_out(paid: PaidShop, monkeypatch: pytest.Monke
 
 
 async def test_stream_ends_when_token_expires(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
-    order, ahead_s = await paid.place_order(), 0.0
+    order, clock_offset_s = await paid.place_order(), 0.0
     is_still_valid = Tokens.is_still_valid
 
     async def is_valid_later(tokens: Tokens, caller: Caller) -> bool:
-        return await is_still_valid(tokens, caller._replace(valid_until_s=caller.valid_until_s - ahead_s))
+        return await is_still_valid(tokens, caller._replace(valid_until_s=caller.valid_until_s - clock_offset_s))
 
     monkeypatch.setattr(Tokens, "is_still_valid", is_valid_later)
     async with paid.shop.orders.get(stream_url(order), headers=paid.buyer.headers) as response:
         async with asyncio.timeout(HEARTBEAT_INTERVAL_S / 3):
             while await response.content.readline() != b"\n":
                 pass
-        ahead_s = 650.0
+        clock_offset_s = 650.0
         async with asyncio.timeout(HEARTBEAT_INTERVAL_S / 3):
             await response.content.read()

@@ -46,7 +46,7 @@ async def test_staff_command_with_stale_version_is_rejected(paid: PaidShop) -> N
 
 async def test_staff_commands_that_move_goods_or_money_require_if_match(paid: PaidShop) -> None:
     path, reason = await _paid_order_path(paid, 2), {"reason": "why"}
-    unconditional = paid.staff.headers | {"Idempotency-Key": "blind"}
+    unconditional_headers = paid.staff.headers | {"Idempotency-Key": "blind"}
     for action, body in {
         "shipments": {"lines": CUP, "carrier": "Post", "tracking": "P"},
         "shipments/1/lose": reason,
@@ -59,7 +59,7 @@ async def test_staff_commands_that_move_goods_or_money_require_if_match(paid: Pa
         "cancel-lines": {"lines": CUP, **reason},
         "cancel": reason,
     }.items():
-        response = await paid.shop.orders.post(f"{path}/{action}", json=body, headers=unconditional)
+        response = await paid.shop.orders.post(f"{path}/{action}", json=body, headers=unconditional_headers)
         await problem(response, 428, "precondition_required")
     buyer_headers = paid.buyer.headers | {"Idempotency-Key": "own"}
     unquoted = await paid.shop.orders.post(f"{path}/cancel", json=reason, headers=buyer_headers | {"If-Match": "7"})

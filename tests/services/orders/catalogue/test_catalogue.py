@@ -14,8 +14,8 @@ from tests.support.shop.shop import Person, Shop, problem
 
 @pytest.fixture
 async def shop(store: kvstore.Client) -> AsyncIterator[Shop]:
-    async with Shop(store, with_users=False) as orders_only:
-        yield orders_only
+    async with Shop(store, with_users=False) as shop:
+        yield shop
 
 
 CUP = {"name": "A cup", "price": 1250, "currency": "EUR"}
@@ -93,8 +93,8 @@ async def test_only_staff_can_see_an_archived_product(shop: Shop) -> None:
             await problem(await shop.orders.get(path, headers=headers), 404, "not_found")
         assert (await shop.orders.get(path, headers=staff.headers)).status == 200
     assert (await (await shop.orders.get("/v1/products", headers=ada.headers)).json())["data"] == []
-    listed = (await (await shop.orders.get("/v1/products", headers=staff.headers)).json())["data"]
-    assert [(product["sku"], product["is_active"]) for product in listed] == [("cup", False)]
+    products = (await (await shop.orders.get("/v1/products", headers=staff.headers)).json())["data"]
+    assert [(product["sku"], product["is_active"]) for product in products] == [("cup", False)]
     await put_product(shop, staff, "cup", is_active=True)
     assert (await shop.orders.get("/v1/products/cup")).status == 200
 

@@ -14,8 +14,8 @@ from tests.support.shop.shop import Person, Shop, problem
 
 @pytest.fixture
 async def shop(store: kvstore.Client) -> AsyncIterator[Shop]:
-    async with Shop(store, with_users=False) as orders_only:
-        yield orders_only
+    async with Shop(store, with_users=False) as shop:
+        yield shop
 
 
 async def get_json(shop: Shop, path: str, person: Person | None = None) -> Any:
@@ -37,8 +37,8 @@ async def test_stock_of_several_skus_is_read_in_one_request(shop: Shop) -> None:
     staff_view = await get_json(shop, path, staff)
     assert [level["sku"] for level in staff_view] == ["pot", "old", "cup"]
     assert staff_view[2] == {"sku": "cup", "on_hand": 3, "reserved": 2, "allocated": 0}
-    longest = [f"{number:064}" for number in range(SKUS_MAX)]
-    for skus in ("", "%2C".join(longest)):
+    longest_skus = [f"{number:064}" for number in range(SKUS_MAX)]
+    for skus in ("", "%2C".join(longest_skus)):
         assert await get_json(shop, f"/v1/stock?skus={skus}") == []
     for query in ("", "?skus=a,,b", "?skus=" + ",".join("a" * (SKUS_MAX + 1))):
         await problem(await shop.orders.get(f"/v1/stock{query}"), 400, "invalid_parameter")

@@ -27,14 +27,14 @@ from services.shared.store.audit_log import decode_entry, entries_prefix
 from services.shared.store.owners import Service
 from tests.support.shop.shop import Person, Shop, problem
 
-CUP = "/v1/products/cup"
+CUP_PATH = "/v1/products/cup"
 RED, BLUE, WHITE = (200, 30, 30), (30, 30, 200), (255, 255, 255)
 
 
 @pytest.fixture
 async def shop(store: kvstore.Client) -> AsyncIterator[Shop]:
-    async with Shop(store, with_users=False) as orders_only:
-        yield orders_only
+    async with Shop(store, with_users=False) as shop:
+        yield shop
 
 
 @pytest.fixture
@@ -181,7 +181,7 @@ def test_invalid_files_are_rejected_with_a_reason() -> None:
 
 async def test_images_are_added_served_sorted_and_removed(shop: Shop, staff: Person) -> None:
     async def main_image() -> str:
-        return str((await (await shop.orders.get(CUP)).json()).get("picture", ""))
+        return str((await (await shop.orders.get(CUP_PATH)).json()).get("picture", ""))
 
     red, blue, duplicate = [await add_image(shop, staff, colour) for colour in (RED, BLUE, RED)]
     assert await main_image() == red == duplicate
@@ -220,16 +220,18 @@ async def test_rejected_upload_changes_nothing(shop: Shop, staff: Person) -> Non
         yield bytes(IMAGE_BYTES_MAX)
         yield b"!"
 
-    good, customer = encode(solid_image(BLUE)), await shop.customer()
-    assert (await upload(shop, staff, good, content_type="application/octet-stream")).status == 200
-    assert (await upload(shop, staff, good.ljust(IMAGE_BYTES_MAX), content_type="image/gif")).status == 200
+    valid_image, customer = encode(solid_image(BLUE)), await shop.customer()
+    assert (await upload(shop, staff, valid_image, content_type="application/octet-stream")).status == 200
+    assert (await upload(shop, staff, valid_image.ljust(IMAGE_BYTES_MAX), content_type="image/gif")).status == 200
     before = (await shop.store.range(PICTURES)).revision
     await problem(await upload(shop, staff, b"nonsense"), 422, "invalid_picture")
-    await problem(await upload(shop, staff, good, "pot"), 404, "not_found")
-    await problem(await upload(shop, staff, good, content_type="multipart/form-data"), 415, "unsupported_media_type")
+    await problem(await upload(shop, staff, valid_image, "pot"), 404, "not_found")
+    await problem(
+        await upload(shop, staff, valid_image, content_type="multipart/form-data"), 415, "unsupported_media_type"
+    )
     await problem(await upload(shop, staff, bytes(IMAGE_BYTES_MAX + 1)), 413, "body_too_large")
     await problem(await upload(shop, staff, chunked_body()), 413, "body_too_large")
-    await problem(await upload(shop, customer, good), 403, "forbidden")
+    await problem(await upload(shop, customer, valid_image), 403, "forbidden")
     assert (await shop.store.range(PICTURES)).revision == before
 
 

@@ -14,13 +14,15 @@ from services.orders.records.products import Product
 DAY_MS = 24 * 3600 * 1000
 
 
-def set_price(before: Product | None, day: int, price: int, former: int = 0, is_active: bool = True) -> Product:
-    product_input = ProductInput("Tea", "EUR", (VariantInput("tea", price, former_price=former),), is_active=is_active)
+def set_price(before: Product | None, day: int, price: int, former_price: int = 0, is_active: bool = True) -> Product:
+    product_input = ProductInput(
+        "Tea", "EUR", (VariantInput("tea", price, former_price=former_price),), is_active=is_active
+    )
     return build_product(product_input, before, 1, (1000 + day) * DAY_MS, 0)
 
 
 @pytest.mark.parametrize(
-    ("steps", "prior", "to_confirm"),
+    ("steps", "prior_price", "price_to_confirm"),
     [
         ([(0, 100), (1, 80, 100)], 100, 0),
         ([(0, 100), (40, 150), (47, 80, 150)], 100, 0),  # raised just before the sale
@@ -37,11 +39,13 @@ def set_price(before: Product | None, day: int, price: int, former: int = 0, is_
         ([(0, 70), (40, 70, 0, False), (41, 80, 200)], 0, 0),
     ],
 )
-def test_prior_price_is_derived_from_price_history(steps: list[tuple[int, ...]], prior: int, to_confirm: int) -> None:
+def test_prior_price_is_derived_from_price_history(
+    steps: list[tuple[int, ...]], prior_price: int, price_to_confirm: int
+) -> None:
     product = None
     for step in steps:
         product = set_price(product, *step)
-    assert (product.variants[0].prior_price, product.variants[0].price_to_confirm) == (prior, to_confirm)
+    assert (product.variants[0].prior_price, product.variants[0].price_to_confirm) == (prior_price, price_to_confirm)
     assert build_product(to_input(product), product, 0, 2000 * DAY_MS, 0) is product
 
 

@@ -22,7 +22,7 @@ from services.shared.problems import Problem
 from tests.support.shop.shop import Shop, problem
 
 
-async def add(catalogue: Catalogue, name: str, *variants: VariantInput, stock: int = 0, **fields: Any) -> None:
+async def add_product(catalogue: Catalogue, name: str, *variants: VariantInput, stock: int = 0, **fields: Any) -> None:
     """Create a product, and assign `stock` to its last variant."""
     options = ("Size",) if variants[0].options else ()
     product_input = ProductInput(name=name, variants=variants, options=options, **{"currency": "EUR", **fields})
@@ -38,17 +38,23 @@ async def seed_catalogue(store: kvstore.Client) -> dict[str, int]:
     catalogue = Catalogue(store)
     paths = ("Home",), ("Home", "Kitchen"), ("Home", "Garden"), ("Clothing",), ("Empty",)
     ids = {path[-1]: await catalogue.categories.ensure(path, None) for path in paths}
-    await add(catalogue, "Cup", VariantInput(sku="c", price=500), stock=3, category_ids=(ids["Kitchen"], ids["Home"]))
-    await add(catalogue, "Spade", VariantInput(sku="s", price=1500), category_ids=(ids["Garden"],), currency="USD")
-    await add(catalogue, "Old cup", VariantInput(sku="o", price=1), category_ids=(ids["Empty"],), is_active=False)
-    await add(catalogue, "Éclair recipe", VariantInput(sku="e", price=300, is_counted=False))
+    await add_product(
+        catalogue, "Cup", VariantInput(sku="c", price=500), stock=3, category_ids=(ids["Kitchen"], ids["Home"])
+    )
+    await add_product(
+        catalogue, "Spade", VariantInput(sku="s", price=1500), category_ids=(ids["Garden"],), currency="USD"
+    )
+    await add_product(
+        catalogue, "Old cup", VariantInput(sku="o", price=1), category_ids=(ids["Empty"],), is_active=False
+    )
+    await add_product(catalogue, "Éclair recipe", VariantInput(sku="e", price=300, is_counted=False))
     sizes = hoodie_size("XS", 10, is_active=False), hoodie_size("S", 4000, former_price=5000), hoodie_size("L", 4500)
-    await add(catalogue, "Hoodie", *sizes, stock=2, category_ids=(ids["Clothing"],))
+    await add_product(catalogue, "Hoodie", *sizes, stock=2, category_ids=(ids["Clothing"],))
     return ids
 
 
 @asynccontextmanager
-async def running_search(store: kvstore.Client) -> AsyncIterator[ProductSearch]:
+async def start_search(store: kvstore.Client) -> AsyncIterator[ProductSearch]:
     searcher = ProductSearch(store, Catalogue(store).categories, "en")
     task = asyncio.create_task(searcher.run())
     try:
@@ -58,7 +64,7 @@ async def running_search(store: kvstore.Client) -> AsyncIterator[ProductSearch]:
         await asyncio.wait([task])
 
 
-async def initials(searcher: ProductSearch, *, is_staff: bool = False, **filters: Any) -> str:
+async def result_initials(searcher: ProductSearch, *, is_staff: bool = False, **filters: Any) -> str:
     """Page through all results, and return the first letter of each product's name."""
     letters, cursor = "", None
     while True:
@@ -70,11 +76,9 @@ async def initials(searcher: ProductSearch, *, is_staff: bool = False, **filters
             return letters
 
 
-@pytest.mark.parametrize("variants_read", [1, 1000])
-async def test_filters_and_sort_orders(
-    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, variants_read: int
-) -> None:
-    monkeypatch.setattr(search, "VARIANTS_READ_MAX", variants_read)
+@pytest.mark.parametrize("read_limit", [1, 1000])
+async def test_filters_and_sort_orders(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, read_limit: int) -> None:
+    monkeypatch.setattr(search, "VARIANTS_READ_MAX", read_limit)
     ids = await seed_catalogue(store)
     cases: list[tuple[dict[str, Any], str]] = [
         ({}, "CÉHS"),
@@ -95,56 +99,56 @@ async def test_filters_and_sort_orders(
         ({"min_price": 4100, "max_price": 4400}, ""),  # between two variants
         ({"min_price": 4500, "max_price": 4500}, "H"),
         ({"min_price": 501, "max_price": 499}, ""),
-        ({"sold_out_last": True, "sort": Sort.PRICE_DESCENDING}, "HCÉS" if variants_read > 1 else "HSCÉ"),
+        ({"sold_out_last": True, "sort": Sort.PRICE_DESCENDING}, "HCÉS" if read_limit > 1 else "HSCÉ"),
         ({"sold_out_last": True, "sort": Sort.NEWEST, "category": ids["Home"]}, "CS"),
         ({"q": "wooden spade"}, ""),
         ({"q": "wooden spade", "include_similar": True}, "S"),
         ({"in_stock": True}, "CÉH"),
         ({"in_stock": False}, "S"),
     ]
-    async with running_search(store) as searcher:
+    async with start_search(store) as searcher:
         for filters, expected in cases:
-            assert await initials(searcher, **filters) == expected, filters
+            assert await result_initials(searcher, **filters) == expected, filters
 
 
 async def test_list_immediately_reflects_changes_by_another_process(store: kvstore.Client) -> None:
     catalogue = Catalogue(store)
-    async with running_search(store) as searcher:
-        assert await initials(searcher) == ""
-        await add(catalogue, "Cup", VariantInput(sku="c", price=500))
+    async with start_search(store) as searcher:
+        assert await result_initials(searcher) == ""
+        await add_product(catalogue, "Cup", VariantInput(sku="c", price=500))
         for name, old in (("Mug", "cup"), ("Bowl", "mug")):
             stored = await catalogue.by_sku("c")
             assert stored is not None
             category = await catalogue.categories.ensure((f"Shelf {name}",), None)
             renamed = msgspec.structs.replace(to_input(stored.product), name=name, category_ids=(category,))
             await catalogue.save(renamed, stored, None)
-            assert await initials(searcher, q=f"shelf {name}") == name[0]
-            assert await initials(searcher, q=old) == ""
+            assert await result_initials(searcher, q=f"shelf {name}") == name[0]
+            assert await result_initials(searcher, q=old) == ""
         await store.put(product_key(1), b"damaged")
-        await add(catalogue, "Pan", VariantInput(sku="p", price=500))
-        assert await initials(searcher) == "BP"
+        await add_product(catalogue, "Pan", VariantInput(sku="p", price=500))
+        assert await result_initials(searcher) == "BP"
 
 
 async def test_index_catches_up_after_its_watch_fails(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     catalogue, is_written = Catalogue(store), asyncio.Event()
-    await add(catalogue, "Cup", VariantInput(sku="c", price=500))
+    await add_product(catalogue, "Cup", VariantInput(sku="c", price=500))
 
     async def failing_follow(_: ProductSearch) -> None:
         await is_written.wait()
         raise kvstore.Refused("the changes are forgotten", code="revision_compacted")
 
     monkeypatch.setattr(search, "_RETRY_DELAY_S", 0)
-    async with running_search(store) as searcher:
+    async with start_search(store) as searcher:
         with monkeypatch.context() as patch:
             patch.setattr(ProductSearch, "_follow", failing_follow)
-            assert await initials(searcher) == "C"
-            await add(catalogue, "Pan", VariantInput(sku="p", price=500))
+            assert await result_initials(searcher) == "C"
+            await add_product(catalogue, "Pan", VariantInput(sku="p", price=500))
             patch.setattr(search, "WAIT_S", 0.01)
             with pytest.raises(Problem) as raised:  # instead of returning a stale list
-                await initials(searcher)
+                await result_initials(searcher)
         assert raised.value.code == "search_not_ready"
         is_written.set()
-        assert await initials(searcher) == "CP"
+        assert await result_initials(searcher) == "CP"
 
 
 async def test_process_is_not_ready_until_listings_are_loaded(
@@ -178,26 +182,26 @@ async def test_lists_are_current_before_text_analysis_finishes(
 
     monkeypatch.setattr(ProductSearch, "_analyse", blocked_analyse)
     monkeypatch.setattr(search, "_PARTIAL_TIMEOUT_S", 0)
-    async with running_search(store) as searcher:
-        assert await initials(searcher, sort=Sort.PRICE, min_price=400) == "CSH"
-        assert await initials(searcher, category=ids["Home"]) == "CS"
+    async with start_search(store) as searcher:
+        assert await result_initials(searcher, sort=Sort.PRICE, min_price=400) == "CSH"
+        assert await result_initials(searcher, category=ids["Home"]) == "CS"
         assert (await searcher.sitemap(1)).handles[:2] == ["cup", "spade"]
         page = await searcher.page(ProductsQuery(q="RECIPE eclair", allow_partial=True), is_staff=False)
         assert ([product.sku for product in page.data], page.count) == (["e"], None)
         with pytest.raises(Problem, match="still loading"):  # instead of returning an empty list
-            await initials(searcher, q="kitchen", allow_partial=True)
+            await result_initials(searcher, q="kitchen", allow_partial=True)
         with monkeypatch.context() as patch:
             patch.setattr(search, "WAIT_S", 0)
             with pytest.raises(Problem, match="still loading"):
-                await initials(searcher, q="recipe")
+                await result_initials(searcher, q="recipe")
         cup = await catalogue.by_sku("c")
         assert cup is not None
         await catalogue.save(msgspec.structs.replace(to_input(cup.product), name="Mug"), cup, None)
-        assert await initials(searcher) == "ÉHMS"
+        assert await result_initials(searcher) == "ÉHMS"
         assert not searcher.ready.is_set()
         may_analyse.set()
         await searcher.ready.wait()
-        assert [await initials(searcher, q=text) for text in ("kitchen", "mugs", "cup", "spades")] == [
+        assert [await result_initials(searcher, q=text) for text in ("kitchen", "mugs", "cup", "spades")] == [
             "M",
             "M",
             "",
@@ -248,10 +252,10 @@ async def test_partial_list_contains_the_products_loaded_so_far(
 
     monkeypatch.setattr(ProductSearch, "_yield_if_due", blocked_yield)
     monkeypatch.setattr(search, "_PARTIAL_TIMEOUT_S", 0)
-    async with running_search(store) as searcher:
+    async with start_search(store) as searcher:
         await first_loaded.wait()
         page = await searcher.page(ProductsQuery(allow_partial=True), is_staff=False)
         assert ([product.name for product in page.data], page.count) == (["Cup"], None)
         may_continue.set()
         await searcher.ready.wait()
-        assert await initials(searcher, allow_partial=True) == "CÉHS"
+        assert await result_initials(searcher, allow_partial=True) == "CÉHS"

@@ -37,7 +37,7 @@ def search_ids(index: SearchIndex, text: str, sort: Sort = Sort.RELEVANCE) -> li
 
 
 @pytest.mark.parametrize(
-    ("language", "name", "finds", "misses"),
+    ("language", "name", "matching_queries", "unrelated_queries"),
     [
         ("en", "Hoodie with Zipper", "hoodies|HOOD|zippers hoodie|the hoodies for zip", "oodie|hoodie red|--|the"),
         ("en", "Kitchen Scales", "scale|kitchens|k", "k scale"),
@@ -57,15 +57,17 @@ def search_ids(index: SearchIndex, text: str, sort: Sort = Sort.RELEVANCE) -> li
         ("ja", "コーヒーカップ", "こーひー|カップ", "カー"),
     ],
 )
-def test_common_spellings_match_and_unrelated_queries_do_not(language: str, name: str, finds: str, misses: str) -> None:
+def test_common_spellings_match_and_unrelated_queries_do_not(
+    language: str, name: str, matching_queries: str, unrelated_queries: str
+) -> None:
     index = build_index(build_product(1, name), language=language)
 
     def matches_exactly(text: str) -> bool:
         results = index.find(text, index.all)
         return bool(results.slots) and not results.demoted
 
-    assert [text for text in finds.split("|") if not matches_exactly(text)] == []
-    assert [text for text in misses.split("|") if matches_exactly(text)] == []
+    assert [text for text in matching_queries.split("|") if not matches_exactly(text)] == []
+    assert [text for text in unrelated_queries.split("|") if matches_exactly(text)] == []
 
 
 CATALOGUES = {
@@ -127,10 +129,10 @@ def test_fuzzy_lookup_finds_all_similar_terms_with_few_comparisons(monkeypatch: 
         vocabulary.add(term)
     for word in terms[::17]:
         assert vocabulary.similar(word) == {term for term in terms if OSA.distance(word, term) <= 1}
-    compared: list[str] = []
-    monkeypatch.setattr(process, "extract", lambda _, terms, **__: compared.extend(terms) or [])
+    compared_terms: list[str] = []
+    monkeypatch.setattr(process, "extract", lambda _, terms, **__: compared_terms.extend(terms) or [])
     vocabulary.similar("kaffeemaschinn")  # 729 terms share its length and its first and last letters
-    assert len(compared) < 300
+    assert len(compared_terms) < 300
 
 
 NAMES = (
@@ -245,8 +247,8 @@ def test_updated_index_matches_a_rebuilt_index(monkeypatch: pytest.MonkeyPatch, 
             assert len(hits) == len(results.slots)
             for offset, (place, _) in enumerate(hits):
                 assert list(index.iter_sorted(results, sort, place)) == hits[offset + 1 :]
-    cheap = index.prices.lookup(index.prices.between(None, 2))
-    prices = [entry.price for _, entry in index.iter_sorted(Results(cheap, {}), Sort.PRICE, None)]
+    cheap_slots = index.prices.lookup(index.prices.between(None, 2))
+    prices = [entry.price for _, entry in index.iter_sorted(Results(cheap_slots, {}), Sort.PRICE, None)]
     assert prices == sorted(
         product.variants[0].price for product in products.values() if product.variants[0].price <= 2
     )

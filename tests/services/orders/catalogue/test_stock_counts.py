@@ -25,16 +25,16 @@ async def sell(paid: PaidShop, cups: int) -> str:
     return f"/v1/orders/{order['id']}"
 
 
-async def race(request: Awaitable[ClientResponse], rival: Callable[[], Awaitable[object]]) -> ClientResponse:
-    """Await a staff request, running `rival` between its first read and its write."""
-    staff_puts, pending = AuditLog.staff_puts, [rival]
+async def race(request: Awaitable[ClientResponse], competing_action: Callable[[], Awaitable[object]]) -> ClientResponse:
+    """Await a staff request, running `competing_action` between its first read and its write."""
+    staff_puts, pending_actions = AuditLog.staff_puts, [competing_action]
 
-    async def puts_after_rival(*arguments: Any) -> Any:
-        if pending:
-            await pending.pop()()
+    async def patched_staff_puts(*arguments: Any) -> Any:
+        if pending_actions:
+            await pending_actions.pop()()
         return await staff_puts(*arguments)
 
-    with patch.object(AuditLog, "staff_puts", puts_after_rival):
+    with patch.object(AuditLog, "staff_puts", patched_staff_puts):
         return await request
 
 
@@ -53,14 +53,14 @@ async def test_second_adjustment_with_the_same_etag_is_rejected(paid: PaidShop) 
 
 
 async def test_count_includes_unshipped_units_and_is_atomic(paid: PaidShop) -> None:
-    order = await sell(paid, 3)
+    order_path = await sell(paid, 3)
     await paid.place_order({"cup": 1})
     cups = {"sku": "CUP", "on_shelf": 9, "expected": 10}
     assert (await (await post_counts(paid, cups, {"sku": "pot", "on_shelf": 5})).json())["counts"] == [
         {"sku": "cup", "delta": -1, "on_hand": 5},
         {"sku": "pot", "delta": 0, "on_hand": 5},
     ]
-    await paid.post_ok(paid.staff, f"{order}/shipments", {})
+    await paid.post_ok(paid.staff, f"{order_path}/shipments", {})
     pots = {"sku": "pot", "on_shelf": 1}
     await problem(await post_counts(paid, pots, cups | {"expected": 9}), 409, "stock_changed")
     await problem(await post_counts(paid, pots, {"sku": "pan", "on_shelf": 1}), 422, "unknown_product")
@@ -71,24 +71,28 @@ async def test_count_includes_unshipped_units_and_is_atomic(paid: PaidShop) -> N
 
 
 async def test_count_neither_overwrites_nor_repeats_a_concurrent_change(paid: PaidShop) -> None:
-    shipped, unpaid, cup = await sell(paid, 3), await paid.place_order({"cup": 2}), [{"sku": "cup", "quantity": 1}]
+    order_path, unpaid_order, cup = (
+        await sell(paid, 3),
+        await paid.place_order({"cup": 2}),
+        [{"sku": "cup", "quantity": 1}],
+    )
 
     async def process_return() -> None:
-        await paid.post_ok(paid.buyer, f"{shipped}/returns", {"lines": cup, "reason": "too small"})
-        await paid.post_ok(paid.staff, f"{shipped}/returns/1/approve", {"note": "yes"})
-        await paid.post_ok(paid.staff, f"{shipped}/returns/1/receive", {"note": "as new", "restocked": cup})
+        await paid.post_ok(paid.buyer, f"{order_path}/returns", {"lines": cup, "reason": "too small"})
+        await paid.post_ok(paid.staff, f"{order_path}/returns/1/approve", {"note": "yes"})
+        await paid.post_ok(paid.staff, f"{order_path}/returns/1/receive", {"note": "as new", "restocked": cup})
 
     races: list[tuple[int, Callable[[], Awaitable[object]], tuple[int, int, int]]] = [
         (20, lambda: sell(paid, 1), (14, 2, 4)),
-        (19, lambda: paid.post_ok(paid.staff, f"{shipped}/shipments", {}), (13, 2, 1)),
-        (15, lambda: paid.post_ok(paid.buyer, f"/v1/orders/{unpaid['id']}/cancel", {}), (14, 0, 1)),
+        (19, lambda: paid.post_ok(paid.staff, f"{order_path}/shipments", {}), (13, 2, 1)),
+        (15, lambda: paid.post_ok(paid.buyer, f"/v1/orders/{unpaid_order['id']}/cancel", {}), (14, 0, 1)),
         (14, process_return, (14, 0, 1)),
         (30, lambda: post_counts(paid, {"sku": "cup", "on_shelf": 30}), (29, 0, 1)),
         (2, lambda: sell(paid, 2), (-1, 0, 3)),
     ]
-    for on_shelf, rival, expected in races:
+    for on_shelf, competing_action, expected in races:
         assert await recent_alerts(paid.shop.store) == {}
-        assert (await race(post_counts(paid, {"sku": "cup", "on_shelf": on_shelf}), rival)).status == 200
+        assert (await race(post_counts(paid, {"sku": "cup", "on_shelf": on_shelf}), competing_action)).status == 200
         assert await paid.stock_levels("cup") == expected
     assert list(await recent_alerts(paid.shop.store)) == [Alarm.STOCK_SHORT]
     assert (await audit(paid.shop.store, paid.books)).violations == []
@@ -105,15 +109,15 @@ async def test_conditional_count_is_rejected_after_a_concurrent_delivery(paid: P
 
 
 async def test_missing_units_are_not_sold_again_after_a_cancellation(paid: PaidShop) -> None:
-    unpaid, order = await paid.place_order({"cup": 1}), await sell(paid, 4)
+    unpaid_order, order_path = await paid.place_order({"cup": 1}), await sell(paid, 4)
     assert (await post_counts(paid, {"sku": "cup", "on_shelf": 1})).status == 200
-    await paid.post_ok(paid.buyer, f"/v1/orders/{unpaid['id']}/cancel", {})
+    await paid.post_ok(paid.buyer, f"/v1/orders/{unpaid_order['id']}/cancel", {})
     await paid.post_ok(paid.staff, "/v1/products/cup/stock", {"delta": 1, "reason": "found"})
     assert await paid.stock_levels("cup") == (-2, 0, 4)
     await problem(await paid.shop.order(paid.buyer, {"cup": 1}), 409, "insufficient_stock")
     assert (await paid.get("/v1/products/cup/stock"))["available"] == 0
     assert [product["available"] for product in (await paid.get("/v1/products?q=cup"))["data"]] == [0]
-    await paid.post_ok(paid.staff, f"{order}/shipments", {})  # a count that was too low must not block shipping
+    await paid.post_ok(paid.staff, f"{order_path}/shipments", {})  # a count that was too low must not block shipping
     assert (await audit(paid.shop.store, paid.books)).violations == []
     assert (await post_counts(paid, {"sku": "cup", "on_shelf": 3})).status == 200
     assert await paid.stock_levels("cup") == (3, 0, 0)

@@ -28,7 +28,7 @@ from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import Shop, problem
 
 PRODUCTS = "/v1/catalogue/products"
-ODD_SKU = "a/b {0} 100%2F,茶?#+"
+SPECIAL_CHARACTER_SKU = "a/b {0} 100%2F,茶?#+"
 ACTOR = StaffRequest(Service.ORDERS, 7, "s", 0, "replace_product", "", Origin("", "", ""))
 
 
@@ -45,7 +45,12 @@ async def test_item_name_labels_yes_or_no_options(store: kvstore.Client, tmp_pat
 
 async def test_special_character_skus_differing_in_case_are_distinct(store: kvstore.Client, tmp_path: Path) -> None:
     async with PaidShop(store, tmp_path) as paid:
-        client, staff, buyer, skus = paid.shop.orders, paid.staff, paid.buyer, (ODD_SKU, ODD_SKU.upper(), "a")
+        client, staff, buyer, skus = (
+            paid.shop.orders,
+            paid.staff,
+            paid.buyer,
+            (SPECIAL_CHARACTER_SKU, SPECIAL_CHARACTER_SKU.upper(), "a"),
+        )
         product = await paid.post_ok(staff, PRODUCTS, hoodie(*skus))
         cart = await paid.post_ok(buyer, "/v1/carts")
         for units, sku in enumerate(skus, 1):
@@ -53,7 +58,7 @@ async def test_special_character_skus_differing_in_case_are_distinct(store: kvst
             path = f"/v1/carts/{cart['id']}/lines/{quote_segment(sku)}"
             assert (await client.put(path, json={"quantity": units}, headers=buyer.headers)).status == 200
         await problem(
-            await client.get(f"/v1/products/{quote_segment(ODD_SKU.capitalize())}"), 404, "not_found"
+            await client.get(f"/v1/products/{quote_segment(SPECIAL_CHARACTER_SKU.capitalize())}"), 404, "not_found"
         )  # ambiguous
         order = await paid.post_ok(buyer, "/v1/orders", {"cart_id": cart["id"], "ship_to": ADDRESS})
         assert {(line["sku"], line["name"], line["unit_price"]) for line in order["lines"]} == {
@@ -61,9 +66,11 @@ async def test_special_character_skus_differing_in_case_are_distinct(store: kvst
         }
         await paid.pay(order)
         await paid.wait_for_order(order, state="confirmed")
-        cancelled = [{"sku": ODD_SKU.upper(), "quantity": 2}]
+        cancelled_lines = [{"sku": SPECIAL_CHARACTER_SKU.upper(), "quantity": 2}]
         await paid.post_ok(
-            staff, f"/v1/orders/{order['id']}/cancel-lines", {"lines": cancelled, "restocked": cancelled, "reason": "x"}
+            staff,
+            f"/v1/orders/{order['id']}/cancel-lines",
+            {"lines": cancelled_lines, "restocked": cancelled_lines, "reason": "x"},
         )
         fetched = await (await client.get("/v1/catalogue/handles/mens-hoodie")).json()
         assert (fetched["id"], [variant["available"] for variant in fetched["variants"]]) == (product["id"], [9, 10, 7])
@@ -86,12 +93,14 @@ async def test_order_remembers_whether_its_stock_was_tracked(store: kvstore.Clie
         assert await paid.get("/v1/products/book/stock") == {"sku": "book", "available": None}
         error = await problem(await shop.order(buyer, {"book": 1, "cup": 10**5}), 409, "insufficient_stock")
         assert error["errors"][0]["pointer"] == "/lines/1/quantity"
-        order, dropped = [await (await shop.order(buyer, {"book": 50, "cup": 1}, ship_to=ADDRESS)).json() for _ in "12"]
+        order, duplicate_order = [
+            await (await shop.order(buyer, {"book": 50, "cup": 1}, ship_to=ADDRESS)).json() for _ in "12"
+        ]
         await put(is_counted=False, customer_limit=100)
         await problem(await shop.order(buyer, {"book": 1}), 409, "unpaid_limit")
         await put()
         await problem(await shop.order(buyer, {"book": 1}), 409, "insufficient_stock")
-        await paid.post_ok(buyer, f"/v1/orders/{dropped['id']}/cancel", {"reason": "twice"})
+        await paid.post_ok(buyer, f"/v1/orders/{duplicate_order['id']}/cancel", {"reason": "twice"})
         await paid.pay(order)
         await paid.wait_for_order(order, state="confirmed")
         path, one_book = f"/v1/orders/{order['id']}", [{"sku": "book", "quantity": 1}]
@@ -139,7 +148,7 @@ async def test_skus_and_handles_are_unique_across_products(store: kvstore.Client
         assert (await audit(store)).violations == []
 
 
-async def test_the_largest_product_can_be_written(store: kvstore.Client) -> None:
+async def test_largest_product_can_be_saved(store: kvstore.Client) -> None:
     catalogue, skus = Catalogue(store), SKUS[:VARIANTS_MAX]
     with pytest.raises(Problem, match=f"{SKU_BYTES_MAX} bytes"):
         await catalogue.save(msgspec.convert(hoodie(skus[0] + "x"), ProductInput), None, ACTOR)
@@ -217,8 +226,8 @@ def test_descriptions_keep_simple_html_and_lose_active_content() -> None:
     clean = clean_html(dirty)
     assert clean == '<p>T<b>ea</b> &amp; <a rel="noopener noreferrer">cake</a></p><li>2</li>'
     assert (clean_html(clean), plain_text(clean)) == (clean, "Tea & cake 2")
-    for hidden in ("\x01", "&#1;", "\u202a"):
-        assert "href" not in clean_html(f'<a href="java{hidden}script:x">cake</a>')
+    for invisible_char in ("\x01", "&#1;", "\u202a"):
+        assert "href" not in clean_html(f'<a href="java{invisible_char}script:x">cake</a>')
     assert clean_html('<B class="x">a</b>b') == "<b>a</b>b"
     assert len(clean_html("<p>" + "".join(f"<b id={index}>" for index in range(300)) + "<p>x" * 300)) < 20_000
     with pytest.raises(Problem, match="tags"):

@@ -25,7 +25,7 @@ from services.orders.rules import cancellation_rules, payment_rules
 from services.orders.rules.draft import Draft, FullOrder
 from services.shared.store.owners import Service
 from services.shared.work import jobs
-from tests.services.orders.fulfilment.test_withdrawals import move_to_the_eu
+from tests.services.orders.fulfilment.test_withdrawals import configure_eu_shop
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import Outbox, Person, problem
 
@@ -142,12 +142,12 @@ async def test_staff_action_that_loses_a_race_for_stock_changes_nothing(
 
 
 async def test_transfer_awaiting_stock_cannot_be_dismissed_or_expire(paid: PaidShop, store: kvstore.Client) -> None:
-    waiting = await mark_paid(paid, await sold_out_order(paid, TRANSFER), if_sold_out="wait")
-    path = f"/v1/orders/{waiting['id']}"
+    order = await mark_paid(paid, await sold_out_order(paid, TRANSFER), if_sold_out="wait")
+    path = f"/v1/orders/{order['id']}"
     await paid.post_ok(paid.staff, f"{path}/attended")
     for action, body in {"attended/paid_without_stock": None, "cancel": {"if_unpaid": True}, "payments": CARD}.items():
         await problem(await paid.post(paid.staff, f"{path}/{action}", body), 409, "order_state")
-    stored = await OrderStore(store).read(waiting["id"])
+    stored = await OrderStore(store).read(order["id"])
     assert stored is not None
     overdue = Draft(stored, stored.order.expires_ms + 1)
     cancellation_rules.expire(overdue)
@@ -155,15 +155,15 @@ async def test_transfer_awaiting_stock_cannot_be_dismissed_or_expire(paid: PaidS
     assert not overdue.operations()
     assert not (await audit(store)).violations
     await paid.shop.stock(paid.staff, "mug", 1, price=100)
-    assert (await mark_paid(paid, waiting))["state"] == "confirmed"
+    assert (await mark_paid(paid, order))["state"] == "confirmed"
     assert not (await paid.get(f"{path}/details", paid.staff))["attention_codes"]
 
 
 @pytest.mark.parametrize(("action", "body"), [("cancel", {}), ("withdrawals", {"name": "Ada"})])
 async def test_cancelling_an_order_awaiting_stock_grants_a_refund(paid: PaidShop, action: str, body: Body) -> None:
-    waiting = await mark_paid(paid, await sold_out_order(paid, TRANSFER), if_sold_out="wait")
-    path = f"/v1/orders/{waiting['id']}"
-    await move_to_the_eu(paid)
+    order = await mark_paid(paid, await sold_out_order(paid, TRANSFER), if_sold_out="wait")
+    path = f"/v1/orders/{order['id']}"
+    await configure_eu_shop(paid)
     await paid.post_ok(paid.buyer, f"{path}/{action}", body)
     overview = await paid.get(f"{path}/overview", paid.staff)
     assert (overview["balance"]["owed"], overview["payments"][0]["reference"]) == (1200, "1")
@@ -193,7 +193,7 @@ async def test_unreserved_cash_on_delivery_can_be_reduced_and_ships_once_accepte
     path, mug = f"/v1/orders/{(await sold_out_order(paid, CASH))['id']}", {"lines": [{"sku": "mug", "quantity": 1}]}
     await problem(await paid.post(paid.staff, f"{path}/shipments", mug), 409, "order_held")
     await problem(await paid.post(paid.staff, f"{path}/payments/1/mark-paid", RECEIPT), 409, "order_state")
-    await move_to_the_eu(paid)
+    await configure_eu_shop(paid)
     await paid.post_ok(paid.buyer, f"{path}/withdrawals", {**mug, "name": "Ada"})
     await paid.post_ok(paid.staff, f"{path}/cancel-lines", {**mug, "reason": "sold out"})
     assert await paid.stock_levels("mug") == (11, 9, 0)
@@ -312,12 +312,12 @@ async def test_flood_of_unreserved_orders_does_not_evict_earlier_ones(paid: Paid
     assert (await mark_paid(paid, first))["state"] == "confirmed"
 
 
-@pytest.mark.parametrize("where", ["checkout", "product"])
-async def test_owner_is_alerted_when_unpaid_orders_exhaust_a_product(
-    paid: PaidShop, store: kvstore.Client, where: str
+@pytest.mark.parametrize("trigger", ["checkout", "product"])
+async def test_owner_is_alerted_when_unpaid_orders_exhaust_stock(
+    paid: PaidShop, store: kvstore.Client, trigger: str
 ) -> None:
     async def is_alerted(sku: str) -> bool:
-        if where == "checkout":
+        if trigger == "checkout":
             await problem(await submit_order(paid, None, {sku: 1}, CARD), 409, "insufficient_stock")
         else:
             product = await paid.get(f"/v1/products/{sku}")
@@ -349,7 +349,7 @@ async def test_only_an_admin_can_set_the_budget(paid: PaidShop) -> None:
 
 async def test_unreserved_orders_count_towards_the_customer_limit(paid: PaidShop) -> None:
     await paid.shop.stock(paid.staff, "mug", 20, price=100)
-    limited = {"name": "Mug", "price": 100, "currency": "EUR", "customer_limit": 8}
-    assert (await paid.shop.orders.put("/v1/products/mug", json=limited, headers=paid.staff.headers)).ok
+    limited_product = {"name": "Mug", "price": 100, "currency": "EUR", "customer_limit": 8}
+    assert (await paid.shop.orders.put("/v1/products/mug", json=limited_product, headers=paid.staff.headers)).ok
     assert (await place_order(paid, {"mug": 8}, TRANSFER))["is_unreserved"]
     await problem(await submit_order(paid, paid.buyer, {"mug": 8}, TRANSFER), 409, "unpaid_limit")

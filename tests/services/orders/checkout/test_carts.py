@@ -31,8 +31,8 @@ from tests.support.shop.shop import Person, Shop, problem
 
 @pytest.fixture
 async def shop(store: kvstore.Client) -> AsyncIterator[Shop]:
-    async with Shop(store, with_users=False) as orders_only:
-        yield orders_only
+    async with Shop(store, with_users=False) as shop:
+        yield shop
 
 
 async def create_cart(shop: Shop, person: Person) -> str:
@@ -268,8 +268,8 @@ async def test_lines_per_cart_are_limited(shop: Shop) -> None:
     await fill_cart(shop, ada, path, cup=1)
     stored = await read_cart(shop.store, ada.id, int(path.rpartition("/")[2]))
     lines = (*stored.cart.lines, *(CartLine(f"s{number}", 1) for number in range(LINES_MAX - 1)))
-    full = Cart(stored.cart.id, ada.id, CartState.ACTIVE, 2, lines, 1, 1, currency="EUR")
-    await shop.store.txn(success=cart_operations(full))
+    full_cart = Cart(stored.cart.id, ada.id, CartState.ACTIVE, 2, lines, 1, 1, currency="EUR")
+    await shop.store.txn(success=cart_operations(full_cart))
     await problem(await put_line(shop, ada, path, "one-more", 1), 409, "too_many_lines")
     assert len((await fill_cart(shop, ada, path, cup=2))["lines"]) == LINES_MAX
 
@@ -389,10 +389,10 @@ async def test_order_matches_a_cart_that_is_edited_during_checkout(shop: Shop, f
         await fill_cart(shop, ada, path, cup=1)
         requests = [check_out(shop, ada, path), put_line(shop, ada, path, "cup", 2)]
         responses = await asyncio.gather(*(requests if first == "order" else reversed(requests)))
-        placed, changed = responses if first == "order" else reversed(responses)
-        assert placed.status == 201
-        (line,) = (await placed.json())["lines"]
-        assert changed.status == (200 if line["quantity"] == 2 else 409)
+        order_response, edit_response = responses if first == "order" else reversed(responses)
+        assert order_response.status == 201
+        (line,) = (await order_response.json())["lines"]
+        assert edit_response.status == (200 if line["quantity"] == 2 else 409)
         assert [cart_line["quantity"] for cart_line in (await get_cart(shop, ada, path))["lines"]] == [line["quantity"]]
 
 

@@ -80,12 +80,12 @@ async def test_first_order_of_a_limited_product_takes_one_round_trip(
     await stock_limited_mug(shop, 40, 1)
     sale = {"lines": [{"sku": "mug", "quantity": 1}], "payment": {"token": "tok_ok"}}
     buyers = [await shop.customer() for _ in range(40)]
-    trips = 0
+    txn_count = 0
     txn = kvstore.Client.txn
 
     async def counting_txn(self: kvstore.Client, *args: Any, **kwargs: Any) -> kvstore.TxnResult:
-        nonlocal trips
-        trips += 1
+        nonlocal txn_count
+        txn_count += 1
         return await txn(self, *args, **kwargs)
 
     assert (await shop.orders.post("/v1/orders", json=sale, headers=buyers[0].command_headers())).ok  # warms the caches
@@ -93,7 +93,7 @@ async def test_first_order_of_a_limited_product_takes_one_round_trip(
     for buyer in buyers[1:]:
         assert (await shop.orders.post("/v1/orders", json=sale, headers=buyer.command_headers())).ok
     assert (await shop.on_hand("mug"), await shop.reserved("mug")) == (0, 40)
-    assert trips <= len(buyers) + 5  # allow for the service's background tasks
+    assert txn_count <= len(buyers) + 5  # allow for the service's background tasks
 
 
 async def test_unpaid_orders_count_until_they_expire(store: kvstore.Client) -> None:

@@ -36,7 +36,7 @@ async def put_line(shop: Shop, buyer: Person, cart_id: int, quantity: int = 1) -
     return cart
 
 
-async def place(shop: Shop, buyer: Person, **body: Any) -> Any:
+async def submit_order(shop: Shop, buyer: Person, **body: Any) -> Any:
     return await shop.orders.post("/v1/orders", json=body, headers=buyer.command_headers())
 
 
@@ -61,7 +61,7 @@ async def test_order_is_rejected_if_a_product_in_the_cart_has_changed(
     cart = await create_cart(shop, ada)
     assert (cart["total"], cart["currency"], cart["can_be_ordered"]) == (1500, "EUR", True)
     await put_product(shop, staff, **change)
-    await problem(await place(shop, ada, **checkout_fields(cart)), status, code)
+    await problem(await submit_order(shop, ada, **checkout_fields(cart)), status, code)
     assert await shop.reserved("mug") == 0
 
     current = await (await shop.orders.get(f"/v1/carts/{cart['id']}", headers=ada.headers)).json()
@@ -70,7 +70,7 @@ async def test_order_is_rejected_if_a_product_in_the_cart_has_changed(
     # The customer accepts the change by adding the item again.
     refreshed = await put_line(shop, ada, cart["id"])
     assert refreshed["can_be_ordered"] is True
-    assert (await place(shop, ada, **checkout_fields(refreshed))).status == 201
+    assert (await submit_order(shop, ada, **checkout_fields(refreshed))).status == 201
 
 
 async def test_order_is_rejected_if_the_sku_has_been_reassigned(shop: Shop) -> None:
@@ -79,9 +79,9 @@ async def test_order_is_rejected_if_the_sku_has_been_reassigned(shop: Shop) -> N
     await put_product(shop, staff)
     cart = await create_cart(shop, ada)
     await shop.store.delete(b"orders/item/mug/mug")  # the API offers no way to do this
-    await problem(await place(shop, ada, **checkout_fields(cart)), 422, "unknown_product")
+    await problem(await submit_order(shop, ada, **checkout_fields(cart)), 422, "unknown_product")
     await put_product(shop, staff, name="A voucher")
-    await problem(await place(shop, ada, **checkout_fields(cart)), 409, "product_changed")
+    await problem(await submit_order(shop, ada, **checkout_fields(cart)), 409, "product_changed")
 
 
 async def test_order_without_a_cart_must_match_the_expected_total(shop: Shop) -> None:
@@ -90,12 +90,12 @@ async def test_order_without_a_cart_must_match_the_expected_total(shop: Shop) ->
     await put_product(shop, staff, currency="KWD")
     line = {"sku": "mug", "quantity": 1}
     expected = {"expected_total": 1500, "expected_currency": "EUR"}
-    error = await problem(await place(shop, ada, lines=[line], **expected), 409, "total_changed")
+    error = await problem(await submit_order(shop, ada, lines=[line], **expected), 409, "total_changed")
     assert (error["detail"], error["errors"][0]["pointer"]) == ("The total is now 1.500 KWD", "/expected_currency")
-    error = await problem(await place(shop, ada, lines=[{**line, "name": "A vase"}]), 409, "product_changed")
+    error = await problem(await submit_order(shop, ada, lines=[{**line, "name": "A vase"}]), 409, "product_changed")
     assert error["errors"][0]["pointer"] == "/lines/0/sku"
     expected["expected_currency"] = "KWD"
-    assert (await place(shop, ada, lines=[{**line, "name": "A mug"}], **expected)).status == 201
+    assert (await submit_order(shop, ada, lines=[{**line, "name": "A mug"}], **expected)).status == 201
 
 
 # --- reordering -------------------------------------------------------------------------------------------------------
@@ -118,9 +118,9 @@ async def test_a_cart_can_be_ordered_again_if_its_order_was_never_paid(store: kv
         await shop.stock(staff, "mug", 5)
         await put_product(shop, staff)
         cart = await create_cart(shop, ada, 2)
-        first = await (await place(shop, ada, **checkout_fields(cart))).json()
+        first = await (await submit_order(shop, ada, **checkout_fields(cart))).json()
         path = f"/v1/carts/{cart['id']}"
-        await problem(await place(shop, ada, **checkout_fields(cart)), 409, "cart_ordered")
+        await problem(await submit_order(shop, ada, **checkout_fields(cart)), 409, "cart_ordered")
         await problem(await shop.orders.delete(path, headers=ada.headers), 409, "cart_ordered")
         await end_order(shop, ada, first, final_state)
 
@@ -131,15 +131,15 @@ async def test_a_cart_can_be_ordered_again_if_its_order_was_never_paid(store: kv
         assert fetched["can_be_ordered"] is True
         # A client that is unaware of the first order can reorder too, and prices are checked again.
         await put_product(shop, staff, price=1600)
-        await problem(await place(shop, ada, **checkout_fields(cart)), 409, "total_changed")
-        second = await (await place(shop, ada, **{**checkout_fields(cart), "expected_total": 3200})).json()
+        await problem(await submit_order(shop, ada, **checkout_fields(cart)), 409, "total_changed")
+        second = await (await submit_order(shop, ada, **{**checkout_fields(cart), "expected_total": 3200})).json()
         assert (second["total"], second["cart_id"]) == (3200, cart["id"])
         assert second["id"] != first["id"]
         assert await shop.reserved("mug") == 2
-        await problem(await place(shop, ada, cart_id=cart["id"]), 409, "cart_ordered")
+        await problem(await submit_order(shop, ada, cart_id=cart["id"]), 409, "cart_ordered")
         # A page left open since before the first order can still place a third.
         await end_order(shop, ada, second, final_state)
-        third = await (await place(shop, ada, **{**checkout_fields(cart), "expected_total": 3200})).json()
+        third = await (await submit_order(shop, ada, **{**checkout_fields(cart), "expected_total": 3200})).json()
         assert (third["total"], third["cart_id"]) == (3200, cart["id"])
 
 
@@ -147,7 +147,7 @@ async def test_reactivated_cart_is_editable_and_counts_towards_the_limit(shop: S
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "mug", 5)
     cart = await create_cart(shop, ada)
-    order = await (await place(shop, ada, cart_id=cart["id"])).json()
+    order = await (await submit_order(shop, ada, cart_id=cart["id"])).json()
     await end_order(shop, ada, order, "cancelled")
     others = [await create_cart(shop, ada) for _ in range(CARTS_MAX)]
     path = f"/v1/carts/{cart['id']}/lines/mug"
@@ -156,4 +156,4 @@ async def test_reactivated_cart_is_editable_and_counts_towards_the_limit(shop: S
     changed = await put_line(shop, ada, cart["id"], 3)
     assert (changed["state"], changed["order_id"], changed["lines"][0]["quantity"]) == ("active", None, 3)
     assert changed["version"] > cart["version"] + 1
-    await problem(await place(shop, ada, cart_id=cart["id"], cart_version=cart["version"]), 409, "cart_changed")
+    await problem(await submit_order(shop, ada, cart_id=cart["id"], cart_version=cart["version"]), 409, "cart_changed")

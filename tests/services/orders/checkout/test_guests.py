@@ -63,8 +63,8 @@ async def test_guest_token_grants_customer_access_to_one_order_only(
     for suffix in ("", "/contact", "/payments/1", "/overview", "/page"):
         await problem(await get(other_path + suffix, headers=ada.headers), 404, "not_found")
     await problem(await paid.post(ada, f"{other_path}/cancel", {"reason": "not mine"}), 404, "not_found")
-    for restricted in ("/v1/orders", "/v1/carts", "/v1/order-exports", f"{path}/details"):
-        await problem(await get(restricted, headers=ada.headers), 401, "invalid_token")
+    for restricted_path in ("/v1/orders", "/v1/carts", "/v1/order-exports", f"{path}/details"):
+        await problem(await get(restricted_path, headers=ada.headers), 401, "invalid_token")
     forged = Person(ada.id, "", ada.token.replace(path.rpartition("/")[2], other_path.rpartition("/")[2]))
     await problem(await get(other_path, headers=forged.headers), 401, "invalid_token")
     await problem(await submit_order(paid, key="1"), 400, "invalid_idempotency_key")
@@ -95,10 +95,10 @@ async def test_contact_is_encrypted_survives_address_change_and_is_erasable(
     await paid.post_ok(ada, f"{path}/erase-contact")
     assert await store.get(address_key(contact["order_id"])) is None
 
-    own = await paid.post_ok(paid.buyer, "/v1/orders", {**CUPS, "contact": CONTACT})
+    account_order = await paid.post_ok(paid.buyer, "/v1/orders", {**CUPS, "contact": CONTACT})
     exported = [export["contact"] for export in (await paid.get("/v1/order-exports"))["data"] if export["contact"]]
     assert [(entry["order_id"], entry["email"], entry["bill_to"]) for entry in exported] == [
-        (own["id"], "ada@example.com", None)
+        (account_order["id"], "ada@example.com", None)
     ]
 
 
@@ -125,9 +125,9 @@ async def test_pending_card_payments_count_as_declines_until_they_succeed(paid: 
 
 
 async def test_declines_are_rate_limited_and_hide_that_a_card_is_stolen(paid: PaidShop) -> None:
-    stolen = {"token": "tok_stolen_card"}
+    stolen_card = {"token": "tok_stolen_card"}
     for _ in range(2):
-        thief, path = await order_as_guest(paid, payment=stolen)
+        thief, path = await order_as_guest(paid, payment=stolen_card)
         assert (await paid.get(f"{path}/payments/1", thief))["failure"] == "other"
     for suffix in ("/payments", "/overview", "/events"):
         assert "stolen" not in str(await paid.get(path + suffix, thief)), suffix
@@ -137,16 +137,16 @@ async def test_declines_are_rate_limited_and_hide_that_a_card_is_stolen(paid: Pa
 
     async def order_signed_in(person: Person, address: str) -> int:
         headers = {**person.command_headers(), "X-Forwarded-For": address}
-        body = {**CUPS, "payment": stolen}
+        body = {**CUPS, "payment": stolen_card}
         return (await paid.shop.orders.post("/v1/orders?wait=15", json=body, headers=headers)).status
 
     assert [await order_signed_in(paid.buyer, f"198.51.100.{number}") for number in range(3)] == [201, 201, 429]
-    restarted = CardLimit(paid.shop.store, 2)
+    restarted_limiter = CardLimit(paid.shop.store, 2)
     try:
         with pytest.raises(Problem, match="Wait"):
-            await restarted.send(paid.buyer.id, 0, pytest.fail, pytest.fail)
+            await restarted_limiter.send(paid.buyer.id, 0, pytest.fail, pytest.fail)
     finally:
-        await restarted.close(web.Application())
+        await restarted_limiter.close(web.Application())
     assert [await order_signed_in(await paid.shop.customer(), HOME_IP) for _ in range(9)] == [201] * 8 + [429]
 
 

@@ -21,9 +21,9 @@ from tests.support.rig.cluster import Cluster
 from tests.support.rig.shop import ServiceProcess
 from tests.support.shop.shop import UNLIMITED_BUDGET, trusted_key
 
-BUYERS = 64
+BUYER_COUNT = 64
 STOCK = 500
-KILL_AT = 200  # orders placed before the leader is killed
+ORDERS_BEFORE_KILL = 200  # orders placed before the leader is killed
 TIMEOUT_S = 0.25  # roughly the length of an election, so that retries happen during it
 SHORT_TIMEOUT_S = 0.002  # roughly the latency of an order, so that the client gives up mid-request
 ATTEMPTS_MAX = 100  # per request, with a growing timeout: 20 minutes in total
@@ -44,13 +44,13 @@ class Sale:
 
 
 async def send(
-    sale: Sale, session: aiohttp.ClientSession, token: str, key: str, first_url: int, timeout_s: float = TIMEOUT_S
+    sale: Sale, session: aiohttp.ClientSession, token: str, key: str, first_url_index: int, timeout_s: float = TIMEOUT_S
 ) -> int:
     """Retry an order until it is accepted or rejected, and return the HTTP status."""
     headers = {"Authorization": f"Bearer {token}", "Idempotency-Key": key}
     for attempt in range(ATTEMPTS_MAX):
         sale.resent += attempt > 0
-        url = sale.urls[(first_url + attempt) % len(sale.urls)]
+        url = sale.urls[(first_url_index + attempt) % len(sale.urls)]
         try:
             async with session.post(
                 f"{url}/v1/orders",
@@ -67,7 +67,7 @@ async def send(
                 sale.responses.setdefault(key, set()).add((response.status, body))
                 if response.status == 201:
                     sale.placed.add(key)
-                if len(sale.placed) >= KILL_AT:
+                if len(sale.placed) >= ORDERS_BEFORE_KILL:
                     sale.ready_to_kill.set()
                 return response.status
             assert response.status == 503, body
@@ -111,7 +111,7 @@ async def test_exactly_the_available_units_of_a_hot_product_are_sold(tmp_path: P
 
         leader = await cluster.leader()
         sale = Sale([service_a.url, service_b.url])
-        tokens = [key.sign(100 + buyer, Role.CUSTOMER) for buyer in range(BUYERS)]
+        tokens = [key.sign(100 + buyer, Role.CUSTOMER) for buyer in range(BUYER_COUNT)]
         buyers = asyncio.gather(
             *(buy_until_sold_out(sale, session, token, buyer) for buyer, token in enumerate(tokens))
         )
@@ -129,7 +129,7 @@ async def test_exactly_the_available_units_of_a_hot_product_are_sold(tmp_path: P
         assert len(placed) == STOCK
         assert len({order["id"] for order in placed}) == STOCK
         assert len({order["number"] for order in placed}) == STOCK
-        assert KILL_AT <= placed_at_kill < STOCK
+        assert ORDERS_BEFORE_KILL <= placed_at_kill < STOCK
         assert sale.resent > 0
         assert sale.replayed > 0
 

@@ -134,10 +134,10 @@ async def test_failing_or_slow_email_does_not_block_others(
     async with running_worker(store, outbox):
         await until(others_are_sent, PATIENCE_S, "the other emails to be sent", poll_s=0.01)
         unblock.set()
-        await drain_emails(store, left=2)
+        await drain_emails(store, remaining=2)
     assert sorted(map(version_of, outbox.mails)) == [*range(3, count)]
-    waiting = [decode_job(record.value) async for record in store.scan(prefix=QUEUE.jobs_prefix)]
-    assert {(job.code, job.attempt) for job in waiting} == {("mail_template", 1), ("mailer_failed", 1)}
+    queued_jobs = [decode_job(record.value) async for record in store.scan(prefix=QUEUE.jobs_prefix)]
+    assert {(job.code, job.attempt) for job in queued_jobs} == {("mail_template", 1), ("mailer_failed", 1)}
     (dead_letter,) = [decode_parked(record.value) async for record in store.scan(prefix=QUEUE.parked_prefix)]
     assert (dead_letter.code, dead_letter.job.subject) == ("mail_refused", f"{order_id}-0-order-paid-0")
 
@@ -175,14 +175,14 @@ async def test_failed_batch_is_split_and_damaged_order_blocks_only_its_email(
     address = await store.get(address_key(order_id))
     assert address is not None
     await store.txn(success=[kvstore.Put(order_key(1), b"?"), kvstore.Put(address_key(1), address.value)])
-    erased = 2  # an order without an address record
+    erased_order_id = 2  # an order without an address record
     for attempt in (0, 1):
-        emails = [DueEmail(target_id, attempt, "order-paid") for target_id in (1, erased, order_id)]
+        emails = [DueEmail(target_id, attempt, "order-paid") for target_id in (1, erased_order_id, order_id)]
         batch = decode_job(QUEUE.put(EMAIL_BATCH_JOB, str(attempt), {"emails": emails}).value)
         await store.txn(success=[QUEUE.write(replace(batch, attempt=attempt))])
     outbox = Outbox()
     async with running_worker(store, outbox):
-        await drain_emails(store, left=2)
+        await drain_emails(store, remaining=2)
     assert sorted(message.id for message in outbox.mails) == [f"{order_id}-{n}-order-paid-0" for n in (0, 1)]
 
 

@@ -54,7 +54,7 @@ async def test_hourly_budget_limits_emails_but_not_receipts(
     await wait_for_alert(store)
     await submit_order(paid, None, {"cup": 1}, CARD)
     await outbox.next("order-paid")
-    await drain_emails(store, left=5)  # deferred to the next hour
+    await drain_emails(store, remaining=5)  # deferred to the next hour
     assert len(outbox.mails) == 3
 
 
@@ -98,7 +98,7 @@ async def test_attacker_cannot_flood_a_mailbox(
     await wait_for_alert(store)
     await place_guest_order(paid, "ada@gmail.com", payment=CARD)
     await outbox.next("order-paid")
-    await drain_emails(store, left=3)
+    await drain_emails(store, remaining=3)
     assert len(outbox.mails) == 2
 
 

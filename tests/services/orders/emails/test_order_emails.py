@@ -29,7 +29,7 @@ from tests.support.shop.shop import Outbox, Person
 
 QUEUE = queue_of(Service.ORDERS, EMAIL_JOB)
 CARD = {"token": "tok_ok"}
-_PROGRESS = (kvstore.Range(UNSENT_KEY), EVENT_LOG.newest, prefix_range(QUEUE.jobs_prefix))
+_PROGRESS_READS = (kvstore.Range(UNSENT_KEY), EVENT_LOG.newest, prefix_range(QUEUE.jobs_prefix))
 
 
 async def place_guest_order(paid: PaidShop, email: str = "ada@example.com", language: str = "en", **fields: Any) -> Any:
@@ -48,16 +48,16 @@ async def wait_for_count(store: kvstore.Client, prefix: bytes, count: int) -> No
     await until(has_count, PATIENCE_S, f"{count} keys under {prefix!r}", poll_s=0.01)
 
 
-async def drain_emails(store: kvstore.Client, left: int = 0) -> None:
-    """Wait until every email in the log has been attempted, and exactly `left` remain as individual jobs."""
+async def drain_emails(store: kvstore.Client, remaining: int = 0) -> None:
+    """Wait until every email in the log has been attempted, and exactly `remaining` remain as individual jobs."""
 
     async def is_drained() -> bool:
         await NotificationFollower(store, has_mailer=True).catch_up()
-        cursor, newest, waiting = (await store.txn(success=_PROGRESS)).ranges
-        kinds = [decode_job(record.value).kind for record in waiting.records]
-        return newest.records[0].key in cursor.records[0].value and kinds == [EMAIL_JOB] * left
+        cursor, newest, queued_jobs = (await store.txn(success=_PROGRESS_READS)).ranges
+        kinds = [decode_job(record.value).kind for record in queued_jobs.records]
+        return newest.records[0].key in cursor.records[0].value and kinds == [EMAIL_JOB] * remaining
 
-    await until(is_drained, PATIENCE_S, f"exactly {left} queued emails", poll_s=0.01)
+    await until(is_drained, PATIENCE_S, f"exactly {remaining} queued emails", poll_s=0.01)
 
 
 async def test_pickup_emails_give_the_location_instead_of_delivery_details(
@@ -145,14 +145,14 @@ async def test_cash_on_delivery_receipt_is_sent_only_after_payment(store: kvstor
     async with PaidShop(store, tmp_path, mailer=outbox, all_methods=True) as paid:
         await paid.shop.stock(paid.staff, "cup", 2)
         placed = await place_guest_order(paid, payment={"provider": "bank_transfer"})
-        due = (await outbox.next("order-payment-due")).text
-        assert ("IBAN" in due, "1 × " in due, "Jackpot" in due) == (True, True, False)
+        email_text = (await outbox.next("order-payment-due")).text
+        assert ("IBAN" in email_text, "1 × " in email_text, "Jackpot" in email_text) == (True, True, False)
         await paid.post_ok(paid.staff, f"/v1/orders/{placed['order']['id']}/cancel", {"reason": "asked"})
         await outbox.next("order-cancelled")
         cancelled = await OrderStore(store).read(placed["order"]["id"])
         assert cancelled is not None
-        late = due_email(cancelled.order, Notice(OrderEmail.PAYMENT_DUE, 1))  # payment is no longer due
-        await store.txn(success=[QUEUE.write(email_job(late))])
+        outdated_email = due_email(cancelled.order, Notice(OrderEmail.PAYMENT_DUE, 1))  # payment is no longer due
+        await store.txn(success=[QUEUE.write(email_job(outdated_email))])
         body = {
             "lines": [{"sku": "cup", "quantity": 1}], "ship_to": ADDRESS, "contact": {"email": paid.buyer.email},
             "payment": {"provider": "cash_on_delivery"},
@@ -187,7 +187,7 @@ async def test_mail_server_failure_loses_no_email_and_delays_no_payment(
     async with PaidShop(store, tmp_path, mailer=outbox) as paid:
         await paid.shop.stock(paid.staff, "cup", 1)
         await place_guest_order(paid, payment=CARD)
-        await drain_emails(store, left=1)  # the receipt, which shows that the payment succeeded
+        await drain_emails(store, remaining=1)  # the receipt, which shows that the payment succeeded
         outbox.code = "mail_refused"
         await wait_for_count(store, QUEUE.parked_prefix, 1)
         outbox.code = ""

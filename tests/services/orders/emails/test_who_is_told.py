@@ -1,4 +1,4 @@
-"""Every order event either notifies someone or is listed in `SILENT` with a reason."""
+"""Every order event either notifies someone or is listed in `SILENT_EVENTS` with a reason."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from services.shared.emails.rendering import Templates
 AWAITING_PROVIDER = "the provider acts next, while the customer waits at the checkout"
 SETS_ATTENTION_CODE = "it sets an attention code, which notifies the owner"
 # Keyed by event, or by "event after state" if other transitions to the same state do notify someone.
-SILENT = {
+SILENT_EVENTS = {
     "order.cancelled": "the customer is notified when the cancellation starts, and again of the refund",
     "order.completed": "the customer has the goods, and no action is needed",
     "order.address_changed": "the next step is unchanged, and the packing slip shows the new address",
@@ -65,7 +65,7 @@ ORDER = Order(
 )
 PAYMENT = Payment(1, 1, 7, PaymentState.CAPTURED, 10, "EUR", "", CaptureMode.MANUAL, "", 1, 1, "sandbox")
 WITHDRAWAL = Withdrawal(1, WithdrawalState.UNCONFIRMED, WithdrawalSource.NUMBER, 1, "Ada")
-NEW = FullOrder(ORDER, 1, {}, {}, {}, {}, True)
+NEW_ORDER = FullOrder(ORDER, 1, {}, {}, {}, {}, True)
 
 
 def with_fields(full_order: FullOrder, **fields: Any) -> FullOrder:
@@ -79,13 +79,13 @@ def order_with_payment(state: PaymentState, *, was_authorised: bool = False) -> 
     payment = replace(PAYMENT, state=state, authorised=10 if was_authorised else authorised, captured=captured)
     if state is PaymentState.REQUIRES_ACTION:
         payment = replace(payment, flow=PaymentFlow.TRANSFER, instructions="IBAN")
-    full_order = with_fields(NEW, payments=1, live_payment=1, authorised=authorised, captured=captured)
+    full_order = with_fields(NEW_ORDER, payments=1, live_payment=1, authorised=authorised, captured=captured)
     return replace(
         with_fields(full_order, state=OrderState.CONFIRMED) if authorised else full_order, payments={1: payment}
     )
 
 
-PAID = order_with_payment(PaymentState.CAPTURED)
+PAID_ORDER = order_with_payment(PaymentState.CAPTURED)
 
 
 def example_order(noun: str, state: Any, source: Any = None) -> FullOrder | None:
@@ -93,25 +93,29 @@ def example_order(noun: str, state: Any, source: Any = None) -> FullOrder | None
     if noun == "order":
         if state is OrderState.PENDING_PAYMENT and source is OrderState.CONFIRMED:
             return order_with_payment(PaymentState.VOIDED, was_authorised=True)
-        return state and with_fields(PAID if state in ("confirmed", "completed") else NEW, state=state)
+        return state and with_fields(PAID_ORDER if state in ("confirmed", "completed") else NEW_ORDER, state=state)
     if noun == "payment":
-        return order_with_payment(state, was_authorised=source in ("authorised", "capturing")) if state else NEW
+        return order_with_payment(state, was_authorised=source in ("authorised", "capturing")) if state else NEW_ORDER
     if state is None:
-        return PAID
+        return PAID_ORDER
     grant = Grant(1, 1, GrantState.APPROVED, GrantOrigin.STAFF, 5, "EUR", "late", 1, 1)
     if noun == "grant":
-        return replace(PAID, grants={1: replace(grant, state=state, note="waived" if state == "withdrawn" else "")})
+        return replace(
+            PAID_ORDER, grants={1: replace(grant, state=state, note="waived" if state == "withdrawn" else "")}
+        )
     if noun == "refund":
         refund = Refund(1, 1, 1, RefundState(state), 5, "EUR", "late", "", 1, 1, grant=1)
-        return replace(with_fields(PAID, outstanding=5 * (state == "failed")), grants={1: grant}, refunds={1: refund})
+        return replace(
+            with_fields(PAID_ORDER, outstanding=5 * (state == "failed")), grants={1: grant}, refunds={1: refund}
+        )
     if noun == "shipment":
         missing = CUP if state is source else ()
         return replace(
-            PAID, shipments={1: Shipment(1, 1, ShipmentState(state), CUP * 2, "", "", 1, 1, missing=missing)}
+            PAID_ORDER, shipments={1: Shipment(1, 1, ShipmentState(state), CUP * 2, "", "", 1, 1, missing=missing)}
         )
     assert noun == "return", f"example_order() has no example for {noun}"
     return replace(
-        PAID, returns={1: Return(1, 1, ReturnState(state), CUP * 2, "", 1, 1, received=CUP * (state is source))}
+        PAID_ORDER, returns={1: Return(1, 1, ReturnState(state), CUP * 2, "", 1, 1, received=CUP * (state is source))}
     )
 
 
@@ -130,39 +134,39 @@ def iter_changes() -> Iterator[tuple[str, str, FullOrder | None, FullOrder]]:
     shipped = example_order("shipment", ShipmentState.SHIPPED)
     transfer = order_with_payment(PaymentState.REQUIRES_ACTION)
     other_events = {
-        "order.placed": (None, NEW),
-        "order.needs_attention": (PAID, with_fields(PAID, needs_attention="a_code_of_tomorrow")),
-        "order.lines_cancelled": (PAID, with_fields(PAID, lines=(replace(ORDER.lines[0], cancelled=1),))),
+        "order.placed": (None, NEW_ORDER),
+        "order.needs_attention": (PAID_ORDER, with_fields(PAID_ORDER, needs_attention="a_code_of_tomorrow")),
+        "order.lines_cancelled": (PAID_ORDER, with_fields(PAID_ORDER, lines=(replace(ORDER.lines[0], cancelled=1),))),
         "order.email_confirmed": (with_fields(transfer, is_proved=False), transfer),
-        "order.withdrawal_received": (PAID, with_fields(PAID, withdrawals=(WITHDRAWAL,))),
-        "order.link_revoked": (PAID, with_fields(PAID, withdrawn_links=1)),
-        "order.email_changed": (PAID, with_fields(PAID, email_changed_ms=1, is_proved=False)),
-        "order.invoice_reissued": (PAID, with_fields(PAID, edition=1)),
+        "order.withdrawal_received": (PAID_ORDER, with_fields(PAID_ORDER, withdrawals=(WITHDRAWAL,))),
+        "order.link_revoked": (PAID_ORDER, with_fields(PAID_ORDER, withdrawn_links=1)),
+        "order.email_changed": (PAID_ORDER, with_fields(PAID_ORDER, email_changed_ms=1, is_proved=False)),
+        "order.invoice_reissued": (PAID_ORDER, with_fields(PAID_ORDER, edition=1)),
         "order.lines_lost": (shipped, example_order("shipment", ShipmentState.SHIPPED, ShipmentState.SHIPPED)),
     }
     for event in ORDER_TYPES:
         noun, _, state = event.partition(".")
         if noun == "order" and state not in (*OrderState, "updated"):
-            before, after = other_events.get(event, (PAID, PAID))
+            before, after = other_events.get(event, (PAID_ORDER, PAID_ORDER))
             assert after is not None
             yield event, "", before, after
 
 
 def test_every_change_notifies_someone_or_is_listed_as_silent() -> None:
-    silent, used = [], set()
+    unlisted_events, used_entries = [], set()
     for event, source, before, after in iter_changes():
         if not (new_customer_notices(before, after) or new_shop_notices(before, after)):
-            reasons = {event, f"{event} after {source}"} & SILENT.keys()
-            used |= reasons
-            silent += [] if reasons else [f"{event} after {source}"]
-    assert not silent, "add a notification in rules/notifications.py, or a reason to SILENT_EVENTS"
-    assert used == SILENT.keys(), "remove the unused entries from SILENT_EVENTS"
+            matching_entries = {event, f"{event} after {source}"} & SILENT_EVENTS.keys()
+            used_entries |= matching_entries
+            unlisted_events += [] if matching_entries else [f"{event} after {source}"]
+    assert not unlisted_events, "add a notification in rules/notifications.py, or a reason to SILENT_EVENTS"
+    assert used_entries == SILENT_EVENTS.keys(), "remove the unused entries from SILENT_EVENTS"
 
 
 def test_party_that_must_act_next_is_notified() -> None:
     for event, source, before, after in iter_changes():
         for pending in set(pending_steps(after)) - set(pending_steps(before) if before else ()):
-            is_at_checkout = pending.step is Step.PAY and {event, f"{event} after {source}"} & SILENT.keys()
+            is_at_checkout = pending.step is Step.PAY and {event, f"{event} after {source}"} & SILENT_EVENTS.keys()
             if pending.step.party is Party.CUSTOMER and not is_at_checkout:
                 assert new_customer_notices(before, after), (event, pending)
             assert pending.step.party is not Party.SHOP or pending.step in new_shop_notices(before, after), (
@@ -173,16 +177,16 @@ def test_party_that_must_act_next_is_notified() -> None:
 
 def test_hold_notifies_the_owner_but_not_the_customer() -> None:
     for reason in HoldReason:
-        held = with_fields(PAID, needs_attention=reason)
-        assert (new_shop_notices(PAID, held), new_customer_notices(PAID, held)) == ([reason], [])
-        assert (new_shop_notices(held, PAID), new_customer_notices(held, PAID)) == ([Step.SHIP], [])
+        held = with_fields(PAID_ORDER, needs_attention=reason)
+        assert (new_shop_notices(PAID_ORDER, held), new_customer_notices(PAID_ORDER, held)) == ([reason], [])
+        assert (new_shop_notices(held, PAID_ORDER), new_customer_notices(held, PAID_ORDER)) == ([Step.SHIP], [])
 
 
 def test_new_attention_codes_reach_the_owners_summary() -> None:
     for code in ("refund_incomplete", "paid_without_stock", "pickup_withdrawn", "email_correction_lost"):
-        flagged, unsent = with_fields(PAID, needs_attention=code), PendingDigest()
-        collect(unsent, list(OwnerMailKind), [(1, name) for name in new_shop_notices(PAID, flagged)])
-        assert (len(unsent.news), new_customer_notices(PAID, flagged)) == (1, [])
+        flagged, unsent = with_fields(PAID_ORDER, needs_attention=code), PendingDigest()
+        collect(unsent, list(OwnerMailKind), [(1, name) for name in new_shop_notices(PAID_ORDER, flagged)])
+        assert (len(unsent.news), new_customer_notices(PAID_ORDER, flagged)) == (1, [])
 
 
 def test_injected_links_are_not_emailed_to_unverified_addresses() -> None:
@@ -190,7 +194,7 @@ def test_injected_links_are_not_emailed_to_unverified_addresses() -> None:
         address = PostalAddress(f"Pay again at {link}", "1 Street", "", "1", "Town", "", "DE", "")
         withdrawal = replace(WITHDRAWAL, source=WithdrawalSource.CUSTOMER, name=link, items=link)
         for is_proved in (False, True):
-            full_order = with_fields(PAID, is_proved=is_proved, withdrawals=(withdrawal,))
+            full_order = with_fields(PAID_ORDER, is_proved=is_proved, withdrawals=(withdrawal,))
             for notice in (Notice(OrderEmail.PAID), Notice(OrderEmail.WITHDRAWAL, 1)):
                 assert (link in str(email_values(full_order, notice, "en", "", address, LegalInfo(), ""))) is is_proved
 
@@ -202,7 +206,7 @@ def test_return_email_allows_for_an_uncollected_pickup() -> None:
 
 def test_owner_is_notified_once_per_dispute() -> None:
     first, lost, second, won = (
-        with_fields(PAID, needs_attention="charged_back", disputes=disputes)
+        with_fields(PAID_ORDER, needs_attention="charged_back", disputes=disputes)
         for disputes in (Disputes(open=3), Disputes(lost=3), Disputes(open=4, lost=3), Disputes(won=4, lost=3))
     )
     assert list(map(new_shop_notices, (first, lost, second), (lost, second, won))) == [[], ["charged_back"], []]
@@ -211,7 +215,7 @@ def test_owner_is_notified_once_per_dispute() -> None:
 def test_open_grant_appears_once_in_the_owners_summary() -> None:
     owing, unsent = example_order("grant", GrantState.OPEN), PendingDigest()
     assert owing is not None
-    notices = new_shop_notices(PAID, with_fields(owing, needs_attention="refund_failed"))
+    notices = new_shop_notices(PAID_ORDER, with_fields(owing, needs_attention="refund_failed"))
     collect(unsent, list(OwnerMailKind), [(order_id, name) for order_id in range(12) for name in notices])
     assert {heading: orders.count for heading, orders in unsent.news.items()} == {Step.SEND_REFUND: 12}
 
@@ -228,7 +232,9 @@ def test_a_failed_refund_promises_only_money_that_is_owed() -> None:
 
 
 def test_written_off_order_sends_no_cancellation_email() -> None:
-    assert new_customer_notices(NEW, with_fields(NEW, state=OrderState.CANCELLED, is_written_off=True)) == []
+    assert (
+        new_customer_notices(NEW_ORDER, with_fields(NEW_ORDER, state=OrderState.CANCELLED, is_written_off=True)) == []
+    )
 
 
 def test_abandoned_checkout_notifies_nobody() -> None:

@@ -196,8 +196,8 @@ async def test_blocking_a_customer_holds_all_orders_from_their_mailbox(
         await assert_held(paid, earlier, "customer_blocked")
         await paid.post_ok(paid.staff, f"/v1/orders/{own['id']}/shipments/1/lose", {"reason": "it never came"})
         await assert_held(paid, own, "customer_blocked")
-        hashed = mailbox_hash(thief.email).encode()
-        assert [record.key async for record in store.scan(prefix=b"") if hashed in record.value] == []
+        email_hash = mailbox_hash(thief.email).encode()
+        assert [record.key async for record in store.scan(prefix=b"") if email_hash in record.value] == []
         sign = (await paid.shop.signing_key()).sign
         second_account = Person(7, alias, sign(7, Role.CUSTOMER, email=alias))
         for later in (await order_as_guest(thief.email), await place_paid_order(paid, second_account)):
@@ -232,6 +232,6 @@ async def test_block_from_an_earlier_version_is_migrated_once(
         await MIGRATIONS.run(store)
         await assert_held(paid, order, "customer_blocked")
         await assert_held(paid, (await guest_order(paid, thief.email))["order"], "customer_blocked")
-        logged = await store.range(prefix=b"users/events/")
+        events_before = await store.range(prefix=b"users/events/")
         await MIGRATIONS.run(store)
-        assert (await store.range(prefix=b"users/events/")).records == logged.records
+        assert (await store.range(prefix=b"users/events/")).records == events_before.records

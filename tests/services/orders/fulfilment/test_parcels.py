@@ -11,7 +11,7 @@ from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import problem
 
 
-def goods(quantity: int, sku: str = "cup") -> list[dict[str, Any]]:
+def line_items(quantity: int, sku: str = "cup") -> list[dict[str, Any]]:
     return [{"sku": sku, "quantity": quantity}]
 
 
@@ -30,7 +30,7 @@ async def ship(paid: PaidShop, path: str, quantity: int) -> dict[str, Any]:
 
 
 def parcel(quantity: int) -> dict[str, Any]:
-    return {"lines": goods(quantity), "carrier": "Post", "tracking": "P"}
+    return {"lines": line_items(quantity), "carrier": "Post", "tracking": "P"}
 
 
 async def test_lost_parcel_can_be_reshipped(paid: PaidShop) -> None:
@@ -58,7 +58,7 @@ async def test_lost_parcel_can_be_refunded_when_out_of_stock(paid: PaidShop) -> 
     assert "2 units of cup" in error["detail"]
     assert (await paid.get(path))["lines"][0]["shipped"] == 0
     await ship(paid, path, 1)
-    await paid.post_ok(paid.staff, f"{path}/cancel-lines", {"lines": goods(1), "reason": "sold out"})
+    await paid.post_ok(paid.staff, f"{path}/cancel-lines", {"lines": line_items(1), "reason": "sold out"})
     await paid.post_ok(paid.staff, f"{path}/shipments/2/deliver")
     await paid.wait_for_order(order, state="completed", refunded=1250)
     assert await paid.stock_levels("cup") == (0, 0, 0)
@@ -74,11 +74,11 @@ async def test_an_order_whose_only_parcel_is_lost_can_be_cancelled(paid: PaidSho
 
 async def test_parcel_returned_to_sender_can_be_reshipped_to_a_new_address(paid: PaidShop) -> None:
     order, path = await shipped_order(paid, 3)
-    corrected = {**ADDRESS, "line1": "11 Street"}
-    await problem(await paid.post(paid.buyer, f"{path}/ship-to", corrected), 409, "order_state")
-    body = {"reason": "no such house; one cup is broken", "restocked": goods(2)}
+    new_address = {**ADDRESS, "line1": "11 Street"}
+    await problem(await paid.post(paid.buyer, f"{path}/ship-to", new_address), 409, "order_state")
+    body = {"reason": "no such house; one cup is broken", "restocked": line_items(2)}
     shipment = await paid.post_ok(paid.staff, f"{path}/shipments/1/take-back", body)
-    assert (shipment["state"], shipment["restocked"]) == ("returned_to_sender", goods(2))
+    assert (shipment["state"], shipment["restocked"]) == ("returned_to_sender", line_items(2))
     for suffix in ("shipments", f"shipments/{shipment['number']}", "overview"):
         views = [
             str(await paid.get(f"/v1/orders/{shipment['order_id']}/{suffix}", person))
@@ -86,7 +86,7 @@ async def test_parcel_returned_to_sender_can_be_reshipped_to_a_new_address(paid:
         ]
         assert ["'restocked': [{" in view for view in views] == [True, False]
     assert await paid.stock_levels("cup") == (7, 0, 2)  # two cups stay allocated to this order
-    await paid.post_ok(paid.buyer, f"{path}/ship-to", corrected)
+    await paid.post_ok(paid.buyer, f"{path}/ship-to", new_address)
     await ship(paid, path, 3)
     assert await paid.stock_levels("cup") == (6, 0, 0)  # the third cup comes from stock on hand
     await problem(await paid.post(paid.buyer, f"{path}/ship-to", ADDRESS), 409, "order_state")
@@ -96,12 +96,12 @@ async def test_parcel_returned_to_sender_can_be_reshipped_to_a_new_address(paid:
 
 async def test_unit_missing_from_a_parcel_can_be_reshipped(paid: PaidShop) -> None:
     order, path = await shipped_order(paid, 3)
-    missing = {"reason": "the box was open", "lines": goods(1)}
-    for invalid_lines, pointer in ((goods(4), "/lines/0/quantity"), (goods(1, "pot"), "/lines/0/sku")):
+    missing = {"reason": "the box was open", "lines": line_items(1)}
+    for invalid_lines, pointer in ((line_items(4), "/lines/0/quantity"), (line_items(1, "pot"), "/lines/0/sku")):
         response = await paid.post(paid.staff, f"{path}/shipments/1/lose", {**missing, "lines": invalid_lines})
         assert (await problem(response, 422, "not_in_order"))["errors"][0]["pointer"] == pointer
     shipment = await paid.post_ok(paid.staff, f"{path}/shipments/1/lose", missing)
-    assert (shipment["state"], shipment["missing"]) == ("shipped", goods(1))
+    assert (shipment["state"], shipment["missing"]) == ("shipped", line_items(1))
     shipment = await paid.post_ok(paid.staff, f"{path}/shipments/1/deliver")
     assert (shipment["state"], shipment["reason"]) == ("delivered", "the box was open")
     line = (await paid.get(path))["lines"][0]
@@ -130,7 +130,7 @@ async def test_lost_parcel_that_arrives_after_reshipping_must_be_taken_back(paid
     assert "take" in error["detail"]
     await paid.post_ok(paid.staff, f"{path}/shipments/2/deliver")
     await paid.wait_for_order(order, state="completed")
-    await paid.post_ok(paid.staff, f"{path}/shipments/1/take-back", {"reason": "sent back", "restocked": goods(2)})
+    await paid.post_ok(paid.staff, f"{path}/shipments/1/take-back", {"reason": "sent back", "restocked": line_items(2)})
     assert await paid.stock_levels("cup") == (8, 0, 0)
     current = await paid.get(path)
     assert (current["state"], current["refunded"], current["lines"][0]["delivered"]) == ("completed", 0, 2)
@@ -139,7 +139,7 @@ async def test_lost_parcel_that_arrives_after_reshipping_must_be_taken_back(paid
 async def test_items_in_a_lost_parcel_cannot_be_returned(paid: PaidShop) -> None:
     _, path = await shipped_order(paid)
     await paid.post_ok(paid.staff, f"{path}/shipments/1/lose", {"reason": "lost"})
-    body = {"lines": goods(1), "reason": "too blue"}
+    body = {"lines": line_items(1), "reason": "too blue"}
     await problem(await paid.post(paid.buyer, f"{path}/returns", body), 422, "not_in_order")
 
 
@@ -159,7 +159,7 @@ async def test_a_parcel_cannot_be_both_lost_and_delivered(paid: PaidShop) -> Non
 @pytest.mark.parametrize("action", ["lose", "take-back"])
 async def test_finished_shipment_cannot_be_lost_or_taken_back(paid: PaidShop, action: str) -> None:
     _, path = await shipped_order(paid)
-    await paid.post_ok(paid.staff, f"{path}/shipments/1/take-back", {"reason": "moved", "restocked": goods(2)})
+    await paid.post_ok(paid.staff, f"{path}/shipments/1/take-back", {"reason": "moved", "restocked": line_items(2)})
     await ship(paid, path, 2)
     await paid.post_ok(paid.staff, f"{path}/shipments/2/deliver")
     for number in (1, 2):
@@ -179,10 +179,10 @@ async def test_a_free_sample_is_shipped_even_if_the_paid_line_is_cancelled(paid:
         order, state="confirmed", payment_status="paid" if capture == "automatic" else "authorised"
     )
     path = f"/v1/orders/{order['id']}"
-    await paid.post_ok(paid.staff, f"{path}/cancel-lines", {"lines": goods(1), "reason": "broken"})
+    await paid.post_ok(paid.staff, f"{path}/cancel-lines", {"lines": line_items(1), "reason": "broken"})
     # The packing list includes orders in either payment status.
     await paid.wait_for_order(order, payment_status="refunded" if capture == "automatic" else "paid")
-    sample = {"lines": goods(1, "sample"), "carrier": "Post", "tracking": "P"}
+    sample = {"lines": line_items(1, "sample"), "carrier": "Post", "tracking": "P"}
     await paid.post_ok(paid.staff, f"{path}/shipments", sample)
     await paid.post_ok(paid.staff, f"{path}/shipments/1/deliver")
     await paid.wait_for_order(order, state="completed")

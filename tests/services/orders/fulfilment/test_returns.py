@@ -10,7 +10,7 @@ from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import problem
 
 
-def cups(quantity: int, sku: str = "cup") -> list[dict[str, Any]]:
+def line_items(quantity: int, sku: str = "cup") -> list[dict[str, Any]]:
     return [{"sku": sku, "quantity": quantity}]
 
 
@@ -20,7 +20,7 @@ async def delivered_order(paid: PaidShop, lines: dict[str, int]) -> tuple[dict[s
     await paid.pay(order)
     await paid.wait_for_order(order, payment_status="paid")
     path = f"/v1/orders/{order['id']}"
-    goods = [line for sku, quantity in lines.items() for line in cups(quantity, sku)]
+    goods = [line for sku, quantity in lines.items() for line in line_items(quantity, sku)]
     await paid.post_ok(paid.staff, f"{path}/shipments", {"lines": goods, "carrier": "Post", "tracking": "P"})
     await paid.post_ok(paid.staff, f"{path}/shipments/1/deliver")
     return order, path
@@ -35,18 +35,24 @@ async def approved_return(paid: PaidShop, path: str, lines: list[dict[str, Any]]
 
 async def test_received_units_are_refunded_and_the_rest_can_follow(paid: PaidShop) -> None:
     order, path = await delivered_order(paid, {"cup": 3})
-    return_path = await approved_return(paid, path, cups(3))
-    partial_receipt = {"note": "one is broken", "received": cups(2), "restocked": cups(1)}
+    return_path = await approved_return(paid, path, line_items(3))
+    partial_receipt = {"note": "one is broken", "received": line_items(2), "restocked": line_items(1)}
     result = await paid.post_ok(paid.staff, f"{return_path}/receive", partial_receipt)
-    assert (result["state"], result["received"], result["restocked"]) == ("partially_received", cups(2), cups(1))
+    assert (result["state"], result["received"], result["restocked"]) == (
+        "partially_received",
+        line_items(2),
+        line_items(1),
+    )
     line = (await paid.wait_for_order(order, refunded=2 * 1250, return_status="partially_received"))["lines"][0]
     assert line["returned"] == 2
     assert await paid.stock_levels("cup") == (8, 0, 0)
     # The third cup still belongs to this return, so another return cannot include it.
-    duplicate = {"lines": cups(1), "reason": "too blue"}
+    duplicate = {"lines": line_items(1), "reason": "too blue"}
     await problem(await paid.post(paid.buyer, f"{path}/returns", duplicate), 422, "not_in_order")
-    result = await paid.post_ok(paid.staff, f"{return_path}/receive", {"note": "the last one", "restocked": cups(1)})
-    assert (result["state"], result["received"], result["restocked"]) == ("received", cups(3), cups(2))
+    result = await paid.post_ok(
+        paid.staff, f"{return_path}/receive", {"note": "the last one", "restocked": line_items(1)}
+    )
+    assert (result["state"], result["received"], result["restocked"]) == ("received", line_items(3), line_items(2))
     for suffix in ("returns", f"returns/{result['number']}", "overview"):
         views = [
             str(await paid.get(f"/v1/orders/{result['order_id']}/{suffix}", person))
@@ -63,35 +69,35 @@ async def test_received_units_are_refunded_and_the_rest_can_follow(paid: PaidSho
 @pytest.mark.parametrize("received", [0, 1])
 async def test_outstanding_units_of_a_closed_return_can_be_returned_again(paid: PaidShop, received: int) -> None:
     order, path = await delivered_order(paid, {"cup": 2})
-    return_path = await approved_return(paid, path, cups(2))
+    return_path = await approved_return(paid, path, line_items(2))
     if received:
-        await paid.post_ok(paid.staff, f"{return_path}/receive", {"note": "one", "received": cups(1)})
+        await paid.post_ok(paid.staff, f"{return_path}/receive", {"note": "one", "received": line_items(1)})
     closed = await paid.post_ok(paid.staff, f"{return_path}/close", {"note": "nothing came for a month"})
-    assert (closed["state"], closed["received"]) == ("closed", cups(1) if received else [])
+    assert (closed["state"], closed["received"]) == ("closed", line_items(1) if received else [])
     for action in ("receive", "close", "approve", "reject"):
         await problem(await paid.post(paid.staff, f"{return_path}/{action}", {"note": "late"}), 409, "order_state")
-    too_many = {"lines": cups(3 - received), "reason": "again"}
+    too_many = {"lines": line_items(3 - received), "reason": "again"}
     await problem(await paid.post(paid.buyer, f"{path}/returns", too_many), 422, "not_in_order")
-    second_path = await approved_return(paid, path, cups(2 - received), number=2)
+    second_path = await approved_return(paid, path, line_items(2 - received), number=2)
     await paid.post_ok(paid.staff, f"{second_path}/receive", {"note": "there it is"})
     await paid.wait_for_order(order, refunded=2 * 1250, payment_status="refunded", return_status="received")
 
 
 async def test_only_an_approved_return_can_be_closed(paid: PaidShop) -> None:
     _, path = await delivered_order(paid, {"cup": 1})
-    await paid.post_ok(paid.buyer, f"{path}/returns", {"lines": cups(1), "reason": "too blue"})
+    await paid.post_ok(paid.buyer, f"{path}/returns", {"lines": line_items(1), "reason": "too blue"})
     await problem(await paid.post(paid.staff, f"{path}/returns/1/close", {"note": "checked"}), 409, "order_state")
 
 
 @pytest.mark.parametrize(
     ("receipt", "pointer"),
     [
-        ({"received": cups(3)}, "/received/0/quantity"),
-        ({"received": cups(1, "pot")}, "/received/0/quantity"),
-        ({"received": cups(1, "tin")}, "/received/0/sku"),
-        ({"received": cups(1) + cups(1)}, "/received/1/sku"),
-        ({"received": cups(1), "restocked": cups(2)}, "/restocked/0/quantity"),
-        ({"restocked": cups(1, "pot")}, "/restocked/0/quantity"),
+        ({"received": line_items(3)}, "/received/0/quantity"),
+        ({"received": line_items(1, "pot")}, "/received/0/quantity"),
+        ({"received": line_items(1, "tin")}, "/received/0/sku"),
+        ({"received": line_items(1) + line_items(1)}, "/received/1/sku"),
+        ({"received": line_items(1), "restocked": line_items(2)}, "/restocked/0/quantity"),
+        ({"restocked": line_items(1, "pot")}, "/restocked/0/quantity"),
         ({"received": []}, "/received"),
     ],
 )
@@ -99,7 +105,7 @@ async def test_receipt_that_does_not_match_the_return_is_rejected(
     paid: PaidShop, receipt: dict[str, Any], pointer: str
 ) -> None:
     order, path = await delivered_order(paid, {"cup": 2, "pot": 1})
-    return_path = await approved_return(paid, path, cups(2))
+    return_path = await approved_return(paid, path, line_items(2))
     response = await paid.post(paid.staff, f"{return_path}/receive", {"note": "checked", **receipt})
     assert response.status == 422, await response.text()
     assert [error["pointer"] for error in (await response.json())["errors"]] == [pointer]
@@ -110,9 +116,11 @@ async def test_receipt_that_does_not_match_the_return_is_rejected(
 
 async def test_each_receipt_for_a_return_emits_an_event(paid: PaidShop) -> None:
     order, path = await delivered_order(paid, {"cup": 3})
-    return_path = await approved_return(paid, path, cups(3))
+    return_path = await approved_return(paid, path, line_items(3))
     for number in (1, 2):
-        result = await paid.post_ok(paid.staff, f"{return_path}/receive", {"note": "checked", "received": cups(1)})
+        result = await paid.post_ok(
+            paid.staff, f"{return_path}/receive", {"note": "checked", "received": line_items(1)}
+        )
         assert result["grant"] == number
     result = await paid.post_ok(paid.staff, f"{return_path}/receive", {"note": "it was worn", "refund_amount": 0})
     assert result["grant"] == 2  # the newest grant

@@ -83,10 +83,12 @@ def test_two_equal_partial_withdrawals_are_both_recorded() -> None:
 
 
 @pytest.mark.parametrize(("shipped", "granted"), [(0, 3490), (1, 2000), (3, 0)])
-@pytest.mark.parametrize("is_known", [True, False])
-def test_withdrawal_after_warehouse_handover_is_left_to_staff(shipped: int, granted: int, is_known: bool) -> None:
+@pytest.mark.parametrize("is_handover_known", [True, False])
+def test_withdrawal_after_warehouse_handover_is_left_to_staff(
+    shipped: int, granted: int, is_handover_known: bool
+) -> None:
     sale = cup_sale()
-    if is_known:
+    if is_handover_known:
         sale.apply(fulfilment_rules.hand_over)
     else:
         sale.apply(lambda draft: draft.set(is_handover_unknown=True))
@@ -223,7 +225,7 @@ async def paid(store: kvstore.Client, tmp_path: Path, outbox: Outbox) -> AsyncIt
         yield paid
 
 
-async def move_to_the_eu(paid: PaidShop) -> None:
+async def configure_eu_shop(paid: PaidShop) -> None:
     admin = await paid.shop.admin()
     for path, body in (("/v1/price-tables", EU_TABLES), ("/v1/shop", {"name": "Cups"})):  # renaming clears the cache
         response = await paid.shop.orders.put(path, json=body, headers=admin.headers)
@@ -242,7 +244,7 @@ async def test_withdrawal_without_the_order_link_is_recorded_but_not_applied(
     paid: PaidShop, store: kvstore.Client, outbox: Outbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await problem(await submit_withdrawal(paid, "1"), 404, "not_found")
-    await move_to_the_eu(paid)
+    await configure_eu_shop(paid)
     placed = await place_guest_order(paid, language="de", payment=CARD)
     order, guest = placed["order"], Person(placed["order"]["user_id"], "", placed["token"])
     path = f"/v1/orders/{order['id']}"
@@ -294,7 +296,7 @@ async def test_withdrawal_without_the_order_link_is_recorded_but_not_applied(
 
 
 async def test_withdrawal_after_a_restore_is_left_to_staff(paid: PaidShop, store: kvstore.Client) -> None:
-    await move_to_the_eu(paid)
+    await configure_eu_shop(paid)
     order = await paid.place_order()
     await paid.pay(order)
     await paid.wait_for_order(order, state="confirmed")
@@ -307,7 +309,7 @@ async def test_withdrawal_after_a_restore_is_left_to_staff(paid: PaidShop, store
 
 
 async def test_spam_and_floods_are_limited(paid: PaidShop, outbox: Outbox) -> None:
-    await move_to_the_eu(paid)
+    await configure_eu_shop(paid)
     await submit_withdrawal(paid, (await place_guest_order(paid))["order"]["number"], items="Visit evil.example")
     text = (await outbox.next("order-withdrawal")).text
     assert ("evil" in text, "Byron" in text) == (False, False)

@@ -71,13 +71,13 @@ class InvoicedRules(OrderRules):
     @property
     def books(self) -> tuple[Taxed, ...]:
         """The totals of the customer's documents by tax rate, omitting rates that sum to zero."""
-        signed = (
+        signed_amounts = (
             Taxed(taxed.rate, *(document.summary.kind.sign * part for part in (taxed.net, taxed.tax, taxed.gross)))
             for document in self.documents
             for taxed in document.summary.by_rate
             if document.summary.kind.is_for_customer
         )
-        return tuple(taxed for taxed in sum_by_rate(signed) if taxed.net or taxed.tax)
+        return tuple(taxed for taxed in sum_by_rate(signed_amounts) if taxed.net or taxed.tax)
 
     def run_to_completion(self) -> None:
         super().run_to_completion()
@@ -107,9 +107,9 @@ def rules() -> Iterator[InvoicedRules]:
         rules.teardown()
 
 
-@pytest.mark.parametrize("first", [600, 250])
-def test_partial_payment_keeps_no_tax_for_goods_cancelled_later(rules: InvoicedRules, first: int) -> None:
-    rules.capture(1, first)
+@pytest.mark.parametrize("first_capture", [600, 250])
+def test_partial_payment_keeps_no_tax_for_goods_cancelled_later(rules: InvoicedRules, first_capture: int) -> None:
+    rules.capture(1, first_capture)
     rules.run_jobs()
     rules.cancel_line("pot", 1)
     rules.capture(1, None)

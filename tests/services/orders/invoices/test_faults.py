@@ -44,10 +44,10 @@ async def retry_failed_documents(store: kvstore.Client) -> None:
 
 async def test_invoice_can_be_reissued_with_a_corrected_name(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
     store, order_id = paid.shop.store, await record_sale(paid)
-    path, corrected = f"/v1/orders/{order_id}", {**ADDRESS, "name": "Adah"}
+    path, new_address = f"/v1/orders/{order_id}", {**ADDRESS, "name": "Adah"}
     await record_refund(paid, order_id, 1190)
-    await problem(await paid.post(paid.buyer, f"{path}/reissue-invoice", corrected), 403, "forbidden")
-    await paid.post_ok(paid.staff, f"{path}/reissue-invoice", corrected)
+    await problem(await paid.post(paid.buyer, f"{path}/reissue-invoice", new_address), 403, "forbidden")
+    await paid.post_ok(paid.staff, f"{path}/reissue-invoice", new_address)
     await record_refund(paid, order_id, 119)
     assert [(row["kind"], row["refers_to"], row["tax"]) for row in await export_rows(paid)] == [
         ("invoice", "", "4.58"),
@@ -66,8 +66,8 @@ async def test_invoice_can_be_reissued_with_a_corrected_name(paid: PaidShop, mon
     assert ">000001</ram:IssuerAssignedID>" in xml
 
     for _ in range(4):
-        await paid.post_ok(paid.staff, f"{path}/reissue-invoice", corrected)
-    await problem(await paid.post(paid.staff, f"{path}/reissue-invoice", corrected), 409, "too_many_reissues")
+        await paid.post_ok(paid.staff, f"{path}/reissue-invoice", new_address)
+    await problem(await paid.post(paid.staff, f"{path}/reissue-invoice", new_address), 409, "too_many_reissues")
     assert await issuing.issue_all(store)
     assert not (await audit(store)).violations
     monkeypatch.setattr(issuing, "now_ms", lambda: 2**42)
@@ -76,20 +76,20 @@ async def test_invoice_can_be_reissued_with_a_corrected_name(paid: PaidShop, mon
 
 
 async def test_failed_document_blocks_only_its_own_order(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
-    store, faulty, healthy = paid.shop.store, await record_sale(paid), await record_sale(paid, "ch_2")
+    store, faulty_id, healthy_id = paid.shop.store, await record_sale(paid), await record_sale(paid, "ch_2")
 
     def buggy_build(cause: Cause, *args: Any) -> Any:
-        assert (cause.order_id, cause.place) != (faulty, 1)
+        assert (cause.order_id, cause.place) != (faulty_id, 1)
         return build_document(cause, *args)
 
     async def attention_codes() -> Any:
-        return (await paid.get(f"/v1/orders/{faulty}/details", paid.staff))["attention_codes"]
+        return (await paid.get(f"/v1/orders/{faulty_id}/details", paid.staff))["attention_codes"]
 
     with monkeypatch.context() as patch:
         patch.setattr(issuing, "build_document", buggy_build)
-        assert [document["number"] for document in await paid.get(f"/v1/orders/{healthy}/documents")] == [1]
-        await record_refund(paid, faulty, 119)
-        assert await paid.get(f"/v1/orders/{faulty}/documents") == []
+        assert [document["number"] for document in await paid.get(f"/v1/orders/{healthy_id}/documents")] == [1]
+        await record_refund(paid, faulty_id, 119)
+        assert await paid.get(f"/v1/orders/{faulty_id}/documents") == []
         with pytest.raises(kvstore.Again):
             await retry_failed_documents(store)
         assert await attention_codes() == ["document_failed"]
@@ -117,8 +117,8 @@ async def test_damaged_records_do_not_break_lists_or_batch_jobs(paid: PaidShop) 
         await store.put(key, b"{")
 
     others = [ids[0], *ids[2:]]
-    listed = await paid.get("/v1/staff-orders?waits_for=shipment&oldest_first=true", paid.staff)
-    assert [row["order"]["id"] for row in listed["data"]] == others
+    page = await paid.get("/v1/staff-orders?waits_for=shipment&oldest_first=true", paid.staff)
+    assert [row["order"]["id"] for row in page["data"]] == others
     slips = await paid.get(f"/v1/packing-slips?orders={','.join(map(str, ids))}", paid.staff)
     assert [slip["order"]["id"] for slip in slips] == others
     assert [document["number"] for document in (await paid.get("/v1/documents", paid.staff))["data"]] == [3, 1]

@@ -130,10 +130,10 @@ async def test_invoice_and_credit_note_sum_to_the_providers_balance(paid: PaidSh
     await paid.wait_for_order(order, state="confirmed")
     await paid.post_ok(paid.staff, f"{path}/refunds", {"lines": [{"sku": "cup", "amount": 1190}], "reason": "broken"})
 
-    async def has_both() -> bool:
+    async def has_two_documents() -> bool:
         return len(await export_rows(paid)) == 2
 
-    await until(has_both, PATIENCE_S, "two documents", poll_s=0.02)
+    await until(has_two_documents, PATIENCE_S, "two documents", poll_s=0.02)
     invoice = await paid.get(f"{path}/documents/1")
     assert invoice["summary"]["by_rate"] == order["quote"]["by_rate"]
     assert [(line["kind"], line["amount"]["gross"]) for line in invoice["lines"]] == [
@@ -180,22 +180,22 @@ async def test_concurrent_issuers_leave_no_gaps_in_numbering(paid: PaidShop, mon
     ids = [await record_sale(paid) for _ in range(10)]
     assert not (await audit(store)).violations
     await asyncio.gather(*(issuing.issue_all(store) for _ in range(4)))
-    listed = (await paid.get("/v1/documents", paid.staff))["data"]
-    assert [(document["number"], document["order_id"]) for document in reversed(listed)] == list(enumerate(ids, 1))
+    documents = (await paid.get("/v1/documents", paid.staff))["data"]
+    assert [(document["number"], document["order_id"]) for document in reversed(documents)] == list(enumerate(ids, 1))
     assert not (await store.range(prefix=PENDING_DOCUMENTS)).records
     assert not (await audit(store)).violations
-    middle = listed[5]["issued_at"]
+    middle = documents[5]["issued_at"]
     rows = await export_rows(paid, f"issued_from={middle}&issued_to=2999-01-01T00:00:00Z")
     assert [int(row["number"]) for row in rows] == sorted(
-        document["number"] for document in listed if document["issued_at"] >= middle
+        document["number"] for document in documents if document["issued_at"] >= middle
     )
 
 
-@pytest.mark.parametrize("in_backup", [0, 2])
+@pytest.mark.parametrize("issued_before_backup", [0, 2])
 async def test_numbers_are_not_reused_after_a_restore(
-    paid: PaidShop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, in_backup: int
+    paid: PaidShop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, issued_before_backup: int
 ) -> None:
-    for _ in range(in_backup):
+    for _ in range(issued_before_backup):
         await record_sale(paid)
     await issuing.issue_all(paid.shop.store)
     await record_sale(paid), await record_sale(paid)
@@ -206,7 +206,7 @@ async def test_numbers_are_not_reused_after_a_restore(
         async with embedded_store(await restore_backup(tmp_path / "backup")) as store:
             await issuing.issue_all(store)
             rows = csv.DictReader(io.StringIO((await export(store, 0, 2**50)).decode()))
-            expected = [*["000001", "000002"][:in_backup], f"{now_s}-000001", f"{now_s}-000002"]
+            expected = [*["000001", "000002"][:issued_before_backup], f"{now_s}-000001", f"{now_s}-000002"]
             assert [row["number"] for row in rows] == expected
             assert not (await audit(store)).violations
 
@@ -254,12 +254,12 @@ async def test_final_invoice_replaces_partial_ones_when_two_issuers_race(
     await OrderStore(store).apply(order_id, lambda draft: reconcile(draft, 1, full_charge))
     read_summaries = issuing.read_summaries
 
-    async def read_after_rival(*arguments: Any) -> Any:
+    async def patched_read_summaries(*arguments: Any) -> Any:
         monkeypatch.setattr(issuing, "read_summaries", read_summaries)
         assert await issuing.issue_batch(store)
         return await read_summaries(*arguments)
 
-    monkeypatch.setattr(issuing, "read_summaries", read_after_rival)
+    monkeypatch.setattr(issuing, "read_summaries", patched_read_summaries)
     assert not await issuing.issue_batch(store)
     rows = [(row["kind"], row["gross"]) for row in await export_rows(paid)]
     assert rows == [("invoice", "10.00"), ("cancellation", "-10.00"), ("invoice", "28.70")]
@@ -272,8 +272,8 @@ async def test_invoice_buyer_survives_erasure_until_retention_ends(
     store = paid.shop.store
     order_id = await record_sale(paid)
     path = f"/v1/orders/{order_id}/documents/1"
-    forget = jobs.put(Service.ORDERS, erasure.FORGET_CUSTOMER_JOB, str(paid.buyer.id), by_ms=now_ms())
-    await run_job(store, forget, partial(erasure.forget_customer, store, OrderStore(store)))
+    erasure_job = jobs.put(Service.ORDERS, erasure.FORGET_CUSTOMER_JOB, str(paid.buyer.id), by_ms=now_ms())
+    await run_job(store, erasure_job, partial(erasure.forget_customer, store, OrderStore(store)))
     assert await store.get(address_key(order_id)) is None
     assert await issuing.issue_all(store)
     invoice = await paid.get(path, paid.staff)
@@ -301,8 +301,8 @@ async def test_invoice_for_cash_received_after_erasure_names_the_buyer(paid: Pai
     await paid.wait_for_order(order, state="confirmed")
     await paid.stop_workers()
     await paid.post_ok(paid.staff, f"{path}/shipments", {"carrier": "DHL", "tracking": "1", "lines": CUPS})
-    forget = jobs.put(Service.ORDERS, erasure.FORGET_CUSTOMER_JOB, str(paid.buyer.id), by_ms=now_ms() + 3_600_000)
-    await run_job(store, forget, partial(erasure.forget_customer, store, OrderStore(store)))
+    erasure_job = jobs.put(Service.ORDERS, erasure.FORGET_CUSTOMER_JOB, str(paid.buyer.id), by_ms=now_ms() + 3_600_000)
+    await run_job(store, erasure_job, partial(erasure.forget_customer, store, OrderStore(store)))
     await paid.post_ok(paid.staff, f"{path}/shipments/1/deliver")
     assert await store.get(address_key(order["id"])) is None
     await paid.post_ok(paid.staff, f"{path}/payments/1/mark-paid", {"amount": order["total"], "reference": "receipt 1"})
@@ -318,8 +318,8 @@ async def test_buyer_is_frozen_at_the_first_invoice_and_erased_without_one(paid:
     await record_payment(paid, order["id"])
     await paid.post_ok(paid.buyer, f"{path}/ship-to", {**ADDRESS, "name": "After"})
     await paid.post_ok(paid.buyer, f"/v1/orders/{unpaid['id']}/cancel", {"reason": "no"})
-    forget = jobs.put(Service.ORDERS, erasure.FORGET_CUSTOMER_JOB, str(paid.buyer.id), by_ms=now_ms())
-    await run_job(store, forget, partial(erasure.forget_customer, store, OrderStore(store)))
+    erasure_job = jobs.put(Service.ORDERS, erasure.FORGET_CUSTOMER_JOB, str(paid.buyer.id), by_ms=now_ms())
+    await run_job(store, erasure_job, partial(erasure.forget_customer, store, OrderStore(store)))
     for record in [job for job in await all_jobs(store) if b"/forget-buyer/" in job.key]:
         await run_job(store, kvstore.Put(record.key, record.value), partial(issuing.forget_buyer, store))
     assert (await paid.get(f"{path}/documents/1", paid.staff))["buyer"]["name"] == "Before"

@@ -81,26 +81,26 @@ async def test_large_events_are_all_listed_and_streamed(store: kvstore.Client) -
         staff, buyer = await shop.staff(), await shop.customer()
         await shop.stock(staff, "cup", 1)
         order = await (await shop.order(buyer, {"cup": 1})).json()
-        last = 8
-        for seq in range(2, last + 1):
+        last_seq = 8
+        for seq in range(2, last_seq + 1):
             event = EventRecord(order["id"], seq, "order.lines_cancelled", 1, {"reason": "r" * 300_000})
             await store.put(event_key(order["id"], seq), encode(event))
-        listed: list[int] = []
+        listed_seqs: list[int] = []
         cursor = ""
         while True:
             url = f"/v1/orders/{order['id']}/events?limit=100{cursor}"
             page = await (await shop.orders.get(url, headers=buyer.headers)).json()
-            listed += [entry["seq"] for entry in page["data"]]
+            listed_seqs += [entry["seq"] for entry in page["data"]]
             if not page["has_more"]:
                 break
             cursor = f"&starting_after={page['next_cursor']}"
-        assert listed == list(range(last, 0, -1))
-        streamed: list[int] = []
+        assert listed_seqs == list(range(last_seq, 0, -1))
+        streamed_seqs: list[int] = []
         url = f"/v1/orders/{order['id']}/events/stream"
         async with shop.orders.get(url, headers=buyer.headers) as response:
             buffer = b""
-            while len(streamed) < last:
+            while len(streamed_seqs) < last_seq:
                 buffer += await response.content.readany()
                 *frames, buffer = buffer.split(b"\n\n")
-                streamed += [int(frame[4 : frame.index(b"\n")]) for frame in frames if frame.startswith(b"id: ")]
-        assert streamed == list(range(1, last + 1))
+                streamed_seqs += [int(frame[4 : frame.index(b"\n")]) for frame in frames if frame.startswith(b"id: ")]
+        assert streamed_seqs == list(range(1, last_seq + 1))

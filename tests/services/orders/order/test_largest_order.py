@@ -72,8 +72,8 @@ async def test_largest_order_completes_with_maximum_shipments_and_returns(
         lines = [{"sku": sku.lower(), "quantity": QUANTITY_MAX} for sku in SKUS]
         json_headers = {**buyer.headers, "Content-Type": "application/json"}
         body = json.dumps({"lines": lines}, ensure_ascii=False)
-        filled = await client.patch(f"/v1/carts/{cart['id']}", data=body, headers=json_headers)
-        assert (await filled.json())["can_be_ordered"]
+        cart_response = await client.patch(f"/v1/carts/{cart['id']}", data=body, headers=json_headers)
+        assert (await cart_response.json())["can_be_ordered"]
         body = json.dumps(
             {"lines": lines_for_all_skus(QUANTITY_MAX, name=LONGEST_ITEM_NAME), "ship_to": ADDRESS}, ensure_ascii=False
         )
@@ -107,9 +107,9 @@ async def test_largest_order_completes_with_maximum_shipments_and_returns(
                 await OrderStore(store).apply(order["id"], rule)
         path = f"/v1/orders/{order['id']}"
         parcel = {"lines": lines_for_all_skus(40_000), "carrier": LONGEST_NAME, "tracking": LONGEST_NAME}
-        last = f"{path}/shipments/{SHIPMENTS_MAX}"
+        part_path = f"{path}/shipments/{SHIPMENTS_MAX}"
         await paid.post_ok(staff, f"{path}/shipments", parcel)
-        await paid.post_ok(staff, f"{last}/lose", {"lines": lines_for_all_skus(10_000), "reason": LONGEST_REASON})
+        await paid.post_ok(staff, f"{part_path}/lose", {"lines": lines_for_all_skus(10_000), "reason": LONGEST_REASON})
         full_order = await OrderStore(store).read(order["id"])
         assert full_order is not None
         draft = Draft(full_order, 0)  # receiving a return and delivering this parcel do not fit in one transaction
@@ -119,14 +119,14 @@ async def test_largest_order_completes_with_maximum_shipments_and_returns(
         with pytest.raises(Problem, match=f"mark shipment {SHIPMENTS_MAX} as delivered first"):
             rules.receive_return(draft, RETURNS_MAX, None, (), None, LONGEST_REASON)
         await paid.post_ok(
-            staff, f"{last}/take-back", {"restocked": lines_for_all_skus(20_000), "reason": LONGEST_REASON}
+            staff, f"{part_path}/take-back", {"restocked": lines_for_all_skus(20_000), "reason": LONGEST_REASON}
         )
-        last = f"{path}/returns/{RETURNS_MAX}"
+        part_path = f"{path}/returns/{RETURNS_MAX}"
         await paid.post_ok(buyer, f"{path}/returns", {"lines": lines_for_all_skus(1000), "reason": LONGEST_REASON})
-        await paid.post_ok(staff, f"{last}/approve", {"note": LONGEST_REASON})
+        await paid.post_ok(staff, f"{part_path}/approve", {"note": LONGEST_REASON})
         await paid.post_ok(
             staff,
-            f"{last}/receive",
+            f"{part_path}/receive",
             {"received": lines_for_all_skus(1000), "restocked": lines_for_all_skus(1000), "note": LONGEST_REASON},
         )
         await paid.wait_for_order(order, payment_status="partially_refunded")

@@ -53,14 +53,16 @@ async def test_first_event_is_listed_and_streamed_exactly_once(paid: PaidShop) -
 async def test_new_order_stays_within_its_storage_budget(paid: PaidShop) -> None:
     """Check the size per node that docs/store/performance.md quotes."""
     order = await paid.place_order()
-    (placed,) = (await paid.shop.store.range(order_key(order["id"]))).records
-    written = [record async for record in paid.shop.store.scan(b"", b"") if record.mod_revision == placed.mod_revision]
-    size_bytes = sum(len(record.key) + len(record.value) for record in written)
-    print(f"{len(written)} records, {size_bytes} bytes")
-    [event_bytes] = [
-        len(record.key) + len(record.value) for record in written if record.key.startswith(EVENT_LOG.prefix)
+    (order_record,) = (await paid.shop.store.range(order_key(order["id"]))).records
+    records = [
+        record async for record in paid.shop.store.scan(b"", b"") if record.mod_revision == order_record.mod_revision
     ]
-    assert len(written) == 9
+    size_bytes = sum(len(record.key) + len(record.value) for record in records)
+    print(f"{len(records)} records, {size_bytes} bytes")
+    [event_bytes] = [
+        len(record.key) + len(record.value) for record in records if record.key.startswith(EVENT_LOG.prefix)
+    ]
+    assert len(records) == 9
     assert event_bytes < 150
     assert size_bytes - event_bytes < 1400
 
@@ -68,7 +70,7 @@ async def test_new_order_stays_within_its_storage_budget(paid: PaidShop) -> None
 async def test_completed_order_stays_within_its_storage_budget(paid: PaidShop) -> None:
     """Check the size that docs/store/performance.md quotes, excluding records that expire."""
 
-    async def size_after_an_order() -> int:
+    async def complete_order_and_measure() -> int:
         order = await paid.place_order({"cup": 2})
         await paid.pay(order)
         await paid.wait_for_order(order, payment_status="paid")
@@ -82,7 +84,7 @@ async def test_completed_order_stays_within_its_storage_budget(paid: PaidShop) -
         ]
         return sum(len(record.key) + len(record.value) for record in records if not record.lease)
 
-    before = await size_after_an_order()
-    size_bytes = await size_after_an_order() - before
+    before = await complete_order_and_measure()
+    size_bytes = await complete_order_and_measure() - before
     print(f"a completed order occupies {size_bytes} bytes")
     assert size_bytes < 6000

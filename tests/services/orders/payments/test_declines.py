@@ -18,9 +18,14 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop
 
-SENT = Payment(1, 1, 7, PaymentState.AUTHORISING, 100, "EUR", "tok", CaptureMode.AUTOMATIC, "key", 0, 0, "sandbox")
-FAILED, PAID = replace(SENT, state=PaymentState.FAILED), replace(SENT, state=PaymentState.CAPTURED, authorised=100)
-DECLINE_KEY = record_decline(FAILED)[1].key
+PENDING_PAYMENT = Payment(
+    1, 1, 7, PaymentState.AUTHORISING, 100, "EUR", "tok", CaptureMode.AUTOMATIC, "key", 0, 0, "sandbox"
+)
+FAILED_PAYMENT, CAPTURED_PAYMENT = (
+    replace(PENDING_PAYMENT, state=PaymentState.FAILED),
+    replace(PENDING_PAYMENT, state=PaymentState.CAPTURED, authorised=100),
+)
+DECLINE_KEY = record_decline(FAILED_PAYMENT)[1].key
 _revisions = itertools.count(1)
 
 
@@ -37,16 +42,16 @@ def test_pending_and_declined_cards_count_until_expiry_or_success() -> None:
     declines = DeclineCounter(2, lambda: now_s)
     for key in (b"1", b"2"):
         declines.open(key, 7, 0)
-        declines.observe(key, SENT, 1)
+        declines.observe(key, PENDING_PAYMENT, 1)
     assert declines.wait_s(7, 0)
     now_s += 3600
     for _ in range(2):
         assert not declines.wait_s(7, 0)
-        _complete_payment(declines, FAILED)
+        _complete_payment(declines, FAILED_PAYMENT)
     assert declines.wait_s(7, 0)
-    _complete_payment(declines, PAID)
+    _complete_payment(declines, CAPTURED_PAYMENT)
     assert not declines.wait_s(7, 0)
-    _complete_payment(declines, FAILED)
+    _complete_payment(declines, FAILED_PAYMENT)
     assert declines.wait_s(7, 0)
     now_s += 1800
     assert not declines.wait_s(7, 0)
@@ -55,21 +60,21 @@ def test_pending_and_declined_cards_count_until_expiry_or_success() -> None:
 def test_decline_counts_once_even_before_the_watch_delivers_it() -> None:
     declines = DeclineCounter(1, lambda: 0.0)
     declines.open(b"card", 7, 0)
-    declines.observe(b"card", FAILED, 5)
+    declines.observe(b"card", FAILED_PAYMENT, 5)
     assert declines.wait_s(7, 0) == 3600
     declines.record_decline(DECLINE_KEY, 5)
-    declines.observe(b"card", FAILED, 5)
+    declines.observe(b"card", FAILED_PAYMENT, 5)
     assert (declines.wait_s(7, 0), declines.open_payments(7, 0)) == (3600, [])
 
 
 def test_alternating_valid_and_stolen_cards_only_doubles_the_limit() -> None:
-    declines, tested = DeclineCounter(10, lambda: 0.0), 0
-    for result in (FAILED, PAID) * 100:
+    declines, declined_count = DeclineCounter(10, lambda: 0.0), 0
+    for result in (FAILED_PAYMENT, CAPTURED_PAYMENT) * 100:
         if declines.wait_s(7, 0):
             break
         _complete_payment(declines, result)
-        tested += result is FAILED
-    assert tested == 20
+        declined_count += result is FAILED_PAYMENT
+    assert declined_count == 20
 
 
 def test_each_process_allows_one_burst_then_backs_off_for_the_total() -> None:
@@ -83,7 +88,7 @@ def test_each_process_allows_one_burst_then_backs_off_for_the_total() -> None:
         for revision in range(1, 41):
             declines.record_decline(DECLINE_KEY, revision)
         for key in declines.open_payments(7, 0):
-            declines.observe(key, FAILED, 40)
+            declines.observe(key, FAILED_PAYMENT, 40)
         assert declines.wait_s(7, 0) == 3 * 3600 + 360
 
 

@@ -50,15 +50,15 @@ async def place_order(paid: PaidShop, **fields: Any) -> Body:
     return await paid.post_ok(paid.buyer, "/v1/orders", {**goods, "ship_to": ADDRESS, **fields})
 
 
-async def ended_order(paid: PaidShop, how: str = "expired", **fields: Any) -> Body:
-    """Place a bank transfer order and end it. `how` is "expired", or who cancels it: "staff" or "buyer"."""
+async def ended_order(paid: PaidShop, ending: str = "expired", **fields: Any) -> Body:
+    """Place a bank transfer order and end it. `ending` is "expired", or who cancels it: "staff" or "buyer"."""
     order = await place_order(paid, payment={"provider": "bank_transfer"}, **fields)
     await paid.wait_for_payment(order, "requires_action")
-    if how == "expired":
+    if ending == "expired":
         await paid.expire_payment_deadline(order)
     else:
-        await paid.post_ok(getattr(paid, how), path(order, "/cancel"), {"reason": "not paid"})
-    return await paid.wait_for_order(order, state="expired" if how == "expired" else "cancelled")
+        await paid.post_ok(getattr(paid, ending), path(order, "/cancel"), {"reason": "not paid"})
+    return await paid.wait_for_order(order, state="expired" if ending == "expired" else "cancelled")
 
 
 async def accept(paid: PaidShop, order: Body) -> ClientResponse:
@@ -66,11 +66,11 @@ async def accept(paid: PaidShop, order: Body) -> ClientResponse:
     return await paid.post(paid.staff, path(order, "/payments/1/accept-late"), body)
 
 
-@pytest.mark.parametrize("how", ["expired", "staff"])
-async def test_accepting_late_transfer_confirms_the_order(paid: PaidShop, how: str) -> None:
+@pytest.mark.parametrize("ending", ["expired", "staff"])
+async def test_accepting_late_transfer_confirms_the_order(paid: PaidShop, ending: str) -> None:
     admin = await paid.shop.admin()
     assert (await paid.shop.orders.put("/v1/invoicing", json=INVOICING, headers=admin.headers)).ok
-    order = await ended_order(paid, how, coupon="TEN")
+    order = await ended_order(paid, ending, coupon="TEN")
     assert await coupon_uses(paid) == 0
     actions = (await paid.get(path(order, "/overview"), paid.staff))["actions"]
     assert {"name": "accept_late", "number": 1, "amount": 1800} in actions

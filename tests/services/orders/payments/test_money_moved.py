@@ -346,14 +346,14 @@ async def test_failed_lookup_is_retried_unless_it_is_periodic(paid: PaidShop, is
     store, subject = paid.shop.store, f"{order['id']}-1"
     for record in (await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records:
         await store.delete(record.key)
-    enqueue = jobs.put(Service.ORDERS, "payment", subject, once=True, is_regular=is_regular)
-    await store.txn(success=[enqueue])
+    job_write = jobs.put(Service.ORDERS, "payment", subject, once=True, is_regular=is_regular)
+    await store.txn(success=[job_write])
     # Nothing listens on port 1.
     paid.provider = SandboxProvider(paid.session, "http://127.0.0.1:1", API_KEY, [WEBHOOK_SECRET])
     paid._worker_tasks = [paid.start_worker()]
 
     async def is_job_done() -> bool:
-        return await store.get(enqueue.key) is None
+        return await store.get(job_write.key) is None
 
     await until(is_job_done, PATIENCE_S, "the job to finish", poll_s=0.02)
     await paid.stop_workers()

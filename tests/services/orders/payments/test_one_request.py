@@ -89,8 +89,8 @@ async def test_sale_transactions_have_the_documented_size(paid: PaidShop) -> Non
     print(f"comparisons, operations and bytes of each transaction: {sizes}")
     assert [size[:2] for size in sizes] == [(6, 9), (3, 7)]
     assert sum(size[2] for size in sizes) < 5000
-    larger = await transaction_sizes(sale() | {"lines": [{"sku": sku, "quantity": 2} for sku in skus]})
-    assert [size[:2] for size in larger] == [(6 + 22, 9 + 22), (3, 7)], (
+    large_order_sizes = await transaction_sizes(sale() | {"lines": [{"sku": sku, "quantity": 2} for sku in skus]})
+    assert [size[:2] for size in large_order_sizes] == [(6 + 22, 9 + 22), (3, 7)], (
         "each extra line should add one comparison and one operation"
     )
 

@@ -87,8 +87,8 @@ async def test_goodwill_refund_and_return_refund_add_up(paid: PaidShop) -> None:
         paid.buyer, f"{path}/returns", {"lines": [{"sku": "cup", "quantity": 1}], "reason": "broken"}
     )
     assert return_request["state"] == "requested"
-    early = await paid.post(paid.staff, f"{path}/returns/1/receive", {"note": "came back"})
-    await problem(early, 409, "order_state")
+    response = await paid.post(paid.staff, f"{path}/returns/1/receive", {"note": "came back"})
+    await problem(response, 409, "order_state")
     await paid.post_ok(paid.staff, f"{path}/returns/1/approve", {"note": "send it"})
     receipt = {"note": "as new", "restocked": [{"sku": "cup", "quantity": 1}]}
     received = await paid.post_ok(paid.staff, f"{path}/returns/1/receive", receipt)
@@ -111,11 +111,11 @@ async def test_refunded_unit_is_not_refunded_again_when_returned(paid: PaidShop)
     await paid.post_ok(paid.staff, f"{path}/shipments/1/deliver")
     one_cup = [{"sku": "cup", "quantity": 1}]
     await paid.post_ok(paid.staff, f"{path}/refunds", {"lines": one_cup, "reason": "one is broken"})
-    for number, amount, refund in ((1, 0, None), (2, 1250, 2)):
+    for number, amount, grant_number in ((1, 0, None), (2, 1250, 2)):
         await paid.post_ok(paid.buyer, f"{path}/returns", {"lines": one_cup, "reason": "broken"})
         await paid.post_ok(paid.staff, f"{path}/returns/{number}/approve", {"note": "send it"})
         received = await paid.post_ok(paid.staff, f"{path}/returns/{number}/receive", {"refund_amount": amount})
-        assert received["grant"] == refund
+        assert received["grant"] == grant_number
     await paid.wait_for_order(order, refunded=2500)
 
 
@@ -243,10 +243,10 @@ async def test_cancelling_unpaid_order_releases_stock_and_is_final(paid: PaidSho
     cancelled = await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "changed my mind"})
     assert cancelled["state"] == "cancelled"
     assert await paid.stock_levels("cup") == (10, 0, 0)
-    late = await paid.post(paid.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"})
-    await problem(late, 409, "order_state")
-    twice = await paid.post(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "again"})
-    await problem(twice, 409, "order_state")
+    payment_response = await paid.post(paid.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"})
+    await problem(payment_response, 409, "order_state")
+    cancel_response = await paid.post(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "again"})
+    await problem(cancel_response, 409, "order_state")
 
 
 @pytest.mark.parametrize(("capture", "status"), [("automatic", "paid"), ("manual", "authorised")])
@@ -324,8 +324,8 @@ async def test_cancellation_completes_once_staff_settle_the_failed_refund(paid: 
     settlement = {"via": "outside", "note": "by transfer"}
     await problem(await paid.post(paid.staff, f"{path}/grants/1/pay", settlement), 404, "not_found")
     await paid.post_ok(paid.buyer, f"{path}/cancel", {"reason": "no"})
-    early = await paid.post(paid.staff, f"{path}/grants/1/pay", settlement)
-    await problem(early, 409, "order_state")
+    response = await paid.post(paid.staff, f"{path}/grants/1/pay", settlement)
+    await problem(response, 409, "order_state")
 
     async def has_failed() -> bool:
         return bool((await paid.get(f"{path}/refunds/1"))["state"] == "failed")
@@ -375,8 +375,8 @@ async def test_unpaid_order_expires(store: kvstore.Client, tmp_path: Path) -> No
         paid.start_workers(1)
         await paid.wait_for_order(order, state="expired")
         assert await paid.stock_levels("cup") == (10, 0, 0)
-        late = await paid.post(paid.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"})
-        await problem(late, 409, "order_state")
+        response = await paid.post(paid.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"})
+        await problem(response, 409, "order_state")
 
 
 async def test_order_expires_if_bank_challenge_is_abandoned(store: kvstore.Client, tmp_path: Path) -> None:

@@ -68,11 +68,11 @@ def refunded_by_rate(rules: OrderRules) -> tuple[Taxed, ...]:
 
 
 items = st.builds(Item, st.integers(5, 5000), st.integers(1, 3), st.sampled_from([0, 5500, 7000, 19000, 27000]))
-ITEMISED = ["piece", "reduction", "shipping", "return", "cancel", "fail"]
-UNITEMISED = ["goodwill", "charge back", "refund", "win", "settle"]
+ITEMISED_STEPS = ["piece", "reduction", "shipping", "return", "cancel", "fail"]
+UNITEMISED_STEPS = ["goodwill", "charge back", "refund", "win", "settle"]
 
 
-@pytest.mark.parametrize("kinds", [ITEMISED, ITEMISED + UNITEMISED], ids=["named", "any"])
+@pytest.mark.parametrize("kinds", [ITEMISED_STEPS, ITEMISED_STEPS + UNITEMISED_STEPS], ids=["named", "any"])
 @settings(max_examples=length(short=20, long=1500), deadline=None, suppress_health_check=list(HealthCheck))
 @given(
     items=st.lists(items, min_size=2, max_size=3),
@@ -116,7 +116,7 @@ def test_refunding_everything_in_any_order_returns_exactly_what_was_paid(
             rules.run_jobs()
         rules.change_at_bank(1, "win")  # a chargeback must be reversed before that amount can be refunded
         rules.run_jobs()
-        if kinds is ITEMISED:
+        if kinds is ITEMISED_STEPS:
             totals = GrantTotals(rules.order, rules.full_order().grants.values())
             for line in data.draw(st.permutations(rules.order.lines)):
                 if totals.remaining(line):

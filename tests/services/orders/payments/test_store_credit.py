@@ -63,11 +63,11 @@ async def balance(paid: PaidShop) -> list[tuple[int, int]]:
     return [(entry["available"], entry["held"]) for entry in (await response.json())["balances"]]
 
 
-def hold(paid: PaidShop, order: int, amount: int, currency: str = "EUR") -> Authorise:
+def hold_request(paid: PaidShop, order: int, amount: int, currency: str = "EUR") -> Authorise:
     return Authorise(key=f"{order}:1:authorise", amount=amount, currency=currency, reference="", user_id=paid.buyer.id)
 
 
-def grant(amount: int, key: str = "1:1:refund") -> Refund:
+def grant_request(amount: int, key: str = "1:1:refund") -> Refund:
     return Refund(key=key, amount=amount, currency="EUR", charge="")
 
 
@@ -100,7 +100,7 @@ async def refund(paid: PaidShop, order: dict[str, Any], amount: int, *, to_credi
 
 async def test_store_credit_satisfies_the_provider_contract(paid: PaidShop) -> None:
     credit = paid.open_credit(paid.session)
-    await credit.grant(paid.buyer.id, grant(100_000))
+    await credit.grant(paid.buyer.id, grant_request(100_000))
     rig = Rig(credit, reopen=paid.open_credit, user_id=paid.buyer.id)
     skip_reasons = [reason for check in CHECKS if (reason := await check(rig))]
     # Store credit has no cards, payment page or webhooks, its refunds are final, and the auditor reads its ledger
@@ -112,20 +112,20 @@ async def test_store_credit_satisfies_the_provider_contract(paid: PaidShop) -> N
 
 async def test_credit_is_spent_once_and_only_in_its_currency(paid: PaidShop) -> None:
     credit = paid.open_credit(paid.session)
-    await asyncio.gather(*(credit.grant(paid.buyer.id, grant(1000)) for _ in range(3)))
+    await asyncio.gather(*(credit.grant(paid.buyer.id, grant_request(1000)) for _ in range(3)))
     with pytest.raises(ProviderRefused, match="key_reused"):
-        await credit.grant(paid.buyer.id, grant(999))
-    assert isinstance(await credit.authorise(hold(paid, 9, 1, "USD")), Declined)
+        await credit.grant(paid.buyer.id, grant_request(999))
+    assert isinstance(await credit.authorise(hold_request(paid, 9, 1, "USD")), Declined)
     await credit.void(Void(key="8:1:void", charge=""))
-    assert isinstance(await credit.authorise(hold(paid, 8, 1)), Declined)
-    results = await asyncio.gather(*(credit.authorise(hold(paid, order, 600)) for order in (2, 3, 4)))
+    assert isinstance(await credit.authorise(hold_request(paid, 8, 1)), Declined)
+    results = await asyncio.gather(*(credit.authorise(hold_request(paid, order, 600)) for order in (2, 3, 4)))
     [winner] = [result.charge.id for result in results if isinstance(result, Succeeded)]
     assert await balance(paid) == [(400, 600)]
 
     await erase(paid.shop, paid.buyer)
     await credit.capture(Capture(key=winner.replace("authorise", "capture"), amount=500, currency="EUR", charge=winner))
     with pytest.raises(ProviderRefused, match="no_account"):
-        await credit.grant(paid.buyer.id, grant(1, "1:1:refund-2"))
+        await credit.grant(paid.buyer.id, grant_request(1, "1:1:refund-2"))
     assert await balance(paid) == [(500, 0)]
 
 
@@ -169,8 +169,8 @@ async def test_refund_to_credit_pays_for_next_order_despite_lost_responses(
     await paid.wait_for_order(first, refunded=2500)
 
     second, third = await paid.place_order({"cup": 2}), await paid.place_order({"cup": 1})
-    by_staff = await paid.post(paid.staff, f"/v1/orders/{second['id']}/payments", {"provider": "store_credit"})
-    await problem(by_staff, 403, "forbidden")
+    staff_response = await paid.post(paid.staff, f"/v1/orders/{second['id']}/payments", {"provider": "store_credit"})
+    await problem(staff_response, 403, "forbidden")
     await paid.pay(second, "", provider="store_credit")
     await paid.wait_for_payment(second, "captured")
     await paid.pay(third, "", provider="store_credit")
@@ -194,7 +194,7 @@ async def test_refund_to_credit_pays_for_next_order_despite_lost_responses(
 
 
 async def test_refund_over_daily_credit_limit_fails_but_remains_owed(paid: PaidShop) -> None:
-    await paid.open_credit(paid.session).grant(paid.buyer.id, grant(DAILY_GRANT_LIMIT - 999))
+    await paid.open_credit(paid.session).grant(paid.buyer.id, grant_request(DAILY_GRANT_LIMIT - 999))
     await paid.shop.stock(paid.staff, "cup", 10, price=1000)
     order = await buy(paid, 1)
     await refund(paid, order, 1000, to_credit=True)
@@ -204,12 +204,14 @@ async def test_refund_over_daily_credit_limit_fails_but_remains_owed(paid: PaidS
     await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/grants/1/pay", {"via": "provider"})
     await paid.wait_for_order(order, refunded=1000)
 
-    tomorrow = CreditLedger(paid.shop.accounts_store, lambda: now_ms() + 24 * 3_600_000)
+    next_day_ledger = CreditLedger(paid.shop.accounts_store, lambda: now_ms() + 24 * 3_600_000)
     assert (
-        await tomorrow.execute(CreditRequest("2:1:refund", CreditOperation.GRANT, 1000, "EUR", paid.buyer.id))
+        await next_day_ledger.execute(CreditRequest("2:1:refund", CreditOperation.GRANT, 1000, "EUR", paid.buyer.id))
     ).is_done
     with pytest.raises(Problem, match="Invalid key or amount"):
-        await tomorrow.execute(CreditRequest("3:1:refund", CreditOperation.CORRECTION, 1000, "EUR", paid.buyer.id))
+        await next_day_ledger.execute(
+            CreditRequest("3:1:refund", CreditOperation.CORRECTION, 1000, "EUR", paid.buyer.id)
+        )
 
 
 async def test_credit_is_reconciled_after_either_store_is_restored(paid: PaidShop, tmp_path: Path) -> None:
@@ -224,13 +226,13 @@ async def test_credit_is_reconciled_after_either_store_is_restored(paid: PaidSho
         return entry.available, entry.held
 
     await paid.shop.stock(paid.staff, "cup", 20, price=1000)
-    by_card = await buy(paid, 9)
-    await refund(paid, by_card, 3000, to_credit=True)
-    by_credit = await buy(paid, 1, "store_credit")
+    card_order = await buy(paid, 9)
+    await refund(paid, card_order, 3000, to_credit=True)
+    credit_order = await buy(paid, 1, "store_credit")
     await orders_store.backup(tmp_path / "orders")
     await users_store.backup(tmp_path / "users")
-    await refund(paid, by_credit, 300)
-    await refund(paid, by_card, 1000, to_credit=True)
+    await refund(paid, credit_order, 300)
+    await refund(paid, card_order, 1000, to_credit=True)
     await buy(paid, 3, "store_credit")
     await paid.stop_workers()
 
@@ -250,7 +252,7 @@ async def test_credit_is_reconciled_after_either_store_is_restored(paid: PaidSho
 
 
 async def test_revoking_credit_already_spent_leaves_a_negative_balance(paid: PaidShop) -> None:
-    await paid.open_credit(paid.session).grant(paid.buyer.id, grant(1500))  # not backed by any order
+    await paid.open_credit(paid.session).grant(paid.buyer.id, grant_request(1500))  # not backed by any order
     await paid.shop.stock(paid.staff, "cup", 10, price=1000)
     order = await buy(paid, 1, "store_credit")
     await reconcile(paid.shop.store, paid.shop.accounts_store)

@@ -28,7 +28,7 @@ from tests.services.orders.prices import reference
 from tests.services.orders.prices.reference import Json
 
 CASES = json.loads(Path(__file__).with_name("quotes.json").read_text())
-QUOTES = int(os.environ.get("QUOTES", "300"))
+QUOTE_COUNT = int(os.environ.get("QUOTES", "300"))
 FIRST_SEED = int(os.environ.get("FIRST_SEED", "0"))
 RATES = ("0", "2.1", "5.5", "7", "9.975", "19", "20", "25.5", "100")
 
@@ -49,7 +49,7 @@ def run_calculation(inputs: Json) -> tuple[PriceResult, list[OrderLine]]:
 
 
 def as_json(priced: PriceResult) -> Json:
-    def taxed(parts: tuple[Taxed, ...]) -> list[Json]:
+    def parts_as_json(parts: tuple[Taxed, ...]) -> list[Json]:
         return [
             {"rate": format_rate(part.rate), "net": part.net, "tax": part.tax, "gross": part.gross} for part in parts
         ]
@@ -59,8 +59,8 @@ def as_json(priced: PriceResult) -> Json:
 
     return {
         "lines": [{"discount": line.discount} | figures(line.total, line.tax) for line in priced.lines],
-        "shipping": taxed(priced.quote.shipping),
-        "by_rate": taxed(priced.quote.by_rate),
+        "shipping": parts_as_json(priced.quote.shipping),
+        "by_rate": parts_as_json(priced.quote.by_rate),
         "discount": priced.quote.discount,
         "total": figures(priced.total, priced.quote.tax),
     }
@@ -95,7 +95,7 @@ def test_known_case_gives_the_expected_amounts(case: Json) -> None:
 
 
 def test_random_quotes_match_the_reference_and_refunds_sum_to_the_total() -> None:
-    for seed in range(FIRST_SEED, FIRST_SEED + QUOTES):
+    for seed in range(FIRST_SEED, FIRST_SEED + QUOTE_COUNT):
         rng = Random(seed)
         inputs = random_input(rng)
         (priced, lines), expected = run_calculation(inputs), reference.quote(inputs)

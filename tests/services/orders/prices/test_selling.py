@@ -90,21 +90,21 @@ async def test_quote_cart_and_order_agree_and_order_amounts_are_frozen(seller: S
     shop, ada = seller.shop, await seller.shop.customer()
     await seller.set("coupons/Odd", amount=101, currency="EUR")  # the two lines tie for the odd cent
     goods = lines(tea=1, cup=1)
-    quoted = await seller.quote(lines=goods, coupon="odd")
-    assert quoted["total"] == 2 * 1190 - 101 + 600
-    assert quoted["quote"]["by_rate"] == [
+    quote = await seller.quote(lines=goods, coupon="odd")
+    assert quote["total"] == 2 * 1190 - 101 + 600
+    assert quote["quote"]["by_rate"] == [
         {"rate": 19000, "net": 1209, "tax": 230, "gross": 1439},
         {"rate": 7000, "net": 1346, "tax": 94, "gross": 1440},
     ]
     path = (await shop.orders.post("/v1/carts", headers=ada.command_headers())).headers["Location"]
     await shop.orders.patch(path, json={"lines": goods}, headers=ada.headers)
     cart = await (await shop.orders.get(f"{path}?country=DE&coupon=ODD", headers=ada.headers)).json()
-    order = await (await seller.order(ada, key="k", lines=goods, coupon="oDD", expected_total=quoted["total"])).json()
-    assert (cart["total"], cart["quote"]) == (order["total"], order["quote"]) == (quoted["total"], quoted["quote"])
+    order = await (await seller.order(ada, key="k", lines=goods, coupon="oDD", expected_total=quote["total"])).json()
+    assert (cart["total"], cart["quote"]) == (order["total"], order["quote"]) == (quote["total"], quote["quote"])
 
     await seller.set("price-tables", **TABLES | {"prices": "net"})
     await seller.set("coupons/ODD", percent=50, is_active=False)
-    retry = await seller.order(ada, key="k", lines=goods, coupon="oDD", expected_total=quoted["total"])
+    retry = await seller.order(ada, key="k", lines=goods, coupon="oDD", expected_total=quote["total"])
     assert (
         await retry.json()
         == order
@@ -137,11 +137,13 @@ async def test_order_never_uses_stale_price_tables_or_coupons(seller: Seller) ->
     )
     assert (await seller.quote(country="NO"))["lines"][0]["total"] == 1000
     admin = await seller.shop.admin()
-    for about, change in (
+    for subject, change in (
         ("prices/tables", "price=1 weight_max_g=None goods_min=0 DE"),
         ("coupons/TEN", '"percent":20'),
     ):
-        assert change in await (await seller.shop.orders.get(f"/v1/audit?about={about}", headers=admin.headers)).text()
+        assert (
+            change in await (await seller.shop.orders.get(f"/v1/audit?about={subject}", headers=admin.headers)).text()
+        )
 
 
 async def test_quote_and_order_report_the_same_problem(seller: Seller) -> None:
@@ -162,8 +164,8 @@ async def test_quote_and_order_report_the_same_problem(seller: Seller) -> None:
         ("coupon_not_applicable", {"coupon": "YEN"}),
     ]
     for code, body in cases:
-        quoted, total = await seller.quote(**body), 1790 if "coupon" in body else None
-        assert (quoted["problem"], quoted["can_be_ordered"], quoted["total"]) == (code, False, total)
+        quote, total = await seller.quote(**body), 1790 if "coupon" in body else None
+        assert (quote["problem"], quote["can_be_ordered"], quote["total"]) == (code, False, total)
         await problem(await seller.order(ada, **body), 422 if code == "coupon_unknown" else 409, code)
 
 
@@ -195,8 +197,10 @@ async def test_inconsistent_tables_and_coupons_are_rejected(seller: Seller) -> N
     ]
     for path, pointer, body in cases:
         assert (await problem(await seller.put(path, **body), 422, "invalid_body"))["errors"][0]["pointer"] == pointer
-    stale = {**seller.staff.headers, "If-Match": '"1"'}
-    await problem(await seller.shop.orders.put("/v1/price-tables", json={}, headers=stale), 412, "precondition_failed")
+    stale_headers = {**seller.staff.headers, "If-Match": '"1"'}
+    await problem(
+        await seller.shop.orders.put("/v1/price-tables", json={}, headers=stale_headers), 412, "precondition_failed"
+    )
     seller.staff = await seller.shop.customer()
     for path in ("price-tables", "coupons/A"):
         await problem(await seller.put(path), 403, "forbidden")

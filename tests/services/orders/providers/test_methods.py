@@ -67,12 +67,12 @@ async def wait_for_attention(paid: PaidShop, order: Body, *codes: str) -> None:
 
 
 async def test_payment_methods_are_limited_to_amounts_they_support(paid: PaidShop) -> None:
-    async def offered(amount: int) -> list[str]:
+    async def offered_providers(amount: int) -> list[str]:
         return [method["provider"] for method in await paid.get(f"/v1/payment-methods?amount={amount}&currency=EUR")]
 
-    assert await offered(49) == ["sandbox", "bank_transfer", "cash_on_delivery"]
-    assert await offered(50) == ["sandbox", "sandbox_page", "sandbox_qr", "bank_transfer", "cash_on_delivery"]
-    assert "cash_on_delivery" not in await offered(50_001)
+    assert await offered_providers(49) == ["sandbox", "bank_transfer", "cash_on_delivery"]
+    assert await offered_providers(50) == ["sandbox", "sandbox_page", "sandbox_qr", "bank_transfer", "cash_on_delivery"]
+    assert "cash_on_delivery" not in await offered_providers(50_001)
     await paid.shop.stock(paid.staff, "pin", 5, price=49)
     for payment, code in (
         ({"provider": "sandbox_page"}, "amount_too_small"),
@@ -293,8 +293,8 @@ async def test_staff_can_write_off_cash_on_delivery(paid: PaidShop) -> None:
     await paid.post_ok(paid.staff, path(order, "/write-off"), body)
     await paid.wait_for_order(order, state="cancelled")
     assert await paid.stock_levels("cup") == (99, 0, 0)
-    late = await paid.post(paid.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL, "reference": "1"})
-    await problem(late, 409, "order_state")
+    response = await paid.post(paid.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL, "reference": "1"})
+    await problem(response, 409, "order_state")
 
 
 async def test_transfers_reserve_at_most_half_of_coupon_uses(paid: PaidShop) -> None:
@@ -320,9 +320,11 @@ async def test_order_cancelled_before_payment_is_sent_is_never_charged(paid: Pai
     await paid.post_ok(paid.buyer, path(order, "/cancel"), {"reason": "a mistake"})
     paid.start_patient_worker()
     await paid.wait_for_order(order, state="cancelled", captured=0)
-    late = Authorise(key=f"{order['id']}:1:authorise", amount=TOTAL, currency="EUR", token="tok_ok", reference="late")
+    late_request = Authorise(
+        key=f"{order['id']}:1:authorise", amount=TOTAL, currency="EUR", token="tok_ok", reference="late"
+    )
     with pytest.raises(ProviderRefused):  # a late request from a stalled worker
-        await paid.books.authorise(late)
+        await paid.books.authorise(late_request)
     assert not await paid.charges()
 
 

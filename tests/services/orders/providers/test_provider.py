@@ -223,20 +223,20 @@ async def test_sandbox_webhooks_are_verified_and_parsed(tmp_path: Path) -> None:
         charge = await psp.authorise(payment)
         await psp.merchant.wait_for_deliveries(1)
         headers, body = psp.merchant.deliveries[0]
-        signed_s = int(headers["webhook-timestamp"])
-        (event,) = (await psp.provider.verify(headers, body, signed_s)).events
+        signed_at_s = int(headers["webhook-timestamp"])
+        (event,) = (await psp.provider.verify(headers, body, signed_at_s)).events
         assert event is not None
         assert (event.kind, event.key, event.charge_id) == ("charge.authorised", payment.key, charge.id)
         with pytest.raises(InvalidWebhook, match="signature_expired"):
-            await psp.provider.verify(headers, body, signed_s + TOLERANCE_S + 1)
+            await psp.provider.verify(headers, body, signed_at_s + TOLERANCE_S + 1)
         with pytest.raises(InvalidWebhook, match="signature_wrong"):
-            await psp.provider.verify(headers, body.replace(charge.id.encode(), b"ch_0000000009"), signed_s)
+            await psp.provider.verify(headers, body.replace(charge.id.encode(), b"ch_0000000009"), signed_at_s)
         other = SandboxProvider(psp.session, psp.url, "", [SECRET])
         with pytest.raises(InvalidWebhook, match="signature_wrong"):
-            await other.verify(headers, body, signed_s)
+            await other.verify(headers, body, signed_at_s)
 
 
-def signed(body: bytes) -> CIMultiDict[str]:
+def signature_headers(body: bytes) -> CIMultiDict[str]:
     return CIMultiDict(sign([SECRET], "evt_1", body, NOW_S))
 
 
@@ -245,10 +245,10 @@ async def test_signed_but_malformed_webhooks_are_rejected() -> None:
         provider = SandboxProvider(session, "http://127.0.0.1", "", [SECRET])
         for body in (b"", b"{", b"[]", b'{"id": 1}', b"\xff"):
             with pytest.raises(InvalidWebhook, match="body_invalid"):
-                await provider.verify(signed(body), body, NOW_S)
+                await provider.verify(signature_headers(body), body, NOW_S)
         # Other applications may share the provider account and use their own keys.
         body = b'{"id":"evt_1","type":"charge.authorised","key":"subscription 5","charge":"ch_1","created_ms":1}'
-        assert not (await provider.verify(signed(body), body, NOW_S)).events
+        assert not (await provider.verify(signature_headers(body), body, NOW_S)).events
         for secrets in ([], [""], [SECRET, ""]):
             with pytest.raises(ValueError):
                 SandboxProvider(session, "http://127.0.0.1", "", secrets)

@@ -110,12 +110,12 @@ async def test_concurrent_lookups_share_the_session_listing(fake: FakeStripe) ->
     results = await asyncio.gather(*(provider.find(Lookup(request.key, now_ms())) for request in requests))
     assert results == actions + [None] * 10
     assert sum((exchange.method, exchange.path) == ("GET", "/v1/checkout/sessions") for exchange in fake.exchanges) == 2
-    late = await fake.provider().authorise(requests[-1])
-    assert await provider.find(Lookup(requests[-1].key, now_ms())) == late
-    old = await provider.authorise(requests[-2])
-    assert isinstance(old, RequiresAction)
-    fake.sessions[old.charge_id]["created"] -= 86_400
-    assert await provider.find(Lookup(requests[-2].key, now_ms() - 86_400_000)) == old
+    late_action = await fake.provider().authorise(requests[-1])
+    assert await provider.find(Lookup(requests[-1].key, now_ms())) == late_action
+    old_action = await provider.authorise(requests[-2])
+    assert isinstance(old_action, RequiresAction)
+    fake.sessions[old_action.charge_id]["created"] -= 86_400
+    assert await provider.find(Lookup(requests[-2].key, now_ms() - 86_400_000)) == old_action
 
 
 @pytest.mark.parametrize("appears_open", [False, True])
@@ -215,8 +215,14 @@ async def test_session_uses_dashboard_methods_and_supports_delayed_results(fake:
     assert (non_ascii.get("customer_email"), params["customer_email"]) == (None, "ada@example.com")
     assert params["payment_method_options"] == {"wechat_pay": {"client": "web"}}
     assert params.keys() <= types.keys() - {"payment_method_types"}
-    known = re.findall(r"'(\w+)'", str(types["excluded_payment_method_types"]))  # the annotation also allows any string
-    assert {"sepa_debit", "boleto"} < set(params["excluded_payment_method_types"]) < set(known) - {"paypal", "klarna"}
+    known_types = re.findall(
+        r"'(\w+)'", str(types["excluded_payment_method_types"])
+    )  # the annotation also allows any string
+    assert (
+        {"sepa_debit", "boleto"}
+        < set(params["excluded_payment_method_types"])
+        < set(known_types) - {"paypal", "klarna"}
+    )
     assert isinstance(action, RequiresAction)
     intent = fake.ledger.objects["payment_intents"][await fake.pay(action.url)]
     for intent["status"], result in (

@@ -203,7 +203,7 @@ amounts = st.sampled_from([490, 1, 2000, 3000, 10_000]) | st.integers(1, 1000) |
 picks = st.integers(0, 5)
 
 
-class Refunds(RuleBasedStateMachine):
+class RefundStateMachine(RuleBasedStateMachine):
     """Apply each step to both a real order and the model, then check that they agree."""
 
     sale: Sale

@@ -644,7 +644,7 @@ class OrderRules(RuleBasedStateMachine):
         payment, refund = full_order.payments.get(attempt), full_order.refunds.get(number)
         charge = self.bank.charge(Account("ch-x", "authorised", 9, 9))
         hold = self.bank.charge(Account("ch-x", "authorised", 9))
-        response, expected = [
+        response, valid_states = [
             (lambda draft: payment_rules.on_authorisation_lost(draft, attempt), {"authorised", "capturing"}),
             (
                 lambda draft: payment_rules.on_action_required(draft, attempt, RequiresAction("ch-x", "u")),
@@ -666,7 +666,7 @@ class OrderRules(RuleBasedStateMachine):
             (lambda draft: refund_rules.refund_succeeded(draft, number, "re"), {"pending"}),
         ][index]
         subject = refund if index == 6 else payment
-        if subject is None or subject.state not in expected:
+        if subject is None or subject.state not in valid_states:
             assert not self.try_command(response)
 
     # --- invariants ---------------------------------------------------------------------------------------------------
@@ -763,11 +763,11 @@ class OrderRules(RuleBasedStateMachine):
         """Advance time and run jobs until none remain. The bank declines pending payments, and customers do nothing."""
         for _ in range(JOBS_MAX):
             self.resolve_pending(False)
-            due = self.jobs()
-            if not due:
+            queued_jobs = self.jobs()
+            if not queued_jobs:
                 break
-            self.now_ms = max(self.now_ms, due[0].due_ms)
-            self.run_job(due[0], "authorised", 0, lost=False)
+            self.now_ms = max(self.now_ms, queued_jobs[0].due_ms)
+            self.run_job(queued_jobs[0], "authorised", 0, lost=False)
             self.check_audit()
             self.check_bank()
         assert not self.jobs(), f"the queue is not empty after running {JOBS_MAX} jobs: {self.jobs()}"

@@ -53,13 +53,18 @@ async def test_anonymous_quote_does_not_reveal_archived_products(shop: Shop) -> 
     async def quote(lines: str) -> Any:
         return await (await post_quote(lines)).json()
 
-    good = await quote("cup:1,cup:2")
-    assert (good["total"], good["currency"], good["can_be_ordered"], len(good["lines"])) == (3750, "EUR", True, 1)
-    bad = await quote("new:1,cup:4,vase:1,unknown:1")
+    valid_quote = await quote("cup:1,cup:2")
+    assert (
+        valid_quote["total"],
+        valid_quote["currency"],
+        valid_quote["can_be_ordered"],
+        len(valid_quote["lines"]),
+    ) == (3750, "EUR", True, 1)
+    invalid_quote = await quote("new:1,cup:4,vase:1,unknown:1")
     problems = ["product_unavailable", "insufficient_stock", "mixed_currencies", "product_unavailable"]
-    assert ([line["problem"] for line in bad["lines"]], bad["can_be_ordered"]) == (problems, False)
-    assert bad["lines"][0] == bad["lines"][3] | {"sku": "new", "name": "new"}
-    longest = [f"{number:064}:1000000" for number in range(LINES_MAX + 1)]
-    assert len((await quote(",".join(longest[:-1])))["lines"]) == LINES_MAX
-    for lines in ("", "cup:0", "cup:-1", "cup:1000001", "..:1", ",".join(longest)):
+    assert ([line["problem"] for line in invalid_quote["lines"]], invalid_quote["can_be_ordered"]) == (problems, False)
+    assert invalid_quote["lines"][0] == invalid_quote["lines"][3] | {"sku": "new", "name": "new"}
+    longest_lines = [f"{number:064}:1000000" for number in range(LINES_MAX + 1)]
+    assert len((await quote(",".join(longest_lines[:-1])))["lines"]) == LINES_MAX
+    for lines in ("", "cup:0", "cup:-1", "cup:1000001", "..:1", ",".join(longest_lines)):
         await problem(await post_quote(lines), 422, "invalid_body")

@@ -18,11 +18,11 @@ from services.orders.rules import cancellation_rules, fulfilment_rules, payment_
 from services.orders.rules.actions import build_overview, lines_to_pack
 from services.orders.rules.draft import Draft
 from services.shared.problems import Problem
-from tests.services.orders.rules.money_model import Refunds
+from tests.services.orders.rules.money_model import RefundStateMachine
 from tests.services.orders.rules.sale import Sale
 from tests.support.length import length
 
-Sell = Callable[..., Sale]
+SaleFactory = Callable[..., Sale]
 LAMP = (LineItem("lamp", 1),)
 
 
@@ -35,11 +35,11 @@ def test_rules_agree_with_the_money_model(batch: int) -> None:
         derandomize=length(short=True, long=False),
         suppress_health_check=list(HealthCheck),
     )
-    run_state_machine_as_test(Refunds, settings=run_settings)
+    run_state_machine_as_test(RefundStateMachine, settings=run_settings)
 
 
 @pytest.fixture
-def sell() -> Iterator[Sell]:
+def sell() -> Iterator[SaleFactory]:
     """Yield a factory for sales of lamps and bulbs, and audit each sale after the test."""
     sales = []
 
@@ -61,7 +61,7 @@ def document_kinds(sale: Sale) -> list[str]:
     return [document.summary.kind for document in sale.documents if document.summary.kind.is_for_customer]
 
 
-def test_discount_on_delivered_unit_does_not_reduce_cancellation_refund(sell: Sell) -> None:
+def test_discount_on_delivered_unit_does_not_reduce_cancellation_refund(sell: SaleFactory) -> None:
     sale = sell(2)
     sale.deliver(lamp=1)
     sale.refund(None, RefundLine("lamp", 0, 3000))
@@ -69,7 +69,7 @@ def test_discount_on_delivered_unit_does_not_reduce_cancellation_refund(sell: Se
     assert [refund.amount for refund in sale.full_order.refunds.values()] == [3000, 10_000]
 
 
-def test_won_dispute_pays_nothing_for_return_agreed_at_zero(sell: Sell) -> None:
+def test_won_dispute_pays_nothing_for_return_agreed_at_zero(sell: SaleFactory) -> None:
     sale = sell(1)
     sale.deliver(lamp=1)
     sale.refund(2000)
@@ -80,7 +80,7 @@ def test_won_dispute_pays_nothing_for_return_agreed_at_zero(sell: Sell) -> None:
     assert (grants(sale), sale.full_order.order.refunded) == ([(2000, "settled")], 2000)
 
 
-def test_later_return_leaves_failed_refunds_open(sell: Sell) -> None:
+def test_later_return_leaves_failed_refunds_open(sell: SaleFactory) -> None:
     sale = sell(3, 1)
     sale.deliver(lamp=3, bulb=1)
     sale.refund(None, RefundLine("lamp", 1, 0))
@@ -93,7 +93,7 @@ def test_later_return_leaves_failed_refunds_open(sell: Sell) -> None:
     assert (sale.balance.owed, sale.full_order.order.needs_attention) == (12_000, "refund_failed")
 
 
-def test_failed_discount_stays_open_across_returns_until_settled(sell: Sell) -> None:
+def test_failed_discount_stays_open_across_returns_until_settled(sell: SaleFactory) -> None:
     sale = sell(3)
     sale.deliver(lamp=3)
     sale.refund(None, RefundLine("lamp", 0, 3000))
@@ -106,7 +106,7 @@ def test_failed_discount_stays_open_across_returns_until_settled(sell: Sell) -> 
     assert (sale.balance.paid_out, sale.balance.owed, sale.full_order.order.needs_attention) == (17_000, 0, "")
 
 
-def test_amount_owed_for_failed_refunds_never_exceeds_amount_paid(sell: Sell) -> None:
+def test_amount_owed_for_failed_refunds_never_exceeds_amount_paid(sell: SaleFactory) -> None:
     sale = sell(1)
     sale.deliver(lamp=1)
     sale.refund(2000)
@@ -116,7 +116,7 @@ def test_amount_owed_for_failed_refunds_never_exceeds_amount_paid(sell: Sell) ->
     assert sale.balance.owed == 10_490
 
 
-def test_refund_granted_during_dispute_is_paid_in_full_once_won(sell: Sell) -> None:
+def test_refund_granted_during_dispute_is_paid_in_full_once_won(sell: SaleFactory) -> None:
     sale = sell(1, 3)
     sale.deliver(lamp=1, bulb=3)
     sale.reconcile(disputed=10_000)
@@ -127,7 +127,7 @@ def test_refund_granted_during_dispute_is_paid_in_full_once_won(sell: Sell) -> N
     assert (sale.balance.paid_out, sale.balance.owed) == (10_000, 0)
 
 
-def test_failed_refund_must_be_retried_instead_of_reentered(sell: Sell) -> None:
+def test_failed_refund_must_be_retried_instead_of_reentered(sell: SaleFactory) -> None:
     sale = sell(3)
     sale.deliver(lamp=3)
     sale.receive("lamp")
@@ -145,7 +145,7 @@ def test_failed_refund_must_be_retried_instead_of_reentered(sell: Sell) -> None:
 
 
 @pytest.mark.parametrize("is_lost_first", [True, False])
-def test_cancelled_order_with_lost_dispute_leaves_no_tax_due(sell: Sell, is_lost_first: bool) -> None:
+def test_cancelled_order_with_lost_dispute_leaves_no_tax_due(sell: SaleFactory, is_lost_first: bool) -> None:
     sale = sell(1, 1)
     sale.reconcile(disputed=12_490)
     if is_lost_first:
@@ -167,7 +167,7 @@ def error_code(command: Callable[..., None], *arguments: object) -> str:
 
 
 @pytest.mark.parametrize("is_returned", [False, True], ids=["broken", "returned for 0"])
-def test_staff_decide_whether_an_earlier_refund_covers_a_return(sell: Sell, is_returned: bool) -> None:
+def test_staff_decide_whether_an_earlier_refund_covers_a_return(sell: SaleFactory, is_returned: bool) -> None:
     sale = sell(2, 1)
     sale.deliver(lamp=2)
     if is_returned:
@@ -178,7 +178,7 @@ def test_staff_decide_whether_an_earlier_refund_covers_a_return(sell: Sell, is_r
     assert (sale.balance.granted, sale.full_order.order.needs_attention) == (20_000, "")
 
 
-def test_agreed_deduction_after_discount_is_not_flagged_as_underpaid(sell: Sell) -> None:
+def test_agreed_deduction_after_discount_is_not_flagged_as_underpaid(sell: SaleFactory) -> None:
     sale = sell(1)
     sale.deliver(lamp=1)
     sale.refund(None, RefundLine("lamp", 0, 3000))
@@ -187,7 +187,7 @@ def test_agreed_deduction_after_discount_is_not_flagged_as_underpaid(sell: Sell)
     assert (sale.balance.granted, sale.full_order.order.needs_attention) == (8000, "")
 
 
-def test_later_return_does_not_refund_an_earlier_deduction(sell: Sell) -> None:
+def test_later_return_does_not_refund_an_earlier_deduction(sell: SaleFactory) -> None:
     sale = sell(2)
     sale.deliver(lamp=2)
     sale.receive("lamp", agreed=4000)
@@ -196,7 +196,7 @@ def test_later_return_does_not_refund_an_earlier_deduction(sell: Sell) -> None:
 
 
 @pytest.mark.parametrize("is_refunded", [True, False])
-def test_withdrawing_goodwill_that_capped_a_return_flags_the_order(sell: Sell, is_refunded: bool) -> None:
+def test_withdrawing_goodwill_that_capped_a_return_flags_the_order(sell: SaleFactory, is_refunded: bool) -> None:
     sale = sell(1)
     sale.deliver(lamp=1)
     sale.refund(2000)
@@ -216,7 +216,7 @@ def test_withdrawing_goodwill_that_capped_a_return_flags_the_order(sell: Sell, i
     assert (sale.balance.granted, sale.full_order.order.needs_attention) == (10_490 if is_refunded else 8490, "")
 
 
-def test_mixed_return_amount_is_allocated_to_the_unrefunded_line(sell: Sell) -> None:
+def test_mixed_return_amount_is_allocated_to_the_unrefunded_line(sell: SaleFactory) -> None:
     sale = sell(2, 1)
     sale.deliver(lamp=1, bulb=1)
     sale.refund(None, RefundLine("lamp", 1, 0))
@@ -237,7 +237,7 @@ def lose_refunded_lamp(sale: Sale) -> Sale:
     return sale
 
 
-def test_lost_unit_is_not_refunded_twice_after_another_ships(sell: Sell) -> None:
+def test_lost_unit_is_not_refunded_twice_after_another_ships(sell: SaleFactory) -> None:
     sale = lose_refunded_lamp(sell(2))
     sale.apply(fulfilment_rules.release)
     sale.deliver(lamp=1)
@@ -248,7 +248,7 @@ def test_lost_unit_is_not_refunded_twice_after_another_ships(sell: Sell) -> None
     assert sale.full_order.order.needs_attention == "refund_incomplete"
 
 
-def test_hold_for_lost_unit_ends_when_nothing_is_left_to_ship(sell: Sell) -> None:
+def test_hold_for_lost_unit_ends_when_nothing_is_left_to_ship(sell: SaleFactory) -> None:
     recovered, cancelled = sell(2), sell(2)
     recovered.deliver(lamp=1)
     lose_refunded_lamp(recovered).apply(fulfilment_rules.deliver, 2)

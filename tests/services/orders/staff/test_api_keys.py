@@ -110,9 +110,9 @@ async def test_key_creation_requires_an_admin_and_is_limited(shop: Shop, monkeyp
 
 async def test_forged_key_is_rejected_without_reading_its_record(shop: Shop) -> None:
     key = await new_key(shop, await shop.admin())
-    forged = ["kvapi_", "kvapi_é_é", key.token[:-1], key.token.replace("_9", "_8", 1), "kvapi_" + "9" * 5000]
+    forged_tokens = ["kvapi_", "kvapi_é_é", key.token[:-1], key.token.replace("_9", "_8", 1), "kvapi_" + "9" * 5000]
     with patch.object(ApiKeys, "_read", side_effect=AssertionError):
-        assert set(await request_statuses(shop, *(Person(0, "", token) for token in forged))) == {401}
+        assert set(await request_statuses(shop, *(Person(0, "", token) for token in forged_tokens))) == {401}
     # An attacker who steals the shop's keys can compute the HMAC, but does not know the random part.
     keys = ApiKeys(shop.store, None)  # type: ignore[arg-type]
     assert await request_statuses(shop, Person(0, "", await keys._sign(f"kvapi_{key.id}_00"))) == [401]
@@ -124,11 +124,11 @@ async def test_revocation_stops_in_flight_requests_in_another_process(
     monkeypatch.setattr(ended_sessions, "POLL_EVERY_S", 0.02)
     monkeypatch.setattr(streams, "POLL_EVERY_S", 0.02)
     admin, verify = await shop.admin(), ApiKeys.verify
-    key, is_armed = await new_key(shop, admin), False
+    key, should_revoke = await new_key(shop, admin), False
 
     async def verify_then_revoke(self: ApiKeys, secret: str) -> Caller:
         caller = await verify(self, secret)
-        if is_armed:
+        if should_revoke:
             await revoke(shop, admin, key)
         return caller
 
@@ -137,7 +137,7 @@ async def test_revocation_stops_in_flight_requests_in_another_process(
         stream = await other.orders.get("/v1/events/stream", headers=key.headers)
         await shop.stock(admin, "cup", 5)
         assert b"stock.changed" in await stream.content.readuntil(b"stock.changed")
-        is_armed = True
+        should_revoke = True
         response = await other.orders.post("/v1/products/cup/stock", json=DELIVERY, headers=key.command_headers())
         await problem(response, 401, "invalid_token")
         assert await shop.on_hand("cup") == 5
@@ -154,10 +154,10 @@ async def test_restore_does_not_revive_a_revoked_key(tmp_path: Path) -> None:
     async with restored_shop(tmp_path / "backup") as paid:
         assert await request_statuses(paid.shop, key) == [401]
         admin = await paid.shop.admin()
-        fresh = await new_key(paid.shop, admin)
+        fresh_key = await new_key(paid.shop, admin)
         await confirm_restore(paid, admin)
-        assert await request_statuses(paid.shop, key, fresh) == [401, 200]
-        assert await key_states(paid.shop, admin) == {key.id: "restored", fresh.id: "active"}
+        assert await request_statuses(paid.shop, key, fresh_key) == [401, 200]
+        assert await key_states(paid.shop, admin) == {key.id: "restored", fresh_key.id: "active"}
 
 
 async def publish_user_event(shop: Shop, type_: str, **data: Any) -> None:
@@ -173,9 +173,9 @@ async def test_restoring_accounts_disables_keys_created_since_the_backup(shop: S
     assert await request_statuses(shop, *keys) == [200, 401, 401], (
         "keys created between the backup and the event's arrival should be disabled"
     )
-    later = await new_key(shop, await shop.admin())
+    later_key = await new_key(shop, await shop.admin())
     await publish_user_event(shop, events.ALL_SESSIONS_ENDED, known_until_ms=now - 20, ended_ms=now - 10)
-    assert await request_statuses(shop, later) == [200]
+    assert await request_statuses(shop, later_key) == [200]
 
 
 async def test_demoting_an_admin_permanently_disables_their_keys(shop: Shop) -> None:
@@ -215,12 +215,12 @@ async def test_write_only_key_cannot_read_personal_data(paid: PaidShop) -> None:
 
 async def test_damaged_key_is_reported_and_does_not_block_events(shop: Shop) -> None:
     admin = await shop.admin()
-    damaged, good = await new_key(shop, admin), await new_key(shop, admin)
-    await shop.store.put(API_KEYS + b"%d" % damaged.id, b"{")
-    assert str(damaged.id) in str((await audit(shop.store)).violations)
-    assert await request_statuses(shop, damaged, good) == [401, 200]
+    damaged_key, intact_key = await new_key(shop, admin), await new_key(shop, admin)
+    await shop.store.put(API_KEYS + b"%d" % damaged_key.id, b"{")
+    assert str(damaged_key.id) in str((await audit(shop.store)).violations)
+    assert await request_statuses(shop, damaged_key, intact_key) == [401, 200]
     await publish_user_event(shop, events.ROLE_CHANGED, user_id=admin.id, role="staff")
-    assert await key_states(shop, await shop.admin()) == {good.id: "admin_left"}
+    assert await key_states(shop, await shop.admin()) == {intact_key.id: "admin_left"}
 
 
 @asynccontextmanager

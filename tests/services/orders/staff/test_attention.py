@@ -108,7 +108,7 @@ async def test_staff_can_view_search_and_clear_attention_codes(shop: Shop) -> No
                 return ids
             cursor = f"&starting_after={page['next_cursor']}"
 
-    async def attend(suffix: str, key: str | None = None) -> int:
+    async def clear_codes(suffix: str, key: str | None = None) -> int:
         response = await shop.orders.post(
             f"/v1/orders/{two_codes}/attended{suffix}", headers=staff.command_headers(key)
         )
@@ -126,19 +126,19 @@ async def test_staff_can_view_search_and_clear_attention_codes(shop: Shop) -> No
     assert await search("attention_code=void_refused&needs_attention=true") == [one_code, two_codes]
     assert await search("attention_code=void_refused&needs_attention=false") == []
     # After one code is cleared, the other keeps the order flagged.
-    assert await attend("/void_refused", "k") == 200
+    assert await clear_codes("/void_refused", "k") == 200
     assert await details(two_codes) == ("refund_failed", ["refund_failed"])
     assert await search("attention_code=void_refused") == [one_code]
     assert await search("needs_attention=true") == [legacy, one_code, two_codes]
     await OrderStore(shop.store).apply(two_codes, lambda draft: draft.flag_for_review("void_refused"))
-    assert await attend("/void_refused", "k") == 200  # a replayed request does not clear a code that was set since
+    assert await clear_codes("/void_refused", "k") == 200  # a replayed request does not clear a code that was set since
     assert await details(two_codes) == ("void_refused", ["refund_failed", "void_refused"])
-    assert await attend("/contended") == 200
+    assert await clear_codes("/contended") == 200
     assert await details(two_codes) == ("void_refused", ["refund_failed", "void_refused"])
     report = await audit(shop.store)
     assert report.is_clean, report.violations
     # Clear all codes.
-    assert await attend("") == 200
+    assert await clear_codes("") == 200
     assert await details(two_codes) == (None, [])
     assert await search("needs_attention=true") == [legacy, one_code]
     assert await shop.store.get(attention_key(two_codes)) is None
@@ -146,7 +146,7 @@ async def test_staff_can_view_search_and_clear_attention_codes(shop: Shop) -> No
         response = await shop.orders.post(f"/v1/orders/{two_codes}/attended{suffix}", headers=person.command_headers())
         await problem(response, 403, "forbidden")
     for suffix in ("/Void", "/a%20b", "/" + "a" * 65):
-        assert await attend(suffix) == 404
+        assert await clear_codes(suffix) == 404
 
 
 async def test_attention_filter_requires_staff_and_a_well_formed_code(shop: Shop) -> None:

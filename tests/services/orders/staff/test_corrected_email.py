@@ -18,21 +18,21 @@ from tests.services.orders.checkout.test_guests import order_as_guest, submit_or
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Outbox, Person, problem
 
-MISTYPED: dict[str, Any] = {"payment": {"provider": "bank_transfer"}, "contact": {"email": "typo@example.com"}}
-CORRECT = {"email": "right@example.com"}
+MISTYPED_ORDER: dict[str, Any] = {"payment": {"provider": "bank_transfer"}, "contact": {"email": "typo@example.com"}}
+CORRECT_CONTACT = {"email": "right@example.com"}
 
 
 async def test_the_old_address_loses_all_access(store: kvstore.Client, tmp_path: Path) -> None:
     outbox, orders, key = Outbox(), OrderStore(store), uuid.uuid4().hex
     async with PaidShop(store, tmp_path, all_methods=True, mailer=outbox) as paid:
         await paid.shop.stock(paid.staff, "cup", 10)
-        old_guest, path = await order_as_guest(paid, key=key, **MISTYPED)
+        old_guest, path = await order_as_guest(paid, key=key, **MISTYPED_ORDER)
         old_code = {"code": re.findall(r"confirm=(\w+)", (await outbox.next("order-payment-due")).text)[0]}
         await paid.post_ok(old_guest, f"{path}/confirm-email", old_code)
         in_flight = await verify_guest(store, orders.apply, old_guest.token)
-        await problem(await paid.post(old_guest, f"{path}/email", CORRECT), 401, "invalid_token")
+        await problem(await paid.post(old_guest, f"{path}/email", CORRECT_CONTACT), 401, "invalid_token")
         async with paid.shop.orders.get(f"{path}/events/stream", headers=old_guest.headers) as stream:
-            await paid.post_ok(paid.staff, f"{path}/email", CORRECT)
+            await paid.post_ok(paid.staff, f"{path}/email", CORRECT_CONTACT)
             assert stream.status == 200
             assert "email_changed" not in await stream.text()
         await problem(await paid.shop.orders.get(path, headers=old_guest.headers), 401, "invalid_token")
@@ -40,7 +40,7 @@ async def test_the_old_address_loses_all_access(store: kvstore.Client, tmp_path:
             await orders.read_for(*in_flight)
 
         email = await outbox.next("order-payment-due")
-        assert email.to == CORRECT["email"]
+        assert email.to == CORRECT_CONTACT["email"]
         token, code = re.findall(r"token=(\S+)&confirm=(\w+)", email.text)[0]
         new_guest = Person(old_guest.id, "", token)
         await problem(await paid.post(new_guest, f"{path}/confirm-email", old_code), 422, "unusable_value")
@@ -49,7 +49,7 @@ async def test_the_old_address_loses_all_access(store: kvstore.Client, tmp_path:
             assert len((await paid.get(f"/v1/staff-orders?q={query}", paid.staff))["data"]) == count
 
         await paid.post_ok(new_guest, f"{path}/cancel", {})
-        replay = await (await submit_order(paid, key=key, **MISTYPED)).json()
+        replay = await (await submit_order(paid, key=key, **MISTYPED_ORDER)).json()
         assert (replay["token"], replay["order"]["state"]) == (old_guest.token, "pending_payment")
         stored = b"".join([record.value async for record in store.scan(prefix=b"orders/")])
         assert b"correct_email" in stored  # in the audit log
@@ -60,17 +60,17 @@ async def test_the_old_address_loses_all_access(store: kvstore.Client, tmp_path:
 async def test_correction_does_not_bypass_a_block_hold_or_erasure(store: kvstore.Client, tmp_path: Path) -> None:
     async with PaidShop(store, tmp_path, with_users=True) as paid:
         await paid.shop.stock(paid.staff, "cup", 10)
-        (_, blocked), (_, path) = await order_as_guest(paid), await order_as_guest(paid, contact=CORRECT)
-        await paid.post_ok(await paid.shop.admin(), f"{blocked}/block-email")
-        await problem(await paid.post(paid.staff, f"{blocked}/email", CORRECT), 409, "order_state")
+        (_, blocked_path), (_, path) = await order_as_guest(paid), await order_as_guest(paid, contact=CORRECT_CONTACT)
+        await paid.post_ok(await paid.shop.admin(), f"{blocked_path}/block-email")
+        await problem(await paid.post(paid.staff, f"{blocked_path}/email", CORRECT_CONTACT), 409, "order_state")
         await problem(await paid.post(paid.staff, f"{path}/email", {"email": paid.staff.email}), 403, "forbidden")
         await paid.post_ok(paid.staff, f"{path}/hold")
         await paid.post_ok(paid.staff, f"{path}/email", {"email": "Ada+2@example.com"})
         codes = (await paid.get(f"{path}/details", paid.staff))["attention_codes"]
         assert codes == ["held_by_staff", "customer_blocked"]
 
-        buyer, erased = await order_as_guest(paid, contact=CORRECT)
-        await paid.post_ok(buyer, f"{erased}/cancel", {})
-        await paid.post_ok(buyer, f"{erased}/erase-contact")
-        for path in (erased, f"/v1/orders/{(await paid.place_order({'cup': 1}))['id']}"):
-            await problem(await paid.post(paid.staff, f"{path}/email", CORRECT), 409, "order_state")
+        buyer, erased_path = await order_as_guest(paid, contact=CORRECT_CONTACT)
+        await paid.post_ok(buyer, f"{erased_path}/cancel", {})
+        await paid.post_ok(buyer, f"{erased_path}/erase-contact")
+        for path in (erased_path, f"/v1/orders/{(await paid.place_order({'cup': 1}))['id']}"):
+            await problem(await paid.post(paid.staff, f"{path}/email", CORRECT_CONTACT), 409, "order_state")

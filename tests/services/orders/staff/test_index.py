@@ -156,12 +156,12 @@ async def test_searches_are_audited_and_erasure_removes_personal_terms(paid: Pai
     delivered, in_transit = [await paid.post_ok(paid.buyer, "/v1/orders", body) for _ in range(2)]
     for order in (delivered, in_transit):
         await paid.wait_for_order(order, state="confirmed")
-    both = [delivered["id"], in_transit["id"]]
-    assert await search("q=quill+zoe+giver+gone@example.com") == both[::-1]
+    order_ids = [delivered["id"], in_transit["id"]]
+    assert await search("q=quill+zoe+giver+gone@example.com") == order_ids[::-1]
     first = await paid.get("/v1/staff-orders?waits_for=shipment&oldest_first=true&limit=1", paid.staff)
     assert (first["counts"]["shipment"], first["data"][0]["contact"]["ship_to"]["name"]) == (2, "Zoë Quill")
-    assert await search(f"waits_for=shipment&oldest_first=true&starting_after={first['next_cursor']}") == both[1:]
-    assert await search(f"q=old@example.com&or_user_id={paid.buyer.id}") == both[::-1]
+    assert await search(f"waits_for=shipment&oldest_first=true&starting_after={first['next_cursor']}") == order_ids[1:]
+    assert await search(f"q=old@example.com&or_user_id={paid.buyer.id}") == order_ids[::-1]
     entries = b"".join(record.value for record in (await store.range(prefix=entries_prefix(Service.ORDERS))).records)
     assert entries.count(b"search_orders") == 4
     assert b"quill" not in entries.lower()
@@ -171,14 +171,14 @@ async def test_searches_are_audited_and_erasure_removes_personal_terms(paid: Pai
         await paid.post_ok(paid.staff, f"{order_path(order)}/shipments", {})
     for tracking in ("JJD 0001 2345", "JJD 0001 2399"):
         await paid.post_ok(paid.staff, f"{order_path(delivered)}/shipments/1/tracking", {"tracking": tracking})
-    assert (await search("q=JJD00012399"), await search("q=JJD00012345")) == (both[:1], [])
+    assert (await search("q=JJD00012399"), await search("q=JJD00012345")) == (order_ids[:1], [])
     await paid.post_ok(paid.staff, f"{order_path(delivered)}/shipments/1/deliver")
     await run_erasure(paid)
-    assert await search("q=quill") == both[1:]
+    assert await search("q=quill") == order_ids[1:]
     await paid.post_ok(paid.staff, f"{order_path(in_transit)}/shipments/1/deliver")
     assert await search("q=quill") == []
     assert not re.search("quill|giver|jjd0", await indexed_text())
-    assert await search(f"q={delivered['number'][-4:]}") == both[:1]
+    assert await search(f"q={delivered['number'][-4:]}") == order_ids[:1]
 
 
 async def test_receiving_a_return_marks_its_shipment_as_delivered(paid: PaidShop) -> None:

@@ -25,12 +25,12 @@ def to_ms(text: str) -> int:
     return at_ms
 
 
-async def store_orders(store: kvstore.Client, user_id: int, at_ms: list[int], sku: str = "cup") -> list[int]:
+async def store_orders(store: kvstore.Client, user_id: int, timestamps_ms: list[int], sku: str = "cup") -> list[int]:
     """Store a minimal searchable order for each timestamp, and return the ids."""
     ids: list[int] = []
-    for start in range(0, len(at_ms), 200):
+    for start in range(0, len(timestamps_ms), 200):
         puts: list[kvstore.Operation] = []
-        for created_ms in at_ms[start : start + 200]:
+        for created_ms in timestamps_ms[start : start + 200]:
             order_id = first_id(created_ms) + len(ids) % 1000
             state = OrderState.PENDING_PAYMENT
             order = Order(
@@ -81,8 +81,8 @@ async def test_period_includes_its_start_and_excludes_its_end(shop: Shop) -> Non
     """Adjacent periods partition orders to the millisecond, even if an id was generated just before the boundary."""
     staff = await shop.staff()
     noon = to_ms(NOON)
-    ada = await store_orders(shop.store, 7, [noon - 1, noon, noon + 1, noon + DAY_MS])
-    eve = await store_orders(shop.store, 8, [noon - DAY_MS, noon + 2])
+    ada_orders = await store_orders(shop.store, 7, [noon - 1, noon, noon + 1, noon + DAY_MS])
+    eve_orders = await store_orders(shop.store, 8, [noon - DAY_MS, noon + 2])
     boundary_id = first_id(noon) - 1  # generated one millisecond earlier
     order = Order(boundary_id, order_number(boundary_id), 7, OrderState.EXPIRED, "EUR", (), 5, noon)
     await shop.store.txn(
@@ -93,25 +93,33 @@ async def test_period_includes_its_start_and_excludes_its_end(shop: Shop) -> Non
         ]
     )
     search = Search(shop, staff)
-    newest = [ada[3], eve[1], ada[2], ada[1], boundary_id, ada[0], eve[0]]
+    newest_first = [
+        ada_orders[3],
+        eve_orders[1],
+        ada_orders[2],
+        ada_orders[1],
+        boundary_id,
+        ada_orders[0],
+        eve_orders[0],
+    ]
     for limit in (1, 2, 100):
-        assert await search(limit=limit, placed_from=NOON) == newest[:5]
-        assert await search(limit=limit, placed_to=NOON) == newest[5:]
+        assert await search(limit=limit, placed_from=NOON) == newest_first[:5]
+        assert await search(limit=limit, placed_to=NOON) == newest_first[5:]
         assert search.pages == ([1, 1] if limit == 1 else [2])  # orders from just after noon are scanned too
-        assert await search(limit=limit, placed_from=NOON, placed_to=timestamp(noon + 2)) == newest[2:5]
+        assert await search(limit=limit, placed_from=NOON, placed_to=timestamp(noon + 2)) == newest_first[2:5]
         assert await search(limit=limit, placed_from=NOON, placed_to=NOON) == []
         assert await search(limit=limit, placed_from=NOON, placed_to=timestamp(noon + 2), user_id=8) == []
-        assert await search(limit=limit, placed_from=NOON, placed_to=timestamp(noon + 3), user_id=8) == [eve[1]]
+        assert await search(limit=limit, placed_from=NOON, placed_to=timestamp(noon + 3), user_id=8) == [eve_orders[1]]
         assert sorted(await search(limit=limit, placed_from=NOON, placed_to=timestamp(noon + 1), user_id=7)) == [
-            boundary_id, ada[1],
+            boundary_id, ada_orders[1],
         ]  # fmt: skip
         assert await search(limit=limit, placed_from=NOON, state="expired") == [boundary_id]
-    assert await search(placed_from=NOON, number=order_number(ada[0])) == []
-    assert await search(placed_to=NOON, number=order_number(ada[0])) == [ada[0]]
+    assert await search(placed_from=NOON, number=order_number(ada_orders[0])) == []
+    assert await search(placed_to=NOON, number=order_number(ada_orders[0])) == [ada_orders[0]]
     for query in ({"placed_from": "9999-12-31T23:59:59-23:59"}, {"placed_to": "0001-01-01T00:00:00+23:59"}):
         assert await search(**query) == await search(**query, user_id=7) == []
     for query in ({"placed_to": "9999-12-31T23:59:59-23:59"}, {"placed_from": "0001-01-01T00:00:00+23:59"}):
-        assert await search(**query) == newest
+        assert await search(**query) == newest_first
         assert len(await search(**query, user_id=7)) == 5
     assert await Search(shop, Person(8, "", (await shop.customer()).token))(placed_from=NOON) == []
 

@@ -107,12 +107,12 @@ async def test_statistics_are_read_at_a_single_revision(shop: Shop, monkeypatch:
     )
     monkeypatch.setattr(statistics, "_PAGE_SIZE", 1)
 
-    async def read_after_a_change(store: kvstore.Client, ranges: list[kvstore.Range]) -> Any:
+    async def write_then_read(store: kvstore.Client, ranges: list[kvstore.Range]) -> Any:
         await shop.store.txn(success=[*order_at(4, "expired"), *order_at(5, "cancelled")])
         await shop.store.put(movements_from(paid_ms), encode(Movement(paid_ms, "EUR", lost=1)))
         return await read_ranges(store, ranges)
 
-    monkeypatch.setattr(statistics, "read_ranges", read_after_a_change)
+    monkeypatch.setattr(statistics, "read_ranges", write_then_read)
     (interval,) = (await get_statistics(shop, HOUR_MS))["intervals"]
     assert (interval["placed"], interval["paid"], interval["lost"]) == (2, 2, 0)
 

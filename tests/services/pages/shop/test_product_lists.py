@@ -11,7 +11,7 @@ from services.orders.catalogue.inputs import VariantInput
 from services.orders.catalogue.search import search
 from services.orders.catalogue.search.index import SearchIndex
 from services.pages.presentation import product_list
-from tests.services.orders.catalogue.test_product_search import add, seed_catalogue
+from tests.services.orders.catalogue.test_product_search import add_product, seed_catalogue
 from tests.services.pages.conftest import Pages
 from tests.services.pages.staff.test_products import follow_link
 
@@ -24,7 +24,7 @@ async def test_product_lists_can_be_searched_sorted_and_filtered(
     assert guest.text("#count, .products") == "1 product Hoodie from €40.00 Regular price €50.00 −20%"
     assert (await follow_link(guest, ".products a")).text("h1") == "Hoodie"
 
-    await add(Catalogue(store), "Handspade", VariantInput(sku="h", price=100))
+    await add_product(Catalogue(store), "Handspade", VariantInput(sku="h", price=100))
     await guest.open("/?q=spade&sort=price")
     assert guest.text("#count, #similar, .products .name") == "1 product Spade Similar results Handspade"
     assert (await guest.open("/products")).text(".products .name").endswith("Hoodie Handspade Spade")

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from services.orders.records.withdrawals import DECLARATIONS
 from tests.services.orders.emails.test_order_emails import CARD, place_guest_order, wait_for_count
-from tests.services.orders.fulfilment.test_withdrawals import move_to_the_eu
+from tests.services.orders.fulfilment.test_withdrawals import configure_eu_shop
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import Visitor
 
 
 async def visit_eu_shop(pages: Pages) -> Visitor:
-    await move_to_the_eu(pages.paid)
+    await configure_eu_shop(pages.paid)
     await pages.serve()
     guest = await (await pages.guest()).open("/")
     await guest.wait_for_text("Withdraw from contract here", "footer")

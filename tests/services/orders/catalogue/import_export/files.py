@@ -36,8 +36,8 @@ ID;Type;SKU;Name;Published;Short description;Description;Date sale price ends;In
 16;simple;sale;Sale;1;;;;1;7;;3;4;;;;;;
 17;simple;cut;"Cut off
 """
-SIMPLIFIED = "ID,类型,SKU,名称,已发布,库存,重量(公斤),常规售价,分类,父级,属性 1 名称,属性 1 值\n1,variable,茶,紫砂茶壶,1,,0.4,,茶具 > 茶壶,,容量,大\n2,variation,茶 大,,1,5,,￥88,,茶,容量,大\n"
-TRADITIONAL = "代碼,類型,貨號,名稱,已發佈,庫存,重量 (公克),原價,分類\n1,simple,茶 大,紫砂茶壺,1,5,400,88,茶具\n"
+SIMPLIFIED_CHINESE = "ID,类型,SKU,名称,已发布,库存,重量(公斤),常规售价,分类,父级,属性 1 名称,属性 1 值\n1,variable,茶,紫砂茶壶,1,,0.4,,茶具 > 茶壶,,容量,大\n2,variation,茶 大,,1,5,,￥88,,茶,容量,大\n"
+TRADITIONAL_CHINESE = "代碼,類型,貨號,名稱,已發佈,庫存,重量 (公克),原價,分類\n1,simple,茶 大,紫砂茶壺,1,5,400,88,茶具\n"
 
 
 async def run_import(
@@ -45,13 +45,13 @@ async def run_import(
     content: str | bytes,
     *,
     directory: Path | None = None,
-    allowed: Networks = (),
+    allowed_networks: Networks = (),
     is_dry_run: bool = False,
 ) -> Report:
     """Import a file the way the CLI does."""
     report, started_ms = Report(), now_ms()
     file = await open_file(io.BytesIO(content.encode() if isinstance(content, str) else content), "EUR", started_ms)
-    async with image_sources(directory, allowed) as sources:
+    async with image_sources(directory, allowed_networks) as sources:
         with closing(file):
             importer = Importer(as_program(store, "orders"), sources, None, started_ms, is_dry_run=is_dry_run)
             async for batch in importer.batches(file):
@@ -66,5 +66,5 @@ def remark_codes(report: Report) -> set[tuple[int, str]]:
 
 async def read_products(store: kvstore.Client) -> dict[str, Product]:
     """Return all products, by handle."""
-    decoded = [decode_product(record.value) async for record in store.scan(PRODUCTS, kvstore.prefix_end(PRODUCTS))]
-    return {product.handle: product for product in decoded}
+    products = [decode_product(record.value) async for record in store.scan(PRODUCTS, kvstore.prefix_end(PRODUCTS))]
+    return {product.handle: product for product in products}

@@ -68,9 +68,9 @@ async def test_shopify_file_is_imported(store: kvstore.Client) -> None:
     report = await run_import(store, "Handle,Title,Variant SKU,Variant Price\ntee,,0012,5\nnew,New,card-10,1\n")
     assert remark_codes(report) == {(3, "repeated_sku")}
     after = (await read_products(store))["tee"]
-    reduced = replace(tee.variants[0], price=500, history=after.variants[0].history)
-    assert after == replace(tee, variants=(reduced, tee.variants[1]), updated_ms=after.updated_ms)
-    assert [price for price, _ in reduced.history.past] == [tee.variants[0].price]
+    reduced_variant = replace(tee.variants[0], price=500, history=after.variants[0].history)
+    assert after == replace(tee, variants=(reduced_variant, tee.variants[1]), updated_ms=after.updated_ms)
+    assert [price for price, _ in reduced_variant.history.past] == [tee.variants[0].price]
 
 
 async def test_woocommerce_file_is_imported(store: kvstore.Client) -> None:
@@ -199,10 +199,10 @@ async def test_catalogue_round_trips_through_export_and_import(
 
 
 async def test_images_load_only_from_allowed_hosts_and_the_directory(store: kvstore.Client, tmp_path: Path) -> None:
-    requested: list[str] = []
+    requested_names: list[str] = []
 
     async def serve_image(request: web.Request) -> web.Response:
-        requested.append(name := request.match_info["name"])
+        requested_names.append(name := request.match_info["name"])
         if name == "drop":
             assert request.transport is not None
             request.transport.abort()
@@ -215,7 +215,7 @@ async def test_images_load_only_from_allowed_hosts_and_the_directory(store: kvst
             f"s{index},P{index},1,{source}\n" for index, source in enumerate(sources)
         )
 
-    directory, app, allowed = tmp_path / "pictures", web.Application(), [ip_network("127.0.0.1")]
+    directory, app, allowed_networks = tmp_path / "pictures", web.Application(), [ip_network("127.0.0.1")]
     directory.mkdir()
     (tmp_path / "secret.png").write_bytes(png("blue"))
     (directory / "link.png").symlink_to(tmp_path / "secret.png")
@@ -225,20 +225,22 @@ async def test_images_load_only_from_allowed_hosts_and_the_directory(store: kvst
         report = await run_import(store, file_with_images(*(f"http://{host}:{server.port}/red" for host in hosts)))
         assert len(report.remarks) == 4
         assert (2, "picture_internal") in remark_codes(report)
-        assert not requested
+        assert not requested_names
         urls = [str(server.make_url(f"/{name}")) for name in ("moved", "inside", "loop", "huge", "page")]
         content = file_with_images(*urls, "../secret.png", "link.png", "file:///etc/passwd")
-        report = await run_import(store, content, directory=directory, allowed=allowed)
+        report = await run_import(store, content, directory=directory, allowed_networks=allowed_networks)
         assert [remark.code.removeprefix("picture_") for remark in report.remarks] == (
             ["internal", "unreachable", "invalid", "invalid"] + ["missing"] * 3
         )
         assert [handle for handle, product in (await read_products(store)).items() if product.pictures] == ["p0"]
-        requested.clear()
-        await run_import(store, file_with_images(urls[0]), allowed=allowed)
-        assert not requested
-        report = await run_import(store, file_with_images(*[str(server.make_url("/drop"))] * 60), allowed=allowed)
+        requested_names.clear()
+        await run_import(store, file_with_images(urls[0]), allowed_networks=allowed_networks)
+        assert not requested_names
+        report = await run_import(
+            store, file_with_images(*[str(server.make_url("/drop"))] * 60), allowed_networks=allowed_networks
+        )
         assert report.counts.warnings == 60
-        assert len(requested) < 40
+        assert len(requested_names) < 40
 
 
 async def test_any_size_variation_is_expanded_or_deactivated(store: kvstore.Client) -> None:
@@ -286,8 +288,10 @@ async def test_file_without_stock_column_leaves_tracking_unchanged(store: kvstor
     await run_import(store, "SKU,Name,Regular price,Stock\ncup,Cup,1,5\n")
     await run_import(store, "SKU,Name,Regular price,In stock?\ncup,Cup,1,1\n")
     await run_import(store, "SKU,Name,Regular price\nhat,Hat,1\n")
-    counted = {handle: product.variants[0].is_counted for handle, product in (await read_products(store)).items()}
-    assert counted == {"cup": True, "hat": False}
+    tracking_by_handle = {
+        handle: product.variants[0].is_counted for handle, product in (await read_products(store)).items()
+    }
+    assert tracking_by_handle == {"cup": True, "hat": False}
 
 
 async def test_zero_sale_price_is_ignored_with_a_warning(store: kvstore.Client) -> None:

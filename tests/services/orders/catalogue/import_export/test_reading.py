@@ -15,7 +15,7 @@ from services.orders.catalogue.import_export.entries import Entry, Refused, Row
 from services.orders.catalogue.import_export.product_file import ProductFile, check_header
 from services.orders.catalogue.import_export.sheet import escape_formula, unescape_formula
 from services.shared.problems import Problem
-from tests.services.orders.catalogue.import_export.files import SIMPLIFIED, TRADITIONAL
+from tests.services.orders.catalogue.import_export.files import SIMPLIFIED_CHINESE, TRADITIONAL_CHINESE
 
 
 def read(content: bytes) -> list[Entry]:
@@ -25,14 +25,14 @@ def read(content: bytes) -> list[Entry]:
 
 @pytest.mark.parametrize(
     ("text", "encodings"),
-    [(SIMPLIFIED, "utf-8 utf-8-sig utf-16 utf-16-be gbk gb18030"), (TRADITIONAL, "utf-8 big5")],
+    [(SIMPLIFIED_CHINESE, "utf-8 utf-8-sig utf-16 utf-16-be gbk gb18030"), (TRADITIONAL_CHINESE, "utf-8 big5")],
 )
 def test_chinese_headers_are_recognised_in_every_encoding(text: str, encodings: str) -> None:
     for encoding in encodings.split():
         [entry] = read(text.encode(encoding))
         [variant] = entry.variants
         assert entry.fields["name"][:3] == "紫砂茶", encoding
-        assert [remark.value for remark in entry.remarks] == ["茶"] * (text == SIMPLIFIED)  # the parent's SKU
+        assert [remark.value for remark in entry.remarks] == ["茶"] * (text == SIMPLIFIED_CHINESE)  # the parent's SKU
         assert (
             variant.sku,
             variant.stock,
@@ -115,13 +115,13 @@ def test_ambiguous_price_is_never_guessed_silently(
 
 
 @pytest.mark.parametrize(
-    ("end_date", "regular", "cents"),
+    ("end_date", "regular_price", "cents"),
     [("2020年1月5日", "9", 900), ("43831", "9", 900), ("2020-01-05", "", None), ("2030年1月5日", "9", 500)],
 )
 def test_sale_price_applies_only_if_end_date_is_clearly_in_future(
-    end_date: str, regular: str, cents: int | None
+    end_date: str, regular_price: str, cents: int | None
 ) -> None:
-    [entry] = read(f"SKU,Sale price,Regular price,Date sale price ends\na,5,{regular},{end_date}\n".encode())
+    [entry] = read(f"SKU,Sale price,Regular price,Date sale price ends\na,5,{regular_price},{end_date}\n".encode())
     assert entry.variants[0].fields.get("price") == cents
 
 
@@ -150,17 +150,17 @@ def build_zip(*names: str, rows: int = 1, method: int = ZIP_DEFLATED) -> bytes:
 
 def test_archive_must_contain_one_csv_file_within_the_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sheet, "_UNPACKED_BYTES_MAX", 1000)
-    check_header(io.BytesIO(good := build_zip("shop/Products.CSV", "__MACOSX/shop/._Products.CSV", "notes.txt")))
-    for bad in (
+    check_header(io.BytesIO(valid_zip := build_zip("shop/Products.CSV", "__MACOSX/shop/._Products.CSV", "notes.txt")))
+    for invalid_zip in (
         build_zip("xl/workbook.xml"),
         build_zip("a.csv", "b.csv"),
         build_zip("a.csv", rows=1000),
         build_zip("a.csv", method=ZIP_BZIP2),
-        good[:-30],
-        good[:50] + b"damage" + good[56:],
+        valid_zip[:-30],
+        valid_zip[:50] + b"damage" + valid_zip[56:],
     ):
         with pytest.raises(Problem) as raised:
-            check_header(io.BytesIO(bad))
+            check_header(io.BytesIO(invalid_zip))
         assert raised.value.code == "invalid_file"
 
 

@@ -20,7 +20,7 @@ from tests.services.orders.catalogue.import_export.test_importer import export_c
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Shop, problem
 
-SUBSETS = int(os.environ.get("SUBSETS", "20"))
+SUBSET_COUNT = int(os.environ.get("SUBSETS", "20"))
 SHOPIFY = """\
 Handle,Title,Body (HTML),Vendor,Type,Tags,Status,Option1 Name,Option1 Value,Option2 Name,Option2 Value,Variant SKU,Variant Grams,Variant Inventory Tracker,Variant Inventory Qty,Variant Price,Variant Compare At Price,Variant Requires Shipping,Variant Taxable,Variant Barcode,Image Src,Image Position,Image Alt Text,Variant Image
 tee,Tee,<p>Soft</p>,Acme,Shirts,"a, b",draft,Colour,Red,Size,S,tee-rs,200,shopify,0,19.90,25.00,true,true,401,red.png,1,Front,red.png
@@ -81,7 +81,7 @@ async def test_importing_any_subset_of_an_export_changes_nothing(seeded_store: k
         "woocommerce": WOOCOMMERCE,
     }[source]
     rows, before = list(csv.DictReader(io.StringIO(content))), await snapshot(seeded_store)
-    for seed in range(SUBSETS):
+    for seed in range(SUBSET_COUNT):
         rng = Random(seed)
         key = "SKU" if source == "woocommerce" else rng.choice(("Handle", "Variant SKU"))
         keep_rate, blank_rate = rng.choice((0.2, 0.6, 1)), rng.choice((0, 0, 0.3))
