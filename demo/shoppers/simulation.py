@@ -1,7 +1,7 @@
 """Sets up accounts and products, and runs the simulated customers and staff.
 
 Up to `shoppers` customers are active at a time. Each one who leaves is replaced, subject to `rate`. When time is up,
-active customers get `GRACE_PERIOD_S` to finish. Staff then process the remaining returns, and all acknowledged orders are
+active customers get `GRACE_PERIOD_S` to finish. Staff then process the remaining returns, and all placed orders are
 checked.
 """
 

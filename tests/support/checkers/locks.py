@@ -284,5 +284,5 @@ def _check_exclusion(holders: Sequence[Entry], observations: Sequence[Entry], va
             if holder.returned < entry.called and entry.returned_at_s < until:
                 queue = entry.result.queue
                 if not queue or queue[0].create_revision != holder.result.token:
-                    message = f"token {holder.result.token} was guaranteed the lock until {until:.4f} s"
+                    message = f"token {holder.result.token} lost the lock despite a guarantee until {until:.4f} s"
                     raise Inconsistent("lock_lost_early", f"{message}:\n{format_entries([holder, entry])}")
