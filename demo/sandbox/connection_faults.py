@@ -25,7 +25,7 @@ class ConnectionFaults:
 
     def __init__(self) -> None:
         self._is_closing = False
-        self._held: set[asyncio.Future[None]] = set()
+        self._waiters: set[asyncio.Future[None]] = set()
         self._delayed_tasks: set[asyncio.Task[None]] = set()
 
     async def fail(self, request: web.Request, failure: Failure, hold_ms: int) -> web.Response:
@@ -39,17 +39,17 @@ class ConnectionFaults:
 
     async def pause(self, delay_ms: int) -> None:
         """Sleep for `delay_ms`, or until shutdown."""
-        if len(self._held) >= HELD_REQUESTS_MAX or self._is_closing:
+        if len(self._waiters) >= HELD_REQUESTS_MAX or self._is_closing:
             return
         loop = asyncio.get_running_loop()
         waiter: asyncio.Future[None] = loop.create_future()
         timer = loop.call_later(delay_ms / 1000, _release, waiter)
-        self._held.add(waiter)
+        self._waiters.add(waiter)
         try:
             await waiter
         finally:
             timer.cancel()
-            self._held.discard(waiter)
+            self._waiters.discard(waiter)
 
     def call_later(self, delay_ms: int, callback: Callable[[], object]) -> None:
         """Run `callback` after a delay, even if the client has disconnected. Rejections are ignored."""
@@ -62,7 +62,7 @@ class ConnectionFaults:
     async def close(self, app: web.Application) -> None:
         """Release held connections and drop delayed requests."""
         self._is_closing = True
-        for waiter in self._held:
+        for waiter in self._waiters:
             _release(waiter)
         for task in self._delayed_tasks:
             task.cancel()

@@ -50,7 +50,7 @@ class Webhooks:
         self._secrets = secrets
         self._tasks: set[asyncio.Task[None]] = set()
         self._semaphore = asyncio.Semaphore(CONCURRENCY_MAX)
-        self._held: set[asyncio.Event] = set()  # webhooks held back until another is delivered
+        self._reorder_waiters: set[asyncio.Event] = set()  # webhooks held back until another is delivered
         self.counts: Counter[str] = Counter()
 
     def start(self) -> None:
@@ -104,16 +104,16 @@ class Webhooks:
 
     async def _wait_until_overtaken(self) -> None:
         overtaken = asyncio.Event()
-        self._held.add(overtaken)
+        self._reorder_waiters.add(overtaken)
         try:
             await asyncio.wait_for(overtaken.wait(), self._failures.settings.late_ms / 1000)
         except TimeoutError:
-            self._held.discard(overtaken)
+            self._reorder_waiters.discard(overtaken)
 
     def _release_held(self) -> None:
-        for overtaken in self._held:
+        for overtaken in self._reorder_waiters:
             overtaken.set()
-        self._held.clear()
+        self._reorder_waiters.clear()
 
     async def _post_with_retries(self, event: Event, body: bytes) -> bool:
         for attempt in range(ATTEMPTS_MAX):

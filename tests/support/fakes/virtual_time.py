@@ -41,7 +41,7 @@ class VirtualTime:
         self._wall_ms = wall_ms
         self._soon: deque[_Timer] = deque()  # callbacks that are due now
         self._later: list[tuple[float, int, _Timer]] = []  # a heap
-        self._cancelled = 0  # number of cancelled timers in `_later`
+        self._cancelled_count = 0  # number of cancelled timers in `_later`
         self._count = 0
 
     def monotonic(self) -> float:
@@ -89,12 +89,12 @@ class VirtualTime:
 
     def on_timer_cancelled(self) -> None:
         """Count a cancelled timer, and compact the heap in amortised O(1) time, because long runs cancel many."""
-        self._cancelled += 1
-        if self._cancelled > CANCELLED_TIMERS_MAX and 2 * self._cancelled > len(self._later):
+        self._cancelled_count += 1
+        if self._cancelled_count > CANCELLED_TIMERS_MAX and 2 * self._cancelled_count > len(self._later):
             # Change the list in place, because `_step` may be running.
             self._later[:] = [entry for entry in self._later if entry[2].callback is not None]
             heapq.heapify(self._later)
-            self._cancelled = 0
+            self._cancelled_count = 0
 
     def _step(self, until_s: float) -> bool:
         """Run the next callback if it is due by `until_s`, and return whether there was one."""
@@ -108,7 +108,7 @@ class VirtualTime:
             if at_s > self.now_s:
                 self.now_s = at_s
             if timer.callback is None:
-                self._cancelled -= 1
+                self._cancelled_count -= 1
                 return True
         else:
             return False

@@ -45,12 +45,12 @@ class BankWorkload:
         self.history = history.part(self.name)
         self._timeout_s = timeout_s
         self._prefix = prefix
-        self._initial = {f"a{number}": INITIAL_BALANCE for number in range(1, accounts + 1)}
-        self._names = list(self._initial)
+        self._initial_balances = {f"a{number}": INITIAL_BALANCE for number in range(1, accounts + 1)}
+        self._names = list(self._initial_balances)
         self._transfer_count = 0
 
     async def set_up(self, kv: Client) -> None:
-        puts = [Put(self._account_key(name), b"%d" % amount) for name, amount in self._initial.items()]
+        puts = [Put(self._account_key(name), b"%d" % amount) for name, amount in self._initial_balances.items()]
         await write_initial_state(kv, puts, self._timeout_s)
 
     async def step(self, kv: Client, worker: int, rng: Random) -> None:
@@ -97,7 +97,7 @@ class BankWorkload:
 
     def check(self) -> None:
         check_revisions(self.history.root.entries)
-        check_bank(self.history.entries, self._initial)
+        check_bank(self.history.entries, self._initial_balances)
 
     # --- transfers ----------------------------------------------------------------------------------------------------
 
