@@ -16,6 +16,7 @@
 | `GET /control/counts`, `GET /control/tokens` | count the injected failures; list the test tokens |
 | `POST /control/settle` | settle all pending charges and refunds immediately |
 | `POST /control/forget-keys` | expire all idempotency keys. Lookups still find the requests |
+| `POST /control/refunds/{id}/fail` | reverse a refund that had succeeded |
 | `POST /control/charges/{id}/pay-late` | simulate money arriving for a voided page or QR payment |
 | `POST /control/charges/{id}/lapse` | expire an uncaptured authorisation |
 | `POST /control/charges/{id}/fraud-warning` | send a fraud warning from the customer's bank |

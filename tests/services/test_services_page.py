@@ -29,8 +29,8 @@ from services.shared.work.worker import Worker
 from services.users.command import create_staff as create_staff_command
 from services.users.service import create_staff
 from tests.support.rig.cluster import ROOT
+from tests.support.shop.curl_examples import Shell, extract_commands, extract_functions
 from tests.support.shop.event_history import check_changes_emit_events
-from tests.support.shop.page_lines import Shell, extract_commands, extract_functions
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET
 from tests.support.time_limits import TEST_TIME_LIMIT_S

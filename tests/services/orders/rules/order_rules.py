@@ -56,7 +56,7 @@ from services.shared.store.records import encode
 from services.shared.work import jobs
 from tests.services.orders.order_events import checked_operations
 from tests.support.shop.job_runs import decode_job, job_put
-from tests.support.shop.stories.order_shelf import Account, Bank, DictStore
+from tests.support.shop.stories.order_fakes import Account, Bank, DictStore
 
 ORDER_ID = 12
 STOCK = 100

@@ -28,7 +28,7 @@ from services.shared.store.idempotency import Prepare, Response
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from tests.support.shop.job_runs import create_job_run, decode_job
-from tests.support.shop.stories.order_shelf import DictStore
+from tests.support.shop.stories.order_fakes import DictStore
 from tests.support.shop.stories.transcript import Transcript, changed_fields
 
 ORDER_ID, PAY_BY_MS = 7, 60_000
