@@ -165,8 +165,8 @@ class OrderLineBody(Struct, frozen=True):
 
 
 # How long after delivery a customer can dispute a payment. Card networks allow 120 days, and PayPal 180.
-DISPUTE_WINDOW_DAYS: Final = 180
-DISPUTE_WINDOW_MS: Final = DISPUTE_WINDOW_DAYS * 24 * 3600 * 1000
+CLAIM_DAYS: Final = 180
+CLAIM_WINDOW_MS: Final = CLAIM_DAYS * 24 * 3600 * 1000
 
 
 class OrderBody(Struct, frozen=True):

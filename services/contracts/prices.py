@@ -55,7 +55,7 @@ class Quote(Struct, frozen=True, omit_defaults=True, gc=False):
     """The breakdown of a total. An order's quote is unaffected by later changes to the price tables.
 
     The total is `subtotal` − `discount` + `shipping_price`, plus `tax` if prices are `net`. Adding the line totals
-    to the gross amounts in `shipping` gives the same total. The gross amounts in `sum_by_rate` also add up to it.
+    to the gross amounts in `shipping` gives the same total. The gross amounts in `by_rate` also add up to it.
 
     Fields that are 0, empty or false are omitted, as is `prices` if it is `gross`.
 
@@ -64,7 +64,7 @@ class Quote(Struct, frozen=True, omit_defaults=True, gc=False):
     - `subtotal`: the sum of unit price × quantity.
     - `coupon`: the code that gave the `discount`.
     - `shipping`: the shipping cost per tax rate, highest rate first.
-    - `sum_by_rate`: the lines plus shipping per tax rate, highest rate first.
+    - `by_rate`: the lines plus shipping per tax rate, highest rate first.
     - `shipping_method`: omitted if nothing is shipped, or if the shipping rate specifies only a price.
     - `shipping_surcharge`: the extra cost over the cheapest delivery method, including tax.
     """

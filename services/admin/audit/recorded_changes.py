@@ -57,8 +57,8 @@ class CurrentValue(NamedTuple):
 class AuditTrail:
     """The logged changes to one value.
 
-    `_balance` counts how often each value appears as the new value, minus how often as the old one. `unlogged_writes` is the
-    number of unlogged writes by operator commands, each of which may have changed the value.
+    `_balance` counts how often each value appears as the new value, minus how often as the old one. `unlogged_writes`
+    counts the writes by operator commands, each of which may have changed the value.
     """
 
     def __init__(self) -> None:

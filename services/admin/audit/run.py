@@ -18,13 +18,13 @@ from services.admin.audit.audit_logs import check_audit_log
 from services.admin.audit.between_services import check_event_delivery, read_delivery_progress
 from services.admin.audit.books import BooksPass
 from services.admin.audit.catalogue import check_catalogue
-from services.admin.audit.clear_records import check_encrypted
 from services.admin.audit.credit import CreditBooks, check_ledger
 from services.admin.audit.findings import CODES, Findings, Violation
 from services.admin.audit.orders import missing_jobs, order_indexes, orders, responses, stock
 from services.admin.audit.orders.notes import check_notes
 from services.admin.audit.orders.orders import OrderPass
 from services.admin.audit.orders.prices import check_coupons
+from services.admin.audit.plaintext import check_encrypted
 from services.admin.audit.recorded_changes import check_recorded_changes
 from services.admin.audit.shop import check_shop
 from services.admin.audit.staff_index import check_staff_index

@@ -89,8 +89,8 @@ def ensure_keys(shop_dir: Path) -> None:
     if not (shop_dir / KEYS_FILE).exists():
         if (marker := shop_dir / "data/backup-cluster-id").exists():
             message = (
-                f"{KEYS_FILE} is missing: restore your copy. To generate new keys instead, delete {marker}, and remove the "
-                "old backups later"
+                f"{KEYS_FILE} is missing: restore your copy. To generate new keys instead, delete {marker}, and "
+                "remove the old backups later"
             )
             raise kvstore.StartupError(message, code="key_unusable")
         keys = "".join(f"{pyrage.x25519.Identity.generate()}\n" for _ in range(2))

@@ -287,9 +287,10 @@ def _restore_store(restore_args: list[str], shop_dir: Path, port: int) -> dict[s
     """Run `kvstore restore`, and return its parsed output. Raises `click.ClickException`."""
     peers = f"n1=127.0.0.1:{port}/127.0.0.1:{port + CLIENT_PORT_OFFSET}"
     result = subprocess.run(  # noqa: S603  # trusted command
-        [*KVSTORE_COMMAND, "restore", *restore_args, "--identity", shop_dir / KEYS_FILE, "--data-dir", shop_dir / "data/n1",
-         "--name", "n1", "--peers", peers, "--output", "json"],
-        env={**os.environ, "KVSTORE_CLUSTER_TOKEN": (shop_dir / TOKEN_FILE).read_text().strip()}, stdout=subprocess.PIPE,
+        [*KVSTORE_COMMAND, "restore", *restore_args, "--identity", shop_dir / KEYS_FILE,
+         "--data-dir", shop_dir / "data/n1", "--name", "n1", "--peers", peers, "--output", "json"],
+        env={**os.environ, "KVSTORE_CLUSTER_TOKEN": (shop_dir / TOKEN_FILE).read_text().strip()},
+        stdout=subprocess.PIPE,
     )  # fmt: skip
     if result.returncode:
         raise click.ClickException("the restore failed, and nothing was changed")

@@ -89,14 +89,14 @@ class Surveyor:
 class ShopSurvey:
     """Surveys the catalogue.
 
-    A large catalogue is sampled: the first `_SAMPLE_PAGES` pages, plus the `extreme_items`, which are the most likely
+    A large catalogue is sampled: the first `_SAMPLE_PAGES` pages, plus the `boundary_items`, which are the most likely
     to lack a tax rate, a shipping rate or a payment method.
     """
 
     def __init__(
-        self, store: kvstore.Client, pricing: Pricing, extreme_items: Callable[[], Awaitable[list[Item]]]
+        self, store: kvstore.Client, pricing: Pricing, boundary_items: Callable[[], Awaitable[list[Item]]]
     ) -> None:
-        self._store, self._pricing, self._extreme_items = store, pricing, extreme_items
+        self._store, self._pricing, self._extreme_items = store, pricing, boundary_items
 
     async def read(self, can_pay: Callable[[int, str], bool]) -> Survey:
         """Return the survey. Raises `KvError`."""

@@ -41,7 +41,7 @@ from msgspec.structs import asdict, replace
 
 import kvstore
 from services.contracts.metadata import merge_metadata
-from services.contracts.orders import DISPUTE_WINDOW_MS, HoldReason, PaymentFlow
+from services.contracts.orders import CLAIM_WINDOW_MS, HoldReason, PaymentFlow
 from services.contracts.states import (
     CAPTURED_STATES,
     IN_FLIGHT_STATES,
@@ -510,7 +510,7 @@ class Draft:
         if not order.captured or (not order.shipments and order.captured == order.refunded):
             return 0
         return (
-            max((parcel.updated_ms for parcel in self.shipments.values()), default=order.created_ms) + DISPUTE_WINDOW_MS
+            max((parcel.updated_ms for parcel in self.shipments.values()), default=order.created_ms) + CLAIM_WINDOW_MS
         )
 
     def _write(self, *writes: kvstore.Put | kvstore.Delete) -> None:

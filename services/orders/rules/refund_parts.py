@@ -165,7 +165,7 @@ class GrantTotals:
         )
 
     def split(self, amount: int, purpose: Purpose, provisional: Iterable[Grant] = ()) -> tuple[tuple[Taxed, ...], ...]:
-        """Return `shipping` and `sum_by_rate` for a new grant. `provisional` lists the provisional grants that stay valid.
+        """Return `shipping` and `by_rate` for a new grant. `provisional` lists the provisional grants that stay valid.
 
         Lines and shipping use their own tax rates. Goodwill is spread over the remaining balance at each rate, as is
         any part of a line whose rate has no balance left. For a partly paid order the whole amount is spread, to match

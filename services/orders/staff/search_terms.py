@@ -110,8 +110,8 @@ def index_line(order: Order, ship_to: ShipTo | None, tracking: Iterable[str]) ->
 class _Term:
     """A single search term.
 
-    It matches a line that contains any of `patterns`, or whose email contains `email_fragment`. Every matching line contains
-    at least one of `needles`, which serve as a prefilter.
+    It matches a line that contains any of `patterns`, or whose email contains `email_fragment`. Every matching line
+    contains at least one of `needles`, which serve as a prefilter.
     """
 
     def __init__(self, text: bytes) -> None:

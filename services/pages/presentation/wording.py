@@ -10,7 +10,7 @@ from collections.abc import Container
 from typing import Final
 
 from services.contracts.api_keys import API_KEY_IDS as API_KEY_IDS
-from services.contracts.orders import DISPUTE_WINDOW_DAYS as CLAIM_DAYS
+from services.contracts.orders import CLAIM_DAYS as CLAIM_DAYS
 from services.pages.visitor.backend import Refusal
 from services.shared.problems import FieldError
 

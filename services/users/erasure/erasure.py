@@ -37,7 +37,7 @@ from kvstore.unstable import JobRun
 from services.contracts import events
 from services.contracts.credit import BalanceBody
 from services.contracts.email_addresses import normalise_email
-from services.contracts.orders import DISPUTE_WINDOW_MS
+from services.contracts.orders import CLAIM_WINDOW_MS
 from services.contracts.users import AccountForStaffBody, AddressBody, SessionExport
 from services.shared.api.audit_api import AuditReader
 from services.shared.api.paging import PageQuery
@@ -338,7 +338,7 @@ class Erasure:
         last_copy_ms = now + int(TOKEN_AGE_MAX_S * 1000)
         orders_deadline_ms = last_copy_ms + self._retention.orders_s * 1000
         free_by_ms, orders_free_by_ms = map(
-            self._retention.free_by_ms, (last_copy_ms, orders_deadline_ms + DISPUTE_WINDOW_MS)
+            self._retention.free_by_ms, (last_copy_ms, orders_deadline_ms + CLAIM_WINDOW_MS)
         )
         erased_user = ErasedUser(user_id, now, free_by_ms, orders_free_by_ms)
         txn.put(erased_key(Service.USERS, user_id), encode(erased_user))

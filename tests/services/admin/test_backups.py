@@ -110,9 +110,9 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machine:
     for name in MASTER_KEYS:
         monkeypatch.delenv(Path(name).name, raising=False)
     monkeypatch.setenv("KVSTORE_CLUSTER_FILE", "none")
-    monkeypatch.setattr(backup, "_POLL_S", 0.05)
-    monkeypatch.setattr(backup, "_RETRY_S", 0.5)
-    monkeypatch.setattr(restore, "_WATCH_S", 0)
+    monkeypatch.setattr(backup, "_POLL_INTERVAL_S", 0.05)
+    monkeypatch.setattr(backup, "_RETRY_INTERVAL_S", 0.5)
+    monkeypatch.setattr(restore, "_WATCH_DURATION_S", 0)
     return Machine(tmp_path)
 
 
@@ -298,7 +298,7 @@ def test_server_restore_clears_backup_directory_hidden_from_its_unit(
 ) -> None:
     machine.write("settings.env", "BACKUP_DIRECTORY=/home/ada/copy\nSHOP_URL=https://lamps.example")
     monkeypatch.setattr(server, "SERVER_DIR", machine.shop_dir)
-    monkeypatch.setattr(server, "_STATE", machine.path / "lib")
+    monkeypatch.setattr(server, "_STATE_DIR", machine.path / "lib")
     monkeypatch.setattr(server, "_run", Mock())
     monkeypatch.setattr(server, "_restore_shop_dir", Mock())
     monkeypatch.setattr(server.install, "callback", Mock())

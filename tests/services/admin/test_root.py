@@ -36,7 +36,7 @@ def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     files = {"settings.env": "SHOP_URL=https://a.example\n", "overlay/static/a.png": "ours", "data/key": "secret"}
     path = write_files(tmp_path / "shop", files)
     monkeypatch.setattr(server, "SERVER_DIR", path)
-    monkeypatch.setattr(server, "_STAGED", tmp_path / "staged")
+    monkeypatch.setattr(server, "_STAGING_DIR", tmp_path / "staged")
     monkeypatch.setattr(
         server,
         "as_user",
@@ -108,7 +108,7 @@ def test_restore_does_not_delete_through_a_link(shop: Path, monkeypatch: pytest.
     (state / "kvstore-backup/data").symlink_to(other := write_files(shop.parent / "other", {"own-cluster-id": ""}))
     run = server._run
     monkeypatch.setattr(server, "_run", lambda *args: "" if args[0] == "systemctl" else run(*args))
-    monkeypatch.setattr(server, "_STATE", state)
+    monkeypatch.setattr(server, "_STATE_DIR", state)
     monkeypatch.setattr(server, "_restore_shop_dir", Mock())
     monkeypatch.setattr(server.install, "callback", Mock())
     assert CliRunner().invoke(server.restore, ["--my-shop", str(shop), "--from", "a", "--keys", "b"]).exit_code == 0

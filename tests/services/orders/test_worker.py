@@ -54,7 +54,7 @@ async def test_worker_updates_the_index_without_waiting_for_a_search(
     async def has_index_block() -> bool:
         return bool((await paid.shop.store.range(prefix=index.BLOCKS)).records)
 
-    monkeypatch.setattr(index, "_INTERVAL_S", 0.01)
+    monkeypatch.setattr(index, "_INDEXING_INTERVAL_S", 0.01)
     task = start_worker(paid.shop.store)
     await paid.place_order()
     await until(has_index_block, PATIENCE_S, "an index block", poll_s=0.01)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from services.contracts.orders import DISPUTE_WINDOW_MS
+from services.contracts.orders import CLAIM_WINDOW_MS
 from services.orders.privacy.erasure import FORGET_CUSTOMER_JOB
 from services.shared.api.audit_api import AuditQuery, AuditReader
 from services.shared.auth.tokens import TOKEN_AGE_MAX_S, Role
@@ -155,7 +155,7 @@ async def test_erasure_removes_all_personal_data_from_current_records(shop: Shop
         timestamp(tombstone.free_by_ms), timestamp(tombstone.orders_free_by_ms),
     )  # fmt: skip
     # An open order may retain its address for longer, and backups extend that period.
-    assert tombstone.orders_free_by_ms - tombstone.free_by_ms == Retention().orders_s * 1000 + DISPUTE_WINDOW_MS
+    assert tombstone.orders_free_by_ms - tombstone.free_by_ms == Retention().orders_s * 1000 + CLAIM_WINDOW_MS
     [(job, by_ms)] = [
         (queued, queued.arguments["by_ms"])
         for record in (await shop.store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records

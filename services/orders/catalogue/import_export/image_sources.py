@@ -57,13 +57,13 @@ class ImageSources:
         self._failures: Counter[str] = Counter()  # by host, since its last response
         self._failed_hosts: set[str] = set()  # since the last response from any host
         self._semaphore = asyncio.Semaphore(_CONCURRENCY)
-        self._recent: LRUCache[str, ResizedImage] = LRUCache(_CACHE_SIZE)
+        self._cache: LRUCache[str, ResizedImage] = LRUCache(_CACHE_SIZE)
         self._resize_lock = asyncio.Lock()  # one resize can take a full core and several hundred MB
 
     async def get(self, source: str) -> ResizedImage:
         """Return the image for a URL or file name, preferring a local file with the same name. Raises `Refused`."""
         async with self._semaphore:
-            image = self._recent[source] = self._recent.get(source) or await self._fetch(source)
+            image = self._cache[source] = self._cache.get(source) or await self._fetch(source)
             return image
 
     async def _fetch(self, source: str) -> ResizedImage:

@@ -90,7 +90,8 @@ IncludeSimilar = Annotated[bool, Meta(description="If few products match `q`, ap
 SoldOutLast = Annotated[
     bool,
     Meta(
-        description="List sold-out products last. Applies to the first 1,000 variants. Ignored if `q` or `in_stock` is set."
+        description="List sold-out products last. Applies to the first 1,000 variants. "
+        "Ignored if `q` or `in_stock` is set."
     ),
 ]
 Stock = dict[int, int | None]  # sellable units by product id, or None if stock is not tracked

@@ -143,7 +143,7 @@ async def test_index_catches_up_after_its_watch_fails(store: kvstore.Client, mon
             patch.setattr(ProductSearch, "_follow", failing_follow)
             assert await result_initials(searcher) == "C"
             await add_product(catalogue, "Pan", VariantInput(sku="p", price=500))
-            patch.setattr(search, "WAIT_S", 0.01)
+            patch.setattr(search, "INDEX_TIMEOUT_S", 0.01)
             with pytest.raises(Problem) as raised:  # instead of returning a stale list
                 await result_initials(searcher)
         assert raised.value.code == "search_not_ready"
@@ -191,7 +191,7 @@ async def test_lists_are_current_before_text_analysis_finishes(
         with pytest.raises(Problem, match="still loading"):  # instead of returning an empty list
             await result_initials(searcher, q="kitchen", allow_partial=True)
         with monkeypatch.context() as patch:
-            patch.setattr(search, "WAIT_S", 0)
+            patch.setattr(search, "INDEX_TIMEOUT_S", 0)
             with pytest.raises(Problem, match="still loading"):
                 await result_initials(searcher, q="recipe")
         cup = await catalogue.by_sku("c")

@@ -14,7 +14,7 @@ import pytest
 import kvstore
 from demo.seed.load import load_users
 from kvstore.cli.main import run
-from services.admin.audit import clear_records
+from services.admin.audit import plaintext
 from services.shared.problems import Problem
 from services.shared.serving.app import METRICS
 from services.shared.serving.runner import ServiceRunner
@@ -337,7 +337,7 @@ def test_every_record_with_personal_data_is_known_to_the_auditor() -> None:
         return kind.__module__.startswith("services.") and kind.__struct_config__.tag_field == "v"
 
     personal = {kind for kind in all_subclasses(msgspec.Struct) if is_record(kind) and personal_fields(kind)}
-    assert personal == set(clear_records.RECORDS.values())
+    assert personal == set(plaintext.RECORDS.values())
 
 
 async def test_missing_key_record_prevents_startup(store: kvstore.Client) -> None:
