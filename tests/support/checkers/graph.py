@@ -11,7 +11,7 @@ START_NODES_MAX = 300
 
 
 class Graph:
-    """A graph of `node_count` nodes numbered from 0, followed by `helpers` nodes that add nothing to a path's length.
+    """A graph of `node_count` nodes numbered from 0, then `helper_count` nodes that add nothing to a path's length.
 
     Only the first edge from one node to another is kept.
     """
