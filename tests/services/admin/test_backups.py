@@ -320,7 +320,11 @@ async def test_server_restore_does_not_read_backups_as_root(
     async with machine.run():
         timestamp = await machine.wait_for_backup()
     machine.write("later.py", "")
-    for name, value in {"SERVER_DIR": machine.shop_dir, "_STATE": machine.path / "lib", "_OPERATOR": "daemon"}.items():
+    for name, value in {
+        "SERVER_DIR": machine.shop_dir,
+        "_STATE_DIR": machine.path / "lib",
+        "_OPERATOR": "daemon",
+    }.items():
         monkeypatch.setattr(server, name, value)
     monkeypatch.setattr(server, "_run", systemctl := Mock())
     monkeypatch.setattr(server.install, "callback", Mock())
