@@ -45,7 +45,7 @@ def test_each_caller_leaves_as_much_as_it_takes() -> None:
 
 
 def utilisation(busy: tuple[str, ...], light_every_s: float) -> float:
-    """Return the fraction of 30 s that the `busy` callers get while a light caller makes periodic requests."""
+    """Return the fraction of 30 s that `busy_callers` get while a light caller makes periodic requests."""
     world, steps = World(), 0
     shares = time_shares(world)
 
@@ -146,7 +146,7 @@ def test_cached_session_responses_are_limited_per_access_key(monkeypatch: pytest
     assert error_code(node.send(Range(b"order/1"), node.shop, session_ids[7], 1)) == "session_full"
     assert not error_code(node.send(Put(b"mail/1", b""), node.mail, node.send(OpenSession(), node.mail).session, 1))
     assert not error_code(node.apply(Call(Range(b"order/1"), session_ids[0], 2, 2, node.shop))[0]), (
-        "acknowledging frees space"
+        "acknowledging a response should free its space"
     )
 
 

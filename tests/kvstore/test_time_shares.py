@@ -1,4 +1,4 @@
-"""Fair CPU sharing: whatever one access key does, another keeps a third of its sequential put throughput.
+"""Fair CPU sharing: under costly load from one access key, another keeps a third of its sequential put throughput.
 
 Three real nodes, a gateway and real clients run in virtual time, as if they shared one slow processor. The clock
 advances with counted work, so results do not depend on the speed of the test machine.

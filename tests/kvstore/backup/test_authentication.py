@@ -1,4 +1,4 @@
-"""An attacker who can write to encrypted backups and knows their public key cannot change what is restored."""
+"""An attacker who can write to encrypted backups and knows their public key cannot forge their contents."""
 
 from __future__ import annotations
 

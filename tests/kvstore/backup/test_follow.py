@@ -87,7 +87,7 @@ class Site:
 
 @pytest.fixture
 def quick_followers(monkeypatch: pytest.MonkeyPatch) -> None:
-    # These followers exit before they could retry.
+    # Use a long timeout, because these followers exit before they could retry a report.
     monkeypatch.setattr(backup_follower, "_REPORT_TIMEOUT_S", PATIENCE_S)
     for name in ("sync", "sync_data"):
         monkeypatch.setattr(disk, name, lambda fd: None)  # for speed

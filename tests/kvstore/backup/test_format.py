@@ -225,7 +225,7 @@ async def test_restored_store_matches_the_original(tmp_path: Path, monkeypatch: 
             await new.get(b"more", revision=backup.revision - 1)
         assert caught.value.code == "revision_compacted"
     async with kvstore.open_embedded(tmp_path / "new") as new:
-        assert await new.get(b"more") is not None, "the write must survive a restart"
+        assert await new.get(b"more") is not None, "the write should survive a restart"
 
 
 async def test_restored_store_never_reuses_revisions_leases_or_tokens(tmp_path: Path) -> None:
@@ -245,7 +245,7 @@ async def test_restored_store_never_reuses_revisions_leases_or_tokens(tmp_path: 
         with pytest.raises(Refused) as caught:
             async with new.watch(prefix=b"", from_revision=lost.revision + 1):
                 pass
-        assert caught.value.code == "revision_compacted", "the watch would otherwise miss events"
+        assert caught.value.code == "revision_compacted", "a watch from a lost revision should fail, not skip events"
         unchanged = kvstore.unchanged(b"a", lost.revision)
         assert not (await new.txn(compare=[unchanged])).succeeded
         assert leases.isdisjoint([(await new.grant_lease(60.0)).lease for _ in range(40)])
@@ -283,7 +283,7 @@ async def test_digest_page_respects_byte_limit(tmp_path: Path, monkeypatch: pyte
             await kv.put(b"%02d" % number, bytes(300))
         for _ in range(2):  # the second time, the store is at a later revision
             first = await kv.digest(revision=20, limit_bytes=1000)
-            assert (first.count, first.last) == (3, b"02"), "each record counts as 335 bytes"
+            assert (first.count, first.last) == (3, b"02"), "expected three 335-byte records in the first page"
             for number in range(20):
                 await kv.put(b"%02d" % number, b"")
         await kv.put(b"large", bytes(5000))
@@ -294,7 +294,7 @@ async def test_digest_page_respects_byte_limit(tmp_path: Path, monkeypatch: pyte
             hasher.add_page(page.digest, page.count)
             counts.append(page.count)
             start = key_after(page.last) if page.last else b""
-        assert counts == [21, 0], "the last record alone exceeds the page limit"
+        assert counts == [21, 0], "expected the oversized last record to end the first page"
         for limit_bytes in (0, 4 * 1024 * 1024 + 1):
             with pytest.raises(Refused, match="from 1 to 4194304"):
                 await kv.digest(revision=61, limit_bytes=limit_bytes)

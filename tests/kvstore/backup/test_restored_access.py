@@ -1,4 +1,4 @@
-"""A restore rolls back records, but never reinstates a permission that was revoked later."""
+"""A restore rolls back records, but by default does not reinstate permissions that were revoked later."""
 
 from __future__ import annotations
 

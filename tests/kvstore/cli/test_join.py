@@ -40,7 +40,7 @@ class FakeJoiningNode:
 
         async def member_promote(_name: str) -> Any:
             if not self.promoted:
-                raise Refused("it is not heard", code="member_unreachable")
+                raise Refused("member is unreachable", code="member_unreachable")
             return (Member("n4", "h:1", "h:2", "id", True),)
 
         return cast(Client, SimpleNamespace(status=status, member_promote=member_promote))

@@ -306,7 +306,7 @@ def test_hint_matches_the_error_code(capsys: pytest.CaptureFixture[str], code: s
     main.show_error(Unavailable("no", code=code))
     stderr = capsys.readouterr().err
     assert hint in stderr
-    assert ("--timeout" in stderr) == (code == "no_leader"), "--timeout does not limit the wait for a lock"
+    assert ("--timeout" in stderr) == (code == "no_leader"), "only the no_leader hint should suggest --timeout"
 
 
 def test_version_is_printed_even_if_package_is_not_installed(

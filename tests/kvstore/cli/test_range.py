@@ -45,7 +45,7 @@ def test_key_and_end_have_the_same_meaning_as_in_other_commands(kv: Command) -> 
         return kv("range", "--keys-only", *arguments)[0].splitlines()
 
     assert list_keys() == KEYS
-    assert list_keys("a/3") == ["a/3"], "KEY alone selects one key, as in the Python API, `del` and `watch`"
+    assert list_keys("a/3") == ["a/3"], "KEY without END should select a single key"
     assert list_keys("a/3", "") == ["a/3", "a/4"]
     assert list_keys("a/1", "a/3") == ["a/1", "a/2 'b' c"]
     assert list_keys("a/", "--prefix", "--reverse") == KEYS[::-1]

@@ -176,7 +176,9 @@ async def test_cancelled_worker_releases_partitions_cleanly(kv: Client, cancel: 
         lambda: queue.work(lambda *_: hold_forever(kv.lock("a"), started), lease_s=TTL_S, stop_s=0), started.wait
     )
     assert await count_keys(kv, "_lock/") == await count_keys(kv, "_queue/jobs/worker/") == 0
-    assert await count_keys(kv, "_queue/jobs/begun/") <= 1, "only the running job's partition may stay marked"
+    assert await count_keys(kv, "_queue/jobs/begun/") <= 1, (
+        "expected at most one in-progress marker, for the interrupted job"
+    )
     assert await queue.counts() == (1, 0, 0)
 
 

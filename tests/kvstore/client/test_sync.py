@@ -383,7 +383,7 @@ print("done")
         # reads exports and changes, and only `kvstore redis` calls `run_commands`.
         (Client, SyncClient, {"changes", "export", "run_commands", "start", "wait_for_others"}),
         (Election, SyncElection, set()),
-        (Watch, SyncWatch, {"standing"}),  # `with` waits for it
+        (Watch, SyncWatch, {"standing"}),  # `with` already waits until the watch is established
         (Transaction, SyncTransaction, set()),
     ],
 )

@@ -127,7 +127,7 @@ async def test_each_attempt_continues_the_trace(traces: Traces, tmp_path: Path, 
     assert errors == (["internal", None] if is_worker_traced else [])
     assert traces.paths().count(f"request > {JOB_SPAN} > Range") == len(errors)
     roots = {span.name for span in traces.finished() if span.parent is None}
-    assert roots <= {"request", "Delete", "Range"}, "only the worker's startup checks are traced, not its lease"
+    assert roots <= {"request", "Delete", "Range"}, "the worker's lease requests should not be traced"
     assert not any("secret" in span.to_json() for span in traces.finished())
 
 

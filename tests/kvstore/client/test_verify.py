@@ -124,7 +124,7 @@ async def test_pages_are_limited_by_size() -> None:
     cluster = FakeClient(new_replica(), new_replica(), new_replica())
     result = await cluster.verify()
     assert result.agree
-    assert set(cluster.page_sizes) == {5, 0}, "five 237-byte records fill a page, and the last page is empty"
+    assert set(cluster.page_sizes) == {5, 0}, "expected pages of five 237-byte records, then an empty page"
     expected = PagedHash()
     for record in cluster.replicas["n1"].revisions[-1].values():
         expected.add(record)

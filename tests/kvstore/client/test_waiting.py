@@ -177,7 +177,7 @@ def test_lease_is_renewed_immediately_after_outage(store: Store) -> None:
     store.is_down = False
     store.time.advance(5.0)
     assert not lease.lost
-    assert len(store.renewed_at) == 3, "a renewal counts from when it was sent, so another must follow immediately"
+    assert len(store.renewed_at) == 3, "a delayed renewal should be followed immediately by another"
     assert lease.valid_for_s > 50.0
 
 
@@ -264,7 +264,7 @@ def test_waiter_keeps_its_place_through_outage(store: Store) -> None:
     assert not waiter.done()
     store.is_down = False
     store.time.advance(2.0)
-    assert not waiter.done(), "the other client still holds the lock"
+    assert not waiter.done(), "the waiter should not acquire a lock that another client holds"
     del store.queue[0]
     store.time.advance(1.0)
     assert waiter.result().key == store.queue[0]

@@ -120,7 +120,7 @@ def test_watch_resumes_after_last_received_revision() -> None:
 def test_watch_without_events_resumes_at_its_start_revision() -> None:
     harness = Harness()
     harness.fail_over()
-    assert harness.last_request.from_revision == 0, "the start revision is not known yet"
+    assert harness.last_request.from_revision == 0, "a watch that was never established should request revision 0 again"
     harness.establish(7)
     harness.fail_over()
     assert harness.last_request.from_revision == 7
@@ -168,7 +168,7 @@ def test_incomplete_revision_gets_credit_once_earlier_events_are_read() -> None:
     half = WINDOW_BYTES // 2
     harness.deliver(1, event(1), size_bytes=half)
     harness.deliver(2, event(2), size_bytes=half, more=True)
-    assert harness.credits == [], "the first revision is still unread"
+    assert harness.credits == [], "no credit should be granted while the first revision is unread"
     harness.consume()
     assert harness.credits == [half, half], "expected credit for both the consumed and the incomplete revision"
     harness.deliver(2, event(2), size_bytes=half, more=True)
@@ -190,9 +190,9 @@ def test_window_returns_to_normal_after_large_revision() -> None:
     harness.deliver(3, event(3), size_bytes=part, more=True)
     assert sum(harness.credits) == 9 * part, "later revisions must not get extra credit"
     harness.consume()
-    assert sum(harness.credits) == 10 * part, "the whole first revision has been read"
+    assert sum(harness.credits) == 10 * part, "expected credit for the whole first revision"
     harness.consume()
-    assert sum(harness.credits) == 12 * part, "the second revision has been read, and the third may continue"
+    assert sum(harness.credits) == 12 * part, "expected credit for the second revision and the incomplete third"
     harness.fail_over()
     assert harness.last_request.window_bytes == WINDOW_BYTES
     assert harness.last_request.from_revision == 3
@@ -216,7 +216,9 @@ async def test_oversized_revision_fails_watch(monkeypatch: pytest.MonkeyPatch) -
     harness.establish(1)
     harness.deliver(1, event(1), size_bytes=600, more=True)
     harness.deliver(1, event(1), size_bytes=600)
-    assert harness.ready == [((event(1), event(1)), 1)], "the final part does not count towards the limit"
+    assert harness.ready == [((event(1), event(1)), 1)], (
+        "a revision's final frame should not count towards the size limit"
+    )
     harness.deliver(2, event(2), size_bytes=600, more=True)
     harness.deliver(2, event(2), size_bytes=600, more=True)
     assert isinstance(harness.links[0].sent[-1], codec.WatchCancel)
@@ -236,7 +238,7 @@ def test_progress_is_ignored_until_watch_is_established() -> None:
     harness.establish(7)
     assert harness.stream.next_revision == 7
     harness.stream.on_frame(codec.WatchProgress(0, 60, (harness.last_request.id,)))
-    assert harness.stream.next_revision == 7, "the node reported this watch as lagging"
+    assert harness.stream.next_revision == 7, "a progress frame should not advance a lagging watch"
     harness.stream.on_frame(codec.WatchProgress(0, 60, ()))
     assert harness.stream.next_revision == 61
 
@@ -329,7 +331,7 @@ def test_future_flag_is_cleared_after_first_event() -> None:
     assert harness.last_request.future
     harness.establish(100)
     harness.fail_over()
-    assert harness.last_request.future, "the watch has received nothing yet"
+    assert harness.last_request.future, "`future` should stay set until the first event arrives"
     harness.establish(100)
     harness.deliver(100, event(100))
     harness.fail_over()
@@ -387,7 +389,7 @@ def test_watch_fails_as_compacted_when_cluster_is_replaced() -> None:
     """The new cluster's revisions are unrelated to the old ones, so the watch cannot resume."""
     harness = Harness()
     harness.stream.on_new_cluster()
-    assert harness.stream.error is None, "the watch has received nothing yet"
+    assert harness.stream.error is None, "a watch that is not yet established should survive a cluster change"
     harness.establish(5)
     harness.deliver(5, event(5))
     harness.stream.on_new_cluster()

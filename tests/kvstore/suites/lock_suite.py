@@ -43,7 +43,7 @@ class LockSuite(ClientSuite):
                     while (await kv.range(prefix=b"_lock/" + prefix, count_only=True)).count < number + 2:
                         await asyncio.sleep(0.01)
             await asyncio.gather(*workers)
-        assert holders == list(range(6)), "first come, first served"
+        assert holders == list(range(6)), "waiters should acquire the lock in arrival order"
         assert tokens == sorted(set(tokens))
         assert (await kv.range(prefix=b"_lock/" + prefix, count_only=True)).count == 0
 
@@ -100,7 +100,7 @@ class LockSuite(ClientSuite):
             puts = [Put(queue_prefix + b"%016d" % n, b"", lease) for n in range(first, first + TXN_OPERATIONS_MAX)]
             await other.txn(success=puts)
         assert (await kv.range(prefix=queue_prefix, keys_only=True, limit=10**6)).more, (
-            "the queue must exceed one response"
+            "the queue should be too long for one response"
         )
         async with asyncio.timeout(PATIENCE_S):
             waiter = asyncio.ensure_future(self._acquire_and_release(kv, prefix))

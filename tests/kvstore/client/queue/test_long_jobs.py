@@ -1,4 +1,7 @@
-"""Long-running jobs during rebalancing, shutdown, crashes, conflicts and worker failures."""
+"""Long-running jobs during rebalancing, shutdown, crashes, conflicts and worker failures.
+
+A suspect is a job that may have crashed its worker, and is therefore retried in isolation.
+"""
 
 from __future__ import annotations
 

@@ -93,7 +93,7 @@ async def test_write_waits_while_followers_report_dead_leader(cluster: FakeClust
         cluster.elect(second)
         await call
     frames = [frame for node in cluster.nodes for frame in node.frames]
-    assert not any(isinstance(frame, codec.Relayed) for frame in frames), "an older node would close the connection"
+    assert not any(isinstance(frame, codec.Relayed) for frame in frames), "no request should be relayed"
 
 
 async def test_writes_wait_for_leader_instead_of_retrying(cluster: FakeCluster) -> None:

@@ -106,11 +106,11 @@ async def test_first_write_reports_why_session_could_not_be_opened(kv: Client, n
         if not isinstance(frame, Write):
             received(connection, frame)  # type: ignore[arg-type]
         elif code:
-            connection.reply(Failure(frame.id, code, "told to say no"))  # type: ignore[attr-defined]
+            connection.reply(Failure(frame.id, code, "injected rejection"))  # type: ignore[attr-defined]
 
     node.received = reject_open_session  # type: ignore[method-assign]
     pending_write = asyncio.ensure_future(kv.put(b"b", b"", timeout=PATIENCE_S))
-    text = "told to say no" if code else "has not responded"
+    text = "injected rejection" if code else "has not responded"
     for timeout_s in (0.1, 0.4, 1.6, 6.4, 25.6):  # a slow machine may miss the shorter deadlines
         with pytest.raises(Unavailable) as caught:
             await kv.put(b"a", b"", timeout=timeout_s)
@@ -131,7 +131,7 @@ async def test_queued_writes_survive_open_session_timeout(cluster: FakeCluster, 
 
     def reject_open_session(connection: object, frame: ClientFrame) -> None:
         if isinstance(frame, Write):
-            connection.reply(Failure(frame.id, "overloaded", "told to say no"))  # type: ignore[attr-defined]
+            connection.reply(Failure(frame.id, "overloaded", "injected rejection"))  # type: ignore[attr-defined]
         else:
             received(connection, frame)  # type: ignore[arg-type]
 

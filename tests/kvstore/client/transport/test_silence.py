@@ -24,7 +24,7 @@ class FakeTransport(asyncio.Transport):
         self.is_aborted = False
 
     def write(self, data: bytes | bytearray | memoryview[int]) -> None:
-        assert not self.is_aborted, "uvloop raises on a write after abort()"
+        assert not self.is_aborted, "write() was called after abort(), which uvloop does not allow"
         accepted = min(len(data), self.free_bytes)
         self.free_bytes -= accepted
         self.queued_bytes += len(data) - accepted

@@ -15,7 +15,7 @@ KEYS = (b"key:1", b"key:2", b"key:3", b"key:4")
 FIELDS = (b"f", b"g", b"h", b"7", b"")
 VALUES = (b"", b"1", b"-5", b"10.5", b"hello", b"x" * 700, b"9223372036854775807", b"3e1", b" 1", b"+1", b"inf", b"nan")
 NUMBERS = (b"0", b"1", b"-1", b"2.5", b"x", b"", b"9223372036854775807", b"-9223372036854775808")
-# Sums of these fit in the 64 bits to which Redis rounds; kvstore keeps all digits.
+# Whole numbers only, because Redis and kvstore round fractions differently.
 DECIMALS = (b"0", b"2", b"-1", b"3.0", b"x", b"", b"inf", b"-inf", b"nan")
 OPTIONS = (b"MATCH", b"*", b"[f-g]", b"count", b"100000", b"0", b"x", b"NOPE")
 # Each letter stands for an argument drawn from `KINDS`.

@@ -61,7 +61,7 @@ def test_joining_script_sees_the_time_at_which_it_joined(concurrent: str, call: 
     assert isinstance(separate, Done)
     assert done.replies == [b":1\r\n", *separate.replies]
     assert len(run_growing_batch(store, reads_time, reads_time).replies) == 1, (
-        "nothing may join a batch whose first script reads the time"
+        "no script should join a batch whose first script reads the time"
     )
 
 

@@ -57,7 +57,7 @@ async def test_command_is_not_sent_close_to_its_deadline() -> None:
     client.sent[0][2].set_result(CommandsResult(1, (b":1\r\n",)))
     assert await first == (b":1\r\n", 1)
     response, revision = await late
-    assert response.startswith(NOT_RUN), "the store replied promptly, so the error must not blame it"
+    assert response.startswith(NOT_RUN), "expected a 'not run' error, because the store is healthy"
     assert b"store" not in response
     assert revision == NO_REVISION
     request, timeout_s, future = client.sent[-1]
@@ -106,7 +106,7 @@ async def test_partly_run_pipeline_does_not_get_a_retryable_error() -> None:
         task = asyncio.create_task(redis.run(*pipeline))
         await run_next(b"")
         await until(lambda: task.done() or client.sent)
-        assert not client.sent, "the client resends the rest, which would then run twice"
+        assert not client.sent, "the rest of the pipeline should not be sent after LOADING"
         assert all(str(reply).startswith("LOADING ") for reply in await task)
         task = asyncio.create_task(redis.run(*pipeline))
         await run_next(b":1\r\n")

@@ -1,4 +1,7 @@
-"""Scripts fetch their records in few requests, and neither guessing nor prefetching changes their results."""
+"""Scripts fetch their records in few requests, and neither guessing nor prefetching changes their results.
+
+A script runs on a partial copy of the data. A guess is the assumption that a record not yet fetched does not exist.
+"""
 
 from __future__ import annotations
 

@@ -215,7 +215,7 @@ def test_scripts_still_compile_after_the_cache_overflows() -> None:
 
 
 def test_calls_that_would_crash_lua_return_errors() -> None:
-    """The scripts run in a thread, whose stack is smaller than the main thread's."""
+    """The scripts run in a thread, whose stack may be smaller than the main thread's."""
     scripts, replies = ScriptEngine(), list[Reply]()
     sources = [
         f"return string.{name}(('a'):rep(2^20), ('.?'):rep(2^20), '')" for name in ("find", "gsub", "match", "gfind")

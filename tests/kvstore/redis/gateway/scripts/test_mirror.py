@@ -1,4 +1,4 @@
-"""Scripts run on a mirror produce the same replies and records as commands run on a node."""
+"""Scripts run on a mirror (a sandbox's record cache) give the same replies and records as commands run on a node."""
 
 from __future__ import annotations
 

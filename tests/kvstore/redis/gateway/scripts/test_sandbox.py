@@ -1,4 +1,4 @@
-"""A script cannot hang the gateway or other scripts. These tests use real processes."""
+"""A script cannot hang the gateway or other scripts. Most of these tests use real processes."""
 
 from __future__ import annotations
 
