@@ -159,19 +159,19 @@ async def test_every_write_reports_a_full_disk_until_space_is_freed(
         flag.touch()
         with pytest.raises(OutcomeUnknown, match="No space left"):
             await store.put(b"a", b"2", timeout=0.3)
-        fresh = Client(("embedded",), connector=EmbeddedConnector(store._embedded_connector.node))
-        async with fresh:
-            for kv in (store, fresh, store, fresh):
+        new_client = Client(("embedded",), connector=EmbeddedConnector(store._embedded_connector.node))
+        async with new_client:
+            for kv in (store, new_client, store, new_client):
                 with pytest.raises(
                     Unavailable, match=r"No space left.*Free some, and it will resume automatically"
                 ) as caught:
                     await kv.put(b"a", b"3", timeout=0.3)
                 assert caught.value.code == "storage_failed"
-            record = await fresh.get(b"a", level="local")
+            record = await new_client.get(b"a", level="local")
             assert record is not None
             assert record.value == b"1"
             flag.unlink()
-            for kv in (store, fresh):
+            for kv in (store, new_client):
                 await kv.add(b"n", 1, timeout=PATIENCE_S)
             record = await store.get(b"n")
             assert record is not None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import kvstore
 from kvstore import unstable
 
-STABLE = """
+STABLE_NAMES = """
     AccessDenied Add AddResult Again Append AppendResult Change Client Collection CollectionWatch Compare Conflict
     DeadLetter Delete DeleteResult Election Event Fingerprint InternalError Item ItemKey JobCounts Key KeyPart KvError
     Lease LeaseNotFound Level Lock LockHeld NotANumber Operation OutOfRange OutcomeUnknown Page Park Position Put
@@ -18,7 +18,7 @@ STABLE = """
 
 
 def test_stable_names_are_frozen() -> None:
-    assert sorted(kvstore.__all__) == STABLE.split()
+    assert sorted(kvstore.__all__) == STABLE_NAMES.split()
     assert [name for name in kvstore.__all__ if not hasattr(kvstore, name)] == []
 
 

@@ -30,32 +30,32 @@ from tests.kvstore.state.model import Call, error_code
 from tests.support.patience import until
 
 
-def test_each_caller_leaves_as_much_as_it_takes() -> None:
-    usage, taken = Usage(), []
+def test_caller_gets_at_most_half_of_remaining_capacity() -> None:
+    usage, allocations = Usage(), []
     for caller in ("first", "second", "third", ADMINS):
         before = usage.total
         while usage.allows(1600, caller):
             usage.add(caller)
-        taken.append(usage.total - before)
-    assert taken == [700, 350, 175, 375]
+        allocations.append(usage.total - before)
+    assert allocations == [700, 350, 175, 375]
     assert [Usage().allows(1600, "first", amount) for amount in (700, 701)] == [True, False]
 
 
 # --- CPU time (see `test_time_shares.py` for whole clusters) ----------------------------------------------------------
 
 
-def utilisation(busy: tuple[str, ...], light_every_s: float) -> float:
+def utilisation(busy_callers: tuple[str, ...], light_request_interval_s: float) -> float:
     """Return the fraction of 30 s that `busy_callers` get while a light caller makes periodic requests."""
     world, steps = World(), 0
     shares = time_shares(world)
 
     def light_request() -> None:
         shares.charge("light", 0.0001, world.now_s)
-        world.call_later(light_every_s, light_request)
+        world.call_later(light_request_interval_s, light_request)
 
     light_request()
     while world.now_s < 30:
-        caller = busy[steps % len(busy)]
+        caller = busy_callers[steps % len(busy_callers)]
         may_work = not shares.must_wait(caller, lambda: None)
         world.advance(0.002)
         if may_work:
@@ -73,7 +73,7 @@ def test_busy_caller_is_throttled_only_while_others_are_active() -> None:
 
 
 @pytest.mark.parametrize(("writer", "is_throttled"), [("shop", False), ("backup", True)])
-def test_reading_the_changes_of_other_callers_incurs_no_debt(writer: str, is_throttled: bool) -> None:
+def test_backup_is_not_throttled_for_other_callers_writes(writer: str, is_throttled: bool) -> None:
     world = World()
     shares = time_shares(world)
     for _ in range(1000):
@@ -104,9 +104,7 @@ def count_granted(node: AccessNode, request: Any, actor: int, times: int = 20) -
 
 
 @pytest.mark.parametrize("operation", [OpenSession(), GrantLease(3_600_000)])
-def test_sessions_and_leases_are_limited_per_key_and_freed_with_it(
-    monkeypatch: pytest.MonkeyPatch, operation: Any
-) -> None:
+def test_session_and_lease_quota_is_released_on_key_removal(monkeypatch: pytest.MonkeyPatch, operation: Any) -> None:
     monkeypatch.setattr(sessions, "SESSIONS_MAX", 16)
     monkeypatch.setattr(leases, "LEASES_MAX", 16)
     node = AccessNode()
@@ -200,7 +198,7 @@ def count_failures(connection: FakeConnection) -> int:
     return sum(isinstance(response, codec.Failure) for response in connection.sent)
 
 
-async def test_reads_are_interleaved_and_an_export_is_reserved_for_admins(tmp_path: Path) -> None:
+async def test_reads_are_interleaved_and_admins_have_an_export_slot(tmp_path: Path) -> None:
     async with served(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
         for name in ("first", "second"):
             await ops.access_add(name, read=[b""])

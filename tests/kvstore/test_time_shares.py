@@ -34,7 +34,7 @@ from tests.support.fakes.gateway import InProcessSandbox, RedisClient
 # Counted work takes this many times longer, which makes small requests costly and keeps the tests short.
 SLOWDOWN = 10
 WINDOW_S = 3.0
-MEMBERS = 600
+SET_SIZE = 600
 Call = Callable[[], Awaitable[object]]
 
 
@@ -53,7 +53,7 @@ class SlowCluster(Cluster):
     async def fill(self) -> None:
         async with self.client(*NAMES) as kv:
             for key in (b"a", b"b"):
-                members = b" ".join(b"%b%d" % (key, number) for number in range(MEMBERS))
+                members = b" ".join(b"%b%d" % (key, number) for number in range(SET_SIZE))
                 await kv.run_commands(commands(b"SADD %b %b" % (key, members)), writes=True)
             await kv._write(SetAccess("ops", True, admin=True, secret=hash_secret(SECRET)), None)
         self.ops = self.client_as("ops")
@@ -85,15 +85,15 @@ class SlowCluster(Cluster):
         self.do(asyncio.sleep(window_s))
         return (counter[0] - before) / (self.time.now_s - start)
 
-    def relative_throughput(self, put: Call, costly: Call, concurrency: int = 1) -> float:
-        """Return the throughput of `put` while `costly` runs, as a fraction of its throughput alone."""
+    def relative_throughput(self, put: Call, costly_call: Call, concurrency: int = 1) -> float:
+        """Return the throughput of `put` while `costly_call` runs, as a fraction of its throughput alone."""
         self.do(cast(Any, put()))
         puts = self.repeat(put)
         baseline = self.per_second(puts, 0.2)
-        served = self.repeat(costly, concurrency)
+        costly_successes = self.repeat(costly_call, concurrency)
         self.do(asyncio.sleep(0.5))
         fraction = self.per_second(puts) / baseline
-        self.until(lambda: served[0], 30.0)  # the costly key is throttled but not starved
+        self.until(lambda: costly_successes[0], 30.0)  # the costly key is throttled but not starved
         return fraction
 
     def gateway(self) -> Gateway:
@@ -112,26 +112,26 @@ class SlowCluster(Cluster):
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[SlowCluster]:
     with running(SlowCluster()) as running_cluster:
-        slow = cast(SlowCluster, running_cluster)
-        slow.do(asyncio.sleep(1.5))  # let the leader raise the cluster version
-        slow.do(slow.fill())
+        slow_cluster = cast(SlowCluster, running_cluster)
+        slow_cluster.do(asyncio.sleep(1.5))  # let the leader raise the cluster version
+        slow_cluster.do(slow_cluster.fill())
         decode = codec.decode_client_frame
 
         def set_used_us(job: Any, used_us: int) -> None:
-            slow.work(SLOWDOWN * max(0, used_us - job.used_us) / 1e6)
+            slow_cluster.work(SLOWDOWN * max(0, used_us - job.used_us) / 1e6)
             vars(job)["used_us"] = used_us
 
         def timed_decoding(body: bytes) -> Any:
-            slow.work(SLOWDOWN * (20 + len(body) / 64) / 1e6)
+            slow_cluster.work(SLOWDOWN * (20 + len(body) / 64) / 1e6)
             return decode(body)
 
         monkeypatch.setattr(_JobGreenlet, "used_us", property(lambda job: vars(job).get("used_us", 0), set_used_us))
         monkeypatch.setattr(codec, "decode_client_frame", timed_decoding)
-        monkeypatch.setattr(Backend, "now", staticmethod(slow.time.monotonic))
-        yield slow
-        for task in asyncio.all_tasks(slow.loop):
+        monkeypatch.setattr(Backend, "now", staticmethod(slow_cluster.time.monotonic))
+        yield slow_cluster
+        for task in asyncio.all_tasks(slow_cluster.loop):
             task.cancel()
-        slow.until(lambda: all(task.done() for task in slow.tasks))
+        slow_cluster.until(lambda: all(task.done() for task in slow_cluster.tasks))
 
 
 UNION = commands(b"SUNIONSTORE c a b")
@@ -141,7 +141,7 @@ COUNT = Range(b"redis/", b"redis0", count_only=True)
 
 async def replay(kv: Client) -> None:
     async with kv.watch(prefix=b"redis/", from_revision=1) as watch:
-        for _ in range(MEMBERS):
+        for _ in range(SET_SIZE):
             await anext(watch)
 
 
@@ -168,18 +168,18 @@ def test_key_keeps_a_third_of_its_throughput_under_costly_load(
     assert cluster.relative_throughput(lambda: other.put(b"k", b"v"), lambda: costly(kv), concurrency) > 1 / 3
 
 
-def test_debt_survives_reconnect_and_failover_but_spares_keepalives(cluster: SlowCluster) -> None:
+def test_throttling_survives_failover_but_exempts_keepalives(cluster: SlowCluster) -> None:
     other, costly = cluster.client_as("other"), cluster.client_as("costly")
     lease = cluster.do(costly.grant_lease(60.0)).lease
     cluster.repeat(lambda: other.put(b"k", b"v"))
     cluster.do(_run_as_write(costly, commands(*[b"SUNIONSTORE c a b"] * 4)))
     cluster.nodes["n1"].raft.transfer("n2", lambda _error: None)
     cluster.until(lambda: cluster.leader == "n2")
-    held = cluster.loop.create_task(cluster.client_as("costly").put(b"held", b""))
+    throttled_put = cluster.loop.create_task(cluster.client_as("costly").put(b"held", b""))
     for _ in range(10):
         cluster.do(costly.keep_lease(lease))
-    assert not held.done()
-    cluster.until(held.done)
+    assert not throttled_put.done()
+    cluster.until(throttled_put.done)
     metrics = create_registry(cluster.nodes["n2"], MagicMock(lengths=Meter()))
     busy, waited = (
         [metrics.get_sample_value(f"kvstore_key_{metric}_seconds_total", {"key": key}) for key in ("costly", "other")]
@@ -264,7 +264,7 @@ def test_read_only_requests_do_not_enter_the_log(cluster: SlowCluster) -> None:
     reader, writer, leader = cluster.client_as("reader"), cluster.client_as("costly"), cluster.nodes["n1"]
 
     async def read(kv: Client) -> None:
-        assert (await kv.run_commands(commands(b"SCARD a"), writes=True)).answers == (b":%d\r\n" % MEMBERS,)
+        assert (await kv.run_commands(commands(b"SCARD a"), writes=True)).answers == (b":%d\r\n" % SET_SIZE,)
         await kv._write(Range(b"k"), None)
         await kv._write(Txn((absent(b"k"),), (Range(b"k"),), ()), None)
 
@@ -274,7 +274,7 @@ def test_read_only_requests_do_not_enter_the_log(cluster: SlowCluster) -> None:
         cluster.do(read(kv))
         assert leader.proposal_counts() == before
     responses = cluster.do(_run_as_write(reader, commands(b"SCARD a", b"SET k v"))).answers
-    assert responses[0] == b":%d\r\n" % MEMBERS
+    assert responses[0] == b":%d\r\n" % SET_SIZE
     assert b"NOPERM" in responses[1]
     assert leader.proposal_counts() == before
     assert cluster.do(writer.add(b"n", 1)).value == 1, "the session must still be usable"

@@ -193,14 +193,14 @@ async def test_backups_of_another_cluster_are_not_moved_aside(site: Site, owner:
 async def test_base_replaced_while_being_written_is_not_signed(
     site: Site, owner: Owner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    planted = owner.encrypt((await write_backup(site, "plain")).read_bytes())
+    forged_base = owner.encrypt((await write_backup(site, "plain")).read_bytes())
     sync = take.sync_parent_directory
 
-    def plant(name: str, dir_fd: int) -> None:
-        (site.backups / name).write_bytes(planted)
+    def overwrite_base_and_sync(name: str, dir_fd: int) -> None:
+        (site.backups / name).write_bytes(forged_base)
         sync(name, dir_fd)
 
-    monkeypatch.setattr(take, "sync_parent_directory", plant)
+    monkeypatch.setattr(take, "sync_parent_directory", overwrite_base_and_sync)
     await site.catch_up(owner.key)
     owner.assert_rejects(site.backups, "base is damaged")
     owner.run("backup", "--check", site.backups, "--write-key", owner.key, code=1)
@@ -254,9 +254,9 @@ async def test_non_regular_file_is_reported_as_damaged(site: Site, owner: Owner,
     (link := site.path / "link").symlink_to(site.backups)
     os.link(path := site.backups / name, copy := site.path / "copy")
     owner.check(link)  # the path may be a symlink, and `cp -al` snapshots contain hard links
-    for plant in (partial(os.symlink, copy), os.mkfifo, os.mkdir):
+    for create_special_file in (partial(os.symlink, copy), os.mkfifo, os.mkdir):
         path.unlink()
-        plant(path)
+        create_special_file(path)
         owner.assert_rejects(site.backups, "backup_damaged")
 
 

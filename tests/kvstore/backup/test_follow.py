@@ -79,9 +79,9 @@ class Site:
         hasher.add_page(page.digest, page.count)
         return hasher.digest()
 
-    def restore_error(self, **moment: int) -> str:
+    def restore_error(self, **target: int) -> str:
         with pytest.raises(Refused) as caught:
-            self.restore(**moment)
+            self.restore(**target)
         return caught.value.code
 
 

@@ -234,7 +234,7 @@ async def test_restored_store_never_reuses_revisions_leases_or_tokens(tmp_path: 
         await old.put(b"a", b"1")
     await back_up_store(tmp_path / "old", tmp_path / "file")
     async with kvstore.open_embedded(tmp_path / "old") as old:
-        lost = await old.put(b"a", b"2")
+        lost_write = await old.put(b"a", b"2")
         leases = {(await old.grant_lease(60.0)).lease for _ in range(20)}
         async with old.lock("job") as lock:
             held, token = lock.held, lock.token
@@ -243,10 +243,10 @@ async def test_restored_store_never_reuses_revisions_leases_or_tokens(tmp_path: 
         for _ in range(5):
             await new.put(b"a", b"3")  # as many revisions as the old store had
         with pytest.raises(Refused) as caught:
-            async with new.watch(prefix=b"", from_revision=lost.revision + 1):
+            async with new.watch(prefix=b"", from_revision=lost_write.revision + 1):
                 pass
         assert caught.value.code == "revision_compacted", "a watch from a lost revision should fail, not skip events"
-        unchanged = kvstore.unchanged(b"a", lost.revision)
+        unchanged = kvstore.unchanged(b"a", lost_write.revision)
         assert not (await new.txn(compare=[unchanged])).succeeded
         assert leases.isdisjoint([(await new.grant_lease(60.0)).lease for _ in range(40)])
         async with new.lock("job") as lock:
@@ -348,7 +348,7 @@ def test_rejected_restore_leaves_no_data_behind(tmp_path: Path) -> None:
     assert not (tmp_path / "LOCK").exists(), "an unrelated directory must not be modified"
 
 
-class SyncedFiles(SystemFiles):
+class SyncRecordingFiles(SystemFiles):
     """Records each directory's listing as of its last sync."""
 
     def __init__(self) -> None:
@@ -360,7 +360,7 @@ class SyncedFiles(SystemFiles):
 
 
 def test_restored_store_is_durable(tmp_path: Path) -> None:
-    files = SyncedFiles()
+    files = SyncRecordingFiles()
     data_dir = tmp_path / "made" / "with" / "it"
     offline.restore(
         files,
@@ -433,17 +433,17 @@ def test_failed_restore_can_be_retried(tmp_path: Path) -> None:
 def test_node_never_starts_on_restore_interrupted_by_power_loss(keep: Keep) -> None:
     data = build_backup()
     finished = False
-    stops = 0
+    crash_point = 0
     while not finished:
         files, disk = FaultyFiles(), MemoryDisk()
-        files.stop_after = stops
+        files.stop_after = crash_point
         try:
             offline.restore(
                 files, SystemRandomSource(), disk.open, io.BytesIO(data), "/data", EMBEDDED_NODE, SINGLE_MEMBER, "token"
             )
             finished = True
         except Stopped:
-            stops += 1
+            crash_point += 1
         files.crash(keep)
         disk.crash()
         files.stop_after = None
@@ -453,13 +453,13 @@ def test_node_never_starts_on_restore_interrupted_by_power_loss(keep: Keep) -> N
         directory = DataDirectory(files, "/data")
         cluster = directory.meta().cluster_id if files.exists("/data/META") else ""
         if not cluster:
-            assert not is_complete, f"a new cluster would start on the restored state (crash point {stops})"
+            assert not is_complete, f"a new cluster would start on the restored state (crash point {crash_point})"
         elif cluster == UNFINISHED_RESTORE_ID:
             with pytest.raises(StartupError, match="restore again"):
                 directory.check(EMBEDDED_NODE, cluster)
         elif files.list_dir("/data/wal") not in ([], ["next.tmp"]):
             directory.check(EMBEDDED_NODE, cluster)
-            assert is_complete, f"a node would start without the restored state (crash point {stops})"
+            assert is_complete, f"a node would start without the restored state (crash point {crash_point})"
         else:
             with pytest.raises(StartupError, match="the log is missing"):
                 directory.check(EMBEDDED_NODE, cluster)
@@ -481,7 +481,7 @@ def test_node_never_starts_on_restore_interrupted_by_power_loss(keep: Keep) -> N
                 )
             assert caught.value.code == "data_dir_not_empty"
             assert "remove META" in caught.value.message
-    assert stops > 20
+    assert crash_point > 20
 
 
 async def test_each_restore_gets_new_cluster_id_and_lists_ancestors(tmp_path: Path) -> None:
@@ -599,9 +599,9 @@ async def test_recovery_does_not_reuse_lease_ids_from_lost_entries(tmp_path: Pat
 
     await grant_leases("store")
     shutil.copytree(tmp_path / "store", tmp_path / "survivor")
-    lost = await grant_leases("store")
+    lost_lease_ids = await grant_leases("store")
     offline.recover(SystemFiles(), SystemRandomSource(), RocksStorage, str(tmp_path / "survivor"), EMBEDDED_NODE)
-    assert not lost & await grant_leases("survivor")
+    assert not lost_lease_ids & await grant_leases("survivor")
 
 
 async def test_recovery_keeps_all_log_entries(tmp_path: Path) -> None:
@@ -616,10 +616,10 @@ async def test_recovery_keeps_all_log_entries(tmp_path: Path) -> None:
         assert await kv.get(b"empty") is not None
         assert (await kv.status()).cluster_id == recovered.cluster_id
         # The lost nodes may have issued the next revisions, so those are skipped.
-        lost = before["state"]["revision"] + 1000
-        assert (await kv.append(b"log/", b"")).key == unstable.append_key(b"log/", lost - 999 + RESTORED_AHEAD)
+        lost_revision = before["state"]["revision"] + 1000
+        assert (await kv.append(b"log/", b"")).key == unstable.append_key(b"log/", lost_revision - 999 + RESTORED_AHEAD)
         with pytest.raises(Refused, match="is compacted"):
-            async with kv.watch(prefix=b"", from_revision=lost) as changes:
+            async with kv.watch(prefix=b"", from_revision=lost_revision) as changes:
                 await anext(changes)
     with pytest.raises(StartupError) as caught:
         offline.recover(SystemFiles(), SystemRandomSource(), RocksStorage, str(tmp_path / "store"), "another")

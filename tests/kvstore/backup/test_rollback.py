@@ -61,7 +61,7 @@ async def test_follower_starts_new_chain_and_keeps_the_old_one(machine: Machine,
         await machine.catch_up()
         await machine.transfer(*"wx")
         await machine.catch_up()
-        lost = await machine.digest(3)
+        lost_digest = await machine.digest(3)
     machine.roll_back()
     async with machine.running() as kv:
         await machine.transfer(*transfers)
@@ -72,11 +72,13 @@ async def test_follower_starts_new_chain_and_keeps_the_old_one(machine: Machine,
         assert "rolled back" in (await kv.report()).backup_problem
         assert machine.restore()[0].digest == await machine.digest(1 + len(transfers))
     assert (
-        machine.restore(chain=1)[0].digest == machine.restore(at_ms=machine.reader().spans[0].last_ms)[0].digest == lost
+        machine.restore(chain=1)[0].digest
+        == machine.restore(at_ms=machine.reader().spans[0].last_ms)[0].digest
+        == lost_digest
     )
     if len(transfers) < 3:
         assert machine.restore_error(revision=1 + len(transfers)) == "backup_revision_unclear"
-        assert machine.restore(revision=3, chain=1)[0].digest == lost
+        assert machine.restore(revision=3, chain=1)[0].digest == lost_digest
     assert run(["backup", "--check", str(machine.backups)]) == 1
 
 

@@ -28,7 +28,7 @@ class FakeJoiningNode:
         self.last_index = self.applied_index = 0
         self.receiving_bytes = (0, 0)
         self.raft = self
-        self.promoted = False
+        self.allows_promotion = False
 
     def status(self) -> Any:
         self.last_index += self.last_index < ENTRY_COUNT
@@ -39,7 +39,7 @@ class FakeJoiningNode:
             return SimpleNamespace(commit_index=9)
 
         async def member_promote(_name: str) -> Any:
-            if not self.promoted:
+            if not self.allows_promotion:
                 raise Refused("member is unreachable", code="member_unreachable")
             return (Member("n4", "h:1", "h:2", "id", True),)
 
@@ -59,5 +59,5 @@ async def test_stalled_join_logs_its_advertised_address(monkeypatch: pytest.Monk
     assert node.last_index == ENTRY_COUNT, "nothing should be logged while entries arrive"
     assert "at h:1 " in log.events[0][2]["message"]
     node.applied_index = 9
-    node.promoted = True
+    node.allows_promotion = True
     await task

@@ -417,9 +417,9 @@ async def test_cluster_that_cannot_write_is_reported_as_unavailable() -> None:
     async def reason(*nodes: tuple[model.Member, model.NodeStatus]) -> str:
         return await cluster._unavailable_reason(cast(Client, ReadableClient()), list(nodes))
 
-    full = {"storage_error": "no space left on device"}
-    assert await reason(node("n1"), node("n2"), node("n3", **full)) == ""
-    assert "the disk has failed on n2, n3" in await reason(node("n1"), node("n2", **full), node("n3", **full))
+    full_disk = {"storage_error": "no space left on device"}
+    assert await reason(node("n1"), node("n2"), node("n3", **full_disk)) == ""
+    assert "the disk has failed on n2, n3" in await reason(node("n1"), node("n2", **full_disk), node("n3", **full_disk))
     assert await reason(node("n1", alarms=("backup_late", "backup_failed")), node("n2"), node("n3")) == ""
     assert "alarm: quota" in await reason(node("n1", alarms=("quota",)), node("n2"), node("n3"))
 

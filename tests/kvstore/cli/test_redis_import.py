@@ -21,7 +21,7 @@ from tests.support.stores import embedded_store
 
 pytestmark = needs_redis
 
-LARGE_SIZE = 1_200  # enough members to span several pages
+LARGE_KEY_MEMBERS = 1_200  # enough members to span several pages
 READ_COMMANDS: dict[bytes, list[Any]] = {
     b"string": ["GET"],
     b"hash": ["HGETALL"],
@@ -50,7 +50,7 @@ async def target(tmp_path: Path) -> AsyncIterator[str]:
 
 def fill(server: Server) -> None:
     """Write small and large keys of every type, with and without a TTL."""
-    numbers = range(LARGE_SIZE)
+    numbers = range(LARGE_KEY_MEMBERS)
     commands: list[Command] = [
         ("SET", "string", b"\xff\0"),
         ("SET", "passing", "x", "PX", 1_000_000),
@@ -64,7 +64,10 @@ def fill(server: Server) -> None:
         ("SADD", "long set", *numbers),
         ("ZADD", "zset", "0.1", "a", "-inf", "b", "1e300", "c"),
         ("ZADD", "long zset", *[part for number in numbers for part in (str(number / 7), number)]),
-        *[("XADD", "stream", f"{number}-{number}", "a", number, "a", "again") for number in range(1, LARGE_SIZE)],
+        *[
+            ("XADD", "stream", f"{number}-{number}", "a", number, "a", "again")
+            for number in range(1, LARGE_KEY_MEMBERS)
+        ],
         ("XDEL", "stream", "3-3"),
         ("XGROUP", "CREATE", "stream", "all", 0),
         ("XGROUP", "CREATE", "stream", "none", "$"),
@@ -103,7 +106,7 @@ def dump_stream(server: Server, name: bytes) -> list[Any]:
         dump.append(info[info.index(field) + 1])
     for group in server.execute_one(("XINFO", "GROUPS", name)):
         consumers = server.execute_one(("XINFO", "CONSUMERS", name, group[1]))
-        pending = server.execute_one(("XPENDING", name, group[1], "-", "+", 10 * LARGE_SIZE))
+        pending = server.execute_one(("XPENDING", name, group[1], "-", "+", 10 * LARGE_KEY_MEMBERS))
         without_idle_times = [(entry_id, consumer, count) for entry_id, consumer, _, count in pending]
         dump.append((group, [consumer[:4] for consumer in consumers], without_idle_times))
     return dump
@@ -171,13 +174,13 @@ class FlakyServer(Server):
 
 async def test_import_survives_connection_loss_at_any_point(source: str, target: str) -> None:
     server, gateway = Server(source), FlakyServer(target)
-    small = [
+    small_key_commands = [
         ("SET", "a", 1, "PX", 10**6),
         ("RPUSH", "b", *range(3)),
         ("PEXPIRE", "b", 10**6),
         ("XADD", "c", "1-1", "a", 1),
     ]
-    await asyncio.to_thread(server.execute_many, *small, ("RPUSH", "d", *range(LARGE_SIZE // 2)))
+    await asyncio.to_thread(server.execute_many, *small_key_commands, ("RPUSH", "d", *range(LARGE_KEY_MEMBERS // 2)))
     before = await asyncio.to_thread(dump_keys, server)
     for delivered in (2, 1000):
         for call in range(1, 100):

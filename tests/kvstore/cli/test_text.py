@@ -27,7 +27,7 @@ from kvstore.protocol.errors import Refused
 RED = "\x1b[31m"
 # Escape sequences (one using a C1 character), a window title, bidirectional controls, line separators, DEL and an
 # invalid byte.
-HOSTILE = f"{RED}a\x9b31mb\x1b]0;title\x07\r\n\u202ec\u2028\u2066\x7f\udcff\U000e0041"
+HOSTILE_TEXT = f"{RED}a\x9b31mb\x1b]0;title\x07\r\n\u202ec\u2028\u2066\x7f\udcff\U000e0041"
 
 
 def has_control_characters(text: str) -> bool:
@@ -40,15 +40,15 @@ def fake_terminal(monkeypatch: pytest.MonkeyPatch, columns: int = 80) -> None:
 
 
 def test_all_output_functions_escape_control_characters(capsys: pytest.CaptureFixture[str]) -> None:
-    raw = HOSTILE.encode("utf-8", "surrogateescape")
-    echo(HOSTILE)
-    echo(HOSTILE, err=True)
-    print_table(("a", "b"), [(HOSTILE, HOSTILE)])
+    raw = HOSTILE_TEXT.encode("utf-8", "surrogateescape")
+    echo(HOSTILE_TEXT)
+    echo(HOSTILE_TEXT, err=True)
+    print_table(("a", "b"), [(HOSTILE_TEXT, HOSTILE_TEXT)])
     print_records([model.Record(raw, raw, 1, 1, 1)], "utf8")
-    show_error(Refused(HOSTILE))
-    assert run(["put", "--" + HOSTILE, "v"]) == 2
-    assert run(["get", "k", "--endpoints", HOSTILE]) == 2
-    print_json({HOSTILE: HOSTILE})
+    show_error(Refused(HOSTILE_TEXT))
+    assert run(["put", "--" + HOSTILE_TEXT, "v"]) == 2
+    assert run(["get", "k", "--endpoints", HOSTILE_TEXT]) == 2
+    print_json({HOSTILE_TEXT: HOSTILE_TEXT})
     output = capsys.readouterr()
     assert not has_control_characters(output.out)
     assert not has_control_characters(output.err)
@@ -57,7 +57,7 @@ def test_all_output_functions_escape_control_characters(capsys: pytest.CaptureFi
 
 
 def test_json_output_round_trips(capsys: pytest.CaptureFixture[str]) -> None:
-    for text in (HOSTILE, "grün", "a\udcff", "\U0001f468\u200d\U0001f469", 'back\\slash "quoted"'):
+    for text in (HOSTILE_TEXT, "grün", "a\udcff", "\U0001f468\u200d\U0001f469", 'back\\slash "quoted"'):
         print_json({"file": text})
         out = capsys.readouterr().out
         assert json.loads(out) == {"file": text}
@@ -99,9 +99,9 @@ def test_table_never_wraps_an_address(monkeypatch: pytest.MonkeyPatch, capsys: p
     status = model.NodeStatus("n1", "c", "follower", "n2", "", 12, 123456, 123456, 4, 5, 123456, (), ())
     error = "the log's disk failed (28, no space left on device)"
     members = [model.Member(name, "h:1", f"{host}:7421", "a", True) for name, host in (("n1", "127.0.0.1"), ("n2", ""))]
-    long = [msgspec.structs.replace(members[0], client_address="kv-1.shop.internal.example.org:7421")]
+    long_address_members = [msgspec.structs.replace(members[0], client_address="kv-1.shop.internal.example.org:7421")]
     fake_terminal(monkeypatch, 80)
-    for nodes in (members, long):
+    for nodes in (members, long_address_members):
         responses = (status, msgspec.structs.replace(status, storage_error=error))
         rows = [cluster._status_row(node, response, {}) for node, response in zip(nodes, responses, strict=False)]
         print_table(cluster.STATUS_COLUMNS, rows)

@@ -21,7 +21,7 @@ from tests.support.patience import PATIENCE_S, until
 
 Work = Callable[[], Awaitable[object]]
 Cancel = Callable[[Work, Work], Awaitable[None]]
-GRACE_S = "kvstore.system.cancellation.GRACE_PERIOD_S"
+GRACE_PERIOD_TARGET = "kvstore.system.cancellation.GRACE_PERIOD_S"
 TTL_S = 10 * PATIENCE_S
 
 
@@ -70,7 +70,7 @@ def is_closed(directory: Path) -> bool:
 
 @pytest.fixture(autouse=True)
 def _long_grace_period(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(GRACE_S, PATIENCE_S)
+    monkeypatch.setattr(GRACE_PERIOD_TARGET, PATIENCE_S)
 
 
 @pytest.fixture
@@ -248,7 +248,7 @@ async def test_hung_cleanup_is_abandoned_after_grace_without_spinning(
         raise kvstore.Unavailable("the disk hangs")
 
     monkeypatch.setattr(kv, "revoke_lease", hang)
-    monkeypatch.setattr(GRACE_S, 0.05)
+    monkeypatch.setattr(GRACE_PERIOD_TARGET, 0.05)
     with scope:
         async with kv.lease(TTL_S):
             scope.cancel()

@@ -98,9 +98,9 @@ def test_value_round_trips(value_type: object, value: object) -> None:
 async def test_value_that_would_not_round_trip_is_rejected(
     value_type: Any, value: object, error: type[Exception], message: str
 ) -> None:
-    things = kvstore.connect("127.0.0.1:1", timeout_s=0.01).collection("things", value_type)  # a closed port
+    collection = kvstore.connect("127.0.0.1:1", timeout_s=0.01).collection("things", value_type)  # a closed port
     with pytest.raises(error, match=r'\("things", 7\)') as raised:
-        await things.put(7, value)
+        await collection.put(7, value)
     assert message in str(raised.value)
 
 
@@ -163,7 +163,7 @@ async def test_mismatched_record_names_its_key_without_stopping_iteration(kv: Cl
 async def test_collections_work_in_txn_and_run_transaction(kv: Client) -> None:
     orders, stock, log = kv.collection("orders", Order), kv.collection("stock", int), kv.collection("log", str)
     assert await stock.add("cup", 2) == 2
-    opened = await log.append("opened", prefix="cup")
+    first_entry_key = await log.append("opened", prefix="cup")
 
     async def sell() -> kvstore.TxnResult:
         writes: list[kvstore.Operation] = [stock.add_op("cup", -1, min=0), log.append_op("sold", prefix="cup")]
@@ -186,8 +186,8 @@ async def test_collections_work_in_txn_and_run_transaction(kv: Client) -> None:
     await kv.run_transaction(cancel)
     assert attempts == [[ADA], [Order("grace", 1)]]
     assert await stock.get("cup") == 2
-    later = [(entry.key, entry.value) async for entry in log.scan(prefix="cup", after=opened)]
-    assert later == [(("cup", Position(item.revision)), "sold"), (("cup", Position(kv.revision)), "cancelled")]
+    later_entries = [(entry.key, entry.value) async for entry in log.scan(prefix="cup", after=first_entry_key)]
+    assert later_entries == [(("cup", Position(item.revision)), "sold"), (("cup", Position(kv.revision)), "cancelled")]
 
 
 async def test_every_write_method_applies_ttl(kv: Client) -> None:

@@ -189,14 +189,14 @@ def test_lease_with_ttl_above_maximum_timeout_is_renewed(store: Store) -> None:
 
 
 def test_lease_is_lost_if_outage_outlasts_ttl(store: Store) -> None:
-    lost: list[float] = []
-    lease = store.run(await_lease(Lease(store, 60.0, lambda: lost.append(store.time.now_s)).__aenter__()))
+    loss_times: list[float] = []
+    lease = store.run(await_lease(Lease(store, 60.0, lambda: loss_times.append(store.time.now_s)).__aenter__()))
     store.is_down = True
     store.time.advance(58.0)
     assert not lease.lost
     store.time.advance(30.0)
     assert lease.lost
-    assert len(lost) == 1
+    assert len(loss_times) == 1
 
 
 @pytest.mark.parametrize("before_s", [0.0, 5.0])

@@ -79,10 +79,10 @@ async def test_cross_site_requests_are_rejected(tmp_path: Path) -> None:
         for origin in ("https://example.com", "http://127.0.0.1:8000", "null", ""):
             for path in ("/sign-in", "/sign-out"):
                 assert (await visitor.open(path, {"guest": "yes"}, Origin=origin)).response.status == 403
-        plain = await visitor.open("/sign-in", {"guest": "yes"}, Host="192.0.2.1", Origin="http://192.0.2.1")
-        assert (plain.response.status, b"Use HTTPS" in plain.body) == (403, True)
-        embedded = {"Sec-Fetch-Site": "same-site", "Sec-Fetch-Dest": "image"}
-        assert (await visitor.open("/sizes", None, **embedded)).response.status == 403
+        http_sign_in = await visitor.open("/sign-in", {"guest": "yes"}, Host="192.0.2.1", Origin="http://192.0.2.1")
+        assert (http_sign_in.response.status, b"Use HTTPS" in http_sign_in.body) == (403, True)
+        subresource_headers = {"Sec-Fetch-Site": "same-site", "Sec-Fetch-Dest": "image"}
+        assert (await visitor.open("/sizes", None, **subresource_headers)).response.status == 403
         assert (await visitor.open("/")).is_signed_in
 
 

@@ -21,7 +21,7 @@ class FakeView:
         self.revisions: dict[bytes, int] = {}
         self.current_revision = 0
         self._names: list[bytes] = []
-        self._ids = 0
+        self._last_id = 0
         self.work = Work()
 
     def get(self, key: bytes) -> bytes | None:
@@ -48,8 +48,8 @@ class FakeView:
         del self._names[bisect_left(self._names, key)]
 
     def new_id(self) -> bytes:
-        self._ids += 1
-        return self._ids.to_bytes(12, "big")
+        self._last_id += 1
+        return self._last_id.to_bytes(12, "big")
 
     def spend(self, steps: int, size_bytes: int = 0) -> None:
         assert min(steps, size_bytes) >= 0

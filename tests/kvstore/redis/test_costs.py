@@ -12,7 +12,7 @@ from kvstore.redis.protocol import block_replies
 from kvstore.redis.storage.view import STEP_US
 from tests.kvstore.redis.test_state import Node, block
 
-LARGE = "x" * 1_000_000
+LARGE_VALUE = "x" * 1_000_000
 NUMBERS = " ".join(map(str, range(200)))
 
 
@@ -28,14 +28,16 @@ NUMBERS = " ".join(map(str, range(200)))
 )
 def test_repeated_copies_of_a_large_value_use_bounded_memory(commands: list[str]) -> None:
     node = Node()
-    node.run(block(f"SET string {LARGE}"), block(f"HSET hash field {LARGE}"), block(f"RPUSH list {LARGE}"))
+    node.run(
+        block(f"SET string {LARGE_VALUE}"), block(f"HSET hash field {LARGE_VALUE}"), block(f"RPUSH list {LARGE_VALUE}")
+    )
     tracemalloc.start()
     try:
         node.run(block(*commands))
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert peak_bytes < 20 * len(LARGE)
+    assert peak_bytes < 20 * len(LARGE_VALUE)
     assert node.machine.revision == 3
 
 
@@ -67,5 +69,5 @@ def test_blocks_in_one_read_share_a_budget(monkeypatch: pytest.MonkeyPatch) -> N
 
 def test_oversized_replies_count_towards_the_budget() -> None:
     node = Node()
-    node.run(block(f"SET a {LARGE}"))
+    node.run(block(f"SET a {LARGE_VALUE}"))
     assert node.run(*[block("MGET a a")] * 2) == [block_replies.TOO_LARGE, block_replies.AGAIN]

@@ -10,7 +10,7 @@ from tests.kvstore.redis.test_state import Node, block
 
 SCALE = 40
 # The text in parentheses, or else the whole command, is repeated with # replaced by a counter.
-_SET, _SORTED = "SADD s (m#)", "ZADD z (# m#)"
+_FILL_SET, _FILL_SORTED_SET = "SADD s (m#)", "ZADD z (# m#)"
 
 
 def _block(template: str, count: int) -> Block:
@@ -22,15 +22,15 @@ def _block(template: str, count: int) -> Block:
 @pytest.mark.parametrize(
     ("size", "setup", "command"),
     [
-        *[(120_000, "PING", command) for command in (_SET, "RPUSH l (m#)")],
-        *[(120_000, _SET, command) for command in ("SUNIONSTORE t s", "SDIFFSTORE t s no", "COPY s t")],
+        *[(120_000, "PING", command) for command in (_FILL_SET, "RPUSH l (m#)")],
+        *[(120_000, _FILL_SET, command) for command in ("SUNIONSTORE t s", "SDIFFSTORE t s no", "COPY s t")],
         (80_000, "PING", "HSET h (f# v)"),
         (50_000, "PING", "MSET (k# v)"),
         (80_000, "RPUSH l (#)", "SORT l STORE t"),
-        (50_000, "PING", _SORTED),
-        *[(50_000, _SORTED, command) for command in ("ZUNIONSTORE t 1 z", "ZINTERSTORE t 1 z")],
+        (50_000, "PING", _FILL_SORTED_SET),
+        *[(50_000, _FILL_SORTED_SET, command) for command in ("ZUNIONSTORE t 1 z", "ZINTERSTORE t 1 z")],
         (50_000, "SET k# v EX 9", "DEL (k#)"),
-        (30_000, _SORTED, "ZREM z (m#)"),
+        (30_000, _FILL_SORTED_SET, "ZREM z (m#)"),
         *[
             (50_000, "PING", command)
             for command in ("SET k# v EX 9", "HSET k# f v", "RPUSH l #", "XADD x * f #", "ZADD z # #")

@@ -159,7 +159,7 @@ def test_keys_set_before_the_first_clock_stamp_keep_their_ttl() -> None:
     assert cluster.write("_EXPIRE").answers == (b":1\r\n",)
 
 
-def test_read_does_not_follow_a_clock_jump_before_the_log_does() -> None:
+def test_reads_ignore_a_clock_jump_until_it_is_logged() -> None:
     """A follower may reach different clocks than the leader, and a script would base its TTLs on them."""
     cluster = Cluster(up="ab", b=HOUR_MS, c=HOUR_MS)
     cluster.write("SET k 1")

@@ -48,7 +48,7 @@ class LeaseSuite(ClientSuite):
 
     async def test_lease_expires_without_keep_alives(self, kv: Client, prefix: bytes) -> None:
         loop = asyncio.get_running_loop()
-        started_s = loop.time()
+        started_at = loop.time()
         lease = (await kv.grant_lease(TTL_S)).lease
         await kv.put(prefix + b"a", b"1", lease=lease)
 
@@ -56,7 +56,7 @@ class LeaseSuite(ClientSuite):
             return await kv.get(prefix + b"a") is None
 
         await until(is_gone, TTL_S + EXPIRY_SLACK_S, "the records are gone")
-        assert loop.time() - started_s >= TTL_S / 1.01
+        assert loop.time() - started_at >= TTL_S / 1.01
         async with assert_rejected("lease_not_found"):
             await kv.lease_status(lease)
 
@@ -78,19 +78,19 @@ class LeaseSuite(ClientSuite):
             assert lease.lost
 
     async def test_lease_with_chosen_id_is_granted_and_listed(self, kv: Client) -> None:
-        granted = (await kv.grant_lease(60.0)).lease
-        chosen = granted ^ 1 << 40
-        assert (await kv.grant_lease(60.0, lease=chosen)).lease == chosen
+        generated_id = (await kv.grant_lease(60.0)).lease
+        chosen_id = generated_id ^ 1 << 40
+        assert (await kv.grant_lease(60.0, lease=chosen_id)).lease == chosen_id
         async with assert_rejected("lease_exists"):
-            await kv.grant_lease(60.0, lease=chosen)
-        listed = [lease async for lease in kv.leases()]
-        assert {granted, chosen} <= set(listed)
-        assert listed == sorted(listed)
-        assert (await kv.keep_lease(chosen)).ttl_ms == 60_000
-        for lease in (granted, chosen):
+            await kv.grant_lease(60.0, lease=chosen_id)
+        lease_ids = [lease async for lease in kv.leases()]
+        assert {generated_id, chosen_id} <= set(lease_ids)
+        assert lease_ids == sorted(lease_ids)
+        assert (await kv.keep_lease(chosen_id)).ttl_ms == 60_000
+        for lease in (generated_id, chosen_id):
             await kv.revoke_lease(lease)
         async with assert_rejected("lease_not_found"):
-            await kv.keep_lease(chosen)
+            await kv.keep_lease(chosen_id)
 
     async def test_invalid_lease_arguments_are_rejected(self, kv: Client) -> None:
         for ttl_s in (0.0, 0.999, 1e12, float("nan")):

@@ -84,11 +84,11 @@ class LockSuite(ClientSuite):
         self, kv: Client, kv_factory: KvFactory, prefix: bytes
     ) -> None:
         loop = asyncio.get_running_loop()
-        started_s = loop.time()
-        abandoned = await kv.grant_lease(1.0)
-        await kv.put(b"_lock/" + prefix + b"\x00%016x" % abandoned.lease, b"", lease=abandoned.lease)
+        started_at = loop.time()
+        abandoned_grant = await kv.grant_lease(1.0)
+        await kv.put(b"_lock/" + prefix + b"\x00%016x" % abandoned_grant.lease, b"", lease=abandoned_grant.lease)
         async with asyncio.timeout(PATIENCE_S), kv.lock(prefix):
-            assert loop.time() - started_s > 0.9
+            assert loop.time() - started_at > 0.9
 
     async def test_lock_works_with_more_waiters_than_fit_in_one_response(
         self, kv: Client, kv_factory: KvFactory, prefix: bytes
@@ -233,9 +233,9 @@ class LockSuite(ClientSuite):
             while seen[-1] is not None:
                 await asyncio.sleep(0.01)
         observer.cancel()
-        created = [leader.create_revision for leader in seen if leader is not None]
-        assert created == sorted(set(created))
-        assert created
+        create_revisions = [leader.create_revision for leader in seen if leader is not None]
+        assert create_revisions == sorted(set(create_revisions))
+        assert create_revisions
         assert all(previous is not None or current is not None for previous, current in pairwise(seen))
 
     async def test_observer_sees_each_leadership_change(self, kv: Client, prefix: bytes) -> None:

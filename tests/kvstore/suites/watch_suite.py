@@ -192,14 +192,14 @@ class WatchSuite(ClientSuite):
     async def test_slow_reader_misses_no_events(self, kv: Client, prefix: bytes) -> None:
         value = bytes(64 * 1024)
         count = 3 * WINDOW_BYTES // len(value)
-        async with kv.watch(prefix=prefix) as slow, kv.watch(prefix=prefix) as quick:
+        async with kv.watch(prefix=prefix) as slow_watch, kv.watch(prefix=prefix) as fast_watch:
             for number in range(count):
                 await kv.put(prefix + b"%04d" % number, value)
-            assert len(await take(quick, count)) == count
-            assert len(slow._stream.ready) < count, "the window must limit buffering"
-            keys = [event.key for event in await take(slow, count)]
+            assert len(await take(fast_watch, count)) == count
+            assert len(slow_watch._stream.ready) < count, "the window must limit buffering"
+            keys = [event.key for event in await take(slow_watch, count)]
             await kv.put(prefix + b"on", b"")
-            assert (await take(slow, 1))[0].key == prefix + b"on"
+            assert (await take(slow_watch, 1))[0].key == prefix + b"on"
         assert keys == [prefix + b"%04d" % number for number in range(count)]
 
     async def test_many_watches_of_one_client_see_a_large_event(
@@ -282,16 +282,16 @@ class WatchSuite(ClientSuite):
                 await reader
 
     async def test_watch_resumes_after_disconnect(self, kv: Client, kv_factory: KvFactory, prefix: bytes) -> None:
-        writer, seen = await kv_factory(), 0
+        writer, event_count = await kv_factory(), 0
         async with kv.watch(prefix=prefix) as watch:
             for number in range(200):
                 await writer.put(prefix + b"%d" % number, b"")
                 if number % 20 == 10:
                     drop_connections(kv)
                 if number % 7 == 0:
-                    for event in await take(watch, number + 1 - seen):
-                        assert event.key == prefix + b"%d" % seen
-                        seen += 1
-            assert [event.key for event in await take(watch, 200 - seen)] == [
-                prefix + b"%d" % n for n in range(seen, 200)
+                    for event in await take(watch, number + 1 - event_count):
+                        assert event.key == prefix + b"%d" % event_count
+                        event_count += 1
+            assert [event.key for event in await take(watch, 200 - event_count)] == [
+                prefix + b"%d" % n for n in range(event_count, 200)
             ]

@@ -14,7 +14,7 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 
 QUEUE = unstable.Queue(b"queue/")
-DONE = b"done/"
+DONE_PREFIX = b"done/"
 Handler = Callable[[JobRun], Awaitable[None]]
 
 
@@ -37,7 +37,7 @@ def worker_pool(store: kvstore.Client, count: int = 1, **handlers: Handler) -> A
 
 async def counting_handler(run: JobRun) -> None:
     """Finish the job and increment a counter for its subject."""
-    assert await run.finish(success=[kvstore.Add(DONE + run.job.subject.encode(), 1)])
+    assert await run.finish(success=[kvstore.Add(DONE_PREFIX + run.job.subject.encode(), 1)])
 
 
 async def count_keys(store: kvstore.Client, prefix: bytes) -> int:

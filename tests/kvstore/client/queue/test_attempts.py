@@ -13,7 +13,7 @@ from kvstore import Again, Park, unstable
 from kvstore.client.queue.worker import DeadLetterHook
 from kvstore.unstable import Job, JobLost, JobRun
 from tests.kvstore.client.queue.helpers import (
-    DONE,
+    DONE_PREFIX,
     QUEUE,
     count_keys,
     counting_handler,
@@ -70,7 +70,7 @@ async def test_finished_job_leaves_only_its_writes(store: kvstore.Client) -> Non
         enqueued = await store.txn(success=[QUEUE.put("kind", "order/1 é", {"amount": 7})])
         await wait_until_drained(store)
     assert seen == [("order/1 é", {"amount": 7}, enqueued.revision)]
-    assert [record.key async for record in store.scan(b"\0", b"")] == [DONE + "order/1 é".encode()]
+    assert [record.key async for record in store.scan(b"\0", b"")] == [DONE_PREFIX + "order/1 é".encode()]
 
 
 async def test_failed_job_is_retried(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -110,7 +110,7 @@ async def test_job_is_dead_lettered_on_last_attempt_or_permanent_failure(
         await counting_handler(run)
 
     async def write_out_of_range(run: JobRun) -> None:
-        await run.finish(success=[kvstore.Add(DONE, -1, min=0)])
+        await run.finish(success=[kvstore.Add(DONE_PREFIX, -1, min=0)])
 
     async with worker_pool(store, stubborn=time_out, hopeless=fail_permanently, refused=write_out_of_range):
         kinds = ("stubborn", "hopeless", "refused", "unheard-of")
@@ -128,7 +128,7 @@ async def test_job_is_dead_lettered_on_last_attempt_or_permanent_failure(
         assert await requeue_dead_letter(store, "stubborn", "a")
         assert not await requeue_dead_letter(store, "stubborn", "a")
         await wait_until_drained(store)
-    assert await store.get(DONE + b"a") is not None
+    assert await store.get(DONE_PREFIX + b"a") is not None
 
 
 @pytest.mark.usefixtures("fast_retries")
@@ -160,10 +160,10 @@ async def test_retries_are_jittered_when_dead_lettering_fails(store: kvstore.Cli
     assert set(await asyncio.gather(*map(worker.attempt, runs))) == {(unstable.AttemptOutcome.RETRIED, "hopeless")}
     rescheduled = await list_jobs(store)
     assert {(job.attempt, job.code) for job in rescheduled} == {(21, "hopeless")}
-    due = [job.due_ms for job in rescheduled]
-    assert before + 225_000 <= min(due) <= max(due) <= QUEUE.clock_ms() + 300_000
+    due_times_ms = [job.due_ms for job in rescheduled]
+    assert before + 225_000 <= min(due_times_ms) <= max(due_times_ms) <= QUEUE.clock_ms() + 300_000
     # Twenty draws from a 75 s range all fall within 10 s with a probability below 1e-15.
-    assert max(due) - min(due) > 10_000
+    assert max(due_times_ms) - min(due_times_ms) > 10_000
 
 
 def test_backoff_is_capped_at_five_minutes_with_25_percent_jitter() -> None:
@@ -184,7 +184,7 @@ async def test_unreadable_jobs_are_dead_lettered_and_requeued_unchanged(store: k
     await store.txn(success=[*map(kvstore.Put, keys, values), QUEUE.put("kind", "good")])
     async with worker_pool(store, kind=counting_handler):
         await wait_until_drained(store)
-    assert await count_keys(store, DONE) == 1
+    assert await count_keys(store, DONE_PREFIX) == 1
     assert [letter.code for letter in await list_dead_letters(store)] == ["unreadable"] * len(values)
     for number, (key, value) in enumerate(zip(keys, values, strict=True)):
         assert await requeue_dead_letter(store, "kind", str(number))
@@ -195,16 +195,16 @@ async def test_unreadable_jobs_are_dead_lettered_and_requeued_unchanged(store: k
 async def test_malformed_records_do_not_stop_worker(store: kvstore.Client) -> None:
     await store.put(QUEUE.key("kind", "large", 1), b"[" * (900 * 1024))  # its dead letter exceeds the size limit
     await store.put(QUEUE.key("kind", "small", 1), b"nonsense")
-    foreign = [prefix + key for prefix in QUEUE.partition_prefixes for key in (b"0000000000000001", b"0/kind/a")]
-    await store.txn(success=[kvstore.Put(key, b"") for key in foreign])
+    malformed_keys = [prefix + key for prefix in QUEUE.partition_prefixes for key in (b"0000000000000001", b"0/kind/a")]
+    await store.txn(success=[kvstore.Put(key, b"") for key in malformed_keys])
     async with run_workers(
         unstable.Worker(
             store, QUEUE, {"kind": counting_handler}, on_dead_letter=failing_dead_letter_hook("refused", [])
         )
     ):
         await store.txn(success=[QUEUE.put("kind", "good")])
-        await wait_for_key_count(store, QUEUE.jobs_prefix, len(foreign) + 1)
-    assert await count_keys(store, DONE) == 1
+        await wait_for_key_count(store, QUEUE.jobs_prefix, len(malformed_keys) + 1)
+    assert await count_keys(store, DONE_PREFIX) == 1
     assert [letter.job.subject for letter in await list_dead_letters(store)] == ["small"]
 
 
@@ -239,17 +239,17 @@ async def test_lost_job_writes_nothing(
     run = await start_job(store, Job("kind", "a", 1, 1))
     changed = await store.txn(success=[change])
     with pytest.raises(JobLost):
-        await run.finish(compare, [kvstore.Add(DONE, 1)])
+        await run.finish(compare, [kvstore.Add(DONE_PREFIX, 1)])
     with pytest.raises(JobLost):
         await unstable.Worker(store, QUEUE, {"kind": fail_permanently}).attempt(run)
-    assert (await store.range(DONE)).revision == changed.revision
+    assert (await store.range(DONE_PREFIX)).revision == changed.revision
 
 
 async def test_finish_with_failed_compare_keeps_job(store: kvstore.Client) -> None:
     run = await start_job(store, Job("kind", "a", 1, 1))
     await store.put(QUEUE.parked_key("kind", "a"), b"")
-    assert not await run.finish([kvstore.unchanged(b"mark", 1)], [kvstore.Add(DONE, 1)])
-    assert await count_keys(store, DONE) == 0
+    assert not await run.finish([kvstore.unchanged(b"mark", 1)], [kvstore.Add(DONE_PREFIX, 1)])
+    assert await count_keys(store, DONE_PREFIX) == 0
     assert await run.finish(success=[QUEUE.cancel("kind", "a", 1)])
     assert await count_keys(store, b"queue/") == 0
 

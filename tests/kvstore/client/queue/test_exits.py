@@ -15,7 +15,7 @@ import kvstore
 from kvstore import Park
 from kvstore.unstable import JobRun, Worker
 from tests.kvstore.client.queue.helpers import (
-    DONE,
+    DONE_PREFIX,
     QUEUE,
     count_keys,
     counting_handler,
@@ -65,7 +65,7 @@ async def test_base_exception_counts_as_failed_attempt(
         await store.txn(success=[QUEUE.put("bad", "a"), QUEUE.put("good", "b")])
         await wait_until_drained(store)
     assert [(letter.code, letter.job.attempt) for letter in await list_dead_letters(store)] == [("internal", 1)]
-    assert await count_keys(store, DONE) == 1
+    assert await count_keys(store, DONE_PREFIX) == 1
 
 
 @each_error
@@ -87,7 +87,7 @@ async def test_worker_survives_handler_error_during_cancellation(store: kvstore.
         [member] = (await store.range(prefix=QUEUE.workers_prefix + b"member/")).records
         await store.revoke_lease(member.lease)
         await wait_until_drained(store)
-    assert await count_keys(store, DONE) == 1
+    assert await count_keys(store, DONE_PREFIX) == 1
 
 
 async def cancel_own_task(run: JobRun) -> None:

@@ -43,8 +43,8 @@ async def test_queue_prefixes_never_nest(store: kvstore.Client) -> None:
 async def test_legacy_jobs_run_once_and_other_records_are_kept(store: kvstore.Client) -> None:
     old, new, plain = store.queue(LEGACY_PREFIX, int), store.queue("mails", int), unstable.Queue(LEGACY_PREFIX)
     await store.txn(success=[*map(old.put_op, range(300)), old.put_op(-1, delay_s=3600)])
-    dead = unstable.Job("job", "f" * 32, 1, 1, value=msgspec.Raw(b"-2"))
-    await store.put(plain.parked_key("job", dead.subject), encode(unstable.ParkedJob(dead, "internal", "", 1)))
+    dead_job = unstable.Job("job", "f" * 32, 1, 1, value=msgspec.Raw(b"-2"))
+    await store.put(plain.parked_key("job", dead_job.subject), encode(unstable.ParkedJob(dead_job, "internal", "", 1)))
     await store.put(LEGACY_PREFIX + b"begun/job/" + b"0" * 32, b"7")
     others = [plain.put("job", "of a plain queue"), kvstore.Put(("mails", "job/"), "1"), kvstore.Put(("mails", 1), "1")]
     await store.txn(success=others)
@@ -53,7 +53,7 @@ async def test_legacy_jobs_run_once_and_other_records_are_kept(store: kvstore.Cl
         await wait_for_counts(new, 0, 1, 1)
     assert {record.value async for record in store.scan(prefix="sent/")} == {b"1"}
     assert {record.key async for record in store.scan(prefix=LEGACY_PREFIX)} == {put.key for put in others}
-    assert await new.retry(dead.subject)
+    assert await new.retry(dead_job.subject)
 
 
 async def test_access_error_names_missing_queue_permission(store: EmbeddedClient) -> None:
@@ -67,10 +67,12 @@ async def test_access_error_names_missing_queue_permission(store: EmbeddedClient
         for call in (lambda: queue.put(2), queue.counts, lambda: queue.work(mark_sent)):
             with pytest.raises(kvstore.Refused, match="--read-write '_queue/mails/'"):
                 await call()
-        for done, prefixes in enumerate(([LEGACY_PREFIX, b"_queue/mails/", b"sent/"], [b"_queue/mails/", b"sent/"]), 1):
+        for expected_count, prefixes in enumerate(
+            ([LEGACY_PREFIX, b"_queue/mails/", b"sent/"], [b"_queue/mails/", b"sent/"]), 1
+        ):
             await store.access_change("mailer", read=prefixes, write=prefixes)
             async with run_typed_worker(queue, mark_sent):
-                await wait_for_key_count(store, b"sent/", done)
+                await wait_for_key_count(store, b"sent/", expected_count)
             await queue.put(2)
 
 

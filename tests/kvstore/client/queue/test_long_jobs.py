@@ -22,7 +22,7 @@ from kvstore import SyncTransaction, Transaction, TypedJob, unstable
 from kvstore.client.transactions.intents import RetryState
 from kvstore.unstable import JobRun, Worker
 from tests.kvstore.client.queue.helpers import (
-    DONE,
+    DONE_PREFIX,
     QUEUE,
     count_keys,
     counting_handler,
@@ -34,10 +34,10 @@ from tests.kvstore.client.queue.helpers import (
     worker_pool,
 )
 from tests.kvstore.client.queue.test_typed import run_typed_worker, wait_for_counts
-from tests.kvstore.client.queue.test_workers import OWNERS, GatedHandler, put, record_requests, wait_for_shares
+from tests.kvstore.client.queue.test_workers import OWNERS_PREFIX, GatedHandler, put, record_requests, wait_for_shares
 from tests.support.patience import PATIENCE_S
 
-MEMBERS = QUEUE.workers_prefix + b"member/"
+MEMBERS_PREFIX = QUEUE.workers_prefix + b"member/"
 
 
 @pytest.fixture(autouse=True)
@@ -75,48 +75,48 @@ async def cancel_and_wait(task: asyncio.Task[None]) -> None:
 
 
 async def test_long_job_keeps_partition_without_blocking_other_jobs(store: kvstore.Client) -> None:
-    gated = GatedHandler()
-    async with worker_pool(store, long=gated, short=counting_handler):
+    gated_handler = GatedHandler()
+    async with worker_pool(store, long=gated_handler, short=counting_handler):
         await put(store, "long", range(100))
-        await wait_until(lambda: len(gated.started) == 100, "all jobs have started")
-        async with worker_pool(store, long=gated, short=counting_handler):
-            await wait_for_key_count(store, MEMBERS, 2)
-            for done in (100, 200):
-                await put(store, "short", range(done, done + 100))
-                await wait_for_key_count(store, DONE, done)
-            assert len(gated.started) == 100
-            gated.release.set()
+        await wait_until(lambda: len(gated_handler.started) == 100, "all jobs have started")
+        async with worker_pool(store, long=gated_handler, short=counting_handler):
+            await wait_for_key_count(store, MEMBERS_PREFIX, 2)
+            for expected_count in (100, 200):
+                await put(store, "short", range(expected_count, expected_count + 100))
+                await wait_for_key_count(store, DONE_PREFIX, expected_count)
+            assert len(gated_handler.started) == 100
+            gated_handler.release.set()
             await wait_for_shares(store, 8, 8)
             await wait_until_drained(store)
-    assert len(gated.started) == 100
+    assert len(gated_handler.started) == 100
 
 
 async def test_idle_partitions_are_handed_over_first(store: kvstore.Client) -> None:
-    gated = GatedHandler()
-    async with worker_pool(store, kind=gated):
+    gated_handler = GatedHandler()
+    async with worker_pool(store, kind=gated_handler):
         await put(store, "kind", range(8))
-        await wait_until(lambda: len(gated.started) == 8, "all jobs have started")
-        async with worker_pool(store, kind=gated):
+        await wait_until(lambda: len(gated_handler.started) == 8, "all jobs have started")
+        async with worker_pool(store, kind=gated_handler):
             await wait_for_shares(store, 8, 8)
-            gated.release.set()
+            gated_handler.release.set()
             await wait_until_drained(store)
-    assert len(gated.started) == 8
+    assert len(gated_handler.started) == 8
 
 
 # --- shutdown ---------------------------------------------------------------------------------------------------------
 
 
 async def test_stopping_worker_releases_idle_partitions_and_finishes_jobs(store: kvstore.Client) -> None:
-    gated = GatedHandler()
-    first = asyncio.create_task(Worker(store, QUEUE, {"kind": gated}, stop_s=PATIENCE_S).run())
+    gated_handler = GatedHandler()
+    first = asyncio.create_task(Worker(store, QUEUE, {"kind": gated_handler}, stop_s=PATIENCE_S).run())
     await put(store, "kind", "a")
-    await wait_until(lambda: gated.started, "the job has started")
+    await wait_until(lambda: gated_handler.started, "the job has started")
     first.cancel()
-    async with worker_pool(store, kind=gated):
+    async with worker_pool(store, kind=gated_handler):
         await wait_for_shares(store, 1, 15)
-        gated.release.set()
+        gated_handler.release.set()
         await asyncio.wait([first])
-        assert (first.cancelled(), gated.started, await count_keys(store, DONE)) == (True, ["a"], 1)
+        assert (first.cancelled(), gated_handler.started, await count_keys(store, DONE_PREFIX)) == (True, ["a"], 1)
 
 
 @pytest.mark.parametrize("stop_s", [0.0, PATIENCE_S])
@@ -261,35 +261,35 @@ async def test_only_job_that_crashes_worker_is_dead_lettered(
     assert [(letter.job.subject, letter.code) for letter in await list_dead_letters(store)] == [
         (subject, "interrupted") for subject in poison_subjects
     ]
-    assert [record.value async for record in store.scan(prefix=DONE)] == [b"1"] * good_jobs
+    assert [record.value async for record in store.scan(prefix=DONE_PREFIX)] == [b"1"] * good_jobs
     assert workers > 1 or supervisor.crashes <= poison_jobs * (attempts_max + 2 + (good_jobs > 32))
 
 
 async def test_suspect_runs_alone_and_shutdown_does_not_count_as_crash(store: kvstore.Client) -> None:
-    started: list[int] = []
+    started_jobs: list[int] = []
 
     async def hang(txn: Transaction, job: TypedJob[int]) -> None:
-        started.append(job.value)
+        started_jobs.append(job.value)
         await asyncio.Event().wait()
 
     async def assert_runs_alone(txn: Transaction, job: TypedJob[int]) -> None:
-        started.append(job.value)
+        started_jobs.append(job.value)
         await txn.get("something")
-        assert started == [job.value]
-        started.clear()
+        assert started_jobs == [job.value]
+        started_jobs.clear()
 
     client: Any = FailingClient(store)
     queue = store.queue("jobs", int, attempts_max=1)
     await store.txn(success=[queue.put_op(number) for number in range(11)])
     async with run_typed_worker(kvstore.TypedQueue(client, queue._layout), hang):
-        await wait_until(lambda: len(started) == 11, "all jobs have started")
+        await wait_until(lambda: len(started_jobs) == 11, "all jobs have started")
         client.failing = ("txn", "put")
     for _ in range(2):
-        started.clear()
+        started_jobs.clear()
         async with run_typed_worker(queue, hang):
-            await wait_until(lambda: started, "a suspect has started")
-        assert len(started) == 1
-    started.clear()
+            await wait_until(lambda: started_jobs, "a suspect has started")
+        assert len(started_jobs) == 1
+    started_jobs.clear()
     async with run_typed_worker(queue, assert_runs_alone):
         await wait_for_counts(queue, 0, 0, 0)
     assert await count_keys(store, b"_queue/") == 0
@@ -300,26 +300,29 @@ async def put_suspect(store: kvstore.Client, queue: unstable.Queue) -> None:
 
 
 async def test_suspect_is_isolated_from_other_queues_in_process(store: kvstore.Client) -> None:
-    other, gated, events = unstable.Queue(b"other/", partitions=1), GatedHandler(), list[str]()
+    other, gated_handler, events = unstable.Queue(b"other/", partitions=1), GatedHandler(), list[str]()
 
-    async def suspect(run: JobRun) -> None:
-        events.append(f"begins after {await count_keys(store, DONE)}")
+    async def suspect_handler(run: JobRun) -> None:
+        events.append(f"begins after {await count_keys(store, DONE_PREFIX)}")
         await put(store, "short", "b")
         await wait_until(lambda: worker.oldest_due_ms or "short" in events, "the other worker has seen its job")
         events.append("ends")
         await run.finish()
 
-    async def short(run: JobRun) -> None:
+    async def short_handler(run: JobRun) -> None:
         events.append("short")
         await run.finish()
 
-    worker, second = Worker(store, QUEUE, {"long": gated, "short": short}), Worker(store, other, {"suspect": suspect})
+    worker, second = (
+        Worker(store, QUEUE, {"long": gated_handler, "short": short_handler}),
+        Worker(store, other, {"suspect": suspect_handler}),
+    )
     async with run_workers(worker, second):
         await put(store, "long", "a")
-        await wait_until(lambda: gated.started and second.is_working, "the long job has started")
+        await wait_until(lambda: gated_handler.started and second.is_working, "the long job has started")
         await put_suspect(store, other)
         await wait_until(lambda: second.oldest_due_ms is not None, "the suspect is due")
-        gated.release.set()
+        gated_handler.release.set()
         await wait_until(lambda: len(events) == 3, "all jobs have run")
     assert events == ["begins after 1", "ends", "short"]
 
@@ -330,24 +333,24 @@ async def test_overlapping_long_jobs_do_not_starve_suspect(
     monkeypatch.setattr("kvstore.client.queue.suspects.Gate.is_long", lambda *_: True)
     started: list[JobRun] = []
 
-    async def long(run: JobRun) -> None:
+    async def long_handler(run: JobRun) -> None:
         started.append(run)
         await put(store, "long", [len(started)])
         await asyncio.sleep(0.1)  # overlap with the next job
         await run.finish()
 
-    async with worker_pool(store, long=long, suspect=counting_handler):
+    async with worker_pool(store, long=long_handler, suspect=counting_handler):
         await put(store, "long", [0])
         await wait_until(lambda: started, "a long job has started")
         await put_suspect(store, QUEUE)
-        await wait_for_key_count(store, DONE, 1)
+        await wait_for_key_count(store, DONE_PREFIX, 1)
 
 
 async def test_backlog_costs_one_transaction_per_job_after_restart(store: kvstore.Client) -> None:
     await put(store, "kind", range(100))
-    gated = GatedHandler()
-    async with worker_pool(store, kind=gated):
-        await wait_until(lambda: len(gated.started) == 100, "all jobs have started")
+    gated_handler = GatedHandler()
+    async with worker_pool(store, kind=gated_handler):
+        await wait_until(lambda: len(gated_handler.started) == 100, "all jobs have started")
     requests = record_requests(store)
     async with worker_pool(store, kind=counting_handler):
         await wait_until_drained(store)
@@ -421,10 +424,14 @@ async def test_unhealthy_worker_releases_partitions_until_it_recovers(
 
     worker = Worker(client, unstable.Queue(QUEUE.prefix, clock_ms=fast_clock_ms), {"kind": counting_handler})
     async with worker_pool(store, kind=counting_handler):
-        await wait_for_key_count(store, OWNERS, 16)
+        await wait_for_key_count(store, OWNERS_PREFIX, 16)
         client.failing = () if code == "access_denied" else failing
         async with run_workers(worker):
-            await (wait_for_shares(store, 8, 8) if code == "access_denied" else wait_for_key_count(store, MEMBERS, 2))
+            await (
+                wait_for_shares(store, 8, 8)
+                if code == "access_denied"
+                else wait_for_key_count(store, MEMBERS_PREFIX, 2)
+            )
             client.failing = failing
             await put(store, "kind", range(50))
             await wait_until_drained(store)

@@ -101,7 +101,7 @@ async def test_handler_writes_nothing_after_losing_job_or_partition(store: kvsto
 async def test_dead_letters_are_listed_retried_and_dropped(store: kvstore.Client) -> None:
     bills = store.queue("bills", Bill, attempts_max=2, pause_min_s=0)
     largest = Bill(Decimal(1), b"x" * ((VALUE_BYTES_MAX - 17 * 1024) * 3 // 4))
-    failing, mistyped = await bills.put(largest), await store.queue("bills", str).put("a bill")
+    failing_id, mistyped_id = await bills.put(largest), await store.queue("bills", str).put("a bill")
     attempts, is_fixed = [], False
 
     async def handler(txn: Transaction, job: TypedJob[Bill]) -> None:
@@ -113,15 +113,15 @@ async def test_dead_letters_are_listed_retried_and_dropped(store: kvstore.Client
     async with run_typed_worker(bills, handler):
         await wait_for_counts(bills, 0, 0, 2)
         letters = {letter.id: letter async for letter in bills.dead_letters()}
-        assert letters[failing].value == largest
-        assert letters[failing].detail.startswith("2 attempts failed: OSError('no paper")
-        assert (letters[mistyped].code, letters[mistyped].value) == ("record_mismatch", None)
-        assert letters[mistyped].json == b'"a bill"'
+        assert letters[failing_id].value == largest
+        assert letters[failing_id].detail.startswith("2 attempts failed: OSError('no paper")
+        assert (letters[mistyped_id].code, letters[mistyped_id].value) == ("record_mismatch", None)
+        assert letters[mistyped_id].json == b'"a bill"'
         is_fixed = True
-        assert [await bills.retry(failing), await bills.drop(mistyped)] == [True, True]
-        assert [await bills.retry(mistyped), await bills.drop(failing)] == [False, False]
+        assert [await bills.retry(failing_id), await bills.drop(mistyped_id)] == [True, True]
+        assert [await bills.retry(mistyped_id), await bills.drop(failing_id)] == [False, False]
         await wait_for_counts(bills, 0, 0, 0)
-    assert attempts == [(failing, 0), (failing, 1), (failing, 0)]
+    assert attempts == [(failing_id, 0), (failing_id, 1), (failing_id, 0)]
     assert await get_text(store, "effects") == "1"
 
 

@@ -16,7 +16,7 @@ import kvstore
 from kvstore import unstable
 from kvstore.unstable import Job, JobRun, Worker
 from tests.kvstore.client.queue.helpers import (
-    DONE,
+    DONE_PREFIX,
     QUEUE,
     count_keys,
     counting_handler,
@@ -29,7 +29,7 @@ from tests.kvstore.client.queue.helpers import (
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 
-OWNERS = QUEUE.workers_prefix + b"owner/"
+OWNERS_PREFIX = QUEUE.workers_prefix + b"owner/"
 
 
 class GatedHandler:
@@ -53,7 +53,9 @@ async def put(store: kvstore.Client, kind: str, subjects: Iterable[object], **op
 
 async def wait_for_shares(store: kvstore.Client, *shares: int) -> None:
     async def condition() -> bool:
-        return sorted(Counter([record.lease async for record in store.scan(prefix=OWNERS)]).values()) == sorted(shares)
+        return sorted(Counter([record.lease async for record in store.scan(prefix=OWNERS_PREFIX)]).values()) == sorted(
+            shares
+        )
 
     await until(condition, PATIENCE_S, f"workers own {shares} partitions", poll_s=0.005)
 
@@ -84,16 +86,16 @@ async def test_job_costs_one_transaction_and_no_read_despite_clock_skew(
         await put(store, "kind", range(100), due_ms=ahead_ms + 3_600_000)
         await store.txn(success=[QUEUE.write(Job("kind", str(n), ahead_ms, ahead_ms)) for n in range(50)])
         await put(store, "kind", range(50, 100), due_ms=1)
-        await wait_for_key_count(store, DONE, 100)
+        await wait_for_key_count(store, DONE_PREFIX, 100)
         assert not job_reads(requests)
         assert sum(isinstance(request, kvstore.Txn) for request in requests) == 3 + 100
 
 
 async def test_delayed_job_runs_when_due_unless_cancelled(store: kvstore.Client) -> None:
-    done: list[tuple[str, int]] = []
+    finished_jobs: list[tuple[str, int]] = []
 
     async def handler(run: JobRun) -> None:
-        done.append((run.job.subject, now_ms))
+        finished_jobs.append((run.job.subject, now_ms))
         await counting_handler(run)
 
     now_ms = 1000
@@ -101,37 +103,37 @@ async def test_delayed_job_runs_when_due_unless_cancelled(store: kvstore.Client)
     await store.txn(success=[queue.put("kind", subject, due_ms=1020) for subject in ("never", "second")])
     async with run_workers(Worker(store, queue, {"kind": handler})):
         await store.txn(success=[queue.put("kind", "first"), queue.put("kind", "third", due_ms=100_000)])
-        await wait_for_key_count(store, DONE, 1)
+        await wait_for_key_count(store, DONE_PREFIX, 1)
         await store.txn(success=[queue.cancel("kind", "never", 1020)])
         now_ms = 99_990
-        await wait_for_key_count(store, DONE, 2)
+        await wait_for_key_count(store, DONE_PREFIX, 2)
         now_ms = 100_100
         await wait_until_drained(store)
-    assert done == [("first", 1000), ("second", 99_990), ("third", 100_100)]
+    assert finished_jobs == [("first", 1000), ("second", 99_990), ("third", 100_100)]
 
 
 async def test_worker_runs_over_a_thousand_jobs_concurrently(store: kvstore.Client) -> None:
-    gated = GatedHandler()
+    gated_handler = GatedHandler()
     await put(store, "kind", range(1400))
-    async with worker_pool(store, kind=gated):
-        await wait_until(lambda: len(gated.started) > 1024, "the jobs have started")
-    assert len(gated.started) <= 1280
+    async with worker_pool(store, kind=gated_handler):
+        await wait_until(lambda: len(gated_handler.started) > 1024, "the jobs have started")
+    assert len(gated_handler.started) <= 1280
 
 
 async def test_backlog_is_read_incrementally_without_blocking_other_kinds(store: kvstore.Client) -> None:
-    gated, queue = GatedHandler(), unstable.Queue(b"queue/", partitions=1, clock_ms=lambda: 1000)
+    gated_handler, queue = GatedHandler(), unstable.Queue(b"queue/", partitions=1, clock_ms=lambda: 1000)
     await store.txn(success=[queue.put("slow", f"{number:03d}", once=True) for number in range(100)])
     await store.txn(success=[queue.put("quick", "behind the backlog")])
     requests = record_requests(store)
-    async with run_workers(Worker(store, queue, {"slow": gated, "quick": counting_handler}, at_once=16)):
-        await wait_for_key_count(store, DONE, 1)
+    async with run_workers(Worker(store, queue, {"slow": gated_handler, "quick": counting_handler}, at_once=16)):
+        await wait_for_key_count(store, DONE_PREFIX, 1)
         await store.txn(success=[queue.put("slow", "new"), queue.put("quick", "from the watch")])
-        await wait_for_key_count(store, DONE, 2)
-        assert len(gated.started) == 16
+        await wait_for_key_count(store, DONE_PREFIX, 2)
+        assert len(gated_handler.started) == 16
         requests.clear()
-        gated.release.set()
-        await wait_for_key_count(store, DONE, 103)
-    assert gated.started == [*(f"{number:03d}" for number in range(100)), "new"]
+        gated_handler.release.set()
+        await wait_for_key_count(store, DONE_PREFIX, 103)
+    assert gated_handler.started == [*(f"{number:03d}" for number in range(100)), "new"]
     starts = [read.start for read in job_reads(requests)]
     assert starts == sorted(starts)
     assert starts[0] == queue.key("slow", "016", 0)
@@ -153,31 +155,31 @@ async def test_jobs_with_same_name_run_sequentially_unless_cancelled(store: kvst
 
 
 async def test_job_rewritten_while_running_runs_again(store: kvstore.Client) -> None:
-    gated = GatedHandler()
-    async with worker_pool(store, kind=gated):
+    gated_handler = GatedHandler()
+    async with worker_pool(store, kind=gated_handler):
         await put(store, "kind", "a", once=True)
-        await wait_until(lambda: gated.started, "the job has started")
+        await wait_until(lambda: gated_handler.started, "the job has started")
         await put(store, "kind", "a", once=True)
-        gated.release.set()
+        gated_handler.release.set()
         await wait_until_drained(store)
-    assert gated.started == ["a", "a"]
-    assert [record.value async for record in store.scan(prefix=DONE)] == [b"1"]
+    assert gated_handler.started == ["a", "a"]
+    assert [record.value async for record in store.scan(prefix=DONE_PREFIX)] == [b"1"]
 
 
 async def test_partitions_are_rebalanced_after_running_jobs_finish(store: kvstore.Client) -> None:
-    gated = GatedHandler()
-    async with worker_pool(store, kind=gated):
+    gated_handler = GatedHandler()
+    async with worker_pool(store, kind=gated_handler):
         await put(store, "kind", range(100))
-        await wait_until(lambda: len(gated.started) == 100, "all jobs have started")
-        async with worker_pool(store, 2, kind=gated):
+        await wait_until(lambda: len(gated_handler.started) == 100, "all jobs have started")
+        async with worker_pool(store, 2, kind=gated_handler):
             await wait_for_key_count(store, QUEUE.workers_prefix + b"member/", 3)
             await put(store, "kind", range(100, 200))
             await wait_for_shares(store, 16)
-            gated.release.set()
+            gated_handler.release.set()
             await wait_for_shares(store, 6, 5, 5)
             await wait_until_drained(store)
         await wait_for_shares(store, 16)
-    assert sorted(map(int, gated.started)) == list(range(200))
+    assert sorted(map(int, gated_handler.started)) == list(range(200))
 
 
 async def test_worker_is_fenced_and_rejoins_after_losing_lease(store: kvstore.Client) -> None:
@@ -190,7 +192,7 @@ async def test_worker_is_fenced_and_rejoins_after_losing_lease(store: kvstore.Cl
     async with worker_pool(store, kind=hang):
         await put(store, "kind", "a")
         await wait_until(lambda: runs, "the job has started")
-        [lease] = {record.lease async for record in store.scan(prefix=OWNERS)}
+        [lease] = {record.lease async for record in store.scan(prefix=OWNERS_PREFIX)}
         await store.revoke_lease(lease)
         await wait_until(lambda: len(runs) == 2, "the job has started again")
         with pytest.raises(unstable.JobLost):
@@ -227,7 +229,7 @@ async def test_worker_rejoins_if_handler_fails_during_cancellation(
     async with worker_pool(store, kind=hang_once):
         await put(store, "kind", "a")
         await wait_until(lambda: runs, "the job has started")
-        [lease] = {record.lease async for record in store.scan(prefix=OWNERS)}
+        [lease] = {record.lease async for record in store.scan(prefix=OWNERS_PREFIX)}
         await store.revoke_lease(lease)
         await wait_until_drained(store)
     assert len(runs) == 2
@@ -244,7 +246,7 @@ async def test_worker_limits_operations_in_flight(store: kvstore.Client, monkeyp
     async with worker_pool(store, kind=capture_run):
         await put(store, "kind", range(20))
         await wait_until(lambda: len(runs) == 20, "all jobs have started")
-        adds = [kvstore.Add(DONE + b"%d" % number, 1) for number in range(50)]
+        adds = [kvstore.Add(DONE_PREFIX + b"%d" % number, 1) for number in range(50)]
         requests = record_requests(store)
         finish_tasks = [asyncio.create_task(run.finish(success=adds)) for run in runs]
         await asyncio.sleep(0)
@@ -257,7 +259,7 @@ async def test_worker_limits_operations_in_flight(store: kvstore.Client, monkeyp
 async def test_jobs_written_while_watch_is_down_are_found(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    gated, watch, watches, is_unavailable = GatedHandler(), type(store).watch, list[kvstore.Watch](), False
+    gated_handler, watch, watches, is_unavailable = GatedHandler(), type(store).watch, list[kvstore.Watch](), False
 
     def flaky_watch(client: kvstore.Client, **options: Any) -> kvstore.Watch:
         if is_unavailable:
@@ -266,18 +268,18 @@ async def test_jobs_written_while_watch_is_down_are_found(
         return watches[-1]
 
     monkeypatch.setattr(type(store), "watch", flaky_watch)
-    async with worker_pool(store, kind=gated):
+    async with worker_pool(store, kind=gated_handler):
         await put(store, "kind", range(50))
-        await wait_until(lambda: len(gated.started) == 50, "the first jobs have started")
+        await wait_until(lambda: len(gated_handler.started) == 50, "the first jobs have started")
         is_unavailable = True
         for open_watch in watches:
             open_watch._stream.close(kvstore.Unavailable("no node serves this watch", code="timeout"))
         await put(store, "kind", range(50, 100), due_ms=1)
         is_unavailable = False
-        await wait_until(lambda: len(gated.started) >= 100, "all jobs have started")
-        gated.release.set()
+        await wait_until(lambda: len(gated_handler.started) >= 100, "all jobs have started")
+        gated_handler.release.set()
         await wait_until_drained(store)
-    assert sorted(map(int, gated.started)) == list(range(100))
+    assert sorted(map(int, gated_handler.started)) == list(range(100))
 
 
 class FlakyClient:
@@ -337,7 +339,7 @@ async def test_effects_apply_once_despite_rebalancing_and_network_faults(store: 
             await store.txn(success=puts)
             await wait_until(lambda: len(attempts) >= 5 * number, "the workers keep up")  # noqa: B023
         await wait_until_drained(store)
-    assert [record.value async for record in store.scan(prefix=DONE)] == [b"1"] * 300
+    assert [record.value async for record in store.scan(prefix=DONE_PREFIX)] == [b"1"] * 300
     assert lossy or set(attempts.values()) == {1}
 
 
@@ -357,22 +359,22 @@ async def test_page_returns_jobs_in_due_order(store: kvstore.Client) -> None:
 async def test_worker_reports_lag_since_it_became_unable_to_read_jobs(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, call: str
 ) -> None:
-    now_ms, failures, real = 1000, 0, getattr(store, call)
+    now_ms, failures, real_call = 1000, 0, getattr(store, call)
     queue = unstable.Queue(b"queue/", partitions=1, clock_ms=lambda: now_ms)
 
-    def failing(*arguments: Any, **options: Any) -> Any:
+    def failing_call(*arguments: Any, **options: Any) -> Any:
         nonlocal failures
         if options.get("prefix") == queue.workers_prefix:
-            return real(*arguments, **options)
+            return real_call(*arguments, **options)
         failures += 1
         raise kvstore.Unavailable("no node serves it")
 
-    monkeypatch.setattr(store, call, failing)
+    monkeypatch.setattr(store, call, failing_call)
     worker = Worker(store, queue, {"kind": counting_handler})
     async with run_workers(worker):
         await wait_until(lambda: failures and (worker.is_working or call == "lease"), "a failure")
         now_ms, before = 9000, failures
         await wait_until(lambda: failures > before, "another failure")
         assert worker.oldest_due_ms == 1000
-        monkeypatch.setattr(store, call, real)
+        monkeypatch.setattr(store, call, real_call)
         await wait_until(lambda: worker.oldest_due_ms is None, "no lag")

@@ -32,17 +32,17 @@ class _Loop:
 
     def advance(self, to: float) -> None:
         while True:
-            live = [timer for timer in self.timers if not timer.cancelled and timer.when <= to]
-            if not live:
+            due_timers = [timer for timer in self.timers if not timer.cancelled and timer.when <= to]
+            if not due_timers:
                 break
-            first = min(live, key=lambda timer: timer.when)
+            first = min(due_timers, key=lambda timer: timer.when)
             self.timers.remove(first)
             self.now = max(self.now, first.when)
             first.callback()
         self.now = to
 
     @property
-    def armed(self) -> int:
+    def active_timer_count(self) -> int:
         return sum(not timer.cancelled for timer in self.timers)
 
 
@@ -81,16 +81,16 @@ def test_deadline_fires_once_never_early_and_at_most_one_slot_late() -> None:
         else:
             assert item.expired_at is not None
             assert 0 <= item.expired_at - item.deadline <= 1 / SLOTS_PER_S + 1e-9
-    assert loop.armed == 0
+    assert loop.active_timer_count == 0
 
 
 def test_deadlines_share_one_timer() -> None:
     loop, deadlines = create_deadlines()
     for delay in (5.0, 1.0, 3.0, 0.5, 0.7):
         deadlines.add(_Item(loop, loop.now + delay))
-        assert loop.armed == 1
+        assert loop.active_timer_count == 1
     loop.advance(loop.now + 0.6)
-    assert loop.armed == 1
+    assert loop.active_timer_count == 1
 
 
 def test_expiry_callback_can_add_deadline() -> None:
@@ -104,7 +104,7 @@ def test_expiry_callback_can_add_deadline() -> None:
     loop.advance(loop.now + 1)
     assert second.expired_at is not None
     assert last.expired_at is None
-    assert loop.armed == 1
+    assert loop.active_timer_count == 1
 
 
 def test_empty_slots_do_not_wake_the_loop() -> None:
@@ -115,7 +115,7 @@ def test_empty_slots_do_not_wake_the_loop() -> None:
     for item in items[1:]:
         deadlines.remove(item)
     loop.advance(loop.now + 0.15)
-    assert loop.armed == 0
+    assert loop.active_timer_count == 0
     deadlines.remove(items[0])  # removing an expired item is a no-op
 
 
@@ -126,4 +126,4 @@ def test_closing_returns_the_remaining_items() -> None:
         deadlines.add(item)
     loop.advance(loop.now + 0.15)
     assert deadlines.close() == items[1:]
-    assert loop.armed == 0
+    assert loop.active_timer_count == 0

@@ -50,8 +50,8 @@ async def test_client_switches_to_new_cluster_and_logs_it_once(
         assert await kv.get(b"a") is None
         assert await kv.get(b"b", level="local") is not None
         assert kv.revision == 1
-        newest = max(read.min_revision for node in cluster.nodes for read in node.reads)
-        assert newest <= 1, "reads must not wait for a revision of the old cluster"
+        highest_min_revision = max(read.min_revision for node in cluster.nodes for read in node.reads)
+        assert highest_min_revision <= 1, "reads must not wait for a revision of the old cluster"
         cluster.elect(cluster.nodes[2])
         await kv.put(b"c", b"3")
     messages = [record.message for record in caplog.records if "has replaced cluster" in record.message]

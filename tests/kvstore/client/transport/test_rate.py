@@ -32,13 +32,13 @@ class FakeLeader:
 
     def __init__(self, world: World) -> None:
         self.world, self.time = world, time_shares(world)
-        self.writes_s: list[float] = []
-        self.reads_s: list[float] = []
-        self.keep_alives_s: list[float] = []
+        self.write_times: list[float] = []
+        self.read_times: list[float] = []
+        self.keep_alive_times: list[float] = []
 
     @property
-    def served_s(self) -> list[float]:
-        return sorted(self.writes_s + self.reads_s)
+    def request_times(self) -> list[float]:
+        return sorted(self.write_times + self.read_times)
 
     def connection_closed(self, connection: ClientConnection) -> None: ...
 
@@ -52,17 +52,17 @@ class FakeLeader:
         if isinstance(frame, codec.Hello):
             reply(codec.Welcome(frame.id, 1, "ours", "n1", ADDRESS))
         elif isinstance(frame, codec.StatusRequest):
-            self.keep_alives_s.append(now_s)
+            self.keep_alive_times.append(now_s)
             status = model.NodeStatus("n1", "ours", "leader", "n1", ADDRESS, 1, 1, 1, 1, 1, 1, (), ())
             reply(codec.StatusAnswer(frame.id, status))
         elif isinstance(frame, codec.Read):
-            self.reads_s.append(now_s)
+            self.read_times.append(now_s)
             reply(codec.Answer(frame.id, Raw(codec.encode_result(model.RangeResult(1, (), 0)))))
         else:
             assert isinstance(frame, codec.Write)
             mutation = codec.decode_mutation(frame.request)
             is_keep_alive = isinstance(mutation, (model.KeepLease, model.KeepSession))
-            (self.keep_alives_s if is_keep_alive else self.writes_s).append(now_s)
+            (self.keep_alive_times if is_keep_alive else self.write_times).append(now_s)
             reply(codec.Answer(frame.id, Raw(codec.encode_result(self._apply(mutation)))))
 
     @staticmethod
@@ -93,9 +93,9 @@ class Harness:
         self.client = Client([ADDRESS], timeout_s=timeout_s, connector=connector, chance=Random(1))
         self.wait(self.client.put(b"first", b"", timeout=60.0))
         self.advance(3.0)
-        self.started_s = self.world.now_s
-        self.leader.writes_s.clear()
-        self.leader.keep_alives_s.clear()
+        self.started_at = self.world.now_s
+        self.leader.write_times.clear()
+        self.leader.keep_alive_times.clear()
 
     @contextmanager
     def _running(self) -> Iterator[None]:
@@ -123,7 +123,7 @@ class Harness:
 
     @property
     def elapsed_s(self) -> float:
-        return self.world.now_s - self.started_s
+        return self.world.now_s - self.started_at
 
     def close(self) -> None:
         self.wait(self.client.close())
@@ -156,10 +156,10 @@ def test_bursts_are_throttled_without_reconnecting() -> None:
     with harness._running():
         harness.world.run_until(lambda: all(call.done() for call in calls), 60.0)
     assert count_successes(calls) == 600
-    check_rate(harness.leader.served_s, 20)
-    assert len(harness.leader.writes_s) == 603
+    check_rate(harness.leader.request_times, 20)
+    assert len(harness.leader.write_times) == 603
     assert harness.elapsed_s < 603 / 20 + 2.0, "the client must reach its full rate"
-    assert len(harness.leader.keep_alives_s) <= 10 * harness.elapsed_s
+    assert len(harness.leader.keep_alive_times) <= 10 * harness.elapsed_s
     assert harness.listener.stats().accepted == 1, "the client must not reconnect"
     harness.close()
 
@@ -167,14 +167,14 @@ def test_bursts_are_throttled_without_reconnecting() -> None:
 @pytest.mark.parametrize(("workload", "count"), [("gets", 2_000), ("gets", 10_000), ("puts", 2_000)])
 def test_throttled_client_keeps_its_leases(workload: str, count: int) -> None:
     harness = Harness(20)
-    lost: list[float] = []
-    valid_s: list[float] = []
+    loss_times: list[float] = []
+    remaining_ttls_s: list[float] = []
 
     async def hold() -> None:
-        async with harness.client.lease(3.0, on_lost=lambda: lost.append(harness.elapsed_s)) as lease:
+        async with harness.client.lease(3.0, on_lost=lambda: loss_times.append(harness.elapsed_s)) as lease:
             for _ in range(100):
                 await asyncio.sleep(0.1)
-                valid_s.append(lease.valid_for_s)
+                remaining_ttls_s.append(lease.valid_for_s)
 
     async def flood() -> None:
         kv = harness.client
@@ -184,11 +184,11 @@ def test_throttled_client_keeps_its_leases(workload: str, count: int) -> None:
     harness.advance(0.5)
     calls = [harness.start(flood()) for _ in range(count)]
     harness.advance(9.0)
-    assert not lost
-    assert min(valid_s) > 1.0
+    assert not loss_times
+    assert min(remaining_ttls_s) > 1.0
     assert harness.listener.stats().accepted == 1
     assert count_successes(calls) < count
-    check_rate(harness.leader.served_s, 20)
+    check_rate(harness.leader.request_times, 20)
     harness.advance(20.0)
     assert holder.done()
     for call in calls:
@@ -214,7 +214,7 @@ def test_client_exceeding_limit_still_gets_its_rate() -> None:
         harness.advance(1 / 40)
     assert harness.elapsed_s == pytest.approx(25.0)
     assert outcomes.count("ok") > 0.75 * 20 * harness.elapsed_s
-    check_rate(harness.leader.served_s, 20)
+    check_rate(harness.leader.request_times, 20)
     harness.advance(6.0)
     assert len(outcomes) == len(tasks) == 1000
     harness.close()
@@ -223,10 +223,10 @@ def test_client_exceeding_limit_still_gets_its_rate() -> None:
 @pytest.mark.parametrize("rate", [1, 2, 3])
 def test_keep_alives_do_not_starve_requests_at_lowest_rates(rate: int) -> None:
     harness = Harness(rate)
-    lost: list[float] = []
+    loss_times: list[float] = []
 
     async def hold() -> None:
-        async with harness.client.lease(3.0, on_lost=lambda: lost.append(harness.elapsed_s)):
+        async with harness.client.lease(3.0, on_lost=lambda: loss_times.append(harness.elapsed_s)):
             await asyncio.sleep(40.0)
 
     async def put() -> None:
@@ -234,12 +234,12 @@ def test_keep_alives_do_not_starve_requests_at_lowest_rates(rate: int) -> None:
 
     holder = harness.start(hold())
     harness.advance(3.0)
-    harness.leader.writes_s.clear()
+    harness.leader.write_times.clear()
     calls = [harness.start(put()) for _ in range(200)]
     harness.advance(21.0)
-    assert not lost
-    assert len(harness.leader.served_s) >= 0.9 * rate * 20.0
-    check_rate(harness.leader.served_s, rate)
+    assert not loss_times
+    assert len(harness.leader.request_times) >= 0.9 * rate * 20.0
+    check_rate(harness.leader.request_times, rate)
     assert harness.listener.stats().accepted == 1
     harness.advance(30.0)
     assert holder.done()

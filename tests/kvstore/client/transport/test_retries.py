@@ -188,15 +188,15 @@ async def test_undecodable_response_leaves_outcome_unknown(
 
 
 async def test_late_response_is_ignored(kv: Client, cluster: FakeCluster, node: FakeNode) -> None:
-    held: list[object] = []
+    delayed_replies: list[object] = []
 
-    def hold(node: FakeNode, connection: object, frame: object) -> None:
-        held.append(lambda: respond(node, connection, frame))  # type: ignore[arg-type]
+    def delay_reply(node: FakeNode, connection: object, frame: object) -> None:
+        delayed_replies.append(lambda: respond(node, connection, frame))  # type: ignore[arg-type]
 
-    node.script.append(hold)
+    node.script.append(delay_reply)
     with pytest.raises(OutcomeUnknown):
         await kv.put(b"a", b"1", timeout=0.05)
-    held[0]()  # type: ignore[operator]
+    delayed_replies[0]()  # type: ignore[operator]
     await kv.put(b"b", b"2")
     assert (await kv.range(prefix=b"")).count >= 2
 

@@ -287,16 +287,16 @@ async def test_slow_response_does_not_count_as_silence(cluster: FakeCluster) -> 
     first = cluster.nodes[0]
     kv = await create_client(cluster.endpoints)
     async with kv:
-        held: list[object] = []
+        delayed_replies: list[object] = []
 
-        def hold(node: FakeNode, connection: object, frame: object) -> None:
-            held.append(lambda: respond(node, connection, frame))  # type: ignore[arg-type]
+        def delay_reply(node: FakeNode, connection: object, frame: object) -> None:
+            delayed_replies.append(lambda: respond(node, connection, frame))  # type: ignore[arg-type]
 
-        first.script.append(hold)
+        first.script.append(delay_reply)
         call = asyncio.ensure_future(kv.put(b"a", b"1"))
-        await until(lambda: held)
+        await until(lambda: delayed_replies)
         await asyncio.wait((call,), timeout=0.5)  # well past the silence timeout
-        held[0]()  # type: ignore[operator]
+        delayed_replies[0]()  # type: ignore[operator]
         await call
         assert len(first.writes) == 1
 

@@ -81,30 +81,30 @@ async def test_closing_the_client_closes_the_session(cluster: FakeCluster, node:
 
 
 async def test_lost_open_session_request_is_retried(kv: Client, cluster: FakeCluster, node: FakeNode) -> None:
-    lost = 0
-    received = node.received
+    dropped_count = 0
+    original_handler = node.received
 
     def drop_open_session(connection: object, frame: ClientFrame) -> None:
-        nonlocal lost
-        if isinstance(frame, Write) and frame.session == 0 and lost < 2:
-            lost += 1
+        nonlocal dropped_count
+        if isinstance(frame, Write) and frame.session == 0 and dropped_count < 2:
+            dropped_count += 1
             connection.close()  # type: ignore[attr-defined]
         else:
-            received(connection, frame)  # type: ignore[arg-type]
+            original_handler(connection, frame)  # type: ignore[arg-type]
 
     node.received = drop_open_session  # type: ignore[method-assign]
     await kv.put(b"a", b"")
-    assert lost == 2
+    assert dropped_count == 2
 
 
 @pytest.mark.parametrize("code", ["overloaded", "storage_failed", ""])
 async def test_first_write_reports_why_session_could_not_be_opened(kv: Client, node: FakeNode, code: str) -> None:
     """The write itself is never sent, so it reports the error from `OpenSession`."""
-    received = node.received
+    original_handler = node.received
 
     def reject_open_session(connection: object, frame: ClientFrame) -> None:
         if not isinstance(frame, Write):
-            received(connection, frame)  # type: ignore[arg-type]
+            original_handler(connection, frame)  # type: ignore[arg-type]
         elif code:
             connection.reply(Failure(frame.id, code, "injected rejection"))  # type: ignore[attr-defined]
 
@@ -119,7 +119,7 @@ async def test_first_write_reports_why_session_could_not_be_opened(kv: Client, n
     assert text in caught.value.message
     assert node.address in caught.value.message
     assert caught.value.code == (code or "timeout")
-    node.received = received  # type: ignore[method-assign]
+    node.received = original_handler  # type: ignore[method-assign]
     if not code:
         next(iter(node.connections)).close()
     await pending_write
@@ -127,37 +127,37 @@ async def test_first_write_reports_why_session_could_not_be_opened(kv: Client, n
 
 async def test_queued_writes_survive_open_session_timeout(cluster: FakeCluster, node: FakeNode) -> None:
     """`OpenSession` uses the client's default timeout, which must not fail calls with later deadlines."""
-    received = node.received
+    original_handler = node.received
 
     def reject_open_session(connection: object, frame: ClientFrame) -> None:
         if isinstance(frame, Write):
             connection.reply(Failure(frame.id, "overloaded", "injected rejection"))  # type: ignore[attr-defined]
         else:
-            received(connection, frame)  # type: ignore[arg-type]
+            original_handler(connection, frame)  # type: ignore[arg-type]
 
     node.received = reject_open_session  # type: ignore[method-assign]
     async with kvstore.connect(cluster.endpoints, timeout_s=0.1) as kv:
         put = asyncio.ensure_future(kv.put(b"a", b"", timeout=30))
         with pytest.raises(Unavailable):
             await kv.put(b"b", b"", timeout=0.4)
-        node.received = received  # type: ignore[method-assign]
+        node.received = original_handler  # type: ignore[method-assign]
         await put
 
 
 async def test_too_many_sessions_fails_all_queued_writes(kv: Client, node: FakeNode) -> None:
-    received = node.received
+    original_handler = node.received
 
     def reject_open_session(connection: object, frame: ClientFrame) -> None:
         if isinstance(frame, Write):
             result = codec.encode_result(ErrorResult("too_many_sessions", "100000 sessions are open"))
             connection.reply(Answer(frame.id, Raw(result)))  # type: ignore[attr-defined]
         else:
-            received(connection, frame)  # type: ignore[arg-type]
+            original_handler(connection, frame)  # type: ignore[arg-type]
 
     node.received = reject_open_session  # type: ignore[method-assign]
     outcomes = await asyncio.gather(*(kv.put(b"a", b"") for _ in range(3)), return_exceptions=True)
     assert [outcome.code for outcome in outcomes if isinstance(outcome, Refused)] == ["too_many_sessions"] * 3
-    node.received = received  # type: ignore[method-assign]
+    node.received = original_handler  # type: ignore[method-assign]
     await kv.put(b"a", b"")
 
 
@@ -174,19 +174,19 @@ async def test_completed_requests_are_acknowledged(kv: Client, cluster: FakeClus
 
 async def test_requests_in_flight_are_not_acknowledged(kv: Client, node: FakeNode) -> None:
     await kv.put(b"first", b"")
-    held: list[object] = []
+    delayed_replies: list[object] = []
 
-    def hold(node: FakeNode, connection: object, frame: Write | Read) -> None:
-        held.append(lambda: respond(node, connection, frame))  # type: ignore[arg-type]
+    def delay_reply(node: FakeNode, connection: object, frame: Write | Read) -> None:
+        delayed_replies.append(lambda: respond(node, connection, frame))  # type: ignore[arg-type]
 
-    node.script.append(hold)
-    slow = asyncio.ensure_future(kv.put(b"slow", b""))
-    await until(lambda: held)
+    node.script.append(delay_reply)
+    slow_write = asyncio.ensure_future(kv.put(b"slow", b""))
+    await until(lambda: delayed_replies)
     for number in range(5):
         await kv.put(b"%d" % number, b"")
     assert [write.acked_below for write in node.writes[2:]] == [2] * 5
-    held[0]()  # type: ignore[operator]
-    await slow
+    delayed_replies[0]()  # type: ignore[operator]
+    await slow_write
     await kv.put(b"last", b"")
     assert node.writes[-1].acked_below == node.writes[-1].seq
 
@@ -194,15 +194,15 @@ async def test_requests_in_flight_are_not_acknowledged(kv: Client, node: FakeNod
 async def test_abandoned_write_is_acknowledged_and_never_applied_later(
     kv: Client, cluster: FakeCluster, node: FakeNode
 ) -> None:
-    held: list[object] = []
+    delayed_replies: list[object] = []
 
-    def hold(node: FakeNode, connection: object, frame: Write | Read) -> None:
-        held.append(lambda: respond(node, connection, frame))  # type: ignore[arg-type]
+    def delay_reply(node: FakeNode, connection: object, frame: Write | Read) -> None:
+        delayed_replies.append(lambda: respond(node, connection, frame))  # type: ignore[arg-type]
 
-    node.script.extend((hold, hold))
+    node.script.extend((delay_reply, delay_reply))
     timed_out = asyncio.ensure_future(kv.put(b"late", b"", timeout=0.05))
     cancelled = asyncio.ensure_future(kv.put(b"late", b""))
-    await until(lambda: len(held) == 2)
+    await until(lambda: len(delayed_replies) == 2)
     with pytest.raises(OutcomeUnknown):
         await timed_out
     cancelled.cancel()
@@ -210,7 +210,7 @@ async def test_abandoned_write_is_acknowledged_and_never_applied_later(
         await cancelled
     await kv.put(b"next", b"")
     assert node.writes[-1].acked_below == 3
-    for release in held:  # deliver the delayed requests
+    for release in delayed_replies:  # deliver the delayed requests
         release()  # type: ignore[operator]
     assert b"late" not in cluster.fake.records
 
@@ -246,17 +246,17 @@ def test_acked_below_tracks_out_of_order_responses() -> None:
 
 async def test_full_window_blocks_callers(kv: Client, node: FakeNode) -> None:
     await kv.put(b"first", b"")
-    held: list[object] = []
+    delayed_replies: list[object] = []
 
-    def hold(node: FakeNode, connection: object, frame: Write | Read) -> None:
-        held.append(lambda: respond(node, connection, frame))  # type: ignore[arg-type]
+    def delay_reply(node: FakeNode, connection: object, frame: Write | Read) -> None:
+        delayed_replies.append(lambda: respond(node, connection, frame))  # type: ignore[arg-type]
 
-    node.always = hold
+    node.always = delay_reply
     calls = [asyncio.ensure_future(kv.put(b"%d" % number, b"")) for number in range(WINDOW + 100)]
-    await until(lambda: len(held) == WINDOW)
+    await until(lambda: len(delayed_replies) == WINDOW)
     assert len(node.writes) == WINDOW + 1
     node.always = None
-    for release in held:
+    for release in delayed_replies:
         release()  # type: ignore[operator]
     await asyncio.gather(*calls)
     sent = [(write.seq, write.acked_below) for write in node.writes]
@@ -304,16 +304,16 @@ async def test_cancelled_queued_write_is_never_sent(
 ) -> None:
     monkeypatch.setattr(client_session, "WINDOW", 1)
     await kv.put(b"first", b"")
-    held: list[object] = []
+    delayed_replies: list[object] = []
 
-    def hold(node: FakeNode, connection: object, frame: Write | Read) -> None:
-        held.append(lambda: respond(node, connection, frame))  # type: ignore[arg-type]
+    def delay_reply(node: FakeNode, connection: object, frame: Write | Read) -> None:
+        delayed_replies.append(lambda: respond(node, connection, frame))  # type: ignore[arg-type]
 
-    node.script.append(hold)
+    node.script.append(delay_reply)
     calls = [asyncio.ensure_future(kv.put(b"%d" % number, b"")) for number in range(3)]
-    await until(lambda: held)
+    await until(lambda: delayed_replies)
     calls[1].cancel()
-    held[0]()  # type: ignore[operator]
+    delayed_replies[0]()  # type: ignore[operator]
     await calls[0]
     await calls[2]
     assert len(node.writes) == 3
@@ -338,16 +338,16 @@ async def test_write_queue_is_bounded(kv: Client, node: FakeNode, monkeypatch: p
 async def test_bytes_in_flight_are_limited(kv: Client, node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_session, "IN_FLIGHT_BYTES_MAX", 1_000_000)
     await kv.put(b"first", b"")
-    held: list[object] = []
+    delayed_replies: list[object] = []
 
-    def hold(node: FakeNode, connection: object, frame: Write | Read) -> None:
-        held.append(lambda: respond(node, connection, frame))  # type: ignore[arg-type]
+    def delay_reply(node: FakeNode, connection: object, frame: Write | Read) -> None:
+        delayed_replies.append(lambda: respond(node, connection, frame))  # type: ignore[arg-type]
 
-    node.script.extend([hold] * 3)
+    node.script.extend([delay_reply] * 3)
     calls = [asyncio.ensure_future(kv.put(b"%d" % number, bytes(400_000))) for number in range(6)]
-    await until(lambda: len(held) == 3)
+    await until(lambda: len(delayed_replies) == 3)
     assert len(node.writes) == 4
-    for release in held:
+    for release in delayed_replies:
         release()  # type: ignore[operator]
     await asyncio.gather(*calls)
     assert kv._loop_state().sessions._in_flight_bytes == 0
@@ -372,10 +372,10 @@ async def test_expired_session_is_replaced(kv: Client, cluster: FakeCluster, nod
     results = await asyncio.gather(*(kv.add(b"n", 1) for _ in range(20)))
     assert sorted(result.value for result in results) == list(range(2, 22))
     assert session_requests(node).count(OpenSession) == 2
-    old = node.writes[0].session
-    new = {write.session for write in node.writes[21:]}
-    assert old not in new
-    assert len(new) == 1
+    old_session = node.writes[0].session
+    new_sessions = {write.session for write in node.writes[21:]}
+    assert old_session not in new_sessions
+    assert len(new_sessions) == 1
 
 
 async def test_in_doubt_write_is_not_retried_after_session_expires(
@@ -410,8 +410,8 @@ async def test_session_expiry_fails_only_in_doubt_writes(
     node.script.extend((swallow, swallow, fail("overloaded"), fail("overloaded"), close_and_expire))
     outcomes = await asyncio.gather(*(kv.add(b"n", 1) for _ in range(5)), return_exceptions=True)
     unknown = [outcome for outcome in outcomes if isinstance(outcome, OutcomeUnknown)]
-    done = [outcome for outcome in outcomes if isinstance(outcome, kvstore.AddResult)]
-    assert (len(unknown), len(done)) == (3, 2)
+    successes = [outcome for outcome in outcomes if isinstance(outcome, kvstore.AddResult)]
+    assert (len(unknown), len(successes)) == (3, 2)
     assert cluster.fake.records[b"n"].value == b"2"
 
 

@@ -11,7 +11,7 @@ from kvstore.protocol.codec import StatusRequest
 from tests.campaigns.simulation.cluster.loop import VirtualLoop
 from tests.support.fakes.network import VirtualTime
 
-SILENCE_S = 2.0
+SILENCE_TIMEOUT_S = 2.0
 
 
 class FakeTransport(asyncio.Transport):
@@ -47,7 +47,9 @@ class Sender:
         self.transport = transport
         ids = itertools.count(1).__next__
         loop: Any = VirtualLoop(self.time.call_later, self.time.monotonic, self._on_loop_error)
-        self.protocol = ClientProtocol(loop, ids, lambda _protocol: None, lambda *_end: None, lambda: None, SILENCE_S)
+        self.protocol = ClientProtocol(
+            loop, ids, lambda _protocol: None, lambda *_end: None, lambda: None, SILENCE_TIMEOUT_S
+        )
         self.protocol.connection_made(transport)
 
     @staticmethod
@@ -65,7 +67,7 @@ class Sender:
 def test_silent_connection_is_aborted_after_timeout() -> None:
     sender = Sender(FakeTransport())
     sender.send()
-    sender.time.advance(SILENCE_S + 0.01)
+    sender.time.advance(SILENCE_TIMEOUT_S + 0.01)
     assert sender.transport.is_aborted
 
 
@@ -84,7 +86,7 @@ def test_outgoing_requests_do_not_keep_dead_connection_alive() -> None:
         sender.transport.queued_bytes = 10_000 if not free_bytes else 0
         for number in range(2 * SILENT_POLLS_MAX):
             sender.send(1000 + number)
-            sender.time.advance(SILENCE_S / SILENT_POLLS_MAX)
+            sender.time.advance(SILENCE_TIMEOUT_S / SILENT_POLLS_MAX)
         assert sender.transport.is_aborted
 
 
@@ -94,5 +96,5 @@ def test_slowly_draining_buffer_keeps_connection_alive() -> None:
     sender.send()
     for _ in range(4 * SILENT_POLLS_MAX):
         sender.transport.queued_bytes -= 1_000
-        sender.time.advance(SILENCE_S / SILENT_POLLS_MAX)
+        sender.time.advance(SILENCE_TIMEOUT_S / SILENT_POLLS_MAX)
     assert not sender.transport.is_aborted

@@ -34,7 +34,7 @@ KINDS = {
     "o": (b"WITHVALUES", b"withvalues", b"NOPE"),
     "z": (b"0", b"0", b"x"),
 }
-IN_ANY_ORDER = ("HGETALL", "HKEYS", "HVALS", "HRANDFIELD", "HSCAN")
+UNORDERED_COMMANDS = ("HGETALL", "HKEYS", "HVALS", "HRANDFIELD", "HSCAN")
 MANY_FIELDS = [part for number in range(150) for part in (b"%d" % number, b"v%d" % number)]
 
 
@@ -51,7 +51,7 @@ def test_random_commands_match_redis(tmp_path: Path) -> None:
                 args = [args[0], *MANY_FIELDS]
             elif rng.random() < 0.05:
                 args = args[:-1]
-            stores.run(name.encode(), *args, in_any_order=name in IN_ANY_ORDER)
+            stores.run(name.encode(), *args, in_any_order=name in UNORDERED_COMMANDS)
             stores.compare([key for key in KEYS if key in args])
 
 

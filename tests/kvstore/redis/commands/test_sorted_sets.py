@@ -54,9 +54,9 @@ COMMANDS = {
     "ZSCAN": "rz", "COPY": "kk",
 }  # fmt: skip
 # Optional arguments.
-LIMIT = (b"LIMIT 0 1", b"limit 1 50", b"LIMIT 2 -1", b"LIMIT -1 2", b"LIMIT 1 x", b"LIMIT 1")
-RANGE = (*LIMIT, b"WITHSCORES", b"withscores", b"WITHSCORES", b"NONE")
-ALGEBRA = (
+LIMIT_OPTIONS = (b"LIMIT 0 1", b"limit 1 50", b"LIMIT 2 -1", b"LIMIT -1 2", b"LIMIT 1 x", b"LIMIT 1")
+RANGE_OPTIONS = (*LIMIT_OPTIONS, b"WITHSCORES", b"withscores", b"WITHSCORES", b"NONE")
+AGGREGATION_OPTIONS = (
     b"WEIGHTS 1 0.5 3",
     b"weights inf 1 -inf",
     b"WEIGHTS 1 1 x",
@@ -66,12 +66,12 @@ ALGEBRA = (
 )
 OPTIONS = {
     "ZADD": (b"NX", b"XX", b"gt", b"LT", b"CH", b"ch", b"INCR"),
-    "ZRANGE": (*RANGE, b"REV", b"rev"),
-    "ZRANGESTORE": (*LIMIT, b"REV", b"rev"),
-    **dict.fromkeys(("ZREVRANGE", "ZRANGEBYSCORE", "ZREVRANGEBYSCORE"), RANGE),
-    **dict.fromkeys(("ZRANGEBYLEX", "ZREVRANGEBYLEX"), LIMIT),
-    **dict.fromkeys(("ZUNION", "ZINTER"), (*ALGEBRA, b"WITHSCORES", b"withscores")),
-    **dict.fromkeys(("ZUNIONSTORE", "ZINTERSTORE"), (*ALGEBRA, b"WITHSCORES")),
+    "ZRANGE": (*RANGE_OPTIONS, b"REV", b"rev"),
+    "ZRANGESTORE": (*LIMIT_OPTIONS, b"REV", b"rev"),
+    **dict.fromkeys(("ZREVRANGE", "ZRANGEBYSCORE", "ZREVRANGEBYSCORE"), RANGE_OPTIONS),
+    **dict.fromkeys(("ZRANGEBYLEX", "ZREVRANGEBYLEX"), LIMIT_OPTIONS),
+    **dict.fromkeys(("ZUNION", "ZINTER"), (*AGGREGATION_OPTIONS, b"WITHSCORES", b"withscores")),
+    **dict.fromkeys(("ZUNIONSTORE", "ZINTERSTORE"), (*AGGREGATION_OPTIONS, b"WITHSCORES")),
     **dict.fromkeys(("ZDIFF", "ZDIFFSTORE"), (b"WITHSCORES", b"WEIGHTS 1 1")),
     **dict.fromkeys(("ZMPOP", "BZMPOP"), (b"COUNT 1", b"count 2", b"COUNT 60", b"COUNT 0", b"COUNT")),
     **dict.fromkeys(("ZPOPMIN", "ZPOPMAX"), (b"0", b"1", b"2", b"60", b"-1", b"x")),

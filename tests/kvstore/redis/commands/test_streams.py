@@ -66,9 +66,9 @@ IGNORED_VALUES = re.compile(rb"((?:idle|seen-time|radix-tree-keys|radix-tree-nod
 
 
 class CommandGenerator(Random):
-    """Generates random commands. `newest` is the timestamp of the latest entry id."""
+    """Generates random commands. `last_id_ms` is the timestamp of the latest entry id."""
 
-    newest = 1
+    last_id_ms = 1
 
     def arguments(self, template: str) -> list[bytes]:
         args = []
@@ -81,10 +81,13 @@ class CommandGenerator(Random):
 
     def argument(self, part: str) -> bytes:
         if part == "n":
-            self.newest += self.random() < 0.7
-            return b"%d-%b" % (self.newest, self.choice((b"*", b"*", b"%d" % self.randrange(5))))
+            self.last_id_ms += self.random() < 0.7
+            return b"%d-%b" % (self.last_id_ms, self.choice((b"*", b"*", b"%d" % self.randrange(5))))
         if part in ("i", "r"):
-            entry_id = b"%d-%d" % (self.newest - int(self.expovariate(0.1)) % self.newest, self.choice((0, 0, 0, 1, 2)))
+            entry_id = b"%d-%d" % (
+                self.last_id_ms - int(self.expovariate(0.1)) % self.last_id_ms,
+                self.choice((0, 0, 0, 1, 2)),
+            )
             roll = self.random()
             if part == "r" and roll < 0.7:
                 return self.choice((b"-", b"+", b"0", b"(" + entry_id, entry_id.split(b"-")[0]))

@@ -12,8 +12,10 @@ from tests.kvstore.redis.gateway.test_shares import FakeConnection, log_in, secu
 from tests.kvstore.server.access.test_access import SECRET
 
 # The commands that need no permissions, listed explicitly so that none is added by accident.
-HARMLESS = "ACL AUTH CLIENT COMMAND DISCARD HELLO INFO LASTSAVE MULTI PUNSUBSCRIBE QUIT RESET ROLE SELECT SENTINEL"
-HARMLESS += " UNSUBSCRIBE UNWATCH WAIT"
+HARMLESS_COMMANDS = (
+    "ACL AUTH CLIENT COMMAND DISCARD HELLO INFO LASTSAVE MULTI PUNSUBSCRIBE QUIT RESET ROLE SELECT SENTINEL"
+)
+HARMLESS_COMMANDS += " UNSUBSCRIBE UNWATCH WAIT"
 # The gateway validates these commands' arguments before it contacts the cluster.
 ARGUMENTS = {
     b"BLMOVE": "a b LEFT LEFT 1",
@@ -43,7 +45,7 @@ async def test_clients_without_permissions_run_only_harmless_commands(tmp_path: 
         for args, permission in declared_permissions()
         if permission in (Permission.NONE, Permission.LOGIN)
     }
-    assert harmless == set(HARMLESS.split())
+    assert harmless == set(HARMLESS_COMMANDS.split())
     async with secured_gateway(tmp_path) as (gateway, _):
         anonymous, conn = FakeConnection(gateway), await log_in(gateway, "none")
         for args, permission in declared_permissions():

@@ -55,12 +55,12 @@ def run_growing_batch(store: Store, first: Part, *later: Part, concurrent: str =
 )
 def test_joining_script_sees_the_time_at_which_it_joined(concurrent: str, call: str) -> None:
     store = Store("SET a 1 PX 9000", "XADD s 1-1 f v", "XGROUP CREATE s g 0", "XREADGROUP GROUP g c STREAMS s >")
-    reads_time = script(f"return call({call})")
-    done = run_growing_batch(store, script("return 1"), reads_time, concurrent=concurrent)
-    separate = store.batch(reads_time)
-    assert isinstance(separate, Done)
-    assert done.replies == [b":1\r\n", *separate.replies]
-    assert len(run_growing_batch(store, reads_time, reads_time).replies) == 1, (
+    time_script = script(f"return call({call})")
+    done = run_growing_batch(store, script("return 1"), time_script, concurrent=concurrent)
+    separate_outcome = store.batch(time_script)
+    assert isinstance(separate_outcome, Done)
+    assert done.replies == [b":1\r\n", *separate_outcome.replies]
+    assert len(run_growing_batch(store, time_script, time_script).replies) == 1, (
         "no script should join a batch whose first script reads the time"
     )
 

@@ -67,7 +67,7 @@ XPENDING X g | XGROUP DESTROY X g | PUBLISH v v | NOPE S v | CLIENT GETNAME | CL
 COMMANDS = [template.split() for template in TEMPLATES.replace("\n", "|").split("|") if template.strip()]
 # One command per type that reads a whole value. On a key of another type, it returns an error.
 READ_COMMANDS = ("GET {}", "HGETALL {}", "LRANGE {} 0 -1", "SMEMBERS {}", "ZRANGE {} 0 -1 WITHSCORES", "XRANGE {} - +")
-IN_ANY_ORDER = frozenset(
+UNORDERED_COMMANDS = frozenset(
     b"HGETALL HKEYS HRANDFIELD HSCAN HVALS KEYS SCAN SDIFF SINTER SMEMBERS SPOP SSCAN SUNION".split()
 )
 # Without their last argument, these either pick a random member, or fail with a message that Redis words differently in
@@ -75,7 +75,7 @@ IN_ANY_ORDER = frozenset(
 NEVER_TRUNCATED = ("CLIENT", "HRANDFIELD", "SPOP", "XGROUP", "XREAD")
 MANY_MEMBERS = [b"%d" % number for number in range(150)]
 SCRIPT = b"return redis.call(unpack(ARGV))"
-END = b"the end"
+END_MARKER = b"the end"
 # Each line is one client's pipeline.
 CONVERSATIONS = """
 CLIENT REPLY SKIP | ECHO a | ECHO b | CLIENT REPLY SKIP | CLIENT REPLY SKIP | ECHO c | ECHO d | CLIENT REPLY x
@@ -106,16 +106,16 @@ Command = Sequence[bytes]
 
 
 class CommandGenerator(Random):
-    """Generates random commands. `newest` is the timestamp of the latest stream entry id."""
+    """Generates random commands. `last_id_ms` is the timestamp of the latest stream entry id."""
 
-    newest = 0
+    last_id_ms = 0
 
     def argument(self, letter: str) -> bytes:
         if letter in KEYS:
             return self.choice(KEYS[letter] if self.random() < 0.93 else ALL_KEYS)
         if letter == "#":
-            self.newest += 1
-            return b"%d-0" % self.newest
+            self.last_id_ms += 1
+            return b"%d-0" % self.last_id_ms
         if letter == "?":
             return self.choice(ALL_KEYS)
         return self.choice(KINDS[letter]) if letter in KINDS else letter.encode()
@@ -178,10 +178,12 @@ async def run(streams: Streams, commands: Sequence[Command]) -> list[bytes]:
     """Send the commands as a pipeline and return their raw replies."""
     reader, writer = streams
     parts = [
-        part for args in (*commands, [b"ECHO", END]) for part in (b"*%d\r\n" % len(args), *map(_bulk_string, args))
+        part
+        for args in (*commands, [b"ECHO", END_MARKER])
+        for part in (b"*%d\r\n" % len(args), *map(_bulk_string, args))
     ]
     writer.write(b"".join(parts))
-    return split(await reader.readuntil(_bulk_string(END)))[:-1]
+    return split(await reader.readuntil(_bulk_string(END_MARKER)))[:-1]
 
 
 def _bulk_string(value: bytes) -> bytes:
@@ -198,7 +200,7 @@ def pair_with_replies(commands: Sequence[Command], replies: Sequence[bytes]) -> 
             yield from pair_with_replies(queued, split(reply[reply.index(b"\n") + 1 :]))
         else:
             name = args[3 if args[0] == b"EVAL" else 0].upper()
-            yield args, sorted(reply.split(b"\r\n")) if name in IN_ANY_ORDER else reply
+            yield args, sorted(reply.split(b"\r\n")) if name in UNORDERED_COMMANDS else reply
 
 
 @needs_redis

@@ -26,7 +26,7 @@ from tests.kvstore.server.access.test_access import ADMIN_KEY, SECRET, served
 from tests.support.fakes.gateway import InProcessSandbox, _encode
 from tests.support.patience import PATIENCE_S, until
 
-READ_BYTES = 256 * 1024
+CHUNK_BYTES = 256 * 1024
 
 
 class FakeConnection(asyncio.Transport):
@@ -46,8 +46,8 @@ class FakeConnection(asyncio.Transport):
         """Deliver as much data as the gateway currently accepts, and return the rest."""
         offset = 0
         while offset < len(data) and self._is_reading and not self.is_closed:
-            self._connection.data_received(data[offset : offset + READ_BYTES])
-            offset += READ_BYTES
+            self._connection.data_received(data[offset : offset + CHUNK_BYTES])
+            offset += CHUNK_BYTES
         self.delivered_bytes += min(offset, len(data))
         return data[offset:]
 
@@ -109,23 +109,23 @@ async def log_in(gateway: Gateway, name: str) -> FakeConnection:
 
 async def test_unauthenticated_clients_get_minimal_memory(tmp_path: Path) -> None:
     async with secured_gateway(tmp_path) as (gateway, _):
-        large = _encode((b"SET", b"k", bytes(1_000_000)))
+        large_command = _encode((b"SET", b"k", bytes(1_000_000)))
         conn = FakeConnection(gateway)
-        rest = conn.send(b"AUTH first wrong\r\n" + large * 3)
+        rest = conn.send(b"AUTH first wrong\r\n" + large_command * 3)
         await until(lambda: conn.is_closed)
         conn.send(rest)
-        assert conn.delivered_bytes <= READ_BYTES
+        assert conn.delivered_bytes <= CHUNK_BYTES
         assert [str(reply).split()[0] for reply in conn.replies] == ["WRONGPASS", "ERR"]
 
         conns = [FakeConnection(gateway) for _ in range(100)]
         for conn in conns:
-            conn.send(b"AUTH first wrong\r\n" + large)
+            conn.send(b"AUTH first wrong\r\n" + large_command)
         assert sum(not conn.is_closed for conn in conns) <= 60
         await log_in(gateway, "first")
         await until(lambda: all(conn.is_closed for conn in conns) and not gateway.connections.anonymous_memory.total)
 
         conn = FakeConnection(gateway)
-        rest = conn.send(_encode((b"AUTH", b"first", SECRET.encode())) + large)
+        rest = conn.send(_encode((b"AUTH", b"first", SECRET.encode())) + large_command)
         await until(lambda: conn.replies)
         conn.send(rest)
         await until(lambda: conn.replies == [b"OK", b"OK"])
@@ -213,16 +213,16 @@ async def test_pattern_matching_cost_is_bounded(tmp_path: Path, monkeypatch: pyt
     monkeypatch.setattr("kvstore.redis.gateway.cluster.channels.PATTERNS_WEIGHT_MAX", 3000)
     async with secured_gateway(tmp_path) as (gateway, _):
         first, second, other = [await log_in(gateway, name) for name in ("first", "second", "first")]
-        oversized, costly = b"*" + b"a" * 100_000 + b"b*", b"*" + b"a" * 1000 + b"b*"
+        oversized_pattern, costly_pattern = b"*" + b"a" * 100_000 + b"b*", b"*" + b"a" * 1000 + b"b*"
         for command in ("PSUBSCRIBE", "PUBSUB CHANNELS", "CONFIG GET", "FUNCTION LIST LIBRARYNAME"):
-            assert "limit of 1024 bytes" in await first.run(*command.split(), oversized)
-        assert await first.run("PSUBSCRIBE", costly) == [b"psubscribe", costly, 1]
-        assert "too many patterns" in await first.run("PSUBSCRIBE", costly + b"c")
+            assert "limit of 1024 bytes" in await first.run(*command.split(), oversized_pattern)
+        assert await first.run("PSUBSCRIBE", costly_pattern) == [b"psubscribe", costly_pattern, 1]
+        assert "too many patterns" in await first.run("PSUBSCRIBE", costly_pattern + b"c")
         assert await second.run("PSUBSCRIBE", "a*") == [b"psubscribe", b"a*", 1]
         assert await other.run("PUBLISH", b"a" * 200_000, "") == 0
         assert await other.run("PUBLISH", b"a" * 1000 + b"b", "") == 2
         await first.run("SUBSCRIBE", b"a" * 200_000)
-        assert "too many names" in await other.run("PUBSUB", "CHANNELS", costly)
+        assert "too many names" in await other.run("PUBSUB", "CHANNELS", costly_pattern)
 
 
 def test_cursors_of_one_access_key_do_not_evict_others() -> None:

@@ -18,7 +18,7 @@ from kvstore.redis.protocol import block_replies
 from kvstore.redis.storage import counts
 from kvstore.redis.storage import table as tables
 from kvstore.state.access.keys import NODE
-from tests.kvstore.redis.gateway.test_like_redis import IN_ANY_ORDER, CommandGenerator
+from tests.kvstore.redis.gateway.test_like_redis import UNORDERED_COMMANDS, CommandGenerator
 from tests.kvstore.redis.test_state import ROOT, Node, block
 from tests.kvstore.state.model import Call
 
@@ -215,7 +215,7 @@ def test_random_commands_get_the_same_replies_on_a_copy(seed: int, monkeypatch: 
 
     def is_comparable(command: Sequence[bytes]) -> bool:
         """Exclude replies whose order changes when a table becomes large, as well as flushes and SELECT."""
-        return command[0].upper() not in {*IN_ANY_ORDER, b"FLUSHDB", b"FLUSHALL", b"SELECT"}
+        return command[0].upper() not in {*UNORDERED_COMMANDS, b"FLUSHDB", b"FLUSHALL", b"SELECT"}
 
     for _ in range(40):
         commands = [list(command) for _ in range(25) if is_comparable(command := rng.command())]

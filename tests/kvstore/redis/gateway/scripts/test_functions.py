@@ -102,12 +102,19 @@ async def test_flush_repairs_a_damaged_record(gateways: list[InProcessGateway], 
 
 
 async def test_library_changes_use_the_callers_access_key(gateways: list[InProcessGateway]) -> None:
-    gateway, limited = gateways[0], AsyncMock(Client)
+    gateway, restricted_client = gateways[0], AsyncMock(Client)
     _, dump = await execute(gateway, load("return 1"), (b"FUNCTION", b"DUMP"))
-    for method in (limited.get, limited.range, limited.put, limited.delete, limited.delete_prefix, limited.txn):
+    for method in (
+        restricted_client.get,
+        restricted_client.range,
+        restricted_client.put,
+        restricted_client.delete,
+        restricted_client.delete_prefix,
+        restricted_client.txn,
+    ):
         method.side_effect = Refused("no right", code="access_denied")
-    limited.run_commands = gateway.backend.default_store.client.run_commands
-    gateway.backend.default_store = Store(limited, REDIS_ROOT, Random(1))
+    restricted_client.run_commands = gateway.backend.default_store.client.run_commands
+    gateway.backend.default_store = Store(restricted_client, REDIS_ROOT, Random(1))
     changes = load(""), FLUSH, (b"FUNCTION", b"DELETE", b"lib"), (b"FUNCTION", b"RESTORE", dump, b"FLUSH")
     assert await execute(gateway, *changes, (b"SCRIPT", b"FLUSH"), CALL) == ["NOPERM no right"] * 5 + [1]
 

@@ -101,10 +101,10 @@ def test_scripts_in_a_batch_see_different_times() -> None:
 
 
 def test_mirror_is_reset_after_a_disk_rollback() -> None:
-    lost, store = Store("SET key lost"), Store("SET key kept")  # the same cluster and revision
-    assert lost.run_to_completion("return call('GET', KEYS[1])", "key").replies == [b"$4\r\nlost\r\n"]
-    lost.run_to_completion("return call('GET', KEYS[1])", "key")
-    store.mirror = lost.mirror
+    old_store, store = Store("SET key lost"), Store("SET key kept")  # the same cluster and revision
+    assert old_store.run_to_completion("return call('GET', KEYS[1])", "key").replies == [b"$4\r\nlost\r\n"]
+    old_store.run_to_completion("return call('GET', KEYS[1])", "key")
+    store.mirror = old_store.mirror
     assert store.run_to_completion("return call('GET', KEYS[1])", "key").replies == [b"$4\r\nkept\r\n"]
 
 
@@ -207,9 +207,9 @@ def test_uncommitted_keys_do_not_accumulate_in_the_mirror(monkeypatch: pytest.Mo
 # --- random commands --------------------------------------------------------------------------------------------------
 
 # The gateway handles CLIENT itself. The others depend on a seed, which a node derives from its revision.
-EXCLUDED = frozenset(b"CLIENT HRANDFIELD SPOP".split())
+EXCLUDED_COMMANDS = frozenset(b"CLIENT HRANDFIELD SPOP".split())
 # These run without concurrent writes, because commits validate neither a flush's keys nor SCAN's page boundaries.
-LISTING = frozenset(b"DBSIZE FLUSHALL FLUSHDB KEYS SCAN".split())
+LISTING_COMMANDS = frozenset(b"DBSIZE FLUSHALL FLUSHDB KEYS SCAN".split())
 TIME_TEMPLATES = [
     "PEXPIRE {key} {life}", "PEXPIRE {key} {life} GT", "PEXPIREAT {key} {soon}", "PTTL {key}", "PERSIST {key}",
     "SET string 1 PX {life}", "SET number 1 PXAT {soon}", "GETEX string PX {life}", "XADD stream * f v",
@@ -232,7 +232,9 @@ class NodePair:
         for args in iter(rng.command, None) if kind == "all" else random_commands(rng, TEMPLATES[kind], WORDS):
             last_id += b"next" in args
             ids = {b"next": last_id, b"id": last_id - rng.randrange(40)}
-            if args[0].upper() not in EXCLUDED and (args[0].upper() not in LISTING or rng.random() < 0.2):
+            if args[0].upper() not in EXCLUDED_COMMANDS and (
+                args[0].upper() not in LISTING_COMMANDS or rng.random() < 0.2
+            ):
                 yield [b"%d-0" % ids[word] if word in ids else word for word in args]
             if rng.random() < (0.1 if kind == "all" else 0.02):
                 key, ttl_ms = rng.choice(self.keys).decode(), rng.choice((100, 5000, 6000))
@@ -270,7 +272,7 @@ class NodePair:
         self.wait(rng.choice((0, 0, 0, 1, 50, 200, 2000)))
         commands, database = self.next_commands(6), int(rng.random() < 0.05)
         part = Part(database, 3, commands, rng.sample(self.keys, rng.randrange(3)))
-        probability = 0 if any(args[0].upper() in LISTING for args in commands) else 0.2
+        probability = 0 if any(args[0].upper() in LISTING_COMMANDS for args in commands) else 0.2
         mirrored.between_requests = lambda: rng.random() < probability and self.interfere()  # type: ignore[func-returns-value]
         done = mirrored.batch(part)
         assert isinstance(done, (Done, Stale)), (done, commands)

@@ -17,7 +17,7 @@ from tests.support.fakes.gateway import InProcessSandbox
 from tests.support.patience import PATIENCE_S, until
 from tests.support.stores import embedded_store
 
-ENDLESS = "string.find(('a'):rep(60), ('a*'):rep(30) .. 'b')"
+ENDLESS_SCRIPT = "string.find(('a'):rep(60), ('a*'):rep(30) .. 'b')"
 
 
 async def test_endless_call_blocks_neither_other_scripts_nor_shutdown(
@@ -36,7 +36,7 @@ async def test_endless_call_blocks_neither_other_scripts_nor_shutdown(
         gateway(store, sandboxes=Sandboxes(create_sandbox)) as server,
     ):
         _, writer = await asyncio.open_connection("127.0.0.1", int(server.address.rpartition(":")[2]))
-        writer.write(b'EVAL "%b" 0\r\n' % ENDLESS.encode())
+        writer.write(b'EVAL "%b" 0\r\n' % ENDLESS_SCRIPT.encode())
         await until(lambda: sandboxes)
         async with client(server, socket_timeout=PATIENCE_S) as redis:
             await redis.function_load("#!lua name=l\nredis.register_function('f', function(keys) return keys end)")
@@ -62,7 +62,7 @@ async def test_sandbox_caches_sources_and_is_killed_on_timeout(monkeypatch: pyte
             done = await sandbox.run(Run(b"redis/", 1, parts), reply_with_time, PATIENCE_S)
             assert isinstance(done, Done)
             assert done.replies == [b":%d\r\n" % number for number in numbers]
-        run = Run(b"redis/", 1, [Part(0, 2, [[b"EVAL", ENDLESS.encode(), b"0"]], [])])
+        run = Run(b"redis/", 1, [Part(0, 2, [[b"EVAL", ENDLESS_SCRIPT.encode(), b"0"]], [])])
         outcome = await sandbox.run(run, reply_with_time, 0.2)
         assert isinstance(outcome, Failed)
         assert outcome.timed_out
@@ -75,7 +75,7 @@ async def test_joining_script_is_limited_by_the_batch_timeout(monkeypatch: pytes
 
     async def handle_query(query: Query) -> bytes | MoreParts:
         query_kinds.append(query.kind)
-        endless = Part(0, 2, [[b"EVAL", ENDLESS.encode(), b"0"]], [])
+        endless = Part(0, 2, [[b"EVAL", ENDLESS_SCRIPT.encode(), b"0"]], [])
         return MoreParts([endless]) if query.kind == "more" else store.handle_query(query)
 
     run = Run(b"redis/", 1, [Part(0, 2, [[b"EVAL", b"return 1", b"0"]], [])], may_use_mirror=True, may_grow=True)
