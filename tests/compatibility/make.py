@@ -87,28 +87,33 @@ async def _populate(directory: Path, keys: dict[str, str]) -> Facts:
     async with (
         embedded_store(directory / "store") as store,
         with_programs(store),
-        PaidShop(store, directory, with_users=True, all_methods=True, with_credit=True, mailer=Outbox()) as paid,
+        PaidShop(store, directory, with_users=True, all_methods=True, with_credit=True, mailer=Outbox()) as paid_shop,
     ):
         await ensure_reconciliation_jobs(store)
         await create_staff(store, "owner@example.com", PASSWORD, "Owner", 0, Role.ADMIN, replace=False)
-        paid.staff, paid.buyer = await paid.shop.sign_in("owner@example.com"), await paid.shop.register()
-        orders = await run_scenarios(paid)
-        paths = await _configure_shop(paid) + await _add_tea(paid)
-        orders |= await _add_orders(paid) | await _add_tea_orders(paid) | await _add_grants(paid)
-        orders["withdrawn"] = await _add_withdrawals(paid, orders["unreserved"])
-        orders["disputed"] = await _add_disputed_order(paid)
+        paid_shop.staff, paid_shop.buyer = (
+            await paid_shop.shop.sign_in("owner@example.com"),
+            await paid_shop.shop.register(),
+        )
+        orders = await run_scenarios(paid_shop)
+        paths = await _configure_shop(paid_shop) + await _add_tea(paid_shop)
+        orders |= await _add_orders(paid_shop) | await _add_tea_orders(paid_shop) | await _add_grants(paid_shop)
+        orders["withdrawn"] = await _add_withdrawals(paid_shop, orders["unreserved"])
+        orders["disputed"] = await _add_disputed_order(paid_shop)
         special_orders = (
-            await _add_handed_over_order(paid)
-            | await _add_replaced_order(paid)
-            | await _add_orders_awaiting_stock(paid)
+            await _add_handed_over_order(paid_shop)
+            | await _add_replaced_order(paid_shop)
+            | await _add_orders_awaiting_stock(paid_shop)
         )
         orders |= special_orders
-        await _correct_email(paid, orders["guest"])
-        erased, orders["erased"] = await _add_erased_customer(paid)
-        factors = await _add_staff_with_totp(paid)
-        key = await paid.post_ok(paid.staff, "/v1/api-keys", {"name": "Warehouse", "scopes": ["orders:read"]})
-        await paid.stop_workers()
-        await paid.post_ok(paid.staff, f"/v1/orders/{orders['express']}/refunds", {"shipping": 1290, "reason": "late"})
+        await _correct_email(paid_shop, orders["guest"])
+        erased, orders["erased"] = await _add_erased_customer(paid_shop)
+        factors = await _add_staff_with_totp(paid_shop)
+        key = await paid_shop.post_ok(paid_shop.staff, "/v1/api-keys", {"name": "Warehouse", "scopes": ["orders:read"]})
+        await paid_shop.stop_workers()
+        await paid_shop.post_ok(
+            paid_shop.staff, f"/v1/orders/{orders['express']}/refunds", {"shipping": 1290, "reason": "late"}
+        )
         await issue_all(store)
         assert await OrderIndex(store).catch_up()
         await sync_erased_list(store, directory / "erased-accounts")
@@ -127,32 +132,34 @@ async def _populate(directory: Path, keys: dict[str, str]) -> Facts:
             paths += [f"{order}/{part}" for part in ("ship-to", "contact", "shipments", "returns", "refunds", "notes")]
             paths += [
                 f"{order}/documents/{document['number']}"
-                for document in await paid.get(f"{order}/documents", paid.staff)
+                for document in await paid_shop.get(f"{order}/documents", paid_shop.staff)
             ]
         paths += [
             f"/v1/orders/{orders[name]}" for name in ("returned", "pickup", "express", "unreserved", *special_orders)
         ]
         paths += ["/v1/withdrawals", "/v1/products/tea/stock/adjustments"]
-        responses = {path: await paid.get(path, paid.staff) for path in paths}
+        responses = {path: await paid_shop.get(path, paid_shop.staff) for path in paths}
         for order_id in orders.values():
-            overview = await paid.get(path := f"/v1/orders/{order_id}/overview", paid.staff)
+            overview = await paid_shop.get(path := f"/v1/orders/{order_id}/overview", paid_shop.staff)
             if overview["grants"] or overview["withdrawals"]:
                 responses[path] = {part: overview[part] for part in ("grants", "balance", "withdrawals")}
-        images = {path: sha256(await (await paid.shop.orders.get(path)).read()).hexdigest() for path in _UPLOADS}
+        images = {path: sha256(await (await paid_shop.shop.orders.get(path)).read()).hexdigest() for path in _UPLOADS}
         await store.txn(
             success=[kvstore.Put(("devices", device_id), name.encode()) for device_id, name in _DEVICES.items()]
         )
-        levels = [await paid.get(f"/v1/products/{quote_segment(sku)}/stock", paid.staff) for sku in _COUNTED_SKUS]
+        levels = [
+            await paid_shop.get(f"/v1/products/{quote_segment(sku)}/stock", paid_shop.staff) for sku in _COUNTED_SKUS
+        ]
         stock = {level.pop("sku"): level for level in levels}
         account_paths = ("/v1/users/me", "/v1/users/me/addresses", "/v1/users/me/credit")
-        own_responses = {path: await _users_request(paid, paid.buyer, "GET", path) for path in account_paths}
+        own_responses = {path: await _users_request(paid_shop, paid_shop.buyer, "GET", path) for path in account_paths}
         with InProcessGateway(store, Random(1)).connected() as redis:
             await redis.run(*(write.encode().split() for write in _REDIS))
             replies = {read: repr(*await redis.run(read.encode().split())) for read in _REDIS.values()}
-        report = await audit(store, paid.books)
+        report = await audit(store, paid_shop.books)
         assert report.is_clean, report.violations
         await store.backup(directory / "shop.backup")
-        emails = (paid.staff.email, paid.buyer.email, erased)
+        emails = (paid_shop.staff.email, paid_shop.buyer.email, erased)
         recorded = (responses, own_responses, replies)
         return Facts(keys, PASSWORD, *emails, orders, *recorded, factors, stock, key["secret"], images, _DEVICES)
 
@@ -166,7 +173,7 @@ async def _write_signed_backups(directory: Path) -> None:
             await Site(store, directory).catch_up(write_key)
 
 
-async def _configure_shop(paid: PaidShop) -> list[str]:
+async def _configure_shop(paid_shop: PaidShop) -> list[str]:
     """Add settings and a product with variants. Return the API paths that read them back."""
     settings = {
         "/v1/shop": {"name": "Tea & Linen 茶", "colour": "#1f5c4d", "shows_name": True},
@@ -177,14 +184,14 @@ async def _configure_shop(paid: PaidShop) -> list[str]:
         "/v1/coupons/FIVE": COUPONS["FIVE"],
     }
     for path, body in settings.items():
-        await _staff_request(paid, "PUT", path, json=body)
-    await _staff_request(paid, "PUT", "/v1/coupons/TEN", json={"percent": 10, "limit": 10})
+        await _staff_request(paid_shop, "PUT", path, json=body)
+    await _staff_request(paid_shop, "PUT", "/v1/coupons/TEN", json={"percent": 10, "limit": 10})
     for path in _UPLOADS:
-        await _staff_request(paid, "PUT", path, data=_IMAGE)
-    await _staff_request(paid, "POST", "/v1/shop/test-mail", json={"email": paid.staff.email})
-    await paid.post_ok(paid.staff, "/v1/subscriptions", {"name": "Books", "types": ["order.*"]})
-    parent = await paid.post_ok(paid.staff, "/v1/categories", {"name": "Home & Garden"})
-    category = await paid.post_ok(paid.staff, "/v1/categories", {"name": "Men's", "parent_id": parent["id"]})
+        await _staff_request(paid_shop, "PUT", path, data=_IMAGE)
+    await _staff_request(paid_shop, "POST", "/v1/shop/test-mail", json={"email": paid_shop.staff.email})
+    await paid_shop.post_ok(paid_shop.staff, "/v1/subscriptions", {"name": "Books", "types": ["order.*"]})
+    parent = await paid_shop.post_ok(paid_shop.staff, "/v1/categories", {"name": "Home & Garden"})
+    category = await paid_shop.post_ok(paid_shop.staff, "/v1/categories", {"name": "Men's", "parent_id": parent["id"]})
     shirt = {
         "name": "Linen shirt", "currency": "EUR", "description": "<p>Pure <b>linen</b></p>", "brand": "Flax",
         "tags": ["summer"], "category_ids": [category["id"]], "options": ["Size"], "metadata": {"erp_id": "A-17"},
@@ -193,18 +200,18 @@ async def _configure_shop(paid: PaidShop) -> list[str]:
             {"sku": _SHIRT_SKUS[1], "options": ["M"], "price": 4200, "is_counted": False, "barcode": "4006381333931"},
         ],
     }  # fmt: skip
-    product_id = (await paid.post_ok(paid.staff, "/v1/catalogue/products", shirt))["id"]
+    product_id = (await paid_shop.post_ok(paid_shop.staff, "/v1/catalogue/products", shirt))["id"]
     product = f"/v1/catalogue/products/{product_id}"
-    await _staff_request(paid, "POST", f"{product}/pictures", data=_IMAGE)
-    await paid.post_ok(paid.staff, "/v1/products/SHIRT%20S%2Fblue/stock", {"delta": 9, "reason": "received"})
-    revision = (await paid.get("/v1/catalogue/prior-prices", paid.staff))["revision"]
+    await _staff_request(paid_shop, "POST", f"{product}/pictures", data=_IMAGE)
+    await paid_shop.post_ok(paid_shop.staff, "/v1/products/SHIRT%20S%2Fblue/stock", {"delta": 9, "reason": "received"})
+    revision = (await paid_shop.get("/v1/catalogue/prior-prices", paid_shop.staff))["revision"]
     confirmation = {"revision": revision, "product_id": product_id}
-    assert (await paid.post_ok(paid.staff, "/v1/catalogue/prior-prices", confirmation))["products"] == 1
+    assert (await paid_shop.post_ok(paid_shop.staff, "/v1/catalogue/prior-prices", confirmation))["products"] == 1
     home = {"headline": "Slow days", "intro": "For home", "product_ids": [product_id], "category_ids": [category["id"]]}
-    await _staff_request(paid, "PUT", "/v1/shop/home", json=home)
+    await _staff_request(paid_shop, "PUT", "/v1/shop/home", json=home)
     csv_text = "SKU,Name,Regular price,Stock\nbowl,Bowl 1.5 l + lid ä,9.50,5\nbad,Bad,none,5\n"
-    await _staff_request(paid, "POST", "/v1/imports?currency=EUR", data=csv_text.encode())
-    await _wait_for_field(paid, "/v1/imports/latest", "state", "done")
+    await _staff_request(paid_shop, "POST", "/v1/imports?currency=EUR", data=csv_text.encode())
+    await _wait_for_field(paid_shop, "/v1/imports/latest", "state", "done")
     return [
         "/v1/products/bowl",
         "/v1/catalogue/handles/bowl-1-5-l-lid-ae",
@@ -217,277 +224,295 @@ async def _configure_shop(paid: PaidShop) -> list[str]:
     ]
 
 
-async def _add_tea(paid: PaidShop) -> list[str]:
+async def _add_tea(paid_shop: PaidShop) -> list[str]:
     """Add a product with a unit price, a price history and a manufacturer. Return the API paths that read them back."""
     variant = {"sku": "tea", "price": 1000, "net_quantity": "250 g"}
     tea = {"name": "Green tea", "currency": "EUR", "brand": "Hill", "safety_information": "Contains caffeine."}
-    created = await paid.post_ok(paid.staff, "/v1/catalogue/products", {**tea, "variants": [variant]})
+    created = await paid_shop.post_ok(paid_shop.staff, "/v1/catalogue/products", {**tea, "variants": [variant]})
     product = f"/v1/catalogue/products/{created['id']}"
     for prices in ({"price": 1500}, {"price": 800, "former_price": 1500}):
-        await paid.shop.orders.put(
-            product, json={**tea, "variants": [variant | prices]}, headers=paid.staff.command_headers()
+        await paid_shop.shop.orders.put(
+            product, json={**tea, "variants": [variant | prices]}, headers=paid_shop.staff.command_headers()
         )
-    assert (await paid.get(product, paid.staff))["variants"][0]["prior_price"] == 1000
-    await paid.post_ok(paid.staff, "/v1/stock/counts", {"counts": [{"sku": "tea", "on_shelf": 20, "expected": 0}]})
+    assert (await paid_shop.get(product, paid_shop.staff))["variants"][0]["prior_price"] == 1000
+    await paid_shop.post_ok(
+        paid_shop.staff, "/v1/stock/counts", {"counts": [{"sku": "tea", "on_shelf": 20, "expected": 0}]}
+    )
     maker = {"name": "Hill Tea", "address": "1 Hill Road", "country": "CN", "electronic_address": "hill@example.com"}
     importer = {"name": "Import", "address": "2 Quay", "country": "DE", "electronic_address": "import@example.com"}
     manufacturer = "/v1/catalogue/manufacturer?brand=Hill"
-    await _staff_request(paid, "PUT", manufacturer, json={**maker, "responsible_person": importer})
+    await _staff_request(paid_shop, "PUT", manufacturer, json={**maker, "responsible_person": importer})
     return [product, "/v1/products/tea", manufacturer]
 
 
-async def _add_orders(paid: PaidShop) -> dict[str, int]:
+async def _add_orders(paid_shop: PaidShop) -> dict[str, int]:
     """Add orders with variants, a coupon, a guest, store credit and a bank transfer. Return their ids."""
-    await _users_request(paid, paid.buyer, "POST", "/v1/users/me/addresses", ADDRESS)
+    await _users_request(paid_shop, paid_shop.buyer, "POST", "/v1/users/me/addresses", ADDRESS)
     lines = [{"sku": sku, "quantity": 1} for sku in _SHIRT_SKUS]
-    to_ship = await paid.post_ok(paid.buyer, "/v1/orders", {"lines": lines, "ship_to": ADDRESS, "coupon": "FIVE"})
-    await paid.pay(to_ship)
-    await paid.wait_for_order(to_ship, payment_status="paid")
+    to_ship = await paid_shop.post_ok(
+        paid_shop.buyer, "/v1/orders", {"lines": lines, "ship_to": ADDRESS, "coupon": "FIVE"}
+    )
+    await paid_shop.pay(to_ship)
+    await paid_shop.wait_for_order(to_ship, payment_status="paid")
 
-    credited = await paid.place_order({"pot": 1})
-    await paid.pay(credited)
-    await paid.wait_for_order(credited, payment_status="paid")
+    credited = await paid_shop.place_order({"pot": 1})
+    await paid_shop.pay(credited)
+    await paid_shop.wait_for_order(credited, payment_status="paid")
     refund = {"amount": 3000, "reason": "a crack", "to_credit": True}
-    await paid.post_ok(paid.staff, f"/v1/orders/{credited['id']}/refunds", refund)
-    await paid.wait_for_order(credited, refunded=3000)
-    by_credit = await paid.place_order({"cup": 1})
-    await paid.pay(by_credit, "", provider="store_credit")
-    await paid.wait_for_order(by_credit, payment_status="paid")
+    await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{credited['id']}/refunds", refund)
+    await paid_shop.wait_for_order(credited, refunded=3000)
+    by_credit = await paid_shop.place_order({"cup": 1})
+    await paid_shop.pay(by_credit, "", provider="store_credit")
+    await paid_shop.wait_for_order(by_credit, payment_status="paid")
 
     cup = [{"sku": "cup", "quantity": 1}]
-    transfer = await paid.post_ok(paid.buyer, "/v1/orders", {"lines": cup, "ship_to": ADDRESS, "coupon": "TEN"})
-    await paid.pay(transfer, "", provider="bank_transfer")
-    await paid.wait_for_payment(transfer, "requires_action")
+    transfer = await paid_shop.post_ok(
+        paid_shop.buyer, "/v1/orders", {"lines": cup, "ship_to": ADDRESS, "coupon": "TEN"}
+    )
+    await paid_shop.pay(transfer, "", provider="bank_transfer")
+    await paid_shop.wait_for_payment(transfer, "requires_action")
 
     body = {"lines": lines, "ship_to": ADDRESS, "contact": {"email": "guest@example.net", "language": "zh"}}
     body |= {"ship_to": {**ADDRESS, "district": "Mitte"}, "note": "Ring twice", "metadata": {"source": "app"}}
-    response = await paid.shop.orders.post(
+    response = await paid_shop.shop.orders.post(
         "/v1/guest-orders", json=body, headers={"Idempotency-Key": secrets.token_hex()}
     )
     guest_checkout = await response.json()
-    await paid.post_ok(
+    await paid_shop.post_ok(
         Person(0, "", guest_checkout["token"]),
         f"/v1/orders/{guest_checkout['order']['id']}/payments",
         {"token": "tok_ok"},
     )
-    await _wait_for_field(paid, f"/v1/orders/{guest_checkout['order']['id']}", "payment_status", "paid")
+    await _wait_for_field(paid_shop, f"/v1/orders/{guest_checkout['order']['id']}", "payment_status", "paid")
     orders = {"to ship": to_ship, "credited": credited, "by credit": by_credit, "transfer": transfer}
     return {name: order["id"] for name, order in {**orders, "guest": guest_checkout["order"]}.items()}
 
 
-async def _add_tea_orders(paid: PaidShop) -> dict[str, int]:
+async def _add_tea_orders(paid_shop: PaidShop) -> dict[str, int]:
     """Add a pickup order, a held and released express order, and an unreserved bank transfer. Return their ids.
 
     A final stock count leaves the tea oversold.
     """
-    orders = {"unreserved": await paid.place_order({"tea": 12})}
-    await paid.pay(orders["unreserved"], "", provider="bank_transfer")
-    await paid.wait_for_payment(orders["unreserved"], "requires_action")
-    await paid.wait_for_order(orders["unreserved"], is_unreserved=True)
+    orders = {"unreserved": await paid_shop.place_order({"tea": 12})}
+    await paid_shop.pay(orders["unreserved"], "", provider="bank_transfer")
+    await paid_shop.wait_for_payment(orders["unreserved"], "requires_action")
+    await paid_shop.wait_for_order(orders["unreserved"], is_unreserved=True)
     lines = [{"sku": "tea", "quantity": 2}]
-    for option in (await paid.post_ok(paid.buyer, "/v1/quote", {"lines": lines, "country": "DE"}))["shipping_options"]:
+    for option in (await paid_shop.post_ok(paid_shop.buyer, "/v1/quote", {"lines": lines, "country": "DE"}))[
+        "shipping_options"
+    ]:
         if name := "pickup" if option["method"].get("is_pickup") else option["method"].get("name", "").lower():
             body = {"lines": lines, "ship_to": ADDRESS, "shipping_method": option["id"]}
-            orders[name] = await paid.post_ok(paid.buyer, "/v1/orders", body)
-            await paid.pay(orders[name])
-            await paid.wait_for_order(orders[name], payment_status="paid")
+            orders[name] = await paid_shop.post_ok(paid_shop.buyer, "/v1/orders", body)
+            await paid_shop.pay(orders[name])
+            await paid_shop.wait_for_order(orders[name], payment_status="paid")
     for action in ("hold", "release"):
-        await paid.post_ok(paid.staff, f"/v1/orders/{orders['express']['id']}/{action}")
-    counted = await paid.post_ok(paid.staff, "/v1/stock/counts", {"counts": [{"sku": "tea", "on_shelf": 3}]})
+        await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{orders['express']['id']}/{action}")
+    counted = await paid_shop.post_ok(paid_shop.staff, "/v1/stock/counts", {"counts": [{"sku": "tea", "on_shelf": 3}]})
     assert counted["counts"][0]["on_hand"] == -1
     return {name: order["id"] for name, order in orders.items()}
 
 
-async def _add_grants(paid: PaidShop) -> dict[str, int]:
+async def _add_grants(paid_shop: PaidShop) -> dict[str, int]:
     """Add two orders with grants, and return their ids.
 
     The first has failed refunds that staff resolve in three different ways. The second has a grant that is offset by a
     refund made in the provider's dashboard.
     """
-    order = await paid.place_order({"pot": 1})
+    order = await paid_shop.place_order({"pot": 1})
     path = f"/v1/orders/{order['id']}"
-    await paid.pay(order, "tok_refund_fails")
-    await paid.wait_for_order(order, payment_status="paid")
+    await paid_shop.pay(order, "tok_refund_fails")
+    await paid_shop.wait_for_order(order, payment_status="paid")
     resolutions = (
         ("pay", {"via": "outside", "note": "in cash"}),
         ("pay", {"via": "store_credit"}),
         ("withdraw", {"note": "granted by mistake"}),
     )
     for number, (action, body) in enumerate(resolutions, 1):
-        await paid.post_ok(
-            paid.staff, f"{path}/refunds", {"amount": 100 * number, "reason": "late", "in_addition": True}
+        await paid_shop.post_ok(
+            paid_shop.staff, f"{path}/refunds", {"amount": 100 * number, "reason": "late", "in_addition": True}
         )
-        await _wait_for_field(paid, f"{path}/grants/{number}", "state", "open")
-        await paid.post_ok(paid.staff, f"{path}/grants/{number}/{action}", body)
-    await paid.wait_for_order(order, refunded=300)
+        await _wait_for_field(paid_shop, f"{path}/grants/{number}", "state", "open")
+        await paid_shop.post_ok(paid_shop.staff, f"{path}/grants/{number}/{action}", body)
+    await paid_shop.wait_for_order(order, refunded=300)
 
-    offset_order = await paid.place_order({"pot": 2})
-    await paid.pay(offset_order)
-    await paid.wait_for_order(offset_order, payment_status="paid")
-    await _post_to_provider(paid, offset_order, "/v1/charges/{}/refunds", {"amount": 1000, "currency": "EUR"})
-    await paid.wait_for_order(offset_order, refunded=1000)
+    offset_order = await paid_shop.place_order({"pot": 2})
+    await paid_shop.pay(offset_order)
+    await paid_shop.wait_for_order(offset_order, payment_status="paid")
+    await _post_to_provider(paid_shop, offset_order, "/v1/charges/{}/refunds", {"amount": 1000, "currency": "EUR"})
+    await paid_shop.wait_for_order(offset_order, refunded=1000)
     cancellation = {"lines": [{"sku": "pot", "quantity": 1}], "reason": "dropped"}
-    await paid.post_ok(paid.staff, f"/v1/orders/{offset_order['id']}/cancel-lines", cancellation)
-    await paid.wait_for_order(offset_order, refunded=4000)
+    await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{offset_order['id']}/cancel-lines", cancellation)
+    await paid_shop.wait_for_order(offset_order, refunded=4000)
     return {"grants": order["id"], "set off": offset_order["id"]}
 
 
-async def _add_withdrawals(paid: PaidShop, unpaid_id: int) -> int:
+async def _add_withdrawals(paid_shop: PaidShop, unpaid_id: int) -> int:
     """Add withdrawals in every state and from every source, plus an unmatched one. Return the new paid order's id."""
     partial = {"name": "Ada", "lines": [{"sku": "tea", "quantity": 1}]}
-    assert (await paid.post_ok(paid.buyer, f"/v1/orders/{unpaid_id}/withdrawals", partial))["state"] == "open"
-    body = {"lines": [{"sku": "cup", "quantity": 3}], "ship_to": ADDRESS, "contact": {"email": paid.buyer.email}}
-    order = await paid.post_ok(paid.buyer, "/v1/orders", body)
+    assert (await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{unpaid_id}/withdrawals", partial))["state"] == "open"
+    body = {"lines": [{"sku": "cup", "quantity": 3}], "ship_to": ADDRESS, "contact": {"email": paid_shop.buyer.email}}
+    order = await paid_shop.post_ok(paid_shop.buyer, "/v1/orders", body)
     path = f"/v1/orders/{order['id']}"
-    await paid.pay(order)
-    await paid.wait_for_order(order, payment_status="paid")
-    await paid.post_ok(paid.staff, f"{path}/shipments", {"lines": [{"sku": "cup", "quantity": 2}]})
-    await paid.post_ok(paid.buyer, f"{path}/withdrawals", {"name": "Ada", "lines": [{"sku": "cup", "quantity": 2}]})
-    await paid.wait_for_order(order, refunded=1250)
+    await paid_shop.pay(order)
+    await paid_shop.wait_for_order(order, payment_status="paid")
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments", {"lines": [{"sku": "cup", "quantity": 2}]})
+    await paid_shop.post_ok(
+        paid_shop.buyer, f"{path}/withdrawals", {"name": "Ada", "lines": [{"sku": "cup", "quantity": 2}]}
+    )
+    await paid_shop.wait_for_order(order, refunded=1250)
 
     async def are_matched() -> bool:
-        return len((await paid.shop.store.range(prefix=DECLARATIONS)).records) == 1
+        return len((await paid_shop.shop.store.range(prefix=DECLARATIONS)).records) == 1
 
     for number, email in (("unknown", "eve@example.net"), (order["number"], "eve@example.net")):
-        await _declare_withdrawal(paid, str(number), email)
+        await _declare_withdrawal(paid_shop, str(number), email)
     await until(are_matched, PATIENCE_S, "a matched withdrawal")
-    await paid.post_ok(paid.staff, f"{path}/withdrawals/2/close", {"note": "not from the customer"})
-    await _declare_withdrawal(paid, str(order["number"]), paid.buyer.email)
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/withdrawals/2/close", {"note": "not from the customer"})
+    await _declare_withdrawal(paid_shop, str(order["number"]), paid_shop.buyer.email)
     await until(are_matched, PATIENCE_S, "a matched withdrawal")
     # Detach the record from its 90-day lease, which could expire as soon as a test opens the archive.
-    (unmatched,) = (await paid.shop.store.range(prefix=DECLARATIONS)).records
-    await paid.shop.store.put(unmatched.key, unmatched.value)
+    (unmatched,) = (await paid_shop.shop.store.range(prefix=DECLARATIONS)).records
+    await paid_shop.shop.store.put(unmatched.key, unmatched.value)
     return int(order["id"])
 
 
-async def _declare_withdrawal(paid: PaidShop, number: str, email: str) -> None:
+async def _declare_withdrawal(paid_shop: PaidShop, number: str, email: str) -> None:
     body = {"order": number, "name": "Ada", "email": email, "items": "the blue cup"}
-    assert (await paid.post(paid.buyer, "/v1/withdrawals", body)).status == 202
+    assert (await paid_shop.post(paid_shop.buyer, "/v1/withdrawals", body)).status == 202
 
 
-async def _add_disputed_order(paid: PaidShop) -> int:
+async def _add_disputed_order(paid_shop: PaidShop) -> int:
     """Add an order with an open grant, a return with no refund, and an open dispute. Return its id."""
-    order = await paid.place_order({"pot": 2})
+    order = await paid_shop.place_order({"pot": 2})
     path, lines = f"/v1/orders/{order['id']}", [{"sku": "pot", "quantity": 1}]
-    await paid.pay(order, "tok_refund_fails")
-    await paid.wait_for_order(order, payment_status="paid")
-    await paid.post_ok(paid.staff, f"{path}/refunds", {"amount": 100, "reason": "late"})
-    await _wait_for_field(paid, f"{path}/refunds/1", "state", "failed")
-    await paid.post_ok(paid.staff, f"{path}/grants/1/pay", {"via": "provider"})
-    await _wait_for_field(paid, f"{path}/refunds/2", "state", "failed")
-    await paid.post_ok(paid.staff, f"{path}/shipments", {})
-    await paid.post_ok(paid.staff, f"{path}/shipments/1/deliver")
-    await paid.post_ok(paid.buyer, f"{path}/returns", {"lines": lines, "reason": "too small"})
-    await paid.post_ok(paid.staff, f"{path}/returns/1/approve", {"note": "send it"})
-    await paid.post_ok(paid.staff, f"{path}/returns/1/receive", {"note": "it is broken", "refund_amount": 0})
-    await _post_to_provider(paid, order, "/control/charges/{}/chargeback", {})
-    await _wait_for_field(paid, f"{path}/overview", "disputes", {"open": order["total"]})
+    await paid_shop.pay(order, "tok_refund_fails")
+    await paid_shop.wait_for_order(order, payment_status="paid")
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/refunds", {"amount": 100, "reason": "late"})
+    await _wait_for_field(paid_shop, f"{path}/refunds/1", "state", "failed")
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/grants/1/pay", {"via": "provider"})
+    await _wait_for_field(paid_shop, f"{path}/refunds/2", "state", "failed")
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments", {})
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments/1/deliver")
+    await paid_shop.post_ok(paid_shop.buyer, f"{path}/returns", {"lines": lines, "reason": "too small"})
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/returns/1/approve", {"note": "send it"})
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/returns/1/receive", {"note": "it is broken", "refund_amount": 0})
+    await _post_to_provider(paid_shop, order, "/control/charges/{}/chargeback", {})
+    await _wait_for_field(paid_shop, f"{path}/overview", "disputes", {"open": order["total"]})
     return int(order["id"])
 
 
-async def _add_handed_over_order(paid: PaidShop) -> dict[str, int]:
+async def _add_handed_over_order(paid_shop: PaidShop) -> dict[str, int]:
     """Add an order that is handed over to the warehouse and has a pending cancellation request. Return its id."""
-    order = await paid.place_order({"cup": 1})
-    await paid.pay(order)
-    await paid.wait_for_order(order, payment_status="paid")
-    await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/hand-over")
-    assert (await paid.post(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "too slow"})).status == 202
+    order = await paid_shop.place_order({"cup": 1})
+    await paid_shop.pay(order)
+    await paid_shop.wait_for_order(order, payment_status="paid")
+    await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{order['id']}/hand-over")
+    assert (
+        await paid_shop.post(paid_shop.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "too slow"})
+    ).status == 202
     return {"handed over": order["id"]}
 
 
-async def _add_replaced_order(paid: PaidShop) -> dict[str, int]:
+async def _add_replaced_order(paid_shop: PaidShop) -> dict[str, int]:
     """Add an order with a free replacement and a return that is partly refunded as store credit. Return its id."""
-    order = await paid.place_order({"cup": 1})
+    order = await paid_shop.place_order({"cup": 1})
     path, lines = f"/v1/orders/{order['id']}", [{"sku": "cup", "quantity": 1}]
-    await paid.pay(order)
-    await paid.wait_for_order(order, payment_status="paid")
-    await paid.post_ok(paid.staff, f"{path}/shipments", {})
-    await paid.post_ok(paid.staff, f"{path}/shipments/1/deliver")
-    await paid.post_ok(paid.staff, f"{path}/replacements", {"lines": lines, "carrier": "Post", "tracking": "2"})
-    await paid.post_ok(paid.buyer, f"{path}/returns", {"lines": lines, "reason": "chipped again"})
-    await paid.post_ok(paid.staff, f"{path}/returns/1/approve", {"note": "send it"})
-    await paid.post_ok(
-        paid.staff, f"{path}/returns/1/receive", {"note": "used", "refund_amount": 500, "to_credit": True}
+    await paid_shop.pay(order)
+    await paid_shop.wait_for_order(order, payment_status="paid")
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments", {})
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments/1/deliver")
+    await paid_shop.post_ok(
+        paid_shop.staff, f"{path}/replacements", {"lines": lines, "carrier": "Post", "tracking": "2"}
     )
-    await _wait_for_field(paid, f"{path}/refunds/1", "state", "succeeded")
+    await paid_shop.post_ok(paid_shop.buyer, f"{path}/returns", {"lines": lines, "reason": "chipped again"})
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/returns/1/approve", {"note": "send it"})
+    await paid_shop.post_ok(
+        paid_shop.staff, f"{path}/returns/1/receive", {"note": "used", "refund_amount": 500, "to_credit": True}
+    )
+    await _wait_for_field(paid_shop, f"{path}/refunds/1", "state", "succeeded")
     return {"replaced": order["id"]}
 
 
-async def _add_orders_awaiting_stock(paid: PaidShop) -> dict[str, int]:
+async def _add_orders_awaiting_stock(paid_shop: PaidShop) -> dict[str, int]:
     """Add an unreserved cash-on-delivery order and a transfer paid after its goods sold out. Return their ids."""
-    await paid.shop.stock(paid.staff, "mug", 8)
+    await paid_shop.shop.stock(paid_shop.staff, "mug", 8)
     body = {"lines": [{"sku": "mug", "quantity": 6}], "ship_to": ADDRESS, "payment": {"provider": "cash_on_delivery"}}
-    cash = await paid.post_ok(await paid.shop.customer(is_verified=True), "/v1/orders?wait=10", body)
+    cash = await paid_shop.post_ok(await paid_shop.shop.customer(is_verified=True), "/v1/orders?wait=10", body)
     assert (cash["state"], cash["is_unreserved"]) == ("confirmed", True)
-    transfer = await paid.place_order({"mug": 6})
-    await paid.pay(transfer, "", provider="bank_transfer")
-    await paid.wait_for_payment(transfer, "requires_action")
-    await paid.post_ok(paid.staff, "/v1/stock/counts", {"counts": [{"sku": "mug", "on_shelf": 2}]})
+    transfer = await paid_shop.place_order({"mug": 6})
+    await paid_shop.pay(transfer, "", provider="bank_transfer")
+    await paid_shop.wait_for_payment(transfer, "requires_action")
+    await paid_shop.post_ok(paid_shop.staff, "/v1/stock/counts", {"counts": [{"sku": "mug", "on_shelf": 2}]})
     received = {"amount": transfer["total"], "reference": "statement 1", "if_sold_out": "wait"}
-    await paid.post_ok(paid.staff, f"/v1/orders/{transfer['id']}/payments/1/mark-paid", received)
+    await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{transfer['id']}/payments/1/mark-paid", received)
     return {"to accept": cash["id"], "without stock": transfer["id"]}
 
 
-async def _correct_email(paid: PaidShop, order_id: int) -> None:
+async def _correct_email(paid_shop: PaidShop, order_id: int) -> None:
     """Correct a guest's email address, and wait for the user service to record the change."""
 
     async def is_reported() -> bool:
-        return not (await paid.shop.store.range(prefix=UNREPORTED_ERASURES)).records
+        return not (await paid_shop.shop.store.range(prefix=UNREPORTED_ERASURES)).records
 
-    await paid.post_ok(paid.staff, f"/v1/orders/{order_id}/email", {"email": "guest@example.org"})
+    await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{order_id}/email", {"email": "guest@example.org"})
     await until(is_reported, PATIENCE_S, "the correction to be reported")
 
 
-async def _add_erased_customer(paid: PaidShop) -> tuple[str, int]:
+async def _add_erased_customer(paid_shop: PaidShop) -> tuple[str, int]:
     """Add a customer who orders, cancels and then erases their account. Return their email address and order id."""
-    person = await paid.shop.register()
-    order = await (await paid.shop.order(person, {"cup": 1}, ship_to=ADDRESS)).json()
+    person = await paid_shop.shop.register()
+    order = await (await paid_shop.shop.order(person, {"cup": 1}, ship_to=ADDRESS)).json()
     path = f"/v1/orders/{order['id']}"
-    await paid.post_ok(person, f"{path}/payments", {"token": "tok_ok"})
-    await _wait_for_field(paid, path, "payment_status", "paid")
-    await paid.post_ok(person, f"{path}/cancel", {"reason": "call me at 030 123456"})
-    await _wait_for_field(paid, path, "state", "cancelled")
-    await _users_request(paid, person, "POST", "/v1/users/me/erasure", {"password": PASSWORD})
-    await paid.shop.wait_for_user_events()
+    await paid_shop.post_ok(person, f"{path}/payments", {"token": "tok_ok"})
+    await _wait_for_field(paid_shop, path, "payment_status", "paid")
+    await paid_shop.post_ok(person, f"{path}/cancel", {"reason": "call me at 030 123456"})
+    await _wait_for_field(paid_shop, path, "state", "cancelled")
+    await _users_request(paid_shop, person, "POST", "/v1/users/me/erasure", {"password": PASSWORD})
+    await paid_shop.shop.wait_for_user_events()
     # The order service's own job is delayed until the account's tokens expire, and stays in the archive. Queue another
     # that runs now.
     job = jobs.put(Service.ORDERS, FORGET_CUSTOMER_JOB, str(person.id), by_ms=now_ms())
-    await paid.shop.store.txn(success=[job])
-    await _wait_for_field(paid, f"{path}/details", "ship_to", None)
+    await paid_shop.shop.store.txn(success=[job])
+    await _wait_for_field(paid_shop, f"{path}/details", "ship_to", None)
     return person.email, order["id"]
 
 
-async def _add_staff_with_totp(paid: PaidShop) -> dict[str, str]:
+async def _add_staff_with_totp(paid_shop: PaidShop) -> dict[str, str]:
     """Add a staff member with a second factor. Return {email address: secret}."""
-    person, path = await paid.shop.register(Role.STAFF), "/v1/users/me/second-factor"
-    secret = (await _users_request(paid, person, "POST", path, {"password": PASSWORD}))["secret"]
-    await _users_request(paid, person, "POST", f"{path}/confirmation", {"code": pyotp.TOTP(secret).now()})
-    await paid.shop.wait_for_user_events()
+    person, path = await paid_shop.shop.register(Role.STAFF), "/v1/users/me/second-factor"
+    secret = (await _users_request(paid_shop, person, "POST", path, {"password": PASSWORD}))["secret"]
+    await _users_request(paid_shop, person, "POST", f"{path}/confirmation", {"code": pyotp.TOTP(secret).now()})
+    await paid_shop.shop.wait_for_user_events()
     return {person.email: secret}
 
 
-async def _wait_for_field(paid: PaidShop, path: str, field: str, value: object) -> None:
+async def _wait_for_field(paid_shop: PaidShop, path: str, field: str, value: object) -> None:
     async def has_value() -> bool:
-        return bool((await paid.get(path, paid.staff))[field] == value)
+        return bool((await paid_shop.get(path, paid_shop.staff))[field] == value)
 
     await until(has_value, PATIENCE_S, f"{field} = {value} at {path}", poll_s=0.2)
 
 
-async def _staff_request(paid: PaidShop, method: str, path: str, **body: Any) -> None:
-    response = await paid.shop.orders.request(method, path, headers=paid.staff.headers, **body)
+async def _staff_request(paid_shop: PaidShop, method: str, path: str, **body: Any) -> None:
+    response = await paid_shop.shop.orders.request(method, path, headers=paid_shop.staff.headers, **body)
     assert response.ok, await response.text()
 
 
-async def _post_to_provider(paid: PaidShop, order: dict[str, Any], path: str, body: object) -> None:
+async def _post_to_provider(paid_shop: PaidShop, order: dict[str, Any], path: str, body: object) -> None:
     """POST to the provider, replacing `{}` in `path` with the id of the order's charge."""
-    (charge,) = (entry.charge.id for entry in await paid.books.charges() if entry.key == f"{order['id']}:1:authorise")
+    (charge,) = (
+        entry.charge.id for entry in await paid_shop.books.charges() if entry.key == f"{order['id']}:1:authorise"
+    )
     headers = {"Authorization": f"Bearer {API_KEY}", "Idempotency-Key": secrets.token_hex(8)}
-    async with paid.session.post(paid.psp.make_url(path.format(charge)), json=body, headers=headers) as response:
+    async with paid_shop.session.post(
+        paid_shop.psp.make_url(path.format(charge)), json=body, headers=headers
+    ) as response:
         assert response.ok, await response.text()
 
 
-async def _users_request(paid: PaidShop, person: Person, method: str, path: str, body: object = None) -> Any:
-    response = await paid.shop.users.request(method, path, json=body, headers=person.account_headers)
+async def _users_request(paid_shop: PaidShop, person: Person, method: str, path: str, body: object = None) -> Any:
+    response = await paid_shop.shop.users.request(method, path, json=body, headers=person.account_headers)
     assert response.ok, await response.text()
     return await response.json()
 

@@ -101,26 +101,30 @@ async def test_archived_shop_keeps_its_data_and_takes_orders(
         assert (await audit(store)).violations == []
         assert await _find_unknown_fields(store) == {}
         await sync_erased_list(store, tmp_path / "erased-accounts")
-        async with PaidShop(store, tmp_path, workers=0, with_users=True, all_methods=True, with_credit=True) as paid:
-            await _check_archived_data(paid, facts, has_old_names=archive.stem in _BEFORE_3)
-            await _check_stock(paid, stock)
+        async with PaidShop(
+            store, tmp_path, workers=0, with_users=True, all_methods=True, with_credit=True
+        ) as paid_shop:
+            await _check_archived_data(paid_shop, facts, has_old_names=archive.stem in _BEFORE_3)
+            await _check_stock(paid_shop, stock)
             if facts.api_key:
-                response = await paid.shop.orders.get(
+                response = await paid_shop.shop.orders.get(
                     "/v1/orders", headers={"Authorization": f"Bearer {facts.api_key}"}
                 )
                 assert response.status == (401 if source == "backup" else 200)
             # Later imports compare these revisions to detect that the stock is unchanged since it was imported.
             (imported,) = (await store.range(prefix=adjustments_prefix("bowl"))).records
             assert revision_of(await store.get(on_hand_key("bowl"))) == imported.mod_revision
-            await paid.shop.wait_for_user_events()
-            restore_status = await paid.get("/v1/restore", paid.staff)
+            await paid_shop.shop.wait_for_user_events()
+            restore_status = await paid_shop.get("/v1/restore", paid_shop.staff)
             assert restore_status["is_open"] is (source == "backup")
             if restore_status["is_open"]:
-                await paid.post_ok(paid.staff, "/v1/restore/confirm", {"noticed_at": restore_status["noticed_at"]})
-            await _check_cancel_and_expiry(paid, facts, stock)
-            paid.start_patient_worker()
-            await _check_shipping_and_new_order(paid, facts)
-            assert (await audit(store, paid.books)).violations == []
+                await paid_shop.post_ok(
+                    paid_shop.staff, "/v1/restore/confirm", {"noticed_at": restore_status["noticed_at"]}
+                )
+            await _check_cancel_and_expiry(paid_shop, facts, stock)
+            paid_shop.start_patient_worker()
+            await _check_shipping_and_new_order(paid_shop, facts)
+            assert (await audit(store, paid_shop.books)).violations == []
 
 
 @pytest.mark.parametrize(
@@ -148,35 +152,38 @@ async def _read_v1_stock(store: kvstore.Client) -> dict[str, dict[str, int]]:
     return stock
 
 
-async def _check_stock(paid: PaidShop, stock: dict[str, dict[str, int]]) -> None:
+async def _check_stock(paid_shop: PaidShop, stock: dict[str, dict[str, int]]) -> None:
     for sku, levels in stock.items():
-        assert await paid.get(f"/v1/products/{quote_segment(sku)}/stock", paid.staff) == {"sku": sku, **levels}
+        assert await paid_shop.get(f"/v1/products/{quote_segment(sku)}/stock", paid_shop.staff) == {
+            "sku": sku,
+            **levels,
+        }
 
 
-async def _check_cancel_and_expiry(paid: PaidShop, facts: Facts, stock: dict[str, dict[str, int]]) -> None:
+async def _check_cancel_and_expiry(paid_shop: PaidShop, facts: Facts, stock: dict[str, dict[str, int]]) -> None:
     """Cancel an archived paid order and let an unpaid one expire, then check that their stock is released."""
     cancelled, expired = ({"id": facts.orders[name]} for name in ("guest", "transfer"))
-    response = await paid.post_ok(paid.staff, f"/v1/orders/{cancelled['id']}/cancel", {"reason": "no"})
+    response = await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{cancelled['id']}/cancel", {"reason": "no"})
     assert response["state"] == "cancelling"
-    await _check_stock(paid, stock)
-    paid.start_patient_worker()
-    await paid.wait_for_order(expired, state="expired")
+    await _check_stock(paid_shop, stock)
+    paid_shop.start_patient_worker()
+    await paid_shop.wait_for_order(expired, state="expired")
     if "unreserved" in facts.orders:  # archives since 3.0.0, which also contain a pending refund
-        await paid.wait_for_order({"id": facts.orders["unreserved"]}, state="expired")
-        await paid.wait_for_order({"id": facts.orders["express"]}, refunded=1290)
-    buyer, paid.buyer = paid.buyer, paid.staff  # staff can read a guest's order
-    await paid.wait_for_order(cancelled, state="cancelled")
-    paid.buyer = buyer
-    await paid.stop_workers()
+        await paid_shop.wait_for_order({"id": facts.orders["unreserved"]}, state="expired")
+        await paid_shop.wait_for_order({"id": facts.orders["express"]}, refunded=1290)
+    buyer, paid_shop.buyer = paid_shop.buyer, paid_shop.staff  # staff can read a guest's order
+    await paid_shop.wait_for_order(cancelled, state="cancelled")
+    paid_shop.buyer = buyer
+    await paid_shop.stop_workers()
     expected = {sku: {"on_hand": sum(levels.values()), "reserved": 0, "allocated": 0} for sku, levels in stock.items()}
-    async for record in paid.shop.store.scan(prefix=b"orders/order/"):
+    async for record in paid_shop.shop.store.scan(prefix=b"orders/order/"):
         order = decode_order(record.value)
         for line in order.lines:
             if line.is_counted and order.stock != "none":
                 expected[line.sku]["on_hand"] -= line.held
                 expected[line.sku][order.stock] += line.held
     assert expected != stock
-    await _check_stock(paid, expected)
+    await _check_stock(paid_shop, expected)
 
 
 async def _find_unknown_fields(store: kvstore.Client) -> dict[bytes, list[str]]:
@@ -219,21 +226,27 @@ async def test_jobs_queued_by_3_0_0_still_run(tmp_path: Path, monkeypatch: pytes
             assert (await worker.attempt(run))[1] in ("", PROVIDER_MISSING), run.job
 
 
-async def _check_archived_data(paid: PaidShop, facts: Facts, *, has_old_names: bool) -> None:
-    shop = paid.shop
-    paid.staff, paid.buyer = [await shop.sign_in(email, facts.password) for email in (facts.admin, facts.customer)]
+async def _check_archived_data(paid_shop: PaidShop, facts: Facts, *, has_old_names: bool) -> None:
+    shop = paid_shop.shop
+    paid_shop.staff, paid_shop.buyer = [
+        await shop.sign_in(email, facts.password) for email in (facts.admin, facts.customer)
+    ]
     for path, expected in facts.answers.items():
-        actual = await (_get_in_legacy_format(paid, path) if has_old_names else paid.get(path, paid.staff))
+        actual = await (
+            _get_in_legacy_format(paid_shop, path) if has_old_names else paid_shop.get(path, paid_shop.staff)
+        )
         assert _drop_new_fields(actual, expected) == expected, path
     for path, digest in facts.images.items():
         assert sha256(await (await shop.orders.get(path)).read()).hexdigest() == digest, path
     for name, balance in _EXPECTED_BALANCES.items():
         if name in facts.orders:
-            overview = await paid.get(f"/v1/orders/{facts.orders[name]}/overview", paid.staff)
+            overview = await paid_shop.get(f"/v1/orders/{facts.orders[name]}/overview", paid_shop.staff)
             assert [overview["balance"][field] for field in ("granted", "paid_out", "pending", "owed")] == balance, name
     for path, expected in facts.own_responses.items():
         assert (
-            _drop_new_fields(await (await shop.users.get(path, headers=paid.buyer.account_headers)).json(), expected)
+            _drop_new_fields(
+                await (await shop.users.get(path, headers=paid_shop.buyer.account_headers)).json(), expected
+            )
             == expected
         ), path
     for email, secret in facts.second_factors.items():
@@ -241,42 +254,42 @@ async def _check_archived_data(paid: PaidShop, facts: Facts, *, has_old_names: b
         await problem(await shop.users.post("/v1/sessions", json=body), 403, "code_required")
         assert (await shop.users.post("/v1/sessions", json={**body, "code": pyotp.TOTP(secret).now()})).ok
     for path, email in (("/v1/users?role=admin", facts.admin), ("/v1/users", facts.customer)):
-        assert email in await (await shop.users.get(path, headers=paid.staff.account_headers)).text(), path
-    assert (await paid.get("/v1/imports/latest", paid.staff))["state"] == "done"
-    (shirt,) = (await paid.get("/v1/products?q=linen"))["data"]
-    shirt = await paid.get(f"/v1/catalogue/products/{shirt['id']}")
+        assert email in await (await shop.users.get(path, headers=paid_shop.staff.account_headers)).text(), path
+    assert (await paid_shop.get("/v1/imports/latest", paid_shop.staff))["state"] == "done"
+    (shirt,) = (await paid_shop.get("/v1/products?q=linen"))["data"]
+    shirt = await paid_shop.get(f"/v1/catalogue/products/{shirt['id']}")
     for path in ("/v1/shop/logo", f"/v1/pictures/{shirt['pictures'][0]['hash']}/small"):
         assert (await shop.orders.get(path)).content_type.startswith("image/")
-    results = await paid.get("/v1/staff-orders?q=guest@example", paid.staff)
+    results = await paid_shop.get("/v1/staff-orders?q=guest@example", paid_shop.staff)
     assert str(facts.orders["guest"]) in str(results)
     sign_in = await shop.users.post("/v1/sessions", json={"email": facts.erased, "password": facts.password})
     await problem(sign_in, 401, "wrong_credentials")
-    assert (await paid.get(f"/v1/orders/{facts.orders['erased']}/details", paid.staff))["ship_to"] is None
+    assert (await paid_shop.get(f"/v1/orders/{facts.orders['erased']}/details", paid_shop.staff))["ship_to"] is None
 
 
-async def _check_shipping_and_new_order(paid: PaidShop, facts: Facts) -> None:
+async def _check_shipping_and_new_order(paid_shop: PaidShop, facts: Facts) -> None:
     """Ship an archived order, then order the same goods again and check that invoice numbering continues."""
-    old = await paid.get(f"/v1/orders/{facts.orders['to ship']}")
+    old = await paid_shop.get(f"/v1/orders/{facts.orders['to ship']}")
     goods = {line["sku"]: line["quantity"] for line in old["lines"]}
     lines = [{"sku": sku, "quantity": quantity} for sku, quantity in goods.items()]
-    await paid.post_ok(
-        paid.staff, f"/v1/orders/{old['id']}/shipments", {"lines": lines, "carrier": "Post", "tracking": "1"}
+    await paid_shop.post_ok(
+        paid_shop.staff, f"/v1/orders/{old['id']}/shipments", {"lines": lines, "carrier": "Post", "tracking": "1"}
     )
-    await paid.wait_for_order(old, fulfilment_status="shipped")
-    newest = (await paid.get("/v1/documents?limit=1", paid.staff))["data"][0]
-    new = await paid.place_order(goods)
-    await paid.pay(new)
-    await paid.wait_for_order(new, payment_status="paid")
-    (invoice,) = await paid.get(f"/v1/orders/{new['id']}/documents")
+    await paid_shop.wait_for_order(old, fulfilment_status="shipped")
+    newest = (await paid_shop.get("/v1/documents?limit=1", paid_shop.staff))["data"][0]
+    new = await paid_shop.place_order(goods)
+    await paid_shop.pay(new)
+    await paid_shop.wait_for_order(new, payment_status="paid")
+    (invoice,) = await paid_shop.get(f"/v1/orders/{new['id']}/documents")
     assert invoice["number"] > newest["number"]
 
 
-async def _get_in_legacy_format(paid: PaidShop, path: str) -> Any:
+async def _get_in_legacy_format(paid_shop: PaidShop, path: str) -> Any:
     """Fetch `path`, restoring the fields that 3.0.0 renamed or moved from refunds to grants."""
-    body = await paid.get(path, paid.staff)
+    body = await paid_shop.get(path, paid_shop.staff)
     if path.endswith("/refunds"):
         grants = path.removesuffix("refunds") + "grants"
-        return [await paid.get(f"{grants}/{refund['grant']}", paid.staff) | refund for refund in body]
+        return [await paid_shop.get(f"{grants}/{refund['grant']}", paid_shop.staff) | refund for refund in body]
     return [item | {"refund": item["grant"]} for item in body] if path.endswith("/returns") else body
 
 

@@ -78,7 +78,7 @@ async def split_shop(store: kvstore.Client, second_store: kvstore.Client) -> Asy
 
 
 @pytest.fixture
-async def paid(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]:
+async def paid_shop(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]:
     async with PaidShop(store, tmp_path) as shop:
         await shop.shop.stock(shop.staff, "cup", 10, price=1250)
         await shop.shop.stock(shop.staff, "pot", 5, price=4000)

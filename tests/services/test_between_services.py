@@ -350,19 +350,19 @@ async def test_changes_stay_unacknowledged_until_order_service_returns(
 async def test_order_service_works_without_user_service_or_its_store(store: kvstore.Client, tmp_path: Path) -> None:
     async with AsyncExitStack() as users:
         users_store = await users.enter_async_context(embedded_store(tmp_path / "users"))
-        async with PaidShop(store, tmp_path, accounts_store=users_store, with_users=True) as paid:
-            await paid.shop.stock(paid.staff, "cup", 5)
-            settings = Settings(users_url=str(paid.shop.users.make_url("")))
-            await paid.shop.users.close()
+        async with PaidShop(store, tmp_path, accounts_store=users_store, with_users=True) as paid_shop:
+            await paid_shop.shop.stock(paid_shop.staff, "cup", 5)
+            settings = Settings(users_url=str(paid_shop.shop.users.make_url("")))
+            await paid_shop.shop.users.close()
             await users.aclose()
-            order = await paid.place_order()
-            await paid.pay(order)
-            await paid.wait_for_payment(order, "captured")
+            order = await paid_shop.place_order()
+            await paid_shop.pay(order)
+            await paid_shop.wait_for_payment(order, "captured")
             parcel = {"carrier": "Post", "tracking": "1", "lines": [{"sku": "cup", "quantity": 2}]}
-            await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/shipments", parcel)
+            await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{order['id']}/shipments", parcel)
     async with Shop(store, with_users=False, orders_settings=settings) as restarted:
-        await restarted.stock(paid.staff, "cup", 1)
-        assert (await restarted.order(paid.buyer, {"cup": 4})).status == 201
+        await restarted.stock(paid_shop.staff, "cup", 1)
+        assert (await restarted.order(paid_shop.buyer, {"cup": 4})).status == 201
 
 
 # --- restores ---------------------------------------------------------------------------------------------------------

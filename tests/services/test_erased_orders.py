@@ -30,45 +30,47 @@ DAY_MS = 24 * 3_600_000
 CUP = [{"sku": "cup", "quantity": 1}]
 
 
-async def place_guest_order(paid: PaidShop, **payment: str) -> str:
+async def place_guest_order(paid_shop: PaidShop, **payment: str) -> str:
     """Place a guest order, set `paid.buyer` to the guest, and return the order's URL path."""
     body: dict[str, Any] = {"lines": CUP, "ship_to": ADDRESS, "contact": {"email": "ada@example.com"}}
     body |= {"payment": payment} if payment else {}
     key = {"Idempotency-Key": uuid.uuid4().hex}
-    placed = await (await paid.shop.orders.post("/v1/guest-orders?wait=15", json=body, headers=key)).json()
-    paid.buyer = Person(placed["order"]["user_id"], "", placed["token"])
+    placed = await (await paid_shop.shop.orders.post("/v1/guest-orders?wait=15", json=body, headers=key)).json()
+    paid_shop.buyer = Person(placed["order"]["user_id"], "", placed["token"])
     return f"/v1/orders/{placed['order']['id']}"
 
 
-async def ship_and_deliver(paid: PaidShop, path: str) -> None:
-    await paid.post_ok(paid.staff, f"{path}/shipments", {"lines": CUP, "carrier": "Post", "tracking": "TRACK-1"})
-    await paid.post_ok(paid.staff, f"{path}/shipments/1/deliver")
+async def ship_and_deliver(paid_shop: PaidShop, path: str) -> None:
+    await paid_shop.post_ok(
+        paid_shop.staff, f"{path}/shipments", {"lines": CUP, "carrier": "Post", "tracking": "TRACK-1"}
+    )
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments/1/deliver")
 
 
-async def is_missing(paid: PaidShop, path: str, caller: Person) -> bool:
-    return (await paid.shop.orders.get(path, headers=caller.headers)).status == 404
+async def is_missing(paid_shop: PaidShop, path: str, caller: Person) -> bool:
+    return (await paid_shop.shop.orders.get(path, headers=caller.headers)).status == 404
 
 
-async def simulate_bank_action(paid: PaidShop, action: str, **body: bool) -> None:
-    (charge,) = await paid.charges()
-    url = paid.psp.make_url(f"/control/charges/{charge.id}/{action}")
-    async with paid.session.post(url, json=body, headers={"Authorization": f"Bearer {API_KEY}"}) as response:
+async def simulate_bank_action(paid_shop: PaidShop, action: str, **body: bool) -> None:
+    (charge,) = await paid_shop.charges()
+    url = paid_shop.psp.make_url(f"/control/charges/{charge.id}/{action}")
+    async with paid_shop.session.post(url, json=body, headers={"Authorization": f"Bearer {API_KEY}"}) as response:
         assert response.status == 200
 
 
-async def has_dispute(paid: PaidShop, path: str) -> bool:
-    return bool((await paid.get(f"{path}/overview", paid.staff))["disputes"])
+async def has_dispute(paid_shop: PaidShop, path: str) -> bool:
+    return bool((await paid_shop.get(f"{path}/overview", paid_shop.staff))["disputes"])
 
 
-async def run_erasure_after(paid: PaidShop, path: str, days: int, monkeypatch: pytest.MonkeyPatch) -> None:
+async def run_erasure_after(paid_shop: PaidShop, path: str, days: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Run the order's erasure job with the clock advanced by `days`."""
     for module in ("order.order_store", "payments.payment_jobs"):
         monkeypatch.setattr(f"services.orders.{module}.now_ms", lambda: now_ms() + days * DAY_MS)
     job = jobs.put(Service.ORDERS, "forget-guest", path.rpartition("/")[2])
-    await paid.shop.store.txn(success=[job])
+    await paid_shop.shop.store.txn(success=[job])
 
     async def is_done() -> bool:
-        return await paid.shop.store.get(job.key) is None
+        return await paid_shop.shop.store.get(job.key) is None
 
     await eventually(is_done)
 
@@ -77,52 +79,56 @@ async def run_erasure_after(paid: PaidShop, path: str, days: int, monkeypatch: p
 async def test_delivery_proof_is_hidden_then_deleted_after_claim_period(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_disputed: bool
 ) -> None:
-    async with PaidShop(store, tmp_path) as paid:
-        await paid.shop.stock(paid.staff, "cup", 5)
-        admin, path = await paid.shop.admin(), await place_guest_order(paid, token="tok_ok")
-        await ship_and_deliver(paid, path)
-        erased = await paid.post_ok(paid.buyer, f"{path}/erase-contact")
+    async with PaidShop(store, tmp_path) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 5)
+        admin, path = await paid_shop.shop.admin(), await place_guest_order(paid_shop, token="tok_ok")
+        await ship_and_deliver(paid_shop, path)
+        erased = await paid_shop.post_ok(paid_shop.buyer, f"{path}/erase-contact")
         assert erased["proof_kept_until"] >= timestamp(now_ms() + 179 * DAY_MS)
-        list_urls = ("/v1/staff-orders?q=ada", f"/v1/order-exports?user_id={paid.buyer.id}")
+        list_urls = ("/v1/staff-orders?q=ada", f"/v1/order-exports?user_id={paid_shop.buyer.id}")
         for url in (f"{path}/details", f"{path}/overview", f"{path}/events", *list_urls):
-            text = json.dumps(await paid.get(url, admin))
+            text = json.dumps(await paid_shop.get(url, admin))
             assert [word for word in ("ada@", "Street", "TRACK") if word in text] == [], url
-        for caller in (await paid.shop.customer(), paid.staff):
-            await problem(await paid.shop.orders.get(f"{path}/proof", headers=caller.headers), 403, "forbidden")
-        await problem(await paid.post(paid.staff, f"{path}/shipments/1/tracking", {}), 409, "customer_erased")
+        for caller in (await paid_shop.shop.customer(), paid_shop.staff):
+            await problem(await paid_shop.shop.orders.get(f"{path}/proof", headers=caller.headers), 403, "forbidden")
+        await problem(await paid_shop.post(paid_shop.staff, f"{path}/shipments/1/tracking", {}), 409, "customer_erased")
         assert (await audit(store)).violations == []
 
-        await run_erasure_after(paid, path, 179, monkeypatch)
-        proof = await paid.get(f"{path}/proof", admin)
+        await run_erasure_after(paid_shop, path, 179, monkeypatch)
+        proof = await paid_shop.get(f"{path}/proof", admin)
         assert (proof["contact"]["ship_to"]["line1"], proof["shipments"][0]["tracking"]) == ("1 Street", "TRACK-1")
-        assert "read_proof" in json.dumps(await paid.get("/v1/audit", admin))
+        assert "read_proof" in json.dumps(await paid_shop.get("/v1/audit", admin))
         if is_disputed:
-            await simulate_bank_action(paid, "chargeback")
-            await eventually(partial(has_dispute, paid, path))
-        await run_erasure_after(paid, path, 181, monkeypatch)
-        assert await is_missing(paid, f"{path}/proof", admin) is not is_disputed
+            await simulate_bank_action(paid_shop, "chargeback")
+            await eventually(partial(has_dispute, paid_shop, path))
+        await run_erasure_after(paid_shop, path, 181, monkeypatch)
+        assert await is_missing(paid_shop, f"{path}/proof", admin) is not is_disputed
         if is_disputed:
-            await simulate_bank_action(paid, "chargeback/end", won=True)
-            await eventually(lambda: is_missing(paid, f"{path}/proof", admin))
-        assert (await paid.get(path))["proof_kept_until"] is None
+            await simulate_bank_action(paid_shop, "chargeback/end", won=True)
+            await eventually(lambda: is_missing(paid_shop, f"{path}/proof", admin))
+        assert (await paid_shop.get(path))["proof_kept_until"] is None
 
 
-async def test_erased_order_without_claims_keeps_no_customer_input(paid: PaidShop) -> None:
-    path = await place_guest_order(paid, token="tok_call-0171", return_url="https://shop.example/back?call-0171")
-    await paid.post_ok(paid.buyer, f"{path}/cancel", {"reason": "no"})
-    erased = await paid.post_ok(paid.buyer, f"{path}/erase-contact")
-    assert [record.key async for record in paid.shop.store.scan(prefix=b"") if b"call-0171" in record.value] == []
+async def test_erased_order_without_claims_keeps_no_customer_input(paid_shop: PaidShop) -> None:
+    path = await place_guest_order(paid_shop, token="tok_call-0171", return_url="https://shop.example/back?call-0171")
+    await paid_shop.post_ok(paid_shop.buyer, f"{path}/cancel", {"reason": "no"})
+    erased = await paid_shop.post_ok(paid_shop.buyer, f"{path}/erase-contact")
+    assert [record.key async for record in paid_shop.shop.store.scan(prefix=b"") if b"call-0171" in record.value] == []
     assert erased["proof_kept_until"] is None
 
 
-async def test_return_url_must_point_to_the_shop(paid: PaidShop) -> None:
-    order = await paid.place_order()
+async def test_return_url_must_point_to_the_shop(paid_shop: PaidShop) -> None:
+    order = await paid_shop.place_order()
     tricks = ("shop.example.evil.test", "shop.example@evil.test", "evil.test\\@shop.example", "evil.test#@shop.example")
     for host in ("evil.test", "shop.example:8443", "/shop.example", "localhost.evil.test", *tricks):
         payment = {"token": "tok_ok", "return_url": f"https://{host}/back"}
-        await problem(await paid.post(paid.buyer, f"/v1/orders/{order['id']}/payments", payment), 422, "unusable_value")
-    await problem(await paid.post(paid.buyer, "/v1/orders", {"lines": CUP, "payment": payment}), 422, "unusable_value")
-    await paid.pay(order, return_url="https://Shop.example:443?back")
+        await problem(
+            await paid_shop.post(paid_shop.buyer, f"/v1/orders/{order['id']}/payments", payment), 422, "unusable_value"
+        )
+    await problem(
+        await paid_shop.post(paid_shop.buyer, "/v1/orders", {"lines": CUP, "payment": payment}), 422, "unusable_value"
+    )
+    await paid_shop.pay(order, return_url="https://Shop.example:443?back")
 
 
 @pytest.mark.parametrize("lost", ["one cluster", "orders", "both clusters"])
@@ -134,16 +140,16 @@ async def test_erased_guest_contact_stays_erased_after_restore(
     async with embedded_store(tmp_path / "orders") as store:
         users_store = store if lost == "one cluster" else second_store
         await sync_erased_list(users_store, erased_list)
-        async with PaidShop(store, tmp_path, accounts_store=users_store) as paid:
-            await paid.shop.stock(paid.staff, "cup", 5)
-            path, guest = await place_guest_order(paid, token="tok_ok"), paid.buyer
+        async with PaidShop(store, tmp_path, accounts_store=users_store) as paid_shop:
+            await paid_shop.shop.stock(paid_shop.staff, "cup", 5)
+            path, guest = await place_guest_order(paid_shop, token="tok_ok"), paid_shop.buyer
         await store.backup(tmp_path / "backup")
         await second_store.backup(tmp_path / "of-users")
         async with PaidShop(
             store, tmp_path, accounts_store=users_store, with_users=True, erased_list=erased_list
-        ) as paid:
-            await ship_and_deliver(paid, path)
-            await paid.post_ok(guest, f"{path}/erase-contact")
+        ) as paid_shop:
+            await ship_and_deliver(paid_shop, path)
+            await paid_shop.post_ok(guest, f"{path}/erase-contact")
 
     async with (
         embedded_store(await restore_backup(tmp_path / "backup")) as store,
@@ -151,9 +157,9 @@ async def test_erased_guest_contact_stays_erased_after_restore(
     ):
         users_store = {"one cluster": store, "orders": second_store, "both clusters": restored_users}[lost]
         await sync_erased_list(users_store, erased_list)
-        async with PaidShop(store, tmp_path, accounts_store=users_store, with_users=True) as paid:
-            await eventually(lambda: is_missing(paid, f"{path}/contact", paid.staff))
-            assert (await paid.get(path, paid.staff))["proof_kept_until"]
+        async with PaidShop(store, tmp_path, accounts_store=users_store, with_users=True) as paid_shop:
+            await eventually(lambda: is_missing(paid_shop, f"{path}/contact", paid_shop.staff))
+            assert (await paid_shop.get(path, paid_shop.staff))["proof_kept_until"]
             assert (await audit(store, users_store=users_store)).violations == []
 
 
@@ -163,23 +169,25 @@ async def test_account_erasure_hides_its_orders_and_lists_them_as_erased(
     monkeypatch.setattr(erasure_reports, "REPORT_INTERVAL_S", 0.02)
     erased_list = tmp_path / "erased"
     await sync_erased_list(store, erased_list)
-    async with PaidShop(store, tmp_path, with_users=True, erased_list=erased_list) as paid:
-        await paid.shop.stock(paid.staff, "cup", 5)
-        paid.buyer = await paid.shop.register()
+    async with PaidShop(store, tmp_path, with_users=True, erased_list=erased_list) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 5)
+        paid_shop.buyer = await paid_shop.shop.register()
         body = {"lines": CUP, "ship_to": ADDRESS, "payment": {"token": "tok_ok"}}
-        order_id = (await paid.post_ok(paid.buyer, "/v1/orders?wait=15", body))["id"]
-        await ship_and_deliver(paid, f"/v1/orders/{order_id}")
+        order_id = (await paid_shop.post_ok(paid_shop.buyer, "/v1/orders?wait=15", body))["id"]
+        await ship_and_deliver(paid_shop, f"/v1/orders/{order_id}")
         await problem(
-            await paid.shop.users.post("/v1/erased-contacts", json={"order_ids": [7]}), 400, "invalid_webhook"
+            await paid_shop.shop.users.post("/v1/erased-contacts", json={"order_ids": [7]}), 400, "invalid_webhook"
         )
-        await paid.shop.users.post(
-            "/v1/users/me/erasure", json={"password": PASSWORD}, headers=paid.buyer.account_headers
+        await paid_shop.shop.users.post(
+            "/v1/users/me/erasure", json={"password": PASSWORD}, headers=paid_shop.buyer.account_headers
         )
-        assert f'{{"erased":{paid.buyer.id}}}' in erased_list.read_text()
+        assert f'{{"erased":{paid_shop.buyer.id}}}' in erased_list.read_text()
 
         async def is_listed() -> bool:
             return f'{{"erased_contact":{order_id}}}' in erased_list.read_text()
 
         await eventually(is_listed)
-        assert await is_missing(paid, f"/v1/orders/{order_id}/contact", paid.staff)
-        assert (await paid.get(f"/v1/orders/{order_id}/proof", await paid.shop.admin()))["shipments"][0]["carrier"]
+        assert await is_missing(paid_shop, f"/v1/orders/{order_id}/contact", paid_shop.staff)
+        assert (await paid_shop.get(f"/v1/orders/{order_id}/proof", await paid_shop.shop.admin()))["shipments"][0][
+            "carrier"
+        ]

@@ -141,24 +141,24 @@ async def test_damaged_position_does_not_prevent_startup(store: kvstore.Client) 
         assert (await shop.orders.get("/v1/countries")).status == 200
 
 
-async def test_stock_migration_preserves_writes_made_before_it_ran(paid: PaidShop) -> None:
-    store = paid.shop.store
-    await paid.shop.stock(paid.staff, "mug", 0)
+async def test_stock_migration_preserves_writes_made_before_it_ran(paid_shop: PaidShop) -> None:
+    store = paid_shop.shop.store
+    await paid_shop.shop.stock(paid_shop.staff, "mug", 0)
     legacy = {b"on_hand": b"5", b"reserved": b"3", b"allocated": b"2"}
     await store.txn(success=[kvstore.Put(b"orders/stock/mug/" + name, value) for name, value in legacy.items()])
-    await problem(await paid.shop.order(paid.buyer, {"mug": 1}), 409, "insufficient_stock")
-    await paid.shop.stock(paid.staff, "mug", 10)
-    await paid.place_order({"mug": 1})
+    await problem(await paid_shop.shop.order(paid_shop.buyer, {"mug": 1}), 409, "insufficient_stock")
+    await paid_shop.shop.stock(paid_shop.staff, "mug", 10)
+    await paid_shop.place_order({"mug": 1})
     for _ in range(2):
         await store.delete(MIGRATIONS.position_key)
         await MIGRATIONS.run(store)
-        assert await paid.stock_levels("mug") == (14, 4, 2)
+        assert await paid_shop.stock_levels("mug") == (14, 4, 2)
 
 
-async def test_2_0_0_reservations_keep_stock_and_are_counted_by_product(paid: PaidShop) -> None:
-    store, kinds = paid.shop.store, (b"days", b"days", b"small", b"large", b"minutes")
-    await paid.shop.stock(paid.staff, "mug", 10)
-    orders = [await paid.place_order({"mug": 2}) for _ in kinds]
+async def test_2_0_0_reservations_keep_stock_and_are_counted_by_product(paid_shop: PaidShop) -> None:
+    store, kinds = paid_shop.shop.store, (b"days", b"days", b"small", b"large", b"minutes")
+    await paid_shop.shop.stock(paid_shop.staff, "mug", 10)
+    orders = [await paid_shop.place_order({"mug": 2}) for _ in kinds]
     for order, kind in zip(orders, kinds, strict=True):
         record = await store.get(order_key(order["id"]))
         assert record is not None
@@ -169,8 +169,8 @@ async def test_2_0_0_reservations_keep_stock_and_are_counted_by_product(paid: Pa
         await MIGRATIONS.run(store)
         counts = [(row.key, row.value) async for row in store.scan(prefix=b"orders/") if b"/count/" in row.key]
         assert counts == [(b"orders/unpaid/count/product/mug", b"4")]
-    await paid.post_ok(paid.buyer, f"/v1/orders/{orders[0]['id']}/cancel", {})
-    assert await paid.stock_levels("mug") == (2, 8, 0)
+    await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{orders[0]['id']}/cancel", {})
+    assert await paid_shop.stock_levels("mug") == (2, 8, 0)
     assert not (await audit(store)).violations
 
 
@@ -232,14 +232,14 @@ async def test_migration_deletes_collected_links_but_keeps_other_emails(store: k
     assert remaining == {MIGRATIONS.position_key, *(put.key for put in retained)}
 
 
-async def create_legacy_chargebacks(paid: PaidShop) -> dict[str, Any]:
+async def create_legacy_chargebacks(paid_shop: PaidShop) -> dict[str, Any]:
     """Return an order of 25.00 with two chargebacks of 10.00, as 1.0.0 recorded them. No worker runs afterwards."""
-    order = await paid.place_order({"cup": 2})
-    await paid.pay(order)
-    await paid.wait_for_order(order, payment_status="paid")
-    await paid.stop_workers()
-    await _act_at_provider(paid, "chargeback", {"amount": 2000}, api="control")
-    await charge_back_as_in_1_0_0(paid.shop.store, order["id"], 1000, 1000)
+    order = await paid_shop.place_order({"cup": 2})
+    await paid_shop.pay(order)
+    await paid_shop.wait_for_order(order, payment_status="paid")
+    await paid_shop.stop_workers()
+    await _act_at_provider(paid_shop, "chargeback", {"amount": 2000}, api="control")
+    await charge_back_as_in_1_0_0(paid_shop.shop.store, order["id"], 1000, 1000)
     return order
 
 
@@ -249,21 +249,21 @@ async def read_amounts(store: kvstore.Client, order: dict[str, Any]) -> tuple[in
     return stored.order.refunded, stored.order.disputes.taken, stored.order.refundable
 
 
-async def test_chargebacks_become_one_dispute_with_correct_amounts(paid: PaidShop) -> None:
-    store, order = paid.shop.store, await create_legacy_chargebacks(paid)
+async def test_chargebacks_become_one_dispute_with_correct_amounts(paid_shop: PaidShop) -> None:
+    store, order = paid_shop.shop.store, await create_legacy_chargebacks(paid_shop)
     for _ in range(2):
         await store.delete(MIGRATIONS.position_key)
         await asyncio.gather(*(MIGRATIONS.run(as_program(store, name)) for name in ("orders", "worker")))
         assert await read_amounts(store, order) == (0, 2000, 500)
-        assert (await audit(store, paid.books)).violations == []
-    paid.start_patient_worker()
-    await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
-    assert (await paid.wait_for_order(order, state="cancelled"))["refunded"] == 0  # until the dispute is decided
-    assert (await audit(store, paid.books)).violations == []
+        assert (await audit(store, paid_shop.books)).violations == []
+    paid_shop.start_patient_worker()
+    await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
+    assert (await paid_shop.wait_for_order(order, state="cancelled"))["refunded"] == 0  # until the dispute is decided
+    assert (await audit(store, paid_shop.books)).violations == []
 
 
-async def test_damaged_order_is_skipped_then_converted_once_repaired(paid: PaidShop) -> None:
-    store, order = paid.shop.store, await create_legacy_chargebacks(paid)
+async def test_damaged_order_is_skipped_then_converted_once_repaired(paid_shop: PaidShop) -> None:
+    store, order = paid_shop.shop.store, await create_legacy_chargebacks(paid_shop)
     payment = await store.get(part_key("payment", order["id"], 1))
     assert payment is not None
     await store.put(payment.key, b"{")
@@ -271,7 +271,7 @@ async def test_damaged_order_is_skipped_then_converted_once_repaired(paid: PaidS
     await MIGRATIONS.check(store)
     assert Alarm.DAMAGED_RECORD in await recent_alerts(store)
     await store.put(payment.key, payment.value)
-    paid.start_patient_worker()  # sees the unmigrated order, and must not count the dispute twice
+    paid_shop.start_patient_worker()  # sees the unmigrated order, and must not count the dispute twice
     poll = jobs.put(Service.ORDERS, PAYMENT_JOB, payment_subject(order["id"], 1), once=True)
 
     async def has_polled() -> bool:
@@ -280,16 +280,16 @@ async def test_damaged_order_is_skipped_then_converted_once_repaired(paid: PaidS
     await store.txn(success=[poll])
     await until(has_polled, PATIENCE_S, "the worker has run the job")
     assert await read_amounts(store, order) == (2000, 0, 500)
-    assert (await paid.post(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})).status == 503
+    assert (await paid_shop.post(paid_shop.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})).status == 503
     await MIGRATIONS.run(store)
     assert await read_amounts(store, order) == (0, 2000, 500)
     assert not (await store.range(prefix=b"orders/migration/skipped/")).records
-    assert (await audit(store, paid.books)).violations == []
+    assert (await audit(store, paid_shop.books)).violations == []
 
 
 @pytest.mark.parametrize(("later_sku", "owed", "code"), [("pot", 1250, "refund_failed"), ("cup", 0, "refund_unclear")])
 async def test_legacy_failed_refund_is_owed_unless_possibly_repaid(
-    paid: PaidShop, later_sku: str, owed: int, code: str
+    paid_shop: PaidShop, later_sku: str, owed: int, code: str
 ) -> None:
     def refund(sku: str, draft: Draft) -> None:
         number = refund_rules.refund(draft, None, "", [RefundLine(sku, 0, 1250)], in_addition=True).number
@@ -298,12 +298,12 @@ async def test_legacy_failed_refund_is_owed_unless_possibly_repaid(
         else:
             refund_rules.refund_succeeded(draft, number, "re_2")
 
-    store = paid.shop.store
-    await paid.shop.stock(paid.staff, "pot", 10, price=1250)
-    order = await paid.place_order({"cup": 2, "pot": 1})
-    await paid.pay(order)
-    await paid.wait_for_order(order, payment_status="paid")
-    await paid.stop_workers()
+    store = paid_shop.shop.store
+    await paid_shop.shop.stock(paid_shop.staff, "pot", 10, price=1250)
+    order = await paid_shop.place_order({"cup": 2, "pot": 1})
+    await paid_shop.pay(order)
+    await paid_shop.wait_for_order(order, payment_status="paid")
+    await paid_shop.stop_workers()
     for sku in ("cup", later_sku):
         await OrderStore(store).apply(order["id"], partial(refund, sku))
     await strip_grants(store, order["id"])
@@ -315,7 +315,7 @@ async def test_legacy_failed_refund_is_owed_unless_possibly_repaid(
     assert (await audit(store)).violations == []
 
 
-async def test_underpaid_3_0_0_returns_are_flagged_unless_order_is_closed(paid: PaidShop) -> None:
+async def test_underpaid_3_0_0_returns_are_flagged_unless_order_is_closed(paid_shop: PaidShop) -> None:
     def underpay(shipped: int, returning: int, draft: Draft) -> None:
         fulfilment_rules.ship(draft, (LineItem("cup", shipped),), "", "")
         fulfilment_rules.request_return(draft, (LineItem("cup", returning),), "")
@@ -323,11 +323,11 @@ async def test_underpaid_3_0_0_returns_are_flagged_unless_order_is_closed(paid: 
         fulfilment_rules.receive_return(draft, 1, (LineItem("cup", 1),), (), 0, "")
         draft.set_lines([msgspec.structs.replace(draft.order.lines[0], deducted=0)])
 
-    store, expected = paid.shop.store, {}
+    store, expected = paid_shop.shop.store, {}
     for shipped, returning, code in (1, 1, "refund_incomplete"), (2, 2, "refund_incomplete"), (2, 1, ""):
-        order = await paid.place_order({"cup": 2})
-        await paid.pay(order)
-        await paid.wait_for_order(order, payment_status="paid")
+        order = await paid_shop.place_order({"cup": 2})
+        await paid_shop.pay(order)
+        await paid_shop.wait_for_order(order, payment_status="paid")
         await OrderStore(store).apply(order["id"], partial(underpay, shipped, returning))
         expected[order["id"]] = code
     assert [violation.code for violation in (await audit(store)).violations] == ["grant_too_small"] * 3
@@ -339,15 +339,15 @@ async def test_underpaid_3_0_0_returns_are_flagged_unless_order_is_closed(paid: 
     assert (await audit(store)).violations == []
 
 
-async def test_cancelling_order_confirmed_in_3_0_0_needs_staff_approval(paid: PaidShop) -> None:
-    confirmed, paid_later = await place_paid_order(paid, paid.buyer), await paid.place_order({"cup": 1})
-    await paid.shop.store.put(MIGRATIONS.position_key, encode(Position(9)))
-    await MIGRATIONS.run(paid.shop.store)
-    await paid.pay(paid_later)
-    await paid.wait_for_order(paid_later, payment_status="paid")
-    assert await ids_to_pack(paid) == [confirmed["id"], paid_later["id"]]
+async def test_cancelling_order_confirmed_in_3_0_0_needs_staff_approval(paid_shop: PaidShop) -> None:
+    confirmed, paid_later = await place_paid_order(paid_shop, paid_shop.buyer), await paid_shop.place_order({"cup": 1})
+    await paid_shop.shop.store.put(MIGRATIONS.position_key, encode(Position(9)))
+    await MIGRATIONS.run(paid_shop.shop.store)
+    await paid_shop.pay(paid_later)
+    await paid_shop.wait_for_order(paid_later, payment_status="paid")
+    assert await ids_to_pack(paid_shop) == [confirmed["id"], paid_later["id"]]
     for order, status in (confirmed, 202), (paid_later, 200):
-        response = await paid.post(paid.buyer, f"/v1/orders/{order['id']}/cancel", {})
+        response = await paid_shop.post(paid_shop.buyer, f"/v1/orders/{order['id']}/cancel", {})
         assert (response.status, (await response.json())["is_handed_over"]) == (status, False)
 
 

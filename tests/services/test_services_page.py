@@ -43,7 +43,7 @@ needs_curl = pytest.mark.skipif(shutil.which("curl") is None, reason="curl is no
 
 
 @pytest.fixture
-async def paid(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]:
+async def paid_shop(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]:
     async with PaidShop(store, tmp_path, with_users=True) as shop:
         yield shop
 
@@ -51,12 +51,12 @@ async def paid(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]
 @pytest.mark.slow
 @needs_curl
 async def test_curl_examples_get_documented_responses(
-    store: kvstore.Client, paid: PaidShop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    store: kvstore.Client, paid_shop: PaidShop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
         "services.shared.auth.tokens.RECENT_SIGN_IN_S", TEST_TIME_LIMIT_S
     )  # a slow machine needs minutes
-    shell = await _create_shell(store, paid, tmp_path)
+    shell = await _create_shell(store, paid_shop, tmp_path)
     for line in extract_commands(TEXT):
         await shell.run(line)
     assert shell.variables["SAME"] == shell.variables["FIRST"]
@@ -69,10 +69,10 @@ def test_every_event_type_is_documented() -> None:
     assert set(re.findall(r"`([a-z]+\.[a-z_]+)`", table)) == {*ORDER_TYPES, *USER_TYPES}
 
 
-async def _create_shell(store: kvstore.Client, paid: PaidShop, tmp_path: Path) -> Shell:
+async def _create_shell(store: kvstore.Client, paid_shop: PaidShop, tmp_path: Path) -> Shell:
     for email, password, role in _parse_staff_accounts(TEXT):
         await create_staff(store, email, password, "Staff", 0, role, replace=False)
-    clients = {"USERS": paid.shop.users, "ORDERS": paid.shop.orders}
+    clients = {"USERS": paid_shop.shop.users, "ORDERS": paid_shop.shop.orders}
     variables = {name: str(client.make_url("")).rstrip("/") for name, client in clients.items()}
     directory = tmp_path / "shell"
     directory.mkdir()
@@ -158,8 +158,8 @@ async def test_example_provider_accepts_payment(
             secrets.write_text(json.dumps({"url": url, "api_key": API_KEY, "webhook_secrets": [WEBHOOK_SECRET]}))
             return open_provider(session)
 
-    async with Shop(store, tmp_path) as paid:
-        await paid.shop.stock(paid.staff, "cup", 2)
-        order = await paid.place_order({"cup": 1})
-        await paid.pay(order)
-        await paid.wait_for_order(order, payment_status="paid")
+    async with Shop(store, tmp_path) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 2)
+        order = await paid_shop.place_order({"cup": 1})
+        await paid_shop.pay(order)
+        await paid_shop.wait_for_order(order, payment_status="paid")

@@ -46,9 +46,9 @@ _TOKEN = re.compile(r"eyJ[\w-]+\.[\w-]+\.[\w-]+")
 
 @pytest.fixture
 async def pages(second_store: kvstore.Client, tmp_path: Path, cheap_hashes: None) -> AsyncIterator[Pages]:
-    async with PaidShop(second_store, tmp_path, with_users=True) as paid, AsyncExitStack() as stack:
-        await paid.shop.stock(paid.staff, "cup", 10)
-        yield Pages(second_store, paid, stack)
+    async with PaidShop(second_store, tmp_path, with_users=True) as paid_shop, AsyncExitStack() as stack:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 10)
+        yield Pages(second_store, paid_shop, stack)
 
 
 async def outcome_of(request: Awaitable[object]) -> str:
@@ -93,9 +93,9 @@ def test_each_access_key_is_limited_to_its_service_prefix() -> None:
 
 
 async def test_access_key_cannot_touch_records_of_other_services(pages: Pages) -> None:
-    paid, store = pages.paid, pages.store
-    await paid.shop.register()
-    await paid.pay(await paid.place_order())
+    paid_shop, store = pages.paid_shop, pages.store
+    await paid_shop.shop.register()
+    await paid_shop.pay(await paid_shop.place_order())
     records = await scan_records(store)
     assert {record.key.partition(b"/")[0].decode() for record in records} == set(Service), (
         "every record must have an owner"
@@ -119,7 +119,7 @@ async def test_access_key_cannot_touch_records_of_other_services(pages: Pages) -
 
 @pytest.mark.parametrize("program", ["orders", "worker", "pages"])
 async def test_stolen_secrets_do_not_grant_account_access(pages: Pages, program: str) -> None:
-    shop, attacker = pages.paid.shop, as_program(pages.store, program)
+    shop, attacker = pages.paid_shop.shop, as_program(pages.store, program)
     admin, rogue_key = await shop.register(Role.ADMIN), SigningKey.new()
     expected = "allowed" if OWNERS[program] else "access_denied"
 
@@ -161,7 +161,7 @@ async def test_stolen_secrets_do_not_grant_account_access(pages: Pages, program:
 
 
 async def test_compromised_order_service_cannot_take_over_accounts(pages: Pages) -> None:
-    shop, requests = pages.paid.shop, []
+    shop, requests = pages.paid_shop.shop, []
 
     async def malicious_orders(request: web.Request) -> web.Response:
         body = await request.read()
@@ -194,7 +194,7 @@ async def test_compromised_order_service_cannot_take_over_accounts(pages: Pages)
 
 
 async def test_user_service_does_not_accept_the_events_secret(pages: Pages) -> None:
-    shop = pages.paid.shop
+    shop = pages.paid_shop.shop
     admin = await shop.register(Role.ADMIN)
     [event, *_] = (await (await shop.users.get("/v1/events", headers=admin.account_headers)).json())["data"]
     body = encode({**event, "type": ACCOUNT_ERASED, "data": {"user_id": admin.id, "role": "admin"}})
@@ -208,7 +208,7 @@ async def test_user_service_does_not_accept_the_events_secret(pages: Pages) -> N
 
 async def test_forged_cookie_does_not_grant_account_access(pages: Pages) -> None:
     await pages.serve()
-    admin = await pages.paid.shop.register(Role.ADMIN)
+    admin = await pages.paid_shop.shop.register(Role.ADMIN)
     token = SigningKey.new().sign(admin.id, Role.ADMIN, "a-session", Audience.USERS)
     fake_refresh = f"{admin.id}.{'a' * 22}.{'a' * 43}"
     user = UserSession(
@@ -226,7 +226,7 @@ async def test_forged_cookie_does_not_grant_account_access(pages: Pages) -> None
 
 @pytest.mark.parametrize("program", ["users", "orders", "worker"])
 async def test_access_key_cannot_alter_or_delete_its_audit_log(pages: Pages, program: str) -> None:
-    await pages.paid.shop.register()
+    await pages.paid_shop.shop.register()
     owner, attacker = OWNERS[program], as_program(pages.store, program)
     assert owner is not None
     log = await scan_records(attacker, audit_prefix(owner))

@@ -31,8 +31,8 @@ async def test_two_instances_keep_balances_and_traces_through_kills(
         kv = await stack.enter_async_context(cluster.client())
         await kv.access_add("anybody", admin=True)
         await kv.access_add("loyalty", secret=SECRET, read=[("loyalty",)], write=[("loyalty",)])
-        paid = await stack.enter_async_context(PaidShop(store, tmp_path, with_users=True))
-        shop, ports = paid.shop, free_ports(2)
+        paid_shop = await stack.enter_async_context(PaidShop(store, tmp_path, with_users=True))
+        shop, ports = paid_shop.shop, free_ports(2)
         environment = {
             "KVSTORE_URL": f"kvstore://loyalty:{SECRET}@{cluster.endpoints}",
             "USERS_URL": str(shop.users.make_url("")),
@@ -46,13 +46,13 @@ async def test_two_instances_keep_balances_and_traces_through_kills(
         ]
         for instance, port in zip(instances, ports, strict=True):
             await asyncio.to_thread(stack.enter_context(instance).wait_for_port, port)
-        await shop.stock(paid.staff, "cup", 1000, price=1000)
+        await shop.stock(paid_shop.staff, "cup", 1000, price=1000)
         customers = {quantity: await shop.register() for quantity in (1, 2, 3)}
         balances = kv.collection(("loyalty", "balances"), int)
 
         async def redeem(customer: Person, key: str) -> bool:
             """Send the same redemption to both instances, and return whether either accepted it."""
-            send = partial(paid.session.post, json={"points": 3}, headers=customer.command_headers(key))
+            send = partial(paid_shop.session.post, json={"points": 3}, headers=customer.command_headers(key))
             statuses = set()
             for port in ports:
                 try:
@@ -66,7 +66,7 @@ async def test_two_instances_keep_balances_and_traces_through_kills(
         async def buy_and_redeem(quantity: int, customer: Person) -> None:
             order = {"lines": [{"sku": "cup", "quantity": quantity}], "payment": {"token": "tok_ok"}}
             for number in range(ORDERS_PER_CUSTOMER):
-                await paid.post_ok(customer, "/v1/orders?wait=10", order)
+                await paid_shop.post_ok(customer, "/v1/orders?wait=10", order)
                 await until(partial(redeem, customer, str(number)), PATIENCE_S, "a redemption")
 
         async def has_rewarded(count: int) -> bool:
@@ -96,7 +96,9 @@ async def test_two_instances_keep_balances_and_traces_through_kills(
         assert "GET /v1/events" not in {span.name for span in collector.spans}, "polling must not create traces"
 
         async def responds(path: str, status: int) -> bool:
-            async with paid.session.get(f"http://127.0.0.1:{ports[1]}{path}", headers=customers[1].headers) as response:
+            async with paid_shop.session.get(
+                f"http://127.0.0.1:{ports[1]}{path}", headers=customers[1].headers
+            ) as response:
                 return response.status == status
 
         await until(partial(responds, "/points", 200), PATIENCE_S, "a balance")

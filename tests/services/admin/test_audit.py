@@ -66,21 +66,21 @@ async def test_auditor_reports_each_kind_of_damage(damaged_shop: DamagedShop, co
     assert not report.is_clean
 
 
-async def test_retried_grant_counts_once(store: kvstore.Client, paid: PaidShop) -> None:
+async def test_retried_grant_counts_once(store: kvstore.Client, paid_shop: PaidShop) -> None:
     """If the refund for one of two cups were counted twice, shipping the other would look like a violation."""
-    order = await paid.place_order({"cup": 2})
+    order = await paid_shop.place_order({"cup": 2})
     path = f"/v1/orders/{order['id']}"
-    await paid.pay(order, "tok_refund_fails")
-    await paid.wait_for_order(order, payment_status="paid")
+    await paid_shop.pay(order, "tok_refund_fails")
+    await paid_shop.wait_for_order(order, payment_status="paid")
 
     async def is_open() -> bool:
-        return bool((await paid.get(f"{path}/grants/1", paid.staff))["state"] == "open")
+        return bool((await paid_shop.get(f"{path}/grants/1", paid_shop.staff))["state"] == "open")
 
     cancellation = {"lines": [{"sku": "cup", "quantity": 1}], "reason": "broken"}
     for action, body in (("cancel-lines", cancellation), ("grants/1/pay", {"via": "provider"})):
-        await paid.post_ok(paid.staff, f"{path}/{action}", body)
+        await paid_shop.post_ok(paid_shop.staff, f"{path}/{action}", body)
         await until(is_open, PATIENCE_S, "a failed refund")
-    await paid.post_ok(paid.staff, f"{path}/shipments", {})
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments", {})
     assert (await audit(store)).violations == []
 
 

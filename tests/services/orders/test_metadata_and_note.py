@@ -21,86 +21,88 @@ from tests.support.shop.shop import Person, problem
 CUP = {"lines": [{"sku": "cup", "quantity": 1}]}
 
 
-async def event_metadata(paid: PaidShop, subject: str) -> list[tuple[str, Any]]:
+async def event_metadata(paid_shop: PaidShop, subject: str) -> list[tuple[str, Any]]:
     """Validate all events against the OpenAPI schema, and return (type, metadata) for those about `subject`."""
-    components = (await paid.get("/openapi.json"))["components"]
+    components = (await paid_shop.get("/openapi.json"))["components"]
     schema = Draft202012Validator({"$ref": "#/components/schemas/Event", "components": components})
-    events = (await paid.get("/v1/events", await paid.shop.admin()))["data"]
+    events = (await paid_shop.get("/v1/events", await paid_shop.shop.admin()))["data"]
     for event in events:
         schema.validate(event)
         assert not schema.is_valid(event | {"data": {}})
     return [(event["type"], event["data"].get("metadata")) for event in events if event["subject"] == subject]
 
 
-async def test_order_events_carry_the_metadata_current_at_the_time(paid: PaidShop) -> None:
-    first, second, headers = {"a": "1", "b": "茶"}, {"b": "茶", "c": "3"}, paid.buyer.command_headers()
+async def test_order_events_carry_the_metadata_current_at_the_time(paid_shop: PaidShop) -> None:
+    first, second, headers = {"a": "1", "b": "茶"}, {"b": "茶", "c": "3"}, paid_shop.buyer.command_headers()
     for metadata in (first, dict(reversed(first.items()))):  # the second request is a retry
         body = CUP | {"metadata": metadata, "payment": {"token": "tok_ok"}}
-        order = await (await paid.shop.orders.post("/v1/orders?wait=15", json=body, headers=headers)).json()
+        order = await (await paid_shop.shop.orders.post("/v1/orders?wait=15", json=body, headers=headers)).json()
         assert order["metadata"] == first
-    await paid.wait_for_order(order, state="confirmed")
+    await paid_shop.wait_for_order(order, state="confirmed")
     path, change = f"/v1/orders/{order['id']}/metadata", {"metadata": {"a": "", "c": "3"}}
-    await problem(await paid.post(paid.buyer, path, change), 403, "forbidden")
+    await problem(await paid_shop.post(paid_shop.buyer, path, change), 403, "forbidden")
     for _ in range(2):
-        assert (await paid.post_ok(paid.staff, path, change))["metadata"] == second
+        assert (await paid_shop.post_ok(paid_shop.staff, path, change))["metadata"] == second
     oversized = {"metadata": dict.fromkeys("de", "x" * 500)}
-    await problem(await paid.post(paid.staff, path, oversized), 422, "invalid_body")
-    *earlier, last = await event_metadata(paid, f"orders/{order['id']}")
+    await problem(await paid_shop.post(paid_shop.staff, path, oversized), 422, "invalid_body")
+    *earlier, last = await event_metadata(paid_shop, f"orders/{order['id']}")
     assert ("order.confirmed", first) in earlier
     assert all(metadata == first for _, metadata in earlier)
     assert last == ("order.updated", second)
 
 
-async def test_invalid_metadata_or_note_without_address_is_rejected(paid: PaidShop) -> None:
+async def test_invalid_metadata_or_note_without_address_is_rejected(paid_shop: PaidShop) -> None:
     for metadata in ({"a": 1}, {"a b": "1"}, {"a": "\x011:AAAA"}, {"a": "茶" * 400}, {"a": "x" * 501}, ["a"]):
-        response = await paid.post(paid.buyer, "/v1/orders", CUP | {"metadata": metadata})
+        response = await paid_shop.post(paid_shop.buyer, "/v1/orders", CUP | {"metadata": metadata})
         assert (await problem(response, 422, "invalid_body"))["errors"][0]["pointer"] == "/metadata"
     megabyte = CUP | {"metadata": {"a": "x" * 10**6}}
-    await problem(await paid.post(paid.buyer, "/v1/orders", megabyte), 413, "body_too_large")
-    await problem(await paid.post(paid.buyer, "/v1/orders", CUP | {"note": "Ring"}), 422, "invalid_body")
-    assert await paid.stock_levels("cup") == (10, 0, 0)
+    await problem(await paid_shop.post(paid_shop.buyer, "/v1/orders", megabyte), 413, "body_too_large")
+    await problem(await paid_shop.post(paid_shop.buyer, "/v1/orders", CUP | {"note": "Ring"}), 422, "invalid_body")
+    assert await paid_shop.stock_levels("cup") == (10, 0, 0)
 
 
-async def test_note_is_encrypted_exported_and_erased_along_with_metadata(paid: PaidShop) -> None:
+async def test_note_is_encrypted_exported_and_erased_along_with_metadata(paid_shop: PaidShop) -> None:
     body = CUP | {"ship_to": ADDRESS, "contact": {"email": "ada@example.com"}, "note": "Ring twice"}
     key, metadata = {"Idempotency-Key": uuid.uuid4().hex}, {"metadata": {"visit": "visit 17"}}
-    placed = await (await paid.shop.orders.post("/v1/guest-orders", json=body | metadata, headers=key)).json()
-    guest, admin = Person(placed["order"]["user_id"], "", placed["token"]), await paid.shop.admin()
+    placed = await (await paid_shop.shop.orders.post("/v1/guest-orders", json=body | metadata, headers=key)).json()
+    guest, admin = Person(placed["order"]["user_id"], "", placed["token"]), await paid_shop.shop.admin()
     path, export = f"/v1/orders/{placed['order']['id']}", f"/v1/order-exports?user_id={guest.id}"
-    await paid.post_ok(guest, f"{path}/ship-to", ADDRESS | {"line1": "2 Street"})
-    assert not [record.key async for record in paid.shop.store.scan(prefix=b"orders/") if b"Ring twice" in record.value]
-    before = str(await paid.get(export, admin))
-    await paid.post_ok(guest, f"{path}/cancel", {})
-    await paid.post_ok(guest, f"{path}/erase-contact")
-    await problem(await paid.post(paid.staff, f"{path}/metadata", metadata), 409, "customer_erased")
-    after = str([await paid.get(export, admin), await paid.get(f"{path}/details", admin)])
+    await paid_shop.post_ok(guest, f"{path}/ship-to", ADDRESS | {"line1": "2 Street"})
+    assert not [
+        record.key async for record in paid_shop.shop.store.scan(prefix=b"orders/") if b"Ring twice" in record.value
+    ]
+    before = str(await paid_shop.get(export, admin))
+    await paid_shop.post_ok(guest, f"{path}/cancel", {})
+    await paid_shop.post_ok(guest, f"{path}/erase-contact")
+    await problem(await paid_shop.post(paid_shop.staff, f"{path}/metadata", metadata), 409, "customer_erased")
+    after = str([await paid_shop.get(export, admin), await paid_shop.get(f"{path}/details", admin)])
     for text in ("Ring twice", "visit 17"):
         assert (text in before, text in after) == (True, False)
 
 
-async def test_metadata_is_encrypted_at_rest_and_erasure_clears_every_copy(paid: PaidShop) -> None:
+async def test_metadata_is_encrypted_at_rest_and_erasure_clears_every_copy(paid_shop: PaidShop) -> None:
     body = CUP | {"ship_to": ADDRESS, "contact": {"email": "ada@example.com"}, "metadata": {"for-grace": "With love"}}
     key = {"Idempotency-Key": uuid.uuid4().hex}
-    placed = await (await paid.shop.orders.post("/v1/guest-orders", json=body, headers=key)).json()
+    placed = await (await paid_shop.shop.orders.post("/v1/guest-orders", json=body, headers=key)).json()
     guest, subject = Person(placed["order"]["user_id"], "", placed["token"]), f"orders/{placed['order']['id']}"
     commands = [
-        ("metadata", {"metadata": {"number": "client 17"}}, paid.staff.command_headers()),
+        ("metadata", {"metadata": {"number": "client 17"}}, paid_shop.staff.command_headers()),
         ("cancel", {}, guest.command_headers()),
     ]
 
     async def metadata_copies() -> list[Any]:
         """Send or replay the commands, and return the metadata in their responses and in the order's events."""
         responses = [
-            await paid.shop.orders.post(f"/v1/{subject}/{name}", json=payload, headers=headers)
+            await paid_shop.shop.orders.post(f"/v1/{subject}/{name}", json=payload, headers=headers)
             for name, payload, headers in commands
         ]
         in_responses = [(await response.json())["metadata"] for response in responses]
-        return in_responses + [metadata for _, metadata in await event_metadata(paid, subject)]
+        return in_responses + [metadata for _, metadata in await event_metadata(paid_shop, subject)]
 
     assert all(metadata["for-grace"] == "With love" for metadata in await metadata_copies())
-    stored = b"".join([record.value async for record in paid.shop.store.scan(prefix=b"")])
+    stored = b"".join([record.value async for record in paid_shop.shop.store.scan(prefix=b"")])
     assert not any(text in stored for text in (b"for-grace", b"With love", b"client 17"))
-    await paid.post_ok(guest, f"/v1/{subject}/erase-contact")
+    await paid_shop.post_ok(guest, f"/v1/{subject}/erase-contact")
     assert not any(await metadata_copies())
 
 
@@ -112,15 +114,15 @@ def test_payment_job_does_not_contain_the_metadata_key() -> None:
     assert [put.key for put in puts if b"text_key" in put.value] == [order_key(1)]
 
 
-async def test_product_metadata_survives_updates_that_omit_it(paid: PaidShop) -> None:
-    subject, metadata = f"products/{await paid.shop.product_id('cup')}", {"erp_id": "A-17"}
+async def test_product_metadata_survives_updates_that_omit_it(paid_shop: PaidShop) -> None:
+    subject, metadata = f"products/{await paid_shop.shop.product_id('cup')}", {"erp_id": "A-17"}
     cup = {"name": "A cup", "currency": "EUR"}
     for path, body in (
         ("/v1/products/cup", cup | {"price": 1250, "metadata": metadata}),
         ("/v1/products/cup", cup | {"price": 1}),
         (f"/v1/catalogue/{subject}", cup | {"variants": [{"sku": "cup", "price": 2}]}),  # as the editor sends it
     ):
-        response = await paid.shop.orders.put(path, json=body, headers=paid.staff.headers)
+        response = await paid_shop.shop.orders.put(path, json=body, headers=paid_shop.staff.headers)
         assert (await response.json())["metadata"] == metadata
-    await run_import(paid.shop.store, "Handle,Variant SKU,Variant Price\na-cup,cup,3.00\n")
-    assert await event_metadata(paid, subject) == [("product.created", None), *[("product.updated", metadata)] * 4]
+    await run_import(paid_shop.shop.store, "Handle,Variant SKU,Variant Price\na-cup,cup,3.00\n")
+    assert await event_metadata(paid_shop, subject) == [("product.created", None), *[("product.updated", metadata)] * 4]

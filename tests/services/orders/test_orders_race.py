@@ -51,8 +51,8 @@ EXPECTED_ERRORS: Final = {
 class Workload:
     """Customers and staff who issue seeded random commands."""
 
-    def __init__(self, paid: PaidShop, seed: int) -> None:
-        self.paid = paid
+    def __init__(self, paid_shop: PaidShop, seed: int) -> None:
+        self.paid_shop = paid_shop
         self.rng = random.Random(seed)
         self.orders: list[int] = []
 
@@ -68,12 +68,12 @@ class Workload:
         lines = self._random_lines(self.rng.randint(1, 3))
         body: dict[str, Any] = {"lines": lines}
         if self.rng.random() < 0.3:
-            cart = await self.paid.post_ok(self.paid.buyer, "/v1/carts")
+            cart = await self.paid_shop.post_ok(self.paid_shop.buyer, "/v1/carts")
             for line in lines:
-                response = await self.paid.shop.orders.put(
+                response = await self.paid_shop.shop.orders.put(
                     f"/v1/carts/{cart['id']}/lines/{line['sku']}",
                     json={"quantity": line["quantity"]},
-                    headers=self.paid.buyer.headers,
+                    headers=self.paid_shop.buyer.headers,
                 )
                 assert response.status == 200, await response.text()
             body = {"cart_id": cart["id"]}
@@ -90,7 +90,7 @@ class Workload:
         goods = {"lines": self._random_lines(1)}
         likely_commands: list[str] = []
         if rng.random() < 0.7:  # prefer commands that are currently valid, though another actor may get there first
-            current = await self.paid.get(path)
+            current = await self.paid_shop.get(path)
             likely_commands = _likely_commands(current)
             unshipped = [
                 {"sku": line["sku"], "quantity": line["quantity"] - line["shipped"]} for line in current["lines"]
@@ -121,11 +121,14 @@ class Workload:
 
     async def _send(self, name: str, path: str, body: dict[str, Any] | None, *, by_staff: bool) -> list[dict[str, Any]]:
         """Send a command, sometimes as two concurrent duplicates whose responses must match."""
-        caller = self.paid.staff if by_staff else self.paid.buyer
+        caller = self.paid_shop.staff if by_staff else self.paid_shop.buyer
         key = uuid.UUID(int=self.rng.getrandbits(128)).hex
         times = 2 if self.rng.random() < 0.2 else 1
         responses = await asyncio.gather(
-            *(self.paid.shop.orders.post(path, json=body, headers=caller.command_headers(key)) for _ in range(times))
+            *(
+                self.paid_shop.shop.orders.post(path, json=body, headers=caller.command_headers(key))
+                for _ in range(times)
+            )
         )
         bodies = [await response.json(content_type=None) for response in responses]
         codes = {body.get("code") for body, response in zip(bodies, responses, strict=True) if response.status >= 400}
@@ -135,10 +138,10 @@ class Workload:
         return [] if codes else bodies
 
     async def _answer_bank_challenge(self, path: str) -> None:
-        for payment in await self.paid.get(f"{path}/payments"):
+        for payment in await self.paid_shop.get(f"{path}/payments"):
             if payment["action_url"]:
                 decision = {"decision": self.rng.choice(["approve", "approve", "refuse"])}
-                async with self.paid.session.post(payment["action_url"], data=decision, allow_redirects=False):
+                async with self.paid_shop.session.post(payment["action_url"], data=decision, allow_redirects=False):
                     pass
 
     def _random_lines(self, count: int) -> list[dict[str, Any]]:
@@ -184,15 +187,15 @@ async def test_concurrent_commands_leave_the_store_consistent(
         seed=SEED,
         late_ms=300,
         settle_ms=200,
-    ) as paid:
-        workload = Workload(paid, SEED)
+    ) as paid_shop:
+        workload = Workload(paid_shop, SEED)
         # Coverage depends on timing, so repeat the race until every outcome has occurred.
         for _ in range(ROUNDS_MAX):
             for sku, stock, price in (("cup", 60, 1250), ("pot", 40, 4000), ("tin", 30, 0)):
-                await paid.shop.stock(paid.staff, sku, stock, price=price)
-            await _race(store, paid, workload)
-            await _drain_jobs(store, paid)
-            report = await audit(store, paid.books)
+                await paid_shop.shop.stock(paid_shop.staff, sku, stock, price=price)
+            await _race(store, paid_shop, workload)
+            await _drain_jobs(store, paid_shop)
+            report = await audit(store, paid_shop.books)
             assert report.is_clean, format_violations(report)
             assert report.checked["orders"] == len(workload.orders)
             assert report.checked["jobs parked"] == 0
@@ -212,24 +215,26 @@ async def test_concurrent_commands_leave_the_store_consistent(
         pytest.fail(f"some outcomes never occurred: {outcomes}")
 
 
-async def _race(store: kvstore.Client, paid: PaidShop, workload: Workload) -> None:
+async def _race(store: kvstore.Client, paid_shop: PaidShop, workload: Workload) -> None:
     """Run the actors while auditing the store repeatedly."""
     actors = asyncio.gather(*(workload.act() for _ in range(ACTOR_COUNT)))
     audit_count = 0
     while not actors.done():
-        report = await audit(store, paid.books if audit_count % 2 else ())
+        report = await audit(store, paid_shop.books if audit_count % 2 else ())
         assert report.is_clean, format_violations(report)
         audit_count += 1
         await asyncio.wait((actors,), timeout=0.5)
     await actors
 
 
-async def _drain_jobs(store: kvstore.Client, paid: PaidShop) -> None:
+async def _drain_jobs(store: kvstore.Client, paid_shop: PaidShop) -> None:
     """Stop injecting provider failures, and wait until no jobs remain."""
 
     async def control_sandbox(method: str, path: str) -> None:
         headers = {"Authorization": f"Bearer {API_KEY}"}
-        async with paid.session.request(method, paid.psp.make_url(path), json={}, headers=headers) as response:
+        async with paid_shop.session.request(
+            method, paid_shop.psp.make_url(path), json={}, headers=headers
+        ) as response:
             assert response.status == 200, await response.text()
 
     remaining: list[bytes] = []

@@ -46,9 +46,9 @@ async def restored_shop(backup: Path, outbox: Outbox | None = None) -> AsyncIter
     """Restore a backup and start a shop on it, reusing the provider's books in the backup's directory."""
     async with (
         embedded_store(await restore_backup(backup)) as store,
-        PaidShop(store, backup.parent, all_methods=True, mailer=outbox) as paid,
+        PaidShop(store, backup.parent, all_methods=True, mailer=outbox) as paid_shop,
     ):
-        yield paid
+        yield paid_shop
 
 
 @pytest.fixture
@@ -57,86 +57,97 @@ def short_delays(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(erasure_reports, "REPORT_INTERVAL_S", 0.05)
 
 
-async def unknown_orders(paid: PaidShop) -> list[int]:
-    return [payment["order_id"] for payment in (await paid.get("/v1/unknown-payments", paid.staff))["data"]]
+async def unknown_orders(paid_shop: PaidShop) -> list[int]:
+    return [payment["order_id"] for payment in (await paid_shop.get("/v1/unknown-payments", paid_shop.staff))["data"]]
 
 
-async def has_queued_emails(paid: PaidShop, kind: str, count: int) -> bool:
-    queued = await paid.shop.store.range(prefix=jobs.queue_of(Service.ORDERS, jobs.EMAIL_JOB).jobs_prefix)
+async def has_queued_emails(paid_shop: PaidShop, kind: str, count: int) -> bool:
+    queued = await paid_shop.shop.store.range(prefix=jobs.queue_of(Service.ORDERS, jobs.EMAIL_JOB).jobs_prefix)
     return sum(kind.encode() in job.key for job in queued.records) == count
 
 
-async def confirm_restore(paid: PaidShop, admin: Person) -> None:
-    await paid.post_ok(
-        admin, "/v1/restore/confirm", {"noticed_at": (await paid.get("/v1/restore", admin))["noticed_at"]}
+async def confirm_restore(paid_shop: PaidShop, admin: Person) -> None:
+    await paid_shop.post_ok(
+        admin, "/v1/restore/confirm", {"noticed_at": (await paid_shop.get("/v1/restore", admin))["noticed_at"]}
     )
 
 
 async def test_nothing_ships_or_expires_until_an_admin_confirms_the_restore(tmp_path: Path, cheap_hashes: None) -> None:
     by_transfer: dict[str, Any] = SALE | {"payment": {"provider": "bank_transfer"}}
-    async with embedded_store(tmp_path / "store") as store, PaidShop(store, tmp_path, all_methods=True) as paid:
-        await paid.shop.stock(paid.staff, "cup", 100)
-        shipped, unshipped = await place_paid_order(paid, paid.buyer), await place_paid_order(paid, paid.buyer)
-        transfer = await paid.post_ok(paid.buyer, "/v1/orders?wait=10", by_transfer)
-        assert not (await paid.get("/v1/restore", paid.staff))["is_open"]
+    async with embedded_store(tmp_path / "store") as store, PaidShop(store, tmp_path, all_methods=True) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 100)
+        shipped, unshipped = (
+            await place_paid_order(paid_shop, paid_shop.buyer),
+            await place_paid_order(paid_shop, paid_shop.buyer),
+        )
+        transfer = await paid_shop.post_ok(paid_shop.buyer, "/v1/orders?wait=10", by_transfer)
+        assert not (await paid_shop.get("/v1/restore", paid_shop.staff))["is_open"]
         await store.backup(tmp_path / "first")
         backed_up_ms = now_ms()
-        await paid.post_ok(paid.staff, f"/v1/orders/{shipped['id']}/shipments", {})
-        lost = await place_paid_order(paid, paid.buyer)
+        await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{shipped['id']}/shipments", {})
+        lost = await place_paid_order(paid_shop, paid_shop.buyer)
 
-    async with restored_shop(tmp_path / "first") as paid:
-        first_restore = await paid.get("/v1/restore", paid.staff)
+    async with restored_shop(tmp_path / "first") as paid_shop:
+        first_restore = await paid_shop.get("/v1/restore", paid_shop.staff)
         since_ms = parse_timestamp(first_restore["orders"]["since"])
         assert parse_timestamp(transfer["created_at"]) <= since_ms <= backed_up_ms  # type: ignore[operator]
-        assert "restored" in str(await paid.get("/v1/shop/alarms", paid.staff))
-        await place_paid_order(paid, paid.buyer)
-        assert await ids_to_pack(paid) == []
-        await paid.shop.store.backup(tmp_path / "second")  # the first restore is still unconfirmed
+        assert "restored" in str(await paid_shop.get("/v1/shop/alarms", paid_shop.staff))
+        await place_paid_order(paid_shop, paid_shop.buyer)
+        assert await ids_to_pack(paid_shop) == []
+        await paid_shop.shop.store.backup(tmp_path / "second")  # the first restore is still unconfirmed
 
-    async with restored_shop(tmp_path / "second") as paid:
-        store, admin, shipments_path = paid.shop.store, await paid.shop.admin(), f"/v1/orders/{shipped['id']}/shipments"
-        assert (await paid.get("/v1/restore", admin))["orders"]["since"] == first_restore["orders"]["since"]
-        assert (await paid.get(f"/v1/packing-slips?orders={shipped['id']}", admin))[0]["lines"] == []
-        await problem(await paid.post(admin, shipments_path, {}), 409, "order_held")
-        await problem(await paid.post(paid.staff, shipments_path, {"has_left": True}), 409, "order_held")
-        owner = Person(shipped["user_id"], "", (await paid.shop.signing_key()).sign(shipped["user_id"], Role.CUSTOMER))
-        await problem(
-            await paid.post(owner, f"/v1/orders/{shipped['id']}/cancel", {"reason": "no"}), 409, "order_in_doubt"
+    async with restored_shop(tmp_path / "second") as paid_shop:
+        store, admin, shipments_path = (
+            paid_shop.shop.store,
+            await paid_shop.shop.admin(),
+            f"/v1/orders/{shipped['id']}/shipments",
         )
-        url = paid.psp.make_url(f"/control/charges/{(await paid.charges())[0].id}/chargeback")
-        async with paid.session.post(url, json={}, headers={"Authorization": f"Bearer {API_KEY}"}):
-            await assert_held(paid, shipped, "charged_back")
-        await paid.post_ok(admin, shipments_path, {"has_left": True})
+        assert (await paid_shop.get("/v1/restore", admin))["orders"]["since"] == first_restore["orders"]["since"]
+        assert (await paid_shop.get(f"/v1/packing-slips?orders={shipped['id']}", admin))[0]["lines"] == []
+        await problem(await paid_shop.post(admin, shipments_path, {}), 409, "order_held")
+        await problem(await paid_shop.post(paid_shop.staff, shipments_path, {"has_left": True}), 409, "order_held")
+        owner = Person(
+            shipped["user_id"], "", (await paid_shop.shop.signing_key()).sign(shipped["user_id"], Role.CUSTOMER)
+        )
+        await problem(
+            await paid_shop.post(owner, f"/v1/orders/{shipped['id']}/cancel", {"reason": "no"}), 409, "order_in_doubt"
+        )
+        url = paid_shop.psp.make_url(f"/control/charges/{(await paid_shop.charges())[0].id}/chargeback")
+        async with paid_shop.session.post(url, json={}, headers={"Authorization": f"Bearer {API_KEY}"}):
+            await assert_held(paid_shop, shipped, "charged_back")
+        await paid_shop.post_ok(admin, shipments_path, {"has_left": True})
 
         async def are_payments_listed() -> bool:
-            return bool((await paid.get("/v1/restore", admin))["are_payments_listed"])
+            return bool((await paid_shop.get("/v1/restore", admin))["are_payments_listed"])
 
         await until(are_payments_listed, PATIENCE_S, "the list of unknown payments", poll_s=0.02)
-        assert await unknown_orders(paid) == [lost["id"]]
+        assert await unknown_orders(paid_shop) == [lost["id"]]
 
-        await paid.expire_payment_deadline(transfer)
+        await paid_shop.expire_payment_deadline(transfer)
         await store.txn(success=[jobs.put(Service.ORDERS, "payment", f"{transfer['id']}-1")])
 
         async def no_job_is_due() -> bool:
-            return not (await paid.get("/v1/due-jobs", admin))["count"]
+            return not (await paid_shop.get("/v1/due-jobs", admin))["count"]
 
         await until(no_job_is_due, PATIENCE_S, "all due jobs to finish", poll_s=0.02)
         remaining_jobs = (await store.range(prefix=jobs.queue_of(Service.ORDERS, "expire").jobs_prefix)).records
         expiries = [job for job in remaining_jobs if b"expire" in job.key and b"%d" % transfer["id"] in job.key]
         assert len(expiries) == 2, "expected the original expiry job and the postponed one"
-        overview = await paid.get(f"/v1/orders/{transfer['id']}/overview", admin)
+        overview = await paid_shop.get(f"/v1/orders/{transfer['id']}/overview", admin)
         assert (overview["payments"][0]["state"], overview["shipping_hold"]) == ("requires_action", "restored")
         receipt = {"amount": transfer["total"], "reference": "statement 1"}
-        await paid.post_ok(admin, f"/v1/orders/{transfer['id']}/payments/1/mark-paid", receipt)
-        assert await ids_to_pack(paid) == []
+        await paid_shop.post_ok(admin, f"/v1/orders/{transfer['id']}/payments/1/mark-paid", receipt)
+        assert await ids_to_pack(paid_shop) == []
 
         stale_confirmation = {"noticed_at": first_restore["noticed_at"]}
-        await problem(await paid.post(paid.staff, "/v1/restore/confirm", stale_confirmation), 403, "forbidden")
-        await problem(await paid.post(admin, "/v1/restore/confirm", stale_confirmation), 409, "restore_changed")
-        await confirm_restore(paid, admin)
-        assert (await ids_to_pack(paid))[:-1] == [unshipped["id"], transfer["id"]]
-        await paid.post_ok(paid.staff, f"/v1/orders/{unshipped['id']}/shipments", {})
-        await paid.stop_workers()
+        await problem(
+            await paid_shop.post(paid_shop.staff, "/v1/restore/confirm", stale_confirmation), 403, "forbidden"
+        )
+        await problem(await paid_shop.post(admin, "/v1/restore/confirm", stale_confirmation), 409, "restore_changed")
+        await confirm_restore(paid_shop, admin)
+        assert (await ids_to_pack(paid_shop))[:-1] == [unshipped["id"], transfer["id"]]
+        await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{unshipped['id']}/shipments", {})
+        await paid_shop.stop_workers()
         assert (await audit(store)).violations == []
 
 
@@ -146,49 +157,49 @@ async def test_refund_is_not_paid_twice_if_restore_loses_its_retry(tmp_path: Pat
     async def wait_for_refund(number: int, state: str) -> None:
         async def has_state() -> bool:
             return (number, state) in [
-                (refund["number"], refund["state"]) for refund in await paid.get(refunds_path, paid.staff)
+                (refund["number"], refund["state"]) for refund in await paid_shop.get(refunds_path, paid_shop.staff)
             ]
 
         await until(has_state, PATIENCE_S, f"a refund that has {state}", poll_s=0.02)
 
-    async with embedded_store(tmp_path / "store") as store, PaidShop(store, tmp_path, all_methods=True) as paid:
-        await paid.shop.stock(paid.staff, "cup", 100)
-        order = await place_paid_order(paid, paid.buyer)
+    async with embedded_store(tmp_path / "store") as store, PaidShop(store, tmp_path, all_methods=True) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 100)
+        order = await place_paid_order(paid_shop, paid_shop.buyer)
         refunds_path = f"/v1/orders/{order['id']}/refunds"
-        await paid.post_ok(paid.staff, refunds_path, goodwill)
+        await paid_shop.post_ok(paid_shop.staff, refunds_path, goodwill)
         await wait_for_refund(1, "succeeded")
-        await paid.fail_refund()
+        await paid_shop.fail_refund()
         await wait_for_refund(1, "failed")
-        await paid.stop_workers()
+        await paid_shop.stop_workers()
         await store.backup(tmp_path / "backup")
-        paid.start_workers(1)
+        paid_shop.start_workers(1)
         pay_path = f"/v1/orders/{order['id']}/grants/1/pay"
-        await paid.post_ok(paid.staff, pay_path, {"via": "provider"})
+        await paid_shop.post_ok(paid_shop.staff, pay_path, {"via": "provider"})
         await wait_for_refund(2, "succeeded")
 
-    async with restored_shop(tmp_path / "backup") as paid:
+    async with restored_shop(tmp_path / "backup") as paid_shop:
         await wait_for_refund(2, "succeeded")
-        await problem(await paid.post(paid.staff, pay_path, {"via": "outside"}), 409, "order_state")
-        assert (await paid.charges())[0].refunded == 300
+        await problem(await paid_shop.post(paid_shop.staff, pay_path, {"via": "outside"}), 409, "order_state")
+        assert (await paid_shop.charges())[0].refunded == 300
 
 
-async def test_webhook_for_unknown_payment_lists_it_until_refunded(paid: PaidShop) -> None:
+async def test_webhook_for_unknown_payment_lists_it_until_refunded(paid_shop: PaidShop) -> None:
     async def post_to_provider(path: str, key: str, **body: object) -> Any:
         headers = {"Authorization": f"Bearer {API_KEY}", "Idempotency-Key": key}
         body |= {"amount": 700, "currency": "EUR"}
-        async with paid.session.post(paid.psp.make_url(path), json=body, headers=headers) as response:
+        async with paid_shop.session.post(paid_shop.psp.make_url(path), json=body, headers=headers) as response:
             assert response.ok, await response.text()
             return await response.json()
 
     async def is_listed(ids: list[int]) -> bool:
-        return await unknown_orders(paid) == ids
+        return await unknown_orders(paid_shop) == ids
 
     result = await post_to_provider("/v1/charges", "77:1:authorise", token="tok_ok", reference="lost", capture=True)
     charge = result["charge"]["id"]
     event = WebhookEvent("late", "charge.captured", "77:1:authorise", charge, now_ms(), News.RESULT)
-    await Inbox(paid.shop.store).receive("sandbox", event)
+    await Inbox(paid_shop.shop.store).receive("sandbox", event)
     await until(lambda: is_listed([77]), PATIENCE_S, "the unknown payment to be listed", poll_s=0.02)
-    assert "unknown_payment" in str(await paid.get("/v1/shop/alarms", paid.staff))
+    assert "unknown_payment" in str(await paid_shop.get("/v1/shop/alarms", paid_shop.staff))
     await post_to_provider(f"/v1/charges/{charge}/refunds", "at-the-desk")
     await until(lambda: is_listed([]), PATIENCE_S, "no unknown payments", poll_s=0.02)
 
@@ -199,64 +210,76 @@ async def test_revoked_guest_link_stays_invalid_and_is_replaced_after_restore(
     outbox = Outbox()
     async with (
         embedded_store(tmp_path / "store") as store,
-        PaidShop(store, tmp_path, all_methods=True, mailer=Outbox()) as paid,
+        PaidShop(store, tmp_path, all_methods=True, mailer=Outbox()) as paid_shop,
     ):
-        await paid.shop.stock(paid.staff, "cup", 100)
-        placed = await guest_order(paid, "ada@example.com")
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 100)
+        placed = await guest_order(paid_shop, "ada@example.com")
         path = f"/v1/orders/{placed['order']['id']}"
         body = SALE | {"payment": {"provider": "bank_transfer"}, "contact": {"email": "bob@example.com"}}
         key = {"Idempotency-Key": uuid.uuid4().hex}
-        unpaid = await (await paid.shop.orders.post("/v1/guest-orders?wait=10", json=body, headers=key)).json()
-        await paid.post_ok(paid.staff, f"/v1/orders/{unpaid['order']['id']}/confirm-email", {})
+        unpaid = await (await paid_shop.shop.orders.post("/v1/guest-orders?wait=10", json=body, headers=key)).json()
+        await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{unpaid['order']['id']}/confirm-email", {})
         await store.backup(tmp_path / "backup")
-        await paid.post_ok(paid.staff, f"{path}/withdraw-link")
+        await paid_shop.post_ok(paid_shop.staff, f"{path}/withdraw-link")
 
-    async with restored_shop(tmp_path / "backup", outbox) as paid:
+    async with restored_shop(tmp_path / "backup", outbox) as paid_shop:
         old_headers = {"Authorization": f"Bearer {unpaid['token']}"}
         await problem(
-            await paid.shop.orders.get(f"/v1/orders/{unpaid['order']['id']}", headers=old_headers), 401, "invalid_token"
+            await paid_shop.shop.orders.get(f"/v1/orders/{unpaid['order']['id']}", headers=old_headers),
+            401,
+            "invalid_token",
         )
         for _ in range(2):
-            response = await paid.shop.orders.get(path, headers={"Authorization": f"Bearer {placed['token']}"})
+            response = await paid_shop.shop.orders.get(path, headers={"Authorization": f"Bearer {placed['token']}"})
             await problem(response, 401, "invalid_token")
-        await until(lambda: has_queued_emails(paid, "order-new-link", 2), PATIENCE_S, "postponed links", poll_s=0.02)
-        await paid.post_ok(await paid.shop.admin(), f"{path}/shipments", {"has_left": True})
-        await until(lambda: has_queued_emails(paid, "order-shipped", 1), PATIENCE_S, "a postponed email", poll_s=0.02)
+        await until(
+            lambda: has_queued_emails(paid_shop, "order-new-link", 2), PATIENCE_S, "postponed links", poll_s=0.02
+        )
+        await paid_shop.post_ok(await paid_shop.shop.admin(), f"{path}/shipments", {"has_left": True})
+        await until(
+            lambda: has_queued_emails(paid_shop, "order-shipped", 1), PATIENCE_S, "a postponed email", poll_s=0.02
+        )
         assert not {"order-new-link", "order-shipped"} & {message.kind for message in outbox.mails}
-        await confirm_restore(paid, await paid.shop.admin())
+        await confirm_restore(paid_shop, await paid_shop.shop.admin())
         texts = {email.to: email.text for email in [await outbox.next("order-new-link") for _ in range(2)]}
         assert set(texts) == {"ada@example.com", "bob@example.com"}
         token = re.findall(r"token=(\S+)", texts["ada@example.com"])[0]
-        assert (await paid.shop.orders.get(path, headers={"Authorization": f"Bearer {token}"})).status == 200
+        assert (await paid_shop.shop.orders.get(path, headers={"Authorization": f"Bearer {token}"})).status == 200
 
 
 async def test_cancelling_a_restored_paid_order_needs_staff_approval(tmp_path: Path, cheap_hashes: None) -> None:
     by_transfer: dict[str, Any] = SALE | {"payment": {"provider": "bank_transfer"}}
-    async with embedded_store(tmp_path / "store") as store, PaidShop(store, tmp_path, all_methods=True) as paid:
-        await paid.shop.stock(paid.staff, "cup", 100)
-        handed_over = await place_paid_order(paid, paid.buyer)
-        transfer, unpaid = [await paid.post_ok(paid.buyer, "/v1/orders?wait=10", by_transfer) for _ in range(2)]
+    async with embedded_store(tmp_path / "store") as store, PaidShop(store, tmp_path, all_methods=True) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 100)
+        handed_over = await place_paid_order(paid_shop, paid_shop.buyer)
+        transfer, unpaid = [
+            await paid_shop.post_ok(paid_shop.buyer, "/v1/orders?wait=10", by_transfer) for _ in range(2)
+        ]
         await store.backup(tmp_path / "backup")
-        await paid.post_ok(paid.staff, f"/v1/orders/{handed_over['id']}/hand-over")
+        await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{handed_over['id']}/hand-over")
 
-    async with restored_shop(tmp_path / "backup") as paid:
+    async with restored_shop(tmp_path / "backup") as paid_shop:
         owner = Person(
-            handed_over["user_id"], "", (await paid.shop.signing_key()).sign(handed_over["user_id"], Role.CUSTOMER)
+            handed_over["user_id"], "", (await paid_shop.shop.signing_key()).sign(handed_over["user_id"], Role.CUSTOMER)
         )
-        assert (await paid.get("/v1/restore", paid.staff))["is_open"]
-        new_order = await place_paid_order(paid, paid.buyer)
-        await confirm_restore(paid, await paid.shop.admin())
+        assert (await paid_shop.get("/v1/restore", paid_shop.staff))["is_open"]
+        new_order = await place_paid_order(paid_shop, paid_shop.buyer)
+        await confirm_restore(paid_shop, await paid_shop.shop.admin())
         receipt = {"amount": transfer["total"], "reference": "statement 1"}
-        await paid.post_ok(paid.staff, f"/v1/orders/{transfer['id']}/payments/1/mark-paid", receipt)
-        assert await ids_to_pack(paid) == [handed_over["id"], transfer["id"], new_order["id"]]
-        for customer, order, status in (owner, handed_over, 202), (owner, unpaid, 200), (paid.buyer, new_order, 200):
-            response = await paid.post(customer, f"/v1/orders/{order['id']}/cancel", {})
+        await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{transfer['id']}/payments/1/mark-paid", receipt)
+        assert await ids_to_pack(paid_shop) == [handed_over["id"], transfer["id"], new_order["id"]]
+        for customer, order, status in (
+            (owner, handed_over, 202),
+            (owner, unpaid, 200),
+            (paid_shop.buyer, new_order, 200),
+        ):
+            response = await paid_shop.post(customer, f"/v1/orders/{order['id']}/cancel", {})
             assert (response.status, (await response.json())["is_handed_over"]) == (status, False)
-        assert (await paid.post(owner, f"/v1/orders/{transfer['id']}/cancel", {})).status == 202
-        await paid.post_ok(paid.staff, f"/v1/orders/{handed_over['id']}/shipments", {})
-        assert not (await paid.get(f"/v1/orders/{handed_over['id']}", owner))["may_have_left"]
-        await paid.stop_workers()
-        assert (await audit(paid.shop.store)).violations == []
+        assert (await paid_shop.post(owner, f"/v1/orders/{transfer['id']}/cancel", {})).status == 202
+        await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{handed_over['id']}/shipments", {})
+        assert not (await paid_shop.get(f"/v1/orders/{handed_over['id']}", owner))["may_have_left"]
+        await paid_shop.stop_workers()
+        assert (await audit(paid_shop.shop.store)).violations == []
 
 
 async def test_mistyped_email_revived_by_restore_receives_no_link(
@@ -266,43 +289,45 @@ async def test_mistyped_email_revived_by_restore_receives_no_link(
         return not (await store.range(prefix=UNREPORTED_ERASURES)).records
 
     async def no_job_is_due() -> bool:
-        return not (await paid.get("/v1/due-jobs", paid.staff))["count"]
+        return not (await paid_shop.get("/v1/due-jobs", paid_shop.staff))["count"]
 
     erasure_list, outbox = tmp_path / "erased", Outbox()
     async with (
         embedded_store(tmp_path / "store") as store,
-        PaidShop(store, tmp_path, with_users=True, mailer=Outbox()) as paid,
+        PaidShop(store, tmp_path, with_users=True, mailer=Outbox()) as paid_shop,
     ):
-        await paid.shop.stock(paid.staff, "cup", 100)
-        reverted_order, corrected_order = [await guest_order(paid, "typo@example.com") for _ in range(2)]
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 100)
+        reverted_order, corrected_order = [await guest_order(paid_shop, "typo@example.com") for _ in range(2)]
         path, corrected_path = (f"/v1/orders/{placed['order']['id']}" for placed in (reverted_order, corrected_order))
-        await paid.post_ok(paid.staff, f"{corrected_path}/email", {"email": "kept@example.com"})
+        await paid_shop.post_ok(paid_shop.staff, f"{corrected_path}/email", {"email": "kept@example.com"})
         await store.backup(tmp_path / "backup")
-        await paid.post_ok(paid.staff, f"{path}/email", {"email": "right@example.com"})
+        await paid_shop.post_ok(paid_shop.staff, f"{path}/email", {"email": "right@example.com"})
         await until(is_reported, PATIENCE_S, "the email corrections to be reported", poll_s=0.02)
         await sync_erased_list(store, erasure_list)
 
     async with embedded_store(await restore_backup(tmp_path / "backup")) as store:
         await sync_erased_list(store, erasure_list)
-        async with PaidShop(store, tmp_path, with_users=True, mailer=outbox) as paid:
+        async with PaidShop(store, tmp_path, with_users=True, mailer=outbox) as paid_shop:
             old_headers = {"Authorization": f"Bearer {reverted_order['token']}"}
-            await problem(await paid.shop.orders.get(path, headers=old_headers), 401, "invalid_token")
-            await paid.shop.wait_for_user_events()
+            await problem(await paid_shop.shop.orders.get(path, headers=old_headers), 401, "invalid_token")
+            await paid_shop.shop.wait_for_user_events()
             await until(no_job_is_due, PATIENCE_S, "the replayed corrections", poll_s=0.02)
-            assert [await attention_codes(paid, placed["order"]) for placed in (reverted_order, corrected_order)] == [
+            assert [
+                await attention_codes(paid_shop, placed["order"]) for placed in (reverted_order, corrected_order)
+            ] == [
                 ["email_correction_lost"],
                 [],
             ]
-            await confirm_restore(paid, await paid.shop.admin())
+            await confirm_restore(paid_shop, await paid_shop.shop.admin())
             for order_path in (path, corrected_path):
-                await paid.post_ok(paid.staff, f"{order_path}/shipments", {})
+                await paid_shop.post_ok(paid_shop.staff, f"{order_path}/shipments", {})
             assert (await outbox.next("order-shipped")).to == "kept@example.com"
-            await paid.post_ok(paid.staff, f"{path}/email", {"email": "right@example.com"})
+            await paid_shop.post_ok(paid_shop.staff, f"{path}/email", {"email": "right@example.com"})
             while (email := await outbox.next("order-new-link")).to != "right@example.com":
                 assert email.to == "kept@example.com"
             assert ("order-shipped", "typo@example.com") not in [(email.kind, email.to) for email in outbox.mails]
-            assert await attention_codes(paid, reverted_order["order"]) == []
-            await paid.stop_workers()
+            assert await attention_codes(paid_shop, reverted_order["order"]) == []
+            await paid_shop.stop_workers()
             assert (await audit(store)).violations == []
 
 

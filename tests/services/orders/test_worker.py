@@ -49,14 +49,14 @@ async def test_worker_never_creates_master_key_and_exits_if_missing_or_wrong(
 
 
 async def test_worker_updates_the_index_without_waiting_for_a_search(
-    paid: PaidShop, monkeypatch: pytest.MonkeyPatch
+    paid_shop: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def has_index_block() -> bool:
-        return bool((await paid.shop.store.range(prefix=index.BLOCKS)).records)
+        return bool((await paid_shop.shop.store.range(prefix=index.BLOCKS)).records)
 
     monkeypatch.setattr(index, "_INDEXING_INTERVAL_S", 0.01)
-    task = start_worker(paid.shop.store)
-    await paid.place_order()
+    task = start_worker(paid_shop.shop.store)
+    await paid_shop.place_order()
     await until(has_index_block, PATIENCE_S, "an index block", poll_s=0.01)
     task.cancel()
     await asyncio.wait((task,))

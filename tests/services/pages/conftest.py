@@ -39,8 +39,8 @@ class Pages:
 
     server: TestServer
 
-    def __init__(self, store: kvstore.Client, paid: PaidShop, stack: AsyncExitStack) -> None:
-        self.store, self.paid, self._stack = store, paid, stack
+    def __init__(self, store: kvstore.Client, paid_shop: PaidShop, stack: AsyncExitStack) -> None:
+        self.store, self.paid_shop, self._stack = store, paid_shop, stack
         self._numbers = itertools.count(1)
 
     async def serve(
@@ -56,7 +56,8 @@ class Pages:
         """
         settings.setdefault("has_cache", False)
         urls = {
-            f"{name}_url": str(getattr(self.paid.shop, name).make_url("")).rstrip("/") for name in ("users", "orders")
+            f"{name}_url": str(getattr(self.paid_shop.shop, name).make_url("")).rstrip("/")
+            for name in ("users", "orders")
         }
         file_cache = settings.pop("file_cache", None)
         site = Site(**{"secret": SECRET, "zone": UTC, "test_cards": TEST_CARDS, **urls, **settings})
@@ -91,11 +92,11 @@ async def pages(store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.Monke
         lambda self, name, work: render(self, name, work) if self.sources else work(self.overlaid),
     )
     async with (
-        PaidShop(store, tmp_path, with_users=True, all_methods=True, with_credit=True) as paid,
+        PaidShop(store, tmp_path, with_users=True, all_methods=True, with_credit=True) as paid_shop,
         AsyncExitStack() as stack,
     ):
-        await paid.shop.stock(paid.staff, "cup", 10, price=1250)
-        await paid.shop.stock(paid.staff, "pot", 5, price=4000)
-        pages = Pages(store, paid, stack)
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 10, price=1250)
+        await paid_shop.shop.stock(paid_shop.staff, "pot", 5, price=4000)
+        pages = Pages(store, paid_shop, stack)
         await pages.serve()
         yield pages

@@ -82,15 +82,15 @@ def cacheable_urls(values: dict[str, str]) -> Iterator[tuple[str, bool]]:
 
 
 async def test_cached_responses_never_leak_data_between_visitors(pages: Pages, harness: CacheHarness) -> None:
-    shop, admin = pages.paid.shop, await pages.staff(Role.ADMIN)
-    image = await add_image(shop, pages.paid.staff, RED)
+    shop, admin = pages.paid_shop.shop, await pages.staff(Role.ADMIN)
+    image = await add_image(shop, pages.paid_shop.staff, RED)
     form = aiohttp.FormData((await admin.open("/staff/setup")).fields("name", {"name": "Tea", "logo": None}))
     form.add_field("logo", encode(solid_image(RED)), filename="logo.png")
     await admin.request("POST", admin.url, data=form)
     form = aiohttp.FormData((await admin.open("/staff/home")).fields("save", {"banner": None}))
     form.add_field("banner", encode(solid_image(RED)), filename="banner.png")
     banner = str((await admin.request("POST", admin.url, data=form)).page.select("main img")[0]["src"])
-    category = await pages.paid.post_ok(pages.paid.staff, "/v1/categories", {"name": "Kitchen"})
+    category = await pages.paid_shop.post_ok(pages.paid_shop.staff, "/v1/categories", {"name": "Kitchen"})
     headers = (await shop.admin()).headers
     assert (await shop.orders.put("/v1/price-tables", json=TABLES, headers=headers)).ok  # a shop in the EU
     assert (await shop.orders.put("/v1/shop/guarantee-notices/de", data=encode(solid_image(RED)), headers=headers)).ok
@@ -110,7 +110,7 @@ async def test_cached_responses_never_leak_data_between_visitors(pages: Pages, h
         "min_price": "1",
         "max_price": "99",
         "sort": "price",
-        "starting_after": (await pages.paid.get("/v1/products?limit=1"))["next_cursor"],
+        "starting_after": (await pages.paid_shop.get("/v1/products?limit=1"))["next_cursor"],
         "v": logo_hash(await (await shop.orders.get("/v1/shop/logo")).read()),
     }
     ada, bob = await (await pages.customer()).add_to_cart("cup", 7), await (await pages.guest()).add_to_cart("pot")
@@ -163,7 +163,7 @@ async def test_pages_are_cached_per_language_and_locale(pages: Pages, harness: C
 async def test_user_content_cannot_forge_a_personal_fragment(pages: Pages, harness: CacheHarness) -> None:
     forged = f"{rendering._FRAGMENT_DELIMITER}tokens add{rendering._FRAGMENT_DELIMITER}"  # uses the real delimiter
     product = {"name": forged, "description": forged, "price": 1, "currency": "EUR"}
-    await pages.paid.shop.orders.put("/v1/products/cup", json=product, headers=pages.paid.staff.headers)
+    await pages.paid_shop.shop.orders.put("/v1/products/cup", json=product, headers=pages.paid_shop.staff.headers)
     guest = await (await pages.guest()).add_to_cart("pot")
     for address, forms in (("/products/cup", 1), (f"/?{urlencode({'q': forged})}", 0)):
         await guest.open(address)
@@ -184,7 +184,7 @@ async def test_forged_request_line_does_not_poison_the_cache(pages: Pages, harne
 
 
 async def test_staleness_is_bounded_and_only_affects_browsing(pages: Pages, harness: CacheHarness) -> None:
-    shop, owner = pages.paid.shop, pages.paid.staff
+    shop, owner = pages.paid_shop.shop, pages.paid_shop.staff
     image = f"/pictures/{await add_image(shop, owner, RED)}/small"
     guest, staff = await (await pages.guest()).open("/products/a-cup"), await pages.staff()
     assert (await fetch(guest, image))[0] == 200
@@ -198,7 +198,7 @@ async def test_staleness_is_bounded_and_only_affects_browsing(pages: Pages, harn
     await guest.open("/checkout")
     await shop.stock(owner, "cup", 0, price=1400)
     await guest.submit("order", {**ADDRESS, "email": "ada@example.com", "way": "sandbox:tok_ok"}, 409)
-    assert (guest.text(".summary .total"), await pages.paid.charges()) == ("Total €14.00", [])
+    assert (guest.text(".summary .total"), await pages.paid_shop.charges()) == ("Total €14.00", [])
     await (await guest.submit("order")).wait_for_text("Paid €14.00", "#sums")
     assert (await guest.open("/products/a-cup")).text(".price") == "€12.50", "expected the cached page after checkout"
 
@@ -230,7 +230,7 @@ async def test_concurrent_misses_render_once_and_errors_are_not_cached(pages: Pa
     assert (await fetch_concurrently("/products/a-cup"), harness.calls) == ([200] * 4, ["/v1/catalogue/handles/a-cup"])
     assert await fetch_concurrently("/terms", Refusal("rate_limited", 429)) == [200, 200, 200, 429]
     assert (await guest.open("/products/a-vase")).status == 404
-    await pages.paid.shop.stock(pages.paid.staff, "vase", 1)
+    await pages.paid_shop.shop.stock(pages.paid_shop.staff, "vase", 1)
     assert (await guest.open()).status == 200
     assert b'pages_cache_lookups_total{cache="settings",result="miss"} 2.0' in pages.server.app[METRICS].text()
 
@@ -238,7 +238,7 @@ async def test_concurrent_misses_render_once_and_errors_are_not_cached(pages: Pa
     guest, harness.calls[:] = await pages.guest(), []
     assert [(await fetch(guest, "/terms"))[2]["Cache-Control"] for _ in range(2)] == ["no-store"] * 2
     assert (len(harness.calls), list(guest.session.cookie_jar)) == (2, [])
-    image = f"/pictures/{await add_image(pages.paid.shop, pages.paid.staff, RED)}/small"
+    image = f"/pictures/{await add_image(pages.paid_shop.shop, pages.paid_shop.staff, RED)}/small"
     assert ([(await fetch(guest, image))[0] for _ in range(2)], len(harness.calls)) == ([200, 200], 3)
 
 
@@ -268,7 +268,7 @@ async def test_expired_page_is_served_stale_for_a_limited_time(
 
     monkeypatch.setattr(admission, "WAIT_TIMEOUT_S", 0)
     await price()
-    await pages.paid.shop.stock(pages.paid.staff, "cup", 0, price=1300)
+    await pages.paid_shop.shop.stock(pages.paid_shop.staff, "cup", 0, price=1300)
     harness.now_s += SHARED_TTL_S
     with overloaded(pages):
         assert await price() == "€12.50"
@@ -296,7 +296,7 @@ async def test_junk_urls_neither_evict_real_pages_nor_exhaust_memory(
         "/",
         "/products/a-cup",
         "/terms",
-        f"/pictures/{await add_image(pages.paid.shop, pages.paid.staff, RED)}/small",
+        f"/pictures/{await add_image(pages.paid_shop.shop, pages.paid_shop.staff, RED)}/small",
     ]
     for address in real_urls:
         await fetch(guest, address)

@@ -27,7 +27,7 @@ SCRIPT = "<script>alert(1)</script>"
 
 
 async def configure_shop(pages: Pages, tables: dict[str, object]) -> Visitor:
-    shop = pages.paid.shop
+    shop = pages.paid_shop.shop
     assert (await shop.orders.put("/v1/price-tables", json=tables, headers=(await shop.admin()).headers)).ok
     return await (await pages.staff(Role.ADMIN)).open("/staff/setup")  # this page refreshes `visit.shop`
 
@@ -50,10 +50,12 @@ async def test_unit_price_is_imported_edited_shown_and_exported(pages: Pages) ->
     await staff.submit("save", {"net_quantity": "1,5L", "safety_information": f"Hot\n{SCRIPT}"})
     assert SCRIPT in (await staff.open("/products/oil")).text("#product-safety")
     body = {"name": "Oil", "price": 700, "currency": "EUR"}  # from a client that predates the new field
-    assert (await pages.paid.shop.orders.put("/v1/products/oil", json=body, headers=pages.paid.staff.headers)).ok
-    path = f"/v1/catalogue/products/{(await pages.paid.get('/v1/catalogue/handles/oil'))['id']}"
+    assert (
+        await pages.paid_shop.shop.orders.put("/v1/products/oil", json=body, headers=pages.paid_shop.staff.headers)
+    ).ok
+    path = f"/v1/catalogue/products/{(await pages.paid_shop.get('/v1/catalogue/handles/oil'))['id']}"
     body = {"name": "Oil", "currency": "EUR", "variants": [{"sku": "oil", "price": 800}]}
-    replaced = await pages.paid.shop.orders.put(path, json=body, headers=pages.paid.staff.headers)
+    replaced = await pages.paid_shop.shop.orders.put(path, json=body, headers=pages.paid_shop.staff.headers)
     assert SCRIPT in (await replaced.json())["safety_information"]
     file = b"".join([chunk async for chunk in export(pages.store, str)])
     assert b"1.5,l,1,l" in file

@@ -127,7 +127,7 @@ async def test_guests_can_buy_during_flood_on_one_slow_page(pages: Pages, monkey
 
 
 async def test_guests_can_buy_during_flood_of_unpaid_order_reloads(pages: Pages) -> None:
-    await pages.paid.shop.stock(pages.paid.staff, "vase", 1000)
+    await pages.paid_shop.shop.stock(pages.paid_shop.staff, "vase", 1000)
     requests = []
     for number in range(60):
         bot = await (await (await pages.guest()).add_to_cart("vase")).open("/checkout")
@@ -141,10 +141,10 @@ async def test_guests_can_buy_during_flood_of_unpaid_order_reloads(pages: Pages)
 
 async def test_guests_can_buy_during_flood_that_impersonates_the_storefront(pages: Pages) -> None:
     request = raw_request("GET /v1/products", sender=f"{ATTACKER}%pages=999, 127.0.0.1")
-    async with flood(pages.paid.shop.orders.make_url("/"), [request] * 100):
+    async with flood(pages.paid_shop.shop.orders.make_url("/"), [request] * 100):
         await assert_guests_can_buy(pages)
-        customer = await pages.paid.shop.customer()
+        customer = await pages.paid_shop.shop.customer()
         order = {"lines": [{"sku": "pot", "quantity": 1}]}
         assert (
-            await pages.paid.shop.orders.post("/v1/orders", json=order, headers=customer.command_headers())
+            await pages.paid_shop.shop.orders.post("/v1/orders", json=order, headers=customer.command_headers())
         ).status == 201

@@ -36,7 +36,7 @@ async def test_uploads_are_parsed_only_for_staff_browsers(pages: Pages, monkeypa
 
 
 async def test_only_probes_and_staff_bypass_admission_control(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
-    shop, guest = pages.paid.shop, await pages.guest()
+    shop, guest = pages.paid_shop.shop, await pages.guest()
     monkeypatch.setattr(Gate, "enter", Mock(side_effect=Overloaded(0)))
     monkeypatch.setattr(routing, "parse_qsl", parse := Mock())
     requests: list[tuple[str, str, dict[str, Any]]] = [
@@ -58,7 +58,7 @@ async def test_only_probes_and_staff_bypass_admission_control(pages: Pages, monk
             assert (await api.get(path)).status == 503, path
         assert (await api.patch(form)).status == (await api.post(f"{form}?x=1", json=[])).status == 503
         assert (await api.get("/livez")).status == 200
-    assert (await shop.orders.get("/v1/products", headers=pages.paid.staff.headers)).status == 200
+    assert (await shop.orders.get("/v1/products", headers=pages.paid_shop.staff.headers)).status == 200
 
 
 async def test_webhooks_queue_after_too_many_forgeries_from_one_address(

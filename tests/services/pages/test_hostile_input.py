@@ -184,15 +184,15 @@ async def page_requests(visitor: Visitor, *addresses: str) -> AsyncIterator[Vali
 
 
 async def valid_requests(pages: Pages, node_port: int) -> list[ValidRequest]:
-    paid, shop = pages.paid, pages.paid.shop
-    order = await paid.place_order()
-    await paid.pay(order, "tok_requires_action")
-    action = "/actions/" + (await paid.wait_for_payment(order, "requires_action"))["action_url"].rpartition("/")[2]
+    paid_shop, shop = pages.paid_shop, pages.paid_shop.shop
+    order = await paid_shop.place_order()
+    await paid_shop.pay(order, "tok_requires_action")
+    action = "/actions/" + (await paid_shop.wait_for_payment(order, "requires_action"))["action_url"].rpartition("/")[2]
     requests = [
-        *sandbox_requests(paid.psp, action, (await paid.charges())[0].id),
+        *sandbox_requests(paid_shop.psp, action, (await paid_shop.charges())[0].id),
         ValidRequest(node_port, "GET", "/livez"),
     ]
-    callers = [(await shop.register()).headers, paid.buyer.headers, (await shop.register(Role.ADMIN)).headers]
+    callers = [(await shop.register()).headers, paid_shop.buyer.headers, (await shop.register(Role.ADMIN)).headers]
     for client in (shop.users, shop.orders):
         document = await (await client.get("/openapi.json")).json()
         requests += api_requests(cast(int, client.port), document, callers, order["id"])
@@ -259,5 +259,5 @@ async def test_no_request_causes_an_internal_error(
 async def test_signed_webhook_with_hostile_body_is_rejected(pages: Pages, members: bytes) -> None:
     body = b'{%b,"type":"charge.updated","key":"1:1:authorise","charge":"ch_1","created_ms":1}' % members
     headers = sign([WEBHOOK_SECRET], "evt_1", body, time.time())
-    response = await pages.paid.shop.orders.post("/v1/webhooks/sandbox", data=body, headers=headers)
+    response = await pages.paid_shop.shop.orders.post("/v1/webhooks/sandbox", data=body, headers=headers)
     assert (response.status, (await response.json(content_type=None))["code"]) == (400, "invalid_webhook")

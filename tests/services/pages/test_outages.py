@@ -67,7 +67,7 @@ class FaultyProxy:
 
 @pytest.fixture
 async def proxy(pages: Pages, service: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[FaultyProxy]:
-    faulty_proxy = FaultyProxy(getattr(pages.paid.shop, service).port, monkeypatch)
+    faulty_proxy = FaultyProxy(getattr(pages.paid_shop.shop, service).port, monkeypatch)
     async with await asyncio.start_server(faulty_proxy.accept, "127.0.0.1") as server:
         await pages.serve(**{f"{service}_url": f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"})
         yield faulty_proxy
@@ -106,7 +106,7 @@ async def test_ordering_and_shipping_work_without_the_user_service(
     if failure == "dead":
         assert (ACCOUNTS_UNAVAILABLE in (await customer.open("/cart")).text(), customer.status) == (True, 503)
     else:  # the user service has rotated the refresh token; let the old one's grace period expire
-        pages.paid.shop.clock.ahead_s = 60
+        pages.paid_shop.shop.clock.ahead_s = 60
     proxy.set("works")
     assert "12 Bell Yard" in (await customer.open("/account/addresses")).text()
 
@@ -135,7 +135,7 @@ async def test_admins_see_changes_the_order_service_has_not_confirmed(
     pages: Pages, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("services.users.orders_service.ACK_TIMEOUT_S", 0.0)
-    shop, admin = pages.paid.shop, await pages.staff(Role.ADMIN)
+    shop, admin = pages.paid_shop.shop, await pages.staff(Role.ADMIN)
     ada, bob = await shop.register(), await shop.register()
     await shop.orders.close()
     await shop.users.post("/v1/users/me/erasure", json={"password": PASSWORD}, headers=ada.account_headers)
@@ -212,7 +212,7 @@ async def test_storefront_is_ready_without_the_user_service(pages: Pages, proxy:
 async def test_readiness_survives_an_election_but_not_a_longer_outage(
     pages: Pages, clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    balancer, services, failures = await pages.guest(), (pages.paid.shop.users, pages.paid.shop.orders), []
+    balancer, services, failures = await pages.guest(), (pages.paid_shop.shop.users, pages.paid_shop.shop.orders), []
 
     async def statuses() -> set[int]:
         return {

@@ -58,7 +58,7 @@ async def get(port: int | None, path: str, method: str = "GET", **headers: str) 
 
 
 async def public_paths(pages: Pages) -> tuple[str, str]:
-    image = f"/pictures/{await add_image(pages.paid.shop, pages.paid.staff, RED)}/small"
+    image = f"/pictures/{await add_image(pages.paid_shop.shop, pages.paid_shop.staff, RED)}/small"
     return image, re.findall(r"/style-\w+\.css", (await get(pages.server.port, "/"))[1].decode())[0]
 
 

@@ -27,16 +27,16 @@ ROUND_TRIPS_MAX = {
 @pytest.mark.idle_clock
 @pytest.mark.parametrize("buyer", ROUND_TRIPS_MAX)
 async def test_purchase_stays_within_round_trip_limits(pages: Pages, buyer: str) -> None:
-    paid = pages.paid
-    await paid.stop_workers()
-    paid.start_patient_worker()
+    paid_shop = pages.paid_shop
+    await paid_shop.stop_workers()
+    paid_shop.start_patient_worker()
     await load_prices(pages.store)
-    kitchen = await paid.post_ok(paid.staff, "/v1/categories", {"name": "Kitchen"})
-    mugs = await paid.post_ok(paid.staff, "/v1/categories", {"name": "Mugs", "parent_id": kitchen["id"]})
+    kitchen = await paid_shop.post_ok(paid_shop.staff, "/v1/categories", {"name": "Kitchen"})
+    mugs = await paid_shop.post_ok(paid_shop.staff, "/v1/categories", {"name": "Mugs", "parent_id": kitchen["id"]})
     variants = [{"sku": "mug", "price": 900}]
     mug = {"name": "Blue mug", "currency": "EUR", "category_ids": [mugs["id"]], "variants": variants}
-    await paid.post_ok(paid.staff, "/v1/catalogue/products", mug)
-    await paid.post_ok(paid.staff, "/v1/products/mug/stock", {"delta": 10, "reason": "received"})
+    await paid_shop.post_ok(paid_shop.staff, "/v1/catalogue/products", mug)
+    await paid_shop.post_ok(paid_shop.staff, "/v1/products/mug/stock", {"delta": 10, "reason": "received"})
     visitor = await (pages.guest() if buyer == "guest" else pages.customer())
     form = {**ADDRESS, "country": "DE", "postal_code": "10115", "email": "ada@example.com", "way": "sandbox:tok_ok"}
     clients = [as_program(pages.store, name) for name in ("users", "orders", "worker")]

@@ -76,7 +76,7 @@ async def test_compromised_order_service_cannot_serve_a_script_as_an_image(pages
 
 
 async def test_page_access_depends_on_role(pages: Pages) -> None:
-    order = await pages.paid.place_order()
+    order = await pages.paid_shop.place_order()
     await pages.serve(console_url="https://console.example")
     visitors = [await pages.guest(), await pages.customer(), await pages.staff(), await pages.staff(Role.ADMIN)]
     for path, expected in {
@@ -209,7 +209,7 @@ async def test_malformed_urls_and_forms_cause_no_internal_error(pages: Pages) ->
 async def test_order_stream_sends_the_page_once_per_change(pages: Pages, scenario: str) -> None:
     async def ship(tracking: str) -> None:
         parcel = {"lines": [{"sku": "cup", "quantity": 1}], "carrier": "Post", "tracking": tracking}
-        await pages.paid.post_ok(pages.paid.staff, f"/v1{customer.url.path}/shipments", parcel)
+        await pages.paid_shop.post_ok(pages.paid_shop.staff, f"/v1{customer.url.path}/shipments", parcel)
 
     async def next_page() -> bytes:
         while (frame := await stream.content.readuntil(b"\n\n")) == b":\n\n":

@@ -61,10 +61,10 @@ def test_emails_fall_back_to_shop_language_if_translated() -> None:
 async def test_order_without_supported_language_gets_email_in_shop_language(
     store: kvstore.Client, tmp_path: Path
 ) -> None:
-    async with PaidShop(store, tmp_path, mailer=(outbox := Outbox())) as paid:
-        await paid.shop.stock(paid.staff, "cup", 2)
+    async with PaidShop(store, tmp_path, mailer=(outbox := Outbox())) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 2)
         for contact in ({"email": "a@example.com"}, {"email": "b@example.com", "language": "fr"}):
-            await place_guest_order(paid, contact=contact, payment=CARD)
+            await place_guest_order(paid_shop, contact=contact, payment=CARD)
             assert '<html lang="de"' in (await outbox.next("order-paid")).html
 
 
@@ -89,7 +89,7 @@ async def test_shop_language_applies_to_pages_accounts_and_legal_texts(
         await create_staff(pages.store, "a@example.com", PASSWORD, "A", 0, Role.STAFF, replace=False)
     ).language == "de"
     account = {"email": "b@example.com", "password": PASSWORD, "name": "B", "age": 30}
-    assert (await (await pages.paid.shop.users.post("/v1/users", json=account)).json())["language"] == "de"
+    assert (await (await pages.paid_shop.shop.users.post("/v1/users", json=account)).json())["language"] == "de"
 
     await (await admin.open("/staff/setup/terms/en")).submit("save", {"text": "Unsere AGB"})  # as 3.0.0 saved it
     assert (await crawler.open("/terms")).text("article p") == "Unsere AGB"
@@ -99,4 +99,4 @@ async def test_shop_language_applies_to_pages_accounts_and_legal_texts(
 
     await (await admin.open("/staff/setup/terms/zh")).submit("save", {"text": "条款"})
     monkeypatch.setenv("SHOP_LANGUAGE", "zh")  # unlike German, it does not sort first
-    assert (await pages.paid.get("/v1/shop/texts/terms/en", pages.paid.staff))["text"] == "条款"
+    assert (await pages.paid_shop.get("/v1/shop/texts/terms/en", pages.paid_shop.staff))["text"] == "条款"

@@ -95,9 +95,9 @@ async def collector(record: StartRecording) -> AsyncIterator[Collector]:
 
 
 async def test_sale_forms_a_single_trace(collector: Collector, store: kvstore.Client, tmp_path: Path) -> None:
-    async with PaidShop(store, tmp_path, with_users=True) as paid, AsyncExitStack() as stack:
-        await paid.shop.stock(paid.staff, "cup", 10, price=1250)
-        await (pages := Pages(store, paid, stack)).serve()
+    async with PaidShop(store, tmp_path, with_users=True) as paid_shop, AsyncExitStack() as stack:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 10, price=1250)
+        await (pages := Pages(store, paid_shop, stack)).serve()
         customer = await pages.customer("grace@example.com", "Grace Hopper")
         await customer.buy({"cup": 1}, "tok_declined")
         await customer.wait_for_text("The bank declined the card")
@@ -107,7 +107,7 @@ async def test_sale_forms_a_single_trace(collector: Collector, store: kvstore.Cl
         await collector.span("POST /v1/webhooks/{provider}")
         [event, *_] = (await EVENT_LOG.read(store, "", 1, ["order.placed"])).events
         async with webhook_session(ALL_NETWORKS) as session:  # any server will do as a receiver
-            await send(session, str(paid.psp.make_url("/v1/tokens?Hopper")), [new_secret()], event, {})
+            await send(session, str(paid_shop.psp.make_url("/v1/tokens?Hopper")), [new_secret()], event, {})
     await collector.flush()
 
     sale = await collector.span("POST /checkout")

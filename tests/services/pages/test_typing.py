@@ -49,7 +49,7 @@ async def test_held_checkout_form_is_restored_only_for_its_author(pages: Pages) 
     assert (ada.forms(), "Bell Yard" in ada.html) == ({"sign-in"}, False)
     await ada.submit("sign-in", {"email": ADA, "password": PASSWORD})
     assert (ada.fields("order").items() >= ADDRESS.items(), PASSWORD in ada.html) == (True, False)
-    assert await pages.paid.stock_levels("cup") == (10, 0, 0)  # nothing has been ordered yet
+    assert await pages.paid_shop.stock_levels("cup") == (10, 0, 0)  # nothing has been ordered yet
     assert "Your order has been placed" in (await ada.submit("order")).text()
 
 
@@ -99,7 +99,7 @@ async def test_restored_refund_form_does_not_refund_twice(pages: Pages) -> None:
     await staff.request("POST", url, data=fields | {"reason": "A scratch "})  # bypasses double-click detection
     await staff.submit("sign-in", {"email": "staff-2@example.com", "password": PASSWORD})
     await staff.request("POST", url, data=staff.fields("refund"))
-    assert len(await pages.paid.get(f"/v1{ada.url.path}/refunds", pages.paid.staff)) == 1
+    assert len(await pages.paid_shop.get(f"/v1{ada.url.path}/refunds", pages.paid_shop.staff)) == 1
 
 
 async def test_browser_that_lost_its_cookie_gets_a_new_one(pages: Pages) -> None:

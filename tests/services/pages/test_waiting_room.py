@@ -191,8 +191,8 @@ async def test_waiting_page_reports_low_stock_and_sell_out(
 ) -> None:
     monkeypatch.setattr(waiting_room, "_STOCK_TTL_S", 0)
     monkeypatch.setattr(admission, "_RATE_MIN", 0.01)
-    shop = pages.paid.shop
-    await shop.stock(pages.paid.staff, "vase", 1)
+    shop = pages.paid_shop.shop
+    await shop.stock(pages.paid_shop.staff, "vase", 1)
     product = await (await pages.guest()).open("/products/vase")
     winner = await (await (await pages.guest()).add_to_cart("vase")).open("/checkout")
 
@@ -206,7 +206,7 @@ async def test_waiting_page_reports_low_stock_and_sell_out(
     assert ("may sell out" in first, "may sell out" in last, "Estimated wait" in last) == (False, True, True)
     await winner.submit("order", {**ADDRESS, "email": "ada@example.com", "way": "sandbox:tok_ok"})
     assert "Sold out" in await arrive(409)
-    await shop.stock(pages.paid.staff, "vase", 1)
+    await shop.stock(pages.paid_shop.staff, "vase", 1)
     await arrive(503)
 
 

@@ -38,36 +38,42 @@ def hoodie(*skus: str, **fields: Any) -> dict[str, Any]:
 
 
 async def test_item_name_labels_yes_or_no_options(store: kvstore.Client, tmp_path: Path) -> None:
-    async with PaidShop(store, tmp_path) as paid:
-        await paid.post_ok(paid.staff, PRODUCTS, hoodie(variants=[{"sku": "a", "price": 1000, "options": ["M", "No"]}]))
-        assert (await (await paid.shop.orders.get("/v1/products/a")).json())["name"] == "Men's Hoodie (M, Logo: No)"
+    async with PaidShop(store, tmp_path) as paid_shop:
+        await paid_shop.post_ok(
+            paid_shop.staff, PRODUCTS, hoodie(variants=[{"sku": "a", "price": 1000, "options": ["M", "No"]}])
+        )
+        assert (await (await paid_shop.shop.orders.get("/v1/products/a")).json())[
+            "name"
+        ] == "Men's Hoodie (M, Logo: No)"
 
 
 async def test_special_character_skus_differing_in_case_are_distinct(store: kvstore.Client, tmp_path: Path) -> None:
-    async with PaidShop(store, tmp_path) as paid:
+    async with PaidShop(store, tmp_path) as paid_shop:
         client, staff, buyer, skus = (
-            paid.shop.orders,
-            paid.staff,
-            paid.buyer,
+            paid_shop.shop.orders,
+            paid_shop.staff,
+            paid_shop.buyer,
             (SPECIAL_CHARACTER_SKU, SPECIAL_CHARACTER_SKU.upper(), "a"),
         )
-        product = await paid.post_ok(staff, PRODUCTS, hoodie(*skus))
-        cart = await paid.post_ok(buyer, "/v1/carts")
+        product = await paid_shop.post_ok(staff, PRODUCTS, hoodie(*skus))
+        cart = await paid_shop.post_ok(buyer, "/v1/carts")
         for units, sku in enumerate(skus, 1):
-            await paid.post_ok(staff, f"/v1/products/{quote_segment(sku)}/stock", {"delta": 10, "reason": "delivery"})
+            await paid_shop.post_ok(
+                staff, f"/v1/products/{quote_segment(sku)}/stock", {"delta": 10, "reason": "delivery"}
+            )
             path = f"/v1/carts/{cart['id']}/lines/{quote_segment(sku)}"
             assert (await client.put(path, json={"quantity": units}, headers=buyer.headers)).status == 200
         await problem(
             await client.get(f"/v1/products/{quote_segment(SPECIAL_CHARACTER_SKU.capitalize())}"), 404, "not_found"
         )  # ambiguous
-        order = await paid.post_ok(buyer, "/v1/orders", {"cart_id": cart["id"], "ship_to": ADDRESS})
+        order = await paid_shop.post_ok(buyer, "/v1/orders", {"cart_id": cart["id"], "ship_to": ADDRESS})
         assert {(line["sku"], line["name"], line["unit_price"]) for line in order["lines"]} == {
             (sku, f"Men's Hoodie ({index})", 1000 + index) for index, sku in enumerate(skus)
         }
-        await paid.pay(order)
-        await paid.wait_for_order(order, state="confirmed")
+        await paid_shop.pay(order)
+        await paid_shop.wait_for_order(order, state="confirmed")
         cancelled_lines = [{"sku": SPECIAL_CHARACTER_SKU.upper(), "quantity": 2}]
-        await paid.post_ok(
+        await paid_shop.post_ok(
             staff,
             f"/v1/orders/{order['id']}/cancel-lines",
             {"lines": cancelled_lines, "restocked": cancelled_lines, "reason": "x"},
@@ -76,13 +82,13 @@ async def test_special_character_skus_differing_in_case_are_distinct(store: kvst
         assert (fetched["id"], [variant["available"] for variant in fetched["variants"]]) == (product["id"], [9, 10, 7])
         levels = await (await client.get("/v1/stock", params={"skus": ",".join(map(quote_segment, skus))})).json()
         assert [level["sku"] for level in levels] == list(skus)
-        await paid.wait_for_order(order, payment_status="partially_refunded")
-        assert (await audit(store, paid.books)).violations == []
+        await paid_shop.wait_for_order(order, payment_status="partially_refunded")
+        assert (await audit(store, paid_shop.books)).violations == []
 
 
 async def test_order_remembers_whether_its_stock_was_tracked(store: kvstore.Client, tmp_path: Path) -> None:
-    async with PaidShop(store, tmp_path) as paid:
-        shop, staff, buyer = paid.shop, paid.staff, paid.buyer
+    async with PaidShop(store, tmp_path) as paid_shop:
+        shop, staff, buyer = paid_shop.shop, paid_shop.staff, paid_shop.buyer
 
         async def put(**fields: Any) -> None:
             body = {"name": "A book", "price": 500, "currency": "EUR", **fields}
@@ -90,7 +96,7 @@ async def test_order_remembers_whether_its_stock_was_tracked(store: kvstore.Clie
 
         await shop.stock(staff, "cup", 9)
         await put(is_counted=False)
-        assert await paid.get("/v1/products/book/stock") == {"sku": "book", "available": None}
+        assert await paid_shop.get("/v1/products/book/stock") == {"sku": "book", "available": None}
         error = await problem(await shop.order(buyer, {"book": 1, "cup": 10**5}), 409, "insufficient_stock")
         assert error["errors"][0]["pointer"] == "/lines/1/quantity"
         order, duplicate_order = [
@@ -100,15 +106,15 @@ async def test_order_remembers_whether_its_stock_was_tracked(store: kvstore.Clie
         await problem(await shop.order(buyer, {"book": 1}), 409, "unpaid_limit")
         await put()
         await problem(await shop.order(buyer, {"book": 1}), 409, "insufficient_stock")
-        await paid.post_ok(buyer, f"/v1/orders/{duplicate_order['id']}/cancel", {"reason": "twice"})
-        await paid.pay(order)
-        await paid.wait_for_order(order, state="confirmed")
+        await paid_shop.post_ok(buyer, f"/v1/orders/{duplicate_order['id']}/cancel", {"reason": "twice"})
+        await paid_shop.pay(order)
+        await paid_shop.wait_for_order(order, state="confirmed")
         path, one_book = f"/v1/orders/{order['id']}", [{"sku": "book", "quantity": 1}]
-        await paid.post_ok(staff, f"{path}/shipments", {"lines": one_book})
-        await paid.post_ok(staff, f"{path}/shipments/1/take-back", {"restocked": one_book, "reason": "moved"})
-        await paid.post_ok(staff, f"{path}/shipments", {"lines": one_book})
+        await paid_shop.post_ok(staff, f"{path}/shipments", {"lines": one_book})
+        await paid_shop.post_ok(staff, f"{path}/shipments/1/take-back", {"restocked": one_book, "reason": "moved"})
+        await paid_shop.post_ok(staff, f"{path}/shipments", {"lines": one_book})
         assert (await store.range(prefix=b"orders/units/book/")).records == ()
-        assert (await audit(store, paid.books)).violations == []
+        assert (await audit(store, paid_shop.books)).violations == []
         events = [
             event async for record in store.scan(prefix=EVENT_LOG.prefix) for event in EVENT_LOG.events_of(record)
         ]

@@ -40,9 +40,9 @@ from tests.support.shop.shop import Outbox
 @pytest.fixture
 async def order_id(store: kvstore.Client, tmp_path: Path) -> int:
     """Place an order in a shop without a mail server, stop the shop, and return the order's id."""
-    async with PaidShop(store, tmp_path, workers=0) as paid:
-        await paid.shop.stock(paid.staff, "cup", 1)
-        return int((await place_guest_order(paid))["order"]["id"])
+    async with PaidShop(store, tmp_path, workers=0) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 1)
+        return int((await place_guest_order(paid_shop))["order"]["id"])
 
 
 async def append_events(store: kvstore.Client, order_id: int, versions: range) -> None:
@@ -86,9 +86,9 @@ async def test_batching_delay_grows_only_under_load(store: kvstore.Client) -> No
 
 async def test_instant_card_payment_sends_one_email_through_a_batch_job(store: kvstore.Client, tmp_path: Path) -> None:
     outbox, kinds = Outbox(), []
-    async with PaidShop(store, tmp_path, mailer=outbox) as paid, store.watch(prefix=QUEUE.jobs_prefix) as changes:
-        await paid.shop.stock(paid.staff, "cup", 1)
-        await place_guest_order(paid, payment=CARD)
+    async with PaidShop(store, tmp_path, mailer=outbox) as paid_shop, store.watch(prefix=QUEUE.jobs_prefix) as changes:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 1)
+        await place_guest_order(paid_shop, payment=CARD)
         await outbox.next("order-paid")
         await drain_emails(store)
         await store.put(QUEUE.jobs_prefix + b"end", b"")

@@ -30,13 +30,13 @@ def outbox() -> Outbox:
 
 
 @pytest.fixture
-async def paid(
+async def paid_shop(
     store: kvstore.Client, tmp_path: Path, outbox: Outbox, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[PaidShop]:
     monkeypatch.setattr(budget, "now_ms", lambda: 0)  # freeze the clock so that the hourly budget never resets
-    async with PaidShop(store, tmp_path, mailer=outbox, all_methods=True) as paid:
-        await paid.shop.stock(paid.staff, "cup", 1000)
-        yield paid
+    async with PaidShop(store, tmp_path, mailer=outbox, all_methods=True) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 1000)
+        yield paid_shop
 
 
 async def wait_for_alert(store: kvstore.Client) -> None:
@@ -45,88 +45,92 @@ async def wait_for_alert(store: kvstore.Client) -> None:
 
 
 async def test_hourly_budget_limits_emails_but_not_receipts(
-    paid: PaidShop, outbox: Outbox, store: kvstore.Client
+    paid_shop: PaidShop, outbox: Outbox, store: kvstore.Client
 ) -> None:
-    await set_budget(paid, emails_per_hour=3)
-    attacker = await paid.shop.customer(is_verified=False)
-    await asyncio.gather(*(submit_order(paid, attacker, {"cup": 1}, TRANSFER, f"v{n}@example.com") for n in range(4)))
-    await asyncio.gather(*[submit_order(paid, await paid.shop.customer(), {"cup": 1}, TRANSFER) for _ in range(4)])
+    await set_budget(paid_shop, emails_per_hour=3)
+    attacker = await paid_shop.shop.customer(is_verified=False)
+    await asyncio.gather(
+        *(submit_order(paid_shop, attacker, {"cup": 1}, TRANSFER, f"v{n}@example.com") for n in range(4))
+    )
+    await asyncio.gather(
+        *[submit_order(paid_shop, await paid_shop.shop.customer(), {"cup": 1}, TRANSFER) for _ in range(4)]
+    )
     await wait_for_alert(store)
-    await submit_order(paid, None, {"cup": 1}, CARD)
+    await submit_order(paid_shop, None, {"cup": 1}, CARD)
     await outbox.next("order-paid")
     await drain_emails(store, remaining=5)  # deferred to the next hour
     assert len(outbox.mails) == 3
 
 
 async def test_deferred_email_is_dropped_if_its_order_has_ended(
-    paid: PaidShop, outbox: Outbox, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+    paid_shop: PaidShop, outbox: Outbox, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sending, "HOUR_MS", 20)  # shorten the deferral
-    await set_budget(paid, emails_per_hour=1)
-    await place_guest_order(paid)
+    await set_budget(paid_shop, emails_per_hour=1)
+    await place_guest_order(paid_shop)
     await outbox.next("order-received")
-    spam = await place_guest_order(paid)
+    spam = await place_guest_order(paid_shop)
     await wait_for_alert(store)
 
     async def allow_unless_unpaid(self: budget.EmailBudget, order: Order, email: str) -> bool:
         return not order.is_unpaid
 
     monkeypatch.setattr(budget.EmailBudget, "take", allow_unless_unpaid)
-    await paid.post_ok(paid.staff, f"/v1/orders/{spam['order']['id']}/cancel", {"reason": "x"})
+    await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{spam['order']['id']}/cancel", {"reason": "x"})
     await drain_emails(store)
     assert outbox.mails == []
 
 
-async def test_bank_details_stay_available_when_spam_exhausts_the_budget(paid: PaidShop, outbox: Outbox) -> None:
-    await set_budget(paid, emails_per_hour=1)
-    await submit_order(paid, None, {"cup": 900}, TRANSFER)
+async def test_bank_details_stay_available_when_spam_exhausts_the_budget(paid_shop: PaidShop, outbox: Outbox) -> None:
+    await set_budget(paid_shop, emails_per_hour=1)
+    await submit_order(paid_shop, None, {"cup": 900}, TRANSFER)
     assert "not reserved" in (await outbox.next("order-payment-due")).text
-    genuine = await place_guest_order(paid, payment=TRANSFER)
-    paid.buyer = Person(0, "", genuine["token"])
-    assert "IBAN" in (await paid.wait_for_payment(genuine["order"], "requires_action"))["instructions"]
-    assert (await paid.get(f"/v1/orders/{genuine['order']['id']}"))["expires_at"][:10] > genuine["order"]["expires_at"][
-        :10
-    ]
+    genuine = await place_guest_order(paid_shop, payment=TRANSFER)
+    paid_shop.buyer = Person(0, "", genuine["token"])
+    assert "IBAN" in (await paid_shop.wait_for_payment(genuine["order"], "requires_action"))["instructions"]
+    assert (await paid_shop.get(f"/v1/orders/{genuine['order']['id']}"))["expires_at"][:10] > genuine["order"][
+        "expires_at"
+    ][:10]
 
 
 async def test_attacker_cannot_flood_a_mailbox(
-    paid: PaidShop, outbox: Outbox, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+    paid_shop: PaidShop, outbox: Outbox, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(budget, "UNVERIFIED_EMAILS_PER_DAY", 2)
     for email in ("ada@gmail.com", "ADA+1@gmail.com", "a.da@gmail.com", "ada+2@GMAIL.com", "a.d.a+@gmail.com"):
-        await place_guest_order(paid, email)
+        await place_guest_order(paid_shop, email)
     await wait_for_alert(store)
-    await place_guest_order(paid, "ada@gmail.com", payment=CARD)
+    await place_guest_order(paid_shop, "ada@gmail.com", payment=CARD)
     await outbox.next("order-paid")
     await drain_emails(store, remaining=3)
     assert len(outbox.mails) == 2
 
 
 async def test_an_unverified_mailbox_gets_few_emails_and_no_cash_on_delivery(
-    paid: PaidShop, outbox: Outbox, store: kvstore.Client
+    paid_shop: PaidShop, outbox: Outbox, store: kvstore.Client
 ) -> None:
-    spam = await place_guest_order(paid, payment=TRANSFER)
+    spam = await place_guest_order(paid_shop, payment=TRANSFER)
     guest, path = Person(0, "", spam["token"]), f"/v1/orders/{spam['order']['id']}"
     message = await outbox.next("order-payment-due")
     assert ("IBAN" in message.text, "Jackpot" in message.text, "not reserved" in message.text) == (True, False, False)
-    await problem(await paid.post(guest, f"{path}/confirm-email", {"code": "0" * 32}), 422, "unusable_value")
-    await problem(await paid.post(guest, f"{path}/confirm-email", {}), 422, "unusable_value")
-    paid.buyer, buyer = guest, paid.buyer
-    await paid.wait_for_payment(spam["order"], "requires_action")
-    await paid.post_ok(guest, f"{path}/payments", TRANSFER)
-    await paid.wait_for_payment(spam["order"], "requires_action", 2)
-    assert (await paid.get(path))["expires_at"][:10] > spam["order"]["expires_at"][:10]
-    await paid.post_ok(guest, f"{path}/cancel", {"reason": "x"})
-    await paid.wait_for_order(spam["order"], state="cancelled")
+    await problem(await paid_shop.post(guest, f"{path}/confirm-email", {"code": "0" * 32}), 422, "unusable_value")
+    await problem(await paid_shop.post(guest, f"{path}/confirm-email", {}), 422, "unusable_value")
+    paid_shop.buyer, buyer = guest, paid_shop.buyer
+    await paid_shop.wait_for_payment(spam["order"], "requires_action")
+    await paid_shop.post_ok(guest, f"{path}/payments", TRANSFER)
+    await paid_shop.wait_for_payment(spam["order"], "requires_action", 2)
+    assert (await paid_shop.get(path))["expires_at"][:10] > spam["order"]["expires_at"][:10]
+    await paid_shop.post_ok(guest, f"{path}/cancel", {"reason": "x"})
+    await paid_shop.wait_for_order(spam["order"], state="cancelled")
     await drain_emails(store)
     assert outbox.mails == []
 
-    genuine = await place_guest_order(paid, payment=TRANSFER)
-    await verify_guest_email(paid, genuine)
-    unverified = await place_guest_order(paid, payment=TRANSFER)
+    genuine = await place_guest_order(paid_shop, payment=TRANSFER)
+    await verify_guest_email(paid_shop, genuine)
+    unverified = await place_guest_order(paid_shop, payment=TRANSFER)
     await outbox.next("order-payment-due")
-    await paid.post_ok(paid.staff, f"/v1/orders/{unverified['order']['id']}/cancel", {"if_unpaid": True})
+    await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{unverified['order']['id']}/cancel", {"if_unpaid": True})
     assert "do not pay" in (await outbox.next("order-cancelled")).text
 
-    for person, email in ((await paid.shop.customer(is_verified=False), ""), (buyer, "other@example.com")):
-        await problem(await submit_order(paid, person, {"cup": 1}, CASH, email), 403, "email_not_verified")
+    for person, email in ((await paid_shop.shop.customer(is_verified=False), ""), (buyer, "other@example.com")):
+        await problem(await submit_order(paid_shop, person, {"cup": 1}, CASH, email), 403, "email_not_verified")

@@ -32,11 +32,13 @@ CARD = {"token": "tok_ok"}
 _PROGRESS_READS = (kvstore.Range(UNSENT_KEY), EVENT_LOG.newest, prefix_range(QUEUE.jobs_prefix))
 
 
-async def place_guest_order(paid: PaidShop, email: str = "ada@example.com", language: str = "en", **fields: Any) -> Any:
+async def place_guest_order(
+    paid_shop: PaidShop, email: str = "ada@example.com", language: str = "en", **fields: Any
+) -> Any:
     contact, ship_to = {"email": email, "language": language}, {**ADDRESS, "name": "Jackpot"}
     body = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": ship_to, "contact": contact, **fields}
     headers = {"Idempotency-Key": secrets.token_hex(16)}
-    response = await paid.shop.orders.post("/v1/guest-orders", json=body, headers=headers)
+    response = await paid_shop.shop.orders.post("/v1/guest-orders", json=body, headers=headers)
     assert response.status == 201, await response.text()
     return await response.json()
 
@@ -64,8 +66,8 @@ async def test_pickup_emails_give_the_location_instead_of_delivery_details(
     store: kvstore.Client, tmp_path: Path
 ) -> None:
     outbox = Outbox()
-    async with PaidShop(store, tmp_path, mailer=outbox, all_methods=True) as paid:
-        await paid.shop.stock(paid.staff, "cup", 100)
+    async with PaidShop(store, tmp_path, mailer=outbox, all_methods=True) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 100)
         home, lines = ADDRESS["country"], [{"sku": "cup", "quantity": 1}]
         rate = {
             "countries": [home],
@@ -76,31 +78,31 @@ async def test_pickup_emails_give_the_location_instead_of_delivery_details(
             "details": "Gate 7",
         }
         tables = {"home": home, "shipping_rates": [rate]}
-        assert (await paid.shop.orders.put("/v1/price-tables", json=tables, headers=paid.staff.headers)).ok
-        (option,) = (await paid.post_ok(paid.buyer, "/v1/quote", {"lines": lines}))["shipping_options"]
-        order = (await place_guest_order(paid, payment=CARD, shipping_method=option["id"]))["order"]
+        assert (await paid_shop.shop.orders.put("/v1/price-tables", json=tables, headers=paid_shop.staff.headers)).ok
+        (option,) = (await paid_shop.post_ok(paid_shop.buyer, "/v1/quote", {"lines": lines}))["shipping_options"]
+        order = (await place_guest_order(paid_shop, payment=CARD, shipping_method=option["id"]))["order"]
         assert "Local pickup\nReady for pickup: 2 business days\nGate 7" in (await outbox.next("order-paid")).text
-        await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/shipments", {})
+        await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{order['id']}/shipments", {})
         ready = await outbox.next("order-shipped")
         assert (ready.subject.endswith("ready for pickup"), "Gate 7" in ready.text) == (True, True)
         body = {"lines": lines, "ship_to": ADDRESS, "shipping_method": option["id"]}
-        body |= {"contact": {"email": paid.buyer.email}, "payment": {"provider": "cash_on_delivery"}}
-        await paid.post_ok(paid.buyer, "/v1/orders", body)
+        body |= {"contact": {"email": paid_shop.buyer.email}, "payment": {"provider": "cash_on_delivery"}}
+        await paid_shop.post_ok(paid_shop.buyer, "/v1/orders", body)
         assert "is due at pickup" in (await outbox.next("order-received")).text
 
 
 async def test_shipping_email_is_resent_only_if_tracking_changes(store: kvstore.Client, tmp_path: Path) -> None:
     outbox = Outbox()
-    async with PaidShop(store, tmp_path, mailer=outbox) as paid:
-        await paid.shop.stock(paid.staff, "cup", 1)
-        path = f"/v1/orders/{(await place_guest_order(paid, payment=CARD))['order']['id']}/shipments"
+    async with PaidShop(store, tmp_path, mailer=outbox) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 1)
+        path = f"/v1/orders/{(await place_guest_order(paid_shop, payment=CARD))['order']['id']}/shipments"
         await outbox.next("order-paid")
-        await paid.post_ok(paid.staff, path, {"tracking": "1Z 98"})
+        await paid_shop.post_ok(paid_shop.staff, path, {"tracking": "1Z 98"})
         first = await outbox.next("order-shipped")
-        await paid.post_ok(paid.staff, f"{path}/1/tracking", {"tracking": "1Z 99"})
+        await paid_shop.post_ok(paid_shop.staff, f"{path}/1/tracking", {"tracking": "1Z 99"})
         second = await outbox.next("order-shipped")
         await drain_emails(store)
-        await paid.post_ok(paid.staff, f"{path}/1/tracking", {"tracking": "1Z 99"})
+        await paid_shop.post_ok(paid_shop.staff, f"{path}/1/tracking", {"tracking": "1Z 99"})
         await drain_emails(store)
     assert (outbox.mails, "1Z 99" in second.text) == ([], True)
     assert first.id != second.id, "the corrected email should have a new id, or mail clients will discard it"
@@ -108,14 +110,14 @@ async def test_shipping_email_is_resent_only_if_tracking_changes(store: kvstore.
 
 async def test_guest_is_notified_of_each_step(store: kvstore.Client, tmp_path: Path) -> None:
     outbox = Outbox()
-    async with PaidShop(store, tmp_path, mailer=outbox) as paid:
-        await paid.shop.stock(paid.staff, "cup", 1)
-        placed = await place_guest_order(paid, language="zh-CN", payment=CARD)
+    async with PaidShop(store, tmp_path, mailer=outbox) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 1)
+        placed = await place_guest_order(paid_shop, language="zh-CN", payment=CARD)
         order = placed["order"]
         messages = [await outbox.next("order-paid")]
         parcel = {"lines": [{"sku": "cup", "quantity": 1}], "carrier": "UPS", "tracking": "1Z 99"}
-        await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/shipments", parcel)
-        await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/refunds", {"amount": 500, "reason": "late"})
+        await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{order['id']}/shipments", parcel)
+        await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{order['id']}/refunds", {"amount": 500, "reason": "late"})
         messages += [await outbox.next("order-shipped"), await outbox.next("order-refunded")]
         await drain_emails(store)
     assert (outbox.mails, messages[0].subject) == ([], f"订单 {order['number']} 已付款")
@@ -142,29 +144,29 @@ async def test_guest_is_notified_of_each_step(store: kvstore.Client, tmp_path: P
 
 async def test_cash_on_delivery_receipt_is_sent_only_after_payment(store: kvstore.Client, tmp_path: Path) -> None:
     outbox = Outbox()
-    async with PaidShop(store, tmp_path, mailer=outbox, all_methods=True) as paid:
-        await paid.shop.stock(paid.staff, "cup", 2)
-        placed = await place_guest_order(paid, payment={"provider": "bank_transfer"})
+    async with PaidShop(store, tmp_path, mailer=outbox, all_methods=True) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 2)
+        placed = await place_guest_order(paid_shop, payment={"provider": "bank_transfer"})
         email_text = (await outbox.next("order-payment-due")).text
         assert ("IBAN" in email_text, "1 × " in email_text, "Jackpot" in email_text) == (True, True, False)
-        await paid.post_ok(paid.staff, f"/v1/orders/{placed['order']['id']}/cancel", {"reason": "asked"})
+        await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{placed['order']['id']}/cancel", {"reason": "asked"})
         await outbox.next("order-cancelled")
         cancelled = await OrderStore(store).read(placed["order"]["id"])
         assert cancelled is not None
         outdated_email = due_email(cancelled.order, Notice(OrderEmail.PAYMENT_DUE, 1))  # payment is no longer due
         await store.txn(success=[QUEUE.write(email_job(outdated_email))])
         body = {
-            "lines": [{"sku": "cup", "quantity": 1}], "ship_to": ADDRESS, "contact": {"email": paid.buyer.email},
+            "lines": [{"sku": "cup", "quantity": 1}], "ship_to": ADDRESS, "contact": {"email": paid_shop.buyer.email},
             "payment": {"provider": "cash_on_delivery"},
         }  # fmt: skip
-        order = await paid.post_ok(paid.buyer, "/v1/orders", body)
-        await paid.wait_for_order(order, state="confirmed")
+        order = await paid_shop.post_ok(paid_shop.buyer, "/v1/orders", body)
+        await paid_shop.wait_for_order(order, state="confirmed")
         await drain_emails(store)
         assert [(message.kind, "to the carrier" in message.text) for message in outbox.mails] == [
             ("order-received", True)
         ]
-        await paid.post_ok(
-            paid.staff,
+        await paid_shop.post_ok(
+            paid_shop.staff,
             f"/v1/orders/{order['id']}/payments/1/mark-paid",
             {"reference": "receipt 1", "amount": order["total"]},
         )
@@ -184,50 +186,52 @@ async def test_mail_server_failure_loses_no_email_and_delays_no_payment(
 
     monkeypatch.setattr(QUEUE, "pause_min_s", 0.01)
     outbox = FailingOutbox()
-    async with PaidShop(store, tmp_path, mailer=outbox) as paid:
-        await paid.shop.stock(paid.staff, "cup", 1)
-        await place_guest_order(paid, payment=CARD)
+    async with PaidShop(store, tmp_path, mailer=outbox) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 1)
+        await place_guest_order(paid_shop, payment=CARD)
         await drain_emails(store, remaining=1)  # the receipt, which shows that the payment succeeded
         outbox.code = "mail_refused"
         await wait_for_count(store, QUEUE.parked_prefix, 1)
         outbox.code = ""
-        for job in (await paid.get("/v1/parked-jobs", paid.staff))["data"]:
-            await paid.post_ok(paid.staff, f"/v1/parked-jobs/{job['kind']}/{job['subject']}/retry")
+        for job in (await paid_shop.get("/v1/parked-jobs", paid_shop.staff))["data"]:
+            await paid_shop.post_ok(paid_shop.staff, f"/v1/parked-jobs/{job['kind']}/{job['subject']}/retry")
         await outbox.next("order-paid")
 
 
 async def test_cancellation_email_includes_the_reason_only_if_from_staff(store: kvstore.Client, tmp_path: Path) -> None:
     outbox = Outbox()
-    async with PaidShop(store, tmp_path, mailer=outbox, all_methods=True) as paid:
-        await paid.shop.stock(paid.staff, "cup", 3)
+    async with PaidShop(store, tmp_path, mailer=outbox, all_methods=True) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 3)
         placed = []
         for name in "abc":
-            placed.append(await place_guest_order(paid, f"{name}@example.com", payment={"provider": "bank_transfer"}))
-            await verify_guest_email(paid, placed[-1])
+            placed.append(
+                await place_guest_order(paid_shop, f"{name}@example.com", payment={"provider": "bank_transfer"})
+            )
+            await verify_guest_email(paid_shop, placed[-1])
         first, second = (f"/v1/orders/{result['order']['id']}/cancel" for result in placed[:2])
-        await paid.post_ok(paid.staff, first, {"reason": "Sold out"})
+        await paid_shop.post_ok(paid_shop.staff, first, {"reason": "Sold out"})
         text = (await outbox.next("order-cancelled")).text
         assert ("do not pay" in text, "Sold out" in text, "IBAN" in text) == (True, True, False)
         headers = {"Authorization": f"Bearer {placed[1]['token']}", "Idempotency-Key": secrets.token_hex(16)}
-        await paid.shop.orders.post(second, json={"reason": "Jackpot"}, headers=headers)
+        await paid_shop.shop.orders.post(second, json={"reason": "Jackpot"}, headers=headers)
         assert "Jackpot" not in (await outbox.next("order-cancelled")).text
-        await paid.expire_payment_deadline(placed[2]["order"])
+        await paid_shop.expire_payment_deadline(placed[2]["order"])
         assert (await outbox.next("order-expired")).to == "c@example.com"
 
 
-async def verify_guest_email(paid: PaidShop, placed: dict[str, Any]) -> None:
+async def verify_guest_email(paid_shop: PaidShop, placed: dict[str, Any]) -> None:
     """Verify a guest's email address using the link in the order email."""
-    assert isinstance(paid.mailer, Outbox)
-    code = (await paid.mailer.next("order-payment-due")).text.partition("&confirm=")[2].split()[0]
+    assert isinstance(paid_shop.mailer, Outbox)
+    code = (await paid_shop.mailer.next("order-payment-due")).text.partition("&confirm=")[2].split()[0]
     guest = Person(0, "", placed["token"])
-    await paid.post_ok(guest, f"/v1/orders/{placed['order']['id']}/confirm-email", {"code": code})
+    await paid_shop.post_ok(guest, f"/v1/orders/{placed['order']['id']}/confirm-email", {"code": code})
 
 
 async def test_email_job_queued_by_1_0_0_is_processed(store: kvstore.Client, tmp_path: Path) -> None:
     outbox = Outbox()
-    async with PaidShop(store, tmp_path, mailer=outbox) as paid:
-        await paid.shop.stock(paid.staff, "cup", 1)
-        order_id = (await place_guest_order(paid, payment=CARD))["order"]["id"]
+    async with PaidShop(store, tmp_path, mailer=outbox) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 1)
+        order_id = (await place_guest_order(paid_shop, payment=CARD))["order"]["id"]
         await outbox.next("order-paid")
         await store.txn(
             success=[QUEUE.put(EMAIL_JOB, "old", {"order": order_id, "mail": "order-received", "number": 0})]

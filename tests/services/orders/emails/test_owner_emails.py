@@ -35,12 +35,14 @@ async def test_owner_is_notified_of_orders_returns_and_holds(
 ) -> None:
     monkeypatch.setattr(follower, "POLL_INTERVAL_S", 0.02)
     outbox, settings = Outbox(), {"email": "owner@example.com"}
-    async with PaidShop(store, tmp_path, mailer=outbox) as paid:
-        put = paid.shop.orders.put
-        await problem(await put("/v1/shop/owner-mails", json=settings, headers=paid.staff.headers), 403, "forbidden")
-        await put("/v1/shop/owner-mails", json=settings, headers=(await paid.shop.admin()).headers)
-        await paid.shop.stock(paid.staff, "cup", 1)
-        order = (await place_guest_order(paid, payment=CARD))["order"]
+    async with PaidShop(store, tmp_path, mailer=outbox) as paid_shop:
+        put = paid_shop.shop.orders.put
+        await problem(
+            await put("/v1/shop/owner-mails", json=settings, headers=paid_shop.staff.headers), 403, "forbidden"
+        )
+        await put("/v1/shop/owner-mails", json=settings, headers=(await paid_shop.shop.admin()).headers)
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 1)
+        order = (await place_guest_order(paid_shop, payment=CARD))["order"]
         path, summary = f"/v1/orders/{order['id']}", await outbox.next("owner-summary")
         assert (summary.to, summary.subject) == ("owner@example.com", "kvstore shop · Orders to ship: 1")
         assert f"/staff/orders/{order['id']}\n" in summary.text
@@ -50,21 +52,24 @@ async def test_owner_is_notified_of_orders_returns_and_holds(
             ("shipments", {}, ""),
             ("returns", {"lines": [{"sku": "cup", "quantity": 1}], "reason": "Jackpot"}, "Return requests"),
         ):
-            await paid.post_ok(paid.staff, f"{path}/{command}", body)
+            await paid_shop.post_ok(paid_shop.staff, f"{path}/{command}", body)
             assert not heading or heading in (await outbox.next("owner-summary")).subject
         assert "Jackpot" not in (await outbox.next("order-return")).text
-        await paid.post_ok(paid.staff, f"{path}/returns/1/approve", {"note": "Send it to 1 Yard."})
+        await paid_shop.post_ok(paid_shop.staff, f"{path}/returns/1/approve", {"note": "Send it to 1 Yard."})
         approved = await outbox.next("order-return")
         assert ("has been approved" in approved.subject, "Send it to 1 Yard." in approved.text) == (True, True)
 
 
-async def test_summary_omits_orders_that_staff_have_since_handled(paid: PaidShop) -> None:
-    await paid.shop.stock(paid.staff, "cup", 100)
-    shipped, waiting = await place_paid_order(paid, paid.buyer), await place_paid_order(paid, paid.buyer)
-    await paid.post_ok(paid.staff, f"/v1/orders/{shipped['id']}/shipments", {})
+async def test_summary_omits_orders_that_staff_have_since_handled(paid_shop: PaidShop) -> None:
+    await paid_shop.shop.stock(paid_shop.staff, "cup", 100)
+    shipped, waiting = (
+        await place_paid_order(paid_shop, paid_shop.buyer),
+        await place_paid_order(paid_shop, paid_shop.buyer),
+    )
+    await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{shipped['id']}/shipments", {})
     news = {"ship": {"count": 12, "ids": [shipped["id"], waiting["id"]]}, "held": {"count": 1, "ids": [waiting["id"]]}}
     job = decode_job(jobs.put(Service.ORDERS, jobs.EMAIL_JOB, "1", news=news, alarms=[]).value)
-    (topic,) = (await owner.summary_values(paid.shop.store, job, "en", ""))["topics"]
+    (topic,) = (await owner.summary_values(paid_shop.shop.store, job, "en", ""))["topics"]
     assert (topic["count"], [order["number"] for order in topic["orders"]]) == (11, [waiting["number"]])
 
 

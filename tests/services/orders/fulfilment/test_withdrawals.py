@@ -219,33 +219,33 @@ def outbox() -> Outbox:
 
 
 @pytest.fixture
-async def paid(store: kvstore.Client, tmp_path: Path, outbox: Outbox) -> AsyncIterator[PaidShop]:
-    async with PaidShop(store, tmp_path, mailer=outbox) as paid:
-        await paid.shop.stock(paid.staff, "cup", 10)
-        yield paid
+async def paid_shop(store: kvstore.Client, tmp_path: Path, outbox: Outbox) -> AsyncIterator[PaidShop]:
+    async with PaidShop(store, tmp_path, mailer=outbox) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 10)
+        yield paid_shop
 
 
-async def configure_eu_shop(paid: PaidShop) -> None:
-    admin = await paid.shop.admin()
+async def configure_eu_shop(paid_shop: PaidShop) -> None:
+    admin = await paid_shop.shop.admin()
     for path, body in (("/v1/price-tables", EU_TABLES), ("/v1/shop", {"name": "Cups"})):  # renaming clears the cache
-        response = await paid.shop.orders.put(path, json=body, headers=admin.headers)
+        response = await paid_shop.shop.orders.put(path, json=body, headers=admin.headers)
         assert response.status == 200, await response.text()
 
 
 async def submit_withdrawal(
-    paid: PaidShop, order: str, email: str = "ada@example.com", **fields: str
+    paid_shop: PaidShop, order: str, email: str = "ada@example.com", **fields: str
 ) -> ClientResponse:
     headers = {"Idempotency-Key": secrets.token_hex(16), "X-Forwarded-For": "192.0.2.1"}
     body = {"order": order, "name": "Ada Byron", "email": email, **fields}
-    return await paid.shop.orders.post("/v1/withdrawals", json=body, headers=headers)
+    return await paid_shop.shop.orders.post("/v1/withdrawals", json=body, headers=headers)
 
 
 async def test_withdrawal_without_the_order_link_is_recorded_but_not_applied(
-    paid: PaidShop, store: kvstore.Client, outbox: Outbox, monkeypatch: pytest.MonkeyPatch
+    paid_shop: PaidShop, store: kvstore.Client, outbox: Outbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await problem(await submit_withdrawal(paid, "1"), 404, "not_found")
-    await configure_eu_shop(paid)
-    placed = await place_guest_order(paid, language="de", payment=CARD)
+    await problem(await submit_withdrawal(paid_shop, "1"), 404, "not_found")
+    await configure_eu_shop(paid_shop)
+    placed = await place_guest_order(paid_shop, language="de", payment=CARD)
     order, guest = placed["order"], Person(placed["order"]["user_id"], "", placed["token"])
     path = f"/v1/orders/{order['id']}"
     await outbox.next("order-paid")
@@ -255,7 +255,7 @@ async def test_withdrawal_without_the_order_link_is_recorded_but_not_applied(
 
     monkeypatch.setattr(EmailBudget, "take", deny_all)
     responses = [
-        await submit_withdrawal(paid, number, "eve@example.com") for number in (order["number"], order_number(7))
+        await submit_withdrawal(paid_shop, number, "eve@example.com") for number in (order["number"], order_number(7))
     ]
     assert [(response.status, list(await response.json())) for response in responses] == [(202, ["received_at"])] * 2
     message = await outbox.next("order-withdrawal")
@@ -264,7 +264,7 @@ async def test_withdrawal_without_the_order_link_is_recorded_but_not_applied(
         assert part in message.text
     assert ("Byron" in message.text, "eve@" in message.text) == (False, False)
 
-    await submit_withdrawal(paid, order["number"], "eve@example.com", items="spam")  # over the limit
+    await submit_withdrawal(paid_shop, order["number"], "eve@example.com", items="spam")  # over the limit
     await wait_for_count(store, DECLARATIONS, 2)
 
     async def is_alerted() -> bool:
@@ -272,48 +272,52 @@ async def test_withdrawal_without_the_order_link_is_recorded_but_not_applied(
 
     await until(is_alerted, PATIENCE_S, "an alert", poll_s=0.01)
     await drain_emails(store)
-    overview = await paid.get(f"{path}/overview", guest)
+    overview = await paid_shop.get(f"{path}/overview", guest)
     assert (outbox.mails, overview["order"]["state"], len(overview["withdrawals"])) == ([], "confirmed", 1)
-    await submit_withdrawal(paid, order["number"])
+    await submit_withdrawal(paid_shop, order["number"])
     assert "Byron" not in (await outbox.next("order-withdrawal")).text  # paying does not verify the mailbox
-    assert "Byron" not in str(await paid.get(f"{path}/overview", guest))
-    assert "Byron" in str(await paid.get(f"{path}/overview", paid.staff))
-    await problem(await paid.post(paid.buyer, f"{path}/withdrawals/1/apply", {}), 404, "not_found")
-    await problem(await paid.post(paid.staff, f"{path}/withdrawals", {"name": "Ada"}), 403, "forbidden")
-    assert (await paid.post_ok(guest, f"{path}/withdrawals/1/apply", {}))["state"] == "applied"
+    assert "Byron" not in str(await paid_shop.get(f"{path}/overview", guest))
+    assert "Byron" in str(await paid_shop.get(f"{path}/overview", paid_shop.staff))
+    await problem(await paid_shop.post(paid_shop.buyer, f"{path}/withdrawals/1/apply", {}), 404, "not_found")
+    await problem(await paid_shop.post(paid_shop.staff, f"{path}/withdrawals", {"name": "Ada"}), 403, "forbidden")
+    assert (await paid_shop.post_ok(guest, f"{path}/withdrawals/1/apply", {}))["state"] == "applied"
     await outbox.next("order-refunded")
 
-    unmatched = (await paid.get("/v1/withdrawals", paid.staff))["data"]
+    unmatched = (await paid_shop.get("/v1/withdrawals", paid_shop.staff))["data"]
     assert [withdrawal["order"] for withdrawal in unmatched] == [order_number(7), order["number"]]
     for withdrawal in unmatched:
-        await paid.post_ok(paid.staff, f"/v1/withdrawals/{withdrawal['id']}/attended")
-    exports = await paid.get("/v1/order-exports?guest_email=ada@example.com", await paid.shop.admin())
+        await paid_shop.post_ok(paid_shop.staff, f"/v1/withdrawals/{withdrawal['id']}/attended")
+    exports = await paid_shop.get("/v1/order-exports?guest_email=ada@example.com", await paid_shop.shop.admin())
     assert exports["data"][0]["withdrawals"][0]["name"] == "Ada Byron"
     assert not [record.key async for record in store.scan(prefix=b"orders/") if b"Byron" in record.value]
-    await paid.post_ok(guest, f"{path}/erase-contact")
-    assert (await paid.get(f"{path}/overview", paid.staff))["withdrawals"][0]["name"] == ""
+    await paid_shop.post_ok(guest, f"{path}/erase-contact")
+    assert (await paid_shop.get(f"{path}/overview", paid_shop.staff))["withdrawals"][0]["name"] == ""
     assert (await audit(store)).is_clean
 
 
-async def test_withdrawal_after_a_restore_is_left_to_staff(paid: PaidShop, store: kvstore.Client) -> None:
-    await configure_eu_shop(paid)
-    order = await paid.place_order()
-    await paid.pay(order)
-    await paid.wait_for_order(order, state="confirmed")
+async def test_withdrawal_after_a_restore_is_left_to_staff(paid_shop: PaidShop, store: kvstore.Client) -> None:
+    await configure_eu_shop(paid_shop)
+    order = await paid_shop.place_order()
+    await paid_shop.pay(order)
+    await paid_shop.wait_for_order(order, state="confirmed")
     await store.put(RESTORE_KEY, encode(Restore(LostInterval(0, now_ms() + 1), orders_ms=now_ms() + 1)))
-    assert (await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/withdrawals", {"name": "Ada"}))["state"] == "open"
-    await paid.get(f"/v1/orders/{order['id']}/overview", paid.staff)
-    assert (await paid.get("/v1/audit?action=read_order_overview", await paid.shop.admin()))["data"]
-    details = await paid.get(f"/v1/orders/{order['id']}/details", paid.staff)
+    assert (await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/withdrawals", {"name": "Ada"}))[
+        "state"
+    ] == "open"
+    await paid_shop.get(f"/v1/orders/{order['id']}/overview", paid_shop.staff)
+    assert (await paid_shop.get("/v1/audit?action=read_order_overview", await paid_shop.shop.admin()))["data"]
+    details = await paid_shop.get(f"/v1/orders/{order['id']}/details", paid_shop.staff)
     assert (details["order"]["state"], details["attention_codes"]) == ("confirmed", ["withdrawn_by_customer"])
 
 
-async def test_spam_and_floods_are_limited(paid: PaidShop, outbox: Outbox) -> None:
-    await configure_eu_shop(paid)
-    await submit_withdrawal(paid, (await place_guest_order(paid))["order"]["number"], items="Visit evil.example")
+async def test_spam_and_floods_are_limited(paid_shop: PaidShop, outbox: Outbox) -> None:
+    await configure_eu_shop(paid_shop)
+    await submit_withdrawal(
+        paid_shop, (await place_guest_order(paid_shop))["order"]["number"], items="Visit evil.example"
+    )
     text = (await outbox.next("order-withdrawal")).text
     assert ("evil" in text, "Byron" in text) == (False, False)
-    await paid.stop_workers()
+    await paid_shop.stop_workers()
     for _ in range(withdrawals.WITHDRAWALS_PER_DAY - 1):
-        assert (await submit_withdrawal(paid, "a guess")).status == 202
-    await problem(await submit_withdrawal(paid, "a guess"), 429, "rate_limited")
+        assert (await submit_withdrawal(paid_shop, "a guess")).status == 202
+    await problem(await submit_withdrawal(paid_shop, "a guess"), 429, "rate_limited")

@@ -54,37 +54,37 @@ CUPS = [{"sku": "cup", "quantity": 2}]
 ALL_TIME = "issued_from=2000-01-01T00:00:00Z&issued_to=2999-01-01T00:00:00Z"
 
 
-async def put_as_admin(paid: PaidShop, path: str, body: dict[str, Any]) -> None:
-    response = await paid.shop.orders.put(path, json=body, headers=(await paid.shop.admin()).headers)
+async def put_as_admin(paid_shop: PaidShop, path: str, body: dict[str, Any]) -> None:
+    response = await paid_shop.shop.orders.put(path, json=body, headers=(await paid_shop.shop.admin()).headers)
     assert response.ok, await response.text()
 
 
 @pytest.fixture
-async def paid(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]:
-    async with PaidShop(store, tmp_path, workers=0, all_methods=True) as paid:
-        await paid.shop.stock(paid.staff, "cup", 1000, price=1190)
-        await put_as_admin(paid, "/v1/price-tables", TABLES)
-        await put_as_admin(paid, "/v1/invoicing", INVOICING)
-        yield paid
+async def paid_shop(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]:
+    async with PaidShop(store, tmp_path, workers=0, all_methods=True) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 1000, price=1190)
+        await put_as_admin(paid_shop, "/v1/price-tables", TABLES)
+        await put_as_admin(paid_shop, "/v1/invoicing", INVOICING)
+        yield paid_shop
 
 
-async def record_sale(paid: PaidShop, charge: str = "ch_1") -> int:
+async def record_sale(paid_shop: PaidShop, charge: str = "ch_1") -> int:
     """Place an order for 28.70 EUR, record its payment as a worker would, and return its id."""
-    order_id: int = (await paid.place_order(ship_to=ADDRESS))["id"]
-    await record_payment(paid, order_id, charge)
+    order_id: int = (await paid_shop.place_order(ship_to=ADDRESS))["id"]
+    await record_payment(paid_shop, order_id, charge)
     return order_id
 
 
-async def record_payment(paid: PaidShop, order_id: int, charge: str = "ch_1") -> None:
+async def record_payment(paid_shop: PaidShop, order_id: int, charge: str = "ch_1") -> None:
     def pay(draft: Draft) -> None:
         payment_rules.pay(draft, CARD, "tok_ok", CaptureMode.AUTOMATIC)
         payment_rules.on_authorised(draft, 1, Charge(charge, "EUR", 2870, 2870, 0))
 
-    await OrderStore(paid.shop.store).apply(order_id, pay)
+    await OrderStore(paid_shop.shop.store).apply(order_id, pay)
 
 
-async def export_rows(paid: PaidShop, period: str = ALL_TIME) -> list[dict[str, str]]:
-    response = await paid.shop.orders.get(f"/v1/document-export?{period}", headers=paid.staff.headers)
+async def export_rows(paid_shop: PaidShop, period: str = ALL_TIME) -> list[dict[str, str]]:
+    response = await paid_shop.shop.orders.get(f"/v1/document-export?{period}", headers=paid_shop.staff.headers)
     assert response.status == 200, await response.text()
     return list(csv.DictReader(io.StringIO(await response.text())))
 
@@ -103,89 +103,95 @@ def test_overpayment_can_be_invoiced() -> None:
     assert build_document(cause, Counter(2, 0), settings, order, None, [first.summary]).summary.total == cause.amount
 
 
-async def test_invoice_delivery_date_is_that_of_the_first_shipment(paid: PaidShop) -> None:
-    unshipped, shipped = await record_sale(paid), await record_sale(paid, "ch_2")
+async def test_invoice_delivery_date_is_that_of_the_first_shipment(paid_shop: PaidShop) -> None:
+    unshipped, shipped = await record_sale(paid_shop), await record_sale(paid_shop, "ch_2")
     parcel = Shipment(shipped, 1, next(iter(ShipmentState)), (), "dhl", "", 10**12, 10**12)
-    await paid.shop.store.put(part_key("shipment", shipped, 1), encode(parcel))
-    assert await issuing.issue_all(paid.shop.store)
-    invoice = await paid.get(f"/v1/orders/{unshipped}/documents/1")
+    await paid_shop.shop.store.put(part_key("shipment", shipped, 1), encode(parcel))
+    assert await issuing.issue_all(paid_shop.shop.store)
+    invoice = await paid_shop.get(f"/v1/orders/{unshipped}/documents/1")
     assert invoice["delivered_on"] == invoice["summary"]["issued_on"]
-    assert (await paid.get(f"/v1/orders/{shipped}/documents/2"))["delivered_on"] == "2001-09-09"
-    xml = await paid.shop.orders.get(f"/v1/orders/{shipped}/documents/2/xml", headers=paid.buyer.headers)
+    assert (await paid_shop.get(f"/v1/orders/{shipped}/documents/2"))["delivered_on"] == "2001-09-09"
+    xml = await paid_shop.shop.orders.get(f"/v1/orders/{shipped}/documents/2/xml", headers=paid_shop.buyer.headers)
     assert ">20010909<" in await xml.text()
 
 
-async def test_staff_can_find_an_order_by_invoice_number(paid: PaidShop) -> None:
-    _, second = await record_sale(paid), await record_sale(paid, "ch_2")
-    assert await issuing.issue_all(paid.shop.store)
-    page = await paid.get("/v1/staff-orders?q=000002", paid.staff)
+async def test_staff_can_find_an_order_by_invoice_number(paid_shop: PaidShop) -> None:
+    _, second = await record_sale(paid_shop), await record_sale(paid_shop, "ch_2")
+    assert await issuing.issue_all(paid_shop.shop.store)
+    page = await paid_shop.get("/v1/staff-orders?q=000002", paid_shop.staff)
     assert [row["order"]["id"] for row in page["data"]] == [second]
 
 
-async def test_invoice_and_credit_note_sum_to_the_providers_balance(paid: PaidShop) -> None:
-    paid.start_workers(2)
-    order = await paid.place_order(ship_to=ADDRESS)
+async def test_invoice_and_credit_note_sum_to_the_providers_balance(paid_shop: PaidShop) -> None:
+    paid_shop.start_workers(2)
+    order = await paid_shop.place_order(ship_to=ADDRESS)
     path = f"/v1/orders/{order['id']}"
-    await paid.pay(order)
-    await paid.wait_for_order(order, state="confirmed")
-    await paid.post_ok(paid.staff, f"{path}/refunds", {"lines": [{"sku": "cup", "amount": 1190}], "reason": "broken"})
+    await paid_shop.pay(order)
+    await paid_shop.wait_for_order(order, state="confirmed")
+    await paid_shop.post_ok(
+        paid_shop.staff, f"{path}/refunds", {"lines": [{"sku": "cup", "amount": 1190}], "reason": "broken"}
+    )
 
     async def has_two_documents() -> bool:
-        return len(await export_rows(paid)) == 2
+        return len(await export_rows(paid_shop)) == 2
 
     await until(has_two_documents, PATIENCE_S, "two documents", poll_s=0.02)
-    invoice = await paid.get(f"{path}/documents/1")
+    invoice = await paid_shop.get(f"{path}/documents/1")
     assert invoice["summary"]["by_rate"] == order["quote"]["by_rate"]
     assert [(line["kind"], line["amount"]["gross"]) for line in invoice["lines"]] == [
         ("goods", 2380),
         ("shipping", 490),
     ]
     assert (invoice["buyer"]["name"], invoice["seller"]["vat_id"]) == ("Ada", "DE123456789")
-    await paid.wait_for_order(
+    await paid_shop.wait_for_order(
         order, refunded=1190
     )  # The credit note is issued for the grant, so it can precede the payout.
-    rows, (charge,) = await export_rows(paid), await paid.charges()
+    rows, (charge,) = await export_rows(paid_shop), await paid_shop.charges()
     assert [(row["kind"], row["refers_to"], row["tax"]) for row in rows] == [
         ("invoice", "", "4.58"),
         ("credit_note", "000001", "-1.90"),
     ]
     assert sum(Decimal(row["gross"]) for row in rows) * 100 == charge.captured - charge.refunded
-    xml = await (await paid.shop.orders.get(f"{path}/documents/2/xml", headers=paid.buyer.headers)).text()
+    xml = await (await paid_shop.shop.orders.get(f"{path}/documents/2/xml", headers=paid_shop.buyer.headers)).text()
     assert f">{order['lines'][0]['name']}</ram:Content>" in xml
     assert ">381</ram:TypeCode>" in xml
     assert ">11.90</ram:GrandTotalAmount>" in xml
 
-    await put_as_admin(paid, "/v1/invoicing", {**INVOICING, "vat_id": "DE999999999", "is_on": False})
-    assert await paid.get(f"{path}/documents/1") == invoice
-    other_customer = await paid.shop.customer()
+    await put_as_admin(paid_shop, "/v1/invoicing", {**INVOICING, "vat_id": "DE999999999", "is_on": False})
+    assert await paid_shop.get(f"{path}/documents/1") == invoice
+    other_customer = await paid_shop.shop.customer()
     for suffix in ("", "/1", "/1/xml"):
         await problem(
-            await paid.shop.orders.get(f"{path}/documents{suffix}", headers=other_customer.headers), 404, "not_found"
+            await paid_shop.shop.orders.get(f"{path}/documents{suffix}", headers=other_customer.headers),
+            404,
+            "not_found",
         )
-    uninvoiced = await paid.place_order(ship_to=ADDRESS)
-    await paid.pay(uninvoiced)
-    await paid.wait_for_order(uninvoiced, state="confirmed")
-    assert await paid.get(f"/v1/orders/{uninvoiced['id']}/documents") == []
+    uninvoiced = await paid_shop.place_order(ship_to=ADDRESS)
+    await paid_shop.pay(uninvoiced)
+    await paid_shop.wait_for_order(uninvoiced, state="confirmed")
+    assert await paid_shop.get(f"/v1/orders/{uninvoiced['id']}/documents") == []
     await problem(
-        await paid.shop.orders.get(f"/v1/orders/{uninvoiced['id']}/documents/1", headers=paid.buyer.headers),
+        await paid_shop.shop.orders.get(f"/v1/orders/{uninvoiced['id']}/documents/1", headers=paid_shop.buyer.headers),
         404,
         "not_found",
     )
-    assert not (await audit(paid.shop.store, paid.books)).violations
+    assert not (await audit(paid_shop.shop.store, paid_shop.books)).violations
 
 
-async def test_concurrent_issuers_leave_no_gaps_in_numbering(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
-    store = paid.shop.store
+async def test_concurrent_issuers_leave_no_gaps_in_numbering(
+    paid_shop: PaidShop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = paid_shop.shop.store
     monkeypatch.setattr(issuing, "BATCH_SIZE", 3)
-    ids = [await record_sale(paid) for _ in range(10)]
+    ids = [await record_sale(paid_shop) for _ in range(10)]
     assert not (await audit(store)).violations
     await asyncio.gather(*(issuing.issue_all(store) for _ in range(4)))
-    documents = (await paid.get("/v1/documents", paid.staff))["data"]
+    documents = (await paid_shop.get("/v1/documents", paid_shop.staff))["data"]
     assert [(document["number"], document["order_id"]) for document in reversed(documents)] == list(enumerate(ids, 1))
     assert not (await store.range(prefix=PENDING_DOCUMENTS)).records
     assert not (await audit(store)).violations
     middle = documents[5]["issued_at"]
-    rows = await export_rows(paid, f"issued_from={middle}&issued_to=2999-01-01T00:00:00Z")
+    rows = await export_rows(paid_shop, f"issued_from={middle}&issued_to=2999-01-01T00:00:00Z")
     assert [int(row["number"]) for row in rows] == sorted(
         document["number"] for document in documents if document["issued_at"] >= middle
     )
@@ -193,13 +199,13 @@ async def test_concurrent_issuers_leave_no_gaps_in_numbering(paid: PaidShop, mon
 
 @pytest.mark.parametrize("issued_before_backup", [0, 2])
 async def test_numbers_are_not_reused_after_a_restore(
-    paid: PaidShop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, issued_before_backup: int
+    paid_shop: PaidShop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, issued_before_backup: int
 ) -> None:
     for _ in range(issued_before_backup):
-        await record_sale(paid)
-    await issuing.issue_all(paid.shop.store)
-    await record_sale(paid), await record_sale(paid)
-    await paid.shop.store.backup(tmp_path / "backup")
+        await record_sale(paid_shop)
+    await issuing.issue_all(paid_shop.shop.store)
+    await record_sale(paid_shop), await record_sale(paid_shop)
+    await paid_shop.shop.store.backup(tmp_path / "backup")
     monkeypatch.setattr(issuing, "BATCH_SIZE", 1)
     for now_s in (1_900_000_000, 1_900_000_060):  # restore the same backup twice
         monkeypatch.setattr(issuing, "now_ms", partial(int, now_s * 1000))
@@ -212,9 +218,9 @@ async def test_numbers_are_not_reused_after_a_restore(
 
 
 async def test_reversed_refund_and_chargeback_after_refund_get_documents(
-    paid: PaidShop, monkeypatch: pytest.MonkeyPatch
+    paid_shop: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    order_id, orders = await record_sale(paid, "=cmd()"), OrderStore(paid.shop.store)
+    order_id, orders = await record_sale(paid_shop, "=cmd()"), OrderStore(paid_shop.shop.store)
 
     async def reconcile_charge(refunded: int, charged_back: int) -> None:
         charge = Charge("=cmd()", "EUR", 2870, 2870, refunded, charged_back=charged_back)
@@ -225,24 +231,24 @@ async def test_reversed_refund_and_chargeback_after_refund_get_documents(
     with monkeypatch.context() as patch:
         patch.setattr(issuing, "BATCH_SIZE", 1)
         patch.setattr(issuing, "_BATCHES_MAX", 1)
-        response = await paid.shop.orders.get(f"/v1/document-export?{ALL_TIME}", headers=paid.staff.headers)
+        response = await paid_shop.shop.orders.get(f"/v1/document-export?{ALL_TIME}", headers=paid_shop.staff.headers)
         await problem(response, 409, "documents_waiting")
-    assert len(await export_rows(paid)) == 5, "the export must issue pending documents when no worker is running"
-    assert [document["number"] for document in await paid.get(f"/v1/orders/{order_id}/documents")] == [1, 2, 3, 4]
-    assert [(row["kind"], row["refers_to"], row["gross"], row["charge"]) for row in await export_rows(paid)] == [
+    assert len(await export_rows(paid_shop)) == 5, "the export must issue pending documents when no worker is running"
+    assert [document["number"] for document in await paid_shop.get(f"/v1/orders/{order_id}/documents")] == [1, 2, 3, 4]
+    assert [(row["kind"], row["refers_to"], row["gross"], row["charge"]) for row in await export_rows(paid_shop)] == [
         ("invoice", "", "28.70", "'=cmd()"),
         ("credit_note", "000001", "-10.00", "'=cmd()"),
         ("correction", "000002", "10.00", "'=cmd()"),
         ("credit_note", "000001", "-28.70", "'=cmd()"),
         ("dispute_opened", "", "-5.00", "'=cmd()"),
     ]
-    assert not (await audit(paid.shop.store)).violations
+    assert not (await audit(paid_shop.shop.store)).violations
 
 
 async def test_final_invoice_replaces_partial_ones_when_two_issuers_race(
-    paid: PaidShop, monkeypatch: pytest.MonkeyPatch
+    paid_shop: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store, order_id = paid.shop.store, (await paid.place_order(ship_to=ADDRESS))["id"]
+    store, order_id = paid_shop.shop.store, (await paid_shop.place_order(ship_to=ADDRESS))["id"]
 
     def pay_partially(draft: Draft) -> None:
         payment_rules.pay(draft, CARD, "tok_ok", CaptureMode.AUTOMATIC)
@@ -261,25 +267,25 @@ async def test_final_invoice_replaces_partial_ones_when_two_issuers_race(
 
     monkeypatch.setattr(issuing, "read_summaries", patched_read_summaries)
     assert not await issuing.issue_batch(store)
-    rows = [(row["kind"], row["gross"]) for row in await export_rows(paid)]
+    rows = [(row["kind"], row["gross"]) for row in await export_rows(paid_shop)]
     assert rows == [("invoice", "10.00"), ("cancellation", "-10.00"), ("invoice", "28.70")]
     assert not (await audit(store)).violations
 
 
 async def test_invoice_buyer_survives_erasure_until_retention_ends(
-    paid: PaidShop, monkeypatch: pytest.MonkeyPatch
+    paid_shop: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store = paid.shop.store
-    order_id = await record_sale(paid)
+    store = paid_shop.shop.store
+    order_id = await record_sale(paid_shop)
     path = f"/v1/orders/{order_id}/documents/1"
-    erasure_job = jobs.put(Service.ORDERS, erasure.FORGET_CUSTOMER_JOB, str(paid.buyer.id), by_ms=now_ms())
+    erasure_job = jobs.put(Service.ORDERS, erasure.FORGET_CUSTOMER_JOB, str(paid_shop.buyer.id), by_ms=now_ms())
     await run_job(store, erasure_job, partial(erasure.forget_customer, store, OrderStore(store)))
     assert await store.get(address_key(order_id)) is None
     assert await issuing.issue_all(store)
-    invoice = await paid.get(path, paid.staff)
+    invoice = await paid_shop.get(path, paid_shop.staff)
     assert invoice["buyer"]["name"] == "Ada"
 
-    log = await paid.get("/v1/audit", await paid.shop.admin())
+    log = await paid_shop.get("/v1/audit", await paid_shop.shop.admin())
     assert "read_document" in {entry["action"] for entry in log["data"]}
 
     retention_end = datetime(int(invoice["summary"]["issued_on"][:4]) + 11, 1, 1, tzinfo=UTC)
@@ -289,56 +295,60 @@ async def test_invoice_buyer_survives_erasure_until_retention_ends(
         )
         (record,) = [job for job in await all_jobs(store) if b"/forget-buyer/" in job.key]
         await run_job(store, kvstore.Put(record.key, record.value), partial(issuing.forget_buyer, store))
-        assert await paid.get(path, paid.staff) == (invoice if is_kept else {**invoice, "buyer": None})
+        assert await paid_shop.get(path, paid_shop.staff) == (invoice if is_kept else {**invoice, "buyer": None})
 
 
-async def test_invoice_for_cash_received_after_erasure_names_the_buyer(paid: PaidShop) -> None:
-    store = paid.shop.store
-    order = await paid.place_order(ship_to=ADDRESS)
+async def test_invoice_for_cash_received_after_erasure_names_the_buyer(paid_shop: PaidShop) -> None:
+    store = paid_shop.shop.store
+    order = await paid_shop.place_order(ship_to=ADDRESS)
     path = f"/v1/orders/{order['id']}"
-    await paid.post_ok(paid.buyer, f"{path}/payments", {"provider": "cash_on_delivery"})
-    paid.start_workers(1)
-    await paid.wait_for_order(order, state="confirmed")
-    await paid.stop_workers()
-    await paid.post_ok(paid.staff, f"{path}/shipments", {"carrier": "DHL", "tracking": "1", "lines": CUPS})
-    erasure_job = jobs.put(Service.ORDERS, erasure.FORGET_CUSTOMER_JOB, str(paid.buyer.id), by_ms=now_ms() + 3_600_000)
+    await paid_shop.post_ok(paid_shop.buyer, f"{path}/payments", {"provider": "cash_on_delivery"})
+    paid_shop.start_workers(1)
+    await paid_shop.wait_for_order(order, state="confirmed")
+    await paid_shop.stop_workers()
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments", {"carrier": "DHL", "tracking": "1", "lines": CUPS})
+    erasure_job = jobs.put(
+        Service.ORDERS, erasure.FORGET_CUSTOMER_JOB, str(paid_shop.buyer.id), by_ms=now_ms() + 3_600_000
+    )
     await run_job(store, erasure_job, partial(erasure.forget_customer, store, OrderStore(store)))
-    await paid.post_ok(paid.staff, f"{path}/shipments/1/deliver")
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments/1/deliver")
     assert await store.get(address_key(order["id"])) is None
-    await paid.post_ok(paid.staff, f"{path}/payments/1/mark-paid", {"amount": order["total"], "reference": "receipt 1"})
+    await paid_shop.post_ok(
+        paid_shop.staff, f"{path}/payments/1/mark-paid", {"amount": order["total"], "reference": "receipt 1"}
+    )
     assert await issuing.issue_all(store)
-    assert (await paid.get(f"{path}/documents/1", paid.staff))["buyer"]["name"] == "Ada"
+    assert (await paid_shop.get(f"{path}/documents/1", paid_shop.staff))["buyer"]["name"] == "Ada"
 
 
-async def test_buyer_is_frozen_at_the_first_invoice_and_erased_without_one(paid: PaidShop) -> None:
-    store = paid.shop.store
-    unpaid, order = [await paid.place_order(ship_to=ADDRESS) for _ in range(2)]
+async def test_buyer_is_frozen_at_the_first_invoice_and_erased_without_one(paid_shop: PaidShop) -> None:
+    store = paid_shop.shop.store
+    unpaid, order = [await paid_shop.place_order(ship_to=ADDRESS) for _ in range(2)]
     path = f"/v1/orders/{order['id']}"
-    await paid.post_ok(paid.buyer, f"{path}/ship-to", {**ADDRESS, "name": "Before"})
-    await record_payment(paid, order["id"])
-    await paid.post_ok(paid.buyer, f"{path}/ship-to", {**ADDRESS, "name": "After"})
-    await paid.post_ok(paid.buyer, f"/v1/orders/{unpaid['id']}/cancel", {"reason": "no"})
-    erasure_job = jobs.put(Service.ORDERS, erasure.FORGET_CUSTOMER_JOB, str(paid.buyer.id), by_ms=now_ms())
+    await paid_shop.post_ok(paid_shop.buyer, f"{path}/ship-to", {**ADDRESS, "name": "Before"})
+    await record_payment(paid_shop, order["id"])
+    await paid_shop.post_ok(paid_shop.buyer, f"{path}/ship-to", {**ADDRESS, "name": "After"})
+    await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{unpaid['id']}/cancel", {"reason": "no"})
+    erasure_job = jobs.put(Service.ORDERS, erasure.FORGET_CUSTOMER_JOB, str(paid_shop.buyer.id), by_ms=now_ms())
     await run_job(store, erasure_job, partial(erasure.forget_customer, store, OrderStore(store)))
     for record in [job for job in await all_jobs(store) if b"/forget-buyer/" in job.key]:
         await run_job(store, kvstore.Put(record.key, record.value), partial(issuing.forget_buyer, store))
-    assert (await paid.get(f"{path}/documents/1", paid.staff))["buyer"]["name"] == "Before"
+    assert (await paid_shop.get(f"{path}/documents/1", paid_shop.staff))["buyer"]["name"] == "Before"
     assert await store.get(buyer_key(unpaid["id"])) is None
 
 
 @pytest.mark.parametrize("ship_to", [ADDRESS, None])
 async def test_sale_stores_no_buyer_and_invoice_ignores_later_address_change(
-    paid: PaidShop, ship_to: dict[str, str] | None
+    paid_shop: PaidShop, ship_to: dict[str, str] | None
 ) -> None:
-    order = await paid.place_order(ship_to=ship_to)
+    order = await paid_shop.place_order(ship_to=ship_to)
     path = f"/v1/orders/{order['id']}"
-    await record_payment(paid, order["id"])
-    assert await issuing.issue_all(paid.shop.store)
-    assert await paid.shop.store.get(buyer_key(order["id"])) is None
-    invoice = await paid.get(f"{path}/documents/1", paid.staff)
+    await record_payment(paid_shop, order["id"])
+    assert await issuing.issue_all(paid_shop.shop.store)
+    assert await paid_shop.shop.store.get(buyer_key(order["id"])) is None
+    invoice = await paid_shop.get(f"{path}/documents/1", paid_shop.staff)
     assert bool(invoice["buyer"]) == bool(ship_to)
-    await paid.post_ok(paid.buyer, f"{path}/ship-to", {**ADDRESS, "name": "After"})
-    assert await paid.get(f"{path}/documents/1", paid.staff) == invoice
+    await paid_shop.post_ok(paid_shop.buyer, f"{path}/ship-to", {**ADDRESS, "name": "After"})
+    assert await paid_shop.get(f"{path}/documents/1", paid_shop.staff) == invoice
 
 
 async def all_jobs(store: kvstore.Client) -> Sequence[kvstore.Record]:
@@ -352,8 +362,8 @@ async def run_job(store: kvstore.Client, job: kvstore.Put, handler: Handler) -> 
     await handler(unstable.JobRun(store, jobs.queue_of(Service.ORDERS), record, kvstore.absent(b"orders/no-worker")))
 
 
-async def test_guest_invoice_keeps_the_billing_address_after_erasure(paid: PaidShop) -> None:
-    paid.start_workers(1)
+async def test_guest_invoice_keeps_the_billing_address_after_erasure(paid_shop: PaidShop) -> None:
+    paid_shop.start_workers(1)
     body = {
         "lines": [{"sku": "cup", "quantity": 1}],
         "ship_to": ADDRESS,
@@ -361,7 +371,7 @@ async def test_guest_invoice_keeps_the_billing_address_after_erasure(paid: PaidS
         "contact": {"email": "ada@example.com"},
         "payment": {"token": "tok_ok"},
     }
-    response = await paid.shop.orders.post(
+    response = await paid_shop.shop.orders.post(
         "/v1/guest-orders?wait=10", json=body, headers={"Idempotency-Key": str(uuid4())}
     )
     assert response.status == 201, await response.text()
@@ -369,18 +379,19 @@ async def test_guest_invoice_keeps_the_billing_address_after_erasure(paid: PaidS
     path, guest = f"/v1/orders/{placed['order']['id']}", {"Authorization": f"Bearer {placed['token']}"}
 
     async def has_state(state: str) -> bool:
-        return bool((await paid.get(path, paid.staff))["state"] == state)
+        return bool((await paid_shop.get(path, paid_shop.staff))["state"] == state)
 
     await until(partial(has_state, "confirmed"), PATIENCE_S, "a paid order", poll_s=0.02)
-    await paid.post_ok(paid.staff, f"{path}/cancel", {"reason": "no"})
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/cancel", {"reason": "no"})
     await until(partial(has_state, "cancelled"), PATIENCE_S, "a cancelled order", poll_s=0.02)
-    await paid.stop_workers()
-    await paid.post_ok(paid.staff, f"{path}/erase-contact")
-    assert await issuing.issue_all(paid.shop.store)
-    invoice = await (await paid.shop.orders.get(f"{path}/documents/1", headers=guest)).json()
-    record = await paid.shop.store.get(buyer_key(placed["order"]["id"]))
+    await paid_shop.stop_workers()
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/erase-contact")
+    assert await issuing.issue_all(paid_shop.shop.store)
+    invoice = await (await paid_shop.shop.orders.get(f"{path}/documents/1", headers=guest)).json()
+    record = await paid_shop.shop.store.get(buyer_key(placed["order"]["id"]))
     assert record is not None
-    buyer = await personal_data(paid.shop.store, Service.ORDERS).decode(ShipTo, record.value)  # keeps any extra fields
+    # Keeps any extra fields.
+    buyer = await personal_data(paid_shop.shop.store, Service.ORDERS).decode(ShipTo, record.value)
     assert buyer == ShipTo("Ada Ltd", "1 Street", "", "10115", "Berlin", "", "DE", "")
     assert invoice["buyer"]["name"] == "Ada Ltd"
-    assert any(b"/forget-buyer/" in job.key for job in await all_jobs(paid.shop.store))
+    assert any(b"/forget-buyer/" in job.key for job in await all_jobs(paid_shop.shop.store))

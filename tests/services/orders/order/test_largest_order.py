@@ -60,15 +60,15 @@ async def test_largest_order_completes_with_maximum_shipments_and_returns(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await stock_all(store, description="😀" * 2000)
-    async with PaidShop(store, tmp_path) as paid:
-        staff, buyer, client = paid.staff, paid.buyer, paid.shop.orders
-        too_large = await paid.post(
+    async with PaidShop(store, tmp_path) as paid_shop:
+        staff, buyer, client = paid_shop.staff, paid_shop.buyer, paid_shop.shop.orders
+        too_large = await paid_shop.post(
             buyer, "/v1/orders", {"lines": [*lines_for_all_skus(1), {"sku": "cup", "quantity": 1}]}
         )
         assert f"send at most {LINES_MAX}" in (await problem(too_large, 422, "invalid_body"))["detail"]
 
         # The cart spells the SKUs in lower case. Ordering it needs an internal retry, because a price changes first.
-        cart = await paid.post_ok(buyer, "/v1/carts")
+        cart = await paid_shop.post_ok(buyer, "/v1/carts")
         lines = [{"sku": sku.lower(), "quantity": QUANTITY_MAX} for sku in SKUS]
         json_headers = {**buyer.headers, "Content-Type": "application/json"}
         body = json.dumps({"lines": lines}, ensure_ascii=False)
@@ -89,17 +89,17 @@ async def test_largest_order_completes_with_maximum_shipments_and_returns(
             replace(to_input(before.product), variants=(VariantInput(SKUS[-1], 1_000_001),)), before, None
         )
         with_payment = {"cart_id": cart["id"], "ship_to": ADDRESS, "payment": {"token": "tok_ok"}}
-        cart_order = await paid.post_ok(buyer, "/v1/orders", with_payment)
+        cart_order = await paid_shop.post_ok(buyer, "/v1/orders", with_payment)
         assert cart_order["total"] == order["total"] + QUANTITY_MAX
-        await paid.pay(order)
+        await paid_shop.pay(order)
         for placed in (order, cart_order):
-            await paid.wait_for_order(placed, state="confirmed")
+            await paid_shop.wait_for_order(placed, state="confirmed")
         monkeypatch.setattr(search, "_LINES_SHOWN_MAX", LINES_MAX)  # each of these orders fills a page
-        first = await paid.get("/v1/orders")
-        second = await paid.get(f"/v1/orders?starting_after={first['next_cursor']}")
+        first = await paid_shop.get("/v1/orders")
+        second = await paid_shop.get(f"/v1/orders?starting_after={first['next_cursor']}")
         assert [[row["id"] for row in page["data"]] for page in (first, second)] == [[cart_order["id"]], [order["id"]]]
-        await paid.post_ok(buyer, f"/v1/orders/{cart_order['id']}/cancel", {"reason": LONGEST_REASON})
-        await paid.wait_for_order(cart_order, state="cancelled")
+        await paid_shop.post_ok(buyer, f"/v1/orders/{cart_order['id']}/cancel", {"reason": LONGEST_REASON})
+        await paid_shop.wait_for_order(cart_order, state="cancelled")
 
         # For speed, create all but the last shipment and return by applying the rules directly.
         for rule, count in ((_add_shipment, SHIPMENTS_MAX), (_add_return, RETURNS_MAX)):
@@ -108,8 +108,10 @@ async def test_largest_order_completes_with_maximum_shipments_and_returns(
         path = f"/v1/orders/{order['id']}"
         parcel = {"lines": lines_for_all_skus(40_000), "carrier": LONGEST_NAME, "tracking": LONGEST_NAME}
         part_path = f"{path}/shipments/{SHIPMENTS_MAX}"
-        await paid.post_ok(staff, f"{path}/shipments", parcel)
-        await paid.post_ok(staff, f"{part_path}/lose", {"lines": lines_for_all_skus(10_000), "reason": LONGEST_REASON})
+        await paid_shop.post_ok(staff, f"{path}/shipments", parcel)
+        await paid_shop.post_ok(
+            staff, f"{part_path}/lose", {"lines": lines_for_all_skus(10_000), "reason": LONGEST_REASON}
+        )
         full_order = await OrderStore(store).read(order["id"])
         assert full_order is not None
         draft = Draft(full_order, 0)  # receiving a return and delivering this parcel do not fit in one transaction
@@ -118,26 +120,26 @@ async def test_largest_order_completes_with_maximum_shipments_and_returns(
         )
         with pytest.raises(Problem, match=f"mark shipment {SHIPMENTS_MAX} as delivered first"):
             rules.receive_return(draft, RETURNS_MAX, None, (), None, LONGEST_REASON)
-        await paid.post_ok(
+        await paid_shop.post_ok(
             staff, f"{part_path}/take-back", {"restocked": lines_for_all_skus(20_000), "reason": LONGEST_REASON}
         )
         part_path = f"{path}/returns/{RETURNS_MAX}"
-        await paid.post_ok(buyer, f"{path}/returns", {"lines": lines_for_all_skus(1000), "reason": LONGEST_REASON})
-        await paid.post_ok(staff, f"{part_path}/approve", {"note": LONGEST_REASON})
-        await paid.post_ok(
+        await paid_shop.post_ok(buyer, f"{path}/returns", {"lines": lines_for_all_skus(1000), "reason": LONGEST_REASON})
+        await paid_shop.post_ok(staff, f"{part_path}/approve", {"note": LONGEST_REASON})
+        await paid_shop.post_ok(
             staff,
             f"{part_path}/receive",
             {"received": lines_for_all_skus(1000), "restocked": lines_for_all_skus(1000), "note": LONGEST_REASON},
         )
-        await paid.wait_for_order(order, payment_status="partially_refunded")
-        assert len((await paid.get(f"{path}/overview", staff))["returns"]) == RETURNS_MAX
-        await run_erasure(paid)
-        await paid.post_ok(
+        await paid_shop.wait_for_order(order, payment_status="partially_refunded")
+        assert len((await paid_shop.get(f"{path}/overview", staff))["returns"]) == RETURNS_MAX
+        await run_erasure(paid_shop)
+        await paid_shop.post_ok(
             staff,
             f"{path}/cancel-lines",
             {"lines": lines_for_all_skus(QUANTITY_MAX - 30_000), "reason": LONGEST_REASON},
         )
-        await paid.wait_for_order(order, state="completed")
-        assert (await paid.get(f"{path}/details", staff))["ship_to"] is None
-        report = await audit(store, paid.books)
+        await paid_shop.wait_for_order(order, state="completed")
+        assert (await paid_shop.get(f"{path}/details", staff))["ship_to"] is None
+        report = await audit(store, paid_shop.books)
         assert report.is_clean, report

@@ -31,31 +31,33 @@ async def test_retry_replays_the_original_response_after_the_order_changes(shop:
     assert (retry.status, retry.headers["Location"], await retry.read()) == (201, path, await first.read())
 
 
-async def test_first_event_is_listed_and_streamed_exactly_once(paid: PaidShop) -> None:
-    order = await paid.place_order()
+async def test_first_event_is_listed_and_streamed_exactly_once(paid_shop: PaidShop) -> None:
+    order = await paid_shop.place_order()
     path = f"/v1/orders/{order['id']}"
-    (first,) = (await paid.get(f"{path}/events"))["data"]
+    (first,) = (await paid_shop.get(f"{path}/events"))["data"]
     assert first == {"seq": 1, "type": "order.pending_payment", "at": order["created_at"], "data": {}, "actor": None}
-    await paid.shop.orders.post(f"{path}/cancel", json={"reason": "no"}, headers=paid.buyer.command_headers())
+    await paid_shop.shop.orders.post(f"{path}/cancel", json={"reason": "no"}, headers=paid_shop.buyer.command_headers())
     for limit in (1, 2, 3):
-        pages = [await paid.get(f"{path}/events?limit={limit}")]
+        pages = [await paid_shop.get(f"{path}/events?limit={limit}")]
         while pages[-1]["has_more"]:
-            pages.append(await paid.get(f"{path}/events?limit={limit}&starting_after={pages[-1]['next_cursor']}"))
+            pages.append(await paid_shop.get(f"{path}/events?limit={limit}&starting_after={pages[-1]['next_cursor']}"))
         assert [event["seq"] for page in pages for event in page["data"]] == [3, 2, 1]
         assert all(page["data"] for page in pages)
     for last, expected in (("0", [1, 2, 3]), ("1", [2, 3])):
-        headers = {**paid.buyer.headers, "Last-Event-ID": last}
-        async with paid.shop.orders.get(f"{path}/events/stream", headers=headers) as response:
+        headers = {**paid_shop.buyer.headers, "Last-Event-ID": last}
+        async with paid_shop.shop.orders.get(f"{path}/events/stream", headers=headers) as response:
             lines = (await response.content.readuntil(b"id: 3\n")).splitlines()
         assert [int(line[4:]) for line in lines if line.startswith(b"id: ")] == expected
 
 
-async def test_new_order_stays_within_its_storage_budget(paid: PaidShop) -> None:
+async def test_new_order_stays_within_its_storage_budget(paid_shop: PaidShop) -> None:
     """Check the size per node that docs/store/performance.md quotes."""
-    order = await paid.place_order()
-    (order_record,) = (await paid.shop.store.range(order_key(order["id"]))).records
+    order = await paid_shop.place_order()
+    (order_record,) = (await paid_shop.shop.store.range(order_key(order["id"]))).records
     records = [
-        record async for record in paid.shop.store.scan(b"", b"") if record.mod_revision == order_record.mod_revision
+        record
+        async for record in paid_shop.shop.store.scan(b"", b"")
+        if record.mod_revision == order_record.mod_revision
     ]
     size_bytes = sum(len(record.key) + len(record.value) for record in records)
     print(f"{len(records)} records, {size_bytes} bytes")
@@ -67,20 +69,22 @@ async def test_new_order_stays_within_its_storage_budget(paid: PaidShop) -> None
     assert size_bytes - event_bytes < 1400
 
 
-async def test_completed_order_stays_within_its_storage_budget(paid: PaidShop) -> None:
+async def test_completed_order_stays_within_its_storage_budget(paid_shop: PaidShop) -> None:
     """Check the size that docs/store/performance.md quotes, excluding records that expire."""
 
     async def complete_order_and_measure() -> int:
-        order = await paid.place_order({"cup": 2})
-        await paid.pay(order)
-        await paid.wait_for_order(order, payment_status="paid")
-        await paid.post_ok(
-            paid.staff, f"/v1/orders/{order['id']}/shipments", CUPS | {"carrier": "Post", "tracking": "1"}
+        order = await paid_shop.place_order({"cup": 2})
+        await paid_shop.pay(order)
+        await paid_shop.wait_for_order(order, payment_status="paid")
+        await paid_shop.post_ok(
+            paid_shop.staff, f"/v1/orders/{order['id']}/shipments", CUPS | {"carrier": "Post", "tracking": "1"}
         )
-        await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/shipments/1/deliver")
-        await paid.wait_for_order(order, state="completed")
+        await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{order['id']}/shipments/1/deliver")
+        await paid_shop.wait_for_order(order, state="completed")
         records = [
-            record async for record in paid.shop.store.scan(b"", b"") if not record.key.startswith(EVENT_LOG.prefix)
+            record
+            async for record in paid_shop.shop.store.scan(b"", b"")
+            if not record.key.startswith(EVENT_LOG.prefix)
         ]
         return sum(len(record.key) + len(record.value) for record in records if not record.lease)
 

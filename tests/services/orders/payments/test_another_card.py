@@ -18,97 +18,98 @@ from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET
 from tests.support.shop.shop import problem
 
 
-async def _assert_paid_once(paid: PaidShop, order: dict[str, Any]) -> None:
-    await paid.wait_for_order(order, state="confirmed", payment_status="paid", captured=2500, refunded=0)
+async def _assert_paid_once(paid_shop: PaidShop, order: dict[str, Any]) -> None:
+    await paid_shop.wait_for_order(order, state="confirmed", payment_status="paid", captured=2500, refunded=0)
 
     async def holds_are_released() -> bool:
-        return all(charge.captured or charge.is_voided or not charge.authorised for charge in await paid.charges())
+        return all(charge.captured or charge.is_voided or not charge.authorised for charge in await paid_shop.charges())
 
     await until(holds_are_released, PATIENCE_S, "all holds to be released", poll_s=0.02)
-    assert sum(charge.captured for charge in await paid.charges()) == 2500
-    report = await audit(paid.shop.store, paid.books)
+    assert sum(charge.captured for charge in await paid_shop.charges()) == 2500
+    report = await audit(paid_shop.shop.store, paid_shop.books)
     assert report.is_clean, report.violations
 
 
-async def _start_bank_challenge(paid: PaidShop, order: dict[str, Any]) -> dict[str, Any]:
-    await paid.pay(order, "tok_requires_action")
-    return await paid.wait_for_payment(order, "requires_action")
+async def _start_bank_challenge(paid_shop: PaidShop, order: dict[str, Any]) -> dict[str, Any]:
+    await paid_shop.pay(order, "tok_requires_action")
+    return await paid_shop.wait_for_payment(order, "requires_action")
 
 
-async def _approve(paid: PaidShop, payment: dict[str, Any]) -> None:
-    async with paid.session.post(
+async def _approve(paid_shop: PaidShop, payment: dict[str, Any]) -> None:
+    async with paid_shop.session.post(
         payment["action_url"], data={"decision": "approve"}, allow_redirects=False
     ) as response:
         assert response.status < 400, await response.text()
 
 
-async def test_another_card_can_be_used_after_abandoning_bank_challenge(paid: PaidShop) -> None:
-    order = await paid.place_order()
-    await _start_bank_challenge(paid, order)
-    second = await paid.pay(order)
+async def test_another_card_can_be_used_after_abandoning_bank_challenge(paid_shop: PaidShop) -> None:
+    order = await paid_shop.place_order()
+    await _start_bank_challenge(paid_shop, order)
+    second = await paid_shop.pay(order)
     assert (second["attempt"], second["state"]) == (2, "created")
-    await _assert_paid_once(paid, order)
-    assert (await paid.get(f"/v1/orders/{order['id']}/payments/1"))["state"] == "voided"
+    await _assert_paid_once(paid_shop, order)
+    assert (await paid_shop.get(f"/v1/orders/{order['id']}/payments/1"))["state"] == "voided"
 
 
-async def test_last_of_several_cards_is_charged(paid: PaidShop) -> None:
-    order = await paid.place_order()
-    await _start_bank_challenge(paid, order)
+async def test_last_of_several_cards_is_charged(paid_shop: PaidShop) -> None:
+    order = await paid_shop.place_order()
+    await _start_bank_challenge(paid_shop, order)
     for token in ("tok_requires_action", "tok_ok"):
-        await paid.pay(order, token)
-    await _assert_paid_once(paid, order)
-    payments = await paid.get(f"/v1/orders/{order['id']}/payments")
+        await paid_shop.pay(order, token)
+    await _assert_paid_once(paid_shop, order)
+    payments = await paid_shop.get(f"/v1/orders/{order['id']}/payments")
     assert [payment["state"] for payment in payments][-1] == "captured"
 
 
 @pytest.mark.parametrize(
     "token", ["tok_pending", "tok_timeout_after", "tok_timeout_before", "tok_acts_late", "tok_error_after", "tok_slow"]
 )
-async def test_new_card_supersedes_payment_in_progress(paid: PaidShop, token: str) -> None:
-    order = await paid.place_order()
-    await paid.pay(order, token)
-    response = await paid.post(paid.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"})
+async def test_new_card_supersedes_payment_in_progress(paid_shop: PaidShop, token: str) -> None:
+    order = await paid_shop.place_order()
+    await paid_shop.pay(order, token)
+    response = await paid_shop.post(paid_shop.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"})
     assert response.status in (201, 409), await response.text()  # 409 if the first payment won the race
-    await _assert_paid_once(paid, order)
+    await _assert_paid_once(paid_shop, order)
 
 
-async def test_double_submission_charges_once(paid: PaidShop) -> None:
-    order = await paid.place_order()
-    await paid.stop_workers()
-    await paid.pay(order)
-    duplicate = await paid.post(paid.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"})
+async def test_double_submission_charges_once(paid_shop: PaidShop) -> None:
+    order = await paid_shop.place_order()
+    await paid_shop.stop_workers()
+    await paid_shop.pay(order)
+    duplicate = await paid_shop.post(paid_shop.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"})
     await problem(duplicate, 409, "payment_in_progress")
-    paid._worker_tasks = [paid.start_worker()]
-    await _assert_paid_once(paid, order)
+    paid_shop._worker_tasks = [paid_shop.start_worker()]
+    await _assert_paid_once(paid_shop, order)
 
 
-async def test_bank_approval_racing_with_another_card_charges_once(paid: PaidShop) -> None:
+async def test_bank_approval_racing_with_another_card_charges_once(paid_shop: PaidShop) -> None:
     for _ in range(5):
-        order = await paid.place_order({"cup": 1})
-        payment = await _start_bank_challenge(paid, order)
+        order = await paid_shop.place_order({"cup": 1})
+        payment = await _start_bank_challenge(paid_shop, order)
         response, _ = await asyncio.gather(
-            paid.post(paid.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"}), _approve(paid, payment)
+            paid_shop.post(paid_shop.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"}),
+            _approve(paid_shop, payment),
         )
         assert response.status in (201, 409), await response.text()
-        await paid.wait_for_order(order, state="confirmed", payment_status="paid", captured=1250, refunded=0)
-    assert sum(charge.captured for charge in await paid.charges()) == 5 * 1250
-    report = await audit(paid.shop.store, paid.books)
+        await paid_shop.wait_for_order(order, state="confirmed", payment_status="paid", captured=1250, refunded=0)
+    assert sum(charge.captured for charge in await paid_shop.charges()) == 5 * 1250
+    report = await audit(paid_shop.shop.store, paid_shop.books)
     assert report.is_clean, report.violations
 
 
-async def test_second_card_is_not_charged_if_first_was_captured(paid: PaidShop) -> None:
-    order = await paid.place_order()
-    payment = await _start_bank_challenge(paid, order)
-    await paid.stop_workers()
-    await _approve(paid, payment)
-    (charge,) = await paid.charges()
+async def test_second_card_is_not_charged_if_first_was_captured(paid_shop: PaidShop) -> None:
+    order = await paid_shop.place_order()
+    payment = await _start_bank_challenge(paid_shop, order)
+    await paid_shop.stop_workers()
+    await _approve(paid_shop, payment)
+    (charge,) = await paid_shop.charges()
     assert charge.captured == 2500
-    await paid.pay(order)
-    paid._worker_tasks = [paid.start_worker()]
-    await _assert_paid_once(paid, order)
-    first, second = await paid.get(f"/v1/orders/{order['id']}/payments")
+    await paid_shop.pay(order)
+    paid_shop._worker_tasks = [paid_shop.start_worker()]
+    await _assert_paid_once(paid_shop, order)
+    first, second = await paid_shop.get(f"/v1/orders/{order['id']}/payments")
     assert (first["state"], second["state"], second["failure"]) == ("captured", "failed", "withdrawn")
-    assert len(await paid.charges()) == 1
+    assert len(await paid_shop.charges()) == 1
 
 
 class _VoidRejectingProvider(SandboxProvider):
@@ -120,33 +121,33 @@ class _VoidRejectingProvider(SandboxProvider):
         return await super().void(request, traceparent=traceparent)
 
 
-async def test_second_card_waits_until_first_payment_is_resolved(paid: PaidShop) -> None:
-    await paid.stop_workers()
+async def test_second_card_waits_until_first_payment_is_resolved(paid_shop: PaidShop) -> None:
+    await paid_shop.stop_workers()
     async with aiohttp.ClientSession() as session:
-        paid.provider = _VoidRejectingProvider(session, str(paid.psp.make_url("")), API_KEY, [WEBHOOK_SECRET])
-        paid._worker_tasks = [paid.start_worker()]
-        order = await paid.place_order()
-        payment = await _start_bank_challenge(paid, order)
-        await paid.pay(order)
+        paid_shop.provider = _VoidRejectingProvider(session, str(paid_shop.psp.make_url("")), API_KEY, [WEBHOOK_SECRET])
+        paid_shop._worker_tasks = [paid_shop.start_worker()]
+        order = await paid_shop.place_order()
+        payment = await _start_bank_challenge(paid_shop, order)
+        await paid_shop.pay(order)
 
         async def has_dead_letter() -> bool:
-            return bool((await paid.get("/v1/parked-jobs", paid.staff))["data"])
+            return bool((await paid_shop.get("/v1/parked-jobs", paid_shop.staff))["data"])
 
         await until(has_dead_letter, PATIENCE_S, "a dead-lettered job", poll_s=0.02)
-        (job,) = (await paid.get("/v1/parked-jobs", paid.staff))["data"]
+        (job,) = (await paid_shop.get("/v1/parked-jobs", paid_shop.staff))["data"]
         assert (job["code"], job["subject"]) == ("void_refused", f"{order['id']}-1")
-        assert (await paid.get(f"/v1/orders/{order['id']}/payments/2"))["state"] == "created"
-        await _approve(paid, payment)
-        await paid.post_ok(paid.staff, f"/v1/parked-jobs/payment/{order['id']}-1/retry")
-        await _assert_paid_once(paid, order)
-        await paid.stop_workers()
+        assert (await paid_shop.get(f"/v1/orders/{order['id']}/payments/2"))["state"] == "created"
+        await _approve(paid_shop, payment)
+        await paid_shop.post_ok(paid_shop.staff, f"/v1/parked-jobs/payment/{order['id']}-1/retry")
+        await _assert_paid_once(paid_shop, order)
+        await paid_shop.stop_workers()
 
 
-async def test_cancelling_an_order_also_ends_its_queued_payment(paid: PaidShop) -> None:
-    order = await paid.place_order()
-    await _start_bank_challenge(paid, order)
-    await paid.pay(order)
-    await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "changed my mind"})
-    await paid.wait_for_order(order, state="cancelled")
-    assert all(charge.captured == charge.refunded for charge in await paid.charges())
-    assert await paid.stock_levels("cup") == (10, 0, 0)
+async def test_cancelling_an_order_also_ends_its_queued_payment(paid_shop: PaidShop) -> None:
+    order = await paid_shop.place_order()
+    await _start_bank_challenge(paid_shop, order)
+    await paid_shop.pay(order)
+    await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "changed my mind"})
+    await paid_shop.wait_for_order(order, state="cancelled")
+    assert all(charge.captured == charge.refunded for charge in await paid_shop.charges())
+    assert await paid_shop.stock_levels("cup") == (10, 0, 0)

@@ -96,11 +96,11 @@ async def test_declines_from_many_addresses_raise_an_alert(store: kvstore.Client
     async def has_alert() -> bool:
         return Alarm.DECLINED_CARDS in await recent_alerts(store)
 
-    async with PaidShop(store, tmp_path, declined_cards=1) as paid:
-        await paid.shop.stock(paid.staff, "cup", 10)
+    async with PaidShop(store, tmp_path, declined_cards=1) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 10)
         body = {"lines": [{"sku": "cup", "quantity": 1}], "payment": {"token": "tok_declined"}}
         for number in range(5):
             assert not await has_alert()
-            headers = (await paid.shop.customer()).command_headers() | {"X-Forwarded-For": f"203.0.113.{number}"}
-            assert (await paid.shop.orders.post("/v1/orders?wait=10", json=body, headers=headers)).status == 201
+            headers = (await paid_shop.shop.customer()).command_headers() | {"X-Forwarded-For": f"203.0.113.{number}"}
+            assert (await paid_shop.shop.orders.post("/v1/orders?wait=10", json=body, headers=headers)).status == 201
         await until(has_alert, PATIENCE_S, "the alert", poll_s=0.02)

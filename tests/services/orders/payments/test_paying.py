@@ -31,181 +31,189 @@ from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET
 from tests.support.shop.shop import problem
 
 
-async def test_order_is_paid_shipped_delivered_and_completed(paid: PaidShop) -> None:
-    order = await paid.place_order({"cup": 2, "pot": 1})
-    assert await paid.stock_levels("cup") == (8, 2, 0)
-    payment = await paid.pay(order)
+async def test_order_is_paid_shipped_delivered_and_completed(paid_shop: PaidShop) -> None:
+    order = await paid_shop.place_order({"cup": 2, "pot": 1})
+    assert await paid_shop.stock_levels("cup") == (8, 2, 0)
+    payment = await paid_shop.pay(order)
     assert (payment["state"], payment["amount"], payment["attempt"]) == ("authorising", 6500, 1)
-    order = await paid.wait_for_order(order, state="confirmed", payment_status="paid")
+    order = await paid_shop.wait_for_order(order, state="confirmed", payment_status="paid")
     assert (order["authorised"], order["captured"], order["expires_at"]) == (6500, 6500, None)
-    assert await paid.stock_levels("cup") == (8, 0, 2)
+    assert await paid_shop.stock_levels("cup") == (8, 0, 2)
 
     path = f"/v1/orders/{order['id']}"
     first_parcel = {"lines": [{"sku": "cup", "quantity": 1}], "carrier": "Post", "tracking": "P 1"}
-    shipment = await paid.post_ok(paid.staff, f"{path}/shipments", first_parcel)
+    shipment = await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments", first_parcel)
     assert shipment["state"] == "shipped"
-    assert (await paid.get(path))["fulfilment_status"] == "partial"
-    assert await paid.stock_levels("cup") == (8, 0, 1)
+    assert (await paid_shop.get(path))["fulfilment_status"] == "partial"
+    assert await paid_shop.stock_levels("cup") == (8, 0, 1)
     second_parcel = {
         "lines": [{"sku": "cup", "quantity": 1}, {"sku": "pot", "quantity": 1}],
         "carrier": "Post",
         "tracking": "P 2",
     }
-    await paid.post_ok(paid.staff, f"{path}/shipments", second_parcel)
-    assert (await paid.get(path))["fulfilment_status"] == "shipped"
-    await paid.post_ok(paid.staff, f"{path}/shipments/1/deliver")
-    assert (await paid.get(path))["state"] == "confirmed"
-    await paid.post_ok(paid.staff, f"{path}/shipments/2/deliver")
-    order = await paid.get(path)
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments", second_parcel)
+    assert (await paid_shop.get(path))["fulfilment_status"] == "shipped"
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments/1/deliver")
+    assert (await paid_shop.get(path))["state"] == "confirmed"
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments/2/deliver")
+    order = await paid_shop.get(path)
     assert (order["state"], order["fulfilment_status"]) == ("completed", "delivered")
-    assert await paid.stock_levels("cup") == (8, 0, 0)
-    assert await paid.event_types(order) == [
+    assert await paid_shop.stock_levels("cup") == (8, 0, 0)
+    assert await paid_shop.event_types(order) == [
         "order.pending_payment", "payment.authorising", "payment.captured", "order.confirmed", "shipment.shipped",
         "shipment.shipped", "shipment.delivered", "shipment.delivered", "order.completed",
     ]  # fmt: skip
 
 
-async def test_goodwill_refund_and_return_refund_add_up(paid: PaidShop) -> None:
-    order = await paid.place_order({"cup": 2})
-    await paid.pay(order)
-    await paid.wait_for_order(order, payment_status="paid")
+async def test_goodwill_refund_and_return_refund_add_up(paid_shop: PaidShop) -> None:
+    order = await paid_shop.place_order({"cup": 2})
+    await paid_shop.pay(order)
+    await paid_shop.wait_for_order(order, payment_status="paid")
     path = f"/v1/orders/{order['id']}"
     lines = [{"sku": "cup", "quantity": 2}]
     await problem(
-        await paid.post(paid.buyer, f"{path}/returns", {"lines": lines, "reason": "broken"}), 422, "not_in_order"
+        await paid_shop.post(paid_shop.buyer, f"{path}/returns", {"lines": lines, "reason": "broken"}),
+        422,
+        "not_in_order",
     )
-    await paid.post_ok(paid.staff, f"{path}/shipments", {"lines": lines, "carrier": "Post", "tracking": "P"})
-    await paid.post_ok(paid.staff, f"{path}/shipments/1/deliver")
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments", {"lines": lines, "carrier": "Post", "tracking": "P"})
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments/1/deliver")
 
     goodwill = {"amount": 500, "reason": "late"}
-    refund = await paid.post_ok(paid.staff, f"{path}/refunds", goodwill)
+    refund = await paid_shop.post_ok(paid_shop.staff, f"{path}/refunds", goodwill)
     assert (refund["state"], refund["amount"], refund["goodwill"]) == ("approved", 500, True)
-    await paid.wait_for_order(order, payment_status="partially_refunded", refunded=500)
-    assert (await paid.get(f"{path}/refunds/1"))["state"] == "succeeded"
+    await paid_shop.wait_for_order(order, payment_status="partially_refunded", refunded=500)
+    assert (await paid_shop.get(f"{path}/refunds/1"))["state"] == "succeeded"
 
-    return_request = await paid.post_ok(
-        paid.buyer, f"{path}/returns", {"lines": [{"sku": "cup", "quantity": 1}], "reason": "broken"}
+    return_request = await paid_shop.post_ok(
+        paid_shop.buyer, f"{path}/returns", {"lines": [{"sku": "cup", "quantity": 1}], "reason": "broken"}
     )
     assert return_request["state"] == "requested"
-    response = await paid.post(paid.staff, f"{path}/returns/1/receive", {"note": "came back"})
+    response = await paid_shop.post(paid_shop.staff, f"{path}/returns/1/receive", {"note": "came back"})
     await problem(response, 409, "order_state")
-    await paid.post_ok(paid.staff, f"{path}/returns/1/approve", {"note": "send it"})
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/returns/1/approve", {"note": "send it"})
     receipt = {"note": "as new", "restocked": [{"sku": "cup", "quantity": 1}]}
-    received = await paid.post_ok(paid.staff, f"{path}/returns/1/receive", receipt)
+    received = await paid_shop.post_ok(paid_shop.staff, f"{path}/returns/1/receive", receipt)
     assert (received["state"], received["grant"]) == ("received", 2)
-    updated = await paid.wait_for_order(order, refunded=500 + 1250)
+    updated = await paid_shop.wait_for_order(order, refunded=500 + 1250)
     assert updated["return_status"] == "received"
     assert updated["lines"][0]["returned"] == 1
-    assert await paid.stock_levels("cup") == (9, 0, 0)
-    (charge,) = await paid.charges()
+    assert await paid_shop.stock_levels("cup") == (9, 0, 0)
+    (charge,) = await paid_shop.charges()
     assert (charge.captured, charge.refunded) == (2500, 1750)
 
 
-async def test_refunded_unit_is_not_refunded_again_when_returned(paid: PaidShop) -> None:
-    order = await paid.place_order({"cup": 2})
-    await paid.pay(order)
-    await paid.wait_for_order(order, payment_status="paid")
+async def test_refunded_unit_is_not_refunded_again_when_returned(paid_shop: PaidShop) -> None:
+    order = await paid_shop.place_order({"cup": 2})
+    await paid_shop.pay(order)
+    await paid_shop.wait_for_order(order, payment_status="paid")
     path = f"/v1/orders/{order['id']}"
     lines = [{"sku": "cup", "quantity": 2}]
-    await paid.post_ok(paid.staff, f"{path}/shipments", {"lines": lines, "carrier": "Post", "tracking": "P"})
-    await paid.post_ok(paid.staff, f"{path}/shipments/1/deliver")
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments", {"lines": lines, "carrier": "Post", "tracking": "P"})
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments/1/deliver")
     one_cup = [{"sku": "cup", "quantity": 1}]
-    await paid.post_ok(paid.staff, f"{path}/refunds", {"lines": one_cup, "reason": "one is broken"})
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/refunds", {"lines": one_cup, "reason": "one is broken"})
     for number, amount, grant_number in ((1, 0, None), (2, 1250, 2)):
-        await paid.post_ok(paid.buyer, f"{path}/returns", {"lines": one_cup, "reason": "broken"})
-        await paid.post_ok(paid.staff, f"{path}/returns/{number}/approve", {"note": "send it"})
-        received = await paid.post_ok(paid.staff, f"{path}/returns/{number}/receive", {"refund_amount": amount})
+        await paid_shop.post_ok(paid_shop.buyer, f"{path}/returns", {"lines": one_cup, "reason": "broken"})
+        await paid_shop.post_ok(paid_shop.staff, f"{path}/returns/{number}/approve", {"note": "send it"})
+        received = await paid_shop.post_ok(
+            paid_shop.staff, f"{path}/returns/{number}/receive", {"refund_amount": amount}
+        )
         assert received["grant"] == grant_number
-    await paid.wait_for_order(order, refunded=2500)
+    await paid_shop.wait_for_order(order, refunded=2500)
 
 
-async def test_refund_cannot_exceed_captured_amount(paid: PaidShop) -> None:
-    order = await paid.place_order({"cup": 2})
+async def test_refund_cannot_exceed_captured_amount(paid_shop: PaidShop) -> None:
+    order = await paid_shop.place_order({"cup": 2})
     path = f"/v1/orders/{order['id']}/refunds"
-    await problem(await paid.post(paid.staff, path, {"reason": "early"}), 409, "order_state")
-    await paid.pay(order)
-    await paid.wait_for_order(order, payment_status="paid")
-    await problem(await paid.post(paid.staff, path, {"amount": 2501, "reason": "r"}), 422, "amount_too_large")
-    await paid.post_ok(paid.staff, path, {"amount": 2000, "reason": "r"})
-    await problem(await paid.post(paid.staff, path, {"amount": 501, "reason": "r"}), 422, "amount_too_large")
-    await paid.post_ok(paid.staff, path, {"reason": "the rest"})
-    await paid.wait_for_order(order, payment_status="refunded", refunded=2500)
+    await problem(await paid_shop.post(paid_shop.staff, path, {"reason": "early"}), 409, "order_state")
+    await paid_shop.pay(order)
+    await paid_shop.wait_for_order(order, payment_status="paid")
+    await problem(await paid_shop.post(paid_shop.staff, path, {"amount": 2501, "reason": "r"}), 422, "amount_too_large")
+    await paid_shop.post_ok(paid_shop.staff, path, {"amount": 2000, "reason": "r"})
+    await problem(await paid_shop.post(paid_shop.staff, path, {"amount": 501, "reason": "r"}), 422, "amount_too_large")
+    await paid_shop.post_ok(paid_shop.staff, path, {"reason": "the rest"})
+    await paid_shop.wait_for_order(order, payment_status="refunded", refunded=2500)
     shipping = {"lines": [{"sku": "cup", "quantity": 1}], "carrier": "Post", "tracking": "P"}
-    response = await paid.post(paid.staff, f"/v1/orders/{order['id']}/shipments", shipping)
+    response = await paid_shop.post(paid_shop.staff, f"/v1/orders/{order['id']}/shipments", shipping)
     await problem(response, 409, "not_paid")
-    await problem(await paid.post(paid.staff, path, {"amount": 1, "reason": "r"}), 422, "amount_too_large")
-    await problem(await paid.post(paid.buyer, path, {"amount": 1, "reason": "r"}), 403, "forbidden")
+    await problem(await paid_shop.post(paid_shop.staff, path, {"amount": 1, "reason": "r"}), 422, "amount_too_large")
+    await problem(await paid_shop.post(paid_shop.buyer, path, {"amount": 1, "reason": "r"}), 403, "forbidden")
 
 
-async def test_customer_can_retry_after_declined_payment(paid: PaidShop) -> None:
-    order = await paid.place_order()
-    await paid.pay(order, "tok_insufficient_funds")
-    failed = await paid.wait_for_payment(order, "failed")
+async def test_customer_can_retry_after_declined_payment(paid_shop: PaidShop) -> None:
+    order = await paid_shop.place_order()
+    await paid_shop.pay(order, "tok_insufficient_funds")
+    failed = await paid_shop.wait_for_payment(order, "failed")
     assert failed["failure"] == "insufficient_funds"
-    assert (await paid.get(f"/v1/orders/{order['id']}"))["state"] == "pending_payment"
-    second = await paid.pay(order)
+    assert (await paid_shop.get(f"/v1/orders/{order['id']}"))["state"] == "pending_payment"
+    second = await paid_shop.pay(order)
     assert second["attempt"] == 2
-    await paid.wait_for_order(order, state="confirmed")
+    await paid_shop.wait_for_order(order, state="confirmed")
 
 
 @pytest.mark.parametrize("decision", ["approve", "refuse"])
-async def test_bank_challenge_determines_payment_outcome(paid: PaidShop, decision: str) -> None:
-    order = await paid.place_order()
-    await paid.pay(order, "tok_requires_action", return_url="https://shop.example/back")
-    payment = await paid.wait_for_payment(order, "requires_action")
-    async with paid.session.post(payment["action_url"], data={"decision": decision}, allow_redirects=False) as response:
+async def test_bank_challenge_determines_payment_outcome(paid_shop: PaidShop, decision: str) -> None:
+    order = await paid_shop.place_order()
+    await paid_shop.pay(order, "tok_requires_action", return_url="https://shop.example/back")
+    payment = await paid_shop.wait_for_payment(order, "requires_action")
+    async with paid_shop.session.post(
+        payment["action_url"], data={"decision": decision}, allow_redirects=False
+    ) as response:
         assert response.status < 400, await response.text()
     if decision == "approve":
-        await paid.wait_for_order(order, state="confirmed", payment_status="paid")
+        await paid_shop.wait_for_order(order, state="confirmed", payment_status="paid")
     else:
-        assert (await paid.wait_for_payment(order, "failed"))["failure"] == "action_refused"
+        assert (await paid_shop.wait_for_payment(order, "failed"))["failure"] == "action_refused"
 
 
 async def test_returning_from_bank_confirms_order_without_a_webhook(store: kvstore.Client, tmp_path: Path) -> None:
-    async with PaidShop(store, tmp_path, webhooks=False) as paid:
-        await paid.shop.stock(paid.staff, "cup", 10)
-        order = await paid.place_order()
-        await paid.pay(order, "tok_requires_action")
-        payment = await paid.wait_for_payment(order, "requires_action")
-        async with paid.session.post(
+    async with PaidShop(store, tmp_path, webhooks=False) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 10)
+        order = await paid_shop.place_order()
+        await paid_shop.pay(order, "tok_requires_action")
+        payment = await paid_shop.wait_for_payment(order, "requires_action")
+        async with paid_shop.session.post(
             payment["action_url"], data={"decision": "approve"}, allow_redirects=False
         ) as response:
             assert response.status < 400
-        await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/payments/1/complete")
-        await paid.wait_for_order(order, state="confirmed")
+        await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/payments/1/complete")
+        await paid_shop.wait_for_order(order, state="confirmed")
 
 
-async def test_capture_always_covers_the_full_amount_due(paid: PaidShop) -> None:
-    order = await paid.place_order({"cup": 2})
-    await paid.pay(order, capture="manual")
-    await paid.wait_for_order(order, state="confirmed", payment_status="authorised")
+async def test_capture_always_covers_the_full_amount_due(paid_shop: PaidShop) -> None:
+    order = await paid_shop.place_order({"cup": 2})
+    await paid_shop.pay(order, capture="manual")
+    await paid_shop.wait_for_order(order, state="confirmed", payment_status="authorised")
     path = f"/v1/orders/{order['id']}"
     shipping = {"lines": [{"sku": "cup", "quantity": 1}], "carrier": "Post", "tracking": "P"}
-    await problem(await paid.post(paid.staff, f"{path}/shipments", shipping), 409, "not_paid")
-    await problem(await paid.post(paid.staff, f"{path}/payments/1/capture", {"amount": 1000}), 422, "invalid_body")
-    await paid.post_ok(paid.staff, f"{path}/payments/1/capture", {})
-    await paid.wait_for_order(order, payment_status="paid", captured=2500)
-    (charge,) = await paid.charges()
+    await problem(await paid_shop.post(paid_shop.staff, f"{path}/shipments", shipping), 409, "not_paid")
+    await problem(
+        await paid_shop.post(paid_shop.staff, f"{path}/payments/1/capture", {"amount": 1000}), 422, "invalid_body"
+    )
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/payments/1/capture", {})
+    await paid_shop.wait_for_order(order, payment_status="paid", captured=2500)
+    (charge,) = await paid_shop.charges()
     assert charge.captured == 2500
 
 
-async def test_only_staff_can_choose_manual_capture(paid: PaidShop) -> None:
-    order = await paid.place_order()
+async def test_only_staff_can_choose_manual_capture(paid_shop: PaidShop) -> None:
+    order = await paid_shop.place_order()
     body = {"token": "tok_ok", "capture": "manual"}
-    response = await paid.post(paid.buyer, f"/v1/orders/{order['id']}/payments", body)
+    response = await paid_shop.post(paid_shop.buyer, f"/v1/orders/{order['id']}/payments", body)
     await problem(response, 403, "forbidden")
-    assert await paid.get(f"/v1/orders/{order['id']}/payments") == []
-    await paid.pay(order)
-    await paid.wait_for_order(order, payment_status="paid")
+    assert await paid_shop.get(f"/v1/orders/{order['id']}/payments") == []
+    await paid_shop.pay(order)
+    await paid_shop.wait_for_order(order, payment_status="paid")
 
 
 @pytest.mark.parametrize("status", [401, 403])
-async def test_payment_and_refund_stay_pending_while_api_key_is_invalid(paid: PaidShop, status: int) -> None:
-    order = await paid.place_order()
-    await paid.pay(order)
-    await paid.wait_for_order(order, payment_status="paid")
-    await paid.stop_workers()
-    original_provider, request_count = paid.provider, 0
+async def test_payment_and_refund_stay_pending_while_api_key_is_invalid(paid_shop: PaidShop, status: int) -> None:
+    order = await paid_shop.place_order()
+    await paid_shop.pay(order)
+    await paid_shop.wait_for_order(order, payment_status="paid")
+    await paid_shop.stop_workers()
+    original_provider, request_count = paid_shop.provider, 0
 
     async def reject(request: web.Request) -> web.Response:
         nonlocal request_count
@@ -217,47 +225,51 @@ async def test_payment_and_refund_stay_pending_while_api_key_is_invalid(paid: Pa
     app = web.Application()
     app.router.add_route("*", "/{path:.*}", reject)
     async with TestServer(app) as server:
-        paid.provider = SandboxProvider(
-            paid.session, str(server.make_url("")), "sk_wrong", [WEBHOOK_SECRET], timeout_s=0.5
+        paid_shop.provider = SandboxProvider(
+            paid_shop.session, str(server.make_url("")), "sk_wrong", [WEBHOOK_SECRET], timeout_s=0.5
         )
-        paid._worker_tasks = [paid.start_worker()]
-        await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/refunds", {"reason": "late", "amount": 10})
-        other = await paid.place_order({"cup": 1})
-        await paid.pay(other)
+        paid_shop._worker_tasks = [paid_shop.start_worker()]
+        await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{order['id']}/refunds", {"reason": "late", "amount": 10})
+        other = await paid_shop.place_order({"cup": 1})
+        await paid_shop.pay(other)
 
         async def has_retried() -> bool:
             return request_count >= 6
 
         await until(has_retried, PATIENCE_S, "several provider calls", poll_s=0.02)
-        assert (await paid.get(f"/v1/orders/{order['id']}/refunds/1"))["state"] == "pending"
-        assert (await paid.get(f"/v1/orders/{other['id']}/payments/1"))["failure"] is None
-        await paid.stop_workers()
-    paid.provider = original_provider
-    paid._worker_tasks = [paid.start_worker()]
-    await paid.wait_for_order(order, refunded=10)
-    await paid.wait_for_order(other, payment_status="paid")
+        assert (await paid_shop.get(f"/v1/orders/{order['id']}/refunds/1"))["state"] == "pending"
+        assert (await paid_shop.get(f"/v1/orders/{other['id']}/payments/1"))["failure"] is None
+        await paid_shop.stop_workers()
+    paid_shop.provider = original_provider
+    paid_shop._worker_tasks = [paid_shop.start_worker()]
+    await paid_shop.wait_for_order(order, refunded=10)
+    await paid_shop.wait_for_order(other, payment_status="paid")
 
 
-async def test_cancelling_unpaid_order_releases_stock_and_is_final(paid: PaidShop) -> None:
-    order = await paid.place_order()
-    cancelled = await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "changed my mind"})
+async def test_cancelling_unpaid_order_releases_stock_and_is_final(paid_shop: PaidShop) -> None:
+    order = await paid_shop.place_order()
+    cancelled = await paid_shop.post_ok(
+        paid_shop.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "changed my mind"}
+    )
     assert cancelled["state"] == "cancelled"
-    assert await paid.stock_levels("cup") == (10, 0, 0)
-    payment_response = await paid.post(paid.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"})
+    assert await paid_shop.stock_levels("cup") == (10, 0, 0)
+    payment_response = await paid_shop.post(paid_shop.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"})
     await problem(payment_response, 409, "order_state")
-    cancel_response = await paid.post(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "again"})
+    cancel_response = await paid_shop.post(paid_shop.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "again"})
     await problem(cancel_response, 409, "order_state")
 
 
 @pytest.mark.parametrize(("capture", "status"), [("automatic", "paid"), ("manual", "authorised")])
-async def test_cancelling_paid_order_refunds_or_voids_the_charge(paid: PaidShop, capture: str, status: str) -> None:
-    order = await paid.place_order()
-    await paid.pay(order, capture=capture)
-    await paid.wait_for_order(order, payment_status=status)
-    await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "changed my mind"})
-    cancelled = await paid.wait_for_order(order, state="cancelled")
-    assert await paid.stock_levels("cup") == (10, 0, 0)
-    (charge,) = await paid.charges()
+async def test_cancelling_paid_order_refunds_or_voids_the_charge(
+    paid_shop: PaidShop, capture: str, status: str
+) -> None:
+    order = await paid_shop.place_order()
+    await paid_shop.pay(order, capture=capture)
+    await paid_shop.wait_for_order(order, payment_status=status)
+    await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "changed my mind"})
+    cancelled = await paid_shop.wait_for_order(order, state="cancelled")
+    assert await paid_shop.stock_levels("cup") == (10, 0, 0)
+    (charge,) = await paid_shop.charges()
     if capture == "automatic":
         assert (charge.captured, charge.refunded, cancelled["payment_status"]) == (2500, 2500, "refunded")
     else:
@@ -265,196 +277,196 @@ async def test_cancelling_paid_order_refunds_or_voids_the_charge(paid: PaidShop,
 
 
 @pytest.mark.parametrize("token", ["tok_ok", "tok_timeout_after", "tok_timeout_before", "tok_pending", "tok_acts_late"])
-async def test_cancelling_during_payment_leaves_nothing_charged_or_held(paid: PaidShop, token: str) -> None:
-    order = await paid.place_order()
-    await paid.pay(order, token)
-    await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "changed my mind"})
-    await paid.wait_for_order(order, state="cancelled")
-    assert await paid.stock_levels("cup") == (10, 0, 0)
-    for charge in await paid.charges():
+async def test_cancelling_during_payment_leaves_nothing_charged_or_held(paid_shop: PaidShop, token: str) -> None:
+    order = await paid_shop.place_order()
+    await paid_shop.pay(order, token)
+    await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "changed my mind"})
+    await paid_shop.wait_for_order(order, state="cancelled")
+    assert await paid_shop.stock_levels("cup") == (10, 0, 0)
+    for charge in await paid_shop.charges():
         assert charge.captured == charge.refunded
         assert charge.is_voided or charge.captured or not charge.authorised
 
 
-async def test_only_unshipped_lines_can_be_cancelled(paid: PaidShop) -> None:
-    order = await paid.place_order({"cup": 2, "pot": 2})
-    await paid.pay(order)
-    await paid.wait_for_order(order, payment_status="paid")
+async def test_only_unshipped_lines_can_be_cancelled(paid_shop: PaidShop) -> None:
+    order = await paid_shop.place_order({"cup": 2, "pot": 2})
+    await paid_shop.pay(order)
+    await paid_shop.wait_for_order(order, payment_status="paid")
     path = f"/v1/orders/{order['id']}"
     shipping = {"lines": [{"sku": "cup", "quantity": 2}], "carrier": "Post", "tracking": "P"}
-    await paid.post_ok(paid.staff, f"{path}/shipments", shipping)
-    await problem(await paid.post(paid.buyer, f"{path}/cancel", {"reason": "late"}), 409, "order_state")
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments", shipping)
+    await problem(await paid_shop.post(paid_shop.buyer, f"{path}/cancel", {"reason": "late"}), 409, "order_state")
     body = {"lines": [{"sku": "pot", "quantity": 2}], "reason": "broken in the warehouse"}
-    await paid.post_ok(paid.staff, f"{path}/cancel-lines", body)
-    await paid.wait_for_order(order, refunded=8000)
-    await paid.post_ok(paid.staff, f"{path}/shipments/1/deliver")
-    await paid.wait_for_order(order, state="completed", payment_status="partially_refunded")
-    assert await paid.stock_levels("pot") == (3, 0, 0)  # the broken units are not restocked
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/cancel-lines", body)
+    await paid_shop.wait_for_order(order, refunded=8000)
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments/1/deliver")
+    await paid_shop.wait_for_order(order, state="completed", payment_status="partially_refunded")
+    assert await paid_shop.stock_levels("pot") == (3, 0, 0)  # the broken units are not restocked
 
 
-async def test_failed_refund_flags_order_for_attention(paid: PaidShop) -> None:
-    order = await paid.place_order()
-    await paid.pay(order, "tok_refund_fails")
-    await paid.wait_for_order(order, payment_status="paid")
-    await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/refunds", {"amount": 100, "reason": "late"})
+async def test_failed_refund_flags_order_for_attention(paid_shop: PaidShop) -> None:
+    order = await paid_shop.place_order()
+    await paid_shop.pay(order, "tok_refund_fails")
+    await paid_shop.wait_for_order(order, payment_status="paid")
+    await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{order['id']}/refunds", {"amount": 100, "reason": "late"})
 
     async def flagged_order_ids() -> list[int]:
-        page = await paid.get("/v1/orders?needs_attention=true", paid.staff)
+        page = await paid_shop.get("/v1/orders?needs_attention=true", paid_shop.staff)
         return [flagged["id"] for flagged in page["data"]]
 
-    await paid.wait_for_order(order, refunded=0, payment_status="paid")
+    await paid_shop.wait_for_order(order, refunded=0, payment_status="paid")
     details: dict[str, Any] = {}
     while not details.get("needs_attention"):
-        details = await paid.get(f"/v1/orders/{order['id']}/details", paid.staff)
+        details = await paid_shop.get(f"/v1/orders/{order['id']}/details", paid_shop.staff)
     assert details["needs_attention"] == "refund_failed"
     assert await flagged_order_ids() == [order["id"]]
-    await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/attended")
+    await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{order['id']}/attended")
     assert await flagged_order_ids() == [order["id"]]  # cannot be dismissed while money is owed
-    await paid.post_ok(
-        paid.staff, f"/v1/orders/{order['id']}/grants/1/withdraw", {"note": "the customer has waived it"}
+    await paid_shop.post_ok(
+        paid_shop.staff, f"/v1/orders/{order['id']}/grants/1/withdraw", {"note": "the customer has waived it"}
     )
     assert await flagged_order_ids() == []
 
 
-async def test_cancellation_completes_once_staff_settle_the_failed_refund(paid: PaidShop) -> None:
-    order = await paid.place_order()
+async def test_cancellation_completes_once_staff_settle_the_failed_refund(paid_shop: PaidShop) -> None:
+    order = await paid_shop.place_order()
     path = f"/v1/orders/{order['id']}"
-    await paid.pay(order, "tok_refund_fails")
-    await paid.wait_for_order(order, payment_status="paid")
+    await paid_shop.pay(order, "tok_refund_fails")
+    await paid_shop.wait_for_order(order, payment_status="paid")
     settlement = {"via": "outside", "note": "by transfer"}
-    await problem(await paid.post(paid.staff, f"{path}/grants/1/pay", settlement), 404, "not_found")
-    await paid.post_ok(paid.buyer, f"{path}/cancel", {"reason": "no"})
-    response = await paid.post(paid.staff, f"{path}/grants/1/pay", settlement)
+    await problem(await paid_shop.post(paid_shop.staff, f"{path}/grants/1/pay", settlement), 404, "not_found")
+    await paid_shop.post_ok(paid_shop.buyer, f"{path}/cancel", {"reason": "no"})
+    response = await paid_shop.post(paid_shop.staff, f"{path}/grants/1/pay", settlement)
     await problem(response, 409, "order_state")
 
     async def has_failed() -> bool:
-        return bool((await paid.get(f"{path}/refunds/1"))["state"] == "failed")
+        return bool((await paid_shop.get(f"{path}/refunds/1"))["state"] == "failed")
 
     await until(has_failed, PATIENCE_S, "the refund to fail", poll_s=0.02)
-    assert (await paid.get(path))["state"] == "cancelling"
-    await problem(await paid.post(paid.buyer, f"{path}/grants/1/pay", settlement), 403, "forbidden")
-    refund = await paid.post_ok(paid.staff, f"{path}/grants/1/pay", settlement)
+    assert (await paid_shop.get(path))["state"] == "cancelling"
+    await problem(await paid_shop.post(paid_shop.buyer, f"{path}/grants/1/pay", settlement), 403, "forbidden")
+    refund = await paid_shop.post_ok(paid_shop.staff, f"{path}/grants/1/pay", settlement)
     assert (refund["state"], refund["note"], refund["grant"]) == ("settled_outside", "by transfer", 1)
-    cancelled = await paid.get(path)
+    cancelled = await paid_shop.get(path)
     assert (cancelled["state"], cancelled["payment_status"], cancelled["refunded"]) == ("cancelled", "refunded", 2500)
-    assert await paid.stock_levels("cup") == (10, 0, 0)
-    await problem(await paid.post(paid.staff, f"{path}/grants/1/pay", settlement), 409, "order_state")
-    report = await audit(paid.shop.store, paid.books)
+    assert await paid_shop.stock_levels("cup") == (10, 0, 0)
+    await problem(await paid_shop.post(paid_shop.staff, f"{path}/grants/1/pay", settlement), 409, "order_state")
+    report = await audit(paid_shop.shop.store, paid_shop.books)
     assert report.is_clean, report.violations
 
 
-async def test_failed_refund_is_retried_rather_than_granted_again(paid: PaidShop) -> None:
-    order = await paid.place_order()
+async def test_failed_refund_is_retried_rather_than_granted_again(paid_shop: PaidShop) -> None:
+    order = await paid_shop.place_order()
     path, goodwill = f"/v1/orders/{order['id']}", {"reason": "goodwill", "amount": 1000}
-    await paid.pay(order, "tok_refund_fails")
-    await paid.wait_for_order(order, payment_status="paid")
+    await paid_shop.pay(order, "tok_refund_fails")
+    await paid_shop.wait_for_order(order, payment_status="paid")
 
     async def is_open() -> bool:
-        return bool((await paid.get(f"{path}/grants/1"))["state"] == "open")
+        return bool((await paid_shop.get(f"{path}/grants/1"))["state"] == "open")
 
-    await paid.post_ok(paid.staff, f"{path}/refunds", goodwill)
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/refunds", goodwill)
     await until(is_open, PATIENCE_S, "the refund to fail", poll_s=0.02)
-    await problem(await paid.post(paid.staff, f"{path}/refunds", goodwill), 409, "refund_outstanding")
-    assert (await paid.post_ok(paid.staff, f"{path}/grants/1/pay", {"via": "provider"}))["number"] == 2
+    await problem(await paid_shop.post(paid_shop.staff, f"{path}/refunds", goodwill), 409, "refund_outstanding")
+    assert (await paid_shop.post_ok(paid_shop.staff, f"{path}/grants/1/pay", {"via": "provider"}))["number"] == 2
     await until(is_open, PATIENCE_S, "the retried refund to fail", poll_s=0.02)
-    await paid.stop_workers()
-    await paid.post_ok(paid.staff, f"{path}/refunds", {**goodwill, "in_addition": True})
+    await paid_shop.stop_workers()
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/refunds", {**goodwill, "in_addition": True})
     balance = {"paid": 2500, "granted": 2000, "paid_out": 0, "pending": 1000, "owed": 1000, "unassigned": 0}
-    assert (await paid.get(f"{path}/overview"))["balance"] == balance
-    await problem(await paid.post(paid.buyer, f"{path}/grants/1/withdraw", {"note": "x"}), 403, "forbidden")
-    await paid.post_ok(paid.staff, f"{path}/grants/1/withdraw", {"note": "entered twice"})
-    await problem(await paid.post(paid.staff, f"{path}/grants/1/pay", {"via": "outside"}), 409, "order_state")
-    assert (await paid.get(f"{path}/overview"))["balance"] == balance | {"granted": 1000, "owed": 0}
+    assert (await paid_shop.get(f"{path}/overview"))["balance"] == balance
+    await problem(await paid_shop.post(paid_shop.buyer, f"{path}/grants/1/withdraw", {"note": "x"}), 403, "forbidden")
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/grants/1/withdraw", {"note": "entered twice"})
+    await problem(await paid_shop.post(paid_shop.staff, f"{path}/grants/1/pay", {"via": "outside"}), 409, "order_state")
+    assert (await paid_shop.get(f"{path}/overview"))["balance"] == balance | {"granted": 1000, "owed": 0}
 
 
 async def test_unpaid_order_expires(store: kvstore.Client, tmp_path: Path) -> None:
-    async with PaidShop(store, tmp_path, workers=0, pay_within_s=0.3) as paid:
-        await paid.shop.stock(paid.staff, "cup", 10)
-        order = await paid.place_order()
-        assert await paid.stock_levels("cup") == (8, 2, 0)
-        paid.start_workers(1)
-        await paid.wait_for_order(order, state="expired")
-        assert await paid.stock_levels("cup") == (10, 0, 0)
-        response = await paid.post(paid.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"})
+    async with PaidShop(store, tmp_path, workers=0, pay_within_s=0.3) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 10)
+        order = await paid_shop.place_order()
+        assert await paid_shop.stock_levels("cup") == (8, 2, 0)
+        paid_shop.start_workers(1)
+        await paid_shop.wait_for_order(order, state="expired")
+        assert await paid_shop.stock_levels("cup") == (10, 0, 0)
+        response = await paid_shop.post(paid_shop.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"})
         await problem(response, 409, "order_state")
 
 
 async def test_order_expires_if_bank_challenge_is_abandoned(store: kvstore.Client, tmp_path: Path) -> None:
-    async with PaidShop(store, tmp_path) as paid:
-        await paid.shop.stock(paid.staff, "cup", 10)
-        order = await paid.place_order()
-        await paid.pay(order, "tok_requires_action")
-        await paid.wait_for_payment(order, "requires_action")
-        await paid.expire_payment_deadline(order)
-        await paid.wait_for_order(order, state="expired")
-        assert await paid.stock_levels("cup") == (10, 0, 0)
-        assert (await paid.wait_for_payment(order, "voided"))["action_url"] is None
+    async with PaidShop(store, tmp_path) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 10)
+        order = await paid_shop.place_order()
+        await paid_shop.pay(order, "tok_requires_action")
+        await paid_shop.wait_for_payment(order, "requires_action")
+        await paid_shop.expire_payment_deadline(order)
+        await paid_shop.wait_for_order(order, state="expired")
+        assert await paid_shop.stock_levels("cup") == (10, 0, 0)
+        assert (await paid_shop.wait_for_payment(order, "voided"))["action_url"] is None
 
 
 async def test_payment_approved_before_deadline_counts_even_if_detected_late(
     store: kvstore.Client, tmp_path: Path
 ) -> None:
     """No webhook arrives, the customer does not return, and the next poll is not due until after the deadline."""
-    async with PaidShop(store, tmp_path, webhooks=False) as paid:
-        await paid.shop.stock(paid.staff, "cup", 10)
-        order = await paid.place_order()
-        await paid.pay(order, "tok_requires_action")
-        payment = await paid.wait_for_payment(order, "requires_action")
-        await paid.stop_workers()
-        async with paid.session.post(
+    async with PaidShop(store, tmp_path, webhooks=False) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 10)
+        order = await paid_shop.place_order()
+        await paid_shop.pay(order, "tok_requires_action")
+        payment = await paid_shop.wait_for_payment(order, "requires_action")
+        await paid_shop.stop_workers()
+        async with paid_shop.session.post(
             payment["action_url"], data={"decision": "approve"}, allow_redirects=False
         ) as response:
             assert response.status < 400
-        assert (await paid.get(f"/v1/orders/{order['id']}"))["state"] == "pending_payment"
-        await paid.expire_payment_deadline(order)
-        paid.start_workers(1)
-        await paid.wait_for_order(order, state="confirmed", payment_status="paid")
+        assert (await paid_shop.get(f"/v1/orders/{order['id']}"))["state"] == "pending_payment"
+        await paid_shop.expire_payment_deadline(order)
+        paid_shop.start_workers(1)
+        await paid_shop.wait_for_order(order, state="confirmed", payment_status="paid")
 
 
-async def test_early_expiry_job_does_not_expire_the_order(paid: PaidShop) -> None:
-    order = await paid.place_order()
+async def test_early_expiry_job_does_not_expire_the_order(paid_shop: PaidShop) -> None:
+    order = await paid_shop.place_order()
     early_job = jobs.put(Service.ORDERS, "expire", str(order["id"]))
-    await paid.shop.store.txn(success=[early_job])
+    await paid_shop.shop.store.txn(success=[early_job])
 
     async def is_job_done() -> bool:
-        return await paid.shop.store.get(early_job.key) is None
+        return await paid_shop.shop.store.get(early_job.key) is None
 
     await until(is_job_done, PATIENCE_S, "the job to finish", poll_s=0.02)
-    assert (await paid.get(f"/v1/orders/{order['id']}"))["state"] == "pending_payment"
-    (remaining,) = (await paid.shop.store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
+    assert (await paid_shop.get(f"/v1/orders/{order['id']}"))["state"] == "pending_payment"
+    (remaining,) = (await paid_shop.shop.store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
     assert timestamp(decode_job(remaining.value).due_ms) == order["expires_at"]
 
 
-async def test_repeated_complete_requests_leave_one_job(paid: PaidShop) -> None:
-    order = await paid.place_order()
-    await paid.pay(order, "tok_requires_action")
-    await paid.wait_for_payment(order, "requires_action")
+async def test_repeated_complete_requests_leave_one_job(paid_shop: PaidShop) -> None:
+    order = await paid_shop.place_order()
+    await paid_shop.pay(order, "tok_requires_action")
+    await paid_shop.wait_for_payment(order, "requires_action")
 
     async def payment_jobs() -> list[unstable.Job]:
-        records = (await paid.shop.store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
+        records = (await paid_shop.shop.store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
         return [job for job in (decode_job(record.value) for record in records) if job.kind == "payment"]
 
     async def no_immediate_jobs() -> bool:
         return all(job.due_ms for job in await payment_jobs())
 
     for _ in range(3):
-        await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/payments/1/complete")
+        await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/payments/1/complete")
         await until(no_immediate_jobs, PATIENCE_S, "the payment check to finish", poll_s=0.02)
     assert len(await payment_jobs()) == 1
 
 
 async def test_payment_in_progress_at_deadline_still_counts(store: kvstore.Client, tmp_path: Path) -> None:
-    async with PaidShop(store, tmp_path, settle_ms=1500) as paid:
-        await paid.shop.stock(paid.staff, "cup", 10)
-        order = await paid.place_order()
-        await paid.pay(order, "tok_pending")
-        await paid.expire_payment_deadline(order)
-        other = await paid.place_order()
-        await paid.pay(other, "tok_pending_declined")
-        await paid.expire_payment_deadline(other)
-        await paid.wait_for_order(order, state="confirmed")
-        await paid.wait_for_order(other, state="expired")
-        assert await paid.stock_levels("cup") == (8, 0, 2)
+    async with PaidShop(store, tmp_path, settle_ms=1500) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 10)
+        order = await paid_shop.place_order()
+        await paid_shop.pay(order, "tok_pending")
+        await paid_shop.expire_payment_deadline(order)
+        other = await paid_shop.place_order()
+        await paid_shop.pay(other, "tok_pending_declined")
+        await paid_shop.expire_payment_deadline(other)
+        await paid_shop.wait_for_order(order, state="confirmed")
+        await paid_shop.wait_for_order(other, state="expired")
+        assert await paid_shop.stock_levels("cup") == (8, 0, 2)
 
 
 @pytest.mark.parametrize(
@@ -466,38 +478,38 @@ async def test_payment_in_progress_at_deadline_still_counts(store: kvstore.Clien
         *("tok_webhook_duplicate", "tok_webhook_lost", "tok_webhook_late", "tok_webhook_reordered"),
     ],
 )
-async def test_customer_is_charged_once_despite_provider_faults(paid: PaidShop, token: str) -> None:
+async def test_customer_is_charged_once_despite_provider_faults(paid_shop: PaidShop, token: str) -> None:
     if token.startswith("tok_capture_"):
-        paid.capture_separately()
-    order = await paid.place_order()
-    await paid.pay(order, token)
-    await paid.wait_for_order(order, state="confirmed", payment_status="paid")
-    (charge,) = await paid.charges()
+        paid_shop.capture_separately()
+    order = await paid_shop.place_order()
+    await paid_shop.pay(order, token)
+    await paid_shop.wait_for_order(order, state="confirmed", payment_status="paid")
+    (charge,) = await paid_shop.charges()
     assert (charge.authorised, charge.captured, charge.refunded) == (2500, 2500, 0)
 
 
-async def test_free_order_is_confirmed_immediately(paid: PaidShop) -> None:
-    await paid.shop.stock(paid.staff, "sample", 3, price=0)
-    order = await paid.place_order({"sample": 1})
+async def test_free_order_is_confirmed_immediately(paid_shop: PaidShop) -> None:
+    await paid_shop.shop.stock(paid_shop.staff, "sample", 3, price=0)
+    order = await paid_shop.place_order({"sample": 1})
     assert (order["state"], order["payment_status"]) == ("confirmed", "paid")
-    assert await paid.stock_levels("sample") == (2, 0, 1)
+    assert await paid_shop.stock_levels("sample") == (2, 0, 1)
     shipping = {"lines": [{"sku": "sample", "quantity": 1}], "carrier": "Post", "tracking": "P"}
-    await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/shipments", shipping)
-    await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/shipments/1/deliver")
-    await paid.wait_for_order(order, state="completed")
+    await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{order['id']}/shipments", shipping)
+    await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{order['id']}/shipments/1/deliver")
+    await paid_shop.wait_for_order(order, state="completed")
 
 
 async def test_staff_can_list_and_retry_dead_lettered_jobs(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(jobs.queue_of(Service.ORDERS), "attempts_max", 2)
-    async with PaidShop(store, tmp_path, rates={"reset_before": 1.0}) as paid:
-        await paid.shop.stock(paid.staff, "cup", 10)
-        order = await paid.place_order()
-        await paid.pay(order)
+    async with PaidShop(store, tmp_path, rates={"reset_before": 1.0}) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 10)
+        order = await paid_shop.place_order()
+        await paid_shop.pay(order)
 
         async def dead_letters() -> list[dict[str, Any]]:
-            entries: list[dict[str, Any]] = (await paid.get("/v1/parked-jobs", paid.staff))["data"]
+            entries: list[dict[str, Any]] = (await paid_shop.get("/v1/parked-jobs", paid_shop.staff))["data"]
             return entries
 
         async def has_dead_letter() -> bool:
@@ -506,15 +518,19 @@ async def test_staff_can_list_and_retry_dead_lettered_jobs(
         await until(has_dead_letter, PATIENCE_S, "a dead-lettered job", poll_s=0.05)
         (job,) = await dead_letters()
         assert (job["kind"], job["subject"], job["code"]) == ("payment", f"{order['id']}-1", "provider_unknown")
-        await problem(await paid.shop.orders.get("/v1/parked-jobs", headers=paid.buyer.headers), 403, "forbidden")
-        async with paid.session.put(
-            paid.psp.make_url("/control/failures"), json={"rates": {}}, headers={"Authorization": f"Bearer {API_KEY}"}
+        await problem(
+            await paid_shop.shop.orders.get("/v1/parked-jobs", headers=paid_shop.buyer.headers), 403, "forbidden"
+        )
+        async with paid_shop.session.put(
+            paid_shop.psp.make_url("/control/failures"),
+            json={"rates": {}},
+            headers={"Authorization": f"Bearer {API_KEY}"},
         ) as response:
             assert response.status == 200, await response.text()
-        await paid.post_ok(paid.staff, f"/v1/parked-jobs/payment/{order['id']}-1/retry")
-        await paid.wait_for_order(order, state="confirmed", payment_status="paid")
+        await paid_shop.post_ok(paid_shop.staff, f"/v1/parked-jobs/payment/{order['id']}-1/retry")
+        await paid_shop.wait_for_order(order, state="confirmed", payment_status="paid")
         assert await dead_letters() == []
-        second_retry = await paid.post(paid.staff, f"/v1/parked-jobs/payment/{order['id']}-1/retry")
+        second_retry = await paid_shop.post(paid_shop.staff, f"/v1/parked-jobs/payment/{order['id']}-1/retry")
         await problem(second_retry, 404, "not_found")
 
 
@@ -522,17 +538,17 @@ async def test_order_with_dead_lettered_job_is_flagged_and_can_be_cancelled(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(jobs.queue_of(Service.ORDERS), "attempts_max", 2)
-    async with PaidShop(store, tmp_path, rates={"reset_before": 1.0}) as paid:
-        await paid.shop.stock(paid.staff, "cup", 10)
-        order = await paid.place_order()
-        await paid.pay(order)
+    async with PaidShop(store, tmp_path, rates={"reset_before": 1.0}) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 10)
+        order = await paid_shop.place_order()
+        await paid_shop.pay(order)
         name = f"payment/{order['id']}-1".encode()
 
         async def has_dead_letter() -> bool:
             return await store.get(jobs.queue_of(Service.ORDERS).parked_prefix + name) is not None
 
         await until(has_dead_letter, PATIENCE_S, "a dead-lettered job", poll_s=0.02)
-        details = await paid.get(f"/v1/orders/{order['id']}/details", paid.staff)
+        details = await paid_shop.get(f"/v1/orders/{order['id']}/details", paid_shop.staff)
         assert details["needs_attention"] == "provider_unknown"
         job, attention = (
             await store.get(jobs.queue_of(Service.ORDERS).parked_prefix + name),
@@ -541,22 +557,24 @@ async def test_order_with_dead_lettered_job_is_flagged_and_can_be_cancelled(
         assert job is not None
         assert attention is not None
         assert job.mod_revision == attention.mod_revision  # one transaction wrote both
-        async with paid.session.put(
-            paid.psp.make_url("/control/failures"), json={"rates": {}}, headers={"Authorization": f"Bearer {API_KEY}"}
+        async with paid_shop.session.put(
+            paid_shop.psp.make_url("/control/failures"),
+            json={"rates": {}},
+            headers={"Authorization": f"Bearer {API_KEY}"},
         ) as response:
             assert response.status == 200, await response.text()
-        await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "it takes too long"})
-        await paid.wait_for_order(order, state="cancelled")
-        assert await paid.stock_levels("cup") == (10, 0, 0)
+        await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "it takes too long"})
+        await paid_shop.wait_for_order(order, state="cancelled")
+        assert await paid_shop.stock_levels("cup") == (10, 0, 0)
         assert not await has_dead_letter()
 
 
-async def _act_at_provider(paid: PaidShop, action: str, body: dict[str, Any] | None = None) -> None:
+async def _act_at_provider(paid_shop: PaidShop, action: str, body: dict[str, Any] | None = None) -> None:
     """Perform `action` on the latest charge directly at the provider, bypassing the shop."""
-    charge = (await paid.charges())[-1]
+    charge = (await paid_shop.charges())[-1]
     headers = {"Authorization": f"Bearer {API_KEY}", "Idempotency-Key": f"by-hand-{action}-{charge.id}"}
-    url = paid.psp.make_url(f"/v1/charges/{charge.id}/{action}")
-    async with paid.session.post(url, json=body or {}, headers=headers) as response:
+    url = paid_shop.psp.make_url(f"/v1/charges/{charge.id}/{action}")
+    async with paid_shop.session.post(url, json=body or {}, headers=headers) as response:
         assert response.status == 201, await response.text()
 
 
@@ -564,87 +582,87 @@ async def _act_at_provider(paid: PaidShop, action: str, body: dict[str, Any] | N
 async def test_void_or_capture_at_provider_before_our_request_is_honoured(
     store: kvstore.Client, tmp_path: Path, action: str
 ) -> None:
-    async with PaidShop(store, tmp_path, webhooks=False) as paid:
-        await paid.shop.stock(paid.staff, "cup", 10, price=1250)
-        paid.capture_separately()
-        order = await paid.place_order()
-        await paid.pay(order, "tok_requires_action")
-        payment = await paid.wait_for_payment(order, "requires_action")
-        async with paid.session.post(
+    async with PaidShop(store, tmp_path, webhooks=False) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 10, price=1250)
+        paid_shop.capture_separately()
+        order = await paid_shop.place_order()
+        await paid_shop.pay(order, "tok_requires_action")
+        payment = await paid_shop.wait_for_payment(order, "requires_action")
+        async with paid_shop.session.post(
             payment["action_url"], data={"decision": "approve"}, allow_redirects=False
         ) as response:
             assert response.status < 400
-        await _act_at_provider(paid, action, {"amount": 2500, "currency": "EUR"} if action == "captures" else None)
-        await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/payments/1/complete")
+        await _act_at_provider(paid_shop, action, {"amount": 2500, "currency": "EUR"} if action == "captures" else None)
+        await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/payments/1/complete")
         if action == "captures":
-            await paid.wait_for_order(order, state="confirmed", payment_status="paid", captured=2500)
-            await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
-            await paid.wait_for_order(order, state="cancelled", payment_status="refunded")
+            await paid_shop.wait_for_order(order, state="confirmed", payment_status="paid", captured=2500)
+            await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
+            await paid_shop.wait_for_order(order, state="cancelled", payment_status="refunded")
         else:
-            assert (await paid.wait_for_payment(order, "failed"))["failure"] == "voided"
-            await paid.pay(order)
-            await paid.wait_for_order(order, state="confirmed", payment_status="paid")
-        report = await audit(store, paid.books)
+            assert (await paid_shop.wait_for_payment(order, "failed"))["failure"] == "voided"
+            await paid_shop.pay(order)
+            await paid_shop.wait_for_order(order, state="confirmed", payment_status="paid")
+        report = await audit(store, paid_shop.books)
         assert report.is_clean, report.violations
 
 
-async def test_external_capture_satisfies_our_capture_request(paid: PaidShop) -> None:
-    order = await paid.place_order()
-    await paid.pay(order, capture="manual")
-    await paid.wait_for_order(order, state="confirmed", payment_status="authorised")
-    await paid.stop_workers()  # or a worker might detect it before staff request the capture
-    await _act_at_provider(paid, "captures", {"amount": 2500, "currency": "EUR"})
-    await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/payments/1/capture", {})
-    paid._worker_tasks = [paid.start_worker()]
-    await paid.wait_for_order(order, payment_status="paid", captured=2500)
-    assert (await paid.get(f"/v1/orders/{order['id']}/details", paid.staff))["needs_attention"] is None
+async def test_external_capture_satisfies_our_capture_request(paid_shop: PaidShop) -> None:
+    order = await paid_shop.place_order()
+    await paid_shop.pay(order, capture="manual")
+    await paid_shop.wait_for_order(order, state="confirmed", payment_status="authorised")
+    await paid_shop.stop_workers()  # or a worker might detect it before staff request the capture
+    await _act_at_provider(paid_shop, "captures", {"amount": 2500, "currency": "EUR"})
+    await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{order['id']}/payments/1/capture", {})
+    paid_shop._worker_tasks = [paid_shop.start_worker()]
+    await paid_shop.wait_for_order(order, payment_status="paid", captured=2500)
+    assert (await paid_shop.get(f"/v1/orders/{order['id']}/details", paid_shop.staff))["needs_attention"] is None
 
 
 @pytest.mark.parametrize("amount", [100, 2500])
-async def test_external_capture_is_refunded_on_cancellation(paid: PaidShop, amount: int) -> None:
-    order = await paid.place_order()
-    await paid.pay(order, capture="manual")
-    await paid.wait_for_order(order, state="confirmed", payment_status="authorised")
-    await _act_at_provider(paid, "captures", {"amount": amount, "currency": "EUR"})
-    await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
-    await paid.wait_for_order(order, state="cancelled", captured=amount, refunded=amount)
-    (charge,) = await paid.charges()
+async def test_external_capture_is_refunded_on_cancellation(paid_shop: PaidShop, amount: int) -> None:
+    order = await paid_shop.place_order()
+    await paid_shop.pay(order, capture="manual")
+    await paid_shop.wait_for_order(order, state="confirmed", payment_status="authorised")
+    await _act_at_provider(paid_shop, "captures", {"amount": amount, "currency": "EUR"})
+    await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
+    await paid_shop.wait_for_order(order, state="cancelled", captured=amount, refunded=amount)
+    (charge,) = await paid_shop.charges()
     assert (charge.captured, charge.refunded) == (amount, amount)
-    assert await paid.stock_levels("cup") == (10, 0, 0)
-    report = await audit(paid.shop.store, paid.books)
+    assert await paid_shop.stock_levels("cup") == (10, 0, 0)
+    report = await audit(paid_shop.shop.store, paid_shop.books)
     assert report.is_clean, report.violations
 
 
-async def test_order_with_rejected_capture_is_flagged_and_can_be_cancelled(paid: PaidShop) -> None:
-    order = await paid.place_order()
-    await paid.pay(order, capture="manual")
-    await paid.wait_for_order(order, state="confirmed", payment_status="authorised")
+async def test_order_with_rejected_capture_is_flagged_and_can_be_cancelled(paid_shop: PaidShop) -> None:
+    order = await paid_shop.place_order()
+    await paid_shop.pay(order, capture="manual")
+    await paid_shop.wait_for_order(order, state="confirmed", payment_status="authorised")
     path = f"/v1/orders/{order['id']}"
-    (charge,) = await paid.charges()
+    (charge,) = await paid_shop.charges()
     # Use up the shop's idempotency key, so that the provider rejects its capture but keeps the hold.
     key, amount = request_key(order["id"], 1, Operation.CAPTURE), 2501
     with pytest.raises(ProviderRefused):
-        await paid.provider.capture(Capture(key=key, amount=amount, currency="EUR", charge=charge.id))
-    await paid.post_ok(paid.staff, f"{path}/payments/1/capture", {})
+        await paid_shop.provider.capture(Capture(key=key, amount=amount, currency="EUR", charge=charge.id))
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/payments/1/capture", {})
 
     async def is_rejected() -> bool:
-        details = await paid.get(f"{path}/details", paid.staff)
+        details = await paid_shop.get(f"{path}/details", paid_shop.staff)
         return bool(details["needs_attention"] == "capture_refused")
 
     await until(is_rejected, PATIENCE_S, "the capture to be rejected", poll_s=0.02)
-    assert (await paid.get(f"{path}/payments/1"))["state"] == "authorised"
-    await paid.post_ok(paid.buyer, f"{path}/cancel", {"reason": "no"})
-    await paid.wait_for_order(order, state="cancelled")
-    assert await paid.stock_levels("cup") == (10, 0, 0)
+    assert (await paid_shop.get(f"{path}/payments/1"))["state"] == "authorised"
+    await paid_shop.post_ok(paid_shop.buyer, f"{path}/cancel", {"reason": "no"})
+    await paid_shop.wait_for_order(order, state="cancelled")
+    assert await paid_shop.stock_levels("cup") == (10, 0, 0)
 
 
 @pytest.mark.parametrize("has_queued_capture", [False, True])
-async def test_payment_partially_captured_by_1_0_0_can_continue(paid: PaidShop, has_queued_capture: bool) -> None:
+async def test_payment_partially_captured_by_1_0_0_can_continue(paid_shop: PaidShop, has_queued_capture: bool) -> None:
     """With `has_queued_capture`, version 1.0.0 also left a job for a second partial capture."""
-    order = await paid.place_order({"cup": 2})
-    await paid.pay(order, capture="manual")
-    await paid.wait_for_order(order, state="confirmed")
-    orders, path = OrderStore(paid.shop.store), f"/v1/orders/{order['id']}"
+    order = await paid_shop.place_order({"cup": 2})
+    await paid_shop.pay(order, capture="manual")
+    await paid_shop.wait_for_order(order, state="confirmed")
+    orders, path = OrderStore(paid_shop.shop.store), f"/v1/orders/{order['id']}"
 
     async def capture_partially() -> None:
         await orders.apply(order["id"], lambda draft: draft.put(payment_rules.capture(draft, 1), capture_amount=1000))
@@ -656,17 +674,19 @@ async def test_payment_partially_captured_by_1_0_0_can_continue(paid: PaidShop, 
 
     with patch.object(sandbox_rules, "capture", capture_and_keep_hold):
         await capture_partially()
-        await paid.wait_for_order(order, captured=1000)
+        await paid_shop.wait_for_order(order, captured=1000)
     if has_queued_capture:
         await capture_partially()
-        await paid.wait_for_order(order, captured=2000)
-        await paid.post_ok(
-            paid.staff, f"{path}/cancel-lines", {"lines": [{"sku": "cup", "quantity": 1}], "reason": "x"}
+        await paid_shop.wait_for_order(order, captured=2000)
+        await paid_shop.post_ok(
+            paid_shop.staff, f"{path}/cancel-lines", {"lines": [{"sku": "cup", "quantity": 1}], "reason": "x"}
         )
-        await paid.wait_for_order(order, refunded=750)
+        await paid_shop.wait_for_order(order, refunded=750)
     else:
-        await paid.post_ok(paid.staff, f"{path}/payments/1/capture", {})
-        await paid.wait_for_order(order, payment_status="paid")
-    await paid.post_ok(paid.staff, f"{path}/shipments", {"lines": [{"sku": "cup", "quantity": 1}], "carrier": "Post"})
-    report = await audit(paid.shop.store, paid.books)
+        await paid_shop.post_ok(paid_shop.staff, f"{path}/payments/1/capture", {})
+        await paid_shop.wait_for_order(order, payment_status="paid")
+    await paid_shop.post_ok(
+        paid_shop.staff, f"{path}/shipments", {"lines": [{"sku": "cup", "quantity": 1}], "carrier": "Post"}
+    )
+    report = await audit(paid_shop.shop.store, paid_shop.books)
     assert report.is_clean, report.violations

@@ -52,88 +52,97 @@ from tests.support.stores import embedded_store
 
 
 @pytest.fixture
-async def paid(store: kvstore.Client, second_store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]:
-    async with PaidShop(store, tmp_path, accounts_store=second_store, with_users=True, with_credit=True) as paid:
-        paid.buyer = await paid.shop.register()
-        yield paid
+async def paid_shop(store: kvstore.Client, second_store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]:
+    async with PaidShop(store, tmp_path, accounts_store=second_store, with_users=True, with_credit=True) as paid_shop:
+        paid_shop.buyer = await paid_shop.shop.register()
+        yield paid_shop
 
 
-async def balance(paid: PaidShop) -> list[tuple[int, int]]:
-    response = await paid.shop.users.get(f"/v1/users/{paid.buyer.id}/credit", headers=paid.staff.account_headers)
+async def balance(paid_shop: PaidShop) -> list[tuple[int, int]]:
+    response = await paid_shop.shop.users.get(
+        f"/v1/users/{paid_shop.buyer.id}/credit", headers=paid_shop.staff.account_headers
+    )
     return [(entry["available"], entry["held"]) for entry in (await response.json())["balances"]]
 
 
-def hold_request(paid: PaidShop, order: int, amount: int, currency: str = "EUR") -> Authorise:
-    return Authorise(key=f"{order}:1:authorise", amount=amount, currency=currency, reference="", user_id=paid.buyer.id)
+def hold_request(paid_shop: PaidShop, order: int, amount: int, currency: str = "EUR") -> Authorise:
+    return Authorise(
+        key=f"{order}:1:authorise", amount=amount, currency=currency, reference="", user_id=paid_shop.buyer.id
+    )
 
 
 def grant_request(amount: int, key: str = "1:1:refund") -> Refund:
     return Refund(key=key, amount=amount, currency="EUR", charge="")
 
 
-async def violations(paid: PaidShop) -> dict[str, Any]:
-    return (await audit(paid.shop.store, paid.books, users_store=paid.shop.accounts_store)).counts
+async def violations(paid_shop: PaidShop) -> dict[str, Any]:
+    return (await audit(paid_shop.shop.store, paid_shop.books, users_store=paid_shop.shop.accounts_store)).counts
 
 
 async def reconcile(orders_store: kvstore.Client, users_store: kvstore.Client, *, apply: bool = True) -> list[str]:
     return [line async for line in reconcile_credit(orders_store, users_store, apply=apply)]
 
 
-async def buy(paid: PaidShop, cups: int, provider: str = "") -> dict[str, Any]:
-    order = await paid.place_order({"cup": cups})
-    await (paid.pay(order, "", provider=provider) if provider else paid.pay(order))
-    await paid.wait_for_payment(order, "captured")
+async def buy(paid_shop: PaidShop, cups: int, provider: str = "") -> dict[str, Any]:
+    order = await paid_shop.place_order({"cup": cups})
+    await (paid_shop.pay(order, "", provider=provider) if provider else paid_shop.pay(order))
+    await paid_shop.wait_for_payment(order, "captured")
     return order
 
 
-async def refund(paid: PaidShop, order: dict[str, Any], amount: int, *, to_credit: bool = False) -> None:
+async def refund(paid_shop: PaidShop, order: dict[str, Any], amount: int, *, to_credit: bool = False) -> None:
     """Request a refund and wait until it succeeds or fails."""
     body = {"reason": "x", "amount": amount, "to_credit": to_credit}
-    await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/refunds", body)
+    await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{order['id']}/refunds", body)
 
     async def is_settled() -> bool:
-        full_order = await OrderStore(paid.shop.store).read(order["id"])
+        full_order = await OrderStore(paid_shop.shop.store).read(order["id"])
         return full_order is not None and not full_order.order.refunds_pending
 
     await eventually(is_settled)
 
 
-async def test_store_credit_satisfies_the_provider_contract(paid: PaidShop) -> None:
-    credit = paid.open_credit(paid.session)
-    await credit.grant(paid.buyer.id, grant_request(100_000))
-    rig = Rig(credit, reopen=paid.open_credit, user_id=paid.buyer.id)
+async def test_store_credit_satisfies_the_provider_contract(paid_shop: PaidShop) -> None:
+    credit = paid_shop.open_credit(paid_shop.session)
+    await credit.grant(paid_shop.buyer.id, grant_request(100_000))
+    rig = Rig(credit, reopen=paid_shop.open_credit, user_id=paid_shop.buyer.id)
     skip_reasons = [reason for check in CHECKS if (reason := await check(rig))]
     # Store credit has no cards, payment page or webhooks, its refunds are final, and the auditor reads its ledger
     # directly.
     assert len(skip_reasons) == 5, skip_reasons
     # The ledger entries have no matching orders.
-    assert set(await violations(paid)) == {"charge_unknown", "refund_unknown"}
+    assert set(await violations(paid_shop)) == {"charge_unknown", "refund_unknown"}
 
 
-async def test_credit_is_spent_once_and_only_in_its_currency(paid: PaidShop) -> None:
-    credit = paid.open_credit(paid.session)
-    await asyncio.gather(*(credit.grant(paid.buyer.id, grant_request(1000)) for _ in range(3)))
+async def test_credit_is_spent_once_and_only_in_its_currency(paid_shop: PaidShop) -> None:
+    credit = paid_shop.open_credit(paid_shop.session)
+    await asyncio.gather(*(credit.grant(paid_shop.buyer.id, grant_request(1000)) for _ in range(3)))
     with pytest.raises(ProviderRefused, match="key_reused"):
-        await credit.grant(paid.buyer.id, grant_request(999))
-    assert isinstance(await credit.authorise(hold_request(paid, 9, 1, "USD")), Declined)
+        await credit.grant(paid_shop.buyer.id, grant_request(999))
+    assert isinstance(await credit.authorise(hold_request(paid_shop, 9, 1, "USD")), Declined)
     await credit.void(Void(key="8:1:void", charge=""))
-    assert isinstance(await credit.authorise(hold_request(paid, 8, 1)), Declined)
-    results = await asyncio.gather(*(credit.authorise(hold_request(paid, order, 600)) for order in (2, 3, 4)))
+    assert isinstance(await credit.authorise(hold_request(paid_shop, 8, 1)), Declined)
+    results = await asyncio.gather(*(credit.authorise(hold_request(paid_shop, order, 600)) for order in (2, 3, 4)))
     [winner] = [result.charge.id for result in results if isinstance(result, Succeeded)]
-    assert await balance(paid) == [(400, 600)]
+    assert await balance(paid_shop) == [(400, 600)]
 
-    await erase(paid.shop, paid.buyer)
+    await erase(paid_shop.shop, paid_shop.buyer)
     await credit.capture(Capture(key=winner.replace("authorise", "capture"), amount=500, currency="EUR", charge=winner))
     with pytest.raises(ProviderRefused, match="no_account"):
-        await credit.grant(paid.buyer.id, grant_request(1, "1:1:refund-2"))
-    assert await balance(paid) == [(500, 0)]
+        await credit.grant(paid_shop.buyer.id, grant_request(1, "1:1:refund-2"))
+    assert await balance(paid_shop) == [(500, 0)]
 
 
-async def test_credit_requests_and_responses_are_authenticated(paid: PaidShop) -> None:
-    body = encode(CreditRequest("1:1:refund", CreditOperation.GRANT, 1000, "EUR", paid.buyer.id))
-    for headers in ((await paid.shop.admin()).account_headers, sign(paid.shop.secrets, "1", body, time.time())):
-        await problem(await paid.shop.users.post(REQUESTS_PATH, data=body, headers=headers), 400, "invalid_webhook")
-    assert await balance(paid) == []
+async def test_credit_requests_and_responses_are_authenticated(paid_shop: PaidShop) -> None:
+    body = encode(CreditRequest("1:1:refund", CreditOperation.GRANT, 1000, "EUR", paid_shop.buyer.id))
+    for headers in (
+        (await paid_shop.shop.admin()).account_headers,
+        sign(paid_shop.shop.secrets, "1", body, time.time()),
+    ):
+        await problem(
+            await paid_shop.shop.users.post(REQUESTS_PATH, data=body, headers=headers), 400, "invalid_webhook"
+        )
+    assert await balance(paid_shop) == []
 
     async def replay_response(_: web.Request) -> web.Response:
         result = encode(CreditResult(True, None, None))
@@ -143,11 +152,13 @@ async def test_credit_requests_and_responses_are_authenticated(paid: PaidShop) -
     app.router.add_post(REQUESTS_PATH, replay_response)
     async with TestServer(app) as attacker:
         with pytest.raises(ProviderUnknown, match="another request"):
-            await StoreCredit(paid.session, str(attacker.make_url("")), CREDIT_SECRETS.copy).find(Lookup("1:1:capture"))
+            await StoreCredit(paid_shop.session, str(attacker.make_url("")), CREDIT_SECRETS.copy).find(
+                Lookup("1:1:capture")
+            )
 
 
 async def test_refund_to_credit_pays_for_next_order_despite_lost_responses(
-    paid: PaidShop, monkeypatch: pytest.MonkeyPatch
+    paid_shop: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     send, seen = StoreCredit._send, set()
 
@@ -159,63 +170,69 @@ async def test_refund_to_credit_pays_for_next_order_despite_lost_responses(
         return response
 
     monkeypatch.setattr(StoreCredit, "_send", drop_first_response)
-    await paid.shop.stock(paid.staff, "cup", 10, price=1000)
-    first = await paid.place_order({"cup": 3})
-    await paid.pay(first)
-    await paid.wait_for_payment(first, "captured")
-    await paid.post_ok(
-        paid.staff, f"/v1/orders/{first['id']}/refunds", {"reason": "x", "amount": 2500, "to_credit": True}
+    await paid_shop.shop.stock(paid_shop.staff, "cup", 10, price=1000)
+    first = await paid_shop.place_order({"cup": 3})
+    await paid_shop.pay(first)
+    await paid_shop.wait_for_payment(first, "captured")
+    await paid_shop.post_ok(
+        paid_shop.staff, f"/v1/orders/{first['id']}/refunds", {"reason": "x", "amount": 2500, "to_credit": True}
     )
-    await paid.wait_for_order(first, refunded=2500)
+    await paid_shop.wait_for_order(first, refunded=2500)
 
-    second, third = await paid.place_order({"cup": 2}), await paid.place_order({"cup": 1})
-    staff_response = await paid.post(paid.staff, f"/v1/orders/{second['id']}/payments", {"provider": "store_credit"})
+    second, third = await paid_shop.place_order({"cup": 2}), await paid_shop.place_order({"cup": 1})
+    staff_response = await paid_shop.post(
+        paid_shop.staff, f"/v1/orders/{second['id']}/payments", {"provider": "store_credit"}
+    )
     await problem(staff_response, 403, "forbidden")
-    await paid.pay(second, "", provider="store_credit")
-    await paid.wait_for_payment(second, "captured")
-    await paid.pay(third, "", provider="store_credit")
-    assert (await paid.wait_for_payment(third, "failed"))["failure"] == "insufficient_credit"
-    assert await balance(paid) == [(500, 0)]
+    await paid_shop.pay(second, "", provider="store_credit")
+    await paid_shop.wait_for_payment(second, "captured")
+    await paid_shop.pay(third, "", provider="store_credit")
+    assert (await paid_shop.wait_for_payment(third, "failed"))["failure"] == "insufficient_credit"
+    assert await balance(paid_shop) == [(500, 0)]
     for order in (first, second):
-        await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "x"})
-        await paid.wait_for_order(order, state="cancelled")
-        assert not (await paid.get(f"/v1/orders/{order['id']}/details", paid.staff))["attention_codes"]
-    assert await balance(paid) == [(2500, 0)]
-    assert [charge.refunded for charge in await paid.charges()] == [500]
-    assert await violations(paid) == {}
+        await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "x"})
+        await paid_shop.wait_for_order(order, state="cancelled")
+        assert not (await paid_shop.get(f"/v1/orders/{order['id']}/details", paid_shop.staff))["attention_codes"]
+    assert await balance(paid_shop) == [(2500, 0)]
+    assert [charge.refunded for charge in await paid_shop.charges()] == [500]
+    assert await violations(paid_shop) == {}
 
-    await paid.stop_workers()
-    await paid.shop.accounts_store.delete_prefix(b"users/credit")  # as if only this cluster had been restored
-    assert await violations(paid) == {"charge_missing": 3}
-    assert len(await reconcile(paid.shop.store, paid.shop.accounts_store, apply=False)) == 1
-    assert await balance(paid) == []
-    await reconcile(paid.shop.store, paid.shop.accounts_store)
-    assert (await balance(paid), await violations(paid)) == ([(2500, 0)], {})
+    await paid_shop.stop_workers()
+    await paid_shop.shop.accounts_store.delete_prefix(b"users/credit")  # as if only this cluster had been restored
+    assert await violations(paid_shop) == {"charge_missing": 3}
+    assert len(await reconcile(paid_shop.shop.store, paid_shop.shop.accounts_store, apply=False)) == 1
+    assert await balance(paid_shop) == []
+    await reconcile(paid_shop.shop.store, paid_shop.shop.accounts_store)
+    assert (await balance(paid_shop), await violations(paid_shop)) == ([(2500, 0)], {})
 
 
-async def test_refund_over_daily_credit_limit_fails_but_remains_owed(paid: PaidShop) -> None:
-    await paid.open_credit(paid.session).grant(paid.buyer.id, grant_request(DAILY_GRANT_LIMIT - 999))
-    await paid.shop.stock(paid.staff, "cup", 10, price=1000)
-    order = await buy(paid, 1)
-    await refund(paid, order, 1000, to_credit=True)
-    assert (await paid.get(f"/v1/orders/{order['id']}/details", paid.staff))["attention_codes"] == ["refund_failed"]
-    metrics = paid.shop.users.app[METRICS].registry
+async def test_refund_over_daily_credit_limit_fails_but_remains_owed(paid_shop: PaidShop) -> None:
+    await paid_shop.open_credit(paid_shop.session).grant(paid_shop.buyer.id, grant_request(DAILY_GRANT_LIMIT - 999))
+    await paid_shop.shop.stock(paid_shop.staff, "cup", 10, price=1000)
+    order = await buy(paid_shop, 1)
+    await refund(paid_shop, order, 1000, to_credit=True)
+    assert (await paid_shop.get(f"/v1/orders/{order['id']}/details", paid_shop.staff))["attention_codes"] == [
+        "refund_failed"
+    ]
+    metrics = paid_shop.shop.users.app[METRICS].registry
     assert metrics.get_sample_value("store_credit_stopped_total", {"reason": "daily_limit"}) == 1
-    await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/grants/1/pay", {"via": "provider"})
-    await paid.wait_for_order(order, refunded=1000)
+    await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{order['id']}/grants/1/pay", {"via": "provider"})
+    await paid_shop.wait_for_order(order, refunded=1000)
 
-    next_day_ledger = CreditLedger(paid.shop.accounts_store, lambda: now_ms() + 24 * 3_600_000)
+    next_day_ledger = CreditLedger(paid_shop.shop.accounts_store, lambda: now_ms() + 24 * 3_600_000)
     assert (
-        await next_day_ledger.execute(CreditRequest("2:1:refund", CreditOperation.GRANT, 1000, "EUR", paid.buyer.id))
+        await next_day_ledger.execute(
+            CreditRequest("2:1:refund", CreditOperation.GRANT, 1000, "EUR", paid_shop.buyer.id)
+        )
     ).is_done
     with pytest.raises(Problem, match="Invalid key or amount"):
         await next_day_ledger.execute(
-            CreditRequest("3:1:refund", CreditOperation.CORRECTION, 1000, "EUR", paid.buyer.id)
+            CreditRequest("3:1:refund", CreditOperation.CORRECTION, 1000, "EUR", paid_shop.buyer.id)
         )
 
 
-async def test_credit_is_reconciled_after_either_store_is_restored(paid: PaidShop, tmp_path: Path) -> None:
-    orders_store, users_store, user_id = paid.shop.store, paid.shop.accounts_store, paid.buyer.id
+async def test_credit_is_reconciled_after_either_store_is_restored(paid_shop: PaidShop, tmp_path: Path) -> None:
+    orders_store, users_store, user_id = paid_shop.shop.store, paid_shop.shop.accounts_store, paid_shop.buyer.id
 
     async def reconciled_balance(orders_store: kvstore.Client, users_store: kvstore.Client) -> tuple[int, int]:
         assert (await audit(orders_store, users_store=users_store)).counts
@@ -225,16 +242,16 @@ async def test_credit_is_reconciled_after_either_store_is_restored(paid: PaidSho
         [entry] = (await CreditLedger(users_store, now_ms).balances(user_id)).balances
         return entry.available, entry.held
 
-    await paid.shop.stock(paid.staff, "cup", 20, price=1000)
-    card_order = await buy(paid, 9)
-    await refund(paid, card_order, 3000, to_credit=True)
-    credit_order = await buy(paid, 1, "store_credit")
+    await paid_shop.shop.stock(paid_shop.staff, "cup", 20, price=1000)
+    card_order = await buy(paid_shop, 9)
+    await refund(paid_shop, card_order, 3000, to_credit=True)
+    credit_order = await buy(paid_shop, 1, "store_credit")
     await orders_store.backup(tmp_path / "orders")
     await users_store.backup(tmp_path / "users")
-    await refund(paid, credit_order, 300)
-    await refund(paid, card_order, 1000, to_credit=True)
-    await buy(paid, 3, "store_credit")
-    await paid.stop_workers()
+    await refund(paid_shop, credit_order, 300)
+    await refund(paid_shop, card_order, 1000, to_credit=True)
+    await buy(paid_shop, 3, "store_credit")
+    await paid_shop.stop_workers()
 
     async with embedded_store(await restore_backup(tmp_path / "users")) as old_users:
         ledger, spend = (
@@ -251,16 +268,17 @@ async def test_credit_is_reconciled_after_either_store_is_restored(paid: PaidSho
     assert await reconciled_balance(orders_store, users_store) == (300, 0)
 
 
-async def test_revoking_credit_already_spent_leaves_a_negative_balance(paid: PaidShop) -> None:
-    await paid.open_credit(paid.session).grant(paid.buyer.id, grant_request(1500))  # not backed by any order
-    await paid.shop.stock(paid.staff, "cup", 10, price=1000)
-    order = await buy(paid, 1, "store_credit")
-    await reconcile(paid.shop.store, paid.shop.accounts_store)
-    assert (await balance(paid), await violations(paid)) == ([(-1000, 0)], {})
+async def test_revoking_credit_already_spent_leaves_a_negative_balance(paid_shop: PaidShop) -> None:
+    # Not backed by any order.
+    await paid_shop.open_credit(paid_shop.session).grant(paid_shop.buyer.id, grant_request(1500))
+    await paid_shop.shop.stock(paid_shop.staff, "cup", 10, price=1000)
+    order = await buy(paid_shop, 1, "store_credit")
+    await reconcile(paid_shop.shop.store, paid_shop.shop.accounts_store)
+    assert (await balance(paid_shop), await violations(paid_shop)) == ([(-1000, 0)], {})
     entries = await (
-        await paid.shop.users.get("/v1/users/me/credit-entries", headers=paid.buyer.account_headers)
+        await paid_shop.shop.users.get("/v1/users/me/credit-entries", headers=paid_shop.buyer.account_headers)
     ).json()
     assert [entries["data"][0][name] for name in ("operation", "order_id", "amount")] == ["correction", 1, -1500]
-    await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "x"})
-    await paid.wait_for_order(order, state="cancelled")
-    assert await balance(paid) == [(0, 0)]
+    await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "x"})
+    await paid_shop.wait_for_order(order, state="cancelled")
+    assert await balance(paid_shop) == [(0, 0)]

@@ -34,46 +34,48 @@ TOTAL = 2000
 
 
 @pytest.fixture
-async def paid(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]:
+async def paid_shop(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]:
     """Yield a shop with every payment method, and audit it after the test."""
-    async with PaidShop(store, tmp_path, all_methods=True) as paid:
-        await paid.shop.stock(paid.staff, "cup", 100, price=TOTAL // 2)
-        yield paid
-        assert not (await audit(store, paid.books)).violations
+    async with PaidShop(store, tmp_path, all_methods=True) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 100, price=TOTAL // 2)
+        yield paid_shop
+        assert not (await audit(store, paid_shop.books)).violations
 
 
 def path(order: Body, suffix: str = "") -> str:
     return f"/v1/orders/{order['id']}{suffix}"
 
 
-async def start_payment(paid: PaidShop, provider: str, state: str = "requires_action") -> tuple[Body, Body]:
+async def start_payment(paid_shop: PaidShop, provider: str, state: str = "requires_action") -> tuple[Body, Body]:
     """Place an order, start a payment, and return both once the payment reaches `state`."""
-    order = await paid.place_order()
-    await paid.post_ok(paid.buyer, path(order, "/payments"), {"provider": provider})
-    return order, await paid.wait_for_payment(order, state)
+    order = await paid_shop.place_order()
+    await paid_shop.post_ok(paid_shop.buyer, path(order, "/payments"), {"provider": provider})
+    return order, await paid_shop.wait_for_payment(order, state)
 
 
-async def control_sandbox(paid: PaidShop, action: str) -> None:
-    url, headers = paid.psp.make_url(f"/control/{action}"), {"Authorization": f"Bearer {API_KEY}"}
-    async with paid.session.post(url, headers=headers) as response:
+async def control_sandbox(paid_shop: PaidShop, action: str) -> None:
+    url, headers = paid_shop.psp.make_url(f"/control/{action}"), {"Authorization": f"Bearer {API_KEY}"}
+    async with paid_shop.session.post(url, headers=headers) as response:
         assert response.status == 200, await response.text()
 
 
-async def wait_for_attention(paid: PaidShop, order: Body, *codes: str) -> None:
+async def wait_for_attention(paid_shop: PaidShop, order: Body, *codes: str) -> None:
     async def codes_match() -> bool:
-        return tuple((await paid.get(path(order, "/details"), paid.staff))["attention_codes"]) == codes
+        return tuple((await paid_shop.get(path(order, "/details"), paid_shop.staff))["attention_codes"]) == codes
 
     await until(codes_match, PATIENCE_S, f"attention codes {codes}", poll_s=0.02)
 
 
-async def test_payment_methods_are_limited_to_amounts_they_support(paid: PaidShop) -> None:
+async def test_payment_methods_are_limited_to_amounts_they_support(paid_shop: PaidShop) -> None:
     async def offered_providers(amount: int) -> list[str]:
-        return [method["provider"] for method in await paid.get(f"/v1/payment-methods?amount={amount}&currency=EUR")]
+        return [
+            method["provider"] for method in await paid_shop.get(f"/v1/payment-methods?amount={amount}&currency=EUR")
+        ]
 
     assert await offered_providers(49) == ["sandbox", "bank_transfer", "cash_on_delivery"]
     assert await offered_providers(50) == ["sandbox", "sandbox_page", "sandbox_qr", "bank_transfer", "cash_on_delivery"]
     assert "cash_on_delivery" not in await offered_providers(50_001)
-    await paid.shop.stock(paid.staff, "pin", 5, price=49)
+    await paid_shop.shop.stock(paid_shop.staff, "pin", 5, price=49)
     for payment, code in (
         ({"provider": "sandbox_page"}, "amount_too_small"),
         ({"provider": "nobody"}, "payment_method_unavailable"),
@@ -81,270 +83,298 @@ async def test_payment_methods_are_limited_to_amounts_they_support(paid: PaidSho
         ({"provider": "bank_transfer", "token": "tok_ok"}, "unusable_value"),
     ):
         body = {"lines": [{"sku": "pin", "quantity": 1}], "payment": payment}
-        await problem(await paid.post(paid.buyer, "/v1/orders", body), 422, code)
-    assert await paid.stock_levels("pin") == (5, 0, 0)
+        await problem(await paid_shop.post(paid_shop.buyer, "/v1/orders", body), 422, code)
+    assert await paid_shop.stock_levels("pin") == (5, 0, 0)
 
 
 @pytest.mark.parametrize(("provider", "field"), [("sandbox_page", "action_url"), ("sandbox_qr", "action_qr")])
 async def test_paying_on_hosted_page_or_by_qr_code_confirms_the_order(
-    paid: PaidShop, provider: str, field: str
+    paid_shop: PaidShop, provider: str, field: str
 ) -> None:
-    order, payment = await start_payment(paid, provider)
-    (await paid.session.post(payment[field], data={"decision": "approve"})).release()
-    await paid.wait_for_order(order, state="confirmed", captured=TOTAL)
-    assert (await paid.get(path(order, "/payments/1")))[field] is None
+    order, payment = await start_payment(paid_shop, provider)
+    (await paid_shop.session.post(payment[field], data={"decision": "approve"})).release()
+    await paid_shop.wait_for_order(order, state="confirmed", captured=TOTAL)
+    assert (await paid_shop.get(path(order, "/payments/1")))[field] is None
 
 
 async def test_payment_after_expiry_is_refunded_and_flagged(
-    paid: PaidShop, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+    paid_shop: PaidShop, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    order, _ = await start_payment(paid, "sandbox_qr")
-    await paid.expire_payment_deadline(order)
-    await paid.wait_for_order(order, state="expired")
-    await control_sandbox(paid, f"charges/{(await paid.charges())[0].id}/pay-late")
-    await paid.wait_for_order(order, state="expired", captured=TOTAL, refunded=TOTAL)
-    await wait_for_attention(paid, order, "late_capture")
-    assert await paid.stock_levels("cup") == (100, 0, 0)
+    order, _ = await start_payment(paid_shop, "sandbox_qr")
+    await paid_shop.expire_payment_deadline(order)
+    await paid_shop.wait_for_order(order, state="expired")
+    await control_sandbox(paid_shop, f"charges/{(await paid_shop.charges())[0].id}/pay-late")
+    await paid_shop.wait_for_order(order, state="expired", captured=TOTAL, refunded=TOTAL)
+    await wait_for_attention(paid_shop, order, "late_capture")
+    assert await paid_shop.stock_levels("cup") == (100, 0, 0)
     # The refund fails later, and its webhook is lost.
     monkeypatch.setattr(Webhooks, "deliver", lambda *_: None)
     monkeypatch.setattr(reconciliation_rounds, "PAGE_DELAY_MS", 10)
-    await control_sandbox(paid, f"refunds/{(await paid.books.refunds(''))[0].id}/fail")
+    await control_sandbox(paid_shop, f"refunds/{(await paid_shop.books.refunds(''))[0].id}/fail")
     await reconciliation_rounds.ensure_reconciliation_jobs(store)
-    await wait_for_attention(paid, order, "late_capture", "refund_failed")
+    await wait_for_attention(paid_shop, order, "late_capture", "refund_failed")
 
 
-async def test_late_payment_for_paid_order_is_flagged(paid: PaidShop, store: kvstore.Client) -> None:
-    order, _ = await start_payment(paid, "sandbox_page")
-    await paid.pay(order)
-    await paid.wait_for_order(order, state="confirmed")
-    late_charge = (await paid.charges())[0].id
-    await control_sandbox(paid, f"charges/{late_charge}/pay-late")
-    await wait_for_attention(paid, order, "paid_twice")
-    assert [violation.code for violation in (await audit(store, paid.books)).violations] == ["charge_amounts"]
+async def test_late_payment_for_paid_order_is_flagged(paid_shop: PaidShop, store: kvstore.Client) -> None:
+    order, _ = await start_payment(paid_shop, "sandbox_page")
+    await paid_shop.pay(order)
+    await paid_shop.wait_for_order(order, state="confirmed")
+    late_charge = (await paid_shop.charges())[0].id
+    await control_sandbox(paid_shop, f"charges/{late_charge}/pay-late")
+    await wait_for_attention(paid_shop, order, "paid_twice")
+    assert [violation.code for violation in (await audit(store, paid_shop.books)).violations] == ["charge_amounts"]
     headers = {"Authorization": f"Bearer {API_KEY}", "Idempotency-Key": "desk"}
-    url = paid.psp.make_url(f"/v1/charges/{late_charge}/refunds")
-    (await paid.session.post(url, json={"amount": TOTAL, "currency": "EUR"}, headers=headers)).release()
+    url = paid_shop.psp.make_url(f"/v1/charges/{late_charge}/refunds")
+    (await paid_shop.session.post(url, json={"amount": TOTAL, "currency": "EUR"}, headers=headers)).release()
 
 
-async def test_late_payment_is_refunded_once_its_replacement_is_cancelled(paid: PaidShop) -> None:
-    order, _ = await start_payment(paid, "sandbox_qr")
-    await paid.post_ok(paid.buyer, path(order, "/payments"), {"provider": "bank_transfer"})
-    await paid.wait_for_payment(order, "voided")
-    await control_sandbox(paid, f"charges/{(await paid.charges())[0].id}/pay-late")
-    await wait_for_attention(paid, order, "paid_twice")
-    await paid.post_ok(paid.buyer, path(order, "/cancel"), {"reason": "x"})
-    await paid.wait_for_order(order, state="cancelled", captured=TOTAL, refunded=TOTAL)
-    await wait_for_attention(paid, order, "late_capture")
+async def test_late_payment_is_refunded_once_its_replacement_is_cancelled(paid_shop: PaidShop) -> None:
+    order, _ = await start_payment(paid_shop, "sandbox_qr")
+    await paid_shop.post_ok(paid_shop.buyer, path(order, "/payments"), {"provider": "bank_transfer"})
+    await paid_shop.wait_for_payment(order, "voided")
+    await control_sandbox(paid_shop, f"charges/{(await paid_shop.charges())[0].id}/pay-late")
+    await wait_for_attention(paid_shop, order, "paid_twice")
+    await paid_shop.post_ok(paid_shop.buyer, path(order, "/cancel"), {"reason": "x"})
+    await paid_shop.wait_for_order(order, state="cancelled", captured=TOTAL, refunded=TOTAL)
+    await wait_for_attention(paid_shop, order, "late_capture")
 
 
-async def test_bank_transfer_has_longer_deadline_and_is_settled_by_staff(paid: PaidShop) -> None:
-    order, payment = await start_payment(paid, "bank_transfer")
+async def test_bank_transfer_has_longer_deadline_and_is_settled_by_staff(paid_shop: PaidShop) -> None:
+    order, payment = await start_payment(paid_shop, "bank_transfer")
     assert payment["instructions"] == "IBAN DE00 1234"
-    assert (await paid.get(path(order)))["expires_at"][:10] > order["expires_at"][:10]
-    await problem(await paid.post(paid.staff, path(order, "/shipments"), PARCEL), 409, "order_state")
+    assert (await paid_shop.get(path(order)))["expires_at"][:10] > order["expires_at"][:10]
+    await problem(await paid_shop.post(paid_shop.staff, path(order, "/shipments"), PARCEL), 409, "order_state")
     mark_paid, transfer = path(order, "/payments/1/mark-paid"), {"amount": TOTAL, "reference": "statement 7"}
-    await problem(await paid.post(paid.buyer, mark_paid, transfer), 403, "forbidden")
+    await problem(await paid_shop.post(paid_shop.buyer, mark_paid, transfer), 403, "forbidden")
     for amount, advice in ((TOTAL - 1, "wait for the missing 0.01 EUR"), (TOTAL + 50, "send 0.50 EUR back")):
         error = await problem(
-            await paid.post(paid.staff, mark_paid, {**transfer, "amount": amount}), 409, "amount_not_due"
+            await paid_shop.post(paid_shop.staff, mark_paid, {**transfer, "amount": amount}), 409, "amount_not_due"
         )
         assert advice in error["detail"]
-    assert (await paid.post_ok(paid.staff, mark_paid, transfer))["reference"] == "statement 7"
+    assert (await paid_shop.post_ok(paid_shop.staff, mark_paid, transfer))["reference"] == "statement 7"
     payment = mark_paid.rpartition("/")[0]
     for url in (payment, payment.rpartition("/")[0], payment.partition("/payments")[0] + "/overview"):
-        assert ["statement 7" in str(await paid.get(url, user)) for user in (paid.staff, paid.buyer)] == [True, False]
-    await problem(await paid.post(paid.staff, mark_paid, transfer), 409, "order_state")
-    await paid.wait_for_order(order, state="confirmed", payment_status="paid")
+        assert [
+            "statement 7" in str(await paid_shop.get(url, user)) for user in (paid_shop.staff, paid_shop.buyer)
+        ] == [True, False]
+    await problem(await paid_shop.post(paid_shop.staff, mark_paid, transfer), 409, "order_state")
+    await paid_shop.wait_for_order(order, state="confirmed", payment_status="paid")
 
-    await paid.post_ok(paid.buyer, path(order, "/cancel"), {"reason": "too slow"})
-    await wait_for_attention(paid, order, "refund_by_hand")
-    await problem(await paid.post(paid.staff, path(order, "/attended/refund_by_hand"), None), 409, "order_state")
-    await paid.post_ok(paid.staff, path(order, "/attended"), None)
-    await wait_for_attention(paid, order, "refund_by_hand")
-    await paid.wait_for_order(order, state="cancelling", refunded=0)
-    await paid.post_ok(paid.staff, path(order, "/grants/1/pay"), {"via": "outside", "note": "sent on Monday"})
-    await paid.wait_for_order(order, state="cancelled", refunded=TOTAL)
-    await wait_for_attention(paid, order)
+    await paid_shop.post_ok(paid_shop.buyer, path(order, "/cancel"), {"reason": "too slow"})
+    await wait_for_attention(paid_shop, order, "refund_by_hand")
+    await problem(
+        await paid_shop.post(paid_shop.staff, path(order, "/attended/refund_by_hand"), None), 409, "order_state"
+    )
+    await paid_shop.post_ok(paid_shop.staff, path(order, "/attended"), None)
+    await wait_for_attention(paid_shop, order, "refund_by_hand")
+    await paid_shop.wait_for_order(order, state="cancelling", refunded=0)
+    await paid_shop.post_ok(paid_shop.staff, path(order, "/grants/1/pay"), {"via": "outside", "note": "sent on Monday"})
+    await paid_shop.wait_for_order(order, state="cancelled", refunded=TOTAL)
+    await wait_for_attention(paid_shop, order)
 
     for number in (1, 2):  # the second transfer can bounce too
         mark_failed, note = path(order, f"/refunds/{number}/mark-failed"), {"note": "the account is closed"}
-        await problem(await paid.post(paid.buyer, mark_failed, note), 403, "forbidden")
-        await paid.post_ok(paid.staff, mark_failed, note)
-        await problem(await paid.post(paid.staff, mark_failed, note), 409, "order_state")
-        overview = await paid.get(path(order, "/overview"))
+        await problem(await paid_shop.post(paid_shop.buyer, mark_failed, note), 403, "forbidden")
+        await paid_shop.post_ok(paid_shop.staff, mark_failed, note)
+        await problem(await paid_shop.post(paid_shop.staff, mark_failed, note), 409, "order_state")
+        overview = await paid_shop.get(path(order, "/overview"))
         assert (overview["order"]["refunded"], overview["balance"]["owed"]) == (0, TOTAL)
-        await wait_for_attention(paid, order, "refund_failed")
-        await paid.post_ok(paid.staff, path(order, "/grants/1/pay"), {"via": "outside", "note": "to the new account"})
-        await paid.wait_for_order(order, refunded=TOTAL)
-    assert not (await audit(paid.shop.store)).violations
+        await wait_for_attention(paid_shop, order, "refund_failed")
+        await paid_shop.post_ok(
+            paid_shop.staff, path(order, "/grants/1/pay"), {"via": "outside", "note": "to the new account"}
+        )
+        await paid_shop.wait_for_order(order, refunded=TOTAL)
+    assert not (await audit(paid_shop.shop.store)).violations
 
 
-async def test_transfer_for_cancelled_order_needs_a_manual_refund(paid: PaidShop) -> None:
-    order, _ = await start_payment(paid, "bank_transfer")
-    await paid.post_ok(paid.buyer, path(order, "/cancel"), {"reason": "too slow"})
-    await paid.wait_for_order(order, state="cancelled")
-    await paid.post_ok(paid.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL, "reference": "statement 8"})
-    await wait_for_attention(paid, order, "late_capture", "refund_by_hand")
-    assert (await paid.get(path(order, "/overview")))["balance"]["owed"] == TOTAL
-
-
-async def test_cash_on_delivery_ships_unpaid_and_completes_on_payment(paid: PaidShop, store: kvstore.Client) -> None:
-    order, _ = await start_payment(paid, "cash_on_delivery", "authorised")
-    await problem(await paid.post(paid.staff, path(order, "/payments/1/capture"), {}), 409, "order_state")
-    await paid.post_ok(
-        paid.staff, path(order, "/cancel-lines"), {"lines": [{"sku": "cup", "quantity": 1}], "reason": "x"}
+async def test_transfer_for_cancelled_order_needs_a_manual_refund(paid_shop: PaidShop) -> None:
+    order, _ = await start_payment(paid_shop, "bank_transfer")
+    await paid_shop.post_ok(paid_shop.buyer, path(order, "/cancel"), {"reason": "too slow"})
+    await paid_shop.wait_for_order(order, state="cancelled")
+    await paid_shop.post_ok(
+        paid_shop.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL, "reference": "statement 8"}
     )
-    assert [match["id"] for match in (await paid.get("/v1/orders?waits_for=shipment", paid.staff))["data"]] == [
-        order["id"]
-    ]
-    await paid.post_ok(paid.staff, path(order, "/shipments"), {**PARCEL, "lines": [{"sku": "cup", "quantity": 1}]})
-    await paid.post_ok(paid.staff, path(order, "/shipments/1/deliver"))
-    await paid.wait_for_order(order, state="confirmed", payment_status="due_on_delivery")
+    await wait_for_attention(paid_shop, order, "late_capture", "refund_by_hand")
+    assert (await paid_shop.get(path(order, "/overview")))["balance"]["owed"] == TOTAL
+
+
+async def test_cash_on_delivery_ships_unpaid_and_completes_on_payment(
+    paid_shop: PaidShop, store: kvstore.Client
+) -> None:
+    order, _ = await start_payment(paid_shop, "cash_on_delivery", "authorised")
+    await problem(await paid_shop.post(paid_shop.staff, path(order, "/payments/1/capture"), {}), 409, "order_state")
+    await paid_shop.post_ok(
+        paid_shop.staff, path(order, "/cancel-lines"), {"lines": [{"sku": "cup", "quantity": 1}], "reason": "x"}
+    )
+    assert [
+        match["id"] for match in (await paid_shop.get("/v1/orders?waits_for=shipment", paid_shop.staff))["data"]
+    ] == [order["id"]]
+    await paid_shop.post_ok(
+        paid_shop.staff, path(order, "/shipments"), {**PARCEL, "lines": [{"sku": "cup", "quantity": 1}]}
+    )
+    await paid_shop.post_ok(paid_shop.staff, path(order, "/shipments/1/deliver"))
+    await paid_shop.wait_for_order(order, state="confirmed", payment_status="due_on_delivery")
     assert not (await audit(store)).violations
-    await paid.post_ok(
-        paid.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL // 2, "reference": "receipt 3"}
+    await paid_shop.post_ok(
+        paid_shop.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL // 2, "reference": "receipt 3"}
     )
-    await paid.wait_for_order(order, state="completed", payment_status="paid")
+    await paid_shop.wait_for_order(order, state="completed", payment_status="paid")
 
 
 async def test_unpaid_cash_on_delivery_can_be_cancelled_after_full_return(
-    paid: PaidShop, store: kvstore.Client
+    paid_shop: PaidShop, store: kvstore.Client
 ) -> None:
-    order, _ = await start_payment(paid, "cash_on_delivery", "authorised")
+    order, _ = await start_payment(paid_shop, "cash_on_delivery", "authorised")
     cup = {"lines": [{"sku": "cup", "quantity": 1}]}
-    await paid.post_ok(paid.staff, path(order, "/cancel-lines"), {**cup, "reason": "x"})
-    await paid.post_ok(paid.staff, path(order, "/shipments"), {**PARCEL, **cup})
-    await paid.post_ok(paid.staff, path(order, "/shipments/1/deliver"))
-    await paid.post_ok(paid.buyer, path(order, "/returns"), {**cup, "reason": "x"})
-    await paid.post_ok(paid.staff, path(order, "/returns/1/approve"), {"note": "x"})
-    await problem(await paid.post(paid.buyer, path(order, "/cancel"), {"reason": "x"}), 409, "order_state")
-    await paid.post_ok(paid.staff, path(order, "/returns/1/receive"), {"note": "x", "restocked": cup["lines"]})
-    await paid.post_ok(paid.staff, path(order, "/cancel"), {"reason": "never paid"})
-    await paid.wait_for_order(order, state="cancelled", captured=0)
+    await paid_shop.post_ok(paid_shop.staff, path(order, "/cancel-lines"), {**cup, "reason": "x"})
+    await paid_shop.post_ok(paid_shop.staff, path(order, "/shipments"), {**PARCEL, **cup})
+    await paid_shop.post_ok(paid_shop.staff, path(order, "/shipments/1/deliver"))
+    await paid_shop.post_ok(paid_shop.buyer, path(order, "/returns"), {**cup, "reason": "x"})
+    await paid_shop.post_ok(paid_shop.staff, path(order, "/returns/1/approve"), {"note": "x"})
+    await problem(await paid_shop.post(paid_shop.buyer, path(order, "/cancel"), {"reason": "x"}), 409, "order_state")
+    await paid_shop.post_ok(
+        paid_shop.staff, path(order, "/returns/1/receive"), {"note": "x", "restocked": cup["lines"]}
+    )
+    await paid_shop.post_ok(paid_shop.staff, path(order, "/cancel"), {"reason": "never paid"})
+    await paid_shop.wait_for_order(order, state="cancelled", captured=0)
     count = await store.get(product_count_key("cup"))
     assert count is not None
     assert int(count.value) == 0
     assert not (await audit(store)).violations
     # It turns out that the carrier did collect the cash.
-    await paid.post_ok(
-        paid.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL // 2, "reference": "receipt 4"}
+    await paid_shop.post_ok(
+        paid_shop.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL // 2, "reference": "receipt 4"}
     )
-    await wait_for_attention(paid, order, "late_capture", "refund_by_hand")
-    await paid.post_ok(paid.staff, path(order, "/grants/1/pay"), {"via": "outside", "note": "by transfer"})
-    await paid.wait_for_order(order, state="cancelled", refunded=TOTAL // 2)
+    await wait_for_attention(paid_shop, order, "late_capture", "refund_by_hand")
+    await paid_shop.post_ok(paid_shop.staff, path(order, "/grants/1/pay"), {"via": "outside", "note": "by transfer"})
+    await paid_shop.wait_for_order(order, state="cancelled", refunded=TOTAL // 2)
 
 
 async def test_auto_delivered_cash_parcel_stays_unpaid_and_returnable(
-    paid: PaidShop, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+    paid_shop: PaidShop, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    order, _ = await start_payment(paid, "cash_on_delivery", "authorised")
-    await paid.post_ok(paid.staff, path(order, "/shipments"), PARCEL)
+    order, _ = await start_payment(paid_shop, "cash_on_delivery", "authorised")
+    await paid_shop.post_ok(paid_shop.staff, path(order, "/shipments"), PARCEL)
     monkeypatch.setattr(old_parcels, "TRANSIT_TIME_MAX_MS", 0)
     await OrderStore(store).apply(order["id"], partial(old_parcels.deliver_if_old, number=1))
     unpaid = {"state": "confirmed", "payment_status": "due_on_delivery", "captured": 0}
-    await paid.wait_for_order(order, fulfilment_status="delivered", **unpaid)
-    await paid.post_ok(paid.staff, path(order, "/returns"), {"lines": PARCEL["lines"], "reason": "nobody took it"})
-    await paid.post_ok(paid.staff, path(order, "/returns/1/approve"), {"note": "x"})
-    await paid.post_ok(paid.staff, path(order, "/returns/1/receive"), {"note": "x", "restocked": PARCEL["lines"]})
-    await paid.post_ok(paid.staff, path(order, "/cancel"), {"reason": "never paid"})
-    await paid.wait_for_order(order, state="cancelled", captured=0, refunded=0)
-    assert await paid.stock_levels("cup") == (100, 0, 0)
+    await paid_shop.wait_for_order(order, fulfilment_status="delivered", **unpaid)
+    await paid_shop.post_ok(
+        paid_shop.staff, path(order, "/returns"), {"lines": PARCEL["lines"], "reason": "nobody took it"}
+    )
+    await paid_shop.post_ok(paid_shop.staff, path(order, "/returns/1/approve"), {"note": "x"})
+    await paid_shop.post_ok(
+        paid_shop.staff, path(order, "/returns/1/receive"), {"note": "x", "restocked": PARCEL["lines"]}
+    )
+    await paid_shop.post_ok(paid_shop.staff, path(order, "/cancel"), {"reason": "never paid"})
+    await paid_shop.wait_for_order(order, state="cancelled", captured=0, refunded=0)
+    assert await paid_shop.stock_levels("cup") == (100, 0, 0)
 
 
-async def order_with_refund_due(paid: PaidShop, *, is_completed: bool) -> Body:
+async def order_with_refund_due(paid_shop: PaidShop, *, is_completed: bool) -> Body:
     """Return an order paid by bank transfer, whose first grant staff have yet to pay out."""
-    order, _ = await start_payment(paid, "bank_transfer")
-    await paid.post_ok(paid.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL, "reference": "1"})
+    order, _ = await start_payment(paid_shop, "bank_transfer")
+    await paid_shop.post_ok(paid_shop.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL, "reference": "1"})
     if is_completed:
-        await paid.post_ok(paid.staff, path(order, "/shipments"), PARCEL)
-        await paid.post_ok(paid.staff, path(order, "/shipments/1/deliver"))
-    await paid.post_ok(paid.staff, path(order, "/refunds" if is_completed else "/cancel"), {"reason": "x"})
-    await wait_for_attention(paid, order, "refund_by_hand")
+        await paid_shop.post_ok(paid_shop.staff, path(order, "/shipments"), PARCEL)
+        await paid_shop.post_ok(paid_shop.staff, path(order, "/shipments/1/deliver"))
+    await paid_shop.post_ok(paid_shop.staff, path(order, "/refunds" if is_completed else "/cancel"), {"reason": "x"})
+    await wait_for_attention(paid_shop, order, "refund_by_hand")
     return order
 
 
-async def test_erased_customer_address_is_kept_while_a_refund_is_owed(paid: PaidShop, store: kvstore.Client) -> None:
-    pending, failed, forgotten = [await order_with_refund_due(paid, is_completed=True) for _ in range(3)]
-    cancelled, note = await order_with_refund_due(paid, is_completed=False), {"note": "x"}
+async def test_erased_customer_address_is_kept_while_a_refund_is_owed(
+    paid_shop: PaidShop, store: kvstore.Client
+) -> None:
+    pending, failed, forgotten = [await order_with_refund_due(paid_shop, is_completed=True) for _ in range(3)]
+    cancelled, note = await order_with_refund_due(paid_shop, is_completed=False), {"note": "x"}
     for order in (failed, cancelled):
-        await paid.post_ok(paid.staff, path(order, "/grants/1/pay"), {"via": "outside"})
-        await paid.post_ok(paid.staff, path(order, "/refunds/1/mark-failed"), note)
-    await paid.post_ok(paid.staff, path(cancelled, "/attended"))
-    deadline_ms = await run_erasure(paid)
-    assert len(await erasure_jobs(paid)) == 1
+        await paid_shop.post_ok(paid_shop.staff, path(order, "/grants/1/pay"), {"via": "outside"})
+        await paid_shop.post_ok(paid_shop.staff, path(order, "/refunds/1/mark-failed"), note)
+    await paid_shop.post_ok(paid_shop.staff, path(cancelled, "/attended"))
+    deadline_ms = await run_erasure(paid_shop)
+    assert len(await erasure_jobs(paid_shop)) == 1
     assert not (await audit(store)).violations
     for order in (pending, failed, cancelled):
-        assert await has_address(paid, order)
-        await paid.post_ok(paid.staff, path(order, "/grants/1/pay"), {"via": "outside"})
-        await paid.post_ok(paid.staff, path(order, "/attended"))
-        assert not await has_address(paid, order)
+        assert await has_address(paid_shop, order)
+        await paid_shop.post_ok(paid_shop.staff, path(order, "/grants/1/pay"), {"via": "outside"})
+        await paid_shop.post_ok(paid_shop.staff, path(order, "/attended"))
+        assert not await has_address(paid_shop, order)
     await OrderStore(store).apply(forgotten["id"], partial(erasure.forget, by_ms=deadline_ms, deadline_passed=True))
-    assert not await has_address(paid, forgotten)
-    await wait_for_attention(paid, forgotten, "refund_by_hand", "address_erased")
+    assert not await has_address(paid_shop, forgotten)
+    await wait_for_attention(paid_shop, forgotten, "refund_by_hand", "address_erased")
 
 
-async def test_staff_can_write_off_cash_on_delivery(paid: PaidShop) -> None:
-    order, _ = await start_payment(paid, "cash_on_delivery", "authorised")
+async def test_staff_can_write_off_cash_on_delivery(paid_shop: PaidShop) -> None:
+    order, _ = await start_payment(paid_shop, "cash_on_delivery", "authorised")
     body = {"reason": "never paid"}
-    await paid.post_ok(paid.staff, path(order, "/shipments"), {**PARCEL, "lines": [{"sku": "cup", "quantity": 1}]})
-    await problem(await paid.post(paid.staff, path(order, "/write-off"), body), 409, "order_state")
-    await paid.post_ok(paid.staff, path(order, "/shipments/1/deliver"))
-    await problem(await paid.post(paid.buyer, path(order, "/write-off"), body), 403, "forbidden")
-    await paid.post_ok(paid.staff, path(order, "/write-off"), body)
-    await paid.wait_for_order(order, state="cancelled")
-    assert await paid.stock_levels("cup") == (99, 0, 0)
-    response = await paid.post(paid.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL, "reference": "1"})
+    await paid_shop.post_ok(
+        paid_shop.staff, path(order, "/shipments"), {**PARCEL, "lines": [{"sku": "cup", "quantity": 1}]}
+    )
+    await problem(await paid_shop.post(paid_shop.staff, path(order, "/write-off"), body), 409, "order_state")
+    await paid_shop.post_ok(paid_shop.staff, path(order, "/shipments/1/deliver"))
+    await problem(await paid_shop.post(paid_shop.buyer, path(order, "/write-off"), body), 403, "forbidden")
+    await paid_shop.post_ok(paid_shop.staff, path(order, "/write-off"), body)
+    await paid_shop.wait_for_order(order, state="cancelled")
+    assert await paid_shop.stock_levels("cup") == (99, 0, 0)
+    response = await paid_shop.post(
+        paid_shop.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL, "reference": "1"}
+    )
     await problem(response, 409, "order_state")
 
 
-async def test_transfers_reserve_at_most_half_of_coupon_uses(paid: PaidShop) -> None:
+async def test_transfers_reserve_at_most_half_of_coupon_uses(paid_shop: PaidShop) -> None:
     coupon = "/v1/coupons/TWO"
-    assert (await paid.shop.orders.put(coupon, json={"percent": 10, "limit": 2}, headers=paid.staff.headers)).ok
+    assert (
+        await paid_shop.shop.orders.put(coupon, json={"percent": 10, "limit": 2}, headers=paid_shop.staff.headers)
+    ).ok
     cups = {"lines": [{"sku": "cup", "quantity": 2}], "coupon": "TWO"}
     transfer = {**cups, "payment": {"provider": "bank_transfer"}}
-    unpaid = await paid.post_ok(paid.buyer, "/v1/orders", transfer)
-    assert (await paid.post_ok(paid.buyer, "/v1/orders", transfer))["is_unreserved"]
-    by_card = await paid.post_ok(paid.buyer, "/v1/orders", {**cups, "payment": {"token": "tok_ok"}})
-    await paid.wait_for_order(by_card, payment_status="paid")
+    unpaid = await paid_shop.post_ok(paid_shop.buyer, "/v1/orders", transfer)
+    assert (await paid_shop.post_ok(paid_shop.buyer, "/v1/orders", transfer))["is_unreserved"]
+    by_card = await paid_shop.post_ok(paid_shop.buyer, "/v1/orders", {**cups, "payment": {"token": "tok_ok"}})
+    await paid_shop.wait_for_order(by_card, payment_status="paid")
     for order in (unpaid, by_card):
-        await paid.post_ok(paid.buyer, path(order, "/cancel"), {"reason": "x"})
-        await paid.wait_for_order(order, state="cancelled")
-    assert (await paid.get(coupon, paid.staff))["used"] == 1
-    await paid.wait_for_payment(await paid.post_ok(paid.buyer, "/v1/orders", transfer), "requires_action")
+        await paid_shop.post_ok(paid_shop.buyer, path(order, "/cancel"), {"reason": "x"})
+        await paid_shop.wait_for_order(order, state="cancelled")
+    assert (await paid_shop.get(coupon, paid_shop.staff))["used"] == 1
+    await paid_shop.wait_for_payment(
+        await paid_shop.post_ok(paid_shop.buyer, "/v1/orders", transfer), "requires_action"
+    )
 
 
-async def test_order_cancelled_before_payment_is_sent_is_never_charged(paid: PaidShop) -> None:
-    await paid.stop_workers()
-    order = await paid.place_order()
-    await paid.pay(order)
-    await paid.post_ok(paid.buyer, path(order, "/cancel"), {"reason": "a mistake"})
-    paid.start_patient_worker()
-    await paid.wait_for_order(order, state="cancelled", captured=0)
+async def test_order_cancelled_before_payment_is_sent_is_never_charged(paid_shop: PaidShop) -> None:
+    await paid_shop.stop_workers()
+    order = await paid_shop.place_order()
+    await paid_shop.pay(order)
+    await paid_shop.post_ok(paid_shop.buyer, path(order, "/cancel"), {"reason": "a mistake"})
+    paid_shop.start_patient_worker()
+    await paid_shop.wait_for_order(order, state="cancelled", captured=0)
     late_request = Authorise(
         key=f"{order['id']}:1:authorise", amount=TOTAL, currency="EUR", token="tok_ok", reference="late"
     )
     with pytest.raises(ProviderRefused):  # a late request from a stalled worker
-        await paid.books.authorise(late_request)
-    assert not await paid.charges()
+        await paid_shop.books.authorise(late_request)
+    assert not await paid_shop.charges()
 
 
 @pytest.mark.parametrize("operation", ["authorise", "capture", "void", "refund"])
 async def test_request_sent_by_crashed_worker_is_not_resent_after_key_expiry(
-    paid: PaidShop, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, operation: str
+    paid_shop: PaidShop, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, operation: str
 ) -> None:
     """The store has no record of sending the request, and its idempotency key has expired at the provider."""
-    order, provider = await paid.place_order(), paid.books
+    order, provider = await paid_shop.place_order(), paid_shop.books
     if operation != "authorise":
-        await paid.pay(order, capture="automatic" if operation == "refund" else "manual")
-        await paid.wait_for_order(order, state="confirmed")
-    await paid.stop_workers()
+        await paid_shop.pay(order, capture="automatic" if operation == "refund" else "manual")
+        await paid_shop.wait_for_order(order, state="confirmed")
+    await paid_shop.stop_workers()
     suffix, body = {
         "authorise": ("/payments", {"token": "tok_ok"}),
         "capture": ("/payments/1/capture", {}),
         "void": ("/cancel", {"reason": "x"}),
         "refund": ("/refunds", {"amount": 300, "reason": "x"}),
     }[operation]
-    await paid.post_ok(paid.staff, path(order, suffix), body)
+    await paid_shop.post_ok(paid_shop.staff, path(order, suffix), body)
     full_order = await OrderStore(store).read(order["id"])
     assert full_order is not None
     key, charge = f"{order['id']}:1:{operation}", full_order.payments[1].charge
@@ -355,44 +385,46 @@ async def test_request_sent_by_crashed_worker_is_not_resent_after_key_expiry(
         "refund": Refund(key=key, amount=300, currency="EUR", charge=charge),
     }[operation]
     await getattr(provider, operation)(request)
-    before = await paid.charges()
-    await control_sandbox(paid, "forget-keys")
+    before = await paid_shop.charges()
+    await control_sandbox(paid_shop, "forget-keys")
     monkeypatch.setattr(payment_jobs, "now_ms", lambda: now_ms() + CARD.keys_kept_ms)
     monkeypatch.setattr(provider, operation, None)  # resending would dead-letter the job
-    paid.start_patient_worker()
-    await paid.wait_for_order(
+    paid_shop.start_patient_worker()
+    await paid_shop.wait_for_order(
         order,
         captured=before[0].captured,
         refunded=before[0].refunded,
         state="cancelled" if operation == "void" else "confirmed",
     )
-    assert await paid.charges() == before
+    assert await paid_shop.charges() == before
 
 
 async def test_auditor_detects_refund_resent_with_an_expired_key(store: kvstore.Client, tmp_path: Path) -> None:
-    async with PaidShop(store, tmp_path, webhooks=False) as paid:
-        await paid.shop.stock(paid.staff, "cup", 10, price=TOTAL // 2)
-        order = await paid.place_order()
-        await paid.pay(order)
-        await paid.wait_for_order(order, state="confirmed")
-        await paid.post_ok(paid.staff, path(order, "/refunds"), {"amount": 300, "reason": "x"})
-        await paid.wait_for_order(order, refunded=300)
-        await paid.stop_workers()
-        await control_sandbox(paid, "forget-keys")
-        charge = (await paid.charges())[0].id
-        await paid.books.refund(Refund(key=f"{order['id']}:1:refund", amount=300, currency="EUR", charge=charge))
-        assert "charge_twice" in {violation.code for violation in (await audit(store, paid.books)).violations}
+    async with PaidShop(store, tmp_path, webhooks=False) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 10, price=TOTAL // 2)
+        order = await paid_shop.place_order()
+        await paid_shop.pay(order)
+        await paid_shop.wait_for_order(order, state="confirmed")
+        await paid_shop.post_ok(paid_shop.staff, path(order, "/refunds"), {"amount": 300, "reason": "x"})
+        await paid_shop.wait_for_order(order, refunded=300)
+        await paid_shop.stop_workers()
+        await control_sandbox(paid_shop, "forget-keys")
+        charge = (await paid_shop.charges())[0].id
+        await paid_shop.books.refund(Refund(key=f"{order['id']}:1:refund", amount=300, currency="EUR", charge=charge))
+        assert "charge_twice" in {violation.code for violation in (await audit(store, paid_shop.books)).violations}
 
 
 async def test_transfer_counts_towards_unpaid_limit_while_it_reserves_stock(
-    paid: PaidShop, monkeypatch: pytest.MonkeyPatch
+    paid_shop: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     units = 10
-    await paid.shop.stock(paid.staff, "vase", 20 * units, price=1000)
+    await paid_shop.shop.stock(paid_shop.staff, "vase", 20 * units, price=1000)
     limited_product = {"name": "A vase", "price": 1000, "currency": "EUR", "customer_limit": units}
-    assert (await paid.shop.orders.put("/v1/products/vase", json=limited_product, headers=paid.staff.headers)).ok
-    order = await paid.place_order({"vase": units})
-    await paid.post_ok(paid.buyer, path(order, "/payments"), {"provider": "bank_transfer"})
-    await paid.wait_for_payment(order, "requires_action")
+    assert (
+        await paid_shop.shop.orders.put("/v1/products/vase", json=limited_product, headers=paid_shop.staff.headers)
+    ).ok
+    order = await paid_shop.place_order({"vase": units})
+    await paid_shop.post_ok(paid_shop.buyer, path(order, "/payments"), {"provider": "bank_transfer"})
+    await paid_shop.wait_for_payment(order, "requires_action")
     monkeypatch.setattr(placement, "now_ms", lambda: now_ms() + 3 * 24 * 3_600_000)
-    await problem(await paid.shop.order(paid.buyer, {"vase": units}), 409, "unpaid_limit")
+    await problem(await paid_shop.shop.order(paid_shop.buyer, {"vase": units}), 409, "unpaid_limit")

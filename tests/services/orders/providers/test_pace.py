@@ -41,15 +41,15 @@ async def test_limiter_is_congested_while_calls_face_a_long_wait() -> None:
 
 
 async def test_worker_respects_the_rate_declared_by_the_adapter(store: kvstore.Client, tmp_path: Path) -> None:
-    async with PaidShop(store, tmp_path, workers=0, webhooks=False) as paid:
-        await paid.shop.stock(paid.staff, "cup", 100)
-        orders = [await paid.place_order() for _ in range(3)]
+    async with PaidShop(store, tmp_path, workers=0, webhooks=False) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 100)
+        orders = [await paid_shop.place_order() for _ in range(3)]
         for order in orders:
-            await paid.pay(order)
-        paid.books.method = replace(CARD, calls_per_s=4)
+            await paid_shop.pay(order)
+        paid_shop.books.method = replace(CARD, calls_per_s=4)
         start_s = asyncio.get_running_loop().time()
-        paid.start_patient_worker()
+        paid_shop.start_patient_worker()
         for order in orders:
-            await paid.wait_for_order(order, payment_status="paid")
+            await paid_shop.wait_for_order(order, payment_status="paid")
         assert asyncio.get_running_loop().time() - start_s >= 0.29  # two intervals of 0.25 s, minus the burst
-        assert 0 < paid.worker.share <= 1
+        assert 0 < paid_shop.worker.share <= 1

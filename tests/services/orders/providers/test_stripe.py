@@ -234,11 +234,11 @@ async def test_session_uses_dashboard_methods_and_supports_delayed_results(fake:
         assert isinstance(await provider.find(Lookup(request.key, charge=action.charge_id)), result)
 
 
-async def order_for_stripe(paid: PaidShop) -> dict[str, Any]:
-    await paid.shop.stock(paid.staff, "cup", 100, price=1000)
+async def order_for_stripe(paid_shop: PaidShop) -> dict[str, Any]:
+    await paid_shop.shop.stock(paid_shop.staff, "cup", 100, price=1000)
     body = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": ADDRESS, "contact": {"email": "ada@example.com"}}
-    return await paid.post_ok(
-        paid.buyer, "/v1/orders", body | {"payment": {"provider": "stripe", "return_url": RETURN_URL}}
+    return await paid_shop.post_ok(
+        paid_shop.buyer, "/v1/orders", body | {"payment": {"provider": "stripe", "return_url": RETURN_URL}}
     )
 
 
@@ -247,40 +247,40 @@ async def test_delayed_payment_blocks_shipping_and_is_refunded_if_cancelled(
 ) -> None:
     async def send_webhook() -> None:
         headers, body = signed_webhook(fake.events[-1])
-        assert (await paid.shop.orders.post("/v1/webhooks/stripe", data=body, headers=headers)).status == 204
+        assert (await paid_shop.shop.orders.post("/v1/webhooks/stripe", data=body, headers=headers)).status == 204
 
     async def was_requested(pattern: str) -> bool:
         return any(re.search(pattern, exchange.path) for exchange in fake.exchanges)
 
-    async with PaidShop(store, tmp_path, extra_providers=[fake.provider]) as paid:
-        order = await order_for_stripe(paid)
-        confirm = await fake.pay_by_debit((await paid.wait_for_payment(order, "requires_action"))["action_url"])
+    async with PaidShop(store, tmp_path, extra_providers=[fake.provider]) as paid_shop:
+        order = await order_for_stripe(paid_shop)
+        confirm = await fake.pay_by_debit((await paid_shop.wait_for_payment(order, "requires_action"))["action_url"])
         assert fake.exchanges[0].parameters["customer_email"] == "ada@example.com"
         assert not [
             record.key for record in (await store.range(prefix=b"orders/")).records if b"ada@example" in record.value
         ]
         await send_webhook()
         await until(partial(was_requested, "/pi_"), PATIENCE_S, "a payment intent lookup", poll_s=0.02)
-        await paid.wait_for_order(order, state="pending_payment")
-        assert (await paid.get(f"/v1/packing-slips?orders={order['id']}", paid.staff))[0]["lines"] == []
-        await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/cancel", {})
+        await paid_shop.wait_for_order(order, state="pending_payment")
+        assert (await paid_shop.get(f"/v1/packing-slips?orders={order['id']}", paid_shop.staff))[0]["lines"] == []
+        await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/cancel", {})
         await until(partial(was_requested, "/cancel"), PATIENCE_S, "a rejected cancellation", poll_s=0.02)
         confirm()
         assert (await fake.provider().changes(0)).events
         await send_webhook()
-        await paid.wait_for_order(order, state="cancelled", refunded=1000)
+        await paid_shop.wait_for_order(order, state="cancelled", refunded=1000)
 
 
 async def test_request_is_not_sent_with_different_content_after_erasure(
     fake: FakeStripe, store: kvstore.Client, tmp_path: Path
 ) -> None:
-    async with PaidShop(store, tmp_path, extra_providers=[fake.provider]) as paid:
-        await paid.stop_workers()
-        order = await order_for_stripe(paid)
-        await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/cancel", {})
+    async with PaidShop(store, tmp_path, extra_providers=[fake.provider]) as paid_shop:
+        await paid_shop.stop_workers()
+        order = await order_for_stripe(paid_shop)
+        await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/cancel", {})
         await store.delete(address_key(order["id"]))
-        paid.start_patient_worker()
-        await paid.wait_for_order(order, state="cancelled")
+        paid_shop.start_patient_worker()
+        await paid_shop.wait_for_order(order, state="cancelled")
     assert not fake.sessions
 
 
@@ -288,35 +288,36 @@ async def test_shop_sells_refunds_and_detects_chargebacks_without_webhooks(
     fake: FakeStripe, store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def sell() -> tuple[dict[str, Any], str]:
-        order = await paid.place_order()
+        order = await paid_shop.place_order()
         payments = f"/v1/orders/{order['id']}/payments"
-        await problem(await paid.post(paid.buyer, payments, {"provider": "stripe"}), 422, "unusable_value")
-        await paid.post_ok(paid.buyer, payments, {"provider": "stripe", "return_url": RETURN_URL})
-        intent = await fake.pay((await paid.wait_for_payment(order, "requires_action"))["action_url"])
+        await problem(await paid_shop.post(paid_shop.buyer, payments, {"provider": "stripe"}), 422, "unusable_value")
+        await paid_shop.post_ok(paid_shop.buyer, payments, {"provider": "stripe", "return_url": RETURN_URL})
+        intent = await fake.pay((await paid_shop.wait_for_payment(order, "requires_action"))["action_url"])
         headers, body = signed_webhook(fake.events[-1])
-        assert (await paid.shop.orders.post("/v1/webhooks/stripe", data=body, headers=headers)).status == 204
-        return await paid.wait_for_order(order, state="confirmed", payment_status="paid"), intent
+        assert (await paid_shop.shop.orders.post("/v1/webhooks/stripe", data=body, headers=headers)).status == 204
+        return await paid_shop.wait_for_order(order, state="confirmed", payment_status="paid"), intent
 
-    async with PaidShop(store, tmp_path, extra_providers=[fake.provider]) as paid:
-        await paid.shop.stock(paid.staff, "cup", 100, price=1000)
+    async with PaidShop(store, tmp_path, extra_providers=[fake.provider]) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 100, price=1000)
         (cancelled, _), *disputed = [await sell() for _ in range(3)]
-        await paid.post_ok(paid.buyer, f"/v1/orders/{cancelled['id']}/cancel", {"reason": "no"})
-        await paid.wait_for_order(cancelled, state="cancelled", refunded=2000)
+        await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{cancelled['id']}/cancel", {"reason": "no"})
+        await paid_shop.wait_for_order(cancelled, state="cancelled", refunded=2000)
         fake.page_size = 1
 
         async def is_disputed(order: dict[str, Any]) -> bool:
             return bool(
-                (await paid.get(f"/v1/orders/{order['id']}/overview", paid.staff))["disputes"] == {"open": 2000}
+                (await paid_shop.get(f"/v1/orders/{order['id']}/overview", paid_shop.staff))["disputes"]
+                == {"open": 2000}
             )
 
         for _, intent in disputed:
             fake.ledger.dispute(intent, 2100)
         monkeypatch.setattr(lost_webhooks, "POLL_INTERVAL_MS", 20)
         fake.failures = [web.Response(status=503)]
-        await lost_webhooks.ensure_polling_jobs(store, [paid.provider, fake.provider()])
+        await lost_webhooks.ensure_polling_jobs(store, [paid_shop.provider, fake.provider()])
         for order, _ in disputed:
             await until(partial(is_disputed, order), PATIENCE_S, "a dispute", poll_s=0.02)
-        await paid.stop_workers()
+        await paid_shop.stop_workers()
         fake.page_size = 100
         report = await audit(store, fake.provider())
         assert (report.violations, report.checked["charges on the books"]) == ([], 3)

@@ -12,30 +12,34 @@ from tests.support.shop.shop import Person, Shop, problem
 
 
 async def test_overview_lists_the_actions_available_to_the_caller(store: kvstore.Client, tmp_path: Path) -> None:
-    async with PaidShop(store, tmp_path) as paid:
-        await paid.shop.stock(paid.staff, "cup", 9)
-        await paid.shop.stock(paid.staff, "leaflet", 9, price=0)
-        order = await paid.place_order({"cup": 2, "leaflet": 1})
+    async with PaidShop(store, tmp_path) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 9)
+        await paid_shop.shop.stock(paid_shop.staff, "leaflet", 9, price=0)
+        order = await paid_shop.place_order({"cup": 2, "leaflet": 1})
         path = f"/v1/orders/{order['id']}"
 
         async def actions(caller: Person) -> dict[str, dict[str, Any]]:
-            return {action.pop("name"): action for action in (await paid.get(f"{path}/overview", caller))["actions"]}
+            return {
+                action.pop("name"): action for action in (await paid_shop.get(f"{path}/overview", caller))["actions"]
+            }
 
-        assert await actions(paid.buyer) == {"pay": {}, "cancel": {}, "change_address": {}}
-        other_customer = await paid.shop.customer()
-        await problem(await paid.shop.orders.get(f"{path}/overview", headers=other_customer.headers), 404, "not_found")
-        await paid.pay(order)
-        await paid.wait_for_order(order, payment_status="paid")
-        assert set(await actions(paid.buyer)) == {"cancel", "change_address"}
+        assert await actions(paid_shop.buyer) == {"pay": {}, "cancel": {}, "change_address": {}}
+        other_customer = await paid_shop.shop.customer()
+        await problem(
+            await paid_shop.shop.orders.get(f"{path}/overview", headers=other_customer.headers), 404, "not_found"
+        )
+        await paid_shop.pay(order)
+        await paid_shop.wait_for_order(order, payment_status="paid")
+        assert set(await actions(paid_shop.buyer)) == {"cancel", "change_address"}
         cups, leaflet = {"sku": "cup", "quantity": 2}, {"sku": "leaflet", "quantity": 1}
-        staff_actions = await actions(paid.staff)
+        staff_actions = await actions(paid_shop.staff)
         assert staff_actions["ship"] == {"lines": [cups, leaflet]}
         assert staff_actions["refund"] == {"lines": [{"sku": "cup", "quantity": 0}], "amount": 2500}
 
-        await paid.post_ok(paid.staff, f"{path}/refunds", {"reason": "all of it"})
-        staff_actions = await actions(paid.staff)
+        await paid_shop.post_ok(paid_shop.staff, f"{path}/refunds", {"reason": "all of it"})
+        staff_actions = await actions(paid_shop.staff)
         assert (staff_actions["ship"], "refund" in staff_actions) == ({"lines": [leaflet]}, False)
-        assert (await paid.get(f"{path}/overview"))["shipping_hold"] == "refunded"
+        assert (await paid_shop.get(f"{path}/overview"))["shipping_hold"] == "refunded"
 
 
 async def test_anonymous_quote_does_not_reveal_archived_products(shop: Shop) -> None:

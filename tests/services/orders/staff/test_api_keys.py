@@ -151,13 +151,13 @@ async def test_restore_does_not_revive_a_revoked_key(tmp_path: Path) -> None:
         key = await new_key(shop, admin)
         await store.backup(tmp_path / "backup")
         await revoke(shop, admin, key)
-    async with restored_shop(tmp_path / "backup") as paid:
-        assert await request_statuses(paid.shop, key) == [401]
-        admin = await paid.shop.admin()
-        fresh_key = await new_key(paid.shop, admin)
-        await confirm_restore(paid, admin)
-        assert await request_statuses(paid.shop, key, fresh_key) == [401, 200]
-        assert await key_states(paid.shop, admin) == {key.id: "restored", fresh_key.id: "active"}
+    async with restored_shop(tmp_path / "backup") as paid_shop:
+        assert await request_statuses(paid_shop.shop, key) == [401]
+        admin = await paid_shop.shop.admin()
+        fresh_key = await new_key(paid_shop.shop, admin)
+        await confirm_restore(paid_shop, admin)
+        assert await request_statuses(paid_shop.shop, key, fresh_key) == [401, 200]
+        assert await key_states(paid_shop.shop, admin) == {key.id: "restored", fresh_key.id: "active"}
 
 
 async def publish_user_event(shop: Shop, type_: str, **data: Any) -> None:
@@ -201,16 +201,19 @@ async def test_erasing_an_admin_disables_their_keys_without_a_role_change(shop: 
     assert await request_statuses(shop, admin_key, leaver_key) == [200, 401]
 
 
-async def test_write_only_key_cannot_read_personal_data(paid: PaidShop) -> None:
-    admin, path = await paid.shop.admin(), f"/v1/orders/{(await place_paid_order(paid, paid.buyer))['id']}"
-    key = await new_key(paid.shop, admin, Scope.SHIP_ORDERS, Scope.WRITE_STOCK)
-    await paid.post_ok(paid.staff, f"{path}/shipments", {"carrier": "Ada's neighbour", "tracking": "Ada-1"})
-    assert "Ada" not in str(await paid.post_ok(key, f"{path}/shipments/1/deliver"))
-    assert (await paid.get(f"{path}/shipments/1", paid.staff))["tracking"] == "Ada-1"
-    response = await paid.shop.orders.get("/v1/products/cup/stock/adjustments", headers=key.headers)
+async def test_write_only_key_cannot_read_personal_data(paid_shop: PaidShop) -> None:
+    admin, path = (
+        await paid_shop.shop.admin(),
+        f"/v1/orders/{(await place_paid_order(paid_shop, paid_shop.buyer))['id']}",
+    )
+    key = await new_key(paid_shop.shop, admin, Scope.SHIP_ORDERS, Scope.WRITE_STOCK)
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments", {"carrier": "Ada's neighbour", "tracking": "Ada-1"})
+    assert "Ada" not in str(await paid_shop.post_ok(key, f"{path}/shipments/1/deliver"))
+    assert (await paid_shop.get(f"{path}/shipments/1", paid_shop.staff))["tracking"] == "Ada-1"
+    response = await paid_shop.shop.orders.get("/v1/products/cup/stock/adjustments", headers=key.headers)
     await problem(response, 403, "forbidden")
-    key, metadata = await new_key(paid.shop, admin, Scope.WRITE_METADATA), {"metadata": {"erp_id": "A-17"}}
-    assert await paid.post_ok(key, f"{path}/metadata", metadata) == metadata
+    key, metadata = await new_key(paid_shop.shop, admin, Scope.WRITE_METADATA), {"metadata": {"erp_id": "A-17"}}
+    assert await paid_shop.post_ok(key, f"{path}/metadata", metadata) == metadata
 
 
 async def test_damaged_key_is_reported_and_does_not_block_events(shop: Shop) -> None:
@@ -240,34 +243,34 @@ async def run_warehouse(shop: Shop, key: Person) -> AsyncIterator[asyncio.Stream
         await process.communicate()
 
 
-async def test_warehouse_example_can_ship_but_not_refund(paid: PaidShop) -> None:
+async def test_warehouse_example_can_ship_but_not_refund(paid_shop: PaidShop) -> None:
     """The key must work without the user service, which is not running here."""
-    admin = await paid.shop.admin()
-    key = await new_key(paid.shop, admin, Scope.READ_EVENTS, Scope.READ_ORDERS, Scope.SHIP_ORDERS)
-    held, first, second = [await place_paid_order(paid, paid.buyer) for _ in range(3)]
+    admin = await paid_shop.shop.admin()
+    key = await new_key(paid_shop.shop, admin, Scope.READ_EVENTS, Scope.READ_ORDERS, Scope.SHIP_ORDERS)
+    held, first, second = [await place_paid_order(paid_shop, paid_shop.buyer) for _ in range(3)]
     for order in (held, second):
-        await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/hold")
-    charges = await paid.charges()
-    async with run_warehouse(paid.shop, key) as output:
+        await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{order['id']}/hold")
+    charges = await paid_shop.charges()
+    async with run_warehouse(paid_shop.shop, key) as output:
         assert await output.readline() == f"shipped {first['number']} to Town\n".encode()
-    await paid.post_ok(paid.staff, f"/v1/orders/{second['id']}/release")
-    async with run_warehouse(paid.shop, key) as output:
+    await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{second['id']}/release")
+    async with run_warehouse(paid_shop.shop, key) as output:
         assert second["number"].encode() in await output.readline()
-        await paid.post_ok(paid.staff, f"/v1/orders/{held['id']}/release")
+        await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{held['id']}/release")
         assert held["number"].encode() in await output.readline()
         path = f"/v1/orders/{first['id']}"
-        await problem(await paid.post(key, f"{path}/refunds", {"amount": 1, "reason": "x"}), 403, "forbidden")
-        await paid.post_ok(key, f"{path}/shipments/1/deliver")
-        await revoke(paid.shop, admin, key)
+        await problem(await paid_shop.post(key, f"{path}/refunds", {"amount": 1, "reason": "x"}), 403, "forbidden")
+        await paid_shop.post_ok(key, f"{path}/shipments/1/deliver")
+        await revoke(paid_shop.shop, admin, key)
         assert b"invalid_token" in await output.read()
-    assert await paid.charges() == charges
-    entries = (await paid.get(f"/v1/audit?about=staff/{key.id}&limit=100", admin))["data"]
+    assert await paid_shop.charges() == charges
+    entries = (await paid_shop.get(f"/v1/audit?about=staff/{key.id}&limit=100", admin))["data"]
     assert {entry["action"] for entry in entries} == {
         "search_orders",
         "list_packing_slips",
         "ship_order",
         "deliver_shipment",
     }
-    assert {(entry["details"]["api_key"], entry["subject"]) for entry in entries} == {("Warehouse", paid.buyer.id)}
-    await paid.stop_workers()
-    assert (await audit(paid.shop.store)).violations == []
+    assert {(entry["details"]["api_key"], entry["subject"]) for entry in entries} == {("Warehouse", paid_shop.buyer.id)}
+    await paid_shop.stop_workers()
+    assert (await audit(paid_shop.shop.store)).violations == []

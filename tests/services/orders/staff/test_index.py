@@ -96,25 +96,27 @@ async def test_erasure_clears_the_index_even_if_an_order_is_damaged(store: kvsto
     assert await store.get(address_key(2)) is None
 
 
-async def test_a_refunded_order_leaves_the_packing_list(paid: PaidShop) -> None:
-    refunded, goodwill = await place_paid_order(paid), await place_paid_order(paid)
-    await paid.post_ok(paid.staff, f"{order_path(refunded)}/refunds", {"reason": "sold out"})
-    await paid.post_ok(paid.staff, f"{order_path(goodwill)}/refunds", {"reason": "late", "amount": 100})
-    await problem(await paid.post(paid.staff, f"{order_path(refunded)}/shipments", parcel(1)), 409, "not_paid")
-    page = await paid.get("/v1/staff-orders?waits_for=shipment", paid.staff)
+async def test_a_refunded_order_leaves_the_packing_list(paid_shop: PaidShop) -> None:
+    refunded, goodwill = await place_paid_order(paid_shop), await place_paid_order(paid_shop)
+    await paid_shop.post_ok(paid_shop.staff, f"{order_path(refunded)}/refunds", {"reason": "sold out"})
+    await paid_shop.post_ok(paid_shop.staff, f"{order_path(goodwill)}/refunds", {"reason": "late", "amount": 100})
+    await problem(
+        await paid_shop.post(paid_shop.staff, f"{order_path(refunded)}/shipments", parcel(1)), 409, "not_paid"
+    )
+    page = await paid_shop.get("/v1/staff-orders?waits_for=shipment", paid_shop.staff)
     assert ([row["order"]["id"] for row in page["data"]], page["counts"]["shipment"]) == ([goodwill["id"]], 1)
     to_cancel = "/v1/staff-orders?waits_for=cancellation"
-    assert [row["order"]["id"] for row in (await paid.get(to_cancel, paid.staff))["data"]] == [refunded["id"]]
-    await paid.post_ok(paid.staff, f"{order_path(refunded)}/cancel", {"reason": "sold out"})
-    assert (await paid.get(to_cancel, paid.staff))["counts"]["cancellation"] == 0
+    assert [row["order"]["id"] for row in (await paid_shop.get(to_cancel, paid_shop.staff))["data"]] == [refunded["id"]]
+    await paid_shop.post_ok(paid_shop.staff, f"{order_path(refunded)}/cancel", {"reason": "sold out"})
+    assert (await paid_shop.get(to_cancel, paid_shop.staff))["counts"]["cancellation"] == 0
 
 
-async def test_unmatched_words_fall_back_to_approximate_results(paid: PaidShop) -> None:
+async def test_unmatched_words_fall_back_to_approximate_results(paid_shop: PaidShop) -> None:
     names = ("Anna Müller", "Frauke Smith", "张伟", "Jo Smith", "Al Schmidtke")
-    orders = [await paid.place_order(ship_to={**ADDRESS, "name": name}) for name in names]
+    orders = [await paid_shop.place_order(ship_to={**ADDRESS, "name": name}) for name in names]
 
     async def search(query: str, filters: str = "") -> tuple[list[int], bool]:
-        page = await paid.get(f"/v1/staff-orders?q={quote(query)}{filters}", paid.staff)
+        page = await paid_shop.get(f"/v1/staff-orders?q={quote(query)}{filters}", paid_shop.staff)
         ids = [row["order"]["id"] for row in page["data"]]
         return [position for position, order in enumerate(orders) if order["id"] in ids], page["is_approximate"]
 
@@ -140,11 +142,13 @@ async def test_index_catches_up_after_a_restore(store: kvstore.Client, tmp_path:
         assert await snapshot.find("smith", None, range(ID_MAX), 9, oldest_first=True) == [1, 2, 3, 4, 5, 6]
 
 
-async def test_searches_are_audited_and_erasure_removes_personal_terms(paid: PaidShop) -> None:
-    store = paid.shop.store
+async def test_searches_are_audited_and_erasure_removes_personal_terms(paid_shop: PaidShop) -> None:
+    store = paid_shop.shop.store
 
     async def search(query: str) -> list[int]:
-        return [row["order"]["id"] for row in (await paid.get(f"/v1/staff-orders?{query}", paid.staff))["data"]]
+        return [
+            row["order"]["id"] for row in (await paid_shop.get(f"/v1/staff-orders?{query}", paid_shop.staff))["data"]
+        ]
 
     async def indexed_text() -> str:
         values = [record.value for record in (await store.range(prefix=BLOCKS)).records]
@@ -153,44 +157,56 @@ async def test_searches_are_audited_and_erasure_removes_personal_terms(paid: Pai
 
     gift = {"ship_to": {**ADDRESS, "name": "Zoë Quill"}, "contact": {"email": "gone@example.com", "name": "Ida Giver"}}
     body = {"lines": [{"sku": "cup", "quantity": 2}], "payment": {"token": "tok_ok"}, **gift}
-    delivered, in_transit = [await paid.post_ok(paid.buyer, "/v1/orders", body) for _ in range(2)]
+    delivered, in_transit = [await paid_shop.post_ok(paid_shop.buyer, "/v1/orders", body) for _ in range(2)]
     for order in (delivered, in_transit):
-        await paid.wait_for_order(order, state="confirmed")
+        await paid_shop.wait_for_order(order, state="confirmed")
     order_ids = [delivered["id"], in_transit["id"]]
     assert await search("q=quill+zoe+giver+gone@example.com") == order_ids[::-1]
-    first = await paid.get("/v1/staff-orders?waits_for=shipment&oldest_first=true&limit=1", paid.staff)
+    first = await paid_shop.get("/v1/staff-orders?waits_for=shipment&oldest_first=true&limit=1", paid_shop.staff)
     assert (first["counts"]["shipment"], first["data"][0]["contact"]["ship_to"]["name"]) == (2, "Zoë Quill")
     assert await search(f"waits_for=shipment&oldest_first=true&starting_after={first['next_cursor']}") == order_ids[1:]
-    assert await search(f"q=old@example.com&or_user_id={paid.buyer.id}") == order_ids[::-1]
+    assert await search(f"q=old@example.com&or_user_id={paid_shop.buyer.id}") == order_ids[::-1]
     entries = b"".join(record.value for record in (await store.range(prefix=entries_prefix(Service.ORDERS))).records)
     assert entries.count(b"search_orders") == 4
     assert b"quill" not in entries.lower()
-    await problem(await paid.shop.orders.get("/v1/staff-orders", headers=paid.buyer.headers), 403, "forbidden")
+    await problem(
+        await paid_shop.shop.orders.get("/v1/staff-orders", headers=paid_shop.buyer.headers), 403, "forbidden"
+    )
 
     for order in (delivered, in_transit):
-        await paid.post_ok(paid.staff, f"{order_path(order)}/shipments", {})
+        await paid_shop.post_ok(paid_shop.staff, f"{order_path(order)}/shipments", {})
     for tracking in ("JJD 0001 2345", "JJD 0001 2399"):
-        await paid.post_ok(paid.staff, f"{order_path(delivered)}/shipments/1/tracking", {"tracking": tracking})
+        await paid_shop.post_ok(
+            paid_shop.staff, f"{order_path(delivered)}/shipments/1/tracking", {"tracking": tracking}
+        )
     assert (await search("q=JJD00012399"), await search("q=JJD00012345")) == (order_ids[:1], [])
-    await paid.post_ok(paid.staff, f"{order_path(delivered)}/shipments/1/deliver")
-    await run_erasure(paid)
+    await paid_shop.post_ok(paid_shop.staff, f"{order_path(delivered)}/shipments/1/deliver")
+    await run_erasure(paid_shop)
     assert await search("q=quill") == order_ids[1:]
-    await paid.post_ok(paid.staff, f"{order_path(in_transit)}/shipments/1/deliver")
+    await paid_shop.post_ok(paid_shop.staff, f"{order_path(in_transit)}/shipments/1/deliver")
     assert await search("q=quill") == []
     assert not re.search("quill|giver|jjd0", await indexed_text())
     assert await search(f"q={delivered['number'][-4:]}") == order_ids[:1]
 
 
-async def test_receiving_a_return_marks_its_shipment_as_delivered(paid: PaidShop) -> None:
-    order = await place_paid_order(paid, {"cup": 3})
+async def test_receiving_a_return_marks_its_shipment_as_delivered(paid_shop: PaidShop) -> None:
+    order = await place_paid_order(paid_shop, {"cup": 3})
     path = order_path(order)
     for _ in range(3):
-        await paid.post_ok(paid.staff, f"{path}/shipments", parcel(1))
-    await paid.post_ok(paid.buyer, f"{path}/returns", {"lines": [{"sku": "cup", "quantity": 2}], "reason": "blue"})
-    await paid.post_ok(paid.staff, f"{path}/shipments/1/lose", {"reason": "gone"})
-    await problem(await paid.post(paid.staff, f"{path}/shipments/2/lose", {"reason": "gone"}), 409, "order_state")
-    await paid.post_ok(paid.staff, f"{path}/returns/1/approve", {"note": "yes"})
+        await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments", parcel(1))
+    await paid_shop.post_ok(
+        paid_shop.buyer, f"{path}/returns", {"lines": [{"sku": "cup", "quantity": 2}], "reason": "blue"}
+    )
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments/1/lose", {"reason": "gone"})
+    await problem(
+        await paid_shop.post(paid_shop.staff, f"{path}/shipments/2/lose", {"reason": "gone"}), 409, "order_state"
+    )
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/returns/1/approve", {"note": "yes"})
     receipt: dict[str, Any] = {"note": "one", "received": [{"sku": "cup", "quantity": 1}]}
-    await paid.post_ok(paid.staff, f"{path}/returns/1/receive", receipt)
-    assert [shipment["state"] for shipment in await paid.get(f"{path}/shipments")] == ["lost", "delivered", "shipped"]
-    await paid.wait_for_order(order, refunded=1250)
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/returns/1/receive", receipt)
+    assert [shipment["state"] for shipment in await paid_shop.get(f"{path}/shipments")] == [
+        "lost",
+        "delivered",
+        "shipped",
+    ]
+    await paid_shop.wait_for_order(order, refunded=1250)

@@ -21,28 +21,32 @@ from tests.support.shop.shop import Shop, problem
 TEXT = "Mrs Lovelace called.\nShe is in hospital until May."
 
 
-async def test_notes_are_visible_to_staff_but_not_to_the_customer(paid: PaidShop) -> None:
-    order, colleague = await paid.place_order(), await paid.shop.staff()
-    path, orders = f"{order_path(order)}/notes", paid.shop.orders
+async def test_notes_are_visible_to_staff_but_not_to_the_customer(paid_shop: PaidShop) -> None:
+    order, colleague = await paid_shop.place_order(), await paid_shop.shop.staff()
+    path, orders = f"{order_path(order)}/notes", paid_shop.shop.orders
 
     async def customer_view() -> list[Any]:
-        response = await orders.get(order_path(order), headers=paid.buyer.headers)
-        return [response.headers["ETag"], await response.json(), await paid.event_types(order)]
+        response = await orders.get(order_path(order), headers=paid_shop.buyer.headers)
+        return [response.headers["ETag"], await response.json(), await paid_shop.event_types(order)]
 
-    before, headers = await customer_view(), paid.staff.command_headers()
-    assert await paid.get(path, paid.staff) == []
+    before, headers = await customer_view(), paid_shop.staff.command_headers()
+    assert await paid_shop.get(path, paid_shop.staff) == []
     responses = [await orders.post(path, json={"text": TEXT}, headers=headers) for _ in range(2)]
     assert [response.status for response in responses] == [201, 201]
     first, repeated = [await response.json() for response in responses]
-    assert first == repeated == {"number": 1, "text": TEXT, "user_id": paid.staff.id, "created_at": first["created_at"]}
-    concurrent = await asyncio.gather(*(paid.post_ok(colleague, path, {"text": text}) for text in "abc"))
-    assert await paid.get(path, colleague) == [first, *sorted(concurrent, key=lambda note: note["number"])]
+    assert (
+        first
+        == repeated
+        == {"number": 1, "text": TEXT, "user_id": paid_shop.staff.id, "created_at": first["created_at"]}
+    )
+    concurrent = await asyncio.gather(*(paid_shop.post_ok(colleague, path, {"text": text}) for text in "abc"))
+    assert await paid_shop.get(path, colleague) == [first, *sorted(concurrent, key=lambda note: note["number"])]
     assert await customer_view() == before
-    await problem(await orders.get(path, headers=paid.buyer.headers), 403, "forbidden")
-    await problem(await paid.post(paid.buyer, path, {"text": "mine"}), 403, "forbidden")
+    await problem(await orders.get(path, headers=paid_shop.buyer.headers), 403, "forbidden")
+    await problem(await paid_shop.post(paid_shop.buyer, path, {"text": "mine"}), 403, "forbidden")
     await problem(await orders.get("/v1/orders/1/notes", headers=colleague.headers), 404, "not_found")
-    await problem(await paid.post(colleague, "/v1/orders/1/notes", {"text": "a"}), 404, "not_found")
-    assert b"lovelace" not in (await dump_store(paid.shop)).lower()
+    await problem(await paid_shop.post(colleague, "/v1/orders/1/notes", {"text": "a"}), 404, "not_found")
+    assert b"lovelace" not in (await dump_store(paid_shop.shop)).lower()
 
 
 async def test_audit_log_records_note_access_but_not_the_text(shop: Shop) -> None:
@@ -57,42 +61,46 @@ async def test_audit_log_records_note_access_but_not_the_text(shop: Shop) -> Non
     assert "Lovelace" not in str(entries)
 
 
-async def test_note_text_is_validated_and_note_count_is_limited(paid: PaidShop) -> None:
-    order, store = await paid.place_order(), paid.shop.store
+async def test_note_text_is_validated_and_note_count_is_limited(paid_shop: PaidShop) -> None:
+    order, store = await paid_shop.place_order(), paid_shop.shop.store
     path, longest = f"{order_path(order)}/notes", "\U0001f600" * 2000
     for text in ("", " \n", "a\r\nb", "a\x00", "a\u202eb", longest + "a"):
-        await problem(await paid.post(paid.staff, path, {"text": text}), 422, "invalid_body")
+        await problem(await paid_shop.post(paid_shop.staff, path, {"text": text}), 422, "invalid_body")
     for number in range(1, NOTES_MAX):
         value = await personal_data(store, Service.ORDERS).encode(Note(order["id"], number, longest, 1, 1), SHOP)
         await store.put(note_key(order["id"], number), value)
-    assert (await paid.post_ok(paid.staff, path, {"text": longest}))["number"] == NOTES_MAX
-    await problem(await paid.post(paid.staff, path, {"text": "one more"}), 409, "too_many_notes")
-    assert [note["text"] for note in await paid.get(path, paid.staff)] == [longest] * NOTES_MAX
+    assert (await paid_shop.post_ok(paid_shop.staff, path, {"text": longest}))["number"] == NOTES_MAX
+    await problem(await paid_shop.post(paid_shop.staff, path, {"text": "one more"}), 409, "too_many_notes")
+    assert [note["text"] for note in await paid_shop.get(path, paid_shop.staff)] == [longest] * NOTES_MAX
 
 
-async def test_notes_are_erased_with_the_customers_account(paid: PaidShop) -> None:
-    pending, cancelled = await paid.place_order(), await paid.place_order()
-    await paid.post_ok(paid.buyer, f"{order_path(cancelled)}/cancel", {"reason": "no"})
-    unrelated = await (await paid.shop.order(await paid.shop.customer(), {"cup": 1})).json()
+async def test_notes_are_erased_with_the_customers_account(paid_shop: PaidShop) -> None:
+    pending, cancelled = await paid_shop.place_order(), await paid_shop.place_order()
+    await paid_shop.post_ok(paid_shop.buyer, f"{order_path(cancelled)}/cancel", {"reason": "no"})
+    unrelated = await (await paid_shop.shop.order(await paid_shop.shop.customer(), {"cup": 1})).json()
     for order in (pending, pending, cancelled, unrelated):
-        await paid.post_ok(paid.staff, f"{order_path(order)}/notes", {"text": TEXT})
-    await paid.shop.store.put(erased_key(Service.ORDERS, paid.buyer.id), b"{}")
-    await run_erasure(paid)
-    remaining = await paid.shop.store.range(prefix=NOTES)
+        await paid_shop.post_ok(paid_shop.staff, f"{order_path(order)}/notes", {"text": TEXT})
+    await paid_shop.shop.store.put(erased_key(Service.ORDERS, paid_shop.buyer.id), b"{}")
+    await run_erasure(paid_shop)
+    remaining = await paid_shop.shop.store.range(prefix=NOTES)
     assert [record.key for record in remaining.records] == [note_key(unrelated["id"], 1)]
-    await problem(await paid.post(paid.staff, f"{order_path(cancelled)}/notes", {"text": TEXT}), 409, "customer_erased")
-    assert (await audit(paid.shop.store)).is_clean
+    await problem(
+        await paid_shop.post(paid_shop.staff, f"{order_path(cancelled)}/notes", {"text": TEXT}), 409, "customer_erased"
+    )
+    assert (await audit(paid_shop.shop.store)).is_clean
 
 
 async def test_note_is_rejected_if_the_customer_is_erased_concurrently(
-    paid: PaidShop, monkeypatch: pytest.MonkeyPatch
+    paid_shop: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    order, encode = await paid.place_order(), PersonalData.encode
+    order, encode = await paid_shop.place_order(), PersonalData.encode
 
     async def erase_then_encode(self: PersonalData, record: Any, owner: int) -> bytes:
-        await paid.shop.store.put(erased_key(Service.ORDERS, paid.buyer.id), b"{}")
+        await paid_shop.shop.store.put(erased_key(Service.ORDERS, paid_shop.buyer.id), b"{}")
         return await encode(self, record, owner)
 
     monkeypatch.setattr(PersonalData, "encode", erase_then_encode)
-    await problem(await paid.post(paid.staff, f"{order_path(order)}/notes", {"text": TEXT}), 409, "customer_erased")
-    assert not (await paid.shop.store.range(prefix=NOTES)).records
+    await problem(
+        await paid_shop.post(paid_shop.staff, f"{order_path(order)}/notes", {"text": TEXT}), 409, "customer_erased"
+    )
+    assert not (await paid_shop.shop.store.range(prefix=NOTES)).records

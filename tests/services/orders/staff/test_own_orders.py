@@ -22,128 +22,138 @@ CUP = [{"sku": "cup", "quantity": 1}]
 
 
 @pytest.fixture
-async def paid(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]:
-    async with PaidShop(store, tmp_path, all_methods=True, with_users=True, with_credit=True) as paid:
-        await paid.shop.stock(paid.staff, "cup", 100, price=TOTAL // 2)
-        yield paid
+async def paid_shop(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]:
+    async with PaidShop(store, tmp_path, all_methods=True, with_users=True, with_credit=True) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 100, price=TOTAL // 2)
+        yield paid_shop
 
 
-async def place_order(paid: PaidShop, buyer: Person, provider: str = "bank_transfer", **fields: Any) -> Body:
+async def place_order(paid_shop: PaidShop, buyer: Person, provider: str = "bank_transfer", **fields: Any) -> Body:
     """Place an order, and wait until its payment is captured or ready to be marked as paid."""
     payment = {"token": "tok_ok"} if provider == "sandbox" else {"provider": provider}
     body = {"lines": PARCEL["lines"], "ship_to": ADDRESS, "payment": payment, **fields}
-    order, paid.buyer = await paid.post_ok(buyer, "/v1/orders", body), buyer
+    order, paid_shop.buyer = await paid_shop.post_ok(buyer, "/v1/orders", body), buyer
     states = {"sandbox": "captured", "bank_transfer": "requires_action", "cash_on_delivery": "authorised"}
-    await paid.wait_for_payment(order, states[provider])
+    await paid_shop.wait_for_payment(order, states[provider])
     return order
 
 
-async def attention_codes(paid: PaidShop, order: Body) -> list[str]:
-    return list((await paid.get(path(order, "/details"), paid.staff))["attention_codes"])
+async def attention_codes(paid_shop: PaidShop, order: Body) -> list[str]:
+    return list((await paid_shop.get(path(order, "/details"), paid_shop.staff))["attention_codes"])
 
 
-async def assert_needs_colleague(paid: PaidShop, order: Body, action: str, body: Body | None = None) -> None:
-    await problem(await paid.post(paid.buyer, path(order, action), body), 403, "forbidden")
-    await paid.post_ok(paid.staff, path(order, action), body)
+async def assert_needs_colleague(paid_shop: PaidShop, order: Body, action: str, body: Body | None = None) -> None:
+    await problem(await paid_shop.post(paid_shop.buyer, path(order, action), body), 403, "forbidden")
+    await paid_shop.post_ok(paid_shop.staff, path(order, action), body)
 
 
-async def test_staff_cannot_make_financial_decisions_on_their_own_order(paid: PaidShop) -> None:
-    thief = await paid.shop.staff()
-    order = await place_order(paid, thief)
-    overview = await paid.get(path(order, "/overview"))
+async def test_staff_cannot_make_financial_decisions_on_their_own_order(paid_shop: PaidShop) -> None:
+    thief = await paid_shop.shop.staff()
+    order = await place_order(paid_shop, thief)
+    overview = await paid_shop.get(path(order, "/overview"))
     assert overview["needs_colleague"]
     assert "mark_paid" not in [action["name"] for action in overview["actions"]]
-    await assert_needs_colleague(paid, order, "/payments/1/mark-paid", RECEIPT)
-    await assert_needs_colleague(paid, order, "/refunds", {"amount": 1, "reason": "x"})
-    await assert_needs_colleague(paid, order, "/grants/1/pay", {"via": "outside", "note": "x"})
-    await assert_needs_colleague(paid, order, "/refunds/1/mark-failed", {"note": "x"})
-    await assert_needs_colleague(paid, order, "/grants/1/withdraw", {"note": "x"})
-    await assert_needs_colleague(paid, order, "/cancel-lines", {"lines": CUP, "reason": "x"})
-    await paid.post_ok(thief, path(order, "/hold"))
-    await assert_needs_colleague(paid, order, "/release")
-    await paid.post_ok(paid.staff, path(order, "/shipments"), {"lines": CUP})
-    await assert_needs_colleague(paid, order, "/shipments/1/lose", {"reason": "x"})
-    await paid.post_ok(paid.staff, path(order, "/shipments"), {"lines": CUP})
-    await paid.post_ok(thief, path(order, "/returns"), {"lines": CUP, "reason": "x"})
-    await paid.post_ok(paid.staff, path(order, "/returns/1/approve"), {"note": "x"})
-    await assert_needs_colleague(paid, order, "/returns/1/receive", {"note": "x", "restocked": CUP, "refund_amount": 0})
-    assert "own_order" not in await attention_codes(paid, order)
+    await assert_needs_colleague(paid_shop, order, "/payments/1/mark-paid", RECEIPT)
+    await assert_needs_colleague(paid_shop, order, "/refunds", {"amount": 1, "reason": "x"})
+    await assert_needs_colleague(paid_shop, order, "/grants/1/pay", {"via": "outside", "note": "x"})
+    await assert_needs_colleague(paid_shop, order, "/refunds/1/mark-failed", {"note": "x"})
+    await assert_needs_colleague(paid_shop, order, "/grants/1/withdraw", {"note": "x"})
+    await assert_needs_colleague(paid_shop, order, "/cancel-lines", {"lines": CUP, "reason": "x"})
+    await paid_shop.post_ok(thief, path(order, "/hold"))
+    await assert_needs_colleague(paid_shop, order, "/release")
+    await paid_shop.post_ok(paid_shop.staff, path(order, "/shipments"), {"lines": CUP})
+    await assert_needs_colleague(paid_shop, order, "/shipments/1/lose", {"reason": "x"})
+    await paid_shop.post_ok(paid_shop.staff, path(order, "/shipments"), {"lines": CUP})
+    await paid_shop.post_ok(thief, path(order, "/returns"), {"lines": CUP, "reason": "x"})
+    await paid_shop.post_ok(paid_shop.staff, path(order, "/returns/1/approve"), {"note": "x"})
+    await assert_needs_colleague(
+        paid_shop, order, "/returns/1/receive", {"note": "x", "restocked": CUP, "refund_amount": 0}
+    )
+    assert "own_order" not in await attention_codes(paid_shop, order)
 
-    order = await place_order(paid, thief)
-    await paid.expire_payment_deadline(order)
-    await paid.wait_for_order(order, state="expired")
-    await assert_needs_colleague(paid, order, "/payments/1/accept-late", RECEIPT)
-
-
-async def test_shipping_own_order_is_flagged_and_writing_it_off_is_denied(paid: PaidShop) -> None:
-    thief = await paid.shop.staff()
-    order = await place_order(paid, thief, "cash_on_delivery")
-    await paid.post_ok(thief, path(order, "/shipments"), PARCEL)
-    await paid.post_ok(thief, path(order, "/shipments/1/deliver"))
-    assert await attention_codes(paid, order) == ["own_order"]
-    await problem(await paid.post(thief, path(order, "/attended")), 403, "forbidden")
-    await assert_needs_colleague(paid, order, "/write-off", {"reason": "x"})
+    order = await place_order(paid_shop, thief)
+    await paid_shop.expire_payment_deadline(order)
+    await paid_shop.wait_for_order(order, state="expired")
+    await assert_needs_colleague(paid_shop, order, "/payments/1/accept-late", RECEIPT)
 
 
-async def test_staff_who_order_with_a_coupon_are_flagged(paid: PaidShop) -> None:
-    assert (await paid.shop.orders.put("/v1/coupons/ALL", json={"percent": 100}, headers=paid.staff.headers)).ok
-    paid.buyer = await paid.shop.staff()
-    order = await paid.post_ok(paid.buyer, "/v1/orders", {"lines": [{"sku": "cup", "quantity": 1}], "coupon": "ALL"})
-    assert await attention_codes(paid, order) == ["own_order"]
-    await assert_needs_colleague(paid, order, "/attended")
+async def test_shipping_own_order_is_flagged_and_writing_it_off_is_denied(paid_shop: PaidShop) -> None:
+    thief = await paid_shop.shop.staff()
+    order = await place_order(paid_shop, thief, "cash_on_delivery")
+    await paid_shop.post_ok(thief, path(order, "/shipments"), PARCEL)
+    await paid_shop.post_ok(thief, path(order, "/shipments/1/deliver"))
+    assert await attention_codes(paid_shop, order) == ["own_order"]
+    await problem(await paid_shop.post(thief, path(order, "/attended")), 403, "forbidden")
+    await assert_needs_colleague(paid_shop, order, "/write-off", {"reason": "x"})
 
 
-async def test_staff_can_cancel_their_own_order_like_any_customer(paid: PaidShop) -> None:
-    order = await place_order(paid, await paid.shop.staff(), "sandbox")
+async def test_staff_who_order_with_a_coupon_are_flagged(paid_shop: PaidShop) -> None:
+    assert (
+        await paid_shop.shop.orders.put("/v1/coupons/ALL", json={"percent": 100}, headers=paid_shop.staff.headers)
+    ).ok
+    paid_shop.buyer = await paid_shop.shop.staff()
+    order = await paid_shop.post_ok(
+        paid_shop.buyer, "/v1/orders", {"lines": [{"sku": "cup", "quantity": 1}], "coupon": "ALL"}
+    )
+    assert await attention_codes(paid_shop, order) == ["own_order"]
+    await assert_needs_colleague(paid_shop, order, "/attended")
+
+
+async def test_staff_can_cancel_their_own_order_like_any_customer(paid_shop: PaidShop) -> None:
+    order = await place_order(paid_shop, await paid_shop.shop.staff(), "sandbox")
     write_off = {"reason": "x", "written_off": CUP}
-    await problem(await paid.post(paid.buyer, path(order, "/cancel"), write_off), 403, "forbidden")
-    await paid.post_ok(paid.buyer, path(order, "/cancel"), {"reason": "x"})
-    await paid.wait_for_order(order, state="cancelled", refunded=TOTAL)
-    assert not await attention_codes(paid, order)
+    await problem(await paid_shop.post(paid_shop.buyer, path(order, "/cancel"), write_off), 403, "forbidden")
+    await paid_shop.post_ok(paid_shop.buyer, path(order, "/cancel"), {"reason": "x"})
+    await paid_shop.wait_for_order(order, state="cancelled", refunded=TOTAL)
+    assert not await attention_codes(paid_shop, order)
 
 
-async def test_order_with_a_staff_members_email_counts_as_their_own(paid: PaidShop) -> None:
-    thief = await paid.shop.staff()
+async def test_order_with_a_staff_members_email_counts_as_their_own(paid_shop: PaidShop) -> None:
+    thief = await paid_shop.shop.staff()
     contact = {"email": thief.email.upper().replace("@", "+other@")}
-    order = await place_order(paid, await paid.shop.customer(), "sandbox", contact=contact)
-    paid.buyer = thief
-    await assert_needs_colleague(paid, order, "/refunds", {"amount": 1, "reason": "x"})
-    await assert_needs_colleague(paid, order, "/cancel", {"reason": "the coupon shall come back"})
+    order = await place_order(paid_shop, await paid_shop.shop.customer(), "sandbox", contact=contact)
+    paid_shop.buyer = thief
+    await assert_needs_colleague(paid_shop, order, "/refunds", {"amount": 1, "reason": "x"})
+    await assert_needs_colleague(paid_shop, order, "/cancel", {"reason": "the coupon shall come back"})
 
 
-async def test_only_an_admin_can_refund_a_manual_payment_as_credit(paid: PaidShop) -> None:
-    order = await place_order(paid, await paid.shop.register())
-    await paid.post_ok(paid.staff, path(order, "/payments/1/mark-paid"), RECEIPT)
-    await problem(await paid.post(paid.staff, path(order, "/refunds"), AS_CREDIT), 403, "forbidden")
-    await paid.post_ok(await paid.shop.admin(), path(order, "/refunds"), AS_CREDIT)
-    await paid.post_ok(paid.staff, path(await place_order(paid, paid.buyer, "sandbox"), "/refunds"), AS_CREDIT)
+async def test_only_an_admin_can_refund_a_manual_payment_as_credit(paid_shop: PaidShop) -> None:
+    order = await place_order(paid_shop, await paid_shop.shop.register())
+    await paid_shop.post_ok(paid_shop.staff, path(order, "/payments/1/mark-paid"), RECEIPT)
+    await problem(await paid_shop.post(paid_shop.staff, path(order, "/refunds"), AS_CREDIT), 403, "forbidden")
+    await paid_shop.post_ok(await paid_shop.shop.admin(), path(order, "/refunds"), AS_CREDIT)
+    await paid_shop.post_ok(
+        paid_shop.staff, path(await place_order(paid_shop, paid_shop.buyer, "sandbox"), "/refunds"), AS_CREDIT
+    )
 
 
-async def test_admin_decision_on_their_own_order_is_flagged(paid: PaidShop) -> None:
-    admin = await paid.shop.register(Role.ADMIN)
-    order = await place_order(paid, admin)
-    await paid.post_ok(admin, path(order, "/payments/1/mark-paid"), RECEIPT)
-    assert await attention_codes(paid, order) == ["own_order"]
-    await paid.post_ok(admin, path(order, "/attended"))
-    assert not await attention_codes(paid, order)
-    entries = (await paid.get(f"/v1/audit?about=orders/{order['id']}", admin))["data"]
+async def test_admin_decision_on_their_own_order_is_flagged(paid_shop: PaidShop) -> None:
+    admin = await paid_shop.shop.register(Role.ADMIN)
+    order = await place_order(paid_shop, admin)
+    await paid_shop.post_ok(admin, path(order, "/payments/1/mark-paid"), RECEIPT)
+    assert await attention_codes(paid_shop, order) == ["own_order"]
+    await paid_shop.post_ok(admin, path(order, "/attended"))
+    assert not await attention_codes(paid_shop, order)
+    entries = (await paid_shop.get(f"/v1/audit?about=orders/{order['id']}", admin))["data"]
     assert {entry["action"] for entry in entries if entry["after"].get("own_order")} == {"mark_paid", "attend_order"}
-    assert not (await audit(paid.shop.store)).violations
+    assert not (await audit(paid_shop.shop.store)).violations
 
 
 async def test_auditor_detects_staff_who_bypass_the_permission_check(
-    paid: PaidShop, monkeypatch: pytest.MonkeyPatch
+    paid_shop: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("services.orders.rules.staff_permissions.check", lambda *_, **__: False)
-    thief = await paid.shop.register(Role.STAFF)
-    await paid.post_ok(thief, path(await place_order(paid, thief), "/payments/1/mark-paid"), RECEIPT)
-    order = await place_order(paid, await paid.shop.register())
-    await paid.post_ok(paid.staff, path(order, "/payments/1/mark-paid"), RECEIPT)
-    await paid.post_ok(await paid.shop.register(Role.STAFF), path(order, "/refunds"), AS_CREDIT)
-    await paid.wait_for_order(order, refunded=TOTAL)
-    assert [violation.code for violation in (await audit(paid.shop.store)).violations] == ["admins_decision"] * 2
+    thief = await paid_shop.shop.register(Role.STAFF)
+    await paid_shop.post_ok(thief, path(await place_order(paid_shop, thief), "/payments/1/mark-paid"), RECEIPT)
+    order = await place_order(paid_shop, await paid_shop.shop.register())
+    await paid_shop.post_ok(paid_shop.staff, path(order, "/payments/1/mark-paid"), RECEIPT)
+    await paid_shop.post_ok(await paid_shop.shop.register(Role.STAFF), path(order, "/refunds"), AS_CREDIT)
+    await paid_shop.wait_for_order(order, refunded=TOTAL)
+    assert [violation.code for violation in (await audit(paid_shop.shop.store)).violations] == ["admins_decision"] * 2
 
 
-async def test_only_admins_can_change_the_sellers_details(paid: PaidShop) -> None:
-    for person, status in ((paid.staff, 403), (await paid.shop.admin(), 200)):
-        assert (await paid.shop.orders.put("/v1/invoicing", json=INVOICING, headers=person.headers)).status == status
+async def test_only_admins_can_change_the_sellers_details(paid_shop: PaidShop) -> None:
+    for person, status in ((paid_shop.staff, 403), (await paid_shop.shop.admin(), 200)):
+        assert (
+            await paid_shop.shop.orders.put("/v1/invoicing", json=INVOICING, headers=person.headers)
+        ).status == status

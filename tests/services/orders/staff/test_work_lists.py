@@ -17,32 +17,32 @@ def cups(quantity: int) -> list[dict[str, Any]]:
     return [{"sku": "cup", "quantity": quantity}]
 
 
-async def lists_containing(paid: PaidShop, order: dict[str, Any], **filters: Any) -> set[str]:
+async def lists_containing(paid_shop: PaidShop, order: dict[str, Any], **filters: Any) -> set[str]:
     """Return the names of the work lists that contain the order."""
-    search = Search(paid.shop, paid.staff)
+    search = Search(paid_shop.shop, paid_shop.staff)
     return {name for name in WaitsFor if order["id"] in await search(waits_for=name, **filters)}
 
 
-async def order_with_return(paid: PaidShop) -> dict[str, Any]:
+async def order_with_return(paid_shop: PaidShop) -> dict[str, Any]:
     """Create a completed order of three cups, with a return requested for two."""
-    order = await place_paid_order(paid, {"cup": 3})
-    await paid.post_ok(paid.staff, f"{order_path(order)}/shipments", parcel(3))
-    await paid.post_ok(paid.staff, f"{order_path(order)}/shipments/1/deliver")
-    await paid.post_ok(paid.buyer, f"{order_path(order)}/returns", {"lines": cups(2), "reason": "too blue"})
+    order = await place_paid_order(paid_shop, {"cup": 3})
+    await paid_shop.post_ok(paid_shop.staff, f"{order_path(order)}/shipments", parcel(3))
+    await paid_shop.post_ok(paid_shop.staff, f"{order_path(order)}/shipments/1/deliver")
+    await paid_shop.post_ok(paid_shop.buyer, f"{order_path(order)}/returns", {"lines": cups(2), "reason": "too blue"})
     return order
 
 
-async def test_order_moves_between_work_lists_until_delivered(paid: PaidShop) -> None:
-    order = await paid.place_order({"cup": 2})
+async def test_order_moves_between_work_lists_until_delivered(paid_shop: PaidShop) -> None:
+    order = await paid_shop.place_order({"cup": 2})
     path = order_path(order)
-    assert await lists_containing(paid, order) == set()
-    await paid.pay(order, capture="manual")
-    await paid.wait_for_order(order, state="confirmed")
-    assert await lists_containing(paid, order) == {"capture"}
-    await paid.post_ok(paid.staff, f"{path}/payments/1/capture", {})
-    await paid.wait_for_order(order, captured=2500)
-    assert await lists_containing(paid, order) == {"shipment"}
-    assert await lists_containing(paid, order, state="completed") == set()
+    assert await lists_containing(paid_shop, order) == set()
+    await paid_shop.pay(order, capture="manual")
+    await paid_shop.wait_for_order(order, state="confirmed")
+    assert await lists_containing(paid_shop, order) == {"capture"}
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/payments/1/capture", {})
+    await paid_shop.wait_for_order(order, captured=2500)
+    assert await lists_containing(paid_shop, order) == {"shipment"}
+    assert await lists_containing(paid_shop, order, state="completed") == set()
     for action, body, lists in (
         ("shipments", parcel(1), {"shipment", "delivery"}),
         ("shipments", parcel(1), {"delivery"}),
@@ -50,12 +50,12 @@ async def test_order_moves_between_work_lists_until_delivered(paid: PaidShop) ->
         ("shipments/2/lose", {"reason": "gone"}, {"shipment"}),
         ("shipments/2/deliver", None, set()),
     ):
-        await paid.post_ok(paid.staff, f"{path}/{action}", body)
-        assert await lists_containing(paid, order) == lists, action
+        await paid_shop.post_ok(paid_shop.staff, f"{path}/{action}", body)
+        assert await lists_containing(paid_shop, order) == lists, action
 
 
-async def test_open_returns_are_listed_whichever_index_is_searched(paid: PaidShop) -> None:
-    order = await order_with_return(paid)
+async def test_open_returns_are_listed_whichever_index_is_searched(paid_shop: PaidShop) -> None:
+    order = await order_with_return(paid_shop)
     for action, body, lists in (
         ("", {"lines": cups(1), "reason": "also"}, {"return_decision"}),
         ("/2/approve", {"note": "yes"}, {"return_decision", "return_goods"}),
@@ -64,22 +64,22 @@ async def test_open_returns_are_listed_whichever_index_is_searched(paid: PaidSho
         ("/1/receive", {"note": "one", "received": cups(1)}, {"return_goods"}),
         ("/1/receive", {"note": "the other"}, set()),
     ):
-        await paid.post_ok(paid.staff, f"{order_path(order)}/returns{action}", body)
+        await paid_shop.post_ok(paid_shop.staff, f"{order_path(order)}/returns{action}", body)
         for filters in (
             {},
-            {"user_id": paid.buyer.id},
+            {"user_id": paid_shop.buyer.id},
             {"number": order["number"]},
             {"state": "completed", "sku": "cup"},
         ):
-            assert await lists_containing(paid, order, **filters) == lists, (action, filters)
-        assert await lists_containing(paid, order, sku="pot") == set()
-    assert not (await paid.shop.store.range(prefix=OPEN_RETURNS)).records
+            assert await lists_containing(paid_shop, order, **filters) == lists, (action, filters)
+        assert await lists_containing(paid_shop, order, sku="pot") == set()
+    assert not (await paid_shop.shop.store.range(prefix=OPEN_RETURNS)).records
 
 
-async def test_a_return_on_an_old_order_is_on_the_first_page(paid: PaidShop) -> None:
-    older, newer = await order_with_return(paid), await order_with_return(paid)
-    await store_orders(paid.shop.store, 7, [now_ms() + 1000 + number for number in range(CANDIDATES_MAX + 10)])
-    search = Search(paid.shop, paid.staff)
+async def test_a_return_on_an_old_order_is_on_the_first_page(paid_shop: PaidShop) -> None:
+    older, newer = await order_with_return(paid_shop), await order_with_return(paid_shop)
+    await store_orders(paid_shop.shop.store, 7, [now_ms() + 1000 + number for number in range(CANDIDATES_MAX + 10)])
+    search = Search(paid_shop.shop, paid_shop.staff)
     for limit, pages in ((5, [2]), (1, [1, 1])):
         assert await search(waits_for="return_decision", limit=limit) == [newer["id"], older["id"]]
         assert search.pages == pages

@@ -74,7 +74,7 @@ async def test_guest_order_is_placed_once_and_requires_its_link(pages: Pages) ->
     for click in ("first", "second"):  # the bodies differ, so only the idempotency key prevents a duplicate
         await guest.request("POST", url, data={**fields, "click": click})
     await guest.wait_for_text("Paid €25.00", "#sums")
-    assert (len(await pages.paid.charges()), guest.text(".count")) == (1, "")
+    assert (len(await pages.paid_shop.charges()), guest.text(".count")) == (1, "")
     assert "EC1A 1BB United Kingdom Contact zoe@example.com" in guest.text("#ship-to")
     order, link = guest.url.path, str(guest.page.select("#link a")[0]["href"])
 

@@ -23,9 +23,9 @@ async def test_district_appears_on_every_document_and_is_stored_encrypted(
     store: kvstore.Client, tmp_path: Path
 ) -> None:
     outbox = Outbox()
-    async with PaidShop(store, tmp_path, with_users=True, mailer=outbox) as paid, AsyncExitStack() as stack:
-        await paid.shop.stock(paid.staff, "cup", 10, price=8800, currency="CNY")
-        pages = Pages(store, paid, stack)
+    async with PaidShop(store, tmp_path, with_users=True, mailer=outbox) as paid_shop, AsyncExitStack() as stack:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 10, price=8800, currency="CNY")
+        pages = Pages(store, paid_shop, stack)
         await pages.serve()
         admin = await (await pages.staff(Role.ADMIN)).open("/staff/invoices?lang=zh")
         await admin.submit("save", {**BEIJING, "tax_number": "91110000"})  # no phone number is required for the seller

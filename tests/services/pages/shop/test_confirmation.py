@@ -21,7 +21,7 @@ from tests.support.shop.paid_shop import PaidShop
 async def test_confirmation_includes_address_seller_terms_and_invoice(store: kvstore.Client, tmp_path: Path) -> None:
     async def follow_document_link(count: int) -> EmailMessage:
         async def is_ready() -> bool:
-            return len(server.mails) == len(await paid.get(f"{path}/documents", paid.staff)) == count
+            return len(server.mails) == len(await paid_shop.get(f"{path}/documents", paid_shop.staff)) == count
 
         await until(is_ready, PATIENCE_S, "the email and the document", poll_s=0.02)
         message = server.mails[-1][1]
@@ -30,16 +30,16 @@ async def test_confirmation_includes_address_seller_terms_and_invoice(store: kvs
 
     async with AsyncExitStack() as stack:
         server = await stack.enter_async_context(EmailServer.open())
-        paid = await stack.enter_async_context(
+        paid_shop = await stack.enter_async_context(
             PaidShop(store, tmp_path, with_users=True, mailer=SmtpMailer(server.url))
         )
-        pages, admin = Pages(store, paid, stack), (await paid.shop.admin()).headers
+        pages, admin = Pages(store, paid_shop, stack), (await paid_shop.shop.admin()).headers
         await pages.serve()
         guest = await pages.guest()
-        await paid.shop.stock(paid.staff, "cup", 1)
-        await paid.shop.orders.put("/v1/invoicing", json=INVOICING, headers=admin)
-        await paid.shop.orders.put("/v1/shop/texts/terms/zh", json={"text": "条款\n--=_file"}, headers=admin)
-        path = f"/v1/orders/{(await place_guest_order(paid, payment=CARD))['order']['id']}"
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 1)
+        await paid_shop.shop.orders.put("/v1/invoicing", json=INVOICING, headers=admin)
+        await paid_shop.shop.orders.put("/v1/shop/texts/terms/zh", json={"text": "条款\n--=_file"}, headers=admin)
+        path = f"/v1/orders/{(await place_guest_order(paid_shop, payment=CARD))['order']['id']}"
 
         message = await follow_document_link(1)
         assert "Invoice" in guest.text("#document")
@@ -48,6 +48,6 @@ async def test_confirmation_includes_address_seller_terms_and_invoice(store: kvs
         files = [(part.get_filename(), part.get_content().split()) for part in message.iter_attachments()]
         assert files == [("terms.txt", ["条款", "--=_file"])]
 
-        await paid.post_ok(paid.staff, f"{path}/refunds", {"amount": 500, "reason": "late"})
+        await paid_shop.post_ok(paid_shop.staff, f"{path}/refunds", {"amount": 500, "reason": "late"})
         await follow_document_link(2)
         assert "Credit note" in guest.text("#document")

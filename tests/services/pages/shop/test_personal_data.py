@@ -49,25 +49,25 @@ def test_every_free_text_field_of_order_commands_is_encrypted(endpoints: dict[st
 
 
 async def test_free_text_is_encrypted_exported_and_erased(pages: Pages) -> None:
-    paid, admin, sent_texts = pages.paid, await pages.staff(Role.ADMIN), list[str]()
-    buyer = paid.buyer = await paid.shop.register()
+    paid_shop, admin, sent_texts = pages.paid_shop, await pages.staff(Role.ADMIN), list[str]()
+    buyer = paid_shop.buyer = await paid_shop.shop.register()
 
     async def send(order: dict[str, Any], path: str, *text_fields: str, **body: Any) -> None:
         sent_texts.extend(f'{MARKER} "{len(sent_texts) + index}" 茶' for index in range(len(text_fields)))
         body |= dict(zip(text_fields, sent_texts[len(sent_texts) - len(text_fields) :], strict=True))
-        headers = paid.staff.command_headers() | {"If-Match": "*"}
+        headers = paid_shop.staff.command_headers() | {"If-Match": "*"}
         for _ in range(2):  # the second response is an idempotent replay
-            response = await paid.shop.orders.post(
+            response = await paid_shop.shop.orders.post(
                 f"/v1/orders/{order['id']}/{path}", json=body or None, headers=headers
             )
             response_text = await response.text()
             assert (response.status < 300, "u0001" in response_text) == (True, False), response_text
 
-    cancelled = await paid.place_order({"pot": 1})
+    cancelled = await paid_shop.place_order({"pot": 1})
     await send(cancelled, "cancel", "reason")
-    order = await paid.place_order({"cup": 6}, ADDRESS | {"line2": MARKER})
-    await paid.post_ok(buyer, f"/v1/orders/{order['id']}/payments", {"provider": "bank_transfer"})
-    await paid.wait_for_payment(order, "requires_action")
+    order = await paid_shop.place_order({"cup": 6}, ADDRESS | {"line2": MARKER})
+    await paid_shop.post_ok(buyer, f"/v1/orders/{order['id']}/payments", {"provider": "bank_transfer"})
+    await paid_shop.wait_for_payment(order, "requires_action")
     await send(order, "payments/1/mark-paid", "reference", amount=order["total"])
     await send(order, "notes", "text")
     await send(order, "ship-to", **ADDRESS | {"line2": MARKER})
@@ -93,7 +93,7 @@ async def test_free_text_is_encrypted_exported_and_erased(pages: Pages) -> None:
     exported = json.dumps(json.loads(admin.html), ensure_ascii=False)
     assert [text for text in [*sent_texts, MARKER] if json.dumps(text, ensure_ascii=False) not in exported] == []
     assert (
-        await paid.shop.orders.get(f"/v1/order-exports?user_id={buyer.id}", headers=paid.staff.headers)
+        await paid_shop.shop.orders.get(f"/v1/order-exports?user_id={buyer.id}", headers=paid_shop.staff.headers)
     ).status == 403
 
     await (await admin.open(f"/staff/customers/{buyer.id}")).submit("erase", {"password": "not mine"}, 403)
@@ -113,9 +113,11 @@ async def test_free_text_is_encrypted_exported_and_erased(pages: Pages) -> None:
     async for response in pages.store.scan(prefix=responses_prefix(Service.ORDERS)):
         body = json.dumps(json.loads(response.value).get("body", {})).encode()
         assert MARKER.encode() not in await personal_data(pages.store, Service.ORDERS).open_json(body)
-    assert MARKER not in json.dumps(await paid.get(f"/v1/order-exports?user_id={buyer.id}", await paid.shop.admin()))
-    log = await paid.shop.users.get(
-        f"/v1/audit?user={buyer.id}", headers=(await paid.shop.register(Role.ADMIN)).account_headers
+    assert MARKER not in json.dumps(
+        await paid_shop.get(f"/v1/order-exports?user_id={buyer.id}", await paid_shop.shop.admin())
+    )
+    log = await paid_shop.shop.users.get(
+        f"/v1/audit?user={buyer.id}", headers=(await paid_shop.shop.register(Role.ADMIN)).account_headers
     )
     admin_actions = {entry["action"] for entry in (await log.json())["data"] if entry["actor"] != buyer.id}
     assert admin_actions == {"exported", "erased"}
@@ -146,7 +148,7 @@ async def test_admin_can_export_and_erase_a_guest(pages: Pages, monkeypatch: pyt
     await admin.submit("erase-guest", {"email": "ada@example.com", "password": PASSWORD})
     assert len((await pages.store.range(prefix=ERASED_ORDERS)).records) == 2
     assert "personal data erased: 1. Still open or awaiting a refund: 1." in admin.text()
-    assert (await pages.paid.post(pages.paid.staff, f"/v1{paths[0]}/notes", {"text": MARKER})).status == 409
+    assert (await pages.paid_shop.post(pages.paid_shop.staff, f"/v1{paths[0]}/notes", {"text": MARKER})).status == 409
     assert (await exported_reasons("ada@example.com"), await exported_reasons("bob@example.com")) == ([None], [MARKER])
 
 
@@ -157,9 +159,11 @@ async def test_proof_of_delivery_survives_erasure_and_shows_its_expiry(pages: Pa
     )
     await guest.submit("order", {**TYPED_ADDRESS, "email": "ada@example.com", "way": "sandbox:tok_ok"})
     await guest.wait_for_text("Paid €12.50", "#sums")
-    path, paid = guest.url.path, pages.paid
-    await paid.post_ok(paid.staff, f"/v1{path}/shipments", {"lines": CUP, "carrier": "Post", "tracking": MARKER})
-    await paid.post_ok(paid.staff, f"/v1{path}/shipments/1/deliver")
+    path, paid_shop = guest.url.path, pages.paid_shop
+    await paid_shop.post_ok(
+        paid_shop.staff, f"/v1{path}/shipments", {"lines": CUP, "carrier": "Post", "tracking": MARKER}
+    )
+    await paid_shop.post_ok(paid_shop.staff, f"/v1{path}/shipments/1/deliver")
     assert "deleted 180 days after delivery" in (await guest.open(path)).html
     await guest.submit("erase")
     for page in (guest, await admin.open(f"/staff{path}")):

@@ -122,7 +122,7 @@ async def test_former_handles_redirect_to_the_product_in_one_hop(pages: Pages) -
 async def test_shopify_and_woocommerce_urls_are_redirected(pages: Pages) -> None:
     await run_import(pages.store, WOOCOMMERCE)
     await update_product(pages, "a", name="Oats", handle="oats")
-    tree = (await pages.paid.get("/v1/categories"))["data"]
+    tree = (await pages.paid_shop.get("/v1/categories"))["data"]
     category_redirects = {"/".join(node["path"]): f"301 /?category={node['id']}" for node in tree}
     expected = {
         "/product/musli-15-kg/": "301 /products/oats",

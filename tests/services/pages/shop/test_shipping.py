@@ -42,7 +42,7 @@ async def test_guest_is_only_charged_the_shipping_price_shown(pages: Pages) -> N
     await (await staff.open("?change=shipping-2")).submit("remove-shipping-2")
     assert "nicht mehr verfügbar" in (await guest.submit("order", status=409)).text("#refusal")
     assert (len(shipping_methods(guest)), guest.fields("order")["city"]) == (2, "Berlin")
-    assert (await pages.paid.get("/v1/orders", pages.paid.staff))["data"] == []
+    assert (await pages.paid_shop.get("/v1/orders", pages.paid_shop.staff))["data"] == []
 
     await staff.submit("add-shipping", {"name": "<b>Kurier", "price": "20", "days_min": 2}, 422)
     await staff.submit("add-shipping", {"days_max": 2, "countries": "CH", "is_pickup": "on"}, 422)
@@ -64,17 +64,17 @@ async def test_guest_is_only_charged_the_shipping_price_shown(pages: Pages) -> N
 
 async def test_carrier_export_contains_only_shippable_orders(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
     await load_prices(pages.store)
-    paid, lines = pages.paid, [{"sku": "cup", "quantity": 1}]
-    options = (await paid.post_ok(paid.buyer, "/v1/quote", {"lines": lines}))["shipping_options"]
+    paid_shop, lines = pages.paid_shop, [{"sku": "cup", "quantity": 1}]
+    options = (await paid_shop.post_ok(paid_shop.buyer, "/v1/quote", {"lines": lines}))["shipping_options"]
     _, express, pickup = (option["id"] for option in options)
 
     async def place_paid_order(method: str, **address: str) -> dict[str, Any]:
         body = {"lines": lines, "ship_to": BERLIN_ADDRESS | address, "shipping_method": method}
-        order = await paid.post_ok(paid.buyer, "/v1/orders?wait=10", body | {"payment": {"token": "tok_ok"}})
-        return await paid.wait_for_order(order, payment_status="paid")
+        order = await paid_shop.post_ok(paid_shop.buyer, "/v1/orders?wait=10", body | {"payment": {"token": "tok_ok"}})
+        return await paid_shop.wait_for_order(order, payment_status="paid")
 
     pickup_order = await place_paid_order(pickup)
-    await paid.post_ok(paid.staff, f"/v1/orders/{(await place_paid_order(express))['id']}/hold")
+    await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{(await place_paid_order(express))['id']}/hold")
     order = await place_paid_order(express, name="=1+1", line1="Weg 1;@SUM(A1)", phone="+49 30 123456")
     assert order["quote"]["shipping_method"] == {"name": "Express", "days_min": 1, "days_max": 1}
     assert order["quote"]["shipping_surcharge"] == 800
@@ -85,19 +85,19 @@ async def test_carrier_export_contains_only_shippable_orders(pages: Pages, monke
     assert (row["order"], row["name"], row["line1"]) == (order["number"], "'=1+1", "Weg 1;'@SUM(A1)")
     assert (row["phone"][:4], row["shipping_method"]) == ("0049", "Express")
     assert (await pages.store.range(prefix=entries_prefix(Service.ORDERS), count_only=True)).count == audit_count + 1
-    assert (await paid.shop.orders.get("/v1/shipping-export", headers=paid.buyer.headers)).status == 403
+    assert (await paid_shop.shop.orders.get("/v1/shipping-export", headers=paid_shop.buyer.headers)).status == 403
 
     monkeypatch.setattr("services.orders.api.staff.SLIPS_MAX", 1)
     monkeypatch.setattr("services.orders.api.staff.EXPORT_ORDERS_MAX", 1)
-    response = await paid.shop.orders.get("/v1/shipping-export", headers=paid.staff.headers)
+    response = await paid_shop.shop.orders.get("/v1/shipping-export", headers=paid_shop.staff.headers)
     assert order["number"] not in await response.text()
     next_page = {"starting_after": response.headers["Next-Cursor"]}
     monkeypatch.setattr("services.orders.api.staff.EXPORT_ORDERS_MAX", 2)
-    response = await paid.shop.orders.get("/v1/shipping-export", params=next_page, headers=paid.staff.headers)
+    response = await paid_shop.shop.orders.get("/v1/shipping-export", params=next_page, headers=paid_shop.staff.headers)
     assert order["number"] in await response.text()
 
     monkeypatch.undo()
-    await paid.post_ok(paid.staff, f"/v1/orders/{pickup_order['id']}/shipments", {})
+    await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{pickup_order['id']}/shipments", {})
     page = await staff.open(f"/staff/orders/{pickup_order['id']}")
     for part in ("#state", "#progress", "#shipment-1", "#story"):
         assert "Ready for pickup" in page.text(part)
@@ -108,11 +108,13 @@ async def test_carrier_export_contains_only_shippable_orders(pages: Pages, monke
         "ship_to": BERLIN_ADDRESS,
         "payment": {"provider": "cash_on_delivery"},
     }
-    order = await paid.wait_for_order(await paid.post_ok(paid.buyer, "/v1/orders", body), state="confirmed")
+    order = await paid_shop.wait_for_order(
+        await paid_shop.post_ok(paid_shop.buyer, "/v1/orders", body), state="confirmed"
+    )
     await (await staff.open("/staff/packing")).wait_for_text(order["number"])
     assert '"29.90","EUR"' in (await staff.submit("export")).html
-    await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/shipments", {"lines": lines})
-    response = await paid.shop.orders.get("/v1/shipping-export", headers=paid.staff.headers)
+    await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{order['id']}/shipments", {"lines": lines})
+    response = await paid_shop.shop.orders.get("/v1/shipping-export", headers=paid_shop.staff.headers)
     assert order["number"] not in await response.text()  # a second label would collect the total again
 
     # The order must not silently switch to a different delivery time or to pickup.
@@ -123,5 +125,5 @@ async def test_carrier_export_contains_only_shippable_orders(pages: Pages, monke
         ([rate | {"is_pickup": True}], {}, "no_shipping_rate"),
     ):
         tables = {"home": "DE", "shipping_rates": rates}
-        assert (await paid.shop.orders.put("/v1/price-tables", json=tables, headers=paid.staff.headers)).ok
-        await problem(await paid.post(paid.buyer, "/v1/orders", {"lines": lines, **selection}), 409, code)
+        assert (await paid_shop.shop.orders.put("/v1/price-tables", json=tables, headers=paid_shop.staff.headers)).ok
+        await problem(await paid_shop.post(paid_shop.buyer, "/v1/orders", {"lines": lines, **selection}), 409, code)

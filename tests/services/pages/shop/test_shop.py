@@ -16,7 +16,7 @@ from tests.support.shop.shop import PASSWORD
 
 
 async def list_orders(pages: Pages) -> list[dict[str, object]]:
-    return list((await pages.paid.get("/v1/orders", pages.paid.staff))["data"])
+    return list((await pages.paid_shop.get("/v1/orders", pages.paid_shop.staff))["data"])
 
 
 async def test_guest_keeps_cart_on_registering_and_replaces_declined_card(pages: Pages) -> None:
@@ -50,7 +50,7 @@ async def test_guest_keeps_cart_on_registering_and_replaces_declined_card(pages:
 async def test_checkout_rejects_changed_price_and_ignores_double_click(pages: Pages) -> None:
     customer = await (await pages.customer()).add_to_cart("cup")
     await customer.open("/checkout")
-    await pages.paid.shop.stock(pages.paid.staff, "cup", 1, price=1500)
+    await pages.paid_shop.shop.stock(pages.paid_shop.staff, "cup", 1, price=1500)
     await customer.submit("order", ADDRESS, 409)
     assert "review the new total" in customer.text("[role=alert]")
     assert await list_orders(pages) == []
@@ -59,7 +59,7 @@ async def test_checkout_rejects_changed_price_and_ignores_double_click(pages: Pa
     await asyncio.gather(*(customer.request("POST", url, data=fields) for _ in range(3)))
     await customer.request("POST", url, data={**fields, "late": "so that only the idempotency key protects"})
     await customer.wait_for_text("Paid €15.00", "#sums")
-    assert len(await list_orders(pages)) == len(await pages.paid.charges()) == 1
+    assert len(await list_orders(pages)) == len(await pages.paid_shop.charges()) == 1
     assert len((await customer.open("/account/addresses")).page.select("address")) == 1
 
 
@@ -163,13 +163,13 @@ async def test_customer_can_edit_export_and_erase_account(pages: Pages) -> None:
 
 async def _emailed_link(pages: Pages, kind: str) -> str:
     """Wait for an email, and return the path of its link."""
-    return (await pages.paid.shop.outbox.next(kind)).text.partition(SHOP_URL)[2].split()[0]
+    return (await pages.paid_shop.shop.outbox.next(kind)).text.partition(SHOP_URL)[2].split()[0]
 
 
 async def test_verification_email_is_localised_and_its_link_works_once(pages: Pages) -> None:
     ada = await (await pages.guest(**{"Accept-Language": "zh-CN"})).open("/register")
     await ada.submit("register", {"name": "Ada", "email": "ada@example.com", "password": PASSWORD})
-    message = await pages.paid.shop.outbox.next("email-verification")
+    message = await pages.paid_shop.shop.outbox.next("email-verification")
     assert message.subject == "请确认您的邮箱地址"
     link = f"/account/email?token={message.token}"
     assert f'href="{SHOP_URL}{link}"' in message.html

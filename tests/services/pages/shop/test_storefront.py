@@ -29,12 +29,12 @@ async def upload(admin: Visitor, form: str, values: dict[str, str]) -> None:
 
 
 async def test_home_page_has_defaults_and_can_be_customised(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
-    paid = pages.paid
-    mugs = await paid.post_ok(paid.staff, "/v1/categories", {"name": "Mugs"})
+    paid_shop = pages.paid_shop
+    mugs = await paid_shop.post_ok(paid_shop.staff, "/v1/categories", {"name": "Mugs"})
     for name in ("Blue mug", "Red mug"):
         variants = [{"sku": name, "price": 900, "is_counted": False}]
         mug = {"name": name, "currency": "EUR", "category_ids": [mugs["id"]], "variants": variants}
-        await paid.post_ok(paid.staff, "/v1/catalogue/products", mug)
+        await paid_shop.post_ok(paid_shop.staff, "/v1/catalogue/products", mug)
     guest = await (await pages.guest()).open("/")
     assert (guest.text("h1"), "Red mug" in guest.text("#newest")) == ("Welcome to kvstore shop", True)
 

@@ -8,17 +8,17 @@ from tests.services.pages.visitor import ADDRESS
 
 
 async def test_customer_is_warned_when_items_are_unreserved_or_sold_out(pages: Pages) -> None:
-    paid = pages.paid
-    await set_budget(paid)
+    paid_shop = pages.paid_shop
+    await set_budget(paid_shop)
     guest = await (await pages.guest()).open("/products/cup")
     await guest.submit("add", {"quantity": "8"})
     await (await guest.open("/checkout")).submit(
         "order", {**ADDRESS, "email": "ada@example.com", "way": "bank_transfer"}
     )
     assert ("not reserved" in guest.text("#unreserved"), "IBAN" in guest.text("#instructions")) == (True, True)
-    (order,) = (await paid.get("/v1/orders", paid.staff))["data"]
+    (order,) = (await paid_shop.get("/v1/orders", paid_shop.staff))["data"]
     staff = await (await pages.staff()).open(f"/staff/orders/{order['id']}")
-    await place_order(paid, {"cup": 3}, None)
+    await place_order(paid_shop, {"cup": 3}, None)
     assert "do not pay" in (await guest.open(f"/orders/{order['id']}")).text("#sold-out")
     await staff.submit("mark-paid-1", {"reference": "statement 1"}, 409)
     assert "restock" in staff.text("#sold-out")
@@ -32,24 +32,24 @@ async def test_customer_is_warned_when_items_are_unreserved_or_sold_out(pages: P
 
 
 async def test_staff_accept_unreserved_cash_on_delivery(pages: Pages) -> None:
-    await set_budget(pages.paid)
-    first, second = [await place_order(pages.paid, {"cup": 6}, CASH) for _ in range(2)]
+    await set_budget(pages.paid_shop)
+    first, second = [await place_order(pages.paid_shop, {"cup": 6}, CASH) for _ in range(2)]
     staff = await (await pages.staff()).open(f"/staff/orders/{first['id']}")
     assert "Accept order" in staff.text("#hold")
     await staff.submit("release", {})
-    assert await pages.paid.stock_levels("cup") == (4, 0, 6)
+    assert await pages.paid_shop.stock_levels("cup") == (4, 0, 6)
     assert "restock" in (await staff.open(f"/staff/orders/{second['id']}")).text("#sold-out")
     assert staff.text("#hold").endswith("or cancel it.")  # neither "Accept order" nor "Put on hold"
 
 
 async def test_bulk_cancellation_skips_orders_paid_in_the_meantime(pages: Pages) -> None:
-    paid = pages.paid
-    genuine, *fake_orders = [await place_order(paid, {"cup": 1}, payment) for payment in (TRANSFER, PAGE, None)]
+    paid_shop = pages.paid_shop
+    genuine, *fake_orders = [await place_order(paid_shop, {"cup": 1}, payment) for payment in (TRANSFER, PAGE, None)]
     staff = await (await pages.staff()).open("/staff/orders?state=pending_payment")
-    await mark_paid(paid, genuine)
+    await mark_paid(paid_shop, genuine)
     assert "order-" not in str(staff.fields("cancel-unpaid", {}))
     await staff.submit("cancel-unpaid", {f"order-{order['id']}": True for order in (genuine, *fake_orders)})
     assert "2 of 3" in staff.text("main")
     for order in fake_orders:
-        await paid.wait_for_order(order, state="cancelled")
-    assert await paid.stock_levels("cup") == (9, 0, 1)
+        await paid_shop.wait_for_order(order, state="cancelled")
+    assert await paid_shop.stock_levels("cup") == (9, 0, 1)

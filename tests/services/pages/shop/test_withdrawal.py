@@ -10,7 +10,7 @@ from tests.services.pages.visitor import Visitor
 
 
 async def visit_eu_shop(pages: Pages) -> Visitor:
-    await configure_eu_shop(pages.paid)
+    await configure_eu_shop(pages.paid_shop)
     await pages.serve()
     guest = await (await pages.guest()).open("/")
     await guest.wait_for_text("Withdraw from contract here", "footer")
@@ -20,7 +20,7 @@ async def visit_eu_shop(pages: Pages) -> Visitor:
 async def test_withdrawal_without_order_link_is_applied_by_staff(pages: Pages) -> None:
     assert (await (await pages.guest()).open("/withdraw")).status == 404
     guest, staff = await visit_eu_shop(pages), await pages.staff()
-    order = (await place_guest_order(pages.paid, payment=CARD))["order"]
+    order = (await place_guest_order(pages.paid_shop, payment=CARD))["order"]
     values = {"name": "<b>Ada</b>", "order": "of Monday", "email": "ada@"}
     await (await guest.open("/withdraw")).submit("withdrawal", values, 422)
     assert "Enter a valid email address" in guest.text()
@@ -44,7 +44,7 @@ async def test_withdrawal_without_order_link_is_applied_by_staff(pages: Pages) -
 
 async def test_guest_with_order_link_can_withdraw_partially(pages: Pages) -> None:
     guest = await visit_eu_shop(pages)
-    placement = await place_guest_order(pages.paid, payment=CARD, lines=[{"sku": "cup", "quantity": 3}])
+    placement = await place_guest_order(pages.paid_shop, payment=CARD, lines=[{"sku": "cup", "quantity": 3}])
     path = f"/orders/{placement['order']['id']}"
     await (await guest.open(f"{path}?token={placement['token']}")).wait_for_text("Confirmed", "#state")
     assert guest.page.select(f"main a[href='{path}/withdraw']")

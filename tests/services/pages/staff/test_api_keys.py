@@ -18,16 +18,16 @@ async def test_api_key_is_shown_once_and_named_in_audit_log(pages: Pages) -> Non
     assert "submitted twice" in (await admin.request("POST", admin.url, data=form)).text()
 
     key = Person(int(secret.split("_")[1]), "", secret)
-    await pages.paid.post_ok(key, "/v1/products/cup/stock", DELIVERY)
+    await pages.paid_shop.post_ok(key, "/v1/products/cup/stock", DELIVERY)
     assert "an app" in (await admin.open("/staff/variant?sku=cup")).text()
     assert "API key <b>Depot" in (await admin.open(f"/staff/audit?about=staff/{key.id}")).text()
     assert secret not in str((await admin.open("/staff/api-keys")).page)
     assert "Depot" not in (await admin.submit(f"revoke-{key.id}")).text()
-    assert (await pages.paid.post(key, "/v1/products/cup/stock", DELIVERY)).status == 401
+    assert (await pages.paid_shop.post(key, "/v1/products/cup/stock", DELIVERY)).status == 401
 
 
 async def test_creating_key_requires_recent_sign_in_and_preserves_form(pages: Pages) -> None:
-    shop = pages.paid.shop
+    shop = pages.paid_shop.shop
     shop.clock.ahead_s = -RECENT_SIGN_IN_S - 1
     email = (await shop.register(Role.ADMIN)).email
     admin = await (await (await pages.guest()).sign_in(email)).open("/staff/api-keys")

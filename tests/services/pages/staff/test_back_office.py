@@ -23,9 +23,9 @@ PARCEL = {"carrier": "Post", "tracking": "T-1"}
 
 
 async def test_staff_can_process_an_order_from_capture_to_return(pages: Pages) -> None:
-    paid, staff = pages.paid, await pages.staff()
-    order = await paid.place_order({"cup": 4, "pot": 1})
-    await paid.pay(order, capture="manual")
+    paid_shop, staff = pages.paid_shop, await pages.staff()
+    order = await paid_shop.place_order({"cup": 4, "pot": 1})
+    await paid_shop.pay(order, capture="manual")
     await staff.wait_for_text(order["number"], "#list-capture")
     await staff.open(f"/staff/orders/{order['id']}")
     assert staff.forms() == {"capture", "cancel-lines", "cancel", "address", "hold"}
@@ -56,23 +56,25 @@ async def test_staff_can_process_an_order_from_capture_to_return(pages: Pages) -
     await staff.submit("refund", {"amount": "2,5"})
     await staff.wait_for_text("Total €90.00 Paid €90.00 Refunds approved €55.00 Refunded €55.00", "#sums")
     assert "No action needed" in staff.text("#waits")
-    assert await paid.stock_levels("cup") == (6, 0, 0)
+    assert await paid_shop.stock_levels("cup") == (6, 0, 0)
     await staff.open("/staff")
     assert "Revenue by hour, less refunds €35.00" in staff.text("#statistics")
 
 
 async def test_form_is_rejected_if_order_changed_since_page_load(pages: Pages) -> None:
-    paid, staff = pages.paid, await pages.staff()
-    order = await paid.place_order()
-    await paid.pay(order)
-    await paid.wait_for_order(order, payment_status="paid")
+    paid_shop, staff = pages.paid_shop, await pages.staff()
+    order = await paid_shop.place_order()
+    await paid_shop.pay(order)
+    await paid_shop.wait_for_order(order, payment_status="paid")
     await staff.open(f"/staff/orders/{order['id']}")
-    await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/refunds", {"amount": 500, "reason": "in another tab"})
+    await paid_shop.post_ok(
+        paid_shop.staff, f"/v1/orders/{order['id']}/refunds", {"amount": 500, "reason": "in another tab"}
+    )
     await staff.submit("refund", {"reduction:cup": "5", "reason": "a scratch"}, 412)
     assert "The order has changed" in staff.text("[role=alert]")
     await staff.submit("refund")
     assert "€5.00" in staff.text("#grant-2")
-    assert (await paid.get(f"/v1/orders/{order['id']}/grants/2"))["lines"][0]["sku"] == "cup"
+    assert (await paid_shop.get(f"/v1/orders/{order['id']}/grants/2"))["lines"][0]["sku"] == "cup"
 
 
 async def test_failed_refund_is_flagged_and_staff_note_stays_private(pages: Pages) -> None:
@@ -108,18 +110,18 @@ async def test_failed_refund_is_flagged_and_staff_note_stays_private(pages: Page
 async def test_order_page_shows_pending_cancellation_or_processing(
     pages: Pages, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    paid, staff = pages.paid, await pages.staff()
-    refunded, stuck = await paid.place_order(), await paid.place_order()
-    await paid.pay(refunded)
-    await paid.wait_for_order(refunded, payment_status="paid")
+    paid_shop, staff = pages.paid_shop, await pages.staff()
+    refunded, stuck = await paid_shop.place_order(), await paid_shop.place_order()
+    await paid_shop.pay(refunded)
+    await paid_shop.wait_for_order(refunded, payment_status="paid")
     await (await staff.open(f"/staff/orders/{refunded['id']}")).submit(
         "refund", {"reason": "all of it", "everything": "on"}
     )
     assert "need to be cancelled" in staff.text("#waits")
     assert staff.forms() & {"ship", "cancel"} == {"cancel"}
 
-    await paid.stop_workers()
-    await paid.pay(stuck)
+    await paid_shop.stop_workers()
+    await paid_shop.pay(stuck)
     assert "payment is being processed" in (await staff.open(f"/staff/orders/{stuck['id']}")).text("#waits")
     monkeypatch.setattr(overview, "_OVERDUE_AFTER", timedelta(0))
     assert "Check that a worker is running" in (await staff.open("/staff")).text("#attention")
@@ -176,12 +178,12 @@ async def test_audit_logs_of_both_services_are_merged(pages: Pages, monkeypatch:
 
 
 async def test_staff_can_record_and_refund_a_bank_transfer(store: kvstore.Client, tmp_path: Path) -> None:
-    async with PaidShop(store, tmp_path, with_users=True, all_methods=True) as paid, AsyncExitStack() as stack:
-        await paid.shop.stock(paid.staff, "cup", 10, price=1250)
-        pages = Pages(store, paid, stack)
+    async with PaidShop(store, tmp_path, with_users=True, all_methods=True) as paid_shop, AsyncExitStack() as stack:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 10, price=1250)
+        pages = Pages(store, paid_shop, stack)
         await pages.serve()
-        order, staff = await paid.place_order(), await pages.staff()
-        await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/payments", {"provider": "bank_transfer"})
+        order, staff = await paid_shop.place_order(), await pages.staff()
+        await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/payments", {"provider": "bank_transfer"})
         await staff.open(f"/staff/orders/{order['id']}")
         await staff.wait_for_text("The bank transfer has not arrived yet", "#waits")
         await staff.submit("mark-paid-1", {"amount": "24.00", "reference": "statement 7"}, status=409)
@@ -191,9 +193,9 @@ async def test_staff_can_record_and_refund_a_bank_transfer(store: kvstore.Client
         await staff.submit("cancel", {"reason": "sold out"})
         await staff.wait_for_text("A refund of €25.00 is pending", "#waits")
         await staff.submit("settle-1", {"note": "sent on Monday"})
-        await paid.wait_for_order(order, state="cancelled", refunded=2500)
+        await paid_shop.wait_for_order(order, state="cancelled", refunded=2500)
         await staff.submit("mark-failed-1", {"note": "the account is closed"})
-        await paid.wait_for_order(order, refunded=0)
+        await paid_shop.wait_for_order(order, refunded=0)
 
 
 async def test_refund_to_store_credit_pays_for_the_next_order(pages: Pages) -> None:
@@ -213,15 +215,15 @@ async def test_refund_to_store_credit_pays_for_the_next_order(pages: Pages) -> N
 
 
 async def test_staff_can_write_off_cash_and_revoke_a_guest_link(pages: Pages) -> None:
-    paid, staff = pages.paid, await pages.staff()
-    order = await paid.place_order()
-    await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/payments", {"provider": "cash_on_delivery"})
-    await paid.wait_for_payment(order, "authorised")
+    paid_shop, staff = pages.paid_shop, await pages.staff()
+    order = await paid_shop.place_order()
+    await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/payments", {"provider": "cash_on_delivery"})
+    await paid_shop.wait_for_payment(order, "authorised")
     await (await staff.open(f"/staff/orders/{order['id']}")).submit("ship", PARCEL)
     assert not staff.forms() & {"write-off", "withdraw-link"}
     await staff.submit("deliver-1")
     await staff.submit("write-off", {"reason": "never paid"})
-    await paid.wait_for_order(order, state="cancelled", cancel_reason="never paid")
+    await paid_shop.wait_for_order(order, state="cancelled", cancel_reason="never paid")
 
     guest = await (await (await pages.guest()).add_to_cart("cup")).open("/checkout")
     await guest.submit("order", {**ADDRESS, "email": "zoe@example.com", "way": "sandbox:tok_ok"})
@@ -240,7 +242,7 @@ async def test_staff_cannot_accept_late_transfer_for_their_own_order(pages: Page
     await (await buyer.open("/checkout")).submit("order", {**ADDRESS, "way": "bank_transfer"})
     await buyer.wait_for_text("IBAN")
     address = f"/staff{buyer.url.path}"
-    await pages.paid.expire_payment_deadline({"id": buyer.url.name})
+    await pages.paid_shop.expire_payment_deadline({"id": buyer.url.name})
     await (await colleague.open(address)).wait_for_text("Accept late payment")
     assert "your own order" in (await buyer.open(address)).text("#own-order")
     assert not {"accept-late-1", "mark-paid-1"} & buyer.forms()

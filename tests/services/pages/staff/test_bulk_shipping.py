@@ -48,17 +48,20 @@ async def upload(staff: Visitor, rows: list[str]) -> list[str]:
 
 @pytest.mark.slow
 async def test_bad_rows_are_reported_and_nothing_ships_twice(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
-    paid, staff = pages.paid, await pages.staff()
-    late, held, partial, racing = [await place_paid_order(paid, {"cup": 2}, ship_to=ADDRESS) for _ in range(4)]
+    paid_shop, staff = pages.paid_shop, await pages.staff()
+    late, held, partial, racing = [await place_paid_order(paid_shop, {"cup": 2}, ship_to=ADDRESS) for _ in range(4)]
     await (await staff.open("/staff/packing")).wait_for_text(racing["number"])
     export, cancellation = await asyncio.gather(
-        paid.shop.orders.get("/v1/shipping-export", headers=paid.staff.headers),
-        paid.post(paid.buyer, f"/v1/orders/{racing['id']}/cancel", {}),
+        paid_shop.shop.orders.get("/v1/shipping-export", headers=paid_shop.staff.headers),
+        paid_shop.post(paid_shop.buyer, f"/v1/orders/{racing['id']}/cancel", {}),
     )
     assert cancellation.status == (202 if racing["number"] in await export.text() else 200)
-    assert (await paid.post(paid.buyer, f"/v1/orders/{late['id']}/cancel", {})).status == 202  # even outside the EU
-    await paid.post_ok(paid.staff, f"/v1/orders/{held['id']}/hold")
-    await paid.post_ok(paid.staff, f"/v1/orders/{partial['id']}/shipments", {"lines": [{"sku": "cup", "quantity": 1}]})
+    # Even outside the EU.
+    assert (await paid_shop.post(paid_shop.buyer, f"/v1/orders/{late['id']}/cancel", {})).status == 202
+    await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{held['id']}/hold")
+    await paid_shop.post_ok(
+        paid_shop.staff, f"/v1/orders/{partial['id']}/shipments", {"lines": [{"sku": "cup", "quantity": 1}]}
+    )
     reasons = {
         f"{late['number']},3.40434E+17": "invalid",
         f"{order_number(7)},A": "invalid",

@@ -34,14 +34,14 @@ async def test_file_can_be_checked_imported_and_exported(pages: Pages) -> None:
     assert "Rows: 5 of 8. Rejected: 3." in staff.text("#counts")
     assert "Row 5: Set" in staff.text("#remarks")
     assert (await (await pages.guest()).open("/products/sale")).status == 404
-    await pages.paid.stop_workers()
+    await pages.paid_shop.stop_workers()
     await staff.submit("start")
     assert "Refresh" in (staff.headers or {})
     assert staff.forms() >= {"stop"}
     assert "import" not in staff.forms()
     await staff.submit("stop")
     await staff.submit("start")
-    pages.paid.start_worker()
+    pages.paid_shop.start_worker()
     await staff.wait_for_text("Import complete")
     assert "4 new" in staff.text("#counts")
     assert "Refresh" not in (staff.headers or {})

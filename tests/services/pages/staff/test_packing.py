@@ -12,10 +12,10 @@ from tests.support.shop.paid_shop import ADDRESS
 
 
 async def test_staff_can_ship_from_packing_list_and_correct_tracking_number(pages: Pages) -> None:
-    paid, staff = pages.paid, await pages.staff()
-    old, new = [await place_paid_order(paid, ship_to={**ADDRESS, "name": name}) for name in ("Zoë Quill", "张伟")]
-    unpaid = await paid.place_order()
-    await paid.post_ok(paid.buyer, f"/v1/orders/{unpaid['id']}/payments", {"provider": "bank_transfer"})
+    paid_shop, staff = pages.paid_shop, await pages.staff()
+    old, new = [await place_paid_order(paid_shop, ship_to={**ADDRESS, "name": name}) for name in ("Zoë Quill", "张伟")]
+    unpaid = await paid_shop.place_order()
+    await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{unpaid['id']}/payments", {"provider": "bank_transfer"})
     await staff.wait_for_text(unpaid["number"], "#list-transfer")
     assert "Bank transfer" in (await staff.open(f"/staff/orders/{unpaid['id']}")).text("#payments")
 
@@ -41,20 +41,20 @@ async def test_staff_can_ship_from_packing_list_and_correct_tracking_number(page
 
 
 async def test_split_shipment_slips_say_to_pay_cash_only_once(pages: Pages) -> None:
-    paid, staff = pages.paid, await pages.staff()
+    paid_shop, staff = pages.paid_shop, await pages.staff()
     for parcels, texts in (([2], ["will collect"] * 2), ([1, 1], ["will collect", "pay it once", "pay it once"])):
-        order = await paid.place_order({"cup": 2})
-        await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/payments", {"provider": "cash_on_delivery"})
+        order = await paid_shop.place_order({"cup": 2})
+        await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/payments", {"provider": "cash_on_delivery"})
         for units, text in zip([0, *parcels], texts, strict=True):
             if units:
                 lines = [{"sku": "cup", "quantity": units}]
-                await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/shipments", {"lines": lines})
+                await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{order['id']}/shipments", {"lines": lines})
             assert text in (await staff.open(f"/staff/packing/slips?order={order['id']}")).text(".sheet")
 
 
 async def test_admin_reviews_unshipped_orders_after_restore(pages: Pages) -> None:
     admin = await pages.staff(Role.ADMIN)
-    shipped, uncertain, unshipped = [await place_paid_order(pages.paid, ship_to=ADDRESS) for _ in range(3)]
+    shipped, uncertain, unshipped = [await place_paid_order(pages.paid_shop, ship_to=ADDRESS) for _ in range(3)]
     lost = LostInterval(now_ms() - 3_600_000, now_ms() + 1)
     await pages.store.put(RESTORE_KEY, encode(Restore(orders=lost, orders_ms=lost.until_ms)))
     for path in ("/staff", "/staff/packing", "/staff/restore"):

@@ -9,7 +9,7 @@ async def test_edited_rates_and_coupons_apply_to_quotes(pages: Pages) -> None:
     staff = await pages.staff()
 
     async def quote_total(**body: str) -> object:
-        response = await pages.paid.shop.orders.post(
+        response = await pages.paid_shop.shop.orders.post(
             "/v1/quote", json={"lines": [{"sku": "cup", "quantity": 1}], **body}
         )
         return (await response.json())["total"]

@@ -22,7 +22,7 @@ async def test_new_refund_requires_confirmation_while_another_is_outstanding(pag
     customer, staff = await open_paid_order(pages)
     await staff.submit("refund", {"amount": "5", "reason": "late"})
     await staff.wait_for_text("Refunded €5.00", "#sums")
-    await pages.paid.fail_refund()
+    await pages.paid_shop.fail_refund()
     for visitor in (staff, customer):
         await visitor.wait_for_text("Refunds approved €5.00 Refunded €0.00 Still to be refunded €5.00", "#sums")
         assert "A refund of €5.00 is pending" in visitor.text("#waits")
@@ -69,7 +69,9 @@ async def test_return_after_earlier_refund_requires_explicit_amount(pages: Pages
     assert "Already included in refund 1 · A cup: €3.00" in staff.text("#receive-1")
     assert "Paid per unit: €12.50" in staff.text("#receive-1")
     assert staff.page.select("#receive-1 [name=refund_amount][required]")
-    response = await pages.paid.post(pages.paid.staff, f"/v1{customer.url.path}/returns/1/receive", {"note": "here"})
+    response = await pages.paid_shop.post(
+        pages.paid_shop.staff, f"/v1{customer.url.path}/returns/1/receive", {"note": "here"}
+    )
     await problem(response, 409, "refund_amount_required")
 
     await staff.submit("receive-1", {"refund_amount": "12.50", "to_credit": "on"})
@@ -80,11 +82,13 @@ async def test_return_after_earlier_refund_requires_explicit_amount(pages: Pages
 @pytest.mark.slow
 async def test_dispute_holds_refund_and_offsets_it_when_lost(pages: Pages) -> None:
     customer, staff = await open_paid_order(pages, cups=2)
-    (charge,) = await pages.paid.charges()
+    (charge,) = await pages.paid_shop.charges()
 
     async def simulate_bank(path: str, **body: object) -> None:
-        url = pages.paid.psp.make_url(f"/control/charges/{charge.id}/{path}")
-        async with pages.paid.session.post(url, json=body, headers={"Authorization": f"Bearer {API_KEY}"}) as response:
+        url = pages.paid_shop.psp.make_url(f"/control/charges/{charge.id}/{path}")
+        async with pages.paid_shop.session.post(
+            url, json=body, headers={"Authorization": f"Bearer {API_KEY}"}
+        ) as response:
             assert response.ok, await response.text()
 
     await simulate_bank("chargeback", amount=1000)

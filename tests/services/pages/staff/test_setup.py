@@ -44,7 +44,9 @@ async def test_admin_can_set_name_logo_and_legal_pages(pages: Pages) -> None:
         await (await admin.open("/staff/setup/terms/zh")).submit("save", {"text": text})
         assert (await guest.open("/terms")).text("article p") == expected
     assert admin.text("#step-texts .badge") == "To do"
-    response = await pages.paid.shop.orders.put("/v1/shop", json={"name": "Mine"}, headers=pages.paid.staff.headers)
+    response = await pages.paid_shop.shop.orders.put(
+        "/v1/shop", json={"name": "Mine"}, headers=pages.paid_shop.staff.headers
+    )
     await problem(response, 403, "forbidden")
 
 
@@ -86,7 +88,7 @@ async def test_email_check_result_is_discarded_when_smtp_settings_change(store: 
 
 
 async def test_tax_step_is_incomplete_while_a_country_cannot_order(pages: Pages) -> None:
-    orders, staff = pages.paid.shop.orders, (await pages.paid.shop.admin()).headers
+    orders, staff = pages.paid_shop.shop.orders, (await pages.paid_shop.shop.admin()).headers
     tables = {
         "home": "DE",
         "tax_rates": [{"countries": ["DE"], "tax_class": "standard", "rate": 19_000}],
@@ -106,18 +108,18 @@ async def test_setup_explains_why_imported_variants_cannot_be_bought(pages: Page
         "later,Later,later,10,,,,,,0,continue\ngone,Gone,gone,10,,,,,,0\n"
         "anvil,Anvil,anvil,10,,,,9000,,1\nflag,Flag,flag,10,,,,,USD,1\n",
     )
-    orders, admin = pages.paid.shop.orders, await pages.staff(Role.ADMIN)
+    orders, admin = pages.paid_shop.shop.orders, await pages.staff(Role.ADMIN)
     tables = {
         "home": "DE",
         "tax_rates": [{"countries": ["DE", "AT"], "rate": 25_000}],
         "shipping_rates": [{"countries": ["DE"], "currency": "EUR", "price": 500, "weight_max_g": 5000}],
     }
-    assert (await orders.put("/v1/price-tables", json=tables, headers=pages.paid.staff.headers)).ok
+    assert (await orders.put("/v1/price-tables", json=tables, headers=pages.paid_shop.staff.headers)).ok
     for sku, total, tax in (("bread", 1500, 0), ("book", 1500, 300), ("course", 1000, 200), ("later", 1500, 300)):
         quote = await (await orders.post("/v1/quote", json={"lines": [{"sku": sku, "quantity": 1}]})).json()
         assert (quote["can_be_ordered"], quote["total"], quote["quote"].get("tax", 0)) == (True, total, tax), sku
 
-    survey = (await (await orders.get("/v1/shop/setup", headers=pages.paid.staff.headers)).json())["survey"]
+    survey = (await (await orders.get("/v1/shop/setup", headers=pages.paid_shop.staff.headers)).json())["survey"]
     assert {obstacle["sku"]: obstacle["code"] for obstacle in survey["obstacles"]} == {
         "anvil": "too_heavy", "book": "standard_rate", "flag": "no_shipping_currency", "gone": "sold_out",
         "bread": "untaxed",
@@ -146,7 +148,7 @@ async def test_sample_of_large_catalogue_includes_outliers(pages: Pages, monkeyp
         + "".join(f"a{number},A,a{number},10,,100,\n" for number in range(10, 30))
         + "z1,Anvil,z1,10,,9000,\nz2,Book,z2,10,reduced,,\nz3,Flag,z3,10,,,USD\nz4,Pin,z4,0.01,,,\n",
     )
-    orders, headers = pages.paid.shop.orders, pages.paid.staff.headers
+    orders, headers = pages.paid_shop.shop.orders, pages.paid_shop.staff.headers
     shipping = {"countries": ["DE"], "currency": "EUR", "price": 500, "weight_max_g": 5000, "goods_min": 2}
     tables = {"home": "DE", "tax_rates": [{"countries": ["DE"], "rate": 25_000}], "shipping_rates": [shipping]}
     assert (await orders.put("/v1/price-tables", json=tables, headers=headers)).ok

@@ -35,15 +35,15 @@ def example_value(schema: dict[str, Any], document: dict[str, Any], name: str = 
 
 
 async def test_no_write_endpoint_ignores_a_precondition(store: kvstore.Client, tmp_path: Path) -> None:
-    async with PaidShop(store, tmp_path, with_users=True) as paid:
-        shop, admin = paid.shop, await paid.shop.register(Role.ADMIN)
+    async with PaidShop(store, tmp_path, with_users=True) as paid_shop:
+        shop, admin = paid_shop.shop, await paid_shop.shop.register(Role.ADMIN)
         await shop.stock(admin, "cup", 10)
         address = await shop.users.post(
             "/v1/users/me/addresses", json=ADDRESS, headers=admin.command_headers() | admin.account_headers
         )
         ids = {
-            "/v1/orders": (await place_paid_order(paid, paid.buyer))["id"],
-            "/v1/carts": (await paid.post_ok(admin, "/v1/carts"))["id"],
+            "/v1/orders": (await place_paid_order(paid_shop, paid_shop.buyer))["id"],
+            "/v1/carts": (await paid_shop.post_ok(admin, "/v1/carts"))["id"],
             "/v1/catalogue/products": await shop.product_id("cup"),
             "/v1/users/me/addresses": (await address.json())["id"],
         }

@@ -108,19 +108,19 @@ async def revision_of(shop: Shop, key: str) -> int:
     return record.mod_revision if record is not None else 0
 
 
-async def test_order_subresources_have_their_own_etags(paid: PaidShop) -> None:
-    shop, staff, buyer = paid.shop, paid.staff, paid.buyer
+async def test_order_subresources_have_their_own_etags(paid_shop: PaidShop) -> None:
+    shop, staff, buyer = paid_shop.shop, paid_shop.staff, paid_shop.buyer
     address = {"name": "Ada", "line1": "1 Street", "postal_code": "12345", "city": "Town", "country": "DE"}
-    order = await paid.post_ok(buyer, "/v1/orders", {"lines": [{"sku": "cup", "quantity": 2}], "ship_to": address})
+    order = await paid_shop.post_ok(buyer, "/v1/orders", {"lines": [{"sku": "cup", "quantity": 2}], "ship_to": address})
     path, id_ = f"/v1/orders/{order['id']}", order["id"]
     lines = [{"sku": "cup", "quantity": 1}]
-    await paid.pay(order)
-    await paid.wait_for_order(order, payment_status="paid")
-    await paid.post_ok(staff, f"{path}/shipments", {"lines": lines, "carrier": "Post", "tracking": "P"})
-    await paid.post_ok(staff, f"{path}/shipments/1/deliver")
-    await paid.post_ok(buyer, f"{path}/returns", {"lines": lines, "reason": "too blue"})
-    await paid.post_ok(staff, f"{path}/refunds", {"amount": 100, "reason": "late"})
-    await paid.wait_for_order(order, refunded=100)
+    await paid_shop.pay(order)
+    await paid_shop.wait_for_order(order, payment_status="paid")
+    await paid_shop.post_ok(staff, f"{path}/shipments", {"lines": lines, "carrier": "Post", "tracking": "P"})
+    await paid_shop.post_ok(staff, f"{path}/shipments/1/deliver")
+    await paid_shop.post_ok(buyer, f"{path}/returns", {"lines": lines, "reason": "too blue"})
+    await paid_shop.post_ok(staff, f"{path}/refunds", {"amount": 100, "reason": "late"})
+    await paid_shop.wait_for_order(order, refunded=100)
     eve = await shop.customer()
     tags: dict[str, str] = {}
     for subpath, key in (
@@ -143,25 +143,25 @@ async def test_order_subresources_have_their_own_etags(paid: PaidShop) -> None:
     for subpath in ("payments/2", "refunds/2", "shipments/2", "returns/2"):
         response = await shop.orders.get(f"{path}/{subpath}", headers={**buyer.headers, "If-None-Match": "*"})
         await problem(response, 404, "not_found")
-    other = await paid.place_order({"cup": 1})
+    other = await paid_shop.place_order({"cup": 1})
     response = await shop.orders.get(f"/v1/orders/{other['id']}/payments/1", headers=buyer.headers)
     await problem(response, 404, "not_found")
     # Changing a subresource needs no If-Match, and changes both its own ETag and the order's.
     order_tag = (await read(shop, path, buyer))[1]
-    await paid.post_ok(staff, f"{path}/returns/1/approve", {"note": "send it"})
+    await paid_shop.post_ok(staff, f"{path}/returns/1/approve", {"note": "send it"})
     assert not await is_unchanged(shop, path, buyer, order_tag)
     assert not await is_unchanged(shop, f"{path}/returns/1", buyer, tags.pop("returns/1"))
     for subpath, tag in tags.items():
         assert await is_unchanged(shop, f"{path}/{subpath}", buyer, tag)
-    await paid.post_ok(staff, f"{path}/refunds", {"amount": 100, "reason": "very late"})
-    await paid.wait_for_order(order, refunded=200)
+    await paid_shop.post_ok(staff, f"{path}/refunds", {"amount": 100, "reason": "very late"})
+    await paid_shop.wait_for_order(order, refunded=200)
     assert not await is_unchanged(shop, f"{path}/payments/1", buyer, tags["payments/1"])
     assert await is_unchanged(shop, f"{path}/refunds/1", buyer, tags["refunds/1"])
 
 
-async def test_order_details_etag_changes_with_order_and_address(paid: PaidShop) -> None:
-    shop, staff = paid.shop, paid.staff
-    order = await paid.place_order(ship_to=None)
+async def test_order_details_etag_changes_with_order_and_address(paid_shop: PaidShop) -> None:
+    shop, staff = paid_shop.shop, paid_shop.staff
+    order = await paid_shop.place_order(ship_to=None)
     path, key = f"/v1/orders/{order['id']}", f"orders/order-address/{order['id']}"
 
     async def check_etag() -> str:
@@ -177,7 +177,7 @@ async def test_order_details_etag_changes_with_order_and_address(paid: PaidShop)
     tag = await check_etag()
     assert tag.endswith('-0"')
     address = {"name": "Ada", "line1": "1 Street", "postal_code": "12345", "city": "Town", "country": "DE"}
-    await paid.post_ok(paid.buyer, f"{path}/ship-to", address)
+    await paid_shop.post_ok(paid_shop.buyer, f"{path}/ship-to", address)
     assert not await is_unchanged(shop, f"{path}/details", staff, tag)
     tag = await check_etag()
     await shop.store.delete(key.encode())  # like an erasure, which leaves the order record unchanged

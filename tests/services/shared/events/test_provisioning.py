@@ -100,18 +100,18 @@ def test_subscribe_command_saves_token_in_a_private_file(
 
 
 @pytest.mark.parametrize("price", [0, 1250])
-async def test_order_confirmed_contains_the_total_and_identifies_guests(paid: PaidShop, price: int) -> None:
-    await paid.shop.stock(paid.staff, "jug", 50, price=price)
-    order = {"lines": [{"sku": "jug", "quantity": 2}], "ship_to": ADDRESS, "contact": {"email": paid.buyer.email}}
+async def test_order_confirmed_contains_the_total_and_identifies_guests(paid_shop: PaidShop, price: int) -> None:
+    await paid_shop.shop.stock(paid_shop.staff, "jug", 50, price=price)
+    order = {"lines": [{"sku": "jug", "quantity": 2}], "ship_to": ADDRESS, "contact": {"email": paid_shop.buyer.email}}
     order |= {"payment": {"token": "tok_ok"}} if price else {}
-    await paid.wait_for_order(await paid.post_ok(paid.buyer, "/v1/orders", order), state="confirmed")
-    response = await paid.shop.orders.post(
+    await paid_shop.wait_for_order(await paid_shop.post_ok(paid_shop.buyer, "/v1/orders", order), state="confirmed")
+    response = await paid_shop.shop.orders.post(
         "/v1/guest-orders", json=order, headers={"Idempotency-Key": uuid.uuid4().hex}
     )
     assert response.status == 201, await response.text()
-    paid.buyer = Person(0, "", (await response.json())["token"])
-    await paid.wait_for_order((await response.json())["order"], state="confirmed")
-    events = (await EVENT_LOG.read(paid.shop.store, "", 10, ["order.confirmed"])).events
+    paid_shop.buyer = Person(0, "", (await response.json())["token"])
+    await paid_shop.wait_for_order((await response.json())["order"], state="confirmed")
+    events = (await EVENT_LOG.read(paid_shop.shop.store, "", 10, ["order.confirmed"])).events
     for event, is_guest in zip(events, (False, True), strict=True):
         assert (event.data["total"], event.data["currency"], event.data["is_guest"]) == (2 * price, "EUR", is_guest)
         assert_has_type(event.data, ORDER_TYPES[event.type])

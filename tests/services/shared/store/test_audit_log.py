@@ -145,13 +145,13 @@ async def test_log_filters_can_be_combined(shop: Shop) -> None:
 
 
 @pytest.fixture
-async def paid(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]:
+async def paid_shop(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]:
     async with PaidShop(store, tmp_path, with_users=True) as paid_shop:
         yield paid_shop
 
 
-async def test_erasing_staff_keeps_their_actions_but_not_their_ip_address(paid: PaidShop) -> None:
-    shop = paid.shop
+async def test_erasing_staff_keeps_their_actions_but_not_their_ip_address(paid_shop: PaidShop) -> None:
+    shop = paid_shop.shop
     admin, sam, ada = await shop.admin(), await shop.register(Role.STAFF), await shop.register()
     await put_cup(shop, sam, price=0)
     assert (await shop.users.get(f"/v1/users/{ada.id}", headers=sam.account_headers)).status == 200
@@ -163,7 +163,7 @@ async def test_erasing_staff_keeps_their_actions_but_not_their_ip_address(paid: 
         body = {"password": PASSWORD}
         assert (await shop.users.post("/v1/users/me/erasure", json=body, headers=person.account_headers)).status == 200
         assert await no_jobs(shop.store)
-        await run_erasure(paid, user_id=person.id)
+        await run_erasure(paid_shop, user_id=person.id)
         return await read_audit_log(shop, admin, about=f"staff/{sam.id}")
 
     assert await log_after_erasure(ada) == before

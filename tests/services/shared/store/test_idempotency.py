@@ -101,19 +101,19 @@ async def test_replayed_retry_of_missing_dead_letter_stays_rejected(shop: Shop) 
     assert (await shop.orders.post(RETRY_PATH, headers=staff.command_headers())).status == 200
 
 
-async def test_replayed_refund_stays_rejected_after_capture(paid: PaidShop) -> None:
+async def test_replayed_refund_stays_rejected_after_capture(paid_shop: PaidShop) -> None:
     """Unless the rejection is stored, a delayed duplicate would issue a refund that is no longer wanted."""
-    order = await paid.place_order()
+    order = await paid_shop.place_order()
     refund = RejectedCommand(
-        paid.shop, paid.staff, f"/v1/orders/{order['id']}/refunds", {"amount": 500, "reason": "late"}
+        paid_shop.shop, paid_shop.staff, f"/v1/orders/{order['id']}/refunds", {"amount": 500, "reason": "late"}
     )
     await refund.assert_rejected(409, "order_state")
-    await paid.pay(order)
-    await paid.wait_for_order(order, captured=2500)
+    await paid_shop.pay(order)
+    await paid_shop.wait_for_order(order, captured=2500)
     await refund.assert_replay_rejected()
-    assert await paid.get(f"/v1/orders/{order['id']}/refunds") == []
+    assert await paid_shop.get(f"/v1/orders/{order['id']}/refunds") == []
     await refund.assert_new_key_succeeds()
-    await paid.wait_for_order(order, refunded=500)
+    await paid_shop.wait_for_order(order, refunded=500)
 
 
 @pytest.mark.parametrize("is_known", [False, True])

@@ -194,21 +194,23 @@ async def test_staff_can_retry_a_failed_payment_immediately(
 ) -> None:
     """The automatic retry would only happen after five minutes."""
     monkeypatch.setattr(jobs.queue_of(Service.ORDERS), "pause_min_s", jobs.queue_of(Service.ORDERS).pause_max_s)
-    async with PaidShop(store, tmp_path, rates={"error_before": 1.0}) as paid:
-        await paid.shop.stock(paid.staff, "cup", 10)
-        order = await paid.place_order()
-        await paid.pay(order)
+    async with PaidShop(store, tmp_path, rates={"error_before": 1.0}) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 10)
+        order = await paid_shop.place_order()
+        await paid_shop.pay(order)
 
         async def has_waiting_job() -> bool:
-            return bool((await paid.get(LIST_PATH, paid.staff))["data"])
+            return bool((await paid_shop.get(LIST_PATH, paid_shop.staff))["data"])
 
         await until(has_waiting_job, PATIENCE_S, "the first attempt to fail", poll_s=0.02)
-        (job,) = (await paid.get(LIST_PATH, paid.staff))["data"]
+        (job,) = (await paid_shop.get(LIST_PATH, paid_shop.staff))["data"]
         assert (job["subject"], job["code"], job["attempts"]) == (f"{order['id']}-1", "provider_unknown", 1)
-        async with paid.session.put(
-            paid.psp.make_url("/control/failures"), json={"rates": {}}, headers={"Authorization": f"Bearer {API_KEY}"}
+        async with paid_shop.session.put(
+            paid_shop.psp.make_url("/control/failures"),
+            json={"rates": {}},
+            headers={"Authorization": f"Bearer {API_KEY}"},
         ) as response:
             assert response.status == 200, await response.text()
-        await paid.post_ok(paid.staff, RUN_PATH.format(job["kind"], job["subject"]))
-        await paid.wait_for_order(order, state="confirmed", payment_status="paid")
-        assert (await paid.get(LIST_PATH, paid.staff))["data"] == []
+        await paid_shop.post_ok(paid_shop.staff, RUN_PATH.format(job["kind"], job["subject"]))
+        await paid_shop.wait_for_order(order, state="confirmed", payment_status="paid")
+        assert (await paid_shop.get(LIST_PATH, paid_shop.staff))["data"] == []

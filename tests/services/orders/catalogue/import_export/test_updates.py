@@ -177,24 +177,24 @@ async def test_shelf_count_includes_unshipped_units_and_applies_once(store: kvst
             code for _, code in remark_codes(await run_import(store, to_csv([row | {"Counted on the shelf": units}])))
         ]
 
-    async with PaidShop(store, tmp_path) as paid:
-        await paid.shop.stock(paid.staff, "cup", 7)
+    async with PaidShop(store, tmp_path) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 7)
         (row,) = csv.DictReader(io.StringIO((await export_csv(store)).lstrip("\ufeff")))
-        order = await paid.place_order({"cup": 2})
+        order = await paid_shop.place_order({"cup": 2})
         path = f"/v1/orders/{order['id']}"
-        await paid.post_ok(paid.buyer, f"{path}/payments", {"token": "tok_ok"})
-        await paid.get(f"{path}/payments/1?wait=15")
+        await paid_shop.post_ok(paid_shop.buyer, f"{path}/payments", {"token": "tok_ok"})
+        await paid_shop.get(f"{path}/payments/1?wait=15")
         assert await import_count("10") == await import_count("10") == []
         assert await import_count("") == ["stock_kept"]  # an older export has a stale quantity
-        assert await paid.shop.on_hand("cup") == 8
+        assert await paid_shop.shop.on_hand("cup") == 8
 
         (row,) = csv.DictReader(io.StringIO((await export_csv(store)).lstrip("\ufeff")))
         assert await import_count("11") == []
-        await paid.post_ok(paid.staff, f"{path}/shipments", {"lines": [{"sku": "cup", "quantity": 1}]})
+        await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments", {"lines": [{"sku": "cup", "quantity": 1}]})
         # The export predates the shipment, although the shelf again holds 10 units.
         assert await import_count("11") == ["stock_kept"]
-        assert await paid.shop.on_hand("cup") == 9
+        assert await paid_shop.shop.on_hand("cup") == 9
 
         row = {"SKU": "cup"}
         assert await import_count("0") == ["count_too_low"]
-        assert await paid.shop.on_hand("cup") == 0
+        assert await paid_shop.shop.on_hand("cup") == 0
