@@ -305,7 +305,7 @@ def test_server_restore_clears_backup_directory_hidden_from_its_unit(
     result = CliRunner().invoke(server.restore, ["--my-shop", str(machine.shop_dir), "--from", "a", "--keys", "b"])
     assert "stay on the shop's disk" in result.output
     assert (
-        server._prompt_for_settings(read_settings(machine.shop_dir / SETTINGS), None, None, is_first=False)[
+        server._prompt_for_settings(read_settings(machine.shop_dir / SETTINGS), None, None, is_first_install=False)[
             "BACKUP_DIRECTORY"
         ]
         == ""

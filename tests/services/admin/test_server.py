@@ -96,12 +96,12 @@ def test_each_service_gets_only_its_own_secrets() -> None:
 )
 def test_invalid_host_or_backup_directory_is_rejected(host: str, backups: str) -> None:
     with pytest.raises(click.UsageError):
-        _prompt_for_settings({}, host, backups, is_first=True)
+        _prompt_for_settings({}, host, backups, is_first_install=True)
 
 
 def test_reinstall_does_not_prompt_even_if_backup_disk_is_missing() -> None:
     settings = {"SHOP_URL": "https://a.example", "BACKUP_DIRECTORY": "/no/disk"}
-    assert _prompt_for_settings(settings, None, None, is_first=False) == settings
+    assert _prompt_for_settings(settings, None, None, is_first_install=False) == settings
 
 
 @pytest.mark.parametrize(
@@ -109,14 +109,16 @@ def test_reinstall_does_not_prompt_even_if_backup_disk_is_missing() -> None:
     [("/no/disk", "/usr", "/usr"), ("/no/disk", "", ""), ("/usr", "", "/usr")],
 )
 @pytest.mark.parametrize(
-    ("url", "is_first"), [("https://a.example", True), ("http://127.0.0.1:8000", False)], ids=["first", "killed"]
+    ("url", "is_first_install"),
+    [("https://a.example", True), ("http://127.0.0.1:8000", False)],
+    ids=["first", "killed"],
 )
 def test_installing_a_copied_shop_prompts_for_backup_directory(
-    previous_dir: str, user_input: str, expected: str, url: str, is_first: bool
+    previous_dir: str, user_input: str, expected: str, url: str, is_first_install: bool
 ) -> None:
     with CliRunner().isolation(f"{user_input}\n"):
         answers = _prompt_for_settings(
-            {"SHOP_URL": url, "BACKUP_DIRECTORY": previous_dir}, "a.example", None, is_first=is_first
+            {"SHOP_URL": url, "BACKUP_DIRECTORY": previous_dir}, "a.example", None, is_first_install=is_first_install
         )
     assert answers["BACKUP_DIRECTORY"] == expected
 
