@@ -55,7 +55,7 @@ async def test_nothing_is_ever_unpickled(tmp_path: Path) -> None:
         await cluster.converged()
         await send_pickles(cluster, marker)
         await client.put(b"after", b"x")
-    assert not marker.exists(), f"unpickled: {marker.read_text()}"
+    assert not marker.exists(), f"a node tried to unpickle data: {marker.read_text()}"
 
 
 class Exploit:

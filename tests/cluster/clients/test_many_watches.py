@@ -30,14 +30,14 @@ BROAD_WATCHES, CONNECTIONS = (10, 100) if IS_FULL_RUN else (3, 10)
 WRITES_PER_S, DURATION_S = (2000, 60.0) if IS_FULL_RUN else (300, 4.0)
 GROWTH_MB_MAX = 300 if IS_FULL_RUN else 100
 PREFIX = b"w/"
-_TICK_S = 0.005  # interval between write batches
+_TICK_S = 0.005
 _DRAIN_TIMEOUT_S = 20.0  # time allowed for events to arrive after the last write
 _IN_FLIGHT_MAX = 2000
 _CONCURRENT_OPENS_MAX = 1000
 
 
 class Watcher:
-    """The consumer of one watch. `seen` counts its events by key."""
+    """The consumer of one watch. `event_counts` holds the number of events received per key."""
 
     def __init__(self, prefix: bytes) -> None:
         self.prefix = prefix

@@ -71,7 +71,7 @@ _ALWAYS_PASSED = {
 }  # fmt: skip
 _CONCURRENCY = 24  # most of the time is spent waiting for an unreachable store
 _PROGRESS_EVERY = 500
-# A process found sleeping more than `_IDLE_POLLS_MAX` times is assumed to be serving or waiting. A busy machine does
+# A process that is asleep in more than `_IDLE_POLLS_MAX` polls is assumed to be serving or waiting. A busy machine does
 # not affect this, because waiting for a CPU does not count as sleeping.
 _POLL_S, _IDLE_POLLS_MAX = 0.02, 20
 _CPU_TICKS_MAX = 100  # after a second of CPU time, assume that the value is valid but expensive
@@ -273,10 +273,10 @@ def import_everything() -> None:
 
 
 @click.command(help=__doc__)
-@click.option("--most", "max_cases", default=10_000, help="Maximum number of cases to run in a process.")
+@click.option("--max-cases", "max_cases", default=10_000, help="Number of cases to sample.")
 @click.option("--seed", default=1, show_default=True, help="Seed for sampling the cases.")
 @click.option("--only", default="", help="Run only cases whose description matches this regular expression.")
-@click.option("--also", default="$^", help="Run cases that match this regular expression even if they are not sampled.")
+@click.option("--include", default="$^", help="Also run all cases that match this regular expression.")
 def main(max_cases: int, seed: int, only: str, also: str) -> None:
     with tempfile.TemporaryDirectory() as directory:
         root = Path(directory)
@@ -298,7 +298,7 @@ def main(max_cases: int, seed: int, only: str, also: str) -> None:
             accepted = [case for case in matching if not is_rejected_by_parser(case)]
             selected = random.Random(seed).sample(accepted, min(max_cases, len(accepted)))
             selected += [case for case in accepted if re.search(also, str(case))]
-            print(f"{len(matching)} cases, of which {len(accepted)} need a process; running {len(selected)}")
+            print(f"{len(accepted)} of {len(matching)} cases pass option parsing; running {len(selected)}")
             failed = 0
             for failure in find_failures(selected, root):
                 failed += 1

@@ -24,7 +24,15 @@ STRINGS = ("", " ", "\0", "\udcff", "\ud800", "é\n", "x" * 70_000, "a..b", ".",
 @pytest.mark.slow
 def test_sampled_edge_values_cause_no_traceback() -> None:
     """Parse every value, but run only a sample of the accepted ones. `make verify` runs them all."""
-    command = [sys.executable, "-m", "tests.cluster.commands.edge_values", "--most", "50", "--also", REGRESSIONS]
+    command = [
+        sys.executable,
+        "-m",
+        "tests.cluster.commands.edge_values",
+        "--max-cases",
+        "50",
+        "--include",
+        REGRESSIONS,
+    ]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, errors="replace")
     assert result.returncode == 0, result.stdout + result.stderr
 

@@ -43,7 +43,7 @@ POWER_OFF_DELAY_MAX_S = 0.25
 # Each node gets one of these latencies per round. The second makes an interrupted sync likely. The last two are slow
 # enough that the node syncs in a thread, so its peers may commit and flush entries that are not yet on its disk.
 SYNC_LATENCIES_S = (0.0, 0.002, 0.008, 0.040)
-# By cluster size. Larger clusters need a longer timeout, so that heartbeats arrive in time on a busy machine.
+# Election timeouts by cluster size. With several nodes, heartbeats must have time to arrive on a busy machine.
 ELECTION_MS = {1: 80, 2: 200, 3: 200}
 # Longer than recovery takes on a busy machine, so that nearly every write is retried until it is acknowledged, but
 # shorter than the session lifetime.

@@ -1,7 +1,7 @@
 """Run the `kvstore` command, or the module in KVSTORE_TEST_MAIN, on a disk that can be made to hang.
 
     disk = Disk(cluster.nodes["n1"].data_dir)
-    await disk.hang(IN_A_THREAD)  # the node stays responsive; ON_THE_LOOP would freeze it
+    await disk.hang(IN_THREAD)  # the node stays responsive; ON_LOOP would freeze it
     ...
     disk.recover()
 
@@ -25,7 +25,7 @@ from tests.support.patience import until
 
 MAIN = "tests.cluster.programs.hanging_disk"
 ON_THE_LOOP, IN_A_THREAD = "on the loop", "in a thread"
-# Twice the latency at which a node moves its syncs to a thread, but too short to trigger an election.
+# Slow enough that the node moves its syncs to a thread, but too short to trigger an election.
 _SLOW_SYNC_S, _SLOW_SYNCS = 0.1, 10
 # A node moves its syncs back to the event loop after a few dozen fast ones.
 _LOOP_SYNC_WITHIN_S = 10.0

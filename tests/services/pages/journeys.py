@@ -11,7 +11,7 @@ from playwright.sync_api import Locator, Page, expect
 from tests.services.pages.running import RunningShop
 from tests.support.patience import block_until
 
-_TABS_MAX = 200  # no page has more controls
+_TABS_MAX = 200  # more than the number of controls on any page
 _PASSWORD = "seven quiet herons"
 
 

@@ -53,7 +53,7 @@ def take_all(shop: RunningShop, directory: Path | None, locale: str) -> None:
         console.goto(shop.console_url)
         console.get_by_label("Access key").fill(shop.admin_key.strip())
         console.keyboard.press("Enter")
-        # Let the plots fill for half a minute, leaving the other half for the sale.
+        # The plots span one minute. Let them fill halfway before starting the sale.
         expect(console.locator(".curve").last).to_have_attribute("d", re.compile(r"^M[1-4]\d\d "), timeout=60_000)
         journeys.kill_leader_during_sale(Person(page))
         expect(page.locator("#sale-state")).to_contain_text("The sale is over")

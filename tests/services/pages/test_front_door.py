@@ -1,4 +1,4 @@
-"""Neither the storefront nor the APIs do any work for a request before admitting it."""
+"""The storefront and the APIs apply admission control before parsing or handling a request."""
 
 from __future__ import annotations
 

@@ -74,7 +74,7 @@ async def test_caddy_serves_current_copies_like_the_storefront(pages: Pages, tmp
         for path in await public_paths(pages):
             status, body, headers = await get(port, path)
             assert (status, "X-Request-Id" in headers) == (200, True)
-            # Try twice, because the period may roll over once between requests.
+            # Copies expire at the end of each `PERIOD_S` interval, which may fall between requests, so try twice.
             hostile = {"If-Match": '"x"', "Range": "bytes=999999-"}
             responses = [await get(port, path, **hostile) for _ in range(2)]
             copy = next(response for response in responses if "X-Request-Id" not in response[2])

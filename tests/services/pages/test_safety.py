@@ -158,7 +158,9 @@ async def test_cookies_are_secure_unless_the_browser_is_local(
             cookie = {"Cookie": first.headers["Set-Cookie"].partition(";")[0]}
         fields = (await browser.open(**cookie)).fields("add")
         async with session.post(url, data=fields, headers=cookie, allow_redirects=False) as added:
-            assert [bool(morsel["secure"]) for morsel in added.cookies.values()] == [is_secure] * 2, "session and cart"
+            assert [bool(morsel["secure"]) for morsel in added.cookies.values()] == [is_secure] * 2, (
+                "wrong Secure flag on the session or cart cookie"
+            )
         if shows_warning:
             origin = {"Origin": f"http://{headers['Host']}"}
             await pages.serve()

@@ -115,7 +115,9 @@ async def test_sale_forms_a_single_trace(collector: Collector, store: kvstore.Cl
     order_path = "POST /checkout > POST > POST /v1/orders"
     charge_path = "job payment > provider authorise > POST /v1/charges"
     assert {f"{order_path} > Txn", f"{order_path} > {charge_path}"} <= paths
-    assert f"{order_path} > POST /v1/orders/{{id}}/payments > {charge_path}" in paths, "second payment missing"
+    assert f"{order_path} > POST /v1/orders/{{id}}/payments > {charge_path}" in paths, (
+        "the second payment is missing from the trace"
+    )
     assert {f"{order_path} > POST /v1/orders/{{id}}/payments > Txn", f"{order_path} > job payment > Txn"} <= paths
     assert f"{order_path} > webhook order.placed > POST /v1/tokens" in paths
     assert all(path.startswith("POST /checkout") for path in paths), "found an orphaned span"

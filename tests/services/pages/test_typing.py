@@ -1,4 +1,4 @@
-"""Form input is never lost or shown to another user, and pages never show raw API errors."""
+"""Form input survives errors and sign-outs, and is never shown to another user. Pages hide raw API errors."""
 
 from __future__ import annotations
 

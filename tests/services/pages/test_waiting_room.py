@@ -160,7 +160,7 @@ async def test_priority_covers_one_order_for_the_admitted_items(
     assert await admission_stage("/checkout", form | {"email": "a typo", "key": "c" * 32}) is Stage.ORDER
     await asyncio.gather(admission_stage("/checkout", form | {"total": ""}), admission_stage("/checkout", form))
     assert await admission_stage("/checkout", form | {"key": "e" * 32}) is Stage.NEW_CART, (
-        "the pass was released by a failed duplicate"
+        "a failed duplicate request must not restore the buyer's priority"
     )
     assert await admission_stage("/checkout", form) is Stage.ORDER, "a retry must keep its priority"
     assert await admission_stage("/checkout", form | {"key": "d" * 32}) is Stage.NEW_CART

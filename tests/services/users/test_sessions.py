@@ -294,7 +294,7 @@ async def test_sessions_per_user_are_limited(shop: Shop) -> None:
     await asyncio.gather(*(sign_in(shop, ada.email) for _ in range(4)))
     response = await shop.store.range(prefix=sessions_prefix(ada.id))
     template = response.records[0]
-    for number in range(SESSIONS_MAX - 5):  # write them directly, because password hashing is slow
+    for number in range(SESSIONS_MAX - 5):  # writing the records directly is faster than signing in
         session_id = f"{number:032x}"
         value = template.value.replace(template.key.rpartition(b"/")[2], session_id.encode())
         await shop.store.put(sessions_prefix(ada.id) + session_id.encode(), value)
@@ -400,7 +400,9 @@ async def test_sign_in_makes_the_same_four_store_calls_on_success_and_failure(
         body = {"email": email, "password": password}
         assert (await shop.users.post("/v1/sessions", json=body, headers=headers)).status == status
         assert store_calls[:4] == ["_read", "_read", "_write", "_write"], (email, password)
-        assert store_calls[4:] == (["_read"] if status == 201 else []), "only a success reads the signing key"
+        assert store_calls[4:] == (["_read"] if status == 201 else []), (
+            "only a successful sign-in should read the signing key"
+        )
 
 
 async def test_concurrent_sign_ins_succeed_and_leave_throttles_at_zero(shop: Shop) -> None:

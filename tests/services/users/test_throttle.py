@@ -130,7 +130,7 @@ async def sign_in(shop: Shop, email: str, password: str, address: str) -> Any:
 
 
 async def exhaust_throttle(shop: Shop, rule: Any, subject: str) -> None:
-    """Use up a rule's free attempts directly, because each real attempt takes 25 ms."""
+    """Use up a rule's free attempts directly, which is faster than sending requests."""
     throttle = Throttle(shop.store, shop.clock.now_ms)
     with contextlib.suppress(Problem):
         for _ in range(rule.free + 2):

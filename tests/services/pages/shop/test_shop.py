@@ -155,7 +155,7 @@ async def test_customer_can_edit_export_and_erase_account(pages: Pages) -> None:
         len(exported["orders"]),
         exported["orders"][0]["contact"]["ship_to"]["city"],
     ) == (True, 1, "London")
-    assert exported["orders"][0]["contact"]["name"], "staff need the account name to find gift orders"
+    assert exported["orders"][0]["contact"]["name"], "expected the order's contact to include the account name"
     await (await customer.open("/account/data")).submit("erase", {"password": PASSWORD})
     assert "Your account has been deleted" in customer.text()
     assert (await customer.open("/account")).url.path == "/sign-in"

@@ -85,7 +85,7 @@ async def test_resaving_keeps_concurrent_edits_and_adjusts_stock_once(pages: Pag
     saved = (await staff.submit("save")).fields("save")
     assert [saved.get(name) for name in ("description", *theirs)] == ["Mine", "15.00", None, "Kiln", "11.00"]
 
-    # Lose the response to a save. Resubmit with an error, then corrected, with or without a different reason.
+    # Lose the response to a save. Resubmit with an invalid price, then a valid one, optionally changing the reason.
     for reason in ("", "A delivery"):
         lost = staff.fields("save", {f"delta{small}": 10})
         await staff.request("POST", staff.url, data=lost)

@@ -294,7 +294,7 @@ async def test_damaged_and_stray_records_do_not_block_delivery(publisher: Publis
 
 
 async def test_backlog_of_large_records_is_read_in_pages(store: kvstore.Client) -> None:
-    for _ in range(4):  # as large as 500 records that end 20 sessions each
+    for _ in range(4):  # the total size matches 500 records of 20 ended sessions each
         await store.txn(success=[EVENT_LOG.append(("a.b", "things/1", {"n": "x" * 300_000}))])
     first = await EVENT_LOG.read_with_archive(store, "", 9, ())
     rest = await EVENT_LOG.read_with_archive(store, first.events[-1].sequence, 9, ())

@@ -309,7 +309,7 @@ async def test_running_process_detects_locked_customer_keys_immediately(store: k
 
 
 async def test_second_restore_does_not_resurrect_an_erased_customer(store: kvstore.Client, tmp_path: Path) -> None:
-    """The first backup predates the account, and the second contains it."""
+    """Simulate restoring a backup that predates the account, and then one that contains it."""
     erased_file = tmp_path / "erased"
     async with Shop(store) as shop:
         ada = await shop.register()

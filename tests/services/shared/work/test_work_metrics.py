@@ -194,17 +194,17 @@ async def test_lag_measures_the_oldest_due_job(store: kvstore.Client) -> None:
         ]
     )
     async with harness.run_worker():
-        await harness.wait_until(lambda: running == 2, "two jobs running")
+        await harness.wait_until(lambda: running == 2, "two jobs to start")
         assert harness.value("jobs_running") == 2
         lag_s = harness.value("jobs_lag_seconds")
         assert 0.0 <= lag_s < 60.0  # measured from creation, because the job could not have run earlier
         release.set()
-        await harness.wait_until(lambda: harness.ended_count("finished") == 2, "both done")
-        await harness.wait_until(lambda: harness.value("jobs_lag_seconds") == 0.0, "no lag")
+        await harness.wait_until(lambda: harness.ended_count("finished") == 2, "both jobs to finish")
+        await harness.wait_until(lambda: harness.value("jobs_lag_seconds") == 0.0, "the lag to return to zero")
         assert harness.value("jobs_running") == 0
         release.clear()
         await store.txn(success=[jobs.queue_of(Service.ORDERS).write(unstable.Job("kind", "old", due_ms, due_ms))])
-        await harness.wait_until(lambda: running == 3, "an old job running")
+        await harness.wait_until(lambda: running == 3, "the overdue job to start")
     # An overdue job still counts after the lease has ended, although the worker no longer sees it.
     assert harness.value("jobs_lag_seconds") >= 60.0
 
