@@ -23,7 +23,7 @@ from typing import NamedTuple, Protocol
 from kvstore import Add, AddResult, Client, OutcomeUnknown, Put, Unavailable
 
 # Kept small, so that counters are contended and keys are overwritten often.
-COUNTERS = 4
+COUNTER_COUNT = 4
 KEYS_PER_WRITER = 8
 
 
@@ -39,7 +39,7 @@ class History(Protocol):
 
 async def random_write(kv: Client, history: History, writer: bytes, number: int, rng: Random) -> bool:
     """Perform a put, an increment, or both in a transaction. Return whether the write was acknowledged."""
-    kind, counter_id = rng.randrange(4), rng.randrange(COUNTERS)
+    kind, counter_id = rng.randrange(4), rng.randrange(COUNTER_COUNT)
     key = counter = b""
     value = b"%s %d" % (writer, number)
     if kind < 2:

@@ -80,19 +80,19 @@ async def stop_cleanly(cluster: Cluster) -> None:
 @asynccontextmanager
 async def old_follower(cluster: Cluster) -> AsyncIterator[None]:
     """Run the old `backup --follow`, waiting for the base backup on entry and for all changes on exit."""
-    backups, follower = cluster.path / "backups", NodeProcess("follower", cluster.path, 0, 0)
+    backup_dir, follower = cluster.path / "backups", NodeProcess("follower", cluster.path, 0, 0)
 
     async def wait_until_saved() -> None:
         nodes = json.loads((await run_old_command(cluster, "status", "--output", "json"))[1])
         revision = max(node["status"]["revision"] for node in nodes if node["status"])
 
         async def is_saved() -> bool:
-            spans = DirectoryReader(str(backups), None, ()).spans if (backups / "MANIFEST").exists() else []
+            spans = DirectoryReader(str(backup_dir), None, ()).spans if (backup_dir / "MANIFEST").exists() else []
             return bool(spans) and spans[-1].last_revision >= revision
 
         await until(is_saved, PATIENCE_S, f"the follower to save revision {revision}")
 
-    start_old(follower, "backup", "--follow", str(backups), url=cluster.endpoints)
+    start_old(follower, "backup", "--follow", str(backup_dir), url=cluster.endpoints)
     try:
         await wait_until_saved()
         yield
@@ -171,10 +171,11 @@ async def test_shop_upgrades_and_its_backup_contains_all_records(cluster: Cluste
     ]  # fmt: skip
 
     def build_shop(checkout: Path | None, variables: dict[str, str]) -> Shop:
-        shop, unlimited = Shop({}, variables, checkout), "--customer-kib-per-day=0"
-        orders_args = (f"--users-url={users_url}", "--declined-cards=0", unlimited)
+        shop, no_allowance_option = Shop({}, variables, checkout), "--customer-kib-per-day=0"
+        orders_args = (f"--users-url={users_url}", "--declined-cards=0", no_allowance_option)
         shop.add(
-            "users", ServiceProcess("users", store, path, f"--orders-url={orders_url}", unlimited, port=users_port)
+            "users",
+            ServiceProcess("users", store, path, f"--orders-url={orders_url}", no_allowance_option, port=users_port),
         )
         shop.add("orders", ServiceProcess("orders", store, path, *orders_args, port=orders_port))
         shop.add("worker", WorkerProcess(store, path))

@@ -125,10 +125,10 @@ async def test_node_without_quorum_is_live_but_not_ready(tmp_path: Path) -> None
             if name != survivor:
                 cluster.kill(name)
 
-        async def not_ready() -> bool:
+        async def is_not_ready() -> bool:
             return (await cluster.get(survivor, "/readyz"))[0] == 503
 
-        await until(not_ready, PATIENCE_S, "the readiness check to fail")
+        await until(is_not_ready, PATIENCE_S, "the readiness check to fail")
         assert "no leader" in (await cluster.get(survivor, "/readyz"))[1]
         status, text = await cluster.get(survivor, "/health")
         assert (status, json.loads(text)["health"]) == (503, "false")

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.programs.no_pickle_node import MARKER
+from tests.cluster.programs.no_pickle_node import MARKER_VARIABLE
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import ROOT, Cluster, until
 
@@ -29,7 +29,9 @@ BATCHES, PUTS_PER_BATCH, VALUE_BYTES = 20, 50, 1000
 
 async def test_nothing_is_ever_unpickled(tmp_path: Path) -> None:
     marker = tmp_path / "unpickled"
-    cluster = Cluster(tmp_path, main="tests.cluster.programs.no_pickle_node", environment={MARKER: str(marker)})
+    cluster = Cluster(
+        tmp_path, main="tests.cluster.programs.no_pickle_node", environment={MARKER_VARIABLE: str(marker)}
+    )
     async with cluster, cluster.client() as client:
         for number in range(50):
             await client.put(b"before/%d" % number, b"x")
@@ -115,7 +117,7 @@ def test_every_way_to_unpickle_writes_marker(tmp_path: Path, code: str) -> None:
     result = subprocess.run(
         [sys.executable, "-c", f"{setup}; {code}"],
         cwd=ROOT,
-        env={**os.environ, MARKER: str(marker)},
+        env={**os.environ, MARKER_VARIABLE: str(marker)},
         capture_output=True,
         check=False,
     )

@@ -29,7 +29,7 @@ CHECKOUT_2_0_0 = os.environ.get("KVSTORE_2_0_0", "")
 CLUSTER_VERSION_2_0_0 = 13
 CHECKOUT_3_0_0 = os.environ.get("KVSTORE_3_0_0", "")
 SCRUB_INTERVAL_S = 1
-WRITERS = 4
+WRITER_COUNT = 4
 # Keeps the writers from saturating the CPU.
 WRITE_INTERVAL_S = length(short=0.01, long=0.0)
 
@@ -127,7 +127,7 @@ class Load:
         self._kv = kv
         self._numbers = itertools.count()
         self.acknowledged: list[int] = []
-        self.tasks = [asyncio.ensure_future(self._write()) for _ in range(WRITERS)]
+        self.tasks = [asyncio.ensure_future(self._write()) for _ in range(WRITER_COUNT)]
 
     async def _write(self) -> None:
         while True:

@@ -22,7 +22,7 @@ from tests.campaigns.chaos.features.restores import Restores
 from tests.campaigns.chaos.load import Load
 from tests.campaigns.chaos.proxy import CLIENTS, DROP, HOLD, Rule
 from tests.campaigns.runner import checking
-from tests.cluster.programs.hanging_disk import IN_A_THREAD, ON_THE_LOOP, Disk
+from tests.cluster.programs.hanging_disk import IN_THREAD, ON_LOOP, Disk
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import run_command, until
 from tests.support.rig.damage import TableDamage, clear_alarm, flip_flushed_entry
@@ -406,7 +406,7 @@ class DiskFault(Fault):
 class _HungDisk(DiskFault):
     """Every sync on the node blocks. An alarm must report the node, and clear once the disk recovers."""
 
-    where: ClassVar[str] = ON_THE_LOOP
+    where: ClassVar[str] = ON_LOOP
     """A sudden hang blocks the event loop. After slow syncs it blocks a thread, and heartbeats continue."""
 
     async def inject(self) -> None:
@@ -440,7 +440,7 @@ class LeaderDiskHangs(_HungDisk):
 
 class LeaderDiskSlowsAndHangs(_HungDisk):
     kind = "the leader's disk slows down and hangs"
-    where = IN_A_THREAD
+    where = IN_THREAD
 
 
 class FollowerDiskHangs(_HungDisk):
@@ -452,7 +452,7 @@ class FollowerDiskHangs(_HungDisk):
 
 class FollowerDiskSlowsAndHangs(_HungDisk):
     kind = "a follower's disk slows down and hangs"
-    where = IN_A_THREAD
+    where = IN_THREAD
 
     def victim(self) -> str:
         return self.rng.choice(self.followers)

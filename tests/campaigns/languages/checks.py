@@ -25,7 +25,7 @@ from services.shared.translations import CATALOGUES
 from tests.services.admin.test_own_shop import GuideReader, open_page, own_shop, ship, sign_in
 from tests.services.pages.catalogue import read_translations
 from tests.services.pages.journeys import Person
-from tests.services.pages.test_overlay import HOME, docs_example, po_entry, write_files
+from tests.services.pages.test_overlay import HOME_TEMPLATE, docs_example, po_entry, write_files
 from tests.support.browser import CHROMIUM_ARGS, NARROW, find_chromium
 from tests.support.fakes.mail_server import EmailServer
 from tests.support.patience import PATIENCE_S, block_until
@@ -183,7 +183,7 @@ def test_customer_sees_no_untranslated_words(sale: Sale, tmp_path: Path) -> None
         f" MAIL_URL='smtp://127.0.0.1:{email_port}?from={sale.owner_text} <shop@example.com>'"
         " PAYMENT_PROVIDERS='bank_transfer cash_on_delivery store_credit'",
         "overlay/style.css": docs_example("start.md", "css"),
-        f"overlay/{HOME}": docs_example("start.md", "jinja"),
+        f"overlay/{HOME_TEMPLATE}": docs_example("start.md", "jinja"),
         f"overlay/locale/{sale.language}.po": po_entry("Woven by hand", sale.welcome),
     }
     write_files(tmp_path / "my-shop", files)

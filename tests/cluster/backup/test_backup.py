@@ -21,15 +21,15 @@ from kvstore.system.env import SystemFiles
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, run_command, until
 
-RECORDS = 3000
+RECORD_COUNT = 3000
 
 
 async def fill(kv: Client, rng: Random) -> None:
     lease = (await kv.grant_lease(3600.0)).lease
-    for start in range(0, RECORDS, 100):
+    for start in range(0, RECORD_COUNT, 100):
         keys = range(start, start + 100)
         await kv.txn(success=[Put(b"%06d" % key, rng.randbytes(100), lease if key % 50 == 0 else 0) for key in keys])
-    for key in range(0, RECORDS, 7):
+    for key in range(0, RECORD_COUNT, 7):
         await kv.put(b"%06d" % key, b"changed")
 
 
@@ -58,10 +58,10 @@ async def test_lost_cluster_is_restored_from_backup(tmp_path: Path) -> None:
                     await kv.add(b"~later", 1)
 
             writer = asyncio.ensure_future(generate_load())
-            under_load = await run_json(cluster, "backup", file)
+            backup_under_load = await run_json(cluster, "backup", file)
             stop.set()
             await writer
-            assert RECORDS <= under_load["records"] <= RECORDS + 1
+            assert RECORD_COUNT <= backup_under_load["records"] <= RECORD_COUNT + 1
             code, _, err = await run_command("backup", file, environment={"KVSTORE_ENDPOINTS": cluster.endpoints})
             assert code == 2
             assert "--force" in err
@@ -141,16 +141,16 @@ async def test_cluster_is_recovered_from_one_surviving_node(tmp_path: Path) -> N
         survivor = cluster.nodes["n2"]
         for name in cluster.nodes:
             cluster.kill(name)
-        inspected = await run_json(cluster, "inspect", str(survivor.data_dir))
-        assert len(inspected["members"]) == 3
+        inspection = await run_json(cluster, "inspect", str(survivor.data_dir))
+        assert len(inspection["members"]) == 3
         code, out, _ = await run_command("inspect", str(survivor.data_dir), "--digest")
         assert code == 0
         assert "member n3" in out
         code, _, err = await run_command("recover", str(survivor.data_dir), "--name", "n2", stdin=b"n3\n")
         assert code == 1
         assert "not confirmed" in err
-        recovered = await run_json(cluster, "recover", str(survivor.data_dir), "--name", "n2", "--yes")
-        assert recovered["lost_members"] == ["n1", "n3"]
+        recovery = await run_json(cluster, "recover", str(survivor.data_dir), "--name", "n2", "--yes")
+        assert recovery["lost_members"] == ["n1", "n3"]
         lost_nodes = [cluster.nodes.pop(name) for name in ("n1", "n3")]
         cluster.initialised.add("n2")
         cluster.start("n2")

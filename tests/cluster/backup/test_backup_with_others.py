@@ -18,12 +18,12 @@ from tests.support.rig.cluster import Cluster, run_command, until
 
 
 async def test_backup_survives_compaction_and_preserves_lease_ownership(tmp_path: Path) -> None:
-    backups, file = str(tmp_path / "backups"), str(tmp_path / "file")
+    backup_dir, file = str(tmp_path / "backups"), str(tmp_path / "file")
     async with Cluster(tmp_path, nodes=1) as cluster:
         node = cluster.nodes["n1"]
         async with cluster.client() as kv:
-            ops = f"kvstore://ops:{await kv.access_add('ops', admin=True)}@{node.client_address}"
-        async with kvstore.connect(ops, timeout_s=PATIENCE_S) as kv:
+            admin_url = f"kvstore://ops:{await kv.access_add('ops', admin=True)}@{node.client_address}"
+        async with kvstore.connect(admin_url, timeout_s=PATIENCE_S) as kv:
             secrets = {name: await kv.access_add(name, read=[b"a/"], write=[b"a/"]) for name in ("app", "other")}
             app, other = (
                 kvstore.connect(f"kvstore://{name}:{secret}@{node.client_address}", timeout_s=PATIENCE_S)
@@ -40,7 +40,7 @@ async def test_backup_survives_compaction_and_preserves_lease_ownership(tmp_path
             async def is_saved() -> bool:
                 return any(chain.bases and chain.revision >= revision for chain in writer.manifest.chains)
 
-            with closing(DirectoryWriter(backups, ())) as writer:
+            with closing(DirectoryWriter(backup_dir, ())) as writer:
                 follower = Follower(kv, writer, Mock(), keep_s=3600, base_every_s=3600)
                 tasks, revision = [asyncio.create_task(follower.run()), asyncio.create_task(write())], 0
                 await until(is_saved, PATIENCE_S, "the follower to save a base backup")
@@ -51,12 +51,12 @@ async def test_backup_survives_compaction_and_preserves_lease_ownership(tmp_path
                 for task in tasks:
                     task.cancel()
                 await asyncio.wait(tasks)
-            assert DirectoryReader(backups, None, ()).check()
+            assert DirectoryReader(backup_dir, None, ()).check()
             assert not (await kv.status()).alarms
             await kv.backup(file)
         cluster.initialised.add("n1")
         async with app, other:
-            for source in (backups, file):
+            for source in (backup_dir, file):
                 cluster.kill("n1")
                 shutil.rmtree(node.data_dir)
                 restore = (

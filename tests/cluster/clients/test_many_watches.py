@@ -30,7 +30,7 @@ BROAD_WATCHES, CONNECTIONS = (10, 100) if IS_FULL_RUN else (3, 10)
 WRITES_PER_S, DURATION_S = (2000, 60.0) if IS_FULL_RUN else (300, 4.0)
 GROWTH_MB_MAX = 300 if IS_FULL_RUN else 100
 PREFIX = b"w/"
-_TICK_S = 0.005
+_BATCH_INTERVAL_S = 0.005
 _DRAIN_TIMEOUT_S = 20.0  # time allowed for events to arrive after the last write
 _IN_FLIGHT_MAX = 2000
 _CONCURRENT_OPENS_MAX = 1000
@@ -59,21 +59,21 @@ class Watcher:
 
 async def write(kv: Client) -> Counter[bytes]:
     """Write to random prefixes at a fixed rate, and return the number of writes per key."""
-    rng, written, sent = Random(1), Counter[bytes](), 0
+    rng, write_counts, sent_count = Random(1), Counter[bytes](), 0
     in_flight: set[asyncio.Task[object]] = set()
-    started = time.monotonic()
+    started_at = time.monotonic()
     async with asyncio.TaskGroup() as writes:
-        while (elapsed_s := time.monotonic() - started) < DURATION_S:
-            while sent < int(elapsed_s * WRITES_PER_S) and len(in_flight) < _IN_FLIGHT_MAX:
+        while (elapsed_s := time.monotonic() - started_at) < DURATION_S:
+            while sent_count < int(elapsed_s * WRITES_PER_S) and len(in_flight) < _IN_FLIGHT_MAX:
                 key = PREFIX + b"%06d/k" % rng.randrange(NARROW_WATCHES)
-                written[key] += 1  # the session keeps concurrent writes to a key in order
-                put = writes.create_task(kv.put(key, b"%d" % written[key]))
+                write_counts[key] += 1  # the session keeps concurrent writes to a key in order
+                put = writes.create_task(kv.put(key, b"%d" % write_counts[key]))
                 in_flight.add(put)
                 put.add_done_callback(in_flight.discard)
-                sent += 1
-            await asyncio.sleep(_TICK_S)
-    assert sent >= (0.95 * WRITES_PER_S * DURATION_S if IS_FULL_RUN else 1), "the write rate was not sustained"
-    return written
+                sent_count += 1
+            await asyncio.sleep(_BATCH_INTERVAL_S)
+    assert sent_count >= (0.95 * WRITES_PER_S * DURATION_S if IS_FULL_RUN else 1), "the write rate was not sustained"
+    return write_counts
 
 
 def resident_mb(cluster: Cluster) -> list[float]:
@@ -82,9 +82,9 @@ def resident_mb(cluster: Cluster) -> list[float]:
 
 
 async def test_each_watch_is_complete_and_in_order(tmp_path: Path) -> None:
-    narrow = [Watcher(PREFIX + b"%06d/" % number) for number in range(NARROW_WATCHES)]
-    broad = [Watcher(PREFIX) for _ in range(BROAD_WATCHES)]
-    watchers, open_slots = [*narrow, *broad], asyncio.Semaphore(_CONCURRENT_OPENS_MAX)
+    narrow_watchers = [Watcher(PREFIX + b"%06d/" % number) for number in range(NARROW_WATCHES)]
+    broad_watchers = [Watcher(PREFIX) for _ in range(BROAD_WATCHES)]
+    watchers, open_slots = [*narrow_watchers, *broad_watchers], asyncio.Semaphore(_CONCURRENT_OPENS_MAX)
     async with Cluster(tmp_path) as cluster, AsyncExitStack() as stack, asyncio.TaskGroup() as group:
         before_mb = resident_mb(cluster)
         writer, *clients = [await stack.enter_async_context(cluster.client()) for _ in range(1 + CONNECTIONS)]
@@ -93,13 +93,13 @@ async def test_each_watch_is_complete_and_in_order(tmp_path: Path) -> None:
             for index, watcher in enumerate(watchers)
         ]
         await until(lambda: all(watcher.is_open for watcher in watchers))
-        written = await write(writer)
-        expected_events = (1 + BROAD_WATCHES) * written.total()
+        write_counts = await write(writer)
+        expected_events = (1 + BROAD_WATCHES) * write_counts.total()
         await until(lambda: sum(watcher.seen.total() for watcher in watchers) >= expected_events, _DRAIN_TIMEOUT_S)
         assert max(now - before for now, before in zip(resident_mb(cluster), before_mb, strict=True)) <= GROWTH_MB_MAX
         for task in readers:
             task.cancel()
-    assert [watcher.seen for watcher in broad] == [written] * BROAD_WATCHES
-    assert [watcher.seen for watcher in narrow] == [
-        Counter({watcher.prefix + b"k": written[watcher.prefix + b"k"]}) for watcher in narrow
+    assert [watcher.seen for watcher in broad_watchers] == [write_counts] * BROAD_WATCHES
+    assert [watcher.seen for watcher in narrow_watchers] == [
+        Counter({watcher.prefix + b"k": write_counts[watcher.prefix + b"k"]}) for watcher in narrow_watchers
     ]

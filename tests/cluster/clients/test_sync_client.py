@@ -158,13 +158,13 @@ def test_close_interrupts_blocked_calls_in_other_threads(endpoints: str, prefix:
     kv = kvstore.connect_sync(endpoints)
     watch = kv.watch(prefix=prefix)
     with ThreadPoolExecutor(2) as pool:
-        waiting = [pool.submit(next, watch), pool.submit(kv._thread().run, lambda: asyncio.sleep(60.0))]
+        blocked_calls = [pool.submit(next, watch), pool.submit(kv._thread().run, lambda: asyncio.sleep(60.0))]
         kv.put(prefix, b"")
-        assert waiting[0].result(PATIENCE_S).key == prefix
-        waiting[0] = pool.submit(next, watch)
+        assert blocked_calls[0].result(PATIENCE_S).key == prefix
+        blocked_calls[0] = pool.submit(next, watch)
         kv.get(prefix)
         kv.close()
-        for call in waiting:
+        for call in blocked_calls:
             with pytest.raises(Unavailable) as caught:
                 call.result(PATIENCE_S)
             assert caught.value.code == "closed"

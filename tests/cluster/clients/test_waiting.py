@@ -13,7 +13,7 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import CLI_MODULE, ROOT, Cluster, until
 
 # The outage lasts several times as long as the request timeout.
-TIMEOUT_S, OUTAGE_S = 1.0, 4.0
+TIMEOUT_S, OUTAGE_DURATION_S = 1.0, 4.0
 TTL_S = 30.0
 
 
@@ -40,7 +40,7 @@ async def test_waiters_survive_outage_shorter_than_their_leases(tmp_path: Path) 
             observe_task, wait_task = asyncio.ensure_future(observe()), asyncio.ensure_future(wait())
             await until(is_queued, PATIENCE_S, "the second candidate to join the queue")
             # This TTL makes the next keep-alives fall within the outage.
-            lease = (await holder.grant_lease(3 * OUTAGE_S / 2)).lease
+            lease = (await holder.grant_lease(3 * OUTAGE_DURATION_S / 2)).lease
             keep_alive = await asyncio.create_subprocess_exec(
                 sys.executable, "-m", CLI_MODULE, "lease", "keep-alive", str(lease), "--timeout", str(TIMEOUT_S),
                 cwd=ROOT, env={**os.environ, "KVSTORE_ENDPOINTS": cluster.endpoints},
@@ -49,13 +49,13 @@ async def test_waiters_survive_outage_shorter_than_their_leases(tmp_path: Path) 
             assert keep_alive.stdout is not None
             async with asyncio.timeout(PATIENCE_S):
                 assert b"renewed for" in await keep_alive.stdout.readline()
-            paused = list(cluster.nodes)[:2]
-            for name in paused:
+            paused_nodes = list(cluster.nodes)[:2]
+            for name in paused_nodes:
                 cluster.pause(name)
-            await asyncio.sleep(OUTAGE_S)
+            await asyncio.sleep(OUTAGE_DURATION_S)
             assert not wait_task.done(), wait_task
             assert not observe_task.done(), observe_task
-            for name in paused:
+            for name in paused_nodes:
                 cluster.resume(name)
             async with asyncio.timeout(PATIENCE_S):
                 assert b"renewed for" in await keep_alive.stdout.readline()

@@ -70,10 +70,10 @@ _ALWAYS_PASSED = {
     "client_listen",
 }  # fmt: skip
 _CONCURRENCY = 24  # most of the time is spent waiting for an unreachable store
-_PROGRESS_EVERY = 500
+_PROGRESS_INTERVAL_CASES = 500
 # A process that is asleep in more than `_IDLE_POLLS_MAX` polls is assumed to be serving or waiting. A busy machine does
 # not affect this, because waiting for a CPU does not count as sleeping.
-_POLL_S, _IDLE_POLLS_MAX = 0.02, 20
+_POLL_INTERVAL_S, _IDLE_POLLS_MAX = 0.02, 20
 _CPU_TICKS_MAX = 100  # after a second of CPU time, assume that the value is valid but expensive
 
 
@@ -93,10 +93,15 @@ class Case:
 
     def arguments(self) -> list[str]:
         peer, client, base = free_ports(3)
-        valid = {**_VALID_VALUES, "base_port": str(base), "cluster_token": "t", "peer_listen": f"127.0.0.1:{peer}"}
-        valid |= {"client_listen": f"127.0.0.1:{client}", "peers": f"other=127.0.0.1:{peer}/127.0.0.1:{client}"}
+        valid_values = {
+            **_VALID_VALUES,
+            "base_port": str(base),
+            "cluster_token": "t",
+            "peer_listen": f"127.0.0.1:{peer}",
+        }
+        valid_values |= {"client_listen": f"127.0.0.1:{client}", "peers": f"other=127.0.0.1:{peer}/127.0.0.1:{client}"}
         if self.path[-1] == "backup":
-            valid["file"] = "new-backup"
+            valid_values["file"] = "new-backup"
         options, arguments = [], []
         for param in self.command.params:
             name = str(param.name)
@@ -105,7 +110,7 @@ class Case:
             elif param.opts[0].endswith(("users-url", "orders-url")):
                 value = f"http://{_DEAD_ADDRESS}"
             elif param.required or name in _ALWAYS_PASSED or (name, self.path[-1]) == ("name", "restore"):
-                value = valid.get(name, "other")
+                value = valid_values.get(name, "other")
             else:
                 continue
             if isinstance(param, click.Option):
@@ -191,7 +196,7 @@ class CaseProcess:
     """A forked process that runs one case."""
 
     def __init__(self, case: Case, root: Path) -> None:
-        self.case, self._idle_polls, self._stopped_at_s = case, 0, 0.0
+        self.case, self._idle_polls, self._sigterm_sent_at = case, 0, 0.0
         self._directory = Path(tempfile.mkdtemp(dir=root))
         sys.stdout.flush()
         self._pid = os.fork()
@@ -236,10 +241,10 @@ class CaseProcess:
         state, *fields = Path(f"/proc/{self._pid}/stat").read_text().rpartition(")")[2].split()
         self._idle_polls += state == "S"
         if state != "Z":
-            if not self._stopped_at_s and (self._idle_polls > _IDLE_POLLS_MAX or int(fields[10]) > _CPU_TICKS_MAX):
-                self._stopped_at_s = time.monotonic()
+            if not self._sigterm_sent_at and (self._idle_polls > _IDLE_POLLS_MAX or int(fields[10]) > _CPU_TICKS_MAX):
+                self._sigterm_sent_at = time.monotonic()
                 os.kill(self._pid, signal.SIGTERM)
-            if not self._stopped_at_s or time.monotonic() < self._stopped_at_s + PATIENCE_S:
+            if not self._sigterm_sent_at or time.monotonic() < self._sigterm_sent_at + PATIENCE_S:
                 return None
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self._pid, signal.SIGKILL)
@@ -254,9 +259,9 @@ def find_failures(pending: list[Case], root: Path) -> Iterator[str]:
     while pending or running:
         while pending and len(running) < _CONCURRENCY:
             running.append(CaseProcess(pending.pop(), root))
-            if pending and not len(pending) % _PROGRESS_EVERY:
+            if pending and not len(pending) % _PROGRESS_INTERVAL_CASES:
                 print(f"{len(pending)} cases remaining")
-        time.sleep(_POLL_S)
+        time.sleep(_POLL_INTERVAL_S)
         for process in running.copy():
             if (output := process.poll()) is not None:
                 running.remove(process)
@@ -277,7 +282,7 @@ def import_everything() -> None:
 @click.option("--seed", default=1, show_default=True, help="Seed for sampling the cases.")
 @click.option("--only", default="", help="Run only cases whose description matches this regular expression.")
 @click.option("--include", default="$^", help="Also run all cases that match this regular expression.")
-def main(max_cases: int, seed: int, only: str, also: str) -> None:
+def main(max_cases: int, seed: int, only: str, include: str) -> None:
     with tempfile.TemporaryDirectory() as directory:
         root = Path(directory)
         (root / "admin").touch(0o600)
@@ -297,16 +302,16 @@ def main(max_cases: int, seed: int, only: str, also: str) -> None:
             matching = [case for case in cases(url) if re.search(only, str(case))]
             accepted = [case for case in matching if not is_rejected_by_parser(case)]
             selected = random.Random(seed).sample(accepted, min(max_cases, len(accepted)))
-            selected += [case for case in accepted if re.search(also, str(case))]
+            selected += [case for case in accepted if re.search(include, str(case))]
             print(f"{len(accepted)} of {len(matching)} cases pass option parsing; running {len(selected)}")
-            failed = 0
+            failure_count = 0
             for failure in find_failures(selected, root):
-                failed += 1
+                failure_count += 1
                 print(failure)
             assert "Traceback" not in cluster.nodes["n1"].log(), cluster.nodes["n1"].log()[-3000:]
         finally:
             cluster.kill_all()
-    sys.exit(1 if failed else 0)
+    sys.exit(1 if failure_count else 0)
 
 
 if __name__ == "__main__":

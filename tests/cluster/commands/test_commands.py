@@ -142,8 +142,8 @@ async def test_lock_runs_command_exclusively_and_returns_its_exit_code(kv: Run, 
     code, out, _ = await kv("lock", "job", "--", *print_token)
     assert (code, int(out) > first_token) == (7, True)
     # Another command can acquire the lock only after the holder releases it.
-    until_released = f"echo in; while [ ! -e '{tmp_path}/release' ]; do sleep 0.05; done"
-    holder = asyncio.ensure_future(kv("lock", "job", "sh", "-c", until_released))
+    wait_script = f"echo in; while [ ! -e '{tmp_path}/release' ]; do sleep 0.05; done"
+    holder = asyncio.ensure_future(kv("lock", "job", "sh", "-c", wait_script))
     code, err = 0, ""
     while code == 0:  # poll until the holder has acquired the lock
         code, _, err = await kv("lock", "job", "--wait", "0", "true")
@@ -271,12 +271,12 @@ async def test_command_is_killed_when_lock_process_is_killed(start_lock: StartLo
 
 
 async def test_sighup_stays_ignored_under_nohup(start_lock: StartLock) -> None:
-    for wrapper, ignored in (((), 0), (("nohup",), 1)):
+    for wrapper, is_ignored in (((), 0), (("nohup",), 1)):
         holder = await start_lock("exec sleep 30", wrapper)
         await holder.wait_for_start()
         status = Path(f"/proc/{holder.process.pid}/status").read_text()
         mask = next(line.split()[1] for line in status.splitlines() if line.startswith("SigIgn:"))
-        assert int(mask, 16) >> (signal.SIGHUP - 1) & 1 == ignored
+        assert int(mask, 16) >> (signal.SIGHUP - 1) & 1 == is_ignored
         holder.process.terminate()
         assert await holder.wait_for_exit() == (128 + signal.SIGTERM, b"")
 

@@ -20,7 +20,7 @@ from tests.support.fakes.pki import Pki
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, run_command, until
 
-SMALL_LOG = "tests.cluster.programs.small_limits"
+SMALL_LIMITS_MAIN = "tests.cluster.programs.small_limits"
 KEY, VALUE = b"record 0 5", b"value of record 0 5."  # stored in a block that is not read at startup
 EXIT_STARTUP_ERROR = 5
 
@@ -83,7 +83,7 @@ async def make_leader_with_cold_cache(cluster: Cluster, name: str) -> None:
 
 
 async def test_leader_repairs_itself_when_read_finds_flipped_bit(tmp_path: Path) -> None:
-    async with Cluster(tmp_path, main=SMALL_LOG) as cluster:
+    async with Cluster(tmp_path, main=SMALL_LIMITS_MAIN) as cluster:
         await fill(cluster)
         await make_leader_with_cold_cache(cluster, "n1")
         before = await cluster.status("n1")
@@ -106,7 +106,7 @@ async def test_leader_repairs_itself_when_read_finds_flipped_bit(tmp_path: Path)
 
 
 async def test_snapshot_does_not_spread_flipped_bit(tmp_path: Path) -> None:
-    async with Cluster(tmp_path, main=SMALL_LOG) as cluster:
+    async with Cluster(tmp_path, main=SMALL_LIMITS_MAIN) as cluster:
         await fill(cluster)
         leader = await cluster.leader()
         flip_bit(cluster, leader)
@@ -118,7 +118,7 @@ async def test_snapshot_does_not_spread_flipped_bit(tmp_path: Path) -> None:
 
 
 async def test_two_of_three_nodes_are_repaired_at_startup_without_leader(tmp_path: Path) -> None:
-    async with Cluster(tmp_path, main=SMALL_LOG) as cluster:
+    async with Cluster(tmp_path, main=SMALL_LIMITS_MAIN) as cluster:
         await fill(cluster)
         for name in ("n1", "n2"):
             cluster.kill(name)
@@ -134,7 +134,7 @@ async def test_two_of_three_nodes_are_repaired_at_startup_without_leader(tmp_pat
 
 
 async def test_node_is_repaired_by_voter_that_joined_while_it_was_down(tmp_path: Path) -> None:
-    async with Cluster(tmp_path, main=SMALL_LOG) as cluster, cluster.client() as client:
+    async with Cluster(tmp_path, main=SMALL_LIMITS_MAIN) as cluster, cluster.client() as client:
         await fill(cluster)
         cluster.stop("n3")
         await asyncio.to_thread(cluster.join("n4").wait_for_log, "raft started")
@@ -156,7 +156,9 @@ async def test_revoked_certificate_is_rejected_during_and_after_repair(tmp_path:
     pki = Pki(tmp_path / "certs")
     pki.write("thief", issue(pki.authority, "thief", None))
     arguments = ("--certs", str(pki.path))
-    async with Cluster(tmp_path, main=SMALL_LOG, arguments=arguments, certificates=pki.files("shop")) as cluster:
+    async with Cluster(
+        tmp_path, main=SMALL_LIMITS_MAIN, arguments=arguments, certificates=pki.files("shop")
+    ) as cluster:
         node = cluster.nodes["n3"]
 
         async def assert_thief_is_rejected() -> None:
@@ -194,12 +196,12 @@ async def test_revoked_certificate_is_rejected_during_and_after_repair(tmp_path:
 
 
 async def test_scrub_repairs_latent_damage_until_it_recurs_too_often(tmp_path: Path) -> None:
-    async with Cluster(tmp_path, main=SMALL_LOG, arguments=("--scrub-interval", "1")) as cluster:
+    async with Cluster(tmp_path, main=SMALL_LIMITS_MAIN, arguments=("--scrub-interval", "1")) as cluster:
         await fill(cluster)
         node = cluster.nodes["n3"]
-        for repairs in (1, 2):
+        for repair_count in (1, 2):
             flip_bit(cluster, "n3")
-            await asyncio.to_thread(node.wait_for_log, "the node has recovered", repairs)
+            await asyncio.to_thread(node.wait_for_log, "the node has recovered", repair_count)
         flip_bit(cluster, "n3")
         await asyncio.to_thread(node.wait_for_log, "the damage recurs after 2 repairs")
         await wait_for_alarm(cluster, "n3", "state_damaged:n3")
@@ -207,7 +209,7 @@ async def test_scrub_repairs_latent_damage_until_it_recurs_too_often(tmp_path: P
 
 
 async def test_diverged_replicas_raise_alarm_but_are_not_repaired(tmp_path: Path) -> None:
-    async with Cluster(tmp_path, main=SMALL_LOG, arguments=("--scrub-interval", "1")) as cluster:
+    async with Cluster(tmp_path, main=SMALL_LIMITS_MAIN, arguments=("--scrub-interval", "1")) as cluster:
         await fill(cluster)
         cluster.stop("n3")
         with closing(RocksStorage(str(state_dir(cluster, "n3")))) as storage:
@@ -224,7 +226,7 @@ async def test_diverged_replicas_raise_alarm_but_are_not_repaired(tmp_path: Path
 
 
 async def test_failed_startup_leaves_files_unchanged(tmp_path: Path) -> None:
-    async with Cluster(tmp_path, 1, main=SMALL_LOG) as cluster:
+    async with Cluster(tmp_path, 1, main=SMALL_LIMITS_MAIN) as cluster:
         await fill(cluster)
         node = cluster.nodes["n1"]
         cluster.stop("n1")
@@ -243,7 +245,7 @@ async def test_failed_startup_leaves_files_unchanged(tmp_path: Path) -> None:
 
 
 async def test_node_with_unknown_peers_does_not_assume_it_has_the_only_copy(tmp_path: Path) -> None:
-    async with Cluster(tmp_path, 2, main=SMALL_LOG) as cluster:
+    async with Cluster(tmp_path, 2, main=SMALL_LIMITS_MAIN) as cluster:
         await fill(cluster)
         node = cluster.nodes["n1"]
         cluster.kill("n1")
@@ -258,7 +260,7 @@ async def test_node_with_unknown_peers_does_not_assume_it_has_the_only_copy(tmp_
 
 async def test_all_records_are_served_when_each_node_has_different_damage(tmp_path: Path) -> None:
     keys = {"n1": b"record 0 50", "n2": b"record 1 50", "n3": b"record 2 50"}
-    async with Cluster(tmp_path, main=SMALL_LOG) as cluster:
+    async with Cluster(tmp_path, main=SMALL_LIMITS_MAIN) as cluster:
         await fill(cluster)
         cluster.kill_all()
         cluster.arguments += ("--scrub-interval", "1")
@@ -278,7 +280,7 @@ async def test_all_records_are_served_when_each_node_has_different_damage(tmp_pa
 
 
 async def test_single_node_with_damaged_deleted_record_serves_with_alarm(tmp_path: Path) -> None:
-    async with Cluster(tmp_path, 1, main=SMALL_LOG) as cluster, cluster.client() as client:
+    async with Cluster(tmp_path, 1, main=SMALL_LIMITS_MAIN) as cluster, cluster.client() as client:
         await fill(cluster)
         await client.txn(success=[kvstore.Delete(b"record 0 %d" % number) for number in range(160)])
         cluster.stop("n1")
@@ -294,7 +296,7 @@ async def test_single_node_with_damaged_deleted_record_serves_with_alarm(tmp_pat
 
 
 async def test_damaged_first_record_fails_only_requests_for_it(tmp_path: Path) -> None:
-    async with Cluster(tmp_path, 1, main=SMALL_LOG) as cluster, cluster.client(timeout_s=PATIENCE_S) as client:
+    async with Cluster(tmp_path, 1, main=SMALL_LIMITS_MAIN) as cluster, cluster.client(timeout_s=PATIENCE_S) as client:
         await client.txn(success=[kvstore.Put(b"a%d" % number, value_for(b"a%d" % number)) for number in range(9)])
         await fill(cluster)
         cluster.stop("n1")
@@ -313,7 +315,7 @@ async def test_damaged_first_record_fails_only_requests_for_it(tmp_path: Path) -
 @pytest.mark.parametrize("found_by", ["start", "scrub"])
 async def test_cluster_restarts_with_damaged_applied_entry_in_every_log(tmp_path: Path, found_by: str) -> None:
     arguments = ("--scrub-interval", "1" if found_by == "scrub" else "0")
-    async with Cluster(tmp_path, main=SMALL_LOG, arguments=arguments) as cluster, cluster.client() as client:
+    async with Cluster(tmp_path, main=SMALL_LIMITS_MAIN, arguments=arguments) as cluster, cluster.client() as client:
         for name in (*cluster.nodes, "last"):
             await client.put(name.encode(), value_for(name.encode()))
         await cluster.converged()
@@ -353,7 +355,7 @@ async def test_node_with_truncated_log_fails_to_start_and_no_write_is_lost(tmp_p
 
 @pytest.mark.parametrize("can_open", [False, True])
 async def test_node_awaiting_repair_reports_it_and_stops_cleanly(tmp_path: Path, can_open: bool) -> None:
-    async with Cluster(tmp_path, 2, main=SMALL_LOG) as cluster:
+    async with Cluster(tmp_path, 2, main=SMALL_LIMITS_MAIN) as cluster:
         await fill(cluster)
         node = cluster.nodes["n1"]
         cluster.stop("n1")

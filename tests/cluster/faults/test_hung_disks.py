@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from kvstore import Client, KvError
-from tests.cluster.programs.hanging_disk import IN_A_THREAD, MAIN, Disk
+from tests.cluster.programs.hanging_disk import IN_THREAD, MAIN, Disk
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, run_command, until
 
@@ -44,7 +44,7 @@ async def test_leader_with_hung_disk_is_replaced_and_reported_by_health(tmp_path
     async with Cluster(tmp_path, main=MAIN) as cluster, cluster.client() as client, background_writes(client):
         leader = await cluster.leader()
         disk = Disk(cluster.nodes[leader].data_dir)
-        await disk.hang(IN_A_THREAD)
+        await disk.hang(IN_THREAD)
         await cluster.leader(other_than=leader)
         await until(lambda: cluster.is_reported_as_stalled(leader), PATIENCE_S, f"a stall alarm for {leader}")
         code, output = await health(cluster)
@@ -58,7 +58,7 @@ async def test_health_fails_if_all_nodes_respond_but_no_write_commits(tmp_path: 
     async with Cluster(tmp_path, main=MAIN) as cluster, cluster.client() as client, background_writes(client):
         leader = await cluster.leader()
         disks = [Disk(node.data_dir) for name, node in cluster.nodes.items() if name != leader]
-        await asyncio.gather(*(disk.hang(IN_A_THREAD) for disk in disks))
+        await asyncio.gather(*(disk.hang(IN_THREAD) for disk in disks))
         code, output = await health(cluster, timeout_s=2)
         assert (code, output.startswith("not healthy: cannot commit a write")) == (EXIT_UNAVAILABLE, True), output
         for disk in disks:

@@ -46,11 +46,11 @@ async def test_isolated_leader_acknowledges_nothing_and_majority_continues(tmp_p
             assert isinstance(response, codec.Answer)
             assert decode_value(response) == b"after"
 
-        async def stepped_down() -> bool:
+        async def has_stepped_down() -> bool:
             status = await cluster.status(old_leader)
             return status is not None and status.role != "leader"
 
-        await until(stepped_down, PATIENCE_S, "the isolated leader to step down")
+        await until(has_stepped_down, PATIENCE_S, "the isolated leader to step down")
         rejection = await cluster.request(old_leader, write_frame(b"from the cut-off side again"), 10)
         assert isinstance(rejection, codec.Failure)
         assert rejection.code in ("not_leader", "no_leader")

@@ -35,16 +35,16 @@ from tests.support.rig.forks import Fork
 
 ROUNDS = length(short=5, long=20)
 CONTROL_ROUNDS = 3
-CLIENTS = 3
+CLIENT_COUNT = 3
 WRITERS_PER_CLIENT = 4
 # Each round lasts for this many acknowledgements, plus a random delay.
-ACKNOWLEDGED_MIN = 30
+ACKS_PER_ROUND = 30
 POWER_OFF_DELAY_MAX_S = 0.25
 # Each node gets one of these latencies per round. The second makes an interrupted sync likely. The last two are slow
 # enough that the node syncs in a thread, so its peers may commit and flush entries that are not yet on its disk.
 SYNC_LATENCIES_S = (0.0, 0.002, 0.008, 0.040)
 # Election timeouts by cluster size. With several nodes, heartbeats must have time to arrive on a busy machine.
-ELECTION_MS = {1: 80, 2: 200, 3: 200}
+ELECTION_TIMEOUTS_MS = {1: 80, 2: 200, 3: 200}
 # Longer than recovery takes on a busy machine, so that nearly every write is retried until it is acknowledged, but
 # shorter than the session lifetime.
 TIMEOUT_S = 30.0
@@ -82,9 +82,9 @@ def build_server_options(path: Path, nodes: int) -> list[ServerOptions]:
             members=members,
             peer_listen=member.peer_address,
             client_listen=member.client_address,
-            heartbeat_ms=ELECTION_MS[nodes] // 4,
-            election_min_ms=ELECTION_MS[nodes],
-            election_max_ms=2 * ELECTION_MS[nodes],
+            heartbeat_ms=ELECTION_TIMEOUTS_MS[nodes] // 4,
+            election_min_ms=ELECTION_TIMEOUTS_MS[nodes],
+            election_max_ms=2 * ELECTION_TIMEOUTS_MS[nodes],
         )
         for member in members
     ]
@@ -101,7 +101,7 @@ async def background_writes(endpoints: str, ledger: Ledger, seed: str) -> AsyncI
             await random_write(kv, ledger, name, number, rng)
             number += 1
 
-    clients = [kvstore.connect(endpoints, timeout_s=TIMEOUT_S) for _ in range(CLIENTS)]
+    clients = [kvstore.connect(endpoints, timeout_s=TIMEOUT_S) for _ in range(CLIENT_COUNT)]
     writers = [
         asyncio.create_task(writer(kv, b"w%d.%d" % (index, number)))
         for index, kv in enumerate(clients)
@@ -168,7 +168,7 @@ async def power_cycle_cluster(path: Path, nodes: int, rounds: int, *, sync_does_
 
 
 async def wait_for_writes(ledger: Ledger) -> None:
-    target = ledger.acknowledged + ACKNOWLEDGED_MIN
+    target = ledger.acknowledged + ACKS_PER_ROUND
 
     async def is_reached() -> bool:
         return ledger.acknowledged >= target
@@ -183,9 +183,9 @@ def show_logs(path: Path) -> None:
 
 @pytest.mark.parametrize("nodes", [pytest.param(1, marks=pytest.mark.slow), pytest.param(2, marks=pytest.mark.slow), 3])
 async def test_cluster_keeps_acknowledged_writes_after_power_loss(tmp_path: Path, nodes: int) -> None:
-    started = time.monotonic()
+    started_at = time.monotonic()
     ledger = await power_cycle_cluster(tmp_path, nodes, ROUNDS)
-    print_summary(f"{nodes} nodes", ledger, started)
+    print_summary(f"{nodes} nodes", ledger, started_at)
 
 
 async def test_check_detects_lost_writes_in_cluster_without_syncs(tmp_path: Path) -> None:
@@ -264,9 +264,9 @@ async def power_cycle_embedded_store(path: Path, rounds: int, *, sync_does_nothi
 
 
 async def test_embedded_store_keeps_acknowledged_writes_after_power_loss(tmp_path: Path) -> None:
-    started = time.monotonic()
+    started_at = time.monotonic()
     ledger = await power_cycle_embedded_store(tmp_path, ROUNDS)
-    print_summary("embedded", ledger, started)
+    print_summary("embedded", ledger, started_at)
 
 
 async def test_check_detects_lost_writes_in_embedded_store_without_syncs(tmp_path: Path) -> None:
@@ -274,8 +274,8 @@ async def test_check_detects_lost_writes_in_embedded_store_without_syncs(tmp_pat
         await power_cycle_embedded_store(tmp_path, CONTROL_ROUNDS, sync_does_nothing=True)
 
 
-def print_summary(label: str, ledger: Ledger, started: float) -> None:
-    elapsed_s = time.monotonic() - started
+def print_summary(label: str, ledger: Ledger, started_at: float) -> None:
+    elapsed_s = time.monotonic() - started_at
     print(
         f"power loss, {label}: {ROUNDS} rounds in {elapsed_s:.1f} s, {ledger.acknowledged} acknowledgements, none lost"
     )

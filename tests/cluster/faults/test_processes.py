@@ -300,20 +300,20 @@ async def test_dev_restarts_dead_nodes_and_stops_all_on_exit(tmp_path: Path) -> 
             os.kill(victim["pid"], signal.SIGKILL)
             await client.put(b"k", b"w")
 
-            async def restarted() -> bool:
+            async def has_restarted() -> bool:
                 current = json.loads(cluster_json.read_text())
                 node = next(node for node in current["nodes"] if node["name"] == leader)
                 return node["pid"] not in (None, victim["pid"]) and node["starts"] == 2
 
-            await until(restarted, PATIENCE_S, "the killed node to restart")
+            await until(has_restarted, PATIENCE_S, "the killed node to restart")
 
-            async def caught_up() -> bool:
+            async def has_caught_up() -> bool:
                 with suppress(KvError):
                     status = await client.status(victim["client_address"], timeout=1)
                     return status.applied_index >= (await client.status()).commit_index
                 return False
 
-            await until(caught_up, PATIENCE_S, "the killed node to catch up")
+            await until(has_caught_up, PATIENCE_S, "the killed node to catch up")
         pids = [node["pid"] for node in json.loads(cluster_json.read_text())["nodes"]]
         assert await process.terminate() == 0
         assert not any(_is_alive(pid) for pid in pids)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from tests.cluster.faults.test_damage import KEY, SMALL_LOG, VALUE, fill
+from tests.cluster.faults.test_damage import KEY, SMALL_LIMITS_MAIN, VALUE, fill
 from tests.support import patience
 from tests.support.rig import read_errors
 from tests.support.rig.cluster import Cluster, until
@@ -17,7 +17,7 @@ from tests.support.rig.read_errors import ReadErrors
 from tests.support.rig.supervisor import FINAL_EXIT_CODES, supervised
 
 pytestmark = pytest.mark.skipif(not read_errors.IS_SUPPORTED, reason="needs Linux and a C compiler")
-OUTAGE_S = 3.0
+OUTAGE_DURATION_S = 3.0
 
 
 async def assert_recovers(cluster: Cluster) -> None:
@@ -37,7 +37,10 @@ async def assert_recovers(cluster: Cluster) -> None:
 
 async def test_single_node_recovers_from_failed_read(tmp_path: Path) -> None:
     errors = ReadErrors(tmp_path)
-    async with Cluster(tmp_path, 1, main=SMALL_LOG, environment=errors.environment) as cluster, supervised(cluster):
+    async with (
+        Cluster(tmp_path, 1, main=SMALL_LIMITS_MAIN, environment=errors.environment) as cluster,
+        supervised(cluster),
+    ):
         await fill(cluster)
         cluster.stop("n1")  # empties the block cache
         cluster.start("n1")
@@ -52,7 +55,9 @@ async def test_single_node_recovers_from_failed_read(tmp_path: Path) -> None:
 
 async def test_cluster_recovers_from_shared_storage_outage(tmp_path: Path) -> None:
     errors, acknowledged = ReadErrors(tmp_path), []
-    cluster = Cluster(tmp_path, main=SMALL_LOG, arguments=("--scrub-interval", "1"), environment=errors.environment)
+    cluster = Cluster(
+        tmp_path, main=SMALL_LIMITS_MAIN, arguments=("--scrub-interval", "1"), environment=errors.environment
+    )
 
     async def write(client: kvstore.Client, key: bytes) -> None:
         with suppress(kvstore.Unavailable, kvstore.OutcomeUnknown):
@@ -61,10 +66,10 @@ async def test_cluster_recovers_from_shared_storage_outage(tmp_path: Path) -> No
 
     async with cluster, supervised(cluster):
         await fill(cluster)
-        async with cluster.client(timeout_s=OUTAGE_S) as client:
+        async with cluster.client(timeout_s=OUTAGE_DURATION_S) as client:
             with errors.failing("n?/*"):
                 writes = (write(client, b"record 1 %d" % number) for number in range(160))  # enough for a flush
-                await asyncio.gather(*writes, asyncio.sleep(OUTAGE_S), patience.until(errors.was_hit))
+                await asyncio.gather(*writes, asyncio.sleep(OUTAGE_DURATION_S), patience.until(errors.was_hit))
         await assert_recovers(cluster)
         async with cluster.client() as client:
             for key in acknowledged:

@@ -23,14 +23,16 @@ from tests.support.rig.shop import SANDBOX_AUDIT_OPTION, command, sandbox_variab
 
 pytestmark = pytest.mark.slow
 
-SALES = 5
+SALE_COUNT = 5
 
 
 async def wait_for_sales(simulation: Simulation) -> None:
-    """Wait until `SALES` new orders have been placed and paid."""
+    """Wait until `SALE_COUNT` new orders have been placed and paid."""
     orders = simulation.ledger.orders
-    earlier = set(orders)
-    await patience.until(lambda: sum(orders[order_id].captured > 0 for order_id in orders.keys() - earlier) >= SALES)
+    earlier_ids = set(orders)
+    await patience.until(
+        lambda: sum(orders[order_id].captured > 0 for order_id in orders.keys() - earlier_ids) >= SALE_COUNT
+    )
 
 
 async def wait_for_lock_ttl(kv: Client) -> None:
@@ -60,7 +62,7 @@ async def hang_leader_disk(cluster: Cluster, simulation: Simulation, where: str)
     simulation.close()
 
 
-@pytest.mark.parametrize("where", [hanging_disk.IN_A_THREAD, hanging_disk.ON_THE_LOOP])
+@pytest.mark.parametrize("where", [hanging_disk.IN_THREAD, hanging_disk.ON_LOOP])
 async def test_shop_keeps_selling_while_leader_disk_hangs(tmp_path: Path, where: str) -> None:
     """A leader whose sync hangs in a thread still sends heartbeats, so it must step down voluntarily."""
     async with open_shop(

@@ -30,11 +30,11 @@ from tests.support.rig.cluster import Cluster
 SEED = 20_261_122
 DURATION_S = length(short=10, long=90)
 KILLS_MIN = length(short=5, long=30)
-CLIENTS = 8
+CLIENT_COUNT = 8
 WRITERS_PER_CLIENT = 4
 # About one kill every two seconds. If recovery is slow, the run is extended until it reaches `KILLS_MIN`.
 KILL_INTERVAL_S = (1.4, 2.8)
-RESTART_AFTER_S = (0.2, 1.2)
+RESTART_DELAY_S = (0.2, 1.2)
 # Longer than any expected outage, so that nearly every write is retried until it is acknowledged, but shorter than the
 # one-minute session lifetime.
 TIMEOUT_S = 30.0
@@ -148,19 +148,19 @@ class Campaign:
         if len(alive) > 1 and (rng.random() < 0.2 or force_double_kill):
             victims.append(rng.choice([name for name in alive if name != victim]))
             self.double_kills += 1
-        followers_up = len(responses) == 3 and None not in responses and len(victims) == 1
-        started = time.monotonic()
+        are_followers_up = len(responses) == 3 and None not in responses and len(victims) == 1
+        killed_at = time.monotonic()
         for name in victims:
             cluster.kill(name)
-            self._restarts[name] = asyncio.create_task(self._restart(name, rng.uniform(*RESTART_AFTER_S)))
+            self._restarts[name] = asyncio.create_task(self._restart(name, rng.uniform(*RESTART_DELAY_S)))
         self.kills += len(victims)
         self.leader_kills += leader in victims
         key, value = b"put/probe", b"%d" % self.kills
         self._ledger.try_put(key, value)
         await probe.put(key, value)
         self._ledger.put(key, value)
-        if victim == leader and followers_up:
-            self.outages_s.append(time.monotonic() - started)
+        if victim == leader and are_followers_up:
+            self.outages_s.append(time.monotonic() - killed_at)
 
     async def _restart(self, name: str, after_s: float) -> None:
         await asyncio.sleep(after_s)
@@ -219,7 +219,7 @@ async def test_acknowledged_writes_survive_sigkill(tmp_path: Path) -> None:
             node.close()
 
     async with Cluster(tmp_path, main="tests.cluster.programs.small_limits") as cluster:
-        clients = [kvstore.connect(cluster.endpoints, timeout_s=TIMEOUT_S) for _ in range(CLIENTS)]
+        clients = [kvstore.connect(cluster.endpoints, timeout_s=TIMEOUT_S) for _ in range(CLIENT_COUNT)]
         node_readers = [NodeReader(node.name, node.client_address) for node in cluster.nodes.values()]
         campaign = Campaign(cluster, ledger)
         tasks = [
@@ -232,7 +232,7 @@ async def test_acknowledged_writes_survive_sigkill(tmp_path: Path) -> None:
             asyncio.create_task(keep_reading(clients[1])),
             *(asyncio.create_task(keep_reading_through(node)) for node in node_readers),
         ]
-        started = time.monotonic()
+        started_at = time.monotonic()
         campaign_task = asyncio.create_task(campaign.run())
         try:
             # Readers and writers finish early only if they fail.
@@ -240,7 +240,7 @@ async def test_acknowledged_writes_survive_sigkill(tmp_path: Path) -> None:
             for task in (campaign_task, *tasks):
                 if task.done():
                     task.result()
-            elapsed_s = time.monotonic() - started
+            elapsed_s = time.monotonic() - started_at
             stop.set()
             await asyncio.gather(*tasks)
             async with cluster.client(OUTAGE_MAX_S) as kv:
@@ -256,12 +256,12 @@ async def test_acknowledged_writes_survive_sigkill(tmp_path: Path) -> None:
                 await kv.close()
             await asyncio.gather(campaign_task, *tasks, return_exceptions=True)
         outages_s = campaign.outages_s or [float("nan")]
-        snapshots = sum(node.log().count("installing a snapshot") for node in cluster.nodes.values())
+        snapshot_count = sum(node.log().count("installing a snapshot") for node in cluster.nodes.values())
         reads = ", ".join(f"{node.name}: {node.reads}" for node in node_readers)
         print(
             f"SIGKILL: {campaign.kills} kills in {elapsed_s:.0f} s, {campaign.leader_kills} of a leader, "
             f"{campaign.double_kills} of two nodes at once; {ledger.acknowledged / elapsed_s:.0f} operations/s; "
-            f"{snapshots} snapshots installed; reads through {reads}\n"
+            f"{snapshot_count} snapshots installed; reads through {reads}\n"
             f"failover time ({len(campaign.outages_s)} samples): "
             f"median {statistics.median(outages_s):.2f} s, max {max(outages_s):.2f} s"
         )

@@ -15,19 +15,23 @@ from tests.campaigns.chaos.campaign import Chaos, Options
 from tests.campaigns.chaos.faults import Fault
 from tests.campaigns.chaos.schedule import plan
 
-_PAUSES = ((faults.PauseLeader, 1.5), (faults.PauseFollower, 1.0), (faults.PauseAll, 1.0))
-_CLIENTS = ((faults.ResetClients, 1.5), (faults.Delay, 1.0))
-_RESTARTS = (
+_PAUSE_FAULTS = ((faults.PauseLeader, 1.5), (faults.PauseFollower, 1.0), (faults.PauseAll, 1.0))
+_NETWORK_FAULTS = ((faults.ResetClients, 1.5), (faults.Delay, 1.0))
+_RESTART_FAULTS = (
     (faults.KillAll, 0.2),
     (faults.KillMajority, 0.5),
     (faults.RollingRestart, 0.0),
     (faults.TransferLeadership, 0.0),
 )
-_MEMBERS = ((faults.JoinAndLeave, 0.0), (faults.Replace, 0.0), (faults.KillLeader, 0.3))
+_MEMBERSHIP_FAULTS = ((faults.JoinAndLeave, 0.0), (faults.Replace, 0.0), (faults.KillLeader, 0.3))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("steps", [_PAUSES + _CLIENTS, _RESTARTS, _MEMBERS], ids=["delays", "restarts", "members"])
+@pytest.mark.parametrize(
+    "steps",
+    [_PAUSE_FAULTS + _NETWORK_FAULTS, _RESTART_FAULTS, _MEMBERSHIP_FAULTS],
+    ids=["delays", "restarts", "members"],
+)
 async def test_faults_under_load_cause_no_violations(
     steps: tuple[tuple[type[Fault], float], ...], tmp_path: Path
 ) -> None:

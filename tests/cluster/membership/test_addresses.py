@@ -18,7 +18,7 @@ from tests.support.rig.process import Process, python
 
 
 @asynccontextmanager
-async def running(path: Path, *arguments: str) -> AsyncIterator[None]:
+async def running_command(path: Path, *arguments: str) -> AsyncIterator[None]:
     """Run a command for the duration of the block, then check that it shuts down cleanly."""
     with Process(path / "command.log", python("kvstore.cli.main", *arguments)) as process:
         yield
@@ -30,14 +30,14 @@ async def test_cluster_restarts_with_all_ports_changed(tmp_path: Path) -> None:
     """Every node changes its address, as can happen after `docker compose down` and `up`."""
     data = tmp_path / "data"
 
-    async def started() -> bool:
+    async def has_started() -> bool:
         return (data / "cluster.json").exists()
 
     base = 0
     for start in (1, 2):
         base = free_base_port(other_than=base)
-        async with running(tmp_path, "dev", "--nodes", "3", "--data-dir", str(data), "--base-port", str(base)):
-            await until(started, PATIENCE_S, "all nodes to start")
+        async with running_command(tmp_path, "dev", "--nodes", "3", "--data-dir", str(data), "--base-port", str(base)):
+            await until(has_started, PATIENCE_S, "all nodes to start")
             endpoints = json.loads((data / "cluster.json").read_text())["endpoints"]
             async with kvstore.connect(endpoints, timeout_s=30) as client:
                 assert (await client.add(b"starts", 1)).value == start
@@ -59,12 +59,12 @@ async def test_peers_option_without_token_only_sets_addresses(tmp_path: Path) ->
     code, _, err = await run_command(*serve, *peers, environment={"KVSTORE_CLUSTER_TOKEN": ""})
     assert (code, "pass --peers and --cluster-token" in err) == (5, True), err
     async with (
-        running(tmp_path, *serve, *peers, "--cluster-token", "t"),
+        running_command(tmp_path, *serve, *peers, "--cluster-token", "t"),
         kvstore.connect(f"127.0.0.1:{second}") as client,
     ):
         await client.put(b"k", b"v", timeout=PATIENCE_S)
-    moved = ["--peers", f"n1=127.0.0.1:{third}/127.0.0.1:{fourth},n2=127.0.0.1:{first}/127.0.0.1:{second}"]
-    assert "omit --cluster-token " in await startup_error(*serve, *moved, "--cluster-token", "t")
-    async with running(tmp_path, *serve, *moved), kvstore.connect(f"127.0.0.1:{fourth}") as client:
+    moved_peers = ["--peers", f"n1=127.0.0.1:{third}/127.0.0.1:{fourth},n2=127.0.0.1:{first}/127.0.0.1:{second}"]
+    assert "omit --cluster-token " in await startup_error(*serve, *moved_peers, "--cluster-token", "t")
+    async with running_command(tmp_path, *serve, *moved_peers), kvstore.connect(f"127.0.0.1:{fourth}") as client:
         record = await client.get(b"k", timeout=PATIENCE_S)
         assert record is not None

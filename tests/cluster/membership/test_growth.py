@@ -11,7 +11,7 @@ from tests.support.length import length
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, run_command, until
 
-WRITERS = 8
+WRITER_COUNT = 8
 STALL_MAX_S = 3.0
 WRITE_INTERVAL_S = length(short=0.01, long=0.0)  # keeps the writers from saturating the CPU
 
@@ -24,9 +24,9 @@ class Load:
         self._loop = asyncio.get_running_loop()
         self._stop = asyncio.Event()
         self._last_response_at = self._loop.time()
-        self.acknowledged = [0] * WRITERS
+        self.acknowledged = [0] * WRITER_COUNT
         self.longest_stall_s = 0.0
-        self._tasks = [self._loop.create_task(self._write(writer)) for writer in range(WRITERS)]
+        self._tasks = [self._loop.create_task(self._write(writer)) for writer in range(WRITER_COUNT)]
 
     async def _write(self, writer: int) -> None:
         while not self._stop.is_set():
@@ -106,11 +106,11 @@ async def test_learner_serves_reads_and_is_promoted_on_request(tmp_path: Path) -
         await kv.put(b"a", b"1")
         cluster.join("n4", "--learner")
 
-        async def caught_up() -> bool:
+        async def has_caught_up() -> bool:
             status = await cluster.status("n4")
             return status is not None and status.revision == 1 and status.role == "learner"
 
-        await until(caught_up, PATIENCE_S, "n4 to catch up")
+        await until(has_caught_up, PATIENCE_S, "n4 to catch up")
         async with cluster.client() as reader:
             digest = await reader.digest(revision=1, address=cluster.nodes["n4"].client_address)
             assert digest.count == 1

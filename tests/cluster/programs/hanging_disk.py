@@ -24,12 +24,12 @@ from kvstore.state.storage.storage import RocksStorage
 from tests.support.patience import until
 
 MAIN = "tests.cluster.programs.hanging_disk"
-ON_THE_LOOP, IN_A_THREAD = "on the loop", "in a thread"
+ON_LOOP, IN_THREAD = "on the loop", "in a thread"
 # Slow enough that the node moves its syncs to a thread, but too short to trigger an election.
-_SLOW_SYNC_S, _SLOW_SYNCS = 0.1, 10
+_SLOW_SYNC_DELAY_S, _SLOW_SYNC_COUNT = 0.1, 10
 # A node moves its syncs back to the event loop after a few dozen fast ones.
-_LOOP_SYNC_WITHIN_S = 10.0
-_POLL_S = 0.01
+_LOOP_SYNC_TIMEOUT_S = 10.0
+_POLL_INTERVAL_S = 0.01
 _P = ParamSpec("_P")
 
 
@@ -37,41 +37,41 @@ class Disk:
     """Controls a node's disk. Each delayed sync records in the flag file whether it ran on the loop or in a thread."""
 
     def __init__(self, data_dir: Path) -> None:
-        self._slow, self._armed, self._hung = map(data_dir.with_suffix, (".slow", ".armed", ".hung"))
+        self._slow_flag, self._armed_flag, self._hung_flag = map(data_dir.with_suffix, (".slow", ".armed", ".hung"))
 
     async def hang(self, where: str) -> str:
-        """Block all syncs until `recover` is called, starting with one that runs `ON_THE_LOOP` or `IN_A_THREAD`.
+        """Block all syncs until `recover` is called, starting with one that runs `ON_LOOP` or `IN_THREAD`.
 
         The node must be under load. Return where the first sync actually blocked, which may differ from `where` because
         a node with a slow disk never syncs on its loop.
         """
-        if where == IN_A_THREAD:
-            self._slow.touch()
-            await until(lambda: len(self._slow.read_text().splitlines()) >= _SLOW_SYNCS)
+        if where == IN_THREAD:
+            self._slow_flag.touch()
+            await until(lambda: len(self._slow_flag.read_text().splitlines()) >= _SLOW_SYNC_COUNT)
         else:
-            self._armed.touch()
-            deadline = time.monotonic() + _LOOP_SYNC_WITHIN_S
-            await until(lambda: self._hung.exists() or time.monotonic() > deadline)
-        self._hung.touch()
-        await until(self._hung.read_text)
-        return self._hung.read_text().splitlines()[0]
+            self._armed_flag.touch()
+            deadline = time.monotonic() + _LOOP_SYNC_TIMEOUT_S
+            await until(lambda: self._hung_flag.exists() or time.monotonic() > deadline)
+        self._hung_flag.touch()
+        await until(self._hung_flag.read_text)
+        return self._hung_flag.read_text().splitlines()[0]
 
     def recover(self) -> None:
-        for flag in (self._slow, self._armed, self._hung):
+        for flag in (self._slow_flag, self._armed_flag, self._hung_flag):
             flag.unlink(missing_ok=True)
 
     def wrap_sync(self, sync: Callable[_P, None]) -> Callable[_P, None]:
         """Wrap `sync` so that it obeys the flag files. This is called in the node's process."""
 
         def delayed_sync(*args: _P.args, **kwargs: _P.kwargs) -> None:
-            where = ON_THE_LOOP if threading.current_thread() is threading.main_thread() else IN_A_THREAD
-            if where == ON_THE_LOOP and self._armed.exists():
-                self._hung.touch()
-            if _append(self._slow, where):
-                time.sleep(_SLOW_SYNC_S)
-            if _append(self._hung, where):
-                while self._hung.exists():
-                    time.sleep(_POLL_S)
+            where = ON_LOOP if threading.current_thread() is threading.main_thread() else IN_THREAD
+            if where == ON_LOOP and self._armed_flag.exists():
+                self._hung_flag.touch()
+            if _append(self._slow_flag, where):
+                time.sleep(_SLOW_SYNC_DELAY_S)
+            if _append(self._hung_flag, where):
+                while self._hung_flag.exists():
+                    time.sleep(_POLL_INTERVAL_S)
             sync(*args, **kwargs)
 
         return delayed_sync

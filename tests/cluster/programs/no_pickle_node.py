@@ -19,7 +19,7 @@ import pysyncobj.pickle
 
 from tests.cluster.programs.small_limits import use_small_limits
 
-MARKER = "KVSTORE_TEST_PICKLE_MARKER"
+MARKER_VARIABLE = "KVSTORE_TEST_PICKLE_MARKER"
 
 
 class Unpickled(Exception):
@@ -27,7 +27,7 @@ class Unpickled(Exception):
 
 
 def _record_and_raise(name: str) -> NoReturn:
-    with open(os.environ[MARKER], "a") as marker:
+    with open(os.environ[MARKER_VARIABLE], "a") as marker:
         marker.write(f"{name}\n")
     raise Unpickled(name)
 

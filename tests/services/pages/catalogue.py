@@ -47,7 +47,7 @@ _STAFF_WORDING = {
     *(advice for _, advice in wording.LEGAL_TEXTS.values()),
 }
 # Owners may have copied the email templates of an earlier release, which must keep their translations.
-_RETIRED = json.loads(Path(__file__).with_name("retired_messages.json").read_text(encoding="utf-8"))
+_RETIRED_MESSAGES = json.loads(Path(__file__).with_name("retired_messages.json").read_text(encoding="utf-8"))
 
 
 def _extract_messages(directory: str) -> list[tuple[str, str]]:
@@ -62,16 +62,16 @@ def messages() -> dict[Path, dict[str, str]]:
     """Return the messages for each catalogue directory, each mapped to a file that uses it."""
     extracted = _extract_messages("services/pages") + _extract_messages("services/shared/emails/templates")
     extracted += [(f"{name}.txt", "the attachments of an email") for name in _ATTACHED_TEXTS]
-    extracted += [(text, file) for file, texts in _RETIRED.items() for text in texts]
-    customers = {
+    extracted += [(text, file) for file, texts in _RETIRED_MESSAGES.items() for text in texts]
+    customer_messages = {
         text: file
         for text, file in extracted
         if not (_STAFF_FILES.search(file) or (file == "presentation/wording.py" and text in _STAFF_WORDING))
     }
     extracted += [(text, "contracts/catalogue") for text in (*REASONS.values(), *OBSTACLES.values())]
     return {
-        CATALOGUES: customers,
-        STAFF: {text: file for text, file in extracted if text not in customers},
+        CATALOGUES: customer_messages,
+        STAFF: {text: file for text, file in extracted if text not in customer_messages},
         DEMO: dict(_extract_messages("demo/page")) | {method.title: "adapter.py" for method in (CARD, PAGE, QR_CODE)},
     }
 

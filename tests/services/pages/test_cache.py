@@ -118,7 +118,7 @@ async def test_cached_responses_never_leak_data_between_visitors(pages: Pages, h
         id(owner): [owner.fields("update")[name].encode() for name in ("form_token", "author")] for owner in (ada, bob)
     }
     anonymous = await pages.guest()
-    hostile = dict.fromkeys(("Host", "X-Forwarded-Host", "Forwarded", "Referer", "User-Agent"), "evil.example")
+    hostile_headers = dict.fromkeys(("Host", "X-Forwarded-Host", "Forwarded", "Referer", "User-Agent"), "evil.example")
     for url, is_file in cacheable_urls(values):
         address = banner if url.startswith("/banner") else url  # the banner has its own `v`
         await fetch(admin, address)
@@ -126,11 +126,11 @@ async def test_cached_responses_never_leak_data_between_visitors(pages: Pages, h
         _, expected, headers = await fetch(anonymous, address)
         assert "public" in headers["Cache-Control"], address
         assert is_file or headers["Vary"].startswith("Cookie, Accept-Language"), address
-        personal = rb'form_token|name="key"|class="count"|(?<!Disallow: )/(account|staff)'
-        assert not re.search(personal, expected), address
+        personal_pattern = rb'form_token|name="key"|class="count"|(?<!Disallow: )/(account|staff)'
+        assert not re.search(personal_pattern, expected), address
         harness.now_s += 3600
         await fetch(admin, address)
-        await fetch(ada, f"{address}{'&' if '?' in address else '?'}utm_source=evil.example", **hostile)
+        await fetch(ada, f"{address}{'&' if '?' in address else '?'}utm_source=evil.example", **hostile_headers)
         harness.calls.clear()
         assert (await fetch(anonymous, address))[:2] == (200, expected), address
         for visitor, other, count in ((bob, ada, b"1"), (ada, bob, b"7")):

@@ -71,8 +71,8 @@ async def test_unit_price_is_imported_edited_shown_and_exported(pages: Pages) ->
 async def test_setup_lists_eu_obligations_until_they_are_met(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compliance, "_CONFIRM_BATCH_SIZE", 1)
     await run_import(pages.store, SHOPIFY)
-    swiss = {**TABLES, "home": "CH", "export_countries": [], "shipping_rates": []}
-    admin, guest = await configure_shop(pages, swiss), await pages.guest()
+    swiss_tables = {**TABLES, "home": "CH", "export_countries": [], "shipping_rates": []}
+    admin, guest = await configure_shop(pages, swiss_tables), await pages.guest()
     assert "fapiao" in admin.text("#limits")
     assert (await guest.open("/products/oil")).text("s") == "€9.00"
     admin = await configure_shop(pages, TABLES)

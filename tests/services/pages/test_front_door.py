@@ -53,10 +53,10 @@ async def test_only_probes_and_staff_bypass_admission_control(pages: Pages, monk
     for method, path, options in requests:
         assert (await guest.request(method, guest.url.with_path(path), **options)).status == 503, (method, path)
     assert (parse.called, (await guest.open("/livez")).status) == (False, 200)
-    for api, form in ((shop.users, "/v1/sessions"), (shop.orders, "/v1/quote")):
+    for api, post_path in ((shop.users, "/v1/sessions"), (shop.orders, "/v1/quote")):
         for path in ("/nothing", "/docs", "/openapi.json"):
             assert (await api.get(path)).status == 503, path
-        assert (await api.patch(form)).status == (await api.post(f"{form}?x=1", json=[])).status == 503
+        assert (await api.patch(post_path)).status == (await api.post(f"{post_path}?x=1", json=[])).status == 503
         assert (await api.get("/livez")).status == 200
     assert (await shop.orders.get("/v1/products", headers=pages.paid_shop.staff.headers)).status == 200
 

@@ -21,15 +21,15 @@ from tests.support.patience import block_until
 pytestmark = pytest.mark.skipif(find_chromium() is None, reason=NO_CHROMIUM)
 
 BERLIN_ADDRESS = {"Full name": "Grete Weiß", "Street": "Gartenweg 12", "Postal code": "10115", "City": "Berlin"}
-BYTES_MAX, REQUESTS_MAX = 100_000, 3
-SALES_MAX = 5  # on a very busy machine, a sale may end before the browser kills the leader
+PAGE_BYTES_MAX, PAGE_REQUESTS_MAX = 100_000, 3
+SALE_ATTEMPTS_MAX = 5  # on a very busy machine, a sale may end before the browser kills the leader
 # Returns only the violations, because axe's full result is large.
 RUN_AXE = """async (options) => (await axe.run({ resultTypes: ["violations"], ...options })).violations.map(
   (rule) => `${rule.impact}: ${rule.id} at ${rule.nodes.slice(0, 3).map((node) => node.html)}`)"""
 HEADER_AND_FOOTER_TEXT = (
     "[...document.querySelectorAll('body > :not(main, script)')].map((node) => node.innerText).join()"
 )
-CONTROLS = """() => [...document.querySelectorAll("a[href], button, summary")].filter(
+LIST_CONTROLS = """() => [...document.querySelectorAll("a[href], button, summary")].filter(
   (node) => node.checkVisibility() && node.innerText !== "Refresh").map((node) => node.innerText)"""
 # Collects the usable controls in `window.unreached`, and removes each when it receives visible focus.
 MARK_CONTROLS = """(part) => {
@@ -43,7 +43,7 @@ MARK_CONTROLS = """(part) => {
   const count = (type) => document.querySelectorAll(`[type=${type}]`).length;  // each date part is a tab stop
   return controls.length + 3 * count("date") + 6 * count("datetime-local");
 }"""
-OVERLAPPING_OR_CROPPED = """() => {
+FIND_LAYOUT_PROBLEMS = """() => {
   const all = (selector) => [...document.querySelectorAll(selector)], box = (node) => node.getBoundingClientRect();
   const overlap = (a, b) => a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom;
   const parts = all(".logo, .top nav a, .browse > *, img.image, h1");
@@ -344,7 +344,7 @@ def test_live_update_preserves_form_input(shop: RunningShop) -> None:
 @pytest.mark.slow
 def test_flash_sale_sells_out_exactly_when_the_leader_is_killed(shop: RunningShop) -> None:
     page = shop.window()
-    for _ in range(SALES_MAX):
+    for _ in range(SALE_ATTEMPTS_MAX):
         term = journeys.kill_leader_during_sale(Person(page))
         stock_after_kill = int(page.locator("#sale-left").inner_text())
         assert page.get_by_role("alert").count() == 0
@@ -385,10 +385,10 @@ def test_every_page_is_small_accessible_and_usable_without_javascript(shop: Runn
             expect(window.get_by_text("Live", exact=True)).to_be_visible()
             first_event_bytes = len(responses[0].body())  # the stream starts by resending the page
             no_script.goto(address)
-            if no_script.evaluate(CONTROLS) != window.evaluate(CONTROLS):
+            if no_script.evaluate(LIST_CONTROLS) != window.evaluate(LIST_CONTROLS):
                 problems.append(f"{name} has different controls without JavaScript")
         weight = first_event_bytes + sum(len(response.body()) for response in responses[:2])
-        if len(responses) > REQUESTS_MAX or weight >= BYTES_MAX:
+        if len(responses) > PAGE_REQUESTS_MAX or weight >= PAGE_BYTES_MAX:
             problems.append(f"{name} loads {weight} bytes from {[response.url for response in responses]}")
         problems += [f"{name}: {problem}" for problem in accessibility_problems(window, checked_layouts)]
     assert problems == []
@@ -413,7 +413,7 @@ def test_wide_logo_overlaps_nothing_and_no_photo_is_cropped(shop: RunningShop) -
             expect(page.locator(".logo")).to_be_visible()
             for width in (360, 390, 1280):
                 page.set_viewport_size({"width": width, "height": 740})
-                assert page.evaluate(OVERLAPPING_OR_CROPPED) == [], (address, width)
+                assert page.evaluate(FIND_LAYOUT_PROBLEMS) == [], (address, width)
         block_until(lambda: page.reload() is not None and page.locator("#category-menu").count() == 1)
         page.get_by_role("button", name="Categories").click()
         page.locator("#category-menu a").first.click()

@@ -37,7 +37,7 @@ class FaultyProxy:
     def __init__(self, port: int, monkeypatch: pytest.MonkeyPatch) -> None:
         self._port, self._monkeypatch, self._state = port, monkeypatch, "works"
         self._unblocked = asyncio.Event()
-        self.held = 0
+        self.withheld_count = 0
         self.tasks: list[asyncio.Task[None]] = []
         self.set("works")
 
@@ -58,7 +58,7 @@ class FaultyProxy:
             with suppress(ConnectionError):
                 while (data := await source.read(65536)) and self._state != "dead":
                     if may_hang:
-                        self.held += self._state == "hangs"
+                        self.withheld_count += self._state == "hangs"
                         await self._unblocked.wait()
                     target.write(data)
         finally:
@@ -151,17 +151,17 @@ async def test_requests_waiting_on_a_hung_service_are_limited(
     monkeypatch.setattr(backend, "_VISITS_MAX", 2)
     guests = [await pages.guest() for _ in range(3)]
     proxy.set("hangs")
-    waiting = asyncio.gather(*(guest.open("/products/cup") for guest in guests[:2]))
-    await until(lambda: proxy.held >= 2)
+    pending_requests = asyncio.gather(*(guest.open("/products/cup") for guest in guests[:2]))
+    await until(lambda: proxy.withheld_count >= 2)
     assert ORDERS_UNAVAILABLE in (await guests[2].open("/")).text()
     proxy.set("works")
-    assert [guest.status for guest in await waiting] == [200, 200]
+    assert [guest.status for guest in await pending_requests] == [200, 200]
     assert (await guests[2].open("/")).status == 200
 
 
 async def test_storefront_needs_no_store_connection(pages: Pages) -> None:
-    async with kvstore.connect("127.0.0.1:1") as unreachable:
-        await pages.serve(store=unreachable)
+    async with kvstore.connect("127.0.0.1:1") as unreachable_store:
+        await pages.serve(store=unreachable_store)
         guest = await pages.guest()
         assert (await guest.open("/readyz")).status == (await guest.open("/")).status == 200
 

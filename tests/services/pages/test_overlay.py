@@ -27,7 +27,7 @@ from tests.services.pages.conftest import SECRET, Pages
 from tests.support.imports import ROOT
 from tests.support.patience import until
 
-HOME, PAID, FRENCH = "templates/shop/products.html", "emails/order-paid.txt", "locale/fr.po"
+HOME_TEMPLATE, PAID_EMAIL, FRENCH_CATALOGUE = "templates/shop/products.html", "emails/order-paid.txt", "locale/fr.po"
 EXTENDS = '{% extends "original/shop/products.html" %}'
 
 
@@ -63,10 +63,10 @@ async def test_documented_examples_work(pages: Pages, tmp_path: Path) -> None:
         french = french.replace(po_entry(message, ""), po_entry(message, text))
     files = {
         "style.css": docs_example("start.md", "css"),
-        HOME: docs_example("start.md", "jinja"),
+        HOME_TEMPLATE: docs_example("start.md", "jinja"),
         "templates/base.html": docs_example("overlay.md", "jinja"),
-        PAID: docs_example("emails.md", "jinja"),
-        FRENCH: french,
+        PAID_EMAIL: docs_example("emails.md", "jinja"),
+        FRENCH_CATALOGUE: french,
         "static/icon.png": "an icon",
         "static/.git/config": "hidden",
     }
@@ -122,35 +122,35 @@ def test_copies_of_builtin_templates_are_valid(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("name", "text", "message"),
     [
-        (HOME, "\n{% if %}", "line 2"),
-        (HOME, "{{ 1|nice }}", "No filter named 'nice'"),
-        (HOME, "{% if category %}{{ titel }}{% endif %}", "unknown variable 'titel'"),
-        (HOME, "{{ product.name }}", "unknown variable 'product'"),
-        (HOME, EXTENDS + "{% block welcom %}{% endblock %}", "unknown block 'welcom'"),
-        (HOME, '{% extends "shop/products.html" %}', "original/shop/products.html"),
-        (HOME, '{% include "_banner.html" %}', "_banner.html"),
-        (HOME, "{{ dict(a=1, a=2) }}", "repeated"),
-        (HOME, "{% if category %}{{ 1|nice }}{% endif %}", "unknown filter or test 'nice'"),
-        (HOME, '{{ _("20% off") }}', "%%"),
-        (HOME, EXTENDS + "<h1>Welcome</h1>", "into a block"),
-        (HOME, "{% block welcome %}Hello{% endblock %}", "not a complete page"),
+        (HOME_TEMPLATE, "\n{% if %}", "line 2"),
+        (HOME_TEMPLATE, "{{ 1|nice }}", "No filter named 'nice'"),
+        (HOME_TEMPLATE, "{% if category %}{{ titel }}{% endif %}", "unknown variable 'titel'"),
+        (HOME_TEMPLATE, "{{ product.name }}", "unknown variable 'product'"),
+        (HOME_TEMPLATE, EXTENDS + "{% block welcom %}{% endblock %}", "unknown block 'welcom'"),
+        (HOME_TEMPLATE, '{% extends "shop/products.html" %}', "original/shop/products.html"),
+        (HOME_TEMPLATE, '{% include "_banner.html" %}', "_banner.html"),
+        (HOME_TEMPLATE, "{{ dict(a=1, a=2) }}", "repeated"),
+        (HOME_TEMPLATE, "{% if category %}{{ 1|nice }}{% endif %}", "unknown filter or test 'nice'"),
+        (HOME_TEMPLATE, '{{ _("20% off") }}', "%%"),
+        (HOME_TEMPLATE, EXTENDS + "<h1>Welcome</h1>", "into a block"),
+        (HOME_TEMPLATE, "{% block welcome %}Hello{% endblock %}", "not a complete page"),
         ("templates/parts.html", '{% extends "original/parts.html" %}{% macro time() %}{% endmacro %}', "macro 'time'"),
         ("templates/shop/product.html", "{{ product.nmae }}", "no attribute 'nmae'"),
-        (HOME, "{{ lipsum.__globals__ }}", "private attribute '__globals__'"),
+        (HOME_TEMPLATE, "{{ lipsum.__globals__ }}", "private attribute '__globals__'"),
         ("templates/home.html", "", "does not override any template"),
         ("styles.css", "", "unrecognised file"),
         ("style.css", "\udce9", "UTF-8"),
         ("locale/xx.po", "", "unrecognised file"),
         ("emails/en/order-paid.txt", "Paid\n\nThanks", "does not override any template"),
-        (PAID, "Paid\n\n{{ carrier }}", "'carrier' is undefined"),
-        (PAID, "Only one line", "needs a subject line"),
-        (FRENCH, 'msgid "Cart"\nmsgstr Panier', "line 1: expected msgid"),
-        (FRENCH, '"Panier"', "line 1: expected msgid"),
-        (FRENCH, po_entry("Cart", "Panier") + 'msgstr "Gratuit"', "line 3: expected msgid"),
-        (FRENCH, po_entry("Order %(number)s", "Commande %(numero)s"), "needs %(number)s"),
-        (FRENCH, po_entry("Order %(number)s", "Commande"), "needs %(number)s"),
-        (FRENCH, po_entry("Free", "100 % gratuit"), "%%"),
-        (FRENCH, po_entry("Cart", "<b>Panier</b>"), "without HTML"),
+        (PAID_EMAIL, "Paid\n\n{{ carrier }}", "'carrier' is undefined"),
+        (PAID_EMAIL, "Only one line", "needs a subject line"),
+        (FRENCH_CATALOGUE, 'msgid "Cart"\nmsgstr Panier', "line 1: expected msgid"),
+        (FRENCH_CATALOGUE, '"Panier"', "line 1: expected msgid"),
+        (FRENCH_CATALOGUE, po_entry("Cart", "Panier") + 'msgstr "Gratuit"', "line 3: expected msgid"),
+        (FRENCH_CATALOGUE, po_entry("Order %(number)s", "Commande %(numero)s"), "needs %(number)s"),
+        (FRENCH_CATALOGUE, po_entry("Order %(number)s", "Commande"), "needs %(number)s"),
+        (FRENCH_CATALOGUE, po_entry("Free", "100 % gratuit"), "%%"),
+        (FRENCH_CATALOGUE, po_entry("Cart", "<b>Panier</b>"), "without HTML"),
     ],
 )
 def test_validation_error_names_the_file_and_the_problem(tmp_path: Path, name: str, text: str, message: str) -> None:
@@ -214,7 +214,7 @@ async def test_page_template_cannot_access_secrets_or_files(pages: Pages, tmp_pa
         "wording.STATES.clear()",
     ]
     for attempt in (*attempts, "visit.site"):
-        files = {"key": SECRET, f"overlay/{HOME}": f"<html>Reached {{{{ {attempt} }}}}"}
+        files = {"key": SECRET, f"overlay/{HOME_TEMPLATE}": f"<html>Reached {{{{ {attempt} }}}}"}
         await pages.serve(overlay=Overlay(write_files(tmp_path, files) / "overlay"))
         home = await get(pages, "/")
         assert (SECRET in home, "Reached" in home) == (False, attempt not in attempts), attempt
@@ -223,7 +223,7 @@ async def test_page_template_cannot_access_secrets_or_files(pages: Pages, tmp_pa
 def test_email_template_cannot_execute_code(tmp_path: Path) -> None:
     attack = f"{{{{ lipsum['__globals__'].os.mkdir('{tmp_path}/escaped') }}}}"
     with pytest.raises(CannotServe, match="unsafe"):
-        validate_overlay(write_files(tmp_path / "overlay", {PAID: f"Paid\n\n{attack}"}))
+        validate_overlay(write_files(tmp_path / "overlay", {PAID_EMAIL: f"Paid\n\n{attack}"}))
     assert not (tmp_path / "escaped").exists()
 
 
@@ -235,7 +235,9 @@ def test_catalogue_skips_fuzzy_entries_and_uses_appended_translation(tmp_path: P
     fuzzy = '#, fuzzy, python-format\n#| msgid "Fee"\n' + po_entry("Free", "Frais")
     obsolete = '#, fuzzy\n#~| msgid "a"\n#~ msgid "b"\n#~ msgstr "c"\n'
     overlay = Overlay(
-        write_files(tmp_path, {FRENCH: po_entry("Cart", "") + fuzzy + obsolete + po_entry("Cart", 'Pan"\n"ier')})
+        write_files(
+            tmp_path, {FRENCH_CATALOGUE: po_entry("Cart", "") + fuzzy + obsolete + po_entry("Cart", 'Pan"\n"ier')}
+        )
     )
     assert [overlay.translated("fr", message) for message in ("Cart", "Free")] == ["Panier", "Free"]
 
@@ -256,7 +258,7 @@ async def test_broken_overlay_falls_back_to_builtin_templates(
         "templates/personal.html": "",
         "templates/shop/cart.html": "{% if %}",
         "emails/order-paid.html": "{{ 1 / 0 }}",
-        FRENCH: po_entry("Cart", "Panier") + po_entry("Payment confirmed for order %(number)s", "%(numero)s"),
+        FRENCH_CATALOGUE: po_entry("Cart", "Panier") + po_entry("Payment confirmed for order %(number)s", "%(numero)s"),
     }
     directory = write_files(tmp_path / "overlay", files)
     _, templates = configure_email({"shop_url": "", "email_directory": "", "overlay": str(directory)}, EXAMPLES)
@@ -289,7 +291,7 @@ async def test_failing_personal_fragment_is_omitted(pages: Pages, tmp_path: Path
 
 
 async def test_empty_template_falls_back_to_builtin_page(pages: Pages, tmp_path: Path) -> None:
-    check_templates(overlay := Overlay(write_files(tmp_path / "overlay", {HOME: ""})))
+    check_templates(overlay := Overlay(write_files(tmp_path / "overlay", {HOME_TEMPLATE: ""})))
     await pages.serve(overlay=overlay)
     assert "All products" in await get(pages, "/")
 

@@ -75,8 +75,8 @@ async def test_caddy_serves_current_copies_like_the_storefront(pages: Pages, tmp
             status, body, headers = await get(port, path)
             assert (status, "X-Request-Id" in headers) == (200, True)
             # Copies expire at the end of each `PERIOD_S` interval, which may fall between requests, so try twice.
-            hostile = {"If-Match": '"x"', "Range": "bytes=999999-"}
-            responses = [await get(port, path, **hostile) for _ in range(2)]
+            hostile_headers = {"If-Match": '"x"', "Range": "bytes=999999-"}
+            responses = [await get(port, path, **hostile_headers) for _ in range(2)]
             copy = next(response for response in responses if "X-Request-Id" not in response[2])
             framing = ("Content-Length", "Transfer-Encoding", "Connection")  # Caddy sends a compressed file in chunks
             for ignored_header in ("X-Request-Id", "Date", "Server", *(framing if path.endswith(".css") else ())):
@@ -85,9 +85,11 @@ async def test_caddy_serves_current_copies_like_the_storefront(pages: Pages, tmp
             assert copy == (200, body, headers)
             assert (await get(port, path, "POST"))[0] in (403, 405)
 
-        now = int(time.time()) // PERIOD_S
-        write_files(files, {f"{now - 1}/pictures/old/small": "x", f"{now}/pictures/a/other": "x", f"{now}/cart": "x"})
-        for path in ("/pictures/old/small", f"/pictures/../../{now - 1}/pictures/old/small", "/pictures/a/other"):
+        period = int(time.time()) // PERIOD_S
+        write_files(
+            files, {f"{period - 1}/pictures/old/small": "x", f"{period}/pictures/a/other": "x", f"{period}/cart": "x"}
+        )
+        for path in ("/pictures/old/small", f"/pictures/../../{period - 1}/pictures/old/small", "/pictures/a/other"):
             status, _, headers = await get(port, path)
             assert (status, headers["Cache-Control"]) == (404, ["no-store"])
         assert (await get(port, "/cart"))[1] != b"x"
@@ -105,10 +107,10 @@ async def test_caddy_does_not_follow_links_with_shipped_mount_options(pages: Pag
     keys = write_files(tmp_path / "keys", {"small": "secret"})
     (files := tmp_path / "files").mkdir()
     options = re.findall(r"^Options=(.*),uid=", _MOUNT.read_text(), re.M)[0]
-    now = int(time.time()) // PERIOD_S
+    period = int(time.time()) // PERIOD_S
     setup_script = f"""
         mount -t tmpfs -o {options} tmpfs {files}
-        for period in {now} {now + 1}; do
+        for period in {period} {period + 1}; do
             mkdir -p {files}/$period/pictures/file {files}/$period/pictures/plain && cd {files}/$period/pictures
             ln -s {keys}/small file/small; ln -s {keys} folder; ln {keys}/small file/large || true
             printf image > plain/small

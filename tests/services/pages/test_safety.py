@@ -67,9 +67,9 @@ async def test_compromised_order_service_cannot_serve_a_script_as_an_image(pages
     async def script(request: web.Request) -> web.Response:
         return web.Response(text=SCRIPT, content_type="text/html")
 
-    hostile = web.Application()
-    hostile.router.add_get("/{path:.*}", script)
-    async with TestServer(hostile) as orders:
+    hostile_app = web.Application()
+    hostile_app.router.add_get("/{path:.*}", script)
+    async with TestServer(hostile_app) as orders:
         await pages.serve(orders_url=f"http://127.0.0.1:{orders.port}")
         async with aiohttp.request("GET", pages.server.make_url("/pictures/cup/small")) as response:
             assert (response.content_type, response.headers["X-Content-Type-Options"]) == ("image/webp", "nosniff")
@@ -157,8 +157,8 @@ async def test_cookies_are_secure_unless_the_browser_is_local(
         async with session.get(url.with_path("/sign-in")) as first:
             cookie = {"Cookie": first.headers["Set-Cookie"].partition(";")[0]}
         fields = (await browser.open(**cookie)).fields("add")
-        async with session.post(url, data=fields, headers=cookie, allow_redirects=False) as added:
-            assert [bool(morsel["secure"]) for morsel in added.cookies.values()] == [is_secure] * 2, (
+        async with session.post(url, data=fields, headers=cookie, allow_redirects=False) as add_response:
+            assert [bool(morsel["secure"]) for morsel in add_response.cookies.values()] == [is_secure] * 2, (
                 "wrong Secure flag on the session or cart cookie"
             )
         if shows_warning:

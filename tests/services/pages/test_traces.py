@@ -143,8 +143,8 @@ async def test_spans_per_request_are_bounded(collector: Collector, store: kvstor
             with tracing.client_span("call", {}):
                 pass
     with tracing.work_span("request", "SERVER", None, {}):
-        later = asyncio.create_task(store.get(b"after the request"))
-    await later
+        late_read = asyncio.create_task(store.get(b"after the request"))
+    await late_read
     await collector.flush()
     assert [span.name for span in collector.spans][:-1] == ["Add", *["call"] * 499, "stream", "request"]
     assert b"out_of_range" in collector.bodies[0]
@@ -153,7 +153,7 @@ async def test_spans_per_request_are_bounded(collector: Collector, store: kvstor
 
 
 def test_client_cannot_force_sampling(record: StartRecording) -> None:
-    def sampled(secret: str, flags: str) -> set[int]:
+    def sampled_ids(secret: str, flags: str) -> set[int]:
         record(OTEL_TRACES_SAMPLER="parentbased_traceidratio", OTEL_TRACES_SAMPLER_ARG="0.1", TRACES_SECRET=secret)
         assert tracing._recorder is not None
         tracing._recorder.close(PATIENCE_S)  # only the decisions matter
@@ -162,9 +162,9 @@ def test_client_cannot_force_sampling(record: StartRecording) -> None:
         }
         return {number for number, span in spans.items() if span.traceparent.endswith("-01")}
 
-    baseline = sampled("a" * 16, "01")
+    baseline = sampled_ids("a" * 16, "01")
     assert 30 < len(baseline) < 70
-    assert baseline == sampled("a" * 16, "00") != sampled("b" * 16, "01")
+    assert baseline == sampled_ids("a" * 16, "00") != sampled_ids("b" * 16, "01")
 
 
 @pytest.mark.parametrize(

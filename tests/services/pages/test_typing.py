@@ -21,7 +21,7 @@ from tests.support.shop.shop import PASSWORD
 ADA, BOB = "ada@example.com", "bob@example.com"
 SAME_ORIGIN = {"Sec-Fetch-Site": "same-origin"}
 # Problem codes that no page can trigger, or that the router handles itself.
-NEVER_SHOWN = {
+INTERNAL_CODES = {
     *("malformed_json", "unsupported_media_type", "method_not_allowed", "precondition_required", "too_many_streams"),
     *("authentication_required", "invalid_token", "token_expired", "invalid_refresh_token", "refresh_token_reused"),
     *("idempotency_key_required", "invalid_idempotency_key", "invalid_webhook", "events_missing", "cursor_expired"),
@@ -38,7 +38,7 @@ async def start_checkout(visitor: Visitor) -> Visitor:
     return await (await visitor.add_to_cart("cup")).open("/checkout")
 
 
-async def test_held_checkout_form_is_restored_only_for_its_author(pages: Pages) -> None:
+async def test_checkout_form_is_restored_after_sign_in_only_for_its_author(pages: Pages) -> None:
     await pages.customer(BOB)
     ada = await start_checkout(await pages.customer(ADA))
     await (await other_tab(ada).open("/")).submit("sign-out")
@@ -133,14 +133,14 @@ async def test_very_long_description_survives_sign_out(pages: Pages) -> None:
     fields = staff.fields("save", {"description": text})
     await (await other_tab(staff).open("/")).submit("sign-out")
     await staff.request("POST", staff.url, data=fields | {"file": io.BytesIO(b"picture")})
-    held = staff.fields("continue")
+    held_form = staff.fields("continue")
     await other_tab(staff).sign_in("staff-1@example.com")
-    await staff.request("POST", staff.url, data=held | {"file": io.BytesIO()})
+    await staff.request("POST", staff.url, data=held_form | {"file": io.BytesIO()})
     assert staff.fields("save")["description"] == text
 
 
 def test_every_problem_code_has_a_user_facing_message() -> None:
-    assert set(PROBLEMS) - set(wording.REFUSALS) - NEVER_SHOWN == set()
+    assert set(PROBLEMS) - set(wording.REFUSALS) - INTERNAL_CODES == set()
 
 
 async def test_every_form_redisplays_invalid_input_without_raw_api_errors(

@@ -23,7 +23,7 @@ from tests.services.pages.visitor import ADDRESS, Visitor
 from tests.support.patience import until
 from tests.support.shop.shop import PASSWORD
 
-ADA = {"X-Forwarded-For": "192.0.2.1"}
+ADA_HEADERS = {"X-Forwarded-For": "192.0.2.1"}
 
 
 @pytest.fixture
@@ -71,7 +71,7 @@ async def test_buyer_keeps_queue_position_across_instances_then_has_priority(
     pages: Pages, clock: SimpleNamespace, admissions: list[tuple[Stage, float]]
 ) -> None:
     await pages.serve(has_cache=True)
-    ada, arrived_s = await (await pages.guest(**{"Accept-Language": "de"})).open("/products/cup"), clock.now_s
+    ada, arrived_at = await (await pages.guest(**{"Accept-Language": "de"})).open("/products/cup"), clock.now_s
     admissions.clear()
     with overloaded(pages):
         await ada.submit("add", status=503)
@@ -92,7 +92,7 @@ async def test_buyer_keeps_queue_position_across_instances_then_has_priority(
     replay = Visitor(ada.session, ada.url, html=ada.html)
     assert (await resubmit(ada)).url.path.startswith("/orders/")
     stages = [Stage.NEW_CART] * 2 + [Stage.CART] * 2 + [Stage.ORDER] * 2 + [Stage.CONFIRMATION]
-    assert ([stage for stage, _ in admissions], admissions[1][1]) == (stages, arrived_s)
+    assert ([stage for stage, _ in admissions], admissions[1][1]) == (stages, arrived_at)
     assert (await resubmit(replay)).url == ada.url, "a replay must lead to the same order"
     with overloaded(pages):
         assert (await ada.open("/?q=cup")).status == 503
@@ -105,17 +105,17 @@ async def test_forged_expired_used_or_stolen_ticket_gives_no_priority(
     pages: Pages, clock: SimpleNamespace, admissions: list[tuple[Stage, float]]
 ) -> None:
     with overloaded(pages):
-        ada = await (await pages.guest(**ADA)).open("/cart")
+        ada = await (await pages.guest(**ADA_HEADERS)).open("/cart")
     assert ada.headers is not None
     assert ada.headers["Refresh"] == "1; url=/cart"
     assert {"Secure", "HttpOnly"} <= set(ada.headers["Set-Cookie"].split("; "))
-    ticket, arrived_s = ada.headers["Set-Cookie"].partition(";")[0], clock.now_s
+    ticket, arrived_at = ada.headers["Set-Cookie"].partition(";")[0], clock.now_s
     forged = ticket.replace("queue=1", "queue=0")
     attempts = (forged, "1", 1), (ticket, "2", 1), (ticket, "1", 130), (ticket, "1", 1), (ticket, "1", 2)
     for cookie_header, address, delay_s in attempts:
-        clock.now_s = arrived_s + delay_s
+        clock.now_s = arrived_at + delay_s
         await (await pages.guest(Cookie=cookie_header, **{"X-Forwarded-For": f"192.0.2.{address}"})).open("/cart")
-    assert [since_s - arrived_s for _, since_s in admissions] == [0, 1, 1, 130, 0, 2]
+    assert [since_s - arrived_at for _, since_s in admissions] == [0, 1, 1, 130, 0, 2]
 
 
 async def test_repeated_early_reloads_are_held_by_the_proxy(
@@ -124,16 +124,16 @@ async def test_repeated_early_reloads_are_held_by_the_proxy(
     monkeypatch.setattr(waiting_room, "_DELAYED_PROXY_REQUESTS_MAX", 0)
     monkeypatch.setattr(waiting_room, "_FAST_RELOAD_LIMIT", (2, 3600.0))
     await pages.serve()
-    ada, holds = await pages.guest(**{"Shop-Proxy": "holds"}), []
+    ada, proxy_redirects = await pages.guest(**{"Shop-Proxy": "holds"}), []
     with overloaded(pages):
         for _ in range(4):
             async with ada.session.get(ada.url.with_path("/cart")) as response:
-                holds.append(response.headers.get("X-Accel-Redirect"))
-    assert holds == [None, None, None, "@hold2"]
+                proxy_redirects.append(response.headers.get("X-Accel-Redirect"))
+    assert proxy_redirects == [None, None, None, "@hold2"]
 
 
 async def test_flooding_address_loses_its_place_in_the_queue(pages: Pages, clock: SimpleNamespace) -> None:
-    flooder = await pages.guest(**ADA)
+    flooder = await pages.guest(**ADA_HEADERS)
     with overloaded(pages):
         texts = [(await flooder.open("/cart")).text() for _ in range(2 * admission.FAIR_SHARE_RATE[0])]
     assert "Your place in the queue is saved" in texts[0]
@@ -260,14 +260,14 @@ async def test_rate_limit_counts_only_uncached_requests(
 ) -> None:
     monkeypatch.setattr(cookie, "_PROXY_HEADERS", ())  # otherwise its cookies would need https
     await pages.serve(limit=Limit("pages", 6, clock_s=lambda: 0.0), has_cache=True)
-    ada = await (await pages.guest(**ADA)).open("/products/cup")
+    ada = await (await pages.guest(**ADA_HEADERS)).open("/products/cup")
     with overloaded(pages):
         for _ in range(7):
             await Visitor(ada.session, ada.url, html=ada.html).submit("add", status=503)
             clock.now_s += 1
     await (await ada.submit("add")).open("/checkout")
     await ada.submit("order", {**ADDRESS, "email": "ada@example.com", "way": "sandbox:tok_ok"})
-    colleague = await (await pages.guest(**ADA)).open("/?q=cup")
+    colleague = await (await pages.guest(**ADA_HEADERS)).open("/?q=cup")
     assert colleague.status == 200
     cached_statuses = [
         (await Visitor(colleague.session, ada.url).open(path)).status for path in ("/?q=cup", "/robots.txt")

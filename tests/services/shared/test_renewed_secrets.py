@@ -17,7 +17,7 @@ from services.pages.visitor.cookie import Cookies, Memory
 from services.shared.events.signatures import encode_secret, sign
 from services.shared.private_files import secret_file
 
-OLD, NEW = "o" * 32, "n" * 32
+OLD_SECRET, NEW_SECRET = "o" * 32, "n" * 32
 KEY = request_key(1, 1, Operation.AUTHORISE)
 NAMES = ("SANDBOX_PSP_API_KEY", "SANDBOX_PSP_WEBHOOK_SECRETS", "PAGES_SECRET")
 
@@ -29,7 +29,7 @@ def secret_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     secret_file(NAMES[0]).parent.mkdir(parents=True)
     for name in NAMES:
         monkeypatch.delenv(name, raising=False)
-        write_secret(name, OLD)
+        write_secret(name, OLD_SECRET)
 
 
 def write_secret(name: str, text: str) -> None:
@@ -52,14 +52,14 @@ async def test_provider_reloads_api_key_and_webhook_secret() -> None:
     async with TestServer(app) as server, aiohttp.ClientSession() as session:
         provider = open_sandbox(session, str(server.make_url("")))
         for name in NAMES:
-            write_secret(name, NEW)
+            write_secret(name, NEW_SECRET)
         with pytest.raises(ProviderUnknown):
             await provider.authorise(Authorise(key=KEY, amount=1, currency="EUR", token="t", reference="r"))
-        assert auth_headers == [f"Bearer {NEW}"]
+        assert auth_headers == [f"Bearer {NEW_SECRET}"]
         now_s = time.time()
-        await provider.verify(sign([encode_secret(NEW.encode())], "e", body, now_s), body, now_s)
+        await provider.verify(sign([encode_secret(NEW_SECRET.encode())], "e", body, now_s), body, now_s)
         with pytest.raises(InvalidWebhook):
-            await provider.verify(sign([encode_secret(OLD.encode())], "e", body, now_s), body, now_s)
+            await provider.verify(sign([encode_secret(OLD_SECRET.encode())], "e", body, now_s), body, now_s)
 
 
 def test_cookie_secret_can_be_rotated_without_ending_sessions() -> None:
@@ -67,11 +67,15 @@ def test_cookie_secret_can_be_rotated_without_ending_sessions() -> None:
     response = web.Response()
     cookies.write(response, Memory(), is_secure=False)
     request = make_mocked_request("GET", "/", {"Cookie": f"shop={response.cookies['shop'].value}"})
-    for text in (f"{NEW}\n{OLD}", "too short", ""):  # an invalid file leaves the last valid secrets in use
+    for text in (
+        f"{NEW_SECRET}\n{OLD_SECRET}",
+        "too short",
+        "",
+    ):  # an invalid file leaves the last valid secrets in use
         write_secret("PAGES_SECRET", text)
         assert cookies.read(request, is_secure=False) is not None
     secret_file("PAGES_SECRET").unlink()
     assert cookies.read(request, is_secure=False) is not None
     assert not secret_file("PAGES_SECRET").exists()
-    write_secret("PAGES_SECRET", NEW)
+    write_secret("PAGES_SECRET", NEW_SECRET)
     assert cookies.read(request, is_secure=False) is None

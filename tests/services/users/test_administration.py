@@ -173,9 +173,9 @@ async def test_sign_in_racing_with_a_block_leaves_no_session(shop: Shop) -> None
     async def sign_in() -> Any:
         return await shop.users.post("/v1/sessions", json=body)
 
-    signed, blocked, _ = await asyncio.gather(sign_in(), block(shop, admin, ada.id), sign_in())
-    assert blocked.status == 200
-    assert signed.status in (201, 403)
+    sign_in_response, block_response, _ = await asyncio.gather(sign_in(), block(shop, admin, ada.id), sign_in())
+    assert block_response.status == 200
+    assert sign_in_response.status in (201, 403)
     sessions = await shop.store.range(prefix=b"users/session/%d/" % ada.id)
     assert sessions.records == ()
 

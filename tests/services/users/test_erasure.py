@@ -28,7 +28,7 @@ from services.users.records import (
     sessions_prefix,
     user_key,
 )
-from tests.services.users.test_recovery import no_jobs
+from tests.services.users.test_recovery import wait_for_empty_queue
 from tests.support.shop.job_runs import decode_job
 from tests.support.shop.shop import PASSWORD, Person, Shop, problem
 
@@ -54,14 +54,14 @@ async def dump_decrypted(shop: Shop) -> bytes:
 
     Throttle counters are skipped, because they retain an IP address for a few hours without identifying its user.
     """
-    personal, chunks = PersonalData(shop.store, Service.USERS), []
+    codec, chunks = PersonalData(shop.store, Service.USERS), []
     async for record in shop.store.scan(b"", b""):
         if record.key.startswith(b"users/throttle/"):
             continue
         chunks += [record.key, record.value]
         sealed = sealed_part(record.value) if record.value.startswith(b"{") else None
         if sealed is not None and sealed.data:
-            key = (await personal._load({sealed.owner}))[sealed.owner]
+            key = (await codec._load({sealed.owner}))[sealed.owner]
             chunks.append(key.decrypt(sealed.data) if key is not None else b"")
     return b"\n".join(chunks).lower()
 
@@ -140,9 +140,9 @@ async def test_export_lists_ip_addresses_of_failed_sign_ins(shop: Shop) -> None:
 
 async def test_erasure_removes_all_personal_data_from_current_records(shop: Shop) -> None:
     ada, bob = await create_full_user(shop), await shop.register()
-    traces = [b"lovelace", b"own browser", *(text.lower().encode() for text in (NAME, CLIENT_IP, HOME["phone"]))]
+    identifiers = [b"lovelace", b"own browser", *(text.lower().encode() for text in (NAME, CLIENT_IP, HOME["phone"]))]
     before = await dump_decrypted(shop)
-    assert [trace for trace in traces if trace not in before] == []
+    assert [identifier for identifier in identifiers if identifier not in before] == []
     response = await erase(shop, ada)
     assert response.status == 200
     erased = await response.json()
@@ -168,9 +168,9 @@ async def test_erasure_removes_all_personal_data_from_current_records(shop: Shop
     sign_in = await shop.users.post("/v1/sessions", json={"email": ada.email, "password": PASSWORD})
     await problem(sign_in, 401, "wrong_credentials")
 
-    assert await no_jobs(shop.store)
+    assert await wait_for_empty_queue(shop.store)
     after = await dump_decrypted(shop)
-    assert [trace for trace in traces if trace in after] == []
+    assert [identifier for identifier in identifiers if identifier in after] == []
     assert b"lovelace" not in (await dump_store(shop)).lower()
     for key in (
         user_key(ada.id),
@@ -199,7 +199,7 @@ async def test_audit_entries_for_staff_actions_survive_erasure(shop: Shop) -> No
     )
     assert response.status == 200, await response.text()
     assert (await erase(shop, await shop.sign_in(ada.email))).status == 200
-    assert await no_jobs(shop.store)
+    assert await wait_for_empty_queue(shop.store)
     entries = (await AuditReader(shop.store, Service.USERS).page(AuditQuery(limit=100))).data
     by_action = {entry.action: entry for entry in entries if entry.subject == ada.id}
     changed = by_action["role_changed"]

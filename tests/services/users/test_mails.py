@@ -10,7 +10,7 @@ from services.orders.records.alerts import Alarm, recent_alerts
 from services.users import email_jobs
 from services.users.email_jobs import NOTICE_PASSWORD, email_job
 from services.users.throttle import EMAILS_PER_ACCOUNT, NOTICES_PER_MAILBOX
-from tests.services.users.test_recovery import complete_reset, get_reset_token, no_jobs, request_reset
+from tests.services.users.test_recovery import complete_reset, get_reset_token, request_reset, wait_for_empty_queue
 from tests.support.shop.shop import PASSWORD, Shop
 
 
@@ -37,7 +37,7 @@ async def test_security_notices_are_rate_limited_per_mailbox(shop: Shop) -> None
     for _ in range(NOTICES_PER_MAILBOX.free + 3):
         await shop.store.txn(success=[email_job(NOTICE_PASSWORD, ada.id)])
 
-    assert await no_jobs(shop.store)
+    assert await wait_for_empty_queue(shop.store)
     assert len(shop.outbox.mails) == NOTICES_PER_MAILBOX.free + 1
 
 
@@ -58,7 +58,7 @@ async def test_plus_addresses_share_a_quota_that_exempts_verified_accounts(shop:
     assert (await complete_reset(shop, await get_reset_token(shop, verified))).ok  # this verifies the address
     for email in others:
         assert (await request_reset(shop, email)).status == 202
-        assert await no_jobs(shop.store)
+        assert await wait_for_empty_queue(shop.store)
     assert sum(message.kind == "password-reset" for message in shop.outbox.mails) == EMAILS_PER_ACCOUNT.free
 
     shop.outbox.mails.clear()
@@ -77,7 +77,7 @@ async def test_dotted_gmail_variants_share_one_quota(shop: Shop) -> None:
         headers = (await shop.sign_in(email)).account_headers
         statuses.append((await shop.users.post("/v1/email-verifications", headers=headers)).status)
         assert (await request_reset(shop, email)).status == 202
-        assert await no_jobs(shop.store)
+        assert await wait_for_empty_queue(shop.store)
     assert statuses == [202] * (EMAILS_PER_ACCOUNT.free + 1) + [429] * 2
     assert sum(message.kind == "password-reset" for message in shop.outbox.mails) == 1 + EMAILS_PER_ACCOUNT.free + 1
 

@@ -149,14 +149,14 @@ async def test_reset_request_does_not_reveal_whether_account_exists(
         response = await request_reset(shop, email)
         request_calls = calls[: calls.index("Put Put Put Put") + 1]  # up to the write of the job and audit entry
         monkeypatch.undo()
-        assert await no_jobs(shop.store)  # let the worker finish before recording again
+        assert await wait_for_empty_queue(shop.store)  # let the worker finish before recording again
         observations.append((response.status, await response.text(), stable_headers(response), request_calls))
     assert observations[0] == observations[1] == observations[2]
     assert observations[0][0] == 202
     assert [message.to for message in shop.outbox.mails] == [ada.email]
 
 
-async def no_jobs(store: kvstore.Client) -> bool:
+async def wait_for_empty_queue(store: kvstore.Client) -> bool:
     async with asyncio.timeout(PATIENCE_S):
         while (await store.range(prefix=jobs.queue_of(Service.USERS).jobs_prefix)).records:
             await asyncio.sleep(0.01)

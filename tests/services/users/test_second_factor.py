@@ -37,7 +37,7 @@ async def shop(store: kvstore.Client) -> AsyncIterator[Shop]:
 
 
 @dataclass
-class Enrolled:
+class EnrolledUser:
     person: Person
     secret: str
     recovery_codes: list[str]
@@ -68,14 +68,14 @@ async def confirm_enrolment(shop: Shop, person: Person, code: str) -> ClientResp
     return await shop.users.post(f"{FACTOR_PATH}/confirmation", json={"code": code}, headers=person.account_headers)
 
 
-async def enrol(shop: Shop, role: Role = Role.STAFF) -> Enrolled:
+async def enrol(shop: Shop, role: Role = Role.STAFF) -> EnrolledUser:
     person = await shop.register(role)
     enrolment = await ok_json(await start_enrolment(shop, person))
     session = await ok_json(await confirm_enrolment(shop, person, totp(shop, enrolment["secret"])))
-    return Enrolled(session_user(person.email, session), enrolment["secret"], enrolment["recovery_codes"])
+    return EnrolledUser(session_user(person.email, session), enrolment["secret"], enrolment["recovery_codes"])
 
 
-async def actions(shop: Shop, person: Person) -> list[str]:
+async def list_actions(shop: Shop, person: Person) -> list[str]:
     page = await ok_json(await shop.users.get("/v1/users/me/activity?limit=100", headers=person.account_headers))
     return [entry["action"] for entry in page["data"]]
 
@@ -131,7 +131,7 @@ async def test_no_code_is_accepted_twice(shop: Shop) -> None:
     assert (await ok_json(await shop.users.get(FACTOR_PATH, headers=sam.person.account_headers)))[
         "recovery_codes_left"
     ] == 9
-    assert {"second_factor_enrolled", "code_wrong", "recovery_code_used"} <= set(await actions(shop, sam.person))
+    assert {"second_factor_enrolled", "code_wrong", "recovery_code_used"} <= set(await list_actions(shop, sam.person))
 
 
 async def test_code_guesses_are_throttled_across_ip_addresses(shop: Shop) -> None:
@@ -221,7 +221,7 @@ async def test_only_another_admin_or_the_operator_can_reset_second_factor(shop: 
     for person in (root, sam):
         session = await ok_json(await sign_in(shop, person))
         assert (session["role"], session["needs_second_factor"]) == ("customer", True)
-        assert "second_factor_reset" in await actions(shop, session_user(person.email, session))
+        assert "second_factor_reset" in await list_actions(shop, session_user(person.email, session))
 
 
 async def test_role_change_requires_the_admins_password(shop: Shop) -> None:

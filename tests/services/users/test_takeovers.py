@@ -14,10 +14,10 @@ from tests.services.users.test_recovery import (
     complete_reset,
     confirm_email,
     get_reset_token,
-    no_jobs,
     request_email_change,
     request_reset,
     sign_in_status,
+    wait_for_empty_queue,
 )
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
@@ -68,7 +68,7 @@ async def test_securing_an_account_invalidates_queued_emails(shop: Shop) -> None
         await until(emails_have_failed, PATIENCE_S, "two failed deliveries", poll_s=0.005)
         response = await secure(ada)
         assert response.status in (200, 204), (secure, await response.text())
-    assert await no_jobs(shop.store)
+    assert await wait_for_empty_queue(shop.store)
     # On a slow machine an email may be retried before the account is secured, in which case its token must be deleted.
     tokens = [split_token(message.token) for message in shop.outbox.mails if message.token]
     assert [await shop.store.get(emailed_token_key(int(user_id), secret)) for user_id, secret in tokens] == [

@@ -21,7 +21,7 @@ from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import Visitor
 
 ORIGIN = "https://shop.example"
-HOSTILE = "\"></script><!--<script>alert('1')</script>&\\"
+HOSTILE_TEXT = "\"></script><!--<script>alert('1')</script>&\\"
 WOOCOMMERCE = f"""\
 ID,Type,SKU,Name,Published,Regular price,Categories
 1,simple,a,"Müsli (1,5 kg)",1,5,Küche & Bad
@@ -55,22 +55,30 @@ def read_head(visitor: Visitor) -> tuple[dict[Any, Any], Any]:
 async def test_metadata_includes_price_and_stock_and_resists_injection(pages: Pages) -> None:
     ids = await seed_catalogue(pages.store)
     await update_product(
-        pages, "s", name=HOSTILE, brand=HOSTILE, currency="KRW", description='<p>"A"</p><p>&lt;/script&gt;</p>'
+        pages,
+        "s",
+        name=HOSTILE_TEXT,
+        brand=HOSTILE_TEXT,
+        currency="KRW",
+        description='<p>"A"</p><p>&lt;/script&gt;</p>',
     )
     await pages.serve(public_url=ORIGIN)
     guest = await pages.guest(Host="evil.example")
     tags, data = read_head(await guest.open("/products/s"))
-    assert (tags["og:title"], data["name"], data["brand"]["name"]) == (HOSTILE,) * 3
+    assert (tags["og:title"], data["name"], data["brand"]["name"]) == (HOSTILE_TEXT,) * 3
     assert (tags["description"], tags["og:url"]) == ('"A" </script>', f"{ORIGIN}/products/spade")
     assert (data["offers"]["price"], data["offers"]["availability"]) == ("1500", "https://schema.org/OutOfStock")
     assert "evil.example" not in guest.html
     tags, data = read_head(await guest.open("/products/hoodie?sku=hoodie+L"))
     assert (tags["og:url"], data["offers"]["price"]) == (f"{ORIGIN}/products/hoodie", "45.00")
     tags, data = read_head(await guest.open(f"/?category={ids['Home']}&sort=price"))
-    assert (tags["description"], tags["og:url"]) == (f"Home · Cup · {HOSTILE}", f"{ORIGIN}/?category={ids['Home']}")
+    assert (tags["description"], tags["og:url"]) == (
+        f"Home · Cup · {HOSTILE_TEXT}",
+        f"{ORIGIN}/?category={ids['Home']}",
+    )
     cup, spade = (element["item"] for element in data["itemListElement"])
     assert (cup["offers"]["lowPrice"], cup["offers"]["availability"]) == ("5.00", "https://schema.org/InStock")
-    assert spade["name"] == HOSTILE
+    assert spade["name"] == HOSTILE_TEXT
 
 
 async def test_meta_description_is_truncated_without_splitting_a_tag(pages: Pages) -> None:

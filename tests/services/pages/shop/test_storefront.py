@@ -39,7 +39,7 @@ async def test_home_page_has_defaults_and_can_be_customised(pages: Pages, monkey
     assert (guest.text("h1"), "Red mug" in guest.text("#newest")) == ("Welcome to kvstore shop", True)
 
     admin = await (await pages.staff(Role.ADMIN)).open("/staff/home")
-    stale = admin.fields("save")
+    stale_form = admin.fields("save")
     await admin.submit("save", {"product": "zzzzzz"}, 422)
     await upload(admin, "save", {"headline": "<b>Mugs</b>", "product": "blue mug", "categories": str(mugs["id"])})
     await admin.submit("save", {"product": "pot"})
@@ -49,7 +49,7 @@ async def test_home_page_has_defaults_and_can_be_customised(pages: Pages, monkey
     assert "Mugs" in guest.text("#categories li")
     async with guest.session.get(f"{guest.url.origin()}{guest.page.select('.hero img')[0]['src']}") as banner:
         assert (banner.content_type, "immutable" in banner.headers["Cache-Control"]) == ("image/webp", True)
-    assert (await admin.request("POST", admin.url, data=stale)).status == 412
+    assert (await admin.request("POST", admin.url, data=stale_form)).status == 412
     with monkeypatch.context() as patch:  # simulate a starting process, or products that are not for sale
         patch.setattr(SearchIndex, "for_sale", lambda *_: [])
         await (await admin.open("/staff/home")).submit("save")

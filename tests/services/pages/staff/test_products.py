@@ -77,19 +77,24 @@ async def test_resaving_keeps_concurrent_edits_and_adjusts_stock_once(pages: Pag
     )
     await staff.submit("save", {"delta": ""})
     small, medium = field_suffix(staff, "S"), field_suffix(staff, "M")
-    mine = staff.fields("save", {"description": "Mine", f"price{medium}": "11.00", f"delta{small}": 3})
-    theirs = {f"price{small}": "15.00", f"is_active{medium}": None, "brand": "Kiln", f"price{medium}": "12.00"}
-    await staff.submit("save", theirs)
-    assert (await staff.request("POST", staff.url, data=mine)).status == 412
+    my_form = staff.fields("save", {"description": "Mine", f"price{medium}": "11.00", f"delta{small}": 3})
+    concurrent_edits = {
+        f"price{small}": "15.00",
+        f"is_active{medium}": None,
+        "brand": "Kiln",
+        f"price{medium}": "12.00",
+    }
+    await staff.submit("save", concurrent_edits)
+    assert (await staff.request("POST", staff.url, data=my_form)).status == 412
     assert "Inventory adjustment saved" in staff.html
     saved = (await staff.submit("save")).fields("save")
-    assert [saved.get(name) for name in ("description", *theirs)] == ["Mine", "15.00", None, "Kiln", "11.00"]
+    assert [saved.get(name) for name in ("description", *concurrent_edits)] == ["Mine", "15.00", None, "Kiln", "11.00"]
 
     # Lose the response to a save. Resubmit with an invalid price, then a valid one, optionally changing the reason.
     for reason in ("", "A delivery"):
-        lost = staff.fields("save", {f"delta{small}": 10})
-        await staff.request("POST", staff.url, data=lost)
-        assert (await staff.request("POST", staff.url, data=lost | {f"price{small}": "x"})).status == 422
+        original_form = staff.fields("save", {f"delta{small}": 10})
+        await staff.request("POST", staff.url, data=original_form)
+        assert (await staff.request("POST", staff.url, data=original_form | {f"price{small}": "x"})).status == 422
         await staff.request("POST", staff.url, data=staff.fields("save", {f"price{small}": "15", "reason": reason}))
         await staff.submit("save")
     # A duplicate SKU must not add units to the other variant's stock.

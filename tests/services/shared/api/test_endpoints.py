@@ -345,10 +345,10 @@ async def test_openapi_document_includes_problems_headers_and_security(store: kv
     # Problems are grouped by status, with an example for each code and the accompanying headers.
     responses = paths["/things/{id}"]["post"]["responses"]
     content = responses["400"]["content"]["application/problem+json"]
-    narrowed = content["schema"]["allOf"][1]["properties"]
-    assert narrowed["status"] == {"const": 400}
-    assert "idempotency_key_required" in narrowed["code"]["enum"]
-    assert set(content["examples"]) == set(narrowed["code"]["enum"]) <= set(components["examples"])
+    properties = content["schema"]["allOf"][1]["properties"]
+    assert properties["status"] == {"const": 400}
+    assert "idempotency_key_required" in properties["code"]["enum"]
+    assert set(content["examples"]) == set(properties["code"]["enum"]) <= set(components["examples"])
     for code, example in components["examples"].items():
         assert example["value"]["code"] == code
     assert "WWW-Authenticate" in responses["401"]["headers"]

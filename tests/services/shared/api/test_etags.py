@@ -189,13 +189,19 @@ async def test_stock_has_separate_etags_for_customers_and_staff(shop: Shop) -> N
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 0)
     path = "/v1/products/cup/stock"
-    item = await revision_of(shop, "orders/item/cup/cup")  # the item records whether stock is tracked
-    assert [(await read(shop, path, caller))[1] for caller in (None, staff)] == [f'"{item}-0"', f'"{item}-0-0-0-0"']
+    item_revision = await revision_of(shop, "orders/item/cup/cup")  # the item records whether stock is tracked
+    assert [(await read(shop, path, caller))[1] for caller in (None, staff)] == [
+        f'"{item_revision}-0"',
+        f'"{item_revision}-0-0-0-0"',
+    ]
     await shop.stock(staff, "cup", 5)
     await shop.stock(staff, "pot", 5)
     (_, public_tag, _), (_, staff_tag, _) = await read(shop, path), await read(shop, path, staff)
-    on_hand = await revision_of(shop, "orders/units/cup/on_hand")
-    assert (public_tag, staff_tag) == (f'"{item}-{on_hand}"', f'"{item}-{on_hand}-0-{on_hand}-0"')
+    stock_revision = await revision_of(shop, "orders/units/cup/on_hand")
+    assert (public_tag, staff_tag) == (
+        f'"{item_revision}-{stock_revision}"',
+        f'"{item_revision}-{stock_revision}-0-{stock_revision}-0"',
+    )
     assert (await shop.order(ada, {"pot": 1})).status == 201
     for caller, tag in ((None, public_tag), (ada, public_tag), (staff, staff_tag)):
         assert await is_unchanged(shop, path, caller, tag)

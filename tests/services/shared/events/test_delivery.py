@@ -171,16 +171,16 @@ async def test_hung_receiver_does_not_delay_others_and_its_lag_is_reported(
     monkeypatch: pytest.MonkeyPatch, publisher: Publisher, receiver: Receiver
 ) -> None:
     monkeypatch.setattr(delivery, "MEASURE_EVERY_S", 0.02)
-    with socket.create_server(("127.0.0.1", 0)) as silent:
-        dead = (await publisher.subscribe(url=f"http://127.0.0.1:{silent.getsockname()[1]}/"))["id"]
-        alive = (await publisher.subscribe(url=receiver.url))["id"]
+    with socket.create_server(("127.0.0.1", 0)) as silent_server:
+        hung_id = (await publisher.subscribe(url=f"http://127.0.0.1:{silent_server.getsockname()[1]}/"))["id"]
+        healthy_id = (await publisher.subscribe(url=receiver.url))["id"]
         await publisher.emit(*((n, n) for n in range(40)))
-        await publisher.wait_until_idle(alive)
+        await publisher.wait_until_idle(healthy_id)
         assert len(receiver.delivered) == 40
         publisher.clock.ahead_s = 3600
         metric = publisher.shop.orders.app[METRICS].registry.get_sample_value
-        await until(lambda: (metric("webhook_lag_seconds", {"subscriber": str(dead)}) or 0) > 3000)
-        await until(lambda: metric("webhooks_total", {"subscriber": str(alive), "outcome": "delivered"}) == 40)
+        await until(lambda: (metric("webhook_lag_seconds", {"subscriber": str(hung_id)}) or 0) > 3000)
+        await until(lambda: metric("webhooks_total", {"subscriber": str(healthy_id), "outcome": "delivered"}) == 40)
 
 
 async def test_deleting_a_subscription_removes_all_its_records(publisher: Publisher, receiver: Receiver) -> None:
@@ -199,7 +199,7 @@ async def test_deleting_a_subscription_removes_all_its_records(publisher: Publis
 async def test_send_handles_endless_slow_and_redirect_responses(
     receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def endless(request: web.BaseRequest, _: Any) -> web.StreamResponse:
+    async def stream_forever(request: web.BaseRequest, _: Any) -> web.StreamResponse:
         response = web.StreamResponse()
         await response.prepare(request)
         with contextlib.suppress(ConnectionError):
@@ -212,12 +212,12 @@ async def test_send_handles_endless_slow_and_redirect_responses(
         return web.Response(status=307, headers={"Location": receiver.url})
 
     async with webhook_session([ip_network("127.0.0.0/8")]) as session:
-        for receiver.responder, failure in ((endless, ""), (redirect, "http_307")):
+        for receiver.responder, failure in ((stream_forever, ""), (redirect, "http_307")):
             assert (await send(session, receiver.url, [new_secret()], EVENT, {})).failure == failure
         assert len(receiver.requests) == 2
         monkeypatch.setattr(sending, "TIMEOUT_S", 0.02)
-        with socket.create_server(("127.0.0.1", 0)) as silent:
-            url = f"http://127.0.0.1:{silent.getsockname()[1]}/"
+        with socket.create_server(("127.0.0.1", 0)) as silent_server:
+            url = f"http://127.0.0.1:{silent_server.getsockname()[1]}/"
             assert (await send(session, url, [new_secret()], EVENT, {})).failure == "timeout"
         assert (await send(session, url, [new_secret()], EVENT, {})).failure in ("unreachable", "timeout")
 

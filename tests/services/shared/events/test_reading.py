@@ -102,19 +102,19 @@ async def test_lost_cursor_is_rejected_after_each_restore_of_a_backup(tmp_path: 
         return last.id
 
     async with embedded_store(tmp_path / "first") as store:
-        backed_up = await emit(store, 0)
+        backed_up_cursor = await emit(store, 0)
         await store.backup(tmp_path / "backup")
-        lost = await emit(store, 1)
+        lost_cursor = await emit(store, 1)
     for n in (2, 3):
         arguments = ["restore", str(tmp_path / "backup"), "--data-dir", str(tmp_path / str(n))]
         assert await asyncio.to_thread(run, arguments) == 0
         async with embedded_store(tmp_path / str(n)) as store:
-            new = await emit(store, n)
-            assert [event.data["n"] for event in (await EVENT_LOG.resume(store, backed_up, 9)).events] == [n]
+            new_cursor = await emit(store, n)
+            assert [event.data["n"] for event in (await EVENT_LOG.resume(store, backed_up_cursor, 9)).events] == [n]
             with pytest.raises(Problem) as caught:
-                await EVENT_LOG.resume(store, lost, 9)
+                await EVENT_LOG.resume(store, lost_cursor, 9)
             assert caught.value.code == "cursor_unknown"
-            lost = new
+            lost_cursor = new_cursor
 
 
 async def test_stream_resumes_and_ends_when_its_subscription_is_deleted(

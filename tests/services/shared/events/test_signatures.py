@@ -11,22 +11,29 @@ from services.shared.events.signatures import SIGNATURES_MAX, TOLERANCE_S, BadSi
 
 NOW_S = 1_800_000_000
 BODY = b'{"id":"evt_1"}'
-NEW, OLD = encode_secret(b"n" * 24), encode_secret(b"o" * 24)
-VALID_HEADERS = sign([NEW], "evt_1", BODY, NOW_S)
+NEW_SECRET, OLD_SECRET = encode_secret(b"n" * 24), encode_secret(b"o" * 24)
+VALID_HEADERS = sign([NEW_SECRET], "evt_1", BODY, NOW_S)
 
 
 def test_signature_matches_the_reference_library() -> None:
-    assert VALID_HEADERS["webhook-signature"] == Webhook(NEW).sign(
+    assert VALID_HEADERS["webhook-signature"] == Webhook(NEW_SECRET).sign(
         "evt_1", datetime.fromtimestamp(NOW_S, UTC), BODY.decode()
     )
 
 
 def test_secrets_are_rotated_without_a_gap() -> None:
     assert (
-        verify(VALID_HEADERS, [OLD, NEW], BODY, NOW_S - TOLERANCE_S) == "evt_1"
+        verify(VALID_HEADERS, [OLD_SECRET, NEW_SECRET], BODY, NOW_S - TOLERANCE_S) == "evt_1"
     )  # the receiver gets the new secret first
-    verify(sign([NEW, OLD], "evt_1", BODY, NOW_S), [OLD], BODY, NOW_S + TOLERANCE_S)  # the sender gets it first
-    verify(VALID_HEADERS | {"webhook-signature": f"v1a,abc {VALID_HEADERS['webhook-signature']}"}, [NEW], BODY, NOW_S)
+    verify(
+        sign([NEW_SECRET, OLD_SECRET], "evt_1", BODY, NOW_S), [OLD_SECRET], BODY, NOW_S + TOLERANCE_S
+    )  # the sender gets it first
+    verify(
+        VALID_HEADERS | {"webhook-signature": f"v1a,abc {VALID_HEADERS['webhook-signature']}"},
+        [NEW_SECRET],
+        BODY,
+        NOW_S,
+    )
 
 
 @pytest.mark.parametrize(
@@ -43,13 +50,13 @@ def test_secrets_are_rotated_without_a_gap() -> None:
         ({"webhook-signature": "nonsense"}, "signature_wrong"),
         ({"webhook-id": "evt_2"}, "signature_wrong"),
         ({"webhook-timestamp": str(NOW_S + 1)}, "signature_wrong"),
-        (sign([OLD], "evt_1", BODY, NOW_S), "signature_wrong"),
-        (sign([NEW], "evt_1", BODY + b" ", NOW_S), "signature_wrong"),
-        (sign([NEW], "evt_1", BODY, NOW_S - TOLERANCE_S - 1), "signature_expired"),
-        (sign([NEW], "evt_1", BODY, NOW_S + TOLERANCE_S + 1), "signature_expired"),
+        (sign([OLD_SECRET], "evt_1", BODY, NOW_S), "signature_wrong"),
+        (sign([NEW_SECRET], "evt_1", BODY + b" ", NOW_S), "signature_wrong"),
+        (sign([NEW_SECRET], "evt_1", BODY, NOW_S - TOLERANCE_S - 1), "signature_expired"),
+        (sign([NEW_SECRET], "evt_1", BODY, NOW_S + TOLERANCE_S + 1), "signature_expired"),
     ],
 )
 def test_invalid_signature_is_rejected(overrides: dict[str, str], code: str) -> None:
     with pytest.raises(BadSignature) as caught:
-        verify(VALID_HEADERS | overrides, [NEW], BODY, NOW_S)
+        verify(VALID_HEADERS | overrides, [NEW_SECRET], BODY, NOW_S)
     assert caught.value.code == code

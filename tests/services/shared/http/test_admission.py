@@ -105,9 +105,7 @@ async def test_orders_from_one_address_share_its_priority_budget(process: FakePr
     assert 70 <= process.served.index("buyer") < 100
 
 
-async def test_customers_far_from_the_front_retry_halfway_to_their_turn(
-    process: FakeProcess, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_retry_delay_is_half_the_estimated_wait(process: FakeProcess, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "_FRONT_OF_QUEUE_MAX", 0)
     monkeypatch.setattr(admission, "_RATE_MIN", 0.1)
     await process.fill()
@@ -132,12 +130,12 @@ async def test_disconnected_client_neither_uses_nor_leaks_a_slot(process: FakePr
     last = await process.fill()
     before, after = [await process.arrive(name, Stage.ORDER) for name in ("before", "after")]
     (disconnected := process.request()).transport.is_closing.return_value = True  # type: ignore[union-attr]
-    entering = asyncio.create_task(process.gate.enter(disconnected, Stage.CONFIRMATION, 0))
+    enter_task = asyncio.create_task(process.gate.enter(disconnected, Stage.CONFIRMATION, 0))
     await asyncio.sleep(0)
     before.cancel()
     release_slot(last)
     with pytest.raises(Overloaded):
-        await entering
+        await enter_task
     release_slot(disconnected)
     await after
     await process.fill(count=1)

@@ -16,7 +16,7 @@ from services.shared.store.owners import Service
 from services.users.authentication.credentials import read_user, write_user
 from tests.support.shop.shop import PASSWORD, Shop, problem
 
-HOME, OFFICE = "203.0.113.7", "203.0.113.8"
+HOME_IP, OFFICE_IP = "203.0.113.7", "203.0.113.8"
 
 
 def try_take(allowance: Allowance, user_id: int, address: str = "127.0.0.1") -> bool:
@@ -48,15 +48,15 @@ def test_float_rounding_does_not_reduce_the_allowance() -> None:
 
 def test_many_accounts_at_one_address_share_an_allowance() -> None:
     allowance = Allowance("test", 2, lambda: 0.0)
-    assert sum(try_take(allowance, user_id, HOME) for user_id in range(100)) == 32
-    assert try_take(allowance, 200, OFFICE)
+    assert sum(try_take(allowance, user_id, HOME_IP) for user_id in range(100)) == 32
+    assert try_take(allowance, 200, OFFICE_IP)
     assert try_take(allowance, 201)  # a local proxy that does not forward the client's address
 
 
 def test_rejected_requests_do_not_consume_the_shared_allowance() -> None:
     allowance = Allowance("test", 2, lambda: 0.0)
-    assert sum(try_take(allowance, 1, HOME) for _ in range(100)) == 2
-    assert try_take(allowance, 2, HOME)
+    assert sum(try_take(allowance, 1, HOME_IP) for _ in range(100)) == 2
+    assert try_take(allowance, 2, HOME_IP)
 
 
 async def test_rejected_orders_do_not_fill_the_store(store: kvstore.Client) -> None:
@@ -83,7 +83,7 @@ async def test_rate_limited_sign_in_does_not_count_as_a_wrong_password(store: kv
     async with Shop(store, allowance=Allowance("users", 1)) as shop:
         ada = await shop.register()  # this also signs in
         shop.clock.stop()
-        body, from_office = {"email": ada.email, "password": PASSWORD}, {"X-Forwarded-For": OFFICE}
+        body, from_office = {"email": ada.email, "password": PASSWORD}, {"X-Forwarded-For": OFFICE_IP}
         await problem(await shop.users.post("/v1/sessions", json=body, headers=from_office), 429, "rate_limited")
         levels = {
             record.key.split(b"/")[2]: msgspec.json.decode(record.value)["level"]

@@ -111,10 +111,10 @@ def test_error_message_length_is_bounded() -> None:
 @pytest.mark.parametrize("suffix", ["", "x - at `$x"])
 def test_field_name_resembling_an_error_message_is_rejected_quickly(text: str, suffix: str) -> None:
     name = text * ((BODY_BYTES_MAX - 100) // len(text)) + suffix
-    started_s = time.process_time()
+    started_at = time.process_time()
     with pytest.raises(Problem) as caught:
         READER.decode(msgspec.json.encode({name: 1}))
-    assert time.process_time() - started_s < 0.25  # typically 1 ms; a regular expression took over 1 s
+    assert time.process_time() - started_at < 0.25  # typically 1 ms; a regular expression took over 1 s
     assert caught.value.code == "invalid_body"
 
 
@@ -128,9 +128,9 @@ def test_api_patterns_do_not_backtrack_catastrophically() -> None:
         search = re.compile(pattern.removesuffix("$") + r"\Z").search
         for part in ("a", "a-", "a.", 'W/"a",', "0000-"):
             text = (part * length)[: length - 1] + "\x00"
-            started_s = time.process_time()
+            started_at = time.process_time()
             search(text)
-            assert time.process_time() - started_s < 0.25, (pattern, part)
+            assert time.process_time() - started_at < 0.25, (pattern, part)
 
 
 def _schemas_with_pattern(node: Any) -> Iterator[dict[str, Any]]:

@@ -31,8 +31,8 @@ LIVEZ_REQUEST = b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n"
     ],
 )
 async def test_ambiguous_request_is_rejected_and_closes_the_connection(request_bytes: bytes) -> None:
-    async with service() as things:
-        client = await things.client()
+    async with service() as server:
+        client = await server.client()
         assert await client.status(request_bytes + LIVEZ_REQUEST) == 400
         assert await client.status() == 0
 
@@ -40,24 +40,24 @@ async def test_ambiguous_request_is_rejected_and_closes_the_connection(request_b
 @pytest.mark.parametrize("text", [b";", b"(", b'";', b"a*0*=x;"])
 async def test_pathological_content_type_is_rejected_quickly(text: bytes) -> None:
     content_type = b"a/b; " + text * (8000 // len(text))
-    async with service() as things:
-        client = await things.client()
-        started_s = time.process_time()
+    async with service() as server:
+        client = await server.client()
+        started_at = time.process_time()
         request = HEAD.replace(b"application/json", content_type) + b"Content-Length: 2\r\n\r\n{}"
         assert await client.status(request) == 415
-        assert time.process_time() - started_s < 0.25  # typically 2 ms; the email header parser took 1 s
+        assert time.process_time() - started_at < 0.25  # typically 2 ms; the email header parser took 1 s
 
 
 async def test_content_type_may_have_parameters() -> None:
-    async with service() as things:
-        client = await things.client()
+    async with service() as server:
+        client = await server.client()
         head = HEAD.replace(b"application/json", b"Application/JSON ; charset=utf-8")
         assert await client.status(head + b'Content-Length: 12\r\n\r\n{"name":"a"}') == 200
 
 
 async def test_every_response_has_security_headers() -> None:
-    async with service() as things:
-        client = await things.client()
+    async with service() as server:
+        client = await server.client()
         for request, status in (
             (LIVEZ_REQUEST, 200),
             (LIVEZ_REQUEST.replace(b"/livez", b"/nowhere"), 404),

@@ -23,10 +23,10 @@ async def responses_by_scheme(pki: Pki, host: str) -> dict[str, tuple[int, str]]
     app = web.Application()
     app.router.add_get("/", echo_scheme)
     runner = BoundedRunner(app)
-    serving = ServeOptions(endpoints=None, host=host, port=0, certificate=pki.files("proxy").certificate)
-    serving.check()
+    options = ServeOptions(endpoints=None, host=host, port=0, certificate=pki.files("proxy").certificate)
+    options.check()
     responses = {}
-    async with listening(runner, host, 0, serving=serving), aiohttp.ClientSession() as session:
+    async with listening(runner, host, 0, serving=options), aiohttp.ClientSession() as session:
         port = runner.addresses[0][1]
         context = ssl.create_default_context(cafile=pki.files().ca)
         for name in ("https", "http"):
@@ -44,9 +44,9 @@ async def test_plain_http_is_served_only_on_loopback(pki: Pki) -> None:
 
 
 async def test_missing_certificate_is_reported_at_startup(pki: Pki) -> None:
-    serving = ServeOptions(endpoints=None, host="127.0.0.1", port=0, certificate="missing.pem")
+    options = ServeOptions(endpoints=None, host="127.0.0.1", port=0, certificate="missing.pem")
     with pytest.raises(kvstore.StartupError, match=r"missing\.pem"):
-        async with listening(BoundedRunner(web.Application()), "127.0.0.1", 0, serving=serving):
+        async with listening(BoundedRunner(web.Application()), "127.0.0.1", 0, serving=options):
             pass
 
 

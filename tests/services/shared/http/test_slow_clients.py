@@ -34,46 +34,46 @@ def no_lingering(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_clients_that_never_send_their_body_do_not_block_others(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(in_flight, "IN_FLIGHT_MAX", 2)
     monkeypatch.setattr(in_flight, "PARTIAL_BODIES_MAX", 3)
-    async with service() as things:
-        stalled = [await things.client(POST_HEADERS) for _ in range(8)]
+    async with service() as server:
+        stalled = [await server.client(POST_HEADERS) for _ in range(8)]
         # The oldest are evicted with a 408 response.
         assert [await client.status() for client in stalled[:5]] == [408] * 5
-        assert (len(things.state.arriving), things.state.in_flight) == (3, 0)
-        healthy = await things.client()
+        assert (len(server.state.arriving), server.state.in_flight) == (3, 0)
+        healthy = await server.client()
         assert await healthy.status(POST_HEADERS + BODY) == 200
         assert await healthy.status(b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n") == 200
-        late = await things.client(POST_HEADERS)
+        late = await server.client(POST_HEADERS)
         assert await stalled[5].status() == 408
         assert await late.status(BODY) == 200  # the body arrives separately from the headers
         assert await stalled[7].status(BODY) == 200
-        assert (len(things.state.arriving), things.state.in_flight) == (1, 0)
+        assert (len(server.state.arriving), server.state.in_flight) == (1, 0)
 
 
 async def test_incomplete_body_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(in_flight, "BODY_TIMEOUT_S", 0.05)
-    async with service() as things:
-        assert await (await things.client(POST_HEADERS + BODY[:3])).status() == 408
-        assert things.state.in_flight == 0
+    async with service() as server:
+        assert await (await server.client(POST_HEADERS + BODY[:3])).status() == 408
+        assert server.state.in_flight == 0
 
 
 async def test_disconnect_during_body_logs_no_error() -> None:
-    async with service() as things:
+    async with service() as server:
         with capture_logs() as logs:
-            client = await things.client(POST_HEADERS + BODY[:3])
+            client = await server.client(POST_HEADERS + BODY[:3])
             async with asyncio.timeout(PATIENCE_S):
-                while not len(things.state.arriving):
+                while not len(server.state.arriving):
                     await asyncio.sleep(0)
                 client.writer.close()
-                while len(things.state.arriving) or things.state.in_flight:
+                while len(server.state.arriving) or server.state.in_flight:
                     await asyncio.sleep(0)
         assert logs == []
 
 
 async def test_in_flight_limit_applies_when_a_delayed_body_arrives(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with service() as things:
-        client = await things.client(POST_HEADERS)
+    async with service() as server:
+        client = await server.client(POST_HEADERS)
         async with asyncio.timeout(PATIENCE_S):
-            while not len(things.state.arriving):
+            while not len(server.state.arriving):
                 await asyncio.sleep(0)
         monkeypatch.setattr(in_flight, "IN_FLIGHT_MAX", 0)
         assert await client.status(BODY) == 503
@@ -81,8 +81,8 @@ async def test_in_flight_limit_applies_when_a_delayed_body_arrives(monkeypatch: 
 
 async def test_incomplete_headers_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "HEADERS_TIMEOUT_S", 0.05)
-    async with service() as things:
-        assert await (await things.client(b"GET /livez HTTP/1.1\r\nHost:")).status() == 0
+    async with service() as server:
+        assert await (await server.client(b"GET /livez HTTP/1.1\r\nHost:")).status() == 0
 
 
 async def test_connection_that_never_sent_a_request_is_evicted_first(
@@ -90,11 +90,11 @@ async def test_connection_that_never_sent_a_request_is_evicted_first(
 ) -> None:
     monkeypatch.setattr(connections, "connections_max", lambda: 2)
     request = b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n"
-    async with service() as things:
-        customer = await things.client()
+    async with service() as server:
+        customer = await server.client()
         assert await customer.status(request) == 200
-        silent = await things.client()
-        assert await (await things.client()).status(request) == 200
+        silent = await server.client()
+        assert await (await server.client()).status(request) == 200
         assert await silent.status() == 0
         assert await customer.status(request) == 200
 
@@ -105,10 +105,10 @@ async def test_client_that_does_not_read_its_response_is_disconnected(
 ) -> None:
     monkeypatch.setattr(connections, limit_name, 0.05 if limit_name == "WRITE_TIMEOUT_S" else 1)
     request = b"GET /large HTTP/1.1\r\nHost: x\r\n\r\n"
-    async with service() as things:
-        stalled = await things.client(request)
+    async with service() as server:
+        stalled = await server.client(request)
         await stalled.reader.readuntil(b"\r\n\r\n")  # the response has started
-        await (await things.client(request)).reader.readuntil(b"\r\n\r\n")
+        await (await server.client(request)).reader.readuntil(b"\r\n\r\n")
         async with asyncio.timeout(PATIENCE_S):
             with pytest.raises((asyncio.IncompleteReadError, ConnectionError)):
                 await stalled.reader.readexactly(20_000_000)

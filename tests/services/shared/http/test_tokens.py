@@ -167,10 +167,10 @@ async def test_order_service_follows_rotation_and_starts_without_user_service(
 async def test_unknown_key_ids_cause_at_most_one_fetch_per_second(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(public_keys, "WAITERS_MAX", 2)
     keys = FetchedKeys(shop.orders_store, str(shop.users.make_url("")))
-    started_s = time.monotonic()
+    started_at = time.monotonic()
     await keys.reload()
     *results, rejection = await asyncio.gather(*map(keys.find, "abc"), return_exceptions=True)
-    assert time.monotonic() - started_s >= public_keys.FETCH_INTERVAL_MIN_S - 0.01
+    assert time.monotonic() - started_at >= public_keys.FETCH_INTERVAL_MIN_S - 0.01
     assert results == [None, None]
     assert isinstance(rejection, Problem)
 
@@ -185,16 +185,16 @@ async def restore_backup(file: Path, directory: Path) -> Path:
 
 async def test_signing_keys_from_a_backup_are_invalid_after_restore(tmp_path: Path) -> None:
     async with embedded_store(tmp_path / "old") as store:
-        stolen = await SigningKeys(store).current()
+        first_key = await SigningKeys(store).current()
         await store.backup(tmp_path / "first")
     async with embedded_store(await restore_backup(tmp_path / "first", tmp_path / "new")) as store:
         tokens = Tokens(SigningKeys(store))
-        assert await is_rejected(tokens, bearer_header(stolen))
+        assert await is_rejected(tokens, bearer_header(first_key))
         assert (
             await tokens.verify(f"Bearer {(await SigningKeys(store).current()).sign(7, Role.CUSTOMER)}")
         ).user_id == 7
-        assert await is_rejected(Tokens(SigningKeys(store)), bearer_header(stolen))
-        stolen_later = await SigningKeys(store).current()
+        assert await is_rejected(Tokens(SigningKeys(store)), bearer_header(first_key))
+        second_key = await SigningKeys(store).current()
         await store.backup(tmp_path / "second")
     async with embedded_store(await restore_backup(tmp_path / "second", tmp_path / "newer")) as store:
-        assert await is_rejected(Tokens(SigningKeys(store)), bearer_header(stolen_later))
+        assert await is_rejected(Tokens(SigningKeys(store)), bearer_header(second_key))

@@ -30,26 +30,26 @@ from services.users.authentication.signing_keys import SigningKeys
 from tests.support.patience import PATIENCE_S
 from tests.support.shop.shop import problem, stable_headers
 
-INCOMING = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
+TRACEPARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 GENERATED_PATTERN = re.compile(r"00-[0-9a-f]{32}-[0-9a-f]{16}-00\Z")
 
 
 @pytest.mark.parametrize(
     ("header", "expected"),
     [
-        (INCOMING, INCOMING),
+        (TRACEPARENT, TRACEPARENT),
         # For future versions, only the known fields are used.
-        (f"cc{INCOMING[2:]}", INCOMING),
-        (f"cc{INCOMING[2:]}-what-the-future-brings", INCOMING),
-        (f"{INCOMING}-no-field-of-today", None),
-        (f"ff{INCOMING[2:]}", None),
-        (INCOMING.upper(), None),
-        (INCOMING[:-1], None),
-        (f"{INCOMING}\n", None),
-        (f" {INCOMING}", None),
+        (f"cc{TRACEPARENT[2:]}", TRACEPARENT),
+        (f"cc{TRACEPARENT[2:]}-what-the-future-brings", TRACEPARENT),
+        (f"{TRACEPARENT}-no-field-of-today", None),
+        (f"ff{TRACEPARENT[2:]}", None),
+        (TRACEPARENT.upper(), None),
+        (TRACEPARENT[:-1], None),
+        (f"{TRACEPARENT}\n", None),
+        (f" {TRACEPARENT}", None),
         (f"00-{'0' * 32}-00f067aa0ba902b7-01", None),
         (f"00-4bf92f3577b34da6a3ce929d0e0e4736-{'0' * 16}-01", None),
-        (f"cc{INCOMING[2:]}-{'x' * 1000}", None),
+        (f"cc{TRACEPARENT[2:]}-{'x' * 1000}", None),
         ("", None),
         (None, None),
     ],
@@ -88,7 +88,7 @@ async def test_trace_continues_from_a_request_to_its_jobs(store: kvstore.Client)
     api.add(Things(store), tag="Things")
     client: TestClient[web.Request, web.Application] = TestClient(TestServer(create_api_app(store, api, access_log)))
     async with client:
-        response = await client.get("/later", headers={"traceparent": INCOMING})
+        response = await client.get("/later", headers={"traceparent": TRACEPARENT})
         assert response.status == 204
         # The next request on this connection runs in the same task, but must not inherit the context.
         other = await client.get("/livez")
@@ -96,7 +96,7 @@ async def test_trace_continues_from_a_request_to_its_jobs(store: kvstore.Client)
         assert "traceparent" not in stable_headers(other)
     access_log.flush()
     lines = [json.loads(line) for line in stream.getvalue().splitlines()]
-    assert lines[0]["traceparent"] == INCOMING
+    assert lines[0]["traceparent"] == TRACEPARENT
     assert GENERATED_PATTERN.match(lines[1]["traceparent"])
 
     seen: list[tuple[str, str]] = []
@@ -122,7 +122,7 @@ async def test_trace_continues_from_a_request_to_its_jobs(store: kvstore.Client)
     finally:
         worker_task.cancel()
         await asyncio.wait([worker_task])
-    assert seen == [("later", INCOMING), ("later", INCOMING), ("last", INCOMING)]
+    assert seen == [("later", TRACEPARENT), ("later", TRACEPARENT), ("last", TRACEPARENT)]
 
 
 async def test_errors_are_logged_with_their_trace(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -137,5 +137,5 @@ async def test_errors_are_logged_with_their_trace(store: kvstore.Client, monkeyp
     api.add(Things(store), tag="Things")
     client: TestClient[web.Request, web.Application] = TestClient(TestServer(create_api_app(store, api)))
     async with client:
-        await problem(await client.get("/broken", headers={"traceparent": INCOMING}), 500, "internal")
-    assert [(line["event"], line["traceparent"]) for line in events] == [("unexpected error", INCOMING)]
+        await problem(await client.get("/broken", headers={"traceparent": TRACEPARENT}), 500, "internal")
+    assert [(line["event"], line["traceparent"]) for line in events] == [("unexpected error", TRACEPARENT)]

@@ -267,7 +267,7 @@ async def test_invalid_bytes_get_a_well_formed_response(
         assert json.loads(line)["status"] == status
 
 
-async def test_requests_succeed_even_if_the_log_cannot_be_written() -> None:
+async def test_access_log_ignores_write_errors() -> None:
     class FullDisk(io.BytesIO):
         def write(self, data: object) -> int:
             raise OSError(errno.ENOSPC, "No space left on device")

@@ -26,7 +26,7 @@ from services.shared.store.audit_log import (
 )
 from services.shared.store.owners import Service
 from tests.services.orders.test_delivery_addresses import run_erasure
-from tests.services.users.test_recovery import no_jobs
+from tests.services.users.test_recovery import wait_for_empty_queue
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import PASSWORD, Person, Shop, problem
 
@@ -162,7 +162,7 @@ async def test_erasing_staff_keeps_their_actions_but_not_their_ip_address(paid_s
     async def log_after_erasure(person: Person) -> list[Any]:
         body = {"password": PASSWORD}
         assert (await shop.users.post("/v1/users/me/erasure", json=body, headers=person.account_headers)).status == 200
-        assert await no_jobs(shop.store)
+        assert await wait_for_empty_queue(shop.store)
         await run_erasure(paid_shop, user_id=person.id)
         return await read_audit_log(shop, admin, about=f"staff/{sam.id}")
 

@@ -33,10 +33,10 @@ async def test_worker_waits_until_its_clock_is_correct(store: kvstore.Client, mo
 
     monkeypatch.setattr(clocks, "now_ms", clock)
     monkeypatch.setattr(clocks, "_RETRY_DELAY_S", 0.01)
-    waiting = asyncio.create_task(wait_for_correct_clock(store))
+    wait_task = asyncio.create_task(wait_for_correct_clock(store))
     for _ in range(2):
         clock_read.clear()
         await clock_read.wait()
-    assert not waiting.done()
+    assert not wait_task.done()
     ahead_ms = 0
-    await waiting
+    await wait_task

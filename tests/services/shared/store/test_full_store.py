@@ -27,7 +27,7 @@ from tests.support.shop.shop import PASSWORD, Shop, problem
 from tests.support.stores import embedded_store
 
 QUOTA_BYTES = 2 * 1024 * 1024
-JUNK = b"junk/"
+JUNK_PREFIX = b"junk/"
 
 
 @pytest.fixture
@@ -42,7 +42,7 @@ async def fill_store(store: kvstore.Client, reserve: bool = False) -> None:
 
     async def put_many() -> None:
         for number in range(1000):
-            await store.put(b"%b%d" % (JUNK, number), bytes(100_000), lease=lease)
+            await store.put(b"%b%d" % (JUNK_PREFIX, number), bytes(100_000), lease=lease)
 
     with pytest.raises(kvstore.Refused, match="quota_exceeded"):
         await put_many()
@@ -50,7 +50,7 @@ async def fill_store(store: kvstore.Client, reserve: bool = False) -> None:
 
 async def free_space(store: kvstore.Client) -> None:
     """Delete the junk, compact the store, and wait for the alarm to clear."""
-    await store.delete_prefix(JUNK)
+    await store.delete_prefix(JUNK_PREFIX)
     await compact_all(store)
 
     async def alarms_cleared() -> bool:

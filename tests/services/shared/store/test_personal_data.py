@@ -104,22 +104,22 @@ async def test_personal_data_never_appears_in_plaintext(
 
 
 async def test_record_decrypts_only_with_its_owners_key(store: kvstore.Client) -> None:
-    personal, note = personal_data(store, Service.USERS), Note(1, "for Ada", ("a", "b"))
-    user_record, shop_record = await personal.encode(note, 7), await personal.encode(note, SHOP)
-    assert await personal.decode_all(Note, [user_record, shop_record, b'{"v":1,"id":1,"text":"old"}']) == [
+    codec, note = personal_data(store, Service.USERS), Note(1, "for Ada", ("a", "b"))
+    user_record, shop_record = await codec.encode(note, 7), await codec.encode(note, SHOP)
+    assert await codec.decode_all(Note, [user_record, shop_record, b'{"v":1,"id":1,"text":"old"}']) == [
         note,
         note,
         Note(1, "old"),
     ]
     assert decode_redacted(Note, user_record) == Note(1, "")
     tampered = user_record.replace(b'"owner":7', b'"owner":8')
-    await personal.encode(note, 8)
+    await codec.encode(note, 8)
     with pytest.raises(DecryptionError):
-        await personal.decode(Note, tampered)
+        await codec.decode(Note, tampered)
     await store.delete(customer_key(Service.USERS, 7))
-    assert await personal.decode(Note, user_record) == note  # the key is still cached
-    later = PersonalData(store, Service.USERS, lambda: time.monotonic() + CACHE_TTL_S + 1)
-    assert await later.decode(Note, user_record) == Note(1, "")
+    assert await codec.decode(Note, user_record) == note  # the key is still cached
+    later_codec = PersonalData(store, Service.USERS, lambda: time.monotonic() + CACHE_TTL_S + 1)
+    assert await later_codec.decode(Note, user_record) == Note(1, "")
 
 
 async def start_and_stop_user_service(store: kvstore.Client) -> None:
@@ -189,10 +189,10 @@ async def test_old_master_key_can_be_deleted_after_restore(
         assert await asyncio.to_thread(run, ["restore", "backup", "--data-dir", directory]) == 0
         async with kvstore.open_embedded(directory) as restored:
             path.write_text(old)
-            running = PersonalData(restored, Service.USERS)
-            await running.poll()
+            running_process = PersonalData(restored, Service.USERS)
+            await running_process.poll()
             path.write_text(available)
-            await running.unlock()
+            await running_process.unlock()
             path.write_text(needed)
             assert await PersonalData(restored, Service.USERS).decode(Note, note) == Note(1, "for Ada")
 
@@ -234,10 +234,10 @@ async def test_batch_decrypts_even_if_a_cached_key_expires_midway(store: kvstore
     notes = [Note(1, "for Ada"), Note(2, "for Bob")]
     values = [await personal_data(store, Service.USERS).encode(note, note.id) for note in notes]
     seconds = itertools.count(0.0, 0.7)  # the clock advances on every read, so a key can expire at any point
-    personal = PersonalData(store, Service.USERS, lambda: next(seconds))
+    codec = PersonalData(store, Service.USERS, lambda: next(seconds))
     for _ in range(500):
-        assert await personal.decode_all(Note, values) == notes
-        await personal.decode(Note, values[0])  # stagger the two keys' expiry times
+        assert await codec.decode_all(Note, values) == notes
+        await codec.decode(Note, values[0])  # stagger the two keys' expiry times
 
 
 async def test_master_key_can_come_from_a_key_service(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -290,22 +290,22 @@ async def test_restore_does_not_resurrect_an_erased_customer(
 
 
 async def test_running_process_detects_locked_customer_keys_immediately(store: kvstore.Client, tmp_path: Path) -> None:
-    personal = PersonalData(store, Service.USERS, lambda: 0.0)  # the clock is frozen, so cached keys never expire
-    notes = [await personal.encode(Note(user_id, "a note"), user_id) for user_id in (7, 8)]
+    codec = PersonalData(store, Service.USERS, lambda: 0.0)  # the clock is frozen, so cached keys never expire
+    notes = [await codec.encode(Note(user_id, "a note"), user_id) for user_id in (7, 8)]
     file, directory = str(tmp_path / "backup"), str(tmp_path / "new")
     await store.backup(file)
     assert await asyncio.to_thread(run, ["restore", file, "--data-dir", directory]) == 0
     async with kvstore.open_embedded(directory) as restored:
-        personal._store = restored
-        personal.forget(8)
+        codec._store = restored
+        codec.forget(8)
         for note in reversed(notes):
             with pytest.raises(Problem, match="restored from a backup"):
-                await personal.decode(Note, note)
-        await personal.prime_cache(7, (await restored.txn(success=key_reads(Service.USERS, 7))).ranges)
+                await codec.decode(Note, note)
+        await codec.prime_cache(7, (await restored.txn(success=key_reads(Service.USERS, 7))).ranges)
         with pytest.raises(Problem, match="restored from a backup"):
-            await personal.decode(Note, notes[0])
+            await codec.decode(Note, notes[0])
         await PersonalData(restored, Service.USERS).unlock()
-        assert await personal.decode(Note, notes[0]) == Note(7, "a note")
+        assert await codec.decode(Note, notes[0]) == Note(7, "a note")
 
 
 async def test_second_restore_does_not_resurrect_an_erased_customer(store: kvstore.Client, tmp_path: Path) -> None:
@@ -318,12 +318,12 @@ async def test_second_restore_does_not_resurrect_an_erased_customer(store: kvsto
         erased_file.write_text(f'{{"erased":{ada.id}}}')
         with closing(Passwords()) as passwords:
             service = UserService(store, passwords, Settings())
-            erased = ErasedList(store, service.erasure, service.sessions, erased_file)
+            erased_list = ErasedList(store, service.erasure, service.sessions, erased_file)
             await store.delete(user_key(ada.id))
-            await erased.sync()
+            await erased_list.sync()
             await store.put(user_key(ada.id), account.value)
             assert await store.delete(erased_key(Service.USERS, ada.id))
-            await erased.sync()
+            await erased_list.sync()
         assert await store.get(user_key(ada.id)) is None
 
 
@@ -336,8 +336,10 @@ def test_every_record_with_personal_data_is_known_to_the_auditor() -> None:
     def is_record(kind: type[msgspec.Struct]) -> bool:
         return kind.__module__.startswith("services.") and kind.__struct_config__.tag_field == "v"
 
-    personal = {kind for kind in all_subclasses(msgspec.Struct) if is_record(kind) and personal_fields(kind)}
-    assert personal == set(plaintext.RECORDS.values())
+    personal_record_types = {
+        kind for kind in all_subclasses(msgspec.Struct) if is_record(kind) and personal_fields(kind)
+    }
+    assert personal_record_types == set(plaintext.RECORDS.values())
 
 
 async def test_missing_key_record_prevents_startup(store: kvstore.Client) -> None:

@@ -174,11 +174,11 @@ async def test_dead_letter_counters_are_initialised_to_zero(store: kvstore.Clien
 
 async def test_lag_measures_the_oldest_due_job(store: kvstore.Client) -> None:
     release = asyncio.Event()
-    running = 0
+    started_count = 0
 
     async def blocking_handler(run: JobRun) -> None:
-        nonlocal running
-        running += 1
+        nonlocal started_count
+        started_count += 1
         await release.wait()
         await finish(run)
 
@@ -194,7 +194,7 @@ async def test_lag_measures_the_oldest_due_job(store: kvstore.Client) -> None:
         ]
     )
     async with harness.run_worker():
-        await harness.wait_until(lambda: running == 2, "two jobs to start")
+        await harness.wait_until(lambda: started_count == 2, "two jobs to start")
         assert harness.value("jobs_running") == 2
         lag_s = harness.value("jobs_lag_seconds")
         assert 0.0 <= lag_s < 60.0  # measured from creation, because the job could not have run earlier
@@ -204,7 +204,7 @@ async def test_lag_measures_the_oldest_due_job(store: kvstore.Client) -> None:
         assert harness.value("jobs_running") == 0
         release.clear()
         await store.txn(success=[jobs.queue_of(Service.ORDERS).write(unstable.Job("kind", "old", due_ms, due_ms))])
-        await harness.wait_until(lambda: running == 3, "the overdue job to start")
+        await harness.wait_until(lambda: started_count == 3, "the overdue job to start")
     # An overdue job still counts after the lease has ended, although the worker no longer sees it.
     assert harness.value("jobs_lag_seconds") >= 60.0
 
@@ -238,13 +238,13 @@ async def test_worker_is_ready_only_while_it_holds_a_lease(store: kvstore.Client
     harness = WorkerHarness(store, finish)
     async with harness.client() as client:
 
-        async def ready() -> bool:
+        async def is_ready() -> bool:
             return (await client.get("/readyz")).status == 200
 
         assert (await client.get("/livez")).status == 200
         await problem(await client.get("/readyz"), 503, "store_unavailable")
         async with harness.run_worker():
-            await until(ready, PATIENCE_S, "the worker to become ready", poll_s=0.01)
+            await until(is_ready, PATIENCE_S, "the worker to become ready", poll_s=0.01)
             harness.app[STATE].stopping = True
             await problem(await client.get("/readyz"), 503, "shutting_down")
             harness.app[STATE].stopping = False
@@ -264,11 +264,11 @@ async def test_worker_process_serves_metrics_and_rejects_a_public_address(tmp_pa
         aiohttp.ClientSession() as session,
     ):
 
-        async def ready() -> bool:
+        async def is_ready() -> bool:
             async with session.get(f"{url}/readyz") as response:
                 return response.status == 200
 
-        await until(ready, PATIENCE_S, "the worker to become ready")
+        await until(is_ready, PATIENCE_S, "the worker to become ready")
         async with session.get(f"{url}/metrics") as response:
             names = {name for name, _, _ in samples(await response.text())}
         assert {"jobs_taken_total", "jobs_ended_total", "jobs_running", "jobs_lag_seconds"} <= names
