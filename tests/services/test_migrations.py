@@ -30,7 +30,7 @@ from services.shared.work import jobs
 from services.users.migrations import MIGRATIONS as USER_MIGRATIONS
 from services.users.records import User, user_key
 from tests.services.orders.fulfilment.test_holds import ids_to_pack, place_paid_order
-from tests.services.orders.payments.test_money_moved import _act_at_provider
+from tests.services.orders.payments.test_external_changes import _act_at_provider
 from tests.services.shared.store.test_full_store import QUOTA_BYTES, fill_store, free_space
 from tests.services.test_between_services import restore_backup
 from tests.support.patience import PATIENCE_S

@@ -329,7 +329,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     # a customer
     "other-customers": (
-        "services/orders/test_around_orders.py::test_subresources_of_another_users_order_return_404",
+        "services/orders/test_order_endpoints.py::test_subresources_of_another_users_order_return_404",
         "services/orders/checkout/test_carts.py::test_another_users_cart_is_not_found",
         "services/users/test_users.py::test_another_users_account_is_not_found",
     ),
@@ -357,7 +357,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "planted-script": ("services/pages/test_safety.py::test_user_input_is_escaped",),
     "closed-pages": ("services/pages/test_safety.py::test_page_access_depends_on_role",),
-    "false-payment": ("services/orders/test_around_orders.py::test_forged_webhook_is_rejected",),
+    "false-payment": ("services/orders/test_order_endpoints.py::test_forged_webhook_is_rejected",),
     "hostile-receiver": (
         "services/shared/events/test_delivery.py::test_internal_addresses_are_blocked_in_every_notation",
         "services/shared/events/test_delivery.py::test_send_handles_endless_slow_and_redirect_responses",

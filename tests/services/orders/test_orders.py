@@ -271,7 +271,6 @@ async def test_order_with_payment_takes_one_store_round_trip(shop: Shop, monkeyp
 
 
 async def test_lines_with_the_same_sku_are_summed(shop: Shop) -> None:
-    await shop.stock(await shop.staff(), "other", 100)  # an order for the shop's entire stock would not be reserved
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 5)
     lines = [{"sku": "cup", "quantity": 3}, {"sku": "cup", "quantity": 3}]

@@ -66,7 +66,7 @@ class InvoicedRules(OrderRules):
         goods = zip(SKUS, items, priced.lines, strict=False)
         lines = tuple(OrderLine(sku, sku, item.quantity, **asdict(line)) for sku, item, line in goods)
         self.place_quoted(lines, priced.quote)
-        self.shelf.write([kvstore.Put(order_key(ORDER_ID), encode(replace(self.order, is_invoiced=True)))])
+        self.store.write([kvstore.Put(order_key(ORDER_ID), encode(replace(self.order, is_invoiced=True)))])
 
     @property
     def books(self) -> tuple[Taxed, ...]:

@@ -79,7 +79,7 @@ def total_granted(full_order: FullOrder) -> int:
 class OrderRules(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
-        self.shelf, self.bank = DictStore(), Bank()
+        self.store, self.bank = DictStore(), Bank()
         self.now_ms = 1
         self.captures_immediately = False
         self.patches = [patch.object(payment_rules, "PAYMENTS_MAX", 3), patch.object(refund_rules, "GRANTS_MAX", 3)]
@@ -94,7 +94,7 @@ class OrderRules(RuleBasedStateMachine):
     def teardown(self) -> None:
         try:
             # Skip this after a failure, whose cause would be masked by follow-on errors.
-            if self.shelf.records and sys.exception() is None:
+            if self.store.records and sys.exception() is None:
                 self.run_to_completion()
                 finish_as_staff(self)
                 self.run_to_completion()
@@ -167,19 +167,19 @@ class OrderRules(RuleBasedStateMachine):
             writes.append(kvstore.Put(f"orders/units/{line.sku}/total".encode(), b"%d" % STOCK))
         if total:
             writes.append(jobs.put(Service.ORDERS, "expire", str(ORDER_ID), due_ms=EXPIRES_MS))
-        self.shelf.write(writes)
+        self.store.write(writes)
 
     # --- current state ------------------------------------------------------------------------------------------------
 
     def full_order(self) -> FullOrder:
-        return self.shelf.full_order(ORDER_ID)
+        return self.store.full_order(ORDER_ID)
 
     @property
     def order(self) -> Order:
         return self.full_order().order
 
     def jobs(self) -> list[Job]:
-        return [decode_job(record.value) for record in self.shelf.prefixed(b"orders/job/")]
+        return [decode_job(record.value) for record in self.store.prefixed(b"orders/job/")]
 
     def account(self, payment: Payment) -> Account:
         return self.bank.accounts[f"{ORDER_ID}:{payment.attempt}:authorise"]
@@ -194,13 +194,13 @@ class OrderRules(RuleBasedStateMachine):
         except Problem as error:
             problem = error
         else:
-            self.shelf.write(checked_operations(draft))
+            self.store.write(checked_operations(draft))
             return True
         assert problem.kind.status in (404, 409, 422)
         assert full_order == self.full_order()  # rules must not mutate their input
         return False
 
-    @precondition(lambda self: self.shelf.records)
+    @precondition(lambda self: self.store.records)
     @invariant()
     def check_overview(self) -> None:
         """Build the overview, which dry-runs rules in arbitrary states. They may reject, but must not crash."""
@@ -316,7 +316,7 @@ class OrderRules(RuleBasedStateMachine):
         if lines_to_pack(self.full_order(), self.now_ms, Restore()):
             self.apply(fulfilment_rules.hand_over)
 
-    @precondition(lambda self: self.shelf.records and self.order.is_handed_over)
+    @precondition(lambda self: self.store.records and self.order.is_handed_over)
     @invariant()
     def check_handover(self) -> None:
         assert self.order.state is OrderState.CONFIRMED
@@ -355,7 +355,7 @@ class OrderRules(RuleBasedStateMachine):
 
     @invariant()
     def check_address_retention(self) -> None:
-        if not self.shelf.records:
+        if not self.store.records:
             return
         full_order = self.full_order()
         if full_order.order.forget_by_ms and not (full_order.order.is_in_progress or full_order.order.owes_refund):
@@ -514,7 +514,7 @@ class OrderRules(RuleBasedStateMachine):
                 account.lost = account.charged_back
             elif account.has_open_hold:
                 account.state = "lapsed"
-            self.shelf.write([jobs.put(Service.ORDERS, "payment", f"{ORDER_ID}-{payment.attempt}", once=True)])
+            self.store.write([jobs.put(Service.ORDERS, "payment", f"{ORDER_ID}-{payment.attempt}", once=True)])
 
     def decide(self, state: str, *, approve: bool) -> None:
         for payment in self.full_order().payments.values():
@@ -623,7 +623,7 @@ class OrderRules(RuleBasedStateMachine):
         """Apply a response from the bank. The rules must accept it, so a `Problem` fails the test."""
         draft = Draft(self.full_order(), self.now_ms)
         decide(draft)
-        self.shelf.write(checked_operations(draft))
+        self.store.write(checked_operations(draft))
 
     def finish(self, job: Job, decide: Callable[[Draft], object]) -> None:
         """Apply a job's changes and delete the job in one transaction, like `JobRun.finish`."""
@@ -633,7 +633,7 @@ class OrderRules(RuleBasedStateMachine):
         written = {op.key if isinstance(op, kvstore.Put) else op.start for op in operations
                    if isinstance(op, kvstore.Put | kvstore.Delete)}  # fmt: skip
         key = job_put(job).key
-        self.shelf.write([*operations, *([] if key in written else [kvstore.Delete(key)])])
+        self.store.write([*operations, *([] if key in written else [kvstore.Delete(key)])])
 
     # --- stale responses ----------------------------------------------------------------------------------------------
 
@@ -671,7 +671,7 @@ class OrderRules(RuleBasedStateMachine):
 
     # --- invariants ---------------------------------------------------------------------------------------------------
 
-    @precondition(lambda self: self.shelf.records)
+    @precondition(lambda self: self.store.records)
     @invariant()
     def check_audit(self) -> None:
         findings = Findings()
@@ -680,7 +680,7 @@ class OrderRules(RuleBasedStateMachine):
             PRODUCT_CHECKS.run(stock, findings)
         assert not findings.violations, findings.violations[0]
 
-    @precondition(lambda self: self.shelf.records)
+    @precondition(lambda self: self.store.records)
     @invariant()
     def check_bank(self) -> None:
         full_order = self.full_order()
@@ -688,7 +688,7 @@ class OrderRules(RuleBasedStateMachine):
         assert sum(account.captured for account in self.bank.accounts.values()) <= total
         assert (
             len([account for account in self.bank.accounts.values() if account.has_open_hold or account.captured]) <= 1
-        ), "charged twice"
+        ), "the bank has more than one active charge for the order"
         for payment in full_order.payments.values():
             account = self.bank.accounts.get(f"{ORDER_ID}:{payment.attempt}:authorise")
             if account is None:
@@ -716,9 +716,9 @@ class OrderRules(RuleBasedStateMachine):
     def audit_case(self) -> Case:
         full_order = self.full_order()
         order = full_order.order
-        states = [record.key for record in self.shelf.prefixed(b"orders/order-state/")]
+        states = [record.key for record in self.store.prefixed(b"orders/order-state/")]
         assert len(states) == 1
-        attention = self.shelf.records.get(attention_index_key(order))
+        attention = self.store.records.get(attention_index_key(order))
         return Case(
             key=b"orders/order/12",
             order=order,
@@ -727,7 +727,7 @@ class OrderRules(RuleBasedStateMachine):
             refunds=tuple(full_order.refunds.values()),
             shipments=tuple(full_order.shipments.values()),
             returns=tuple(full_order.returns.values()),
-            events=tuple(decode_event(record.value) for record in self.shelf.prefixed(b"orders/order-event/12/")),
+            events=tuple(decode_event(record.value) for record in self.store.prefixed(b"orders/order-event/12/")),
             # Include the job that a real erasure would have queued.
             jobs=DurableJobs(
                 frozenset([f"{FORGET_CUSTOMER_JOB}/7", *(f"{job.kind}/{job.subject}" for job in self.jobs())]),
@@ -738,8 +738,8 @@ class OrderRules(RuleBasedStateMachine):
             attention=attention.value.decode() if attention is not None else None,
             cart=None,
             has_address=full_order.has_address,
-            has_proof=b"orders/order-proof/12" in self.shelf.records,
-            open_returns=frozenset(record.key for record in self.shelf.prefixed(b"orders/open-return/")),
+            has_proof=b"orders/order-proof/12" in self.store.records,
+            open_returns=frozenset(record.key for record in self.store.prefixed(b"orders/open-return/")),
         )
 
     def stocks(self, case: Case) -> list[ProductStock]:
@@ -747,7 +747,7 @@ class OrderRules(RuleBasedStateMachine):
         expected.add(case)
         stocks = []
         for line in case.order.lines:
-            counts = [self.shelf.number(f"orders/units/{line.sku}/{name}".encode()) for name in
+            counts = [self.store.number(f"orders/units/{line.sku}/{name}".encode()) for name in
                        ("on_hand", "reserved", "total")]  # fmt: skip
             stocks.append(
                 ProductStock(
@@ -775,7 +775,7 @@ class OrderRules(RuleBasedStateMachine):
     def run_to_completion(self) -> None:
         """Poll every payment for unreported changes, drain the job queue, and check the final state."""
         for payment in self.full_order().payments.values():
-            self.shelf.write([jobs.put(Service.ORDERS, "payment", f"{ORDER_ID}-{payment.attempt}", once=True)])
+            self.store.write([jobs.put(Service.ORDERS, "payment", f"{ORDER_ID}-{payment.attempt}", once=True)])
         self.drain_jobs()
         full_order = self.full_order()
         order = full_order.order
@@ -803,7 +803,7 @@ class OrderRules(RuleBasedStateMachine):
             movements.add(self.audit_case())
             for line in order.lines:
                 remaining = STOCK - movements.shipped[line.sku] + movements.restocked[line.sku]
-                assert self.shelf.number(f"orders/units/{line.sku}/on_hand".encode()) == remaining
+                assert self.store.number(f"orders/units/{line.sku}/on_hand".encode()) == remaining
 
 
 # --- liveness: staff can always complete or cancel an order, and resolve its returns ----------------------------------

@@ -44,11 +44,13 @@ class Sale:
         priced = calculate(list(items.values()), mode, Discount("SALE" if percent else "", percent), lambda _: shipping)
         goods = zip(items.items(), priced.lines, strict=True)
         lines = tuple(OrderLine(sku, sku, item.quantity, **asdict(line)) for (sku, item), line in goods)
-        self._shop = OrderRules()
-        self._shop.teardown()  # restore the real limits
-        self._shop.place_quoted(lines, replace(priced.quote, shipping_surcharge=surcharge))
-        self._shop.shelf.write([kvstore.Put(order_key(ORDER_ID), encode(replace(self._shop.order, is_invoiced=True)))])
-        self.full_order = self._shop.full_order()
+        self._rules = OrderRules()
+        self._rules.teardown()  # restore the real limits
+        self._rules.place_quoted(lines, replace(priced.quote, shipping_surcharge=surcharge))
+        self._rules.store.write(
+            [kvstore.Put(order_key(ORDER_ID), encode(replace(self._rules.order, is_invoiced=True)))]
+        )
+        self.full_order = self._rules.full_order()
         self.documents: list[Document] = []
         self._charge = Charge("ch", "EUR", self.full_order.order.total, self.full_order.order.total, 0)
         method = CashOnDelivery().method if on_delivery else _TRANSFER if by_transfer else CARD
@@ -64,7 +66,7 @@ class Sale:
 
     def apply(self, rule: Callable[..., object], *arguments: Any, **options: Any) -> None:
         """Apply a rule, store the change and issue its documents. Raise `Problem` if the rule rejects it."""
-        draft, writes = Draft(self.full_order, self._shop.now_ms), []
+        draft, writes = Draft(self.full_order, self._rules.now_ms), []
         rule(draft, *arguments, **options)
         for operation in draft.operations():
             if isinstance(operation, kvstore.Append) and operation.prefix == PENDING_DOCUMENTS:
@@ -73,8 +75,8 @@ class Sale:
                 self.documents.append(build_document(cause, number, _INVOICING, draft.order, grant, earlier))
             elif not isinstance(operation, kvstore.Append):
                 writes.append(operation)
-        self._shop.shelf.write(writes)
-        self.full_order = self._shop.full_order()
+        self._rules.store.write(writes)
+        self.full_order = self._rules.full_order()
 
     def accepts(self, rule: Callable[..., object], *arguments: Any, **options: Any) -> bool:
         """Try to apply a rule, and return whether it was accepted."""
@@ -120,7 +122,7 @@ class Sale:
 
     @property
     def balance(self) -> Balance:
-        return build_overview(self.full_order, self._shop.now_ms, Restore(), is_staff=False).balance
+        return build_overview(self.full_order, self._rules.now_ms, Restore(), is_staff=False).balance
 
     def books(self, field: str) -> dict[int, int]:
         """Return the invoiced `net`, `tax` or `gross` amount minus credit notes, by tax rate."""
@@ -132,6 +134,6 @@ class Sale:
         return totals
 
     def audit(self) -> None:
-        findings, case = Findings(), self._shop.audit_case()
+        findings, case = Findings(), self._rules.audit_case()
         ORDER_CHECKS.run(case, findings)
         assert [*findings.violations, *check_documents(case, self.documents, [])] == []

@@ -181,7 +181,7 @@ def test_queued_card_is_not_charged_after_the_deadline(rules: OrderRules) -> Non
 def stock_of(rules: OrderRules, sku: str = "cup") -> tuple[int, int]:
     """Return the quantities on hand and allocated."""
     on_hand, reserved, total = (
-        rules.shelf.number(f"orders/units/{sku}/{counter}".encode()) for counter in ("on_hand", "reserved", "total")
+        rules.store.number(f"orders/units/{sku}/{counter}".encode()) for counter in ("on_hand", "reserved", "total")
     )
     return on_hand, total - on_hand - reserved
 
