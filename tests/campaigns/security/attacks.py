@@ -68,7 +68,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "front-door-flood": ("services/pages/test_floods.py",),
     "skipped-admission": (
-        "services/pages/test_front_door.py",
+        "services/pages/test_admission_control.py",
         "services/pages/test_cache.py::test_requests_waiting_for_a_render_do_not_block_orders",
     ),
     "false-pages": ("services/shared/http/test_admission.py::test_storefront_marker_is_ignored_behind_a_proxy",),
@@ -301,8 +301,8 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "distributed-abuse": (
         "services/orders/payments/test_declines.py::test_declines_from_many_addresses_raise_an_alert",
-        "services/users/test_mails.py::test_many_emails_to_different_mailboxes_raise_an_alert",
-        "services/users/test_mails.py::test_dotted_gmail_variants_share_one_quota",
+        "services/users/test_email_abuse.py::test_many_emails_to_different_mailboxes_raise_an_alert",
+        "services/users/test_email_abuse.py::test_dotted_gmail_variants_share_one_quota",
     ),
     "changed-after-release": (
         "services/orders/fulfilment/test_holds.py::test_address_change_puts_a_released_order_back_on_hold",
@@ -339,7 +339,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/shared/store/test_full_store.py::test_existing_data_stays_usable_while_the_store_is_full",
         "services/shared/store/test_full_store.py::test_service_is_not_ready_while_the_store_is_full",
     ),
-    "bait": ("services/users/test_mails.py",),
+    "bait": ("services/users/test_email_abuse.py",),
     "who-is-here": (
         "services/users/test_users.py::test_wrong_password_and_unknown_email_get_the_same_response",
         "services/users/test_users.py::test_wrong_password_and_unknown_email_cost_the_same",
