@@ -21,7 +21,8 @@ def put_with_extra_field(depth: int) -> bytes:
 
 @pytest.mark.parametrize("depth", [0, 1, 10, *range(900, 1100, 7)])
 def test_unknown_field_is_rejected(depth: int) -> None:
-    """A skipped field could decode here but overflow the stack in a batch, leaving an entry no replica can apply."""
+    """If unknown fields were skipped, a deeply nested one could decode on its own but overflow the stack inside a
+    batch, leaving an entry that no replica can apply."""
     with pytest.raises(Refused) as caught:
         codec.decode_mutation(put_with_extra_field(depth))
     assert caught.value.code == "invalid_request"

@@ -33,7 +33,7 @@ def test_common_version_is_lowest_among_members() -> None:
     members = tuple(model.Member(name, "", "", "", True) for name in ("a", "b"))
     roster = Roster(own_identity(RaftConfig(name="a", cluster_id="c", members=members, version=3), "1"))
     roster.set_members(Configuration(members), (0, 0), Configuration(), (0, 0))
-    assert roster.common_version == 0, "b has not reported yet"
+    assert roster.common_version == 0, "the version should be unknown until b reports it"
     roster.record(Identity("c", "b", "2"))
     assert roster.common_version == 1, "a missing version must default to 1"
     roster.record(Identity("c", "b", "2", version=2))
@@ -49,7 +49,7 @@ def test_replacement_node_does_not_inherit_version() -> None:
     roster.set_members(Configuration((member,)), (0, 0), Configuration(), (0, 0))
     roster.record(Identity("c", "b", "old", version=3))
     assert (roster.version_of("b", "old"), roster.version_of("b", "")) == (3, 3)
-    assert (roster.version_of("b", "new"), roster.common_version) == (0, 0), "the new node has not reported yet"
+    assert (roster.version_of("b", "new"), roster.common_version) == (0, 0), "the new node's version should be unknown"
     roster.record(Identity("c", "b", "new", version=2))
     assert (roster.version_of("b", "new"), roster.common_version) == (2, 2)
 

@@ -18,7 +18,7 @@ from tests.support.fakes.network import VirtualTime
 
 ENTRIES = 100
 COUNTED = {
-    RaftNode._iterate.__code__: "turns",
+    RaftNode._iterate.__code__: "iterations",
     Connection.send.__code__: "messages",
     Wal.sync.__code__: "syncs",
     VirtualTime.call_later.__code__: "timers",
@@ -71,7 +71,7 @@ def busy_cluster(names: str = "abc") -> tuple[Cluster, RaftNode, list[RaftNode]]
         if skipped := [cluster.nodes[name] for name in leader._engine._deferred_peers]:
             assert len(skipped) == len(names) // 2
             return cluster, leader, skipped
-    raise AssertionError("no follower was ever skipped")
+    raise AssertionError("expected the leader to defer sending to at least one follower")
 
 
 @pytest.mark.parametrize("names", ["abc", "abcde"])

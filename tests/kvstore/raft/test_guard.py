@@ -477,7 +477,7 @@ def test_engine_snapshot_message_only_signals_need_for_snapshot() -> None:
 
 
 def test_append_cannot_carry_pysyncobj_snapshot_fields() -> None:
-    """A peer therefore cannot make the engine commit entries through its snapshot path."""
+    """Otherwise a peer could make the engine commit entries through its snapshot code."""
     assert {"serialized", "transmission", "apply_command"} & set(AppendEntries.__struct_fields__) == set()
 
 

@@ -312,7 +312,7 @@ def test_random_histories_contain_all_important_events() -> None:
 # --- junk -------------------------------------------------------------------------------------------------------------
 
 NUMBERS = st.one_of(st.integers(0, 12), st.sampled_from([0, 1, 2**31, 2**62 - 100, 2**62, 2**63, 2**64 - 1]))
-# Half of the entries are well-formed, so that an append may have several of them.
+# Favour well-formed entries, so that an append may contain several of them.
 PAYLOADS = st.one_of(
     st.just(data("z")),
     st.just(NOOP),

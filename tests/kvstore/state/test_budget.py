@@ -382,7 +382,7 @@ def test_feed_memory_for_replaced_records_is_bounded(store: Store, monkeypatch: 
     store.execute(Delete(b"l0", b"l3"))
     assert oldest() == 1
     store.execute(Delete(b"l3", b"m"))
-    assert oldest() == store.machine.revision, "the last revision is always kept"
+    assert oldest() == store.machine.revision, "only the latest revision should be kept"
     for number in range(feed._RECENT_BATCHES_MAX - 1):
         store.execute(Put(b"a", b"%d" % number))
     assert oldest() == store.machine.revision - feed._RECENT_BATCHES_MAX + 1

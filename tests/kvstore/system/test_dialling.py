@@ -157,7 +157,7 @@ async def test_concurrent_connections_share_one_lookup(
     async with run_greeters("127.0.0.2", "127.0.0.3") as port:
         dialler = Dialler(asyncio.get_running_loop(), look_up)
         assert await asyncio.gather(*(dial_shop(dialler, port) for _ in range(5))) == ["127.0.0.2"] * 5
-        assert await dial_shop(dialler, port) == "127.0.0.3", "the name now resolves to a different address"
+        assert await dial_shop(dialler, port) == "127.0.0.3", "a later connection should look up the name again"
 
 
 async def test_failed_lookup_is_reported_and_can_be_retried() -> None:
@@ -228,7 +228,8 @@ def test_listen_binds_only_the_local_addresses_of_a_name(on_uvloop: bool) -> Non
 
 @pytest.mark.parametrize("on_uvloop", [False, True])
 def test_immediately_aborted_connection_leaks_no_socket(on_uvloop: bool) -> None:
-    """Regression test: the socket object closed a descriptor that uvloop had closed and another file had reused."""
+    """Regression test: on garbage collection, a leaked socket object closed its descriptor a second time, after another
+    file had reused the number."""
 
     class AbortingProtocol(asyncio.Protocol):
         def connection_made(self, transport: asyncio.BaseTransport) -> None:

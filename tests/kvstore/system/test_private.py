@@ -87,7 +87,7 @@ def relies_on_umask(call: ast.Call) -> bool:
     if name in {"mkdir", "makedirs", "touch", "copyfile", "copy2", "copytree"}:
         return [ast.unparse(mode) for mode in call.args[1:]] != [str(0o700)]
     if name in {"write_text", "write_bytes"}:
-        return isinstance(call.func, ast.Attribute)  # cli/shared/text.py has a function of that name, which prints
+        return isinstance(call.func, ast.Attribute)  # the plain function `write_bytes` only prints
     if ast.unparse(call.func) == "archive.open":  # a member of a ZIP archive
         return False
     if name == "open" and ast.unparse(call.func) == "os.open":

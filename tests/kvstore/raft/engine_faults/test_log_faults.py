@@ -355,7 +355,7 @@ def test_fault_16_ours_waits_for_slow_disk(monkeypatch: pytest.MonkeyPatch) -> N
     (node,) = cluster.start("a")
     cluster.elect()
     slow_down_disk(cluster, monkeypatch)
-    for _ in range(2):  # the first slow sync could have been waiting for a CPU
+    for _ in range(2):  # a single slow sync might be due to CPU contention, so it takes two
         cluster.propose(node, "makes it slow")
         cluster.time.advance(1.0)
     wal = cluster.wal("a")
@@ -374,7 +374,7 @@ def test_fault_16_ours_accepts_proposals_during_slow_sync(monkeypatch: pytest.Mo
     (node,) = cluster.start("a")
     cluster.elect()
     slow_down_disk(cluster, monkeypatch)
-    for _ in range(2):  # the first slow sync could have been waiting for a CPU
+    for _ in range(2):  # a single slow sync might be due to CPU contention, so it takes two
         cluster.propose(node, "makes it slow")
         cluster.time.advance(1.0)
     responses = [cluster.propose(node, 0)]

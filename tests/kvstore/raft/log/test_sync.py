@@ -63,10 +63,10 @@ class Harness:
         return self.waited_s
 
     def call_soon(self, callback: Callable[..., object], *args: Any) -> object:
-        raise AssertionError("not used")
+        raise AssertionError("unexpected call to call_soon()")
 
     def call_later(self, delay_s: float, callback: Callable[..., object], *args: Any) -> Any:
-        raise AssertionError("not used")
+        raise AssertionError("unexpected call to call_later()")
 
     def run_in_thread(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
         def run_and_report() -> None:
@@ -87,7 +87,7 @@ class Harness:
         self.wal.append(data(index), index, 1)
 
     def become_slow(self) -> None:
-        """Run two very slow syncs. One is not enough, because it could have been waiting for a CPU."""
+        """Run two very slow syncs, which moves syncing to a thread. A single one might be due to CPU contention."""
         self.sync_s = 2 * VERY_SLOW_SYNC_S
         for _ in range(2):
             self.append()
@@ -213,7 +213,7 @@ def test_cpu_wait_does_not_keep_syncs_in_thread(harness: Harness) -> None:
 
 
 def test_fast_syncs_do_not_read_cpu_wait_time(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(harness, "cpu_wait_s", lambda: pytest.fail("cpu_wait_s() was called"))
+    monkeypatch.setattr(harness, "cpu_wait_s", lambda: pytest.fail("unexpected call to cpu_wait_s()"))
     for _ in range(3):
         harness.append()
         harness.sync.run()

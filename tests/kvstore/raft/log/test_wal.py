@@ -164,7 +164,7 @@ def test_entries_truncated_during_sync_do_not_count_as_durable() -> None:
     add(wal, 5, 8, term=2)
     work()
     wal.finish_sync()
-    assert wal.durable_index == 4  # the disk still holds the old entries 5 to 8
+    assert wal.durable_index == 4  # the disk still holds the old entries 5 to 9
     wal.sync()
     assert wal.durable_index == 8
 
@@ -408,7 +408,7 @@ def test_log_must_be_reopened_after_full_disk() -> None:
             wal.sync()
         assert retry.value.errno == errno.ENOSPC
     position = wal.position
-    add(wal, acknowledged + 2, acknowledged + 3)  # counted and kept in memory, but never written
+    add(wal, acknowledged + 2, acknowledged + 3)  # kept in memory, but never written
     assert wal.position > position
     assert wal.durable_index == acknowledged
     wal.close()

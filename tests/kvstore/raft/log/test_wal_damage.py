@@ -17,7 +17,7 @@ from tests.support.fakes.files import FaultyFiles, Stopped, keep_prefix, keep_ra
 
 DIRECTORY = "data/wal"
 SEGMENT_BYTES = 500
-SYNCED = 17  # number of entries synced before the last batch
+SYNCED = 17  # the last entry that is synced before the final batch
 LAST = 21
 
 Entries = list[tuple[bytes, int, int]]
@@ -35,7 +35,7 @@ def entry(index: int, term: int, size_bytes: int = 24) -> tuple[bytes, int, int]
 
 
 def write_log(files: FaultyFiles, segment_bytes: int = SEGMENT_BYTES) -> Wal:
-    """Write the entries 1 to SYNCED, synced two at a time, with votes and a truncation in between."""
+    """Write and sync the entries 1 to `SYNCED_INDEX` in small batches, with votes and truncations in between."""
     wal = open_wal(files, segment_bytes=segment_bytes)
     for index in range(1, SYNCED + 1):
         if index % 5 == 0:

@@ -218,7 +218,8 @@ def test_node_catches_up_after_all_others_were_replaced_twice(needs_snapshot: bo
 def test_node_joins_cluster_recovered_from_non_founding_member(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """While catching up, the new node sees the original cluster's keys, to which no current admission chain leads."""
+    """While catching up, the new node replays the original cluster's node keys, which cannot verify the admission chain
+    of any current member."""
     monkeypatch.setattr("kvstore.raft.engine.APPEND_BYTES_MAX", 4096)
     monkeypatch.setattr("kvstore.raft.wire.outbox.PEER_ITERATION_BYTES_MAX", 8192)
     cluster, leader = start_cluster()

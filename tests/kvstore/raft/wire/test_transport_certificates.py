@@ -138,7 +138,7 @@ class MixedTlsCluster(raft_cluster.Cluster):
 
 
 def test_tls_can_be_enabled_with_rolling_restarts(pki: Pki) -> None:
-    """Follow docs/operate/operations.md: restart each node twice while the other two keep committing."""
+    """Restart each node twice, first with TLS optional and then required, while the other two keep committing."""
     cluster = MixedTlsCluster()
     cluster.start("n1", "n2", "n3")
     cluster.commit("plain")

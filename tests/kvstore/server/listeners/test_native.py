@@ -332,7 +332,7 @@ def test_keep_alives_overtake_throttled_requests() -> None:
     assert {5001, 5002} <= set(setup.ids[:4])
     caller.send(codec.StatusRequest(5003, digest=True), codec.StatusRequest(5004))
     setup.serve(0.3)
-    assert 5003 not in setup.ids, "a digest is too expensive to be prioritised"
+    assert 5003 not in setup.ids, "a digest request should not be prioritised"
     assert 5004 in setup.ids
     assert len(setup.ids) <= 3 + 1 + 20 * 0.9
 

@@ -317,7 +317,7 @@ def test_leader_rejects_relayed_write_with_revoked_certificate(pki: Pki) -> None
 
 
 def test_revocation_in_snapshot_takes_effect_immediately(pki: Pki) -> None:
-    """No further entry follows the snapshot."""
+    """The node must not wait for another log entry before it enforces the revocation."""
     with running(Cluster(pki)) as cluster:
         leader, isolated = cluster.nodes["n1"], cluster.nodes["n3"]
         cluster.until(lambda: isolated.machine.applied_index == leader.raft.status().last_index)

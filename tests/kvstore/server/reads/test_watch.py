@@ -148,7 +148,7 @@ def test_exhausted_window_pauses_watch_until_credited(setup: Setup) -> None:
     setup.watch(2, b"k", None, window=model.WATCH_WINDOW_BYTES_MAX)
     for _ in range(10):
         setup.apply(Put(b"k", big))
-    assert [revision for revision, _ in setup.connection.seen(1)] == [1, 2], "the event that fills the window is sent"
+    assert [revision for revision, _ in setup.connection.seen(1)] == [1, 2], "expected events until the window is full"
     assert len(setup.connection.seen(2)) == 10
     assert setup.hub.lagging == 1
     for _ in range(10):
@@ -633,7 +633,7 @@ def test_partial_revision_is_completed_even_if_rest_does_not_match(
 
 
 def test_revision_not_yet_seen_by_hub_is_not_read_partially(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise it would never be completed if its remaining changes did not match."""
+    """Otherwise the revision would never be marked complete if its remaining changes were outside the watched range."""
     monkeypatch.setattr(hub_module, "SLICE_CHANGES", 4)
     setup.apply(Txn((), tuple(Put(key, b"") for key in (b"a", b"b", b"k"))))
     setup.watch(1, b"k", prefix_end(b"k"), first=1)

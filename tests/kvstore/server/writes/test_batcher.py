@@ -377,7 +377,8 @@ def test_log_time_does_not_jump_after_pause() -> None:
 
 
 def test_log_time_resumes_once_slow_clock_is_corrected() -> None:
-    """The leader's own stamps were behind log time. Counting from them would keep log time stalled."""
+    """While its clock was slow, the leader issued timestamps that were behind log time. Using them as the baseline
+    would stop log time from advancing."""
     world = World()
     clock = LogClock(world, world.wall_ms())
     start_ms = world.wall_ms()

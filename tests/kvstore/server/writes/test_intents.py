@@ -233,7 +233,7 @@ def test_request_too_large_for_deferral_markers_ignores_intent(
         intent = WriteIntent(kv, Random(1))
         await intent.acquire([b"redis/0/n"], 5, 0)
         assert (await kv.run_commands(largest, writes=True)).answers == (expected, b"+OK\r\n", b"+OK\r\n")
-        assert any(node._intents.granted for node in cluster.nodes.values()), "the connection was closed"
+        assert any(node._intents.granted for node in cluster.nodes.values()), "the intent should still be held"
         intent.release()
 
     cluster.do(scenario(cluster.client(*NAMES)))

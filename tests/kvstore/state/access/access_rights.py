@@ -39,7 +39,8 @@ from kvstore.state.machine import DATA, UNAUTHENTICATED
 from tests.kvstore.state.model import Call, decode_results, encode_entry, error_code, in_range
 from tests.support.fakes.storage import MemoryDisk
 
-# All keys of up to two bytes. `\x01` and `c` never occur in a prefix, so that the gaps between prefixes contain keys.
+# The keyspace is every key of up to two of these bytes. `\x01` and `c` never occur in a prefix, so that the gaps
+# between prefixes contain keys.
 LETTERS = (b"\x00", b"\x01", b"a", b"b", b"c", b"\xff")
 KEYSPACE = [b"", *LETTERS, *map(b"".join, product(LETTERS, LETTERS))]
 PREFIX_LETTERS = (b"\x00", b"a", b"b", b"\xff")

@@ -100,7 +100,7 @@ def test_put_cannot_use_key_format_reserved_for_appends(node: AccessNode) -> Non
             == "access_denied"
         )
     assert error_code(node.send(Put(append_key(b"order/", 1), b""), node.shop)) == "", (
-        "the restriction applies only inside the log"
+        "the key format should be allowed outside the append-only prefix"
     )
     assert error_code(node.send(Append(LOG, b""), node.shop)) == ""
 
@@ -128,7 +128,7 @@ def test_changing_other_permissions_keeps_prefix_append_only(node: AccessNode) -
     assert error_code(node.send(Delete(ENTRY), node.shop)) == "access_denied"
     node.send(SetAccess("shop", False, write=(), retention_ms=0), node.ops)
     assert error_code(node.send(Put(NEW_ENTRY, b"", LONG_LEASE), node.shop)) == "access_denied", (
-        "leases require a retention period"
+        "a leased write should be denied if no retention period is set"
     )
     assert error_code(node.send(Put(NEW_ENTRY, b""), node.shop)) == ""
     assert error_code(node.send(Delete(ENTRY), node.ops)) == ""
