@@ -14,7 +14,7 @@ import pytest
 from examples import tiny_client
 from examples.tiny_client import ADD, ANSWER, PUT, TXN, Client, Error
 from kvstore.protocol.errors import CODES
-from tests.kvstore.server.access.test_access import ADMIN_KEY, SECRET, served
+from tests.kvstore.server.access.test_access import ADMIN_KEY, SECRET, running_cluster
 from tests.support.imports import imports
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster
@@ -85,7 +85,7 @@ async def test_client_handles_rejections_access_keys_and_session_expiry(tmp_path
                 kv.txn([], [[ADD, b"my/cups", 10]])
             assert kv.get(b"my/cups") == b"12"
 
-    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster:
+    async with running_cluster(tmp_path, admin_key=ADMIN_KEY) as cluster:
         arguments = (sys.executable, PATH, cluster.address, "ops", SECRET)
         process = await asyncio.create_subprocess_exec(*arguments, stdout=asyncio.subprocess.PIPE)
         assert (await process.communicate())[0] == b"b'2'\n"

@@ -21,7 +21,7 @@ from kvstore.shares import ADMINS, Usage
 from kvstore.state import leases, sessions
 from kvstore.state.access.keys import NODE
 from kvstore.work import SLICE_US, pace
-from tests.kvstore.server.access.test_access import ADMIN_KEY, served
+from tests.kvstore.server.access.test_access import ADMIN_KEY, running_cluster
 from tests.kvstore.server.fakes import World, time_shares, virtual_environment
 from tests.kvstore.server.listeners import test_native
 from tests.kvstore.server.reads.watch_hub_setup import FakeConnection
@@ -171,7 +171,7 @@ EXPORT = Raw(codec.encode_request(model.Export(0, 0, 1)))
 async def test_node_queues_are_shared_between_access_keys(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, frame: Any, expected: list[int]
 ) -> None:
-    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
+    async with running_cluster(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
         for name in ("first", "second"):
             await ops.access_add(name, read=[b""], write=[b""])
         monkeypatch.setattr(reads, "PENDING_READS_MAX", 16)
@@ -199,7 +199,7 @@ def count_failures(connection: FakeConnection) -> int:
 
 
 async def test_reads_are_interleaved_and_admins_have_an_export_slot(tmp_path: Path) -> None:
-    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
+    async with running_cluster(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
         for name in ("first", "second"):
             await ops.access_add(name, read=[b""])
             await ops.put(name.encode(), b"")
@@ -220,11 +220,11 @@ def test_connections_are_shared_between_access_keys(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(native, "CONNECTIONS_MAX", 16)
     setup, open_counts = test_native.Setup(), []
     for setup.node.next_caller in (2, 3, ADMINS):
-        callers = [setup.connect(greet=False) for _ in range(8)]
+        callers = [setup.connect(send_hello=False) for _ in range(8)]
         for caller in callers:
             caller.send(codec.Hello(1, codec.PROTOCOL_VERSION))
         setup.world.advance(0.1)
-        open_counts.append(sum(not caller.lost for caller in callers))
+        open_counts.append(sum(not caller.is_closed for caller in callers))
     assert open_counts == [7, 4, 5]
 
 
@@ -237,7 +237,7 @@ def test_connection_buffers_are_shared_between_access_keys(monkeypatch: pytest.M
         for caller in callers:
             caller.transport.write(partial_frame)
             setup.world.advance(0.1)
-        open_counts.append(sum(not caller.lost for caller in callers))
+        open_counts.append(sum(not caller.is_closed for caller in callers))
     assert open_counts == [7, 3, 10]
 
 
@@ -253,5 +253,5 @@ def test_long_reads_are_scheduled_per_key_not_per_connection() -> None:
 
     for caller in (2, 2, 2, 2, 3):
         long_reads.run(object(), Job(partial(read, caller), pytest.fail, caller=caller))  # type: ignore[arg-type]
-    world.turn()
+    world.run_pending()
     assert order == [2, 3, 2, 2, 2]

@@ -28,7 +28,7 @@ from kvstore.server.telemetry.metrics import create_registry
 from kvstore.server.writes import batcher
 from kvstore.system.timing.meters import Meter
 from kvstore.work import _JobGreenlet
-from tests.kvstore.server.listeners.test_relay import NAMES, SECRET, Cluster, running
+from tests.kvstore.server.listeners.test_relay import NAMES, SECRET, Cluster, use_virtual_loop
 from tests.support.fakes.gateway import InProcessSandbox, RedisClient
 
 # Counted work takes this many times longer, which makes small requests costly and keeps the tests short.
@@ -82,16 +82,16 @@ class SlowCluster(Cluster):
 
     def per_second(self, counter: list[int], window_s: float = WINDOW_S) -> float:
         before, start = counter[0], self.time.now_s
-        self.do(asyncio.sleep(window_s))
+        self.run(asyncio.sleep(window_s))
         return (counter[0] - before) / (self.time.now_s - start)
 
     def relative_throughput(self, put: Call, costly_call: Call, concurrency: int = 1) -> float:
         """Return the throughput of `put` while `costly_call` runs, as a fraction of its throughput alone."""
-        self.do(cast(Any, put()))
+        self.run(cast(Any, put()))
         puts = self.repeat(put)
         baseline = self.per_second(puts, 0.2)
         costly_successes = self.repeat(costly_call, concurrency)
-        self.do(asyncio.sleep(0.5))
+        self.run(asyncio.sleep(0.5))
         fraction = self.per_second(puts) / baseline
         self.until(lambda: costly_successes[0], 30.0)  # the costly key is throttled but not starved
         return fraction
@@ -105,16 +105,16 @@ class SlowCluster(Cluster):
 
     def redis(self, gateway: Gateway, name: str) -> RedisClient:
         client = RedisClient(cast(Any, gateway))
-        assert self.do(client.run((b"AUTH", name.encode(), SECRET.encode()))) == [b"OK"]
+        assert self.run(client.run((b"AUTH", name.encode(), SECRET.encode()))) == [b"OK"]
         return client
 
 
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[SlowCluster]:
-    with running(SlowCluster()) as running_cluster:
+    with use_virtual_loop(SlowCluster()) as running_cluster:
         slow_cluster = cast(SlowCluster, running_cluster)
-        slow_cluster.do(asyncio.sleep(1.5))  # let the leader raise the cluster version
-        slow_cluster.do(slow_cluster.fill())
+        slow_cluster.run(asyncio.sleep(1.5))  # let the leader raise the cluster version
+        slow_cluster.run(slow_cluster.fill())
         decode = codec.decode_client_frame
 
         def set_used_us(job: Any, used_us: int) -> None:
@@ -170,14 +170,14 @@ def test_key_keeps_a_third_of_its_throughput_under_costly_load(
 
 def test_throttling_survives_failover_but_exempts_keepalives(cluster: SlowCluster) -> None:
     other, costly = cluster.client_as("other"), cluster.client_as("costly")
-    lease = cluster.do(costly.grant_lease(60.0)).lease
+    lease = cluster.run(costly.grant_lease(60.0)).lease
     cluster.repeat(lambda: other.put(b"k", b"v"))
-    cluster.do(_run_as_write(costly, commands(*[b"SUNIONSTORE c a b"] * 4)))
+    cluster.run(_run_as_write(costly, commands(*[b"SUNIONSTORE c a b"] * 4)))
     cluster.nodes["n1"].raft.transfer("n2", lambda _error: None)
     cluster.until(lambda: cluster.leader == "n2")
     throttled_put = cluster.loop.create_task(cluster.client_as("costly").put(b"held", b""))
     for _ in range(10):
-        cluster.do(costly.keep_lease(lease))
+        cluster.run(costly.keep_lease(lease))
     assert not throttled_put.done()
     cluster.until(throttled_put.done)
     metrics = create_registry(cluster.nodes["n2"], MagicMock(lengths=Meter()))
@@ -191,11 +191,11 @@ def test_throttling_survives_failover_but_exempts_keepalives(cluster: SlowCluste
 
 def test_lone_key_is_not_throttled_for_its_own_keepalives(cluster: SlowCluster) -> None:
     costly = cluster.client_as("costly")
-    lease = cluster.do(costly.grant_lease(60.0)).lease
-    cluster.do(asyncio.sleep(11.0))  # until the other keys no longer count as active
+    lease = cluster.run(costly.grant_lease(60.0)).lease
+    cluster.run(asyncio.sleep(11.0))  # until the other keys no longer count as active
     cluster.repeat(lambda: costly.keep_lease(lease))
-    cluster.do(_run_as_write(costly, commands(*[b"SUNIONSTORE c a b"] * 4)))
-    cluster.do(costly.put(b"k", b"v"))
+    cluster.run(_run_as_write(costly, commands(*[b"SUNIONSTORE c a b"] * 4)))
+    cluster.run(costly.put(b"k", b"v"))
     assert cluster.nodes["n1"].time_by_key()["costly"][1] == 0
 
 
@@ -248,7 +248,7 @@ def test_writer_keeps_a_third_of_its_throughput_with_many_watches(
     cluster: SlowCluster, options: dict[str, Any]
 ) -> None:
     other = cluster.client_as("other")
-    cluster.do(other.put(b"k", b"v"))
+    cluster.run(other.put(b"k", b"v"))
     puts = cluster.repeat(lambda: other.put(b"k", b"v"))
     baseline = cluster.per_second(puts, 0.2)
     watch = codec.Watch(0, b"k", None, 0, prev=False, puts=True, deletes=True, future=True, window_bytes=2**20)
@@ -269,15 +269,15 @@ def test_read_only_requests_do_not_enter_the_log(cluster: SlowCluster) -> None:
         await kv._write(Txn((absent(b"k"),), (Range(b"k"),), ()), None)
 
     for kv in (reader, writer):
-        cluster.do(read(kv))  # this opens a session
+        cluster.run(read(kv))  # this opens a session
         before = leader.proposal_counts()
-        cluster.do(read(kv))
+        cluster.run(read(kv))
         assert leader.proposal_counts() == before
-    responses = cluster.do(_run_as_write(reader, commands(b"SCARD a", b"SET k v"))).answers
+    responses = cluster.run(_run_as_write(reader, commands(b"SCARD a", b"SET k v"))).answers
     assert responses[0] == b":%d\r\n" % SET_SIZE
     assert b"NOPERM" in responses[1]
     assert leader.proposal_counts() == before
-    assert cluster.do(writer.add(b"n", 1)).value == 1, "the session must still be usable"
+    assert cluster.run(writer.add(b"n", 1)).value == 1, "the session must still be usable"
 
 
 async def _run_as_write(kv: Client, request: RunCommands) -> Any:
@@ -286,10 +286,10 @@ async def _run_as_write(kv: Client, request: RunCommands) -> Any:
 
 def test_read_that_needs_the_time_appends_only_the_time_to_the_log(cluster: SlowCluster) -> None:
     reader, wal = cluster.client_as("reader"), cast(Any, cluster.nodes["n1"].raft)._wal
-    cluster.do(_run_as_write(cluster.ops, commands(b"SET short v PX 500")))
-    assert cluster.do(_run_as_write(reader, commands(b"EXISTS short"))).answers == (b":1\r\n",)
-    cluster.do(asyncio.sleep(1.0))
-    exists, time = cluster.do(_run_as_write(reader, commands(b"EXISTS short", b"TIME"))).answers
+    cluster.run(_run_as_write(cluster.ops, commands(b"SET short v PX 500")))
+    assert cluster.run(_run_as_write(reader, commands(b"EXISTS short"))).answers == (b":1\r\n",)
+    cluster.run(asyncio.sleep(1.0))
+    exists, time = cluster.run(_run_as_write(reader, commands(b"EXISTS short", b"TIME"))).answers
     assert (exists, time[:2]) == (b":0\r\n", b"*2")
     assert not any(b"EXISTS" in bytes(entry[0]) for entry in wal.entries[:])
     _, before = cluster.nodes["n1"].proposal_counts()
@@ -334,12 +334,12 @@ def test_client_that_disconnects_while_throttled_pops_no_job(
     cluster.repeat(lambda: other.run((b"SET", b"k", b"v")))
     shares.charge("costly", 0.3, shares.now())
     cluster.tasks.append(cluster.loop.create_task(cast(Any, worker.run((b"BLPOP", b"jobs", b"0")))))
-    cluster.do(other.run((b"RPUSH", b"jobs", b"job")))
+    cluster.run(other.run((b"RPUSH", b"jobs", b"job")))
     if not pause.called:  # the gateway cannot see a disconnect while reading is paused
         worker.close()
     cluster.until(lambda: not shares.waiting)
-    cluster.do(asyncio.sleep(0.1))
-    assert cluster.do(other.run((b"LLEN", b"jobs"))) == [1]
+    cluster.run(asyncio.sleep(0.1))
+    assert cluster.run(other.run((b"LLEN", b"jobs"))) == [1]
 
 
 def test_script_time_is_charged_to_its_access_key(cluster: SlowCluster, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,7 +12,7 @@ import msgpack
 from kvstore.client.transport.session import _PRE_LOG_REJECTIONS
 from kvstore.protocol import codec
 from kvstore.protocol.keys import key_bytes
-from tests.kvstore.server.access.test_access import served
+from tests.kvstore.server.access.test_access import running_cluster
 from tests.support.imports import ROOT
 from tests.support.patience import PATIENCE_S
 
@@ -33,7 +33,7 @@ async def test_node_responds_as_in_documented_exchange(tmp_path: Path) -> None:
     """Only the address and the session ID may differ."""
     lines = re.findall(r"^[<>] (\[.*\])  ", TEXT, re.MULTILINE)
     assert len(lines) == 12
-    async with served(tmp_path) as cluster, cluster.client() as kv, asyncio.timeout(PATIENCE_S):
+    async with running_cluster(tmp_path) as cluster, cluster.client() as kv, asyncio.timeout(PATIENCE_S):
         await kv.get("cups")  # waits until the node is the leader
         host, _, port = cluster.address.rpartition(":")
         reader, writer = await asyncio.open_connection(host, int(port))

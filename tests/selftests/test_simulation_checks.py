@@ -95,7 +95,7 @@ def test_correct_cluster_passes_all_checks_under_faults(seed: int) -> None:
 
 def test_snapshot_installs_and_membership_changes_are_counted() -> None:
     cluster = start_cluster()
-    cluster.make_lag("c")
+    cluster.crash_and_compact_others("c")
     cluster.start("c")
     cluster.commit("after")
     assert cluster.counts.snapshot_installs == 1
@@ -638,7 +638,7 @@ def test_detects_state_diverging_after_snapshot_install(monkeypatch: pytest.Monk
     monkeypatch.setattr(PayloadList, "digest", lambda self: str(len(self.payloads)), raising=False)
     monkeypatch.setattr(PayloadList, "restore", lossy_restore)
     cluster = start_cluster()
-    cluster.make_lag("c")
+    cluster.crash_and_compact_others("c")
     with expect_violation("replicas equal", "digest"):
         cluster.start("c")
         cluster.time.advance(5.0)

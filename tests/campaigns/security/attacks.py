@@ -122,7 +122,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "kvstore/raft/membership/test_admission.py::test_removed_member_cannot_connect",
         "kvstore/raft/membership/test_admission.py::test_removed_member_cannot_use_existing_connections",
     ),
-    "learner-leads": ("kvstore/raft/membership/test_admission.py::test_a_learner_cannot_lead",),
+    "learner-leads": ("kvstore/raft/membership/test_admission.py::test_learner_cannot_act_as_leader",),
     "last-term": (
         "kvstore/raft/membership/test_admission.py::test_malicious_voter_cannot_exhaust_terms",
         "kvstore/raft/membership/test_admission.py::test_snapshot_with_excessive_index_or_term_is_rejected",

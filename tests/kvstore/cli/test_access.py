@@ -11,7 +11,7 @@ import pytest
 
 from kvstore import Client, OutcomeUnknown
 from kvstore.cli.main import run
-from tests.kvstore.server.access.test_access import served
+from tests.kvstore.server.access.test_access import running_cluster
 from tests.support.patience import PATIENCE_S
 
 
@@ -39,7 +39,7 @@ class Shell:
 async def test_access_key_lifecycle(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    async with served(tmp_path) as cluster:
+    async with running_cluster(tmp_path) as cluster:
         shell = Shell(monkeypatch, capsys, cluster.address)
         assert "every client has full access" in await shell("access", "list")
         assert "[admin_key_needed]" in await shell("access", "add", "shop", "--read", "a", code=1)
@@ -86,7 +86,7 @@ async def test_first_key_is_printed_even_if_the_response_is_lost(
         await add(self, name, **permissions)
         raise OutcomeUnknown("the answer was lost")
 
-    async with served(tmp_path) as cluster:
+    async with running_cluster(tmp_path) as cluster:
         shell = Shell(monkeypatch, capsys, cluster.address)
         monkeypatch.setattr(Client, "access_add", add_and_lose_response)
         shell.use(await shell("access", "add", "ops", "--admin"))
@@ -96,7 +96,7 @@ async def test_first_key_is_printed_even_if_the_response_is_lost(
 async def test_rescue_replaces_a_lost_admin_key(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    async with served(tmp_path) as cluster:
+    async with running_cluster(tmp_path) as cluster:
         shell = Shell(monkeypatch, capsys, cluster.address)
         await shell("access", "add", "ops", "--admin")
         assert "not a node's data directory" in await shell("access", "rescue", "--data-dir", str(tmp_path), code=2)

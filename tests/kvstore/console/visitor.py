@@ -16,7 +16,7 @@ from kvstore.client.transport.url import parse_cluster
 from kvstore.console.app import serve_console
 from kvstore.console.sessions import Sessions
 from kvstore.protocol.model import Member
-from tests.kvstore.server.access.test_access import ADMIN_KEY, SECRET, SingleNodeCluster, served
+from tests.kvstore.server.access.test_access import ADMIN_KEY, SECRET, SingleNodeCluster, running_cluster
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import free_ports
 
@@ -26,7 +26,7 @@ ADMIN = f"{ADMIN_KEY.name}:{SECRET}"
 def one_node(path: Path, **overrides: Any) -> AbstractAsyncContextManager[SingleNodeCluster]:
     """Run a single-node cluster that advertises its real client address."""
     address = f"127.0.0.1:{free_ports(1)[0]}"
-    return served(
+    return running_cluster(
         path, members=(Member("n1", "127.0.0.1:7411", address, "", True),), client_listen=address, **overrides
     )
 

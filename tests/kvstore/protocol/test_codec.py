@@ -70,10 +70,10 @@ def test_frames_are_reassembled_from_any_chunk_size() -> None:
 def test_large_frame_fed_byte_by_byte_takes_linear_time() -> None:
     """An unauthenticated client could otherwise exhaust the CPU."""
     reader, body = codec.FrameReader(), b"x" * codec.FRAME_BYTES_MAX
-    started_s = time.process_time()
+    started_at = time.process_time()
     assert list(reader.feed(len(body).to_bytes(4, "big") + body[:-10_000])) == []
     bodies = [frame for _ in range(10_000) for frame in reader.feed(b"x")]
-    assert time.process_time() - started_s < 1.0  # about 10 ms, or 4 s if each byte copies the buffer
+    assert time.process_time() - started_at < 1.0  # about 10 ms, or 4 s if each byte copies the buffer
     assert bodies == [body]
 
 

@@ -8,10 +8,10 @@ from pathlib import Path
 
 from kvstore.protocol.errors import CODES
 
-KVSTORE = Path(__file__).parents[3] / "kvstore"
+PACKAGE_DIR = Path(__file__).parents[3] / "kvstore"
 
 
-def codes_in(source: str) -> Iterator[str]:
+def find_error_codes(source: str) -> Iterator[str]:
     """Yield every literal that is passed as `code=`."""
     for node in ast.walk(ast.parse(source)) if "code=" in source else ():
         if isinstance(node, ast.keyword) and node.arg == "code" and isinstance(node.value, ast.Constant):
@@ -19,6 +19,8 @@ def codes_in(source: str) -> Iterator[str]:
 
 
 def test_every_error_code_is_registered() -> None:
-    used = {code: path.name for path in KVSTORE.rglob("*.py") for code in codes_in(path.read_text())}
-    assert len(used) > 50
-    assert {code: name for code, name in used.items() if code not in CODES} == {}
+    file_by_code = {
+        code: path.name for path in PACKAGE_DIR.rglob("*.py") for code in find_error_codes(path.read_text())
+    }
+    assert len(file_by_code) > 50
+    assert {code: name for code, name in file_by_code.items() if code not in CODES} == {}

@@ -16,7 +16,7 @@ from msgspec.structs import fields
 
 from kvstore.protocol import codec, errors, intents, model
 
-PINNED = Path(__file__).with_name("wire.txt")
+PINNED_FILE = Path(__file__).with_name("wire.txt")
 
 
 def _lines() -> Iterator[str]:
@@ -43,8 +43,8 @@ def _fields(struct: type[Struct]) -> Iterator[str]:
 
 
 def test_wire_format_matches_pinned_file() -> None:
-    assert list(_lines()) == PINNED.read_text(encoding="utf-8").splitlines(), __doc__
+    assert list(_lines()) == PINNED_FILE.read_text(encoding="utf-8").splitlines(), __doc__
 
 
 if __name__ == "__main__":
-    PINNED.write_text("\n".join(_lines()) + "\n", encoding="utf-8")
+    PINNED_FILE.write_text("\n".join(_lines()) + "\n", encoding="utf-8")

@@ -50,8 +50,8 @@ class PayloadList:
         self._path = path
         self._image = _Image(0, 0, b"", [])
         self.flush_every = math.inf  # entries
-        self.flushed_at: list[int] = []
-        self.raises_at: Callable[[int, bytes], bool] = lambda _index, _payload: False
+        self.flushed_indexes: list[int] = []
+        self.should_raise: Callable[[int, bytes], bool] = lambda _index, _payload: False
         files.make_dirs(path)
         if files.exists(f"{path}/image"):
             self._image = _read(files, path)
@@ -74,7 +74,7 @@ class PayloadList:
 
     def apply(self, index: int, term: int, kind: EntryKind, payload: bytes | memoryview) -> Any:
         assert index == self._image.index + 1
-        if self.raises_at(index, bytes(payload)):
+        if self.should_raise(index, bytes(payload)):
             raise ValueError("injected failure while applying the payload")
         image = self._image
         image.index, image.term = index, term
@@ -85,13 +85,13 @@ class PayloadList:
         return f"applied at {index}"
 
     def flush_due(self, share: float = 1.0) -> bool:
-        return self._image.index - max(self.flushed_at, default=0) >= share * self.flush_every
+        return self._image.index - max(self.flushed_indexes, default=0) >= share * self.flush_every
 
     def is_compacting(self) -> bool:
         return False
 
     def flush(self) -> int:
-        self.flushed_at.append(self._image.index)
+        self.flushed_indexes.append(self._image.index)
         self._write(self._path)
         return self._image.index
 
@@ -230,7 +230,7 @@ class Cluster:
     def elect(self, within_s: float = 10.0) -> RaftNode:
         """Wait until all healthy nodes know the leader and have applied an entry of its term."""
 
-        def settled() -> bool:
+        def has_settled() -> bool:
             leader = self.leader
             return leader is not None and all(
                 node.leader == leader.config.name and node.machine.applied_term == leader.term
@@ -238,7 +238,7 @@ class Cluster:
                 if node.failure is None
             )
 
-        self.time.run_until(settled, within_s)
+        self.time.run_until(has_settled, within_s)
         assert self.leader is not None
         return self.leader
 
@@ -269,7 +269,7 @@ class Cluster:
             lambda: all(node.machine.applied_index == leader.machine.applied_index for node in self.nodes.values())
         )
 
-    def make_lag(self, name: str) -> None:
+    def crash_and_compact_others(self, name: str) -> None:
         """Crash the node, then advance and compact the other logs so that it will need a snapshot."""
         self.crash(name)
         self.commit(*range(20))

@@ -173,13 +173,13 @@ class LoneNode:
     def receive(self, peer: str, message: Message, *, sync: bool = True) -> list[Message]:
         """Handle an incoming message and return the messages sent in response."""
         before = len(self.sent)
-        self.act(self.guard.receive(peer, messages.decode(messages.encode(message)), self.clock.now_s))
+        self.run_actions(self.guard.receive(peer, messages.decode(messages.encode(message)), self.clock.now_s))
         if sync:
             self.sync()
         return [reply for _, reply in self.sent[before:]]
 
-    def act(self, pending: Iterable[actions.Action]) -> None:
-        for action in pending:
+    def run_actions(self, pending_actions: Iterable[actions.Action]) -> None:
+        for action in pending_actions:
             if isinstance(action, actions.DeliverAck):
                 self.engine.deliver_ack(action.peer, action.next_index, action.success, action.is_fresh)
             elif isinstance(action, actions.Deliver):
@@ -197,7 +197,7 @@ class LoneNode:
 
     def tick(self, *, sync: bool = True) -> None:
         """Run one loop iteration with no incoming message."""
-        self.act(self.guard.tick(self.clock.now_s))
+        self.run_actions(self.guard.tick(self.clock.now_s))
         self.engine.tick()
         if sync:
             self.sync()
@@ -205,7 +205,7 @@ class LoneNode:
     def sync(self) -> None:
         self.flush()
         self.wal.sync()
-        self.act(self.guard.replay_capped_acks())
+        self.run_actions(self.guard.replay_capped_acks())
         self.flush()
 
     def flush(self) -> None:
@@ -215,7 +215,7 @@ class LoneNode:
 
     def lead(self, voters: Iterable[str] | None = None) -> None:
         """Win an election with votes from `voters`, which defaults to the other voters."""
-        self.act([actions.Campaign()])
+        self.run_actions([actions.Campaign()])
         for voter in sorted(voters if voters is not None else self.guard.members.voters - {self.guard.name}):
             if not self.engine.is_leader:
                 self.receive(voter, messages.VoteReply(self.engine.term))
@@ -300,7 +300,7 @@ def append(term: int, previous: tuple[int, int], *entries: tuple[int, bytes], co
     return AppendEntries(term, commit, previous[0], previous[1], entries)
 
 
-def acked(replies: Iterable[Message]) -> int:
+def acked_index(replies: Iterable[Message]) -> int:
     """Assert that `replies` is a single successful reply, and return the index that it acknowledges."""
     (reply,) = replies
     assert isinstance(reply, AppendReply), reply

@@ -20,7 +20,7 @@ from kvstore.system.env import SystemClock
 from tests.support.fakes.files import FaultyFiles
 
 
-def make_engine(name: str = "a", others: tuple[str, ...] = ("b", "c"), applied: int = 0) -> tuple[Engine, list[Any]]:
+def create_engine(name: str = "a", others: tuple[str, ...] = ("b", "c"), applied: int = 0) -> tuple[Engine, list[Any]]:
     sent: list[Any] = []
     wal = Wal.open(FaultyFiles(), "/wal", node_id="1")
     engine = Engine(
@@ -41,28 +41,28 @@ def make_engine(name: str = "a", others: tuple[str, ...] = ("b", "c"), applied: 
 
 def test_pysyncobj_defines_every_private_name_we_use() -> None:
     source = Path(engine_module.__file__).read_text(encoding="utf-8")
-    used = set(re.findall(r"_SyncObj__\w+", source)) | {"_applyCommand"}
-    assert len(used) > 10
-    engine, _ = make_engine()
-    assert [name for name in used if not hasattr(engine._core, name)] == []
+    private_names = set(re.findall(r"_SyncObj__\w+", source)) | {"_applyCommand"}
+    assert len(private_names) > 10
+    engine, _ = create_engine()
+    assert [name for name in private_names if not hasattr(engine._core, name)] == []
 
 
 def test_unsupported_pysyncobj_version_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(engine_module, "VERSION", "0.3.18")
     with pytest.raises(StartupError) as caught:
-        make_engine()
+        create_engine()
     assert caught.value.code == "engine_unsupported"
     assert PYSYNCOBJ_VERSION in caught.value.message
 
 
 def test_global_pysyncobj_module_is_not_patched() -> None:
     before = dict(vars(pysyncobj.syncobj))
-    make_engine()
+    create_engine()
     assert vars(pysyncobj.syncobj) == before
 
 
 def test_engine_cannot_call_pickle(monkeypatch: pytest.MonkeyPatch) -> None:
-    engine, _ = make_engine()
+    engine, _ = create_engine()
     monkeypatch.setattr(pickle, "loads", lambda *_a, **_k: pytest.fail("pickle.loads was called"))
     transmission = {"type": "append_entries", "term": 1, "commit_index": 1, "prevLogIdx": 1, "prevLogTerm": 0}
     with pytest.raises(PickleDisabled):
@@ -70,7 +70,7 @@ def test_engine_cannot_call_pickle(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_tick_starts_election_only_on_request() -> None:
-    engine, sent = make_engine()
+    engine, sent = create_engine()
     for _ in range(10):
         engine.tick()
     assert engine.term == 0
@@ -82,8 +82,8 @@ def test_tick_starts_election_only_on_request() -> None:
     assert sorted((peer, message["type"]) for peer, message in sent) == [("b", "request_vote"), ("c", "request_vote")]
 
 
-def make_leader() -> tuple[Engine, list[Any]]:
-    engine, sent = make_engine()
+def create_leader() -> tuple[Engine, list[Any]]:
+    engine, sent = create_engine()
     engine.tick(campaign=True)
     engine.deliver("b", {"type": "response_vote", "term": 1})
     assert engine.is_leader
@@ -92,7 +92,7 @@ def make_leader() -> tuple[Engine, list[Any]]:
 
 
 def test_proposals_are_appended_sent_and_committed() -> None:
-    engine, sent = make_leader()
+    engine, sent = create_leader()
     engine.queue_proposal(b"\x10one")
     engine.tick()
     assert engine.wal.entries[-1] == (b"\x10one", 3, 1)
@@ -104,7 +104,7 @@ def test_proposals_are_appended_sent_and_committed() -> None:
 
 
 def test_ack_does_not_move_next_index_back() -> None:
-    engine, _ = make_leader()
+    engine, _ = create_leader()
     for number in range(5):
         engine.queue_proposal(b"\x10%d" % number)
     engine.tick()
@@ -116,7 +116,7 @@ def test_ack_does_not_move_next_index_back() -> None:
 
 def test_replayed_ack_does_not_update_last_response_time() -> None:
     """A leader with a slow disk replays old acknowledgements after its next sync."""
-    engine, _ = make_leader()
+    engine, _ = create_leader()
     engine.queue_proposal(b"\x10x")
     engine.tick()
     response_times = engine._core._SyncObj__lastResponseTime
@@ -129,7 +129,7 @@ def test_replayed_ack_does_not_update_last_response_time() -> None:
 
 
 def test_queued_proposals_are_dropped_on_step_down() -> None:
-    engine, sent = make_leader()
+    engine, sent = create_leader()
     engine.queue_proposal(b"\x10late")
     engine.adopt_term(9)
     engine.tick()
@@ -142,7 +142,7 @@ def test_queued_proposals_are_dropped_on_step_down() -> None:
 
 
 def test_adopting_term_grants_no_vote() -> None:
-    engine, sent = make_leader()
+    engine, sent = create_leader()
     engine.adopt_term(9)
     assert engine.wal.term == 9
     assert engine.wal.voted_for is None
@@ -150,7 +150,7 @@ def test_adopting_term_grants_no_vote() -> None:
 
 
 def test_learner_receives_entries_but_does_not_count_towards_quorum() -> None:
-    engine, sent = make_leader()
+    engine, sent = create_leader()
     engine.set_members({"a", "b", "c"}, {"d"})
     engine.set_connected("d", True)
     engine.queue_proposal(b"\x10x")
@@ -165,7 +165,7 @@ def test_learner_receives_entries_but_does_not_count_towards_quorum() -> None:
 
 
 def test_removed_member_is_forgotten_and_commits_continue() -> None:
-    engine, _ = make_leader()
+    engine, _ = create_leader()
     engine.set_members({"a", "b"}, set())
     engine.queue_proposal(b"\x10x")
     engine.tick()
@@ -198,6 +198,6 @@ def test_restarted_engine_resumes_at_applied_index() -> None:
 
 
 def test_engine_uses_private_copy_of_syncobj() -> None:
-    engine, _ = make_engine()
+    engine, _ = create_engine()
     assert not isinstance(engine._core, SyncObj)
     assert isinstance(engine._node("b"), Node)

@@ -16,8 +16,8 @@ from tests.kvstore.raft.cluster import Cluster
 from tests.kvstore.raft.fixtures import Outcome
 from tests.support.fakes.network import VirtualTime
 
-ENTRIES = 100
-COUNTED = {
+ENTRY_COUNT = 100
+COUNTER_NAMES = {
     RaftNode._iterate.__code__: "iterations",
     Connection.send.__code__: "messages",
     Wal.sync.__code__: "syncs",
@@ -35,17 +35,17 @@ def test_per_entry_overhead_stays_within_budget() -> None:
 
     def count(frame: FrameType, event: str, _argument: object) -> None:
         if event == "call":
-            counts[COUNTED.get(frame.f_code, "other")] += 1
+            counts[COUNTER_NAMES.get(frame.f_code, "other")] += 1
             counts["calls"] += frame.f_globals.get("__name__", "").startswith(("kvstore.raft", "pysyncobj"))
             counts["ticks"] += frame.f_code.co_name == "doTick"
 
     sys.setprofile(count)
     try:
-        for number in range(ENTRIES):
+        for number in range(ENTRY_COUNT):
             cluster.wait(cluster.propose(leader, number))
     finally:
         sys.setprofile(None)
-    per_entry = {name: counts[name] / ENTRIES for name in (*COUNTED.values(), "ticks", "calls")}
+    per_entry = {name: counts[name] / ENTRY_COUNT for name in (*COUNTER_NAMES.values(), "ticks", "calls")}
     print(per_entry)
     assert per_entry["messages"] <= 3  # an append and its ack; entries for the other follower are batched
     assert per_entry["syncs"] <= 2.5
@@ -55,10 +55,10 @@ def test_per_entry_overhead_stays_within_budget() -> None:
 
 def time_write(cluster: Cluster, leader: RaftNode) -> float:
     """Perform one write and return its latency in seconds."""
-    started_s, response = cluster.time.monotonic(), cluster.propose(leader, "write")
+    started_at, response = cluster.time.monotonic(), cluster.propose(leader, "write")
     cluster.wait(response)
     assert response.error is None
-    return cluster.time.monotonic() - started_s
+    return cluster.time.monotonic() - started_at
 
 
 def busy_cluster(names: str = "abc") -> tuple[Cluster, RaftNode, list[RaftNode]]:
@@ -99,11 +99,11 @@ def test_skipped_follower_catches_up_after_delay_or_on_read() -> None:
     assert follower.machine.applied_index == leader.committed
 
     cluster, leader, (follower,) = busy_cluster()
-    started_s, read = cluster.time.monotonic(), Outcome()
+    started_at, read = cluster.time.monotonic(), Outcome()
     follower.read_index(read)
     cluster.wait(read)
     assert follower.machine.applied_index == leader.committed
-    assert cluster.time.monotonic() - started_s < NOTICE_DELAY_S / 2
+    assert cluster.time.monotonic() - started_at < NOTICE_DELAY_S / 2
 
 
 def test_batched_applying_does_not_delay_follower_reads() -> None:
@@ -116,8 +116,8 @@ def test_batched_applying_does_not_delay_follower_reads() -> None:
         assert leader.committed < 20, "the follower should apply entries in batches"
     committed, read = leader.committed, Outcome()
     follower.read_index(read)
-    started_s = cluster.time.monotonic()
+    started_at = cluster.time.monotonic()
     while not read.is_done:
         cluster.wait(cluster.propose(leader, "write"))
     assert follower.machine.applied_index >= committed
-    assert cluster.time.monotonic() - started_s < APPLY_BATCH_INTERVAL_S
+    assert cluster.time.monotonic() - started_at < APPLY_BATCH_INTERVAL_S

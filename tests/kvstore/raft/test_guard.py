@@ -41,7 +41,7 @@ from tests.kvstore.raft.fixtures import (
     FakeLog,
     FixedRandom,
     LoneNode,
-    acked,
+    acked_index,
     append,
     configuration,
     data,
@@ -235,64 +235,64 @@ def follower(*terms: int) -> LoneNode:
 
 
 def test_resent_prefix_does_not_truncate_log() -> None:
-    lone = follower()
+    node = follower()
     entries = [(1, data(index)) for index in range(2, 11)]
-    assert acked(lone.receive("a", append(1, (1, 0), *entries))) == 10
-    assert acked(lone.receive("a", append(1, (4, 1), (1, data(5))))) == 5
-    assert lone.wal.last_index == 10
+    assert acked_index(node.receive("a", append(1, (1, 0), *entries))) == 10
+    assert acked_index(node.receive("a", append(1, (4, 1), (1, data(5))))) == 5
+    assert node.wal.last_index == 10
 
 
 def test_heartbeat_at_earlier_index_does_not_truncate_log() -> None:
-    lone = follower(1, 1, 1)
-    assert acked(lone.receive("a", append(1, (2, 1)))) == 2
-    assert lone.wal.last_index == 4
+    node = follower(1, 1, 1)
+    assert acked_index(node.receive("a", append(1, (2, 1)))) == 2
+    assert node.wal.last_index == 4
 
 
 def test_log_is_truncated_at_first_conflict() -> None:
-    lone = follower(1, 1, 2, 2, 2)
-    assert acked(lone.receive("a", append(3, (2, 1), (1, data(3)), (3, data("x"))))) == 4
-    assert lone.log_terms() == [0, 1, 1, 3]
-    assert lone.wal.entries[2][0] == data(3)
+    node = follower(1, 1, 2, 2, 2)
+    assert acked_index(node.receive("a", append(3, (2, 1), (1, data(3)), (3, data("x"))))) == 4
+    assert node.log_terms() == [0, 1, 1, 3]
+    assert node.wal.entries[2][0] == data(3)
 
 
 def test_rejected_append_does_not_truncate_log() -> None:
-    lone = follower(1, 1, 2, 2)
-    lone.receive("a", append(3, (5, 3)))
-    lone.receive("a", append(3, (9, 3), (3, NOOP)))
-    assert lone.log_terms() == [0, 1, 1, 2, 2]
+    node = follower(1, 1, 2, 2)
+    node.receive("a", append(3, (5, 3)))
+    node.receive("a", append(3, (9, 3), (3, NOOP)))
+    assert node.log_terms() == [0, 1, 1, 2, 2]
 
 
 def test_nothing_at_or_below_commit_index_is_truncated() -> None:
-    lone = follower(1, 1, 1, 2)
-    lone.receive("a", append(3, (4, 1), commit=4))
-    assert lone.engine.commit_index == 4
+    node = follower(1, 1, 1, 2)
+    node.receive("a", append(3, (4, 1), commit=4))
+    assert node.engine.commit_index == 4
     # The message conflicts from index 2 onwards, and extends beyond the commit index.
     with pytest.raises(SafetyViolation):
-        lone.receive("a", append(3, (1, 0), *[(2, NOOP)] * 6))
-    assert lone.log_terms() == [0, 1, 1, 1, 2]
+        node.receive("a", append(3, (1, 0), *[(2, NOOP)] * 6))
+    assert node.log_terms() == [0, 1, 1, 1, 2]
 
 
 def test_ack_covers_only_verified_entries() -> None:
-    lone = follower(1, 1, 2, 2, 2)
-    assert acked(lone.receive("a", append(3, (1, 0), (1, data(2))))) == 2
-    assert lone.wal.last_index == 6
+    node = follower(1, 1, 2, 2, 2)
+    assert acked_index(node.receive("a", append(3, (1, 0), (1, data(2))))) == 2
+    assert node.wal.last_index == 6
 
 
 def test_ack_waits_for_disk() -> None:
-    lone = follower()
-    assert lone.receive("a", append(1, (1, 0), (1, data(2))), sync=False) == []
-    lone.flush()
-    assert lone.sent_messages(AppendReply) == []
-    lone.sync()
-    assert lone.sent_messages(AppendReply) == [AppendReply(1, 3, True)]
+    node = follower()
+    assert node.receive("a", append(1, (1, 0), (1, data(2))), sync=False) == []
+    node.flush()
+    assert node.sent_messages(AppendReply) == []
+    node.sync()
+    assert node.sent_messages(AppendReply) == [AppendReply(1, 3, True)]
 
 
 def test_unsent_acks_are_dropped_when_term_changes() -> None:
-    lone = follower()
-    lone.receive("a", append(1, (1, 0), (1, data(2))), sync=False)
-    lone.receive("c", TermNotice(9), sync=False)
-    lone.sync()
-    assert lone.sent_messages(AppendReply) == []
+    node = follower()
+    node.receive("a", append(1, (1, 0), (1, data(2))), sync=False)
+    node.receive("c", TermNotice(9), sync=False)
+    node.sync()
+    assert node.sent_messages(AppendReply) == []
 
 
 # --- acknowledgements -------------------------------------------------------------------------------------------------
@@ -309,26 +309,26 @@ def test_ack_is_capped_at_leader_durable_index_until_sync() -> None:
 
 
 def test_leader_commits_only_entries_on_its_own_disk() -> None:
-    lone = LoneNode("a")
-    lone.lead()
-    lone.propose(data("x"), sync=False)
+    node = LoneNode("a")
+    node.lead()
+    node.propose(data("x"), sync=False)
     for peer in "bc":
-        lone.receive(peer, AppendReply(lone.engine.term, 4, True), sync=False)
-    lone.engine.tick()
-    assert lone.engine.commit_index == 2
-    lone.sync()
-    lone.engine.tick()
-    assert lone.engine.commit_index == 3
+        node.receive(peer, AppendReply(node.engine.term, 4, True), sync=False)
+    node.engine.tick()
+    assert node.engine.commit_index == 2
+    node.sync()
+    node.engine.tick()
+    assert node.engine.commit_index == 3
 
 
 def test_truncation_lowers_durable_index() -> None:
-    lone = follower(1, 1, 1)
-    assert lone.wal.durable_index == 4
-    lone.receive("a", append(2, (2, 1), (2, data("x")), (2, data("y"))), sync=False)
-    assert lone.wal.last_index == 4
-    assert lone.wal.durable_index == 2
-    lone.sync()
-    assert lone.wal.durable_index == 4
+    node = follower(1, 1, 1)
+    assert node.wal.durable_index == 4
+    node.receive("a", append(2, (2, 1), (2, data("x")), (2, data("y"))), sync=False)
+    assert node.wal.last_index == 4
+    assert node.wal.durable_index == 2
+    node.sync()
+    assert node.wal.durable_index == 4
 
 
 def test_ack_from_non_member_is_dropped() -> None:
@@ -354,13 +354,13 @@ def test_ack_of_entries_that_were_never_sent_is_dropped(next_index: int) -> None
 
 
 def test_learner_ack_is_recorded_but_commits_nothing() -> None:
-    lone = LoneNode("a", voters="abc", learners=["d"])
-    lone.lead()
-    lone.propose(data("x"))
-    lone.receive("d", AppendReply(lone.engine.term, 4, True))
-    lone.engine.tick()
-    assert lone.engine.match_index("d") == 3
-    assert lone.engine.commit_index == 1
+    node = LoneNode("a", voters="abc", learners=["d"])
+    node.lead()
+    node.propose(data("x"))
+    node.receive("d", AppendReply(node.engine.term, 4, True))
+    node.engine.tick()
+    assert node.engine.match_index("d") == 3
+    assert node.engine.commit_index == 1
 
 
 def test_rejection_moves_next_index_back_once() -> None:
@@ -406,74 +406,74 @@ def test_rejection_never_rewinds_past_acknowledged_entry() -> None:
 
 
 def test_ack_does_not_resend_in_flight_entries() -> None:
-    lone = LoneNode("a")
-    lone.lead()
+    node = LoneNode("a")
+    node.lead()
     for number in range(5):
-        lone.propose(data(number))
-    assert lone.engine.next_index("b") == 8
-    lone.receive("b", AppendReply(lone.engine.term, 4, True))
-    lone.sent.clear()
-    lone.propose(data("more"))
-    (message,) = [sent for sent in lone.sent_messages(AppendEntries, "b") if sent.entries]
+        node.propose(data(number))
+    assert node.engine.next_index("b") == 8
+    node.receive("b", AppendReply(node.engine.term, 4, True))
+    node.sent.clear()
+    node.propose(data("more"))
+    (message,) = [sent for sent in node.sent_messages(AppendEntries, "b") if sent.entries]
     assert message.prev_index == 7
 
 
-def leader_after_a_commit() -> LoneNode:
+def leader_with_unannounced_commit() -> LoneNode:
     """Return a leader that has committed entry 3 but not yet announced it."""
-    lone = LoneNode("a")
-    lone.lead()
-    lone.propose(data("x"))
-    lone.sent.clear()
-    lone.receive("b", AppendReply(lone.engine.term, 4, True))
-    assert announced_commits(lone, after_s=0) == []
-    assert lone.engine.commit_index == 3
-    return lone
+    node = LoneNode("a")
+    node.lead()
+    node.propose(data("x"))
+    node.sent.clear()
+    node.receive("b", AppendReply(node.engine.term, 4, True))
+    assert announced_commits(node, after_s=0) == []
+    assert node.engine.commit_index == 3
+    return node
 
 
-def announced_commits(lone: LoneNode, after_s: float) -> list[int]:
-    lone.clock.now_s += after_s
-    lone.engine.tick()
-    lone.sync()
-    return [message.commit_index for message in lone.sent_messages(AppendEntries, "b")]
+def announced_commits(node: LoneNode, after_s: float) -> list[int]:
+    node.clock.now_s += after_s
+    node.engine.tick()
+    node.sync()
+    return [message.commit_index for message in node.sent_messages(AppendEntries, "b")]
 
 
 def test_commit_is_announced_before_next_heartbeat() -> None:
-    assert announced_commits(leader_after_a_commit(), after_s=2 * NOTICE_DELAY_S) == [3]
+    assert announced_commits(leader_with_unannounced_commit(), after_s=2 * NOTICE_DELAY_S) == [3]
 
 
 def test_next_append_replaces_commit_notice() -> None:
-    lone = leader_after_a_commit()
-    lone.clock.now_s += NOTICE_DELAY_S  # any sooner, and the entry would go only to the fastest peer
-    lone.propose(data("y"))
-    assert announced_commits(lone, after_s=2 * NOTICE_DELAY_S) == [3]
+    node = leader_with_unannounced_commit()
+    node.clock.now_s += NOTICE_DELAY_S  # any sooner, and the entry would go only to the fastest peer
+    node.propose(data("y"))
+    assert announced_commits(node, after_s=2 * NOTICE_DELAY_S) == [3]
 
 
 def test_flush_commit_notice_sends_one_notice_immediately() -> None:
-    lone = leader_after_a_commit()
-    lone.engine.flush_commit_notice()
-    lone.engine.flush_commit_notice()
-    assert announced_commits(lone, after_s=0) == [3]
+    node = leader_with_unannounced_commit()
+    node.engine.flush_commit_notice()
+    node.engine.flush_commit_notice()
+    assert announced_commits(node, after_s=0) == [3]
 
 
 # --- messages that the engine never gets ------------------------------------------------------------------------------
 
 
 def test_engine_snapshot_message_only_signals_need_for_snapshot() -> None:
-    lone = LoneNode("a")
-    lone.lead()
-    lone.propose(*[data(number) for number in range(20)])
-    lone.receive("b", AppendReply(lone.engine.term, 23, True))
-    lone.engine.tick()
-    lone.clock.now_s += 2 * NOTICE_DELAY_S
-    lone.sync()
-    lone.wal.drop_before(15, 0)
-    lone.sent.clear()
-    lone.receive("c", AppendReply(lone.engine.term, 2, False))
-    lone.clock.now_s += 1
-    lone.receive("b", AppendReply(lone.engine.term, 23, True))
-    lone.engine.tick()
-    assert lone.snapshot_requests == ["c"]
-    assert lone.sent_messages(AppendEntries, "c") == []
+    node = LoneNode("a")
+    node.lead()
+    node.propose(*[data(number) for number in range(20)])
+    node.receive("b", AppendReply(node.engine.term, 23, True))
+    node.engine.tick()
+    node.clock.now_s += 2 * NOTICE_DELAY_S
+    node.sync()
+    node.wal.drop_before(15, 0)
+    node.sent.clear()
+    node.receive("c", AppendReply(node.engine.term, 2, False))
+    node.clock.now_s += 1
+    node.receive("b", AppendReply(node.engine.term, 23, True))
+    node.engine.tick()
+    assert node.snapshot_requests == ["c"]
+    assert node.sent_messages(AppendEntries, "c") == []
 
 
 def test_append_cannot_carry_pysyncobj_snapshot_fields() -> None:
@@ -576,45 +576,45 @@ def test_only_voters_count(peer: str) -> None:
 
 
 def test_duplicate_votes_do_not_win_election() -> None:
-    lone = LoneNode("b", voters="abcde")
-    lone.engine.tick(campaign=True)
+    node = LoneNode("b", voters="abcde")
+    node.engine.tick(campaign=True)
     for _ in range(3):
-        lone.receive("a", VoteReply(1))
-    assert not lone.engine.is_leader
-    lone.receive("c", VoteReply(1))
-    assert lone.engine.is_leader
+        node.receive("a", VoteReply(1))
+    assert not node.engine.is_leader
+    node.receive("c", VoteReply(1))
+    assert node.engine.is_leader
 
 
 # --- granting votes ---------------------------------------------------------------------------------------------------
 
 
 def test_vote_is_granted_without_live_leader() -> None:
-    lone = LoneNode()
-    assert lone.receive("a", RequestVote(1, 1, 0)) == [VoteReply(1)]
-    assert lone.wal.voted_for == "a"
+    node = LoneNode()
+    assert node.receive("a", RequestVote(1, 1, 0)) == [VoteReply(1)]
+    assert node.wal.voted_for == "a"
 
 
 def test_vote_is_sent_only_once_durable() -> None:
-    lone = LoneNode()
-    assert lone.receive("a", RequestVote(1, 1, 0), sync=False) == []
-    lone.flush()
-    assert lone.sent_messages(VoteReply) == []
-    lone.sync()
-    assert lone.sent_messages(VoteReply) == [VoteReply(1)]
+    node = LoneNode()
+    assert node.receive("a", RequestVote(1, 1, 0), sync=False) == []
+    node.flush()
+    assert node.sent_messages(VoteReply) == []
+    node.sync()
+    assert node.sent_messages(VoteReply) == [VoteReply(1)]
 
 
 def test_one_vote_per_term() -> None:
-    lone = LoneNode()
-    assert lone.receive("a", RequestVote(1, 1, 0)) == [VoteReply(1)]
-    assert lone.receive("c", RequestVote(1, 1, 0)) == []
-    assert lone.receive("c", RequestVote(2, 1, 0)) == [VoteReply(2)]
+    node = LoneNode()
+    assert node.receive("a", RequestVote(1, 1, 0)) == [VoteReply(1)]
+    assert node.receive("c", RequestVote(1, 1, 0)) == []
+    assert node.receive("c", RequestVote(2, 1, 0)) == [VoteReply(2)]
 
 
 def test_vote_is_denied_to_outdated_log() -> None:
-    lone = LoneNode(entries=[(b"\x01", 1, 0), (data(2), 2, 3)])
-    assert lone.receive("a", RequestVote(4, 1, 0)) == []
-    assert lone.receive("a", RequestVote(5, 9, 2)) == []
-    assert lone.receive("a", RequestVote(6, 2, 3)) == [VoteReply(6)]
+    node = LoneNode(entries=[(b"\x01", 1, 0), (data(2), 2, 3)])
+    assert node.receive("a", RequestVote(4, 1, 0)) == []
+    assert node.receive("a", RequestVote(5, 9, 2)) == []
+    assert node.receive("a", RequestVote(6, 2, 3)) == [VoteReply(6)]
 
 
 def test_vote_request_is_ignored_while_leader_is_live() -> None:
@@ -888,26 +888,26 @@ def test_term_notice_is_adopted_if_term_is_higher() -> None:
 
 
 def test_term_notice_deposes_leader_without_vote() -> None:
-    lone = LoneNode("a")
-    lone.lead()
-    lone.receive("c", TermNotice(9))
-    assert not lone.engine.is_leader
-    assert (lone.wal.term, lone.wal.voted_for) == (9, None)
-    assert lone.sent_messages(VoteReply) == []
+    node = LoneNode("a")
+    node.lead()
+    node.receive("c", TermNotice(9))
+    assert not node.engine.is_leader
+    assert (node.wal.term, node.wal.voted_for) == (9, None)
+    assert node.sent_messages(VoteReply) == []
 
 
 def test_leader_without_quorum_steps_down_after_election_timeout() -> None:
-    lone = LoneNode("a", voters="abcde")
-    lone.lead()
-    lone.clock.now_s += 0.9 * ELECTION_MAX_S
-    lone.receive("b", VoteReply(0))
-    lone.engine.mark_alive("b")
-    lone.engine.tick()
-    assert lone.engine.leader == "a"
-    lone.clock.now_s += 0.2 * ELECTION_MAX_S
-    lone.engine.tick()
-    assert not lone.engine.is_leader
-    assert lone.engine.leader == ""
+    node = LoneNode("a", voters="abcde")
+    node.lead()
+    node.clock.now_s += 0.9 * ELECTION_MAX_S
+    node.receive("b", VoteReply(0))
+    node.engine.mark_alive("b")
+    node.engine.tick()
+    assert node.engine.leader == "a"
+    node.clock.now_s += 0.2 * ELECTION_MAX_S
+    node.engine.tick()
+    assert not node.engine.is_leader
+    assert node.engine.leader == ""
 
 
 def test_transfer_starts_campaign_immediately() -> None:
@@ -940,14 +940,14 @@ def test_learner_ignores_transfer() -> None:
 
 
 def test_successful_pre_vote_starts_election() -> None:
-    lone = LoneNode()
-    lone.clock.now_s = lone.elections.deadline
-    lone.tick()
-    assert lone.sent_messages(PreVote) == [PreVote(0, 1, 1, 0)] * 2
-    assert lone.engine.term == 0
-    lone.receive("a", PreVoteReply(0, 1, True))
-    assert lone.engine.is_candidate
-    assert lone.sent_messages(RequestVote) == [RequestVote(1, 1, 0)] * 2
-    lone.receive("c", VoteReply(1))
-    assert lone.engine.is_leader
-    assert lone.sent_messages(AppendEntries) != []
+    node = LoneNode()
+    node.clock.now_s = node.elections.deadline
+    node.tick()
+    assert node.sent_messages(PreVote) == [PreVote(0, 1, 1, 0)] * 2
+    assert node.engine.term == 0
+    node.receive("a", PreVoteReply(0, 1, True))
+    assert node.engine.is_candidate
+    assert node.sent_messages(RequestVote) == [RequestVote(1, 1, 0)] * 2
+    node.receive("c", VoteReply(1))
+    assert node.engine.is_leader
+    assert node.sent_messages(AppendEntries) != []

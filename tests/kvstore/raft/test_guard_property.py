@@ -61,7 +61,7 @@ class ModelPeer:
         return self.log[-1].term, len(self.log)
 
 
-class Sent(NamedTuple):
+class SentMessage(NamedTuple):
     sender: ModelPeer
     message: AppendEntries
 
@@ -76,10 +76,10 @@ class World:
         self.rng = random.Random(0)
         self.files = FaultyFiles(self.rng)
         self.others = [ModelPeer(name) for name in "abcd"]
-        self.lone = self.open()
+        self.node = self.open()
         self.leader_logs: dict[int, list[Entry]] = {}  # term -> the latest log of that term's leader
         self.committed = [Entry(0, NOOP)]
-        self.in_flight: list[Sent] = []
+        self.in_flight: list[SentMessage] = []
         self.acknowledged: dict[int, tuple[Entry, int]] = {}  # index -> the entry, and the term of the acknowledgement
         self.commit_index = 1
         self.proposal_count = 0
@@ -106,9 +106,9 @@ class World:
                 voter.term, voter.is_leader = term, False
                 votes += voter.position <= candidate.position
         if self.rng.random() < 0.5:
-            self.lone.clock.now_s += 2 * ELECTION_MAX_S  # let leader stickiness expire
+            self.node.clock.now_s += 2 * ELECTION_MAX_S  # let leader stickiness expire
             last_term, last_index = candidate.position
-            replies = self.lone.receive(candidate.name, RequestVote(term, last_index, last_term))
+            replies = self.node.receive(candidate.name, RequestVote(term, last_index, last_term))
             votes += VoteReply(term) in replies
             self.event_counts["vote"] += VoteReply(term) in replies
         if votes >= 3:
@@ -147,13 +147,19 @@ class World:
 
     def advance_match_index(self, leader: ModelPeer, name: str, index: int) -> None:
         leader.matched[name] = max(leader.matched.get(name, 0), index)
-        reached = sorted(leader.matched.values(), reverse=True)
-        if len(reached) >= 2 and reached[1] > leader.commit_index and leader.log[reached[1] - 1].term == leader.term:
-            leader.commit_index = reached[1]
-            agreed = leader.log[: leader.commit_index]
-            shorter = min(len(agreed), len(self.committed))
-            assert agreed[:shorter] == self.committed[:shorter], "members disagree about what is committed"
-            self.committed = max(agreed, self.committed, key=len)
+        match_indexes = sorted(leader.matched.values(), reverse=True)
+        if (
+            len(match_indexes) >= 2
+            and match_indexes[1] > leader.commit_index
+            and leader.log[match_indexes[1] - 1].term == leader.term
+        ):
+            leader.commit_index = match_indexes[1]
+            committed_prefix = leader.log[: leader.commit_index]
+            min_length = min(len(committed_prefix), len(self.committed))
+            assert committed_prefix[:min_length] == self.committed[:min_length], (
+                "members disagree about what is committed"
+            )
+            self.committed = max(committed_prefix, self.committed, key=len)
 
     def send(self) -> None:
         leader = self.any_leader()
@@ -166,7 +172,7 @@ class World:
         entries = tuple(leader.log[previous : previous + count])
         term = leader.log[previous - 1].term
         message = AppendEntries(leader.term, leader.commit_index, previous, term, entries)
-        self.in_flight.append(Sent(leader, message))
+        self.in_flight.append(SentMessage(leader, message))
         if self.rng.random() < 0.5:
             self.receive(self.in_flight[-1])
 
@@ -178,9 +184,9 @@ class World:
             position = -min(len(self.in_flight), 1 + int(self.rng.expovariate(0.2)))
             self.receive(self.in_flight[position] if self.rng.random() < 0.5 else self.in_flight.pop(position))
 
-    def receive(self, sent: Sent) -> None:
+    def receive(self, sent: SentMessage) -> None:
         before, message = self.log, sent.message
-        replies = self.lone.receive(sent.sender.name, message)
+        replies = self.node.receive(sent.sender.name, message)
         self.check_truncation(before, message)
         for reply in replies:
             if not isinstance(reply, AppendReply):
@@ -194,13 +200,13 @@ class World:
 
     @property
     def log(self) -> list[Entry]:
-        return [Entry(term, payload) for payload, _, term in self.lone.wal.entries]
+        return [Entry(term, payload) for payload, _, term in self.node.wal.entries]
 
     def check_acknowledgement(self, reply: AppendReply, message: AppendEntries) -> None:
         index, log = reply.next_index - 1, self.log
         assert reply.term == message.term
         assert index <= message.prev_index + len(message.entries), "acknowledged unverified entries"
-        assert index <= self.lone.wal.durable_index, "acknowledged unsynced entries"
+        assert index <= self.node.wal.durable_index, "acknowledged unsynced entries"
         assert log[:index] == self.leader_logs[reply.term][:index], "acknowledged entries that differ from the leader's"
         for entry_index in range(1, index + 1):
             self.acknowledged[entry_index] = (log[entry_index - 1], reply.term)
@@ -226,32 +232,32 @@ class World:
 
     def notify_term(self) -> None:
         """Deliver a term notice from a member that lost an election."""
-        highest_term = max([self.lone.engine.term, *(other.term for other in self.others)])
-        self.lone.receive("a", TermNotice(min(highest_term, self.lone.engine.term + self.rng.randint(0, 2))))
+        highest_term = max([self.node.engine.term, *(other.term for other in self.others)])
+        self.node.receive("a", TermNotice(min(highest_term, self.node.engine.term + self.rng.randint(0, 2))))
 
     def tick(self) -> None:
-        self.lone.engine.tick()
-        self.lone.sync()
+        self.node.engine.tick()
+        self.node.sync()
 
     def crash(self) -> None:
         """Simulate a power loss, sometimes after handling a message but before syncing and replying."""
         applied_index = self.rng.choice([0, self.commit_index])
         if self.in_flight and self.rng.random() < 0.7:
             sent, before = self.in_flight[-1], self.log
-            self.lone.receive(sent.sender.name, sent.message, sync=False)
+            self.node.receive(sent.sender.name, sent.message, sync=False)
             self.files.crash(keep_random(self.rng))
-            self.lone = self.open(applied_index)
+            self.node = self.open(applied_index)
             self.check_truncation(before, sent.message)
         else:
             self.files.crash()
-            self.lone = self.open(applied_index)
-        self.commit_index = self.lone.engine.commit_index
+            self.node = self.open(applied_index)
+        self.commit_index = self.node.engine.commit_index
         self.event_counts["crash"] += 1
 
     # --- invariants ---------------------------------------------------------------------------------------------------
 
     def check_invariants(self) -> None:
-        log, commit_index = self.log, self.lone.engine.commit_index
+        log, commit_index = self.log, self.node.engine.commit_index
         assert commit_index >= self.commit_index, "the commit index decreased"
         self.event_counts["commit"] += commit_index > self.commit_index
         self.commit_index = commit_index
@@ -261,12 +267,12 @@ class World:
             assert log[index - 1] == entry, "lost an acknowledged entry"
         terms = [entry.term for entry in log]
         assert terms == sorted(terms)
-        assert self.lone.wal.term >= terms[-1]
+        assert self.node.wal.term >= terms[-1]
 
 
 def common_prefix_length(left: list[Entry], right: list[Entry]) -> int:
-    shorter = min(len(left), len(right))
-    return next((offset for offset in range(shorter) if left[offset] != right[offset]), shorter)
+    min_length = min(len(left), len(right))
+    return next((offset for offset in range(min_length) if left[offset] != right[offset]), min_length)
 
 
 WEIGHTS = {
@@ -343,11 +349,11 @@ JUNK: st.SearchStrategy[Message] = st.one_of(
 )
 
 
-def plausible_append(rng: random.Random, lone: LoneNode) -> AppendEntries:
+def plausible_append(rng: random.Random, node: LoneNode) -> AppendEntries:
     """Return junk that is likely to pass the first checks: in the current or next term, after an existing entry."""
-    term = lone.engine.term + (rng.random() < 0.1)
-    previous = rng.randint(1, lone.wal.last_index)
-    entry_term = previous_term = lone.wal.term_at(previous) or 0
+    term = node.engine.term + (rng.random() < 0.1)
+    previous = rng.randint(1, node.wal.last_index)
+    entry_term = previous_term = node.wal.term_at(previous) or 0
     entries = []
     for _ in range(rng.randint(0, 4)):
         entry_term += rng.choice([0, 0, 0, 1, 1, -1])
@@ -364,50 +370,50 @@ def plausible_append(rng: random.Random, lone: LoneNode) -> AppendEntries:
 )
 def test_junk_raises_nothing_and_corrupts_nothing(role: str, steps: list[tuple[Message, int]]) -> None:
     entries = [(NOOP, 1, 0), *[(data(index), index, 1 + index // 4) for index in range(2, 8)]]
-    lone = LoneNode("b", voters="abc", learners="d", entries=entries)
-    lone.receive("a", AppendEntries(3, 4, 4, 2, ()))
+    node = LoneNode("b", voters="abc", learners="d", entries=entries)
+    node.receive("a", AppendEntries(3, 4, 4, 2, ()))
     if role == "candidate":
-        lone.engine.tick(campaign=True)
+        node.engine.tick(campaign=True)
     elif role == "leader":
-        lone.lead()
+        node.lead()
     for message, seed in steps:
         rng = random.Random(seed)
         if rng.random() < 0.6:
-            message = plausible_append(rng, lone)
+            message = plausible_append(rng, node)
         elif rng.random() < 0.5:
-            message = msgspec.structs.replace(message, term=lone.engine.term)
+            message = msgspec.structs.replace(message, term=node.engine.term)
         peer = rng.choice(["a", "a", "a", "a", "c", "d", "stranger"])
         follow_up = rng.choice(["", "", "", "tick", "propose"] + ["later"] * (rng.random() < 0.2))
-        before, commit_index, term = list(lone.wal.entries), lone.engine.commit_index, lone.wal.term
-        voted_for = lone.wal.voted_for
+        before, commit_index, term = list(node.wal.entries), node.engine.commit_index, node.wal.term
+        voted_for = node.wal.voted_for
         try:
-            lone.receive(peer, message)
+            node.receive(peer, message)
         except MalformedMessage:
-            assert lone.wal.entries == before
+            assert node.wal.entries == before
         except SafetyViolation:
             assert isinstance(message, AppendEntries)
             assert contradicts(message, before[commit_index - 1])
-            assert lone.wal.entries == before
-            assert lone.engine.commit_index == commit_index
+            assert node.wal.entries == before
+            assert node.engine.commit_index == commit_index
         if follow_up == "tick":
-            lone.tick()
+            node.tick()
         elif follow_up == "later":
-            lone.clock.now_s += ELECTION_MAX_S
-            lone.tick()
-        elif follow_up == "propose" and lone.engine.is_leader:
-            lone.propose(data("y"))
-        assert commit_index <= lone.engine.commit_index <= lone.wal.last_index
-        assert lone.wal.entries[:commit_index] == before[:commit_index]
-        assert [index for _, index, _ in lone.wal.entries] == list(range(1, len(lone.wal.entries) + 1))
-        assert all(is_valid_entry(payload) for payload, _, _ in lone.wal.entries)
-        assert lone.log_terms() == sorted(lone.log_terms())
-        assert lone.wal.term >= max(term, lone.wal.last_term)
-        assert lone.wal.term > term or voted_for in (None, lone.wal.voted_for), "voted twice in one term"
-    lone.sync()
-    lone.files.crash()
-    restarted = LoneNode("b", files=lone.files)
-    assert restarted.wal.entries == lone.wal.entries
-    assert (restarted.wal.term, restarted.wal.voted_for) == (lone.wal.term, lone.wal.voted_for)
+            node.clock.now_s += ELECTION_MAX_S
+            node.tick()
+        elif follow_up == "propose" and node.engine.is_leader:
+            node.propose(data("y"))
+        assert commit_index <= node.engine.commit_index <= node.wal.last_index
+        assert node.wal.entries[:commit_index] == before[:commit_index]
+        assert [index for _, index, _ in node.wal.entries] == list(range(1, len(node.wal.entries) + 1))
+        assert all(is_valid_entry(payload) for payload, _, _ in node.wal.entries)
+        assert node.log_terms() == sorted(node.log_terms())
+        assert node.wal.term >= max(term, node.wal.last_term)
+        assert node.wal.term > term or voted_for in (None, node.wal.voted_for), "voted twice in one term"
+    node.sync()
+    node.files.crash()
+    restarted = LoneNode("b", files=node.files)
+    assert restarted.wal.entries == node.wal.entries
+    assert (restarted.wal.term, restarted.wal.voted_for) == (node.wal.term, node.wal.voted_for)
 
 
 def is_valid_entry(payload: bytes) -> bool:

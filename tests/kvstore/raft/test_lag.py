@@ -17,8 +17,8 @@ from tests.kvstore.raft.cluster import Cluster, ScriptedPeer
 from tests.kvstore.raft.fixtures import data
 
 MEMBERS = tuple(Member(name, f"{name}:1", f"{name}:2", "", True) for name in ("n1", "n2", "n3"))
-UP_TO_DATE = NodeStatus("n1", "c", "follower", "n1", "n1:2", 1, 15_007, 15_007, 15_007, 15_007, 1, MEMBERS, ())
-LAGGING = replace(UP_TO_DATE, commit_index=6, applied_index=6, last_index=6)
+HEALTHY_STATUS = NodeStatus("n1", "c", "follower", "n1", "n1:2", 1, 15_007, 15_007, 15_007, 15_007, 1, MEMBERS, ())
+LAGGING_STATUS = replace(HEALTHY_STATUS, commit_index=6, applied_index=6, last_index=6)
 
 
 def test_follower_reports_how_far_behind_it_is() -> None:
@@ -52,7 +52,7 @@ def test_node_that_is_behind_is_not_ready() -> None:
             return None
 
         def status(self) -> NodeStatus:
-            return replace(LAGGING, behind="it is 15001 entries behind")
+            return replace(LAGGING_STATUS, behind="it is 15001 entries behind")
 
     listener = HttpListener.__new__(HttpListener)
     listener._node = cast(Any, Node())
@@ -67,26 +67,34 @@ class FakeClient:
 
     async def status(self, address: str = "", **_options: object) -> NodeStatus:
         await asyncio.sleep(0)
-        return self.third if address in ("", "n3:2") else replace(UP_TO_DATE, name=address[:2], members=self.members)
+        return (
+            self.third if address in ("", "n3:2") else replace(HEALTHY_STATUS, name=address[:2], members=self.members)
+        )
 
 
 @pytest.mark.parametrize(
     ("client", "expected"),
     [
-        (FakeClient(UP_TO_DATE), "3 of 3 voters responding"),
-        (FakeClient(LAGGING), "2 of 3 voters responding and up to date; n3: it is 15001 entries behind"),
-        (FakeClient(replace(LAGGING, members=MEMBERS[:1])), "2 of 3 voters responding and up to date; n3: it is 15001"),
-        (FakeClient(replace(UP_TO_DATE, storage_error="full")), "2 of 3 voters responding and up to date; n3: full"),
+        (FakeClient(HEALTHY_STATUS), "3 of 3 voters responding"),
+        (FakeClient(LAGGING_STATUS), "2 of 3 voters responding and up to date; n3: it is 15001 entries behind"),
         (
-            FakeClient(replace(UP_TO_DATE, leader="")),
+            FakeClient(replace(LAGGING_STATUS, members=MEMBERS[:1])),
+            "2 of 3 voters responding and up to date; n3: it is 15001",
+        ),
+        (
+            FakeClient(replace(HEALTHY_STATUS, storage_error="full")),
+            "2 of 3 voters responding and up to date; n3: full",
+        ),
+        (
+            FakeClient(replace(HEALTHY_STATUS, leader="")),
             "2 of 3 voters responding and up to date; n3: it has no known leader",
         ),
         (
-            FakeClient(UP_TO_DATE, (*MEMBERS[:2], replace(MEMBERS[2], client_address=""))),
+            FakeClient(HEALTHY_STATUS, (*MEMBERS[:2], replace(MEMBERS[2], client_address=""))),
             "2 of 3 voters responding (unreachable: n3)",
         ),
         (
-            FakeClient(LAGGING, (*MEMBERS[:2], replace(MEMBERS[2], voter=False))),
+            FakeClient(LAGGING_STATUS, (*MEMBERS[:2], replace(MEMBERS[2], voter=False))),
             "2 of 2 voters responding; learner n3: it is",
         ),
     ],

@@ -74,9 +74,9 @@ def test_read_reply_from_before_restart_is_ignored() -> None:
 
 def test_read_reply_from_before_snapshot_install_is_ignored() -> None:
     cluster, leader = start_follower()
-    old, first = start_read(cluster, leader)
+    old_read, first = start_read(cluster, leader)
     install(cluster, 50)
-    assert old.error is not None
+    assert old_read.error is not None
     leader.request("b", append(1, (50, 1)), AppendReply)
     response, second = start_read(cluster, leader)
     leader.send("b", ReadReply(1, first.id, 40))
@@ -136,12 +136,12 @@ def test_peer_gets_probes_instead_of_appends_during_snapshot() -> None:
     cluster.time.advance(0.5)
     leader.machine.flush()
     cluster.wal("a").drop_before(leader.machine.applied_index, 0)
-    lagging = ScriptedPeer(cluster, "c", "a")
+    lagging_peer = ScriptedPeer(cluster, "c", "a")
     cluster.until(lambda: "c" in leader._replicas._receiving)
-    lagging.inbox.clear()
+    lagging_peer.inbox.clear()
     cluster.time.advance(5 * ELECTION_MAX_S)
-    assert lagging.received_messages(AppendEntries) == []
-    assert len(lagging.received_messages(ReadProbe)) >= 5 * ELECTION_MAX_S / 0.1 - 1
+    assert lagging_peer.received_messages(AppendEntries) == []
+    assert len(lagging_peer.received_messages(ReadProbe)) >= 5 * ELECTION_MAX_S / 0.1 - 1
     assert cluster.leader is leader
 
 
@@ -200,9 +200,9 @@ def test_dead_leader_is_replaced_within_election_timeout() -> None:
         leader = cluster.elect()
         cluster.commit("x")
         cluster.crash(leader.config.name)
-        died_s = cluster.time.now_s
+        crashed_at = cluster.time.now_s
         cluster.elect()
-        assert cluster.time.now_s - died_s < ELECTION_MAX_S
+        assert cluster.time.now_s - crashed_at < ELECTION_MAX_S
 
 
 def test_higher_term_causes_election_without_data_loss() -> None:
@@ -255,8 +255,8 @@ def test_node_with_pending_removal_learns_that_it_committed() -> None:
     (node,) = cluster.start("b")
     leader = ScriptedPeer(cluster, "a", "b")
     member = Member("b", "b:1", "", node.node_id, True)
-    joined = Configuration.of([*configuration("ac").members, member])
-    leader.request("b", append(1, (1, 0), (1, joined.entry()), commit=2), AppendReply)
+    members = Configuration.of([*configuration("ac").members, member])
+    leader.request("b", append(1, (1, 0), (1, members.entry()), commit=2), AppendReply)
     leader.request("b", append(1, (2, 1), (1, configuration("ac").entry()), commit=2), AppendReply)
     cluster.until(lambda: leader.received_messages(PreVote))
     assert node.failure is None
@@ -269,10 +269,10 @@ def test_joining_node_is_not_treated_as_removed() -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
     cluster.elect()
-    (joining,) = cluster.start("d")  # d is not yet in its own member list
+    (new_node,) = cluster.start("d")  # d is not yet in its own member list
     cluster.time.advance(5.0)
-    assert joining.failure is None
-    assert joining.status().role == "learner"
+    assert new_node.failure is None
+    assert new_node.status().role == "learner"
 
 
 def test_follower_accepts_newer_leader_after_term_notice() -> None:

@@ -25,10 +25,10 @@ class FakeEngine:
         self.term = 5
         self.is_leader = True
         self.leader = "a"
-        self.commit_notices = 0
+        self.commit_notice_count = 0
 
     def flush_commit_notice(self) -> None:
-        self.commit_notices += 1
+        self.commit_notice_count += 1
 
 
 class Node:
@@ -45,7 +45,7 @@ class Node:
         self.now_s = 100.0
         self.commit_index = 10
         self.commit_term = 5
-        self.reachable = True
+        self.is_leader_reachable = True
 
     @classmethod
     def following(cls, leader: str = "b") -> Node:
@@ -60,7 +60,7 @@ class Node:
         return response
 
     def step(self) -> None:
-        self.reads.step(self.now_s, self.commit_index, self.commit_term, lambda _peer: self.reachable)
+        self.reads.step(self.now_s, self.commit_index, self.commit_term, lambda _peer: self.is_leader_reachable)
 
     def ack(self, peer: str, number: int) -> None:
         self.reads.receive(peer, ReadAck(5, number))
@@ -282,7 +282,7 @@ def test_read_reply_from_another_peer_is_ignored() -> None:
 @pytest.mark.parametrize(("leader", "reachable"), [("", True), ("b", False)])
 def test_read_fails_immediately_without_reachable_leader(leader: str, reachable: bool) -> None:
     node = Node.following(leader)
-    node.reachable = reachable
+    node.is_leader_reachable = reachable
     response = node.read()
     node.step()
     assert isinstance(response.error, Unavailable)
@@ -332,7 +332,7 @@ def test_follower_request_waits_for_next_round() -> None:
     node.step()
     node.ack("b", 2)
     assert ("c", ReadReply(5, 7, 11)) in node.sent
-    assert node.engine.commit_notices == 1
+    assert node.engine.commit_notice_count == 1
 
 
 def test_follower_rejects_read_request() -> None:

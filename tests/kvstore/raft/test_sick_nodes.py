@@ -16,39 +16,39 @@ from tests.kvstore.raft.fixtures import Outcome
 from tests.support.fakes.files import FaultyFiles
 from tests.support.fakes.network import VirtualTime
 
-HANG_S = 50.0
+HANG_DURATION_S = 50.0
 
 
 class SlowScheduler:
-    """One node's scheduler. Work in a thread takes `seconds`, and a flush takes an additional `flush_s`."""
+    """One node's scheduler. Work in a thread takes `delay_s`, and a flush takes an additional `flush_s`."""
 
     def __init__(self, time: VirtualTime) -> None:
         self._time = time
         self.call_soon, self.call_later = time.call_soon, time.call_later
-        self.seconds = self.flush_s = 0.0
-        self.cpu_wait_s = 0.0  # the part of `seconds` spent waiting for a CPU
+        self.delay_s = self.flush_s = 0.0
+        self.cpu_wait_s = 0.0  # the part of `delay_s` spent waiting for a CPU
         self.jitter_s: Callable[[], float] = lambda: 0.0
 
     def run_in_thread(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
         result = work()
         is_sync = isinstance(result, tuple)  # a sync returns its timings as a tuple
-        duration_s = self.seconds + self.jitter_s() + (0 if is_sync else self.flush_s)
+        duration_s = self.delay_s + self.jitter_s() + (0 if is_sync else self.flush_s)
         self._time.call_later(duration_s, done, (duration_s, duration_s - self.cpu_wait_s) if is_sync else result, None)
 
 
-class SickCluster(Cluster):
+class SlowDiskCluster(Cluster):
     """A cluster whose nodes always sync in a thread."""
 
     def __init__(self, voters: str = "abc", seed: int = 1) -> None:
         super().__init__(voters, seed=seed)
-        self.threads = {name: SlowScheduler(self.time) for name in voters}
+        self.schedulers = {name: SlowScheduler(self.time) for name in voters}
         self.start(*voters)
         self.lead("a")
         self.commit("first")
         self.time.advance(2.0)
 
     def environment(self, name: str) -> Environment:
-        return Environment(self.time, self.rng, self.threads[name], self.network.host(name), self.disk(name))
+        return Environment(self.time, self.rng, self.schedulers[name], self.network.host(name), self.disk(name))
 
     def start(self, *names: str, **options: Any) -> list[RaftNode]:
         nodes = super().start(*names, **options)
@@ -83,10 +83,10 @@ class SickCluster(Cluster):
 
 
 @pytest.mark.parametrize("voters", ["abc", "abcde"])
-@pytest.mark.parametrize("sync_s", [4.0, HANG_S])
+@pytest.mark.parametrize("sync_s", [4.0, HANG_DURATION_S])
 def test_leader_with_stalled_disk_steps_down(voters: str, sync_s: float) -> None:
-    cluster = SickCluster(voters)
-    cluster.threads["a"].seconds = sync_s
+    cluster = SlowDiskCluster(voters)
+    cluster.schedulers["a"].delay_s = sync_s
     cluster.write(within_s=2.0)
     assert not cluster.nodes["a"].is_leader
     assert "disk_stalled:a" in cluster.alarms()
@@ -103,10 +103,10 @@ def test_leader_with_stalled_disk_steps_down(voters: str, sync_s: float) -> None
 def test_persistently_slow_leader_hands_over_once(
     voters: str, slow: str, sync_s: float, interval_s: float, is_sequential: bool
 ) -> None:
-    cluster = SickCluster(voters)
+    cluster = SlowDiskCluster(voters)
     term = cluster.leader.term
-    for name, threads in cluster.threads.items():
-        threads.seconds = sync_s if name in slow else 0.003
+    for name, scheduler in cluster.schedulers.items():
+        scheduler.delay_s = sync_s if name in slow else 0.003
     cluster.keep_writing(max(4.0, 12 * (sync_s + interval_s)), interval_s, is_sequential=is_sequential)
     assert cluster.leader.config.name not in slow
     cluster.keep_writing(10.0, 0.3)
@@ -115,15 +115,15 @@ def test_persistently_slow_leader_hands_over_once(
 
 @pytest.mark.parametrize("recovers", [True, False])
 def test_alarm_clears_after_recovery_or_long_idle_period(recovers: bool) -> None:
-    cluster = SickCluster()
-    for name, threads in cluster.threads.items():
-        threads.seconds = 0.4 if name == "a" else 0.06
+    cluster = SlowDiskCluster()
+    for name, scheduler in cluster.schedulers.items():
+        scheduler.delay_s = 0.4 if name == "a" else 0.06
     cluster.keep_writing(6.0)
     for _ in range(4):
         cluster.keep_writing(1.0, interval_s=90.0)
         assert cluster.alarms() == {"disk_stalled:a"}
     if recovers:
-        cluster.threads["a"].seconds = 0.06
+        cluster.schedulers["a"].delay_s = 0.06
         cluster.keep_writing(1.0)
     else:
         cluster.time.advance(220.0)
@@ -133,35 +133,35 @@ def test_alarm_clears_after_recovery_or_long_idle_period(recovers: bool) -> None
 @pytest.mark.parametrize("voters", ["a", "abc", "abcde"])
 @pytest.mark.parametrize("cause", ["equal disks", "varying disks", "hiccups", "CPU starvation"])
 def test_other_causes_of_slow_syncs_trigger_no_transfer_or_alarm(voters: str, cause: str) -> None:
-    cluster = SickCluster(voters)
-    term, leader_threads = cluster.leader.term, cluster.threads["a"]
-    for threads in cluster.threads.values():
+    cluster = SlowDiskCluster(voters)
+    term, leader_scheduler = cluster.leader.term, cluster.schedulers["a"]
+    for scheduler in cluster.schedulers.values():
         if cause == "equal disks":
-            threads.seconds = 0.4
+            scheduler.delay_s = 0.4
         elif cause == "varying disks":
-            threads.jitter_s = lambda: min(0.45, cluster.rng.expovariate(5))
+            scheduler.jitter_s = lambda: min(0.45, cluster.rng.expovariate(5))
     if cause == "CPU starvation":
-        leader_threads.seconds = leader_threads.cpu_wait_s = 0.4
+        leader_scheduler.delay_s = leader_scheduler.cpu_wait_s = 0.4
     for second in range(100):
         if cause == "hiccups":
-            leader_threads.seconds = 0.4 if second % 5 < 2 else 0.0
+            leader_scheduler.delay_s = 0.4 if second % 5 < 2 else 0.0
         cluster.keep_writing(1.0, 0.1, is_sequential=second < 50)
         assert (cluster.leader.term, cluster.alarms()) == (term, set())
 
 
 def test_transfers_back_off_if_every_leader_becomes_slow() -> None:
-    cluster = SickCluster()
+    cluster = SlowDiskCluster()
     term = cluster.leader.term
     for _ in range(600):
-        for name, threads in cluster.threads.items():
-            threads.seconds = 0.4 if cluster.nodes[name].is_leader else 0.0
+        for name, scheduler in cluster.schedulers.items():
+            scheduler.delay_s = 0.4 if cluster.nodes[name].is_leader else 0.0
         cluster.write(within_s=2.0)
     assert term < cluster.leader.term <= term + 3 * 5  # after 3, 6, 12, 24 and 48 s
 
 
 def test_follower_with_hung_sync_fails_and_leader_raises_alarm() -> None:
-    cluster = SickCluster()
-    cluster.threads["c"].seconds = HANG_S
+    cluster = SlowDiskCluster()
+    cluster.schedulers["c"].delay_s = HANG_DURATION_S
     for _ in range(UNSYNCED_ENTRIES_MAX + 1):
         cluster.write(within_s=0.1)
     cluster.until(lambda: cluster.nodes["c"].failure, within_s=11.0)
@@ -170,9 +170,9 @@ def test_follower_with_hung_sync_fails_and_leader_raises_alarm() -> None:
 
 
 def test_operator_can_transfer_leadership_away_from_hung_disk() -> None:
-    cluster = SickCluster()
+    cluster = SlowDiskCluster()
     leader, transfer = cluster.nodes["a"], Outcome()
-    cluster.threads["a"].seconds = HANG_S
+    cluster.schedulers["a"].delay_s = HANG_DURATION_S
     cluster.propose(leader, "unsynced")
     cluster.time.advance(0.1)
     leader.transfer("c", transfer)
@@ -181,8 +181,8 @@ def test_operator_can_transfer_leadership_away_from_hung_disk() -> None:
 
 
 def test_leader_with_hung_flush_steps_down() -> None:
-    cluster = SickCluster()
-    cluster.threads["a"].flush_s, cluster.machine("a").flush_every = HANG_S, 1
+    cluster = SlowDiskCluster()
+    cluster.schedulers["a"].flush_s, cluster.machine("a").flush_every = HANG_DURATION_S, 1
     cluster.write(within_s=0.1)
     cluster.until(lambda: not cluster.nodes["a"].is_leader, within_s=11.0)
     cluster.write(within_s=0.1)
@@ -192,10 +192,10 @@ def test_leader_with_hung_flush_steps_down() -> None:
 
 
 def test_transfers_back_off_while_all_flushes_hang() -> None:
-    cluster = SickCluster()
+    cluster = SlowDiskCluster()
     term = cluster.nodes["a"].term
-    for name, threads in cluster.threads.items():
-        threads.flush_s, cluster.machine(name).flush_every = 1000.0, 1
+    for name, scheduler in cluster.schedulers.items():
+        scheduler.flush_s, cluster.machine(name).flush_every = 1000.0, 1
     for _ in range(150):
         cluster.write(within_s=1.0)
         cluster.time.advance(1.0)
@@ -205,23 +205,23 @@ def test_transfers_back_off_while_all_flushes_hang() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("mean_s", [0.5, 1.0, 2.0])
 def test_leadership_settles_if_all_disks_are_slow_and_vary(mean_s: float) -> None:
-    cluster = SickCluster()
+    cluster = SlowDiskCluster()
     term = cluster.nodes["a"].term
-    for threads in cluster.threads.values():
-        threads.jitter_s = lambda: cluster.rng.expovariate(1 / mean_s)
+    for scheduler in cluster.schedulers.values():
+        scheduler.jitter_s = lambda: cluster.rng.expovariate(1 / mean_s)
     end = cluster.time.monotonic() + 300
     while cluster.time.monotonic() < end:
         cluster.write(within_s=60.0)
     assert cluster.leader.term <= term + 3 * 4
 
 
-def test_follower_can_install_snapshot_while_it_serves_repair() -> None:
+def test_follower_can_install_snapshot_while_peer_requests_one() -> None:
     cluster = Cluster("abcde")
     cluster.start(*"abcde")
     cluster.lead("a")
     cluster.commit("first")
     cluster.crash("e")
-    cluster.make_lag("b")
+    cluster.crash_and_compact_others("b")
     (follower,) = cluster.start("b")
     request = messages.encode(messages.SnapshotRequest(0, 0))
     follower.received("e", request)
@@ -232,14 +232,15 @@ def test_follower_can_install_snapshot_while_it_serves_repair() -> None:
 
 
 @pytest.mark.parametrize(
-    ("voters", "sync_s"), [("a", 4.0), ("a", HANG_S), ("abc", 0.6), ("abc", 4.0), ("abc", 15.0), ("abcde", 4.0)]
+    ("voters", "sync_s"),
+    [("a", 4.0), ("a", HANG_DURATION_S), ("abc", 0.6), ("abc", 4.0), ("abc", 15.0), ("abcde", 4.0)],
 )
 def test_no_election_is_held_if_no_other_disk_is_faster(voters: str, sync_s: float) -> None:
-    cluster = SickCluster(voters)
+    cluster = SlowDiskCluster(voters)
     term = cluster.nodes["a"].term
     for _ in range(20):
-        for threads in cluster.threads.values():
-            threads.seconds = sync_s * cluster.rng.uniform(0.7, 1.3)
+        for scheduler in cluster.schedulers.values():
+            scheduler.delay_s = sync_s * cluster.rng.uniform(0.7, 1.3)
         cluster.propose(cluster.nodes["a"], "so that the next write arrives during a sync")
         cluster.time.advance(sync_s * cluster.rng.random())
         cluster.write(within_s=4 * sync_s)
@@ -249,9 +250,9 @@ def test_no_election_is_held_if_no_other_disk_is_faster(voters: str, sync_s: flo
 @pytest.mark.parametrize("voters", ["abc", "abcde"])
 @pytest.mark.parametrize("seed", range(5))
 def test_election_succeeds_with_slow_disks(voters: str, seed: int) -> None:
-    cluster = SickCluster(voters, seed)
-    for threads in cluster.threads.values():
-        threads.seconds = 4.0
+    cluster = SlowDiskCluster(voters, seed)
+    for scheduler in cluster.schedulers.values():
+        scheduler.delay_s = 4.0
     for _ in range(3):
         cluster.write(within_s=10.0)
     cluster.time.advance(5.0)
@@ -261,15 +262,15 @@ def test_election_succeeds_with_slow_disks(voters: str, seed: int) -> None:
 
 @pytest.mark.parametrize("loss", ["corrupt last batch", "rolled back"])
 def test_entries_lost_by_follower_are_resent(loss: str) -> None:
-    cluster = SickCluster()
-    leader, earlier = cluster.nodes["a"], cluster.disk("c").image()
+    cluster = SlowDiskCluster()
+    leader, old_image = cluster.nodes["a"], cluster.disk("c").image()
     cluster.commit("lost and found")
     cluster.time.advance(0.5)
     term, committed = leader.term, leader.committed
     cluster.crash("c")
     image = cluster.disk("c").image()
-    corrupt = {path: content.replace(b"lost and found", b"lost and f0und") for path, content in image.items()}
-    cluster.files["c"] = FaultyFiles.from_image(earlier if loss == "rolled back" else corrupt)
+    corrupt_image = {path: content.replace(b"lost and found", b"lost and f0und") for path, content in image.items()}
+    cluster.files["c"] = FaultyFiles.from_image(old_image if loss == "rolled back" else corrupt_image)
     cluster.start("c")
     assert cluster.wal("c").last_index < committed
 

@@ -34,7 +34,7 @@ def test_flushes_are_staggered_across_nodes() -> None:
         cluster.machine(name).flush_every = 30
     for number in range(65):
         cluster.commit(number)
-    flushes = [cluster.machine(name).flushed_at for name in "abc"]  # the first flush persists the node keys
+    flushes = [cluster.machine(name).flushed_indexes for name in "abc"]  # the first flush persists the node keys
     assert [[index - first for index in later] for first, *later in flushes] == [[10, 40], [20, 50], [30, 60]]
 
 
@@ -43,16 +43,16 @@ def test_reads_do_not_wait_for_disks(sync_s: float) -> None:
     cluster = start_cluster()
     leader = slow_down_disks(cluster, sync_s)
     writes: list[Outcome] = []
-    longest_s = 0.0
+    max_latency_s = 0.0
     for number in range(200):
         writes.append(cluster.propose(leader, number))
-        read, started_s = Outcome(), cluster.time.now_s
+        read, started_at = Outcome(), cluster.time.now_s
         leader.read_index(read)
         cluster.wait(read)
         assert read.is_ok
-        longest_s = max(longest_s, cluster.time.now_s - started_s)
+        max_latency_s = max(max_latency_s, cluster.time.now_s - started_at)
         cluster.time.advance(0.02)
-    assert longest_s < 0.02
+    assert max_latency_s < 0.02
     cluster.wait(*writes)
     assert all(write.is_ok for write in writes)
     assert cluster.leader is leader

@@ -23,16 +23,16 @@ from tests.support.fakes.network import VirtualTime
 
 
 class World(VirtualTime):
-    """Virtual time with a wall clock that can be offset by `jumped_ms`."""
+    """Virtual time with a wall clock that can be offset by `wall_offset_ms`."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.jumped_ms = 0
+        self.wall_offset_ms = 0
 
     def wall_ms(self) -> int:
-        return super().wall_ms() + self.jumped_ms
+        return super().wall_ms() + self.wall_offset_ms
 
-    def turn(self) -> None:
+    def run_pending(self) -> None:
         """Run everything that is due now."""
         self.advance(0.0)
 

@@ -16,8 +16,8 @@ from kvstore.system.env import system_environment
 from tests.kvstore.server.fakes import RecordingLog
 from tests.support.patience import PATIENCE_S
 
-LIVEZ = b"GET /livez HTTP/1.1\r\nHost: here\r\n\r\n"
-OK_BYTES = b"ok\n"
+LIVEZ_REQUEST = b"GET /livez HTTP/1.1\r\nHost: here\r\n\r\n"
+OK_BODY = b"ok\n"
 
 Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
@@ -54,13 +54,13 @@ def no_metrics(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_module, "generate_latest", lambda _registry: bytes(1024 * 1024))
 
 
-async def livez(stream: Stream) -> bool:
+async def is_live(stream: Stream) -> bool:
     """Request /livez. Return True on a 200 response, and False if the connection is closed."""
     reader, writer = stream
-    writer.write(LIVEZ)
+    writer.write(LIVEZ_REQUEST)
     try:
         async with asyncio.timeout(PATIENCE_S):
-            return (await reader.readuntil(OK_BYTES)).startswith(b"HTTP/1.1 200")
+            return (await reader.readuntil(OK_BODY)).startswith(b"HTTP/1.1 200")
     except (asyncio.IncompleteReadError, ConnectionError):
         return False
 
@@ -77,25 +77,25 @@ async def wait_closed(stream: Stream) -> None:
 async def test_slow_first_request_times_out(listener: Listener, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_module, "HEADERS_TIMEOUT_S", 0.3)
     silent, slow, good = await listener.connect(), await listener.connect(), await listener.connect()
-    assert await livez(good)
+    assert await is_live(good)
 
-    async def drip() -> None:
+    async def send_headers_slowly() -> None:
         slow[1].write(b"GET /livez HTTP/1.1\r\n")
         while True:
             slow[1].write(b"X: y\r\n")
             await asyncio.sleep(0.02)
 
-    dripping = asyncio.ensure_future(drip())
+    sender = asyncio.ensure_future(send_headers_slowly())
     await asyncio.gather(wait_closed(silent), wait_closed(slow))
-    dripping.cancel()
-    assert await livez(good), "the header timeout should not apply between requests"
+    sender.cancel()
+    assert await is_live(good), "the header timeout should not apply between requests"
 
 
 async def test_keep_alive_connection_times_out(listener: Listener, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_module, "KEEP_ALIVE_TIMEOUT_S", 0.3)
     idle, slow = await listener.connect(), await listener.connect()
-    assert await livez(idle)
-    assert await livez(slow)
+    assert await is_live(idle)
+    assert await is_live(slow)
     slow[1].write(b"GET /livez HTTP/1.1\r\n")
     await asyncio.gather(wait_closed(idle), wait_closed(slow))
 
@@ -106,18 +106,18 @@ async def test_least_recently_active_connection_is_evicted_at_limit(
     monkeypatch.setattr(http_module, "CONNECTIONS_MAX", 3)
     streams = [await listener.connect() for _ in range(3)]
     for stream in streams:
-        assert await livez(stream)
-    assert await livez(streams[0])
+        assert await is_live(stream)
+    assert await is_live(streams[0])
     newest = await listener.connect()
-    assert await livez(newest)
+    assert await is_live(newest)
     await wait_closed(streams[1])
     assert len(listener._connections) == 3
     for stream in (streams[0], streams[2], newest):
-        assert await livez(stream)
+        assert await is_live(stream)
     # Health checks still get through during a connection flood.
     for _ in range(50):
         await listener.connect()
-    assert await livez(await listener.connect())
+    assert await is_live(await listener.connect())
     assert len(listener._connections) == 3
 
 
@@ -125,26 +125,26 @@ async def test_connection_that_reads_no_responses_is_closed(
     listener: Listener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(http_module, "WRITE_TIMEOUT_S", 0.3)
-    greedy, good = await listener.connect(), await listener.connect()
-    greedy[1].transport.pause_reading()  # type: ignore[attr-defined]
-    greedy[1].write(LIVEZ.replace(b"livez", b"metrics") * 500)
+    stalled_reader, good = await listener.connect(), await listener.connect()
+    stalled_reader[1].transport.pause_reading()  # type: ignore[attr-defined]
+    stalled_reader[1].write(LIVEZ_REQUEST.replace(b"livez", b"metrics") * 500)
     async with asyncio.timeout(PATIENCE_S):
         while len(listener._connections) > 1:
-            assert await livez(good)
+            assert await is_live(good)
             await asyncio.sleep(0.01)
-    assert await livez(good)
+    assert await is_live(good)
 
 
 async def test_stop_ends_all_connections(listener: Listener) -> None:
-    silent, idle, greedy = await listener.connect(), await listener.connect(), await listener.connect()
-    assert await livez(idle)
-    greedy[1].transport.pause_reading()  # type: ignore[attr-defined]
-    greedy[1].write(LIVEZ.replace(b"livez", b"metrics") * 500)
+    silent, idle, stalled_reader = await listener.connect(), await listener.connect(), await listener.connect()
+    assert await is_live(idle)
+    stalled_reader[1].transport.pause_reading()  # type: ignore[attr-defined]
+    stalled_reader[1].write(LIVEZ_REQUEST.replace(b"livez", b"metrics") * 500)
     async with asyncio.timeout(PATIENCE_S):
         while not any(connection.writing_paused for connection in listener._connections):
             await asyncio.sleep(0.01)
         await listener.stop()
     assert not listener._connections
-    greedy[1].transport.resume_reading()  # type: ignore[attr-defined]
-    for stream in (silent, idle, greedy):
+    stalled_reader[1].transport.resume_reading()  # type: ignore[attr-defined]
+    for stream in (silent, idle, stalled_reader):
         await wait_closed(stream)

@@ -48,7 +48,7 @@ def create_node(path: Path, raft: FakeRaft, log: RecordingLog | None = None, **o
 
 
 @pytest_asyncio.fixture
-async def served(tmp_path: Path) -> AsyncIterator[tuple[ServerNode, FakeRaft]]:
+async def node_and_raft(tmp_path: Path) -> AsyncIterator[tuple[ServerNode, FakeRaft]]:
     raft = FakeRaft(auto_complete=True)
     node = create_node(tmp_path, raft)
     await node.start()
@@ -78,8 +78,8 @@ def result_of(frame: codec.ServerFrame) -> model.Result:
 # --- requests ---------------------------------------------------------------------------------------------------------
 
 
-async def test_read_returns_written_value(served: tuple[ServerNode, FakeRaft]) -> None:
-    node, _ = served
+async def test_read_returns_written_value(node_and_raft: tuple[ServerNode, FakeRaft]) -> None:
+    node, _ = node_and_raft
     assert result_of(await send(node, write(model.Put(b"k", b"v")))) == model.PutResult(1)
     for level in (codec.ReadLevel.LINEARIZABLE, codec.ReadLevel.LOCAL):
         result = result_of(await send(node, read(b"k", level)))
@@ -109,17 +109,19 @@ async def test_read_returns_written_value(served: tuple[ServerNode, FakeRaft]) -
     ],
 )
 async def test_bad_request_is_rejected_and_not_written_to_log(
-    served: tuple[ServerNode, FakeRaft], frame: codec.ClientFrame, code: str
+    node_and_raft: tuple[ServerNode, FakeRaft], frame: codec.ClientFrame, code: str
 ) -> None:
-    node, raft = served
+    node, raft = node_and_raft
     result = result_of(await send(node, frame))
     assert isinstance(result, model.ErrorResult)
     assert result.code == code
     assert raft.machine.batches == []
 
 
-async def test_follower_redirects_writes_and_admin_requests_to_leader(served: tuple[ServerNode, FakeRaft]) -> None:
-    node, raft = served
+async def test_follower_redirects_writes_and_admin_requests_to_leader(
+    node_and_raft: tuple[ServerNode, FakeRaft],
+) -> None:
+    node, raft = node_and_raft
     raft.lose_leadership(to="n2")
     frames = [write(model.Put(b"k", b"v")), codec.MemberRemove(9, "n2"), codec.TransferLeader(9)]
     for frame in frames:
@@ -134,9 +136,9 @@ async def test_follower_redirects_writes_and_admin_requests_to_leader(served: tu
 
 
 async def test_node_with_failed_disk_rejects_writes_but_serves_local_reads(
-    served: tuple[ServerNode, FakeRaft],
+    node_and_raft: tuple[ServerNode, FakeRaft],
 ) -> None:
-    node, raft = served
+    node, raft = node_and_raft
     await send(node, write(model.Put(b"k", b"v")))
     raft.lose_leadership(to="")
     raft.failure = Unavailable("this node's disk is full", code="storage_failed")
@@ -146,8 +148,8 @@ async def test_node_with_failed_disk_rejects_writes_but_serves_local_reads(
     assert isinstance(result_of(await send(node, read(b"k", codec.ReadLevel.LOCAL))), model.RangeResult)
 
 
-async def test_status_includes_digest_only_on_request(served: tuple[ServerNode, FakeRaft]) -> None:
-    node, raft = served
+async def test_status_includes_digest_only_on_request(node_and_raft: tuple[ServerNode, FakeRaft]) -> None:
+    node, raft = node_and_raft
     response = await send(node, codec.StatusRequest(3))
     assert isinstance(response, codec.StatusAnswer)
     status = response.status
@@ -158,8 +160,8 @@ async def test_status_includes_digest_only_on_request(served: tuple[ServerNode, 
     assert response.status.digest == "digest-0"
 
 
-async def test_membership_requests_and_errors_pass_through(served: tuple[ServerNode, FakeRaft]) -> None:
-    node, raft = served
+async def test_membership_requests_and_errors_pass_through(node_and_raft: tuple[ServerNode, FakeRaft]) -> None:
+    node, raft = node_and_raft
     add = codec.MemberAdd(9, CLUSTER_ID, "n4", "127.0.0.1:4", "127.0.0.1:14", "d")
     assert await send(node, add) == codec.AdminAnswer(9, raft.members)
     await send(node, codec.MemberPromote(9, "n4"))
@@ -178,9 +180,9 @@ async def test_membership_requests_and_errors_pass_through(served: tuple[ServerN
 
 
 async def test_new_member_must_support_cluster_version(
-    served: tuple[ServerNode, FakeRaft], monkeypatch: pytest.MonkeyPatch
+    node_and_raft: tuple[ServerNode, FakeRaft], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node, raft = served
+    node, raft = node_and_raft
     add = codec.MemberAdd(9, CLUSTER_ID, "n4", "127.0.0.1:4", "127.0.0.1:14", "d")
     for frame in (add, codec.MemberPromote(9, "n4")):
         raft.required_version = 0
@@ -203,8 +205,8 @@ async def test_new_member_must_support_cluster_version(
     assert raft.calls == [("remove", "n4")]
 
 
-async def test_hello_checks_protocol_version_and_cluster_id(served: tuple[ServerNode, FakeRaft]) -> None:
-    node, _ = served
+async def test_hello_checks_protocol_version_and_cluster_id(node_and_raft: tuple[ServerNode, FakeRaft]) -> None:
+    node, _ = node_and_raft
     assert await send(node, codec.Hello(1, 2, CLUSTER_ID)) == codec.Welcome(1, 2, CLUSTER_ID, "n1", "127.0.0.1:11")
     for hello, code in ((codec.Hello(1, 9), "version_mismatch"), (codec.Hello(1, 2, "other"), "wrong_cluster")):
         response = await send(node, hello)
@@ -224,11 +226,11 @@ async def test_stopping_leader_transfers_leadership_and_finishes_requests(tmp_pa
     reader, writer = await asyncio.open_connection(host, int(port))
     writer.write(codec.encode_frame(codec.Hello(1, 2)) + codec.encode_frame(write(model.Put(b"k", b"v"))))
     await until(lambda: raft.proposed)
-    stopping = asyncio.create_task(node.stop())
+    stop_task = asyncio.create_task(node.stop())
     await until(lambda: raft.calls)
     assert raft.calls == [("transfer", "")]
     raft.commit()
-    await asyncio.wait_for(stopping, PATIENCE_S)
+    await asyncio.wait_for(stop_task, PATIENCE_S)
     frames = [codec.decode_server_frame(body) for body in codec.FrameReader().feed(await reader.read())]
     assert [type(frame) for frame in frames] == [codec.Welcome, codec.Answer]
     writer.close()
@@ -257,7 +259,7 @@ async def test_stopping_node_is_live_but_not_ready(tmp_path: Path) -> None:
     assert b" 200 " in await get("/readyz")
     node.handle(write(model.Put(b"k", b"v")), RecordingReply())
     await until(lambda: raft.proposed)
-    stopping = asyncio.create_task(node.stop())
+    stop_task = asyncio.create_task(node.stop())
     await until(lambda: raft.calls)  # the node is now waiting for that write
     response = await send(node, read(b"k"))
     assert isinstance(response, codec.Failure)
@@ -268,7 +270,7 @@ async def test_stopping_node_is_live_but_not_ready(tmp_path: Path) -> None:
         assert b"shutting down" in text
     assert b" 200 " in await get("/livez")
     raft.commit()
-    await asyncio.wait_for(stopping, PATIENCE_S)
+    await asyncio.wait_for(stop_task, PATIENCE_S)
 
 
 async def test_stopped_node_rejects_requests(tmp_path: Path) -> None:
@@ -458,7 +460,7 @@ def test_newer_or_damaged_meta_is_rejected(tmp_path: Path) -> None:
         directory.close()
 
 
-def test_founding_id_depends_on_names_and_token() -> None:
+def test_bootstrap_hash_depends_on_names_and_token() -> None:
     assert bootstrap_hash(["b", "a"], "t") == bootstrap_hash(["a", "b"], "t")
     ids = {bootstrap_hash(*case) for case in ((["a", "b"], "t"), (["ab"], "t"), (["a"], "bt"), (["a", "b"], "u"))}
     assert len(ids) == 4
@@ -524,17 +526,17 @@ def test_reads_in_one_iteration_share_barrier() -> None:
     setup = ReadSetup()
     for request_id in (1, 2, 3):
         setup.reads.linearizable(setup.pending_read(request_id))
-    setup.world.turn()
+    setup.world.run_pending()
     assert len(setup.raft.barriers) == 1
     setup.reads.linearizable(setup.pending_read(4))
-    setup.world.turn()
+    setup.world.run_pending()
     for request_id in range(5, 50):
         setup.reads.linearizable(setup.pending_read(request_id))
-        setup.world.turn()
+        setup.world.run_pending()
     assert len(setup.raft.barriers) == reads_module.ROUNDS_MAX
     setup.raft.confirm()
     assert setup.responses.ids == [1, 2, 3]
-    setup.world.turn()
+    setup.world.run_pending()
     setup.raft.confirm()
     assert setup.responses.ids == [1, 2, 3, 4]
     setup.raft.confirm()
@@ -545,7 +547,7 @@ def test_reads_in_one_iteration_share_barrier() -> None:
 def test_failed_barrier_fails_its_reads() -> None:
     setup = ReadSetup()
     setup.reads.linearizable(setup.pending_read(1))
-    setup.world.turn()
+    setup.world.run_pending()
     setup.raft.confirm(Unavailable("no quorum", code="no_leader"))
     assert setup.responses.failure().code == "no_leader"
 
@@ -554,7 +556,7 @@ def test_local_read_waits_for_min_revision_until_timeout() -> None:
     setup = ReadSetup()
     setup.raft.is_leader = False
     setup.reads.local(setup.pending_read(1), 0)
-    setup.world.turn()
+    setup.world.run_pending()
     assert setup.responses.ids == [1]
     setup.reads.local(setup.pending_read(2), 1)
     setup.reads.local(setup.pending_read(3), 2)
@@ -588,13 +590,13 @@ def test_reads_in_one_iteration_are_prefetched_together(monkeypatch: pytest.Monk
     monkeypatch.setattr(setup.raft.machine, "prefetch", prefetch)
     for request_id in (1, 2, 3):
         setup.reads.local(setup.pending_read(request_id), 0)
-    setup.world.turn()
+    setup.world.run_pending()
     for request_id in (4, 5):
         setup.reads.linearizable(setup.pending_read(request_id))
-    setup.world.turn()
+    setup.world.run_pending()
     setup.raft.confirm()
     setup.reads.local(setup.pending_read(6), 0)
-    setup.world.turn()
+    setup.world.run_pending()
     assert prefetched == [3, 2]
     assert setup.responses.ids == [1, 2, 3, 4, 5, 6]
 
@@ -604,10 +606,10 @@ def test_burst_of_reads_is_served_in_slices() -> None:
     count = 3 * reads_module.SLICE_READS
     for request_id in range(1, count + 1):
         setup.reads.linearizable(setup.pending_read(request_id))
-    setup.world.turn()
+    setup.world.run_pending()
     setup.raft.confirm()
     assert len(setup.responses.frames) == reads_module.SLICE_READS
-    setup.world.turn()
+    setup.world.run_pending()
     assert setup.responses.ids == list(range(1, count + 1))
 
 
@@ -623,12 +625,12 @@ def test_slow_reads_are_served_one_per_slice(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(setup.raft.machine, "read", long_read)
     for request_id in (1, 2, 3):
         setup.reads.linearizable(setup.pending_read(request_id))
-    setup.world.turn()
+    setup.world.run_pending()
     setup.raft.confirm()
     assert setup.responses.ids == [1]
-    setup.world.turn()
+    setup.world.run_pending()
     assert setup.responses.ids == [1, 2]
-    setup.world.turn()
+    setup.world.run_pending()
     assert setup.responses.ids == [1, 2, 3]
 
 
@@ -644,7 +646,7 @@ def test_reads_of_congested_connection_are_postponed() -> None:
     setup, connection = ReadSetup(), CongestedConnection()
     setup.reads.linearizable(setup.pending_read(1, connection))
     setup.reads.linearizable(setup.pending_read(2))
-    setup.world.turn()
+    setup.world.run_pending()
     setup.raft.confirm()
     assert setup.responses.ids == [2]
     connection.postponed[0]()
@@ -656,7 +658,7 @@ def test_postponed_read_is_not_served_from_reopened_state() -> None:
     setup, postponed = ReadSetup(), list[Callable[[], object]]()
     connection = SimpleNamespace(actor=0, congested=True, postpone=postponed.append)
     setup.reads.linearizable(setup.pending_read(1, connection))
-    setup.world.turn()
+    setup.world.run_pending()
     setup.raft.confirm()
     setup.reads.stop()
     [resume] = postponed
@@ -676,7 +678,7 @@ def test_too_many_waiting_reads_are_rejected(monkeypatch: pytest.MonkeyPatch) ->
 def test_stop_responds_to_every_pending_read() -> None:
     setup = ReadSetup()
     setup.reads.linearizable(setup.pending_read(1))
-    setup.world.turn()
+    setup.world.run_pending()
     setup.reads.linearizable(setup.pending_read(2))
     setup.reads.local(setup.pending_read(3), 9)
     setup.reads.stop()

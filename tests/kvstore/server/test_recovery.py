@@ -81,13 +81,13 @@ class CountingFiles(FaultyFiles):
     """A fake file system with a limit on open descriptors."""
 
     descriptors_max = 1000
-    opened = 0
+    open_count = 0
 
     def open(self, path: str, create: bool = False) -> Any:
-        if self.opened >= self.descriptors_max:
+        if self.open_count >= self.descriptors_max:
             raise OSError(errno.EMFILE, "Too many open files", path)
         file = super().open(path, create)
-        self.opened += 1
+        self.open_count += 1
         close = file.close
 
         class CountedFile:
@@ -95,7 +95,7 @@ class CountingFiles(FaultyFiles):
                 return getattr(file, name)
 
             def close(_self) -> None:  # noqa: N805
-                self.opened -= 1
+                self.open_count -= 1
                 close()
 
         return CountedFile()
@@ -113,7 +113,7 @@ def test_check_headroom_requires_spare_resources_and_cleans_up() -> None:
         with pytest.raises(OSError) as caught:
             check_headroom(files, "/data")
         assert caught.value.errno == expected_errno
-        assert files.opened == 0
+        assert files.open_count == 0
         assert files.list_dir("/data/state") == []
 
 
@@ -139,7 +139,7 @@ def test_resource_exhaustion_is_not_reported_as_log_damage(error: Exception, mon
             patched.setattr(files, name, fail)
             with pytest.raises(type(error)):
                 Wal.open(files, "/data/wal", node_id="a")
-        assert files.opened == 0
+        assert files.open_count == 0
     Wal.open(files, "/data/wal", node_id="a").close()
 
 
@@ -189,20 +189,20 @@ class Setup:
         self.world = World()
         self.probe_error: Exception | None = None
         self.reopen_error: Exception | None = None
-        self.probes = self.reopened = 0
+        self.probe_count = self.reopen_count = 0
         self.fatal_errors: list[KvError] = []
         env = virtual_environment(self.world)
         self.recovery = Recovery(env, LogRecorder(), self._probe, self._reopen, self.fatal_errors.append)
 
     def _probe(self) -> None:
-        self.probes += 1
+        self.probe_count += 1
         if self.probe_error is not None:
             raise self.probe_error
 
     async def _reopen(self) -> None:
         if self.reopen_error is not None:
             raise self.reopen_error
-        self.reopened += 1
+        self.reopen_count += 1
 
     async def advance(self, seconds: float) -> None:
         self.world.advance(seconds)
@@ -219,11 +219,11 @@ async def test_recovery_waits_for_resources_then_reopens_once() -> None:
     setup.recovery.start()
     for _ in range(10):
         await setup.advance(PROBE_INTERVAL_MIN_S)
-    assert (setup.probes, setup.reopened) == (10, 0)
+    assert (setup.probe_count, setup.reopen_count) == (10, 0)
     setup.probe_error = None
     await setup.advance(PROBE_INTERVAL_MIN_S)
     await setup.advance(100 * PROBE_INTERVAL_MIN_S)
-    assert (setup.probes, setup.reopened) == (11, 1)
+    assert (setup.probe_count, setup.reopen_count) == (11, 1)
 
 
 async def test_repeated_failures_back_off() -> None:
@@ -231,10 +231,10 @@ async def test_repeated_failures_back_off() -> None:
     waits = []
     for _ in range(5):
         setup.recovery.start()
-        before, started_s = setup.reopened, setup.world.now_s
-        while setup.reopened == before:
+        before, started_at = setup.reopen_count, setup.world.now_s
+        while setup.reopen_count == before:
             await setup.advance(0.5)
-        waits.append(setup.world.now_s - started_s)
+        waits.append(setup.world.now_s - started_at)
     assert waits == [
         PROBE_INTERVAL_MIN_S,
         2 * PROBE_INTERVAL_MIN_S,
@@ -245,7 +245,7 @@ async def test_repeated_failures_back_off() -> None:
     await setup.advance(BACKOFF_RESET_S)
     setup.recovery.start()
     await setup.advance(PROBE_INTERVAL_MIN_S)
-    assert setup.reopened == 6
+    assert setup.reopen_count == 6
 
 
 @pytest.mark.parametrize(
@@ -262,10 +262,10 @@ async def test_transient_error_during_reopen_is_retried(error: Exception) -> Non
     setup.reopen_error = error
     setup.recovery.start()
     await setup.advance(PROBE_INTERVAL_MIN_S)
-    assert (setup.probes, setup.reopened, setup.fatal_errors) == (1, 0, [])
+    assert (setup.probe_count, setup.reopen_count, setup.fatal_errors) == (1, 0, [])
     setup.reopen_error = None
     await setup.advance(PROBE_INTERVAL_MIN_S)
-    assert (setup.probes, setup.reopened, setup.fatal_errors) == (2, 1, [])
+    assert (setup.probe_count, setup.reopen_count, setup.fatal_errors) == (2, 1, [])
 
 
 @pytest.mark.parametrize(
@@ -282,7 +282,7 @@ async def test_permanent_failure_is_reported_and_not_retried(error: Exception, e
     setup.recovery.start()
     await setup.advance(PROBE_INTERVAL_MIN_S)
     await setup.advance(100 * PROBE_INTERVAL_MIN_S)
-    assert setup.probes == 1
+    assert setup.probe_count == 1
     assert [type(fatal) for fatal in setup.fatal_errors] == [expected_type]
 
 
@@ -296,7 +296,7 @@ async def test_stop_cancels_recovery(steps: list[float]) -> None:
     await setup.recovery.stop()
     setup.probe_error = None
     await setup.advance(100 * PROBE_INTERVAL_MIN_S)
-    assert setup.reopened == 0
+    assert setup.reopen_count == 0
 
 
 async def test_stop_waits_for_reopen_in_progress() -> None:
@@ -307,14 +307,14 @@ async def test_stop_waits_for_reopen_in_progress() -> None:
 
     async def slow_reopen() -> None:
         await opened.wait()
-        setup.reopened += 1
+        setup.reopen_count += 1
 
     setup.recovery._reopen = slow_reopen
     setup.recovery.start()
     await setup.advance(PROBE_INTERVAL_MIN_S)
-    stopping = asyncio.ensure_future(setup.recovery.stop())
+    stop_task = asyncio.ensure_future(setup.recovery.stop())
     await asyncio.sleep(0)
-    assert not stopping.done()
+    assert not stop_task.done()
     release()
-    await stopping
-    assert setup.reopened == 1
+    await stop_task
+    assert setup.reopen_count == 1

@@ -37,9 +37,9 @@ HOUR_MS = 3600 * 1000
 async def running_node(path: Path) -> AsyncIterator[tuple[ServerNode, str]]:
     """Run a single-node cluster, and yield the node and its client address."""
     members = (model.Member("n1", "", "", "", True),)
-    founding_id = bootstrap_hash(["n1"], "token")
+    bootstrap_id = bootstrap_hash(["n1"], "token")
     options = ServerOptions(
-        name="n1", data_dir=str(path / "n1"), founding_id=founding_id, members=members, client_listen="127.0.0.1:0"
+        name="n1", data_dir=str(path / "n1"), founding_id=bootstrap_id, members=members, client_listen="127.0.0.1:0"
     )
     node = build_node(options, system_environment(asyncio.get_running_loop()), RecordingLog())
     await node.start()
@@ -75,14 +75,14 @@ async def test_backup_notes_survive_restart_and_do_not_advance_revision(tmp_path
 
 
 def test_backup_alarms_are_raised_and_cleared() -> None:
-    def note(at_ms: int, age_ms: int = 0, following: bool = True, problem: str = "") -> model.NoteBackup:
-        return model.NoteBackup(at_ms - age_ms, age_ms, following, problem, at_ms)
+    def note(at_ms: int, age_ms: int = 0, is_continuous: bool = True, problem: str = "") -> model.NoteBackup:
+        return model.NoteBackup(at_ms - age_ms, age_ms, is_continuous, problem, at_ms)
 
     now = 1000 * HOUR_MS
     assert BackupNotes().alarms(now) == ()
     notes = BackupNotes().with_note(note(now))
-    assert notes.with_note(note(now + 1, HOUR_MS, following=False)) == notes  # a backup of an older state
-    assert notes.with_note(note(now + HOUR_MS, following=False)).alarms(now + HOUR_MS) == ("backup_late",)
+    assert notes.with_note(note(now + 1, HOUR_MS, is_continuous=False)) == notes  # a backup of an older state
+    assert notes.with_note(note(now + HOUR_MS, is_continuous=False)).alarms(now + HOUR_MS) == ("backup_late",)
     assert notes.alarms(2 * now) == ()
     failed = notes.with_note(note(now + 1, problem="gap"))
     assert failed.alarms(2 * now) == ("backup_failed",)
@@ -106,9 +106,9 @@ async def test_report_is_filtered_by_permissions(tmp_path: Path, monkeypatch: py
                 await app.put("inbox/1", "value")
                 await app.sizes("app/")
                 report = await app.report()
-                for denied in (app.sizes, lambda: app.note_backup(0), lambda: app.note_backup_failure("lie")):
+                for denied_call in (app.sizes, lambda: app.note_backup(0), lambda: app.note_backup_failure("lie")):
                     with pytest.raises(kvstore.Refused, match="may not read"):
-                        await denied()
+                        await denied_call()
             assert (report.is_admin, report.events, report.backup_problem) == (False, (), "")
             assert report.readable == (b"app/",)
             seen = {
@@ -125,14 +125,14 @@ async def test_report_is_filtered_by_permissions(tmp_path: Path, monkeypatch: py
 
 def test_slow_requests_are_bounded_and_expire_after_one_hour() -> None:
     time = VirtualTime()
-    slow = SlowRequests(time, lambda: Access({}, 0))
+    slow_requests = SlowRequests(time, lambda: Access({}, 0))
     puts = [Raw(codec.encode_request(model.Put(key, b""))) for key in (b"small", b"k" * 4000)]
     for seconds in range(100):
-        slow.record_write(seconds, [codec.RawBatchItem(0, 0, 0, put) for put in puts])
-    seen = [(request.seconds, request.key, request.together) for request in slow.visible_to(NOBODY)]
+        slow_requests.record_write(seconds, [codec.RawBatchItem(0, 0, 0, put) for put in puts])
+    seen = [(request.seconds, request.key, request.together) for request in slow_requests.visible_to(NOBODY)]
     assert seen == [(seconds, b"k" * 256, 2) for seconds in range(99, 83, -1)]
     time.now_s += 3660
-    assert slow.visible_to(NOBODY) == ()
+    assert slow_requests.visible_to(NOBODY) == ()
 
 
 async def test_sizes_are_exact_and_large_group_does_not_hide_others(
@@ -151,8 +151,8 @@ async def test_sizes_are_exact_and_large_group_does_not_hide_others(
         assert all(size.complete for size in prefix_sizes)
         assert sum(size.size_bytes for size in prefix_sizes) == sum(len(key) + 2 for key in keys)
 
-        huge, *others = await kv.sizes(records_max=150)
-        assert (huge.prefix, huge.complete, others) == (b"a/", False, list(prefix_sizes[1:]))
+        largest_group, *others = await kv.sizes(records_max=150)
+        assert (largest_group.prefix, largest_group.complete, others) == (b"a/", False, list(prefix_sizes[1:]))
         assert not (await kv.sizes(records_max=1))[-1].complete
         assert [(size.prefix, size.records) for size in await kv.sizes(("t/x",))] == [(key_bytes(("t/x",)), 21)]
 

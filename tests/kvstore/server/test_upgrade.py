@@ -19,13 +19,13 @@ from tests.compatibility.archive import RELEASES, unpack
 from tests.support.patience import PATIENCE_S
 
 FILES = SystemFiles()
-APPLIED, REVISION = 331, 286
+APPLIED_INDEX, REVISION = 331, 286
 
 
-def store_with_unapplied(kind: EntryKind, path: Path) -> Path:
+def store_with_unapplied_entry(kind: EntryKind, path: Path) -> Path:
     unpack(RELEASES / "1.0.0.zip", path)
     with closing(Wal.open(FILES, f"{path}/store/wal", node_id="")) as log:
-        log.append(bytes([kind]), APPLIED + 1, log.term)
+        log.append(bytes([kind]), APPLIED_INDEX + 1, log.term)
     return path / "store"
 
 
@@ -38,18 +38,18 @@ def run_upgrade(store: Path) -> None:
 async def test_interrupted_upgrade_can_be_rerun_and_keeps_unapplied_noop(
     tmp_path: Path, step: tuple[type, str]
 ) -> None:
-    store = store_with_unapplied(EntryKind.NOOP, tmp_path)
+    store = store_with_unapplied_entry(EntryKind.NOOP, tmp_path)
     with patch.object(*step, Mock(side_effect=OSError("killed"))), pytest.raises(OSError, match="killed"):
         run_upgrade(store)
     run_upgrade(store)
     log = Wal.open(FILES, f"{store}/wal", node_id="", read_only=True)
-    assert [index for _, index, _ in log.entries] == [APPLIED, APPLIED + 1]
+    assert [index for _, index, _ in log.entries] == [APPLIED_INDEX, APPLIED_INDEX + 1]
     async with kvstore.open_embedded(store, timeout_s=PATIENCE_S) as kv:
         assert (await kv.put("new", "")).revision > REVISION
 
 
 def test_unapplied_write_fails_upgrade_without_modifying_files(tmp_path: Path) -> None:
-    store = store_with_unapplied(EntryKind.DATA, tmp_path)
+    store = store_with_unapplied_entry(EntryKind.DATA, tmp_path)
     (segment,) = (store / "wal").iterdir()
     with segment.open("ab") as file:
         file.write(b"torn")

@@ -34,7 +34,7 @@ from tests.kvstore.state.model import Call, error_code, sort_value
 from tests.kvstore.state.node import StateNode
 from tests.support.fakes.storage import MemoryStorage
 
-ALL = (b"", b"")
+FULL_RANGE = (b"", b"")
 TTL_MS = 10_000
 
 
@@ -66,19 +66,19 @@ def limits(monkeypatch: pytest.MonkeyPatch) -> Any:
     return set_limits
 
 
-COUNT = Range(*ALL, count_only=True)
-SORTED = Range(*ALL, sort=SortBy.VERSION, keys_only=True)
-PAGE = Range(*ALL, keys_only=True)
+COUNT_REQUEST = Range(*FULL_RANGE, count_only=True)
+SORTED_REQUEST = Range(*FULL_RANGE, sort=SortBy.VERSION, keys_only=True)
+PAGE_REQUEST = Range(*FULL_RANGE, keys_only=True)
 COMPARE_REVISIONS = Compare(b"", Target.MOD_REVISION, Relation.LESS, 1000, b"")
 COMPARE_COUNT = Compare(b"", Target.COUNT, Relation.LESS, 1000, b"")
 SCAN_COSTS = {
-    "counts": (Txn((), (COUNT, COUNT)), 20),
-    "sorted ranges": (Txn((), (SORTED, SORTED)), 20),
-    "pages": (Txn((), (PAGE, PAGE)), 20),
+    "counts": (Txn((), (COUNT_REQUEST, COUNT_REQUEST)), 20),
+    "sorted ranges": (Txn((), (SORTED_REQUEST, SORTED_REQUEST)), 20),
+    "pages": (Txn((), (PAGE_REQUEST, PAGE_REQUEST)), 20),
     "compares": (Txn((COMPARE_REVISIONS, COMPARE_COUNT)), 20),
-    "nested": (Txn((COMPARE_COUNT,), (Txn((COMPARE_REVISIONS,), (COUNT,)),)), 30),
+    "nested": (Txn((COMPARE_COUNT,), (Txn((COMPARE_REVISIONS,), (COUNT_REQUEST,)),)), 30),
     "deletes": (Txn((), (Delete(b"0", b"5"), Delete(b"5", b""))), 10),
-    "deleted records hide others": (Txn((), (Delete(*ALL), COUNT)), 20),
+    "deleted records hide others": (Txn((), (Delete(*FULL_RANGE), COUNT_REQUEST)), 20),
 }
 
 
@@ -111,7 +111,7 @@ def test_operations_in_read_share_budget(store: Store, limits: Any, kind: str) -
 @pytest.mark.parametrize("limit", [{"SCANNED_MAX": 4}, {"SCANNED_BYTES_MAX": 499}])
 def test_count_stops_at_limit_and_returns_last_key(store: Store, limits: Any, limit: dict[str, int]) -> None:
     limits(**limit)
-    for result in (store.read(COUNT), store.execute(COUNT)):
+    for result in (store.read(COUNT_REQUEST), store.execute(COUNT_REQUEST)):
         assert (result.count, result.more, [record.key for record in result.records]) == (4, True, [b"3"])
     assert store.read(Range(b"6", b"", count_only=True)) == RangeResult(1, (), 4)
 
@@ -119,11 +119,11 @@ def test_count_stops_at_limit_and_returns_last_key(store: Store, limits: Any, li
 @pytest.mark.parametrize("limit", [{"SCANNED_MAX": 4}, {"SCANNED_BYTES_MAX": 499}])
 def test_page_is_truncated_when_budget_runs_out(store: Store, limits: Any, limit: dict[str, int]) -> None:
     limits(**limit)
-    for page in (store.read(PAGE), store.execute(PAGE)):
+    for page in (store.read(PAGE_REQUEST), store.execute(PAGE_REQUEST)):
         assert ([record.key for record in page.records], page.count, page.more) == ([b"0", b"1", b"2", b"3"], 10, True)
     rest = store.read(Range(b"3\0", b"", keys_only=True, reverse=True))
     assert ([record.key for record in rest.records], rest.more) == ([b"9", b"8", b"7", b"6"], True)
-    assert error_code(store.txn(PAGE)) == "range_too_large"
+    assert error_code(store.txn(PAGE_REQUEST)) == "range_too_large"
 
 
 def test_ranges_in_transaction_share_count_ahead_limit(store: Store, limits: Any) -> None:
@@ -135,16 +135,16 @@ def test_ranges_in_transaction_share_count_ahead_limit(store: Store, limits: Any
 
 def test_count_ahead_is_limited_by_bytes(store: Store, limits: Any) -> None:
     limits(COUNT_AHEAD_BYTES_MAX=250)
-    assert store.read(Range(*ALL, limit=2)).count == 5
+    assert store.read(Range(*FULL_RANGE, limit=2)).count == 5
 
 
 def test_count_ahead_does_not_fail_its_own_range(store: Store, limits: Any) -> None:
     limits(SCANNED_MAX=6)
-    assert store.read(Range(*ALL, limit=5)).count == 10
-    assert store.execute(Range(*ALL, limit=6)).count == 10
-    assert store.txn(Range(*ALL, limit=6)).results[0].count == 10
-    for next_range in (COUNT, PAGE, SORTED, Range(b"9", b"")):
-        assert error_code(store.txn(Range(*ALL, limit=1), next_range)) == "range_too_large"
+    assert store.read(Range(*FULL_RANGE, limit=5)).count == 10
+    assert store.execute(Range(*FULL_RANGE, limit=6)).count == 10
+    assert store.txn(Range(*FULL_RANGE, limit=6)).results[0].count == 10
+    for next_range in (COUNT_REQUEST, PAGE_REQUEST, SORTED_REQUEST, Range(b"9", b"")):
+        assert error_code(store.txn(Range(*FULL_RANGE, limit=1), next_range)) == "range_too_large"
 
 
 # --- replaced records -------------------------------------------------------------------------------------------------
@@ -193,16 +193,16 @@ def test_reading_large_record_uses_budget_in_every_operation(store: Store, limit
 
 
 EXHAUSTING_REQUESTS: dict[str, tuple[tuple[Any, ...], dict[str, int]]] = {
-    "scanned": ((COUNT, COUNT), {"SCANNED_MAX": 15}),
-    "scanned bytes": ((Txn((COMPARE_COUNT,)), SORTED), {"SCANNED_BYTES_MAX": 1500}),
-    "refused": ((Txn((), (COUNT, COUNT)),), {"SCANNED_MAX": 15}),
+    "scanned": ((COUNT_REQUEST, COUNT_REQUEST), {"SCANNED_MAX": 15}),
+    "scanned bytes": ((Txn((COMPARE_COUNT,)), SORTED_REQUEST), {"SCANNED_BYTES_MAX": 1500}),
+    "refused": ((Txn((), (COUNT_REQUEST, COUNT_REQUEST)),), {"SCANNED_MAX": 15}),
     "replaced": ((Delete(b"0", b"5"), Delete(b"5", b"9")), {"REPLACED_MAX": 6}),
     "replaced bytes": ((Delete(b"0", b"5"), Delete(b"5", b"9")), {"REPLACED_BYTES_MAX": 600}),
     "ended leases": ((RevokeLease(1),), {"REPLACED_MAX": 3}),
     "large records": ((Put(b"l0", b""), Put(b"l1", b"")), {"REPLACED_BYTES_MAX": LARGE_RECORD_BYTES + 100}),
 }
 BUDGETED_REQUESTS = {
-    "counting": COUNT,
+    "counting": COUNT_REQUEST,
     "deleting": Delete(b"9", b"a"),
     "comparing": Txn((COMPARE_COUNT,), (Put(b"x", b""),)),
     "reading": Txn((), (Put(b"x", b""), Add(b"n", 1), Range(b"x", b"y"))),
@@ -253,7 +253,7 @@ def test_request_over_entry_budget_changes_nothing(store: Store, limits: Any, ca
 
 def test_entry_rejects_everything_after_too_many_rejections(store: Store, limits: Any) -> None:
     limits(SCANNED_MAX=10)
-    calls = [COUNT] * (RETRIES_PER_ENTRY_MAX + 1)
+    calls = [COUNT_REQUEST] * (RETRIES_PER_ENTRY_MAX + 1)
     responses = store.apply(*calls, Put(b"a", b""))
     assert [error_code(response) for response in responses] == ["", *["overloaded"] * (RETRIES_PER_ENTRY_MAX + 1)]
     responses = store.apply(*calls[1:], Put(b"a", b""))
@@ -263,7 +263,7 @@ def test_entry_rejects_everything_after_too_many_rejections(store: Store, limits
 def test_rejected_expiry_leaves_leases_due(store: Store, limits: Any) -> None:
     populate(store)
     limits(SCANNED_MAX=10)
-    responses = store.apply(COUNT, ExpireLeases(), at_ms=10**6)
+    responses = store.apply(COUNT_REQUEST, ExpireLeases(), at_ms=10**6)
     assert [error_code(response) for response in responses] == ["", "overloaded"]
     assert store.machine.lease_expiry_due(10**6)
     assert store.apply(ExpireLeases(), at_ms=10**6)[0].count == 2
@@ -283,7 +283,7 @@ def test_lease_expiry_stops_when_budget_runs_out(store: Store, limits: Any) -> N
 
 def test_scanning_records_deleted_in_same_entry_uses_budget(store: Store, limits: Any) -> None:
     limits(SCANNED_MAX=29)
-    requests = (Delete(*ALL), Put(b"a", b""), Txn((), (COUNT, COUNT)))
+    requests = (Delete(*FULL_RANGE), Put(b"a", b""), Txn((), (COUNT_REQUEST, COUNT_REQUEST)))
     assert [error_code(response) for response in store.apply(*requests)] == ["", "", ""]
     store.apply(*[Put(b"%d" % number, b"") for number in range(10)])
     limits(SCANNED_MAX=21)
@@ -333,7 +333,7 @@ def test_sorted_range_returns_top_records(limits: Any, seed: int) -> None:
         sort = rng.choice([SortBy.VERSION, SortBy.CREATE_REVISION, SortBy.MOD_REVISION, SortBy.VALUE])
         reverse, keys_only = rng.random() < 0.5, rng.random() < 0.5
         limit = rng.choice([0, 1, 2, 7, 100])
-        request = Range(*ALL, limit, 0, keys_only, False, reverse, sort)
+        request = Range(*FULL_RANGE, limit, 0, keys_only, False, reverse, sort)
         records.sort(key=lambda record: (sort_value(record, sort), record.key), reverse=reverse)
         expected, size_bytes = [], 0
         for record in records[: limit or None]:
@@ -359,7 +359,7 @@ def _all_keys(store: Store) -> list[bytes]:
 @pytest.mark.parametrize("reverse", [False, True])
 @pytest.mark.parametrize("limit", [0, 1])
 def test_sorted_range_uses_bounded_memory(limit: int, reverse: bool) -> None:
-    top = txn._TopRecords(Range(*ALL, limit, reverse=reverse, sort=SortBy.CREATE_REVISION))
+    top = txn._TopRecords(Range(*FULL_RANGE, limit, reverse=reverse, sort=SortBy.CREATE_REVISION))
     packed = bytes(HEADER_BYTES + model.VALUE_BYTES_MAX // 2)
     for number in range(64):
         top.add((number, b"%03d" % number), packed)
@@ -374,20 +374,20 @@ def test_feed_memory_for_replaced_records_is_bounded(store: Store, monkeypatch: 
     value = bytes(10_000)
     monkeypatch.setattr(feed, "_RECENT_BYTES_MAX", 5 * len(value))
 
-    def oldest() -> int:
+    def oldest_revision() -> int:
         return store.machine._feed._recent[0].first_revision
 
     store.apply(*[Put(b"l%d" % number, value) for number in range(6)])
-    assert oldest() == 1
+    assert oldest_revision() == 1
     store.execute(Delete(b"l0", b"l3"))
-    assert oldest() == 1
+    assert oldest_revision() == 1
     store.execute(Delete(b"l3", b"m"))
-    assert oldest() == store.machine.revision, "only the latest revision should be kept"
+    assert oldest_revision() == store.machine.revision, "only the latest revision should be kept"
     for number in range(feed._RECENT_BATCHES_MAX - 1):
         store.execute(Put(b"a", b"%d" % number))
-    assert oldest() == store.machine.revision - feed._RECENT_BATCHES_MAX + 1
+    assert oldest_revision() == store.machine.revision - feed._RECENT_BATCHES_MAX + 1
     store.execute(Put(b"a", b""))
-    assert oldest() == store.machine.revision - feed._RECENT_BATCHES_MAX + 1
+    assert oldest_revision() == store.machine.revision - feed._RECENT_BATCHES_MAX + 1
     assert store.machine._feed._recent_bytes < 1000
 
 
@@ -398,6 +398,6 @@ def test_historical_range_does_not_reread_entry_for_each_key(monkeypatch: pytest
         node.apply(*[Txn(success=tuple(Put(key, value) for key in keys)) for value in values])
     monkeypatch.setattr(MemoryStorage, "scan", lambda self, *a, **k: starts.append(a[0]) or scan(self, *a, **k))
     for revision in (1, 3, 1):
-        records = node.read(Range(*ALL, revision=revision)).records
+        records = node.read(Range(*FULL_RANGE, revision=revision)).records
         assert [record.value for record in records] == [b"%d" % revision] * len(keys)
     assert starts.count(HISTORY) < len(keys)

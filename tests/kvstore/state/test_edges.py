@@ -62,7 +62,7 @@ def txn(*operations: Any) -> Txn:
     return Txn((), operations)
 
 
-def code(result: object) -> str:
+def error_code(result: object) -> str:
     return getattr(result, "code", "")
 
 
@@ -73,7 +73,7 @@ def test_request_succeeds_at_limit_and_fails_one_above(monkeypatch: pytest.Monke
     reads = [txn(everything), txn(by_value), multi_get, txn(Range(b"a", b"c"), Range(b"c"))]
     scans = [*reads, compare_all, txn(count_all), txn(Range(b"a", b"c", count_only=True), Range(b"c"))]
     writes = [txn(*(Put(key, b"", prev=True) for key in KEYS)), txn(*(Delete(key, prev=True) for key in KEYS))]
-    leased = txn(*(Put(key, VALUE, LEASE) for key in KEYS))
+    leased_puts = txn(*(Put(key, VALUE, LEASE) for key in KEYS))
     limits: list[tuple[str, int, str, list[Any]]] = [
         ("SCANNED_MAX", 3, "range_too_large", scans),
         ("SCANNED_BYTES_MAX", 3 * STORED_BYTES, "range_too_large", scans),
@@ -82,8 +82,8 @@ def test_request_succeeds_at_limit_and_fails_one_above(monkeypatch: pytest.Monke
         ("REPLACED_BYTES_MAX", STORED_BYTES, "range_too_large", [Put(b"a", b"")]),
         ("RESULT_BYTES_MAX", 3 * RETURNED_BYTES, "result_too_large", [*reads, *writes]),
         ("RESULT_BYTES_MAX", 2 * RETURNED_BYTES, "result_too_large", [txn(Range(b"a"), Range(b"b"))]),
-        ("LEASE_KEYS_MAX", 3, "lease_full", [leased]),
-        ("LEASE_BYTES_MAX", 3 * STORED_BYTES, "lease_full", [leased]),
+        ("LEASE_KEYS_MAX", 3, "lease_full", [leased_puts]),
+        ("LEASE_BYTES_MAX", 3 * STORED_BYTES, "lease_full", [leased_puts]),
     ]
     for name, needed, error, requests in limits:
         for request in requests:
@@ -91,7 +91,7 @@ def test_request_succeeds_at_limit_and_fails_one_above(monkeypatch: pytest.Monke
             with monkeypatch.context() as patch:
                 for limit, expected in ((needed - 1, error), (needed, "")):
                     patch.setattr(model, name, limit)
-                    assert code(node.execute(request)) == expected, (name, limit, request)
+                    assert error_code(node.execute(request)) == expected, (name, limit, request)
 
 
 def test_page_is_truncated_at_limit_but_never_empty(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -128,7 +128,7 @@ def test_digest_covers_one_page_at_requested_revision() -> None:
         assert node.read(Digest(b"b", b"c", 1, 9)) == page(newest, (b"b",), b"")
         assert node.read(Digest(b"", b"", 1, 2)) == page(newest, KEYS[:2], b"b")
         assert node.read(Digest(b"", b"", 1, 9, 2 * STORED_BYTES)) == page(newest, KEYS[:2], b"b")
-        assert code(node.read(Digest(b"", b"", newest + 1, 9))) == "revision_in_future"
+        assert error_code(node.read(Digest(b"", b"", newest + 1, 9))) == "revision_in_future"
         node.execute(Put(b"b", b"changed"))
 
 
@@ -153,16 +153,16 @@ def test_lease_size_is_tracked_after_each_kind_of_change(restarts: bool, monkeyp
                 if grouping == "two entries":
                     node.execute(change)
                 requests = {"two entries": [grow], "one entry": [change, grow]}.get(grouping, [txn(change, grow)])
-                assert code(node.apply(*requests)[-1]) == expected, (change, grouping)
+                assert error_code(node.apply(*requests)[-1]) == expected, (change, grouping)
     new_puts = [Put(key, b"", LEASE) for key in (b"d", b"e")]
-    assert [code(result) for result in populated_node(LEASE).apply(detach, *new_puts)] == ["", "", "lease_full"]
+    assert [error_code(result) for result in populated_node(LEASE).apply(detach, *new_puts)] == ["", "", "lease_full"]
     assert populated_node(LEASE).execute(txn(detach, *new_puts)).operation == (2,)
 
 
 def test_revoking_lease_uses_entry_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     for limit, expected in ((3 * STORED_BYTES, "overloaded"), (3 * STORED_BYTES + 1, "")):
         monkeypatch.setattr(model, "REPLACED_BYTES_MAX", limit)
-        assert code(populated_node(LEASE).apply(RevokeLease(LEASE), Delete(b"x", b"y"))[1]) == expected
+        assert error_code(populated_node(LEASE).apply(RevokeLease(LEASE), Delete(b"x", b"y"))[1]) == expected
 
 
 def test_lease_and_key_listings_respect_limits(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -175,7 +175,7 @@ def test_lease_and_key_listings_respect_limits(monkeypatch: pytest.MonkeyPatch) 
     assert node.read(DescribeLease(LEASE), TTL_MS + 1).remaining_ms == 0
     for limit, expected in ((17, "result_too_large"), (18, "")):
         monkeypatch.setattr(model, "RESULT_BYTES_MAX", limit)
-        assert code(node.read(DescribeLease(LEASE, True))) == expected
+        assert error_code(node.read(DescribeLease(LEASE, True))) == expected
     for error in (node.read(DescribeLease(99)), node.execute(KeepLease(99))):
         assert "lease 99" in error.message
 

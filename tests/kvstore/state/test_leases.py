@@ -179,8 +179,8 @@ def test_bytes_per_lease_are_limited(node: StateNode, monkeypatch: pytest.Monkey
     assert error_code(node.execute(Put(b"b", small + b"x", 1))) == "lease_full"
     assert error_code(node.execute(Put(b"b", bytes(10), 1))) == ""
     assert error_code(node.execute(Txn((), (Put(b"a", small, 1), Put(b"z", small, 1))))) == ""
-    free = record_bytes(b"a", large) - 2 * record_bytes(b"a", small)
-    filler = Put(b"d", bytes(free - record_bytes(b"d", b"")), 1)
+    free_bytes = record_bytes(b"a", large) - 2 * record_bytes(b"a", small)
+    filler = Put(b"d", bytes(free_bytes - record_bytes(b"d", b"")), 1)
     assert error_code(node.execute(filler)) == ""
     assert error_code(node.execute(Put(b"e", b"", 1))) == "lease_full"
     assert error_code(node.execute(Txn((), (Delete(b"d"), Put(b"e", filler.value, 1))))) == ""

@@ -456,9 +456,9 @@ def test_automatic_compaction_by_age(node: Node) -> None:
     assert node.machine.compaction_due(0) is None
     node.apply(at_ms=2 * hour_ms + hour_ms // 5)
     # Only history that is more than an hour old is compacted.
-    due = node.machine.compaction_due(0)
-    assert due == 1
-    node.apply(Compact(due))
+    due_revision = node.machine.compaction_due(0)
+    assert due_revision == 1
+    node.apply(Compact(due_revision))
     assert node.machine.compaction_due(0) is None
     assert node.read(Range(b"a", revision=1)).records[0].value == b"1"
 
@@ -469,9 +469,9 @@ def test_automatic_compaction_by_age_without_new_writes(node: Node) -> None:
     node.apply(Put(b"a", b"1"), at_ms=hour_ms)
     node.apply(Put(b"a", b"2"), at_ms=hour_ms + 1)
     assert node.machine.compaction_due(2 * hour_ms + hour_ms // 16) is None
-    due = node.machine.compaction_due(2 * hour_ms + hour_ms // 16 + 1)
-    assert due == node.machine.revision
-    node.apply(Compact(due), at_ms=3 * hour_ms)
+    due_revision = node.machine.compaction_due(2 * hour_ms + hour_ms // 16 + 1)
+    assert due_revision == node.machine.revision
+    node.apply(Compact(due_revision), at_ms=3 * hour_ms)
     assert node.machine.compaction_due(9 * hour_ms) is None
     # The next period starts at its first batch, not at the compaction.
     node.apply(Put(b"a", b"3"), at_ms=9 * hour_ms)
@@ -485,16 +485,16 @@ def test_automatic_compaction_by_age_without_new_writes(node: Node) -> None:
 def test_automatic_compaction_by_size(node: Node, retention: mvcc.Retention, max_retained: int) -> None:
     node.machine.close()
     node.machine = open_machine(node.disk.open, "state", retention)
-    revision = compactions = 0
+    revision = compaction_count = 0
     for number in range(1000):
         node.apply(Put(b"a", b"%d" % number))
-        due = node.machine.compaction_due(0)
-        if due is not None:
-            assert due > revision
-            revision = due
-            compactions += 1
-            node.apply(Compact(due))
-    assert compactions > 1
+        due_revision = node.machine.compaction_due(0)
+        if due_revision is not None:
+            assert due_revision > revision
+            revision = due_revision
+            compaction_count += 1
+            node.apply(Compact(due_revision))
+    assert compaction_count > 1
     node.machine.flush()
     storage = node.disk.open("state", True)
     assert len(list(storage.scan(b"i", b"j"))) <= max_retained

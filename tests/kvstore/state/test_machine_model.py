@@ -136,7 +136,7 @@ class Replica(RuleBasedStateMachine):
             self.cleanup.enter_context(patch.object(module, name, limit))
         self.model = Model()
         self.entries: list[tuple[int, bytes, list[bytes], str]] = []  # (kind, payload, results, digest afterwards)
-        self.flushed = 0
+        self.flushed_index = 0
         self.path_count = 0
         self.path = self.new_path()
         self.machine = open_machine(self.open_storage, self.path, RETENTION)
@@ -251,15 +251,15 @@ class Replica(RuleBasedStateMachine):
 
     @rule()
     def flush(self) -> None:
-        self.flushed = self.machine.flush()
-        assert self.flushed == self.machine.applied_index
+        self.flushed_index = self.machine.flush()
+        assert self.flushed_index == self.machine.applied_index
 
     @rule()
     def restart(self) -> None:
         self.machine.close()
         self.machine = open_machine(self.open_storage, self.path, RETENTION)
         assert self.machine.applied_index == len(self.entries)
-        self.flushed = len(self.entries)
+        self.flushed_index = len(self.entries)
 
     @rule()
     def switch_to_checkpoint(self) -> None:
@@ -268,7 +268,7 @@ class Replica(RuleBasedStateMachine):
         assert checkpoint == (len(self.entries), self.machine.applied_term, self.model.members)
         self.machine.restore(path)
         self.path = path
-        self.flushed = len(self.entries)
+        self.flushed_index = len(self.entries)
 
     def replay(self) -> None:
         """Replay the entries that the machine is missing, and assert that the results are unchanged."""
@@ -336,7 +336,7 @@ class MemoryReplica(Replica):
     def crash(self) -> None:
         self.disk.crash()
         self.machine = open_machine(self.open_storage, self.path, RETENTION)
-        assert self.machine.applied_index == self.flushed
+        assert self.machine.applied_index == self.flushed_index
         self.replay()
 
     @precondition(lambda self: self.entries)
@@ -346,7 +346,7 @@ class MemoryReplica(Replica):
         self.machine.close()
         self.path = self.new_path()
         self.machine = open_machine(self.open_storage, self.path, RETENTION)
-        self.flushed = 0
+        self.flushed_index = 0
         self.replay()
 
 

@@ -28,7 +28,7 @@ from tests.kvstore.state.access.test_access import AccessNode
 from tests.kvstore.state.model import Call, error_code
 from tests.kvstore.state.node import StateNode
 
-MINUTE = lease_for(60)
+MINUTE_LEASE = lease_for(60)
 
 
 def lease_ids(node: StateNode) -> tuple[int, ...]:
@@ -48,9 +48,11 @@ def test_record_never_expires_early_and_only_slightly_late(ttl_ms: int) -> None:
 
 def test_put_replaces_expiry_and_add_keeps_it() -> None:
     node = StateNode()
-    node.apply(*(Put(key, b"1", MINUTE) for key in (b"added", b"again", b"kept", b"lasting")))
+    node.apply(*(Put(key, b"1", MINUTE_LEASE) for key in (b"added", b"again", b"kept", b"lasting")))
     (lease,) = lease_ids(node)
-    node.apply(Add(b"added", 1), Put(b"again", b"", MINUTE), Put(b"kept", b"", lease), Put(b"lasting", b""), at_ms=9000)
+    node.apply(
+        Add(b"added", 1), Put(b"again", b"", MINUTE_LEASE), Put(b"kept", b"", lease), Put(b"lasting", b""), at_ms=9000
+    )
     node.execute(ExpireLeases(), at_ms=60_000)
     assert node.keys() == [b"again", b"lasting"]
     node.execute(ExpireLeases(), at_ms=69_000)
@@ -66,7 +68,7 @@ def test_frequently_rewritten_record_creates_few_leases() -> None:
 
 def test_rejected_transaction_creates_no_lease() -> None:
     node = StateNode()
-    assert error_code(node.execute(Txn((), (Put(b"a", b"", MINUTE), Add(b"n", -1, min=0))))) == "out_of_range"
+    assert error_code(node.execute(Txn((), (Put(b"a", b"", MINUTE_LEASE), Add(b"n", -1, min=0))))) == "out_of_range"
     assert (node.keys(), lease_ids(node)) == ([], ())
 
 
@@ -75,7 +77,7 @@ def test_full_shared_lease_overflows_into_new_ones(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(model, limit, value)
     node = StateNode()
     for number in range(100):
-        puts = tuple(Put(b"%02d/%d" % (number, part), b"", MINUTE) for part in range(3))
+        puts = tuple(Put(b"%02d/%d" % (number, part), b"", MINUTE_LEASE) for part in range(3))
         assert node.execute(Txn((), puts)).succeeded
         if number == 50:
             node.restart()
@@ -89,8 +91,8 @@ def test_full_shared_lease_overflows_into_new_ones(monkeypatch: pytest.MonkeyPat
 def test_record_that_outgrows_shared_lease_keeps_its_expiry(monkeypatch: pytest.MonkeyPatch, in_txn: bool) -> None:
     monkeypatch.setattr(model, "LEASE_BYTES_MAX", 1000)
     node = AccessNode()
-    node.send(Put(b"order/1", b"", MINUTE), node.shop)
-    node.send(Put(b"mail/1", bytes(800), MINUTE), node.mail)
+    node.send(Put(b"order/1", b"", MINUTE_LEASE), node.shop)
+    node.send(Put(b"mail/1", bytes(800), MINUTE_LEASE), node.mail)
     (lease,) = lease_ids(node)
     expiry_ms = node.machine.log_time_ms + node.read(model.DescribeLease(lease)).remaining_ms
     larger_put = Put(b"order/1", bytes(500), lease)
@@ -105,15 +107,16 @@ def test_shared_leases_count_towards_lease_limit(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(leases, "LEASES_MAX", 1)
     node = StateNode()
     assert (
-        error_code(node.execute(Txn((), (Put(b"a", b"", MINUTE), Put(b"b", b"", lease_for(1)))))) == "too_many_leases"
+        error_code(node.execute(Txn((), (Put(b"a", b"", MINUTE_LEASE), Put(b"b", b"", lease_for(1))))))
+        == "too_many_leases"
     )
-    assert list(map(error_code, node.apply(Put(b"a", b"", MINUTE), Put(b"b", b"", MINUTE)))) == ["", ""]
+    assert list(map(error_code, node.apply(Put(b"a", b"", MINUTE_LEASE), Put(b"b", b"", MINUTE_LEASE)))) == ["", ""]
 
 
 def test_shared_lease_cannot_be_renewed_revoked_or_granted() -> None:
     node = AccessNode()
-    node.send(Put(b"order/1", b"", MINUTE), node.shop)
-    node.send(Put(b"mail/1", b"", MINUTE), node.mail)
+    node.send(Put(b"order/1", b"", MINUTE_LEASE), node.shop)
+    node.send(Put(b"mail/1", b"", MINUTE_LEASE), node.mail)
     (lease,) = lease_ids(node)
     for actor in (node.mail, node.ops):
         for request in (KeepLease(lease), RevokeLease(lease), GrantLease(1000, lease + 1)):
@@ -122,11 +125,11 @@ def test_shared_lease_cannot_be_renewed_revoked_or_granted() -> None:
 
 def test_ordinary_lease_with_colliding_id_is_not_shared() -> None:
     scratch, node = AccessNode(), AccessNode()
-    scratch.send(Put(b"order/1", b"", MINUTE), scratch.shop)
+    scratch.send(Put(b"order/1", b"", MINUTE_LEASE), scratch.shop)
     (lease,) = lease_ids(scratch)
     with patch("kvstore.state.leases.LeaseChanges.check_not_shared"):  # a backup may contain such a lease
         node.send(GrantLease(60_000, lease), node.mail)
-    node.send(Put(b"order/1", b"", MINUTE), node.shop)
+    node.send(Put(b"order/1", b"", MINUTE_LEASE), node.shop)
     assert node.send(RevokeLease(lease), node.mail).count == 0
     assert node.read(Range(b"order/1")).records
 
@@ -137,8 +140,8 @@ def test_append_only_write_needs_ttl_covering_retention() -> None:
     for request, code in (
         (Put(b"log/1", b"", lease_for(59)), "access_denied"),
         (Append(b"log/", b"", lease_for(59)), "access_denied"),
-        (Append(b"log/", b"", MINUTE), ""),
-        (Put(b"log/1", b"", MINUTE), ""),
-        (Put(b"log/1", b"", MINUTE), "record_exists"),
+        (Append(b"log/", b"", MINUTE_LEASE), ""),
+        (Put(b"log/1", b"", MINUTE_LEASE), ""),
+        (Put(b"log/1", b"", MINUTE_LEASE), "record_exists"),
     ):
         assert error_code(node.send(request, node.shop)) == code, request

@@ -85,7 +85,7 @@ async def dial_shop(dialler: Dialler, port: int, timeout_s: float = PATIENCE_S) 
     return (await caller.received).decode()
 
 
-def resolve_to_two(_host: str, port: int) -> Sequence[AddressInfo]:
+def resolve_two_addresses(_host: str, port: int) -> Sequence[AddressInfo]:
     return [address_info("127.0.0.2", port), address_info("127.0.0.3", port)]
 
 
@@ -101,7 +101,7 @@ def run(main: Callable[[], Awaitable[None]], *, on_uvloop: bool) -> None:
 def test_dead_address_is_skipped(on_uvloop: bool) -> None:
     async def main() -> None:
         async with run_greeters("127.0.0.3") as port:
-            assert await dial_shop(Dialler(asyncio.get_running_loop(), resolve_to_two), port) == "127.0.0.3"
+            assert await dial_shop(Dialler(asyncio.get_running_loop(), resolve_two_addresses), port) == "127.0.0.3"
 
     run(main, on_uvloop=on_uvloop)
 
@@ -111,7 +111,7 @@ def test_unresponsive_address_is_skipped(on_uvloop: bool) -> None:
     async def main() -> None:
         async with run_greeters("127.0.0.3") as port:
             with unresponsive_listener(port):
-                assert await dial_shop(Dialler(asyncio.get_running_loop(), resolve_to_two), port) == "127.0.0.3"
+                assert await dial_shop(Dialler(asyncio.get_running_loop(), resolve_two_addresses), port) == "127.0.0.3"
 
     run(main, on_uvloop=on_uvloop)
 
@@ -119,7 +119,7 @@ def test_unresponsive_address_is_skipped(on_uvloop: bool) -> None:
 async def test_successive_connections_rotate_through_addresses() -> None:
     """An address may accept connections but never respond, for example if its process is stopped."""
     async with run_greeters("127.0.0.2", "127.0.0.3") as port:
-        dialler = Dialler(asyncio.get_running_loop(), resolve_to_two)
+        dialler = Dialler(asyncio.get_running_loop(), resolve_two_addresses)
         assert [await dial_shop(dialler, port) for _ in range(3)] == ["127.0.0.2", "127.0.0.3", "127.0.0.2"]
 
 
@@ -185,7 +185,7 @@ async def test_lookup_that_cannot_start_a_thread_can_be_retried(monkeypatch: pyt
         raise RuntimeError("can't start new thread")
 
     async with run_greeters("127.0.0.3") as port:
-        dialler = Dialler(asyncio.get_running_loop(), resolve_to_two)
+        dialler = Dialler(asyncio.get_running_loop(), resolve_two_addresses)
         with monkeypatch.context() as patched:
             patched.setattr(threading.Thread, "start", fail_to_start)
             with pytest.raises(OSError, match="can't start new thread") as caught:

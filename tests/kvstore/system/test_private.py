@@ -21,10 +21,10 @@ from services.shared.emails.mailers import EmailMessage, FileMailer
 from tests.kvstore.system.test_paths import walk_options
 from tests.support.imports import relative_path, sources
 
-HELPERS = {"kvstore/system/files/private.py", "services/shared/private_files.py"}
+HELPER_MODULES = {"kvstore/system/files/private.py", "services/shared/private_files.py"}
 # This module copies only public assets, for a proxy that runs as another user.
-PUBLIC = {"services/pages/serving/proxy_files.py"}
-CREATES_FILE = re.compile(r"open\(|mkdir\(|makedirs\(|touch\(|write_text\(|write_bytes\(|copy\w+\(")
+EXEMPT_MODULES = {"services/pages/serving/proxy_files.py"}
+FILE_CREATION_PATTERN = re.compile(r"open\(|mkdir\(|makedirs\(|touch\(|write_text\(|write_bytes\(|copy\w+\(")
 
 
 @pytest.fixture
@@ -36,7 +36,7 @@ def workdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     os.umask(old_umask)
 
 
-def exposed(directory: Path) -> list[str]:
+def exposed_entries(directory: Path) -> list[str]:
     """Return the entries of `directory` that other users can access, without recursing."""
     return sorted(path.name for path in directory.iterdir() if path.stat().st_mode & 0o077)
 
@@ -49,11 +49,11 @@ async def test_store_backup_and_restored_data_are_private(workdir: Path, capsys:
         Path("file").touch()
         await kv.backup("file", overwrite=True)
         async with kvstore.open_embedded("new/below/it"):
-            assert exposed(workdir / "data") == []
-    assert exposed(workdir) == ["data"]
+            assert exposed_entries(workdir / "data") == []
+    assert exposed_entries(workdir) == ["data"]
     Path("file").chmod(0o644)  # as after a careless copy
     assert await asyncio.to_thread(run, ["restore", "file", "--data-dir", "restored"]) == 0
-    assert exposed(workdir) == ["data", "file"]
+    assert exposed_entries(workdir) == ["data", "file"]
     assert "warning: other users of this machine can read" in capsys.readouterr().err
 
 
@@ -66,15 +66,16 @@ async def test_emails_payments_and_logs_are_private(workdir: Path) -> None:
     process = _Process("echo a line", {}, Path("data/logs/users.log"))
     process.reader.join()
     _stop({"users": process})
-    assert exposed(workdir) == ["data", "mail"]
-    assert exposed(workdir / "mail") == exposed(workdir / "data/logs") == []
+    assert exposed_entries(workdir) == ["data", "mail"]
+    assert exposed_entries(workdir / "mail") == exposed_entries(workdir / "data/logs") == []
 
 
 def test_every_file_is_written_by_a_helper_that_keeps_it_private() -> None:
     violations = [
         f"{relative_path(path)}:{call.lineno}: {ast.unparse(call)}"
         for path in sources("kvstore", "services")
-        if relative_path(path) not in HELPERS | PUBLIC and CREATES_FILE.search(source := path.read_text())
+        if relative_path(path) not in HELPER_MODULES | EXEMPT_MODULES
+        and FILE_CREATION_PATTERN.search(source := path.read_text())
         for call in ast.walk(ast.parse(source))
         if isinstance(call, ast.Call) and relies_on_umask(call)
     ]

@@ -17,7 +17,7 @@ from services.admin.command import access, audit
 from services.shared.local_shop import EXAMPLES_KEY, MAIN_STORE, SEPARATE_USERS_STORE
 from services.shared.private_files import ADMIN, access_key
 from services.users.command import rotate_master_key
-from tests.kvstore.server.access.test_access import ADMIN_KEY, SECRET, code_of, served
+from tests.kvstore.server.access.test_access import ADMIN_KEY, SECRET, rejection_code, running_cluster
 from tests.support.imports import ROOT
 
 
@@ -55,24 +55,26 @@ def test_commands_default_to_the_make_run_store(tmp_path: Path, monkeypatch: pyt
 
 
 async def test_examples_key_cannot_access_shop_records(tmp_path: Path) -> None:
-    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster:
+    async with running_cluster(tmp_path, admin_key=ADMIN_KEY) as cluster:
         await provision_access_keys(f"kvstore://ops:{SECRET}@{cluster.address}", [EXAMPLES_KEY], tmp_path)
         async with kvstore.connect(f"kvstore://{cluster.address}?secret_file={tmp_path / EXAMPLES_KEY}") as client:
             readme = (ROOT / "README.md").read_text(encoding="utf-8")
             for key in re.findall(r"kvstore put (\S+)", readme):
                 await client.put(key.encode(), b"1")
             for key in (b"orders/order/0", b"users/user/1"):
-                assert [await code_of(client.get(key)), await code_of(client.put(key, b""))] == ["access_denied"] * 2
+                assert [await rejection_code(client.get(key)), await rejection_code(client.put(key, b""))] == [
+                    "access_denied"
+                ] * 2
 
 
 async def test_provisioning_requires_an_existing_admin_key(tmp_path: Path) -> None:
-    async with served(tmp_path) as cluster:
+    async with running_cluster(tmp_path) as cluster:
         with pytest.raises(kvstore.StartupError, match="kvstore access add admin --admin"):
             await provision_access_keys(cluster.address, [])
 
 
 async def test_key_keeps_old_permissions_until_they_are_dropped(tmp_path: Path) -> None:
-    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
+    async with running_cluster(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
         url, secrets_dir = f"kvstore://ops:{SECRET}@{cluster.address}", tmp_path / "keys"
         messages = await provision_access_keys(url, ["orders", "worker"], secrets_dir)
         assert messages == [f"{name:<6}  new: its secret is in {secrets_dir / name}" for name in ("orders", "worker")]
@@ -86,17 +88,17 @@ async def test_key_keeps_old_permissions_until_they_are_dropped(tmp_path: Path) 
             [message] = await provision_access_keys(url, ["orders"])
             assert message.startswith("orders  may now read orders/ ")
             assert message.endswith("may still read old/ and write old/, until you use --drop-old")
-            assert await code_of(orders.delete_prefix(b"orders/audit/")) == "access_denied"
+            assert await rejection_code(orders.delete_prefix(b"orders/audit/")) == "access_denied"
             await orders.put(b"old/1", b"")
             await orders.put(b"orders/cart/1", b"")
             [message] = await provision_access_keys(url, ["orders"], drop_old=True)
             assert message == "orders  may no longer read old/ and write old/"
-            assert await code_of(orders.put(b"old/1", b"")) == "access_denied"
+            assert await rejection_code(orders.put(b"old/1", b"")) == "access_denied"
             await orders.put(b"orders/cart/1", b"")
 
 
 async def test_existing_key_with_different_secret_is_not_overwritten(tmp_path: Path) -> None:
-    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster:
+    async with running_cluster(tmp_path, admin_key=ADMIN_KEY) as cluster:
         url = f"kvstore://ops:{SECRET}@{cluster.address}"
         await provision_access_keys(url, ["worker"], tmp_path / "here")
         with pytest.raises(kvstore.StartupError, match="kvstore access remove worker"):
@@ -105,7 +107,7 @@ async def test_existing_key_with_different_secret_is_not_overwritten(tmp_path: P
 
 
 async def test_service_option_omits_keys_of_the_other_service(tmp_path: Path) -> None:
-    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
+    async with running_cluster(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
         arguments = ["--service", "users", "--endpoints", f"kvstore://ops:{SECRET}@{cluster.address}"]
         result = await asyncio.to_thread(CliRunner().invoke, access, arguments)
         assert result.exit_code == 0, result.output

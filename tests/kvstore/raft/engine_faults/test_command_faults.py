@@ -36,13 +36,13 @@ def test_fault_08_stock_stalls_permanently() -> None:
     stock.explode(callback=lambda result, error: responses.append((result, error)))
     stock.store("after", callback=lambda result, error: responses.append((result, error)))
     stock.tick()
-    raised = 0
+    error_count = 0
     for _ in range(10):
         try:
             stock.tick()
         except ValueError:
-            raised += 1
-    assert raised == 10
+            error_count += 1
+    assert error_count == 10
     assert stock.raftCommitIndex == stock.end
     assert stock.stored == []
     assert responses == []
@@ -52,15 +52,15 @@ def test_fault_08_ours_stops_only_the_node_whose_command_raises() -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
     leader = cluster.lead("a")
-    cluster.machine("a").raises_at = lambda _index, payload: payload == b"poison"
-    fatal: list[Any] = []
-    leader.on_fatal = fatal.append
+    cluster.machine("a").should_raise = lambda _index, payload: payload == b"poison"
+    fatal_errors: list[Any] = []
+    leader.on_fatal = fatal_errors.append
     poison, after = cluster.propose(leader, "poison"), cluster.propose(leader, "after")
     cluster.wait(poison, after)
     for response in (poison, after):
         assert isinstance(response.error, OutcomeUnknown)
     assert isinstance(leader.failure, InternalError)
-    assert fatal == [leader.failure]
+    assert fatal_errors == [leader.failure]
     index = cluster.machine("a").applied_index + 1
     assert f"entry {index} " in leader.failure.message
     (line,) = [fields for event, fields in cluster.logs["a"].lines if event == "node is leaving consensus"]
@@ -84,12 +84,12 @@ def test_fault_08_ours_reports_newer_entry_as_data_format_newer() -> None:
         raise StartupError("entry 2 is of version 9: run a newer program", code="data_format_newer")
 
     cluster.machine("b").apply = apply  # type: ignore[method-assign]
-    fatal: list[Any] = []
-    cluster.nodes["b"].on_fatal = fatal.append
+    fatal_errors: list[Any] = []
+    cluster.nodes["b"].on_fatal = fatal_errors.append
     cluster.wait(cluster.propose(cluster.nodes["a"], "new"))
-    cluster.until(lambda: fatal)
-    assert fatal == [cluster.nodes["b"].failure]
-    assert (type(fatal[0]), fatal[0].code) == (StartupError, "data_format_newer")
+    cluster.until(lambda: fatal_errors)
+    assert fatal_errors == [cluster.nodes["b"].failure]
+    assert (type(fatal_errors[0]), fatal_errors[0].code) == (StartupError, "data_format_newer")
 
 
 # --- 9: no linearizable read ------------------------------------------------------------------------------------------
@@ -172,15 +172,15 @@ def test_fault_09_ours_sees_every_acknowledged_write_at_every_node(reader: str) 
 
 # --- 10: pickle from the network --------------------------------------------------------------------------------------
 
-executed: list[str] = []
+executed_markers: list[str] = []
 
 
 def run_by_pickle(marker: str) -> str:
-    executed.append(marker)
+    executed_markers.append(marker)
     return marker
 
 
-class Evil:
+class MaliciousPayload:
     def __reduce__(self) -> tuple[Any, tuple[str]]:
         return run_by_pickle, ("code of a stranger",)
 
@@ -198,7 +198,7 @@ class FakePoller:
 
 @pytest.fixture(autouse=True)
 def reset_executed() -> None:
-    executed.clear()
+    executed_markers.clear()
 
 
 def test_fault_10_stock_executes_code_from_unauthenticated_peer() -> None:
@@ -207,10 +207,10 @@ def test_fault_10_stock_executes_code_from_unauthenticated_peer() -> None:
         ours.setblocking(False)
         poller = FakePoller()
         connection = TcpConnection(poller, onMessageReceived=lambda _message: None, socket=ours)
-        body = zlib.compress(pickle.dumps(Evil()))
+        body = zlib.compress(pickle.dumps(MaliciousPayload()))
         theirs.sendall(struct.pack("i", len(body)) + body)
         poller.callback(ours.fileno(), POLL_EVENT_TYPE.READ)
-        assert executed == ["code of a stranger"]
+        assert executed_markers == ["code of a stranger"]
         # It also buffers a message of any announced size, here 2 GiB.
         theirs.sendall(struct.pack("i", 2**31 - 1))
         for _ in range(20):
@@ -223,12 +223,12 @@ def test_fault_10_stock_executes_code_from_unauthenticated_peer() -> None:
 
 def test_fault_10_stock_runs_code_in_log_entry() -> None:
     stock = StockEngine("b", "ac")
-    entry = b"\x02" + pysyncobj.pickle.dumps(Evil())
+    entry = b"\x02" + pysyncobj.pickle.dumps(MaliciousPayload())
     try:
         stock.append("a", 1, (1, 0), (entry, 2, 1))
     except Exception:
         logging.getLogger(__name__).debug("the engine raised after unpickling the entry", exc_info=True)
-    assert executed == ["code of a stranger"]
+    assert executed_markers == ["code of a stranger"]
 
 
 class Attacker(asyncio.Protocol):
@@ -247,8 +247,8 @@ class Attacker(asyncio.Protocol):
 @pytest.mark.parametrize(
     "sent",
     [
-        struct.pack("i", 40) + zlib.compress(pickle.dumps(Evil())),
-        pickle.dumps(Evil()),
+        struct.pack("i", 40) + zlib.compress(pickle.dumps(MaliciousPayload())),
+        pickle.dumps(MaliciousPayload()),
         struct.pack(">IB", 2**31, 0) + bytes(2**16),
         bytes(range(256)),
     ],
@@ -262,15 +262,15 @@ def test_fault_10_ours_disconnects_unauthenticated_peer(sent: bytes) -> None:
     attacker.transport.write(sent)
     cluster.time.advance(0.01)
     assert attacker.is_lost
-    assert executed == []
+    assert executed_markers == []
     assert sum(node._transport.refused.values()) == 1
     assert node.failure is None
 
 
 def test_fault_10_ours_never_unpickles_messages() -> None:
     with pytest.raises(MalformedMessage):
-        messages.decode(pickle.dumps(Evil()))
-    assert executed == []
+        messages.decode(pickle.dumps(MaliciousPayload()))
+    assert executed_markers == []
 
 
 @pytest.mark.parametrize("kind", [0, 2, 3])
@@ -279,11 +279,11 @@ def test_fault_10_ours_never_unpickles_entries(kind: int) -> None:
     cluster = Cluster()
     (node,) = cluster.start("b")
     leader = ScriptedPeer(cluster, "a", "b")
-    entry = bytes([kind]) + pickle.dumps(Evil())
+    entry = bytes([kind]) + pickle.dumps(MaliciousPayload())
     leader.send("b", append(1, (1, 0), (1, data("x")), (1, entry), commit=3))
     cluster.time.advance(0.1)
     leader.send("b", append(1, (1, 0), (1, data("x")), (1, entry), commit=3))
     cluster.time.advance(0.1)
-    assert executed == []
+    assert executed_markers == []
     assert leader.received_messages(AppendReply) == []
     assert node.failure is None

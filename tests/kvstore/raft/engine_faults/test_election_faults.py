@@ -27,15 +27,15 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> ManualClock:
 
 
 def test_fault_12_stock_leader_is_deposed_by_rejoining_node(clock: ManualClock) -> None:
-    rejoining, leader = StockEngine("c", "ab"), StockEngine("a", "bc")
+    rejoining_node, leader = StockEngine("c", "ab"), StockEngine("a", "bc")
     leader.lead(1)
     leader.fill(20, 1)
-    rejoining.connect()  # it is unaware that its messages are being dropped
+    rejoining_node.connect()  # it is unaware that its messages are being dropped
     for _ in range(10):
         clock.now_s += 10.0
-        rejoining.tick()
-    assert rejoining.raftCurrentTerm == 10
-    request = rejoining.sent_messages("request_vote")[-1]
+        rejoining_node.tick()
+    assert rejoining_node.raftCurrentTerm == 10
+    request = rejoining_node.sent_messages("request_vote")[-1]
     leader.receive("c", **request)
     assert not leader._isLeader()
     assert leader.raftCurrentTerm == 10
@@ -47,27 +47,27 @@ def test_fault_12_ours_keeps_its_leader_and_its_term() -> None:
     cluster.start("a", "b", "c")
     leader = cluster.elect()
     term = leader.term
-    isolated = cluster.followers()[0]
-    cluster.isolate(isolated.config.name)
+    isolated_node = cluster.followers()[0]
+    cluster.isolate(isolated_node.config.name)
     cluster.time.advance(30.0)
-    assert isolated.term == term
+    assert isolated_node.term == term
     cluster.propose(leader, "meanwhile")
     cluster.network.heal()
     cluster.time.advance(10.0)
     assert cluster.leader is leader
     assert [node.term for node in cluster.nodes.values()] == [term] * 3
-    assert cluster.machine(isolated.config.name).payloads == [b"meanwhile"]
+    assert cluster.machine(isolated_node.config.name).payloads == [b"meanwhile"]
 
 
 def test_fault_12_ours_isolated_node_only_requests_pre_votes() -> None:
     """Without a majority of pre-votes, an election timeout does not increment the term."""
-    lone = LoneNode("c")
+    node = LoneNode("c")
     for _ in range(10):
-        lone.clock.now_s += 2 * ELECTION_MAX_S
-        lone.tick()
-    assert len(lone.sent_messages(PreVote)) == 20
-    assert lone.sent_messages(RequestVote) == []
-    assert lone.engine.term == 0
+        node.clock.now_s += 2 * ELECTION_MAX_S
+        node.tick()
+    assert len(node.sent_messages(PreVote)) == 20
+    assert node.sent_messages(RequestVote) == []
+    assert node.engine.term == 0
 
 
 # --- 13: votes are a bare counter -------------------------------------------------------------------------------------
@@ -82,13 +82,13 @@ def test_fault_13_stock_counts_duplicate_vote_twice() -> None:
 
 
 def test_fault_13_ours_counts_each_voter_once() -> None:
-    lone = LoneNode("a", voters="abcde", learners="f")
-    lone.engine.tick(campaign=True)
+    node = LoneNode("a", voters="abcde", learners="f")
+    node.engine.tick(campaign=True)
     for voter in ("b", "b", "f", "stranger", "b"):
-        lone.receive(voter, VoteReply(1))
-    assert not lone.engine.is_leader
-    lone.receive("c", VoteReply(1))
-    assert lone.engine.is_leader
+        node.receive(voter, VoteReply(1))
+    assert not node.engine.is_leader
+    node.receive("c", VoteReply(1))
+    assert node.engine.is_leader
 
 
 # --- 19: leadership transfer ------------------------------------------------------------------------------------------
@@ -174,8 +174,8 @@ def test_fault_19_ours_keeps_term_after_stepping_down() -> None:
     term = leader.term
     cluster.isolate("a")
     cluster.until(lambda: not leader.is_leader)
-    stepped_down_s = cluster.time.now_s
-    assert leader._elections.deadline >= stepped_down_s + 0.5
+    stepped_down_at = cluster.time.now_s
+    assert leader._elections.deadline >= stepped_down_at + 0.5
     cluster.time.advance(20.0)
     assert leader.term == term
     assert cluster.leader is not leader

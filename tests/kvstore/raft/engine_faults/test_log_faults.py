@@ -24,7 +24,7 @@ from kvstore.raft.log.wal import Wal
 from kvstore.raft.node import APPLY_BATCH_INTERVAL_S
 from kvstore.raft.wire.messages import AppendEntries, AppendReply, ReadProbe, RequestVote, TermNotice, VoteReply
 from tests.kvstore.raft.cluster import Cluster, ScriptedPeer
-from tests.kvstore.raft.fixtures import NOOP, LoneNode, acked, append, data
+from tests.kvstore.raft.fixtures import NOOP, LoneNode, acked_index, append, data
 from tests.support.fakes.files import FaultyFile, FaultyFiles, Stopped, keep_random
 from tests.support.fakes.stock_engine import NOOP as STOCK_NOOP
 from tests.support.fakes.stock_engine import StockEngine
@@ -107,12 +107,12 @@ def test_fault_02_stock_drops_acknowledged_entries() -> None:
 
 
 def test_fault_02_ours_keeps_acknowledged_entries() -> None:
-    lone = LoneNode("b")
-    assert acked(lone.receive("a", append(1, (1, 0), *[(1, data(index)) for index in range(2, 11)]))) == 10
-    assert acked(lone.receive("a", append(1, (4, 1), (1, data(5))))) == 5
-    assert lone.wal.last_index == 10
-    lone.files.crash()
-    assert Wal.open(lone.files, "/wal", node_id="").last_index == 10
+    node = LoneNode("b")
+    assert acked_index(node.receive("a", append(1, (1, 0), *[(1, data(index)) for index in range(2, 11)]))) == 10
+    assert acked_index(node.receive("a", append(1, (4, 1), (1, data(5))))) == 5
+    assert node.wal.last_index == 10
+    node.files.crash()
+    assert Wal.open(node.files, "/wal", node_id="").last_index == 10
 
 
 def test_fault_02_stock_leader_resends_in_flight_entries() -> None:
@@ -128,16 +128,16 @@ def test_fault_02_stock_leader_resends_in_flight_entries() -> None:
 
 
 def test_fault_02_ours_does_not_resend_in_flight_entries() -> None:
-    lone = LoneNode("a")
-    lone.lead()
-    lone.propose(*[data(index) for index in range(3, 13)])
-    lone.sent.clear()
-    lone.receive("b", AppendReply(1, 6, True))
-    lone.clock.now_s += 0.2
-    lone.tick()
-    lone.clock.now_s += 2 * NOTICE_DELAY_S
-    lone.sync()
-    (heartbeat,) = lone.sent_messages(AppendEntries, "b")
+    node = LoneNode("a")
+    node.lead()
+    node.propose(*[data(index) for index in range(3, 13)])
+    node.sent.clear()
+    node.receive("b", AppendReply(1, 6, True))
+    node.clock.now_s += 0.2
+    node.tick()
+    node.clock.now_s += 2 * NOTICE_DELAY_S
+    node.sync()
+    (heartbeat,) = node.sent_messages(AppendEntries, "b")
     assert (heartbeat.prev_index, heartbeat.entries) == (12, ())
 
 
@@ -154,15 +154,15 @@ def test_fault_03_stock_counts_ack_from_earlier_term() -> None:
 
 
 def test_fault_03_ours_ignores_ack_from_earlier_term() -> None:
-    lone = LoneNode("a", entries=[(NOOP, 1, 0), *[(data(index), index, 3) for index in range(2, 10)]])
-    lone.lead()
-    assert lone.engine.term == 4
-    lone.receive("b", AppendReply(3, 11, True))
-    lone.engine.tick()
-    assert lone.engine.commit_index == 1
-    lone.receive("b", AppendReply(4, 11, True))
-    lone.engine.tick()
-    assert lone.engine.commit_index == 10
+    node = LoneNode("a", entries=[(NOOP, 1, 0), *[(data(index), index, 3) for index in range(2, 10)]])
+    node.lead()
+    assert node.engine.term == 4
+    node.receive("b", AppendReply(3, 11, True))
+    node.engine.tick()
+    assert node.engine.commit_index == 1
+    node.receive("b", AppendReply(4, 11, True))
+    node.engine.tick()
+    assert node.engine.commit_index == 10
 
 
 def test_fault_03_stock_does_not_reply_to_deposed_leader() -> None:
@@ -195,15 +195,15 @@ def test_fault_04_stock_commits_unverified_entries(serialized: Any) -> None:
 
 
 def test_fault_04_ours_commits_only_verified_entries() -> None:
-    lone = LoneNode("b", entries=[(NOOP, 1, 0), *[(data(index), index, 1) for index in range(2, 6)]])
+    node = LoneNode("b", entries=[(NOOP, 1, 0), *[(data(index), index, 1) for index in range(2, 6)]])
     # Send what a peer sees during a snapshot transfer, then a heartbeat that verifies only entry 1.
-    lone.receive("a", ReadProbe(3, 0))
-    lone.receive("a", append(3, (100, 3), commit=100))
-    lone.receive("a", append(3, (5, 3), commit=100))
-    lone.receive("a", append(3, (1, 0), commit=100))
-    lone.engine.tick()
-    assert lone.engine.commit_index == 1
-    assert lone.wal.last_index == 5
+    node.receive("a", ReadProbe(3, 0))
+    node.receive("a", append(3, (100, 3), commit=100))
+    node.receive("a", append(3, (5, 3), commit=100))
+    node.receive("a", append(3, (1, 0), commit=100))
+    node.engine.tick()
+    assert node.engine.commit_index == 1
+    assert node.wal.last_index == 5
 
 
 # --- 5: the persisted commit index is ahead of the log ----------------------------------------------------------------
@@ -281,7 +281,7 @@ def test_fault_06_stock_loses_journal_if_killed_during_compaction(
 
 
 def test_fault_06_ours_survives_crash_at_any_point_of_compaction() -> None:
-    stopped = 0
+    interruption_count = 0
     for operations in range(100):
         files = FaultyFiles(random.Random(operations))
         wal = Wal.open(files, "/wal", node_id="1", segment_bytes=2000)
@@ -295,15 +295,15 @@ def test_fault_06_ours_survives_crash_at_any_point_of_compaction() -> None:
             wal.append(data("after"), 101, 1)
             wal.sync()
         except Stopped:
-            stopped += 1
+            interruption_count += 1
         files.crash(keep_random(files.rng))
         reopened = Wal.open(files, "/wal", node_id="1", segment_bytes=2000)
         assert reopened.first_index <= 60
         assert reopened.last_index >= 100
         assert reopened.entries[60 - reopened.first_index] == (data("x" * 100), 60, 1)
-        if files.operation_count == 0 or stopped < operations:
+        if files.operation_count == 0 or interruption_count < operations:
             break
-    assert stopped > 3
+    assert interruption_count > 3
 
 
 # --- 16: a sole voter replies before syncing --------------------------------------------------------------------------

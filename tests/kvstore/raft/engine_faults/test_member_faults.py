@@ -64,13 +64,13 @@ def test_fault_07_stock_leader_cannot_leave() -> None:
 def test_fault_07_ours_leader_transfers_leadership_and_leaves() -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
-    leaving = cluster.lead("a")
+    old_leader = cluster.lead("a")
     cluster.time.advance(1.0)
     rejected, transfer, removal = Outcome(), Outcome(), Outcome()
-    leaving.remove("a", rejected)
+    old_leader.remove("a", rejected)
     assert rejected.error is not None
     assert rejected.error.code == "cannot_remove_leader"
-    leaving.transfer("", transfer)
+    old_leader.transfer("", transfer)
     cluster.wait(transfer)
     leader = cluster.elect()
     cluster.time.advance(1.0)
@@ -79,10 +79,10 @@ def test_fault_07_ours_leader_transfers_leadership_and_leaves() -> None:
     assert removal.is_ok
     assert [member.name for member in leader.members] == ["b", "c"]
     # The node learns of its removal when it next campaigns.
-    cluster.until(lambda: leaving.failure is not None)
-    assert leaving.failure is not None
-    assert leaving.failure.code == "removed_from_cluster"
-    assert leaving.status().role == "removed"
+    cluster.until(lambda: old_leader.failure is not None)
+    assert old_leader.failure is not None
+    assert old_leader.failure.code == "removed_from_cluster"
+    assert old_leader.status().role == "removed"
     assert cluster.leader is leader
 
 
@@ -186,27 +186,27 @@ def test_fault_18_stock_raises_on_ack_from_removed_member() -> None:
 def test_fault_18_stock_raises_on_every_tick_after_promotion() -> None:
     stock = StockEngine("a", "bc")
     stock.lead(1)
-    joining = Node("d")
-    stock.peek("onReadonlyNodeConnected")(joining)
+    new_node = Node("d")
+    stock.peek("onReadonlyNodeConnected")(new_node)
     stock.poke("raftLastApplied", stock.peek("noopIDx"))
     assert stock.peek("changeCluster")(["add", "d", Node("d")])
     stock.fill(3, 1)
-    stock.peek("onReadonlyNodeDisconnected")(joining)  # to reconnect as a voter
+    stock.peek("onReadonlyNodeDisconnected")(new_node)  # to reconnect as a voter
     for _ in range(2):
         with pytest.raises(KeyError):
             stock.tick()
 
 
 def test_fault_18_ours_ignores_acks_from_non_members() -> None:
-    lone = LoneNode("a")
-    lone.lead()
-    lone.propose(data("x"))
-    lone.set_members(configuration("ac"))
-    lone.receive("b", AppendReply(1, 4, True))
-    lone.receive("b", AppendReply(1, 2, False))
-    lone.engine.tick()
-    assert lone.guard.dropped["not_a_member"] == 2
-    assert lone.engine.commit_index == 1
+    node = LoneNode("a")
+    node.lead()
+    node.propose(data("x"))
+    node.set_members(configuration("ac"))
+    node.receive("b", AppendReply(1, 4, True))
+    node.receive("b", AppendReply(1, 2, False))
+    node.engine.tick()
+    assert node.guard.dropped["not_a_member"] == 2
+    assert node.engine.commit_index == 1
 
 
 def test_fault_18_ours_promotes_learner_under_its_own_name() -> None:
@@ -214,18 +214,18 @@ def test_fault_18_ours_promotes_learner_under_its_own_name() -> None:
     cluster.start("a", "b", "c")
     leader = cluster.elect()
     cluster.time.advance(1.0)
-    (joining,) = cluster.start("d", members=configuration("abc", "d"))
+    (new_node,) = cluster.start("d", members=configuration("abc", "d"))
     added, promoted = Outcome(), Outcome()
-    leader.add_learner(Member("d", "d:1", "", joining.node_id, False), added)
+    leader.add_learner(Member("d", "d:1", "", new_node.node_id, False), added)
     cluster.wait(added)
     assert added.is_ok
-    cluster.until(lambda: joining.machine.applied_index == leader.machine.applied_index == leader.match_index("d"))
-    assert joining.status().role == "learner"
+    cluster.until(lambda: new_node.machine.applied_index == leader.machine.applied_index == leader.match_index("d"))
+    assert new_node.status().role == "learner"
     leader.promote("d", promoted)
     cluster.wait(promoted)
     assert promoted.is_ok
     cluster.commit("x")
-    assert joining.status().role == "follower"
+    assert new_node.status().role == "follower"
     assert cluster.machine("d").payloads == [b"x"]
     assert {member.name for member in leader.members if member.voter} == set("abcd")
 
@@ -236,6 +236,6 @@ def test_fault_18_stock_does_not_accept_plain_names() -> None:
 
 
 def test_fault_18_ours_accepts_plain_names() -> None:
-    lone = LoneNode("n1", voters=["n1", "n2", "a-longer.name"])
-    lone.lead()
-    assert lone.engine.next_index("a-longer.name") > 1
+    node = LoneNode("n1", voters=["n1", "n2", "a-longer.name"])
+    node.lead()
+    assert node.engine.next_index("a-longer.name") > 1

@@ -19,7 +19,7 @@ from kvstore.raft.model.fsm import Checkpoint
 from kvstore.raft.wire.messages import AppendReply
 from kvstore.raft.wire.outbox import PEER_ITERATION_BYTES_MAX
 from tests.kvstore.raft.cluster import Cluster, ScriptedPeer, encode_image
-from tests.kvstore.raft.fixtures import NOOP, LoneNode, Outcome, acked, append, configuration, data
+from tests.kvstore.raft.fixtures import NOOP, LoneNode, Outcome, acked_index, append, configuration, data
 from tests.support.fakes.stock_engine import NOOP as STOCK_NOOP
 from tests.support.fakes.stock_engine import StockEngine
 
@@ -132,11 +132,11 @@ def test_fault_15_ours_skips_snapshot_covered_by_log() -> None:
     leader = ScriptedPeer(cluster, "a", "b")
     entries = [(1, data(index)) for index in range(2, 201)]
     assert leader.request("b", append(1, (1, 0), *entries), AppendReply) == AppendReply(1, 201, True)
-    offered = Checkpoint(150, 1, configuration("abc").encode())
-    assert node.is_snapshot_redundant(offered)
+    checkpoint = Checkpoint(150, 1, configuration("abc").encode())
+    assert node.is_snapshot_redundant(checkpoint)
     # The log may also catch up while the snapshot is in transit.
     outcomes: list[Any] = []
-    node.snapshot_received("a", offered, "/data/state/state-7", outcomes.append)
+    node.snapshot_received("a", checkpoint, "/data/state/state-7", outcomes.append)
     assert outcomes == [None]
     assert cluster.wal("b").last_index == 200
     assert node.machine.applied_index == 1
@@ -216,16 +216,16 @@ def test_fault_20_stock_forwards_old_requests_after_step_down() -> None:
 
 
 def test_fault_20_ours_forwards_no_requests() -> None:
-    lone = LoneNode("a")
-    lone.lead()
-    lone.engine.queue_proposal(data("x"))
-    lone.engine.adopt_term(2)
-    lone.engine.tick()
-    lone.engine.drop_proposals()
-    lone.receive("b", append(2, (2, 1), (2, NOOP)))
-    lone.tick()
-    assert [message for _, message in lone.engine_messages if message["type"] == "apply_command"] == []
-    assert data("x") not in [payload for payload, _, _ in lone.wal.entries]
+    node = LoneNode("a")
+    node.lead()
+    node.engine.queue_proposal(data("x"))
+    node.engine.adopt_term(2)
+    node.engine.tick()
+    node.engine.drop_proposals()
+    node.receive("b", append(2, (2, 1), (2, NOOP)))
+    node.tick()
+    assert [message for _, message in node.engine_messages if message["type"] == "apply_command"] == []
+    assert data("x") not in [payload for payload, _, _ in node.wal.entries]
 
 
 def test_fault_20_stock_backtracks_one_entry_per_round_trip() -> None:
@@ -244,7 +244,7 @@ def test_fault_20_ours_finds_common_entry_in_one_round_trip() -> None:
     follower = LoneNode("b", entries=[(NOOP, 1, 0), *[(data(index), index, 1) for index in range(2, 1002)]])
     (rejection,) = follower.receive("a", append(3, (1001, 2)))
     assert rejection == AppendReply(3, 2, False)
-    assert acked(follower.receive("a", append(3, (1, 0), *[(2, data("x"))] * 1000))) == 1001
+    assert acked_index(follower.receive("a", append(3, (1, 0), *[(2, data("x"))] * 1000))) == 1001
 
 
 def test_fault_20_stock_queues_whole_log_for_lagging_peer() -> None:
@@ -256,8 +256,8 @@ def test_fault_20_stock_queues_whole_log_for_lagging_peer() -> None:
     stock.peek("raftNextIndex")[stock.node("b")] = 2
     stock.wire.sent.clear()
     stock.peek("sendAppendEntries")()
-    queued = sum(len(entry[0]) for to, message in stock.wire.sent if to == "b" for entry in message["entries"])
-    assert queued >= 400 * size  # 25 MiB here, but there is no upper bound
+    queued_bytes = sum(len(entry[0]) for to, message in stock.wire.sent if to == "b" for entry in message["entries"])
+    assert queued_bytes >= 400 * size  # 25 MiB here, but there is no upper bound
 
 
 def test_fault_20_ours_limits_bytes_per_iteration_to_lagging_peer(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -268,27 +268,27 @@ def test_fault_20_ours_limits_bytes_per_iteration_to_lagging_peer(monkeypatch: p
     size = 512 * 1024
     for _ in range(50):
         cluster.wait(cluster.propose(leader, "x" * size))
-    sent: list[list[int]] = [[]]
+    sizes_by_iteration: list[list[int]] = [[]]
     transport_send, end_iteration = leader._transport.send, leader._outbox.end_iteration
 
     def recording_send(peer: str, body: bytes) -> bool:
         accepted = transport_send(peer, body)
         if peer == "c" and accepted:
-            sent[-1].append(len(body))
+            sizes_by_iteration[-1].append(len(body))
         return accepted
 
     def recording_end_iteration() -> None:
         end_iteration()
-        sent.append([])
+        sizes_by_iteration.append([])
 
     monkeypatch.setattr(leader._transport, "send", recording_send)
     monkeypatch.setattr(leader._outbox, "end_iteration", recording_end_iteration)
     cluster.start("c")
     cluster.until(lambda: cluster.machine("c").applied_index == leader.machine.applied_index)
-    assert sum(map(sum, sent)) > 50 * size
+    assert sum(map(sum, sizes_by_iteration)) > 50 * size
     # The last append of an iteration may exceed the limit.
-    assert max(map(sum, sent)) < PEER_ITERATION_BYTES_MAX + 5 * 1024 * 1024
-    assert [message for iteration in sent if len(iteration) > 4 for message in iteration] == []
+    assert max(map(sum, sizes_by_iteration)) < PEER_ITERATION_BYTES_MAX + 5 * 1024 * 1024
+    assert [message for iteration in sizes_by_iteration if len(iteration) > 4 for message in iteration] == []
 
 
 def test_lagging_peer_catches_up_without_waiting_for_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -330,9 +330,9 @@ def test_fault_20_stock_leaks_two_descriptors_per_engine() -> None:
 def test_fault_20_ours_leaks_no_descriptors() -> None:
     before = count_open_fds()
     for _ in range(5):
-        lone = LoneNode("a")
-        lone.lead()
-        lone.propose(data("x"))
+        node = LoneNode("a")
+        node.lead()
+        node.propose(data("x"))
     assert count_open_fds() == before
 
 

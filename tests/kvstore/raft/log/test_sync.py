@@ -33,14 +33,14 @@ class Harness:
         self.sync_s = 0.0
         self.cpu_delay_s = self.waited_s = 0.0
         self.files = FaultyFiles()
-        self.threads: list[Callable[[], None]] = []
-        self.synced = 0
+        self.thread_jobs: list[Callable[[], None]] = []
+        self.synced_count = 0
         self.is_disk_busy = False
         self.errors: list[BaseException] = []
         network = FakeNetwork(VirtualTime())
         self.wal = Wal.open(self.files, "/wal", node_id="1", segment_bytes=SEGMENT_BYTES)
         env = Environment(self, random.Random(1), self, network.host("a"), self.files)
-        self.sync = LogSync(env, self.wal, self._synced, self.errors.append, Meter(), lambda: self.is_disk_busy)
+        self.sync = LogSync(env, self.wal, self._on_synced, self.errors.append, Meter(), lambda: self.is_disk_busy)
         real_sync = FaultyFile.sync
 
         def slow_sync(file: FaultyFile) -> None:
@@ -50,8 +50,8 @@ class Harness:
 
         monkeypatch.setattr(FaultyFile, "sync", slow_sync)
 
-    def _synced(self) -> None:
-        self.synced += 1
+    def _on_synced(self) -> None:
+        self.synced_count += 1
 
     def monotonic(self) -> float:
         return self.now_s
@@ -77,10 +77,10 @@ class Harness:
             else:
                 done(result, None)
 
-        self.threads.append(run_and_report)
+        self.thread_jobs.append(run_and_report)
 
     def finish_thread(self) -> None:
-        self.threads.pop(0)()
+        self.thread_jobs.pop(0)()
 
     def append(self) -> None:
         index = self.wal.last_index + 1
@@ -104,7 +104,7 @@ def test_fast_disk_is_synced_inline(harness: Harness) -> None:
         harness.append()
         harness.sync.run()
         assert harness.wal.durable_index == harness.wal.last_index
-    assert harness.threads == []
+    assert harness.thread_jobs == []
 
 
 def test_sync_uses_thread_while_disk_is_busy(harness: Harness) -> None:
@@ -138,12 +138,12 @@ def test_sync_moves_to_thread_only_if_slow_syncs_are_frequent(harness: Harness) 
         for _ in range(SLOW_WEIGHT):
             harness.append()
             harness.sync.run()
-    assert harness.threads == []
+    assert harness.thread_jobs == []
     harness.sync_s = 2 * SLOW_SYNC_S
     for _ in range(SLOWNESS_MAX // SLOW_WEIGHT):
         harness.append()
         harness.sync.run()
-    assert harness.threads == []
+    assert harness.thread_jobs == []
     harness.append()
     harness.sync.run()
     assert harness.sync.running
@@ -157,17 +157,17 @@ def test_sync_is_skipped_if_nothing_changed(harness: Harness) -> None:
     assert harness.files.sync_count == count
 
 
-def test_sync_moves_to_thread_after_very_slow_sync(harness: Harness) -> None:
+def test_sync_moves_to_thread_after_two_very_slow_syncs(harness: Harness) -> None:
     harness.become_slow()
-    assert harness.threads == []
+    assert harness.thread_jobs == []
     harness.append()
     harness.sync.run()
-    assert len(harness.threads) == 1
+    assert len(harness.thread_jobs) == 1
     assert harness.wal.durable_index == 2
     harness.finish_thread()
     assert not harness.sync.running
     assert harness.wal.durable_index == 3
-    assert harness.synced == 1
+    assert harness.synced_count == 1
 
 
 def test_only_one_sync_runs_at_a_time_and_covers_only_earlier_entries(harness: Harness) -> None:
@@ -176,7 +176,7 @@ def test_only_one_sync_runs_at_a_time_and_covers_only_earlier_entries(harness: H
     harness.sync.run()
     harness.append()
     harness.sync.run()
-    assert len(harness.threads) == 1
+    assert len(harness.thread_jobs) == 1
     harness.finish_thread()
     assert harness.wal.durable_index == 3
     harness.sync.run()
@@ -189,7 +189,7 @@ def test_cpu_wait_is_not_mistaken_for_slow_disk(harness: Harness) -> None:
     for _ in range(3 * SLOWNESS_MAX):
         harness.append()
         harness.sync.run()
-        assert harness.threads == []
+        assert harness.thread_jobs == []
 
 
 def test_slow_disk_is_detected_despite_cpu_contention(harness: Harness) -> None:
@@ -209,7 +209,7 @@ def test_cpu_wait_does_not_keep_syncs_in_thread(harness: Harness) -> None:
         harness.finish_thread()
     harness.append()
     harness.sync.run()
-    assert harness.threads == []
+    assert harness.thread_jobs == []
 
 
 def test_fast_syncs_do_not_read_cpu_wait_time(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -249,7 +249,7 @@ def test_sync_returns_to_loop_when_disk_recovers(harness: Harness) -> None:
         harness.finish_thread()
     harness.append()
     harness.sync.run()
-    assert harness.threads == []
+    assert harness.thread_jobs == []
     assert harness.wal.durable_index == harness.wal.last_index
 
 
@@ -280,7 +280,7 @@ def test_threaded_sync_failure_is_reported_and_keeps_durable_index(harness: Harn
     harness.files.fail_sync()
     harness.finish_thread()
     assert len(harness.errors) == 1
-    assert harness.synced == 0
+    assert harness.synced_count == 0
     assert harness.wal.durable_index == 2
     harness.append()
     with pytest.raises(OSError):

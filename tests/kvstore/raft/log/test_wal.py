@@ -30,7 +30,7 @@ def reopen(files: FaultyFiles, segment_bytes: int = 4096) -> Wal:
     return open_wal(files, segment_bytes, node_id="ignored")
 
 
-def add(wal: Wal, first: int, last: int, term: int = 1, size_bytes: int = 20) -> None:
+def append_entries(wal: Wal, first: int, last: int, term: int = 1, size_bytes: int = 20) -> None:
     for index in range(first, last + 1):
         wal.append(f"{index}/{term}".encode().ljust(size_bytes, b"."), index, term)
 
@@ -56,7 +56,7 @@ def test_entries_term_and_vote_survive_power_loss() -> None:
     files = FaultyFiles()
     wal = open_wal(files)
     wal.set_term(3, "n2")
-    add(wal, 1, 5, term=3)
+    append_entries(wal, 1, 5, term=3)
     wal.sync()
     entries = list(wal.entries)
     wal = reopen(files)
@@ -73,12 +73,12 @@ def test_entries_term_and_vote_survive_power_loss() -> None:
 def test_unsynced_entries_survive_kill_but_not_power_loss() -> None:
     files = FaultyFiles()
     wal = open_wal(files)
-    add(wal, 1, 3)
+    append_entries(wal, 1, 3)
     wal.sync()
-    add(wal, 4, 6)
+    append_entries(wal, 4, 6)
     assert reopen(files).last_index == 3
     wal = open_wal(files)
-    add(wal, 4, 6)
+    append_entries(wal, 4, 6)
     work = wal.start_sync()
     assert work is not None
     files.fail_sync()
@@ -91,7 +91,7 @@ def test_unsynced_entries_survive_kill_but_not_power_loss() -> None:
 
 def test_append_requires_consecutive_index() -> None:
     wal = open_wal(FaultyFiles())
-    add(wal, 7, 8)  # an empty log can start at any index
+    append_entries(wal, 7, 8)  # an empty log can start at any index
     with pytest.raises(AssertionError):
         wal.append(b"", 10, 1)
     with pytest.raises(AssertionError):
@@ -101,7 +101,7 @@ def test_append_requires_consecutive_index() -> None:
 def test_entries_list_is_mutated_in_place() -> None:
     wal = open_wal(FaultyFiles())
     entries = wal.entries
-    add(wal, 1, 9)
+    append_entries(wal, 1, 9)
     wal.truncate_from(5)
     wal.drop_before(3, 0)
     wal.reset(20, 2)
@@ -113,7 +113,7 @@ def test_entries_list_is_mutated_in_place() -> None:
 
 def test_sync_advances_durable_index() -> None:
     wal = open_wal(FaultyFiles())
-    add(wal, 1, 3)
+    append_entries(wal, 1, 3)
     assert (wal.durable_index, wal.synced_position) == (0, 0)
     assert wal.position > 0
     wal.sync()
@@ -123,11 +123,11 @@ def test_sync_advances_durable_index() -> None:
 def test_truncation_lowers_durable_index() -> None:
     files = FaultyFiles()
     wal = open_wal(files)
-    add(wal, 1, 9)
+    append_entries(wal, 1, 9)
     wal.sync()
     wal.truncate_from(6)
     assert (wal.durable_index, wal.last_index) == (5, 5)
-    add(wal, 6, 12, term=2)
+    append_entries(wal, 6, 12, term=2)
     assert wal.durable_index == 5
     wal.sync()
     assert wal.durable_index == 12
@@ -140,16 +140,16 @@ def test_truncation_lowers_durable_index() -> None:
 def test_appends_are_accepted_during_sync() -> None:
     files = FaultyFiles()
     wal = open_wal(files)
-    add(wal, 1, 3)
+    append_entries(wal, 1, 3)
     work = wal.start_sync()
     assert work is not None
-    covered = wal.position
-    add(wal, 4, 5)
+    position_at_start = wal.position
+    append_entries(wal, 4, 5)
     wal.set_term(2, "n1")
     work()
     assert (wal.durable_index, wal.synced_position) == (0, 0)  # unchanged until finish_sync()
     wal.finish_sync()
-    assert (wal.durable_index, wal.synced_position) == (3, covered)
+    assert (wal.durable_index, wal.synced_position) == (3, position_at_start)
     wal.sync()
     assert (wal.durable_index, wal.synced_position) == (5, wal.position)
     assert reopen(files).last_index == 5
@@ -157,11 +157,11 @@ def test_appends_are_accepted_during_sync() -> None:
 
 def test_entries_truncated_during_sync_do_not_count_as_durable() -> None:
     wal = open_wal(FaultyFiles())
-    add(wal, 1, 9)
+    append_entries(wal, 1, 9)
     work = wal.start_sync()
     assert work is not None
     wal.truncate_from(5)
-    add(wal, 5, 8, term=2)
+    append_entries(wal, 5, 8, term=2)
     work()
     wal.finish_sync()
     assert wal.durable_index == 4  # the disk still holds the old entries 5 to 9
@@ -171,7 +171,7 @@ def test_entries_truncated_during_sync_do_not_count_as_durable() -> None:
 
 def test_reset_during_sync_clears_durable_index() -> None:
     wal = open_wal(FaultyFiles())
-    add(wal, 1, 9)
+    append_entries(wal, 1, 9)
     work = wal.start_sync()
     assert work is not None
     wal.reset(40, 3)
@@ -186,7 +186,7 @@ def test_sync_costs_one_write_and_one_fsync() -> None:
     files = FaultyFiles()
     wal = open_wal(files)
     syncs, operations = files.sync_count, files.operation_count
-    add(wal, 1, 50)
+    append_entries(wal, 1, 50)
     wal.set_term(2, "n3")
     wal.sync()
     assert (files.sync_count - syncs, files.operation_count - operations) == (1, 2)
@@ -206,14 +206,14 @@ def test_segment_rollover_needs_no_extra_sync() -> None:
     wal.set_term(1, "n1")
     for index in range(1, 41):
         syncs = files.sync_count
-        add(wal, index, index)
+        append_entries(wal, index, index)
         wal.sync()
         assert files.sync_count == syncs + 1
     assert len(segments(files)) >= 4
     entries, position = list(wal.entries), wal.position
     wal = reopen(files, segment_bytes=600)
     assert (wal.entries, wal.position, wal.voted_for) == (entries, position, "n1")
-    add(wal, 41, 60)
+    append_entries(wal, 41, 60)
     wal.sync()
     assert reopen(files, segment_bytes=600).last_index == 60
 
@@ -222,7 +222,7 @@ def test_oversized_batch_gets_its_own_segment() -> None:
     files = FaultyFiles()
     wal = open_wal(files, segment_bytes=600)
     for index in range(1, 5):
-        add(wal, index, index, size_bytes=2000)
+        append_entries(wal, index, index, size_bytes=2000)
         wal.sync()
     assert len(segments(files)) == 4
     assert all(files.size(f"{DIRECTORY}/{name}") < 2200 for name in segments(files))
@@ -235,7 +235,7 @@ def test_removing_segments_keeps_term_and_vote() -> None:
     wal = open_wal(files, segment_bytes=600)
     wal.set_term(7, "n2")
     for index in range(1, 41):
-        add(wal, index, index, term=7)
+        append_entries(wal, index, index, term=7)
         wal.sync()
     before = segments(files)
     wal.drop_before(35, 0)
@@ -246,7 +246,7 @@ def test_removing_segments_keeps_term_and_vote() -> None:
     wal = reopen(files, segment_bytes=600)
     assert 25 < wal.first_index <= 35
     assert (wal.last_index, wal.term, wal.voted_for) == (40, 7, "n2")
-    add(wal, 41, 42, term=7)
+    append_entries(wal, 41, 42, term=7)
     wal.sync()
     assert reopen(files, segment_bytes=600).last_index == 42
 
@@ -257,7 +257,7 @@ def test_segments_are_removed_in_thread_if_available() -> None:
     thread_jobs: list[Callable[[], None]] = []
     wal = Wal.open(files, DIRECTORY, node_id="n", segment_bytes=300, in_thread=thread_jobs.append)
     for index in range(1, 20):
-        add(wal, index, index)
+        append_entries(wal, index, index)
         wal.sync()
     before = segments(files)
     wal.drop_before(19, 0)
@@ -273,7 +273,7 @@ def test_drop_before_keeps_entries_from_given_index() -> None:
         files = FaultyFiles()
         wal = open_wal(files, segment_bytes=300)
         for step in range(1, 40):
-            add(wal, step, step)
+            append_entries(wal, step, step)
             wal.sync()
         wal.drop_before(index, 0)
         wal.sync()
@@ -284,7 +284,7 @@ def test_drop_before_keeps_entries_from_given_index() -> None:
 
 def test_drop_before_retains_tail_for_lagging_peers() -> None:
     wal = open_wal(FaultyFiles())
-    add(wal, 1, 100, size_bytes=10)
+    append_entries(wal, 1, 100, size_bytes=10)
     wal.drop_before(90, 500)
     assert (wal.first_index, wal.size_bytes) == (51, 500)
     wal.drop_before(90, 499)
@@ -301,14 +301,14 @@ def test_drop_before_retains_tail_for_lagging_peers() -> None:
 def test_log_emptied_by_truncation_stays_empty_after_opening() -> None:
     files = FaultyFiles()
     wal = open_wal(files)
-    add(wal, 1, 20)
+    append_entries(wal, 1, 20)
     wal.drop_before(10, 0)
     wal.truncate_from(4)
     assert (wal.entries, wal.size_bytes, wal.durable_index) == ([], 0, 0)
     wal.sync()
     assert reopen(files).entries == []  # although entries 1 to 9 are still in the segment
     wal = open_wal(files)
-    add(wal, 30, 31)
+    append_entries(wal, 30, 31)
     wal.sync()
     assert reopen(files).first_index == 30
 
@@ -317,12 +317,12 @@ def test_reset_leaves_single_entry() -> None:
     files = FaultyFiles()
     wal = open_wal(files, segment_bytes=600)
     for index in range(1, 30):
-        add(wal, index, index)
+        append_entries(wal, index, index)
         wal.sync()
     wal.reset(500, 9)
     assert (wal.entries, wal.first_index, wal.last_term, wal.size_bytes) == ([(b"\x01", 500, 9)], 500, 9, 1)
     assert wal.durable_index == 0
-    add(wal, 501, 502, term=9)
+    append_entries(wal, 501, 502, term=9)
     wal.sync()
     assert wal.durable_index == 502
     wal.drop_before(500, 0)
@@ -347,7 +347,7 @@ def test_reset_to_later_term_records_that_term_without_vote() -> None:
 def test_unfinished_segment_is_deleted() -> None:
     files = FaultyFiles()
     wal = open_wal(files)
-    add(wal, 1, 3)
+    append_entries(wal, 1, 3)
     wal.sync()
     files.open(f"{DIRECTORY}/next.tmp", create=True).write_at(0, [b"half a segment"])
     files.crash(keep_everything)
@@ -358,9 +358,9 @@ def test_unfinished_segment_is_deleted() -> None:
 def test_open_syncs_directory_entry_of_last_segment() -> None:
     files = FaultyFiles()
     wal = open_wal(files, segment_bytes=300)
-    add(wal, 1, 2)
+    append_entries(wal, 1, 2)
     wal.sync()
-    add(wal, 3, 6)
+    append_entries(wal, 3, 6)
     # Allow create, allocate, write, sync and rename, but stop before the directory sync.
     files.stop_after = files.operation_count + 5
     with pytest.raises(Stopped):
@@ -375,7 +375,7 @@ def test_open_completes_interrupted_segment_removal() -> None:
     files = FaultyFiles()
     wal = open_wal(files, segment_bytes=600)
     for index in range(1, 41):
-        add(wal, index, index)
+        append_entries(wal, index, index)
         wal.sync()
     before_drop = files.image()
     wal.drop_before(40, 0)
@@ -394,31 +394,31 @@ def test_open_completes_interrupted_segment_removal() -> None:
 def test_log_must_be_reopened_after_full_disk() -> None:
     files = FaultyFiles(capacity_bytes=3000)
     wal = open_wal(files, segment_bytes=1000)
-    acknowledged = 0
+    acked_index = 0
     with pytest.raises(OSError, match="No space left") as caught:  # noqa: PT012
         for index in range(1, 200):
-            add(wal, index, index)
+            append_entries(wal, index, index)
             wal.sync()
-            acknowledged = wal.durable_index
+            acked_index = wal.durable_index
     assert caught.value.errno == errno.ENOSPC
-    assert acknowledged > 30
+    assert acked_index > 30
     assert wal.failed is caught.value
     for _ in range(2):
         with pytest.raises(OSError, match="already failed") as retry:
             wal.sync()
         assert retry.value.errno == errno.ENOSPC
     position = wal.position
-    add(wal, acknowledged + 2, acknowledged + 3)  # kept in memory, but never written
+    append_entries(wal, acked_index + 2, acked_index + 3)  # kept in memory, but never written
     assert wal.position > position
-    assert wal.durable_index == acknowledged
+    assert wal.durable_index == acked_index
     wal.close()
     files.crash()
     files.capacity_bytes = None
     wal = open_wal(files, segment_bytes=1000)
-    assert wal.last_index == acknowledged
-    add(wal, acknowledged + 1, acknowledged + 100)
+    assert wal.last_index == acked_index
+    append_entries(wal, acked_index + 1, acked_index + 100)
     wal.sync()
-    assert reopen(files, segment_bytes=1000).last_index == acknowledged + 100
+    assert reopen(files, segment_bytes=1000).last_index == acked_index + 100
 
 
 def test_no_log_is_created_on_full_disk() -> None:
@@ -433,10 +433,10 @@ def test_no_log_is_created_on_full_disk() -> None:
 def test_failed_sync_is_not_retried() -> None:
     files = FaultyFiles()
     wal = open_wal(files)
-    add(wal, 1, 3)
+    append_entries(wal, 1, 3)
     wal.sync()
     files.fail_sync()
-    add(wal, 4, 40)
+    append_entries(wal, 4, 40)
     with pytest.raises(OSError, match="Input/output error"):
         wal.sync()
     syncs = files.sync_count
@@ -452,10 +452,10 @@ def test_failed_sync_is_not_retried() -> None:
 def test_open_rewrites_last_batch_after_failed_sync() -> None:
     files = FaultyFiles()
     wal = open_wal(files, segment_bytes=1 << 16)
-    add(wal, 1, 3)
+    append_entries(wal, 1, 3)
     wal.sync()
     files.fail_sync()
-    add(wal, 4, 200, size_bytes=100)
+    append_entries(wal, 4, 200, size_bytes=100)
     with pytest.raises(OSError, match="Input/output error"):
         wal.sync()
     files.kill()
@@ -468,7 +468,7 @@ def test_open_rewrites_last_batch_after_failed_sync() -> None:
 def test_threaded_sync_failure_marks_log_as_failed() -> None:
     files = FaultyFiles()
     wal = open_wal(files)
-    add(wal, 1, 3)
+    append_entries(wal, 1, 3)
     work = wal.start_sync()
     assert work is not None
     files.fail_sync()
@@ -483,9 +483,9 @@ def test_threaded_sync_failure_marks_log_as_failed() -> None:
 def test_failed_segment_creation_keeps_synced_entries() -> None:
     files = FaultyFiles()
     wal = open_wal(files, segment_bytes=600)
-    add(wal, 1, 8)
+    append_entries(wal, 1, 8)
     wal.sync()
-    add(wal, 9, 12)
+    append_entries(wal, 9, 12)
     files.fail_sync()
     with pytest.raises(OSError, match="Input/output error"):
         wal.sync()
@@ -498,7 +498,7 @@ def test_failed_segment_removal_fails_log_but_keeps_entries(monkeypatch: pytest.
     files = FaultyFiles()
     wal = open_wal(files, segment_bytes=300)
     for index in range(1, 20):
-        add(wal, index, index)
+        append_entries(wal, index, index)
         wal.sync()
     wal.drop_before(19, 0)
     before = segments(files)
@@ -532,7 +532,7 @@ def test_missing_segment_is_reported_as_damage() -> None:
     files = FaultyFiles()
     wal = open_wal(files, segment_bytes=600)
     for index in range(1, 41):
-        add(wal, index, index)
+        append_entries(wal, index, index)
         wal.sync()
     wal.close()
     image = files.image()
@@ -549,7 +549,7 @@ def test_segment_from_another_log_is_reported_as_damage() -> None:
         files = FaultyFiles()
         wal = open_wal(files, segment_bytes=600, node_id=node_id)
         for index in range(1, 21):
-            add(wal, index, index)
+            append_entries(wal, index, index)
             wal.sync()
         images.append(files.image())
     first = min(images[0])
@@ -577,11 +577,11 @@ def test_unreadable_segment_is_reported_as_damage(monkeypatch: pytest.MonkeyPatc
 def test_closing_makes_everything_durable() -> None:
     files = FaultyFiles()
     wal = open_wal(files)
-    add(wal, 1, 3)
+    append_entries(wal, 1, 3)
     wal.close()
     wal.close()
     assert reopen(files).last_index == 3
-    add(wal, 4, 4)
+    append_entries(wal, 4, 4)
     with pytest.raises(AssertionError):
         wal.sync()
 

@@ -17,8 +17,8 @@ from tests.support.fakes.files import FaultyFiles, Stopped, keep_prefix, keep_ra
 
 DIRECTORY = "data/wal"
 SEGMENT_BYTES = 500
-SYNCED = 17  # the last entry that is synced before the final batch
-LAST = 21
+SYNCED_INDEX = 17  # the last entry that is synced before the final batch
+LAST_INDEX = 21
 
 Entries = list[tuple[bytes, int, int]]
 
@@ -37,7 +37,7 @@ def entry(index: int, term: int, size_bytes: int = 24) -> tuple[bytes, int, int]
 def write_log(files: FaultyFiles, segment_bytes: int = SEGMENT_BYTES) -> Wal:
     """Write and sync the entries 1 to `SYNCED_INDEX` in small batches, with votes and truncations in between."""
     wal = open_wal(files, segment_bytes=segment_bytes)
-    for index in range(1, SYNCED + 1):
+    for index in range(1, SYNCED_INDEX + 1):
         if index % 5 == 0:
             wal.append(b"to be truncated", index, 1)
             wal.sync()
@@ -50,13 +50,13 @@ def write_log(files: FaultyFiles, segment_bytes: int = SEGMENT_BYTES) -> Wal:
 
 
 def add_last_batch(wal: Wal, size_bytes: int = 24) -> None:
-    for index in range(SYNCED + 1, LAST + 1):
+    for index in range(SYNCED_INDEX + 1, LAST_INDEX + 1):
         wal.append(*entry(index, 2, size_bytes))
 
 
 def expected_entries(last: int, size_bytes: int = 24) -> Entries:
-    old = [entry(index, 1) for index in range(1, min(last, SYNCED) + 1)]
-    return old + [entry(index, 2, size_bytes) for index in range(SYNCED + 1, last + 1)]
+    old = [entry(index, 1) for index in range(1, min(last, SYNCED_INDEX) + 1)]
+    return old + [entry(index, 2, size_bytes) for index in range(SYNCED_INDEX + 1, last + 1)]
 
 
 def try_to_open(files: FaultyFiles, log: list[str] | None = None) -> Wal | StartupError:
@@ -97,7 +97,7 @@ def unsynced_last_batch(segment_bytes: int) -> FaultyFiles:
 
 
 def test_torn_batch_is_truncated_to_complete_records() -> None:
-    batch_bytes = (LAST - SYNCED) * (RECORD_HEADER_BYTES + 24)
+    batch_bytes = (LAST_INDEX - SYNCED_INDEX) * (RECORD_HEADER_BYTES + 24)
     truncations: dict[int, int] = {}
     for kept_bytes in range(512 + batch_bytes):
         files = unsynced_last_batch(segment_bytes=2048)
@@ -105,7 +105,7 @@ def test_torn_batch_is_truncated_to_complete_records() -> None:
         log: list[str] = []
         wal = open_wal(files, log, segment_bytes=2048)
         assert wal.entries == expected_entries(wal.last_index), kept_bytes
-        assert SYNCED <= wal.last_index <= LAST
+        assert SYNCED_INDEX <= wal.last_index <= LAST_INDEX
         assert wal.durable_index == wal.last_index
         truncations[wal.last_index] = truncations.get(wal.last_index, 0) + len(log)
         for line in log:
@@ -117,9 +117,9 @@ def test_torn_batch_is_truncated_to_complete_records() -> None:
         files.crash()
         reopened = open_wal(files, log, segment_bytes=2048)
         assert reopened.entries == [*expected_entries(last), (b"after the tear", last + 1, 3)]
-    assert sorted(truncations) == list(range(SYNCED, LAST + 1))
+    assert sorted(truncations) == list(range(SYNCED_INDEX, LAST_INDEX + 1))
     # Each record was torn at every byte. Allow for a few zero bytes, where a tear is undetectable.
-    assert all(truncations[last] >= RECORD_HEADER_BYTES + 24 - 4 for last in range(SYNCED, LAST))
+    assert all(truncations[last] >= RECORD_HEADER_BYTES + 24 - 4 for last in range(SYNCED_INDEX, LAST_INDEX))
 
 
 def test_first_batch_of_segment_is_atomic() -> None:
@@ -133,7 +133,7 @@ def test_first_batch_of_segment_is_atomic() -> None:
             wal.sync()
         files.crash(keep_random(files.rng))
         wal = open_wal(files)
-        assert wal.entries in (expected_entries(SYNCED), expected_entries(LAST, 200))
+        assert wal.entries in (expected_entries(SYNCED_INDEX), expected_entries(LAST_INDEX, 200))
 
 
 @pytest.mark.parametrize("seed", range(150))
@@ -141,7 +141,7 @@ def test_log_recovers_whichever_unsynced_sectors_survive(seed: int) -> None:
     """Valid records after a gap do not indicate damage if they belong to the same batch."""
     files = FaultyFiles(random.Random(seed))
     wal = write_log(files, segment_bytes=1 << 14)
-    for index in range(SYNCED + 1, LAST + 1):
+    for index in range(SYNCED_INDEX + 1, LAST_INDEX + 1):
         wal.append(*entry(index, 2, 700))
     work = wal.start_sync()
     assert work is not None
@@ -150,7 +150,7 @@ def test_log_recovers_whichever_unsynced_sectors_survive(seed: int) -> None:
         work()
     files.crash(keep_random(files.rng))
     wal = open_wal(files, segment_bytes=1 << 14)
-    assert SYNCED <= wal.last_index <= LAST
+    assert SYNCED_INDEX <= wal.last_index <= LAST_INDEX
     assert wal.entries == expected_entries(wal.last_index, 700)
     last = wal.last_index
     wal.append(*entry(last + 1, 4, 700))
@@ -177,10 +177,10 @@ def test_stale_records_after_torn_tail_never_reappear() -> None:
     with pytest.raises(Stopped):
         work()
 
-    def lose_the_second_entry(path: str, offset: int, old: bytes, new: bytes) -> bytes:
+    def lose_second_entry(path: str, offset: int, old: bytes, new: bytes) -> bytes:
         return old if 110_000 < offset < 200_000 else new
 
-    files.crash(lose_the_second_entry)
+    files.crash(lose_second_entry)
     log: list[str] = []
     wal = open_wal(files, log, segment_bytes=1 << 21)
     assert wal.entries == [entry(1, 1, 100_000)]
@@ -206,38 +206,40 @@ def test_flipped_byte_is_rejected_unless_in_last_batch(flip: int, segment_bytes:
     image = files.image()
     assert len(image) >= 3
     newest = max(image)
-    last_batch_position = wal.position - (LAST - SYNCED) * (RECORD_HEADER_BYTES + 24)
-    rejected = truncated = harmless = 0
+    last_batch_position = wal.position - (LAST_INDEX - SYNCED_INDEX) * (RECORD_HEADER_BYTES + 24)
+    rejected_count = truncated_count = harmless_count = 0
     for path, data in image.items():
         # Zero padding follows the records. It is read only in the last segment.
         used_bytes = end_of_records(image, path) + (8 if path == newest else 0)
         for offset in range(min(used_bytes, len(data))):
             damaged = overwrite(image, path, offset, bytes([data[offset] ^ flip]))
             log: list[str] = []
-            opened = try_to_open(damaged, log)
-            if isinstance(opened, StartupError):
-                assert opened.code == "wal_damaged"
-                assert f"{path} is damaged at offset" in opened.message
-                rejected += 1
+            result = try_to_open(damaged, log)
+            if isinstance(result, StartupError):
+                assert result.code == "wal_damaged"
+                assert f"{path} is damaged at offset" in result.message
+                rejected_count += 1
                 continue
             # Only the last batch of the newest segment may be truncated, because no later record proves that it was
             # synced.
             assert path == newest, offset
             assert log, offset
-            assert opened.position >= last_batch_position
-            assert opened.entries == expected_entries(opened.last_index)
-            assert (opened.term, opened.voted_for) == (15, "n15")
-            if opened.last_index == LAST:
-                harmless += 1
+            assert result.position >= last_batch_position
+            assert result.entries == expected_entries(result.last_index)
+            assert (result.term, result.voted_for) == (15, "n15")
+            if result.last_index == LAST_INDEX:
+                harmless_count += 1
             else:
-                assert opened.last_index >= SYNCED
-                truncated += 1
-    assert harmless == min(8, len(image[newest]) - len(image[newest].rstrip(b"\0")))
+                assert result.last_index >= SYNCED_INDEX
+                truncated_count += 1
+    assert harmless_count == min(8, len(image[newest]) - len(image[newest].rstrip(b"\0")))
     # A segment's first batch is never truncated, because it is synced before the segment is renamed into place.
     last_batch_starts_segment = len(image) > segments_before
     assert last_batch_starts_segment is (segment_bytes == SEGMENT_BYTES)
-    assert truncated == (0 if last_batch_starts_segment else (LAST - SYNCED) * (RECORD_HEADER_BYTES + 24))
-    assert rejected > 800
+    assert truncated_count == (
+        0 if last_batch_starts_segment else (LAST_INDEX - SYNCED_INDEX) * (RECORD_HEADER_BYTES + 24)
+    )
+    assert rejected_count > 800
 
 
 @pytest.mark.slow
@@ -253,13 +255,13 @@ def test_flipped_byte_is_rejected_after_clean_close(flip: int, segment_bytes: in
         used_bytes = end_of_records(image, path)
         for offset in range(used_bytes):
             damaged = overwrite(image, path, offset, bytes([data[offset] ^ flip]))
-            opened = try_to_open(damaged)
-            if isinstance(opened, StartupError):
+            result = try_to_open(damaged)
+            if isinstance(result, StartupError):
                 continue
             # The exception is the closing record, which only confirms that everything before it was synced.
             assert path == max(image)
             assert offset >= used_bytes - RECORD_HEADER_BYTES
-            assert opened.entries == expected_entries(LAST)
+            assert result.entries == expected_entries(LAST_INDEX)
 
 
 def test_damage_error_includes_file_offset_and_remedy() -> None:
@@ -321,33 +323,33 @@ def test_missing_newest_segment_is_rejected() -> None:
         open_wal(FaultyFiles.from_image(image))
 
 
-def with_damaged_payload(index: int) -> FaultyFiles:
+def disk_with_damaged_payload(index: int) -> FaultyFiles:
     files = FaultyFiles()
     write_log(files).close()
     image, payload = files.image(), entry(index, 1)[0]
     return FaultyFiles.from_image({path: data.replace(payload, payload.upper()) for path, data in image.items()})
 
 
-@pytest.mark.parametrize("index", range(1, SYNCED + 1))
+@pytest.mark.parametrize("index", range(1, SYNCED_INDEX + 1))
 def test_damaged_payload_is_tolerated_only_if_already_applied(index: int) -> None:
-    files = with_damaged_payload(index)
+    files = disk_with_damaged_payload(index)
     with pytest.raises(StartupError, match="wal_damaged"):
         Wal.open(files, DIRECTORY, node_id="", applied_index=index - 1, read_only=True)
     wal = Wal.open(files, DIRECTORY, node_id="", applied_index=index, read_only=True)
     assert f"record {index} " in wal.damage
-    assert wal.entries == [(b"\x01", index, 1), *expected_entries(SYNCED)[index:]]
+    assert wal.entries == [(b"\x01", index, 1), *expected_entries(SYNCED_INDEX)[index:]]
 
 
 @pytest.mark.parametrize("operations", range(16))
 def test_crash_during_rewrite_preserves_entries_and_vote(operations: int) -> None:
-    files = with_damaged_payload(3)
+    files = disk_with_damaged_payload(3)
     wal = Wal.open(files, DIRECTORY, node_id="", segment_bytes=SEGMENT_BYTES, applied_index=3)
     files.stop_after = files.operation_count + operations
     with contextlib.suppress(Stopped):
         wal.rewrite()
     files.crash(keep_random(random.Random(operations)))
     reopened = Wal.open(files, DIRECTORY, node_id="", segment_bytes=SEGMENT_BYTES, applied_index=3)
-    assert (reopened.entries[1:], reopened.term, reopened.voted_for) == (expected_entries(SYNCED)[3:], 15, "n15")
+    assert (reopened.entries[1:], reopened.term, reopened.voted_for) == (expected_entries(SYNCED_INDEX)[3:], 15, "n15")
     assert wal.damage or not reopened.damage
 
 

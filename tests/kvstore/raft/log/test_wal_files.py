@@ -327,7 +327,7 @@ def test_without_sync_nothing_ever_reaches_disk(tmp_path: Path) -> None:
 
 
 # Appends and syncs entries one at a time, printing the index of each once it is durable.
-WRITER = """
+WRITER_SCRIPT = """
 import sys
 from kvstore.raft.log.wal import Wal
 from tests.support.fakes.power_loss import PowerLossFiles
@@ -342,10 +342,10 @@ for index in range(wal.last_index + 1, 1_000_000):
 """
 
 
-def acknowledged_before_kill(directory: str, mode: str, count: int) -> int:
+def run_and_kill_writer(directory: str, mode: str, count: int) -> int:
     """Start the writer, and kill it after `count` acknowledgements. Return the last acknowledged entry."""
     with subprocess.Popen(
-        [sys.executable, "-c", WRITER, directory, mode],
+        [sys.executable, "-c", WRITER_SCRIPT, directory, mode],
         stdout=subprocess.PIPE,
         text=True,
         cwd=Path(__file__).parents[4],
@@ -361,14 +361,14 @@ def acknowledged_before_kill(directory: str, mode: str, count: int) -> int:
 def test_killed_process_loses_exactly_its_unsynced_data(tmp_path: Path) -> None:
     directory = f"{tmp_path}/wal"
     for count in (40, 65):
-        acknowledged = acknowledged_before_kill(directory, "power-loss", count)
+        acked_index = run_and_kill_writer(directory, "power-loss", count)
         wal = Wal.open(SystemFiles(), directory, node_id="n", segment_bytes=3000)
-        assert wal.last_index - acknowledged in (0, 1)  # it may have been killed between the sync and the print
+        assert wal.last_index - acked_index in (0, 1)  # it may have been killed between the sync and the print
         assert wal.entries[-1][0] == b"%d" % wal.last_index * 20
         wal.close()
 
 
-def test_control_without_syncs_loses_acknowledged_entries(tmp_path: Path) -> None:
+def test_acknowledged_entries_are_lost_if_syncs_are_disabled(tmp_path: Path) -> None:
     directory = f"{tmp_path}/wal"
-    assert acknowledged_before_kill(directory, "control", 40) >= 40
+    assert run_and_kill_writer(directory, "control", 40) >= 40
     assert Wal.open(SystemFiles(), directory, node_id="n", segment_bytes=3000).last_index == 0

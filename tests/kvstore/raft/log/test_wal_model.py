@@ -61,8 +61,8 @@ class WalMachine(RuleBasedStateMachine):
         self.wal: Wal
         # The last durable state, followed by the state after each later change.
         self.states: list[State] = [State((), 0, 0, None)]
-        self.in_flight = 0  # number of states that the running sync covers, or 0 if none is running
-        self.appended = 0  # counter for generating distinct payloads
+        self.syncing_count = 0  # number of states that the running sync covers, or 0 if none is running
+        self.append_count = 0  # counter for generating distinct payloads
 
     @initialize(seed=st.integers(0, 2**32), segment_bytes=st.sampled_from([300, 700, 1 << 14]))
     def create(self, seed: int, segment_bytes: int) -> None:
@@ -73,7 +73,7 @@ class WalMachine(RuleBasedStateMachine):
 
     def open(self) -> None:
         self.wal = Wal.open(self.files, DIRECTORY, node_id="node-a", segment_bytes=self.segment_bytes)
-        self.in_flight = 0
+        self.syncing_count = 0
 
     # --- changes ------------------------------------------------------------------------------------------------------
 
@@ -82,8 +82,8 @@ class WalMachine(RuleBasedStateMachine):
         term = self.wal.last_term + term_step
         for _ in range(count):
             state = self.states[-1]
-            self.appended += 1
-            payload = (str(self.appended).encode() * size_bytes)[:size_bytes]
+            self.append_count += 1
+            payload = (str(self.append_count).encode() * size_bytes)[:size_bytes]
             entry = (payload, state.last_index + 1, term)
             self.wal.append(*entry)
             self.states.append(state._replace(entries=(*state.entries, entry)))
@@ -131,7 +131,7 @@ class WalMachine(RuleBasedStateMachine):
 
     # --- syncs --------------------------------------------------------------------------------------------------------
 
-    @precondition(lambda self: not self.in_flight)
+    @precondition(lambda self: not self.syncing_count)
     @rule()
     def sync(self) -> None:
         syncs = self.files.sync_count
@@ -141,20 +141,20 @@ class WalMachine(RuleBasedStateMachine):
         assert self.wal.durable_index == self.wal.last_index
         del self.states[:-1]
 
-    @precondition(lambda self: not self.in_flight)
+    @precondition(lambda self: not self.syncing_count)
     @rule()
     def start_sync(self) -> None:
         work = self.wal.start_sync()
         if work is not None:
             work()
-            self.in_flight = len(self.states)
+            self.syncing_count = len(self.states)
 
-    @precondition(lambda self: self.in_flight)
+    @precondition(lambda self: self.syncing_count)
     @rule()
     def finish_sync(self) -> None:
         self.wal.finish_sync()
-        del self.states[: self.in_flight - 1]
-        self.in_flight = 0
+        del self.states[: self.syncing_count - 1]
+        self.syncing_count = 0
 
     # --- crashes ------------------------------------------------------------------------------------------------------
 
@@ -184,9 +184,9 @@ class WalMachine(RuleBasedStateMachine):
         }
         self.crash(policies[mode])
 
-    @precondition(lambda self: not self.in_flight)
+    @precondition(lambda self: not self.syncing_count)
     @rule(operations=st.integers(0, 7), process_only=st.booleans())
-    def stop_during_a_sync(self, operations: int, process_only: bool) -> None:
+    def crash_during_sync(self, operations: int, process_only: bool) -> None:
         self.files.stop_after = self.files.operation_count + operations
         try:
             self.wal.sync()
@@ -215,9 +215,9 @@ class WalMachine(RuleBasedStateMachine):
         self.files.kill()
         self.recover()
 
-    @precondition(lambda self: not self.in_flight)
+    @precondition(lambda self: not self.syncing_count)
     @rule(process_only=st.booleans())
-    def fail_a_sync(self, process_only: bool) -> None:
+    def inject_sync_failure(self, process_only: bool) -> None:
         self.files.fail_sync()
         try:
             self.wal.sync()
@@ -229,9 +229,9 @@ class WalMachine(RuleBasedStateMachine):
         else:
             self.crash(keep_random(self.files.rng))
 
-    @precondition(lambda self: not self.in_flight)
+    @precondition(lambda self: not self.syncing_count)
     @rule(free_bytes=st.integers(0, 900))
-    def fill_the_disk(self, free_bytes: int) -> None:
+    def fill_disk(self, free_bytes: int) -> None:
         used_bytes = sum(len(data) for data in self.files.image().values())
         self.files.capacity_bytes = used_bytes + free_bytes
         try:
@@ -242,7 +242,7 @@ class WalMachine(RuleBasedStateMachine):
         self.files.capacity_bytes = None
         self.crash(keep_random(self.files.rng))
 
-    @precondition(lambda self: not self.in_flight)
+    @precondition(lambda self: not self.syncing_count)
     @rule()
     def close(self) -> None:
         self.wal.close()
@@ -252,7 +252,7 @@ class WalMachine(RuleBasedStateMachine):
     # --- invariants ---------------------------------------------------------------------------------------------------
 
     @invariant()
-    def is_consistent(self) -> None:
+    def check_consistency(self) -> None:
         if not hasattr(self, "wal"):
             return
         wal = self.wal

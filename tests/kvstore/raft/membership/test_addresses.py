@@ -10,9 +10,9 @@ import pytest
 from kvstore.raft.model.members import Configuration
 from tests.kvstore.raft.cluster import Cluster
 
-OLD = {name: f"{name}:1" for name in "abc"}
-NEW = {name: f"{name}:2" for name in "abc"}
-SWAPPED = {"a": "b:1", "b": "c:1", "c": "a:1"}
+OLD_ADDRESSES = {name: f"{name}:1" for name in "abc"}
+NEW_ADDRESSES = {name: f"{name}:2" for name in "abc"}
+SWAPPED_ADDRESSES = {"a": "b:1", "b": "c:1", "c": "a:1"}
 
 
 def start_cluster() -> Cluster:
@@ -44,14 +44,14 @@ def recorded_addresses(cluster: Cluster) -> list[dict[str, str]]:
     return [{member.name: member.peer_address for member in node.members} for node in cluster.nodes.values()]
 
 
-@pytest.mark.parametrize("addresses", [NEW, SWAPPED])
+@pytest.mark.parametrize("addresses", [NEW_ADDRESSES, SWAPPED_ADDRESSES])
 def test_all_nodes_can_move_together_and_restart_with_stale_peers(addresses: Mapping[str, str]) -> None:
     cluster = start_cluster()
     restart(cluster, addresses, peers=addresses)
     cluster.elect()
     cluster.until(lambda: recorded_addresses(cluster) == [addresses] * 3)
     cluster.commit("moved")
-    restart(cluster, addresses, peers=OLD)  # `--peers` is now out of date
+    restart(cluster, addresses, peers=OLD_ADDRESSES)  # `--peers` is now out of date
     cluster.elect()
     cluster.commit("again")
     assert [cluster.machine(name).payloads for name in "abc"] == [[b"before", b"moved", b"again"]] * 3
@@ -61,26 +61,26 @@ def test_node_with_stale_peers_option_is_reached_by_others() -> None:
     cluster = start_cluster()
     for name in "abc":
         cluster.crash(name)
-    cluster.start("c", members=peers_option(cluster, OLD), addresses=NEW)
-    cluster.start("a", "b", members=peers_option(cluster, NEW), addresses=NEW)
+    cluster.start("c", members=peers_option(cluster, OLD_ADDRESSES), addresses=NEW_ADDRESSES)
+    cluster.start("a", "b", members=peers_option(cluster, NEW_ADDRESSES), addresses=NEW_ADDRESSES)
     cluster.elect()
-    cluster.until(lambda: recorded_addresses(cluster) == [NEW] * 3)
+    cluster.until(lambda: recorded_addresses(cluster) == [NEW_ADDRESSES] * 3)
 
 
 def test_nodes_can_move_one_at_a_time_without_updating_peers() -> None:
     cluster = start_cluster()
-    addresses = dict(OLD)
+    addresses = dict(OLD_ADDRESSES)
     for name in "abc":
-        addresses[name] = NEW[name]
-        restart(cluster, addresses, peers=OLD, names=name)
+        addresses[name] = NEW_ADDRESSES[name]
+        restart(cluster, addresses, peers=OLD_ADDRESSES, names=name)
         cluster.elect()
         cluster.until(lambda: recorded_addresses(cluster) == [addresses] * 3)
 
 
 def test_unreachable_peers_option_does_not_stall_election() -> None:
     cluster = start_cluster()
-    restart(cluster, OLD, peers={name: f"nowhere-{name}:1" for name in "abc"})
-    started_s = cluster.time.monotonic()
+    restart(cluster, OLD_ADDRESSES, peers={name: f"nowhere-{name}:1" for name in "abc"})
+    started_at = cluster.time.monotonic()
     cluster.elect()
-    assert cluster.time.monotonic() - started_s < 5.0
-    assert recorded_addresses(cluster) == [OLD] * 3
+    assert cluster.time.monotonic() - started_at < 5.0
+    assert recorded_addresses(cluster) == [OLD_ADDRESSES] * 3

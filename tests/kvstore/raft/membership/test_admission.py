@@ -23,10 +23,10 @@ from kvstore.raft.wire.messages import AppendEntries, Message, PreVoteReply, Rea
 from kvstore.raft.wire.transport import Identity, Purpose, Transport
 from tests.kvstore.raft.cluster import Cluster, ScriptedPeer
 from tests.kvstore.raft.fixtures import NOOP, configuration, data
-from tests.kvstore.raft.membership.test_membership import add, has_caught_up, promote, remove, start_cluster
+from tests.kvstore.raft.membership.test_membership import add_learner, has_caught_up, promote, remove, start_cluster
 from tests.support.fakes.network import run
 
-FAR_AHEAD = (1 << 61, 1 << 61)
+HUGE_LOG_POSITION = (1 << 61, 1 << 61)
 ATTACKER_KEY = proofs.NodeKey(bytes(32))
 
 
@@ -47,7 +47,12 @@ class Attacker:
         wal = self.cluster.wal(self.victim)
         term, index, last_term = wal.term + 7, wal.last_index, wal.last_term
         append = AppendEntries(term, index + 1, index, last_term, ((term, data("forged")),))
-        for message in (append, RequestVote(term, *FAR_AHEAD, transfer=True), ReadProbe(term, 1), *extra_messages):
+        for message in (
+            append,
+            RequestVote(term, *HUGE_LOG_POSITION, transfer=True),
+            ReadProbe(term, 1),
+            *extra_messages,
+        ):
             self.cluster.time.advance(0.2)
             self.transport.send(self.victim, messages.encode(message))
         self.cluster.time.advance(0.2)
@@ -85,7 +90,7 @@ def assert_rejected(cluster: Cluster, victim: str, identity: Identity, key: proo
 
 def join(cluster: Cluster, leader: RaftNode, name: str, *, as_voter: bool = True) -> RaftNode:
     (node,) = cluster.start(name, members=Configuration(leader.members))
-    add(cluster, leader, name)
+    add_learner(cluster, leader, name)
     cluster.time.advance(0.3)
     if as_voter:
         promote(cluster, leader, name)
@@ -101,7 +106,7 @@ def join(cluster: Cluster, leader: RaftNode, name: str, *, as_voter: bool = True
 def test_node_that_was_never_admitted_cannot_connect(victim: str, is_isolated: bool) -> None:
     """The attacker knows every member's id, public key and admission chain, but no private key."""
     cluster, leader = start_cluster()
-    real = join(cluster, leader, "d")._roster.own
+    member_identity = join(cluster, leader, "d")._roster.own
     if is_isolated:
         cluster.isolate(victim)
         cluster.time.advance(3.0)
@@ -109,10 +114,10 @@ def test_node_that_was_never_admitted_cannot_connect(victim: str, is_isolated: b
     forged_signer = replace(self_signed, signer=leader._roster.own.key)
     for identity in (
         Identity("cluster", "x", "id"),
-        Identity("cluster", "x", "id", member_at=FAR_AHEAD),
-        Identity("cluster", "x", "id", member_at=FAR_AHEAD, admissions=(self_signed,)),
-        Identity("cluster", "x", "id", member_at=FAR_AHEAD, admissions=(forged_signer,)),
-        Identity("cluster", "c", "another", member_at=FAR_AHEAD, admissions=real.admissions),
+        Identity("cluster", "x", "id", member_at=HUGE_LOG_POSITION),
+        Identity("cluster", "x", "id", member_at=HUGE_LOG_POSITION, admissions=(self_signed,)),
+        Identity("cluster", "x", "id", member_at=HUGE_LOG_POSITION, admissions=(forged_signer,)),
+        Identity("cluster", "c", "another", member_at=HUGE_LOG_POSITION, admissions=member_identity.admissions),
         cluster.nodes["c"]._roster.own,
     ):
         assert_rejected(cluster, victim, identity, ATTACKER_KEY)
@@ -142,9 +147,12 @@ def test_removed_member_cannot_connect(has_restarted: bool) -> None:
     readmission_chain = (*identity.admissions, key.admit("cluster", key.public, 99))
     accomplice_chain = (*identity.admissions, key.admit("cluster", ATTACKER_KEY.public, 99))
     assert_rejected(cluster, "b", identity, key)
-    assert_rejected(cluster, "b", replace(identity, member_at=FAR_AHEAD, admissions=readmission_chain), key)
+    assert_rejected(cluster, "b", replace(identity, member_at=HUGE_LOG_POSITION, admissions=readmission_chain), key)
     assert_rejected(
-        cluster, "b", Identity("cluster", "x", "id", member_at=FAR_AHEAD, admissions=accomplice_chain), ATTACKER_KEY
+        cluster,
+        "b",
+        Identity("cluster", "x", "id", member_at=HUGE_LOG_POSITION, admissions=accomplice_chain),
+        ATTACKER_KEY,
     )
 
 
@@ -162,7 +170,7 @@ def test_removed_member_cannot_use_existing_connections() -> None:
     assert b"forged" not in cluster.machine("b").payloads
 
 
-def test_a_learner_cannot_lead() -> None:
+def test_learner_cannot_act_as_leader() -> None:
     cluster, leader = start_cluster()
     identity, key = steal_credentials(join(cluster, leader, "d", as_voter=False))
     cluster.crash("d")
@@ -186,7 +194,7 @@ def test_keyless_cluster_with_leader_ignores_non_members() -> None:
     cluster.commit("before")
     term = cluster.elect().term
     for victim in "ab":
-        Attacker(cluster, victim, Identity("cluster", "x", "id", member_at=FAR_AHEAD), ATTACKER_KEY).attack(
+        Attacker(cluster, victim, Identity("cluster", "x", "id", member_at=HUGE_LOG_POSITION), ATTACKER_KEY).attack(
             TermNotice(term + 1)
         )
         assert not cluster.nodes[victim]._members.credentials
@@ -240,12 +248,12 @@ def test_node_joins_cluster_recovered_from_non_founding_member(
 def test_node_that_missed_promotion_follows_new_voter() -> None:
     """Their connection predates the promotion, so its handshake carried no proof of it."""
     cluster, leader = start_cluster()
-    new = join(cluster, leader, "d", as_voter=False)
+    new_node = join(cluster, leader, "d", as_voter=False)
     cluster.network.cut("a", "c")
     cluster.network.cut("b", "c")
     promote(cluster, leader, "d")
     leader.transfer("d", lambda _error: None)
-    cluster.until(lambda: new.is_leader and has_caught_up(cluster.nodes["c"], new))
+    cluster.until(lambda: new_node.is_leader and has_caught_up(cluster.nodes["c"], new_node))
 
 
 def test_founder_removed_before_first_start_learns_of_removal() -> None:
@@ -254,14 +262,16 @@ def test_founder_removed_before_first_start_learns_of_removal() -> None:
     cluster.time.advance(3.0)
     remove(cluster, cluster.elect(), "c")
     cluster.commit("after")
-    (late,) = cluster.start("c")
-    cluster.until(lambda: late.status().role == "removed")
+    (late_node,) = cluster.start("c")
+    cluster.until(lambda: late_node.status().role == "removed")
 
 
 def test_longest_chain_fits_into_handshake() -> None:
     chain = (ATTACKER_KEY.admit("cluster", ATTACKER_KEY.public, 1 << 40),) * proofs.CHAIN_LENGTH_MAX
     address = "h" * 253 + ":65535"
-    identity = Identity("c" * 32, "n" * 64, "i" * 16, address, address, FAR_AHEAD, founders=("i" * 16,) * MEMBERS_MAX)
+    identity = Identity(
+        "c" * 32, "n" * 64, "i" * 16, address, address, HUGE_LOG_POSITION, founders=("i" * 16,) * MEMBERS_MAX
+    )
     identity = ATTACKER_KEY.sign_identity(replace(identity, key=ATTACKER_KEY.public, admissions=chain), "n")
     assert len(msgspec.msgpack.encode(Hello(identity, "n" * 64, Purpose.RELAY))) < HANDSHAKE_BYTES_MAX - 8
 
@@ -298,7 +308,7 @@ def test_malicious_voter_cannot_exhaust_terms() -> None:
         cluster.commit(term)
     assert cluster.nodes["b"].status().dropped["term_too_high"] == 1
     cluster.start("d")
-    cluster.make_lag("a")
+    cluster.crash_and_compact_others("a")
     for name in "bcd":
         cluster.crash(name)
     cluster.start("a", "b", "c", "d")

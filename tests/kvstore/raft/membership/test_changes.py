@@ -30,8 +30,8 @@ class FakeLeader:
         self.matched = {"b": 2, "c": 2}
         self.connected = set("abc")
         self.versions = {("d", ""): 2, ("d", "id-d"): 2}
-        self.proposed: list[tuple[bytes, ProposalCallback]] = []
-        self.notified: list[str] = []
+        self.proposals: list[tuple[bytes, ProposalCallback]] = []
+        self.notified_peers: list[str] = []
 
     def match_index(self, peer: str) -> int:
         return self.matched.get(peer, 0)
@@ -43,11 +43,11 @@ class FakeLeader:
         return self.connected
 
     def propose_entry(self, entry: bytes, done: ProposalCallback) -> None:
-        self.proposed.append((entry, done))
+        self.proposals.append((entry, done))
 
     def send(self, peer: str, message: Message) -> None:
         assert message == TimeoutNow(self.term)
-        self.notified.append(peer)
+        self.notified_peers.append(peer)
 
 
 class Harness:
@@ -64,8 +64,8 @@ class Harness:
 
     def take_proposal(self) -> Configuration:
         """Append the proposed entry to the log, as the node would, and return its configuration."""
-        ((entry, self.done),) = self.leader.proposed
-        self.leader.proposed.clear()
+        ((entry, self.done),) = self.leader.proposals
+        self.leader.proposals.clear()
         self.wal.append(entry, self.wal.last_index + 1, self.leader.term)
         self.set_members(Configuration.decode(entry[1:]))
         return self.changes.members
@@ -100,7 +100,7 @@ def test_change_completes_when_its_entry_commits(harness: Harness) -> None:
 def test_change_fails_if_its_proposal_fails(harness: Harness) -> None:
     response = Outcome()
     harness.changes.add_learner(NEW_MEMBER, response)
-    harness.leader.proposed[0][1](None, Unavailable("not now"))
+    harness.leader.proposals[0][1](None, Unavailable("not now"))
     assert error_code(response) == "unavailable"
     retry = Outcome()
     harness.changes.add_learner(NEW_MEMBER, retry)
@@ -145,13 +145,13 @@ def test_change_requires_committed_entry_in_current_term(harness: Harness) -> No
     assert error_code(response) == "membership_busy"
     harness.leader.committed = 3
     harness.changes.remove("c", Outcome())
-    assert len(harness.leader.proposed) == 1
+    assert len(harness.leader.proposals) == 1
 
 
 def test_uncommitted_data_entries_do_not_block_changes(harness: Harness) -> None:
     harness.wal.append(data("x"), 3, 2)
     harness.changes.remove("c", Outcome())
-    assert len(harness.leader.proposed) == 1
+    assert len(harness.leader.proposals) == 1
 
 
 def test_only_leader_changes_members(harness: Harness) -> None:
@@ -168,7 +168,7 @@ def test_rejected_change_does_not_block_next_one(harness: Harness) -> None:
     harness.changes.remove("stranger", response)
     assert isinstance(response.error, Refused)
     harness.changes.remove("c", Outcome())
-    assert len(harness.leader.proposed) == 1
+    assert len(harness.leader.proposals) == 1
 
 
 def test_removing_leader_checks_quorum_first(harness: Harness) -> None:
@@ -188,7 +188,7 @@ def test_leader_does_not_remove_itself(harness: Harness) -> None:
     response = Outcome()
     harness.changes.remove("a", response)
     assert error_code(response) == "cannot_remove_leader"
-    assert harness.leader.proposed == []
+    assert harness.leader.proposals == []
 
 
 def test_new_leader_waits_before_treating_silent_members_as_dead(harness: Harness) -> None:
@@ -265,7 +265,7 @@ def test_unreachable_learner_is_not_promoted(harness: Harness) -> None:
         response = Outcome()
         harness.changes.promote("d", response)
         assert error_code(response) == code
-    assert harness.leader.proposed == []
+    assert harness.leader.proposals == []
 
 
 def test_node_with_older_version_is_neither_added_nor_promoted(harness: Harness) -> None:
@@ -283,7 +283,7 @@ def test_node_with_older_version_is_neither_added_nor_promoted(harness: Harness)
     harness.changes.step(6.0)
     harness.changes.promote("d", early, 1)
     assert error_code(early) == "member_unreachable", "a learner of unknown version must not be promoted"
-    assert harness.leader.proposed == []
+    assert harness.leader.proposals == []
 
 
 def test_learner_of_unknown_version_can_be_added(harness: Harness) -> None:
@@ -301,18 +301,18 @@ def test_node_ids_are_recorded_once_they_are_known(harness: Harness) -> None:
     assert member.voter
     harness.commit()
     harness.changes.record_identities(identities)
-    assert harness.leader.proposed == []
+    assert harness.leader.proposals == []
 
 
 def test_recording_node_id_waits_for_other_changes(harness: Harness) -> None:
     identities = {"b": Member("b", "b:1", "b:2", "id-b", False)}
     harness.changes.add_learner(NEW_MEMBER, Outcome())
     harness.changes.record_identities(identities)
-    assert len(harness.leader.proposed) == 1
-    harness.leader.proposed.clear()
+    assert len(harness.leader.proposals) == 1
+    harness.leader.proposals.clear()
     harness.leader.accepting = False
     harness.changes.record_identities(identities)
-    assert harness.leader.proposed == []
+    assert harness.leader.proposals == []
 
 
 # --- leadership transfer ----------------------------------------------------------------------------------------------
@@ -324,14 +324,14 @@ def test_transfer_target_is_notified_once_caught_up(harness: Harness) -> None:
     harness.changes.transfer("b", 110.0, response)
     assert harness.changes.is_transferring
     harness.changes.step(100.0)
-    assert harness.leader.notified == []
+    assert harness.leader.notified_peers == []
     harness.leader.matched["b"] = 3
     harness.changes.step(100.1)
     harness.changes.step(100.15)
-    assert harness.leader.notified == ["b"]
+    assert harness.leader.notified_peers == ["b"]
     assert harness.changes.due == pytest.approx(100.1 + RESEND_INTERVAL_S)
     harness.changes.step(100.25)  # resent, in case the target did not yet know the leader
-    assert harness.leader.notified == ["b", "b"]
+    assert harness.leader.notified_peers == ["b", "b"]
     harness.changes.leadership_lost()
     assert response.is_ok
     assert not harness.changes.is_transferring
@@ -361,7 +361,7 @@ def test_transfer_without_target_picks_most_up_to_date_voter(harness: Harness) -
     harness.leader.matched = {"b": 1, "c": 2}
     harness.changes.transfer("", 110.0, Outcome())
     harness.changes.step(100.0)
-    assert harness.leader.notified == ["c"]
+    assert harness.leader.notified_peers == ["c"]
 
 
 @pytest.mark.parametrize(
@@ -396,4 +396,4 @@ def test_only_leader_can_transfer_leadership(harness: Harness) -> None:
 def test_step_sends_nothing_without_transfer(harness: Harness) -> None:
     harness.changes.step(100.0)
     harness.changes.leadership_lost()
-    assert harness.leader.notified == []
+    assert harness.leader.notified_peers == []

@@ -18,25 +18,25 @@ def start_cluster() -> tuple[Cluster, RaftNode]:
     return cluster, leader
 
 
-def add(cluster: Cluster, leader: RaftNode, host: str) -> None:
-    node, added = cluster.nodes[host], Outcome()
-    leader.add_learner(Member(node.config.name, f"{host}:1", "", node.node_id, False), added)
-    cluster.wait(added)
-    assert added.error is None
+def add_learner(cluster: Cluster, leader: RaftNode, host: str) -> None:
+    node, outcome = cluster.nodes[host], Outcome()
+    leader.add_learner(Member(node.config.name, f"{host}:1", "", node.node_id, False), outcome)
+    cluster.wait(outcome)
+    assert outcome.error is None
 
 
 def promote(cluster: Cluster, leader: RaftNode, name: str) -> None:
-    promoted = Outcome()
-    leader.promote(name, promoted)
-    cluster.wait(promoted)
-    assert promoted.error is None
+    outcome = Outcome()
+    leader.promote(name, outcome)
+    cluster.wait(outcome)
+    assert outcome.error is None
 
 
 def remove(cluster: Cluster, leader: RaftNode, name: str) -> None:
-    removed = Outcome()
-    leader.remove(name, removed)
-    cluster.wait(removed)
-    assert removed.error is None
+    outcome = Outcome()
+    leader.remove(name, outcome)
+    cluster.wait(outcome)
+    assert outcome.error is None
 
 
 def has_caught_up(node: RaftNode, leader: RaftNode) -> bool:
@@ -62,7 +62,7 @@ def test_replacement_with_same_name_does_not_inherit_match_index() -> None:
     remove(cluster, leader, "b")
     (replacement,) = cluster.start("b2", members=configuration("ac"), member_name="b")
     cluster.until(lambda: not leader._transport.connected("b"))
-    add(cluster, leader, "b2")
+    add_learner(cluster, leader, "b2")
     assert leader.match_index("b") <= replacement.status().last_index
     cluster.until(lambda: has_caught_up(replacement, leader))
     promote(cluster, leader, "b")
@@ -81,19 +81,19 @@ def test_replaced_node_cannot_vote_over_its_old_connections() -> None:
     If c counted its vote as the successor's, c could be elected while a still has a quorum with the successor.
     """
     cluster, leader = start_cluster()
-    follower, removed = cluster.nodes["c"], cluster.nodes["b"]
+    follower, old_node = cluster.nodes["c"], cluster.nodes["b"]
     (successor,) = cluster.start("b2", members=configuration("ac"), member_name="b")
     for host, other_host in (("b2", "b"), ("b2", "c"), ("a", "b")):
         cluster.network.cut(host, other_host)
-    assert removed.node_id in connected_ids(follower)
-    removed._transport.on_refused = lambda _peer, _code: None
+    assert old_node.node_id in connected_ids(follower)
+    old_node._transport.on_refused = lambda _peer, _code: None
     remove(cluster, leader, "b")
-    add(cluster, leader, "b2")
+    add_learner(cluster, leader, "b2")
     cluster.until(lambda: has_caught_up(successor, leader))
     promote(cluster, leader, "b")
     cluster.until(lambda: has_caught_up(follower, leader))
-    assert removed.failure is None
-    assert removed.node_id not in connected_ids(follower)
+    assert old_node.failure is None
+    assert old_node.node_id not in connected_ids(follower)
     cluster.network.cut("a", "c")
     for _ in range(40):
         cluster.time.advance(0.1)
@@ -131,7 +131,7 @@ def test_new_leader_counts_only_responsive_members_as_alive() -> None:
 def test_learner_removed_during_partition_learns_of_removal() -> None:
     cluster, leader = start_cluster()
     (learner,) = cluster.start("d")
-    add(cluster, leader, "d")
+    add_learner(cluster, leader, "d")
     cluster.until(lambda: has_caught_up(learner, leader) and learner.status().role == "learner")
     cluster.isolate("d")
     remove(cluster, leader, "d")
@@ -146,31 +146,31 @@ def test_learner_removed_during_partition_learns_of_removal() -> None:
 def test_member_removed_and_readded_during_partition_keeps_running() -> None:
     """Its log contains both changes, and it must not stop when it applies the removal."""
     cluster, leader = start_cluster()
-    isolated = cluster.nodes["b"]
+    isolated_node = cluster.nodes["b"]
     cluster.isolate("b")
     remove(cluster, leader, "b")
-    add(cluster, leader, "b")
+    add_learner(cluster, leader, "b")
     cluster.network.heal()
-    cluster.until(lambda: has_caught_up(isolated, leader) or isolated.failure is not None, within_s=30.0)
-    assert isolated.failure is None
-    assert isolated.status().role == "learner"
+    cluster.until(lambda: has_caught_up(isolated_node, leader) or isolated_node.failure is not None, within_s=30.0)
+    assert isolated_node.failure is None
+    assert isolated_node.status().role == "learner"
 
 
 def test_node_replicates_to_members_added_after_snapshot_install() -> None:
     """Installing a snapshot creates a new engine, which initially knows only the connections to current members."""
     cluster, leader = start_cluster()
-    cluster.make_lag("c")
-    (joining,) = cluster.start("d")
+    cluster.crash_and_compact_others("c")
+    (new_node,) = cluster.start("d")
     cluster.network.cut("a", "c")
-    (installed,) = cluster.start("c")
+    (restored_node,) = cluster.start("c")
     cluster.network.heal()
-    cluster.until(lambda: has_caught_up(installed, leader) and installed.leader == "a", within_s=30.0)
+    cluster.until(lambda: has_caught_up(restored_node, leader) and restored_node.leader == "a", within_s=30.0)
     assert cluster.has_logged("c", "installing a snapshot")
     transfer = Outcome()
     leader.transfer("c", transfer)
     cluster.wait(transfer)
     assert transfer.is_ok
-    cluster.until(lambda: installed.is_leader and installed.machine.applied_term == installed.term)
-    add(cluster, installed, "d")
-    cluster.until(lambda: has_caught_up(joining, installed))
+    cluster.until(lambda: restored_node.is_leader and restored_node.machine.applied_term == restored_node.term)
+    add_learner(cluster, restored_node, "d")
+    cluster.until(lambda: has_caught_up(new_node, restored_node))
     assert cluster.machine("d").payloads == cluster.machine("a").payloads

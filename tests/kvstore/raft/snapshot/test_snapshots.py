@@ -19,7 +19,7 @@ def cluster_with_lagging_node() -> tuple[Cluster, RaftNode, RaftNode]:
     cluster = Cluster()
     cluster.start("a", "b", "c")
     leader = cluster.lead("a")
-    cluster.make_lag("c")
+    cluster.crash_and_compact_others("c")
     (node,) = cluster.start("c")
     return cluster, leader, node
 
@@ -100,7 +100,7 @@ def cluster_with_slow_link(monkeypatch: pytest.MonkeyPatch, write_ratio: float) 
     cluster.start("a", "b", "c")
     leader = cluster.lead("a")
     cluster.commit("x" * 200_000)
-    cluster.make_lag("c")
+    cluster.crash_and_compact_others("c")
     cluster.machine("a").flush_every = 2
     on_sent, snapshots = leader._replicas._on_snapshot_sent, []
 
@@ -170,15 +170,15 @@ def test_slow_link_raises_alarm_and_log_stays_bounded(monkeypatch: pytest.Monkey
 def test_node_stops_if_snapshot_cannot_be_restored(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise it would keep running without a state, unable to serve requests."""
     cluster, leader, node = cluster_with_lagging_node()
-    fatal: list[KvError] = []
-    node.on_fatal = fatal.append
+    fatal_errors: list[KvError] = []
+    node.on_fatal = fatal_errors.append
 
     def failing_restore(_path: str) -> None:
         raise StartupError("the state is damaged", code="state_damaged")
 
     monkeypatch.setattr(node.machine, "restore", failing_restore)
     cluster.until(lambda: node.failure is not None)
-    assert [error.code for error in fatal] == ["state_damaged"]
+    assert [error.code for error in fatal_errors] == ["state_damaged"]
     assert node.status().role == "failed"
     cluster.until(lambda: not leader._replicas._receiving, within_s=60.0)
     assert cluster.leader is leader

@@ -40,8 +40,8 @@ class WireTap:
         self.world = world
         self.sent_bytes = 0
         self.break_every_bytes = 0
-        self.breaks = 0
-        self.flip_at = -1
+        self.break_count = 0
+        self.flip_offset = -1
         world.network.corrupt = self.intercept
 
     def intercept(self, source: str, destination: str, data: bytes) -> bytes:
@@ -49,11 +49,11 @@ class WireTap:
             return data
         before, self.sent_bytes = self.sent_bytes, self.sent_bytes + len(data)
         if self.break_every_bytes and self.sent_bytes // self.break_every_bytes > before // self.break_every_bytes:
-            self.breaks += 1
+            self.break_count += 1
             self.world.network.break_streams("n1", "n2")
-        if before <= self.flip_at < self.sent_bytes:
+        if before <= self.flip_offset < self.sent_bytes:
             changed = bytearray(data)
-            changed[self.flip_at - before] ^= 0x10
+            changed[self.flip_offset - before] ^= 0x10
             return bytes(changed)
         return data
 
@@ -79,7 +79,7 @@ def test_snapshot_is_installed_durably(world: World, pair: tuple[Node, Node]) ->
     assert world.run_until_sent("n2") is None
     checkpoint = Checkpoint(100, 1, b"members")
     assert sender.results["n2"][1] == checkpoint
-    assert receiver.offers == receiver.arrived == [("n1", checkpoint)]
+    assert receiver.offers == receiver.received_snapshots == [("n1", checkpoint)]
     assert_installed(sender, receiver)
     receiver.files.crash()  # everything was synced before the pointer was switched
     receiver.machine.state = {}
@@ -103,15 +103,15 @@ def test_snapshot_transfer_does_not_delay_messages() -> None:
     world = World("n1", "n2", bytes_per_s=MIB)
     sender, receiver = world.nodes["n1"], world.nodes["n2"]
     sender.send("n2")
-    sent_at: list[float] = []
+    send_times: list[float] = []
     while "n2" not in sender.results:
-        sent_at.append(world.time.now_s)
+        send_times.append(world.time.now_s)
         assert sender.transport.send("n2", b"heartbeat")
         world.time.advance(0.1)
-    assert len(sent_at) > 15
-    arrived_at = [time_s for time_s, _ in receiver.bodies]
-    assert len(arrived_at) == len(sent_at)
-    assert max(arrived_s - sent_s for arrived_s, sent_s in zip(arrived_at, sent_at, strict=True)) < 0.01
+    assert len(send_times) > 15
+    arrival_times = [time_s for time_s, _ in receiver.bodies]
+    assert len(arrival_times) == len(send_times)
+    assert max(arrived_at - sent_at for arrived_at, sent_at in zip(arrival_times, send_times, strict=True)) < 0.01
     world.stop()
 
 
@@ -124,24 +124,24 @@ def test_snapshot_progress_is_reported() -> None:
     while "n2" not in sender.results:
         samples.append(receiver.snapshots.receiving_bytes)
         world.time.advance(0.1)
-    arrived = [done for done, size in samples if size]
+    received_sizes = [done for done, size in samples if size]
     size = max(size for _, size in samples)
-    assert arrived == sorted(arrived)
-    assert len(set(arrived)) >= 3, "progress should advance chunk by chunk"
-    assert size >= max(arrived) > size / 2
+    assert received_sizes == sorted(received_sizes)
+    assert len(set(received_sizes)) >= 3, "progress should advance chunk by chunk"
+    assert size >= max(received_sizes) > size / 2
     assert receiver.snapshots.receiving_bytes == (0, 0)
 
 
 def test_rate_limit_is_shared_by_concurrent_snapshots() -> None:
     world = World("n1", "n2", "n3", bytes_per_s=MIB)
     sender = world.nodes["n1"]
-    started_s = world.time.now_s
+    started_at = world.time.now_s
     sender.send("n2")
     sender.send("n3")
     assert world.run_until_sent("n2") is None
     assert world.run_until_sent("n3") is None
-    assert 4.5 <= world.time.now_s - started_s <= 7.0
-    assert sender.machine.checkpoints == 1, "concurrent transfers should share one checkpoint"
+    assert 4.5 <= world.time.now_s - started_at <= 7.0
+    assert sender.machine.checkpoint_count == 1, "concurrent transfers should share one checkpoint"
     for name in ("n2", "n3"):
         assert_installed(sender, world.nodes[name])
     world.stop()
@@ -167,7 +167,7 @@ def test_transfer_resumes_after_lost_connection(world: World, pair: tuple[Node, 
     tap.break_every_bytes = SIZE_BYTES // 4
     sender.send("n2")
     assert world.run_until_sent("n2") is None
-    assert tap.breaks >= 3
+    assert tap.break_count >= 3
     assert tap.sent_bytes < 1.9 * SIZE_BYTES, "received data should not be resent"
     assert len({path for path in receiver.state_names() if path.startswith("state")}) == 1
     assert_installed(sender, receiver)
@@ -177,29 +177,29 @@ def test_transfer_resumes_after_lost_connection(world: World, pair: tuple[Node, 
 def test_chunk_corrupted_in_transit_is_resent(world: World, pair: tuple[Node, Node], seed: int) -> None:
     sender, receiver = pair
     tap = WireTap(world)
-    tap.flip_at = random.Random(seed).randrange(SIZE_BYTES)
+    tap.flip_offset = random.Random(seed).randrange(SIZE_BYTES)
     sender.send("n2")
     assert world.run_until_sent("n2") is None
-    assert tap.sent_bytes > tap.flip_at
+    assert tap.sent_bytes > tap.flip_offset
     assert_installed(sender, receiver)
 
 
 def test_file_corrupted_on_receiver_disk_is_resent(world: World, pair: tuple[Node, Node]) -> None:
     sender, receiver = pair
     tap = WireTap(world)
-    flips = 2
+    flips_left = 2
     open_file = receiver.files.open
 
     def faulty_open(path: str, create: bool = False) -> object:
         """Open a file, corrupting one byte in each of the first two reads of 000002.sst."""
-        nonlocal flips
+        nonlocal flips_left
         file = open_file(path, create)
-        if path.endswith("000002.sst") and "state-" in path and not create and flips:
+        if path.endswith("000002.sst") and "state-" in path and not create and flips_left:
             read_at = file.read_at
 
             def read_damaged(offset: int, size_bytes: int) -> bytes:
-                nonlocal flips
-                flips -= 1
+                nonlocal flips_left
+                flips_left -= 1
                 data = bytearray(read_at(offset, size_bytes))
                 data[len(data) // 2] ^= 1
                 return bytes(data)
@@ -214,7 +214,7 @@ def test_file_corrupted_on_receiver_disk_is_resent(world: World, pair: tuple[Nod
     receiver.files.open = faulty_open  # type: ignore[method-assign,assignment]
     sender.send("n2")
     assert world.run_until_sent("n2") is None
-    assert flips == 0
+    assert flips_left == 0
     assert SIZE_BYTES * 1.2 < tap.sent_bytes < SIZE_BYTES * 2, "only the damaged file should be resent"
     assert_installed(sender, receiver)
 
@@ -308,7 +308,7 @@ def test_install_on_busy_node_is_retried_without_resending_data(world: World, pa
     tap = WireTap(world)
     receiver.install_error = Unavailable("flushing", code="unavailable")
     sender.send("n2")
-    world.time.run_until(lambda: len(receiver.arrived) == 5)
+    world.time.run_until(lambda: len(receiver.received_snapshots) == 5)
     receiver.install_error = None
     assert world.run_until_sent("n2") is None
     assert tap.sent_bytes < SIZE_BYTES * 1.1
@@ -332,18 +332,18 @@ def test_snapshot_that_differs_from_its_offer_is_rejected(world: World, pair: tu
     error = world.run_until_sent("n2")
     assert error is not None
     assert error.code == "state_damaged"
-    assert not receiver.arrived
+    assert not receiver.received_snapshots
     assert_nothing_changed(receiver)
 
 
 def test_transfer_to_stopped_peer_times_out(world: World, pair: tuple[Node, Node]) -> None:
     sender, receiver = pair
     receiver.transport.stop()
-    started_s = world.time.now_s
+    started_at = world.time.now_s
     sender.send("n2")
     error = world.run_until_sent("n2", within_s=60)
     assert isinstance(error, Unavailable)
-    assert 8 < world.time.now_s - started_s < 30
+    assert 8 < world.time.now_s - started_at < 30
     assert sender.state_names() == ["CURRENT", "state-0"]
 
 
@@ -404,7 +404,7 @@ def test_install_is_not_repeated_if_response_is_lost(world: World, pair: tuple[N
     world.time.advance(0.001)
     receiver.deferred_installs[0]()
     assert world.run_until_sent("n2") is None
-    assert len(receiver.arrived) == 1
+    assert len(receiver.received_snapshots) == 1
     assert_installed(sender, receiver)
 
 
@@ -438,7 +438,7 @@ def test_no_callbacks_run_after_stop(world: World, pair: tuple[Node, Node]) -> N
     receiver.snapshots.stop()
     world.time.advance(120)
     assert not sender.results
-    assert not receiver.arrived
+    assert not receiver.received_snapshots
     receiver.directory.sweep()
     assert_nothing_changed(receiver)
 
@@ -576,7 +576,7 @@ def test_invalid_message_sequences_leave_receiver_unchanged(world: World, pair: 
         sender.transport.open_stream("n2", Purpose.SNAPSHOT, FuzzingSender())
         world.time.advance(2)
     world.time.advance(70)
-    assert not receiver.arrived
+    assert not receiver.received_snapshots
     assert_nothing_changed(receiver)
     sender.send("n2")
     assert world.run_until_sent("n2") is None

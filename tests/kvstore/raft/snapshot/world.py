@@ -42,7 +42,7 @@ class FileMachine:
         self.applied_index = index
         self.applied_term = term
         self.members = b"members"
-        self.checkpoints = 0
+        self.checkpoint_count = 0
         self.inspect_error: Exception | None = None
 
     def apply(self, index: int, term: int, kind: EntryKind, payload: bytes | memoryview) -> Any:
@@ -58,7 +58,7 @@ class FileMachine:
         return self.applied_index
 
     def checkpoint(self, path: str) -> Checkpoint:
-        self.checkpoints += 1
+        self.checkpoint_count += 1
         checkpoint = Checkpoint(self.applied_index, self.applied_term, self.members)
         self.files.make_dirs(path)
         for name, content in {**self.state, META: msgspec.msgpack.encode(checkpoint)}.items():
@@ -93,9 +93,9 @@ class Node:
         self.machine = FileMachine(self.files, state, index)
         self.directory = StateDirectory(self.files, "data/state")
         self.machine.checkpoint(self.directory.current())
-        self.machine.checkpoints = 0
+        self.machine.checkpoint_count = 0
         self.offers: list[tuple[str, Checkpoint]] = []
-        self.arrived: list[tuple[str, Checkpoint]] = []
+        self.received_snapshots: list[tuple[str, Checkpoint]] = []
         self.bodies: list[tuple[float, bytes]] = []
         self.offer_error: KvError | None = None
         self.install_error: KvError | None = None
@@ -138,7 +138,7 @@ class Node:
     def snapshot_received(
         self, peer: str, checkpoint: Checkpoint, path: str, finish: Callable[[KvError | None], None]
     ) -> None:
-        self.arrived.append((peer, checkpoint))
+        self.received_snapshots.append((peer, checkpoint))
 
         def install() -> None:
             if self.install_error is None:

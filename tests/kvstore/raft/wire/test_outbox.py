@@ -13,11 +13,11 @@ from tests.kvstore.raft.fixtures import data
 class FakeWire:
     def __init__(self) -> None:
         self.bodies: list[tuple[str, bytes]] = []
-        self.full: set[str] = set()
+        self.full_peers: set[str] = set()
         self.outbox = Outbox(self._send)
 
     def _send(self, peer: str, body: bytes) -> bool:
-        if peer in self.full:
+        if peer in self.full_peers:
             return False
         self.bodies.append((peer, body))
         return True
@@ -107,19 +107,19 @@ def test_different_appends_are_encoded_separately() -> None:
 
 def test_bytes_per_peer_per_iteration_are_bounded() -> None:
     wire = FakeWire()
-    big = bytes(PEER_ITERATION_BYTES_MAX // 2)
-    assert wire.outbox.add_append("a", engine_append(7, big), 0)
-    assert not wire.outbox.add_append("a", engine_append(8, big), 0)
-    assert wire.outbox.add_append("b", engine_append(7, big), 0)
+    large_entry = bytes(PEER_ITERATION_BYTES_MAX // 2)
+    assert wire.outbox.add_append("a", engine_append(7, large_entry), 0)
+    assert not wire.outbox.add_append("a", engine_append(8, large_entry), 0)
+    assert wire.outbox.add_append("b", engine_append(7, large_entry), 0)
     wire.outbox.send_ready(0)
     assert len(wire.bodies) == 3
     wire.outbox.end_iteration()
-    assert wire.outbox.add_append("a", engine_append(9, big), 0)
+    assert wire.outbox.add_append("a", engine_append(9, large_entry), 0)
 
 
 def test_first_unsent_index_is_reported_if_peer_queue_is_full() -> None:
     wire = FakeWire()
-    wire.full.add("a")
+    wire.full_peers.add("a")
     wire.outbox.add_append("a", engine_append(7, data("x")), 0)
     wire.outbox.add_append("a", engine_append(8, data("y")), 0)
     wire.outbox.add_append("b", engine_append(7, data("x")), 0)
@@ -130,18 +130,18 @@ def test_first_unsent_index_is_reported_if_peer_queue_is_full() -> None:
 
 def test_full_queue_drops_ready_append_but_not_held_one() -> None:
     wire = FakeWire()
-    wire.full.add("a")
+    wire.full_peers.add("a")
     wire.outbox.add_append("a", engine_append(7, data("x")), 0)
     wire.outbox.add_append("a", engine_append(8, data("y")), 50)
     assert wire.outbox.send_ready(0) == {"a": 8}
-    wire.full.clear()
+    wire.full_peers.clear()
     wire.outbox.send_ready(99)
     assert [message.prev_index for _, message in wire.messages if isinstance(message, AppendEntries)] == [8]
 
 
 def test_reply_is_dropped_if_peer_queue_is_full() -> None:
     wire = FakeWire()
-    wire.full.add("a")
+    wire.full_peers.add("a")
     wire.outbox.add("a", AppendReply(3, 5, True), 0)
     assert wire.outbox.send_ready(0) == {}
     assert len(wire.outbox) == 0

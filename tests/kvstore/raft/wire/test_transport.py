@@ -251,10 +251,10 @@ def test_full_queue_rejects_messages_until_drained(world: World, pair: tuple[Nod
     first, second = pair
     world.network.cut("n1", "n2", one_way=True)
     body = b"x" * FRAME_BYTES_MAX
-    sent = 0
+    sent_count = 0
     while first.transport.send("n2", body):
-        sent += 1
-    assert sent == 3
+        sent_count += 1
+    assert sent_count == 3
     assert first.transport.connected("n2")
     world.time.advance(1)
     assert ("drained", "n2") not in first.events
@@ -425,9 +425,9 @@ def test_silent_connections_are_evicted_for_member(world: World) -> None:
         RawClient(world, "n1", b"")
     world.time.advance(0.5)
     world.add("n2")
-    started_s = world.time.now_s
+    started_at = world.time.now_s
     world.connect_all()
-    assert world.time.now_s - started_s < 1.0
+    assert world.time.now_s - started_at < 1.0
 
 
 def test_eviction_picks_oldest_connection_of_busiest_host() -> None:
@@ -508,7 +508,7 @@ class StreamEnd:
     def __init__(self) -> None:
         self.stream: Connection | None = None
         self.bodies: list[bytes] = []
-        self.drains = 0
+        self.drain_count = 0
         self.error: KvError | None = None
 
     def opened(self, stream: Connection) -> None:
@@ -521,7 +521,7 @@ class StreamEnd:
             self.stream.pause_reading()
 
     def drained(self) -> None:
-        self.drains += 1
+        self.drain_count += 1
 
     def closed(self, error: KvError) -> None:
         assert self.error is None
@@ -554,7 +554,7 @@ def test_stream_lifecycle_and_flow_control(world: World, pair: tuple[Node, Node]
     while ours.stream.send(b"x" * FRAME_BYTES_MAX):
         pass
     assert not ours.stream.has_room
-    world.time.run_until(lambda: ours.drains)
+    world.time.run_until(lambda: ours.drain_count)
     assert ours.stream.has_room
     theirs.stream.close()
     world.time.run_until(lambda: ours.error and theirs.error)

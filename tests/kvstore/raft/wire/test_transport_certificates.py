@@ -22,7 +22,7 @@ class Node:
 
     def __init__(self, cluster: Cluster, name: str, tls: Tls | None) -> None:
         self.name = name
-        self.up: set[str] = set()
+        self.connected_peers: set[str] = set()
         self.inbox: list[tuple[str, bytes]] = []
         self.lines: list[dict[str, Any]] = []
         env = Environment(
@@ -38,10 +38,10 @@ class Node:
     check_peer = accept
 
     def peer_up(self, name: str) -> None:
-        self.up.add(name)
+        self.connected_peers.add(name)
 
     def peer_down(self, name: str) -> None:
-        self.up.discard(name)
+        self.connected_peers.discard(name)
 
     def peer_drained(self, name: str) -> None: ...
 
@@ -69,11 +69,11 @@ class Cluster:
         self.nodes[name] = Node(self, name, tls)
         return self.nodes[name]
 
-    def all_are_connected(self) -> bool:
-        return all(len(node.up) == len(self.names) - 1 for node in self.nodes.values())
+    def is_fully_connected(self) -> bool:
+        return all(len(node.connected_peers) == len(self.names) - 1 for node in self.nodes.values())
 
 
-def plain_connections(transports: Iterable[Transport]) -> int:
+def count_plaintext_connections(transports: Iterable[Transport]) -> int:
     """Return the number of open, unencrypted connections."""
     connections = [connection for transport in transports for connection in transport._connections]
     return sum(connection.is_open and connection.certified_names is None for connection in connections)
@@ -82,11 +82,11 @@ def plain_connections(transports: Iterable[Transport]) -> int:
 def test_nodes_with_same_ca_connect_over_tls(pki: Pki) -> None:
     cluster = Cluster("n1", "n2")
     first, second = (cluster.start(name, pki.tls(name)) for name in cluster.names)
-    cluster.time.run_until(cluster.all_are_connected)
+    cluster.time.run_until(cluster.is_fully_connected)
     assert first.transport.send("n2", b"hello")
     cluster.time.advance(1)
     assert second.inbox == [("n1", b"hello")]
-    assert plain_connections([first.transport, second.transport]) == 0
+    assert count_plaintext_connections([first.transport, second.transport]) == 0
 
 
 @pytest.mark.parametrize(
@@ -102,20 +102,20 @@ def test_nodes_with_same_ca_connect_over_tls(pki: Pki) -> None:
 def test_node_cannot_impersonate_another(pki: Pki, files: str, ca: str, code: str) -> None:
     """The impostor is rejected in both directions, and both nodes log the reason."""
     cluster = Cluster("n1", "n2")
-    real = cluster.start("n2", pki.tls("n2"))
+    honest_node = cluster.start("n2", pki.tls("n2"))
     # `Pki.tls` takes the name from the file, so the impostor's own check passes.
     impostor = cluster.start("n1", pki.tls("n3") if files == "n3" else pki.unvalidated_tls(files, ca))
     cluster.time.advance(STARTUP_GRACE_S + 5)
-    assert real.up == impostor.up == set()
-    assert real.transport.refused[code]
-    assert code in {line["code"] for line in real.lines}
+    assert honest_node.connected_peers == impostor.connected_peers == set()
+    assert honest_node.transport.refused[code]
+    assert code in {line["code"] for line in honest_node.lines}
     assert impostor.lines
 
 
 def test_stalled_reader_is_detected_despite_small_messages(pki: Pki) -> None:
     cluster = Cluster("n1", "n2")
     first, second = (cluster.start(name, pki.tls(name)) for name in cluster.names)
-    cluster.time.run_until(cluster.all_are_connected)
+    cluster.time.run_until(cluster.is_fully_connected)
     (accepted,) = (c for c in second.transport._connections if c.is_open and not c.dialled)
     accepted.pause_reading()
     for _ in range(10):
@@ -150,7 +150,7 @@ def test_tls_can_be_enabled_with_rolling_restarts(pki: Pki) -> None:
             cluster.start(name)
             cluster.commit(f"with {name}")
         cluster.time.advance(3)
-        assert plain_connections(node._transport for node in cluster.nodes.values()) == 0
+        assert count_plaintext_connections(node._transport for node in cluster.nodes.values()) == 0
     assert len(cluster.machine("n1").payloads) == 13
 
 
@@ -158,7 +158,7 @@ def test_plaintext_peer_is_rejected_if_tls_is_required(pki: Pki) -> None:
     cluster = Cluster("n1", "n2")
     plain, strict = cluster.start("n1", None), cluster.start("n2", pki.tls("n2"))
     cluster.time.advance(STARTUP_GRACE_S + 5)
-    assert plain.up == strict.up == set()
+    assert plain.connected_peers == strict.connected_peers == set()
     assert set(strict.transport.refused) == {"tls_required", "tls_not_offered"}
     assert set(plain.transport.refused) == {"tls_required", "tls_not_offered"}
 

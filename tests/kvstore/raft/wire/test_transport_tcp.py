@@ -24,7 +24,7 @@ class Node:
         self.name = name
         self.up_events: list[str] = []
         self.down_events: list[str] = []
-        self.drains = 0
+        self.drain_count = 0
         self.bodies: list[bytes] = []
         self.transport = Transport(env, Identity("c", name, f"id-{name}"), address, self, LibraryLog())
 
@@ -40,7 +40,7 @@ class Node:
         self.down_events.append(name)
 
     def peer_drained(self, name: str) -> None:
-        self.drains += 1
+        self.drain_count += 1
 
     def received(self, name: str, body: bytes) -> None:
         self.bodies.append(body)
@@ -85,7 +85,7 @@ async def test_full_queue_rejects_messages_until_drained(pair: tuple[Node, Node]
     while first.transport.send("n2", body):
         accepted += 1
         assert accepted <= 16
-    await until(lambda: first.drains)
+    await until(lambda: first.drain_count)
     assert first.transport.send("n2", b"more")
     await until(lambda: len(second.bodies) == accepted + 1)
 

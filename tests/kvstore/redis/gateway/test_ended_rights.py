@@ -13,14 +13,14 @@ from kvstore import Client
 from kvstore.client.transport.url import Cluster, Credentials
 from kvstore.protocol.addresses import split_address
 from kvstore.redis.gateway.gateway import Gateway, connect_to
-from tests.kvstore.server.access.test_access import ADMIN_KEY, SECRET, served
+from tests.kvstore.server.access.test_access import ADMIN_KEY, SECRET, running_cluster
 from tests.support.patience import PATIENCE_S, until
 
 
 @asynccontextmanager
 async def gateway(path: Path) -> AsyncIterator[tuple[Gateway, Client]]:
     """Yield a gateway and an admin client for a real node that also has the access key `shop`."""
-    async with served(path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
+    async with running_cluster(path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
         await ops.access_add("shop", read=[b"redis/"], write=[b"redis/"], secret=SECRET)
         server = Gateway(connect_to(Cluster(addresses=(cluster.address,))), Credentials("ops", SECRET))
         await server.start("127.0.0.1:0")

@@ -18,7 +18,7 @@ from kvstore.redis.gateway.scripts.sandbox import BATCH_TIMEOUT_S, QueryHandler,
 from tests.kvstore.redis.gateway.scripts.test_copy import LUA, numbers, script
 from tests.kvstore.redis.gateway.scripts.test_mirror import Store
 from tests.kvstore.redis.test_state import ROOT, block
-from tests.kvstore.server.listeners.test_relay import NAMES, Cluster, running
+from tests.kvstore.server.listeners.test_relay import NAMES, Cluster, use_virtual_loop
 from tests.support.fakes.gateway import Command, InProcessGateway, InProcessSandbox, RedisClient
 
 # --- in the sandbox ---------------------------------------------------------------------------------------------------
@@ -161,21 +161,21 @@ class World:
         async def run() -> list[list[Any]]:
             return [await self.first.run(*commands), *await asyncio.gather(*self._sent)]
 
-        return self.cluster.do(run())
+        return self.cluster.run(run())
 
 
 @pytest.fixture
 def world() -> Iterator[World]:
-    with running(Cluster()) as cluster, ExitStack() as stack:
+    with use_virtual_loop(Cluster()) as cluster, ExitStack() as stack:
         cluster.until(lambda: cluster.nodes["n1"].machine.version == versions.VERSION)
         world = World(cluster, stack)
-        cluster.do(world.first.run((b"SET", b"n", b"0")))
+        cluster.run(world.first.run((b"SET", b"n", b"0")))
         yield world
-        cluster.do(world.gateway.backend.close())
+        cluster.run(world.gateway.backend.close())
 
 
 def test_each_client_gets_its_own_replies_when_a_batch_grows(world: World) -> None:
-    world.cluster.do(world.second.run((b"SELECT", b"1")))
+    world.cluster.run(world.second.run((b"SELECT", b"1")))
     world.schedule(world.second, INCREMENT)
     world.schedule(world.first, INCREMENT, INCREMENT)
     world.schedule(world.second, *[INCREMENT] * 70)
@@ -200,16 +200,16 @@ def test_no_script_joins_a_batch_with_no_time_left_to_retry(world: World, monkey
 
 def test_gateway_passes_the_join_time_to_the_sandbox(world: World) -> None:
     world.schedule(world.second, call("redis.call('SET', 'a', 1, 'PX', 9000)"), after=lambda: asyncio.sleep(0.04))
-    [(seconds, microseconds)] = world.cluster.do(world.first.run((b"TIME",)))
+    [(seconds, microseconds)] = world.cluster.run(world.first.run((b"TIME",)))
     world.replies(INCREMENT)
-    [deadline_ms] = world.cluster.do(world.first.run((b"PEXPIRETIME", b"a")))
+    [deadline_ms] = world.cluster.run(world.first.run((b"PEXPIRETIME", b"a")))
     assert world.batch_sizes == [2]
     assert deadline_ms >= 1000 * int(seconds) + int(microseconds) // 1000 + 40 + 9000
 
 
 def test_function_call_joins_a_batch_with_its_library(world: World) -> None:
     library = b"#!lua name=l\nredis.register_function('f', function() return redis.call('INCR', 'n') end)"
-    world.cluster.do(world.first.run((b"FUNCTION", b"LOAD", library)))
+    world.cluster.run(world.first.run((b"FUNCTION", b"LOAD", library)))
     world.schedule(world.second, (b"FCALL", b"f", b"0"))
     assert (world.replies(INCREMENT), world.batch_sizes) == ([[1], [2]], [2])
 

@@ -22,7 +22,7 @@ from kvstore.redis.gateway.gateway import Gateway
 from kvstore.redis.gateway.resp.requests import RequestParser
 from kvstore.redis.gateway.scripts.sandbox import Sandboxes
 from kvstore.system.descriptors import allocate_shares
-from tests.kvstore.server.access.test_access import ADMIN_KEY, SECRET, served
+from tests.kvstore.server.access.test_access import ADMIN_KEY, SECRET, running_cluster
 from tests.support.fakes.gateway import InProcessSandbox, _encode
 from tests.support.patience import PATIENCE_S, until
 
@@ -87,7 +87,7 @@ async def secured_gateway(path: Path) -> AsyncIterator[tuple[Gateway, Client]]:
 
     The access keys `first` and `second` may read and write all Redis keys, and `none` has no permissions.
     """
-    async with served(path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
+    async with running_cluster(path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
         for name, prefixes in (("first", [b"redis/"]), ("second", [b"redis/"]), ("none", [])):
             await ops.access_add(name, read=prefixes, write=prefixes, secret=SECRET)
 

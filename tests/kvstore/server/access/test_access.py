@@ -45,7 +45,7 @@ class SingleNodeCluster:
 
 
 @asynccontextmanager
-async def served(path: Path, **overrides: Any) -> AsyncIterator[SingleNodeCluster]:
+async def running_cluster(path: Path, **overrides: Any) -> AsyncIterator[SingleNodeCluster]:
     env = system_environment(asyncio.get_running_loop())
     log = RecordingLog()
     members = (model.Member("n1", "127.0.0.1:7411", "", "", True),)
@@ -64,7 +64,7 @@ async def served(path: Path, **overrides: Any) -> AsyncIterator[SingleNodeCluste
         env.scheduler.close()
 
 
-async def code_of(call: Any) -> str:
+async def rejection_code(call: Any) -> str:
     try:
         await call
     except Refused as error:
@@ -73,25 +73,25 @@ async def code_of(call: Any) -> str:
 
 
 async def test_first_key_makes_authentication_mandatory(tmp_path: Path) -> None:
-    async with served(tmp_path) as cluster, cluster.client() as anonymous, cluster.client() as other:
+    async with running_cluster(tmp_path) as cluster, cluster.client() as anonymous, cluster.client() as other:
         await other.put(b"a", b"1")
-        assert await code_of(anonymous.access_add("shop")) == "admin_key_needed"
+        assert await rejection_code(anonymous.access_add("shop")) == "admin_key_needed"
         secret = await anonymous.access_add("ops", admin=True)  # the response arrives before the disconnect
         for client in (anonymous, other):
-            assert await code_of(client.get(b"a")) == "unauthenticated"
+            assert await rejection_code(client.get(b"a")) == "unauthenticated"
         async with cluster.client("ops", secret) as ops:
             assert (await ops.get(b"a")) is not None
-            shop = await ops.access_add("shop", read=[b"order/"], write=[b"order/"])
-            async with cluster.client("shop", shop) as client:
+            shop_secret = await ops.access_add("shop", read=[b"order/"], write=[b"order/"])
+            async with cluster.client("shop", shop_secret) as client:
                 await client.put(b"order/1", b"")
-                assert await code_of(client.put(b"user/1", b"")) == "access_denied"
-                assert await code_of(client.get(b"user/1")) == "access_denied"
+                assert await rejection_code(client.put(b"user/1", b"")) == "access_denied"
+                assert await rejection_code(client.get(b"user/1")) == "access_denied"
                 assert [key.name for key in await ops.access_list()] == ["ops", "shop"]
-                assert await code_of(client.access_list()) == "access_denied"
+                assert await rejection_code(client.access_list()) == "access_denied"
 
 
 async def test_wrong_secret_is_rejected_counted_and_not_logged(tmp_path: Path) -> None:
-    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster:
+    async with running_cluster(tmp_path, admin_key=ADMIN_KEY) as cluster:
         for name, secret in (("ops", "hush" * 8), ("nobody", "hush" * 8)):
             async with cluster.client(name, secret) as client:
                 with pytest.raises(Refused) as caught:
@@ -103,7 +103,7 @@ async def test_wrong_secret_is_rejected_counted_and_not_logged(tmp_path: Path) -
 
 
 async def test_revoking_permissions_ends_watches_and_connections(tmp_path: Path) -> None:
-    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
+    async with running_cluster(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
         secret = await ops.access_add("shop", read=[b"order/", b"user/"], write=[b"order/"])
         async with cluster.client("shop", secret) as shop:
             orders, users = shop.watch(prefix=b"order/"), shop.watch(prefix=b"user/")
@@ -122,36 +122,36 @@ async def test_revoking_permissions_ends_watches_and_connections(tmp_path: Path)
             with pytest.raises(Refused) as caught:
                 await anext(orders)
             assert caught.value.code == "unauthenticated"
-            assert await code_of(shop.get(b"order/1")) == "unauthenticated"
+            assert await rejection_code(shop.get(b"order/1")) == "unauthenticated"
 
 
 async def test_secret_can_be_rotated_without_downtime(tmp_path: Path) -> None:
-    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
-        old = await ops.access_add("shop", read=[b""], write=[b""])
-        new = await ops.access_rotate("shop", overlap_s=3600)
-        async with cluster.client("shop", old) as old_client, cluster.client("shop", new) as new_client:
+    async with running_cluster(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
+        old_secret = await ops.access_add("shop", read=[b""], write=[b""])
+        new_secret = await ops.access_rotate("shop", overlap_s=3600)
+        async with cluster.client("shop", old_secret) as old_client, cluster.client("shop", new_secret) as new_client:
             for client in (old_client, new_client):
                 await client.put(b"a", b"")
             [_, key] = await ops.access_list()
             await ops.access_end_secret("shop", key.secrets[0].number)
-            assert await code_of(old_client.get(b"a")) == "unauthenticated"
+            assert await rejection_code(old_client.get(b"a")) == "unauthenticated"
             await new_client.put(b"a", b"")
 
 
 async def test_cluster_operations_require_admin_key(tmp_path: Path) -> None:
-    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
+    async with running_cluster(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
         secret = await ops.access_add("shop", read=[b"a"], write=[b""])
         async with cluster.client("shop", secret) as shop:
             status = await shop.status()
             assert (status.leader, status.node_id, status.members[0].peer_address) == ("n1", "", "")
             assert (await ops.status()).members[0].peer_address
             for call in (shop.status(digest=True), shop.member_remove("n2"), shop.transfer_leader(), shop.compact(1)):
-                assert await code_of(call) == "access_denied"
-            assert await code_of(shop.export()) == "access_denied"
+                assert await rejection_code(call) == "access_denied"
+            assert await rejection_code(shop.export()) == "access_denied"
 
 
 async def test_backup_requires_only_full_read_access(tmp_path: Path) -> None:
-    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
+    async with running_cluster(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
         await ops.put(b"a", b"1", lease=(await ops.grant_lease(60)).lease)
         secret = await ops.access_add("backup", read=[b""])
         async with cluster.client("backup", secret) as client:
@@ -160,19 +160,19 @@ async def test_backup_requires_only_full_read_access(tmp_path: Path) -> None:
 
 
 async def test_initial_admin_key_applies_only_to_new_cluster(tmp_path: Path) -> None:
-    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster:
+    async with running_cluster(tmp_path, admin_key=ADMIN_KEY) as cluster:
         async with cluster.client() as anonymous:
-            assert await code_of(anonymous.put(b"a", b"")) == "unauthenticated"
+            assert await rejection_code(anonymous.put(b"a", b"")) == "unauthenticated"
         async with cluster.client("ops") as ops:
             await ops.access_add("boss", admin=True, secret=SECRET)
             await ops.access_remove("ops")
-    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("boss") as boss:
+    async with running_cluster(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("boss") as boss:
         assert [key.name for key in await boss.access_list()] == ["boss"]
 
 
 async def test_rescue_file_creates_admin_key(tmp_path: Path) -> None:
     path = str(tmp_path / "n1")
-    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster:
+    async with running_cluster(tmp_path, admin_key=ADMIN_KEY) as cluster:
         await until(lambda: cluster.node.machine.access.by_name)
         now_ms = SystemClock.wall_ms()
         admin_keys.write_rescue_file(
@@ -203,7 +203,7 @@ async def test_client_reloads_secret_file(tmp_path: Path, monkeypatch: pytest.Mo
     file = tmp_path / "key"
     file.touch(0o600)
     file.write_text(f"ops:{SECRET}")
-    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster:
+    async with running_cluster(tmp_path, admin_key=ADMIN_KEY) as cluster:
         listener = cluster.node.listener
         assert listener is not None
         async with kvstore.connect(f"kvstore://{cluster.address}?secret_file={file}", timeout_s=PATIENCE_S) as kv:

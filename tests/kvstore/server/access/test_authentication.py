@@ -19,8 +19,8 @@ from tests.kvstore.server.fakes import FakeRaft, World, virtual_environment
 
 SECRET = "s" * 32
 KEY = model.SetAccess("ops", True, admin=True, secret=hash_secret(SECRET))
-NO_KEYS = Access({}, NODE)
-WITH_KEY = NO_KEYS.with_change(KEY, 0, 0)
+EMPTY_ACCESS = Access({}, NODE)
+ACCESS_WITH_KEY = EMPTY_ACCESS.with_change(KEY, 0, 0)
 
 
 class Setup:
@@ -44,28 +44,28 @@ class Setup:
 
 
 def test_known_key_is_admitted_without_read_barrier() -> None:
-    setup = Setup(WITH_KEY)
+    setup = Setup(ACCESS_WITH_KEY)
     setup.admit("ops")
     assert (setup.codes(), setup.raft.barriers) == ([""], [])
-    assert setup.connection.actor == WITH_KEY.authenticate("ops", SECRET)
+    assert setup.connection.actor == ACCESS_WITH_KEY.authenticate("ops", SECRET)
 
 
 def test_certificate_authenticates_key_of_same_name() -> None:
-    setup = Setup(WITH_KEY)
+    setup = Setup(ACCESS_WITH_KEY)
     setup.connection.certificate = SimpleNamespace(name="ops")
     setup.admit()
     assert setup.codes() == [""]
-    assert setup.connection.actor == WITH_KEY.by_name["ops"].number
-    permissions = WITH_KEY.rights(setup.connection.actor)
+    assert setup.connection.actor == ACCESS_WITH_KEY.by_name["ops"].number
+    permissions = ACCESS_WITH_KEY.rights(setup.connection.actor)
     assert permissions is not None
     assert permissions.is_admin
 
 
 def test_lagging_node_catches_up_before_rejecting_key() -> None:
-    setup = Setup(NO_KEYS)
+    setup = Setup(EMPTY_ACCESS)
     setup.admit("ops")
     assert setup.responses == []
-    setup.access = WITH_KEY
+    setup.access = ACCESS_WITH_KEY
     setup.raft.confirm()
     assert setup.codes() == [""]
 
@@ -73,10 +73,10 @@ def test_lagging_node_catches_up_before_rejecting_key() -> None:
 @pytest.mark.parametrize(
     ("access", "name", "secret", "reason"),
     [
-        (WITH_KEY, "", "", "requires an access key"),
-        (WITH_KEY, "ops", "t" * 32, "its secret is wrong"),
-        (WITH_KEY, "nobody", SECRET, "does not exist"),
-        (NO_KEYS, "ops", SECRET, "has no access keys"),
+        (ACCESS_WITH_KEY, "", "", "requires an access key"),
+        (ACCESS_WITH_KEY, "ops", "t" * 32, "its secret is wrong"),
+        (ACCESS_WITH_KEY, "nobody", SECRET, "does not exist"),
+        (EMPTY_ACCESS, "ops", SECRET, "has no access keys"),
     ],
 )
 def test_rejection_is_delayed_and_includes_reason(access: Access, name: str, secret: str, reason: str) -> None:
@@ -94,7 +94,7 @@ def test_rejection_is_delayed_and_includes_reason(access: Access, name: str, sec
 
 
 def test_certificate_without_key_is_rejected_with_hint() -> None:
-    setup = Setup(WITH_KEY)
+    setup = Setup(ACCESS_WITH_KEY)
     setup.connection.certificate = SimpleNamespace(name="shop")
     setup.admit()
     setup.raft.confirm()
@@ -105,16 +105,16 @@ def test_certificate_without_key_is_rejected_with_hint() -> None:
 
 
 def test_unknown_key_gets_retryable_error_without_leader() -> None:
-    setup = Setup(WITH_KEY)
+    setup = Setup(ACCESS_WITH_KEY)
     setup.admit("new")
     setup.raft.confirm(Unavailable("no leader", code="no_leader"))
     assert setup.codes() == ["no_leader"]
 
 
 def test_node_is_unavailable_until_initial_key_exists() -> None:
-    setup = Setup(NO_KEYS, needs_key=True)
+    setup = Setup(EMPTY_ACCESS, needs_key=True)
     setup.admit()
     assert setup.codes() == ["unavailable"]
-    setup.access = WITH_KEY
+    setup.access = ACCESS_WITH_KEY
     setup.admit("ops")
     assert setup.codes() == ["unavailable", ""]

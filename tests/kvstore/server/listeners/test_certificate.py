@@ -179,7 +179,7 @@ def test_node_warns_daily_before_its_certificate_expires(pki: Pki) -> None:
     world, log = World(), RecordingLog()
     certificate = NodeCertificate("n1", pki.files("n1"), virtual_environment(world), log, accepts_plain=False)
     valid_until_s = certificate.tls.contexts.get().valid_until_s
-    world.jumped_ms = int((valid_until_s - EXPIRY_WARNING_S - 3 * 86400) * 1000) - world.wall_ms()
+    world.wall_offset_ms = int((valid_until_s - EXPIRY_WARNING_S - 3 * 86400) * 1000) - world.wall_ms()
     certificate.start("127.0.0.1:7421")
     world.advance(2 * 86400)
     assert log.names() == []
@@ -206,6 +206,6 @@ def test_node_warns_if_certificate_lacks_its_address(pki: Pki) -> None:
     ):
         world, log = World(), RecordingLog()
         certificate = NodeCertificate("n1", pki.files("n1"), virtual_environment(world), log, accepts_plain=False)
-        world.jumped_ms = int(certificate.tls.contexts.get().valid_from_s * 1000) - world.wall_ms()
+        world.wall_offset_ms = int(certificate.tls.contexts.get().valid_from_s * 1000) - world.wall_ms()
         certificate.start(address)
         assert log.names() == lines

@@ -21,7 +21,7 @@ from tests.support.fakes.network import FakeNetwork, run
 
 ADDRESS = "127.0.0.1:7421"
 PUT = Raw(codec.encode_request(model.Put(b"k", b"v")))
-DONE = Raw(codec.encode_result(model.DoneResult(1)))
+DONE_RESULT = Raw(codec.encode_result(model.DoneResult(1)))
 
 
 class Node:
@@ -53,29 +53,29 @@ class Node:
         else:
             self.requests.append((frame, reply, connection))
 
-    def respond(self, position: int = 0, result: Raw = DONE) -> None:
+    def respond(self, position: int = 0, result: Raw = DONE_RESULT) -> None:
         frame, reply, _ = self.requests.pop(position)
         reply(codec.Answer(frame.id, result))
 
 
 class Caller(asyncio.Protocol):
-    """The client end of a connection. `arrivals` counts the calls to `data_received`."""
+    """The client end of a connection. `read_count` counts the calls to `data_received`."""
 
     def __init__(self) -> None:
         self.reader = codec.FrameReader()
         self.frames: list[codec.ServerFrame] = []
-        self.arrivals = 0
-        self.lost = False
+        self.read_count = 0
+        self.is_closed = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
 
     def data_received(self, data: bytes) -> None:
-        self.arrivals += 1
+        self.read_count += 1
         self.frames.extend(codec.decode_server_frame(body) for body in self.reader.feed(data))
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self.lost = True
+        self.is_closed = True
 
     def send(self, *frames: codec.ClientFrame) -> None:
         self.transport.write(b"".join(codec.encode_frame(frame) for frame in frames))
@@ -95,15 +95,15 @@ class Setup:
         self.listener = NativeListener(virtual_environment(self.world, self.network.host("n1")), self.node, self.log)
         run(self.listener.start(ADDRESS))
 
-    def connect(self, greet: bool = True, host: str = "client") -> Caller:
+    def connect(self, send_hello: bool = True, host: str = "client") -> Caller:
         caller = Caller()
         self.network.host(host).connect(ADDRESS, lambda: caller, self._failed, 1.0)
         self.world.advance(0.1)
-        if greet:
+        if send_hello:
             caller.send(codec.Hello(1, codec.PROTOCOL_VERSION))
             self.world.advance(0.1)
             assert isinstance(caller.frames.pop(), codec.Welcome)
-            caller.arrivals = 0
+            caller.read_count = 0
         return caller
 
     @staticmethod
@@ -129,7 +129,7 @@ def test_pipelined_requests_may_complete_out_of_order() -> None:
     setup.node.respond(0)
     setup.world.advance(0.1)
     assert [frame.id for frame in caller.frames] == [3, 1, 2]
-    assert caller.arrivals == 1, "responses from one iteration should share a write"
+    assert caller.read_count == 1, "responses from one iteration should share a write"
 
 
 def test_frames_may_arrive_byte_by_byte() -> None:
@@ -157,11 +157,11 @@ def test_frames_may_arrive_byte_by_byte() -> None:
 )
 def test_junk_closes_its_connection_and_no_other(data: bytes, code: str) -> None:
     setup = Setup()
-    good, bad = setup.connect(), setup.connect(greet=False)
+    good, bad = setup.connect(), setup.connect(send_hello=False)
     bad.transport.write(data)
     setup.world.advance(0.1)
     assert (bad.failure().id, bad.failure().code) == (0, code)
-    assert bad.lost
+    assert bad.is_closed
     assert setup.invalid_input() == {code: 1}
     assert setup.node.requests == []
     good.send(write(1))
@@ -175,11 +175,11 @@ def test_junk_closes_its_connection_and_no_other(data: bytes, code: str) -> None
 def test_hello_during_startup_is_not_counted_as_invalid() -> None:
     setup = Setup()
     setup.node.is_starting = True
-    early = setup.connect(greet=False)
+    early = setup.connect(send_hello=False)
     early.send(codec.Hello(1, codec.PROTOCOL_VERSION))
     setup.world.advance(0.1)
     assert early.failure().code == "unavailable"
-    assert early.lost
+    assert early.is_closed
     assert (setup.invalid_input(), setup.log.events) == ({}, [])
 
 
@@ -190,7 +190,7 @@ def test_duplicate_hello_or_non_positive_id_is_malformed(frame: codec.ClientFram
     caller.send(frame)
     setup.world.advance(0.1)
     assert caller.failure().code == "malformed_frame"
-    assert caller.lost
+    assert caller.is_closed
 
 
 def test_only_requests_before_junk_are_handled() -> None:
@@ -201,13 +201,13 @@ def test_only_requests_before_junk_are_handled() -> None:
     assert [frame.id for frame, _, _ in setup.node.requests] == [1]
     setup.node.respond()  # the client is gone, so nothing happens
     setup.world.advance(0.1)
-    assert caller.lost
+    assert caller.is_closed
 
 
 def test_junk_connections_are_counted_and_logging_is_rate_limited() -> None:
     setup = Setup()
     for _ in range(300):
-        setup.connect(greet=False).transport.write(b"\x7f\xff\xff\xff")
+        setup.connect(send_hello=False).transport.write(b"\x7f\xff\xff\xff")
         setup.world.advance(0.01)
     assert setup.invalid_input() == {"frame_too_large": 300}
     lines = [fields for _, event, fields in setup.log.events if event == "connection_refused"]
@@ -219,11 +219,11 @@ def test_junk_connections_are_counted_and_logging_is_rate_limited() -> None:
 
 def test_connection_without_hello_times_out() -> None:
     setup = Setup()
-    caller = setup.connect(greet=False)
+    caller = setup.connect(send_hello=False)
     setup.world.advance(native.HELLO_TIMEOUT_S - 1)
-    assert not caller.lost
+    assert not caller.is_closed
     setup.world.advance(3)
-    assert caller.lost
+    assert caller.is_closed
     assert setup.invalid_input() == {"malformed_frame": 1}
 
 
@@ -231,7 +231,7 @@ def test_idle_connection_stays_open() -> None:
     setup = Setup()
     caller = setup.connect()
     setup.world.advance(3600)
-    assert not caller.lost
+    assert not caller.is_closed
 
 
 def test_reading_pauses_at_in_flight_request_limit() -> None:
@@ -245,14 +245,14 @@ def test_reading_pauses_at_in_flight_request_limit() -> None:
     setup.world.advance(1.0)
     in_flight = len(setup.node.requests)
     assert native.IN_FLIGHT_MAX <= in_flight < total
-    responses = 0
+    response_count = 0
     while setup.node.requests:
         setup.node.respond()
-        responses += 1
+        response_count += 1
         if not setup.node.requests:
             setup.world.advance(0.1)
     setup.world.advance(1.0)
-    assert responses == total
+    assert response_count == total
     assert [frame.id for frame in caller.frames] == list(range(1, total + 1))
 
 
@@ -266,8 +266,8 @@ class ThrottledSetup(Setup):
         self.times_s: list[float] = []
 
     def serve(self, seconds: float) -> None:
-        until_s = self.world.now_s + seconds
-        while self.world.now_s < until_s:
+        deadline = self.world.now_s + seconds
+        while self.world.now_s < deadline:
             self.world.advance(0.01)
             while self.node.requests:
                 frame = self.node.requests[0][0]
@@ -313,14 +313,14 @@ def test_requests_within_rate_are_not_delayed() -> None:
 
 def test_reconnecting_does_not_bypass_rate_limit() -> None:
     setup = ThrottledSetup(20)
-    started_s, connections = setup.world.now_s, 20
-    for _ in range(connections):
+    started_at, connection_count = setup.world.now_s, 20
+    for _ in range(connection_count):
         caller = setup.connect()
         caller.send(*(write(request_id) for request_id in range(1, 301)))
         setup.serve(0.5)
         caller.transport.abort()
-    elapsed_s = setup.world.now_s - started_s
-    assert 0.7 * 20 * elapsed_s < len(setup.ids) <= 20 * elapsed_s + connections
+    elapsed_s = setup.world.now_s - started_at
+    assert 0.7 * 20 * elapsed_s < len(setup.ids) <= 20 * elapsed_s + connection_count
 
 
 def test_keep_alives_overtake_throttled_requests() -> None:
@@ -343,15 +343,15 @@ def test_expired_request_is_rejected_without_using_token() -> None:
     read = codec.Read(201, 0, 0, Raw(codec.encode_request(model.Range(b"k"))))
     caller.send(*(write(request_id) for request_id in range(1, 201)), read)
     setup.serve(QUEUE_TIMEOUT_S + 0.2)
-    served = len(setup.ids)
-    assert setup.ids == list(range(1, served + 1))
-    assert 38 <= served <= 46
+    served_count = len(setup.ids)
+    assert setup.ids == list(range(1, served_count + 1))
+    assert 38 <= served_count <= 46
     failures = [frame for frame in caller.frames if isinstance(frame, codec.Failure)]
     assert {frame.id for frame in failures} | set(setup.ids) == set(range(1, 202))
     assert {frame.code for frame in failures} == {"overloaded"}
     assert "20 requests per second" in failures[0].message
     outcomes = {(kind, outcome): count for kind, outcome, count in setup.listener.stats().responses}
-    assert outcomes["write", "overloaded"] == 200 - served
+    assert outcomes["write", "overloaded"] == 200 - served_count
     assert outcomes["read", "overloaded"] == 1
     caller.send(write(999))
     setup.serve(0.06)
@@ -424,7 +424,7 @@ def test_junk_after_throttled_requests_ends_connection() -> None:
         caller.transport.write(junk)
         setup.serve(1.0)
         assert caller.failure().code == "malformed_frame"
-        assert caller.lost
+        assert caller.is_closed
         assert setup.invalid_input() == {"malformed_frame": 1}
         assert len(setup.ids) <= 9
 
@@ -452,16 +452,16 @@ def test_reading_pauses_at_in_flight_byte_limit() -> None:
         caller.send(write(request_id, b"x" * 1_000_000))
         setup.world.advance(0.1)
     assert 8 <= len(setup.node.requests) <= 10
-    seen: list[int] = []
+    handled_ids: list[int] = []
     for request_id in range(31, 71):
         while setup.node.requests:
-            seen.append(setup.node.requests[0][0].id)
+            handled_ids.append(setup.node.requests[0][0].id)
             setup.node.respond()
         caller.send(write(request_id))
         setup.world.advance(0.1)
         sizes = [len(frame.request) for frame, _, _ in setup.node.requests if isinstance(frame, codec.Write)]
         assert sum(sizes) <= native.IN_FLIGHT_BYTES_MAX + 2_000_000
-    assert seen[:30] == list(range(1, 31))
+    assert handled_ids[:30] == list(range(1, 31))
 
 
 def test_backpressure_pauses_all_connections() -> None:
@@ -477,7 +477,7 @@ def test_backpressure_pauses_all_connections() -> None:
     assert [frame.id for frame, _, _ in setup.node.requests] == [1, 2]
 
 
-LARGE = Raw(codec.encode_result(model.RangeResult(1, (model.Record(b"k", b"x" * 900_000, 1, 1, 1),), 1)))
+LARGE_RESULT = Raw(codec.encode_result(model.RangeResult(1, (model.Record(b"k", b"x" * 900_000, 1, 1, 1),), 1)))
 
 
 def test_postponed_work_runs_once_congestion_clears() -> None:
@@ -489,8 +489,8 @@ def test_postponed_work_runs_once_congestion_clears() -> None:
     connection = setup.node.requests[0][2]
     assert connection is not None
     assert not connection.congested
-    setup.node.respond(result=LARGE)
-    setup.node.respond(result=LARGE)
+    setup.node.respond(result=LARGE_RESULT)
+    setup.node.respond(result=LARGE_RESULT)
     assert connection.congested, "unflushed responses should count towards congestion"
     calls: list[int] = []
     connection.postpone(lambda: calls.append(1))
@@ -532,13 +532,13 @@ def test_client_with_too_much_unread_data_is_disconnected() -> None:
     setup.world.advance(0.1)
     setup.network.cut("n1", "client", one_way=True)
     while setup.node.requests:
-        setup.node.respond(result=LARGE)
+        setup.node.respond(result=LARGE_RESULT)
         setup.world.advance(0.001)
     setup.world.advance(0.1)
     assert setup.listener.stats().closed_slow == 1
     assert setup.listener.stats().connections == 1
     assert "slow_connection_closed" in setup.log.names()
-    assert not other.lost
+    assert not other.is_closed
 
 
 def test_client_that_stops_reading_is_disconnected_after_timeout() -> None:
@@ -548,7 +548,7 @@ def test_client_that_stops_reading_is_disconnected_after_timeout() -> None:
     setup.world.advance(0.1)
     setup.network.cut("n1", "client", one_way=True)
     for _ in range(3):
-        setup.node.respond(result=LARGE)
+        setup.node.respond(result=LARGE_RESULT)
     setup.world.advance(native.WRITE_TIMEOUT_S - 5)
     assert setup.listener.stats().closed_slow == 0
     setup.world.advance(10)
@@ -572,9 +572,9 @@ def test_connections_beyond_limit_get_error_and_are_closed(monkeypatch: pytest.M
     setup = Setup()
     setup.connect()
     setup.connect()
-    third = setup.connect(greet=False)
+    third = setup.connect(send_hello=False)
     assert third.failure().code == "overloaded"
-    assert third.lost
+    assert third.is_closed
     assert setup.listener.stats().refused_full == 1
 
 
@@ -583,13 +583,13 @@ def test_connections_without_hello_are_evicted_at_limit(monkeypatch: pytest.Monk
     monkeypatch.setattr(native, "CONNECTIONS_MAX", 3)
     setup = Setup()
     first = setup.connect()
-    idle = [setup.connect(greet=False) for _ in range(10)]
+    idle = [setup.connect(send_hello=False) for _ in range(10)]
     setup.world.advance(0.1)
-    assert [caller.lost for caller in idle] == [True] * 8 + [False] * 2
+    assert [caller.is_closed for caller in idle] == [True] * 8 + [False] * 2
     second, third = setup.connect(), setup.connect()
     setup.world.advance(0.1)
-    assert all(caller.lost for caller in idle)
-    assert not any(caller.lost for caller in (first, second, third))
+    assert all(caller.is_closed for caller in idle)
+    assert not any(caller.is_closed for caller in (first, second, third))
     assert setup.listener.stats().connections == 3
 
 
@@ -607,8 +607,8 @@ def test_close_flushes_responses_before_disconnecting() -> None:
     setup.listener.close(lambda: closed.append(True))
     setup.world.advance(0.5)
     assert [frame.id for frame in caller.frames] == [1]
-    assert caller.lost
-    assert idle.lost
+    assert caller.is_closed
+    assert idle.is_closed
     assert closed == [True]
 
 
@@ -618,8 +618,8 @@ def test_close_times_out_if_client_does_not_read() -> None:
     caller.send(write(1), write(2))
     setup.world.advance(0.1)
     setup.network.cut("n1", "client", one_way=True)
-    setup.node.respond(result=LARGE)
-    setup.node.respond(result=LARGE)
+    setup.node.respond(result=LARGE_RESULT)
+    setup.node.respond(result=LARGE_RESULT)
     closed: list[bool] = []
     setup.listener.stop_accepting()
     setup.listener.close(lambda: closed.append(True))
@@ -633,15 +633,15 @@ def test_status_request_during_authentication_is_deferred() -> None:
     setup = Setup()
     replies: list[Reply] = []
     setup.listener.handle = lambda frame, reply, connection=None: replies.append(reply)
-    caller = setup.connect(greet=False)
+    caller = setup.connect(send_hello=False)
     caller.send(codec.Hello(1, codec.PROTOCOL_VERSION))
     setup.world.advance(0.1)
     caller.send(codec.StatusRequest(2))
     setup.world.advance(0.1)
-    assert (len(replies), caller.lost) == (1, False)
+    assert (len(replies), caller.is_closed) == (1, False)
     replies[0](codec.Welcome(1, 1, "ours", "n1", ADDRESS))
     setup.world.advance(0.1)
-    assert (len(replies), caller.lost) == (2, False)
+    assert (len(replies), caller.is_closed) == (2, False)
 
 
 def test_thousands_of_frames_in_one_read_take_several_iterations(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -45,7 +45,7 @@ class Cluster:
         self.network = FakeNetwork(self.time)
         self.loop = VirtualLoop(self.time.call_later, self.time.monotonic, self._failed)
         self.nodes: dict[str, ServerNode] = {}
-        self._clients = 0
+        self._client_count = 0
         members = tuple(
             model.Member(name, f"127.0.0.{number}:7410", f"127.0.0.{number}:7420", "", True)
             for number, name in enumerate(NAMES, 1)
@@ -92,8 +92,8 @@ class Cluster:
 
     def client(self, *reachable: str, name: str = "", timeout_s: float = 5.0) -> Client:
         """Return a client that can reach only the `reachable` nodes, and connects to the first of them."""
-        self._clients += 1
-        host = f"c{self._clients}"
+        self._client_count += 1
+        host = f"c{self._client_count}"
         for other in set(NAMES) - set(reachable):
             self.network.cut(host, other)
         connector = SimulatedConnector(cast(Any, self), host)
@@ -101,12 +101,12 @@ class Cluster:
         credentials = Credentials(name, SECRET) if name else None
         return Client((address,), timeout_s=timeout_s, credentials=credentials, connector=connector, chance=Random(1))
 
-    def do(self, call: Coroutine[Any, Any, T], within_s: float = 30.0) -> T:
+    def run(self, call: Coroutine[Any, Any, T], within_s: float = 30.0) -> T:
         task = self.loop.create_task(call)
         self.until(task.done, within_s)
         return task.result()
 
-    def writes_at(self, name: str) -> int:
+    def direct_write_count(self, name: str) -> int:
         """Return the number of non-relayed writes that the node has responded to."""
         listener = self.nodes[name].listener
         assert listener is not None
@@ -114,7 +114,7 @@ class Cluster:
 
 
 @contextmanager
-def running(cluster: Cluster) -> Iterator[Cluster]:
+def use_virtual_loop(cluster: Cluster) -> Iterator[Cluster]:
     asyncio._set_running_loop(cluster.loop)
     try:
         yield cluster
@@ -124,7 +124,7 @@ def running(cluster: Cluster) -> Iterator[Cluster]:
 
 @pytest.fixture
 def cluster() -> Iterator[Cluster]:
-    with running(Cluster()) as cluster:
+    with use_virtual_loop(Cluster()) as cluster:
         yield cluster
 
 
@@ -149,36 +149,36 @@ def test_all_operations_work_through_one_follower(cluster: Cluster) -> None:
         await kv.access_add("ops", admin=True, secret=SECRET)
         await kv.close()
 
-    cluster.do(scenario(cluster.client("n2")))
-    assert cluster.writes_at("n1") == 0
+    cluster.run(scenario(cluster.client("n2")))
+    assert cluster.direct_write_count("n1") == 0
     kv = cluster.client("n3", name="ops")
-    cluster.do(kv.transfer_leader("n2"))
+    cluster.run(kv.transfer_leader("n2"))
     assert cluster.leader == "n2"
 
 
 def test_client_that_reaches_leader_uses_no_relay(cluster: Cluster) -> None:
     kv = cluster.client("n2", "n1")
-    cluster.do(kv.put(b"a", b"1"))
-    assert cluster.writes_at("n1") > 0
+    cluster.run(kv.put(b"a", b"1"))
+    assert cluster.direct_write_count("n1") > 0
     assert not cluster.nodes["n2"]._relay._upstreams
 
 
 def test_client_stops_relaying_once_leader_is_reachable(cluster: Cluster) -> None:
     kv = cluster.client("n2")
-    cluster.do(kv.put(b"a", b"1"))
+    cluster.run(kv.put(b"a", b"1"))
     cluster.network.uncut("c1", "n1")
 
     async def keep_writing() -> None:
-        while not cluster.writes_at("n1"):
+        while not cluster.direct_write_count("n1"):
             await kv.put(b"a", b"2")
             await asyncio.sleep(0.1)
 
-    cluster.do(keep_writing(), within_s=2 * DIRECT_RETRY_INTERVAL_S)
+    cluster.run(keep_writing(), within_s=2 * DIRECT_RETRY_INTERVAL_S)
 
 
 def test_relayed_write_applies_once_if_response_is_lost(cluster: Cluster) -> None:
     kv = cluster.client("n2")
-    cluster.do(kv.put(b"a", b"0"))
+    cluster.run(kv.put(b"a", b"0"))
     machine = cluster.nodes["n1"].machine
     for number in range(1, 6):
         revision = machine.revision
@@ -198,21 +198,21 @@ def test_relay_follows_leader_change(cluster: Cluster, cause: str) -> None:
             assert (await kv.add(b"a", 1)).value == number
             await asyncio.sleep(0.1)
 
-    counting = cluster.loop.create_task(count())
+    task = cluster.loop.create_task(count())
     cluster.time.advance(1.0)
     if cause == "transfer":
         cluster.lead("n3")
     else:
         cluster.network.cut("n1", "n2")
         cluster.network.cut("n1", "n3")
-    cluster.until(counting.done, 15.0)
-    counting.result()
+    cluster.until(task.done, 15.0)
+    task.result()
     assert cluster.nodes["n2"].raft.leader != "n1"
 
 
 def test_requests_are_not_relayed_without_leader(cluster: Cluster) -> None:
     kv = cluster.client("n2")
-    cluster.do(kv.put(b"a", b"1"))
+    cluster.run(kv.put(b"a", b"1"))
     cluster.network.cut("n2", "n1")
     cluster.network.cut("n2", "n3")
     cluster.time.advance(2.0)
@@ -220,29 +220,29 @@ def test_requests_are_not_relayed_without_leader(cluster: Cluster) -> None:
     assert listener is not None
     before = listener.requests
     with pytest.raises(Unavailable) as caught:
-        cluster.do(kv.put(b"a", b"2", timeout=3.0))
+        cluster.run(kv.put(b"a", b"2", timeout=3.0))
     assert caught.value.code == "no_leader"
     assert listener.requests - before < 50, "expected about ten polls per second and no resent writes"
     cluster.network.heal()
     for other in ("n1", "n3"):
         cluster.network.cut("c1", other)
-    cluster.do(kv.put(b"a", b"2"))
+    cluster.run(kv.put(b"a", b"2"))
 
 
 def test_permissions_are_enforced_through_relay(cluster: Cluster) -> None:
     ops = cluster.client("n1", name="ops")
-    cluster.do(cluster.client("n1").access_add("ops", admin=True, secret=SECRET))
-    cluster.do(ops.access_add("shop", write=[b"order/"], secret=SECRET))
+    cluster.run(cluster.client("n1").access_add("ops", admin=True, secret=SECRET))
+    cluster.run(ops.access_add("shop", write=[b"order/"], secret=SECRET))
     shop = cluster.client("n2", name="shop", timeout_s=2.0)
-    cluster.do(shop.put(b"order/1", b""))
+    cluster.run(shop.put(b"order/1", b""))
     for call in (shop.put(b"user/1", b""), shop.member_remove("n3"), shop.access_remove("ops")):
         with pytest.raises(Refused) as caught:
-            cluster.do(call)
+            cluster.run(call)
         assert caught.value.code == "access_denied"
     assert {len(node.raft.members) for node in cluster.nodes.values()} == {3}
-    cluster.do(ops.access_remove("shop"))
+    cluster.run(ops.access_remove("shop"))
     with pytest.raises(Refused) as caught:
-        cluster.do(shop.put(b"order/1", b""))
+        cluster.run(shop.put(b"order/1", b""))
     assert caught.value.code == "unauthenticated"
 
 
@@ -278,7 +278,7 @@ class Attacker:
 
 
 def test_peer_port_cannot_be_used_to_bypass_access_keys(cluster: Cluster) -> None:
-    cluster.do(cluster.client("n1").access_add("ops", admin=True, secret=SECRET))
+    cluster.run(cluster.client("n1").access_add("ops", admin=True, secret=SECRET))
     access = cluster.nodes["n1"].machine.access
     actor = access.authenticate("ops", SECRET)
     assert actor is not None
@@ -297,19 +297,19 @@ def test_peer_port_cannot_be_used_to_bypass_access_keys(cluster: Cluster) -> Non
 
 def test_relay_over_tls_needs_no_secret(pki: Pki, monkeypatch: pytest.MonkeyPatch) -> None:
     """This lets clients that authenticate by certificate, and so have no secret, use a relay."""
-    with running(Cluster(pki)) as cluster:
-        cluster.do(cluster.client("n1").access_add("ops", admin=True, secret=SECRET))
+    with use_virtual_loop(Cluster(pki)) as cluster:
+        cluster.run(cluster.client("n1").access_add("ops", admin=True, secret=SECRET))
         monkeypatch.setattr(Access, "secret_hash", lambda _access, _actor: b"")
-        cluster.do(cluster.client("n2", name="ops").put(b"a", b"1"))
+        cluster.run(cluster.client("n2", name="ops").put(b"a", b"1"))
 
 
 def test_leader_rejects_relayed_write_with_revoked_certificate(pki: Pki) -> None:
-    with running(Cluster(pki)) as cluster:
-        cluster.do(cluster.client("n1").certificates_revoke("thief", 100))
+    with use_virtual_loop(Cluster(pki)) as cluster:
+        cluster.run(cluster.client("n1").certificates_revoke("thief", 100))
         responses: list[codec.ServerFrame] = []
-        for issued_s in (99, 100):
-            client = SimpleNamespace(actor=0, certificate=SimpleNamespace(name="thief", issued_at=issued_s))
-            write = codec.Write(issued_s, 0, 0, 0, Raw(codec.encode_request(model.Put(b"a", b"1"))))
+        for issued_at in (99, 100):
+            client = SimpleNamespace(actor=0, certificate=SimpleNamespace(name="thief", issued_at=issued_at))
+            write = codec.Write(issued_at, 0, 0, 0, Raw(codec.encode_request(model.Put(b"a", b"1"))))
             cluster.nodes["n2"].handle(codec.Relayed(write), responses.append, cast(Any, client))
         cluster.until(lambda: len(responses) == 2)
         assert [type(response) for response in responses] == [codec.Failure, codec.Answer]
@@ -318,7 +318,7 @@ def test_leader_rejects_relayed_write_with_revoked_certificate(pki: Pki) -> None
 
 def test_revocation_in_snapshot_takes_effect_immediately(pki: Pki) -> None:
     """The node must not wait for another log entry before it enforces the revocation."""
-    with running(Cluster(pki)) as cluster:
+    with use_virtual_loop(Cluster(pki)) as cluster:
         leader, isolated = cluster.nodes["n1"], cluster.nodes["n3"]
         cluster.until(lambda: isolated.machine.applied_index == leader.raft.status().last_index)
         for other in ("n1", "n2"):
@@ -326,7 +326,7 @@ def test_revocation_in_snapshot_takes_effect_immediately(pki: Pki) -> None:
         cluster.time.advance(10.0)
         kv = cluster.client("n1")
         for before_s in range(1, 6):
-            cluster.do(kv.certificates_revoke("thief", before_s))
+            cluster.run(kv.certificates_revoke("thief", before_s))
         leader.raft._wal.drop_before(leader.machine.flush(), 0)
         cluster.network.heal()
         cluster.until(lambda: isolated.machine.access.revoked)
@@ -342,8 +342,8 @@ def test_client_relays_if_leader_address_reaches_another_node(cluster: Cluster) 
     entry = cluster.network.listeners["127.0.0.2:7420"]
     cluster.network.listeners["127.0.0.1:7420"] = entry
     kv = cluster.client("n1", "n2")
-    cluster.do(kv.put(b"a", b"1"))
-    assert cluster.writes_at("n1") == 0
+    cluster.run(kv.put(b"a", b"1"))
+    assert cluster.direct_write_count("n1") == 0
 
 
 @pytest.mark.parametrize("only_reads", [False, True])
@@ -353,7 +353,7 @@ def test_client_behind_load_balancer_leaves_partitioned_node(cluster: Cluster, o
         for other in set(NAMES) - {name}:
             cluster.network.cut(name, other)
         cluster.time.advance(2.0)
-        cluster.do(kv.get(b"a") if only_reads else kv.put(b"a", b"1"))
+        cluster.run(kv.get(b"a") if only_reads else kv.put(b"a", b"1"))
         cluster.network.heal()
         cluster.until(lambda: cluster.leader)
 
@@ -364,12 +364,12 @@ def test_relay_backs_off_if_leader_does_not_support_it(cluster: Cluster) -> None
     accept = leader._stream_acceptors.pop(Purpose.RELAY)
     kv, node = cluster.client("n2"), cluster.nodes["n2"]
     with pytest.raises(Unavailable):
-        cluster.do(kv.put(b"a", b"1", timeout=5.0))
+        cluster.run(kv.put(b"a", b"1", timeout=5.0))
     assert 0 < leader.refused["unknown_request"] <= 6
     assert node.listener is not None
     assert node.listener.responses["relayed", "unavailable"] <= 12
     leader._stream_acceptors[Purpose.RELAY] = accept
-    cluster.do(kv.put(b"a", b"1"))
+    cluster.run(kv.put(b"a", b"1"))
 
 
 def test_junk_from_another_node_ends_only_its_stream(cluster: Cluster) -> None:
@@ -379,7 +379,7 @@ def test_junk_from_another_node_ends_only_its_stream(cluster: Cluster) -> None:
     attacker.stream.flush()
     cluster.until(lambda: attacker.responses)
     assert attacker.responses.pop().code == "malformed_frame"
-    cluster.do(cluster.client("n2").put(b"a", b"1"))
+    cluster.run(cluster.client("n2").put(b"a", b"1"))
 
 
 def test_unanswered_requests_are_bounded_and_idle_streams_close(
@@ -392,24 +392,24 @@ def test_unanswered_requests_are_bounded_and_idle_streams_close(
     async def write_all() -> None:
         await asyncio.gather(*(kv.put(b"%d" % number, b"") for number in range(20)))
 
-    writing = cluster.loop.create_task(write_all())
-    while not writing.done():
+    task = cluster.loop.create_task(write_all())
+    while not task.done():
         cluster.time.advance(0.001)
         peak_in_flight = max(peak_in_flight, node.queue_lengths()["relayed"])
-    writing.result()
+    task.result()
     assert peak_in_flight == 3
     assert node.listener is not None
     assert node.listener.responses["relayed", "overloaded"] > 0
     assert node._relay._upstreams
-    cluster.do(kv.close())  # or session keep-alives would hold the stream open
+    cluster.run(kv.close())  # or session keep-alives would hold the stream open
     cluster.until(lambda: not node._relay._upstreams, 2 * relay_module.IDLE_CHECKS_MAX * relay_module.CHECK_INTERVAL_S)
 
 
 def test_access_key_is_limited_to_its_share_of_stream(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     ops = cluster.client("n1")
-    cluster.do(ops.access_add(model.ANYBODY, admin=True))
-    cluster.do(ops.access_add("ops", admin=True))
-    cluster.do(ops.access_change(model.ANYBODY, write=[b""], admin=False))
+    cluster.run(ops.access_add(model.ANYBODY, admin=True))
+    cluster.run(ops.access_add("ops", admin=True))
+    cluster.run(ops.access_change(model.ANYBODY, write=[b""], admin=False))
     monkeypatch.setattr(relay_module, "IN_FLIGHT_BYTES_MAX", 16_500)
     kv, node = cluster.client("n2"), cluster.nodes["n2"]
     peak_in_flight = 0
@@ -417,9 +417,9 @@ def test_access_key_is_limited_to_its_share_of_stream(cluster: Cluster, monkeypa
     async def write_all() -> None:
         await asyncio.gather(*(kv.put(b"%d" % number, bytes(1000)) for number in range(20)))
 
-    writing = cluster.loop.create_task(write_all())
-    while not writing.done():
+    task = cluster.loop.create_task(write_all())
+    while not task.done():
         cluster.time.advance(0.001)
         peak_in_flight = max(peak_in_flight, node.queue_lengths()["relayed"])
-    writing.result()
+    task.result()
     assert peak_in_flight == 7

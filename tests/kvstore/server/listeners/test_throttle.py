@@ -48,7 +48,7 @@ def test_rate_is_not_exceeded_in_any_interval(rate: int) -> None:
                 assert last - first + 1 <= max_rate * (times[last] - times[first] + 1) + 1e-6
 
 
-def test_bucket_starts_with_one_token_and_holds_one_second() -> None:
+def test_bucket_starts_with_one_token_and_is_capped_at_its_rate() -> None:
     throttle = Throttle(20, 100.0)
     for number in range(100):
         throttle.add(b"%d" % number, False, 100.0)
@@ -122,7 +122,7 @@ def test_poll_interval_is_bounded() -> None:
         assert throttle.poll_delay_s(0.0) == pytest.approx(expected_s)
 
 
-def test_is_keep_alive_frame() -> None:
+def test_keep_alive_frames_are_recognised() -> None:
     keep_alives = (model.KeepLease(7), model.KeepLease(2**62), model.KeepSession())
     assert all(is_keep_alive_frame(write(request)) for request in keep_alives)
     assert all(is_keep_alive_frame(codec.Relayed(write(request))) for request in keep_alives)

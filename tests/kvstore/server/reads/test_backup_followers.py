@@ -18,12 +18,12 @@ class Leader:
         self.followers = BackupFollowers(clock, lambda: self.machine)
 
     def compaction_delay_s(self, revision: int, *polls: ReadChanges) -> float:
-        started_s = self.now
+        started_at = self.now
         while True:
             for poll in polls:
                 self.followers.record_poll(poll)
             if not self.followers.should_delay_compaction(revision):
-                return self.now - started_s
+                return self.now - started_at
             self.now += 1
 
 

@@ -27,7 +27,7 @@ from tests.kvstore.server.fakes import World, virtual_environment
 from tests.kvstore.state.model import encode_entry
 from tests.support.fakes.storage import MemoryDisk
 
-COUNT = 10
+RECORD_COUNT = 10
 
 
 class Harness:
@@ -37,7 +37,7 @@ class Harness:
         self.machine = open_machine(open_storage, path)
         self.world = World()
         self.exports = Exports(virtual_environment(self.world), lambda: self.machine)
-        self.put(b"old", range(COUNT))
+        self.put(b"old", range(RECORD_COUNT))
 
     def put(self, value: bytes, numbers: range) -> None:
         for number in numbers:
@@ -61,13 +61,15 @@ def harness(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Harness]
 
 def test_export_is_isolated_from_later_writes(harness: Harness) -> None:
     first = harness.read()
-    harness.put(b"new", range(COUNT + 5))
+    harness.put(b"new", range(RECORD_COUNT + 5))
     second = harness.read(first.export, 1)
     third = harness.read(first.export, 2)
     records = [*first.records, *second.records, *third.records]
-    assert [(record.key, record.value) for record in records] == [(b"%02d" % number, b"old") for number in range(COUNT)]
+    assert [(record.key, record.value) for record in records] == [
+        (b"%02d" % number, b"old") for number in range(RECORD_COUNT)
+    ]
     assert [page.more for page in (first, second, third)] == [True, True, False]
-    assert {page.revision for page in (first, second, third)} == {COUNT}
+    assert {page.revision for page in (first, second, third)} == {RECORD_COUNT}
     assert first.size_bytes == sum(len(record.key) + 33 + len(record.value) for record in records)
 
 
@@ -94,7 +96,7 @@ def test_idle_export_expires(harness: Harness) -> None:
 
 def test_number_of_open_exports_is_bounded(harness: Harness) -> None:
     for _ in range(3 * EXPORTS_MAX):
-        assert not harness.read(limit=COUNT).more
+        assert not harness.read(limit=RECORD_COUNT).more
     assert len(harness.exports._cursors) <= 2 * EXPORTS_MAX
     for _ in range(EXPORTS_MAX):
         harness.read()
@@ -151,10 +153,10 @@ async def test_backup_succeeds_while_history_is_compacted(tmp_path: Path, monkey
         file = io.BytesIO()
         summary = await back_up(kv, file, "test", in_thread=run_after_compaction)
     assert (summary.revision, summary.records) == (3, 3000)
-    assert values_in(file) == {b"before"}
+    assert backup_values(file) == {b"before"}
 
 
-def values_in(file: io.BytesIO) -> set[bytes]:
+def backup_values(file: io.BytesIO) -> set[bytes]:
     file.seek(0)
     return {record.value for chunk in read_backup(file) if isinstance(chunk, Records) for record in chunk.records}
 
@@ -213,7 +215,7 @@ class FakeClient:
 )
 async def test_backup_restarts_on_another_node_after_failure(error: kvstore.KvError) -> None:
     client = FakeClient(lambda address, page: error if (address, page) == ("n2:2", 1) else None)
-    assert values_in(await client.back_up()) == {b"n3:2"}, "the first attempt should be discarded"
+    assert backup_values(await client.back_up()) == {b"n3:2"}, "the first attempt should be discarded"
     assert client.requests == [("n2:2", 0), ("n2:2", 1), ("n3:2", 0), ("n3:2", 1)]
 
 

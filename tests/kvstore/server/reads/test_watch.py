@@ -18,7 +18,7 @@ from kvstore.state.access.keys import NODE
 from kvstore.state.feed import Cursor, KeyChange
 from kvstore.state.machine import Machine
 from kvstore.state.storage import layout
-from tests.kvstore.server.reads.watch_hub_setup import WINDOW, FakeConnection, Setup, SlowConnection
+from tests.kvstore.server.reads.watch_hub_setup import WINDOW_BYTES, FakeConnection, Setup, SlowConnection
 from tests.kvstore.state.model import Call
 
 
@@ -35,7 +35,7 @@ def test_live_watches_by_key_prefix_and_range(setup: Setup) -> None:
     setup.watch(5, b"b1", b"")
     setup.watch(6, b"c", b"c")  # an empty range is rejected, so it gets no events
     setup.put(b"a", b"b", b"b1", b"c", b"d")
-    assert [setup.connection.seen(number) for number in range(1, 7)] == [
+    assert [setup.connection.received_changes(number) for number in range(1, 7)] == [
         [(2, b"b")],
         [(2, b"b"), (3, b"b1")],
         [(2, b"b"), (3, b"b1"), (4, b"c")],
@@ -52,7 +52,7 @@ def test_live_watches_by_key_prefix_and_range(setup: Setup) -> None:
 
 
 def test_new_watches_share_one_barrier(setup: Setup) -> None:
-    frames = [codec.Watch(number, b"k", None, 0, False, True, True, False, WINDOW) for number in (1, 2, 3)]
+    frames = [codec.Watch(number, b"k", None, 0, False, True, True, False, WINDOW_BYTES) for number in (1, 2, 3)]
     for frame in frames:
         setup.hub.open(frame, setup.connection.sent.append, setup.connection)
     assert len(setup.raft.barriers) == 1
@@ -62,13 +62,13 @@ def test_new_watches_share_one_barrier(setup: Setup) -> None:
     assert setup.connection.sent == [codec.Watching(1, 2, setup.machine.fingerprint)], (
         "watches opened after the first barrier should wait for the next"
     )
-    setup.pass_barriers()
+    setup.complete_barriers()
     assert setup.connection.sent[1:] == [
         codec.Watching(2, 2, setup.machine.fingerprint),
         codec.Watching(3, 2, setup.machine.fingerprint),
     ]
     setup.put(b"k")
-    assert [setup.connection.seen(number) for number in (1, 2, 3)] == [[(2, b"k")]] * 3
+    assert [setup.connection.received_changes(number) for number in (1, 2, 3)] == [[(2, b"k")]] * 3
 
 
 def test_watch_from_applied_revision_needs_no_barrier(setup: Setup) -> None:
@@ -76,10 +76,13 @@ def test_watch_from_applied_revision_needs_no_barrier(setup: Setup) -> None:
     setup.watch(1, b"k", None, first=2)
     setup.watch(2, b"k", None, first=4)
     assert setup.raft.barriers == []
-    setup.world.turn()
-    assert (setup.connection.seen(1), setup.connection.seen(2)) == ([(2, b"k"), (3, b"k")], [])
+    setup.world.run_pending()
+    assert (setup.connection.received_changes(1), setup.connection.received_changes(2)) == ([(2, b"k"), (3, b"k")], [])
     setup.put(b"k")
-    assert (setup.connection.seen(1)[2:], setup.connection.seen(2)) == ([(4, b"k")], [(4, b"k")])
+    assert (setup.connection.received_changes(1)[2:], setup.connection.received_changes(2)) == (
+        [(4, b"k")],
+        [(4, b"k")],
+    )
 
 
 def test_invalid_watches_are_rejected(setup: Setup) -> None:
@@ -96,7 +99,7 @@ def test_invalid_watches_are_rejected(setup: Setup) -> None:
     ):
         setup.watch(1, start, end)
         assert setup.connection.failure() == (1, code)
-    for window in (0, WINDOW - 1, model.WATCH_WINDOW_BYTES_MAX + 1):
+    for window in (0, WINDOW_BYTES - 1, model.WATCH_WINDOW_BYTES_MAX + 1):
         setup.watch(1, b"k", None, window=window)
         assert setup.connection.failure() == (1, "invalid_request")
     setup.watch(1, b"k", None)
@@ -123,7 +126,7 @@ def test_watch_count_is_limited_per_connection_and_per_node(setup: Setup, monkey
 def test_watch_can_start_at_future_revision_if_requested(setup: Setup) -> None:
     setup.watch(1, b"k", None, first=3, future=True)
     setup.put(b"k", b"k", b"k", b"k")
-    assert setup.connection.seen(1) == [(3, b"k"), (4, b"k")]
+    assert setup.connection.received_changes(1) == [(3, b"k"), (4, b"k")]
 
 
 def test_key_watch_with_at_most_one_change_skips_barrier_and_history(setup: Setup) -> None:
@@ -133,30 +136,35 @@ def test_key_watch_with_at_most_one_change_skips_barrier_and_history(setup: Setu
     expected = {b"quiet": [14], b"once": [6, 15], b"untold": [11], b"twice": [7, 8], b"deleted": [9], b"new": [10]}
     expected[b"later"] = [13]
     for number, key in enumerate(expected, 1):
-        frame = codec.Watch(number, key, None, 13 if key == b"later" else 6, True, True, True, True, WINDOW)
+        frame = codec.Watch(number, key, None, 13 if key == b"later" else 6, True, True, True, True, WINDOW_BYTES)
         setup.hub.open(frame, setup.connection.sent.append, setup.connection)
     assert (setup.raft.barriers, setup.hub.count, setup.hub.lagging) == ([], 7, 3)
     setup.put(b"later", b"later", b"quiet", b"once")
-    setup.world.turn()
-    seen = {key: [revision for revision, _ in setup.connection.seen(number)] for number, key in enumerate(expected, 1)}
+    setup.world.run_pending()
+    seen = {
+        key: [revision for revision, _ in setup.connection.received_changes(number)]
+        for number, key in enumerate(expected, 1)
+    }
     assert seen == expected
 
 
 def test_exhausted_window_pauses_watch_until_credited(setup: Setup) -> None:
-    big = bytes(WINDOW // 2)
+    large_value = bytes(WINDOW_BYTES // 2)
     setup.watch(1, b"k", None)
     setup.watch(2, b"k", None, window=model.WATCH_WINDOW_BYTES_MAX)
     for _ in range(10):
-        setup.apply(Put(b"k", big))
-    assert [revision for revision, _ in setup.connection.seen(1)] == [1, 2], "expected events until the window is full"
-    assert len(setup.connection.seen(2)) == 10
+        setup.apply(Put(b"k", large_value))
+    assert [revision for revision, _ in setup.connection.received_changes(1)] == [1, 2], (
+        "expected events until the window is full"
+    )
+    assert len(setup.connection.received_changes(2)) == 10
     assert setup.hub.lagging == 1
     for _ in range(10):
         setup.credit(1)
-        setup.world.turn()
-    assert [revision for revision, _ in setup.connection.seen(1)] == list(range(1, 11))
+        setup.world.run_pending()
+    assert [revision for revision, _ in setup.connection.received_changes(1)] == list(range(1, 11))
     setup.put(b"k")
-    assert setup.connection.seen(1)[-1] == (11, b"k")
+    assert setup.connection.received_changes(1)[-1] == (11, b"k")
     assert setup.hub.lagging == 0
 
 
@@ -167,13 +175,17 @@ def test_congested_connection_pauses_its_watches(setup: Setup) -> None:
     setup.watch(1, b"k", None, connection=other)
     setup.connection.congested = True
     setup.put(b"k", b"k")
-    assert setup.connection.seen(1) == setup.connection.seen(2) == []
-    assert other.seen(1) == [(1, b"k"), (2, b"k")], "other connections should be unaffected"
+    assert setup.connection.received_changes(1) == setup.connection.received_changes(2) == []
+    assert other.received_changes(1) == [(1, b"k"), (2, b"k")], "other connections should be unaffected"
     assert len(setup.connection.postponed) == 1
     setup.connection.clear_congestion()
-    setup.world.turn()
+    setup.world.run_pending()
     setup.put(b"k")
-    assert setup.connection.seen(1) == setup.connection.seen(2) == [(1, b"k"), (2, b"k"), (3, b"k")]
+    assert (
+        setup.connection.received_changes(1)
+        == setup.connection.received_changes(2)
+        == [(1, b"k"), (2, b"k"), (3, b"k")]
+    )
 
 
 def test_paused_key_watch_resumes_without_reading_history(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -183,9 +195,9 @@ def test_paused_key_watch_resumes_without_reading_history(setup: Setup, monkeypa
     setup.put(b"other", b"k", b"other")
     monkeypatch.setattr(WatchHub, "_catch_up", lambda _: pytest.fail("unexpected scan of the history"))
     setup.connection.clear_congestion()
-    setup.world.turn()
+    setup.world.run_pending()
     setup.put(b"k")
-    assert setup.connection.seen(1) == [(3, b"k"), (5, b"k")]
+    assert setup.connection.received_changes(1) == [(3, b"k"), (5, b"k")]
 
 
 def test_watches_on_one_connection_share_its_buffer_limit(setup: Setup) -> None:
@@ -197,20 +209,20 @@ def test_watches_on_one_connection_share_its_buffer_limit(setup: Setup) -> None:
     setup.watch(1, b"k", None, connection=other, window=model.WATCH_WINDOW_BYTES_MAX)
     for _ in range(2):
         setup.apply(Put(b"k", bytes(512 * 1024)))
-    assert [revision for revision, _ in other.seen(1)] == [1, 2], "other connections should be unaffected"
+    assert [revision for revision, _ in other.received_changes(1)] == [1, 2], "other connections should be unaffected"
     assert setup.hub.lagging > 90
     # A stalled connection costs nothing, because the hub does not poll it.
     setup.world.advance(10 * PROGRESS_INTERVAL_S)
-    assert sum(len(slow.seen(number)) for number in numbers) <= 4
+    assert sum(len(slow.received_changes(number)) for number in numbers) <= 4
     rounds = 0
     while setup.hub.lagging:
         slow.read_all()
-        setup.world.turn()
+        setup.world.run_pending()
         rounds += 1
         assert rounds < 200, "the watches should catch up as the connection drains"
         setup.put(b"k")
     for number in numbers:
-        assert [revision for revision, _ in slow.seen(number)] == list(range(1, setup.machine.revision + 1))
+        assert [revision for revision, _ in slow.received_changes(number)] == list(range(1, setup.machine.revision + 1))
     assert slow.peak_unread_bytes < 4 * 1024 * 1024 < native.UNREAD_BYTES_MAX
     assert slow.postponed == []
 
@@ -222,20 +234,20 @@ def test_paused_watches_resume_in_small_batches(setup: Setup) -> None:
         setup.watch(number, b"k", None, connection=slow, window=model.WATCH_WINDOW_BYTES_MAX)
     setup.apply(Put(b"k", bytes(512 * 1024)))
     assert setup.hub.lagging == 998
-    resumed = 0
+    resumed_count = 0
     while setup.hub.lagging > 900:
         slow.read_all()
-        resumed += len(setup.hub._behind)
-        setup.world.turn()
-    assert resumed <= 100 / 2 * hub_module.INITIAL_RESUME_BATCH
+        resumed_count += len(setup.hub._behind)
+        setup.world.run_pending()
+    assert resumed_count <= 100 / 2 * hub_module.INITIAL_RESUME_BATCH
     # A watch that is cancelled while paused is not resumed.
     for number in range(1, 1001):
         setup.hub.cancel(codec.WatchCancel(number), slow)
     setup.watch(1, b"k", None, connection=slow, window=model.WATCH_WINDOW_BYTES_MAX)
     slow.read_all()
-    setup.world.turn()
+    setup.world.run_pending()
     setup.put(b"k")
-    assert slow.seen(1)[-1] == (2, b"k")
+    assert slow.received_changes(1)[-1] == (2, b"k")
     assert setup.hub.count == 1
 
 
@@ -244,37 +256,37 @@ def test_resumed_watches_share_history_reads(setup: Setup, monkeypatch: pytest.M
         setup.watch(number, b"k", None)
     setup.connection.congested = True
     setup.put(b"k")
-    setup.world.turn()  # 5,000 watches need several slices
-    reads = 0
+    setup.world.run_pending()  # 5,000 watches need several slices
+    read_count = 0
     read_changes = Machine.read_changes
 
     def counting_read(machine: Machine, cursor: Cursor) -> Iterator[KeyChange]:
-        nonlocal reads
-        reads += 1
+        nonlocal read_count
+        read_count += 1
         return read_changes(machine, cursor)
 
     monkeypatch.setattr(Machine, "read_changes", counting_read)
     setup.connection.clear_congestion()
-    setup.world.turn()
+    setup.world.run_pending()
     assert setup.hub.lagging == 0
-    assert reads < 12
+    assert read_count < 12
     frames = [frame for frame in setup.connection.sent if isinstance(frame, codec.WatchEvents)]
     assert [frame.id for frame in frames] == list(range(1, 5001)), "watches should resume in FIFO order"
 
 
 def test_watch_can_be_paused_mid_transaction(setup: Setup) -> None:
     keys = [b"k%02d" % number for number in range(12)]
-    big = bytes(WINDOW // 4)
+    large_value = bytes(WINDOW_BYTES // 4)
     setup.watch(1, b"k", b"l")
     setup.put(b"k")
-    setup.apply(Txn((), tuple(Put(key, big) for key in keys)), Put(b"k99", b""))
+    setup.apply(Txn((), tuple(Put(key, large_value) for key in keys)), Put(b"k99", b""))
     frames = [frame for frame in setup.connection.sent if isinstance(frame, codec.WatchEvents)]
     assert frames[-1].more
-    assert 1 < len(setup.connection.seen(1)) < 8
+    assert 1 < len(setup.connection.received_changes(1)) < 8
     for _ in range(10):
-        setup.credit(1, 2 * len(big))
-        setup.world.turn()
-    assert setup.connection.seen(1) == [(1, b"k"), *((2, key) for key in keys), (3, b"k99")]
+        setup.credit(1, 2 * len(large_value))
+        setup.world.run_pending()
+    assert setup.connection.received_changes(1) == [(1, b"k"), *((2, key) for key in keys), (3, b"k99")]
     frames = [frame for frame in setup.connection.sent if isinstance(frame, codec.WatchEvents)]
     # A revision is marked complete in the last frame that contains its events.
     complete_frames = [frame for frame in frames if not frame.more and frame.revision >= 2]
@@ -291,8 +303,8 @@ def test_paused_watch_survives_compaction_before_its_first_event(setup: Setup) -
     setup.apply(Compact(20))
     setup.world.advance(PROGRESS_INTERVAL_S)
     setup.connection.clear_congestion()
-    setup.world.turn()
-    assert setup.connection.seen(1) == [(21, b"k"), (22, b"k")]
+    setup.world.run_pending()
+    assert setup.connection.received_changes(1) == [(21, b"k"), (22, b"k")]
 
 
 def test_compaction_ends_lagging_watch(setup: Setup) -> None:
@@ -315,15 +327,15 @@ def test_changes_that_are_not_in_memory_are_read_from_history(setup: Setup) -> N
     for _ in range(50):
         setup.put(b"k", notify=False)
     setup.apply(Delete(b"k"))
-    setup.world.turn()
-    assert [revision for revision, _ in setup.connection.seen(1)] == list(range(2, 53))
+    setup.world.run_pending()
+    assert [revision for revision, _ in setup.connection.received_changes(1)] == list(range(2, 53))
     values = [
         (event.prev and event.prev.value, event.record and event.record.value) for event in setup.connection.events(1)
     ]
     assert values[:2] == [(b"1", b"2"), (b"2", b"3")]
     assert values[-1] == (b"51", None)
     setup.put(b"k")
-    assert setup.connection.seen(1)[-1] == (53, b"k")
+    assert setup.connection.received_changes(1)[-1] == (53, b"k")
     assert setup.connection.events(1)[-1].prev is None
 
 
@@ -336,12 +348,12 @@ def test_watch_opened_mid_iteration_misses_no_events(setup: Setup) -> None:
     setup.watch(1, b"k", None, first=15)
     setup.watch(2, b"k", None, first=25, future=True)
     setup.hub.applied()
-    setup.world.turn()
-    assert [revision for revision, _ in setup.connection.seen(1)] == list(range(15, 22))
+    setup.world.run_pending()
+    assert [revision for revision, _ in setup.connection.received_changes(1)] == list(range(15, 22))
     for _ in range(5):
         setup.put(b"k")
-    assert [revision for revision, _ in setup.connection.seen(1)] == list(range(15, 27))
-    assert [revision for revision, _ in setup.connection.seen(2)] == [25, 26]
+    assert [revision for revision, _ in setup.connection.received_changes(1)] == list(range(15, 27))
+    assert [revision for revision, _ in setup.connection.received_changes(2)] == [25, 26]
 
 
 def test_progress_lists_lagging_watches(setup: Setup) -> None:
@@ -354,7 +366,7 @@ def test_progress_lists_lagging_watches(setup: Setup) -> None:
     sent_count = len(setup.connection.sent)
     setup.world.advance(3 * PROGRESS_INTERVAL_S)
     assert len(setup.connection.sent) == sent_count, "unchanged progress should not be resent"
-    setup.apply(Put(b"k", bytes(2 * WINDOW)))
+    setup.apply(Put(b"k", bytes(2 * WINDOW_BYTES)))
     setup.put(b"k")
     setup.world.advance(PROGRESS_INTERVAL_S)
     assert setup.connection.sent[-1] == codec.WatchProgress(0, 2, (2,), setup.machine.fingerprint)
@@ -377,7 +389,7 @@ def test_node_without_leader_ends_its_watches_and_rejects_new_ones(setup: Setup)
 
 def test_watch_closed_before_its_barrier_is_cleaned_up(setup: Setup) -> None:
     other = FakeConnection()
-    frames = [codec.Watch(number, b"k", None, 0, False, True, True, False, WINDOW) for number in (1, 2, 3, 4)]
+    frames = [codec.Watch(number, b"k", None, 0, False, True, True, False, WINDOW_BYTES) for number in (1, 2, 3, 4)]
     setup.hub.open(frames[0], other.sent.append, other)
     setup.hub.open(frames[1], other.sent.append, other)
     setup.hub.open(frames[2], setup.connection.sent.append, setup.connection)
@@ -387,23 +399,27 @@ def test_watch_closed_before_its_barrier_is_cleaned_up(setup: Setup) -> None:
     setup.hub.connection_closed(other)
     setup.hub.cancel(codec.WatchCancel(3), setup.connection)
     assert setup.connection.failure() == (3, "closed")
-    setup.pass_barriers()
+    setup.complete_barriers()
     assert setup.hub.count == 1
     assert other.sent == []
 
 
 def test_failed_barrier_ends_watch_with_error(setup: Setup) -> None:
     setup.hub.open(
-        codec.Watch(1, b"k", None, 0, False, True, True, False, WINDOW), setup.connection.sent.append, setup.connection
+        codec.Watch(1, b"k", None, 0, False, True, True, False, WINDOW_BYTES),
+        setup.connection.sent.append,
+        setup.connection,
     )
-    setup.pass_barriers(Unavailable("none", code="no_leader"))
+    setup.complete_barriers(Unavailable("none", code="no_leader"))
     assert setup.connection.failure() == (1, "no_leader")
 
 
 def test_stop_ends_all_watches(setup: Setup) -> None:
     setup.watch(1, b"k", None)
     setup.hub.open(
-        codec.Watch(2, b"k", None, 0, False, True, True, False, WINDOW), setup.connection.sent.append, setup.connection
+        codec.Watch(2, b"k", None, 0, False, True, True, False, WINDOW_BYTES),
+        setup.connection.sent.append,
+        setup.connection,
     )
     setup.hub.stop()
     assert [(frame.id, frame.code) for frame in setup.connection.sent[1:]] == [
@@ -450,21 +466,21 @@ def test_watches_of_any_speed_see_same_events(
             number = rng.randint(1, 20)
             setup.hub.credit(codec.WatchCredit(number, rng.randrange(20_000)), watches[number][2])
         if rng.random() < 0.5:
-            setup.world.turn()
+            setup.world.run_pending()
     setup.hub.applied()
     for connection in connections:
         connection.clear_congestion()
     for _ in range(100):
         for number, (_, _, connection) in watches.items():
-            setup.hub.credit(codec.WatchCredit(number, WINDOW), connection)
-        setup.world.turn()
+            setup.hub.credit(codec.WatchCredit(number, WINDOW_BYTES), connection)
+        setup.world.run_pending()
     for number, (start, end, connection) in watches.items():
         expected = [
             (revision, key)
             for revision, key in changes
             if (key == start if end is None else start <= key and (not end or key < end))
         ]
-        assert connection.seen(number) == expected, (number, start, end)
+        assert connection.received_changes(number) == expected, (number, start, end)
         connection.check_frames(number)
     assert setup.hub.lagging == 0
 
@@ -473,11 +489,11 @@ def test_fan_out_to_many_watches_yields_to_event_loop(setup: Setup) -> None:
     for number in range(1, 2001):
         setup.watch(number, b"k", None)
     setup.put(b"k")
-    assert not setup.connection.seen(2000), "the hub should yield before it reaches the last watch"
+    assert not setup.connection.received_changes(2000), "the hub should yield before it reaches the last watch"
     setup.put(b"k")
     setup.hub.cancel(codec.WatchCancel(1), setup.connection)
-    setup.world.turn()
-    assert setup.connection.seen(2000) == [(1, b"k"), (2, b"k")]
+    setup.world.run_pending()
+    assert setup.connection.received_changes(2000) == [(1, b"k"), (2, b"k")]
     assert setup.hub.count == 1999
 
 
@@ -488,8 +504,8 @@ def test_watch_revoked_during_fan_out_gets_no_later_events(setup: Setup) -> None
     setup.apply(model.SetAccess("root", is_new=True, admin=True, secret=bytes(32)), notify=False)
     setup.hub.access_changed()
     setup.apply(Call(Put(b"k", b"secret"), actor=NODE))
-    setup.world.turn()
-    assert setup.connection.seen(2000) == [(1, b"k")]
+    setup.world.run_pending()
+    assert setup.connection.received_changes(2000) == [(1, b"k")]
     assert setup.hub.count == 0
 
 
@@ -500,18 +516,18 @@ class HistorySpy:
     """Counts the history reads that the state machine performs for lagging watches."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.slices: list[int] = []  # number of changes in each slice
-        self.decodings = 0
+        self.slice_sizes: list[int] = []  # number of changes in each slice
+        self.decode_count = 0
         read_changes, decode = Machine.read_changes, layout.decode_batch_record
 
         def counting_read(machine: Machine, cursor: Cursor) -> Iterator[KeyChange]:
-            self.slices.append(0)
+            self.slice_sizes.append(0)
             for change in read_changes(machine, cursor):
-                self.slices[-1] += 1
+                self.slice_sizes[-1] += 1
                 yield change
 
         def counting_decode(encoded: bytes) -> layout.BatchRecord:
-            self.decodings += 1
+            self.decode_count += 1
             return decode(encoded)
 
         monkeypatch.setattr(Machine, "read_changes", counting_read)
@@ -535,20 +551,20 @@ def test_large_revision_is_read_once_in_slices(setup: Setup, monkeypatch: pytest
     setup.apply(Delete(b"k", b"l"))
     if starts == "after":
         setup.watch(1, b"k", b"l", first=revision, prev=True)
-    assert setup.connection.seen(1) == [], "a large revision should be deferred"
-    credits = 0
-    while not credits or setup.hub.lagging:
-        setup.world.turn()
-        setup.credit(1, WINDOW // 4)
-        credits += 1
-    assert setup.connection.seen(1) == [(revision, key) for key in keys]
+    assert setup.connection.received_changes(1) == [], "a large revision should be deferred"
+    credit_count = 0
+    while not credit_count or setup.hub.lagging:
+        setup.world.run_pending()
+        setup.credit(1, WINDOW_BYTES // 4)
+        credit_count += 1
+    assert setup.connection.received_changes(1) == [(revision, key) for key in keys]
     assert all(len(event.prev.value) == 500 for event in setup.connection.events(1) if event.prev is not None)
     setup.connection.check_frames(1)
-    assert credits > 100
-    assert spy.decodings == 1
-    assert max(spy.slices) <= hub_module.SLICE_CHANGES
+    assert credit_count > 100
+    assert spy.decode_count == 1
+    assert max(spy.slice_sizes) <= hub_module.SLICE_CHANGES
     # After a pause, the change that did not fit is read again.
-    assert sum(spy.slices) <= len(keys) + len(spy.slices)
+    assert sum(spy.slice_sizes) <= len(keys) + len(spy.slice_sizes)
 
 
 def test_large_revision_does_not_delay_unrelated_watches(setup: Setup) -> None:
@@ -561,10 +577,10 @@ def test_large_revision_does_not_delay_unrelated_watches(setup: Setup) -> None:
     ranges = dict(enumerate(matching + others, 1))
     for number, (start, end) in ranges.items():
         setup.watch(number, start, end, prev=True)
-    after = [b"k", keys[500], b"kx", b"k00300y", b"m"]
-    setup.apply(Put(b"k", b""), Delete(b"k0", b"k1"), *(Put(key, b"") for key in after))
+    later_keys = [b"k", keys[500], b"kx", b"k00300y", b"m"]
+    setup.apply(Put(b"k", b""), Delete(b"k0", b"k1"), *(Put(key, b"") for key in later_keys))
     changes = [(base_revision, b"k"), *((base_revision + 1, key) for key in keys)]
-    changes += [(base_revision + 2 + number, key) for number, key in enumerate(after)]
+    changes += [(base_revision + 2 + number, key) for number, key in enumerate(later_keys)]
 
     def expected_events(number: int) -> list[tuple[int, bytes]]:
         start, end = ranges[number]
@@ -576,14 +592,14 @@ def test_large_revision_does_not_delay_unrelated_watches(setup: Setup) -> None:
 
     assert setup.hub.lagging == len(matching)
     for number in range(len(matching) + 1, len(ranges) + 1):
-        assert setup.connection.seen(number) == expected_events(number) != []
+        assert setup.connection.received_changes(number) == expected_events(number) != []
     for _ in range(5):
-        setup.world.turn()
+        setup.world.run_pending()
         for number in ranges:
             setup.credit(number)
     assert setup.hub.lagging == 0
     for number in ranges:
-        assert setup.connection.seen(number) == expected_events(number) != []
+        assert setup.connection.received_changes(number) == expected_events(number) != []
         setup.connection.check_frames(number)
     # A later event in the same batch gets its previous record from the state after the large revision.
     prev_by_revision = {event.revision: event.prev for event in setup.connection.events(1)}
@@ -607,8 +623,8 @@ def test_slice_ends_at_time_limit(setup: Setup, monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(Machine, "event", slow_event)
     setup.apply(Delete(b"k", b"l"))
     setup.world.advance(PROGRESS_INTERVAL_S)
-    assert setup.connection.seen(1) == [(601, key) for key in keys]
-    assert max(spy.slices) <= 11
+    assert setup.connection.received_changes(1) == [(601, key) for key in keys]
+    assert max(spy.slice_sizes) <= 11
 
 
 @pytest.mark.parametrize("end", [b"k00600", b"k00512", b"k00001"])
@@ -622,14 +638,14 @@ def test_partial_revision_is_completed_even_if_rest_does_not_match(
     setup.watch(2, b"k", b"l", window=model.WATCH_WINDOW_BYTES_MAX)
     spy = HistorySpy(monkeypatch)
     setup.apply(Delete(b"k", b"l"))
-    setup.world.turn()
+    setup.world.run_pending()
     assert setup.hub.lagging == 0
-    assert max(spy.slices) == hub_module.SLICE_CHANGES
+    assert max(spy.slice_sizes) == hub_module.SLICE_CHANGES
     for number, expected in ((1, [key for key in keys if key < end]), (2, keys)):
-        assert [key for _, key in setup.connection.seen(number)] == expected
+        assert [key for _, key in setup.connection.received_changes(number)] == expected
         setup.connection.check_frames(number)
     setup.put(b"k")
-    assert setup.connection.seen(1)[-1] == (2002, b"k")
+    assert setup.connection.received_changes(1)[-1] == (2002, b"k")
 
 
 def test_revision_not_yet_seen_by_hub_is_not_read_partially(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -638,9 +654,9 @@ def test_revision_not_yet_seen_by_hub_is_not_read_partially(setup: Setup, monkey
     setup.apply(Txn((), tuple(Put(key, b"") for key in (b"a", b"b", b"k"))))
     setup.watch(1, b"k", prefix_end(b"k"), first=1)
     setup.apply(Txn((), tuple(Put(key, b"") for key in (b"k", b"x", b"y"))), notify=False)
-    setup.world.turn()
+    setup.world.run_pending()
     setup.hub.applied()
-    assert setup.connection.seen(1) == [(1, b"k"), (2, b"k")]
+    assert setup.connection.received_changes(1) == [(1, b"k"), (2, b"k")]
     setup.connection.check_frames(1)
 
 
@@ -649,11 +665,11 @@ def test_compaction_ends_watch_paused_within_large_revision(setup: Setup) -> Non
         setup.apply(Put(key, bytes(100)))
     setup.watch(1, b"k", b"l", prev=True)
     setup.apply(Delete(b"k", b"l"))
-    setup.world.turn()
-    assert 0 < len(setup.connection.seen(1)) < 2000
+    setup.world.run_pending()
+    assert 0 < len(setup.connection.received_changes(1)) < 2000
     setup.put(b"other")
     setup.apply(Compact(2001))
     setup.credit(1)
-    setup.world.turn()
+    setup.world.run_pending()
     assert setup.connection.failure() == (1, "revision_compacted")
     assert setup.hub.count == 0

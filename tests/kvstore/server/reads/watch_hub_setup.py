@@ -17,7 +17,7 @@ from tests.kvstore.server.fakes import FakeRaft, World, time_shares, virtual_env
 from tests.kvstore.state.model import encode_entry
 from tests.support.fakes.storage import MemoryDisk
 
-WINDOW = model.WATCH_WINDOW_BYTES_MIN
+WINDOW_BYTES = model.WATCH_WINDOW_BYTES_MIN
 
 
 class FakeConnection:
@@ -45,20 +45,20 @@ class FakeConnection:
         frames = [frame for frame in self.sent if isinstance(frame, codec.WatchEvents) and frame.id == watch_id]
         return [event for frame in frames for event in frame.events]
 
-    def seen(self, watch_id: int) -> list[tuple[int, bytes]]:
+    def received_changes(self, watch_id: int) -> list[tuple[int, bytes]]:
         return [(event.revision, event.key) for event in self.events(watch_id)]
 
     def check_frames(self, watch_id: int) -> None:
         """Check that the frames deliver revisions in order and leave none incomplete."""
-        complete, more = 0, False
+        complete_revision, more = 0, False
         for frame in self.sent:
             if isinstance(frame, codec.WatchEvents) and frame.id == watch_id:
                 revisions = [event.revision for event in frame.events]
                 assert revisions == sorted(revisions)
-                assert all(complete < revision <= frame.revision for revision in revisions)
+                assert all(complete_revision < revision <= frame.revision for revision in revisions)
                 assert revisions or more, "an empty frame must complete a partial revision"
                 assert not frame.more or revisions[-1] == frame.revision
-                complete, more = frame.revision - frame.more, frame.more
+                complete_revision, more = frame.revision - frame.more, frame.more
         assert not more
 
     def failure(self) -> tuple[int, str]:
@@ -124,7 +124,7 @@ class Setup:
         first: int = 0,
         connection: FakeConnection | None = None,
         *,
-        window: int = WINDOW,
+        window: int = WINDOW_BYTES,
         prev: bool = False,
         future: bool = False,
     ) -> None:
@@ -132,11 +132,11 @@ class Setup:
         connection = connection or self.connection
         frame = codec.Watch(watch_id, start, end, first, prev, True, True, future, window)
         self.hub.open(frame, connection.sent.append, connection)
-        self.pass_barriers()
+        self.complete_barriers()
 
-    def pass_barriers(self, error: KvError | None = None) -> None:
+    def complete_barriers(self, error: KvError | None = None) -> None:
         while self.raft.barriers:
             self.raft.barriers.pop(0)(error)
 
-    def credit(self, watch_id: int, size_bytes: int = WINDOW) -> None:
+    def credit(self, watch_id: int, size_bytes: int = WINDOW_BYTES) -> None:
         self.hub.credit(codec.WatchCredit(watch_id, size_bytes), self.connection)

@@ -17,13 +17,13 @@ from kvstore.protocol.model import Add, Block, Put, RunCommands, Txn
 from kvstore.server.writes import admission_control
 from kvstore.server.writes.quota import Quota
 from kvstore.state.access.rights import Rights
-from tests.kvstore.server.access.test_access import ADMIN_KEY, SingleNodeCluster, code_of, served
+from tests.kvstore.server.access.test_access import ADMIN_KEY, SingleNodeCluster, rejection_code, running_cluster
 from tests.kvstore.server.reads.watch_hub_setup import FakeConnection
 from tests.kvstore.state.model import error_code as code_in
 from tests.kvstore.state.node import StateNode
 from tests.support.fakes.server import FakeCluster, FakeNode
 
-LARGE = bytes(500_000)
+LARGE_VALUE = bytes(500_000)
 
 
 def send(cluster: SingleNodeCluster, name: str, request: Any, session: int = 0, seq: int = 0) -> asyncio.Future[Any]:
@@ -40,27 +40,32 @@ def send(cluster: SingleNodeCluster, name: str, request: Any, session: int = 0, 
 
 
 async def test_rejected_writes_do_not_reach_log(tmp_path: Path) -> None:
-    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
+    async with running_cluster(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
         await ops.access_add("none")
         await ops.access_add("narrow", read=[b"redis/0/own"], write=[b"redis/0/own"])
         before = cluster.node.status().last_index
-        commands = RunCommands(b"redis/", (Block(0, 3, ((b"SET", b"other", LARGE),)),))
+        commands = RunCommands(b"redis/", (Block(0, 3, ((b"SET", b"other", LARGE_VALUE),)),))
         for name in ("none", "narrow"):
-            for request in (Put(b"a", LARGE), Txn((), (Add(b"a", 1),), ()), commands, Put(b"redis/0/own", LARGE)):
+            for request in (
+                Put(b"a", LARGE_VALUE),
+                Txn((), (Add(b"a", 1),), ()),
+                commands,
+                Put(b"redis/0/own", LARGE_VALUE),
+            ):
                 assert code_in(await send(cluster, name, request)) == "access_denied"
         assert cluster.node.status().last_index == before
 
 
 async def test_log_writes_by_read_only_key_are_rate_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission_control, "_READER_BYTES_PER_S", 1.5)  # allows a burst of one small request
-    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
+    async with running_cluster(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
         await ops.access_add("reader", read=[b""])
         responses = [await send(cluster, "reader", model.OpenSession()) for _ in range(3)]
         assert list(map(type, responses)) == [model.SessionResult, codec.Failure, codec.Failure]
 
 
 async def test_leader_rechecks_denied_write_after_read_barrier(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
+    async with running_cluster(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
         await ops.access_add("shop")
         barriers: list[Any] = []
         with monkeypatch.context() as patch:
@@ -72,7 +77,7 @@ async def test_leader_rechecks_denied_write_after_read_barrier(tmp_path: Path, m
 
 
 async def test_leader_decodes_and_authorizes_write_once(tmp_path: Path) -> None:
-    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
+    async with running_cluster(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
         await ops.access_add("shop", write=[b"a"])
         with (
             mock.patch.object(codec, "decode_batch", side_effect=AssertionError),
@@ -93,16 +98,16 @@ async def test_leader_decodes_and_authorizes_write_once(tmp_path: Path) -> None:
 async def test_revocation_after_admission_applies_equally_on_all_replicas(
     tmp_path: Path, change: model.Mutation, code: str
 ) -> None:
-    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
+    async with running_cluster(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
         await ops.access_add("shop", read=[b"a"], write=[b"a"])
         await send(cluster, "shop", Add(b"a", 1))
         await send(cluster, "ops", model.NoteBackup(1, 0, False))  # the leader timestamps this request
-        changed = send(cluster, "ops", change)
+        change_result = send(cluster, "ops", change)
         await asyncio.sleep(0)  # the change is now proposed, but not yet applied
-        added = send(cluster, "shop", Add(b"a", 1))
+        add_result = send(cluster, "shop", Add(b"a", 1))
         assert cluster.node.queue_lengths()["writes"] == 1, "the write should have passed admission control"
-        assert isinstance(await changed, model.DoneResult)
-        assert code_in(await added) == code
+        assert isinstance(await change_result, model.DoneResult)
+        assert code_in(await add_result) == code
         leader, follower = cluster.node.machine, StateNode().machine
         for entry, index, term in cluster.node.raft._wal.entries[: leader.applied_index]:
             follower.apply(index, term, entry[0], entry[1:])
@@ -112,7 +117,7 @@ async def test_revocation_after_admission_applies_equally_on_all_replicas(
 async def test_retry_gets_original_response_despite_revocation_or_quota(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
+    async with running_cluster(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
         secret = await ops.access_add("shop", read=[b"n"], write=[b"n"])
         session = (await send(cluster, "shop", model.OpenSession())).session
         first = await send(cluster, "shop", Add(b"n", 1), session, 1)
@@ -124,7 +129,7 @@ async def test_retry_gets_original_response_despite_revocation_or_quota(
         await ops.put(b"full", b"")
         assert await send(cluster, "shop", Add(b"n", 1), session, 1) == first
         async with cluster.client("shop", secret) as shop:
-            assert await code_of(shop.add(b"n", 1)) == "quota_exceeded"
+            assert await rejection_code(shop.add(b"n", 1)) == "quota_exceeded"
 
 
 @pytest.mark.parametrize("code", ["access_denied", "quota_exceeded"])

@@ -48,9 +48,9 @@ class Setup:
         self.raft = FakeRaft(auto_complete)
         self.log_clock = LogClock(self.world, 0)
         self.log_clock.mark_empty()
-        self.time = time_shares(self.world)
-        self.pressure: list[bool] = []
-        slow = SlowRequests(self.env.clock, lambda: Access({}, 0))
+        self.time_shares = time_shares(self.world)
+        self.backpressure_changes: list[bool] = []
+        slow_requests = SlowRequests(self.env.clock, lambda: Access({}, 0))
         redis_clock = RedisClock(self.world.monotonic, self.raft.real_time)
         self.proposed = ProposedEntries()
         self.batcher = Batcher(
@@ -60,9 +60,9 @@ class Setup:
             self.log_clock,
             redis_clock,
             failure,
-            self.pressure.append,
-            slow,
-            self.time,
+            self.backpressure_changes.append,
+            slow_requests,
+            self.time_shares,
         )
         self.raft.on_leadership = self.batcher.leadership_changed
         self.raft.on_applied = lambda: self.log_clock.observe(
@@ -74,7 +74,7 @@ class Setup:
         for request_id in ids:
             self.batcher.submit(*put(request_id, b"key%d" % request_id), self.responses)
 
-    def sizes(self) -> list[int]:
+    def entry_sizes(self) -> list[int]:
         """Return the number of requests in each proposed entry."""
         return [len(codec.decode_batch(payload).items) for payload, _ in self.raft.proposed]
 
@@ -83,8 +83,8 @@ def test_requests_in_one_iteration_share_entry() -> None:
     setup = Setup()
     setup.submit(*range(1, 6))
     assert setup.raft.proposed == []
-    setup.world.turn()
-    assert setup.sizes() == [5]
+    setup.world.run_pending()
+    assert setup.entry_sizes() == [5]
     setup.raft.commit()
     assert setup.responses.ids == [1, 2, 3, 4, 5]
     assert [setup.responses.result(i) for i in range(5)] == [model.PutResult(revision) for revision in range(1, 6)]
@@ -97,12 +97,12 @@ def test_requests_queue_up_while_four_entries_are_in_flight() -> None:
     setup = Setup()
     for request_id in range(1, 20):
         setup.submit(request_id)
-        setup.world.turn()
-    assert setup.sizes() == [1, 1, 1, 1]
+        setup.world.run_pending()
+    assert setup.entry_sizes() == [1, 1, 1, 1]
     assert setup.batcher.waiting == 15
     setup.raft.commit()
-    setup.world.turn()
-    assert setup.sizes() == [1, 1, 1, 15]
+    setup.world.run_pending()
+    assert setup.entry_sizes() == [1, 1, 1, 15]
     setup.raft.commit(4)
     assert setup.responses.ids == list(range(1, 20))
 
@@ -113,8 +113,8 @@ def test_entry_size_is_bounded_and_oversized_request_gets_own_entry() -> None:
     values = [half, half, half, b"x" * (batcher_module.ENTRY_BYTES_MAX + 1), b"small"]
     for position, value in enumerate(values):
         setup.batcher.submit(*put(position + 1, b"k%d" % position, value), setup.responses)
-    setup.world.turn()
-    assert setup.sizes() == [2, 1, 1, 1]
+    setup.world.run_pending()
+    assert setup.entry_sizes() == [2, 1, 1, 1]
     assert all(len(payload) <= batcher_module.ENTRY_BYTES_MAX for payload, _ in setup.raft.proposed[:2])
     setup.raft.commit(4)
     assert setup.responses.ids == [1, 2, 3, 4, 5]
@@ -125,11 +125,11 @@ def test_one_access_key_cannot_starve_others() -> None:
     setup, large = Setup(), b"x" * (batcher_module.ENTRY_BYTES_MAX // 2)
     for request_id in range(1, 10):
         setup.batcher.submit(*put(request_id, value=large), setup.responses, account=7)
-    setup.world.turn()
+    setup.world.run_pending()
     setup.batcher.submit(*put(20), setup.responses, account=8)
     setup.submit(30, 31)
     setup.raft.commit()
-    setup.world.turn()
+    setup.world.run_pending()
     setup.raft.commit(4)
     assert setup.responses.ids == [1, 2, 3, 4, 20, 30, 31, 5]
 
@@ -138,32 +138,32 @@ def test_access_key_is_limited_to_one_entry_in_flight_after_slow_entry() -> None
     setup, large = Setup(), b"x" * (batcher_module.ENTRY_BYTES_MAX // 2)
     for request_id in range(1, 10):
         setup.batcher.submit(*put(request_id, value=large), setup.responses, account=7)
-    setup.world.turn()
+    setup.world.run_pending()
     setup.world.advance(1.5)
-    setup.time.charge(7, 1.5, setup.world.now_s)
+    setup.time_shares.charge(7, 1.5, setup.world.now_s)
     setup.raft.commit(4)
-    setup.world.turn()
+    setup.world.run_pending()
     setup.submit(20)
-    setup.world.turn()
+    setup.world.run_pending()
     setup.raft.commit(2)
     assert setup.responses.ids == [1, 2, 3, 4, 5, 20]
     for _ in range(4):
-        setup.world.turn()
-        assert setup.sizes() == [1]
+        setup.world.run_pending()
+        assert setup.entry_sizes() == [1]
         setup.raft.commit()
     setup.world.advance(31)
     for request_id in (10, 11):
         setup.batcher.submit(*put(request_id, value=large), setup.responses, account=7)
-    setup.world.turn()
-    assert setup.sizes() == [1, 1]
+    setup.world.run_pending()
+    assert setup.entry_sizes() == [1, 1]
 
 
 def test_entry_holds_bounded_number_of_requests() -> None:
     setup = Setup()
     count = batcher_module.ENTRY_OPERATIONS_MAX + 3
     setup.submit(*range(1, count + 1))
-    setup.world.turn()
-    assert setup.sizes() == [batcher_module.ENTRY_OPERATIONS_MAX, 3]
+    setup.world.run_pending()
+    assert setup.entry_sizes() == [batcher_module.ENTRY_OPERATIONS_MAX, 3]
 
 
 def test_transaction_operations_count_towards_entry_limit() -> None:
@@ -171,19 +171,19 @@ def test_transaction_operations_count_towards_entry_limit() -> None:
     third = model.Txn(success=(model.Put(b"k", b"v"),) * (batcher_module.ENTRY_OPERATIONS_MAX // 3))
     for request_id, caller in enumerate([7, 7, 7, 8, 8], 1):
         setup.batcher.submit(*write(request_id, third), setup.responses, account=caller)
-    setup.world.turn()
-    assert setup.sizes() == [2, 2, 1]
+    setup.world.run_pending()
+    assert setup.entry_sizes() == [2, 2, 1]
 
 
 def test_decoded_batch_cache_is_bounded_and_cleared_on_completion() -> None:
     setup = Setup()
     setup.batcher.submit(*put(1), setup.responses, actor=7, account=7)
     setup.submit(2)
-    setup.world.turn()
+    setup.world.run_pending()
     setup.batcher.submit(*put(3, value=bytes(batcher_module.DECODED_BYTES_MAX - 60)), setup.responses)
     setup.submit(4)
-    setup.world.turn()
-    assert setup.sizes() == [2, 1, 1]
+    setup.world.run_pending()
+    assert setup.entry_sizes() == [2, 1, 1]
     cached = [(payload, batch) for payload, (batch, _) in setup.proposed.values()]
     assert cached == [(payload, codec.decode_batch(payload)) for payload, _ in setup.raft.proposed[:2]]
     setup.raft.commit()
@@ -194,7 +194,7 @@ def test_decoded_batch_cache_is_bounded_and_cleared_on_completion() -> None:
 def test_cached_batch_is_not_used_for_entry_from_another_leader() -> None:
     setup = Setup()
     setup.submit(1)
-    setup.world.turn()
+    setup.world.run_pending()
     other = setup.raft.proposed[0][0].replace(b"key1", b"key2")
     assert setup.proposed.decode(1, memoryview(other))[0] == codec.decode_batch(other)
 
@@ -203,18 +203,18 @@ def test_backpressure_follows_high_and_low_watermarks() -> None:
     setup = Setup()
     for request_id in range(1, 5):  # reach the limit of entries in flight
         setup.submit(request_id)
-        setup.world.turn()
+        setup.world.run_pending()
     large = b"x" * (batcher_module.ENTRY_BYTES_MAX - 1000)
     request_id = 5
-    while not setup.pressure:
+    while not setup.backpressure_changes:
         setup.batcher.submit(*put(request_id, b"k", large), setup.responses)
         request_id += 1
-    assert setup.pressure == [True]
+    assert setup.backpressure_changes == [True]
     assert request_id - 5 == 17  # just past 16 MiB
-    while setup.pressure == [True]:
+    while setup.backpressure_changes == [True]:
         setup.raft.commit()
-        setup.world.turn()
-    assert setup.pressure == [True, False]
+        setup.world.run_pending()
+    assert setup.backpressure_changes == [True, False]
     assert setup.batcher.waiting == 8
 
 
@@ -226,10 +226,10 @@ def test_requests_beyond_hard_limit_are_rejected_as_overloaded() -> None:
     rejected = [frame for frame in setup.responses.frames if isinstance(frame, codec.Failure)]
     assert [frame.code for frame in rejected] == ["overloaded"] * len(rejected)
     assert rejected[0].id == 65
-    setup.world.turn()
+    setup.world.run_pending()
     while setup.raft.proposed:
         setup.raft.commit()
-        setup.world.turn()
+        setup.world.run_pending()
     assert sorted(setup.responses.ids) == list(range(1, 70)), "each request should get exactly one response"
 
 
@@ -237,7 +237,7 @@ def test_losing_leadership_rejects_only_waiting_requests() -> None:
     setup = Setup()
     for request_id in range(1, 5):
         setup.submit(request_id)
-        setup.world.turn()
+        setup.world.run_pending()
     setup.submit(5, 6)
     proposed = list(setup.raft.proposed)
     setup.raft.lose_leadership()
@@ -274,7 +274,7 @@ def test_requests_time_out_if_leader_cannot_propose() -> None:
 def test_rejected_proposal_fails_all_its_requests() -> None:
     setup = Setup()
     setup.submit(1, 2, 3)
-    setup.world.turn()
+    setup.world.run_pending()
     _, done = setup.raft.proposed.pop()
     done(None, Unavailable("the disk is full", code="storage_failed"))
     assert [frame.code for frame in setup.responses.frames if isinstance(frame, codec.Failure)] == [
@@ -286,7 +286,7 @@ def test_stop_rejects_waiting_requests_and_completes_those_in_flight() -> None:
     setup = Setup()
     for request_id in range(1, 6):
         setup.submit(request_id)
-        setup.world.turn()
+        setup.world.run_pending()
     idle: list[bool] = []
     setup.batcher.stop(lambda: idle.append(True))
     assert setup.responses.ids == [5]
@@ -318,7 +318,7 @@ def test_forward_clock_jump_speeds_up_log_time_by_at_most_one_percent() -> None:
     clock = LogClock(world, 0)
     clock.mark_empty()
     first = clock.stamp()
-    world.jumped_ms += 3_600_000
+    world.wall_offset_ms += 3_600_000
     world.advance(10.0)
     assert first + 10_000 <= clock.stamp() <= first + 10_100
 
@@ -332,12 +332,12 @@ def test_writes_wait_until_log_time_is_known() -> None:
     assert setup.raft.proposed == []
     setup.log_clock.mark_empty()
     setup.world.advance(0.02)
-    assert setup.sizes() == [1]
+    assert setup.entry_sizes() == [1]
 
 
 def test_log_time_is_unknown_until_log_has_been_replayed() -> None:
     world = World()
-    world.jumped_ms += 3_600_000
+    world.wall_offset_ms += 3_600_000
     clock = LogClock(world, 0)
     assert not clock.is_known  # the rest of the log may contain any log time
     assert clock.now_ms() == 0
@@ -351,7 +351,7 @@ def test_log_time_is_unknown_until_log_has_been_replayed() -> None:
 
 def test_new_leader_with_fast_clock_continues_from_applied_log_time() -> None:
     world = World()
-    world.jumped_ms += 3_600_000
+    world.wall_offset_ms += 3_600_000
     clock = LogClock(world, 5_000)
     world.advance(1.0)
     clock.observe(6_000, 1)
@@ -382,12 +382,12 @@ def test_log_time_resumes_once_slow_clock_is_corrected() -> None:
     world = World()
     clock = LogClock(world, world.wall_ms())
     start_ms = world.wall_ms()
-    world.jumped_ms -= 100_000
+    world.wall_offset_ms -= 100_000
     for index in range(1, 11):
         world.advance(1.0)
         clock.stamp()
         clock.observe(start_ms, index)  # an entry with an earlier stamp does not change log time
-    world.jumped_ms += 100_000
+    world.wall_offset_ms += 100_000
     world.advance(1.0)
     assert start_ms + 1_000 <= clock.stamp() <= start_ms + 1_020
 
@@ -397,7 +397,7 @@ def test_backward_clock_jump_does_not_rewind_log_time() -> None:
     clock = LogClock(world, 0)
     clock.mark_empty()
     first = clock.stamp()
-    world.jumped_ms -= 3_600_000
+    world.wall_offset_ms -= 3_600_000
     world.advance(5.0)
     assert clock.stamp() == first
 
@@ -440,7 +440,7 @@ def test_leader_proposes_one_expiry_and_one_compaction_at_a_time() -> None:
     assert setup.raft.proposed == []
     setup.raft.machine.expiry_from_ms = 1
     setup.world.advance(1.0)
-    assert setup.sizes() == [1]
+    assert setup.entry_sizes() == [1]
     maintenance.stop()
     assert log.events == []
 
@@ -453,7 +453,7 @@ def test_automatic_compaction_waits_for_backup_follower() -> None:
     for needed, proposed in ((42, []), (43, [1])):
         followers.record_poll(model.ReadChanges(needed))
         setup.world.advance(3.0)
-        assert setup.sizes() == proposed
+        assert setup.entry_sizes() == proposed
     maintenance.stop()
 
 
@@ -482,7 +482,7 @@ def test_follower_does_no_maintenance_and_failed_task_is_logged() -> None:
     done(None, OutcomeUnknown("lost"))
     assert log.names() == ["maintenance_failed"]
     setup.world.advance(1.0)
-    assert setup.sizes() == [1], "the leader should retry"
+    assert setup.entry_sizes() == [1], "the leader should retry"
     maintenance.stop()
 
 

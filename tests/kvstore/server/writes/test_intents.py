@@ -15,14 +15,14 @@ from kvstore.protocol.codec import encode_request
 from kvstore.protocol.intents import IntentBegin, IntentEnd
 from kvstore.protocol.model import REQUEST_BYTES_MAX, Block, RunCommands
 from kvstore.redis.protocol.block_replies import DEFERRED
-from tests.kvstore.server.listeners.test_relay import NAMES, SECRET, Cluster, running
+from tests.kvstore.server.listeners.test_relay import NAMES, SECRET, Cluster, use_virtual_loop
 
 A, B = b"bank/a", b"bank/b"
 
 
 @pytest.fixture
 def cluster() -> Iterator[Cluster]:
-    with running(Cluster()) as cluster:
+    with use_virtual_loop(Cluster()) as cluster:
         yield cluster
         tables = [node._intents for node in cluster.nodes.values()]
         cluster.until(
@@ -83,7 +83,7 @@ def test_contended_transfers_commit_within_two_attempts(
         assert max(attempts) == 2
         assert [record.value async for record in admin.scan()] == [b"-200", b"200"]
 
-    cluster.do(scenario())
+    cluster.run(scenario())
 
 
 @pytest.mark.parametrize("reads_range", [False, True])
@@ -107,25 +107,25 @@ def test_slow_transaction_is_not_starved_by_blind_writes(cluster: Cluster, reads
         assert not any(writer.done() for writer in writers)
         await cancel(*writers)
 
-    cluster.do(scenario(cluster.client(*NAMES)))
+    cluster.run(scenario(cluster.client(*NAMES)))
     assert attempts["slow"] == 2
 
 
 @pytest.mark.parametrize("silently", [False, True])
-def test_dead_client_with_many_intents_costs_at_most_one_hold_time(cluster: Cluster, silently: bool) -> None:
+def test_dead_client_delays_others_by_at_most_one_hold_timeout(cluster: Cluster, silently: bool) -> None:
     async def scenario(dying: Client, other: Client) -> None:
         has_intent = asyncio.Event()
         tasks = [asyncio.ensure_future(hang_holding_intent(dying, other, has_intent)) for _ in range(20)]
         await has_intent.wait()
         await asyncio.sleep(0.1)
         cluster.network.kill("c1", silently=silently)
-        started_s = cluster.time.monotonic()
+        started_at = cluster.time.monotonic()
         await transfer(other)
         await transfer(other)
-        assert cluster.time.monotonic() - started_s < (HOLD_TIMEOUT_MIN_S + 0.1 if silently else 0.1)
+        assert cluster.time.monotonic() - started_at < (HOLD_TIMEOUT_MIN_S + 0.1 if silently else 0.1)
         await cancel(*tasks)
 
-    cluster.do(scenario(cluster.client(*NAMES), cluster.client(*NAMES)))
+    cluster.run(scenario(cluster.client(*NAMES), cluster.client(*NAMES)))
 
 
 def test_intent_timeout_error_includes_key(cluster: Cluster) -> None:
@@ -145,7 +145,7 @@ def test_intent_timeout_error_includes_key(cluster: Cluster) -> None:
         txn.put("other", "")  # the holder does not read this, but writes A
 
     kv = cluster.client(*NAMES)
-    cluster.do(scenario(kv))
+    cluster.run(scenario(kv))
 
 
 def test_transactions_survive_leader_change(cluster: Cluster) -> None:
@@ -157,7 +157,7 @@ def test_transactions_survive_leader_change(cluster: Cluster) -> None:
         await all_done
         assert [record.value async for record in kv.scan()] == [b"-30", b"30"]
 
-    cluster.do(scenario(cluster.client(*NAMES)))
+    cluster.run(scenario(cluster.client(*NAMES)))
 
 
 def test_intent_without_write_permission_does_not_delay_writes(cluster: Cluster) -> None:
@@ -166,15 +166,15 @@ def test_intent_without_write_permission_does_not_delay_writes(cluster: Cluster)
         admin, reader = cluster.client(*NAMES, name="admin"), cluster.client(*NAMES, name="reader")
         await admin.access_add("reader", read=[""], write=["own/"], secret=SECRET)
         await reader._await_result(_send(reader, IntentBegin(1, 1, (A,), ((b"", b""),), (A,), 1000, 2000), 5))
-        started_s = cluster.time.monotonic()
+        started_at = cluster.time.monotonic()
         await admin.put(A, "1")
-        assert cluster.time.monotonic() - started_s < 0.1
+        assert cluster.time.monotonic() - started_at < 0.1
         await reader._await_result(_send(reader, IntentEnd(1, 1), 5))
 
-    cluster.do(scenario())
+    cluster.run(scenario())
 
 
-def test_hoarded_intents_do_not_delay_unrelated_transactions(cluster: Cluster) -> None:
+def test_unreleased_intents_do_not_delay_unrelated_transactions(cluster: Cluster) -> None:
     async def scenario() -> None:
         await cluster.client(*NAMES).access_add("admin", admin=True, secret=SECRET)
         admin, eve = cluster.client(*NAMES, name="admin"), cluster.client(*NAMES, name="eve")
@@ -184,21 +184,21 @@ def test_hoarded_intents_do_not_delay_unrelated_transactions(cluster: Cluster) -
             call = _send(kv, IntentBegin(session, 1, keys, (), keys, 60_000, 2000), 60)
             return asyncio.ensure_future(kv._await_result(call))
 
-        hoarded = [request_intent(eve, session, b"eve") for session in range(4)]
+        eve_intents = [request_intent(eve, session, b"eve") for session in range(4)]
         await asyncio.sleep(0.1)
-        with_eve = request_intent(admin, 1, b"eve", A)
+        blocked_intent = request_intent(admin, 1, b"eve", A)
         await asyncio.sleep(0.1)
-        started_s = cluster.time.monotonic()
+        started_at = cluster.time.monotonic()
         assert max(await asyncio.gather(*(transfer(admin) for _ in range(20)))) == 2
-        assert cluster.time.monotonic() - started_s < 1
-        await asyncio.gather(*hoarded[:-1])
+        assert cluster.time.monotonic() - started_at < 1
+        await asyncio.gather(*eve_intents[:-1])
         await asyncio.sleep(3)
-        await request_intent(admin, 2, A)  # also overtakes `with_eve`, and outlasts eve's intents
+        await request_intent(admin, 2, A)  # also overtakes `blocked_intent`, and outlasts eve's intents
         await asyncio.sleep(1.5)
-        assert not with_eve.done()
-        await asyncio.gather(with_eve, *hoarded)
+        assert not blocked_intent.done()
+        await asyncio.gather(blocked_intent, *eve_intents)
 
-    cluster.do(scenario())
+    cluster.run(scenario())
 
 
 def test_intent_granted_early_sees_previous_holder_writes(cluster: Cluster) -> None:
@@ -209,15 +209,15 @@ def test_intent_granted_early_sees_previous_holder_writes(cluster: Cluster) -> N
         await kv.run_commands(request(b"SET", b"n", b"0"), writes=True)
         first, second = WriteIntent(kv, Random(1)), WriteIntent(kv, Random(2))
         await first.acquire([b"redis/0/n"], 5, 0)
-        acquiring = asyncio.ensure_future(second.acquire([b"redis/0/n"], 5, 0))
+        acquire_task = asyncio.ensure_future(second.acquire([b"redis/0/n"], 5, 0))
         commit = first.commit(request(b"INCR", b"n"), 5)
-        await acquiring
+        await acquire_task
         assert not commit.done()
         assert (await second.read(request(b"GET", b"n"), 5)).answers == (b"$1\r\n1\r\n",)
         second.release()
         await commit
 
-    cluster.do(scenario(cluster.client(*NAMES)))
+    cluster.run(scenario(cluster.client(*NAMES)))
 
 
 @pytest.mark.parametrize(("room_bytes", "expected"), [(100, DEFERRED + b"redis/0/n"), (0, b":1\r\n")])
@@ -236,4 +236,4 @@ def test_request_too_large_for_deferral_markers_ignores_intent(
         assert any(node._intents.granted for node in cluster.nodes.values()), "the intent should still be held"
         intent.release()
 
-    cluster.do(scenario(cluster.client(*NAMES)))
+    cluster.run(scenario(cluster.client(*NAMES)))

@@ -44,7 +44,7 @@ def test_zero_quota_disables_alarm() -> None:
 
 
 ADD = model.Add(b"n", 1)
-LEASED = model.Put(b"k", b"v", lease=7)
+LEASED_PUT = model.Put(b"k", b"v", lease=7)
 DELETE = model.Delete(b"old")
 UPDATE = model.Txn((model.unchanged(b"k", 5),), (PUT, model.Put(b"log/1", b"k has changed")))
 
@@ -60,8 +60,8 @@ REJECTED_AT_QUOTA = [
 ]
 ALLOWED_IN_RESERVE = [
     model.GrantLease(5000),
-    LEASED,
-    model.Txn((model.absent(b"k"),), (LEASED,)),
+    LEASED_PUT,
+    model.Txn((model.absent(b"k"),), (LEASED_PUT,)),
     model.Txn(success=(DELETE, PUT, ADD)),
     UPDATE,
     model.Txn((model.present(b"k"),), (PUT,)),
@@ -78,7 +78,7 @@ ALWAYS_ALLOWED = [
 ]
 
 
-def rejected(setup: Setup, mutations: list[model.Mutation]) -> list[model.Mutation]:
+def rejected_mutations(setup: Setup, mutations: list[model.Mutation]) -> list[model.Mutation]:
     """Return the mutations that the quota rejects."""
 
     def is_rejected(mutation: model.Mutation) -> bool:
@@ -94,20 +94,20 @@ def rejected(setup: Setup, mutations: list[model.Mutation]) -> list[model.Mutati
 def test_alarm_rejects_requests_that_only_add_permanent_records() -> None:
     setup = Setup()
     requests = [*REJECTED_AT_QUOTA, *ALLOWED_IN_RESERVE, *ALWAYS_ALLOWED]
-    assert rejected(setup, requests) == []
+    assert rejected_mutations(setup, requests) == []
     setup.resize(1000)
-    assert rejected(setup, requests) == REJECTED_AT_QUOTA
+    assert rejected_mutations(setup, requests) == REJECTED_AT_QUOTA
     setup.resize(0)
-    assert rejected(setup, requests) == []
+    assert rejected_mutations(setup, requests) == []
 
 
 def test_all_puts_are_rejected_once_reserve_is_exhausted() -> None:
     """Otherwise a client that adds two records for each one it deletes could fill the disk."""
     setup = Setup(1600)
     setup.resize(1699)
-    assert rejected(setup, [*ALLOWED_IN_RESERVE, *ALWAYS_ALLOWED]) == []
+    assert rejected_mutations(setup, [*ALLOWED_IN_RESERVE, *ALWAYS_ALLOWED]) == []
     setup.resize(1700)
-    assert rejected(setup, [*REJECTED_AT_QUOTA, *ALLOWED_IN_RESERVE, *ALWAYS_ALLOWED]) == [
+    assert rejected_mutations(setup, [*REJECTED_AT_QUOTA, *ALLOWED_IN_RESERVE, *ALWAYS_ALLOWED]) == [
         *REJECTED_AT_QUOTA,
         *ALLOWED_IN_RESERVE,
     ]

@@ -135,14 +135,14 @@ def check_against_model(seed: int, count: int) -> tuple[int, int]:
     """
     requests = RequestGenerator(rng := Random(seed))
     admin = AccessKey("ops", 4, (), (), True, (model.AccessSecret(ADMIN, bytes(32)),))
-    allowed = checked = 0
-    while checked < count:
+    allowed_count = checked_count = 0
+    while checked_count < count:
         key = requests.access_key()
         machine = open_machine(MemoryDisk().open, "state")
         machine._access = Access({"shop": key, "ops": admin}, 9)
         appended: set[model.Record] = set()
-        for _ in range(min(200, count - checked)):
-            checked += 1
+        for _ in range(min(200, count - checked_count)):
+            checked_count += 1
             request = requests.operation() if rng.random() < 0.85 else requests.other_request()
             expected = is_allowed(key, request)
             is_read = isinstance(request, (Range, ListLeases, ListAccess, Export, ReadChanges, Digest))
@@ -161,9 +161,9 @@ def check_against_model(seed: int, count: int) -> tuple[int, int]:
                     records = decode_results([machine.read(Range(b"", b""))])[0].records
                     assert appended <= set(records), f"{context} changed an append-only record"
                     appended = {record for record in records if record.key.startswith(key.append)}
-            allowed += expected
+            allowed_count += expected
         machine.close()
-    return allowed, checked - allowed
+    return allowed_count, checked_count - allowed_count
 
 
 def main() -> None:

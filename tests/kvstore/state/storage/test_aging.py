@@ -165,15 +165,15 @@ def test_gap_tracking_does_not_change_scan_results(
     for step in range(500):
         batch = rocks.batch()
         for _ in range(rng.randrange(8)):
-            kind, chosen = rng.random(), key()
+            kind, random_key = rng.random(), key()
             if kind < 0.3:
-                contents[chosen] = b"%d" % step
-                batch.put(chosen, contents[chosen])
+                contents[random_key] = b"%d" % step
+                batch.put(random_key, contents[random_key])
             elif kind < 0.99:
-                contents.pop(chosen, None)
-                batch.delete(chosen)
+                contents.pop(random_key, None)
+                batch.delete(random_key)
             else:
-                begin, end = sorted((chosen, key()))
+                begin, end = sorted((random_key, key()))
                 contents = {name: value for name, value in contents.items() if not begin <= name < end}
                 batch.delete_range(begin, end)
         rocks.write(batch)
@@ -297,13 +297,13 @@ def test_range_at_recent_revision_does_not_read_all_history(monkeypatch: pytest.
     """Transactions and paginated scans rely on such reads."""
     node, jobs = StateNode(), [b"q/%04d" % number for number in range(600)]
     node.apply(*[Put(job, b"old") for job in jobs])
-    waiting = jobs[::100]
-    node.apply(*[Delete(job) for job in jobs if job not in waiting], Put(waiting[1], b"first"))
-    node.apply(Put(waiting[2], b"first"), Put(waiting[2], b"second"))
+    pending_jobs = jobs[::100]
+    node.apply(*[Delete(job) for job in jobs if job not in pending_jobs], Put(pending_jobs[1], b"first"))
+    node.apply(Put(pending_jobs[2], b"first"), Put(pending_jobs[2], b"second"))
     revision = node.machine.revision - 1
     expected = node.read(Range(b"q/", b"q0", revision=revision, reverse=reverse)).records
     assert [record.value for record in expected if record.value != b"old"] == [b"first"] * 2
-    node.apply(Delete(waiting[0]), Put(waiting[3], b"new"), Put(jobs[350], b"new"), Delete(waiting[-1]))
+    node.apply(Delete(pending_jobs[0]), Put(pending_jobs[3], b"new"), Put(jobs[350], b"new"), Delete(pending_jobs[-1]))
     scanned, scan = [], MemoryStorage.scan
 
     def recording_scan(*arguments: Any, **options: Any) -> Iterator[tuple[bytes, bytes]]:
@@ -313,7 +313,7 @@ def test_range_at_recent_revision_does_not_read_all_history(monkeypatch: pytest.
 
     monkeypatch.setattr(MemoryStorage, "scan", recording_scan)
     assert node.read(Range(b"q/", b"q0", revision=revision, reverse=reverse)).records == expected
-    assert [record.key for record in expected] == sorted(waiting, reverse=reverse)
+    assert [record.key for record in expected] == sorted(pending_jobs, reverse=reverse)
     assert len(scanned) < 50
 
 

@@ -29,7 +29,7 @@ def test_partial_batch_is_invisible_and_rolled_back_after_crash(
 ) -> None:
     for name, value in (("UNSTAGED_KEYS_MAX", 10), ("_STEP_KEYS", 40), ("_STEP_US_PER_KEY", SLICE_US)):
         monkeypatch.setattr(module, name, value)
-    rng, state, crashed = Random(seed), dict[bytes, bytes](), str(tmp_path / "crashed")
+    rng, state, crashed_path = Random(seed), dict[bytes, bytes](), str(tmp_path / "crashed")
     with closing(RocksStorage(str(tmp_path / "state"))) as storage:
         for iteration in range(3):
             before, batch = dict(state), storage.batch()
@@ -49,14 +49,14 @@ def test_partial_batch_is_invisible_and_rolled_back_after_crash(
                 scan = storage.scan(b"", b"\xff")
                 scans.append((next(scan, None), scan))
                 if iteration == 2 and len(scans) == 3:
-                    storage.checkpoint(crashed)
+                    storage.checkpoint(crashed_path)
                 slices.resume()
             storage.write(batch)
             _assert_contents(storage, state)
             assert len(scans) > 3
             assert all(dict([first, *rest] if first else []) == before for first, rest in scans)
-        storage.checkpoint(complete := str(tmp_path / "whole"))
-    for path, expected in ((crashed, before), (complete, state)):
+        storage.checkpoint(complete_path := str(tmp_path / "whole"))
+    for path, expected in ((crashed_path, before), (complete_path, state)):
         for read_only in (True, False, False):
             with closing(RocksStorage(path, read_only)) as storage:
                 _assert_contents(storage, expected)

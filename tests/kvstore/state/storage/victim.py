@@ -17,8 +17,8 @@ from kvstore.state.machine import DATA
 from kvstore.state.storage.storage import RocksStorage
 from tests.kvstore.state.model import Call, encode_entry
 
-SESSIONS = 8
-_FIRST_ENTRY = encode_entry(1000, [OpenSession()] * SESSIONS)  # session ids are derived from its checksum
+SESSION_COUNT = 8
+_FIRST_ENTRY = encode_entry(1000, [OpenSession()] * SESSION_COUNT)  # session ids are derived from its checksum
 
 
 def generate_entry(seed: int, index: int) -> bytes:
@@ -43,7 +43,7 @@ def generate_entry(seed: int, index: int) -> bytes:
         calls.append(
             Call(
                 request,
-                1 << 16 | (zlib.crc32(_FIRST_ENTRY) + rng.randrange(SESSIONS)) % (1 << 16),
+                1 << 16 | (zlib.crc32(_FIRST_ENTRY) + rng.randrange(SESSION_COUNT)) % (1 << 16),
                 seq,
                 max(1, index * 20 - 40),
             )
@@ -52,12 +52,12 @@ def generate_entry(seed: int, index: int) -> bytes:
 
 
 def main() -> None:
-    path, seed, entries = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
+    path, seed, entry_count = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
     machine = open_machine(RocksStorage, path)
     print(machine.applied_index, flush=True)
     flush_thread = Thread(target=lambda: None)
     flush_thread.start()
-    for index in range(machine.applied_index + 1, entries + 1):
+    for index in range(machine.applied_index + 1, entry_count + 1):
         machine.apply(index, 1, DATA, generate_entry(seed, index))
         if index % 7 == 0 and not flush_thread.is_alive():
             flush_thread = Thread(target=lambda: print(f"flushed {machine.flush()}", flush=True))

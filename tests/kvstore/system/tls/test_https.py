@@ -14,7 +14,7 @@ from aiohttp import ClientSession, WSMsgType, web
 from kvstore import unstable
 from tests.support.fakes.pki import Pki
 
-LARGE = bytes(range(256)) * 4000
+LARGE_MESSAGE = bytes(range(256)) * 4000
 
 
 async def echo(request: web.Request) -> web.WebSocketResponse:
@@ -41,7 +41,7 @@ async def exercise_server(pki: Pki) -> None:
     context = ssl.create_default_context(cafile=pki.files().ca)
     async with ClientSession() as session:
         async with session.ws_connect(f"{url}/echo", ssl=context) as socket:
-            for data in (b"hello", LARGE):
+            for data in (b"hello", LARGE_MESSAGE):
                 await socket.send_bytes(data)
                 message = await socket.receive()
                 assert (message.type, message.data) == (WSMsgType.BINARY, data)

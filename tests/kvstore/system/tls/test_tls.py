@@ -28,8 +28,8 @@ class Endpoint(asyncio.Protocol):
     def __init__(self) -> None:
         self.stream: Any = None
         self.received = b""
-        self.lost: list[Exception | None] = []
-        self.pauses: list[str] = []
+        self.disconnects: list[Exception | None] = []
+        self.flow_control_events: list[str] = []
         self.eof_count = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -39,16 +39,16 @@ class Endpoint(asyncio.Protocol):
         self.received += data
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self.lost.append(exc)
+        self.disconnects.append(exc)
 
     def eof_received(self) -> None:
         self.eof_count += 1
 
     def pause_writing(self) -> None:
-        self.pauses.append("pause")
+        self.flow_control_events.append("pause")
 
     def resume_writing(self) -> None:
-        self.pauses.append("resume")
+        self.flow_control_events.append("resume")
 
 
 class World:
@@ -136,14 +136,14 @@ def test_paused_reader_applies_backpressure_to_the_writer(pki: Pki) -> None:
     for _ in range(4):
         client.stream.write(bytes(size // 4))
     assert client.stream.get_write_buffer_size() > size
-    assert client.pauses == ["pause"]
+    assert client.flow_control_events == ["pause"]
     world.time.advance(1)
     assert server.received == b""
     assert client.stream.get_write_buffer_size() >= size // 2
     server.stream.resume_reading()
     world.time.advance(1)
     assert server.received == bytes(size)
-    assert client.pauses == ["pause", "resume"]
+    assert client.flow_control_events == ["pause", "resume"]
     assert client.stream.get_write_buffer_size() == 0
 
 
@@ -157,7 +157,7 @@ def test_close_and_abort_are_seen_by_both_ends(pki: Pki, method: str) -> None:
     client.stream.write(b"too late")
     world.time.advance(1)
     assert server.received == (b"last" if method == "close" else b"")
-    assert len(client.lost) == len(server.lost) == 1
+    assert len(client.disconnects) == len(server.disconnects) == 1
     assert (client.eof_count, server.eof_count) == (0, int(method == "close"))
     assert not world.network.streams
 
@@ -182,8 +182,8 @@ def test_connection_can_be_handed_to_another_protocol(pki: Pki) -> None:
     assert (first.received, second.received) == (b"upgrade", b"hello")
     client.stream.close()
     world.time.advance(1)
-    assert (first.eof_count, first.lost) == (0, [])
-    assert (second.eof_count, second.lost) == (1, [None])
+    assert (first.eof_count, first.disconnects) == (0, [])
+    assert (second.eof_count, second.disconnects) == (1, [None])
 
 
 def test_buffered_protocol_is_supported(pki: Pki) -> None:
@@ -248,7 +248,7 @@ def test_protocol_that_fails_on_connect_releases_its_slot(pki: Pki) -> None:
     with pytest.raises(ZeroDivisionError):
         world.dial(pki.tls("n2"))
     world.dial(None)
-    assert world.rejections == handshaking.lost == []
+    assert world.rejections == handshaking.disconnects == []
 
 
 @pytest.mark.parametrize(
@@ -267,7 +267,7 @@ def test_both_ends_report_why_a_certificate_is_invalid(
 ) -> None:
     world = World(pki.tls(*server_tls))
     client, errors = world.dial(pki.tls(*client_tls))
-    client_errors = errors or [error.code for error in client.lost if isinstance(error, KvError)]
+    client_errors = errors or [error.code for error in client.disconnects if isinstance(error, KvError)]
     assert (world.rejections, client_errors) == ([server_code], [client_code])
     assert world.accepted == []
     world.time.advance(HANDSHAKE_TIMEOUT_S)
@@ -276,9 +276,9 @@ def test_both_ends_report_why_a_certificate_is_invalid(
 
 def test_expired_ca_is_distinguished_from_expired_certificate(pki: Pki) -> None:
     """Renewing the certificate would not help, because nothing signed by this CA is valid."""
-    old = new_authority(days=30, now=datetime.now(UTC) - timedelta(days=60))
-    pki.write("old-ca", old)
-    pki.write("n1-of-old-ca", issue(old, "n1", []))
+    expired_ca = new_authority(days=30, now=datetime.now(UTC) - timedelta(days=60))
+    pki.write("old-ca", expired_ca)
+    pki.write("n1-of-old-ca", issue(expired_ca, "n1", []))
     tls = pki.tls("n1-of-old-ca", "old-ca")
     world, errors = World(tls), list[object]()
     connect(world.env("client", tls), "server:1", Endpoint, errors.append, 1.0)
@@ -325,15 +325,15 @@ def test_listener_can_accept_both_tls_and_plaintext(pki: Pki) -> None:
 def test_stalled_handshakes_are_limited_in_number_and_duration(pki: Pki) -> None:
     world = World(pki.tls("n1"), capacity=3)
     stalled = [world.dial(None)[0] for _ in range(5)]
-    assert [len(end.lost) for end in stalled] == [1, 1, 0, 0, 0]
+    assert [len(end.disconnects) for end in stalled] == [1, 1, 0, 0, 0]
     assert world.rejections == ["overloaded"] * 2
     client, _ = world.dial(pki.tls("n2"))
     assert client.stream is not None
     stalled[-1].stream.write(b"\x16\x03")  # starts a handshake and then stalls
     world.time.advance(HANDSHAKE_TIMEOUT_S)
-    assert all(end.lost for end in stalled)
+    assert all(end.disconnects for end in stalled)
     assert world.rejections == [*["overloaded"] * 3, "timeout", "timeout"]
-    assert not client.lost
+    assert not client.disconnects
 
 
 async def test_connection_can_be_evicted_before_its_transport_exists(pki: Pki) -> None:
@@ -356,7 +356,7 @@ async def test_connection_can_be_evicted_before_its_transport_exists(pki: Pki) -
     caller = Endpoint()
     network.host("client").connect("server:1", lambda: caller, cast(Any, None), 1.0)
     network.time.advance(1.0)
-    assert caller.lost
+    assert caller.disconnects
     assert rejections == ["overloaded"]
     second.connection_lost(None)
 
@@ -381,7 +381,7 @@ def test_closing_a_listener_aborts_pending_handshakes(pki: Pki) -> None:
     stalled, _ = world.dial(None)
     world.listener.close()
     world.time.advance(0.1)
-    assert stalled.lost
+    assert stalled.disconnects
     assert world.rejections == []
 
 
@@ -393,7 +393,7 @@ def test_tampered_data_closes_the_connection(pki: Pki) -> None:
     client.stream.write(b"hello")
     world.time.advance(1)
     assert server.received == b""
-    assert [cast(KvError, error).code for error in server.lost] == ["tls_failed"]
+    assert [cast(KvError, error).code for error in server.disconnects] == ["tls_failed"]
 
 
 async def test_tls_works_on_real_sockets(pki: Pki) -> None:
@@ -430,9 +430,9 @@ async def test_tls_works_on_real_sockets(pki: Pki) -> None:
     accepted[0].stream.writelines([b"thank ", b"you"])
     await until(lambda: client.received == b"thank you")
     # The listener may notice a closed connection later than the client does.
-    await until(lambda: plain.lost and (errors or untrusted.lost) and len(rejections) == 2)
+    await until(lambda: plain.disconnects and (errors or untrusted.disconnects) and len(rejections) == 2)
     assert plain.received == PLAIN_RESPONSE
     assert sorted(rejections) == ["certificate_untrusted", "tls_required"]
     client.stream.close()
-    await until(lambda: client.lost and accepted[0].lost)
+    await until(lambda: client.disconnects and accepted[0].disconnects)
     listener.close()

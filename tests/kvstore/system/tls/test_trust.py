@@ -29,7 +29,7 @@ from kvstore.system.tls import certificates, trust
 from kvstore.system.tls.certificates import CertificateFiles, client_context, node_contexts
 from kvstore.system.tls.x509 import verified_certificate
 from tests.kvstore.raft.wire import test_transport_certificates as peers
-from tests.kvstore.server.access.test_access import SingleNodeCluster, code_of, served
+from tests.kvstore.server.access.test_access import SingleNodeCluster, rejection_code, running_cluster
 from tests.kvstore.server.listeners.test_certificate import client
 from tests.support.fakes.pki import Pki
 from tests.support.patience import PATIENCE_S, until
@@ -49,7 +49,7 @@ def fresh_pki(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Pki:
 
 @asynccontextmanager
 async def run_node(path: Path, files: CertificateFiles) -> AsyncIterator[SingleNodeCluster]:
-    async with served(path, certificates=files, http_listen="127.0.0.1:0") as cluster:
+    async with running_cluster(path, certificates=files, http_listen="127.0.0.1:0") as cluster:
         yield cluster
 
 
@@ -79,7 +79,7 @@ async def run_certs(cluster: SingleNodeCluster, pki: Pki, *arguments: str) -> in
 
 async def error_code_for(cluster: SingleNodeCluster, files: CertificateFiles) -> str:
     async with client(cluster.node, files) as kv:
-        return await code_of(kv.get(b"a"))
+        return await rejection_code(kv.get(b"a"))
 
 
 def issue_from_intermediate(pki: Pki, days: int) -> None:
@@ -124,7 +124,7 @@ async def test_client_does_not_accept_a_server_certificate_as_a_node(pki: Pki) -
     async with await asyncio.get_running_loop().create_server(accept, "127.0.0.1", 0) as server:
         url = f"kvstore://shop:{'s' * 32}@127.0.0.1:{server.sockets[0].getsockname()[1]}?ca={pki.files().ca}"
         async with kvstore.connect(url, timeout_s=PATIENCE_S) as kv:
-            assert await code_of(kv.get(b"a")) == "certificate_wrong_purpose"
+            assert await rejection_code(kv.get(b"a")) == "certificate_wrong_purpose"
     assert received == []
 
 
@@ -150,19 +150,19 @@ async def test_revocation_is_immediate_and_survives_restart_and_restore(
 ) -> None:
     """Revocation needs only the name, and also covers certificates from before the last renewal."""
     (tmp_path / "lost").mkdir()
-    lost = Pki(tmp_path / "lost")
-    shutil.copy(fresh_pki.files().ca, lost.files().ca)
-    lost.write("old", issue(fresh_pki.authority, "backup", None, now=datetime.now(UTC) - timedelta(days=300)))
-    lost.write("new", issue(fresh_pki.authority, "backup", None))
+    stolen_pki = Pki(tmp_path / "lost")
+    shutil.copy(fresh_pki.files().ca, stolen_pki.files().ca)
+    stolen_pki.write("old", issue(fresh_pki.authority, "backup", None, now=datetime.now(UTC) - timedelta(days=300)))
+    stolen_pki.write("new", issue(fresh_pki.authority, "backup", None))
     async with (
         run_node(tmp_path, fresh_pki.files("n1")) as cluster,
-        raw_connection(cluster.address, lost.files("old")) as reader,
+        raw_connection(cluster.address, stolen_pki.files("old")) as reader,
     ):
-        async with client(cluster.node, lost.files("new")) as attacker:
+        async with client(cluster.node, stolen_pki.files("new")) as attacker:
             page = await attacker.export(address="")
             assert await run_certs(cluster, fresh_pki, "revoke", "backup") == 0
             await wait_for_close(reader)
-            assert await code_of(attacker.export(page.export, 0, address="")) == "certificate_revoked"
+            assert await rejection_code(attacker.export(page.export, 0, address="")) == "certificate_revoked"
         assert await run_certs(cluster, fresh_pki, "client", "backup") == 0
         assert await error_code_for(cluster, fresh_pki.files("backup")) == ""
         capsys.readouterr()
@@ -174,12 +174,12 @@ async def test_revocation_is_immediate_and_survives_restart_and_restore(
     restore += ["--peers", "n1=127.0.0.1:7411/127.0.0.1:7421", "--cluster-token", "new"]
     assert await asyncio.to_thread(run, restore) == 0
     for path in (tmp_path, tmp_path / "restored"):
-        async with served(path, certificates=fresh_pki.files("n1"), cluster_id="", members=()) as cluster:
+        async with running_cluster(path, certificates=fresh_pki.files("n1"), cluster_id="", members=()) as cluster:
             for name in ("old", "new"):
-                assert await error_code_for(cluster, lost.files(name)) == "certificate_revoked"
+                assert await error_code_for(cluster, stolen_pki.files(name)) == "certificate_revoked"
     async with run_node(tmp_path, fresh_pki.files("n1")) as cluster:
         assert await run_certs(cluster, fresh_pki, "revoke", "backup", "--undo") == 0
-        assert await error_code_for(cluster, lost.files("old")) == ""
+        assert await error_code_for(cluster, stolen_pki.files("old")) == ""
 
 
 async def test_revoke_supports_older_option_and_prevents_lockout(
@@ -209,11 +209,11 @@ async def test_only_admins_can_revoke_certificates(tmp_path: Path, pki: Pki) -> 
     async with run_node(tmp_path, pki.files("n1")) as cluster, client(cluster.node, pki.files("shop")) as kv:
         await kv.access_add("anybody", admin=True)
         for name, before_s in (("", 1), ("x" * 65, 1), ("a\n", 1), ("a", -1), ("a", 2**62)):
-            assert await code_of(kv.certificates_revoke(name, before_s)) == "invalid_request"
+            assert await rejection_code(kv.certificates_revoke(name, before_s)) == "invalid_request"
         await kv.access_add("shop", certificate=True, write=[b""])
         async with client(cluster.node, pki.files("shop")) as shop:
-            assert await code_of(shop.certificates_revoke("n1", 1)) == "access_denied"
-            assert await code_of(shop.certificates_revoked()) == "access_denied"
+            assert await rejection_code(shop.certificates_revoke("n1", 1)) == "access_denied"
+            assert await rejection_code(shop.certificates_revoked()) == "access_denied"
 
 
 def test_revocations_are_monotonic_and_limited_in_number() -> None:
@@ -233,11 +233,11 @@ def test_revocations_are_monotonic_and_limited_in_number() -> None:
 def test_revoked_node_is_disconnected_in_both_directions(pki: Pki) -> None:
     cluster, tls = peers.Cluster("n1", "n2"), pki.tls("n1")
     first, second = cluster.start("n1", tls), cluster.start("n2", pki.tls("n2"))
-    cluster.time.run_until(cluster.all_are_connected)
+    cluster.time.run_until(cluster.is_fully_connected)
     assert second.transport.send("n1", b"on its way")
     tls.trust.set_revoked({"n2": int(time.time()) + 1})
     cluster.time.advance(10)
-    assert (first.inbox, first.up, second.up) == ([], set(), set())
+    assert (first.inbox, first.connected_peers, second.connected_peers) == ([], set(), set())
     assert second.transport.refused["certificate_revoked"]
 
 

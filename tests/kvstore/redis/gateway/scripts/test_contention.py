@@ -19,7 +19,7 @@ from kvstore.redis.gateway.scripts.contention import RunQueues, ScriptRun
 from kvstore.redis.gateway.scripts.runs import Outcome, Task
 from kvstore.redis.gateway.scripts.sandbox import QueryHandler, Sandboxes
 from kvstore.redis.storage import table as tables
-from tests.kvstore.server.listeners.test_relay import NAMES, SECRET, Cluster, running
+from tests.kvstore.server.listeners.test_relay import NAMES, SECRET, Cluster, use_virtual_loop
 from tests.support.fakes.gateway import Command, InProcessGateway, InProcessSandbox
 
 POP = (b"EVAL", b"return redis.call('LPOP', KEYS[1])", b"1", b"jobs")
@@ -74,7 +74,7 @@ class World:
 
     def timed(self, call: Coroutine[Any, Any, object]) -> float:
         start = self.cluster.loop.time()
-        self.cluster.do(call)
+        self.cluster.run(call)
         return self.cluster.loop.time() - start
 
     async def close(self) -> None:
@@ -87,12 +87,12 @@ class World:
 
 @pytest.fixture
 def world() -> Iterator[World]:
-    with running(Cluster()) as cluster:
+    with use_virtual_loop(Cluster()) as cluster:
         cluster.lead("n1")
         cluster.until(lambda: cluster.nodes["n1"].machine.version == versions.VERSION)
         world = World(cluster)
         yield world
-        cluster.do(world.close())
+        cluster.run(world.close())
         intent_tables = [node._intents for node in cluster.nodes.values()]
         cluster.until(lambda: not any(table._intents or table._held or table._readers for table in intent_tables))
 
@@ -104,7 +104,7 @@ def world() -> Iterator[World]:
 )
 def test_script_keeps_a_quarter_of_its_rate_against_four_writers(world: World, commands: list[Command]) -> None:
     primary, other = world.gateway(), world.gateway()
-    world.cluster.do(world.execute(primary, (b"RPUSH", b"jobs", *[b"job"] * 300)))
+    world.cluster.run(world.execute(primary, (b"RPUSH", b"jobs", *[b"job"] * 300)))
     world.loop("pop", primary, *commands)
     uncontended_s = world.time_iterations("pop", 15)
     for gateway in (primary, primary, other, other):
@@ -128,15 +128,15 @@ def test_gateways_share_a_key_fairly_and_still_batch(world: World) -> None:
 
 def test_pipelined_scripts_commit_in_batches_and_in_order(world: World) -> None:
     primary, machine = world.gateway(), world.cluster.nodes["n1"].machine
-    world.cluster.do(world.execute(primary, INCR_OTHER))
+    world.cluster.run(world.execute(primary, INCR_OTHER))
     revision = machine.revision
     with primary.connected() as redis:
-        assert world.cluster.do(redis.run(*[INCR_OTHER] * 100, (b"GET", b"other"))) == [*range(2, 102), b"101"]
+        assert world.cluster.run(redis.run(*[INCR_OTHER] * 100, (b"GET", b"other"))) == [*range(2, 102), b"101"]
         assert machine.revision == revision + 2
         # The store rejects the oversized script, and the two invalid ones cannot be batched with the others.
         oversized = (b"EVAL", b"redis.call('INCR', 'other'); redis.call('PUBLISH', 'c', string.rep('x', 2^20))", b"0")
         invalid = (b"EVAL", b"return 1", b"5"), (b"EVALSHA", b"0" * 40, b"0")
-        replies = world.cluster.do(redis.run(INCR_OTHER, oversized, INCR_OTHER, INCR_OTHER, *invalid, INCR_OTHER))
+        replies = world.cluster.run(redis.run(INCR_OTHER, oversized, INCR_OTHER, INCR_OTHER, *invalid, INCR_OTHER))
     assert [reply if isinstance(reply, int) else None for reply in replies] == [102, None, 103, 104, None, None, 105]
 
 
@@ -152,7 +152,7 @@ def test_watch_detects_write_by_a_concurrently_queued_script(world: World) -> No
             )
         return [client_replies[-1] for client_replies in replies]
 
-    assert world.cluster.do(race()) == [[1], None]
+    assert world.cluster.run(race()) == [[1], None]
 
 
 def test_intent_holder_still_waits_for_intents_on_other_keys(world: World) -> None:
@@ -162,14 +162,14 @@ def test_intent_holder_still_waits_for_intents_on_other_keys(world: World) -> No
     world.loop("both", primary, (b"EVAL", b"redis.call('INCR', KEYS[1]); return redis.call('INCR', 'b')", b"1", b"a"))
     world.time_iterations("both", 3)
     world.stop("set")
-    world.cluster.do(WriteIntent(other.backend.default_store.client, Random(1)).acquire([b"redis/0/b"], 1, 0))
+    world.cluster.run(WriteIntent(other.backend.default_store.client, Random(1)).acquire([b"redis/0/b"], 1, 0))
     assert world.time_iterations("both", 2) > HOLD_TIMEOUT_MIN_S / 2
 
 
 def test_script_commits_even_if_each_attempt_reads_different_keys(world: World) -> None:
     primary, other, numbers = world.gateway(), world.gateway(), count()
     script = b"local name = redis.call('GET', 'newest'); return redis.call('INCR', name)"
-    world.cluster.do(world.execute(primary, (b"SET", b"newest", b"0")))
+    world.cluster.run(world.execute(primary, (b"SET", b"newest", b"0")))
 
     async def advance_pointer() -> None:
         world.done["newest"] = number = next(numbers)
@@ -199,7 +199,7 @@ def test_script_commits_with_more_keys_than_an_intent_can_list(world: World) -> 
 def test_large_read_completes_despite_concurrent_writes(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tables, "SMALL_MEMBERS_MAX", 2)
     primary = world.gateway()
-    world.cluster.do(world.execute(primary, (b"RPUSH", b"jobs", *[b"job"] * 400)))
+    world.cluster.run(world.execute(primary, (b"RPUSH", b"jobs", *[b"job"] * 400)))
     for _ in range(3):
         world.loop("push", primary, PUSH)
     world.time_iterations("push", 3)
@@ -219,10 +219,10 @@ def test_script_that_only_reads_needs_no_write_permission(
     world: World, script: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tables, "SMALL_MEMBERS_MAX", 2)
-    world.cluster.do(world.cluster.client(*NAMES).access_add("ops", secret=SECRET, admin=True))
+    world.cluster.run(world.cluster.client(*NAMES).access_add("ops", secret=SECRET, admin=True))
     primary, reader = world.gateway("ops"), world.gateway("reader")
-    world.cluster.do(primary.backend.default_store.client.access_add("reader", secret=SECRET, read=["redis/"]))
-    world.cluster.do(world.execute(primary, (b"RPUSH", b"jobs", *[b"job"] * 400)))
+    world.cluster.run(primary.backend.default_store.client.access_add("reader", secret=SECRET, read=["redis/"]))
+    world.cluster.run(world.execute(primary, (b"RPUSH", b"jobs", *[b"job"] * 400)))
     for _ in range(3):
         world.loop("push", primary, PUSH)
     world.time_iterations("push", 3)
@@ -232,8 +232,8 @@ def test_script_that_only_reads_needs_no_write_permission(
 @pytest.mark.parametrize("pop", [POP, POP_UNDECLARED], ids=["declared", "undeclared"])
 def test_abandoned_intent_briefly_delays_only_its_own_keys(world: World, pop: Command) -> None:
     primary, stopped = world.gateway(), world.gateway()
-    world.cluster.do(world.execute(primary, (b"RPUSH", b"jobs", *[b"job"] * 9), INCR_OTHER))
-    world.cluster.do(WriteIntent(stopped.backend.default_store.client, Random(1)).acquire([b"redis/0/jobs"], 1, 0))
+    world.cluster.run(world.execute(primary, (b"RPUSH", b"jobs", *[b"job"] * 9), INCR_OTHER))
+    world.cluster.run(WriteIntent(stopped.backend.default_store.client, Random(1)).acquire([b"redis/0/jobs"], 1, 0))
     for name, command in ("pop", pop), ("push", PUSH), ("other", INCR_OTHER), ("set", (b"SET", b"a", b"1")):
         for _ in range(3):
             world.loop(name, primary, command)
@@ -266,9 +266,9 @@ def test_endless_script_briefly_delays_only_keys_it_may_write(world: World) -> N
             return await super().run(task, answer, limit_s)
 
     should_hang, admin = asyncio.Event(), world.cluster.client(*NAMES)
-    world.cluster.do(admin.access_add("ops", secret=SECRET, admin=True))
+    world.cluster.run(admin.access_add("ops", secret=SECRET, admin=True))
     primary, hostile = world.gateway("ops"), world.gateway("eve", HangingSandbox)
-    world.cluster.do(
+    world.cluster.run(
         primary.backend.default_store.client.access_add("eve", secret=SECRET, read=["redis/"], write=["redis/0/jobs"])
     )
     two_key_script = (*POP[:2], b"2", b"jobs", b"other")
