@@ -41,7 +41,7 @@ class Watcher:
 
     def __init__(self, prefix: bytes) -> None:
         self.prefix = prefix
-        self.seen: Counter[bytes] = Counter()
+        self.event_counts: Counter[bytes] = Counter()
         self.is_open = False
 
     async def read(self, kv: Client, open_slots: asyncio.Semaphore) -> None:
@@ -51,8 +51,10 @@ class Watcher:
         self.is_open = True
         async for event in watch:
             assert event.record is not None, "unexpected delete event"
-            self.seen[event.key] += 1
-            assert int(event.record.value) == self.seen[event.key], f"event out of sequence on {self.prefix!r}: {event}"
+            self.event_counts[event.key] += 1
+            assert int(event.record.value) == self.event_counts[event.key], (
+                f"event out of sequence on {self.prefix!r}: {event}"
+            )
             assert event.revision >= revision, f"revision went backwards on {self.prefix!r}: {event}"
             revision = event.revision
 
@@ -95,11 +97,13 @@ async def test_each_watch_is_complete_and_in_order(tmp_path: Path) -> None:
         await until(lambda: all(watcher.is_open for watcher in watchers))
         write_counts = await write(writer)
         expected_events = (1 + BROAD_WATCHES) * write_counts.total()
-        await until(lambda: sum(watcher.seen.total() for watcher in watchers) >= expected_events, _DRAIN_TIMEOUT_S)
+        await until(
+            lambda: sum(watcher.event_counts.total() for watcher in watchers) >= expected_events, _DRAIN_TIMEOUT_S
+        )
         assert max(now - before for now, before in zip(resident_mb(cluster), before_mb, strict=True)) <= GROWTH_MB_MAX
         for task in readers:
             task.cancel()
-    assert [watcher.seen for watcher in broad_watchers] == [write_counts] * BROAD_WATCHES
-    assert [watcher.seen for watcher in narrow_watchers] == [
+    assert [watcher.event_counts for watcher in broad_watchers] == [write_counts] * BROAD_WATCHES
+    assert [watcher.event_counts for watcher in narrow_watchers] == [
         Counter({watcher.prefix + b"k": write_counts[watcher.prefix + b"k"]}) for watcher in narrow_watchers
     ]
