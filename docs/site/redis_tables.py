@@ -20,7 +20,7 @@ from kvstore.redis.gateway.resp.requests import ARGUMENT_BYTES_MAX
 from kvstore.redis.protocol.reply import REPLY_BYTES_MAX
 from kvstore.redis.storage.database import KEY_NAME_BYTES_MAX, STRING_BYTES_MAX
 from kvstore.work import WORK_US_MAX
-from tests.kvstore.redis.page import command_groups, documented_commands, probe_support
+from tests.kvstore.redis.command_lists import command_groups, documented_commands, probe_support
 from tests.support.imports import ROOT
 
 

@@ -80,7 +80,7 @@ class SlowCluster(Cluster):
         self.tasks += [self.loop.create_task(run_forever()) for _ in range(concurrency)]
         return counter
 
-    def per_second(self, counter: list[int], window_s: float = WINDOW_S) -> float:
+    def measure_rate(self, counter: list[int], window_s: float = WINDOW_S) -> float:
         before, start = counter[0], self.time.now_s
         self.run(asyncio.sleep(window_s))
         return (counter[0] - before) / (self.time.now_s - start)
@@ -89,10 +89,10 @@ class SlowCluster(Cluster):
         """Return the throughput of `put` while `costly_call` runs, as a fraction of its throughput alone."""
         self.run(cast(Any, put()))
         puts = self.repeat(put)
-        baseline = self.per_second(puts, 0.2)
+        baseline = self.measure_rate(puts, 0.2)
         costly_successes = self.repeat(costly_call, concurrency)
         self.run(asyncio.sleep(0.5))
-        fraction = self.per_second(puts) / baseline
+        fraction = self.measure_rate(puts) / baseline
         self.until(lambda: costly_successes[0], 30.0)  # the costly key is throttled but not starved
         return fraction
 
@@ -250,11 +250,11 @@ def test_writer_keeps_a_third_of_its_throughput_with_many_watches(
     other = cluster.client_as("other")
     cluster.run(other.put(b"k", b"v"))
     puts = cluster.repeat(lambda: other.put(b"k", b"v"))
-    baseline = cluster.per_second(puts, 0.2)
+    baseline = cluster.measure_rate(puts, 0.2)
     watch = codec.Watch(0, b"k", None, 0, prev=False, puts=True, deletes=True, future=True, window_bytes=2**20)
     send_with_hello(cluster, [replace(watch, id=id, **options) for id in range(2, 1002)])
     cluster.until(lambda: cluster.nodes["n1"].watch_counts()[0] == 1000)
-    assert cluster.per_second(puts) > baseline / 3
+    assert cluster.measure_rate(puts) > baseline / 3
 
 
 # --- read-only requests -----------------------------------------------------------------------------------------------

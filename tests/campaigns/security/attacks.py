@@ -60,7 +60,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "kvstore/redis/gateway/test_shares.py::test_key_without_permissions_cannot_run_scripts",
         "kvstore/redis/gateway/test_shares.py::test_stored_script_with_mismatched_sha_does_not_run",
     ),
-    "curious-redis-client": ("kvstore/redis/gateway/test_declared_rights.py",),
+    "curious-redis-client": ("kvstore/redis/gateway/test_declared_permissions.py",),
     "filled-log": ("kvstore/server/writes/test_admission_control.py",),
     "crowding-out": (
         "services/shared/http/test_admission.py::test_flooding_address_is_deprioritised",
@@ -95,8 +95,8 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "unknown-keys": ("services/shared/http/test_tokens.py::test_unknown_key_ids_cause_at_most_one_fetch_per_second",),
     "endless-work": ("kvstore/test_work.py", "campaigns/costs/test_slice.py"),
     "own-root": (
-        "kvstore/redis/gateway/test_rights.py::test_custom_root_does_not_allow_writes_outside_the_prefix",
-        "kvstore/redis/gateway/test_rights.py::test_write_only_access_cannot_forge_a_key_to_read_another",
+        "kvstore/redis/gateway/test_permissions.py::test_custom_root_does_not_allow_writes_outside_the_prefix",
+        "kvstore/redis/gateway/test_permissions.py::test_write_only_access_cannot_forge_a_key_to_read_another",
     ),
     "many-addresses": (
         "services/shared/http/test_clients.py::test_loopback_proxy_is_not_trusted_by_default",
@@ -241,7 +241,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "kvstore/system/tls/test_trust.py::test_connection_closes_when_its_certificate_or_ca_expires",
         "kvstore/system/tls/test_trust.py::test_node_issues_no_session_tickets",
     ),
-    "old-subscriber": ("kvstore/redis/gateway/test_ended_rights.py",),
+    "old-subscriber": ("kvstore/redis/gateway/test_revoked_permissions.py",),
     "narrow-api-key": (
         "services/orders/staff/test_api_keys.py::test_each_scope_allows_only_its_documented_operations",
         "services/orders/staff/test_api_keys.py::test_warehouse_example_can_ship_but_not_refund",

@@ -15,7 +15,7 @@ import redis
 from kvstore.cli.main import run
 from kvstore.redis.importer.pages import Command
 from kvstore.redis.importer.transfer import Server, Transfer
-from tests.kvstore.redis.real import needs_redis, redis_server
+from tests.kvstore.redis.real_server import needs_redis, redis_server
 from tests.support.fakes.gateway import InProcessGateway
 from tests.support.stores import embedded_store
 

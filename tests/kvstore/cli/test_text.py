@@ -108,7 +108,7 @@ def test_table_never_wraps_an_address(monkeypatch: pytest.MonkeyPatch, capsys: p
         out = capsys.readouterr().out
         assert all(node.client_address in out for node in nodes)
         assert max(len(line) for line in out.splitlines() if error not in line) <= 80
-    assert "address   kv-1.shop.internal.example.org:7421\n" in out, "one line per cell if a row is too long"
+    assert "address   kv-1.shop.internal.example.org:7421\n" in out, "a wide row should be printed one cell per line"
 
 
 def test_status_of_healthy_cluster_fits_80_columns(

@@ -16,9 +16,9 @@ from kvstore.redis.internal import expiry
 from kvstore.redis.storage import counts, cuts, elements, stream_blocks, table
 from kvstore.redis.storage.database import decode_record
 from kvstore.redis.storage.table import LargeTable
-from tests.kvstore.redis.alike import random_commands, store_pair
+from tests.kvstore.redis.differential import random_commands, store_pair
 from tests.kvstore.redis.fakes import ROOT, Store
-from tests.kvstore.redis.real import needs_redis
+from tests.kvstore.redis.real_server import needs_redis
 from tests.kvstore.redis.test_counts import run_without_index
 from tests.kvstore.redis.test_state import Node, block
 from tests.support.checkers.redis.redis_records import check_records
@@ -141,7 +141,7 @@ def test_removed_members_are_not_scanned_or_chosen() -> None:
 
 
 @pytest.mark.usefixtures("small_limits")
-def test_repeatedly_cut_key_keeps_few_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_repeated_range_removal_does_not_fragment_a_key(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cuts, "PARTS_SOFT_MAX", 8)
     store = Store()
     for step in range(60):

@@ -44,7 +44,7 @@ class ExactClockNode(Node):
         (result,) = decode_results(self.machine.apply(self.machine.applied_index + 1, 1, DATA, payload))
         return list(result.answers)
 
-    def changed(self, after: int, *preamble: str) -> list[dict[bytes, bytes | None]] | None:
+    def changes_after(self, after: int, *preamble: str) -> list[dict[bytes, bytes | None]] | None:
         """Return the records changed by each entry after revision `after`, or None if they are unavailable."""
         reader = hiredis.Reader()
         reader.feed(*self.run_read(block(*preamble, f"_CHANGES {after}")))
@@ -120,13 +120,13 @@ def test_changes_contain_only_redis_records_and_whole_entries() -> None:
     node = ExactClockNode()
     node.apply(Put(A, b"1"), Put(b"secret", b"1"))
     node.apply(Put(B, b"1"), model.Delete(A))
-    assert node.changed(0) == [{A: b"1"}, {B: b"1", A: None}]
-    assert node.changed(4) == []
-    assert node.changed(5) is None
-    assert node.changed(0, "_AT 2") == [{A: b"1"}]
-    assert node.changed(0, "_AT 3") is None
+    assert node.changes_after(0) == [{A: b"1"}, {B: b"1", A: None}]
+    assert node.changes_after(4) == []
+    assert node.changes_after(5) is None
+    assert node.changes_after(0, "_AT 2") == [{A: b"1"}]
+    assert node.changes_after(0, "_AT 3") is None
     node.restart()
-    assert node.changed(2) is None
+    assert node.changes_after(2) is None
 
 
 def test_mirror_is_reset_when_the_cluster_id_changes() -> None:

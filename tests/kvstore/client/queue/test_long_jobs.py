@@ -41,7 +41,7 @@ MEMBERS_PREFIX = QUEUE.workers_prefix + b"member/"
 
 
 @pytest.fixture(autouse=True)
-def short_long_run_threshold(monkeypatch: pytest.MonkeyPatch) -> None:
+def low_long_job_threshold(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.client.queue.suspects._LONG_RUN_MIN_S", 0.02)
 
 

@@ -205,7 +205,7 @@ async def test_cluster_file_accepts_only_descendants_until_edited(cluster: FakeC
         await kv.put(b"a", b"1")
         assert await switch_to("grandchild", "child", "fake-cluster") == "grandchild"
         assert file.read_text() == "grandchild\n"
-        assert "echo fake-cluster >" in await switch_to("fake-cluster"), "returning to an ancestor would lose writes"
+        assert "echo fake-cluster >" in await switch_to("fake-cluster"), "an ancestor cluster should need approval"
         assert "echo sibling >" in await switch_to("sibling", "child", "fake-cluster")
         file.unlink()
         assert "echo empty >" in await switch_to("empty"), "deleting the file must not count as approval"

@@ -7,9 +7,9 @@ from pathlib import Path
 from random import Random
 
 from kvstore.redis.storage.database import STRING_BYTES_MAX
-from tests.kvstore.redis.alike import random_commands, store_pair
+from tests.kvstore.redis.differential import random_commands, store_pair
 from tests.kvstore.redis.fakes import Store
-from tests.kvstore.redis.real import needs_redis
+from tests.kvstore.redis.real_server import needs_redis
 
 TEMPLATES = (
     "SETBIT key offset flag", "GETBIT key offset", "BITCOUNT key range", "BITPOS key flag range", "DEL key",

@@ -10,8 +10,8 @@ from random import Random
 import pytest
 
 from kvstore.redis.commands.geo import Point, distance_m, geohash, ranges_around
-from tests.kvstore.redis.alike import random_commands, store_pair
-from tests.kvstore.redis.real import needs_redis
+from tests.kvstore.redis.differential import random_commands, store_pair
+from tests.kvstore.redis.real_server import needs_redis
 
 TEMPLATES = (
     "GEOADD key flag flag point member", "GEOPOS key member member", "GEOHASH key member", "DEL b", "SETNX b 1",

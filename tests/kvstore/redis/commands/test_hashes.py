@@ -7,9 +7,9 @@ from random import Random
 
 import pytest
 
-from tests.kvstore.redis.alike import store_pair
+from tests.kvstore.redis.differential import store_pair
 from tests.kvstore.redis.fakes import Store
-from tests.kvstore.redis.real import needs_redis
+from tests.kvstore.redis.real_server import needs_redis
 
 KEYS = (b"key:1", b"key:2", b"key:3", b"key:4")
 FIELDS = (b"f", b"g", b"h", b"7", b"")

@@ -8,9 +8,9 @@ from random import Random
 
 import pytest
 
-from tests.kvstore.redis.alike import random_commands, store_pair
+from tests.kvstore.redis.differential import random_commands, store_pair
 from tests.kvstore.redis.fakes import Store
-from tests.kvstore.redis.real import needs_redis
+from tests.kvstore.redis.real_server import needs_redis
 
 TEMPLATES = ("PFADD key", "PFADD key", "PFCOUNT key", "PFCOUNT key key", "PFMERGE key key", "DEL key", "SETNX c HYLL")
 

@@ -11,9 +11,9 @@ import pytest
 from kvstore.redis.protocol.errors import CommandError
 from kvstore.redis.run import find_command
 from kvstore.redis.storage.database import SETTINGS
-from tests.kvstore.redis.alike import store_pair
+from tests.kvstore.redis.differential import store_pair
 from tests.kvstore.redis.fakes import ROOT, Store
-from tests.kvstore.redis.real import Redis, needs_redis
+from tests.kvstore.redis.real_server import Redis, needs_redis
 
 KEYS = (b"a", b"b", b"c", b"none", b"text")
 ELEMENTS = (b"x", b"y", b"z", b"7", b"", b"l" * 300)

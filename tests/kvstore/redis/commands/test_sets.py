@@ -9,9 +9,9 @@ import msgspec
 import pytest
 
 from kvstore.redis.storage.database import SETTINGS
-from tests.kvstore.redis.alike import store_pair
+from tests.kvstore.redis.differential import store_pair
 from tests.kvstore.redis.fakes import ROOT, Store
-from tests.kvstore.redis.real import needs_redis
+from tests.kvstore.redis.real_server import needs_redis
 
 KEYS = (b"key:1", b"key:2", b"key:3", b"key:4")
 MEMBERS = (b"m", b"n", b"7", b"149", b"", b"x" * 700, b"y" * 1400)

@@ -6,9 +6,9 @@ from pathlib import Path
 from random import Random
 
 from kvstore.redis.arguments.registry import COMMANDS
-from tests.kvstore.redis.alike import store_pair
+from tests.kvstore.redis.differential import store_pair
 from tests.kvstore.redis.fakes import Store
-from tests.kvstore.redis.real import needs_redis
+from tests.kvstore.redis.real_server import needs_redis
 
 KEYS = (b"numbers", b"texts", b"set", b"scores", b"none", b"w_3", b"h_1")
 TARGETS = (b"target", b"w_1")

@@ -11,9 +11,9 @@ import pytest
 
 from kvstore.redis.arguments import registry
 from kvstore.redis.storage.database import SETTINGS
-from tests.kvstore.redis.alike import store_pair
+from tests.kvstore.redis.differential import store_pair
 from tests.kvstore.redis.fakes import ROOT, FakeView, Store
-from tests.kvstore.redis.real import Redis, needs_redis
+from tests.kvstore.redis.real_server import Redis, needs_redis
 
 KEYS = (b"a", b"b", b"c")
 # All scores in this key are 0, because lexicographic ranges are defined only for equal scores.

@@ -11,9 +11,9 @@ import msgspec
 
 from kvstore.redis.arguments.registry import COMMANDS
 from kvstore.redis.storage.database import SETTINGS
-from tests.kvstore.redis.alike import StorePair, store_pair
+from tests.kvstore.redis.differential import StorePair, store_pair
 from tests.kvstore.redis.fakes import ROOT, FakeView, Store
-from tests.kvstore.redis.real import Redis, needs_redis, now_ms
+from tests.kvstore.redis.real_server import Redis, needs_redis, now_ms
 
 KEYS = (b"a", b"b", b"c", b"none", b"text")
 GROUPS = (b"g", b"h", b"g", b"none")

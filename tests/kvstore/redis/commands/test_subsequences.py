@@ -6,9 +6,9 @@ from itertools import islice
 from pathlib import Path
 from random import Random
 
-from tests.kvstore.redis.alike import random_commands, store_pair
+from tests.kvstore.redis.differential import random_commands, store_pair
 from tests.kvstore.redis.fakes import Store
-from tests.kvstore.redis.real import needs_redis
+from tests.kvstore.redis.real_server import needs_redis
 
 WORDS = {"key": "a|b|a|b|missing|list", "option": "||IDX|idx|LEN|WITHMATCHLEN|MINMATCHLEN 2|MINMATCHLEN -1"}
 

@@ -83,7 +83,9 @@ async def test_short_deadline_does_not_affect_other_commands() -> None:
     for _, _, future in client.sent:
         future.set_exception(Unavailable("no answer", code="timeout"))
     await until(lambda: len(replies) == 2)
-    assert sorted(reply[:8] for reply in replies) == [b"-ERR not", b"-LOADING"], "only a full timeout implies an outage"
+    assert sorted(reply[:8] for reply in replies) == [b"-ERR not", b"-LOADING"], (
+        "expected LOADING only after a full timeout"
+    )
 
 
 async def test_partly_run_pipeline_does_not_get_a_retryable_error() -> None:
@@ -247,7 +249,9 @@ async def test_script_that_times_out_during_an_outage_gets_loading() -> None:
     # Behave as if every script had been queued until its deadline.
     with mock.patch("kvstore.redis.gateway.scripts.runner.REMAINING_MIN_S", 60):
         with gateway.connected() as redis:
-            assert str((await redis.run(script))[0]).startswith("ERR not run"), "the store is healthy"
+            assert str((await redis.run(script))[0]).startswith("ERR not run"), (
+                "a healthy store should not cause LOADING"
+            )
         with gateway.connected() as other:
             await asyncio.gather(other.run((b"GET", b"n")), respond_to_next(client, b""))
         with gateway.connected() as redis:

@@ -9,7 +9,7 @@ from kvstore.redis.protocol.reply import encode
 from kvstore.redis.run import run_one
 from kvstore.redis.storage.database import SharedState
 from tests.kvstore.redis.fakes import ROOT, Store
-from tests.kvstore.redis.real import Redis, now_ms
+from tests.kvstore.redis.real_server import Redis, now_ms
 
 SHOW = rb"""
 local function show(value)

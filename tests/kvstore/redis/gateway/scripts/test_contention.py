@@ -61,7 +61,7 @@ class World:
             self._tasks.remove(task)
             task.cancel()
 
-    def loop(self, name: str, gateway: InProcessGateway, *commands: Command) -> None:
+    def repeat_commands(self, name: str, gateway: InProcessGateway, *commands: Command) -> None:
         self.repeat(name, lambda: self.execute(gateway, *commands))
 
     def time_iterations(self, name: str, times: int) -> float:
@@ -105,10 +105,10 @@ def world() -> Iterator[World]:
 def test_script_keeps_a_quarter_of_its_rate_against_four_writers(world: World, commands: list[Command]) -> None:
     primary, other = world.gateway(), world.gateway()
     world.cluster.run(world.execute(primary, (b"RPUSH", b"jobs", *[b"job"] * 300)))
-    world.loop("pop", primary, *commands)
+    world.repeat_commands("pop", primary, *commands)
     uncontended_s = world.time_iterations("pop", 15)
     for gateway in (primary, primary, other, other):
-        world.loop("push", gateway, PUSH)
+        world.repeat_commands("push", gateway, PUSH)
     assert world.time_iterations("pop", 15) < 4 * uncontended_s
     assert world.done["push"] >= 4 * 10, "the writers must not starve either"
 
@@ -117,7 +117,7 @@ def test_gateways_share_a_key_fairly_and_still_batch(world: World) -> None:
     gateways = [world.gateway() for _ in range(3)]
     for name, gateway in zip("abc", gateways, strict=True):
         for _ in range(8):
-            world.loop(name, gateway, INCR_OTHER)
+            world.repeat_commands(name, gateway, INCR_OTHER)
     world.time_iterations("a", 24)
     world.done.clear()
     revision = world.cluster.nodes["n1"].machine.revision
@@ -158,8 +158,10 @@ def test_watch_detects_write_by_a_concurrently_queued_script(world: World) -> No
 def test_intent_holder_still_waits_for_intents_on_other_keys(world: World) -> None:
     primary, other = world.gateway(), world.gateway()
     for _ in range(2):
-        world.loop("set", other, (b"INCR", b"a"))
-    world.loop("both", primary, (b"EVAL", b"redis.call('INCR', KEYS[1]); return redis.call('INCR', 'b')", b"1", b"a"))
+        world.repeat_commands("set", other, (b"INCR", b"a"))
+    world.repeat_commands(
+        "both", primary, (b"EVAL", b"redis.call('INCR', KEYS[1]); return redis.call('INCR', 'b')", b"1", b"a")
+    )
     world.time_iterations("both", 3)
     world.stop("set")
     world.cluster.run(WriteIntent(other.backend.default_store.client, Random(1)).acquire([b"redis/0/b"], 1, 0))
@@ -182,7 +184,7 @@ def test_script_commits_even_if_each_attempt_reads_different_keys(world: World) 
     world.repeat("move", advance_pointer)
     for _ in range(2):
         world.repeat("disturb", write_recent_keys)
-    world.loop("script", primary, (b"EVAL", script, b"0"))
+    world.repeat_commands("script", primary, (b"EVAL", script, b"0"))
     assert world.time_iterations("script", 5) < 1
 
 
@@ -201,7 +203,7 @@ def test_large_read_completes_despite_concurrent_writes(world: World, monkeypatc
     primary = world.gateway()
     world.cluster.run(world.execute(primary, (b"RPUSH", b"jobs", *[b"job"] * 400)))
     for _ in range(3):
-        world.loop("push", primary, PUSH)
+        world.repeat_commands("push", primary, PUSH)
     world.time_iterations("push", 3)
     script = b"return #redis.call('LRANGE', 'jobs', 0, -1)"
     assert world.timed(world.execute(primary, (b"EVAL_RO", script, b"0"))) < 0.5
@@ -224,7 +226,7 @@ def test_script_that_only_reads_needs_no_write_permission(
     world.cluster.run(primary.backend.default_store.client.access_add("reader", secret=SECRET, read=["redis/"]))
     world.cluster.run(world.execute(primary, (b"RPUSH", b"jobs", *[b"job"] * 400)))
     for _ in range(3):
-        world.loop("push", primary, PUSH)
+        world.repeat_commands("push", primary, PUSH)
     world.time_iterations("push", 3)
     assert world.timed(world.execute(reader, (b"EVAL", script, b"0"))) < 0.5
 
@@ -236,7 +238,7 @@ def test_abandoned_intent_briefly_delays_only_its_own_keys(world: World, pop: Co
     world.cluster.run(WriteIntent(stopped.backend.default_store.client, Random(1)).acquire([b"redis/0/jobs"], 1, 0))
     for name, command in ("pop", pop), ("push", PUSH), ("other", INCR_OTHER), ("set", (b"SET", b"a", b"1")):
         for _ in range(3):
-            world.loop(name, primary, command)
+            world.repeat_commands(name, primary, command)
     waited_s = world.time_iterations("other", 9)
     assert world.done["set"] >= 9
     assert world.done["pop"] == world.done["push"] == 0
@@ -248,8 +250,8 @@ def test_contention_queue_lasts_as_long_as_the_contention(world: World, monkeypa
     monkeypatch.setattr(contention, "_QUIET_PERIOD_S", 0.03)
     primary = world.gateway()
     queues = primary.backend.runner_for(primary.backend.default_store)._queues
-    world.loop("push", primary, PUSH)
-    world.loop("pop", primary, POP)
+    world.repeat_commands("push", primary, PUSH)
+    world.repeat_commands("pop", primary, POP)
     world.cluster.until(lambda: queues._queues)
     queue = queues._queues[0]
     world.cluster.time.advance(0.1)
@@ -272,8 +274,8 @@ def test_endless_script_briefly_delays_only_keys_it_may_write(world: World) -> N
         primary.backend.default_store.client.access_add("eve", secret=SECRET, read=["redis/"], write=["redis/0/jobs"])
     )
     two_key_script = (*POP[:2], b"2", b"jobs", b"other")
-    world.loop("push", primary, PUSH)
-    world.loop("hostile", hostile, two_key_script)
+    world.repeat_commands("push", primary, PUSH)
+    world.repeat_commands("hostile", hostile, two_key_script)
     world.time_iterations("hostile", 3)
     world.stop("push")
     should_hang.set()

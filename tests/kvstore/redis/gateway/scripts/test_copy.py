@@ -18,7 +18,7 @@ from kvstore.redis.protocol import block_replies
 from kvstore.redis.storage import counts
 from kvstore.redis.storage import table as tables
 from kvstore.state.access.keys import NODE
-from tests.kvstore.redis.gateway.test_like_redis import UNORDERED_COMMANDS, CommandGenerator
+from tests.kvstore.redis.gateway.test_differential import UNORDERED_COMMANDS, CommandGenerator
 from tests.kvstore.redis.test_state import ROOT, Node, block
 from tests.kvstore.state.model import Call
 

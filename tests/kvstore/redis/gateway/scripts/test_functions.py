@@ -17,7 +17,7 @@ from kvstore.protocol.errors import OutcomeUnknown, Refused
 from kvstore.redis.gateway.cluster.store import Store
 from kvstore.redis.gateway.scripts.libraries import Function, Library, pack_libraries
 from kvstore.redis.storage.database import REDIS_ROOT
-from tests.kvstore.redis.real import needs_redis, redis_server
+from tests.kvstore.redis.real_server import needs_redis, redis_server
 from tests.support.fakes.gateway import Command, InProcessGateway
 from tests.support.stores import embedded_store
 
@@ -112,11 +112,11 @@ async def test_library_changes_use_the_callers_access_key(gateways: list[InProce
         restricted_client.delete_prefix,
         restricted_client.txn,
     ):
-        method.side_effect = Refused("no right", code="access_denied")
+        method.side_effect = Refused("permission denied", code="access_denied")
     restricted_client.run_commands = gateway.backend.default_store.client.run_commands
     gateway.backend.default_store = Store(restricted_client, REDIS_ROOT, Random(1))
     changes = load(""), FLUSH, (b"FUNCTION", b"DELETE", b"lib"), (b"FUNCTION", b"RESTORE", dump, b"FLUSH")
-    assert await execute(gateway, *changes, (b"SCRIPT", b"FLUSH"), CALL) == ["NOPERM no right"] * 5 + [1]
+    assert await execute(gateway, *changes, (b"SCRIPT", b"FLUSH"), CALL) == ["NOPERM permission denied"] * 5 + [1]
 
 
 async def test_replies_in_a_transaction_share_a_size_limit(

@@ -6,7 +6,7 @@ from pathlib import Path
 from random import Random
 
 from tests.kvstore.redis.gateway.scripts.lua import SHOW, EnginePair, split_items
-from tests.kvstore.redis.real import needs_redis, redis_server
+from tests.kvstore.redis.real_server import needs_redis, redis_server
 
 NUMBERS = split_items(
     "1 | -1 | 0 | 1.5 | 0.1 | 1e15 | 1e100 | 2^53 | 2^31 | -2^31 | -2^63 | 2^64 | 1/0 | -1/0 | 0/0 | 5e-324 | 3.4e38"

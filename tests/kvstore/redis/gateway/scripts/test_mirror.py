@@ -21,9 +21,9 @@ from kvstore.redis.storage import counts
 from kvstore.redis.storage import table as tables
 from kvstore.state.access.keys import NODE
 from kvstore.state.machine import DATA
-from tests.kvstore.redis.alike import random_commands
+from tests.kvstore.redis.differential import random_commands
 from tests.kvstore.redis.gateway.scripts.test_copy import LUA, numbers, script
-from tests.kvstore.redis.gateway.test_like_redis import ALL_KEYS, CommandGenerator
+from tests.kvstore.redis.gateway.test_differential import ALL_KEYS, CommandGenerator
 from tests.kvstore.redis.test_cuts import TEMPLATES, WORDS, small_limits  # noqa: F401  # a fixture
 from tests.kvstore.redis.test_state import ROOT, Node, block
 from tests.kvstore.state.model import Call, encode_entry

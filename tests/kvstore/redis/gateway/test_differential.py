@@ -17,7 +17,7 @@ import pytest
 from kvstore.redis.commands import keys
 from kvstore.redis.gateway.resp.replies import split
 from tests.kvstore.redis.gateway.test_gateway import gateway
-from tests.kvstore.redis.real import needs_redis, redis_server
+from tests.kvstore.redis.real_server import needs_redis, redis_server
 from tests.support.stores import embedded_store
 
 # Placeholders for random arguments. Those in `KEYS` usually expand to a key of the type that the command expects.

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.kvstore.redis.page import command_groups, documented_commands, probe_support
-from tests.kvstore.redis.real import needs_redis, redis_server
+from tests.kvstore.redis.command_lists import command_groups, documented_commands, probe_support
+from tests.kvstore.redis.real_server import needs_redis, redis_server
 
 VERSION = b"redis_version:7.0.15"
 

@@ -6,7 +6,7 @@ from pathlib import Path
 from random import Random
 
 from tests.kvstore.redis.fakes import Store
-from tests.kvstore.redis.real import needs_redis, now_ms, redis_server
+from tests.kvstore.redis.real_server import needs_redis, now_ms, redis_server
 
 KEYS = (b"a", b"b", b"c", b"n", b"f")
 VALUES = (b"", b"1", b"-5", b"10.5", b"hello", b"x" * 50, b"9223372036854775807", b"3.0e3", b" 1", b"+1", b"0.1")

@@ -8,7 +8,7 @@ from pathlib import Path
 from random import Random
 
 from tests.kvstore.redis.fakes import Store
-from tests.kvstore.redis.real import Redis, now_ms, redis_server
+from tests.kvstore.redis.real_server import Redis, now_ms, redis_server
 
 # For each type, the command that reads a whole value, and the arguments that follow the key.
 READ_COMMANDS = {
