@@ -30,9 +30,8 @@ async def test_rejections_identify_the_field_and_leave_stock_unchanged(
 
         async def send(method: str, path: str, **body: Any) -> Any:
             transcript.action(method, path, body or "")
-            headers = (
-                staff.headers if method == "PUT" else staff.command_headers()
-            )  # `If-Match: *` fails for a new product
+            # `If-Match: *` fails for a new product.
+            headers = staff.headers if method == "PUT" else staff.command_headers()
             response = await shop.orders.request(method, f"/v1/{path}", json=body or None, headers=headers)
             result = await response.json(content_type=None)
             names = ("code", "detail", "sku", "delta", "reason", "state", "total", "on_hand", "reserved", "allocated")

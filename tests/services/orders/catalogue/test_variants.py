@@ -63,9 +63,10 @@ async def test_special_character_skus_differing_in_case_are_distinct(store: kvst
             )
             path = f"/v1/carts/{cart['id']}/lines/{quote_segment(sku)}"
             assert (await client.put(path, json={"quantity": units}, headers=buyer.headers)).status == 200
+        # This spelling matches two SKUs, but neither exactly.
         await problem(
             await client.get(f"/v1/products/{quote_segment(SPECIAL_CHARACTER_SKU.capitalize())}"), 404, "not_found"
-        )  # ambiguous
+        )
         order = await paid_shop.post_ok(buyer, "/v1/orders", {"cart_id": cart["id"], "ship_to": ADDRESS})
         assert {(line["sku"], line["name"], line["unit_price"]) for line in order["lines"]} == {
             (sku, f"Men's Hoodie ({index})", 1000 + index) for index, sku in enumerate(skus)

@@ -157,9 +157,8 @@ async def test_each_stripe_warning_holds_the_order_once(store: kvstore.Client, t
         await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{order['id']}/release")
 
         fake.ledger.warn("radar.early_fraud_warning.created", intent)
-        await lost_webhooks.ensure_polling_jobs(
-            store, [fake.provider()]
-        )  # polling also returns the two earlier warnings
+        # Polling also returns the two earlier warnings.
+        await lost_webhooks.ensure_polling_jobs(store, [fake.provider()])
         await assert_held(paid_shop, order, "fraud_warning")
 
         order, intent, result = await pay_with_stripe()

@@ -143,9 +143,8 @@ async def test_invoice_and_credit_note_sum_to_the_providers_balance(paid_shop: P
         ("shipping", 490),
     ]
     assert (invoice["buyer"]["name"], invoice["seller"]["vat_id"]) == ("Ada", "DE123456789")
-    await paid_shop.wait_for_order(
-        order, refunded=1190
-    )  # The credit note is issued for the grant, so it can precede the payout.
+    # The credit note is issued for the grant, so it can precede the payout.
+    await paid_shop.wait_for_order(order, refunded=1190)
     rows, (charge,) = await export_rows(paid_shop), await paid_shop.charges()
     assert [(row["kind"], row["refers_to"], row["tax"]) for row in rows] == [
         ("invoice", "", "4.58"),
