@@ -64,7 +64,7 @@ async def test_undeclared_subcommand_is_rejected(tmp_path: Path, monkeypatch: py
         return b"+ran\r\n"
 
     monkeypatch.setitem(HANDLERS, b"NEW", HANDLERS[b"ROLE"])  # ensures removal at teardown
-    with pytest.raises(TypeError, match="needs"):
+    with pytest.raises(TypeError, match="permissions"):
         handler("NEW", -1)  # type: ignore[call-arg]
     handler("NEW", -1, {b"KNOWN": Permission.LOGIN})(run)
     async with secured_gateway(tmp_path) as (gateway, _):
