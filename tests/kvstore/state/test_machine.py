@@ -473,7 +473,7 @@ def test_automatic_compaction_by_age_without_new_writes(node: Node) -> None:
     assert due_revision == node.machine.revision
     node.apply(Compact(due_revision), at_ms=3 * hour_ms)
     assert node.machine.compaction_due(9 * hour_ms) is None
-    # The next period starts at its first batch, not at the compaction.
+    # The next history epoch starts at its first batch, not at the compaction.
     node.apply(Put(b"a", b"3"), at_ms=9 * hour_ms)
     assert node.machine.compaction_due(9 * hour_ms + 1) is None
     assert node.read(Range(b"a")).records[0].value == b"3"

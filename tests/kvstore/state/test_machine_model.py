@@ -113,7 +113,7 @@ lease_requests = (
 lease_transactions = transactions(st.builds(Put, keys, values, leases | st.sampled_from(TTLS)) | deletes)
 steps_ms = st.sampled_from([-1000, 0, 1, 20_000, 61_000])
 
-RETENTION = mvcc.Retention(batches=64)  # four batches per period
+RETENTION = mvcc.Retention(batches=64)  # four batches per history epoch
 
 
 class Replica(RuleBasedStateMachine):
