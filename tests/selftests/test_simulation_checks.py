@@ -535,7 +535,7 @@ def test_uncommitted_configurations_include_crashed_nodes() -> None:
         "".join(member.name for member in config.members) for config in cluster.checks.uncommitted_configurations()
     ] == ["abcd"]
     cluster.network.heal()
-    cluster.lead("b")
+    cluster.make_leader("b")
     cluster.commit("another")
     cluster.start("a")
     cluster.until(lambda: cluster.wal("a").last_index == cluster.wal("b").last_index)

@@ -242,7 +242,7 @@ class Cluster:
         assert self.leader is not None
         return self.leader
 
-    def lead(self, name: str) -> RaftNode:
+    def make_leader(self, name: str) -> RaftNode:
         """Transfer leadership to the named node, unless it is already the leader."""
         leader = self.elect()
         if leader.config.name != name:

@@ -213,7 +213,7 @@ class LoneNode:
         self._outbox.send_ready(self.wal.synced_position)
         self._outbox.end_iteration()
 
-    def lead(self, voters: Iterable[str] | None = None) -> None:
+    def make_leader(self, voters: Iterable[str] | None = None) -> None:
         """Win an election with votes from `voters`, which defaults to the other voters."""
         self.run_actions([actions.Campaign()])
         for voter in sorted(voters if voters is not None else self.guard.members.voters - {self.guard.name}):

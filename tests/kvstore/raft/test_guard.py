@@ -310,7 +310,7 @@ def test_ack_is_capped_at_leader_durable_index_until_sync() -> None:
 
 def test_leader_commits_only_entries_on_its_own_disk() -> None:
     node = LoneNode("a")
-    node.lead()
+    node.make_leader()
     node.propose(data("x"), sync=False)
     for peer in "bc":
         node.receive(peer, AppendReply(node.engine.term, 4, True), sync=False)
@@ -355,7 +355,7 @@ def test_ack_of_entries_that_were_never_sent_is_dropped(next_index: int) -> None
 
 def test_learner_ack_is_recorded_but_commits_nothing() -> None:
     node = LoneNode("a", voters="abc", learners=["d"])
-    node.lead()
+    node.make_leader()
     node.propose(data("x"))
     node.receive("d", AppendReply(node.engine.term, 4, True))
     node.engine.tick()
@@ -407,7 +407,7 @@ def test_rejection_never_rewinds_past_acknowledged_entry() -> None:
 
 def test_ack_does_not_resend_in_flight_entries() -> None:
     node = LoneNode("a")
-    node.lead()
+    node.make_leader()
     for number in range(5):
         node.propose(data(number))
     assert node.engine.next_index("b") == 8
@@ -421,7 +421,7 @@ def test_ack_does_not_resend_in_flight_entries() -> None:
 def leader_with_unannounced_commit() -> LoneNode:
     """Return a leader that has committed entry 3 but not yet announced it."""
     node = LoneNode("a")
-    node.lead()
+    node.make_leader()
     node.propose(data("x"))
     node.sent.clear()
     node.receive("b", AppendReply(node.engine.term, 4, True))
@@ -460,7 +460,7 @@ def test_flush_commit_notice_sends_one_notice_immediately() -> None:
 
 def test_engine_snapshot_message_only_signals_need_for_snapshot() -> None:
     node = LoneNode("a")
-    node.lead()
+    node.make_leader()
     node.propose(*[data(number) for number in range(20)])
     node.receive("b", AppendReply(node.engine.term, 23, True))
     node.engine.tick()
@@ -889,7 +889,7 @@ def test_term_notice_is_adopted_if_term_is_higher() -> None:
 
 def test_term_notice_deposes_leader_without_vote() -> None:
     node = LoneNode("a")
-    node.lead()
+    node.make_leader()
     node.receive("c", TermNotice(9))
     assert not node.engine.is_leader
     assert (node.wal.term, node.wal.voted_for) == (9, None)
@@ -898,7 +898,7 @@ def test_term_notice_deposes_leader_without_vote() -> None:
 
 def test_leader_without_quorum_steps_down_after_election_timeout() -> None:
     node = LoneNode("a", voters="abcde")
-    node.lead()
+    node.make_leader()
     node.clock.now_s += 0.9 * ELECTION_MAX_S
     node.receive("b", VoteReply(0))
     node.engine.mark_alive("b")

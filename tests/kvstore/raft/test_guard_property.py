@@ -375,7 +375,7 @@ def test_junk_raises_nothing_and_corrupts_nothing(role: str, steps: list[tuple[M
     if role == "candidate":
         node.engine.tick(campaign=True)
     elif role == "leader":
-        node.lead()
+        node.make_leader()
     for message, seed in steps:
         rng = random.Random(seed)
         if rng.random() < 0.6:

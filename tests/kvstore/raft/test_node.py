@@ -118,7 +118,7 @@ def test_installed_snapshot_is_acknowledged_and_survives_power_loss() -> None:
 def test_leader_rejects_snapshots() -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
-    leader = cluster.lead("a")
+    leader = cluster.make_leader("a")
     rejection = leader.snapshot_offered("b", Checkpoint(100, 9, b""))
     assert rejection is not None
     assert rejection.code == "unavailable"
@@ -130,7 +130,7 @@ def test_leader_rejects_snapshots() -> None:
 def test_peer_gets_probes_instead_of_appends_during_snapshot() -> None:
     cluster = Cluster()
     cluster.start("a", "b")
-    leader = cluster.lead("a")
+    leader = cluster.make_leader("a")
     for number in range(20):
         cluster.propose(leader, number)
     cluster.time.advance(0.5)
@@ -208,7 +208,7 @@ def test_dead_leader_is_replaced_within_election_timeout() -> None:
 def test_higher_term_causes_election_without_data_loss() -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
-    leader = cluster.lead("a")
+    leader = cluster.make_leader("a")
     cluster.commit("x")
     leader._engine.adopt_term(leader.term + 5)
     leader._wake()
@@ -221,7 +221,7 @@ def test_higher_term_causes_election_without_data_loss() -> None:
 def test_leader_survives_partition_from_one_follower() -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
-    cluster.lead("a")
+    cluster.make_leader("a")
     cluster.network.cut("a", "b")  # c can reach both, and keeps following a
     cluster.time.advance(10.0)
     assert cluster.leader is cluster.nodes["a"]

@@ -48,7 +48,7 @@ class Node:
         self.is_leader_reachable = True
 
     @classmethod
-    def following(cls, leader: str = "b") -> Node:
+    def follower_of(cls, leader: str = "b") -> Node:
         node = cls()
         node.engine.is_leader = False
         node.engine.leader = leader
@@ -240,7 +240,7 @@ def test_confirmed_reads_are_still_served_after_leadership_is_lost() -> None:
 
 
 def test_follower_waits_until_leader_read_index_is_applied() -> None:
-    node = Node.following()
+    node = Node.follower_of()
     responses = [node.read(), node.read()]
     node.step()
     assert node.pop_sent() == [("b", ReadRequest(5, 1))]
@@ -251,7 +251,7 @@ def test_follower_waits_until_leader_read_index_is_applied() -> None:
 
 
 def test_duplicate_read_reply_is_ignored() -> None:
-    node = Node.following()
+    node = Node.follower_of()
     node.read()
     node.step()
     node.reads.receive("b", ReadReply(5, 1, 1))
@@ -259,7 +259,7 @@ def test_duplicate_read_reply_is_ignored() -> None:
 
 
 def test_reply_to_earlier_request_does_not_serve_later_read() -> None:
-    node = Node.following()
+    node = Node.follower_of()
     first = node.read()
     node.step()
     second = node.read()
@@ -272,7 +272,7 @@ def test_reply_to_earlier_request_does_not_serve_later_read() -> None:
 
 
 def test_read_reply_from_another_peer_is_ignored() -> None:
-    node = Node.following()
+    node = Node.follower_of()
     response = node.read()
     node.step()
     node.reads.receive("c", ReadReply(5, 1, 1))
@@ -281,7 +281,7 @@ def test_read_reply_from_another_peer_is_ignored() -> None:
 
 @pytest.mark.parametrize(("leader", "reachable"), [("", True), ("b", False)])
 def test_read_fails_immediately_without_reachable_leader(leader: str, reachable: bool) -> None:
-    node = Node.following(leader)
+    node = Node.follower_of(leader)
     node.is_leader_reachable = reachable
     response = node.read()
     node.step()
@@ -290,7 +290,7 @@ def test_read_fails_immediately_without_reachable_leader(leader: str, reachable:
 
 
 def test_read_fails_if_leader_cannot_confirm_it() -> None:
-    node = Node.following()
+    node = Node.follower_of()
     response = node.read()
     node.step()
     node.reads.receive("b", ReadReply(5, 1, 0))
@@ -298,7 +298,7 @@ def test_read_fails_if_leader_cannot_confirm_it() -> None:
 
 
 def test_read_fails_if_leader_does_not_respond_in_time() -> None:
-    node = Node.following()
+    node = Node.follower_of()
     response = node.read()
     node.step()
     assert node.reads.due == pytest.approx(101.0)
@@ -312,7 +312,7 @@ def test_read_fails_if_leader_does_not_respond_in_time() -> None:
 
 
 def test_reads_at_follower_fail_when_its_leader_is_lost() -> None:
-    node = Node.following()
+    node = Node.follower_of()
     response = node.read()
     node.step()
     node.reads.leader_lost("c")
@@ -336,7 +336,7 @@ def test_follower_request_waits_for_next_round() -> None:
 
 
 def test_follower_rejects_read_request() -> None:
-    node = Node.following()
+    node = Node.follower_of()
     node.reads.receive("c", ReadRequest(5, 7))
     assert node.pop_sent() == [("c", ReadReply(5, 7, 0))]
 
@@ -349,7 +349,7 @@ def test_deposed_leader_rejects_pending_follower_requests() -> None:
 
 
 def test_read_requested_just_before_election_is_served() -> None:
-    node = Node.following("")
+    node = Node.follower_of("")
     response = node.read()
     node.engine.is_leader = True
     node.step()

@@ -43,7 +43,7 @@ class SlowDiskCluster(Cluster):
         super().__init__(voters, seed=seed)
         self.schedulers = {name: SlowScheduler(self.time) for name in voters}
         self.start(*voters)
-        self.lead("a")
+        self.make_leader("a")
         self.commit("first")
         self.time.advance(2.0)
 
@@ -187,7 +187,7 @@ def test_leader_with_hung_flush_steps_down() -> None:
     cluster.until(lambda: not cluster.nodes["a"].is_leader, within_s=11.0)
     cluster.write(within_s=0.1)
     assert "disk_stalled:a" in cluster.alarms()
-    cluster.lead("a")
+    cluster.make_leader("a")
     cluster.until(lambda: not cluster.nodes["a"].is_leader, within_s=11.0)
 
 
@@ -218,7 +218,7 @@ def test_leadership_settles_if_all_disks_are_slow_and_vary(mean_s: float) -> Non
 def test_follower_can_install_snapshot_while_peer_requests_one() -> None:
     cluster = Cluster("abcde")
     cluster.start(*"abcde")
-    cluster.lead("a")
+    cluster.make_leader("a")
     cluster.commit("first")
     cluster.crash("e")
     cluster.crash_and_compact_others("b")

@@ -91,7 +91,7 @@ class StockEngine(SyncObj):  # type: ignore[misc]
         for node in self.peek("otherNodes"):
             self.peek("onNodeConnected")(node)
 
-    def lead(self, term: int) -> None:
+    def make_leader(self, term: int) -> None:
         self.poke("raftCurrentTerm", term)
         self.connect()
         self.peek("onBecomeLeader")()

@@ -76,7 +76,7 @@ def start_cluster(voters: str = "abc", **kwargs: Any) -> CheckedCluster:
     """Return a cluster led by node a, with three committed proposals."""
     cluster = CheckedCluster(voters, **kwargs)
     cluster.start(*voters)
-    cluster.lead("a")
+    cluster.make_leader("a")
     cluster.commit("one", "two", "three")
     return cluster
 

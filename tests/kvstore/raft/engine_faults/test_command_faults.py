@@ -51,7 +51,7 @@ def test_fault_08_stock_stalls_permanently() -> None:
 def test_fault_08_ours_stops_only_the_node_whose_command_raises() -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
-    leader = cluster.lead("a")
+    leader = cluster.make_leader("a")
     cluster.machine("a").should_raise = lambda _index, payload: payload == b"poison"
     fatal_errors: list[Any] = []
     leader.on_fatal = fatal_errors.append
@@ -78,7 +78,7 @@ def test_fault_08_ours_stops_only_the_node_whose_command_raises() -> None:
 def test_fault_08_ours_reports_newer_entry_as_data_format_newer() -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
-    cluster.lead("a")
+    cluster.make_leader("a")
 
     def apply(*_entry: object) -> None:
         raise StartupError("entry 2 is of version 9: run a newer program", code="data_format_newer")
@@ -134,7 +134,7 @@ def test_fault_09_stock_serves_stale_read() -> None:
 def test_fault_09_ours_partitioned_leader_serves_no_reads() -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
-    old_leader = cluster.lead("a")
+    old_leader = cluster.make_leader("a")
     cluster.commit("old")
     cluster.isolate("a")
     # Keep sending reads until long after the old leader has stepped down.
@@ -160,7 +160,7 @@ def test_fault_09_ours_partitioned_leader_serves_no_reads() -> None:
 def test_fault_09_ours_sees_every_acknowledged_write_at_every_node(reader: str) -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
-    leader = cluster.lead("a")
+    leader = cluster.make_leader("a")
     for number in range(20):
         write, read = cluster.propose(leader, number), Outcome()
         cluster.wait(write)

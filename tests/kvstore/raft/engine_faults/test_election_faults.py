@@ -28,7 +28,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> ManualClock:
 
 def test_fault_12_stock_leader_is_deposed_by_rejoining_node(clock: ManualClock) -> None:
     rejoining_node, leader = StockEngine("c", "ab"), StockEngine("a", "bc")
-    leader.lead(1)
+    leader.make_leader(1)
     leader.fill(20, 1)
     rejoining_node.connect()  # it is unaware that its messages are being dropped
     for _ in range(10):
@@ -96,7 +96,7 @@ def test_fault_13_ours_counts_each_voter_once() -> None:
 
 def test_fault_19_stock_rejects_transfer_while_entry_is_in_flight() -> None:
     stock = StockEngine("a", "bc")
-    stock.lead(1)
+    stock.make_leader(1)
     for peer in "bc":
         stock.acknowledge(peer, stock.end + 1)
     stock.store("x")
@@ -110,7 +110,7 @@ def test_fault_19_stock_rejects_transfer_while_entry_is_in_flight() -> None:
 def test_fault_19_ours_transfers_leadership_under_load() -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
-    leader = cluster.lead("a")
+    leader = cluster.make_leader("a")
     responses: list[Outcome] = []
 
     def generate_load() -> None:
@@ -142,7 +142,7 @@ def test_fault_19_ours_transfers_leadership_under_load() -> None:
 def test_fault_19_ours_remains_leader_if_transfer_fails() -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
-    leader = cluster.lead("a")
+    leader = cluster.make_leader("a")
     cluster.network.cut("a", "b")
     cluster.propose(leader, "b does not hold this")
     transfer = Outcome()
@@ -159,7 +159,7 @@ def test_fault_19_ours_remains_leader_if_transfer_fails() -> None:
 
 def test_fault_19_stock_increments_term_right_after_stepping_down(clock: ManualClock) -> None:
     stock = StockEngine("a", "bc", leaderFallbackTimeout=1.0)
-    stock.lead(1)
+    stock.make_leader(1)
     clock.now_s += 10.0
     stock.tick()
     assert not stock._isLeader()
@@ -170,7 +170,7 @@ def test_fault_19_stock_increments_term_right_after_stepping_down(clock: ManualC
 def test_fault_19_ours_keeps_term_after_stepping_down() -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
-    leader = cluster.lead("a")
+    leader = cluster.make_leader("a")
     term = leader.term
     cluster.isolate("a")
     cluster.until(lambda: not leader.is_leader)

@@ -117,7 +117,7 @@ def test_fault_02_ours_keeps_acknowledged_entries() -> None:
 
 def test_fault_02_stock_leader_resends_in_flight_entries() -> None:
     stock = StockEngine("a", "bc")
-    stock.lead(1)
+    stock.make_leader(1)
     stock.fill(12, 1)
     stock.peek("sendAppendEntries")()
     stock.acknowledge("b", 6)
@@ -129,7 +129,7 @@ def test_fault_02_stock_leader_resends_in_flight_entries() -> None:
 
 def test_fault_02_ours_does_not_resend_in_flight_entries() -> None:
     node = LoneNode("a")
-    node.lead()
+    node.make_leader()
     node.propose(*[data(index) for index in range(3, 13)])
     node.sent.clear()
     node.receive("b", AppendReply(1, 6, True))
@@ -146,7 +146,7 @@ def test_fault_02_ours_does_not_resend_in_flight_entries() -> None:
 
 def test_fault_03_stock_counts_ack_from_earlier_term() -> None:
     stock = StockEngine("a", "bc")
-    stock.lead(5)
+    stock.make_leader(5)
     stock.fill(10, 5)
     stock.acknowledge("b", 11)  # b's reply dates from term 3, but the message carries no term
     stock.tick()
@@ -155,7 +155,7 @@ def test_fault_03_stock_counts_ack_from_earlier_term() -> None:
 
 def test_fault_03_ours_ignores_ack_from_earlier_term() -> None:
     node = LoneNode("a", entries=[(NOOP, 1, 0), *[(data(index), index, 3) for index in range(2, 10)]])
-    node.lead()
+    node.make_leader()
     assert node.engine.term == 4
     node.receive("b", AppendReply(3, 11, True))
     node.engine.tick()
@@ -174,7 +174,7 @@ def test_fault_03_stock_does_not_reply_to_deposed_leader() -> None:
 
 def test_fault_03_ours_makes_deposed_leader_step_down() -> None:
     follower, leader = LoneNode("b"), LoneNode("a")
-    leader.lead()
+    leader.make_leader()
     follower.engine.adopt_term(9)
     (notice,) = follower.receive("a", append(1, (1, 0)))
     assert notice == TermNotice(9)

@@ -25,7 +25,7 @@ def new_learner(name: str) -> Member:
 
 def test_fault_07_stock_accepts_concurrent_membership_changes() -> None:
     stock = StockEngine("a", "bc")
-    stock.lead(2)
+    stock.make_leader(2)
     stock.poke("raftLastApplied", stock.peek("noopIDx"))
     for name in "def":
         assert stock.peek("changeCluster")(["add", name, Node(name)])
@@ -56,7 +56,7 @@ def test_fault_07_ours_accepts_one_change_at_a_time() -> None:
 
 def test_fault_07_stock_leader_cannot_leave() -> None:
     stock = StockEngine("a", "bc")
-    stock.lead(2)
+    stock.make_leader(2)
     stock.poke("raftLastApplied", stock.peek("noopIDx"))
     assert not stock.peek("changeCluster")(["rem", "a", Node("a")])
 
@@ -64,7 +64,7 @@ def test_fault_07_stock_leader_cannot_leave() -> None:
 def test_fault_07_ours_leader_transfers_leadership_and_leaves() -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
-    old_leader = cluster.lead("a")
+    old_leader = cluster.make_leader("a")
     cluster.time.advance(1.0)
     rejected, transfer, removal = Outcome(), Outcome(), Outcome()
     old_leader.remove("a", rejected)
@@ -174,7 +174,7 @@ def test_fault_17_ours_reads_members_from_state_if_log_has_none() -> None:
 
 def test_fault_18_stock_raises_on_ack_from_removed_member() -> None:
     stock = StockEngine("a", "bc")
-    stock.lead(1)
+    stock.make_leader(1)
     removed = stock.node("b")
     stock.peek("doChangeCluster")(["rem", "b", removed])
     message = {"type": "next_node_idx", "next_node_idx": 3, "reset": False, "success": True}
@@ -185,7 +185,7 @@ def test_fault_18_stock_raises_on_ack_from_removed_member() -> None:
 
 def test_fault_18_stock_raises_on_every_tick_after_promotion() -> None:
     stock = StockEngine("a", "bc")
-    stock.lead(1)
+    stock.make_leader(1)
     new_node = Node("d")
     stock.peek("onReadonlyNodeConnected")(new_node)
     stock.poke("raftLastApplied", stock.peek("noopIDx"))
@@ -199,7 +199,7 @@ def test_fault_18_stock_raises_on_every_tick_after_promotion() -> None:
 
 def test_fault_18_ours_ignores_acks_from_non_members() -> None:
     node = LoneNode("a")
-    node.lead()
+    node.make_leader()
     node.propose(data("x"))
     node.set_members(configuration("ac"))
     node.receive("b", AppendReply(1, 4, True))
@@ -237,5 +237,5 @@ def test_fault_18_stock_does_not_accept_plain_names() -> None:
 
 def test_fault_18_ours_accepts_plain_names() -> None:
     node = LoneNode("n1", voters=["n1", "n2", "a-longer.name"])
-    node.lead()
+    node.make_leader()
     assert node.engine.next_index("a-longer.name") > 1

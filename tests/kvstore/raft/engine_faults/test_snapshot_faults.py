@@ -156,8 +156,8 @@ def test_fault_15_ours_skips_snapshot_below_commit_index() -> None:
 def test_fault_15_ours_replaces_conflicting_log() -> None:
     cluster = Cluster()
     cluster.start("a", "b")
-    cluster.lead("b")
-    leader = cluster.lead("a")
+    cluster.make_leader("b")
+    leader = cluster.make_leader("a")
     cluster.prepare_log("c", [(NOOP, 1, 0), *[(data("lost"), index, 1) for index in range(2, 40)]])
     for number in range(60):
         cluster.propose(leader, number)
@@ -176,7 +176,7 @@ def test_fault_15_ours_replaces_conflicting_log() -> None:
 def test_fault_20_stock_forgets_callbacks_below_installed_snapshot(tmp_path: Path) -> None:
     stock = StockEngine("b", "ac", **dump_settings(tmp_path, 100))
     stock.tick()
-    stock.lead(1)
+    stock.make_leader(1)
     responses: list[Any] = []
     stock.store("x", callback=lambda result, error: responses.append((result, error)))
     stock.tick()
@@ -191,7 +191,7 @@ def test_fault_20_stock_forgets_callbacks_below_installed_snapshot(tmp_path: Pat
 def test_fault_20_ours_fails_pending_proposals_on_losing_leadership() -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
-    leader = cluster.lead("a")
+    leader = cluster.make_leader("a")
     cluster.isolate("a")
     responses = [cluster.propose(leader, number) for number in range(3)]
     cluster.until(lambda: not leader.is_leader)
@@ -206,7 +206,7 @@ def test_fault_20_ours_fails_pending_proposals_on_losing_leadership() -> None:
 
 def test_fault_20_stock_forwards_old_requests_after_step_down() -> None:
     stock = StockEngine("a", "bc", commandsWaitLeader=True)
-    stock.lead(1)
+    stock.make_leader(1)
     stock.store("x")
     stock.receive("b", type="request_vote", term=2, last_log_index=99, last_log_term=1)
     stock.tick()
@@ -217,7 +217,7 @@ def test_fault_20_stock_forwards_old_requests_after_step_down() -> None:
 
 def test_fault_20_ours_forwards_no_requests() -> None:
     node = LoneNode("a")
-    node.lead()
+    node.make_leader()
     node.engine.queue_proposal(data("x"))
     node.engine.adopt_term(2)
     node.engine.tick()
@@ -250,7 +250,7 @@ def test_fault_20_ours_finds_common_entry_in_one_round_trip() -> None:
 def test_fault_20_stock_queues_whole_log_for_lagging_peer() -> None:
     size = 64 * 1024
     stock = StockEngine("a", "bc", appendEntriesBatchSizeBytes=4 * size)
-    stock.lead(1)
+    stock.make_leader(1)
     for index in range(stock.end + 1, 403):
         stock.log.add(b"\x00" + bytes(size), index, 1)
     stock.peek("raftNextIndex")[stock.node("b")] = 2
@@ -263,7 +263,7 @@ def test_fault_20_stock_queues_whole_log_for_lagging_peer() -> None:
 def test_fault_20_ours_limits_bytes_per_iteration_to_lagging_peer(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
-    leader = cluster.lead("a")
+    leader = cluster.make_leader("a")
     cluster.crash("c")
     size = 512 * 1024
     for _ in range(50):
@@ -297,7 +297,7 @@ def test_lagging_peer_catches_up_without_waiting_for_heartbeats(monkeypatch: pyt
     monkeypatch.setattr("kvstore.raft.wire.outbox.PEER_ITERATION_BYTES_MAX", 4096)
     cluster = Cluster()
     cluster.start("a", "b", "c")
-    leader = cluster.lead("a")
+    leader = cluster.make_leader("a")
     cluster.crash("c")
     cluster.commit(*["x" * 2048] * 100)
     initial_match = leader.match_index("c")
@@ -331,7 +331,7 @@ def test_fault_20_ours_leaks_no_descriptors() -> None:
     before = count_open_fds()
     for _ in range(5):
         node = LoneNode("a")
-        node.lead()
+        node.make_leader()
         node.propose(data("x"))
     assert count_open_fds() == before
 
@@ -342,7 +342,7 @@ def test_fault_20_ours_resolves_proposals_once_across_leader_changes() -> None:
     cluster.start("a", "b", "c")
     responses: list[Outcome] = []
     for name in ("a", "b", "c", "a"):
-        leader = cluster.lead(name)
+        leader = cluster.make_leader(name)
         responses += [cluster.propose(leader, number) for number in range(10)]
         leader.transfer("", Outcome())
         cluster.time.advance(0.2)

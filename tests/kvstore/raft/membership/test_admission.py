@@ -135,8 +135,8 @@ def test_removed_member_cannot_connect(has_restarted: bool) -> None:
     """As a former leader it has signed valid admissions. The victim must remember the removal across a restart."""
     cluster, leader = start_cluster()
     identity, key = steal_credentials(join(cluster, leader, "d"))
-    join(cluster, cluster.lead("d"), "e")
-    remove(cluster, cluster.lead("a"), "d")
+    join(cluster, cluster.make_leader("d"), "e")
+    remove(cluster, cluster.make_leader("a"), "d")
     cluster.until(lambda: cluster.nodes["d"].status().role == "removed")
     cluster.time.advance(0.3)
     cluster.isolate("b")
@@ -211,7 +211,7 @@ def test_node_catches_up_after_all_others_were_replaced_twice(needs_snapshot: bo
     cluster.crash("c")
     for new, old in zip("defg", "abde", strict=True):
         join(cluster, leader, new)
-        leader = cluster.lead(new)
+        leader = cluster.make_leader(new)
         remove(cluster, leader, old)
         cluster.crash(old)
     if needs_snapshot:

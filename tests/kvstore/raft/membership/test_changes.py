@@ -64,7 +64,7 @@ class Harness:
 
     def take_proposal(self) -> Configuration:
         """Append the proposed entry to the log, as the node would, and return its configuration."""
-        ((entry, self.done),) = self.leader.proposals
+        ((entry, self.proposal_callback),) = self.leader.proposals
         self.leader.proposals.clear()
         self.wal.append(entry, self.wal.last_index + 1, self.leader.term)
         self.set_members(Configuration.decode(entry[1:]))
@@ -72,7 +72,7 @@ class Harness:
 
     def commit(self) -> None:
         self.leader.committed = self.wal.last_index
-        self.done(None, None)
+        self.proposal_callback(None, None)
 
 
 @pytest.fixture
@@ -117,7 +117,7 @@ def test_second_change_is_rejected_while_first_is_proposed(harness: Harness) -> 
 def test_second_change_is_rejected_until_first_commits(harness: Harness) -> None:
     harness.changes.add_learner(NEW_MEMBER, Outcome())
     harness.take_proposal()
-    harness.done(None, Unavailable("only the answer was lost, not the entry"))
+    harness.proposal_callback(None, Unavailable("only the answer was lost, not the entry"))
     second = Outcome()
     harness.changes.remove("c", second)
     assert error_code(second) == "membership_busy"

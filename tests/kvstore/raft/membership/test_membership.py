@@ -12,7 +12,7 @@ def start_cluster() -> tuple[Cluster, RaftNode]:
     """Start a, b and c with a as the leader, and wait until their node ids are recorded."""
     cluster = Cluster()
     cluster.start("a", "b", "c")
-    leader = cluster.lead("a")
+    leader = cluster.make_leader("a")
     cluster.until(lambda: all(member.node_id for node in cluster.nodes.values() for member in node.members))
     cluster.commit(*range(30))
     return cluster, leader

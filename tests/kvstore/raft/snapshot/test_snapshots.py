@@ -18,7 +18,7 @@ def cluster_with_lagging_node() -> tuple[Cluster, RaftNode, RaftNode]:
     """Return the cluster, its leader a, and node c, which has just restarted and needs a snapshot."""
     cluster = Cluster()
     cluster.start("a", "b", "c")
-    leader = cluster.lead("a")
+    leader = cluster.make_leader("a")
     cluster.crash_and_compact_others("c")
     (node,) = cluster.start("c")
     return cluster, leader, node
@@ -98,7 +98,7 @@ def cluster_with_slow_link(monkeypatch: pytest.MonkeyPatch, write_ratio: float) 
     monkeypatch.setattr("kvstore.raft.log.wal.MEMORY_BYTES_MAX", 10_000)
     cluster = Cluster()
     cluster.start("a", "b", "c")
-    leader = cluster.lead("a")
+    leader = cluster.make_leader("a")
     cluster.commit("x" * 200_000)
     cluster.crash_and_compact_others("c")
     cluster.machine("a").flush_every = 2
@@ -139,7 +139,7 @@ def test_disk_reads_per_iteration_are_bounded(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr("kvstore.raft.log.wal.LOAD_BATCH_MAX", 4)
     cluster = Cluster()
     cluster.start("a", "b")
-    leader, wal = cluster.lead("a"), cluster.wal("a")
+    leader, wal = cluster.make_leader("a"), cluster.wal("a")
     for number in range(30):
         cluster.commit(str(number))
     wal.unload_before(leader.machine.applied_index)

@@ -64,7 +64,7 @@ class Cluster:
             env.tls = pki.tls(member.name, accepts_plain=True) if pki is not None else None
             self.nodes[member.name] = node = build_node(options, env, RecordingLog(), FileStorage.opener(files))
             run(node.start())
-        self.lead("n1")
+        self.make_leader("n1")
 
     @staticmethod
     def _failed(context: dict[str, Any]) -> None:
@@ -78,7 +78,7 @@ class Cluster:
     def until(self, condition: Callable[[], object], within_s: float = 10.0) -> None:
         self.time.run_until(condition, within_s)
 
-    def lead(self, name: str) -> None:
+    def make_leader(self, name: str) -> None:
         self.until(lambda: self.leader)
         while self.leader != name:
             if self.leader:
@@ -201,7 +201,7 @@ def test_relay_follows_leader_change(cluster: Cluster, cause: str) -> None:
     task = cluster.loop.create_task(count())
     cluster.time.advance(1.0)
     if cause == "transfer":
-        cluster.lead("n3")
+        cluster.make_leader("n3")
     else:
         cluster.network.cut("n1", "n2")
         cluster.network.cut("n1", "n3")

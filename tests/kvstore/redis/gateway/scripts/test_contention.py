@@ -88,7 +88,7 @@ class World:
 @pytest.fixture
 def world() -> Iterator[World]:
     with use_virtual_loop(Cluster()) as cluster:
-        cluster.lead("n1")
+        cluster.make_leader("n1")
         cluster.until(lambda: cluster.nodes["n1"].machine.version == versions.VERSION)
         world = World(cluster)
         yield world
