@@ -41,7 +41,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "kvstore/raft/wire/test_transport.py::test_unauthenticated_connections_are_bounded",
         "kvstore/raft/wire/test_transport.py::test_silent_connections_are_evicted_for_member",
         "campaigns/security/test_running_nodes.py::test_idle_tls_connections_do_not_lock_out_peers",
-        "kvstore/raft/test_parts.py::test_number_of_unknown_peers_is_bounded",
+        "kvstore/raft/test_components.py::test_number_of_unknown_peers_is_bounded",
     ),
     "used-up-pools": (
         "kvstore/test_shares.py",
@@ -372,7 +372,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     # a program
     "foreign-records": (
-        "kvstore/state/access/test_rights.py",
+        "kvstore/state/access/test_permissions_model.py",
         "kvstore/server/access/test_access.py::test_cluster_operations_require_admin_key",
         "kvstore/state/access/test_access.py::test_denial_names_missing_permission_and_changes_nothing",
     ),

@@ -1,8 +1,8 @@
-"""A short run of the model check in `access_rights.py`."""
+"""A short run of the model check in `permissions_model.py`."""
 
 from __future__ import annotations
 
-from tests.kvstore.state.access.access_rights import check_against_model
+from tests.kvstore.state.access.permissions_model import check_against_model
 
 
 def test_authorisation_matches_model() -> None:

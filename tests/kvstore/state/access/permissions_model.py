@@ -1,6 +1,6 @@
 """Check authorisation against a reference model, using random requests and permissions.
 
-    .venv/bin/python -m tests.kvstore.state.access.access_rights --requests 100000
+    .venv/bin/python -m tests.kvstore.state.access.permissions_model --requests 100000
 
 The model enumerates a small keyspace and checks each key in a request's range against the prefixes, whereas the
 implementation uses sorted intervals. No request may modify a record under one of its sender's append-only prefixes.
