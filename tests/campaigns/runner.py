@@ -12,7 +12,7 @@ To write one, subclass `Campaign` and call `sys.exit(Storm.parse(Options).main()
             async with Cluster(self.path) as cluster:
                 ...
                 self.log("no more kills")
-                with checking("replicas are equal"):
+                with checking("replicas differ"):
                     await cluster.converged()
 
 The base class provides the command line, a working directory, progress output, the report and the exit code. Ctrl-C and
@@ -88,7 +88,7 @@ class Campaign(ABC, Generic[OptionsT]):
         self.command = ""
         self.violations: list[Violation] = []
         self.started_at = time.monotonic()
-        """The origin of `now`. `play` may reset it once its processes are ready."""
+        """The time from which `now` counts. `play` may reset it once its processes are ready."""
         self._start_date = datetime.now(UTC).strftime("%Y-%m-%d %H:%M UTC")
         self._log_lines: list[str] = []
         self._console = Console(highlight=False, markup=False, emoji=False, soft_wrap=True)

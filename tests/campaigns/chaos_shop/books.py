@@ -30,7 +30,7 @@ async def net_totals(store: kvstore.Client, all_books: Sequence[Books]) -> dict[
     No payments or refunds may be in flight. Raises `ProviderUnknown`.
     """
     rows = list(csv.DictReader((await export(store, 0, now_ms())).decode().splitlines()))
-    owed: Counter[str] = Counter()  # the export deducts a grant before it is paid out
+    owed: Counter[str] = Counter()  # the export includes refunds that are owed but not yet paid
     async for record in store.scan(prefix=b"orders/order/"):
         order = decode_order(record.value)
         if order.outstanding and (payment := await store.get(part_key("payment", order.id, order.live_payment))):

@@ -83,17 +83,18 @@ IDLE_TIMEOUT_S = 420.0
 CONFIRM_TIMEOUT_S = 60.0
 AUDIT_TIMEOUT_S = 300.0
 HEAL_TIMEOUT_S = 20.0
-# Covers a killed user service's job claims (5 s), delivery backoff (5 s), and a process noticing a revocation (10 s).
+# Allows for a killed user service's job claims to expire (5 s), for delivery backoff (5 s), and for each process to
+# notice the revocation (10 s).
 PROPAGATION_TIMEOUT_S = 60.0
 # The minimum rates that a campaign must reach.
 ORDERS_PER_MINUTE = 200
 KILLS_PER_MINUTE = 5
 FAILURES_PER_MINUTE = 2
 REVOCATIONS_PER_MINUTE = 10
-# A campaign that is short of orders runs up to this many times as long. A busy machine once fell 19% short.
+# If too few orders were placed, the run is extended by up to this factor. A busy machine once fell 19% short.
 _OVERTIME_FACTOR = 1.5
 _EMAIL_FAILURE_RATE = 0.1  # the fraction of emails that get a temporary SMTP error
-_MAIL_SERVER_DOWNTIME = 0.05  # as a fraction of the campaign's duration
+_MAIL_SERVER_DOWNTIME = 0.05  # of the campaign's duration
 _EXAMPLES_MAX = 20
 # The default budget suits a small shop. It would suppress most emails about unpaid orders, making them look lost.
 _BUDGET = msgspec.to_builtins(Budget(emails_per_hour=100_000))
@@ -193,7 +194,7 @@ class ShopChaos(Campaign[Options]):
             shoppers = self._shopper_options(shop)
             staff = await create_staff_account(shop.clusters[Service.USERS].endpoints)
             stripe.shop_urls = shoppers.orders_urls
-            with self.collecting("wrong responses from the services"):
+            with self.collecting("a service returned a wrong response"):
                 async with Simulation.open(shoppers, staff) as simulation:
                     self.simulation = simulation
                     await simulation.staff_account.request("PUT", "/v1/shop/unpaid-budget", body=_BUDGET)
@@ -251,7 +252,7 @@ class ShopChaos(Campaign[Options]):
             faults.append(self._run_outages(shop, lambda: _count_sales(simulation) + leavers.counts, duration_s))
 
         async def close_after_faults() -> None:
-            """Keep the shoppers running until the last outage, which may be late on a busy machine."""
+            """Stop the shoppers only after the last fault, which may be late on a busy machine."""
             await run_concurrently(*faults)
             simulation.close()
 
@@ -331,7 +332,10 @@ class ShopChaos(Campaign[Options]):
         self.log(f"{outage.name} is back up. Completed during the outage: {result}")
 
     async def _email_outage(self, mail_server: EmailServer, duration_s: float) -> None:
-        """Take the mail server down until at least one delivery has failed, since the shop may be down too."""
+        """Take the mail server down, and try to keep it down until a delivery has failed.
+
+        That may take a while, because the shop may be down too.
+        """
         await asyncio.sleep(duration_s / 2 - self.now())
         self.log("the mail server is down")
         mail_server.is_down = True
@@ -341,7 +345,7 @@ class ShopChaos(Campaign[Options]):
             return mail_server.aborted_deliveries > 0
 
         with suppress(AssertionError):  # the report lists this scenario as not covered
-            await until(has_failed_delivery, duration_s / 2, "a delivery fails during the mail outage", poll_s=0.25)
+            await until(has_failed_delivery, duration_s / 2, "a delivery to fail during the mail outage", poll_s=0.25)
         mail_server.is_down = False
         self.log(f"the mail server is back up after {mail_server.aborted_deliveries} failed deliveries")
 
@@ -352,13 +356,13 @@ class ShopChaos(Campaign[Options]):
             return not leavers.pending
 
         with suppress(AssertionError):  # reported in detail below
-            await until(all_propagated, PROPAGATION_TIMEOUT_S, "all revocations reach the order service")
+            await until(all_propagated, PROPAGATION_TIMEOUT_S, "all revocations to reach the order service")
         stats = self.stats
         stats.ends_arrived, stats.ends_missing = dict(leavers.propagated), len(leavers.pending)
         stats.longest_arrival_s = leavers.longest_s
         if leavers.pending:
             self.add_violation(
-                "the order service was not notified",
+                "user events did not reach the order service",
                 str([revocation.markers for revocation in leavers.pending][:_EXAMPLES_MAX]),
             )
 
@@ -426,7 +430,7 @@ class ShopChaos(Campaign[Options]):
             return not lost
 
         with suppress(AssertionError):  # reported in detail below
-            await until(all_delivered, IDLE_TIMEOUT_S, "all emails arrive", poll_s=1.0)
+            await until(all_delivered, IDLE_TIMEOUT_S, "all emails to arrive", poll_s=1.0)
         self.log(f"{expected - len(lost)} of {expected} order emails arrived")
         if lost:
             self.add_violation("emails were lost", f"{len(lost)}, such as {lost[:_EXAMPLES_MAX]}")
@@ -453,7 +457,7 @@ class ShopChaos(Campaign[Options]):
             return not has_webhooks and not await pending_jobs(stores) and await world.provider.poll() == 0
 
         try:
-            await until(is_idle, IDLE_TIMEOUT_S, "no job is due, and no webhook is pending", poll_s=0.25)
+            await until(is_idle, IDLE_TIMEOUT_S, "due jobs and webhooks to finish", poll_s=0.25)
         except AssertionError as error:
             remaining = (await pending_jobs(stores))[:_EXAMPLES_MAX]
             raise Violation("jobs are still due", f"{error}: {remaining}") from None
@@ -490,7 +494,7 @@ class ShopChaos(Campaign[Options]):
             return bool(current["state"] == "confirmed" and current["payment_status"] == "paid")
 
         try:
-            await until(is_confirmed, CONFIRM_TIMEOUT_S, "the order is confirmed", poll_s=0.1)
+            await until(is_confirmed, CONFIRM_TIMEOUT_S, "the order to be confirmed", poll_s=0.1)
         except (AssertionError, Refused):
             return False
         return True
@@ -515,7 +519,7 @@ class ShopChaos(Campaign[Options]):
             self.add_violation("the auditor found violations", f"{report['counts']}\n" + "\n".join(examples))
         if undelivered := report["checked"]["events on their way"]:
             self.add_violation(
-                "the order service was not notified", f"the auditor found {undelivered} undelivered events"
+                "user events did not reach the order service", f"the auditor found {undelivered} undelivered events"
             )
         return report
 
@@ -574,7 +578,7 @@ class ShopChaos(Campaign[Options]):
             Promise(f"at least {kills_min} kills", str(self.processes_killed), self.processes_killed >= kills_min),
             Promise(
                 f"each provider failure occurs at least {failures_min} times",
-                f"{rarest_count} × {rarest}, the rarest of {len(stats.failures)}",
+                f"{rarest_count} × {rarest} (the rarest of {len(stats.failures)} failure types)",
                 rarest_count >= failures_min and bool(rarest),
             ),
             Promise(
@@ -593,7 +597,10 @@ class ShopChaos(Campaign[Options]):
             Promise("no order is paid twice", "according to the providers' books", "paid twice" not in violated_rules),
             Promise(
                 "the export's totals match each provider's books",
-                ", ".join(f"{name} {ours} and {theirs} cents" for name, (ours, theirs) in stats.sums.items()),
+                ", ".join(
+                    f"{name}: {ours} cents exported, {theirs} at the provider"
+                    for name, (ours, theirs) in stats.sums.items()
+                ),
                 bool(stats.sums) and all(ours == theirs for ours, theirs in stats.sums.values()),
             ),
             Promise(

@@ -1,6 +1,6 @@
-"""Counts the scenarios that a campaign covered, since it proves nothing about the others.
+"""Counts how often each scenario occurred, to show what a run actually tested.
 
-Most are counted from the store at the end, so they only count if the shop actually recorded them.
+Most counts come from the store's final state, so they include only what the shop recorded.
 """
 
 from __future__ import annotations

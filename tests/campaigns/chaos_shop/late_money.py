@@ -55,7 +55,7 @@ _QUEUE: Final = jobs.queue_of(Service.ORDERS)
 class LateEvents:
     """Watches the orders store and injects late events.
 
-    Late payments and failed refunds are recorded in the ledger first, so that it accepts only those.
+    Late payments and failed refunds are recorded in the ledger first, so that it can tell them from shop bugs.
     """
 
     def __init__(
@@ -171,7 +171,7 @@ async def fast_forward_reconciliation(store: kvstore.Client, timeout_s: float) -
                 await _make_due(store, record, job)
         return all(len(times) >= 2 for times in starts.values())
 
-    await until(all_rounds_finished, timeout_s, "reconciliation covers all orders", poll_s=0.02)
+    await until(all_rounds_finished, timeout_s, "reconciliation to cover all orders", poll_s=0.02)
 
 
 async def _scheduled_jobs(

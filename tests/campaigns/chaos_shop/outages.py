@@ -50,7 +50,7 @@ OUTAGES: Final = (
 
 
 class OutageResult(Struct):
-    """The operations that the other service completed before and after its restart, in `half_s` each."""
+    """The operations that the other service completed before and after its restart. Each period lasts `half_s`."""
 
     name: str
     half_s: float

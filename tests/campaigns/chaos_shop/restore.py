@@ -68,8 +68,8 @@ async def restore_orders(shop: Shop, simulation: Simulation, provider: ProviderC
         return (await _get(admin, _ORDER_PATH + "/details", shipped_id))["contact"] is None
 
     with checking("the shop did not catch up after the restore"):
-        await until(is_listed, _TIMEOUT_S, "the unknown payments are listed", poll_s=0.5)
-        await until(is_erased, _TIMEOUT_S, "the guest is erased again", poll_s=0.5)
+        await until(is_listed, _TIMEOUT_S, "the unknown payments to be listed", poll_s=0.5)
+        await until(is_erased, _TIMEOUT_S, "the guest to be erased again", poll_s=0.5)
     unknown = (await _get(admin, "/v1/unknown-payments"))["data"]
     if {payment["order_id"] for payment in unknown} != lost_ids:
         raise Violation("the unknown payments do not match the lost orders", f"got {unknown}, expected {lost_ids}")
@@ -98,7 +98,7 @@ async def _place_paid_order(buyer: Account, sku: str) -> int:
         return bool((await _get(buyer, _ORDER_PATH, order["id"]))["payment_status"] == "paid")
 
     with checking("orders are not confirmed"):
-        await until(is_paid, _TIMEOUT_S, "the order is paid", poll_s=0.1)
+        await until(is_paid, _TIMEOUT_S, "the order to be paid", poll_s=0.1)
     return int(order["id"])
 
 

@@ -22,8 +22,8 @@ from tests.support.fakes.fake_stripe import FakeStripe, Json, error_body, signed
 
 RATE_LIMITED: Final = "Stripe responds 429"
 SERVER_ERROR: Final = "Stripe responds 500"
-RESPONSE_LOST: Final = "Stripe loses a response, and forgets its key"
-REFUND_RESPONSE_LOST: Final = "Stripe loses the response to a refund, and forgets its key"
+RESPONSE_LOST: Final = "Stripe loses a response, and forgets the idempotency key"
+REFUND_RESPONSE_LOST: Final = "Stripe loses the response to a refund, and forgets the idempotency key"
 PAID_WHILE_EXPIRING: Final = "a customer pays while the shop closes Stripe's page"
 WEBHOOK_LATE: Final = "a Stripe webhook is late"
 WEBHOOK_LOST: Final = "a Stripe webhook is lost"
@@ -151,6 +151,6 @@ class FailingStripe(FakeStripe):
                 async with self.session.post(url, data=body, headers=headers, timeout=_TIMEOUT) as response:
                     if response.status not in (429, 503):
                         if not response.ok:
-                            self.errors.append(f"the webhook {event['type']}: {await response.text()}")
+                            self.errors.append(f"webhook {event['type']} was rejected: {await response.text()}")
                         return
             await asyncio.sleep(_WEBHOOK_RETRY_S)

@@ -32,7 +32,7 @@ _TOKEN_REFRESH_S: Final = 300  # half of a token's lifetime
 
 
 class Visitors:
-    """`orders` contains the ids of the orders placed through the API, and `failures` the requests that were retried."""
+    """Clients of the shop. `orders` lists the ids of their API orders, and `failures` their failed requests."""
 
     def __init__(self, domain: str, port: int) -> None:
         self.url = f"https://{domain}:{port}".removesuffix(":443")

@@ -151,7 +151,7 @@ def _commands(name: str, genome: _Genome) -> RunCommands:
         words.append(genome.pick(*_WORDS[token]) if token in _WORDS else token.encode())
     repeats, separate_blocks = genome.pick(1, 2, 30, 500, _MEGA, _MEGA), genome.pick(False, False, True)
     commands_max, bytes_max = model.COMMANDS_MAX, model.REQUEST_BYTES_MAX
-    if not separate_blocks:  # a single block may be uploaded
+    if not separate_blocks:  # a single block may be larger, because it can be uploaded in parts
         uploaded = [(model.BLOCK_COMMANDS_MAX, size_bytes) for size_bytes in (4 * _MEGA, model.BLOCK_BYTES_MAX)]
         commands_max, bytes_max = genome.pick(*[(commands_max, bytes_max)] * 2, *uploaded)
     command_count = genome.pick(1, int(commands_max * genome.scale) - 5, int(commands_max * genome.scale) - 5)

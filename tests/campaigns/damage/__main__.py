@@ -1,4 +1,4 @@
-"""Damage the files of real nodes, and check that handling the damage does no further harm. Exit code 1: a case failed.
+"""Damage the files of real nodes, and check that handling the damage does no further harm. Exit with 1 on failure.
 
 Each case has its own seed, which determines the damage but not the timing of the nodes. The directories and logs of a
 failed case are kept. Cases with read errors are skipped if there is no C compiler.
@@ -32,7 +32,7 @@ async def run(cases: list[Case], options: argparse.Namespace, path: Path) -> Cou
     pending = iter(cases)
 
     async def work(job: int) -> None:
-        # A template contains its addresses, so each job builds its own.
+        # A template stores its nodes' addresses, so each job builds its own.
         host, templates = f"127.{1 + job}.{os.getpid() >> 8 & 255}.{os.getpid() & 255}", {}
         for case in pending:
             if (kind := f"{job}-{case.nodes}-{case.killed}") not in templates:
@@ -61,7 +61,9 @@ async def run(cases: list[Case], options: argparse.Namespace, path: Path) -> Cou
 def main() -> int:
     parser = argparse.ArgumentParser(prog=_PROGRAM, description=__doc__)
     parser.add_argument("seeds", nargs="*", type=int, help="run only these cases")
-    parser.add_argument("--cases", type=int, default=500, help=f"{len(COMBINATIONS)} cover every combination")
+    parser.add_argument(
+        "--cases", type=int, default=500, help=f"number of cases; {len(COMBINATIONS)} cover every combination"
+    )
     parser.add_argument("--seed", type=int, default=1, help="the seed of the first case")
     parser.add_argument("--file", choices=FILES, help="damage only this kind of file")
     parser.add_argument("--fault", choices=FAULTS, help="inject only this fault")

@@ -28,7 +28,7 @@ FILES = {
 }
 FAULTS = ("header-flip", "random-flip", "truncation", "deletion", "read-errors")
 SCOPES = ((1, 1), (1, 3), (2, 3), (3, 3))  # (damaged nodes, all nodes)
-# The files that hold the data are tried four times as often as the others.
+# Tables, manifests and log segments are damaged four times as often as other files.
 COMBINATIONS = list(product([*FILES, *["table", "manifest", "log"] * 3], FAULTS, SCOPES))
 Random(0).shuffle(COMBINATIONS)
 
@@ -58,7 +58,7 @@ class Case(NamedTuple):
 def damage(case: Case, directory: Path, rng: Random) -> tuple[Path, str]:
     """Damage one file of a data directory in place. Return its path and a description."""
     paths = sorted(directory.glob(FILES[case.file]))
-    # Unlike `choice`, a fraction selects nearly the same place when a replay has slightly different files.
+    # Pick by fraction, so that a replay hits nearly the same place even if its files differ slightly.
     path, fraction = paths[int(rng.random() * len(paths))], rng.random()
     if case.fault == "deletion":
         path.unlink()

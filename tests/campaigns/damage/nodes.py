@@ -33,7 +33,7 @@ class ForkedNode(NodeProcess):
 
     async def shut_down(self, *, killed: bool = True) -> None:
         """Stop the node and wait for it, without blocking the other cases."""
-        stopping, self.process = copy.copy(self), None  # hidden from the supervisor
+        stopping, self.process = copy.copy(self), None  # so that the supervisor does not restart it
         await asyncio.to_thread(stopping.stop, signal.SIGKILL if killed else signal.SIGTERM)
 
     def output(self) -> str:

@@ -53,7 +53,7 @@ async def build(path: Path, size: int, host: str, *, killed: bool) -> Template:
         node.log_path.unlink()
         files = {kind: sorted(node.data_dir.glob(pattern)) for kind, pattern in FILES.items()}
         unknown = set(read_files(node.data_dir)).difference(*files.values())
-        assert not unknown, f"add these kinds of files to FILES: {unknown}"
+        assert not unknown, f"FILES has no pattern for these files: {unknown}"
         assert min(len(files["table"]), len(files["log"])) > 1, f"too few tables or segments: {files}"
-        assert int(files["log"][0].stem) > 0, "the log is not compacted"
+        assert int(files["log"][0].stem) > 0, "expected the log to be compacted"
     return Template(path, history, backup_revision)

@@ -1,9 +1,9 @@
 """Runs one case: damages the nodes, watches them, and acts as an operator who follows the printed advice.
 
-Each failure message starts with the name of its check:
+Each failure message names the check that failed:
 
 - `wrong value`: a node serves something other than what was written at the revision that it reports.
-- `lost file`: a start that never served changed a file, or a node that cannot read all records lost an intact table.
+- `lost file`: a failed startup changed a file, or a node that cannot read all records lost an intact table.
 - `outage`: one damaged node affects the others, read errors need an operator, or a possible repair does not happen.
 - `advice`: the advice is missing or wrong, or its commands fail.
 - `lost write`: an acknowledged write is missing. Only a restore may lose any, and only if no node is intact.
@@ -67,10 +67,14 @@ class Trial:
                         cluster.start(name)
                     await self._exercise()
                 if self._in_state("exited", "waiting"):
-                    assert case.fault != "read-errors", f"outage: read errors need an operator: {self._states}"
+                    assert case.fault != "read-errors", (
+                        f"outage: no automatic recovery from read errors: {self._states}"
+                    )
                     await self._follow_advice()
                     await self._settle()
-                    assert not self._in_state("exited", "waiting"), f"advice: {self._outcome} left {self._states}"
+                    assert not self._in_state("exited", "waiting"), (
+                        f"advice: nodes are still down after {self._outcome}: {self._states}"
+                    )
                 if self._in_state("alarmed"):
                     return "serves with an alarm"
                 await self._check_service()
@@ -118,7 +122,7 @@ class Trial:
         await self._settle()
         if self._has_quorum():
             await self._write(_WRITE_TIMEOUT_S)
-            await until(is_scrubbed, self._patience_s, "outage: a scrub finishes", 3 * _POLL_S)
+            await until(is_scrubbed, self._patience_s, "a scrub to finish (outage)", 3 * _POLL_S)
 
     def _count_scrubs(self, name: str) -> int:
         return self._nodes[name].log().count("scrub has verified")
@@ -160,8 +164,8 @@ class Trial:
         assert await self._write(self._patience_s), "outage: the cluster does not accept writes"
         async with self._cluster.client(self._patience_s) as client:
             records, added = [_values(await client.range(prefix=prefix)) for prefix in (b"record ", b"new ")]
-        assert records == self._history[max(self._history)], "lost write: acknowledged before the damage"
-        assert self._acknowledged <= added.keys(), "lost write: acknowledged after the damage"
+        assert records == self._history[max(self._history)], "lost write: a write from before the damage is missing"
+        assert self._acknowledged <= added.keys(), "lost write: a write from after the damage is missing"
 
     # --- the operator -------------------------------------------------------------------------------------------------
 
@@ -176,7 +180,7 @@ class Trial:
             can_heal = self._in_state("intact") or self._case.fault == "read-errors"
             if not self._in_state("busy") and not (can_heal and self._in_state("alarmed", "waiting")):
                 break
-            assert time.monotonic() < deadline, f"outage: the nodes remain {self._states}"
+            assert time.monotonic() < deadline, f"outage: the nodes did not recover: {self._states}"
             await asyncio.sleep(_POLL_S)
         for name in self._in_state("exited", "waiting", "alarmed"):
             assert name in self._victims, f"outage: {name} was not damaged, but is {self._states[name]}"
@@ -220,10 +224,10 @@ class Trial:
         advice = re.findall(rf"(?m)^.*{_AWAITING_REPAIR}.*|^error \[[\s\S]*", node.output())[-1]
         if len(self._nodes) > 1:
             assert not re.search("no other copy|(has|holds) the only copy", advice), (
-                f"advice: other copies exist: {advice}"
+                f"advice: wrongly claims that no other copy exists: {advice}"
             )
         if "backup" in advice:
-            assert "mv " in advice, f"advice: it does not say how to keep the directory: {advice}"
+            assert "mv " in advice, f"advice: should say how to keep the damaged directory: {advice}"
         return advice
 
     async def _follow_advice(self) -> None:
@@ -233,7 +237,9 @@ class Trial:
 
         def require(*phrases: str) -> None:
             for text in advice.values():
-                assert all(phrase in text for phrase in phrases), f"advice: {self._states} needs {phrases}: {text}"
+                assert all(phrase in text for phrase in phrases), (
+                    f"advice: expected {phrases} for node states {self._states}, got: {text}"
+                )
 
         if 2 * len(intact) > len(self._nodes):
             require("kvstore leave", "join")
@@ -281,7 +287,7 @@ class Trial:
                 status = await self._cluster.status(name)
                 return status is not None and any(member.name == name and member.voter for member in status.members)
 
-            await until(is_voter, self._patience_s, f"advice: {name} rejoins", _POLL_S)
+            await until(is_voter, self._patience_s, f"{name} to rejoin (advice)", _POLL_S)
 
     async def _command(self, *arguments: str | Path) -> None:
         code, output = await self._cluster.command(*arguments)

@@ -184,7 +184,7 @@ class Drill(Campaign[Options]):
         for customer, should_exist in ((buyers.customers[0], True), (erased, False)):
             if await buyers.can_sign_in(users_url, customer) != should_exist:
                 self.add_violation(
-                    "after a restore",
+                    "wrong accounts after a restore",
                     f"the account of {customer.name} {'is missing' if should_exist else 'was not erased again'}",
                 )
         self.log("the restore recovered the accounts, except the erased one")

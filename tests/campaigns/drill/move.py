@@ -37,7 +37,7 @@ _OVERLAY_CONTENT: Final = "a file of the overlay"
 
 
 class Move:
-    """`play` raises AssertionError if the deployment does not behave as documented."""
+    """The migration scenario. `play` raises AssertionError if the deployment does not behave as documented."""
 
     _session: aiohttp.ClientSession
 

@@ -30,7 +30,7 @@ def encodings(text: str) -> set[str]:
 
 
 class Traces:
-    """The strings to search for. Each has a label, so that reports do not reveal the secret itself."""
+    """Searches for registered strings. Leaks are reported by label, so that reports reveal no secrets."""
 
     def __init__(self) -> None:
         self._patterns: set[str] = set()
@@ -38,7 +38,7 @@ class Traces:
 
     def add(self, label: str, *texts: str) -> None:
         for text in texts:
-            assert len(text) >= _CHARS_MIN, f"this {label} is too short"
+            assert len(text) >= _CHARS_MIN, f"the {label} is too short to search for reliably"
             forms = encodings(text)
             self._patterns |= forms
             self._labels.update({form.lower(): label for form in forms})

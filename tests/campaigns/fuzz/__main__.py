@@ -47,7 +47,8 @@ async def run(arguments: argparse.Namespace) -> int:
     out: Path = arguments.out
     shutil.rmtree(out, ignore_errors=True)
     out.mkdir(parents=True)
-    seconds = int(arguments.minutes * 60 / max(1, len(set(callers) - set(SCOPES))))  # a scope gets one round
+    # API key callers run only one round.
+    seconds = int(arguments.minutes * 60 / max(1, len(set(callers) - set(SCOPES))))
     logging.basicConfig(filename=out / "aiohttp.log")  # aiohttp logs every malformed HTTP request
     budget = Budget(arguments.seed, arguments.examples, ALL_PHASES, seconds, time_limit_s=600.0)
 

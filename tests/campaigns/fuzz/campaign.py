@@ -108,7 +108,7 @@ def _dictionaries(known: dict[str, list[int | str]]) -> str:
     lines: list[str] = []
     for name, values in known.items():
         lines += [f"[dictionaries.{name}]", f"values = {json.dumps(values)}"]
-    # A random If-Match would fail nearly every command with 412 before its rules run.
+    # A random If-Match would fail nearly every request with 412 before it reaches the business logic.
     lines += ["[dictionaries.any_version]", 'values = ["*"]', "[parameters]"]
     lines.append(f'"header.If-Match" = {{ dictionary = "any_version", probability = {_KNOWN_PROBABILITY} }}')
     lines += [f'"path.{name}" = {{ dictionary = "{name}", probability = {_KNOWN_PROBABILITY} }}' for name in known]

@@ -60,7 +60,7 @@ class Hardships(Campaign[Options]):
                     f"{description}: recovered {recovery_s:.2f} s after the fault ended "
                     f"(longest gap between orders: {longest_gap(times, started, times[-1]):.1f} s)"
                 )
-            with checking("orders and stock are consistent"):
+            with checking("orders and stock are inconsistent"):
                 self.log(
                     f"{await shop.audit():,} orders in the store, with no duplicates and no acknowledged order lost"
                 )

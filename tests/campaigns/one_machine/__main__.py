@@ -119,7 +119,7 @@ def check_isolation(machine: Machine, visitors: Visitors) -> None:
     rows = [row.split() for name in ("tcp", "tcp6") for row in Path("/proc/net", name).read_text().splitlines()]
     listeners = {(row[1].startswith("0100007F"), int(row[1][-4:], 16)) for row in rows if row[3] == "0A"}
     assert {port for is_local, port in listeners if not is_local} == {80, 443}
-    assert (True, 2019) not in listeners, "Caddy's admin API is listening"
+    assert (True, 2019) not in listeners, "Caddy's admin API should be disabled"
     for name in _SERVICES:
         for path in ("/srv/shop/settings.env", "/etc/kvstore/users.env"):
             assert "denied" in machine.run(f"sudo -u shop-{name} cat {path}", fails=True)

@@ -28,7 +28,7 @@ from tests.support.rig.cluster import CLI_MODULE, ROOT, Cluster, free_ports, unt
 from tests.support.rig.process import Process, python
 
 WRK = shutil.which("wrk")
-_COUNT = 1_000  # users, and as many orders
+_COUNT = 1_000  # of users and of orders
 _CONNECTIONS = 8
 # The fraction of the interval between kills for which the killed node stays down.
 _DOWNTIME_FRACTION = 0.5

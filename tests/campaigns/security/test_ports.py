@@ -1,6 +1,7 @@
-"""Fuzzes client requests, peer messages, TLS, certificates and URLs. Malformed input may affect only its sender.
+"""Fuzzes client requests, peer messages, TLS, certificates and URLs.
 
-A failing case prints its seed last. Replay it with `python -m tests.campaigns.security requests --seed 123`.
+Malformed input must not affect other clients. After a failure, replay the last seed that was printed, for example with
+`python -m tests.campaigns.security requests --seed 123`.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ class Cases(Protocol):
 
 @pytest.fixture
 def cases(request: pytest.FixtureRequest) -> Cases:
-    """Provide `cases(n)`, which yields a random generator for at least `n` cases and limits the CPU time of each."""
+    """Provide `cases(n)`, which yields at least `n` seeded RNGs and checks each case's CPU time."""
 
     def generate(minimum: int) -> Iterator[Random]:
         count = 0

@@ -107,7 +107,7 @@ async def test_node_certificate_alone_does_not_grant_membership(tls_cluster: Clu
         status = await tls_cluster.status("n1")
         return status is not None and all(member.node_id for member in status.members)
 
-    await until(all_members_identified, PATIENCE_S, "the ids of all members are known")
+    await until(all_members_identified, PATIENCE_S, "all members to report their ids")
     async with tls_cluster.client() as kv:
         await kv.put(b"after", b"the keys")
     await tls_cluster.converged()

@@ -171,7 +171,7 @@ async def compare_with_redis(jobs: int, rounds: int, log: LogFunction) -> tuple[
                 ours = await run_jobs(queue, ports * GATEWAYS, jobs, log)
         if faults := [f"on Redis: {fault}" for fault in theirs.faults] + ours.faults:
             return False, "\n".join(faults)
-        log(f"{jobs:,} jobs: {ours.seconds:.1f} s, and {theirs.seconds:.1f} s on Redis")
+        log(f"{jobs:,} jobs took {ours.seconds:.1f} s on kvstore and {theirs.seconds:.1f} s on Redis")
         ratios.append(ours.seconds / max(theirs.seconds, _POLL_S))
     return True, f"{median(ratios):.1f} times as long as on Redis"
 
