@@ -50,7 +50,7 @@ from tests.campaigns.chaos_shop import books, stripe_adapter
 from tests.campaigns.chaos_shop.kills import SERVICE_ROUND, STORE_ROUND, Kill, KillContext, kill_schedule
 from tests.campaigns.chaos_shop.kinds import FULL_COVERAGE_MINUTES, count_scenarios
 from tests.campaigns.chaos_shop.late_money import LateEvents, fast_forward_reconciliation
-from tests.campaigns.chaos_shop.leavers import Leavers
+from tests.campaigns.chaos_shop.leavers import DepartingUsers
 from tests.campaigns.chaos_shop.mails import lost_emails
 from tests.campaigns.chaos_shop.outages import OUTAGES, REQUIRED_WORK, Outage, OutageResult, schedule
 from tests.campaigns.chaos_shop.provider import RATES, ProviderControl
@@ -94,10 +94,10 @@ REVOCATIONS_PER_MINUTE = 10
 # If too few orders were placed, the run is extended by up to this factor. A busy machine once fell 19% short.
 _OVERTIME_FACTOR = 1.5
 _EMAIL_FAILURE_RATE = 0.1  # the fraction of emails that get a temporary SMTP error
-_MAIL_SERVER_DOWNTIME = 0.05  # of the campaign's duration
+_MAIL_DOWNTIME_FRACTION = 0.05  # of the campaign's duration
 _EXAMPLES_MAX = 20
 # The default budget suits a small shop. It would suppress most emails about unpaid orders, making them look lost.
-_BUDGET = msgspec.to_builtins(Budget(emails_per_hour=100_000))
+_EMAIL_BUDGET = msgspec.to_builtins(Budget(emails_per_hour=100_000))
 
 Stores = dict[Service, kvstore.Client]
 
@@ -149,7 +149,7 @@ class World(NamedTuple):
     shop: Shop
     store: kvstore.Client
     simulation: Simulation
-    leavers: Leavers
+    leavers: DepartingUsers
     provider: ProviderControl
     stripe: FailingStripe
     late_events: LateEvents
@@ -191,15 +191,17 @@ class ShopChaos(Campaign[Options]):
             provider = ProviderControl(session, shop.url("psp"))
             rng = random.Random(options.seed)
             mail_server.rcpt_reply = lambda: "451 try again later" if rng.random() < _EMAIL_FAILURE_RATE else SMTP_OK
-            shoppers = self._shopper_options(shop)
+            shopper_options = self._shopper_options(shop)
             staff = await create_staff_account(shop.clusters[Service.USERS].endpoints)
-            stripe.shop_urls = shoppers.orders_urls
+            stripe.shop_urls = shopper_options.orders_urls
             with self.collecting("a service returned a wrong response"):
-                async with Simulation.open(shoppers, staff) as simulation:
+                async with Simulation.open(shopper_options, staff) as simulation:
                     self.simulation = simulation
-                    await simulation.staff_account.request("PUT", "/v1/shop/unpaid-budget", body=_BUDGET)
+                    await simulation.staff_account.request("PUT", "/v1/shop/unpaid-budget", body=_EMAIL_BUDGET)
                     await _verify_emails(shop, simulation.accounts)
-                    leavers = Leavers(session, shop.url("users"), shoppers.orders_urls, simulation.tally, options.seed)
+                    leavers = DepartingUsers(
+                        session, shop.url("users"), shopper_options.orders_urls, simulation.tally, options.seed
+                    )
                     late_events = LateEvents(store, provider, stripe, simulation.ledger, options.seed)
                     world = World(shop, store, simulation, leavers, provider, stripe, late_events, mail_server)
                     self.started_at = time.monotonic()
@@ -339,7 +341,7 @@ class ShopChaos(Campaign[Options]):
         await asyncio.sleep(duration_s / 2 - self.now())
         self.log("the mail server is down")
         mail_server.is_down = True
-        await asyncio.sleep(_MAIL_SERVER_DOWNTIME * duration_s)
+        await asyncio.sleep(_MAIL_DOWNTIME_FRACTION * duration_s)
 
         async def has_failed_delivery() -> bool:
             return mail_server.aborted_deliveries > 0
@@ -349,7 +351,7 @@ class ShopChaos(Campaign[Options]):
         mail_server.is_down = False
         self.log(f"the mail server is back up after {mail_server.aborted_deliveries} failed deliveries")
 
-    async def _check_revocations(self, leavers: Leavers) -> None:
+    async def _check_revocations(self, leavers: DepartingUsers) -> None:
         """Wait until every erasure and sign-out has reached the order service."""
 
         async def all_propagated() -> bool:
@@ -359,7 +361,7 @@ class ShopChaos(Campaign[Options]):
             await until(all_propagated, PROPAGATION_TIMEOUT_S, "all revocations to reach the order service")
         stats = self.stats
         stats.ends_arrived, stats.ends_missing = dict(leavers.propagated), len(leavers.pending)
-        stats.longest_arrival_s = leavers.longest_s
+        stats.longest_arrival_s = leavers.longest_delay_s
         if leavers.pending:
             self.add_violation(
                 "user events did not reach the order service",
@@ -400,13 +402,13 @@ class ShopChaos(Campaign[Options]):
                 stripe.provider(),
                 CreditBooks(View(accounts_store, 0, Findings())),
             ]
-            if double_charged := await books.find_double_charges(all_books, late_events.refunded_directly):
+            if double_charged := await books.find_double_charges(all_books, late_events.refunded_duplicates):
                 self.add_violation("paid twice", f"orders {double_charged[:_EXAMPLES_MAX]}")
             self.stats.sums = await books.net_totals(store, all_books)
             self.stats.kinds = await count_scenarios(store, simulation.tally.outcomes) | {
                 "an order is put on hold": len(late_events.holds),
                 **restore_counts,
-                "a late payment pays an order twice": len(late_events.refunded_directly),
+                "a late payment pays an order twice": len(late_events.refunded_duplicates),
                 **{failure: stripe.counts[failure] for failure in STRIPE_RATES},
                 "an email arrives": len(mail_server.mails),
                 "an email is sent while the mail server is down": mail_server.aborted_deliveries,
@@ -546,19 +548,23 @@ class ShopChaos(Campaign[Options]):
     def promises(self) -> list[Promise]:
         minutes, stats = self.options.minutes, self.stats
         orders = stats.shoppers.orders_placed if stats.shoppers is not None else 0
-        rarest = min(stats.failures, key=lambda kind: stats.failures[kind], default="")
-        rarest_count = stats.failures.get(rarest, 0)
+        rarest_failure = min(stats.failures, key=lambda kind: stats.failures[kind], default="")
+        rarest_count = stats.failures.get(rarest_failure, 0)
         orders_min, kills_min = self._orders_min, self._kills_min
         failures_min = int(FAILURES_PER_MINUTE * minutes)
         final_orders_min = self.options.orders_after
         violated_rules = {violation.rule for violation in self.violations}
         dead_letters = ", ".join(f"{count} × {code}" for code, count in stats.parked.items()) or "none"
-        visits, is_error_free, checked, is_clean = "not read back", False, "not audited", False
+        visit_summary, is_error_free, audit_summary, is_clean = "not read back", False, "not audited", False
         if (shoppers := stats.shoppers) is not None:
-            visits = f"{shoppers.visits} visits, {shoppers.requests} requests, {shoppers.orders_read_back} orders read"
+            visit_summary = (
+                f"{shoppers.visits} visits, {shoppers.requests} requests, {shoppers.orders_read_back} orders read"
+            )
             is_error_free = not shoppers.errors
         if (audit := stats.audit) is not None:
-            checked = f"{audit['checks']} checks of " + ", ".join(f"{n} {kind}" for kind, n in audit["checked"].items())
+            audit_summary = f"{audit['checks']} checks of " + ", ".join(
+                f"{n} {kind}" for kind, n in audit["checked"].items()
+            )
             is_clean = bool(audit["is_clean"])
         revocations_min = max(1, int(REVOCATIONS_PER_MINUTE * minutes))
         propagated = {kind: stats.ends_arrived.get(kind, 0) for kind in ("erasures", "ended sessions")}
@@ -578,22 +584,22 @@ class ShopChaos(Campaign[Options]):
             Promise(f"at least {kills_min} kills", str(self.processes_killed), self.processes_killed >= kills_min),
             Promise(
                 f"each provider failure occurs at least {failures_min} times",
-                f"{rarest_count} × {rarest} (the rarest of {len(stats.failures)} failure types)",
-                rarest_count >= failures_min and bool(rarest),
+                f"{rarest_count} × {rarest_failure} (the rarest of {len(stats.failures)} failure types)",
+                rarest_count >= failures_min and bool(rarest_failure),
             ),
             Promise(
                 f"{final_orders_min} orders confirmed after the last fault",
                 str(stats.confirmed_after),
                 stats.confirmed_after >= final_orders_min,
             ),
-            Promise("shoppers had no errors, and nothing acknowledged is lost", visits, is_error_free),
+            Promise("shoppers had no errors, and nothing acknowledged is lost", visit_summary, is_error_free),
             Promise(
                 "dead letters have known reasons", dead_letters, "unknown dead-letter reason" not in violated_rules
             ),
             Promise(
                 "idle after the last fault", f"{stats.quiet_after_s:.0f} s", "jobs are still due" not in violated_rules
             ),
-            Promise("the audit is clean", checked, is_clean),
+            Promise("the audit is clean", audit_summary, is_clean),
             Promise("no order is paid twice", "according to the providers' books", "paid twice" not in violated_rules),
             Promise(
                 "the export's totals match each provider's books",

@@ -46,21 +46,21 @@ async def count_scenarios(store: kvstore.Client, outcomes: Mapping[str, int]) ->
     documents = Counter([decode_summary(record.value).kind async for record in store.scan(prefix=SUMMARIES)])
     providers = {(payment.order_id, payment.attempt): payment.provider for payment in payments}
     sales = [order for order in orders if order.captured]
-    captured = [payment for payment in payments if payment.captured]
-    paid_out = [refund for refund in refunds if refund.state in _PAID_OUT_STATES]
+    captured_payments = [payment for payment in payments if payment.captured]
+    paid_refunds = [refund for refund in refunds if refund.state in _PAID_OUT_STATES]
     refunds_by_provider = Counter(
-        providers[refund.order_id, refund.attempt] for refund in paid_out if not refund.to_credit
+        providers[refund.order_id, refund.attempt] for refund in paid_refunds if not refund.to_credit
     )
     # A refund only gets a provider id once it has succeeded.
-    failed_later = Counter(
+    late_failures = Counter(
         providers[refund.order_id, refund.attempt]
         for refund in refunds
         if refund.provider_id and refund.state is not RefundState.SUCCEEDED
     )
     return {
-        **{f"paid with {name}": sum(payment.provider == name for payment in captured) for name in _PROVIDERS},
+        **{f"paid with {name}": sum(payment.provider == name for payment in captured_payments) for name in _PROVIDERS},
         "Stripe captures later": sum(
-            payment.provider == "stripe" and payment.capture is CaptureMode.MANUAL for payment in captured
+            payment.provider == "stripe" and payment.capture is CaptureMode.MANUAL for payment in captured_payments
         ),
         "a sale to a guest": sum(is_guest(order.user_id) for order in sales),
         "a sale with tax": sum(any(line.tax for line in order.lines) for order in sales),
@@ -75,15 +75,15 @@ async def count_scenarios(store: kvstore.Client, outcomes: Mapping[str, int]) ->
         "a refund of items": sum(bool(grant.lines) for grant in grants),
         "a refund of shipping": sum(bool(grant.shipping) for grant in grants),
         "a goodwill refund": sum(grant.is_goodwill for grant in grants),
-        "a refund to store credit": sum(refund.to_credit for refund in paid_out),
+        "a refund to store credit": sum(refund.to_credit for refund in paid_refunds),
         "a failed refund is retried": sum(
             count > 1
             for count in Counter((refund.order_id, refund.grant) for refund in refunds if refund.grant).values()
         ),
         "a Stripe refund": refunds_by_provider["stripe"],
         "a transfer or cash refund": refunds_by_provider["bank_transfer"] + refunds_by_provider["cash_on_delivery"],
-        "a sandbox refund succeeds and later fails": failed_later.total() - failed_later["stripe"],
-        "a Stripe refund succeeds and later fails": failed_later["stripe"],
+        "a sandbox refund succeeds and later fails": late_failures.total() - late_failures["stripe"],
+        "a Stripe refund succeeds and later fails": late_failures["stripe"],
         "a dispute is opened": sum(bool(order.disputes.taken or order.disputes.won) for order in orders),
         "a dispute is won": sum(bool(order.disputes.won) for order in orders),
         "a dispute is lost": sum(bool(order.disputes.lost) for order in orders),

@@ -46,9 +46,9 @@ REFUNDS: Final = b"orders/refund/"
 _LATE_PAYMENT_RATE: Final = 0.7  # of voided hosted-page and QR payments
 _REFUND_FAILURE_RATES: Final = {"sandbox": 0.15, "stripe": 0.6}  # higher for Stripe, which sees fewer refunds
 _DISPUTE_RATE: Final = 0.15  # of captured sandbox card payments; includes fraud warnings
-_DISPUTE_MAX_S: Final = 10.0  # long enough for staff and customers to act on a disputed order
+_DISPUTE_DURATION_MAX_S: Final = 10.0  # long enough for staff and customers to act on a disputed order
 _DELAY_MAX_S: Final = 3.0  # short enough that the order may still be changing
-_WATCH_RETRY_S: Final = 0.5
+_WATCH_RETRY_DELAY_S: Final = 0.5
 _QUEUE: Final = jobs.queue_of(Service.ORDERS)
 
 
@@ -66,7 +66,7 @@ class LateEvents:
         self._seen: set[bytes] = set()
         self.holds: set[tuple[bytes, str]] = set()
         """The holds observed so far, as (index key, reason)."""
-        self.refunded_directly: set[str] = set()
+        self.refunded_duplicates: set[str] = set()
         """Duplicate charges that staff refunded directly at the provider."""
 
     async def run(self) -> None:
@@ -107,7 +107,7 @@ class LateEvents:
                     async for change in changes:
                         assert change.record is not None
                         yield change.record
-            await asyncio.sleep(_WATCH_RETRY_S)
+            await asyncio.sleep(_WATCH_RETRY_DELAY_S)
 
     def _sample_once(self, key: bytes, probability: float) -> bool:
         is_new = key not in self._seen
@@ -128,7 +128,7 @@ class LateEvents:
             return
         await self._sandbox.try_post(f"{path}/chargeback", self._rng.choice(({}, {"amount": payment.captured // 2})))
         if outcome != "open":
-            await asyncio.sleep(self._rng.uniform(0.0, _DISPUTE_MAX_S))
+            await asyncio.sleep(self._rng.uniform(0.0, _DISPUTE_DURATION_MAX_S))
             await self._sandbox.try_post(f"{path}/chargeback/end", {"won": outcome == "won"})
 
     async def _fail_refund(self, refund: Refund, provider: str) -> None:
@@ -147,7 +147,7 @@ class LateEvents:
             payment = stored.payments[attempt]
             is_flagged = PAID_TWICE in stored.order.attention_codes and payment.state not in LIVE_STATES
             if is_flagged and not payment.flow.is_manual and await self._sandbox.refund_directly(payment.charge):
-                self.refunded_directly.add(payment.charge)
+                self.refunded_duplicates.add(payment.charge)
 
 
 async def fast_forward_reconciliation(store: kvstore.Client, timeout_s: float) -> None:
@@ -161,15 +161,15 @@ async def fast_forward_reconciliation(store: kvstore.Client, timeout_s: float) -
             if payment is None or decode_payment(payment.value).state in LIVE_STATES:
                 continue
         await _make_due(store, record, job)
-    starts: dict[str, set[int]] = {state: set() for state in ROUNDS}  # a round is over once the next is scheduled
+    start_times: dict[str, set[int]] = {state: set() for state in ROUNDS}  # a round is over once the next is scheduled
 
     async def all_rounds_finished() -> bool:
         for record, job in await _scheduled_jobs(store, lambda job: job.kind == RECONCILE_JOB):
             if job.arguments["state"] == job.subject and not job.arguments["after"]:
-                starts[job.subject].add(job.arguments["began_ms"])
-            if len(starts[job.subject]) < 2:
+                start_times[job.subject].add(job.arguments["began_ms"])
+            if len(start_times[job.subject]) < 2:
                 await _make_due(store, record, job)
-        return all(len(times) >= 2 for times in starts.values())
+        return all(len(times) >= 2 for times in start_times.values())
 
     await until(all_rounds_finished, timeout_s, "reconciliation to cover all orders", poll_s=0.02)
 

@@ -35,7 +35,7 @@ CONCURRENCY: Final = 4  # kept low, because each visit hashes four passwords
 _DELAY_MAX_S: Final = 3.0  # between visits
 _USERS_TIMEOUT_S: Final = 180.0  # longer than an outage, so that every request gets a response
 _ORDERS_TIMEOUT_S: Final = 2.0
-_POLL_S: Final = 0.25
+_POLL_INTERVAL_S: Final = 0.25
 # The errors that a retry gets if the first attempt succeeded but its response was lost.
 _ALREADY_DONE_CODES: Final = ("invalid_token", "not_found")
 
@@ -49,7 +49,7 @@ class Revocation(NamedTuple):
     revoked_at: float
 
 
-class Leavers:
+class DepartingUsers:
     """Departing users. `counts` tallies their acknowledged requests, and `pending` holds unpropagated revocations."""
 
     def __init__(
@@ -58,7 +58,7 @@ class Leavers:
         self.counts: Counter[str] = Counter()
         self.pending: deque[Revocation] = deque()
         self.propagated: Counter[str] = Counter()
-        self.longest_s = 0.0
+        self.longest_delay_s = 0.0
         self._rng = Random(f"{seed} leavers")
         self._users = ServiceClient(session, [users_url], tally, self._rng, _USERS_TIMEOUT_S)
         self._orders = [ServiceClient(session, [url], tally, self._rng, _ORDERS_TIMEOUT_S) for url in orders_urls]
@@ -101,13 +101,13 @@ class Leavers:
             token=first["account_token"],
             allowed=_ALREADY_DONE_CODES,
         )
-        self._expect("ended sessions", first["access_token"])
+        self._track_revocation("ended sessions", first["access_token"])
         confirmation = {"password": credentials["password"]}
         erasure = "/v1/users/me/erasure"
         await request(
             "erasures", "POST", erasure, body=confirmation, token=second["account_token"], allowed=_ALREADY_DONE_CODES
         )
-        self._expect("erasures", second["access_token"], erased_key(Service.ORDERS, second["user_id"]))
+        self._track_revocation("erasures", second["access_token"], erased_key(Service.ORDERS, second["user_id"]))
 
     async def _buy(self, sku: str, token: str, headers: dict[str, str]) -> None:
         """Place and pay an order, so that the erasure happens while an order is open."""
@@ -120,7 +120,7 @@ class Leavers:
             card = {"token": "tok_ok"}
             await send("POST", "/v1/orders/{}/payments", order["id"], body=card, key=uuid.uuid4().hex, **options)
 
-    def _expect(self, kind: str, token: str, *markers: bytes) -> None:
+    def _track_revocation(self, kind: str, token: str, *markers: bytes) -> None:
         session = signed_out_key(Service.ORDERS, jwt.decode(token, options={"verify_signature": False})["sid"])
         self.pending.append(Revocation(kind, token, (session, *markers), time.monotonic()))
 
@@ -133,8 +133,8 @@ class Leavers:
                     if await self._has_propagated(store, revocation):
                         self.pending.remove(revocation)
                         self.propagated[revocation.kind] += 1
-                        self.longest_s = max(self.longest_s, time.monotonic() - revocation.revoked_at)
-            await asyncio.sleep(_POLL_S)
+                        self.longest_delay_s = max(self.longest_delay_s, time.monotonic() - revocation.revoked_at)
+            await asyncio.sleep(_POLL_INTERVAL_S)
 
     async def _has_propagated(self, store: kvstore.Client, revocation: Revocation) -> bool:
         for marker in revocation.markers:

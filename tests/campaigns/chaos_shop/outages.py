@@ -20,14 +20,14 @@ from tests.support.rig.shop import (
 )
 
 # Each of the four outages occurs once per round. Shorter campaigns scale the outages down.
-ROUND_S: Final = 600.0
-DOWN_S: Final = 60.0
+ROUND_DURATION_S: Final = 600.0
+OUTAGE_DURATION_S: Final = 60.0
 # The operations that must continue while each service is down, and the minimum rate of each.
 REQUIRED_WORK: Final = {
     Service.USERS: ("orders placed", "orders paid", "shipments"),
     Service.ORDERS: ("registrations", "sign-ins", "sessions ended", "erasures"),
 }
-PER_MINUTE_MIN: Final = 10
+OPERATIONS_PER_MINUTE_MIN: Final = 10
 
 
 class Outage(NamedTuple):
@@ -59,7 +59,9 @@ class OutageResult(Struct):
 
     @property
     def kept_working(self) -> bool:
-        return min(*self.before.values(), *self.after.values()) >= max(1, int(PER_MINUTE_MIN * self.half_s / 60))
+        return min(*self.before.values(), *self.after.values()) >= max(
+            1, int(OPERATIONS_PER_MINUTE_MIN * self.half_s / 60)
+        )
 
     def __str__(self) -> str:
         counts = ", ".join(f"{count} + {self.after[kind]} {kind}" for kind, count in self.before.items())
@@ -68,8 +70,8 @@ class OutageResult(Struct):
 
 def schedule(seed: int, duration_s: float) -> Iterator[tuple[Outage, float, float]]:
     """Yield each outage with its start time and duration, in seconds."""
-    count = len(OUTAGES) * max(1, int(duration_s // ROUND_S))
-    down_s = DOWN_S * min(1.0, duration_s / ROUND_S)
+    count = len(OUTAGES) * max(1, int(duration_s // ROUND_DURATION_S))
+    down_s = OUTAGE_DURATION_S * min(1.0, duration_s / ROUND_DURATION_S)
     outages = shuffled_rounds(Random(f"{seed} outages"), dict.fromkeys(OUTAGES, 1))
     for number in range(count):
         yield next(outages), (number + 0.25) * duration_s / count, down_s

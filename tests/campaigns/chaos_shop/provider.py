@@ -16,7 +16,7 @@ import aiohttp
 from demo.sandbox.adapter import SandboxProvider, open_sandbox, sandbox_secrets
 from demo.sandbox.failures import REQUEST_FAILURES, WEBHOOK_FAILURES, Failure
 
-_POLL_S = 0.5
+_POLL_INTERVAL_S = 0.5
 _TIMEOUT = aiohttp.ClientTimeout(3.0)
 # About one request in six fails, and one webhook in eight is delivered incorrectly or late.
 RATES: dict[str, float] = {
@@ -30,20 +30,20 @@ class ProviderControl:
     def __init__(self, session: aiohttp.ClientSession, url: str) -> None:
         self._session = session
         self.url = url
-        self._before_restart: Counter[str] = Counter()
-        self._latest: dict[str, int] = {}
+        self._saved_counts: Counter[str] = Counter()
+        self._current_counts: dict[str, int] = {}
 
     @property
     def counts(self) -> dict[str, int]:
         """The count of each failure across all restarts, including zeros."""
-        total = self._before_restart + Counter(self._latest)
+        total = self._saved_counts + Counter(self._current_counts)
         return {str(kind): total[kind] for kind in Failure}
 
     async def watch(self) -> None:
         """Poll the counters until cancelled."""
         while True:
             await self.poll()
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
 
     async def poll(self) -> int | None:
         """Read the counters. Return the number of pending webhooks, or None if the provider is unreachable."""
@@ -51,14 +51,14 @@ class ProviderControl:
             counters = await self._request("GET", "/control/counts")
         except (aiohttp.ClientError, TimeoutError, OSError):
             return None
-        self._latest = counters["failures"]
+        self._current_counts = counters["failures"]
         return int(counters["webhooks"]["waiting"])
 
     async def before_kill(self) -> None:
         """Save the counters, which the kill will reset."""
         await self.poll()
-        self._before_restart += Counter(self._latest)
-        self._latest = {}
+        self._saved_counts += Counter(self._current_counts)
+        self._current_counts = {}
 
     async def reseed(self, seed: int) -> None:
         """Set a new seed after a restart, so that a retried request does not hit the same failure every time.

@@ -28,7 +28,7 @@ from tests.support.rig.shop import (
     node_names,
 )
 
-_LOST_ORDERS: Final = 3
+_LOST_ORDER_COUNT: Final = 3
 _TIMEOUT_S: Final = 120.0  # the workers must first notice that their leases are gone
 _ORDER_PATH: Final = "/v1/orders/{}"
 
@@ -37,7 +37,9 @@ async def restore_orders(shop: Shop, simulation: Simulation, provider: ProviderC
     """Run the restore, and return its scenario counts. Raises `Violation`."""
     admin, customer, sku = simulation.staff_account, simulation.accounts[0], simulation.skus[0]
     guest = Guest(customer, Random(file.name))
-    await _command(admin, "/v1/products/{}/stock", sku, body={"delta": _LOST_ORDERS + 2, "reason": "for the restore"})
+    await _command(
+        admin, "/v1/products/{}/stock", sku, body={"delta": _LOST_ORDER_COUNT + 2, "reason": "for the restore"}
+    )
     shipped_id, unshipped_id = await _place_paid_order(guest, sku), await _place_paid_order(customer, sku)
     cluster = shop.clusters[Service.ORDERS]
     await _run_kvstore("backup", str(file), "--endpoints", cluster.endpoints)
@@ -45,7 +47,7 @@ async def restore_orders(shop: Shop, simulation: Simulation, provider: ProviderC
     await _command(admin, _ORDER_PATH + "/shipments", shipped_id, body={})
     await _command(admin, _ORDER_PATH + "/shipments/1/deliver", shipped_id)
     await _command(guest, _ORDER_PATH + "/erase-contact", shipped_id)
-    lost_ids = {await _place_paid_order(customer, sku) for _ in range(_LOST_ORDERS)}
+    lost_ids = {await _place_paid_order(customer, sku) for _ in range(_LOST_ORDER_COUNT)}
 
     shop.kill(*node_names(Service.ORDERS))
     for name, node in cluster.nodes.items():
@@ -70,17 +72,19 @@ async def restore_orders(shop: Shop, simulation: Simulation, provider: ProviderC
     with checking("the shop did not catch up after the restore"):
         await until(is_listed, _TIMEOUT_S, "the unknown payments to be listed", poll_s=0.5)
         await until(is_erased, _TIMEOUT_S, "the guest to be erased again", poll_s=0.5)
-    unknown = (await _get(admin, "/v1/unknown-payments"))["data"]
-    if {payment["order_id"] for payment in unknown} != lost_ids:
-        raise Violation("the unknown payments do not match the lost orders", f"got {unknown}, expected {lost_ids}")
-    for payment in unknown:
+    unknown_payments = (await _get(admin, "/v1/unknown-payments"))["data"]
+    if {payment["order_id"] for payment in unknown_payments} != lost_ids:
+        raise Violation(
+            "the unknown payments do not match the lost orders", f"got {unknown_payments}, expected {lost_ids}"
+        )
+    for payment in unknown_payments:
         await provider.refund_directly(payment["charge"])
     await _command(admin, _ORDER_PATH + "/shipments", shipped_id, body={"has_left": True})
     await _command(admin, "/v1/restore/confirm", body={"noticed_at": (await _get(admin, "/v1/restore"))["noticed_at"]})
     await _command(admin, _ORDER_PATH + "/shipments", unshipped_id, body={})
     return {
         "an older backup is restored, and an admin confirms it": 1,
-        "a payment lost in the restore is listed and refunded": len(unknown),
+        "a payment lost in the restore is listed and refunded": len(unknown_payments),
     }
 
 

@@ -48,15 +48,20 @@ async def open_shop(
         failures = [f"--failure={kind}={rate}" for kind, rate in rates.items()]
         psp = SandboxProcess(path, f"--seed={seed}", *failures, orders_port=orders_port, port=psp_port)
         # The shoppers share a few accounts, and would exhaust their daily allowance.
-        unlimited = "--customer-kib-per-day=0"
+        no_quota_option = "--customer-kib-per-day=0"
         users = ServiceProcess(
             "users", clusters[Service.USERS].endpoints, paths[Service.USERS], "--trusted-proxy=127.0.0.1",
-            f"--orders-url=http://127.0.0.1:{orders_port}", f"--erased-list={path / 'erased'}", unlimited,
+            f"--orders-url=http://127.0.0.1:{orders_port}", f"--erased-list={path / 'erased'}", no_quota_option,
             "--store-credit", f"--credit-per-day={10**12}", port=users_port,
         )  # fmt: skip
         providers = [f"--provider={name}" for name in (*PROVIDERS, *extra_providers)]
         orders_args = (clusters[Service.ORDERS].endpoints, paths[Service.ORDERS])
-        options = [*providers, f"--pay-within-minutes={pay_within_minutes}", f"--users-url={users.url}", unlimited]
+        options = [
+            *providers,
+            f"--pay-within-minutes={pay_within_minutes}",
+            f"--users-url={users.url}",
+            no_quota_option,
+        ]
         options.append("--declined-cards=1000")  # each account carries the open payments of many shoppers
         variables = {
             "BANK_TRANSFER_INSTRUCTIONS": "IBAN DE00 1234",

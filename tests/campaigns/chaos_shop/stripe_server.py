@@ -40,7 +40,7 @@ RATES: Final = {
     WEBHOOK_DUPLICATED: 0.1,
 }
 _WEBHOOK_DELAY_S: Final = 10.0
-_WEBHOOK_RETRY_S: Final = 1.0
+_WEBHOOK_RETRY_DELAY_S: Final = 1.0
 _TIMEOUT: Final = aiohttp.ClientTimeout(10.0)
 
 
@@ -119,17 +119,17 @@ class FailingStripe(FakeStripe):
 
     def _write(self, path: str, params: Json) -> Json:
         """Apply a write and emit its events, which Stripe also sends for the shop's own requests."""
-        changed = super()._write(path, params)
-        if changed["object"] == "refund":
+        resource = super()._write(path, params)
+        if resource["object"] == "refund":
             self._emit(
                 "charge.refunded", self.ledger.objects["payment_intents"][params["payment_intent"]]["latest_charge"]
             )
-            self._emit("refund.updated", changed)
+            self._emit("refund.updated", resource)
         elif path.endswith("/capture"):
-            self._emit("charge.captured", changed["latest_charge"])
+            self._emit("charge.captured", resource["latest_charge"])
         elif path.endswith("/cancel"):
-            self._emit("payment_intent.canceled", changed)
-        return changed
+            self._emit("payment_intent.canceled", resource)
+        return resource
 
     def _emit(self, kind: str, subject: Json) -> None:
         super()._emit(kind, subject)
@@ -153,4 +153,4 @@ class FailingStripe(FakeStripe):
                         if not response.ok:
                             self.errors.append(f"webhook {event['type']} was rejected: {await response.text()}")
                         return
-            await asyncio.sleep(_WEBHOOK_RETRY_S)
+            await asyncio.sleep(_WEBHOOK_RETRY_DELAY_S)

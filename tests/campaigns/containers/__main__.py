@@ -17,7 +17,7 @@ from tests.campaigns.drill.servers import DEPLOY_GUIDE, code_blocks
 from tests.campaigns.verify import NOT_RUN
 
 _SERVICES: Final = ("users", "orders", "worker", "pages")
-_INCREMENT: Final = (
+_INCREMENT_COMMAND: Final = (
     "python -c \"import redis; print('count', redis.from_url('rediss://jobs:$SECRET@{}:6379',"
     " ssl_ca_certs='/certs/ca.pem').incr('count'))\""
 )
@@ -54,17 +54,17 @@ def run_compose(terminal: Terminal) -> None:
 
     terminal.run(f"SECRET=$({add_redis_key.strip()} --output json | jq -r .secret)")
     for count, gateway in enumerate(("redis", "redis-standby"), 1):
-        assert f"count {count}" in terminal.run(f"dc run --rm access {_INCREMENT.format(gateway)}")
+        assert f"count {count}" in terminal.run(f"dc run --rm access {_INCREMENT_COMMAND.format(gateway)}")
     terminal.run("curl --fail --silent --insecure https://localhost:7400/")
 
     changes = [(name, f"dc restart {name}") for name in (*_SERVICES, "n1")]
     changes += [("worker", "dc up --detach --no-deps --scale worker=2 worker"), ("users", upgrade)]
     with visitors.buying():
         for name, command in changes:
-            everything, others = start_times(), start_times(exclude=name)
+            all_start_times, other_start_times = start_times(), start_times(exclude=name)
             terminal.run(command)
-            assert start_times() != everything, command
-            assert start_times(exclude=name) == others, command
+            assert start_times() != all_start_times, command
+            assert start_times(exclude=name) == other_start_times, command
     terminal.run("dc exec backup kvstore backup --check /data/store; dc down --volumes")
     log(f"Compose: {len(visitors.orders)} orders during restarts, none lost, {len(visitors.failures)} retries")
 
@@ -101,7 +101,7 @@ def run_kubernetes(terminal: Terminal) -> None:
     visitors = Visitors("shop.example", 443)
     terminal.run("in_users() { for pod in $(k get pods -l app=users -o name); do k exec $pod -- $@ && return; done; }")
     open_shop(terminal, create_admin, visitors, "in_users", "/tmp/mail")
-    increment = f"SECRET={secret}; k exec deployment/console -- {_INCREMENT.format('redis')}"
+    increment = f"SECRET={secret}; k exec deployment/console -- {_INCREMENT_COMMAND.format('redis')}"
     assert "count 1" in terminal.run(increment)
     terminal.run(f"{switch}k scale deployment/redis --replicas 0; k wait --for delete pods -l role=active --timeout 5m")
     assert "count 2" in terminal.run(increment)

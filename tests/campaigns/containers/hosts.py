@@ -19,8 +19,8 @@ from tests.campaigns.one_machine.machine import copy_checkout, copy_package_sour
 from tests.support.imports import ROOT
 from tests.support.patience import block_until
 
-CACHE: Final = ROOT / "build/containers"
-RUN: Final = CACHE / "run"
+CACHE_DIR: Final = ROOT / "build/containers"
+RUN_DIR: Final = CACHE_DIR / "run"
 CONTROLLERS: Final = ("cpu", "cpuacct", "cpuset", "memory", "devices", "freezer", "blkio", "pids", "systemd")
 _HERE: Final = Path(__file__).parent
 _COMMAND_TIMEOUT_S: Final = 1200  # allows for building the image on a busy machine
@@ -29,7 +29,7 @@ _PACKAGES: Final = (
     "docker.io,docker-cli,docker-buildx,docker-compose,containerd,runc,containernetworking-plugins,etcd-server,"
     "iptables,nftables,iproute2,conntrack,curl,jq,openssl,ca-certificates,procps,mount,catatonit"
 )
-_FUNCTIONS: Final = """
+_SHELL_FUNCTIONS: Final = """
 daemon() { "$@" < /dev/null > "/state/$1.log" 2>&1 & }
 eventually() { for _ in $(seq 600); do "$@" > /dev/null 2>&1 && return; sleep 0.5; done; "$@"; }
 """
@@ -37,7 +37,7 @@ eventually() { for _ in $(seq 600); do "$@" > /dev/null 2>&1 && return; sleep 0.
 
 def prepare() -> None:
     """Download anything missing from the cache, and replace the last run's files with a copy of this checkout."""
-    CACHE.mkdir(parents=True, exist_ok=True)
+    CACHE_DIR.mkdir(parents=True, exist_ok=True)
     # Debian 12's Docker is too old for compose.yaml, so the hosts run Debian 13.
     for name, command in {
         "debian-13": f'mmdebstrap --quiet --variant=apt --include={_PACKAGES} trixie "$1"',
@@ -45,12 +45,12 @@ def prepare() -> None:
         "kubernetes": 'micromamba create --yes --quiet --prefix "$1" --channel conda-forge'
         " kubernetes-server kubernetes-node kubernetes-client coredns traefik",
     }.items():
-        if not (CACHE / name).exists():
-            shell(f'rm -rf "$1"; {command}; mv "$1" "$2"', CACHE / "unfinished", CACHE / name)
-    shell('rm -rf "$1"', RUN)
-    copy_checkout(RUN / "checkout")
-    shell('chmod -R go= "$1"', RUN / "checkout/services")  # as with umask 077, which must not break the image
-    copy_package_sources(RUN / "package-sources")
+        if not (CACHE_DIR / name).exists():
+            shell(f'rm -rf "$1"; {command}; mv "$1" "$2"', CACHE_DIR / "unfinished", CACHE_DIR / name)
+    shell('rm -rf "$1"', RUN_DIR)
+    copy_checkout(RUN_DIR / "checkout")
+    shell('chmod -R go= "$1"', RUN_DIR / "checkout/services")  # as with umask 077, which must not break the image
+    copy_package_sources(RUN_DIR / "package-sources")
 
 
 class Terminal:
@@ -77,10 +77,10 @@ class Terminal:
 
 
 @contextmanager
-def _terminal(*prefix: str | Path, path: str, run: Path) -> Iterator[Terminal]:
-    """Open a shell in the copy of the checkout. `run` is the path at which that shell sees `RUN`."""
-    variables = f"HOME={run}", f"KUBECONFIG={run}/kubeconfig", f"PATH={path}:{run.parent}/kubernetes/bin"
-    command = [*prefix, "env", "-i", f"--chdir={run}/checkout", *variables, "bash", "-eu"]
+def _terminal(*prefix: str | Path, path: str, run_dir: Path) -> Iterator[Terminal]:
+    """Open a shell in the copy of the checkout. `run_dir` is the path at which that shell sees `RUN_DIR`."""
+    variables = f"HOME={run_dir}", f"KUBECONFIG={run_dir}/kubeconfig", f"PATH={path}:{run_dir.parent}/kubernetes/bin"
+    command = [*prefix, "env", "-i", f"--chdir={run_dir}/checkout", *variables, "bash", "-eu"]
     pipe = subprocess.PIPE
     with subprocess.Popen(
         command, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, text=True, start_new_session=True
@@ -88,7 +88,7 @@ def _terminal(*prefix: str | Path, path: str, run: Path) -> Iterator[Terminal]:
         try:
             terminal = Terminal(process)
             # After a failure, background jobs must not keep the output open.
-            terminal.run(f"{_FUNCTIONS}trap 'kill $(jobs -p) 2> /dev/null' EXIT")
+            terminal.run(f"{_SHELL_FUNCTIONS}trap 'kill $(jobs -p) 2> /dev/null' EXIT")
             yield terminal
         finally:
             with suppress(ProcessLookupError):
@@ -109,7 +109,7 @@ def _remove_cgroup(group: Path) -> None:
 @contextmanager
 def _host(name: str) -> Iterator[tuple[int, Terminal]]:
     """Start a host with its own network, mounts, processes and cgroups. Yield its init PID and a root shell."""
-    (RUN / name).mkdir()
+    (RUN_DIR / name).mkdir()
     parents = dict(re.findall(r"(\w+):(/.*)", Path("/proc/self/cgroup").read_text()))
     # Nest the groups under this process's own, so that its limits still apply.
     groups = [
@@ -123,7 +123,7 @@ def _host(name: str) -> Iterator[tuple[int, Terminal]]:
             for file in (*group.glob("cpuset.cpus"), *group.glob("cpuset.mems")):  # initially empty
                 file.write_text((group.parent / file.name).read_text())
         namespaces = ["--net", "--mount", "--pid", "--uts", "--ipc", "--cgroup", "--fork", "--kill-child"]
-        init = ["bash", _HERE / "host.sh", CACHE, name, *CONTROLLERS]
+        init = ["bash", _HERE / "host.sh", CACHE_DIR, name, *CONTROLLERS]
         command = [*_cgroup_prefix(groups), "unshare", *namespaces, *init]
         process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
         stack.callback(process.kill)
@@ -131,7 +131,7 @@ def _host(name: str) -> Iterator[tuple[int, Terminal]]:
         assert process.stdout.readline() == b"ready\n", f"host {name} did not start"
         pid = int(subprocess.check_output(["pgrep", "--parent", str(process.pid)]))
         enter = [*_cgroup_prefix(groups), "nsenter", "--all", f"--target={pid}"]
-        yield pid, stack.enter_context(_terminal(*enter, path="/usr/sbin:/usr/bin", run=Path("/cache/run")))
+        yield pid, stack.enter_context(_terminal(*enter, path="/usr/sbin:/usr/bin", run_dir=Path("/cache/run")))
 
 
 @contextmanager
@@ -158,7 +158,7 @@ def docker() -> Iterator[Terminal]:
 
 @contextmanager
 def kubernetes() -> Iterator[Terminal]:
-    """Start a cluster preloaded with `RUN`/images.tar, and enter its control plane's network.
+    """Start a cluster preloaded with `RUN_DIR`/images.tar, and enter its control plane's network.
 
     Yield the operator's shell, which can run kubectl and this machine's programs.
     """
@@ -175,4 +175,4 @@ def kubernetes() -> Iterator[Terminal]:
             commands.append(f"{functions}start_node {n} {' '.join(_NODES.replace(n, ''))}")
         with ThreadPoolExecutor() as pool:
             list(pool.map(Terminal.run, nodes, commands))
-        yield stack.enter_context(_terminal(path=f"{Path(sys.executable).parent}:/usr/bin", run=RUN))
+        yield stack.enter_context(_terminal(path=f"{Path(sys.executable).parent}:/usr/bin", run_dir=RUN_DIR))

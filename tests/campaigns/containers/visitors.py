@@ -25,10 +25,10 @@ from tests.services.pages.journeys import Person
 from tests.support.browser import find_chromium
 from tests.support.patience import PATIENCE_S
 
-OWNER: Final = "you@example.com"
+OWNER_EMAIL: Final = "you@example.com"
 PASSWORD: Final = "copper-lantern-23"
 _ADDRESS: Final = {"name": "Ada", "line1": "Gartenweg 12", "postal_code": "10115", "city": "Berlin", "country": "DE"}
-_TOKEN_REFRESH_S: Final = 300  # half of a token's lifetime
+_TOKEN_REFRESH_INTERVAL_S: Final = 300  # half of a token's lifetime
 
 
 class Visitors:
@@ -41,7 +41,7 @@ class Visitors:
         self._domain, self._port = domain, port
         self._account = {"email": "bob@example.com", "password": "marble-orchard-31"}
         self._session: dict[str, str] = {}
-        self._refresh_at_s = 0.0
+        self._refresh_at = 0.0
         self._tls = ssl.create_default_context()
         self._tls.check_hostname, self._tls.verify_mode = False, ssl.CERT_NONE
 
@@ -50,8 +50,8 @@ class Visitors:
         host = f"{service}.{self._domain}".removeprefix("pages.")
         try:
             with closing(HTTPConnection(host, self._port)) as connection:
-                plain = socket.create_connection(("127.0.0.1", self._port), PATIENCE_S)
-                connection.sock = self._tls.wrap_socket(plain, server_hostname=host)
+                tcp_socket = socket.create_connection(("127.0.0.1", self._port), PATIENCE_S)
+                connection.sock = self._tls.wrap_socket(tcp_socket, server_hostname=host)
                 connection.request(method, path, None if body is None else json.dumps(body), headers)
                 response = connection.getresponse()
                 return response.status, response.read().decode()
@@ -116,9 +116,9 @@ class Visitors:
         self.call("users", "POST", "/v1/password-resets", {"email": self._account["email"]})
 
     def _token(self, kind: str) -> str:
-        if time.monotonic() > self._refresh_at_s:
+        if time.monotonic() > self._refresh_at:
             self._session = json.loads(self.call("users", "POST", "/v1/sessions", self._account))
-            self._refresh_at_s = time.monotonic() + _TOKEN_REFRESH_S
+            self._refresh_at = time.monotonic() + _TOKEN_REFRESH_INTERVAL_S
         return self._session[f"{kind}_token"]
 
     def _buy(self) -> None:
@@ -156,7 +156,7 @@ class Visitors:
 def _open_shop(owner: Person, products_csv: str) -> None:
     page = owner.page
     page.goto("/staff")
-    owner.type({"Email": OWNER, "Password": PASSWORD})
+    owner.type({"Email": OWNER_EMAIL, "Password": PASSWORD})
     owner.press("Sign in")
     owner.type({"Password": PASSWORD})
     owner.press("Start setup")

@@ -70,7 +70,7 @@ def main() -> int:
                 break
             if attempts < len(names) or attempts % 2:
                 name = names[attempts] if attempts < len(names) else rng.choice(names)
-                attempt(name, [rng.getrandbits(16) for _ in range(inputs.GENES)])
+                attempt(name, [rng.getrandbits(16) for _ in range(inputs.GENE_COUNT)])
             else:
                 name, genes, _ = rng.choice(ranked()[: 4 * _TOP_COUNT])
                 attempt(name, [rng.getrandbits(16) if rng.random() < 0.2 else gene for gene in genes])

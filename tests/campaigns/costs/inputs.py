@@ -22,9 +22,9 @@ from kvstore.server.writes.batcher import ENTRY_BYTES_MAX, ENTRY_OPERATIONS_MAX
 
 T = TypeVar("T")
 Command = tuple[bytes, ...]
-GENES = 24
+GENE_COUNT = 24
 ROOT = b"redis/"
-LEASE = 7
+LEASE_ID = 7
 EFFECTS = model.EFFECTS.decode()
 _MEGA = 1_000_000
 
@@ -152,8 +152,8 @@ def _commands(name: str, genome: _Genome) -> RunCommands:
     repeats, separate_blocks = genome.pick(1, 2, 30, 500, _MEGA, _MEGA), genome.pick(False, False, True)
     commands_max, bytes_max = model.COMMANDS_MAX, model.REQUEST_BYTES_MAX
     if not separate_blocks:  # a single block may be larger, because it can be uploaded in parts
-        uploaded = [(model.BLOCK_COMMANDS_MAX, size_bytes) for size_bytes in (4 * _MEGA, model.BLOCK_BYTES_MAX)]
-        commands_max, bytes_max = genome.pick(*[(commands_max, bytes_max)] * 2, *uploaded)
+        upload_limits = [(model.BLOCK_COMMANDS_MAX, size_bytes) for size_bytes in (4 * _MEGA, model.BLOCK_BYTES_MAX)]
+        commands_max, bytes_max = genome.pick(*[(commands_max, bytes_max)] * 2, *upload_limits)
     command_count = genome.pick(1, int(commands_max * genome.scale) - 5, int(commands_max * genome.scale) - 5)
     size = genome.pick(100, 1000, int(60_000 * genome.scale))
     setup = [
@@ -184,13 +184,13 @@ def _effects(genome: _Genome) -> RunCommands:
     value, first_condition = genome.pick(None, b"", b"v" * 600), genome.pick({}, {ROOT: 1})
     count = genome.pick(1, 32, 70, effects.RECORDS_MAX - 1, effects.RECORDS_MAX - 1)
     count = min(count, effects.PACKED_BYTES_MAX // (2 * len(key) + len(value or b"") + 16))
-    reads, writes = genome.pick((True, False), (False, True), (True, True))
+    has_reads, has_writes = genome.pick((True, False), (False, True), (True, True))
     cycle = genome.pick(int(200 * genome.scale), _MEGA)  # keys repeat with this period
     blocks: list[Block] = []
     bytes_left = int(model.REQUEST_BYTES_MAX * genome.scale) - 1000
     for start in range(0, count * genome.pick(1, model.BLOCKS_MAX, model.BLOCKS_MAX), count):
         keys = [key % (number % cycle) for number in range(start, start + count)]
-        read, written = first_condition | dict.fromkeys(keys * reads, 0), dict.fromkeys(keys * writes, value)
+        read, written = first_condition | dict.fromkeys(keys * has_reads, 0), dict.fromkeys(keys * has_writes, value)
         packed = msgpack.encode(effects.Effects(read, written, 0, model.INT64_MAX))
         if (bytes_left := bytes_left - len(packed) - 32) < 0 and blocks:
             break
@@ -247,7 +247,7 @@ def _range(genome: _Genome) -> Callable[[], Range]:
 
 
 def _put(genome: _Genome) -> Callable[[], Put]:
-    key, value, lease = _key(genome), genome.pick(b"", b"v" * 1000), genome.pick(0, LEASE, -60_000)
+    key, value, lease = _key(genome), genome.pick(b"", b"v" * 1000), genome.pick(0, LEASE_ID, -60_000)
     prev = genome.pick(False, True)
     return lambda: Put(genome.numbered(key), value, lease, prev)
 
@@ -263,7 +263,7 @@ def _add(genome: _Genome) -> Callable[[], model.Add]:
 
 
 def _append(genome: _Genome) -> Callable[[], model.Append]:
-    key, value, lease = _key(genome), genome.pick(b"", b"v" * 1000), genome.pick(0, LEASE, -60_000)
+    key, value, lease = _key(genome), genome.pick(b"", b"v" * 1000), genome.pick(0, LEASE_ID, -60_000)
     return lambda: model.Append(genome.numbered(key)[: KEY_BYTES_MAX - model.APPEND_SUFFIX_BYTES], value, lease)
 
 
@@ -313,9 +313,9 @@ NATIVE: dict[str, Callable[[_Genome], Any]] = {
     "ReadChanges": lambda genome: model.ReadChanges(genome.pick(1, 2, 3), genome.pick(0, 10_000)),
     "Compact": lambda genome: model.Compact(genome.pick(1, 100)),
     "GrantLease": lambda genome: model.GrantLease(1000),
-    "KeepLease": lambda genome: model.KeepLease(LEASE),
-    "RevokeLease": lambda genome: model.RevokeLease(LEASE),
-    "DescribeLease": lambda genome: model.DescribeLease(LEASE, keys=True),
+    "KeepLease": lambda genome: model.KeepLease(LEASE_ID),
+    "RevokeLease": lambda genome: model.RevokeLease(LEASE_ID),
+    "DescribeLease": lambda genome: model.DescribeLease(LEASE_ID, keys=True),
     "RaiseVersion": lambda genome: model.RaiseVersion(versions.VERSION),
     "SetAccess": _access,
     "RemoveAccess": lambda genome: model.RemoveAccess("narrow"),
@@ -350,13 +350,13 @@ def initial_entries(scale: float) -> Iterator[list[Any]]:
     def scaled(count: int) -> int:
         return max(1, int(count * scale))
 
-    hot = Txn(success=tuple(Put(b"hot/%d" % number, b"1") for number in range(1000)))
-    yield [hot] * 50  # revisions 1 to 3 are in the middle of a large entry
-    yield [model.GrantLease(1000, LEASE)]
+    hot_key_txn = Txn(success=tuple(Put(b"hot/%d" % number, b"1") for number in range(1000)))
+    yield [hot_key_txn] * 50  # revisions 1 to 3 are in the middle of a large entry
+    yield [model.GrantLease(1000, LEASE_ID)]
     yield from puts(b"small/", scaled(110_000))
     yield from puts(b"fat/", scaled(70), b"v" * _MEGA)
     yield from puts(ROOT + b"fat/", scaled(200), b"v" * _MEGA)  # more than the cache holds
-    yield from puts(b"leased/", scaled(model.LEASE_KEYS_MAX - 1000), lease=LEASE)
+    yield from puts(b"leased/", scaled(model.LEASE_KEYS_MAX - 1000), lease=LEASE_ID)
     for _ in range(3):
         yield from puts(b"gone/", scaled(20_000))
         yield [Delete(b"gone/", b"gone0")]

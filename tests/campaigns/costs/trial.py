@@ -106,12 +106,12 @@ def _upload_if_oversized(machine: Machine, requests: list[Any], actor: int) -> l
     (block,) = request.blocks
     if len(block.commands) <= model.COMMANDS_MAX and len(codec.encode_request(request)) <= model.REQUEST_BYTES_MAX:
         return requests
-    last: tuple[bytes, ...] = (registry.UPLOADED, b"a", b"")
+    command: tuple[bytes, ...] = (registry.UPLOADED, b"a", b"")
     with suppress(RequestRefused):  # the request then fails, because the upload is missing
-        for last in uploads.build_commands(block, b"a"):
-            if last[0] == registry.UPLOAD:
-                _prepare_apply(machine, [model.RunCommands(inputs.ROOT, (model.Block(0, 2, (last,)),))], actor)()
-    return [model.RunCommands(inputs.ROOT, (model.Block(0, 2, (last,)),))]
+        for command in uploads.build_commands(block, b"a"):
+            if command[0] == registry.UPLOAD:
+                _prepare_apply(machine, [model.RunCommands(inputs.ROOT, (model.Block(0, 2, (command,)),))], actor)()
+    return [model.RunCommands(inputs.ROOT, (model.Block(0, 2, (command,)),))]
 
 
 def _measure(path: str, case: inputs.Input, scale: float) -> Cost:

@@ -32,9 +32,9 @@ from tests.campaigns.damage.template import GROUPS, Template
 from tests.support.rig.cluster import until
 from tests.support.rig.supervisor import FINAL_EXIT_CODES, supervised
 
-_POLL_S = 0.2
+_POLL_INTERVAL_S = 0.2
 _WRITE_TIMEOUT_S = 2.5  # for a write that may fail; long enough for an election
-_READ_ERRORS_S = 3.0
+_READ_ERROR_DURATION_S = 3.0
 _EXIT_STARTUP_ERROR = 5
 _AWAITING_REPAIR = "waiting for a snapshot from a healthy voter"  # logged by kvstore/raft/snapshot/repair.py
 
@@ -91,9 +91,11 @@ class Trial:
         if case.fault == "read-errors":
             with cluster.read_errors.failing(f"n[{''.join(name[1] for name in self._victims)}]/{FILES[case.file]}"):
                 self._start_all()
-                is_brief, deadline = self._rng.random() < 0.5, time.monotonic() + _READ_ERRORS_S
+                is_brief, deadline = self._rng.random() < 0.5, time.monotonic() + _READ_ERROR_DURATION_S
                 while time.monotonic() < deadline and not (is_brief and cluster.read_errors.was_hit()):
-                    await asyncio.gather(asyncio.sleep(_POLL_S), self._write(0.5), *map(self._read, self._victims))
+                    await asyncio.gather(
+                        asyncio.sleep(_POLL_INTERVAL_S), self._write(0.5), *map(self._read, self._victims)
+                    )
             self._outcome = "survived read errors" if cluster.read_errors.was_hit() else "file not read"
             return
         for name in self._victims:
@@ -110,10 +112,10 @@ class Trial:
 
     async def _exercise(self) -> None:
         """Read and write, then wait until each damaged node has detected the damage or passed a scrub."""
-        scrubs = {name: self._count_scrubs(name) for name in self._victims}
+        scrub_counts = {name: self._count_scrubs(name) for name in self._victims}
 
         async def is_scrubbed() -> bool:
-            pending = [name for name in self._in_state("intact") if self._count_scrubs(name) == scrubs.get(name)]
+            pending = [name for name in self._in_state("intact") if self._count_scrubs(name) == scrub_counts.get(name)]
             await self._settle()
             return not pending or not self._has_quorum()  # only a committed entry starts a scrub
 
@@ -122,7 +124,7 @@ class Trial:
         await self._settle()
         if self._has_quorum():
             await self._write(_WRITE_TIMEOUT_S)
-            await until(is_scrubbed, self._patience_s, "a scrub to finish (outage)", 3 * _POLL_S)
+            await until(is_scrubbed, self._patience_s, "a scrub to finish (outage)", 3 * _POLL_INTERVAL_S)
 
     def _count_scrubs(self, name: str) -> int:
         return self._nodes[name].log().count("scrub has verified")
@@ -144,7 +146,7 @@ class Trial:
 
     async def _read(self, name: str) -> bool:
         """Check each record that this node serves from its own state. Return whether it serves all of them."""
-        served = 0
+        groups_served = 0
         for group in GROUPS:
             request = Raw(codec.encode_request(model.Range(group, group + b"\xff")))
             response = await self._cluster.request(name, codec.Read(2, codec.ReadLevel.LOCAL, 0, request), 2.0)
@@ -156,8 +158,8 @@ class Trial:
                 records = self._history[max(revision for revision in self._history if revision <= result.revision)]
                 expected = {key: value for key, value in records.items() if key.startswith(group)}
                 assert _values(result) == expected, f"wrong value: {name}, {group!r}, revision {result.revision}"
-                served += 1
-        return served == len(GROUPS)
+                groups_served += 1
+        return groups_served == len(GROUPS)
 
     async def _check_service(self) -> None:
         """Check that the cluster accepts a write and returns everything that it has acknowledged."""
@@ -181,7 +183,7 @@ class Trial:
             if not self._in_state("busy") and not (can_heal and self._in_state("alarmed", "waiting")):
                 break
             assert time.monotonic() < deadline, f"outage: the nodes did not recover: {self._states}"
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
         for name in self._in_state("exited", "waiting", "alarmed"):
             assert name in self._victims, f"outage: {name} was not damaged, but is {self._states[name]}"
             if not await self._read(name):
@@ -196,8 +198,8 @@ class Trial:
         quarantined = list(node.data_dir.glob("state/damaged-*"))
         is_readable, status = await self._read(name), await self._cluster.status(name)
         if status is None or status.storage_error:
-            since_serving = node.output().rpartition("raft started")[2].rpartition("state is repaired")[2]
-            return "waiting" if _AWAITING_REPAIR in since_serving else "busy"
+            recent_output = node.output().rpartition("raft started")[2].rpartition("state is repaired")[2]
+            return "waiting" if _AWAITING_REPAIR in recent_output else "busy"
         if quarantined and is_readable:  # deleting these clears the alarm, unless damage remains
             self._outcome = "repaired itself"
             for directory in quarantined:
@@ -287,7 +289,7 @@ class Trial:
                 status = await self._cluster.status(name)
                 return status is not None and any(member.name == name and member.voter for member in status.members)
 
-            await until(is_voter, self._patience_s, f"{name} to rejoin (advice)", _POLL_S)
+            await until(is_voter, self._patience_s, f"{name} to rejoin (advice)", _POLL_INTERVAL_S)
 
     async def _command(self, *arguments: str | Path) -> None:
         code, output = await self._cluster.command(*arguments)

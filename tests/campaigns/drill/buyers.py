@@ -23,14 +23,14 @@ from demo.shoppers.accounts import Account
 from demo.shoppers.client import Refused, ServiceClient
 from demo.shoppers.ledger import Ledger
 from demo.shoppers.tally import Tally
-from tests.campaigns.drill.traces import Traces
+from tests.campaigns.drill.traces import LeakScanner
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 
 SKU: Final = "drill-cup"
 _CUP: Final = {"name": "A cup", "price": 1250, "currency": "EUR"}
 # A light load is enough to show whether the shop takes orders.
-BUYERS: Final = 6
+BUYER_COUNT: Final = 6
 _THINK_TIME_S: Final = 0.4
 # Kept short, because retry delays inflate the measured wait times.
 _RETRY_DELAY_S: Final = (0.05, 0.15)
@@ -39,8 +39,8 @@ _RETRY_DELAY_S: Final = (0.05, 0.15)
 class Order(NamedTuple):
     """When an order was first requested, and when it was acknowledged."""
 
-    requested_s: float
-    acked_s: float
+    requested_at: float
+    acked_at: float
 
 
 class Waits(NamedTuple):
@@ -53,10 +53,12 @@ class Waits(NamedTuple):
 def longest_waits(orders: Iterable[Order], start_s: float, end_s: float) -> Waits:
     """Return the longest waits in a period. A wait that only overlaps the period counts in full."""
     orders = list(orders)
-    ack_times = sorted(order.acked_s for order in orders)
+    ack_times = sorted(order.acked_at for order in orders)
     gaps = [later - earlier for earlier, later in pairwise(ack_times) if later > start_s and earlier < end_s]
     latencies = [
-        order.acked_s - order.requested_s for order in orders if order.acked_s > start_s and order.requested_s < end_s
+        order.acked_at - order.requested_at
+        for order in orders
+        if order.acked_at > start_s and order.requested_at < end_s
     ]
     return Waits(max(gaps, default=0.0), max(latencies, default=0.0))
 
@@ -64,7 +66,7 @@ def longest_waits(orders: Iterable[Order], start_s: float, end_s: float) -> Wait
 class Customer:
     """A customer with an account. `number` determines their IP address."""
 
-    def __init__(self, number: int, users: ServiceClient, orders: ServiceClient, traces: Traces) -> None:
+    def __init__(self, number: int, users: ServiceClient, orders: ServiceClient, traces: LeakScanner) -> None:
         self._users = users
         self._traces = traces
         address = f"198.18.0.{number + 1}"  # matches the address that `Account` uses
@@ -118,7 +120,7 @@ class Customer:
 class Buyers:
     """All customers and the staff account. Use as `async with Buyers.open(…) as buyers`."""
 
-    def __init__(self, session: aiohttp.ClientSession, users_url: str, orders_url: str, traces: Traces) -> None:
+    def __init__(self, session: aiohttp.ClientSession, users_url: str, orders_url: str, traces: LeakScanner) -> None:
         self.tally = Tally()
         self.ledger = Ledger(self.tally)
         self.orders: list[Order] = []
@@ -128,12 +130,14 @@ class Buyers:
             ServiceClient(session, [url], self.tally, Random(1), PATIENCE_S, _RETRY_DELAY_S)
             for url in (users_url, orders_url)
         )
-        self.customers = [self.customer(number) for number in range(BUYERS)]
+        self.customers = [self.create_customer(number) for number in range(BUYER_COUNT)]
         self._tasks: list[asyncio.Task[None]] = []
 
     @classmethod
     @asynccontextmanager
-    async def open(cls, tls: ssl.SSLContext, users_url: str, orders_url: str, traces: Traces) -> AsyncIterator[Buyers]:
+    async def open(
+        cls, tls: ssl.SSLContext, users_url: str, orders_url: str, traces: LeakScanner
+    ) -> AsyncIterator[Buyers]:
         # Open a connection per request, so that the proxy spreads the load as it would with many customers.
         async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=tls, force_close=True)) as session:
             buyers = cls(session, users_url, orders_url, traces)
@@ -142,10 +146,10 @@ class Buyers:
             finally:
                 await buyers._stop()
 
-    def customer(self, number: int) -> Customer:
+    def create_customer(self, number: int) -> Customer:
         return Customer(number, self._users, self._orders, self._traces)
 
-    async def stock(self, staff_email: str, staff_password: str) -> None:
+    async def stock_product(self, staff_email: str, staff_password: str) -> None:
         """Create and stock the product as a staff member."""
         token = await self._enrol({"email": staff_email, "password": staff_password})
         await self._orders.send("PUT", "/v1/products/{}", SKU, token=token, body=_CUP)
@@ -154,10 +158,10 @@ class Buyers:
 
     async def start(self, staff_email: str, staff_password: str) -> None:
         """Stock the product, register the buyers and start placing orders."""
-        await self.stock(staff_email, staff_password)
+        await self.stock_product(staff_email, staff_password)
         await asyncio.gather(*(buyer.register() for buyer in self.customers))
         self._tasks = [asyncio.create_task(self._keep_ordering(buyer)) for buyer in self.customers]
-        await self.wait_for_orders(BUYERS)
+        await self.wait_for_orders(BUYER_COUNT)
 
     async def _enrol(self, credentials: dict[str, str]) -> str:
         """Enrol a second factor and return an access token. Fail if the password alone grants staff access."""
@@ -197,9 +201,9 @@ class Buyers:
     async def _keep_ordering(self, buyer: Customer) -> None:
         while True:
             placement = self.ledger.record_request(buyer.account, {SKU: 1})
-            requested_s = monotonic()
+            requested_at = monotonic()
             order = await buyer.order()
-            self.orders.append(Order(requested_s, monotonic()))
+            self.orders.append(Order(requested_at, monotonic()))
             self.ledger.record_order(placement, order)
             await buyer.pay(order["id"])
             await asyncio.sleep(_THINK_TIME_S)
@@ -208,13 +212,13 @@ class Buyers:
         """Wait until `count` more orders are acknowledged, re-raising any buyer's exception."""
         before = len(self.orders)
 
-        async def is_reached() -> bool:
+        async def has_enough_orders() -> bool:
             for task in self._tasks:
                 if task.done():
                     task.result()
             return len(self.orders) >= before + count
 
-        await until(is_reached, PATIENCE_S, f"{count} more orders")
+        await until(has_enough_orders, PATIENCE_S, f"{count} more orders")
 
     async def can_sign_in(self, users_url: str, customer: Customer) -> bool:
         """Return whether the customer can sign in to the user service at `users_url`."""

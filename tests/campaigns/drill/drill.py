@@ -16,12 +16,12 @@ from services.shared.auth.public_keys import FETCH_EVERY_S, JWKS_PATH
 from services.shared.store.owners import Service
 from services.shared.telemetry.tracing import PROBE_PATHS
 from tests.campaigns.chaos_shop.campaign import pending_jobs
-from tests.campaigns.drill.buyers import BUYERS, SKU, Buyers, Customer, longest_waits
+from tests.campaigns.drill.buyers import BUYER_COUNT, SKU, Buyers, Customer, longest_waits
 from tests.campaigns.drill.machines import has_namespaces
 from tests.campaigns.drill.move import Move
-from tests.campaigns.drill.shop import STAFF, Deployment
-from tests.campaigns.drill.traces import Traces
-from tests.campaigns.drill.versions import install_newer
+from tests.campaigns.drill.shop import STAFF_EMAIL, Deployment
+from tests.campaigns.drill.traces import LeakScanner
+from tests.campaigns.drill.versions import install_new_version
 from tests.campaigns.drill.wires import PacketCapture, is_tls, read_frames, reassemble_streams
 from tests.campaigns.runner import Campaign, option
 from tests.support.patience import PATIENCE_S
@@ -29,12 +29,12 @@ from tests.support.rig.cluster import until
 
 # Without a leader, a service retries for 5 s and then responds with 503. A wait of more than twice that means that a
 # request was rejected after a new leader was elected.
-FAILOVER_S: Final = 10.0
+FAILOVER_MAX_S: Final = 10.0
 # Sent in plaintext, to prove that the packet capture would reveal a leak.
 CANARY: Final = "everybody may read this"
-_SEED_USERS: Final = 20
+_SEED_USER_COUNT: Final = 20
 # The number of orders to place while counting requests to the user service.
-_SAMPLE_ORDERS: Final = 30
+_SAMPLE_ORDER_COUNT: Final = 30
 
 
 class Options(msgspec.Struct, frozen=True):
@@ -46,7 +46,7 @@ class Drill(Campaign[Options]):
 
     def __init__(self, options: Options, out: Path) -> None:
         super().__init__(options, out)
-        self._traces = Traces()
+        self._traces = LeakScanner()
 
     async def play(self) -> None:
         if self.options.part != "move":
@@ -67,16 +67,16 @@ class Drill(Campaign[Options]):
             Buyers.open(shop.tls, shop.users_url, shop.orders_url, self._traces) as buyers,
         ):
             await self._seed(shop)
-            await buyers.start(STAFF, shop.secrets["STAFF_PASSWORD"])
-            self.log(f"the shop is open, with {BUYERS} active buyers")
-            erased = buyers.customer(BUYERS)
-            await erased.register()
-            await erased.pay((await erased.order())["id"])
+            await buyers.start(STAFF_EMAIL, shop.secrets["STAFF_PASSWORD"])
+            self.log(f"the shop is open, with {BUYER_COUNT} active buyers")
+            erased_customer = buyers.create_customer(BUYER_COUNT)
+            await erased_customer.register()
+            await erased_customer.pay((await erased_customer.order())["id"])
             backups = {service: await shop.back_up(service) for service in Service}
-            await erased.erase()
+            await erased_customer.erase()
             await self._run_operations(shop, buyers)
             await self._check_orders(shop, buyers)
-            await self._check_erasure(shop, buyers, backups[Service.USERS], erased)
+            await self._check_erasure(shop, buyers, backups[Service.USERS], erased_customer)
             (self.path / "metrics").write_bytes(await shop.metrics())
             (self.path / "commands").write_bytes(shop.command_lines())
             shop.send_plaintext(CANARY)
@@ -86,10 +86,10 @@ class Drill(Campaign[Options]):
 
     async def _seed(self, shop: Deployment) -> None:
         """Load test data, and register its personal data for the leak search."""
-        seed = ("seed", f"--users={_SEED_USERS}", "--products=20", "--json")
+        seed = ("seed", f"--users={_SEED_USER_COUNT}", "--products=20", "--json")
         users = shop.store_url("users", cluster=Service.USERS)
         await shop.command(*seed, key="orders", main="demo", KVSTORE_USERS_URL=users)
-        for number in range(1, _SEED_USERS + 1):
+        for number in range(1, _SEED_USER_COUNT + 1):
             person = generate_user(1, number, shop.secrets["SEED_PASSWORD"])
             self._traces.add("email", person.account.email)
             self._traces.add("name", *(address.name for address in person.addresses))
@@ -100,17 +100,17 @@ class Drill(Campaign[Options]):
 
     async def _run_operations(self, shop: Deployment, buyers: Buyers) -> None:
         """Run each operation in turn, and check how long buyers had to wait."""
-        newer = await asyncio.to_thread(install_newer, self.path / "newer")
+        new_version = await asyncio.to_thread(install_new_version, self.path / "newer")
 
         async def check_services() -> None:
-            await buyers.wait_for_orders(BUYERS)
+            await buyers.wait_for_orders(BUYER_COUNT)
             await buyers.check_sign_out()
 
         operations: tuple[tuple[str, Callable[[], Awaitable[object]]], ...] = (
             ("all certificates are renewed", lambda: self._renew(shop)),
             ("an access key is rotated", shop.rotate_key),
-            ("only the user service is upgraded", lambda: shop.upgrade(Service.USERS, newer, check_services)),
-            ("only the order service is upgraded", lambda: shop.upgrade(Service.ORDERS, newer, check_services)),
+            ("only the user service is upgraded", lambda: shop.upgrade(Service.USERS, new_version, check_services)),
+            ("only the order service is upgraded", lambda: shop.upgrade(Service.ORDERS, new_version, check_services)),
             (
                 "the user service and its cluster are stopped and restarted",
                 lambda: self._sell_without_users(shop, buyers),
@@ -119,17 +119,17 @@ class Drill(Campaign[Options]):
             ("the leader's machine loses power and is replaced", shop.replace_machine),
         )
         for description, operation in operations:
-            started_s = monotonic()
+            started_at = monotonic()
             await operation()
-            ended_s = monotonic()
-            await buyers.wait_for_orders(BUYERS)
-            longest = longest_waits(buyers.orders, started_s, ended_s)
+            ended_at = monotonic()
+            await buyers.wait_for_orders(BUYER_COUNT)
+            waits = longest_waits(buyers.orders, started_at, ended_at)
             self.log(
-                f"{description}: {ended_s - started_s:.1f} s "
-                f"(longest gap between orders {longest.gap_s:.1f} s, slowest order {longest.latency_s:.1f} s)"
+                f"{description}: {ended_at - started_at:.1f} s "
+                f"(longest gap between orders {waits.gap_s:.1f} s, slowest order {waits.latency_s:.1f} s)"
             )
-            if max(longest) > FAILOVER_S:
-                self.add_violation(f"buyers waited longer than {FAILOVER_S:g} s", description)
+            if max(waits) > FAILOVER_MAX_S:
+                self.add_violation(f"buyers waited longer than {FAILOVER_MAX_S:g} s", description)
 
     @staticmethod
     async def _renew(shop: Deployment) -> None:
@@ -139,26 +139,26 @@ class Drill(Campaign[Options]):
     async def _sell_without_users(self, shop: Deployment, buyers: Buyers) -> None:
         """Check that placing an order makes no request to the user service or its cluster, and needs neither."""
         await buyers.sign_in_again()
-        started_s, before = monotonic(), await shop.requests_to_users()
-        await buyers.wait_for_orders(_SAMPLE_ORDERS)
+        started_at, before = monotonic(), await shop.requests_to_users()
+        await buyers.wait_for_orders(_SAMPLE_ORDER_COUNT)
         requests = await shop.requests_to_users() - before
         for path in PROBE_PATHS:  # health checks from the proxy and the drill
             del requests[path]
-        fetches_max = len(shop.shops) * (1 + int((monotonic() - started_s) / FETCH_EVERY_S))
+        fetches_max = len(shop.service_hosts) * (1 + int((monotonic() - started_at) / FETCH_EVERY_S))
         if requests.pop(JWKS_PATH, 0) > fetches_max or requests:
             self.add_violation("placing orders makes requests to the user service", str(dict(requests) or JWKS_PATH))
         await shop.stop_users()  # otherwise its polling would be counted
         before = await shop.requests_to_u1()
-        await buyers.wait_for_orders(_SAMPLE_ORDERS)
+        await buyers.wait_for_orders(_SAMPLE_ORDER_COUNT)
         cluster_requests = await shop.requests_to_u1() - before
         if cluster_requests:
             self.add_violation("placing orders makes requests to the user cluster", str(dict(cluster_requests)))
         self.log(
-            f"{2 * _SAMPLE_ORDERS} orders: {requests.total()} requests to the user service, "
+            f"{2 * _SAMPLE_ORDER_COUNT} orders: {requests.total()} requests to the user service, "
             f"{cluster_requests.total()} to its cluster"
         )
         await shop.programs["node on u1"].terminate()
-        await buyers.wait_for_orders(_SAMPLE_ORDERS)
+        await buyers.wait_for_orders(_SAMPLE_ORDER_COUNT)
         await shop.start_users()
         await buyers.check_sign_out()
 
@@ -178,10 +178,10 @@ class Drill(Campaign[Options]):
         report = await shop.audit()
         self.log(f"all {report['checks']} audit checks passed")
 
-    async def _check_erasure(self, shop: Deployment, buyers: Buyers, backup: Path, erased: Customer) -> None:
+    async def _check_erasure(self, shop: Deployment, buyers: Buyers, backup: Path, erased_customer: Customer) -> None:
         """Check that restoring an old backup recovers accounts, but not one that has since been erased."""
-        users_url = await shop.restore(backup, erased.account.user_id)
-        for customer, should_exist in ((buyers.customers[0], True), (erased, False)):
+        users_url = await shop.restore(backup, erased_customer.account.user_id)
+        for customer, should_exist in ((buyers.customers[0], True), (erased_customer, False)):
             if await buyers.can_sign_in(users_url, customer) != should_exist:
                 self.add_violation(
                     "wrong accounts after a restore",

@@ -25,14 +25,14 @@ from services.shared.serving.app import OUTAGE_GRACE_S
 from tests.campaigns.drill.buyers import Buyers, Customer
 from tests.campaigns.drill.machines import Machine, Program
 from tests.campaigns.drill.servers import DEPLOY_GUIDE, Server, code_blocks, shell
-from tests.campaigns.drill.traces import Traces
+from tests.campaigns.drill.traces import LeakScanner
 from tests.support.imports import ROOT
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 
-PAGES, USERS, ORDERS = PORTS = 8000, 8001, 8002
-_OWNER: Final = "owner@shop.example"
-_BANK: Final = "Lamps Ltd, IBAN DE00"
+PAGES_PORT, USERS_PORT, ORDERS_PORT = PORTS = 8000, 8001, 8002
+_OWNER_EMAIL: Final = "owner@shop.example"
+_BANK_DETAILS: Final = "Lamps Ltd, IBAN DE00"
 _OVERLAY_CONTENT: Final = "a file of the overlay"
 
 
@@ -47,13 +47,13 @@ class Move:
         self._balancer = Machine("balancer", 39, path)
         self._workstation = path / "office"
         self._workstation.mkdir()
-        self._export = ""  # the command that sets KVSTORE_URL on the workstation
+        self._export_command = ""  # the command that sets KVSTORE_URL on the workstation
         (self._health_path,) = re.findall(r"load balancer request `(.*?)`", DEPLOY_GUIDE.read_text())
 
     async def play(self) -> None:
         hosts = ",".join(server.address for server in self._servers)
         # Route orders by the storefront's health check, because browsers order through the storefront.
-        routes = (f"{USERS}/{USERS}={hosts}", f"{ORDERS}/{PAGES}={hosts}")
+        routes = (f"{USERS_PORT}/{USERS_PORT}={hosts}", f"{ORDERS_PORT}/{PAGES_PORT}={hosts}")
         address = self._balancer.address
         balancer = Program(
             self._balancer, "proxy", "tests.campaigns.drill.proxy", address, *routes, HEALTH_SCHEME="http"
@@ -63,15 +63,15 @@ class Move:
             for server in self._servers:
                 stack.callback(server.kill_all)
             self._session = await stack.enter_async_context(aiohttp.ClientSession())
-            urls = f"http://{address}:{USERS}", f"http://{address}:{ORDERS}"
-            buyers = await stack.enter_async_context(Buyers.open(ssl.create_default_context(), *urls, Traces()))
-            await buyers.stock(_OWNER, await self._open_on_one_machine())
-            customer, erased, *others = buyers.customers
+            urls = f"http://{address}:{USERS_PORT}", f"http://{address}:{ORDERS_PORT}"
+            buyers = await stack.enter_async_context(Buyers.open(ssl.create_default_context(), *urls, LeakScanner()))
+            await buyers.stock_product(_OWNER_EMAIL, await self._open_on_one_machine())
+            customer, erased_customer, *others = buyers.customers
             await asyncio.gather(*(buyer.register() for buyer in buyers.customers))
             order = await _buy(customer)
-            await erased.erase()
+            await erased_customer.erase()
             await self._move()
-            await self._check_moved(customer, order, erased)
+            await self._check_moved(customer, order, erased_customer)
             await self._inject_faults(others)
             await self._lose_first_server(customer, order)
             await self._check_audit_and_backup()
@@ -82,8 +82,8 @@ class Move:
         directory = first.path / "srv/shop"
         (directory / "overlay/static").mkdir(parents=True)
         (directory / "overlay/static/own.css").write_text(_OVERLAY_CONTENT)
-        (directory / "settings.env").write_text(f"BANK_TRANSFER_INSTRUCTIONS='{_BANK}'\n")
-        shop = Program(first, "shop", "services.admin.own_shop", f"--directory={directory}", f"--email={_OWNER}")
+        (directory / "settings.env").write_text(f"BANK_TRANSFER_INSTRUCTIONS='{_BANK_DETAILS}'\n")
+        shop = Program(first, "shop", "services.admin.own_shop", f"--directory={directory}", f"--email={_OWNER_EMAIL}")
         first.units["kvstore-node"] = shop.start()
         first.units["nginx"].start()
 
@@ -108,14 +108,14 @@ class Move:
         return str(re.findall(r"with the password (\S+)", shop.log())[0])
 
     async def _run_on_workstation(self, commands: str) -> str:
-        return await shell(f"{self._export}\n{commands}", self._workstation)
+        return await shell(f"{self._export_command}\n{commands}", self._workstation)
 
     async def _move(self) -> None:
         first, *joiners = self._servers
         move_node, replace_keys, joiner_settings, join, copy, start = code_blocks("From one machine to three")
         await self._run_on_workstation(*code_blocks("2. Certificates"))
         await first.run(move_node)
-        self._export = replace_keys.splitlines()[0]
+        self._export_command = replace_keys.splitlines()[0]
         (secret,) = re.findall(r"join:(.*?)@", await self._run_on_workstation(replace_keys))
         for number, server in enumerate(joiners, 2):
             lines = joiner_settings.replace("n2", f"n{number}").replace("10.0.0.2", f"10.0.0.{number}")
@@ -132,14 +132,14 @@ class Move:
         joiners[-1].set_variables("backup.env", f"KVSTORE_WRITE_KEYS={write_key}")
         await joiners[-1].run(*code_blocks("Back up"))
 
-    async def _check_moved(self, customer: Customer, order: Any, erased: Customer) -> None:
+    async def _check_moved(self, customer: Customer, order: Any, erased_customer: Customer) -> None:
         for server in self._servers:
             await self._check_order(server, customer, order)
-            async with self._session.get(f"http://{server.address}:{PAGES}/static/own.css") as response:
+            async with self._session.get(f"http://{server.address}:{PAGES_PORT}/static/own.css") as response:
                 assert await response.text() == _OVERLAY_CONTENT, f"{server.name} lacks the overlay"
 
             async def lists_erasure(path: Path = server.path / "var/lib/shop/users/erased-accounts") -> bool:
-                return path.exists() and str(erased.account.user_id) in path.read_text()
+                return path.exists() and str(erased_customer.account.user_id) in path.read_text()
 
             await until(lists_erasure, PATIENCE_S, f"{server.name} to list the erased account")
         await customer.account.sign_in()
@@ -151,7 +151,7 @@ class Move:
 
     async def _check_order(self, server: Server, customer: Customer, order: Any) -> None:
         """Check that a machine returns an order's address, which requires the original master key."""
-        url = f"http://{server.address}:{ORDERS}/v1/orders/{order['id']}/contact"
+        url = f"http://{server.address}:{ORDERS_PORT}/v1/orders/{order['id']}/contact"
         headers = {"Authorization": f"Bearer {await customer.account.token()}"}
         async with self._session.get(url, headers=headers) as response:
             assert customer.postal_address["line1"] in (body := await response.text()), f"{server.name} returned {body}"
@@ -162,10 +162,10 @@ class Move:
         orders = faulty.units["kvstore-shop-orders"]
 
         async def check_avoided(fault: str) -> None:
-            start_s = monotonic()
-            await self._wait_for_status(503, faulty, PAGES)
-            self._log(f"{fault}: the storefront is unhealthy after {monotonic() - start_s:.1f} s")
-            assert [await self._status(server, PAGES) for server in (first, third)] == [200, 200], fault
+            started_at = monotonic()
+            await self._wait_for_status(503, faulty, PAGES_PORT)
+            self._log(f"{fault}: the storefront is unhealthy after {monotonic() - started_at:.1f} s")
+            assert [await self._status(server, PAGES_PORT) for server in (first, third)] == [200, 200], fault
             await _buy(customers.pop())
 
         orders.kill()
@@ -235,7 +235,8 @@ async def _buy(customer: Customer) -> Any:
 
     async def can_pay() -> bool:
         return bool(
-            (await account.request("GET", "/v1/orders/{}/payments/1", order["id"])).body["instructions"] == _BANK
+            (await account.request("GET", "/v1/orders/{}/payments/1", order["id"])).body["instructions"]
+            == _BANK_DETAILS
         )
 
     await until(can_pay, PATIENCE_S, "the bank details", poll_s=0.1)

@@ -29,18 +29,18 @@ from prometheus_client.parser import text_string_to_metric_families
 import kvstore
 from services.shared.store.owners import Service
 from tests.campaigns.drill.machines import Machine, Program
-from tests.campaigns.drill.traces import Traces
+from tests.campaigns.drill.traces import LeakScanner
 from tests.campaigns.drill.versions import VERSION_MARKER
 from tests.support.environment import working_directory
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import CLI_MODULE, run_command, until
 from tests.support.rig.shop import SANDBOX, SANDBOX_AUDIT_OPTION, sandbox_variables
 
-PEERS, CLIENTS, HTTP = 7411, 7421, 7441
-USERS_CLIENTS: Final = 7422  # both clusters are behind the proxy, so their ports must differ
-USERS, ORDERS, USERS_METRICS, ORDERS_METRICS = 8001, 8002, 8005, 8006
-STAFF: Final = "drill-staff@shop.example"
-ADMIN: Final = "ops"
+PEER_PORT, CLIENT_PORT, HTTP_PORT = 7411, 7421, 7441
+USERS_CLIENT_PORT: Final = 7422  # both clusters are behind the proxy, so their ports must differ
+USERS_PORT, ORDERS_PORT, USERS_METRICS_PORT, ORDERS_METRICS_PORT = 8001, 8002, 8005, 8006
+STAFF_EMAIL: Final = "drill-staff@shop.example"
+ADMIN_KEY: Final = "ops"
 # The access keys that authenticate with a secret.
 _ACCESS_KEYS: Final = {Service.USERS: ("users", "audit", "backup"), Service.ORDERS: ("orders", "audit", "backup")}
 _PROVIDER_SECRETS: Final = ("SANDBOX_PSP_API_KEY", "SANDBOX_PSP_WEBHOOK_SECRETS")
@@ -52,16 +52,16 @@ _PROGRAM_SECRETS: Final = {
     "sandbox-psp": _PROVIDER_SECRETS,
     "proxy": (),
 }
-_PORTS: Final = {Service.USERS: USERS, Service.ORDERS: ORDERS}
+_PORTS: Final = {Service.USERS: USERS_PORT, Service.ORDERS: ORDERS_PORT}
 # systemd's restart delay in kvstore-node.service.
-_RESTART_S: Final = 5.0
+_RESTART_DELAY_S: Final = 5.0
 _HTTP_TIMEOUT: Final = aiohttp.ClientTimeout(5.0)  # per attempt
 
 
 class Deployment:
     """Use as `async with Deployment.open(path, traces) as shop`. `stores` holds an admin client per cluster."""
 
-    def __init__(self, path: Path, traces: Traces) -> None:
+    def __init__(self, path: Path, traces: LeakScanner) -> None:
         self.path = path
         self.workstation = path / "office"
         """The operator's directory, which contains the CA's private key."""
@@ -72,7 +72,7 @@ class Deployment:
         self.nodes = {f"n{number}": Machine(f"n{number}", number, path) for number in (1, 2, 3)}
         """The order cluster's machines, by node name."""
         self.u1 = Machine("u1", 5, path)
-        self.shops = [self.nodes["n1"], self.nodes["n2"]]
+        self.service_hosts = [self.nodes["n1"], self.nodes["n2"]]
         """The machines that run the services."""
         self.spare = Machine("spare", 4, path)
         self.proxy = Machine("proxy", 10, path)
@@ -90,13 +90,13 @@ class Deployment:
             )
         }  # fmt: skip
         self._traces = traces
-        traces.add("email", STAFF)
+        traces.add("email", STAFF_EMAIL)
         for name, secret in self.secrets.items():
             traces.add(name, secret)
 
     @classmethod
     @asynccontextmanager
-    async def open(cls, path: Path, traces: Traces) -> AsyncIterator[Deployment]:
+    async def open(cls, path: Path, traces: LeakScanner) -> AsyncIterator[Deployment]:
         """Start the deployment, and kill all its programs on exit."""
         shop = cls(path, traces)
         async with AsyncExitStack() as stack:
@@ -104,7 +104,7 @@ class Deployment:
             await shop._bootstrap_certificates()
             await shop._start_store()
             for service in Service:
-                client = kvstore.connect(shop.store_url(ADMIN, cluster=service), timeout_s=PATIENCE_S)
+                client = kvstore.connect(shop.store_url(ADMIN_KEY, cluster=service), timeout_s=PATIENCE_S)
                 shop.stores[service] = await stack.enter_async_context(client)
             await shop._start_services()
             yield shop
@@ -133,7 +133,9 @@ class Deployment:
         )
         if name in ("worker", "audit"):  # node certificates do not include the proxy's address
             machines, credentials = (self.proxy,), f"{credentials}&server_name=kvstore"
-        nodes, port = ([self.u1], USERS_CLIENTS) if cluster is Service.USERS else (list(self.nodes.values()), CLIENTS)
+        nodes, port = (
+            ([self.u1], USERS_CLIENT_PORT) if cluster is Service.USERS else (list(self.nodes.values()), CLIENT_PORT)
+        )
         addresses = ",".join(f"{machine.address}:{port}" for machine in machines or nodes)
         return f"kvstore://{addresses}?ca={self.credential_dirs[cluster]}/ca.pem&{credentials}"
 
@@ -148,7 +150,7 @@ class Deployment:
         self._traces.add("access key", secret)
 
     async def command(
-        self, *arguments: str, key: str = ADMIN, cluster: Service = Service.ORDERS, main: str = CLI_MODULE,
+        self, *arguments: str, key: str = ADMIN_KEY, cluster: Service = Service.ORDERS, main: str = CLI_MODULE,
         wrapper: Sequence[str] = (), **environment: str,
     ) -> str:  # fmt: skip
         """Run a command against `cluster` as `key` and return its output. Raises AssertionError if it fails."""
@@ -172,7 +174,7 @@ class Deployment:
 
     async def _bootstrap_certificates(self) -> None:
         for service, directory in self.credential_dirs.items():
-            self._write_key(ADMIN, secrets.token_urlsafe(32), service)
+            self._write_key(ADMIN_KEY, secrets.token_urlsafe(32), service)
             await self.command("certs", "init", "--certs", str(directory))
         await self.issue_certificates()
 
@@ -180,7 +182,7 @@ class Deployment:
         """Issue or renew all certificates, and copy them to their machines."""
         await asyncio.gather(
             self.command("certs", "client", "worker", "--certs", str(self.workstation)),
-            self._issue_certificate("server", "shop", self.proxy.address, *self.shops),
+            self._issue_certificate("server", "shop", self.proxy.address, *self.service_hosts),
             self._issue_certificate("node", "u1", self.u1.address, self.u1, cluster=Service.USERS),
             *(self._issue_certificate("node", name, machine.address, machine) for name, machine in self.nodes.items()),
         )
@@ -197,10 +199,13 @@ class Deployment:
 
     async def wait_for_new_certificates(self) -> None:
         """Wait until every port serves the certificate that is currently on disk."""
-        node_ports, shop_ports = (PEERS, CLIENTS, HTTP), (USERS, ORDERS, USERS_METRICS, ORDERS_METRICS)
+        node_ports, shop_ports = (
+            (PEER_PORT, CLIENT_PORT, HTTP_PORT),
+            (USERS_PORT, ORDERS_PORT, USERS_METRICS_PORT, ORDERS_METRICS_PORT),
+        )
         ports = [(machine, port, name) for name, machine in self.nodes.items() for port in node_ports]
-        ports += [(self.u1, port, "u1") for port in (PEERS, USERS_CLIENTS, HTTP)]
-        ports += [(machine, port, "shop") for machine in self.shops for port in shop_ports]
+        ports += [(self.u1, port, "u1") for port in (PEER_PORT, USERS_CLIENT_PORT, HTTP_PORT)]
+        ports += [(machine, port, "shop") for machine in self.service_hosts for port in shop_ports]
 
         async def is_current(machine: Machine, port: int, name: str) -> bool:
             served = await asyncio.to_thread(ssl.get_server_certificate, (machine.address, port), timeout=PATIENCE_S)
@@ -214,22 +219,22 @@ class Deployment:
     async def _start_store(self) -> None:
         peers = ",".join(format_peer(name, machine) for name, machine in self.nodes.items())
         for name, machine in self.nodes.items():
-            self._start_node(machine, name, "serve", "--peers", peers, "--admin-key", str(self._key_file(ADMIN)))
-        admin = ("--admin-key", str(self._key_file(ADMIN, Service.USERS)))
-        single_peer = ("--peers", format_peer("u1", self.u1, USERS_CLIENTS))
-        self._start_node(self.u1, "u1", "serve", *single_peer, *admin, port=USERS_CLIENTS)
+            self._start_node(machine, name, "serve", "--peers", peers, "--admin-key", str(self._key_file(ADMIN_KEY)))
+        admin = ("--admin-key", str(self._key_file(ADMIN_KEY, Service.USERS)))
+        single_peer = ("--peers", format_peer("u1", self.u1, USERS_CLIENT_PORT))
+        self._start_node(self.u1, "u1", "serve", *single_peer, *admin, port=USERS_CLIENT_PORT)
         await asyncio.gather(
             *(self.command("health", "--timeout", str(PATIENCE_S), cluster=service) for service in Service)
         )
 
     def _start_node(
-        self, machine: Machine, name: str, *arguments: str, port: int = CLIENTS, **environment: str
+        self, machine: Machine, name: str, *arguments: str, port: int = CLIENT_PORT, **environment: str
     ) -> Program:
         """Start a node with the options of kvstore-node.service."""
         return self.start(
             machine, "node", CLI_MODULE, *arguments, "--name", name, "--data-dir", str(machine.path / "data"),
-            "--certs", str(machine.certs), "--listen", f"{machine.address}:{PEERS}",
-            "--client-listen", f"{machine.address}:{port}", "--http-listen", f"{machine.address}:{HTTP}",
+            "--certs", str(machine.certs), "--listen", f"{machine.address}:{PEER_PORT}",
+            "--client-listen", f"{machine.address}:{port}", "--http-listen", f"{machine.address}:{HTTP_PORT}",
             **environment,
         )  # fmt: skip
 
@@ -239,21 +244,21 @@ class Deployment:
         machine = self.nodes[leader]
         node = self.programs[f"node on {machine.name}"]
         node.kill()
-        await asyncio.sleep(_RESTART_S)
+        await asyncio.sleep(_RESTART_DELAY_S)
         node.start()
         await self.wait_for_node(machine)
         return leader
 
     async def wait_for_node(self, machine: Machine) -> None:
-        await self.wait_for_url(f"https://{machine.address}:{HTTP}/readyz")
+        await self.wait_for_url(f"https://{machine.address}:{HTTP_PORT}/readyz")
 
     async def replace_machine(self) -> None:
         """Make n2 the leader, destroy its machine, and move its node and services to the spare."""
-        lost = self.nodes["n2"]
+        lost_machine = self.nodes["n2"]
         await self.command("transfer-leader", "n2")
-        lost.unplug()
+        lost_machine.unplug()
         for name in ("node", "users", "orders"):
-            self.programs[f"{name} on {lost.name}"].kill()
+            self.programs[f"{name} on {lost_machine.name}"].kill()
 
         async def has_new_leader() -> bool:
             return (await self.stores[Service.ORDERS].status()).leader not in ("", "n2")
@@ -262,25 +267,25 @@ class Deployment:
         await until(has_new_leader, PATIENCE_S, "a new leader")
         await self.command("member", "remove", "n2", "--timeout", str(PATIENCE_S))
         await self.command("certs", "revoke", "n2", "--certs", str(self.workstation))
-        created = msgspec.json.decode(await self.command("access", "add", "join", "--admin", "--output", "json"))
-        self._write_key("join", created["secret"])
+        join_key = msgspec.json.decode(await self.command("access", "add", "join", "--admin", "--output", "json"))
+        self._write_key("join", join_key["secret"])
         join_url = self.store_url("join", self.nodes["n1"], self.nodes["n3"])
-        self.nodes["n2"], self.shops = self.spare, [self.shops[0], self.spare]
+        self.nodes["n2"], self.service_hosts = self.spare, [self.service_hosts[0], self.spare]
         await self._issue_certificate("node", "n2", self.spare.address, self.spare)
-        await self._issue_certificate("server", "shop", self.proxy.address, *self.shops)
+        await self._issue_certificate("server", "shop", self.proxy.address, *self.service_hosts)
         node = self._start_node(self.spare, "n2", "join", KVSTORE_URL=join_url)
         await until(lambda: _has_logged(node, "joined"), PATIENCE_S, "the new node to join")
         await self.command("access", "remove", "join")
-        await self._check_certificate_revoked(lost)
+        await self._check_certificate_revoked(lost_machine)
         await self.wait_for_node(self.spare)
         self._start_shop(self.spare)
         await self._wait_for_services(self.spare)
 
-    async def _check_certificate_revoked(self, lost: Machine) -> None:
+    async def _check_certificate_revoked(self, lost_machine: Machine) -> None:
         """Check that the lost machine's certificate is rejected, even though a new member reuses its name."""
         context = self.tls
-        context.load_cert_chain(lost.certs / "n2.pem", lost.certs / "n2.key")
-        for port, code in ((PEERS, b"certificate_revoked"), (CLIENTS, b"certificate_wrong_purpose")):
+        context.load_cert_chain(lost_machine.certs / "n2.pem", lost_machine.certs / "n2.key")
+        for port, code in ((PEER_PORT, b"certificate_revoked"), (CLIENT_PORT, b"certificate_wrong_purpose")):
             reader, writer = await asyncio.open_connection(self.nodes["n1"].address, port, ssl=context)
             response = await asyncio.wait_for(reader.read(4096), PATIENCE_S)
             writer.transport.abort()
@@ -290,36 +295,46 @@ class Deployment:
 
     async def _start_services(self) -> None:
         for service, names in _ACCESS_KEYS.items():
-            keys = str(self._key_file(ADMIN, service).parent)
+            keys = str(self._key_file(ADMIN_KEY, service).parent)
             await self.command("access", *names, "--secrets", keys, cluster=service, main="services")
             for name in names:
                 self._traces.add("access key", self._key_file(name, service).read_text().strip().partition(":")[2])
         await self.command("access", "worker", main="services")
-        hosts = ",".join(machine.address for machine in (*self.shops, self.spare))
-        routes = [f"{USERS}/{USERS}={hosts}", f"{ORDERS}/{ORDERS}={hosts}"]
-        routes += [f"{CLIENTS}/{HTTP}={self.nodes['n1'].address}", f"{USERS_CLIENTS}/{HTTP}={self.u1.address}"]
+        hosts = ",".join(machine.address for machine in (*self.service_hosts, self.spare))
+        routes = [f"{USERS_PORT}/{USERS_PORT}={hosts}", f"{ORDERS_PORT}/{ORDERS_PORT}={hosts}"]
+        routes += [
+            f"{CLIENT_PORT}/{HTTP_PORT}={self.nodes['n1'].address}",
+            f"{USERS_CLIENT_PORT}/{HTTP_PORT}={self.u1.address}",
+        ]
         self.start(self.proxy, "proxy", "tests.campaigns.drill.proxy", self.proxy.address, *routes)
         self.start(
             self.worker_host, "sandbox-psp", *SANDBOX, "--data-dir", str(self.worker_host.path / "psp"),
             "--webhook-url", f"{self.orders_url}/v1/webhooks/sandbox", SSL_CERT_FILE=self.ca,
         )  # fmt: skip
         self.start(self.worker_host, "worker", "services", "worker", KVSTORE_URL=self.store_url("worker"))
-        for machine in self.shops:
+        for machine in self.service_hosts:
             self._start_shop(machine)
-        for machine in self.shops:
+        for machine in self.service_hosts:
             await self._wait_for_services(machine)
-        admin = ("create-staff", "--email", STAFF, "--role", "admin")
+        admin = ("create-staff", "--email", STAFF_EMAIL, "--role", "admin")
         await self.command(*admin, key="users", cluster=Service.USERS, main="services")
 
     def _start_shop(self, machine: Machine) -> None:
         self._start_users(machine, self.store_url("users", cluster=Service.USERS), self.orders_url)
         self._start_service(
-            machine, "orders", ORDERS, ORDERS_METRICS, self.store_url("orders"), f"--users-url={self.users_url}"
+            machine,
+            "orders",
+            ORDERS_PORT,
+            ORDERS_METRICS_PORT,
+            self.store_url("orders"),
+            f"--users-url={self.users_url}",
         )
 
     def _start_users(self, machine: Machine, url: str, orders_url: str) -> Program:
         files = ("--email-directory", str(machine.path / "mail"), "--erased-list", str(machine.path / "erased"))
-        return self._start_service(machine, "users", USERS, USERS_METRICS, url, f"--orders-url={orders_url}", *files)
+        return self._start_service(
+            machine, "users", USERS_PORT, USERS_METRICS_PORT, url, f"--orders-url={orders_url}", *files
+        )
 
     def _start_service(
         self, machine: Machine, name: str, port: int, metrics_port: int, url: str, *options: str
@@ -333,25 +348,25 @@ class Deployment:
 
     @property
     def users_url(self) -> str:
-        return f"https://{self.proxy.address}:{USERS}"
+        return f"https://{self.proxy.address}:{USERS_PORT}"
 
     @property
     def orders_url(self) -> str:
-        return f"https://{self.proxy.address}:{ORDERS}"
+        return f"https://{self.proxy.address}:{ORDERS_PORT}"
 
     async def _wait_for_services(self, machine: Machine) -> None:
-        for port in (USERS, ORDERS):
+        for port in (USERS_PORT, ORDERS_PORT):
             await self.wait_for_url(f"https://{machine.address}:{port}/readyz")
 
     async def rotate_key(self) -> None:
         """Rotate the order service's secret without restarting anything, and check that the old one is rejected."""
-        old = Path(shutil.copy(self._key_file("orders"), self._key_file("old")))
-        rotated = msgspec.json.decode(await self.command("access", "rotate", "orders", "--output", "json"))
-        self._write_key("orders", rotated["secret"])
+        old_key_file = Path(shutil.copy(self._key_file("orders"), self._key_file("old")))
+        new_key = msgspec.json.decode(await self.command("access", "rotate", "orders", "--output", "json"))
+        self._write_key("orders", new_key["secret"])
         await self.command("access", "rotate", "orders", "--finish")
         code = ""
         try:
-            async with kvstore.connect(self.store_url(old.name)) as client:
+            async with kvstore.connect(self.store_url(old_key_file.name)) as client:
                 await client.get(b"orders/order/")
         except kvstore.KvError as error:
             code = error.code
@@ -363,7 +378,7 @@ class Deployment:
         """Return a service's programs with their URLs. The worker's URL is empty."""
         programs = [
             (self.programs[f"{service} on {machine.name}"], f"https://{machine.address}:{_PORTS[service]}")
-            for machine in self.shops
+            for machine in self.service_hosts
         ]
         return [*programs, (self.programs["worker on back"], "")] if service is Service.ORDERS else programs
 
@@ -410,12 +425,12 @@ class Deployment:
 
     async def requests_to_users(self) -> Counter[str]:
         """Return the user service's request counts by path."""
-        urls = [f"https://{machine.address}:{USERS_METRICS}" for machine in self.shops]
+        urls = [f"https://{machine.address}:{USERS_METRICS_PORT}" for machine in self.service_hosts]
         return await self._sum_metric(urls, "http_request_seconds_count", "path")
 
     async def requests_to_u1(self) -> Counter[str]:
         """Return the user cluster's request counts by kind."""
-        return await self._sum_metric([f"https://{self.u1.address}:{HTTP}"], "kvstore_requests_total", "kind")
+        return await self._sum_metric([f"https://{self.u1.address}:{HTTP_PORT}"], "kvstore_requests_total", "kind")
 
     async def _sum_metric(self, urls: list[str], metric: str, label: str) -> Counter[str]:
         counts: Counter[str] = Counter()
@@ -441,7 +456,7 @@ class Deployment:
         The list of erased accounts is copied from a live machine, as docs/shop/users.md describes. The backup still
         contains the user `erased_id`, so wait until the service has repeated that erasure.
         """
-        erased_list = self.shops[0].path / "erased"
+        erased_list = self.service_hosts[0].path / "erased"
 
         async def is_listed() -> bool:
             return erased_list.exists() and str(erased_id) in erased_list.read_text()
@@ -450,13 +465,13 @@ class Deployment:
         machine = Machine("restored", 20, self.path)
         await self._issue_certificate("node", "r1", machine.address, machine, cluster=Service.USERS)
         await self._issue_certificate("server", "shop", machine.address, machine)
-        options = ("--data-dir", str(machine.path / "data"), "--peers", format_peer("r1", machine, USERS_CLIENTS))
+        options = ("--data-dir", str(machine.path / "data"), "--peers", format_peer("r1", machine, USERS_CLIENT_PORT))
         await self.command("restore", str(backup), "--name", "r1", *options, "--cluster-token", secrets.token_hex(16))
-        self._start_node(machine, "r1", "serve", port=USERS_CLIENTS)
+        self._start_node(machine, "r1", "serve", port=USERS_CLIENT_PORT)
         shutil.copy(erased_list, machine.path)
         users = self._start_users(machine, self.store_url("users", machine, cluster=Service.USERS), "")
         await until(lambda: _has_logged(users, "repeated erasures"), PATIENCE_S, "the erasure to be repeated")
-        return f"https://{machine.address}:{USERS}"
+        return f"https://{machine.address}:{USERS_PORT}"
 
     # --- inspection ---------------------------------------------------------------------------------------------------
 
@@ -475,8 +490,10 @@ class Deployment:
 
     async def metrics(self) -> bytes:
         """Return the metrics of all nodes and services."""
-        ports = [(machine, HTTP) for machine in (*self.nodes.values(), self.u1)]
-        ports += [(machine, port) for machine in self.shops for port in (USERS_METRICS, ORDERS_METRICS)]
+        ports = [(machine, HTTP_PORT) for machine in (*self.nodes.values(), self.u1)]
+        ports += [
+            (machine, port) for machine in self.service_hosts for port in (USERS_METRICS_PORT, ORDERS_METRICS_PORT)
+        ]
         return b"".join([await self._fetch(f"https://{machine.address}:{port}/metrics") for machine, port in ports])
 
     def command_lines(self) -> bytes:
@@ -499,9 +516,9 @@ class Deployment:
         )
 
 
-def format_peer(name: str, machine: Machine, port: int = CLIENTS) -> str:
+def format_peer(name: str, machine: Machine, port: int = CLIENT_PORT) -> str:
     """Format a node for --peers."""
-    return f"{name}={machine.address}:{PEERS}/{machine.address}:{port}"
+    return f"{name}={machine.address}:{PEER_PORT}/{machine.address}:{port}"
 
 
 async def _has_logged(program: Program, text: str) -> bool:

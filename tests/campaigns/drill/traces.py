@@ -14,7 +14,7 @@ from urllib.parse import quote
 _CHARS_MIN: Final = 8
 
 
-class Trace(NamedTuple):
+class Leak(NamedTuple):
     label: str
     file: Path
 
@@ -29,7 +29,7 @@ def encodings(text: str) -> set[str]:
     return forms
 
 
-class Traces:
+class LeakScanner:
     """Searches for registered strings. Leaks are reported by label, so that reports reveal no secrets."""
 
     def __init__(self) -> None:
@@ -43,7 +43,7 @@ class Traces:
             self._patterns |= forms
             self._labels.update({form.lower(): label for form in forms})
 
-    def search(self, paths: Iterable[Path], canary: str) -> list[Trace]:
+    def search(self, paths: Iterable[Path], canary: str) -> list[Leak]:
         """Return the matches in these files and directories.
 
         Raises AssertionError unless `canary` is found, because the search would then prove nothing.
@@ -56,12 +56,12 @@ class Traces:
             env={**os.environ, "LC_ALL": "C"},
         )  # fmt: skip
         assert result.returncode < 2, "grep failed"
-        traces, found_canary = set(), False
+        leaks, found_canary = set(), False
         for line in result.stdout.splitlines():
             name, _, text = line.partition(b"\0")
             lower = text.decode(errors="replace").lower()
             found_canary |= lower == canary.lower()
             if lower in self._labels:
-                traces.add(Trace(self._labels[lower], Path(os.fsdecode(name))))
+                leaks.add(Leak(self._labels[lower], Path(os.fsdecode(name))))
         assert found_canary, f"the canary {canary!r} was not found, so the search proves nothing"
-        return sorted(traces)
+        return sorted(leaks)

@@ -12,7 +12,7 @@ from tests.support.rig.cluster import ROOT
 VERSION_MARKER: Final = "the next version"
 
 
-def install_newer(path: Path) -> Path:
+def install_new_version(path: Path) -> Path:
     """Copy the source to `path`, mark its OpenAPI titles, and return `path`."""
     for package in ("kvstore", "services"):
         shutil.copytree(ROOT / package, path / package)

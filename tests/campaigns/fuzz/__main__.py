@@ -15,7 +15,7 @@ from pathlib import Path
 import uvloop
 
 from services.admin.audit.command import print_report
-from tests.campaigns.fuzz.campaign import ALL_PHASES, Budget, Outcome, coverage_gaps, fuzz_all
+from tests.campaigns.fuzz.campaign import PHASES_BY_CALLER, Budget, Outcome, coverage_gaps, fuzz_all
 from tests.campaigns.fuzz.shops import CALLERS, SCOPES, SERVICES, FuzzedShop
 from tests.support.environment import working_directory
 
@@ -50,7 +50,7 @@ async def run(arguments: argparse.Namespace) -> int:
     # API key callers run only one round.
     seconds = int(arguments.minutes * 60 / max(1, len(set(callers) - set(SCOPES))))
     logging.basicConfig(filename=out / "aiohttp.log")  # aiohttp logs every malformed HTTP request
-    budget = Budget(arguments.seed, arguments.examples, ALL_PHASES, seconds, time_limit_s=600.0)
+    budget = Budget(arguments.seed, arguments.examples, PHASES_BY_CALLER, seconds, time_limit_s=600.0)
 
     def report_outcome(outcome: Outcome) -> None:
         (out / f"{outcome.service}-{outcome.caller}.txt").write_text(outcome.report)
@@ -68,10 +68,10 @@ async def run(arguments: argparse.Namespace) -> int:
         report = await shop.run_audit()
         print_report(report)
     shutil.rmtree(out / "store")
-    failed = [] if report.is_clean else ["the audit"]
-    failed += [f"{outcome.service} as {outcome.caller}" for outcome in outcomes if not outcome.passed]
-    print(f"failures: {', '.join(failed)}; the reports are in {out}" if failed else "no failures")
-    return 1 if failed else 0
+    failures = [] if report.is_clean else ["the audit"]
+    failures += [f"{outcome.service} as {outcome.caller}" for outcome in outcomes if not outcome.passed]
+    print(f"failures: {', '.join(failures)}; the reports are in {out}" if failures else "no failures")
+    return 1 if failures else 0
 
 
 if __name__ == "__main__":

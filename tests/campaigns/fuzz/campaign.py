@@ -15,9 +15,9 @@ from tests.campaigns.fuzz.shops import CALLERS, SCOPES, FuzzedShop
 from tests.support.environment import working_directory
 
 _HERE: Final = Path(__file__).parent
-_KNOWN_PROBABILITY: Final = 0.7
+_KNOWN_VALUE_PROBABILITY: Final = 0.7
 _ALL_PHASES: Final = "examples,coverage,fuzzing,stateful"
-ALL_PHASES: Final = (
+PHASES_BY_CALLER: Final = (
     dict.fromkeys(CALLERS, _ALL_PHASES)
     | {"nobody": "coverage,fuzzing"}
     | dict.fromkeys(SCOPES, "examples,coverage,fuzzing")
@@ -65,7 +65,7 @@ async def fuzz(shop: FuzzedShop, service: str, caller: str, budget: Budget) -> O
     """Fuzz one service as one caller. The report contains a curl command and the response for each failure."""
     config = shop.path / f"{service}-{caller}.toml"
     skip_coverage = f'[[operations]]\nexclude-name = "{budget.coverage_operation}"\nphases.coverage.enabled = false\n'
-    settings = (_HERE / "schemathesis.toml").read_text() + _dictionaries(shop.known[service])
+    settings = (_HERE / "schemathesis.toml").read_text() + _dictionaries(shop.known_values[service])
     config.write_text(settings + (skip_coverage if budget.coverage_operation else ""))
     command = [
         sys.executable, "-c", _SCHEMATHESIS,
@@ -103,15 +103,18 @@ async def fuzz(shop: FuzzedShop, service: str, caller: str, budget: Budget) -> O
     return Outcome(service, caller, process.returncode, report.decode(errors="replace"))
 
 
-def _dictionaries(known: dict[str, list[int | str]]) -> str:
+def _dictionaries(known_values: dict[str, list[int | str]]) -> str:
     """Return configuration that biases path parameters towards existing values."""
     lines: list[str] = []
-    for name, values in known.items():
+    for name, values in known_values.items():
         lines += [f"[dictionaries.{name}]", f"values = {json.dumps(values)}"]
     # A random If-Match would fail nearly every request with 412 before it reaches the business logic.
     lines += ["[dictionaries.any_version]", 'values = ["*"]', "[parameters]"]
-    lines.append(f'"header.If-Match" = {{ dictionary = "any_version", probability = {_KNOWN_PROBABILITY} }}')
-    lines += [f'"path.{name}" = {{ dictionary = "{name}", probability = {_KNOWN_PROBABILITY} }}' for name in known]
+    lines.append(f'"header.If-Match" = {{ dictionary = "any_version", probability = {_KNOWN_VALUE_PROBABILITY} }}')
+    lines += [
+        f'"path.{name}" = {{ dictionary = "{name}", probability = {_KNOWN_VALUE_PROBABILITY} }}'
+        for name in known_values
+    ]
     return "\n".join(["", *lines, ""])
 
 

@@ -53,11 +53,13 @@ _EMAIL: Final = "ada@example.com"
 _PASSWORD: Final = "correct horse battery staple"
 _SKUS: Final = ("mug-blue", "0", "A")
 _ADDRESS: Final = {"name": "Ada", "line1": "1 Street", "postal_code": "12345", "city": "Town", "country": "DE"}
-_REQUEST_COUNT: Final = re.compile(r'http_request_seconds_count\{method="(.+)",path="(.+)",status="(\d+)"\} (\d+)')
+_REQUEST_COUNT_PATTERN: Final = re.compile(
+    r'http_request_seconds_count\{method="(.+)",path="(.+)",status="(\d+)"\} (\d+)'
+)
 
 
 class FuzzedShop:
-    """An async context manager that runs the shop. `known` holds each service's existing path parameter values."""
+    """An async context manager that runs the shop. `known_values` holds each service's existing path parameter values."""
 
     def __init__(self, path: Path, token_ttl_s: float) -> None:
         self.path = path
@@ -65,7 +67,7 @@ class FuzzedShop:
         self._urls: dict[str, str] = {}
         self._apps: dict[str, web.Application] = {}
         self._tokens: dict[tuple[str, str], str] = {}
-        self.known: dict[str, dict[str, list[int | str]]] = {"users": {"id": []}, "orders": {}}
+        self.known_values: dict[str, dict[str, list[int | str]]] = {"users": {"id": []}, "orders": {}}
         self._stack = AsyncExitStack()
         self._keys = itertools.count(1)
 
@@ -85,15 +87,17 @@ class FuzzedShop:
             def open_provider(session: aiohttp.ClientSession) -> Provider:
                 return SandboxProvider(session, str(psp.make_url("")), API_KEY, [WEBHOOK_SECRET], timeout_s=2.0)
 
-            users = Settings(requires_second_factor=False, mailer=FileMailer(str(self.path / "mail")))
+            users_settings = Settings(requires_second_factor=False, mailer=FileMailer(str(self.path / "mail")))
             await self._serve(
                 stack,
                 "users",
-                create_users(as_program(store, "users"), settings=users),
+                create_users(as_program(store, "users"), settings=users_settings),
                 get_unused_port_socket("127.0.0.1"),
             )
-            orders = OrdersSettings(users_url=self.url("users"), providers=[open_provider])
-            await self._serve(stack, "orders", create_orders(as_program(store, "orders"), settings=orders), listener)
+            orders_settings = OrdersSettings(users_url=self.url("users"), providers=[open_provider])
+            await self._serve(
+                stack, "orders", create_orders(as_program(store, "orders"), settings=orders_settings), listener
+            )
             session = await stack.enter_async_context(aiohttp.ClientSession())
             self._store = store
             self._provider = SandboxProvider(session, str(psp.make_url("")), API_KEY, [WEBHOOK_SECRET], timeout_s=10.0)
@@ -126,7 +130,7 @@ class FuzzedShop:
 
     async def response_counts(self, service: str) -> Counter[tuple[str, str, int]]:
         """Return the number of responses for each (method, path, status)."""
-        samples = _REQUEST_COUNT.findall(self._apps[service][METRICS].text().decode())
+        samples = _REQUEST_COUNT_PATTERN.findall(self._apps[service][METRICS].text().decode())
         return Counter({(method, path, int(status)): int(count) for method, path, status, count in samples})
 
     async def run_audit(self) -> Report:
@@ -158,7 +162,7 @@ class FuzzedShop:
             self._tokens[role.value, "orders"] = key.sign(user.id, role)
             session = Session("", user.id, now_ms(), now_ms(), now_ms(), "", "", "", "", "")
             await store.put(session_key(user.id, ""), encode(session))
-            self.known["users"]["id"].append(user.id)
+            self.known_values["users"]["id"].append(user.id)
         await create_staff(store, _EMAIL, _PASSWORD, "Ada", 36, Role.CUSTOMER, replace=False)
 
     async def _populate(self) -> None:
@@ -181,7 +185,7 @@ class FuzzedShop:
             category = await self._post(session, "staff", "/v1/categories", name="Tea & Coffee")
             orders = [await self._create_order(session, state) for state in range(_LAST_STATE + 1) for _ in range(2)]
             carts = [(await self._post(session, "customer", "/v1/carts"))["id"] for _ in range(2)]
-        self.known["orders"] = {
+        self.known_values["orders"] = {
             "id": [*orders, *carts, *(product["product_id"] for product in products), category["id"]],
             "sku": [*_SKUS],
             "handle": [product["handle"] for product in products],
@@ -194,23 +198,23 @@ class FuzzedShop:
         """Create an order in `state`: 0 placed, 1 paid, 2 shipped, 3 delivered, 4 return requested or 5 approved."""
         lines = [{"sku": "mug-blue", "quantity": 5}]
         placed = await self._post(session, "customer", "/v1/orders", lines=lines, ship_to=_ADDRESS)
-        order = f"/v1/orders/{placed['id']}"
+        order_path = f"/v1/orders/{placed['id']}"
         if state >= 1:
-            await self._post(session, "customer", f"{order}/payments", token="tok_ok")
+            await self._post(session, "customer", f"{order_path}/payments", token="tok_ok")
 
             async def is_paid() -> bool:
-                async with session.get(order, headers=self.headers("customer")) as response:
+                async with session.get(order_path, headers=self.headers("customer")) as response:
                     return bool((await response.json())["payment_status"] == "paid")
 
-            await until(is_paid, PATIENCE_S, f"{order} to be paid", poll_s=0.01)
+            await until(is_paid, PATIENCE_S, f"{order_path} to be paid", poll_s=0.01)
         if state >= 2:
-            await self._post(session, "staff", f"{order}/shipments", lines=lines, carrier="Post", tracking="1")
+            await self._post(session, "staff", f"{order_path}/shipments", lines=lines, carrier="Post", tracking="1")
         if state >= 3:
-            await self._post(session, "staff", f"{order}/shipments/1/deliver")
+            await self._post(session, "staff", f"{order_path}/shipments/1/deliver")
         if state >= 4:
-            await self._post(session, "customer", f"{order}/returns", lines=lines, reason="too blue")
+            await self._post(session, "customer", f"{order_path}/returns", lines=lines, reason="too blue")
         if state >= _LAST_STATE:
-            await self._post(session, "staff", f"{order}/returns/1/approve", note="as it says")
+            await self._post(session, "staff", f"{order_path}/returns/1/approve", note="as it says")
         return int(placed["id"])
 
     async def _post(self, session: aiohttp.ClientSession, caller: str, path: str, **body: Any) -> Any:

@@ -44,21 +44,21 @@ class Hardships(Campaign[Options]):
         hold_s, count = self.options.hold, self.options.connections
         async with Testbed(self.path) as shop:
             for description, inject in (
-                (f"ulimit -n 256, and {count:,} idle connections", partial(shop.idle_connections, count, hold_s)),
-                (f"disks full for {hold_s:g} s", partial(shop.full_disk, hold_s)),
-                ("all nodes restart at new addresses", shop.new_addresses),
+                (f"ulimit -n 256, and {count:,} idle connections", partial(shop.hold_idle_connections, count, hold_s)),
+                (f"disks full for {hold_s:g} s", partial(shop.fill_disks, hold_s)),
+                ("all nodes restart at new addresses", shop.change_addresses),
                 ("all nodes are lost, and restored from a backup", shop.restore),
             ):
                 with checking(f"no recovery: {description}"):
-                    started = time.monotonic()
+                    started_at = time.monotonic()
                     await inject()
-                    ended = time.monotonic()
+                    ended_at = time.monotonic()
                     await shop.program.wait_for_orders(RECOVERY_ORDERS)
                 times = [at for _, at in shop.program.orders()]
-                recovery_s = min(at for at in times if at > ended) - ended
+                recovery_s = min(at for at in times if at > ended_at) - ended_at
                 self.log(
                     f"{description}: recovered {recovery_s:.2f} s after the fault ended "
-                    f"(longest gap between orders: {longest_gap(times, started, times[-1]):.1f} s)"
+                    f"(longest gap between orders: {longest_gap(times, started_at, times[-1]):.1f} s)"
                 )
             with checking("orders and stock are inconsistent"):
                 self.log(
@@ -78,10 +78,10 @@ class Program(Process):
         """Wait until `count` more orders are acknowledged."""
         before = len(self.orders())
 
-        async def is_reached() -> bool:
+        async def has_enough_orders() -> bool:
             return len(self.orders()) >= before + count
 
-        await until(is_reached, PATIENCE_S, f"{count} more orders")
+        await until(has_enough_orders, PATIENCE_S, f"{count} more orders")
 
 
 class Testbed:
@@ -119,21 +119,21 @@ class Testbed:
 
     # --- faults -------------------------------------------------------------------------------------------------------
 
-    async def idle_connections(self, count: int, hold_s: float) -> None:
+    async def hold_idle_connections(self, count: int, hold_s: float) -> None:
         """Open `count` connections to each node, send nothing, and close them after `hold_s`."""
-        _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-        needed = count * len(self.cluster.nodes) + 256
-        resource.setrlimit(resource.RLIMIT_NOFILE, (min(needed, hard), hard))
+        _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+        descriptor_count = count * len(self.cluster.nodes) + 256
+        resource.setrlimit(resource.RLIMIT_NOFILE, (min(descriptor_count, hard_limit), hard_limit))
         with ExitStack() as stack:
             for node in self.cluster.nodes.values():
                 host, port = node.client_address.split(":")
                 for _ in range(count):
-                    idle = stack.enter_context(socket.socket())
-                    idle.setblocking(False)
-                    idle.connect_ex((host, int(port)))
+                    sock = stack.enter_context(socket.socket())
+                    sock.setblocking(False)
+                    sock.connect_ex((host, int(port)))
             await asyncio.sleep(hold_s)
 
-    async def full_disk(self, hold_s: float) -> None:
+    async def fill_disks(self, hold_s: float) -> None:
         """Prevent all nodes' files from growing for `hold_s`."""
         for name in self.cluster.nodes:
             self.cluster.fill_disk(name)
@@ -141,7 +141,7 @@ class Testbed:
         for name in self.cluster.nodes:
             self.cluster.free_disk(name)
 
-    async def new_addresses(self) -> None:
+    async def change_addresses(self) -> None:
         """Kill all nodes, and restart them at new addresses with an updated --peers."""
         cluster = self.cluster
         for name in cluster.nodes:

@@ -31,7 +31,7 @@ from tests.support.fakes.mail_server import EmailServer
 from tests.support.patience import PATIENCE_S, block_until
 from tests.support.rig.cluster import ROOT, free_base_port, free_ports
 
-BUYER = "buyer@example.com"
+BUYER_EMAIL = "buyer@example.com"
 # Abbreviations, and the links to the other languages.
 ALWAYS_ALLOWED = "PDF XML DHL English Deutsch"
 
@@ -77,12 +77,12 @@ class Customer(Person):
         super().__init__(page)
         self.translations = read_translations(CATALOGUES / f"{sale.language}.po")
         user_input = (sale.owner_text, sale.welcome, *sale.address.values())
-        self._allowed = extract_words(*self.translations.values()) - extract_words(*self.translations)
-        self._allowed |= extract_words(
+        self._allowed_words = extract_words(*self.translations.values()) - extract_words(*self.translations)
+        self._allowed_words |= extract_words(
             ALWAYS_ALLOWED, sale.same_as_english, sale.currency, sale.zone_names, *user_input
         )
-        self._allowed |= extract_words(*Locale(sale.language).territories.values())
-        self._screenshots, self._count = screenshots, 0
+        self._allowed_words |= extract_words(*Locale(sale.language).territories.values())
+        self._screenshot_dir, self._screenshot_count = screenshots, 0
         self.untranslated: dict[str, str] = {}  # where each word was seen
 
     def press(self, name: str | re.Pattern[str]) -> None:
@@ -95,8 +95,8 @@ class Customer(Person):
 
     def check_page(self) -> None:
         self.scan(self.page.content(), self.page.url)
-        self._count += 1
-        self.page.screenshot(path=self._screenshots / f"{self._count:02}.png", full_page=True)
+        self._screenshot_count += 1
+        self.page.screenshot(path=self._screenshot_dir / f"{self._screenshot_count:02}.png", full_page=True)
         assert self.page.evaluate("document.documentElement.scrollWidth") <= NARROW["width"], self.page.url
 
     def scan(self, html: str, source: str) -> None:
@@ -104,7 +104,7 @@ class Customer(Person):
         soup = BeautifulSoup(html, "html.parser")
         attributes = ("alt", "title", "aria-label", "placeholder")
         labels = [str(tag.get(name, "")) for tag in soup.find_all() for name in attributes]
-        self.untranslated |= dict.fromkeys(extract_words(soup.get_text(" "), *labels) - self._allowed, source)
+        self.untranslated |= dict.fromkeys(extract_words(soup.get_text(" "), *labels) - self._allowed_words, source)
 
 
 def fill(page: Page, values: dict[str, str]) -> None:
@@ -153,7 +153,7 @@ def place_order(customer: Customer, sale: Sale) -> None:
     fill(page, {**sale.address, "email": "1"})
     customer.press(re.compile(sale.order_button))
     customer.wait_for_text("main", customer.translations["Enter a valid email address."])
-    fill(page, {"email": BUYER})
+    fill(page, {"email": BUYER_EMAIL})
     customer.press(re.compile(sale.order_button))
 
 
@@ -170,8 +170,8 @@ def git_status() -> bytes:
 @pytest.mark.parametrize("sale", SALES, ids=lambda sale: sale.language)
 def test_customer_sees_no_untranslated_words(sale: Sale, tmp_path: Path) -> None:
     def emails(count: int) -> list[EmailMessage]:
-        block_until(lambda: sum(to == [BUYER] for to, _ in mailbox.mails) >= count)
-        return [email for to, email in mailbox.mails if to == [BUYER]]
+        block_until(lambda: sum(to == [BUYER_EMAIL] for to, _ in mailbox.mails) >= count)
+        return [email for to, email in mailbox.mails if to == [BUYER_EMAIL]]
 
     def today() -> str:
         return dates.format_date(datetime.now(ZoneInfo(sale.zone)), locale=sale.language)
@@ -213,7 +213,7 @@ def test_customer_sees_no_untranslated_words(sale: Sale, tmp_path: Path) -> None
         expect(phone.locator("#document")).to_contain_text(re.compile(f"{first_day}|{today()}"))
 
         customer.open("/register")
-        fill(phone, {"name": sale.address["name"], "email": BUYER, "password": "seven quiet herons"})
+        fill(phone, {"name": sale.address["name"], "email": BUYER_EMAIL, "password": "seven quiet herons"})
         customer.press("Create account")
         customer.open("/products/1")
         customer.press("Add to cart")
@@ -221,7 +221,7 @@ def test_customer_sees_no_untranslated_words(sale: Sale, tmp_path: Path) -> None
         customer.wait_for_text("main", customer.translations["Cash on delivery"])
         for path in ("/account", "/account/addresses", "/account/data", "/recovery"):
             customer.open(path)
-        fill(phone, {"email": BUYER})
+        fill(phone, {"email": BUYER_EMAIL})
         customer.press("Send link")
         for email in emails(4):
             filenames = " ".join(str(attachment.get_filename()) for attachment in email.iter_attachments())

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from services.pages.serving.proxy_files import PERIOD_S
 from tests.campaigns.one_machine.machine import HOST, Machine, base_system, private_network, shell
-from tests.campaigns.one_machine.visitors import BANK, ORDERS, OWNER, USERS, Visitors
+from tests.campaigns.one_machine.visitors import BANK_DETAILS, ORDERS, OWNER_EMAIL, USERS, Visitors
 from tests.campaigns.verify import NOT_RUN
 from tests.support.imports import ROOT
 from tests.support.patience import block_until
@@ -26,11 +26,11 @@ INSTALL, UPGRADE, RESTORE, CREATE_STAFF, AUDIT = (
     re.findall(rf"^ *(sudo deploy/server.sh {name}.*)", _GUIDE, re.M)[0]
     for name in ("install", "upgrade", "restore", "run create-staff", "run audit")
 )
-_BACKUPS, _KEYS = re.findall(r" (/\S+)", RESTORE)
+_BACKUP_DIR, _KEYS_FILE = re.findall(r" (/\S+)", RESTORE)
 _SERVICES = ("users", "orders", "worker", "pages")
 _UNITS = (*(f"kvstore-shop-{name}" for name in _SERVICES), "kvstore-node", "kvstore-backup", "caddy")
 _SETTINGS = f"""
-BANK_TRANSFER_INSTRUCTIONS={shlex.quote(BANK)}
+BANK_TRANSFER_INSTRUCTIONS={shlex.quote(BANK_DETAILS)}
 PAYMENT_PROVIDERS='bank_transfer stripe store_credit'
 STRIPE_API_KEY=sk_test_1
 STRIPE_WEBHOOK_SECRETS=whsec_1
@@ -39,7 +39,7 @@ ORDERS_PROCESSES=2
 SHOP_TRUSTED_PROXIES='198.51.100.0/24 2001:db8::/32'
 """
 # Equivalent to `make shop`, but avoids spending minutes on a second virtual environment.
-_MAKE_SHOP = f"env PYTHONPATH=$PWD /opt/kvstore/.venv/bin/python -m services.admin.own_shop --email {OWNER}"
+_MAKE_SHOP = f"env PYTHONPATH=$PWD /opt/kvstore/.venv/bin/python -m services.admin.own_shop --email {OWNER_EMAIL}"
 _RESTORE_NOTICE = "Shipping is paused because the shop was restored"
 _CUSTOMER = {"email": "bob@example.com", "password": "marble-orchard-31"}
 
@@ -63,7 +63,7 @@ def new_machine(system: Path, work_dir: Path) -> Iterator[Machine]:
 
 
 def install_new_shop(machine: Machine) -> Visitors:
-    output = machine.run(INSTALL, f"{OWNER}\n{HOST}\n{_BACKUPS}\n")
+    output = machine.run(INSTALL, f"{OWNER_EMAIL}\n{HOST}\n{_BACKUP_DIR}\n")
     assert f"https://{HOST}/staff" in output, output
     assert "Warning" not in output, output
     machine.run("sudo tee -a my-shop/settings.env", _SETTINGS)
@@ -75,7 +75,7 @@ def install_new_shop(machine: Machine) -> Visitors:
 
 
 def migrate_with_power_cuts(machine: Machine) -> None:
-    assert "--host must be" in machine.run(f"{INSTALL} --email {OWNER} --host https://{HOST}", fails=True)
+    assert "--host must be" in machine.run(f"{INSTALL} --email {OWNER_EMAIL} --host https://{HOST}", fails=True)
     with machine.start(f"echo $$; exec {_MAKE_SHOP}") as shop:
         assert shop.stdout is not None
         pid, output = shop.stdout.readline(), ""
@@ -169,10 +169,10 @@ def check_privilege_escalation(machine: Machine, visitors: Visitors) -> None:
 def kill_each_unit(machine: Machine, visitors: Visitors) -> None:
     visitors.buy_when_open()
     for unit in _UNITS:
-        started_s = time.monotonic()
+        started_at = time.monotonic()
         machine.run(f"sudo systemctl kill --signal=KILL --kill-whom=main {unit}")
         visitors.buy_when_open()
-        log(f"kill -9 of {unit}: selling again after {(elapsed_s := time.monotonic() - started_s):.1f} s")
+        log(f"kill -9 of {unit}: selling again after {(elapsed_s := time.monotonic() - started_at):.1f} s")
         assert elapsed_s <= 10
         block_until(lambda unit=unit: "=1" in machine.run(f"systemctl show -p NRestarts {unit}"))
     machine.cut_power()
@@ -188,16 +188,19 @@ def upgrade(machine: Machine, visitors: Visitors) -> None:
     assert "Nothing was upgraded" in machine.run(UPGRADE, fails=True)
     machine.run("sudo systemctl start kvstore-node")
     visitors.buy_when_open()
-    before = visitors.buy()
+    old_order = visitors.buy()
     machine.run("sed -i 's/<body/<body data-upgraded/' services/pages/templates/base.html")
     restore_point = re.findall(r"all changes up to (\S+Z)", machine.run(UPGRADE))[0]
     assert "data-upgraded" in visitors.call("GET", "/")
-    after = visitors.buy()
-    machine.run(f"{RESTORE.replace(_KEYS, 'README.md')}", fails=True)
+    new_order = visitors.buy()
+    machine.run(f"{RESTORE.replace(_KEYS_FILE, 'README.md')}", fails=True)
     visitors.buy_when_open()
-    machine.run(f"{RESTORE.replace(_KEYS, 'my-shop/backup-keys')} --at {restore_point}")
+    machine.run(f"{RESTORE.replace(_KEYS_FILE, 'my-shop/backup-keys')} --at {restore_point}")
     token = visitors.sign_in()["access_token"]
-    assert [visitors.status("GET", f"{ORDERS}/v1/orders/{order}", token) for order in (before, after)] == [200, 404]
+    assert [visitors.status("GET", f"{ORDERS}/v1/orders/{order}", token) for order in (old_order, new_order)] == [
+        200,
+        404,
+    ]
     confirmation = {"noticed_at": visitors.call("GET", f"{ORDERS}/v1/restore", token=token)["noticed_at"]}
     visitors.call("POST", f"{ORDERS}/v1/restore/confirm", confirmation, token)
     assert _RESTORE_NOTICE not in visitors.back_office()
@@ -214,13 +217,13 @@ def sell_until_destroyed(machine: Machine, visitors: Visitors) -> dict[int, floa
     for _ in range(50):
         time.sleep(0.2)  # think time
         placed_at[visitors.buy()] = time.monotonic()
-    end_s = time.monotonic()
+    ended_at = time.monotonic()
     machine.cut_power()
-    return {order: end_s - at_s for order, at_s in placed_at.items()}
+    return {order: ended_at - at_s for order, at_s in placed_at.items()}
 
 
 def restore(machine: Machine, visitors: Visitors, wrong_keys: str, keys: str, order_ages: dict[int, float]) -> None:
-    visitors.machine, file = machine, machine.root / _KEYS[1:]
+    visitors.machine, file = machine, machine.root / _KEYS_FILE[1:]
     file.parent.mkdir(parents=True, exist_ok=True)
     file.write_text(wrong_keys)
     assert "key_unusable" in machine.run(RESTORE, fails=True)
@@ -228,13 +231,15 @@ def restore(machine: Machine, visitors: Visitors, wrong_keys: str, keys: str, or
     file.write_text(keys)
     machine.run(RESTORE)
     token = visitors.sign_in()["access_token"]
-    lost = [
+    lost_order_ages = [
         age_s
         for order, age_s in order_ages.items()
         if visitors.status("GET", f"{ORDERS}/v1/orders/{order}", token) != 200
     ]
-    log(f"restored: lost {len(lost)} of {len(order_ages)} orders (the last {max(lost, default=0):.1f} s)")
-    assert max(lost, default=0) <= 5
+    log(
+        f"restored: lost {len(lost_order_ages)} of {len(order_ages)} orders (the last {max(lost_order_ages, default=0):.1f} s)"
+    )
+    assert max(lost_order_ages, default=0) <= 5
     assert _RESTORE_NOTICE in visitors.back_office()
     assert '"erased"' in machine.run("sudo cat my-shop/data/erased-accounts")
     assert visitors.stylesheet_contains("#123456")
@@ -248,7 +253,9 @@ def main(work_dir: Path) -> None:
     system = base_system()
     with private_network(work_dir):
         shell(
-            'mkdir "$1"; mount -t tmpfs tmpfs "$1"; mkdir -p "$1/$2"', work_dir / "disks", _BACKUPS.removeprefix("/mnt")
+            'mkdir "$1"; mount -t tmpfs tmpfs "$1"; mkdir -p "$1/$2"',
+            work_dir / "disks",
+            _BACKUP_DIR.removeprefix("/mnt"),
         )
         try:
             with new_machine(system, work_dir) as machine:

@@ -23,8 +23,8 @@ from tests.services.pages.journeys import Person
 from tests.support.browser import find_chromium
 from tests.support.patience import PATIENCE_S, block_until
 
-OWNER = "you@example.com"
-BANK = 'Zoë "Lamps" \\ $HOME 100%,\nIBAN DE00'  # it must survive systemd's quoting
+OWNER_EMAIL = "you@example.com"
+BANK_DETAILS = 'Zoë "Lamps" \\ $HOME 100%,\nIBAN DE00'  # it must survive systemd's quoting
 USERS, ORDERS = "/api/users", "/api/orders"
 _ADDRESS = {"name": "Ada", "line1": "Gartenweg 12", "postal_code": "10115", "city": "Berlin", "country": "DE"}
 
@@ -34,7 +34,7 @@ class Visitors:
 
     def __init__(self, machine: Machine, password: str) -> None:
         """Enrol the owner's second factor and create a product."""
-        self.machine, self._account = machine, {"email": OWNER, "password": password}
+        self.machine, self._account = machine, {"email": OWNER_EMAIL, "password": password}
         token = self.call("POST", f"{USERS}/v1/sessions", self._account)["account_token"]
         path = f"{USERS}/v1/users/me/second-factor"
         factor = self.call("POST", path, {"password": password}, token)
@@ -87,7 +87,7 @@ class Visitors:
         payment = self.call(
             "GET", f"{ORDERS}/v1/orders/{placed['order']['id']}/payments/1?wait=15", token=placed["token"]
         )
-        assert payment["instructions"] == BANK, payment
+        assert payment["instructions"] == BANK_DETAILS, payment
         return int(placed["order"]["id"])
 
     def buy_when_open(self) -> None:
@@ -108,9 +108,9 @@ class Visitors:
     def check_proxy(self) -> None:
         session = self.sign_in()
         token = session["access_token"]
-        sessions = str(self.call("GET", f"{USERS}/v1/users/me/activity", token=session["account_token"]))
-        assert "127.0.0.1" in sessions, sessions
-        assert "198.51.100" not in sessions
+        activity = str(self.call("GET", f"{USERS}/v1/users/me/activity", token=session["account_token"]))
+        assert "127.0.0.1" in activity, activity
+        assert "198.51.100" not in activity
         for api, path in ((ORDERS, INBOX_PATH), (USERS, REQUESTS_PATH), (USERS, ERASED_CONTACTS_PATH)):
             variants = [path, f"/{path}?x", f"{path}/", f"/v1/..{path}", f"/v1/%2e%2e{path}", f"/..{api[4:]}{path}"]
             variants += [
@@ -136,9 +136,9 @@ class Visitors:
                 assert response.headers["Strict-Transport-Security"]
         with self.send("GET", f"{ORDERS}/v1/orders/{self.buy()}/events/stream", token=token) as stream:
             assert any(b"event: order." in line for line in stream)
-        with closing(HTTPConnection(HOST)) as plain:
-            plain.request("GET", "/cart")
-            assert plain.getresponse().headers["Location"] == f"https://{HOST}/cart"
+        with closing(HTTPConnection(HOST)) as connection:
+            connection.request("GET", "/cart")
+            assert connection.getresponse().headers["Location"] == f"https://{HOST}/cart"
 
     def check_in_browser(self) -> None:
         with _browser() as person:
@@ -162,7 +162,9 @@ class Visitors:
     def back_office(self) -> str:
         with _browser() as owner:
             owner.page.goto("/staff")
-            owner.type({"Email": OWNER, "Password": self._account["password"], "Authentication code": self._code()})
+            owner.type(
+                {"Email": OWNER_EMAIL, "Password": self._account["password"], "Authentication code": self._code()}
+            )
             owner.press("Sign in")
             return owner.page.get_by_role("main").inner_text()
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import redis
 
-from tests.campaigns.redis_suites.service import running
+from tests.campaigns.redis_suites.service import run_module
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import CLI_MODULE, Cluster, free_ports, until
 
@@ -35,9 +35,9 @@ class LeaderKiller:
     async def run(self) -> None:
         loop = asyncio.get_running_loop()
         while self.interval_s:
-            due = loop.time() + self.interval_s - _DOWNTIME_S
+            kill_at = loop.time() + self.interval_s - _DOWNTIME_S
             await until(self._all_caught_up, PATIENCE_S, "all nodes to catch up", poll_s=0.2)
-            await asyncio.sleep(due - loop.time())
+            await asyncio.sleep(kill_at - loop.time())
             leader = await self._cluster.leader()
             self._cluster.kill(leader)
             await asyncio.sleep(_DOWNTIME_S)
@@ -48,11 +48,11 @@ class LeaderKiller:
         """Wait for `count` more kills. Return immediately if killing is disabled."""
         target = self.count + count
 
-        async def is_reached() -> bool:
+        async def has_enough_kills() -> bool:
             return self.count >= target
 
         if self.interval_s:
-            await until(is_reached, count * (self.interval_s + PATIENCE_S), f"{count} kills", poll_s=0.1)
+            await until(has_enough_kills, count * (self.interval_s + PATIENCE_S), f"{count} kills", poll_s=0.1)
 
     async def _all_caught_up(self) -> bool:
         statuses = await asyncio.gather(*map(self._cluster.status, self._cluster.nodes))
@@ -62,7 +62,7 @@ class LeaderKiller:
 
 
 @asynccontextmanager
-async def killed_cluster(
+async def open_cluster(
     path: Path, interval_s: float, gateways: int = 1
 ) -> AsyncIterator[tuple[list[int], LeaderKiller]]:
     """Start the cluster, and yield the gateways' ports and the running `LeaderKiller`."""
@@ -71,7 +71,7 @@ async def killed_cluster(
         with ExitStack() as stack:
             for port in ports:
                 arguments = ("redis", "--listen", f"127.0.0.1:{port}", "--endpoints", cluster.endpoints)
-                stack.enter_context(running(path, f"gateway-{port}", CLI_MODULE, *arguments))
+                stack.enter_context(run_module(path, f"gateway-{port}", CLI_MODULE, *arguments))
             await asyncio.gather(*map(wait_for_redis, ports))
             killer = LeaderKiller(cluster, interval_s)
             task = asyncio.create_task(killer.run())

@@ -31,7 +31,7 @@ from rich.console import Console
 
 from bench.common.arguments import between
 from tests.campaigns.redis_suites.flows import FLOWS
-from tests.campaigns.redis_suites.killed_cluster import LeaderKiller, killed_cluster
+from tests.campaigns.redis_suites.killed_cluster import LeaderKiller, open_cluster
 from tests.campaigns.redis_suites.load.queues import QUEUES
 from tests.campaigns.redis_suites.load.runs import LogFunction, compare_with_redis, run_load_test
 from tests.campaigns.redis_suites.monitoring import check_monitoring
@@ -43,7 +43,7 @@ from tests.support.rig.cluster import ROOT
 _CONCURRENCY = 4
 _TAIL_LINES = 60
 # Flows that must survive more than one leader kill.
-_KILLS = {"books": 5}
+_REQUIRED_KILLS = {"books": 5}
 _SPEED_TEST = "bullmq-speed"
 _NAMES = (*FLOWS, "monitoring", *QUEUES, _SPEED_TEST)
 
@@ -66,18 +66,18 @@ async def run_flow(python: Path, name: str, port: int, database: int, killer: Le
     assert process.stdin is not None
     assert process.stdout is not None
     read_task = asyncio.create_task(process.stdout.read())
-    exited = asyncio.create_task(process.wait())
-    kills_done = asyncio.create_task(killer.wait_for_kills(_KILLS.get(name, 1)))
+    exit_task = asyncio.create_task(process.wait())
+    kills_task = asyncio.create_task(killer.wait_for_kills(_REQUIRED_KILLS.get(name, 1)))
     try:
-        await asyncio.wait([exited, kills_done], return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait([exit_task, kills_task], return_when=asyncio.FIRST_COMPLETED)
         process.stdin.close()  # asks the flow to stop after its current round
-        await asyncio.wait([exited], timeout=PATIENCE_S)
+        await asyncio.wait([exit_task], timeout=PATIENCE_S)
     finally:
-        kills_done.cancel()
+        kills_task.cancel()
         with suppress(ProcessLookupError):  # already exited
             os.killpg(process.pid, signal.SIGKILL)  # includes any workers that the flow started
     output = (await read_task).decode(errors="replace").strip()
-    return Result(name, await exited == 0, output)
+    return Result(name, await exit_task == 0, output)
 
 
 async def run_flows(names: Sequence[str], kill_every_s: float, report: Callable[[Result], None]) -> int:
@@ -85,7 +85,7 @@ async def run_flows(names: Sequence[str], kill_every_s: float, report: Callable[
     python = await asyncio.to_thread(python_with_libraries)
     pending = list(names)
     with tempfile.TemporaryDirectory(prefix="kvstore-libraries-") as path:
-        async with killed_cluster(Path(path), kill_every_s) as ((port,), killer):
+        async with open_cluster(Path(path), kill_every_s) as ((port,), killer):
 
             async def run_pending(database: int) -> None:
                 while pending:

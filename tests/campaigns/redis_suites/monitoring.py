@@ -14,27 +14,27 @@ import aiohttp
 from prometheus_client.parser import text_string_to_metric_families
 from redis.asyncio import Redis
 
-from tests.campaigns.redis_suites.killed_cluster import killed_cluster
+from tests.campaigns.redis_suites.killed_cluster import open_cluster
 from tests.campaigns.redis_suites.packages import NotInstalled
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import free_ports, until
 
-_KEYS, _EXPIRING, _VALUE_BYTES = 3_001, 1_000, 1_000
-_BYTES = _KEYS * _VALUE_BYTES
+_KEY_COUNT, _EXPIRING_KEY_COUNT, _VALUE_BYTES = 3_001, 1_000, 1_000
+_TOTAL_BYTES = _KEY_COUNT * _VALUE_BYTES
 # The allowed range of each metric. Byte counts allow for key names and record headers.
-_EXPECTED = {
+_EXPECTED_RANGES = {
     "redis_up": (1, 1),
-    "redis_db_keys db0": (_KEYS, _KEYS),
-    "redis_db_keys_expiring db0": (_EXPIRING, _EXPIRING),
+    "redis_db_keys db0": (_KEY_COUNT, _KEY_COUNT),
+    "redis_db_keys_expiring db0": (_EXPIRING_KEY_COUNT, _EXPIRING_KEY_COUNT),
     "redis_db_keys db1": (0, 0),
-    "redis_memory_used_bytes": (_BYTES, 1.1 * _BYTES),
+    "redis_memory_used_bytes": (_TOTAL_BYTES, 1.1 * _TOTAL_BYTES),
     "redis_connected_clients": (3, 3),  # the writer, the blocked client and the exporter
     "redis_blocked_clients": (1, 1),
-    "redis_commands_total set": (_KEYS, _KEYS),
+    "redis_commands_total set": (_KEY_COUNT, _KEY_COUNT),
     "redis_commands_failed_calls_total llen": (1, 1),
     "redis_errors_total WRONGTYPE": (1, 1),
-    "redis_commands_processed_total": (_KEYS, 2 * _KEYS),
-    "redis_net_input_bytes_total": (_BYTES, 1.1 * _BYTES),
+    "redis_commands_processed_total": (_KEY_COUNT, 2 * _KEY_COUNT),
+    "redis_net_input_bytes_total": (_TOTAL_BYTES, 1.1 * _TOTAL_BYTES),
 }
 
 
@@ -46,10 +46,10 @@ async def check_monitoring() -> tuple[bool, str]:
             "redis_exporter or redis-cli is not installed: apt install prometheus-redis-exporter redis-tools"
         )
     with tempfile.TemporaryDirectory(prefix="kvstore-monitoring-") as path:
-        async with killed_cluster(Path(path), 0) as ((port,), _), Redis(port=port) as redis, Redis(port=port) as worker:
+        async with open_cluster(Path(path), 0) as ((port,), _), Redis(port=port) as redis, Redis(port=port) as worker:
             pipe = redis.pipeline(transaction=False)
-            for number in range(_KEYS):
-                pipe.set(str(number), bytes(_VALUE_BYTES), ex=3600 if number < _EXPIRING else None)
+            for number in range(_KEY_COUNT):
+                pipe.set(str(number), bytes(_VALUE_BYTES), ex=3600 if number < _EXPIRING_KEY_COUNT else None)
             pipe.llen("0")
             await pipe.execute(raise_on_error=False)
             connection = await worker.connection_pool.get_connection()  # type: ignore[no-untyped-call]
@@ -62,13 +62,13 @@ async def check_monitoring() -> tuple[bool, str]:
             metrics, line = await _metrics(exporter, port), await _first_stat_line(port)
     faults = [
         f"{name} is {metrics.get(name)}, expected {low} to {high}"
-        for name, (low, high) in _EXPECTED.items()
+        for name, (low, high) in _EXPECTED_RANGES.items()
         if not low <= metrics.get(name, -1) <= high
     ]
     keys, memory, _, blocked, requests, *_ = line.split()
-    if (keys, memory[-1], blocked) != (str(_KEYS), "M", "1") or not _KEYS < int(requests) < 2 * _KEYS:
+    if (keys, memory[-1], blocked) != (str(_KEY_COUNT), "M", "1") or not _KEY_COUNT < int(requests) < 2 * _KEY_COUNT:
         faults.append("redis-cli --stat reports unexpected values")
-    return not faults, "\n".join([*faults, f"{len(_EXPECTED)} metrics checked; redis-cli --stat shows: {line}"])
+    return not faults, "\n".join([*faults, f"{len(_EXPECTED_RANGES)} metrics checked; redis-cli --stat shows: {line}"])
 
 
 async def _metrics(exporter: str, port: int) -> dict[str, float]:

@@ -28,13 +28,13 @@ def node_with_bullmq() -> tuple[str, ...]:
     if not shutil.which("npm"):
         raise NotInstalled("npm is not installed: apt install npm")
     directory = ROOT / "build" / "bullmq"
-    installed = directory / _BULLMQ.name
-    if not installed.exists() or installed.read_bytes() != _BULLMQ.read_bytes():
+    stamp_file = directory / _BULLMQ.name
+    if not stamp_file.exists() or stamp_file.read_bytes() != _BULLMQ.read_bytes():
         directory.mkdir(parents=True, exist_ok=True)
         shutil.copy(_BULLMQ, directory / "package.json")
         options = ("--no-package-lock", "--ignore-scripts", "--no-audit", "--no-fund", "--loglevel=error")
         subprocess.run(["npm", "install", *options], cwd=directory, check=True, stdout=subprocess.DEVNULL)
-        shutil.copy(_BULLMQ, installed)
+        shutil.copy(_BULLMQ, stamp_file)
     return "env", f"NODE_PATH={directory / 'node_modules'}", "node"
 
 
@@ -48,8 +48,8 @@ def ensure_venv(requirements: Path, directory: Path) -> Path:
 
     Raises `CalledProcessError`; see `pip.log` in `directory` for details.
     """
-    python, installed = directory / "bin" / "python", directory / requirements.name
-    if not installed.exists() or installed.read_bytes() != requirements.read_bytes():
+    python, stamp_file = directory / "bin" / "python", directory / requirements.name
+    if not stamp_file.exists() or stamp_file.read_bytes() != requirements.read_bytes():
         shutil.rmtree(directory, ignore_errors=True)
         subprocess.run([sys.executable, "-m", "venv", directory], check=True)
         with (directory / "pip.log").open("wb") as output:
@@ -57,5 +57,5 @@ def ensure_venv(requirements: Path, directory: Path) -> Path:
                 [python, "-m", "pip", "install", "--no-deps", "--use-pep517", "--requirement", requirements],
                 check=True, stdout=output, stderr=output,
             )  # fmt: skip
-        shutil.copy(requirements, installed)
+        shutil.copy(requirements, stamp_file)
     return python

@@ -28,7 +28,7 @@ from tests.support.rig.cluster import CLI_MODULE, ROOT, Cluster, free_ports, unt
 from tests.support.rig.process import Process, python
 
 WRK = shutil.which("wrk")
-_COUNT = 1_000  # of users and of orders
+_RECORD_COUNT = 1_000  # of users and of orders
 _CONNECTIONS = 8
 # The fraction of the interval between kills for which the killed node stays down.
 _DOWNTIME_FRACTION = 0.5
@@ -45,7 +45,7 @@ class Result(Struct, frozen=True):
 
 
 @contextmanager
-def running(path: Path, name: str, module: str, *arguments: str, **environment: str) -> Iterator[None]:
+def run_module(path: Path, name: str, module: str, *arguments: str, **environment: str) -> Iterator[None]:
     """Run a Python module in a subprocess for the duration of the block."""
     with Process(path / f"{name}.log", python(module, *arguments), environment=environment) as process:
         try:
@@ -64,8 +64,8 @@ async def run(path: Path, seconds: int, kills: int) -> Result:
             "--threads", str(_CONNECTIONS), "--bind", address, "--chdir", str(ROOT / "examples"), "plain_redis:app",
         )  # fmt: skip
         with (
-            running(path, "gateway", CLI_MODULE, *gateway),
-            running(path, "service", "gunicorn", *service, REDIS_PORT=str(redis_port)),
+            run_module(path, "gateway", CLI_MODULE, *gateway),
+            run_module(path, "service", "gunicorn", *service, REDIS_PORT=str(redis_port)),
         ):
             for endpoint in (redis_address, address):
                 await until(partial(_is_listening, endpoint), PATIENCE_S, f"a listener at {endpoint}")
@@ -96,7 +96,7 @@ async def _is_listening(address: str) -> bool:
 
 def _populate(port: int) -> None:
     with redis.Redis(port=port) as store, store.pipeline(transaction=False) as pipeline:
-        for number in range(_COUNT):
+        for number in range(_RECORD_COUNT):
             for kind in ("user", "order"):
                 pipeline.hset(f"{kind}:{number}", "is", f"{kind} {number}")
         pipeline.execute()
@@ -108,7 +108,7 @@ async def _run_wrk(address: str, seconds: int) -> str:
     process = await asyncio.create_subprocess_exec(
         WRK, "--threads", str(_CONNECTIONS), "--connections", str(_CONNECTIONS), "--duration", f"{seconds}s",
         "--timeout", f"{PATIENCE_S:.0f}s", "--script", str(Path(__file__).with_suffix(".lua")), f"http://{address}",
-        "--", str(_COUNT), stdout=asyncio.subprocess.PIPE,
+        "--", str(_RECORD_COUNT), stdout=asyncio.subprocess.PIPE,
     )  # fmt: skip
     output, _ = await process.communicate()
     return output.decode()

@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.redis.gateway.gateway import Gateway
 from tests.campaigns.redis_suites.flows import FLOWS, Target
-from tests.campaigns.redis_suites.flows.books.ledger import Ledger, Refused, Unknown
+from tests.campaigns.redis_suites.flows.books.ledger import Ledger, OutcomeUnknown, Refused
 from tests.support.stores import embedded_store
 
 pytestmark = pytest.mark.slow
@@ -35,8 +35,8 @@ def sample_ledger() -> Ledger:
         pass
     with pytest.raises(Refused), ledger.write("refused", 7):
         raise Refused
-    with pytest.raises(Unknown), ledger.write("unknown", 1):
-        raise Unknown
+    with pytest.raises(OutcomeUnknown), ledger.write("unknown", 1):
+        raise OutcomeUnknown
     return ledger
 
 

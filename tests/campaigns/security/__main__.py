@@ -22,7 +22,7 @@ from tests.campaigns.security.attacks import Attack, load_attacks
 from tests.campaigns.security.effort import EFFORT, Effort
 from tests.support.imports import ROOT
 
-NODES: Final = 3
+DEFAULT_NODE_COUNT: Final = 3
 # These tests share the time given by --minutes.
 FUZZ_TESTS: Final = "campaigns/security/test_ports.py"
 
@@ -81,7 +81,7 @@ class Reporter:
 
 
 def main(arguments: list[str]) -> int:
-    known = load_attacks()
+    all_attacks = load_attacks()
     parser = argparse.ArgumentParser(
         prog="python -m tests.campaigns.security",
         description=__doc__,
@@ -92,21 +92,21 @@ def main(arguments: list[str]) -> int:
     )
     parser.add_argument("--minutes", type=float, default=0.0, help="total fuzzing time (default: a few cases)")
     parser.add_argument("--seed", type=int, default=1, help="seed of the first fuzz case (default: 1)")
-    parser.add_argument("--nodes", type=int, default=NODES, help="cluster size (default: 3)")
+    parser.add_argument("--nodes", type=int, default=DEFAULT_NODE_COUNT, help="cluster size (default: 3)")
     options = parser.parse_args(arguments)
-    if unknown := sorted(set(options.attacks) - known.keys()):
+    if unknown := sorted(set(options.attacks) - all_attacks.keys()):
         parser.error(f"unknown attacks: {', '.join(unknown)} (see docs/operate/security.md)")
-    selected_attacks = [known[name] for name in options.attacks or known]
+    selected_attacks = [all_attacks[name] for name in options.attacks or all_attacks]
     tests = [test for attack in selected_attacks for test in attack.tests]
     fuzz_test_count = sum(test.startswith(FUZZ_TESTS) for test in tests)
     seconds = 60 * options.minutes / max(1, fuzz_test_count)
     reporter = Reporter(selected_attacks, Effort(nodes=options.nodes, seed=options.seed, seconds=seconds))
-    quiet = ["-qq", "--no-header", "--no-summary", "--tb=short", "-p", "no:cacheprovider", "-p", "no:xdist"]
-    quiet += ["-o", "console_output_style=classic"]
+    quiet_options = ["-qq", "--no-header", "--no-summary", "--tb=short", "-p", "no:cacheprovider", "-p", "no:xdist"]
+    quiet_options += ["-o", "console_output_style=classic"]
     timeout_s = 600 + int(seconds)
     test_arguments = ["-m", "", *(f"{ROOT}/tests/{test}" for test in tests)]  # includes the slow tests
     code = pytest.main(
-        [*quiet, f"--rootdir={ROOT}", f"--time-limit={timeout_s}", *test_arguments],
+        [*quiet_options, f"--rootdir={ROOT}", f"--time-limit={timeout_s}", *test_arguments],
         plugins=[reporter],
     )
     if reporter.succeeded:

@@ -56,9 +56,9 @@ def cases(request: pytest.FixtureRequest) -> Cases:
         for seed, rng in get_effort(request.config).cases(minimum):
             count += 1
             print(f"case --seed {seed}")  # pytest shows it if the case fails
-            started_s = time.process_time()
+            started_at = time.process_time()
             yield rng
-            assert time.process_time() - started_s < CASE_CPU_MAX_S, f"seed {seed} used too much CPU time"
+            assert time.process_time() - started_at < CASE_CPU_MAX_S, f"seed {seed} used too much CPU time"
         request.node.user_properties.append(("tried", f"{count:,} cases"))
 
     return generate
@@ -168,8 +168,8 @@ def test_tampered_tls_handshake_never_delivers_forged_data(pki: Pki, cases: Case
         assert all(b"hello".startswith(server.received) for server in world.accepted)
         assert client.received == b""
         world.network.corrupt = lambda _source, _dest, data: data
-        honest, _ = world.dial(pki.tls("n2"))
-        assert honest.stream is not None
+        honest_client, _ = world.dial(pki.tls("n2"))
+        assert honest_client.stream is not None
 
 
 # --- certificates and URLs --------------------------------------------------------------------------------------------
@@ -181,8 +181,8 @@ def test_damaged_certificate_loads_or_is_named_in_the_error(pki: Pki, tmp_path: 
     for rng in cases(25):
         for name in names:
             shutil.copy2(pki.path / name, tmp_path / name)
-        broken = tmp_path / rng.choice(names)
-        broken.write_bytes(mutate_pem(broken.read_bytes(), rng))
+        damaged_file = tmp_path / rng.choice(names)
+        damaged_file.write_bytes(mutate_pem(damaged_file.read_bytes(), rng))
         for load in (lambda: node_contexts(files, "n1"), lambda: read_certificate(tmp_path / "n1.pem")):
             message = error_message(load, StartupError)
             assert str(tmp_path) in message or not message

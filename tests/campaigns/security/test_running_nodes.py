@@ -21,8 +21,10 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import HELLO_FRAME, Cluster, until
 
 SECRET = b"only for the client"
-READ = codec.encode_frame(codec.Read(2, codec.ReadLevel.LOCAL, 0, Raw(codec.encode_request(model.Range(b"a", b"z")))))
-ADD = codec.encode_frame(codec.Write(3, 0, 0, 0, Raw(codec.encode_request(model.Add(b"count", 1)))))
+READ_FRAME = codec.encode_frame(
+    codec.Read(2, codec.ReadLevel.LOCAL, 0, Raw(codec.encode_request(model.Range(b"a", b"z"))))
+)
+ADD_FRAME = codec.encode_frame(codec.Write(3, 0, 0, 0, Raw(codec.encode_request(model.Add(b"count", 1)))))
 
 
 @asynccontextmanager
@@ -69,10 +71,10 @@ async def test_captured_traffic_cannot_be_read_or_replayed(
         before = await kv.add(b"count", 0)
         with monkeypatch.context() as patch:
             patch.setattr(node, "client_address", address)
-            response = await tls_cluster.exchange(leader, HELLO_FRAME + READ, 2, PATIENCE_S)
+            response = await tls_cluster.exchange(leader, HELLO_FRAME + READ_FRAME, 2, PATIENCE_S)
             assert isinstance(response, codec.Answer)
             assert SECRET in bytes(response.result)
-            assert isinstance(await tls_cluster.exchange(leader, HELLO_FRAME + ADD, 3, PATIENCE_S), codec.Answer)
+            assert isinstance(await tls_cluster.exchange(leader, HELLO_FRAME + ADD_FRAME, 3, PATIENCE_S), codec.Answer)
         assert len(from_node) > len(SECRET)
         assert SECRET not in from_node
         await send_raw(node.client_address, None, bytes(to_node))
@@ -89,7 +91,7 @@ async def test_unauthenticated_clients_cannot_read_or_write(tls_cluster: Cluster
             hello = Hello(Identity(tls_cluster.cluster_id, "n2", "id"), node.name, Purpose.SNAPSHOT)
             handshake = peer_frame(2, PREFIX + msgspec.msgpack.encode(hello))
             for context in (None, anonymous, foreign):
-                assert SECRET not in await send_raw(node.client_address, context, HELLO_FRAME + READ + ADD)
+                assert SECRET not in await send_raw(node.client_address, context, HELLO_FRAME + READ_FRAME + ADD_FRAME)
             for context in (None, anonymous, foreign, client):
                 response = await send_raw(node.peer_address, context, handshake)
                 assert PREFIX not in response, "the node accepted the attacker's handshake"
@@ -122,18 +124,18 @@ async def test_idle_tls_connections_do_not_lock_out_peers(tls_cluster: Cluster, 
     address, context = tls_cluster.nodes["n1"].peer_address, client_context(pki.files("n2"))
     async with AsyncExitStack() as stack:
         for _ in range(2):  # connect in batches, so that the first do not time out before the last are open
-            opening = (asyncio.open_connection(*address.split(":"), ssl=context) for _ in range(40))
-            for _, writer in await asyncio.gather(*opening):
+            connections = (asyncio.open_connection(*address.split(":"), ssl=context) for _ in range(40))
+            for _, writer in await asyncio.gather(*connections):
                 stack.callback(writer.transport.abort)  # `close` waits for the node, and would outlive the test
         assert b"not n9" in await send_raw(address, context, forged_handshake(tls_cluster, "n9", Purpose.MESSAGES))
 
 
 async def test_connection_flood_does_not_lock_out_clients_or_peers(tls_cluster: Cluster) -> None:
-    ports = [port for node in tls_cluster.nodes.values() for port in (node.client_address, node.peer_address)]
+    addresses = [address for node in tls_cluster.nodes.values() for address in (node.client_address, node.peer_address)]
     async with tls_cluster.client() as kv, AsyncExitStack() as stack:
         for number in range(150):
-            for port in ports:
-                _, writer = await asyncio.open_connection(*port.split(":"))
+            for address in addresses:
+                _, writer = await asyncio.open_connection(*address.split(":"))
                 stack.callback(writer.close)
                 writer.write((b"", b"\x16\x03\x01", b"GET / HTTP/1.1\r\n\r\n")[number % 3])
         for number in range(10):

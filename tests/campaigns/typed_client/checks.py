@@ -21,34 +21,38 @@ from tests.support.rig.shop import SandboxProcess, ServiceProcess, Shop, WorkerP
 from tests.support.shop.shop import PASSWORD
 
 HERE = Path(__file__).parent
-BUILD = HERE.parents[2] / "build" / "typed-client"  # `make verify` installs the packages here
+BUILD_DIR = HERE.parents[2] / "build" / "typed-client"  # `make verify` installs the packages here
 PAGE = '<script type="importmap">{"imports": {"openapi-fetch": "/node_modules/openapi-fetch/dist/index.mjs"}}</script>'
-BUY = "async args => (await import('/sale.js')).buy(...args)"
-READ = "url => fetch(url).then(() => 'read', () => 'blocked')"
+BUY_SCRIPT = "async args => (await import('/sale.js')).buy(...args)"
+FETCH_SCRIPT = "url => fetch(url).then(() => 'read', () => 'blocked')"
 
 
 async def run(program: str, *arguments: str) -> None:
-    process = await asyncio.create_subprocess_exec(BUILD / "node_modules" / ".bin" / program, *arguments, cwd=BUILD)
+    process = await asyncio.create_subprocess_exec(
+        BUILD_DIR / "node_modules" / ".bin" / program, *arguments, cwd=BUILD_DIR
+    )
     assert await process.wait() == 0, f"{program} failed: see its output"
 
 
 async def build_storefront(shop: Shop) -> None:
     for name in ("users", "orders"):
         async with aiohttp.request("GET", f"{shop.url(name)}/openapi.json", raise_for_status=True) as response:
-            (BUILD / f"{name}.json").write_bytes(await response.read())
+            (BUILD_DIR / f"{name}.json").write_bytes(await response.read())
         await run("openapi-typescript", f"{name}.json", "-o", f"{name}.d.ts")
-    shutil.copy(HERE / "sale.ts", BUILD)
+    shutil.copy(HERE / "sale.ts", BUILD_DIR)
     await run("tsc", "--strict", "--target", "es2022", "--moduleResolution", "bundler", "sale.ts")
-    (BUILD / "index.html").write_text(f'{PAGE}<iframe sandbox="allow-scripts" srcdoc="Its origin is null"></iframe>')
+    (BUILD_DIR / "index.html").write_text(
+        f'{PAGE}<iframe sandbox="allow-scripts" srcdoc="Its origin is null"></iframe>'
+    )
 
 
 async def test_only_allowed_origin_can_complete_a_sale(tmp_path: Path) -> None:
     files = web.Application()
-    files.router.add_static("/", BUILD)
+    files.router.add_static("/", BUILD_DIR)
     async with TestServer(files) as site, Cluster(tmp_path, 1) as cluster, cluster.client() as store:
-        allowed, other = (f"http://{host}:{site.port}" for host in ("localhost", "127.0.0.1"))
+        allowed_origin, other_origin = (f"http://{host}:{site.port}" for host in ("localhost", "127.0.0.1"))
         sandbox = SandboxProcess(tmp_path)
-        shop = Shop({Service.ORDERS: cluster}, sandbox_variables(sandbox.url) | {"CORS_ORIGINS": allowed})
+        shop = Shop({Service.ORDERS: cluster}, sandbox_variables(sandbox.url) | {"CORS_ORIGINS": allowed_origin})
         shop.add("sandbox", sandbox)
         shop.add("worker", WorkerProcess(cluster.endpoints, tmp_path))
         users = shop.add("users", ServiceProcess("users", cluster.endpoints, tmp_path))
@@ -60,15 +64,15 @@ async def test_only_allowed_origin_can_complete_a_sale(tmp_path: Path) -> None:
             await build_storefront(shop)
             async with await playwright.chromium.launch(executable_path=find_chromium(), args=CHROMIUM_ARGS) as browser:
                 page, args = await browser.new_page(), [users.url, orders.url, "ada@example.com", PASSWORD]
-                await page.goto(f"{other}/index.html")
+                await page.goto(f"{other_origin}/index.html")
                 with pytest.raises(Error, match="Failed to fetch"):
-                    await page.evaluate(BUY, args)
-                assert await page.evaluate(READ, f"{orders.url}/v1/products") == "blocked"
+                    await page.evaluate(BUY_SCRIPT, args)
+                assert await page.evaluate(FETCH_SCRIPT, f"{orders.url}/v1/products") == "blocked"
 
-                await page.goto(f"{allowed}/index.html")
-                assert await page.evaluate(BUY, args) == {  # the blocked attempt did not register the email
+                await page.goto(f"{allowed_origin}/index.html")
+                assert await page.evaluate(BUY_SCRIPT, args) == {  # the blocked attempt did not register the email
                     "paid": 2500, "note": "Ring twice", "channel": "app", "hasLocation": True, "again": "cart_ordered",
                 }  # fmt: skip
-                reads = [await frame.evaluate(READ, f"{orders.url}/v1/products") for frame in page.frames]
+                reads = [await frame.evaluate(FETCH_SCRIPT, f"{orders.url}/v1/products") for frame in page.frames]
                 assert reads == ["read", "blocked"]
             assert not shop.logged_exceptions()

@@ -28,7 +28,7 @@ def _call(module: str, function: str, argument: str = "") -> str:
     return f"python -c 'from tests.campaigns.redis_suites.{module} import {function}; {function}({argument})'"
 
 
-_PACKAGES, _BULLMQ = _call("packages", "python_with_libraries"), _call("packages", "node_with_bullmq")
+_INSTALL_LIBRARIES, _INSTALL_BULLMQ = _call("packages", "python_with_libraries"), _call("packages", "node_with_bullmq")
 
 
 def _load_test(name: str, minutes: int, install: str, *needs: str) -> Campaign:
@@ -36,12 +36,12 @@ def _load_test(name: str, minutes: int, install: str, *needs: str) -> Campaign:
     return Campaign(name, command, minutes, 20_000, "jobs", needs, install)
 
 
-def _timed(name: str, module: str, minutes: int, size: int) -> Campaign:
+def _timed_campaign(name: str, module: str, minutes: int, size: int) -> Campaign:
     return Campaign(name, f"{_RUN}.{module} --minutes {{size}} --seed {{seed}}", minutes, size, "min")
 
 
 # These two test the store as well as the shop.
-_SECURITY = _timed("security", "security", 4, 1)._replace(unit="min of malformed input")
+_SECURITY = _timed_campaign("security", "security", 4, 1)._replace(unit="min of malformed input")
 _TEST_LONG = Campaign(
     "test-long", "PYTEST_ADDOPTS=--hypothesis-seed={seed} LONG_TESTS=1 make test", 20, needs=("chromium",)
 )
@@ -69,10 +69,10 @@ GROUPS: Final = {
         Campaign("hardships", f"{_RUN}.hardships --hold {{size}}", 4, 60, "s each"),
         _SECURITY,
         Campaign("mutants", f"{_RUN}.simulation.report.mutation_table", 15),
-        _timed("costs", "costs", 11, 10),
+        _timed_campaign("costs", "costs", 11, 10),
         Campaign("damage", f"{_RUN}.damage --cases {{size}} --seed {{seed}}", 18, 500, "cases", ("cc",)),
         Campaign("sim", f"{_RUN}.simulation --seeds {{size}} --first {{seed}}", 28, 200, "seeds"),
-        _timed("chaos", "chaos", 22, 20),
+        _timed_campaign("chaos", "chaos", 22, 20),
         _TEST_LONG,
     ),
     "shop": (
@@ -96,8 +96,8 @@ GROUPS: Final = {
             install="make build/stripe/venv/installed",
         ),
         _SECURITY,
-        _timed("chaos-shop", "chaos_shop", 15, 10),
-        _timed("fuzz", "fuzz", 22, 20),
+        _timed_campaign("chaos-shop", "chaos_shop", 15, 10),
+        _timed_campaign("fuzz", "fuzz", 22, 20),
         _TEST_LONG,
     ),
     "deploy": (
@@ -121,24 +121,24 @@ GROUPS: Final = {
         Campaign("redis-service", f"{_RUN}.redis_suites.service --seconds {{size}}", 2, 60, "s", ("wrk",)),
         Campaign(
             "redis-libraries", f"{_LIBRARIES} --kill-every 10 light", 4, needs=("npm",),
-            install=f"{_PACKAGES} && {_BULLMQ}",
+            install=f"{_INSTALL_LIBRARIES} && {_INSTALL_BULLMQ}",
         ),
         _load_test("sidekiq-load", 3, "", "sidekiq"),
-        _load_test("bullmq-load", 5, _BULLMQ, "npm"),
+        _load_test("bullmq-load", 5, _INSTALL_BULLMQ, "npm"),
         Campaign(
             "fakeredis", f"{_RUN}.redis_suites.upstream.fakeredis_suite", 5,
             install=_call("upstream.fakeredis_suite", "fetch", "0"),
         ),
         Campaign(
             "bullmq-speed", f"{_LIBRARIES} bullmq-speed --jobs {{size}}", 6, 20_000, "jobs", ("npm", "redis-server"),
-            _BULLMQ,
+            _INSTALL_BULLMQ,
         ),
-        _load_test("celery-load", 10, _PACKAGES),
+        _load_test("celery-load", 10, _INSTALL_LIBRARIES),
         Campaign(
             "redis-suite", f"{_RUN}.redis_suites.upstream.tcl", 15, needs=("tclsh",),
             install=_call("upstream.tcl", "fetch"),
         ),
-        _load_test("rq-load", 18, _PACKAGES),
+        _load_test("rq-load", 18, _INSTALL_LIBRARIES),
     ),
 }  # fmt: skip
 CAMPAIGNS: Final = {campaign.name: campaign for group in GROUPS.values() for campaign in group}

@@ -19,17 +19,17 @@ _COLUMNS: Final = ("campaign", "result", "commit", "date (UTC)", "size", "seed",
 def render(root: Path, campaigns: Sequence[Campaign]) -> str:
     """Return the page: the latest result of each campaign, and all failures since the previous release."""
     runs, units = history.read(root), {campaign.name: campaign.unit for campaign in campaigns}
-    since, released = _previous_release(root)
-    recent = [run for run in runs if run.date >= released and run.result != "not run"]
-    failures = [run for run in recent if run.result == "failed"]
-    latest = []
+    period_start, released_at = _previous_release(root)
+    recent_runs = [run for run in runs if run.date >= released_at and run.result != "not run"]
+    failures = [run for run in recent_runs if run.result == "failed"]
+    latest_rows = []
     for name in units:
         run = max((run for run in reversed(runs) if run.campaign == name), key=_significance, default=None)
         cells = [f"`{name}`", "not run", *[""] * 5] if run is None else _cells(run, units[name])
-        failed, total = (sum(run.campaign == name for run in group) for group in (failures, recent))
-        latest.append([*cells, f"**{failed}** of {total}" if failed else f"0 of {total}"])
+        failed, total = (sum(run.campaign == name for run in group) for group in (failures, recent_runs))
+        latest_rows.append([*cells, f"**{failed}** of {total}" if failed else f"0 of {total}"])
     rows, failing = [], set()
-    for run in recent:
+    for run in recent_runs:
         if run.result != "passed" or run.campaign in failing:
             if run.result == "passed":
                 failing.discard(run.campaign)
@@ -45,11 +45,11 @@ A release runs the Redis campaigns only if the gateway's code has changed. Their
 
 ## Latest results
 
-Each result applies to the commit shown. The last column counts the failed runs since {since}.
+Each result applies to the commit shown. The last column counts the failed runs since {period_start}.
 
-{_table((*_COLUMNS, "failed runs"), latest)}
+{_table((*_COLUMNS, "failed runs"), latest_rows)}
 
-## Failures since {since}
+## Failures since {period_start}
 
 Every failed run is listed, with the next run that passed. Unfinished runs are included, because they may have been
 stopped after a failure. If a run had options, they are in the history.

@@ -26,7 +26,7 @@ INTERRUPTED: Final = 130
 # Over twice the longest campaign, so that a busy machine does not cause a failure. A larger size gets more time.
 _TIME_LIMIT_S: Final = 60 * 60.0
 # How long an interrupted campaign gets to stop its processes and remove their files.
-_GRACE_S: Final = 20.0
+_GRACE_PERIOD_S: Final = 20.0
 # Large enough that runs rarely share a seed, and small enough that a range of seeds still fits in 32 bits.
 _SEED_MAX: Final = 10**9
 _PROGRESS_INTERVAL_S: Final = 60.0
@@ -73,7 +73,7 @@ def _run(root: Path, campaign: Campaign, overrides: Overrides, title: str, *, sh
     size = (overrides.size or campaign.size) if campaign.size else None
     scale = size / campaign.size if size else 1.0
     command = f"{campaign.command.format(size=f'{size or 0:.15g}', seed=seed)} {overrides.options}"
-    (commit, is_modified), date, start_s = _checkout_state(root), datetime.now(UTC), time.monotonic()
+    (commit, is_modified), date, started_at = _checkout_state(root), datetime.now(UTC), time.monotonic()
     run = Run(
         campaign=campaign.name, commit=commit, is_modified=is_modified, date=date, seed=seed, size=size,
         options=overrides.options, is_full=scale >= 1.0 and not overrides.options,
@@ -90,7 +90,7 @@ def _run(root: Path, campaign: Campaign, overrides: Overrides, title: str, *, sh
     except KeyboardInterrupt:
         result, reason = "unfinished", "interrupted"
     is_modified = is_modified or _checkout_state(root) != (commit, False)
-    duration_s = round(time.monotonic() - start_s)
+    duration_s = round(time.monotonic() - started_at)
     run = replace(run, is_modified=is_modified, duration_s=duration_s, result=result, reason=reason)
     history.append(root, run)
 
@@ -134,25 +134,25 @@ def _install_and_run(
 def _execute(root: Path, command: str, log: Path, limit_s: float, show_output: bool) -> int | None:
     """Run a shell command, showing its output or its progress. Return its exit code, or None on timeout."""
     environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "PYTHONUNBUFFERED": "1"}
-    keeper = [sys.executable, "-I", "-S", Path(__file__).with_name("keeper.py"), str(_GRACE_S), command]
-    start_s = reported_s = time.monotonic()
+    reaper = [sys.executable, "-I", "-S", Path(__file__).with_name("keeper.py"), str(_GRACE_PERIOD_S), command]
+    started_at = reported_at = time.monotonic()
     with log.open("a") as output, log.open(errors="replace") as reader:
         reader.seek(0, os.SEEK_END)
         print(f"$ {command}", file=output, flush=True)
         process = subprocess.Popen(
-            keeper, cwd=root, env=environment, stdin=subprocess.PIPE, stdout=output, stderr=output,
+            reaper, cwd=root, env=environment, stdin=subprocess.PIPE, stdout=output, stderr=output,
             start_new_session=True,
         )  # fmt: skip
         assert process.stdin is not None
         try:
-            while process.returncode is None and time.monotonic() - start_s < limit_s:
+            while process.returncode is None and time.monotonic() - started_at < limit_s:
                 with suppress(subprocess.TimeoutExpired):
                     process.wait(0.2)
                 if show_output:
                     print(reader.read(), end="", flush=True)
-                elif time.monotonic() - reported_s > _PROGRESS_INTERVAL_S:
-                    reported_s = time.monotonic()
-                    print(f"    {(reported_s - start_s) / 60:2.0f} min:", *_last_lines(log, 1), flush=True)
+                elif time.monotonic() - reported_at > _PROGRESS_INTERVAL_S:
+                    reported_at = time.monotonic()
+                    print(f"    {(reported_at - started_at) / 60:2.0f} min:", *_last_lines(log, 1), flush=True)
             return process.returncode
         finally:
             process.stdin.close()

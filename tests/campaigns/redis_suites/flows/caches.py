@@ -15,18 +15,18 @@ def flask_caching(target: Target) -> None:
 
     app = Flask("shop")
     cache = Cache(app, config={"CACHE_TYPE": "RedisCache", "CACHE_REDIS_URL": target.url})
-    computed = []
+    cache_misses = []
 
     @app.route("/<name>")
     @cache.cached(timeout=60)
     def page(name: str) -> str:
-        computed.append(name)
+        cache_misses.append(name)
         return name
 
     client = app.test_client()
     for name in target.rounds():
         assert [client.get(f"/{name}").text for _ in range(2)] == [name, name]
-        assert computed.count(name) == 1
+        assert cache_misses.count(name) == 1
 
 
 @flow("dogpile.cache")
@@ -77,18 +77,18 @@ def cashews(target: Target) -> None:
 
     async def run() -> None:
         cache.setup(target.url)
-        computed = []
+        cache_misses = []
 
         @cache(ttl="1m", key="user:{name}", tags=["users"])
         async def user(name: str) -> str:
-            computed.append(name)
+            cache_misses.append(name)
             return name.upper()
 
         for name in target.rounds():
             assert [await user(name) for _ in range(2)] == [name.upper()] * 2
             await cache.delete_tags("users")
             await user(name)
-            assert computed.count(name) == 2
+            assert cache_misses.count(name) == 2
             async with cache.lock(name, expire=30):
                 assert await cache.incr(f"{name}:n") == 1
         await cache.close()
@@ -107,16 +107,16 @@ def fastapi_cache(target: Target) -> None:
     async def run() -> None:
         redis = Redis(port=target.port, db=target.database)
         FastAPICache.init(RedisBackend(redis), prefix="shop")
-        computed = []
+        cache_misses = []
 
         @cache(expire=60)
         async def price(name: str) -> dict[str, int]:
-            computed.append(name)
+            cache_misses.append(name)
             return {name: 7}
 
         for name in target.rounds():
             assert [await price(name) for _ in range(2)] == [{name: 7}] * 2
-            assert computed.count(name) == 1
+            assert cache_misses.count(name) == 1
         await FastAPICache.clear()
         await redis.aclose()
 

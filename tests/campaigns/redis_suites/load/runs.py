@@ -17,7 +17,7 @@ from typing import Final
 from msgspec import Struct
 from redis import Redis, RedisError
 
-from tests.campaigns.redis_suites.killed_cluster import killed_cluster, wait_for_redis
+from tests.campaigns.redis_suites.killed_cluster import open_cluster, wait_for_redis
 from tests.campaigns.redis_suites.load.journal import Journal
 from tests.campaigns.redis_suites.load.queues import QUEUES, Command, Queue
 from tests.campaigns.redis_suites.packages import NotInstalled
@@ -25,16 +25,16 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import free_ports
 from tests.support.rig.process import Process
 
-GATEWAYS: Final = 3
+GATEWAY_COUNT: Final = 3
 # Sidekiq's pool has five connections.
-_SENDERS = 5
+_SENDER_COUNT = 5
 # Every fifth job is delayed, but only in the first half, so that delays do not prolong the run.
 _DELAY_EVERY = 5
 _DELAY_S = 1
 _OLD_RECORDS_PER_JOB = 1.5
 # After this long without progress, the remaining jobs count as lost. Sidekiq polls for delayed jobs about every 15 s.
 _STALL_TIMEOUT_S = 60.0
-_POLL_S = 0.05
+_POLL_INTERVAL_S = 0.05
 _PROGRESS_INTERVAL_S = 10.0
 _TAIL_LINES = 8
 
@@ -72,7 +72,7 @@ class _Run:
                 "PORT": port,
                 "JOURNAL": self.journal.path,
                 "JOBS": jobs_file,
-                "SENDERS": _SENDERS,
+                "SENDERS": _SENDER_COUNT,
             }
             process = Process(
                 log_path, list(map(str, command)), environment={name: str(value) for name, value in variables.items()}
@@ -82,7 +82,7 @@ class _Run:
         self.processes += started
         return started
 
-    async def until(self, condition: Callable[[], object], description: str, poll_s: float = _POLL_S) -> float:
+    async def until(self, condition: Callable[[], object], description: str, poll_s: float = _POLL_INTERVAL_S) -> float:
         """Wait for the condition, logging progress, and return the time at which it held. Raises `_Aborted`."""
         journal, progress = self.journal, ""
         progressed_at = logged_at = monotonic()
@@ -149,7 +149,7 @@ async def run_jobs(queue: Queue, ports: Sequence[int], jobs: int, log: LogFuncti
 async def run_load_test(queue: Queue, jobs: int, kill_every_s: float, log: LogFunction) -> tuple[bool, str]:
     """Run the jobs on a new cluster. Return whether the run passed, and a summary. Raises `NotInstalled`."""
     with tempfile.TemporaryDirectory(prefix="kvstore-load-") as path:
-        async with killed_cluster(Path(path), kill_every_s, GATEWAYS) as (ports, killer):
+        async with open_cluster(Path(path), kill_every_s, GATEWAY_COUNT) as (ports, killer):
             outcome = await run_jobs(queue, ports, jobs, log)
     kill_summary = f"the leader was killed {killer.count} times"
     if outcome.faults:
@@ -166,13 +166,13 @@ async def compare_with_redis(jobs: int, rounds: int, log: LogFunction) -> tuple[
     for _ in range(rounds):
         with tempfile.TemporaryDirectory(prefix="kvstore-load-") as path:
             async with _redis_server(Path(path)) as port:
-                theirs = await run_jobs(queue, [port] * GATEWAYS, jobs, log)
-            async with killed_cluster(Path(path), 0) as (ports, _):
-                ours = await run_jobs(queue, ports * GATEWAYS, jobs, log)
-        if faults := [f"on Redis: {fault}" for fault in theirs.faults] + ours.faults:
+                redis_outcome = await run_jobs(queue, [port] * GATEWAY_COUNT, jobs, log)
+            async with open_cluster(Path(path), 0) as (ports, _):
+                gateway_outcome = await run_jobs(queue, ports * GATEWAY_COUNT, jobs, log)
+        if faults := [f"on Redis: {fault}" for fault in redis_outcome.faults] + gateway_outcome.faults:
             return False, "\n".join(faults)
-        log(f"{jobs:,} jobs took {ours.seconds:.1f} s on kvstore and {theirs.seconds:.1f} s on Redis")
-        ratios.append(ours.seconds / max(theirs.seconds, _POLL_S))
+        log(f"{jobs:,} jobs took {gateway_outcome.seconds:.1f} s on kvstore and {redis_outcome.seconds:.1f} s on Redis")
+        ratios.append(gateway_outcome.seconds / max(redis_outcome.seconds, _POLL_INTERVAL_S))
     return True, f"{median(ratios):.1f} times as long as on Redis"
 
 

@@ -114,14 +114,14 @@ async def run(names: Sequence[str], port: int, console: Console) -> bool:
 
 
 def main() -> int:
-    known = tomllib.loads(EXPECTATIONS.read_text())["passed_by_redis"]
+    known_files = tomllib.loads(EXPECTATIONS.read_text())["passed_by_redis"]
     parser = argparse.ArgumentParser(
         prog="python -m tests.campaigns.redis_suites.upstream.fakeredis_suite", description=__doc__
     )
-    parser.add_argument("names", nargs="*", metavar="FILE", help=f"any of {', '.join(known)} (default: all)")
+    parser.add_argument("names", nargs="*", metavar="FILE", help=f"any of {', '.join(known_files)} (default: all)")
     parser.add_argument("--port", type=int, default=0, help="test the server on this port instead, such as real Redis")
     arguments = parser.parse_args()
-    if unknown := set(arguments.names) - known.keys():
+    if unknown := set(arguments.names) - known_files.keys():
         parser.error(f"unknown files: {', '.join(sorted(unknown))}")
     console = Console(highlight=False, soft_wrap=True, markup=False)
     return not asyncio.run(run(arguments.names, arguments.port, console))

@@ -44,7 +44,7 @@ _OPTIONS = ("--singledb", "--ignore-encoding", "--ignore-digest", "--durable", "
 _TAGS = "-needs:debug -needs:repl -needs:config-maxmemory -slow"
 # A unit is aborted if no test finishes for this long. On a busy machine, `sort` takes minutes to set up.
 _IDLE_TIMEOUT_S = 900
-_OUTCOME = r"^\[(ok|err|exception|TIMEOUT)\]: (.*?)(?: \(\d+ ms\)| in tests/unit/\S+)?$"
+_OUTCOME_PATTERN = r"^\[(ok|err|exception|TIMEOUT)\]: (.*?)(?: \(\d+ ms\)| in tests/unit/\S+)?$"
 
 
 class Result(Struct, frozen=True):
@@ -101,7 +101,7 @@ async def run_unit(source: Path, unit: str, port: int, skipped: Sequence[str]) -
             with suppress(ProcessLookupError):  # already exited
                 os.killpg(process.pid, signal.SIGKILL)
     text = re.sub(r"\x1b\[[\d;]*m", "", log.read_text(errors="replace")).partition("\n                   The End")[0]
-    outcomes = re.findall(_OUTCOME, text, re.MULTILINE)
+    outcomes = re.findall(_OUTCOME_PATTERN, text, re.MULTILINE)
     return Result(
         sum(outcome == "ok" for outcome, _ in outcomes),
         [f"{unit}::{name}" for outcome, name in outcomes if outcome != "ok"],
@@ -110,13 +110,13 @@ async def run_unit(source: Path, unit: str, port: int, skipped: Sequence[str]) -
 
 async def run(units: Sequence[str], port: int, console: Console) -> bool:
     """Run the named units, or all of them. Return whether the failures match the known ones."""
-    known: dict[str, Any] = tomllib.loads(EXPECTATIONS.read_text())
-    skipped = [name for group in known["skipped"] for name in group["tests"]]
+    expectations: dict[str, Any] = tomllib.loads(EXPECTATIONS.read_text())
+    skipped = [name for group in expectations["skipped"] for name in group["tests"]]
     source = await asyncio.to_thread(fetch)
     problems: list[str] = []
     console.print(f"{'':22} Redis   here  failed")
-    for unit in units or known["passed_by_redis"]:
-        start, expected = time.monotonic(), known["passed_by_redis"][unit]
+    for unit in units or expectations["passed_by_redis"]:
+        start, expected = time.monotonic(), expectations["passed_by_redis"][unit]
         unit_skips = [name.partition("::")[2] for name in skipped if name.startswith(f"{unit}::")]
         async with server(port) as server_port:
             result = await run_unit(source, unit, server_port, [] if port else unit_skips)
@@ -137,12 +137,12 @@ async def run(units: Sequence[str], port: int, console: Console) -> bool:
 
 
 def main() -> int:
-    known = tomllib.loads(EXPECTATIONS.read_text())["passed_by_redis"]
+    known_units = tomllib.loads(EXPECTATIONS.read_text())["passed_by_redis"]
     parser = argparse.ArgumentParser(prog="python -m tests.campaigns.redis_suites.upstream.tcl", description=__doc__)
-    parser.add_argument("units", nargs="*", metavar="UNIT", help=f"any of {', '.join(known)} (default: all)")
+    parser.add_argument("units", nargs="*", metavar="UNIT", help=f"any of {', '.join(known_units)} (default: all)")
     parser.add_argument("--port", type=int, default=0, help="test the server on this port instead, such as real Redis")
     arguments = parser.parse_args()
-    if unknown := set(arguments.units) - known.keys():
+    if unknown := set(arguments.units) - known_units.keys():
         parser.error(f"unknown units: {', '.join(sorted(unknown))}")
     console = Console(highlight=False, soft_wrap=True, markup=False)
     with asyncio.Runner(loop_factory=import_module("uvloop").new_event_loop) as runner:

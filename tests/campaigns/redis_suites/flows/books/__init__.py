@@ -17,7 +17,7 @@ from typing import Any
 from redis import Redis
 
 from tests.campaigns.redis_suites.flows import Target, flow
-from tests.campaigns.redis_suites.flows.books.ledger import Client, Refused, Unknown
+from tests.campaigns.redis_suites.flows.books.ledger import Client, OutcomeUnknown, Refused
 from tests.campaigns.redis_suites.flows.books.numbers import Accounts, LockedCounter, Sales, Visits
 from tests.campaigns.redis_suites.flows.books.queues import PriorityQueue, Queue, ReliableQueue, Stream
 from tests.campaigns.redis_suites.flows.books.work import Workload
@@ -42,7 +42,7 @@ def books(target: Target) -> None:
 
     def run_client(workload: Workload, client: Client) -> None:
         while not stop.wait(client.rng.random() * _DELAY_S):
-            with suppress(Refused, Unknown):  # already recorded in the ledger
+            with suppress(Refused, OutcomeUnknown):  # already recorded in the ledger
                 workload.step(client)
             steps[client] += 1
 
@@ -62,9 +62,9 @@ def books(target: Target) -> None:
             future.result()
     clients = [client for _, client in jobs]
     errors = sum((client.errors for client in clients), Counter[str]())
-    longest_s, command = max(client.longest for client in clients)
+    longest_s, command = max(client.slowest_call for client in clients)
     target.note = (
-        f"; {len(clients)} clients, {sum(client.calls for client in clients)} calls, "
+        f"; {len(clients)} clients, {sum(client.call_count for client in clients)} calls, "
         f"longest: {longest_s:.1f} s ({command}), errors: {dict(errors) or 'none'}"
     )
     failures = [

@@ -19,7 +19,7 @@ class Refused(Exception):
     """The server did not run the command."""
 
 
-class Unknown(Exception):
+class OutcomeUnknown(Exception):
     """The server may have run the command."""
 
 
@@ -30,8 +30,8 @@ class Client:
         self.redis: Any = Redis(port=port, db=database, decode_responses=True)
         self.name = f"client-{number}"
         self.rng = Random(number)
-        self.calls = 0
-        self.longest: tuple[float, str] = (0.0, "")
+        self.call_count = 0
+        self.slowest_call: tuple[float, str] = (0.0, "")
         """The duration in seconds and the command name of the slowest call."""
         self.errors: Counter[str] = Counter()
         self._name_count = 0
@@ -42,11 +42,11 @@ class Client:
         return f"{self.name}:{self._name_count}"
 
     def call(self, command: Callable[..., _T], *args: Any, block_s: float = 0.0, **options: Any) -> _T:
-        """Call a method of `redis`. Raises `Refused`, `Unknown` or `WatchError`.
+        """Call a method of `redis`. Raises `Refused`, `OutcomeUnknown` or `WatchError`.
 
         `block_s` is the timeout of a blocking command, and is subtracted from the measured duration.
         """
-        self.calls += 1
+        self.call_count += 1
         start = monotonic()
         try:
             return command(*args, **options)
@@ -57,14 +57,14 @@ class Client:
             is_error_reply = isinstance(error, BusyLoadingError | ResponseError)
             if is_error_reply and "outcome unknown" not in str(error):
                 raise Refused from error
-            raise Unknown from error
+            raise OutcomeUnknown from error
         finally:
-            self.longest = max(self.longest, (monotonic() - start - block_s, command.__name__))
+            self.slowest_call = max(self.slowest_call, (monotonic() - start - block_s, command.__name__))
 
     def call_with_retry(self, command: Callable[..., _T], *args: Any) -> _T:
         """Retry an idempotent command until it succeeds."""
         while True:
-            with suppress(Refused, Unknown):
+            with suppress(Refused, OutcomeUnknown):
                 return self.call(command, *args)
 
 

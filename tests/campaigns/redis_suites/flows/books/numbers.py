@@ -8,7 +8,7 @@ from typing import Any
 
 from redis.exceptions import WatchError
 
-from tests.campaigns.redis_suites.flows.books.ledger import Client, Refused, Unknown
+from tests.campaigns.redis_suites.flows.books.ledger import Client, OutcomeUnknown, Refused
 from tests.campaigns.redis_suites.flows.books.work import Workload
 
 
@@ -43,11 +43,11 @@ class Sales(Workload):
 class LockedCounter(Workload):
     """SET NX and a release script: a lock protects a read-modify-write, so two holders would lose an increment."""
 
-    _RELEASE = "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) end return 0"
-    _EXPIRES_S = 60  # much longer than the lock is ever held
+    _RELEASE_SCRIPT = "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) end return 0"
+    _LOCK_TTL_S = 60  # much longer than the lock is ever held
 
     def step(self, client: Client) -> None:
-        owner, deadline = client.new_name(), monotonic() + self._EXPIRES_S
+        owner, deadline = client.new_name(), monotonic() + self._LOCK_TTL_S
         while not self._acquire(client, owner):
             assert monotonic() < deadline, "timed out waiting for the lock"
             sleep(0.02)
@@ -57,13 +57,15 @@ class LockedCounter(Workload):
                 client.call(client.redis.set, "guarded", number + 1)
         finally:
             while self._holds_lock(client, owner):
-                with suppress(Refused, Unknown):
-                    assert client.call(client.redis.eval, self._RELEASE, 1, "lock", owner) == 1, "the lock was lost"
+                with suppress(Refused, OutcomeUnknown):
+                    assert client.call(client.redis.eval, self._RELEASE_SCRIPT, 1, "lock", owner) == 1, (
+                        "the lock was lost"
+                    )
 
     def _acquire(self, client: Client, owner: str) -> bool:
         try:
-            return bool(client.call(client.redis.set, "lock", owner, nx=True, ex=self._EXPIRES_S))
-        except Unknown:
+            return bool(client.call(client.redis.set, "lock", owner, nx=True, ex=self._LOCK_TTL_S))
+        except OutcomeUnknown:
             return self._holds_lock(client, owner)
 
     def _holds_lock(self, client: Client, owner: str) -> bool:
@@ -77,14 +79,14 @@ class LockedCounter(Workload):
 class Accounts(Workload):
     """WATCH, MULTI and EXEC: money moves between accounts, and each transaction leaves a receipt."""
 
-    _ACCOUNTS = 8
+    _ACCOUNT_COUNT = 8
     _OPENING_BALANCE = 1000
 
     def prepare(self, redis: Any) -> None:
-        redis.mset({f"account:{number}": self._OPENING_BALANCE for number in range(self._ACCOUNTS)})
+        redis.mset({f"account:{number}": self._OPENING_BALANCE for number in range(self._ACCOUNT_COUNT)})
 
     def step(self, client: Client) -> None:
-        payer, payee = (f"account:{number}" for number in client.rng.sample(range(self._ACCOUNTS), 2))
+        payer, payee = (f"account:{number}" for number in client.rng.sample(range(self._ACCOUNT_COUNT), 2))
         amount, name = client.rng.randint(1, 300), client.new_name()
         with self.ledger.write(name), client.redis.pipeline() as pipeline:
             while not self._transfer(client, pipeline, payer, payee, amount, name):
@@ -108,7 +110,7 @@ class Accounts(Workload):
     def check(self, redis: Any) -> None:
         receipts = [receipt.split() for receipt in redis.lrange("receipts", 0, -1)]
         self.ledger.check_names(name for name, *_ in receipts)
-        expected = {f"account:{number}": self._OPENING_BALANCE for number in range(self._ACCOUNTS)}
+        expected = {f"account:{number}": self._OPENING_BALANCE for number in range(self._ACCOUNT_COUNT)}
         for _, payer, payee, amount in receipts:
             expected[payer] -= int(amount)
             expected[payee] += int(amount)

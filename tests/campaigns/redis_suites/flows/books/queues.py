@@ -5,10 +5,10 @@ from __future__ import annotations
 from itertools import chain
 from typing import Any
 
-from tests.campaigns.redis_suites.flows.books.ledger import Client, Unknown
+from tests.campaigns.redis_suites.flows.books.ledger import Client, OutcomeUnknown
 from tests.campaigns.redis_suites.flows.books.work import Workload
 
-_WAIT_S = 1
+_BLOCK_TIMEOUT_S = 1
 
 
 class Queue(Workload):
@@ -16,21 +16,21 @@ class Queue(Workload):
 
     def __init__(self) -> None:
         super().__init__()
-        self.done: list[str] = []
-        self._unknown: list[str] = []  # the client's name for each pop with an unknown outcome
+        self.finished_jobs: list[str] = []
+        self._uncertain_pops: list[str] = []  # the client's name for each pop with an unknown outcome
 
     def step(self, client: Client) -> None:
         self.add(client)
         try:
             job = self.take(client)
-        except Unknown:
-            self._unknown.append(client.name)
+        except OutcomeUnknown:
+            self._uncertain_pops.append(client.name)
             raise
         if job is not None:
-            self.done.append(job)
+            self.finished_jobs.append(job)
 
     def check(self, redis: Any) -> None:
-        self.ledger.check_names(chain(self.done, self.remaining(redis)), missing_max=len(self._unknown))
+        self.ledger.check_names(chain(self.finished_jobs, self.remaining(redis)), missing_max=len(self._uncertain_pops))
 
     def add(self, client: Client) -> None:
         job = client.new_name()
@@ -38,7 +38,7 @@ class Queue(Workload):
             client.call(client.redis.lpush, "queue", job)
 
     def take(self, client: Client) -> str | None:
-        reply = client.call(client.redis.brpop, "queue", timeout=_WAIT_S, block_s=_WAIT_S)
+        reply = client.call(client.redis.brpop, "queue", timeout=_BLOCK_TIMEOUT_S, block_s=_BLOCK_TIMEOUT_S)
         return reply[1] if reply else None
 
     def remaining(self, redis: Any) -> list[str]:
@@ -84,7 +84,7 @@ class Stream(Workload):
 
     def __init__(self) -> None:
         super().__init__()
-        self._done: list[str] = []
+        self._finished_jobs: list[str] = []
         self._may_be_pending: set[str] = set()
 
     def prepare(self, redis: Any) -> None:
@@ -94,12 +94,12 @@ class Stream(Workload):
         job = client.new_name()
         with self.ledger.write(job):
             client.call(client.redis.xadd, "stream", {"job": job})
-        wait_ms = 1000 * _WAIT_S
+        wait_ms = 1000 * _BLOCK_TIMEOUT_S
         reply = client.call(
-            client.redis.xreadgroup, "workers", client.name, {"stream": ">"}, 1, wait_ms, block_s=_WAIT_S
+            client.redis.xreadgroup, "workers", client.name, {"stream": ">"}, 1, wait_ms, block_s=_BLOCK_TIMEOUT_S
         )
         for entry, fields in _entries(reply):
-            self._done.append(fields["job"])
+            self._finished_jobs.append(fields["job"])
             self._may_be_pending.add(fields["job"])
             assert client.call(client.redis.xack, "stream", "workers", entry) == 1, "the job was not pending"
             self._may_be_pending.discard(fields["job"])
@@ -111,7 +111,7 @@ class Stream(Workload):
             pending += [fields["job"] for _, fields in _entries(reply)]
         undelivered = [fields["job"] for _, fields in _entries(redis.xreadgroup("workers", "auditor", {"stream": ">"}))]
         self.ledger.check_names(
-            [*self._done, *undelivered, *(job for job in pending if job not in self._may_be_pending)]
+            [*self._finished_jobs, *undelivered, *(job for job in pending if job not in self._may_be_pending)]
         )
 
 
