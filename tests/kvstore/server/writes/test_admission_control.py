@@ -19,7 +19,7 @@ from kvstore.server.writes.quota import Quota
 from kvstore.state.access.rights import Rights
 from tests.kvstore.server.access.test_access import ADMIN_KEY, SingleNodeCluster, rejection_code, running_cluster
 from tests.kvstore.server.reads.watch_hub_setup import FakeConnection
-from tests.kvstore.state.model import error_code as code_in
+from tests.kvstore.state.model import error_code
 from tests.kvstore.state.node import StateNode
 from tests.support.fakes.server import FakeCluster, FakeNode
 
@@ -52,7 +52,7 @@ async def test_rejected_writes_do_not_reach_log(tmp_path: Path) -> None:
                 commands,
                 Put(b"redis/0/own", LARGE_VALUE),
             ):
-                assert code_in(await send(cluster, name, request)) == "access_denied"
+                assert error_code(await send(cluster, name, request)) == "access_denied"
         assert cluster.node.status().last_index == before
 
 
@@ -107,7 +107,7 @@ async def test_revocation_after_admission_applies_equally_on_all_replicas(
         add_result = send(cluster, "shop", Add(b"a", 1))
         assert cluster.node.queue_lengths()["writes"] == 1, "the write should have passed admission control"
         assert isinstance(await change_result, model.DoneResult)
-        assert code_in(await add_result) == code
+        assert error_code(await add_result) == code
         leader, follower = cluster.node.machine, StateNode().machine
         for entry, index, term in cluster.node.raft._wal.entries[: leader.applied_index]:
             follower.apply(index, term, entry[0], entry[1:])
@@ -123,7 +123,7 @@ async def test_retry_gets_original_response_despite_revocation_or_quota(
         first = await send(cluster, "shop", Add(b"n", 1), session, 1)
         await ops.access_change("shop", write=[])
         assert await send(cluster, "shop", Add(b"n", 1), session, 1) == first
-        assert code_in(await send(cluster, "shop", Add(b"n", 1), session, 2)) == "access_denied"
+        assert error_code(await send(cluster, "shop", Add(b"n", 1), session, 2)) == "access_denied"
         await ops.access_change("shop", write=[b"n"])
         monkeypatch.setattr(cluster.node, "_quota", Quota(1, lambda: cluster.node.machine, cluster.log))
         await ops.put(b"full", b"")
