@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from tests.campaigns.drill.buyers import Order, Waits, longest_waits
-from tests.campaigns.drill.traces import Leak, LeakScanner
-from tests.campaigns.drill.wires import is_tls, reassemble_streams
+from tests.campaigns.drill.capture import is_tls, reassemble_streams
+from tests.campaigns.drill.leaks import Leak, LeakScanner
 
 pytestmark = pytest.mark.slow
 
@@ -46,14 +46,14 @@ def test_stream_is_reassembled_from_frames() -> None:
 
 @pytest.mark.parametrize("prefix", [b"", b"x", b"xy", b"xyz"])
 def test_trace_is_found_in_every_encoding(tmp_path: Path, prefix: bytes) -> None:
-    traces = LeakScanner()
-    traces.add("name", "Ada Müller")
+    scanner = LeakScanner()
+    scanner.add("name", "Ada Müller")
     name = "Ada Müller".encode()
     forms = (prefix + name, b"ADA M\xc3\xbcLLER", b"?name=Ada%20M%C3%BCller", b64encode(prefix + name + b"!"))
     for number, form in enumerate((*forms, urlsafe_b64encode(prefix + name))):
         (tmp_path / str(number)).write_bytes(b"\0 known \xff" + form + b"\n")
     (tmp_path / "other").write_bytes(b"Ada Mueller")
-    assert traces.search([tmp_path], "known") == [Leak("name", tmp_path / str(number)) for number in range(5)]
+    assert scanner.search([tmp_path], "known") == [Leak("name", tmp_path / str(number)) for number in range(5)]
 
 
 def test_search_fails_if_control_string_is_missing(tmp_path: Path) -> None:

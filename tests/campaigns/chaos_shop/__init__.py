@@ -13,13 +13,13 @@ acknowledged. It then restores an older backup of the orders, and audits both st
 | `shop.py` | starts the shop's processes |
 | `kills.py` | the schedule of kills |
 | `outages.py` | outages of a whole service or cluster, and what must keep working |
-| `leavers.py` | users who sign out and erase their accounts, which the order service must learn about |
+| `departing_users.py` | users who sign out and erase their accounts, which the order service must learn about |
 | `provider.py` | controls and counts the sandbox provider's failures |
 | `stripe_server.py`, `stripe_adapter.py` | an unreliable fake Stripe, and the shop's adapter for it |
-| `late_money.py` | late payments, refunds that fail later, disputes and fraud warnings |
+| `late_events.py` | late payments, refunds that fail later, disputes and fraud warnings |
 | `restore.py` | restores an older backup, and performs the admin's recovery steps |
-| `books.py`, `mails.py` | checks of the providers' books and of the emails |
-| `kinds.py` | counts the scenarios that the campaign covered |
+| `books.py`, `emails.py` | checks of the providers' books and of the emails |
+| `scenarios.py` | counts the scenarios that the campaign covered |
 | `campaign.py` | the main loop, and what counts as a violation |
 
 The report is written to `build/chaos-shop/report.md`. `tests/cluster/faults/test_shop_under_kills.py` runs a short

@@ -10,7 +10,7 @@ The campaign reports a `Violation` if:
 - the providers' books show an order paid twice, or disagree with the accounting export;
 - an email is lost, the audit fails, or replicas differ.
 
-It must also reach targets for the number of orders, kills and failures, and cover every scenario in `kinds.py`. During
+It must also reach targets for the number of orders, kills and failures, and cover every scenario in `scenarios.py`. During
 each outage, the other service must keep working.
 """
 
@@ -47,14 +47,14 @@ from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.users.authentication.credentials import read_user, write_user
 from tests.campaigns.chaos_shop import books, stripe_adapter
+from tests.campaigns.chaos_shop.departing_users import DepartingUsers
+from tests.campaigns.chaos_shop.emails import lost_emails
 from tests.campaigns.chaos_shop.kills import SERVICE_ROUND, STORE_ROUND, Kill, KillContext, kill_schedule
-from tests.campaigns.chaos_shop.kinds import FULL_COVERAGE_MINUTES, count_scenarios
-from tests.campaigns.chaos_shop.late_money import LateEvents, fast_forward_reconciliation
-from tests.campaigns.chaos_shop.leavers import DepartingUsers
-from tests.campaigns.chaos_shop.mails import lost_emails
+from tests.campaigns.chaos_shop.late_events import LateEvents, fast_forward_reconciliation
 from tests.campaigns.chaos_shop.outages import OUTAGES, REQUIRED_WORK, Outage, OutageResult, schedule
 from tests.campaigns.chaos_shop.provider import RATES, ProviderControl
 from tests.campaigns.chaos_shop.restore import restore_orders
+from tests.campaigns.chaos_shop.scenarios import FULL_COVERAGE_MINUTES, count_scenarios
 from tests.campaigns.chaos_shop.shop import open_shop
 from tests.campaigns.chaos_shop.stripe_server import RATES as STRIPE_RATES
 from tests.campaigns.chaos_shop.stripe_server import FailingStripe
@@ -149,7 +149,7 @@ class World(NamedTuple):
     shop: Shop
     store: kvstore.Client
     simulation: Simulation
-    leavers: DepartingUsers
+    departing_users: DepartingUsers
     provider: ProviderControl
     stripe: FailingStripe
     late_events: LateEvents
@@ -199,17 +199,17 @@ class ShopChaos(Campaign[Options]):
                     self.simulation = simulation
                     await simulation.staff_account.request("PUT", "/v1/shop/unpaid-budget", body=_EMAIL_BUDGET)
                     await _verify_emails(shop, simulation.accounts)
-                    leavers = DepartingUsers(
+                    departing_users = DepartingUsers(
                         session, shop.url("users"), shopper_options.orders_urls, simulation.tally, options.seed
                     )
                     late_events = LateEvents(store, provider, stripe, simulation.ledger, options.seed)
-                    world = World(shop, store, simulation, leavers, provider, stripe, late_events, mail_server)
+                    world = World(shop, store, simulation, departing_users, provider, stripe, late_events, mail_server)
                     self.started_at = time.monotonic()
                     await run_concurrently(
-                        self._run_faults(world), background=[leavers.watch(store), late_events.run()]
+                        self._run_faults(world), background=[departing_users.watch(store), late_events.run()]
                     )
                     mail_server.rcpt_reply = lambda: SMTP_OK
-                    await run_concurrently(self._run_final_checks(world), background=[leavers.watch(store)])
+                    await run_concurrently(self._run_final_checks(world), background=[departing_users.watch(store)])
                     await self._check_emails(store, mail_server)
             self.stats.lasted_s = self.now()
             self._check_processes(shop)
@@ -238,7 +238,12 @@ class ShopChaos(Campaign[Options]):
     async def _run_faults(self, world: World) -> None:
         """Run the shoppers and the faults until the last shopper has finished. Raises `Violation`."""
         options = self.options
-        shop, simulation, leavers, provider = world.shop, world.simulation, world.leavers, world.provider
+        shop, simulation, departing_users, provider = (
+            world.shop,
+            world.simulation,
+            world.departing_users,
+            world.provider,
+        )
         self.log(f"starting {options.shoppers} shoppers and fault injection")
         duration_s = 60 * options.minutes
         lanes = (
@@ -251,7 +256,9 @@ class ShopChaos(Campaign[Options]):
         ]
         faults.append(self._email_outage(world.mails, duration_s))
         if options.has_outages:
-            faults.append(self._run_outages(shop, lambda: _count_sales(simulation) + leavers.counts, duration_s))
+            faults.append(
+                self._run_outages(shop, lambda: _count_sales(simulation) + departing_users.counts, duration_s)
+            )
 
         async def close_after_faults() -> None:
             """Stop the shoppers only after the last fault, which may be late on a busy machine."""
@@ -259,7 +266,10 @@ class ShopChaos(Campaign[Options]):
             simulation.close()
 
         await run_concurrently(
-            simulation.run(math.inf), leavers.run(simulation), close_after_faults(), background=[provider.watch()]
+            simulation.run(math.inf),
+            departing_users.run(simulation),
+            close_after_faults(),
+            background=[provider.watch()],
         )
         await provider.poll()
         self.stats.failures = provider.counts
@@ -351,28 +361,28 @@ class ShopChaos(Campaign[Options]):
         mail_server.is_down = False
         self.log(f"the mail server is back up after {mail_server.aborted_deliveries} failed deliveries")
 
-    async def _check_revocations(self, leavers: DepartingUsers) -> None:
+    async def _check_revocations(self, departing_users: DepartingUsers) -> None:
         """Wait until every erasure and sign-out has reached the order service."""
 
         async def all_propagated() -> bool:
-            return not leavers.pending
+            return not departing_users.pending
 
         with suppress(AssertionError):  # reported in detail below
             await until(all_propagated, PROPAGATION_TIMEOUT_S, "all revocations to reach the order service")
         stats = self.stats
-        stats.ends_arrived, stats.ends_missing = dict(leavers.propagated), len(leavers.pending)
-        stats.longest_arrival_s = leavers.longest_delay_s
-        if leavers.pending:
+        stats.ends_arrived, stats.ends_missing = dict(departing_users.propagated), len(departing_users.pending)
+        stats.longest_arrival_s = departing_users.longest_delay_s
+        if departing_users.pending:
             self.add_violation(
                 "user events did not reach the order service",
-                str([revocation.markers for revocation in leavers.pending][:_EXAMPLES_MAX]),
+                str([revocation.markers for revocation in departing_users.pending][:_EXAMPLES_MAX]),
             )
 
     # --- final checks -------------------------------------------------------------------------------------------------
 
     async def _run_final_checks(self, world: World) -> None:
         """Check everything after the last fault. Raises `Violation`, `RetryTimeout` or `UnexpectedResponse`."""
-        shop, store, simulation, leavers, provider, stripe, late_events, mail_server = world
+        shop, store, simulation, departing_users, provider, stripe, late_events, mail_server = world
         self.log("faults finished; waiting for pending jobs")
         healed_at = self.now()
         stripe.rates = {}
@@ -417,7 +427,7 @@ class ShopChaos(Campaign[Options]):
         unknown_reasons = sorted(set(self.stats.parked) - set(DEAD_LETTER_REASONS))
         if unknown_reasons:
             self.add_violation("unknown dead-letter reason", ", ".join(unknown_reasons))
-        await self._check_revocations(leavers)
+        await self._check_revocations(departing_users)
         self.log("running the auditor")
         self.stats.audit = await self._audit(shop, stripe)
         with checking("replicas differ"):

@@ -19,8 +19,8 @@ separately, stops the user service and its cluster, kills the leader, and replac
 | `versions.py` | a newer version of the shop to upgrade to |
 | `proxy.py` | the load balancer |
 | `buyers.py` | customers who order continuously, and their wait times |
-| `wires.py` | packet capture |
-| `traces.py` | the search for personal data and secrets in files |
+| `capture.py` | packet capture |
+| `leaks.py` | the search for personal data and secrets in files |
 | `servers.py` | machines that run the commands in deploy.md and the units in `deploy/systemd` |
 | `move.py` | the move from one machine to three |
 | `drill.py` | the scenario and its checks |

@@ -23,7 +23,7 @@ from demo.shoppers.accounts import Account
 from demo.shoppers.client import Refused, ServiceClient
 from demo.shoppers.ledger import Ledger
 from demo.shoppers.tally import Tally
-from tests.campaigns.drill.traces import LeakScanner
+from tests.campaigns.drill.leaks import LeakScanner
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 
@@ -66,9 +66,9 @@ def longest_waits(orders: Iterable[Order], start_s: float, end_s: float) -> Wait
 class Customer:
     """A customer with an account. `number` determines their IP address."""
 
-    def __init__(self, number: int, users: ServiceClient, orders: ServiceClient, traces: LeakScanner) -> None:
+    def __init__(self, number: int, users: ServiceClient, orders: ServiceClient, scanner: LeakScanner) -> None:
         self._users = users
-        self._traces = traces
+        self._scanner = scanner
         address = f"198.18.0.{number + 1}"  # matches the address that `Account` uses
         self._headers = {"X-Forwarded-For": address}
         self.name = f"Buyer {secrets.token_hex(4)}"
@@ -82,12 +82,12 @@ class Customer:
             "phone": phone,
         }  # fmt: skip
         self.account = Account(number, self.email, self.password, users, orders, Random(number))
-        traces.add("name", self.name)
-        traces.add("email", self.email)
-        traces.add("password", self.password)
-        traces.add("postal address", self.postal_address["line1"])
-        traces.add("phone number", phone, phone.replace(" ", ""))
-        traces.add("network address", address)
+        scanner.add("name", self.name)
+        scanner.add("email", self.email)
+        scanner.add("password", self.password)
+        scanner.add("postal address", self.postal_address["line1"])
+        scanner.add("phone number", phone, phone.replace(" ", ""))
+        scanner.add("network address", address)
 
     async def register(self) -> None:
         """Register, sign in, and store a postal address."""
@@ -96,7 +96,7 @@ class Customer:
         token = await self.account.account_token()
         await self._send("/v1/users/me/addresses", self.postal_address, token)
         session = await self._send("/v1/sessions", self.credentials)
-        self._traces.add("token", token, session["access_token"], session["account_token"], session["refresh_token"])
+        self._scanner.add("token", token, session["access_token"], session["account_token"], session["refresh_token"])
 
     @property
     def credentials(self) -> dict[str, str]:
@@ -120,12 +120,12 @@ class Customer:
 class Buyers:
     """All customers and the staff account. Use as `async with Buyers.open(…) as buyers`."""
 
-    def __init__(self, session: aiohttp.ClientSession, users_url: str, orders_url: str, traces: LeakScanner) -> None:
+    def __init__(self, session: aiohttp.ClientSession, users_url: str, orders_url: str, scanner: LeakScanner) -> None:
         self.tally = Tally()
         self.ledger = Ledger(self.tally)
         self.orders: list[Order] = []
         self._session = session
-        self._traces = traces
+        self._scanner = scanner
         self._users, self._orders = (
             ServiceClient(session, [url], self.tally, Random(1), PATIENCE_S, _RETRY_DELAY_S)
             for url in (users_url, orders_url)
@@ -136,18 +136,18 @@ class Buyers:
     @classmethod
     @asynccontextmanager
     async def open(
-        cls, tls: ssl.SSLContext, users_url: str, orders_url: str, traces: LeakScanner
+        cls, tls: ssl.SSLContext, users_url: str, orders_url: str, scanner: LeakScanner
     ) -> AsyncIterator[Buyers]:
         # Open a connection per request, so that the proxy spreads the load as it would with many customers.
         async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=tls, force_close=True)) as session:
-            buyers = cls(session, users_url, orders_url, traces)
+            buyers = cls(session, users_url, orders_url, scanner)
             try:
                 yield buyers
             finally:
                 await buyers._stop()
 
     def create_customer(self, number: int) -> Customer:
-        return Customer(number, self._users, self._orders, self._traces)
+        return Customer(number, self._users, self._orders, self._scanner)
 
     async def stock_product(self, staff_email: str, staff_password: str) -> None:
         """Create and stock the product as a staff member."""
@@ -173,7 +173,7 @@ class Buyers:
             raise AssertionError("staff access was granted without a second factor")
         token = session["account_token"]
         factor = (await send("POST", path, token=token, body={"password": credentials["password"]})).body
-        self._traces.add("second factor", factor["secret"], *factor["recovery_codes"])
+        self._scanner.add("second factor", factor["secret"], *factor["recovery_codes"])
         await send("POST", f"{path}/confirmation", token=token, body={"code": pyotp.TOTP(factor["secret"]).now()})
         session = (await send("POST", "/v1/sessions", body=credentials | {"code": factor["recovery_codes"][0]})).body
         return str(session["access_token"])

@@ -17,12 +17,12 @@ from services.shared.store.owners import Service
 from services.shared.telemetry.tracing import PROBE_PATHS
 from tests.campaigns.chaos_shop.campaign import pending_jobs
 from tests.campaigns.drill.buyers import BUYER_COUNT, SKU, Buyers, Customer, longest_waits
+from tests.campaigns.drill.capture import PacketCapture, is_tls, read_frames, reassemble_streams
+from tests.campaigns.drill.leaks import LeakScanner
 from tests.campaigns.drill.machines import has_namespaces
 from tests.campaigns.drill.move import Move
 from tests.campaigns.drill.shop import STAFF_EMAIL, Deployment
-from tests.campaigns.drill.traces import LeakScanner
 from tests.campaigns.drill.versions import install_new_version
-from tests.campaigns.drill.wires import PacketCapture, is_tls, read_frames, reassemble_streams
 from tests.campaigns.runner import Campaign, option
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
@@ -46,7 +46,7 @@ class Drill(Campaign[Options]):
 
     def __init__(self, options: Options, out: Path) -> None:
         super().__init__(options, out)
-        self._traces = LeakScanner()
+        self._scanner = LeakScanner()
 
     async def play(self) -> None:
         if self.options.part != "move":
@@ -63,8 +63,8 @@ class Drill(Campaign[Options]):
         except PermissionError:
             self.log("skipping the packet capture, which requires root on this system")
         async with (
-            Deployment.open(self.path, self._traces) as shop,
-            Buyers.open(shop.tls, shop.users_url, shop.orders_url, self._traces) as buyers,
+            Deployment.open(self.path, self._scanner) as shop,
+            Buyers.open(shop.tls, shop.users_url, shop.orders_url, self._scanner) as buyers,
         ):
             await self._seed(shop)
             await buyers.start(STAFF_EMAIL, shop.secrets["STAFF_PASSWORD"])
@@ -91,10 +91,10 @@ class Drill(Campaign[Options]):
         await shop.command(*seed, key="orders", main="demo", KVSTORE_USERS_URL=users)
         for number in range(1, _SEED_USER_COUNT + 1):
             person = generate_user(1, number, shop.secrets["SEED_PASSWORD"])
-            self._traces.add("email", person.account.email)
-            self._traces.add("name", *(address.name for address in person.addresses))
-            self._traces.add("postal address", *(address.line1 for address in person.addresses))
-            self._traces.add("phone number", *(address.phone for address in person.addresses if address.phone))
+            self._scanner.add("email", person.account.email)
+            self._scanner.add("name", *(address.name for address in person.addresses))
+            self._scanner.add("postal address", *(address.line1 for address in person.addresses))
+            self._scanner.add("phone number", *(address.phone for address in person.addresses if address.phone))
 
     # --- operations ---------------------------------------------------------------------------------------------------
 
@@ -219,7 +219,7 @@ class Drill(Campaign[Options]):
             self._search(location, paths, canary)
 
     def _search(self, location: str, paths: list[Path], canary: str) -> None:
-        leaks = self._traces.search(paths, canary)
+        leaks = self._scanner.search(paths, canary)
         for leak in leaks:
             self.add_violation(location, f"a readable {leak.label} in {leak.file}")
         result = f"{len(leaks)} LEAKS" if leaks else "no leaks"

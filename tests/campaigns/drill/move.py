@@ -23,9 +23,9 @@ from services.admin.own_shop.server import build_environments
 from services.shared.private_files import replace_file
 from services.shared.serving.app import OUTAGE_GRACE_S
 from tests.campaigns.drill.buyers import Buyers, Customer
+from tests.campaigns.drill.leaks import LeakScanner
 from tests.campaigns.drill.machines import Machine, Program
 from tests.campaigns.drill.servers import DEPLOY_GUIDE, Server, code_blocks, shell
-from tests.campaigns.drill.traces import LeakScanner
 from tests.support.imports import ROOT
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until

@@ -28,8 +28,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 import kvstore
 from services.shared.store.owners import Service
+from tests.campaigns.drill.leaks import LeakScanner
 from tests.campaigns.drill.machines import Machine, Program
-from tests.campaigns.drill.traces import LeakScanner
 from tests.campaigns.drill.versions import VERSION_MARKER
 from tests.support.environment import working_directory
 from tests.support.patience import PATIENCE_S
@@ -59,9 +59,9 @@ _HTTP_TIMEOUT: Final = aiohttp.ClientTimeout(5.0)  # per attempt
 
 
 class Deployment:
-    """Use as `async with Deployment.open(path, traces) as shop`. `stores` holds an admin client per cluster."""
+    """Use as `async with Deployment.open(path, scanner) as shop`. `stores` holds an admin client per cluster."""
 
-    def __init__(self, path: Path, traces: LeakScanner) -> None:
+    def __init__(self, path: Path, scanner: LeakScanner) -> None:
         self.path = path
         self.workstation = path / "office"
         """The operator's directory, which contains the CA's private key."""
@@ -89,16 +89,16 @@ class Deployment:
                 "STAFF_PASSWORD", "SEED_PASSWORD",
             )
         }  # fmt: skip
-        self._traces = traces
-        traces.add("email", STAFF_EMAIL)
+        self._scanner = scanner
+        scanner.add("email", STAFF_EMAIL)
         for name, secret in self.secrets.items():
-            traces.add(name, secret)
+            scanner.add(name, secret)
 
     @classmethod
     @asynccontextmanager
-    async def open(cls, path: Path, traces: LeakScanner) -> AsyncIterator[Deployment]:
+    async def open(cls, path: Path, scanner: LeakScanner) -> AsyncIterator[Deployment]:
         """Start the deployment, and kill all its programs on exit."""
-        shop = cls(path, traces)
+        shop = cls(path, scanner)
         async with AsyncExitStack() as stack:
             stack.callback(shop.kill_all)
             await shop._bootstrap_certificates()
@@ -147,7 +147,7 @@ class Deployment:
         path = self._key_file(name, cluster)
         path.touch(0o600)
         path.write_text(f"{name}:{secret}\n")
-        self._traces.add("access key", secret)
+        self._scanner.add("access key", secret)
 
     async def command(
         self, *arguments: str, key: str = ADMIN_KEY, cluster: Service = Service.ORDERS, main: str = CLI_MODULE,
@@ -298,7 +298,7 @@ class Deployment:
             keys = str(self._key_file(ADMIN_KEY, service).parent)
             await self.command("access", *names, "--secrets", keys, cluster=service, main="services")
             for name in names:
-                self._traces.add("access key", self._key_file(name, service).read_text().strip().partition(":")[2])
+                self._scanner.add("access key", self._key_file(name, service).read_text().strip().partition(":")[2])
         await self.command("access", "worker", main="services")
         hosts = ",".join(machine.address for machine in (*self.service_hosts, self.spare))
         routes = [f"{USERS_PORT}/{USERS_PORT}={hosts}", f"{ORDERS_PORT}/{ORDERS_PORT}={hosts}"]

@@ -20,8 +20,8 @@ from typing import Annotated
 import msgspec
 
 from tests.campaigns.chaos.meter import longest_gap
-from tests.campaigns.hardships.names import write_names
 from tests.campaigns.hardships.program import ORDERS, STOCK
+from tests.campaigns.hardships.resolver import write_names
 from tests.campaigns.runner import Campaign, checking, option
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, run_command, until

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import kvstore
 from kvstore import Add, Compare, Put, Relation, Target
-from tests.campaigns.hardships.names import install_resolver
+from tests.campaigns.hardships.resolver import install_resolver
 
 STOCK = b"stock/cup"
 ORDERS = b"order/"

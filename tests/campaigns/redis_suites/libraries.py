@@ -30,8 +30,8 @@ from msgspec import Struct
 from rich.console import Console
 
 from bench.common.arguments import between
+from tests.campaigns.redis_suites.cluster import LeaderKiller, open_cluster
 from tests.campaigns.redis_suites.flows import FLOWS
-from tests.campaigns.redis_suites.killed_cluster import LeaderKiller, open_cluster
 from tests.campaigns.redis_suites.load.queues import QUEUES
 from tests.campaigns.redis_suites.load.runs import LogFunction, compare_with_redis, run_load_test
 from tests.campaigns.redis_suites.monitoring import check_monitoring

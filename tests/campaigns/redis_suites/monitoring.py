@@ -14,7 +14,7 @@ import aiohttp
 from prometheus_client.parser import text_string_to_metric_families
 from redis.asyncio import Redis
 
-from tests.campaigns.redis_suites.killed_cluster import open_cluster
+from tests.campaigns.redis_suites.cluster import open_cluster
 from tests.campaigns.redis_suites.packages import NotInstalled
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import free_ports, until

@@ -134,7 +134,7 @@ def _install_and_run(
 def _execute(root: Path, command: str, log: Path, limit_s: float, show_output: bool) -> int | None:
     """Run a shell command, showing its output or its progress. Return its exit code, or None on timeout."""
     environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "PYTHONUNBUFFERED": "1"}
-    reaper = [sys.executable, "-I", "-S", Path(__file__).with_name("keeper.py"), str(_GRACE_PERIOD_S), command]
+    reaper = [sys.executable, "-I", "-S", Path(__file__).with_name("reaper.py"), str(_GRACE_PERIOD_S), command]
     started_at = reported_at = time.monotonic()
     with log.open("a") as output, log.open(errors="replace") as reader:
         reader.seek(0, os.SEEK_END)

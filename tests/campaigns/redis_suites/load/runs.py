@@ -17,7 +17,7 @@ from typing import Final
 from msgspec import Struct
 from redis import Redis, RedisError
 
-from tests.campaigns.redis_suites.killed_cluster import open_cluster, wait_for_redis
+from tests.campaigns.redis_suites.cluster import open_cluster, wait_for_redis
 from tests.campaigns.redis_suites.load.journal import Journal
 from tests.campaigns.redis_suites.load.queues import QUEUES, Command, Queue
 from tests.campaigns.redis_suites.packages import NotInstalled

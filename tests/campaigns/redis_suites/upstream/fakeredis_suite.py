@@ -29,7 +29,7 @@ from rich.console import Console
 
 from tests.campaigns.redis_suites.packages import ensure_venv
 from tests.campaigns.redis_suites.server import server
-from tests.campaigns.redis_suites.upstream.known import unexpected_results
+from tests.campaigns.redis_suites.upstream.known_failures import unexpected_results
 from tests.support.rig.cluster import ROOT
 
 REQUIREMENTS: Final = Path(__file__).with_name("fakeredis.txt")

@@ -30,7 +30,7 @@ from msgspec import Struct
 from rich.console import Console
 
 from tests.campaigns.redis_suites.server import server
-from tests.campaigns.redis_suites.upstream.known import unexpected_results
+from tests.campaigns.redis_suites.upstream.known_failures import unexpected_results
 from tests.support.rig.cluster import ROOT, free_ports
 
 EXPECTATIONS: Final = Path(__file__).with_name("tcl.toml")

@@ -20,7 +20,7 @@ from tests.campaigns.redis_suites.flows import Target, flow
 from tests.campaigns.redis_suites.flows.books.ledger import Client, OutcomeUnknown, Refused
 from tests.campaigns.redis_suites.flows.books.numbers import Accounts, LockedCounter, Sales, Visits
 from tests.campaigns.redis_suites.flows.books.queues import PriorityQueue, Queue, ReliableQueue, Stream
-from tests.campaigns.redis_suites.flows.books.work import Workload
+from tests.campaigns.redis_suites.flows.books.workload import Workload
 
 WORKLOADS = (Visits, Sales, LockedCounter, Accounts, Queue, ReliableQueue, PriorityQueue, Stream)
 # The maximum delay between steps. It leaves CPU time for the cluster on a small machine.

@@ -9,7 +9,7 @@ from typing import Any
 from redis.exceptions import WatchError
 
 from tests.campaigns.redis_suites.flows.books.ledger import Client, OutcomeUnknown, Refused
-from tests.campaigns.redis_suites.flows.books.work import Workload
+from tests.campaigns.redis_suites.flows.books.workload import Workload
 
 
 class Visits(Workload):

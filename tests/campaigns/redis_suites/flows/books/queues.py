@@ -6,7 +6,7 @@ from itertools import chain
 from typing import Any
 
 from tests.campaigns.redis_suites.flows.books.ledger import Client, OutcomeUnknown
-from tests.campaigns.redis_suites.flows.books.work import Workload
+from tests.campaigns.redis_suites.flows.books.workload import Workload
 
 _BLOCK_TIMEOUT_S = 1
 

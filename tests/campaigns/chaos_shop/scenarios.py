@@ -18,7 +18,7 @@ from services.contracts.prices import PriceMode
 from services.contracts.states import OrderState, RefundState
 from services.orders.records.invoices import SUMMARIES, decode_summary
 from services.orders.records.orders import PAYMENTS, decode_grant, decode_order, decode_payment, decode_refund
-from tests.campaigns.chaos_shop.late_money import REFUNDS
+from tests.campaigns.chaos_shop.late_events import REFUNDS
 
 # Shorter campaigns are allowed to miss some scenarios.
 FULL_COVERAGE_MINUTES: Final = 5.0

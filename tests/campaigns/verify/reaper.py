@@ -1,4 +1,4 @@
-"""Runs a shell command and leaves none of its processes behind: `python keeper.py GRACE_S COMMAND`. Linux only.
+"""Runs a shell command and leaves none of its processes behind: `python reaper.py GRACE_S COMMAND`. Linux only.
 
 When standard input closes, which also happens if the caller is killed, the command receives SIGINT and has `GRACE_S`
 seconds to clean up. As a subreaper, this process adopts orphans even from other sessions, and kills them all before
