@@ -1,1 +1,1 @@
-"""Tests of the fake disk and network, and proofs that each checker can detect a violation."""
+"""Tests of the test infrastructure, mostly showing that each checker and campaign can detect a violation."""

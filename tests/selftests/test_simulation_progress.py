@@ -94,7 +94,9 @@ def test_unsafe_tail_loss_is_not_injected(play: Play) -> None:
         copy = follower.files.copy()
         other.kill()
         await asyncio.sleep(1.0)
-        assert world.nemesis._crash_for_tail_loss(follower) is None, "only the leader has a copy of its last entries"
+        assert world.nemesis._crash_for_tail_loss(follower) is None, (
+            "the tail should be kept, because only the leader has another copy"
+        )
         follower.boot()
         leader.kill()
         other.boot()

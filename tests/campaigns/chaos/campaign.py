@@ -58,10 +58,10 @@ from tests.support.rig.cluster import CLI_MODULE, until
 # a node starting (1 s), and a busy machine.
 RESUME_TIMEOUT_S = 15.0
 RECOVERY_TIMEOUT_S = 40.0
-# 30 kills in 20 minutes. A campaign that falls short is extended by up to `OVERTIME_MAX` of its duration.
+# 30 kills in 20 minutes. A campaign that falls short is extended by up to `OVERTIME_FRACTION_MAX` of its duration.
 LEADER_KILLS_PER_MINUTE = 1.5
 OVERTIME_MAX = 0.25
-# A campaign this long has time for more than one round, so it must cover every kind of fault and event.
+# A campaign this long has time for the whole schedule (`ROUND`), so every kind of fault and event must occur.
 FULL_COVERAGE_MINUTES = 10
 LOSS_MAX_S = 2.0  # the recovery point objective in docs/operate/backups.md
 CONVERGE_TIMEOUT_S = 60.0
@@ -80,8 +80,8 @@ KINDS = [*(entry.fault.kind for entry in ROUND), *EVENTS]
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
     minutes: Annotated[float, option("how long to inject faults")] = 20.0
-    seed: Annotated[int, option("determines the order of faults and events")] = 1
-    nodes: Annotated[Literal[3, 5], option("3 or 5")] = 3
+    seed: Annotated[int, option("random seed for the order of faults and events")] = 1
+    nodes: Annotated[Literal[3, 5], option("number of nodes: 3 or 5")] = 3
     limits: Annotated[
         Literal["small", "product"], option("small: nodes compact and flush constantly; product: the defaults")
     ] = "small"
@@ -92,7 +92,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     ] = ""
     plan: Annotated[int, option("print this many scheduled faults and exit")] = 0
     workers: int = 2
-    """Workers per epoch workload. 0 disables those workloads and the one-off backups."""
+    """The number of workers for each workload in tests/support/workloads. 0 also disables the one-off backups."""
     pause_s: float = 0.02
     """A worker's mean delay between steps."""
     pace: float = 1.0
@@ -210,7 +210,7 @@ class Chaos(Campaign[Options]):
         if self._plan is not None:
             for planned in self._plan:
                 await self._run_fault(cluster, load, planned)
-            await until(all_occurred, PATIENCE_S, "every selected event has occurred")
+            await until(all_occurred, PATIENCE_S, "every selected event to occur")
             return
         options = self.options
         duration_s = 60 * options.minutes

@@ -141,7 +141,7 @@ class ProxiedCluster(Cluster):
         async def has_exited() -> bool:
             return not node.running
 
-        await until(has_exited, within_s, f"{name} exits")
+        await until(has_exited, within_s, f"{name} to exit")
         code = node.reap()
         assert code is not None
         return code
@@ -171,7 +171,7 @@ class ProxiedCluster(Cluster):
             # Wait for lagging nodes too, because the next fault may leave the quorum depending on them.
             return all(leader.commit_index - status.applied_index < _CAUGHT_UP_ENTRIES for status in statuses)
 
-        await until(is_healthy, within_s, "all nodes follow one leader and have caught up", poll_s=0.05)
+        await until(is_healthy, within_s, "all nodes to follow one leader and catch up", poll_s=0.05)
         return leader_name
 
     # --- disks --------------------------------------------------------------------------------------------------------

@@ -407,7 +407,7 @@ class _HungDisk(DiskFault):
     """Every sync on the node blocks. An alarm must report the node, and clear once the disk recovers."""
 
     where: ClassVar[str] = ON_LOOP
-    """A sudden hang blocks the event loop. After slow syncs it blocks a thread, and heartbeats continue."""
+    """What the hang blocks: the event loop or, if earlier syncs were slow, a worker thread (so heartbeats continue)."""
 
     async def inject(self) -> None:
         self.name = self.victim()
@@ -429,7 +429,7 @@ class _HungDisk(DiskFault):
             await until(
                 is_as_expected,
                 STALL_ALARM_TIMEOUT_S,
-                f"{'an' if active else 'no'} alarm is active for {self.name}",
+                f"{'an' if active else 'no'} alarm to be active for {self.name}",
                 0.1,
             )
 
@@ -524,7 +524,7 @@ class LogBitFlip(DiskFault):
             return marker.exists()
 
         with checking("a damaged node repairs itself"):
-            await until(is_rewriting, PATIENCE_S, f"{self.name} rewrites its log", 0.002)
+            await until(is_rewriting, PATIENCE_S, f"{self.name} to rewrite its log", 0.002)
             self.cluster.kill(self.name)
             self.cluster.start(self.name)
             await self.cluster.wait_until_healthy()
@@ -539,7 +539,7 @@ class _Membership(Fault):
         code, _, err = await run_command(
             *arguments, "--endpoints", self.cluster.endpoints, "--timeout", str(COMMAND_TIMEOUT_S)
         )
-        assert code == 0, f"kvstore {' '.join(arguments)}: {err}"
+        assert code == 0, f"kvstore {' '.join(arguments)} failed: {err}"
 
     async def heal(self) -> None:
         """Do nothing, because the membership change is permanent."""
@@ -588,7 +588,7 @@ class Replace(_Membership):
 class Disaster(Fault):
     """A fault that backups protect against. It ends by restoring the latest state."""
 
-    timeout_s = 600.0  # allows for checking a whole era, and for several restores
+    timeout_s = 600.0  # allows for checking all histories, and for several restores
 
     @property
     def restores(self) -> Restores:
@@ -647,7 +647,7 @@ class _Rollback(Disaster):
             async def has_passed_old_revision() -> bool:
                 return await latest_revision(restores.kv) > old_revision
 
-            await until(has_passed_old_revision, PATIENCE_S, f"the cluster is past revision {old_revision}")
+            await until(has_passed_old_revision, PATIENCE_S, f"the cluster to pass revision {old_revision}")
             restores.resume_follower()
         await restores.restore_the_newest_state()
         await restores.check_rollback_is_reported(watcher)

@@ -42,7 +42,7 @@ PROBE_INTERVAL_S = 0.01
 PROBE_KEY = b"probe"
 # Long enough for several faults, short enough to be checked within a fraction of a second.
 EPOCH_S = 30.0
-# Workers per epoch workload.
+# Workers for each of an epoch's workloads.
 WORKERS = 2
 LEDGER_WORKERS = 4
 CLIENTS = 4
@@ -147,8 +147,8 @@ class _Epoch:
 class Load:
     """Runs the workers, the prober and the features.
 
-    Call `start`, `stop` and `finish` once per era. `failure` is set as soon as a worker gets an unexpected error or a
-    history is inconsistent.
+    Call `start`, `stop` and `finish` in that order, and again after each disk rollback. `failure` is set as soon as a
+    worker gets an unexpected error or a history is inconsistent.
     """
 
     def __init__(

@@ -132,7 +132,7 @@ class Network:
 
     async def _send(self, command: _Command) -> Counts:
         process = self._process
-        assert process is not None, "not started"
+        assert process is not None, "the proxy has not been started"
         assert process.stdin is not None
         assert process.stdout is not None
         async with self._lock, asyncio.timeout(_RESPONSE_TIMEOUT_S):

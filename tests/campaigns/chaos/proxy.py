@@ -90,9 +90,9 @@ def parse_dialler(first_frame: bytes) -> str:
     try:
         (_, name, *_), *_ = msgspec.msgpack.decode(first_frame[_HEADER_BYTES + _PREFIX_BYTES :])
     except (msgspec.DecodeError, TypeError, ValueError) as error:
-        raise ValueError(f"not a peer's handshake: {error}") from None
+        raise ValueError(f"invalid peer handshake: {error}") from None
     if not isinstance(name, str):
-        raise ValueError("not a peer's handshake: it has no name")
+        raise ValueError("invalid peer handshake: the sender's name is missing")
     return name
 
 

@@ -36,30 +36,37 @@ def parse_args(arguments: list[str]) -> argparse.Namespace:
     )
     mode = parser.add_mutually_exclusive_group(required=True)
     mode.add_argument("--seeds", type=int, metavar="N", help="run a campaign of N seeds on all cores")
-    mode.add_argument("--seed", type=int, metavar="SEED", help="replay one seed and print its story")
+    mode.add_argument("--seed", type=int, metavar="SEED", help="replay one seed and print its event log")
     mode.add_argument("--shrink", type=int, metavar="SEED", help="look for the smallest run with the same violation")
     parser.add_argument("--first", type=int, default=1, metavar="SEED", help="the campaign's first seed (default: 1)")
     parser.add_argument(
         "--nodes",
         choices=["1", "3", "5", "both"],
-        help="cluster size; 'both' uses 3 for odd seeds and 5 for even ones (default: both, or the aim's sizes)",
+        help="cluster size; 'both' uses 3 for odd seeds and 5 for even ones (default: both, unless set by --aim)",
     )
     parser.add_argument(
-        "--duration", type=float, metavar="S", help="virtual seconds of load and faults (default: 60, or the aim's)"
+        "--duration",
+        type=float,
+        metavar="S",
+        help="virtual seconds of load and faults (default: 60, unless set by --aim)",
     )
     parser.add_argument(
         "--mutant", default="", metavar="NAME", help="run against this mutant instead of the unmodified code"
     )
-    parser.add_argument("--aim", metavar="NAME", help="preset from faults/aims.py (default: the mutant's)")
+    parser.add_argument(
+        "--aim",
+        metavar="NAME",
+        help="preset of faults and workloads from faults/aims.py (default: the one that --mutant uses)",
+    )
     parser.add_argument(
         "--without",
         metavar="KINDS",
-        help="comma-separated faults to exclude (default: as set by the aim)",
+        help="comma-separated faults to exclude (default: none, unless set by --aim)",
     )
     parser.add_argument("--jobs", type=int, metavar="N", help="number of processes (default: one per core)")
     parser.add_argument("--fail-fast", action="store_true", help="stop at the first violation")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the results of the campaign to this file")
-    parser.add_argument("--verbose", action="store_true", help="also print every message during a replay")
+    parser.add_argument("--verbose", action="store_true", help="also print every network message during a replay")
     options = parser.parse_args(arguments)
     options.jobs = options.jobs or len(os.sched_getaffinity(0))
     options.aim = _resolve_aim(parser, options.mutant, options.aim)

@@ -293,8 +293,8 @@ def draw_workload_operations(rng: Random, size: int, *, numbers: bool) -> Iterat
             yield Swap(K, value, None, rng.randint(0, number))
 
 
-@pytest.mark.parametrize("numbers", [False, True])
-@pytest.mark.parametrize("unknown_share", [0.3, 0.5, 0.7, 0.9])
+@pytest.mark.parametrize("with_additions", [False, True])
+@pytest.mark.parametrize("unknown_probability", [0.3, 0.5, 0.7, 0.9])
 def test_many_unknown_outcomes_take_few_steps(numbers: bool, unknown_share: float) -> None:
     for seed in range(40):
         execution = SerialExecution(Random(seed))

@@ -103,7 +103,7 @@ def read_owner(at: int, token: bytes | None) -> Entry:
 
 def test_lock_has_one_holder_until_it_expires() -> None:
     check_locks(acquire(1, b"a"), acquire(3, b"b", False), read_owner(5, b"a"), acquire(12, b"b"), read_owner(14, b"b"))
-    check_locks(acquire(1, b"a"), read_owner(20, b"a"), read_owner(22, None))  # log time may have fallen behind
+    check_locks(acquire(1, b"a"), read_owner(20, b"a"), read_owner(22, None))  # Redis time may have fallen behind
     assert violated_rule(lambda: check_locks(acquire(1, b"a"), acquire(3, b"b"))) == "linearizability"
     assert violated_rule(lambda: check_locks(acquire(1, b"a"), read_owner(3, None))) == "linearizability"
 

@@ -53,17 +53,17 @@ class Program(NodeProcess):
 class Feature:
     """A part of the product that is exercised during the faults.
 
-    `Load` calls `start`, runs `step` and the events concurrently, and then calls `finish`. One such cycle is an
-    **era**, and each disk rollback starts a new one.
+    `Load` calls `start`, runs `step` and the events concurrently, and then calls `finish`. One such cycle is a
+    **generation**, and each disk rollback starts a new one.
     """
 
     events: ClassVar[tuple[str, ...]]
-    """Event names. "add a key" calls the method `add_a_key`, which returns False if the event had no effect."""
+    """Event names. "add a key" calls the method `add_key`, which returns False if the event had no effect."""
     pause_s: ClassVar[float]
     """The mean delay between events."""
 
     kv: Client
-    """The current era's client, whose timeout is long enough to outlast any fault."""
+    """The current generation's client, whose timeout is long enough to outlast any fault."""
 
     def __init__(self, context: FeatureContext) -> None:
         self.context = context
@@ -82,7 +82,7 @@ class Feature:
         """Do a small amount of work. Called about ten times per second."""
 
     async def finish(self) -> None:
-        """Check the era while no fault is active. Raises `Violation` or `Inconsistent`."""
+        """Run the generation's final checks while no fault is active. Raises `Violation` or `Inconsistent`."""
 
     async def close(self) -> None:
         for program in self.programs:

@@ -1,8 +1,8 @@
 """Runs the jobs in `worker.py` through a queue while its workers are killed, paused and stopped.
 
 A worker is **healthy** as long as it holds the lease under which it started a job. A healthy worker must finish the
-job, even after SIGTERM, and no other worker may start it. By the end of an era, every job must have taken effect
-exactly once.
+job, even after SIGTERM, and no other worker may start it. By the final check, every job must have taken effect exactly
+once.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ from tests.support.rig.cluster import until
 _JOB_COUNT_KEY = "jobs put"
 _STARTED_PREFIX = f"_queue/{QUEUE_NAME}/begun/".encode()
 _BATCH_SIZE = 5
-# One job in 100 is long: over twice the lease, and over the 5 s after which version 1.0.0 reassigned a job.
+# One job in 100 runs for more than twice the lease's TTL. That also exceeds the 5 s after which version 1.0.0
+# reassigned a job.
 _LONG_EVERY, _LONG_S = 100, 7.0
 _POLL_S = 0.1
 
@@ -61,7 +62,7 @@ def check_runs(runs: list[Run]) -> None:
     for first, second in itertools.permutations(runs, 2):
         exclusive_until = min(first.ended_at, first.healthy_until)
         if first.number == second.number and first.started_at <= second.started_at < exclusive_until:
-            raise Violation("no job runs concurrently on two healthy workers", f"{first} and {second}")
+            raise Violation("no job runs concurrently on two healthy workers", f"{first} overlaps {second}")
     for run in runs:
         if run.is_cancelled and run.ended_at < run.healthy_until:
             raise Violation("a healthy worker finishes the jobs it starts", str(run))
@@ -72,7 +73,9 @@ async def check_effects(kv: Client, job_count: int) -> None:
     effects = Counter({record.parts[1]: int(record.text) async for record in kv.scan(prefix=("effects",))})
     effects.subtract(range(job_count))
     if wrong := [(number, excess + 1) for number, excess in effects.items() if excess]:
-        raise Violation("each job takes effect once", f"{len(wrong)} did not; (job, count): {wrong[:10]}")
+        raise Violation(
+            "each job takes effect once", f"{len(wrong)} jobs were lost or repeated; (job, count): {wrong[:10]}"
+        )
     owed = Counter({record.parts: -int(record.text) async for record in kv.scan(prefix=("accounts",))})
     for payment in map(Payment, range(job_count)):
         owed[payment.account] += payment.cents
@@ -138,7 +141,7 @@ class Jobs(Feature):
 
         worker.may_exit = True
         worker.signal(signal.SIGTERM)
-        await until(has_exited, PATIENCE_S, f"{worker.name} exits after SIGTERM")
+        await until(has_exited, PATIENCE_S, f"{worker.name} to exit after SIGTERM")
         self._kill(worker)
 
     async def finish(self) -> None:
@@ -146,7 +149,7 @@ class Jobs(Feature):
             return (await self.kv.queue(QUEUE_NAME, Payment).counts())[:2] == (0, 0)
 
         with checking("no job is stuck"):
-            await until(is_empty, PATIENCE_S, "the queue is empty", _POLL_S)
+            await until(is_empty, PATIENCE_S, "the queue to drain", _POLL_S)
         for worker in self._workers:
             self._kill(worker)
         check_runs(self._runs)

@@ -1,8 +1,8 @@
-"""Runs an encrypted `kvstore backup --follow` alongside compactions, and restores from its directory.
+"""Runs an encrypted `kvstore backup --follow` (the follower) alongside compactions, and restores from its directory.
 
 Each restored directory is started as a node, whose records must match what the observer saw at that revision.
-`rights.py` checks its access keys and leases. The backup must contain exactly one chain per era: a compaction must not
-leave a gap, and a chain must not continue across a disk rollback.
+`rights.py` checks its access keys and leases. The backup must contain exactly one chain per generation (see `Feature`):
+a compaction must not leave a gap, and a chain must not continue across a disk rollback.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class Restores(Feature):
         self._write_key = WriteKey.derive(str(key.to_public()), str(key))
         self._identity.touch(0o600)
         self._identity.write_text(f"{key}\n")
-        self._observers: list[Observer] = []  # one for each era
+        self._observers: list[Observer] = []  # one per generation
         self._observer_task: asyncio.Task[None] | None = None
         self._written: list[Stamp] = []
         self._saved: list[Stamp] = []
@@ -133,7 +133,7 @@ class Restores(Feature):
             return any(s.last_ms > 1000 * started_at and s.last_revision >= revision for s in self._spans()[-1:])
 
         with checking("the backup catches up"):
-            await until(has_caught_up, PATIENCE_S, f"the follower reaches revision {revision}", _POLL_S)
+            await until(has_caught_up, PATIENCE_S, f"the backup to reach revision {revision}", _POLL_S)
         spans = self._spans()
         self._saved.append(Stamp(self._era, spans[-1].last_revision, started_at, time.time()))
         await self._wait_for_observer(revision)
@@ -145,7 +145,7 @@ class Restores(Feature):
                 self._observer_task.result()
             return self._observers[-1].revision >= revision
 
-        await until(has_caught_up, PATIENCE_S, f"the observer reaches revision {revision}")
+        await until(has_caught_up, PATIENCE_S, f"the observer to reach revision {revision}")
 
     def _check_chains(self, spans: list[Span]) -> None:
         if len(spans) != self._era + 1:
@@ -168,7 +168,7 @@ class Restores(Feature):
         async with self.follower_lock:
             await self.wait_until_caught_up()
             code, _, err = await self._command("compact")
-            assert code in (0, _EXIT_UNAVAILABLE), f"kvstore compact: {err}"
+            assert code in (0, _EXIT_UNAVAILABLE), f"kvstore compact failed: {err}"
             self._check_chains(await self.wait_until_caught_up())
         return not code
 
@@ -187,7 +187,7 @@ class Restores(Feature):
         async def has_printed_event() -> bool:
             return "  put" in watcher.log()
 
-        await until(has_printed_event, PATIENCE_S, "the watcher prints an event")
+        await until(has_printed_event, PATIENCE_S, "the watcher to print an event")
         watcher.signal(signal.SIGSTOP)
         return watcher
 
@@ -196,18 +196,20 @@ class Restores(Feature):
             return "backup_failed" in (await self.kv.status()).alarms
 
         with checking("a new chain raises the alarm"):
-            await until(has_alarm, PATIENCE_S, "backup_failed")
+            await until(has_alarm, PATIENCE_S, "the backup_failed alarm")
         resume_revision = await latest_revision(self.kv)
 
         async def has_exited() -> bool:
             last_printed = max(map(int, re.findall(r"(\d+)  put", watcher.log())))
-            assert last_printed <= resume_revision, f"{watcher.name} printed revision {last_printed}"
+            assert last_printed <= resume_revision, (
+                f"{watcher.name} should have exited, but printed revision {last_printed}"
+            )
             return not watcher.running
 
         watcher.may_exit = True
         watcher.signal(signal.SIGCONT)
         with checking("no watch continues across a rollback"):
-            await until(has_exited, PATIENCE_S, f"{watcher.name} exits", _POLL_S)
+            await until(has_exited, PATIENCE_S, f"{watcher.name} to exit", _POLL_S)
             assert "revision_compacted" in watcher.log(), watcher.log()[-2000:]
 
     # --- restores -----------------------------------------------------------------------------------------------------
@@ -221,7 +223,7 @@ class Restores(Feature):
         revision = self.rng.randint(span.first_revision, span.last_revision)
         chain_option = ["--chain", str(era + 1)] if self._era else []
         restored = await self._restore(era, "--revision", str(revision), *chain_option)
-        assert restored in (None, revision), f"--revision {revision} restored revision {restored}"
+        assert restored in (None, revision), f"expected to restore revision {revision}, got {restored}"
         return restored is not None
 
     async def restore_to_a_time(self) -> bool:
@@ -271,7 +273,7 @@ class Restores(Feature):
         )
         if code and "backup_time_unclear" in err:
             return None
-        assert not code, f"kvstore restore {target}: {err}"
+        assert not code, f"kvstore restore {target} failed: {err}"
         revision: int = json.loads(out)["revision"]
         node.launch("serve", *node_options, "--with-parent")
         try:

@@ -68,7 +68,7 @@ async def read_grants(kv: Client) -> Grants:
 
 
 def check_grants(restored: Grants, changes: list[Change], era: int, revision: int, times: RestoreTimes) -> None:
-    """Raise `Violation` unless the `restored` grants are valid for this era and revision."""
+    """Raise `Violation` unless the `restored` grants are valid for this generation and revision."""
     changes = [change for change in changes if change.era >= era]
     revoked = frozenset().union(*(change.revoked for change in changes if change.ended_at < times.saved_at))
     if revived := restored & revoked:
@@ -166,7 +166,7 @@ async def check_leases(address: str) -> int:
             with checking("a restored lease belongs to its key"):
                 await holder.keep_lease(record.lease)
                 await holder.revoke_lease(record.lease)
-                assert await holder.get(record.key) is None, f"{record} outlives its lease"
+                assert await holder.get(record.key) is None, f"{record} still exists after its lease was revoked"
     return len(records)
 
 

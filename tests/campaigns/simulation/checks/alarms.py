@@ -28,18 +28,18 @@ def check_event(machine: Machine, event: str, fields: Mapping[str, Any]) -> None
     if event == "replicas differ":
         world.fail("false alarm", f"{machine.name} reports that replicas differ: {fields}")
     elif event == "repairing the damaged state" and not (machine.has_damaged_state or machine.is_irreparable):
-        world.fail("false alarm", f"no fault has damaged the state of {machine.name}, but {fields['reason']}")
+        world.fail("false alarm", f"{machine.name} reports state damage that was not injected: {fields['reason']}")
     elif event == "scrub failed" and not (machine.has_damaged_state or machine.explains_damage(fields["error"])):
         if errno_from_message(fields["error"]) != errno.ENOSPC and not is_io_error(fields["error"]):
-            world.fail("false alarm", f"no fault has damaged {machine.name}, but {fields['error']}")
+            world.fail("false alarm", f"{machine.name} reports damage that was not injected: {fields['error']}")
     elif event == "rewriting a damaged file":
         if not machine.explains_damage(fields["reason"]):
-            world.fail("false alarm", f"no fault has damaged {machine.name}, but {fields['reason']}")
+            world.fail("false alarm", f"{machine.name} reports damage that was not injected: {fields['reason']}")
         world.counts.rewrites += 1
     elif event == "peer has lost entries":
         peer, raft = world.machines.get(fields["peer"]), machine.node and machine.node.raft
         if peer is not None and raft is not None and raft.term not in peer.terms_with_losses:
-            world.fail("false alarm", f"{machine.name} reports that {peer.name} has lost entries: {fields}")
+            world.fail("false alarm", f"{machine.name} wrongly reports that {peer.name} has lost entries: {fields}")
         world.counts.resends += 1
     elif event == "the state is repaired":
         world.counts.repairs += 1

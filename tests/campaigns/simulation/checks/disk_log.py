@@ -1,4 +1,4 @@
-"""Reads from a fake disk the log that would survive a power loss.
+"""Reads the durable part of a node's log from a fake disk.
 
 `DurableLog` follows one node's write-ahead log across crashes, reading lazily and incrementally. It decodes records
 (`raft/log/record_format.py`) and verifies checksums itself instead of trusting the node's `durable_index` or
@@ -46,14 +46,14 @@ class DurableLog:
     """The durable log of one node: its entries (`first`, `terms`), and its recorded vote (`term`, `voted_for`)."""
 
     __slots__ = (
-        "_before_losses",
+        "_pre_loss_snapshots",
         "_configurations",
-        "_entries_from",
+        "_trailing_entries_start",
         "_offset",
         "_on_entry",
         "_path",
         "_position",
-        "_proven_synced",
+        "_known_synced_position",
         "_seed",
         "directory",
         "files",
@@ -104,14 +104,14 @@ class DurableLog:
         return self.terms[offset] if 0 <= offset < len(self.terms) else None
 
     def holds(self, index: int, term: int) -> bool:
-        """Return whether an entry is durable. Entries that precede the log count, because the state covers them."""
+        """Return whether an entry is durable. Compacted entries are, because the flushed state includes them."""
         if self._is_current(index) and (index < self.first or self.term_at(index) == term):
             return True
         self.refresh()
         return bool(self.terms) and (index < self.first or self.term_at(index) == term)
 
     def durable_term_at(self, index: int) -> int | None:
-        """Return the durable term at `index`: None if the disk has no such entry, 0 if only the state covers it."""
+        """Return the durable term at `index`: None if the disk has no such entry, or 0 if it has been compacted."""
         if not self._is_current(index):
             self.refresh()
         if not self.terms or index > self.last:
@@ -145,7 +145,7 @@ class DurableLog:
         return self._path, range(self._offset - size_bytes, self._offset)
 
     def locate(self, position: int) -> tuple[str, int] | None:
-        """Return the segment and the offset of a position, or None unless a later record proves that it was synced."""
+        """Return (segment path, offset) for a log position, or None if it is not known to be synced."""
         self.refresh()
         if position >= self._proven_synced:
             return None

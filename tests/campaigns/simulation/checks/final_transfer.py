@@ -30,8 +30,8 @@ STABLE_S, SETTLE_TIMEOUT_S = 2.0, 10.0
 TRANSFER_TIMEOUT_S, ELECTION_S = 3.0, 0.3
 # The pause outlasts the transfer attempt and the subsequent write.
 PAUSE_S, WRITE_TIMEOUT_S = 8.0, 4.5
-# More writes than any run retains in its log or applies between flushes. They are issued in rounds to keep log entries
-# at a normal size.
+# Enough writes that the lagging node needs a snapshot, unless the run flushes rarely. They are issued in rounds to keep
+# log entries at a normal size.
 MISSED_ROUNDS, MISSED_VALUE = 20, bytes(100)
 
 

@@ -24,7 +24,7 @@ class RuleBroken(Exception):
     """Raised when a check fails. `indexes` identifies the log entries involved."""
 
     def __init__(self, rule: str, message: str, *indexes: int) -> None:
-        super().__init__(f"{rule}: {message}")
+        super().__init__(f"check '{rule}' failed: {message}")
         self.rule = rule
         self.message = message
         self.indexes = indexes
@@ -220,7 +220,7 @@ def _roles(configuration: Configuration) -> list[tuple[str, bool]]:
 def describe_payload(payload: bytes) -> str:
     """Return a one-line description of an entry's payload."""
     if not payload:
-        return "nothing"
+        return "an empty payload"
     try:
         kind = EntryKind(payload[0]).name
     except ValueError:

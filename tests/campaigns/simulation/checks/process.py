@@ -9,7 +9,7 @@
     machine    apply, restore, checkpoint                  changes to the state
     node       propose_entry, read_index, _build_engine    responses to callers
 
-The hooks see even transient states within a callback, and cost nothing when nothing changes. A violation is recorded
+The hooks see even transient states within a callback, and cost little when nothing changes. A violation is recorded
 and raised only after the callback returns, because the node would treat an exception as an internal error and stop.
 """
 
@@ -38,7 +38,8 @@ if TYPE_CHECKING:
 
 _LEADER = 2
 _MEMBERS, _DATA = int(EntryKind.MEMBERS), int(EntryKind.DATA)
-# Tags (the second byte) of the messages that make a promise: AppendReply, RequestVote, VoteReply and ReadAck.
+# Tags (the second byte) of the messages that report a term, vote or entry, and thereby promise that it is durable:
+# AppendReply, RequestVote, VoteReply and ReadAck.
 _PROMISES = frozenset({2, 3, 4, 10})
 
 
@@ -147,7 +148,7 @@ class ProcessMonitor:
         applied, term = machine.applied_index, machine.applied_term
         self.ledger.check_applied(self.name, applied, term)
         if applied and wal.term_at(applied) != term:
-            message = f"the state of {self.name} ends with entry {applied} of term {term}; its log has"
+            message = f"the state of {self.name} ends with entry {applied} of term {term}, but its log has term"
             raise RuleBroken("state machine safety", f"{message} {wal.term_at(applied)} there", applied)
         if committed_at_start := self.raft.committed:  # 0 for a sole voter that has synced nothing yet
             self.ledger.check_follower_commit(self.name, committed_at_start, wal.term_at(committed_at_start))
@@ -375,7 +376,9 @@ class ProcessMonitor:
             message = (
                 f"{self.name} became leader of term {term} without entry {index} of term {ledger.committed[index]}"
             )
-            raise RuleBroken("leader completeness", f"{message}, which is committed; it holds {log_term} there", index)
+            raise RuleBroken(
+                "leader completeness", f"{message}, which is committed; its log has term {log_term} there", index
+            )
 
     def check_commit(self) -> None:
         """Check the node's commit index if it has changed."""
@@ -495,7 +498,7 @@ class ProcessMonitor:
                 f"{self.name} acknowledges entry {index}, which is of term {disk_term} on its disk, but its leader"
             )
             raise RuleBroken(
-                "acknowledged is proven", f"{message} {leader.name} has {leader.wal.term_at(index)}", index
+                "acknowledged is proven", f"{message} {leader.name} has term {leader.wal.term_at(index)}", index
             )
 
     def _check_up_to_date(self, candidate: str, term: int) -> None:

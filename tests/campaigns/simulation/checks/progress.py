@@ -3,11 +3,11 @@
 A node is healthy if it is running and no fault affects its process or disk. A group is healthy if its nodes and the
 links between them are. Health is sampled from the simulated machines and network ten times a second.
 
-- **writes during faults**: if the same majority has been healthy for `HEALTHY_S`, a write from a fault-free client has
-  succeeded in the last `WRITE_S`. Each new fault on the leader restarts that period, because no algorithm can make
-  progress if every leader fails in turn. An ongoing fault does not extend it.
-- **catching up**: if a leader and a member have been healthy together for `CATCH_UP_S` within one term, the member has
-  applied everything that was committed before that period.
+- **writes during faults**: if the same majority has been healthy for `HEALTHY_PERIOD_S`, a write from a fault-free
+  client must have succeeded in the last `WRITE_TIMEOUT_S`. Each new fault on the leader restarts that timeout, because
+  no algorithm can make progress if every leader fails in turn. An ongoing fault does not extend it.
+- **catching up**: if a leader and a member have been healthy together for `CATCH_UP_TIMEOUT_S` within one term, the
+  member must have applied everything that was committed before that period.
 """
 
 from __future__ import annotations

@@ -67,7 +67,7 @@ RULES = {
         "an entry has the same results on every node; after the same entry, all nodes have the same state"
     ),
     "exactly once": "a request of a session executes once; a retry gets the same response",
-    "log time": "log time never decreases, and runs at most 1 % ahead of real time, whatever the clocks say",
+    "log time": "log time never decreases, and runs at most 2 % ahead of real time, whatever the clocks say",
     "redis time": (
         "Redis time never decreases; with at most one wrong clock, it is not ahead of real time, and lags by no more "
         "than its stated uncertainty"
@@ -229,7 +229,7 @@ class Checks:
                     message = (
                         f"{leader.name} commits entry {index} of term {term}; {monitor.name}, leader of the later term"
                     )
-                    message = f"{message} {monitor.leader_term}, holds {log_term} there"
+                    message = f"{message} {monitor.leader_term}, has an entry of term {log_term} there"
                     raise RuleBroken("leader completeness", message, index)
 
     def is_digest_due(self, index: int) -> bool:
@@ -285,7 +285,7 @@ class Checks:
                 self.record_violation(RuleBroken("node stopped", message, self.ledger.configuration_index))
         elif _cause(failure) not in expected and not (segment and f"{segment} is damaged" in failure.message):
             self.record_violation(
-                RuleBroken("node stopped", f"{monitor.name} left consensus: {failure.code}: {failure.message}")
+                RuleBroken("node stopped", f"{monitor.name} stopped unexpectedly: {failure.code}: {failure.message}")
             )
         self._raise_pending()
 

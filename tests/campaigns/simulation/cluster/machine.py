@@ -257,7 +257,7 @@ class Process:
 
 
 class StoryLog:
-    """A node's logger, which adds events to the story, checks them for false alarms and triggers ambushes."""
+    """A node's logger, which adds events to the story, checks them for false alarms and runs `World.ambush` actions."""
 
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
@@ -272,7 +272,7 @@ class StoryLog:
 
 
 class _NullLog:
-    """A logger that discards events, so that they trigger no ambush."""
+    """A logger that discards events, so that they cannot trigger a fault."""
 
     def info(self, event: str, /, **fields: Any) -> None:
         """Discard the event."""
@@ -281,7 +281,7 @@ class _NullLog:
 
 
 class _Disk(FaultyFiles):
-    """A machine's disk. An injected error counts the fault, and permits the node to report a storage failure."""
+    """A machine's disk. When it raises an injected error, the fault is counted and the node is allowed to fail."""
 
     machine: Machine
 

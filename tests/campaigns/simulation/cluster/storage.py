@@ -4,14 +4,14 @@
 implementations. All data is held in memory and backed by these files:
 
     LOCK          locked by the process that has the storage open for writing
-    N.part        numbered lists of steps, applied in order; a base file supersedes all earlier ones
+    N.part        numbered lists of writes, applied in order; a base file supersedes all earlier ones
     N.tmp         a file being written, which is synced and then renamed to N.part
 
 - A flush writes the pending changes to one new file. Occasionally it writes the whole map instead, and removes the
   older files. A checkpoint is split into several files, so that a transfer can be interrupted between them.
 - Each file contains its number, the number of files remaining in the same copy, and a checksum. A power loss can tear
   only a `.tmp` file, which the next open removes. An invalid `.part` raises `StartupError(state_damaged)`.
-- The steps of a failed flush are included in the next one.
+- The writes of a failed flush are included in the next one.
 - Opening for writing makes all the data found durable.
 - Once the owning process has died (`generation` has changed), every call raises `StorageFailed(EBADF)`.
 

@@ -163,9 +163,11 @@ def _small_limits(rng: Random, overrides: Mapping[str, int]) -> Iterator[None]:
         (redis_counts, "BUCKET_SIZE", 1),
         (redis_counts, "CHILDREN_MAX", 3),
         (redis_elements, "UNINDEXED_LENGTH_MAX", 4),
-        # Make gateways trust their scripts' guesses sooner, leaving validation to the commit.
+        # Make gateways assume sooner that keys are absent without reading them, so that the commit has to catch wrong
+        # guesses.
         (mirror, "_TRUST_THRESHOLD", rng.choice([0, 1])),
-        # Send even short TTLs as effects, and reject late effects only if something else is wrong.
+        # Let gateways send a script's writes instead of its commands even if TTLs are short, and tolerate long commit
+        # delays.
         (mirror, "_TTL_MS_MIN", 0),
         (mirror, "_COMMIT_DELAY_MS_MAX", 5_000),
     ]

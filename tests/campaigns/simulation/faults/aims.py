@@ -128,7 +128,7 @@ AIMS: dict[str, Aim] = {
         "slow apply, delay", 12, 0.15, "redis keys", weights={"delay": 6}, limits={"SMALL_MEMBERS_MAX": 2}
     ),
     "expiring locks": _aim("clock jump, delay, graceful transfer", 12, 0.3, "redis locks"),
-    # Scripts are sent as effects only if the time is certain.
+    # Few faults, because a gateway sends a script's writes instead of its commands only while Redis time is certain.
     "calm locks": _aim("compaction", 20, 5.0, "redis locks"),
     "cleanup": _aim("delay", 4, 2.0, "redis expiry"),
 }  # fmt: skip

@@ -55,7 +55,8 @@ class Intruders:
         for learner in sorted(applied.learners - raft._roster.voters - {victim.name}):
             self._send_forgeries(raft, learner)
         if voters := sorted(applied.voters - {victim.name}):
-            # The first term is too high. The second is the highest that earlier versions accepted, and is survivable.
+            # The first term must be rejected. The second is the highest that earlier versions accepted, and the cluster
+            # must keep working after it.
             term = messages.NUMBER_MAX - 1 if self._rng.random() < 0.9 else (1 << 62) - 1
             raft.received(self._rng.choice(voters), messages.encode(messages.TermNotice(term)))
         raft._iterate()

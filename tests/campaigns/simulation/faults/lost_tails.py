@@ -41,7 +41,7 @@ def is_replicated_elsewhere(world: World, log: DurableLog) -> bool:
 
 
 def _holds(world: World, disk: DurableLog, index: int, term: int) -> bool:
-    """Return whether a disk holds an entry. An entry that precedes its log counts only if it is committed."""
+    """Return whether a disk holds an entry. A compacted entry counts only if it is committed."""
     return disk.holds(index, term) and (index >= disk.first or world.checks.ledger.is_committed(index, term))
 
 

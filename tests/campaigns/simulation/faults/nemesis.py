@@ -102,7 +102,7 @@ COUNTED_LATER = frozenset({"stall", "hasty removal"})
 MULTI_NODE_FAULTS = frozenset({"delay", "slow link", "reset", "duplicate", "one way", "graceful transfer", "replace"})
 # Faults become this many times rarer once a run exceeds its planned duration.
 OVERTIME_BACKOFF = 4.0
-# An ambush waits for a logged event that contains one of these strings.
+# The `ambush` fault strikes when a node logs an event that contains one of these strings.
 AMBUSH_EVENTS = (
     "became leader",
     "became leader",
@@ -138,7 +138,7 @@ SLOW_SYNC_S, SLOW_AFTER_HEAL_S = 0.2, 2.0
 REINSTATE_INTERVAL_S, REINSTATE_ATTEMPTS_MAX = 0.03, 120
 # Size and duration of a burst of reads. The clients keep writing throughout.
 BURST_READS, BURST_S = 600, 1.0
-# How long the reinstated leader's companion is paused while old messages are replayed.
+# How long `deposed and back` pauses the follower that was partitioned with the leader, while it replays old messages.
 COMPANION_PAUSE_S = 0.5
 # Recent messages saved per node.
 RECENT_MESSAGES_MAX = 40
@@ -146,9 +146,9 @@ RECENT_MESSAGES_MAX = 40
 JUNK_MESSAGES, JUNK_S = 12, 0.5
 # Upper bounds on the file operations before an injected crash. An install takes 8, and a restart about 20.
 INSTALL_OPERATIONS, START_OPERATIONS = 10, 40
-# A repair receives a snapshot's files and then quarantines the damaged ones.
+# The same bound for a repair, which receives a snapshot's files and then quarantines the damaged ones.
 REPAIR_OPERATIONS = 30
-# A swap closes the log and installs the replacement. A rewrite records the damage and rewrites the log.
+# The same bounds for swapping in a replacement state, and for rewriting a damaged log.
 SWAP_OPERATIONS, REWRITE_OPERATIONS = 20, 14
 # Maximum delay of a power loss after a restart, and after the removal of a segment.
 LOSS_AFTER_BOOT_S, LOSS_AFTER_REMOVAL_S = 1.0, 0.01
@@ -699,7 +699,8 @@ class Nemesis:
     def _start_quiet_period(self, duration_s: float) -> bool:
         """Suspend new faults for `duration_s`, so that the liveness checks can reach a verdict.
 
-        Return False if the run has already had a quiet period. It gets only one, which takes a fifth of its time.
+        Return False if the run has already had a quiet period. Only one is allowed, because it takes about a fifth of a
+        standard run.
         """
         if self._quiet_until_s:
             return False
@@ -1167,7 +1168,7 @@ class Nemesis:
         slow = self.rng.random() < 0.5
         restart = not slow and self.rng.random() < 0.7
         if self.rng.random() < 0.5 and leader.process is not None and leader.node is not None:
-            # Append a configuration change that cannot be committed during the partition.
+            # Add a learner that has no machine. The change cannot be committed during the partition.
             self._ghost_count += 1
             ghost = Member(
                 f"ghost{self._ghost_count}", "127.0.1.9:7410", "127.0.1.9:7420", f"{self._ghost_count}", voter=False

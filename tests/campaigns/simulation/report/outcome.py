@@ -11,7 +11,7 @@ class Violation(Exception):
     """Raised when a rule is broken. `rule` is its short, stable name, and `message` gives the details."""
 
     def __init__(self, rule: str, message: str) -> None:
-        super().__init__(f"{rule}: {message}")
+        super().__init__(f"check '{rule}' failed: {message}")
         self.rule = rule
         self.message = message
 

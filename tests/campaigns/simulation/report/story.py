@@ -52,7 +52,7 @@ class Story:
         self._count = 0
 
     def log(self, source: str, message: str, /, **fields: Any) -> None:
-        """Add an event. `source` is a node, a client, `faults`, `operator`, `world` or `checks`."""
+        """Add an event. `source` is a node, a client, `faults`, `operator`, `world`, `checks` or `final`."""
         self._count = count = self._count + 1
         event = _make_event((count, self._now_s(), source, message, fields))
         buffer = self._buffer

@@ -34,7 +34,7 @@ ROWS = (
     ("crashes", "crashes"),
     ("snapshot_installs", "snapshot installs"),
     ("repairs", "repairs of a damaged state"),
-    ("online_repairs", "replacements received while serving"),
+    ("online_repairs", "repairs started while still serving"),
     ("rewrites", "rewrites of a damaged log"),
     ("resends", "resends of lost entries"),
     ("scrubs", "scrubs"),
@@ -149,8 +149,8 @@ def print_faults(console: Console, counts: Counts, summary: Summary | None = Non
 
 
 def _print_floors(console: Console, summary: Summary) -> None:
-    title = "floors of a full campaign" if summary.is_full else "floors of a full campaign (not enforced)"
-    table = _table(title, "actual", "floor", "")
+    title = "coverage requirements" if summary.is_full else "coverage requirements (enforced only in a full campaign)"
+    table = _table(title, "actual", "minimum", "")
     for floor in summary.floors():
         table.add_row(
             floor.what, _format_floor_value(floor), f"{floor.least:,.0f}", _floor_status(floor, summary.is_full)
