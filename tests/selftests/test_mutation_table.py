@@ -13,23 +13,23 @@ from tests.campaigns.simulation.report.mutation_table import (
     update_table,
 )
 from tests.campaigns.simulation.report.outcome import Counts, Options, Outcome
-from tests.campaigns.simulation.report.pool import RAISED
+from tests.campaigns.simulation.report.pool import RUN_RAISED
 
 pytestmark = pytest.mark.slow
 
 EARLY, LATE, NEVER, RAISES = (
     Mutant(name, "G1a", lambda _patches: None) for name in ("early", "late", "never", "raises")
 )
-_CAUGHT_AT = {"early": 1, "late": 4}
+_FIRST_CATCHING_SEED = {"early": 1, "late": 4}
 FAILING_SEED = 3  # fails even without a mutant
 
 
 def run(options: Options) -> Outcome:
-    """Fake a run, in which each mutant is caught from its `_CAUGHT_AT` seed onwards."""
+    """Fake a run, in which each mutant is caught from its `_FIRST_CATCHING_SEED` seed onwards."""
     if options.mutant == "raises":
         raise RuntimeError("a bug of the simulation")
     outcome = Outcome(options=options, counts=Counts(), at_s=12.34)
-    if options.seed == FAILING_SEED or options.seed >= _CAUGHT_AT.get(options.mutant, 100):
+    if options.seed == FAILING_SEED or options.seed >= _FIRST_CATCHING_SEED.get(options.mutant, 100):
         outcome.rule = "log matching"
     return outcome
 
@@ -42,7 +42,7 @@ def test_mutant_is_tried_until_a_seed_catches_it(jobs: int) -> None:
     caught = {trial.mutant.name: trial.caught.options.seed if trial.caught else None for trial in trials}
     assert caught == {"early": 1, "late": 4, "never": None, "raises": None}
     assert sorted(finished) == ["early", "late", "never", "raises"]
-    assert [outcome.rule for outcome in trials[3].inconclusive] == [RAISED] * 6
+    assert [outcome.rule for outcome in trials[3].inconclusive] == [RUN_RAISED] * 6
     assert [outcome.options.seed for outcome in trials[1].inconclusive] == [FAILING_SEED]
     assert len(trials[1].tried) <= 4 + jobs, "no new runs should start once the mutant is caught"
     assert [(outcome.options.seed, outcome.options.mutant) for outcome in failed] == [(FAILING_SEED, "")]

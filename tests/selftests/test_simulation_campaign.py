@@ -25,12 +25,12 @@ from kvstore.state.storage import layout
 from tests.campaigns.simulation import __main__ as command
 from tests.campaigns.simulation.checks import alarms, conduct, progress
 from tests.campaigns.simulation.checks.rules import RULES
-from tests.campaigns.simulation.cluster.machine import DISK_FAILURES
+from tests.campaigns.simulation.cluster.machine import DISK_FAILURE_CODES
 from tests.campaigns.simulation.cluster.world import World, run
-from tests.campaigns.simulation.faults.nemesis import FAULTS, FULL_MAX_S
+from tests.campaigns.simulation.faults.nemesis import DISK_FULL_MAX_S, FAULTS
 from tests.campaigns.simulation.report.campaign import Summary, campaign, nodes_for_seed
 from tests.campaigns.simulation.report.outcome import Counts, Options, Outcome
-from tests.campaigns.simulation.report.pool import DIED, HANGS, RAISED, run_in_pool
+from tests.campaigns.simulation.report.pool import RUN_RAISED, WORKER_DIED, WORKER_HUNG, run_in_pool
 
 pytestmark = pytest.mark.slow
 
@@ -111,9 +111,9 @@ def raising_run(options: Options) -> Outcome:
 @pytest.mark.parametrize(
     ("run", "rule", "message"),
     [
-        (killed_run, DIED, "while running seed 3, 3 nodes: killed by SIGKILL"),
-        (exiting_run, DIED, "while running seed 3, 3 nodes: exit code 3"),
-        (raising_run, RAISED, "KeyError: 'the simulation has a bug'"),
+        (killed_run, WORKER_DIED, "while running seed 3, 3 nodes: killed by SIGKILL"),
+        (exiting_run, WORKER_DIED, "while running seed 3, 3 nodes: exit code 3"),
+        (raising_run, RUN_RAISED, "KeyError: 'the simulation has a bug'"),
     ],
 )
 def test_crashed_run_is_reported_with_its_seed(run: Callable[..., Outcome], rule: str, message: str) -> None:
@@ -133,7 +133,7 @@ def test_hung_run_is_reported_with_its_stack() -> None:
     run = with_seed(2, hanging_run)
     with closing(run_in_pool(run, build_runs(4), 2, timeout_for=lambda _options: 0.5)) as results:
         by_seed = {outcome.options.seed: outcome for outcome in results}
-    assert [by_seed[seed].rule for seed in (1, 2, 3, 4)] == ["", HANGS, "", ""]
+    assert [by_seed[seed].rule for seed in (1, 2, 3, 4)] == ["", WORKER_HUNG, "", ""]
     assert "hanging_run" in by_seed[2].story
 
 
@@ -266,7 +266,7 @@ def test_disk_fault_is_counted_only_when_triggered() -> None:
     with pytest.raises(OSError, match="No space"):
         file.allocate(1 << 20)
     assert faults == {"full disk": 1}
-    assert machine.expected_failures == DISK_FAILURES
+    assert machine.expected_failures == DISK_FAILURE_CODES
     for _ in range(2):
         with suppress(OSError):
             file.sync()
@@ -279,10 +279,10 @@ def test_full_disk_is_freed_if_no_write_fails() -> None:
     world = World(Options(seed=1), Random(1))
     machine, nemesis = world.machines["n1"], world.nemesis
     nemesis._pick_victim = lambda: machine  # type: ignore[method-assign]
-    nemesis._restart_failed = lambda _machine: None  # type: ignore[method-assign,assignment]
+    nemesis._restart_if_failed = lambda _machine: None  # type: ignore[method-assign,assignment]
     nemesis._full_disk()
     assert machine.files.capacity_bytes is not None
-    world.time.advance(2 * FULL_MAX_S)
+    world.time.advance(2 * DISK_FULL_MAX_S)
     assert machine.files.capacity_bytes is None
     assert not world.counts.faults
     assert not machine.expected_failures

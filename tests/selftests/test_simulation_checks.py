@@ -37,10 +37,10 @@ from tests.campaigns.simulation.checks.checked_cluster import (
     send_and_check,
     start_cluster,
 )
-from tests.campaigns.simulation.checks.ledger import Ledger, check_change
+from tests.campaigns.simulation.checks.ledger import Ledger, check_membership_change
 from tests.campaigns.simulation.checks.process import ProcessMonitor
 from tests.campaigns.simulation.checks.responses import ExactlyOnceCheck
-from tests.campaigns.simulation.checks.rules import DIGEST_ENTRIES
+from tests.campaigns.simulation.checks.rules import DIGEST_INTERVAL_ENTRIES
 from tests.campaigns.simulation.report.outcome import Counts
 from tests.kvstore.raft.cluster import PayloadList
 from tests.kvstore.raft.fixtures import Outcome, configuration, data
@@ -194,10 +194,10 @@ def test_detects_commit_that_a_later_leader_lacks(monkeypatch: pytest.MonkeyPatc
     cluster.propose(cluster.nodes["a"], "only here")
     cluster.until(lambda: cluster.leader is not None and cluster.leader.config.name != "a")
     monkeypatch.setattr(ProcessMonitor, "_check_quorum", lambda *_args: None)
-    old, core = cluster.nodes["a"], cluster.nodes["a"]._engine._core
-    assert old._engine.is_leader
-    core._SyncObj__raftCommitIndex = old._wal.last_index
-    old._engine.tick()
+    old_leader, core = cluster.nodes["a"], cluster.nodes["a"]._engine._core
+    assert old_leader._engine.is_leader
+    core._SyncObj__raftCommitIndex = old_leader._wal.last_index
+    old_leader._engine.tick()
     with expect_violation("leader completeness", "leader of the later term"):
         cluster.run_checks()
 
@@ -432,12 +432,12 @@ def test_detects_acknowledgement_of_conflicting_entry() -> None:
     cluster.start("b", "c")
     cluster.isolate("a")
     cluster.wait_for_leader_other_than("a")
-    leader, old = cluster.leader, cluster.nodes["a"]
+    leader, old_leader = cluster.leader, cluster.nodes["a"]
     assert leader is not None
-    old._engine.adopt_term(leader.term)
-    old._wal.sync()
+    old_leader._engine.adopt_term(leader.term)
+    old_leader._wal.sync()
     index = leader._wal.last_index
-    assert old._wal.term_at(index) != leader._wal.term_at(index)
+    assert old_leader._wal.term_at(index) != leader._wal.term_at(index)
     with expect_violation("acknowledged is proven"):
         send_and_check(cluster, "a", leader.config.name, AppendReply(leader.term, index + 1, True))
 
@@ -624,7 +624,7 @@ def test_detects_diverging_states(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = start_cluster()
     cluster.machine("c")._image.payloads.append((0, b"from nowhere"))
     with expect_violation("replicas equal", "digest"):
-        for number in range(DIGEST_ENTRIES // 32 + 1):
+        for number in range(DIGEST_INTERVAL_ENTRIES // 32 + 1):
             cluster.commit(*(f"{number}/{part}" for part in range(32)))
 
 
@@ -829,9 +829,9 @@ def test_detects_concurrent_membership_changes(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_detects_change_of_two_voters() -> None:
-    check_change("a", configuration("abc"), configuration("abcd"), 5)
+    check_membership_change("a", configuration("abc"), configuration("abcd"), 5)
     with expect_broken_rule("configuration"):
-        check_change("a", configuration("abc"), configuration("abd"), 5)
+        check_membership_change("a", configuration("abc"), configuration("abd"), 5)
 
 
 # --- stopped nodes and final checks -----------------------------------------------------------------------------------

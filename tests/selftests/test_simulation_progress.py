@@ -13,7 +13,7 @@ from kvstore.raft.model.fsm import Checkpoint
 from kvstore.raft.node import RaftNode
 from kvstore.raft.snapshot.repair import Repair
 from kvstore.raft.wire import messages
-from tests.campaigns.simulation.checks.progress import CATCH_UP_S, WRITE_S
+from tests.campaigns.simulation.checks.progress import CATCH_UP_TIMEOUT_S, WRITE_TIMEOUT_S
 from tests.campaigns.simulation.cluster import world as world_module
 from tests.campaigns.simulation.cluster.machine import Machine
 from tests.campaigns.simulation.cluster.world import World, run
@@ -23,12 +23,12 @@ from tests.campaigns.simulation.report.outcome import Options, Outcome
 
 pytestmark = pytest.mark.slow
 
-Script = Callable[[World, Machine, Machine, Machine], Awaitable[None]]
-Play = Callable[..., Outcome]
+FaultScript = Callable[[World, Machine, Machine, Machine], Awaitable[None]]
+Simulate = Callable[..., Outcome]
 
 
 @pytest.fixture
-def play(monkeypatch: pytest.MonkeyPatch) -> Play:
+def simulate(monkeypatch: pytest.MonkeyPatch) -> Simulate:
     """Return a function that runs `script(world, leader, *followers)` against three nearly idle nodes."""
 
     async def skip(*_arguments: object) -> None:
@@ -39,7 +39,7 @@ def play(monkeypatch: pytest.MonkeyPatch) -> Play:
     monkeypatch.setattr(world_module, "STEP_DELAY_S", 2.0)
     monkeypatch.setattr(world_module, "OPERATIONS_PER_S", 0.0)
 
-    def run_script(script: Script, duration_s: float, mutant: str = "") -> Outcome:
+    def run_script(script: FaultScript, duration_s: float, mutant: str = "") -> Outcome:
         async def scripted_run(nemesis: Nemesis) -> None:
             await asyncio.sleep(1.0)
             world, leader = nemesis.world, nemesis.world.leader()
@@ -53,22 +53,22 @@ def play(monkeypatch: pytest.MonkeyPatch) -> Play:
 
 
 async def hang_leader_disk(world: World, leader: Machine, *_followers: Machine) -> None:
-    world.nemesis._stall_disk(leader, "stalled leader", WRITE_S + 3.0, math.inf, is_gradual=True)
+    world.nemesis._stall_disk(leader, "stalled leader", WRITE_TIMEOUT_S + 3.0, math.inf, is_gradual=True)
 
 
-def test_leader_with_hung_disk_must_step_down(play: Play) -> None:
-    outcome = play(hang_leader_disk, WRITE_S + 2.0)
+def test_leader_with_hung_disk_must_step_down(simulate: Simulate) -> None:
+    outcome = simulate(hang_leader_disk, WRITE_TIMEOUT_S + 2.0)
     assert outcome.violation == ""
-    assert outcome.counts.judged_degraded_s > WRITE_S
-    assert play(hang_leader_disk, WRITE_S + 2.0, "stalled_leader_stays").rule == "writes during faults"
+    assert outcome.counts.judged_degraded_s > WRITE_TIMEOUT_S
+    assert simulate(hang_leader_disk, WRITE_TIMEOUT_S + 2.0, "stalled_leader_stays").rule == "writes during faults"
 
 
-def test_writes_are_not_required_without_a_connected_majority(play: Play) -> None:
+def test_writes_are_not_required_without_a_connected_majority(simulate: Simulate) -> None:
     async def break_majority(world: World, leader: Machine, follower: Machine, other: Machine) -> None:
         follower.kill()
         world.network.cut(other.name, leader.name, one_way=True)
 
-    outcome = play(break_majority, WRITE_S + 2.0)
+    outcome = simulate(break_majority, WRITE_TIMEOUT_S + 2.0)
     assert outcome.violation == ""
     assert outcome.counts.judged_s < 1.5  # the time before the script
 
@@ -83,13 +83,13 @@ async def roll_back(world: World, _leader: Machine, follower: Machine, _other: M
     follower.boot()
 
 
-def test_follower_that_lost_entries_must_catch_up(play: Play) -> None:
-    outcome = play(roll_back, 4.0)
+def test_follower_that_lost_entries_must_catch_up(simulate: Simulate) -> None:
+    outcome = simulate(roll_back, 4.0)
     assert (outcome.violation, outcome.counts.resends) == ("", 1)
-    assert play(roll_back, CATCH_UP_S + 3.0, "lost_entries_are_not_resent").rule == "catching up"
+    assert simulate(roll_back, CATCH_UP_TIMEOUT_S + 3.0, "lost_entries_are_not_resent").rule == "catching up"
 
 
-def test_unsafe_tail_loss_is_not_injected(play: Play) -> None:
+def test_unsafe_tail_loss_is_not_injected(simulate: Simulate) -> None:
     async def script(world: World, leader: Machine, follower: Machine, other: Machine) -> None:
         copy = follower.files.copy()
         other.kill()
@@ -100,18 +100,18 @@ def test_unsafe_tail_loss_is_not_injected(play: Play) -> None:
         follower.boot()
         leader.kill()
         other.boot()
-        await world.wait(world.leader, WRITE_S, "a leader in a new term")
+        await world.wait(world.leader, WRITE_TIMEOUT_S, "a leader in a new term")
         assert not lost_tails.has_same_vote(world.nemesis._crash_and_read_log(follower), copy)
 
-    assert play(script, 3.0).violation == ""
+    assert simulate(script, 3.0).violation == ""
 
 
-def test_unexplained_lost_entries_are_a_false_alarm(play: Play) -> None:
+def test_unexplained_lost_entries_are_a_false_alarm(simulate: Simulate) -> None:
     async def script(world: World, leader: Machine, follower: Machine, other: Machine) -> None:
         await roll_back(world, leader, follower, other)
         follower.terms_with_losses.clear()
 
-    outcome = play(script, 4.0)
+    outcome = simulate(script, 4.0)
     assert outcome.rule == "false alarm"
     assert "has lost entries" in outcome.violation
 
@@ -124,17 +124,17 @@ def damage_state(machine: Machine) -> None:
     machine.storage.damage = "a read has failed"
 
 
-def test_unexplained_repair_is_a_false_alarm(play: Play) -> None:
+def test_unexplained_repair_is_a_false_alarm(simulate: Simulate) -> None:
     async def script(_world: World, _leader: Machine, follower: Machine, _other: Machine) -> None:
         damage_state(follower)
         follower.has_damaged_state = False
 
-    outcome = play(script, 2.0)
+    outcome = simulate(script, 2.0)
     assert outcome.rule == "false alarm"
     assert "the checksum of" in outcome.violation
 
 
-def test_repair_switches_to_another_voter_when_sender_dies(play: Play, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_repair_switches_to_another_voter_when_sender_dies(simulate: Simulate, monkeypatch: pytest.MonkeyPatch) -> None:
     offers: list[str] = []
     snapshot_offered = Repair.snapshot_offered
     finished = []
@@ -164,17 +164,17 @@ def test_repair_switches_to_another_voter_when_sender_dies(play: Play, monkeypat
         await world.wait(world.leader, 15.0, "a leader, which needs the repaired node's vote")
         finished.append(True)
 
-    assert play(script, 22.0).violation == ""
+    assert simulate(script, 22.0).violation == ""
     assert finished
 
 
-def test_digest_mismatch_is_a_false_alarm(play: Play) -> None:
+def test_digest_mismatch_is_a_false_alarm(simulate: Simulate) -> None:
     async def script(_world: World, *machines: Machine) -> None:
         for machine in machines:
             assert machine.node is not None
             assert machine.process is not None
             machine.process.run(RaftNode.compare_digest, machine.node.raft, 1, machine.name.encode())
 
-    outcome = play(script, 1.0)
+    outcome = simulate(script, 1.0)
     assert outcome.rule == "false alarm"
     assert "replicas differ" in outcome.violation

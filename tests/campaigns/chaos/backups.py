@@ -36,9 +36,9 @@ class Backups:
         """Keep backups and restored stores under `path`. `endpoints` returns the cluster's current endpoints."""
         self._path = path
         self._endpoints = endpoints
-        self._number = 0
-        self.taken = 0
-        self.failed = 0
+        self._attempt_count = 0
+        self.success_count = 0
+        self.failure_count = 0
 
     async def take(self, kv: Client) -> bool:
         """Take a backup and return whether it succeeded. It is allowed to fail during a fault."""
@@ -51,7 +51,7 @@ class Backups:
         if digest is not None:
             _check_digest(digest, summary, address)
         file.unlink()
-        self.taken += 1
+        self.success_count += 1
         return True
 
     async def take_final(self, kv: Client) -> None:
@@ -65,20 +65,20 @@ class Backups:
             if digest is None:
                 raise Inconsistent("backup_differs", f"{address} returned no digest for revision {summary['revision']}")
             _check_digest(digest, summary, address)
-        restored = await self._restore(file, summary)
-        async with kvstore.open_embedded(str(restored)) as store:
+        restored_dir = await self._restore(file, summary)
+        async with kvstore.open_embedded(str(restored_dir)) as store:
             digest = await _digest(store, summary["revision"] + RESTORED_AHEAD, "")
             if digest is None:
                 raise Inconsistent("backup_differs", f"the store restored from {file} returned no digest")
             _check_digest(digest, summary, "the restored store")
-        shutil.rmtree(restored)
-        self.taken += 1
+        shutil.rmtree(restored_dir)
+        self.success_count += 1
 
     async def _backup(self) -> tuple[Path, Any]:
         """Run `kvstore backup`. Return the file's path and the JSON summary, which is None on failure."""
         self._path.mkdir(exist_ok=True)
-        self._number += 1
-        file = self._path / f"{self._number}.backup"
+        self._attempt_count += 1
+        file = self._path / f"{self._attempt_count}.backup"
         arguments = ("backup", str(file), "--timeout", f"{TIMEOUT_S:g}", "-o", "json")
         try:
             code, out, err = await run_command(*arguments, environment={"KVSTORE_ENDPOINTS": self._endpoints()})
@@ -86,7 +86,7 @@ class Backups:
             code, out, err = -1, "", "timed out"
         if code == 0:
             return file, json.loads(out)
-        self.failed += 1
+        self.failure_count += 1
         if "Traceback" in err:
             raise Inconsistent("backup_fails", f"kvstore backup crashed: {err[-2000:]}")
         for leftover in sorted(self._path.glob(f"{file.name}*")):

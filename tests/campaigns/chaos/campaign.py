@@ -37,7 +37,7 @@ from tests.campaigns.chaos.features.restores import Restores
 from tests.campaigns.chaos.features.rights import Rights
 from tests.campaigns.chaos.load import Load
 from tests.campaigns.chaos.meter import FaultSpan, Meter, longest_gap, max_latency
-from tests.campaigns.chaos.report import PLOT, Statistics, compute_statistics, render_details
+from tests.campaigns.chaos.report import PLOT_FILENAME, Statistics, compute_statistics, render_details
 from tests.campaigns.chaos.schedule import ROUND, PlannedFault, filter_names, only_leader_kills, schedule
 from tests.campaigns.runner import (
     Campaign,
@@ -60,21 +60,21 @@ RESUME_TIMEOUT_S = 15.0
 RECOVERY_TIMEOUT_S = 40.0
 # 30 kills in 20 minutes. A campaign that falls short is extended by up to `OVERTIME_FRACTION_MAX` of its duration.
 LEADER_KILLS_PER_MINUTE = 1.5
-OVERTIME_MAX = 0.25
+OVERTIME_FRACTION_MAX = 0.25
 # A campaign this long has time for the whole schedule (`ROUND`), so every kind of fault and event must occur.
 FULL_COVERAGE_MINUTES = 10
-LOSS_MAX_S = 2.0  # the recovery point objective in docs/operate/backups.md
+DATA_LOSS_MAX_S = 2.0  # the recovery point objective in docs/operate/backups.md
 CONVERGE_TIMEOUT_S = 60.0
 # Allows 20 s for in-flight calls to time out, plus the time to read a few hundred thousand small records.
 FINISH_TIMEOUT_S = 180.0
 # Catches unbounded growth. With small limits, the data directories need only a few megabytes.
 DISK_BYTES_MAX = 4 * 1024**3
-_POLL_S = 0.05
-_ALARM_POLL_S = 0.5
+_POLL_INTERVAL_S = 0.05
+_ALARM_POLL_INTERVAL_S = 0.5
 # Small limits make nodes compact their logs, flush and send snapshots constantly.
 NODE_MODULES = {"small": "tests.cluster.programs.small_limits", "product": CLI_MODULE}
 EVENTS = [event for feature in (Rights, Restores, Jobs, Gateway) for event in feature.events]
-SCRUBS = "a scrub compares the replicas"
+SCRUB_EVENT = "a scrub compares the replicas"
 KINDS = [*(entry.fault.kind for entry in ROUND), *EVENTS]
 
 
@@ -153,7 +153,7 @@ class Chaos(Campaign[Options]):
             load = Load(
                 lambda: cluster.endpoints, self.meter, self.now,
                 seed=options.seed, workers=options.workers, pause_s=options.pause_s,
-                backups=self.path / "backups" if options.workers else None, features=self._build_features(context),
+                backup_dir=self.path / "backups" if options.workers else None, features=self._build_features(context),
             )  # fmt: skip
             try:
                 await load.start()
@@ -168,7 +168,7 @@ class Chaos(Campaign[Options]):
                 self.lasted_s = self.lasted_s or self.now()
                 self.longest_lag_s = load.longest_lag_s
                 self.checked_histories = dict(load.checked_histories)
-                self.counts[SCRUBS] = cluster.count_compared_scrubs()
+                self.counts[SCRUB_EVENT] = cluster.count_compared_scrubs()
                 await load.close()
 
     def _build_features(self, context: FeatureContext) -> dict[Feature, Iterator[str]]:
@@ -219,8 +219,8 @@ class Chaos(Campaign[Options]):
         # Run for up to twice as long if a slow machine has not yet covered every kind.
         while self.now() < duration_s * (2 if options.minutes >= FULL_COVERAGE_MINUTES and self._missing_kinds else 1):
             planned = next(faults, None)
-            await (self._run_fault(cluster, load, planned) if planned else asyncio.sleep(_POLL_S))
-        deadline = self.now() + duration_s * OVERTIME_MAX
+            await (self._run_fault(cluster, load, planned) if planned else asyncio.sleep(_POLL_INTERVAL_S))
+        deadline = self.now() + duration_s * OVERTIME_FRACTION_MAX
         extra_kills = only_leader_kills(options.seed, len(self.spans))
         while self.leader_kills < kills_min and self.now() < deadline:
             await self._run_fault(cluster, load, next(extra_kills))
@@ -250,11 +250,11 @@ class Chaos(Campaign[Options]):
         ended_at = self.now()
         await self._wait_for_write(ended_at, fault.kind)
         await self._wait_until_healthy(cluster, "after the fault")
-        whole_at = self.now()
-        gap_s = longest_gap(self.meter.probe_acknowledged_at, fault.struck_at, whole_at)
-        slowest_s = max_latency(self.meter.acknowledged_at, self.meter.latency_s, fault.struck_at, whole_at)
+        recovered_at = self.now()
+        gap_s = longest_gap(self.meter.probe_acknowledged_at, fault.struck_at, recovered_at)
+        slowest_s = max_latency(self.meter.acknowledged_at, self.meter.latency_s, fault.struck_at, recovered_at)
         self.spans.append(
-            FaultSpan(planned.number, fault.kind, fault.note, fault.struck_at, ended_at, whole_at, gap_s, slowest_s)
+            FaultSpan(planned.number, fault.kind, fault.note, fault.struck_at, ended_at, recovered_at, gap_s, slowest_s)
         )
         self._fault = None
         self.counts[fault.kind] += 1
@@ -270,7 +270,7 @@ class Chaos(Campaign[Options]):
         while not start_times or start_times[-1] < since:
             if self.now() - since > RESUME_TIMEOUT_S:
                 raise Violation("writes resume", f"no write was acknowledged for {RESUME_TIMEOUT_S:g} s ({context})")
-            await asyncio.sleep(_POLL_S / 5)
+            await asyncio.sleep(_POLL_INTERVAL_S / 5)
 
     async def _wait_until_healthy(self, cluster: ProxiedCluster, context: str) -> str:
         try:
@@ -283,11 +283,11 @@ class Chaos(Campaign[Options]):
         while True:
             for name, node in list(cluster.nodes.items()):
                 code = node.process.poll() if node.process is not None else None
-                if code is not None and not (self._fault is not None and name in self._fault.may_exit):
+                if code is not None and not (self._fault is not None and name in self._fault.expected_exits):
                     raise Violation(
                         "no node exits unexpectedly", f"{name} exited with {code}; its log:\n{node.log()[-3000:]}"
                     )
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
 
     async def _watch_alarms(self, cluster: ProxiedCluster) -> None:
         """Raise `Violation` on an alarm about diverged replicas, or about damage that was not injected."""
@@ -298,7 +298,7 @@ class Chaos(Campaign[Options]):
             for alarm in alarms - expected:
                 if alarm.startswith(("replicas_differ", "state_damaged")):
                     raise Violation("damage does not spread", f"unexpected alarm {alarm}")
-            await asyncio.sleep(_ALARM_POLL_S)
+            await asyncio.sleep(_ALARM_POLL_INTERVAL_S)
 
     # --- final checks -------------------------------------------------------------------------------------------------
 
@@ -325,16 +325,16 @@ class Chaos(Campaign[Options]):
 
     def promises(self) -> list[Promise]:
         comparison = f"digest `{self.digest[:16]}…` on all nodes" if self.digest else "not compared"
-        results = promises(self.spans, self.options) if self._plan is None else []
+        results = evaluate_availability(self.spans, self.options) if self._plan is None else []
         if self._plan is None and self.options.minutes >= FULL_COVERAGE_MINUTES:
             missing = "; ".join(self._missing_kinds)
             results.append(
                 Promise("every kind of fault and event occurs", f"missing: {missing or 'none'}", not missing)
             )
-            results.append(Promise(SCRUBS, f"{self.counts[SCRUBS]} times", self.counts[SCRUBS] > 0))
+            results.append(Promise(SCRUB_EVENT, f"{self.counts[SCRUB_EVENT]} times", self.counts[SCRUB_EVENT] > 0))
         if self._plan is None and self.losses_s:
-            text, lost_s = f"at most {LOSS_MAX_S:g} s of writes are lost if all nodes fail", max(self.losses_s)
-            results.append(Promise(text, f"{lost_s:.2f} s", lost_s <= LOSS_MAX_S))
+            text, lost_s = f"at most {DATA_LOSS_MAX_S:g} s of writes are lost if all nodes fail", max(self.losses_s)
+            results.append(Promise(text, f"{lost_s:.2f} s", lost_s <= DATA_LOSS_MAX_S))
         return [
             *results,
             *(
@@ -355,7 +355,7 @@ class Chaos(Campaign[Options]):
         from tests.campaigns.chaos.plot import draw  # matplotlib is slow to import, and short tests do not plot
 
         super().write_report()
-        draw(self.statistics(), f"{self.options.nodes} nodes, seed {self.options.seed}", self.out / PLOT)
+        draw(self.statistics(), f"{self.options.nodes} nodes, seed {self.options.seed}", self.out / PLOT_FILENAME)
 
 
 async def _watch_load(load: Load) -> None:
@@ -364,13 +364,13 @@ async def _watch_load(load: Load) -> None:
         await asyncio.shield(load.failure)  # the future must survive this task's cancellation
 
 
-LEADER_KILL_P95_S, LEADER_KILL_MAX_S = 1.5, 3.0
+FAILOVER_P95_S, FAILOVER_MAX_S = 1.5, 3.0
 # With fewer kills, the p95 would simply be the maximum.
 KILLS_FOR_P95 = 20
-DISK_FAULT_MAX_S = 5.0
+DISK_FAULT_OUTAGE_MAX_S = 5.0
 
 
-def promises(spans: Sequence[FaultSpan], options: Options) -> list[Promise]:
+def evaluate_availability(spans: Sequence[FaultSpan], options: Options) -> list[Promise]:
     kill_gaps = sorted(span.unavailable_s for span in spans if span.kind == KillLeader.kind)
     kills_min = int(LEADER_KILLS_PER_MINUTE * options.minutes)
     results = []
@@ -378,13 +378,13 @@ def promises(spans: Sequence[FaultSpan], options: Options) -> list[Promise]:
         results.append(Promise(f"at least {kills_min} leader kills", str(len(kill_gaps)), len(kill_gaps) >= kills_min))
     if len(kill_gaps) >= KILLS_FOR_P95:
         p95_s = percentile(kill_gaps, 0.95)
-        text = f"p95 unavailability after a leader kill is under {LEADER_KILL_P95_S:g} s"
-        results.append(Promise(text, f"{p95_s:.2f} s", p95_s < LEADER_KILL_P95_S))
+        text = f"p95 unavailability after a leader kill is under {FAILOVER_P95_S:g} s"
+        results.append(Promise(text, f"{p95_s:.2f} s", p95_s < FAILOVER_P95_S))
     if kill_gaps:
-        text = f"unavailability after a leader kill is never over {LEADER_KILL_MAX_S:g} s"
-        results.append(Promise(text, f"longest {kill_gaps[-1]:.2f} s", kill_gaps[-1] <= LEADER_KILL_MAX_S))
+        text = f"unavailability after a leader kill is never over {FAILOVER_MAX_S:g} s"
+        results.append(Promise(text, f"longest {kill_gaps[-1]:.2f} s", kill_gaps[-1] <= FAILOVER_MAX_S))
     disk_kinds = {entry.fault.kind for entry in ROUND if issubclass(entry.fault, DiskFault)}
     if gaps := [span.unavailable_s for span in spans if span.kind in disk_kinds]:
-        text = f"writes resume within {DISK_FAULT_MAX_S:g} s when a disk hangs or is damaged"
-        results.append(Promise(text, f"longest {max(gaps):.2f} s of {len(gaps)}", max(gaps) <= DISK_FAULT_MAX_S))
+        text = f"writes resume within {DISK_FAULT_OUTAGE_MAX_S:g} s when a disk hangs or is damaged"
+        results.append(Promise(text, f"longest {max(gaps):.2f} s of {len(gaps)}", max(gaps) <= DISK_FAULT_OUTAGE_MAX_S))
     return results

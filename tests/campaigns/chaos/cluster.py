@@ -56,10 +56,10 @@ class ProxiedCluster(Cluster):
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await super().__aexit__(kind, error, trace)
-        await self.network.__aexit__(kind, error, trace)
+        await super().__aexit__(exc_type, error, trace)
+        await self.network.__aexit__(exc_type, error, trace)
 
     # --- addresses ----------------------------------------------------------------------------------------------------
 
@@ -169,7 +169,7 @@ class ProxiedCluster(Cluster):
                 return False
             leader_name = leader.name
             # Wait for lagging nodes too, because the next fault may leave the quorum depending on them.
-            return all(leader.commit_index - status.applied_index < _CAUGHT_UP_ENTRIES for status in statuses)
+            return all(leader.commit_index - status.applied_index < _LAG_ENTRIES_MAX for status in statuses)
 
         await until(is_healthy, within_s, "all nodes to follow one leader and catch up", poll_s=0.05)
         return leader_name
@@ -212,7 +212,7 @@ class ProxiedCluster(Cluster):
 
 # Each entry batches the requests that arrived while the previous one was in flight, so this is well under a second of
 # lag.
-_CAUGHT_UP_ENTRIES = 200
+_LAG_ENTRIES_MAX = 200
 _SCRUB_LOG_LINE = re.compile(r'"index": (\d+),.*"scrub has hashed all records"')
 
 

@@ -50,7 +50,7 @@ class Fault(ABC):
         self.now = now
         self.note = ""
         self.struck_at = 0.0
-        self.may_exit: set[str] = set()
+        self.expected_exits: set[str] = set()
         """Nodes that are allowed to exit during this fault."""
         self.expected_alarms: set[str] = set()
         """Alarms that are allowed only during this fault."""
@@ -88,15 +88,15 @@ class _Kill(Fault):
         raise NotImplementedError
 
     async def inject(self) -> None:
-        self.killed = self.victims()
-        self.record_start(" ".join(self.killed))
-        for name in self.killed:
+        self.killed_nodes = self.victims()
+        self.record_start(" ".join(self.killed_nodes))
+        for name in self.killed_nodes:
             self.cluster.nodes[name].signal(signal.SIGKILL)
-        for name in self.killed:
+        for name in self.killed_nodes:
             self.cluster.nodes[name].reap()
 
     async def heal(self) -> None:
-        for name in self.killed:
+        for name in self.killed_nodes:
             self.cluster.start(name)
 
 
@@ -135,13 +135,13 @@ class _Pause(Fault):
         raise NotImplementedError
 
     async def inject(self) -> None:
-        self.paused = self.victims()
-        self.record_start(" ".join(self.paused))
-        for name in self.paused:
+        self.paused_nodes = self.victims()
+        self.record_start(" ".join(self.paused_nodes))
+        for name in self.paused_nodes:
             self.cluster.pause(name)
 
     async def heal(self) -> None:
-        for name in self.paused:
+        for name in self.paused_nodes:
             self.cluster.resume(name)
 
 
@@ -175,11 +175,11 @@ class RollingRestart(Fault):
         order = [*self.followers, self.leader]
         self.record_start(" ".join(order))
         for name in order:
-            self.may_exit = {name}
+            self.expected_exits = {name}
             await self.cluster.terminate(name)
             self.cluster.start(name)
             await self.cluster.wait_until_healthy()
-            self.may_exit = set()
+            self.expected_exits = set()
 
     async def heal(self) -> None:
         """Do nothing, because all nodes are already running."""
@@ -314,7 +314,7 @@ class SlowLeader(_NetworkFault):
         await self.network.cut_one_way(Rule(bytes_per_s=bytes_per_s, delay_s=0.005), [self.leader], self.followers)
 
 
-class _Repeated(_NetworkFault):
+class _RepeatingFault(_NetworkFault):
     """A fault that calls `step` repeatedly until it is healed."""
 
     async def inject(self) -> None:
@@ -335,7 +335,7 @@ class _Repeated(_NetworkFault):
         await super().heal()
 
 
-class Flapping(_Repeated):
+class Flapping(_RepeatingFault):
     kind = "flapping link between leader and a follower"
 
     async def step(self) -> None:
@@ -346,7 +346,7 @@ class Flapping(_Repeated):
         await asyncio.sleep(self.rng.uniform(0.05, 0.4))
 
 
-class ResetClients(_Repeated):
+class ResetClients(_RepeatingFault):
     kind = "connections of clients reset, again and again"
 
     async def step(self) -> None:
@@ -406,7 +406,7 @@ class DiskFault(Fault):
 class _HungDisk(DiskFault):
     """Every sync on the node blocks. An alarm must report the node, and clear once the disk recovers."""
 
-    where: ClassVar[str] = ON_LOOP
+    hang_mode: ClassVar[str] = ON_LOOP
     """What the hang blocks: the event loop or, if earlier syncs were slow, a worker thread (so heartbeats continue)."""
 
     async def inject(self) -> None:
@@ -414,7 +414,7 @@ class _HungDisk(DiskFault):
         self.disk = Disk(self.cluster.nodes[self.name].data_dir)
         await self._wait_for_alarm(active=False)
         self.record_start(self.name)
-        self.note += f", {await self.disk.hang(self.where)}"
+        self.note += f", {await self.disk.hang(self.hang_mode)}"
 
     async def heal(self) -> None:
         await self._wait_for_alarm(active=True)
@@ -440,7 +440,7 @@ class LeaderDiskHangs(_HungDisk):
 
 class LeaderDiskSlowsAndHangs(_HungDisk):
     kind = "the leader's disk slows down and hangs"
-    where = IN_THREAD
+    hang_mode = IN_THREAD
 
 
 class FollowerDiskHangs(_HungDisk):
@@ -452,7 +452,7 @@ class FollowerDiskHangs(_HungDisk):
 
 class FollowerDiskSlowsAndHangs(_HungDisk):
     kind = "a follower's disk slows down and hangs"
-    where = IN_THREAD
+    hang_mode = IN_THREAD
 
     def victim(self) -> str:
         return self.rng.choice(self.followers)
@@ -534,7 +534,7 @@ class LogBitFlip(DiskFault):
 # --- membership -------------------------------------------------------------------------------------------------------
 
 
-class _Membership(Fault):
+class _MembershipFault(Fault):
     async def command(self, *arguments: str) -> None:
         code, _, err = await run_command(
             *arguments, "--endpoints", self.cluster.endpoints, "--timeout", str(COMMAND_TIMEOUT_S)
@@ -545,7 +545,7 @@ class _Membership(Fault):
         """Do nothing, because the membership change is permanent."""
 
 
-class JoinAndLeave(_Membership):
+class JoinAndLeave(_MembershipFault):
     """A new node joins, and then an existing one leaves, possibly the leader."""
 
     kind = "a node joins, another leaves"
@@ -555,14 +555,14 @@ class JoinAndLeave(_Membership):
         self.record_start(f"{new_node} joins, {old_node} leaves")
         await self.cluster.join_via_proxy(new_node)
         await self.cluster.wait_until_healthy(JOIN_TIMEOUT_S)
-        self.may_exit = {old_node}
+        self.expected_exits = {old_node}
         await self.command("leave", old_node)
         assert await self.cluster.wait_for_exit(old_node) == 0, f"{old_node} did not exit cleanly after leaving"
         self.cluster.forget(old_node)
-        self.may_exit = set()
+        self.expected_exits = set()
 
 
-class Replace(_Membership):
+class ReplaceNode(_MembershipFault):
     """A node dies and loses its data. It is removed, and a replacement joins under the same name or a new one."""
 
     kind = "a dead node is replaced"

@@ -35,19 +35,19 @@ from tests.support.patience import PATIENCE_S
 from tests.support.workloads import all_workloads
 
 # Longer than any injected outage, so that nearly every request eventually gets a response. Sessions last 60 s.
-TIMEOUT_S = 20.0
+REQUEST_TIMEOUT_S = 20.0
 # The prober gives up after this long and tries again, like a user reloading a page.
 PROBE_TIMEOUT_S = 2.0
 PROBE_INTERVAL_S = 0.01
 PROBE_KEY = b"probe"
 # Long enough for several faults, short enough to be checked within a fraction of a second.
-EPOCH_S = 30.0
+EPOCH_DURATION_S = 30.0
 # Workers for each of an epoch's workloads.
-WORKERS = 2
+WORKERS_PER_WORKLOAD = 2
 LEDGER_WORKERS = 4
-CLIENTS = 4
-LAG_POLL_S = 0.01
-FEATURE_STEP_S = 0.1
+CLIENT_COUNT = 4
+LAG_POLL_INTERVAL_S = 0.01
+FEATURE_STEP_INTERVAL_S = 0.1
 
 
 class LedgerWorkload:
@@ -61,7 +61,7 @@ class LedgerWorkload:
 
     def __init__(self) -> None:
         self._ledger = Ledger()
-        self._numbers: Counter[int] = Counter()
+        self._write_counts: Counter[int] = Counter()
         self._errors = ["the final read did not run"]
 
     async def set_up(self, kv: Client) -> None:
@@ -71,8 +71,8 @@ class LedgerWorkload:
                 await kv.txn(success=[Delete(record.key) for record in records])
 
     async def step(self, kv: Client, worker: int, rng: Random) -> None:
-        self._numbers[worker] += 1
-        await random_write(kv, self._ledger, b"w%d" % worker, self._numbers[worker], rng)
+        self._write_counts[worker] += 1
+        await random_write(kv, self._ledger, b"w%d" % worker, self._write_counts[worker], rng)
 
     async def finish(self, kv: Client) -> None:
         floor = self._ledger.floor()
@@ -123,7 +123,9 @@ class _Epoch:
     def __init__(self, number: int, now: Callable[[], float], rng: Random, steps: int) -> None:
         self._history = History(now)
         prefix = b"epoch/%d/" % number
-        self.workloads = all_workloads(self._history, rng, steps, timeout_s=TIMEOUT_S, prefix=prefix, backups=False)
+        self.workloads = all_workloads(
+            self._history, rng, steps, timeout_s=REQUEST_TIMEOUT_S, prefix=prefix, backups=False
+        )
         if not steps:
             self.workloads = []
         self.active_workers = 0
@@ -159,14 +161,14 @@ class Load:
         *,
         seed: int,
         pause_s: float,
-        workers: int = WORKERS,
-        epoch_s: float = EPOCH_S,
-        backups: Path | None = None,
+        workers: int = WORKERS_PER_WORKLOAD,
+        epoch_s: float = EPOCH_DURATION_S,
+        backup_dir: Path | None = None,
         features: Mapping[Feature, Iterator[str]],
     ) -> None:
         """Create the load.
 
-        `endpoints` is a callable because membership changes. `backups` is the directory for one-off backups, or None to
+        `endpoints` is a callable because membership changes. `backup_dir` is the directory for one-off backups, or None to
         disable them. `features` maps each feature to its sequence of events.
         """
         self._endpoints = endpoints
@@ -177,8 +179,8 @@ class Load:
         self._workers = workers
         self._epoch_s = epoch_s
         self.features = features
-        self._epochs = itertools.count(1)
-        self._backups = Backups(backups, endpoints) if backups is not None else None
+        self._epoch_counter = itertools.count(1)
+        self._backups = Backups(backup_dir, endpoints) if backup_dir is not None else None
         self._clients: list[Client] = []
         self._tasks: list[asyncio.Task[None]] = []
         self._check_tasks: set[asyncio.Task[None]] = set()
@@ -199,14 +201,14 @@ class Load:
             self._spawn(self._run_feature(feature))
         for feature in self.features:
             self._spawn(self._trigger_events(feature))
-        clients = [self._connect(TIMEOUT_S) for _ in range(CLIENTS)]
-        metered = [cast(Client, MeteredClient(kv, self._meter, self._now)) for kv in clients]
+        clients = [self._connect(REQUEST_TIMEOUT_S) for _ in range(CLIENT_COUNT)]
+        metered_clients = [cast(Client, MeteredClient(kv, self._meter, self._now)) for kv in clients]
         for workload in (self._ledger, *self._epoch.workloads):
             await workload.set_up(clients[0])
         for worker in range(LEDGER_WORKERS):
-            self._spawn(self._run_ledger_worker(metered[worker % CLIENTS], worker))
+            self._spawn(self._run_ledger_worker(metered_clients[worker % CLIENT_COUNT], worker))
         for worker in range(self._workers * len(self._epoch.workloads)):
-            self._spawn(self._run_worker(metered[worker % CLIENTS], worker))
+            self._spawn(self._run_worker(metered_clients[worker % CLIENT_COUNT], worker))
         self._spawn(self._rotate_epochs(clients[0]))
         if self._backups is not None:
             self._spawn(self._back_up(self._backups, clients[0]))
@@ -222,7 +224,7 @@ class Load:
 
     async def finish(self) -> None:
         """Do the final reads and check the remaining histories. Raises `Inconsistent` or `AssertionError`."""
-        async with kvstore.connect(self._endpoints(), timeout_s=TIMEOUT_S) as kv:
+        async with kvstore.connect(self._endpoints(), timeout_s=REQUEST_TIMEOUT_S) as kv:
             await asyncio.gather(*self._check_tasks)
             await run_concurrently(self._check_epoch(self._epoch, kv), *(feature.finish() for feature in self.features))
             await self._ledger.finish(kv)
@@ -230,7 +232,7 @@ class Load:
             self.checked_histories[self._ledger.name] += 1
             if self._backups is not None:
                 await self._backups.take_final(kv)
-                self.checked_histories["backups"] = self._backups.taken
+                self.checked_histories["backups"] = self._backups.success_count
         while self._clients:
             await self._clients.pop().close()
 
@@ -265,10 +267,10 @@ class Load:
                 self.failure.set_exception(error)
 
     def _new_epoch(self) -> _Epoch:
-        number = next(self._epochs)
-        kinds = len(all_workloads(History(self._now), Random(0), 1, backups=False))
+        number = next(self._epoch_counter)
+        workload_count = len(all_workloads(History(self._now), Random(0), 1, backups=False))
         # A step takes about 5 ms. The estimate only sets the number of products in the sale workload.
-        steps = int(kinds * self._workers * self._epoch_s / (self._pause_s + 0.005))
+        steps = int(workload_count * self._workers * self._epoch_s / (self._pause_s + 0.005))
         return _Epoch(number, self._now, Random(f"{self._seed}/epoch/{number}"), steps)
 
     async def _rotate_epochs(self, kv: Client) -> None:
@@ -317,7 +319,7 @@ class Load:
             await asyncio.sleep(rng.uniform(0.5, 1.5) * self._pause_s)
 
     async def _run_feature(self, feature: Feature) -> None:
-        while not await self._wait_for_stop(FEATURE_STEP_S):
+        while not await self._wait_for_stop(FEATURE_STEP_INTERVAL_S):
             for program in feature.programs:
                 program.check()
             await feature.step()
@@ -351,5 +353,5 @@ class Load:
     async def _watch_lag(self) -> None:
         while not self._stopping.is_set():
             before = self._now()
-            await asyncio.sleep(LAG_POLL_S)
-            self.longest_lag_s = max(self.longest_lag_s, self._now() - before - LAG_POLL_S)
+            await asyncio.sleep(LAG_POLL_INTERVAL_S)
+            self.longest_lag_s = max(self.longest_lag_s, self._now() - before - LAG_POLL_INTERVAL_S)

@@ -16,7 +16,7 @@ import msgspec
 
 from bench.common.results import percentile
 
-WINDOW_S = 0.1
+THROUGHPUT_WINDOW_S = 0.1
 # Latency percentiles need a few hundred samples, hence the longer window.
 LATENCY_WINDOW_S = 1.0
 
@@ -69,7 +69,7 @@ class KindSummary(msgspec.Struct, frozen=True):
 
 
 class Throughput(msgspec.Struct, frozen=True):
-    """Operations per second in consecutive windows of `WINDOW_S`."""
+    """Operations per second in consecutive windows of `THROUGHPUT_WINDOW_S`."""
 
     per_second: list[float]
 
@@ -104,12 +104,14 @@ def summarise_by_kind(spans: Iterable[FaultSpan]) -> list[KindSummary]:
     by_name: dict[str, list[FaultSpan]] = {}
     for span in spans:
         by_name.setdefault(span.kind, []).append(span)
-    kinds = []
+    summaries = []
     for name in sorted(by_name):
         gaps = sorted(span.unavailable_s for span in by_name[name])
         slowest_s = max(span.slowest_s for span in by_name[name])
-        kinds.append(KindSummary(name, len(gaps), percentile(gaps, 0.5), percentile(gaps, 0.95), gaps[-1], slowest_s))
-    return kinds
+        summaries.append(
+            KindSummary(name, len(gaps), percentile(gaps, 0.5), percentile(gaps, 0.95), gaps[-1], slowest_s)
+        )
+    return summaries
 
 
 def max_latency(acknowledged_at: Sequence[float], latency_s: Sequence[float], start: float, end: float) -> float:
@@ -118,12 +120,12 @@ def max_latency(acknowledged_at: Sequence[float], latency_s: Sequence[float], st
 
 
 def throughput(acknowledged_at: Iterable[float], duration_s: float) -> Throughput:
-    counts = [0] * math.ceil(duration_s / WINDOW_S)
+    counts = [0] * math.ceil(duration_s / THROUGHPUT_WINDOW_S)
     for timestamp in acknowledged_at:
-        index = int(timestamp / WINDOW_S)
+        index = int(timestamp / THROUGHPUT_WINDOW_S)
         if 0 <= index < len(counts):
             counts[index] += 1
-    return Throughput([count / WINDOW_S for count in counts])
+    return Throughput([count / THROUGHPUT_WINDOW_S for count in counts])
 
 
 def latency(acknowledged_at: Sequence[float], latency_s: Sequence[float], duration_s: float) -> Latency:

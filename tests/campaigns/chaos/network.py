@@ -40,7 +40,7 @@ class _Open(msgspec.Struct, tag="open"):
     listener: Listener
 
 
-class _Rules(msgspec.Struct, tag="rules"):
+class _SetRule(msgspec.Struct, tag="rules"):
     pairs: list[tuple[str, str]]
     rule: Rule
 
@@ -61,7 +61,7 @@ class _GetCounts(msgspec.Struct, tag="look"):
     pass
 
 
-_Command = _Open | _Rules | _Heal | _Reset | _Blackhole | _GetCounts
+_Command = _Open | _SetRule | _Heal | _Reset | _Blackhole | _GetCounts
 _encoder = msgspec.json.Encoder()
 _decoder = msgspec.json.Decoder(_Command)
 
@@ -86,7 +86,7 @@ class Network:
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         process, self._process = self._process, None
         if process is None:
@@ -106,11 +106,11 @@ class Network:
         """Apply a rule to traffic between `sources` and `targets`, in both directions."""
         sources, targets = tuple(sources), tuple(targets)
         pairs = _pairs(sources, targets)
-        await self._send(_Rules(pairs + [(target, source) for source, target in pairs], rule))
+        await self._send(_SetRule(pairs + [(target, source) for source, target in pairs], rule))
 
     async def cut_one_way(self, rule: Rule, sources: Iterable[str], targets: Iterable[str]) -> None:
         """Apply a rule to traffic from `sources` to `targets` only."""
-        await self._send(_Rules(_pairs(sources, targets), rule))
+        await self._send(_SetRule(_pairs(sources, targets), rule))
 
     async def heal_link(self, sources: Iterable[str], targets: Iterable[str]) -> None:
         await self.cut(PASS, sources, targets)
@@ -158,7 +158,7 @@ async def _serve(seed: int) -> None:
         match command:
             case _Open():
                 await proxy.open(command.listener)
-            case _Rules():
+            case _SetRule():
                 for pair in command.pairs:
                     proxy.set_rule(*pair, command.rule)
             case _Heal():

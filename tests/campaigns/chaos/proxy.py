@@ -141,7 +141,7 @@ class Proxy:
             self._rules.pop((source, target), None)
         else:
             self._rules[source, target] = rule
-        for tunnel in self._between(source, target):
+        for tunnel in self._tunnels_between(source, target):
             tunnel.rule_changed(source, old_rule)
 
     def heal(self) -> None:
@@ -154,19 +154,19 @@ class Proxy:
 
     def reset(self, first: str, second: str) -> int:
         """Reset the existing connections between two parties, and return how many there were."""
-        tunnels = self._between(first, second)
+        tunnels = self._tunnels_between(first, second)
         for tunnel in tunnels:
             tunnel.abort()
         return len(tunnels)
 
     def blackhole(self, first: str, second: str) -> int:
         """Discard all further traffic on the existing connections between two parties, and return their count."""
-        tunnels = self._between(first, second)
+        tunnels = self._tunnels_between(first, second)
         for tunnel in tunnels:
             tunnel.blackhole()
         return len(tunnels)
 
-    def _between(self, first: str, second: str) -> list[_Tunnel]:
+    def _tunnels_between(self, first: str, second: str) -> list[_Tunnel]:
         return [tunnel for tunnel in self._tunnels if {tunnel.dialler, tunnel.listener.target} == {first, second}]
 
     # --- called by tunnels --------------------------------------------------------------------------------------------
@@ -454,10 +454,10 @@ class _End(asyncio.Protocol):
         """Pause reading while the buffer or the receiver is full, and resume it otherwise."""
         if self._transport is None or self.is_disconnected or self._is_aborted or self._transport.is_closing():
             return
-        full = self._buffered_bytes >= BUFFER_BYTES_MAX or (self._other_is_full and not self.tunnel.is_blackholed)
-        if full != self._is_paused:
-            self._is_paused = full
-            if full:
+        is_full = self._buffered_bytes >= BUFFER_BYTES_MAX or (self._other_is_full and not self.tunnel.is_blackholed)
+        if is_full != self._is_paused:
+            self._is_paused = is_full
+            if is_full:
                 self._transport.pause_reading()
             else:
                 self._transport.resume_reading()

@@ -17,7 +17,7 @@ from tests.campaigns.chaos.meter import (
 )
 from tests.campaigns.runner import format_duration, table
 
-PLOT = "chaos.svg"
+PLOT_FILENAME = "chaos.svg"
 
 
 class Statistics(msgspec.Struct, frozen=True, kw_only=True):
@@ -40,7 +40,7 @@ class Statistics(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def compute_statistics(
-    meter: Meter, spans: list[FaultSpan], lasted_s: float, calm_s: float, lag_s: float
+    meter: Meter, spans: list[FaultSpan], lasted_s: float, baseline_gap_s: float, lag_s: float
 ) -> Statistics:
     latencies = sorted(meter.latency_s)
     return Statistics(
@@ -53,7 +53,7 @@ def compute_statistics(
         per_second=len(latencies) / lasted_s if lasted_s else 0.0,
         p50_ms=1000 * percentile(latencies, 0.5) if latencies else 0.0,
         p99_ms=1000 * percentile(latencies, 0.99) if latencies else 0.0,
-        longest_calm_s=calm_s,
+        longest_calm_s=baseline_gap_s,
         longest_lag_s=lag_s,
         spans=spans,
         throughput=throughput(meter.acknowledged_at, lasted_s),
@@ -89,7 +89,7 @@ def render_details(stats: Statistics) -> list[str]:
         f"faults). Another {stats.unknown} had an unknown outcome, {stats.unavailable} had no effect, and "
         f"{stats.refused} were rejected. Workers sleep between operations, so this is not the store's peak throughput.",
         "",
-        f"![Throughput and latency over time, with the faults]({PLOT})",
+        f"![Throughput and latency over time, with the faults]({PLOT_FILENAME})",
         "",
         *table("Individual faults", "# | time | fault | target | duration | recovered | unavailable", faults),
     ]

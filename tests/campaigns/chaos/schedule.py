@@ -60,7 +60,7 @@ ROUND = (
     Entry(faults.BitFlipAndRestart, 1, (0.0, 0.0)),
     Entry(faults.LogBitFlip, 1, (0.0, 0.0)),
     Entry(faults.JoinAndLeave, 1, (0.0, 0.0)),
-    Entry(faults.Replace, 1, (0.0, 0.0)),
+    Entry(faults.ReplaceNode, 1, (0.0, 0.0)),
     Entry(faults.KillAllAndBackup, 1, (0.0, 1.0)),
     Entry(faults.RollbackWithBackupStopped, 1, (1.0, 4.0)),
     Entry(faults.RollbackWithBackupRunning, 1, (1.0, 4.0)),

@@ -154,7 +154,7 @@ def replay(options: argparse.Namespace, console: Console) -> int:
     from tests.campaigns.simulation.report.tap import tracing
 
     run_options = _run_options(options, options.seed)
-    start_s = time.perf_counter()
+    started_at = time.perf_counter()
 
     def print_line(line: str) -> None:
         if console.is_terminal:
@@ -164,7 +164,7 @@ def replay(options: argparse.Namespace, console: Console) -> int:
 
     with tracing(print_line, every_message=options.verbose):
         outcome = run(run_options, print_line)
-    print_outcome(console, outcome, time.perf_counter() - start_s)
+    print_outcome(console, outcome, time.perf_counter() - started_at)
     return 1 if outcome.rule else 0
 
 

@@ -13,7 +13,7 @@ import pytest
 
 from kvstore.raft.guard import Guard
 from tests.campaigns.simulation.faults.aims import AIMS
-from tests.campaigns.simulation.faults.mutants import MUTANTS, Mutant, Outdated, Patches
+from tests.campaigns.simulation.faults.mutants import MUTANTS, Mutant, OutdatedMutant, Patches
 from tests.campaigns.simulation.faults.mutants.rules import PAGE, Rule, read_rules, resolve_enforcer
 from tests.campaigns.simulation.faults.nemesis import FAULTS
 from tests.kvstore.raft.cluster import Cluster
@@ -123,7 +123,7 @@ def test_only_listed_rules_have_no_mutant() -> None:
 
 
 @pytest.mark.parametrize("rule", RULES.values(), ids=lambda rule: rule.id)
-def test_documented_enforcer_of_each_rule_exists(rule: Rule) -> None:
+def test_each_rule_names_an_existing_function(rule: Rule) -> None:
     assert resolve_enforcer(rule) is not None
 
 
@@ -144,7 +144,7 @@ def test_invalid_rule_row_is_rejected(row: str) -> None:
 
 @pytest.mark.parametrize("mutant", MUTANTS.values(), ids=lambda mutant: mutant.name)
 def test_mutant_works_without_faults_and_is_reverted(mutant: Mutant) -> None:
-    before = {owner: dict(vars(owner)) for owner in _owners(mutant)}
+    before = {owner: dict(vars(owner)) for owner in _patched_objects(mutant)}
     assert before, "the mutant patches nothing"
     with mutant.applied():
         cluster = Cluster()
@@ -158,7 +158,7 @@ def test_mutant_works_without_faults_and_is_reverted(mutant: Mutant) -> None:
         assert dict(vars(owner)) == names
 
 
-def _owners(mutant: Mutant) -> list[type | ModuleType]:
+def _patched_objects(mutant: Mutant) -> list[type | ModuleType]:
     """Return the classes and modules that a mutant changes."""
 
     class RecordingPatches(Patches):
@@ -182,9 +182,9 @@ def _owners(mutant: Mutant) -> list[type | ModuleType]:
 
 def test_patch_that_does_not_match_raises_outdated() -> None:
     patches = Patches()
-    with pytest.raises(Outdated, match="0 times"):
+    with pytest.raises(OutdatedMutant, match="0 times"):
         patches.rewrite(Guard, "tick", ("what never stood there", "pass"))
-    with pytest.raises(Outdated, match="no_such_rule"):
+    with pytest.raises(OutdatedMutant, match="no_such_rule"):
         patches.rewrite(Guard, "no_such_rule", ("a", "b"))
-    with pytest.raises(Outdated, match="times"):
+    with pytest.raises(OutdatedMutant, match="times"):
         patches.rewrite(Guard, "_append_entries", ("return", "pass"))

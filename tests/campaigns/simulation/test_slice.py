@@ -26,7 +26,7 @@ ROOT = Path(__file__).parents[3]
 RUNS = [Options(seed=seed, nodes=nodes_for_seed(seed)) for seed in range(1, 1 + length(short=1, long=24))]
 # Extra seeds are run in pairs, up to this one, until everything has occurred.
 SEED_MAX = 40
-EXTRA_RUN_S = length(short=30.0, long=60.0)  # virtual seconds
+EXTRA_RUN_DURATION_S = length(short=30.0, long=60.0)  # virtual seconds
 
 _CAMPAIGN_SCRIPT = """
 import os, sys
@@ -113,7 +113,9 @@ def reports(report: dict[str, Any]) -> list[dict[str, Any]]:
             padding = Random(seed).sample(list(FAULTS), KINDS_MIN)
             enabled = list(dict.fromkeys([*faults, *padding]))[: max(len(faults), KINDS_MIN)] if faults else FAULTS
             without = tuple(kind for kind in FAULTS if kind not in enabled)
-            extra_runs.append(Options(seed=seed, nodes=nodes_for_seed(seed), duration_s=EXTRA_RUN_S, without=without))
+            extra_runs.append(
+                Options(seed=seed, nodes=nodes_for_seed(seed), duration_s=EXTRA_RUN_DURATION_S, without=without)
+            )
         print(f"running seeds {first} and {first + 1} to cover {faults + others}")
         all_reports.append(read_result(start(_CAMPAIGN_SCRIPT, extra_runs)))
     return all_reports

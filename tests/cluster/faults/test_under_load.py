@@ -23,7 +23,7 @@ _RESTART_FAULTS = (
     (faults.RollingRestart, 0.0),
     (faults.TransferLeadership, 0.0),
 )
-_MEMBERSHIP_FAULTS = ((faults.JoinAndLeave, 0.0), (faults.Replace, 0.0), (faults.KillLeader, 0.3))
+_MEMBERSHIP_FAULTS = ((faults.JoinAndLeave, 0.0), (faults.ReplaceNode, 0.0), (faults.KillLeader, 0.3))
 
 
 @pytest.mark.slow

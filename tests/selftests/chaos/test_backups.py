@@ -32,7 +32,7 @@ async def test_failed_backup_leaves_no_file(tmp_path: Path, monkeypatch: pytest.
         assert not await runner.take(kv)
         with pytest.raises(Inconsistent, match="backup_fails"):
             await runner.take_final(kv)
-    assert (runner.taken, runner.failed) == (0, 2)
+    assert (runner.success_count, runner.failure_count) == (0, 2)
     assert not list((tmp_path / "backups").iterdir())
 
 

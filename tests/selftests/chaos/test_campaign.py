@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.campaigns.chaos.campaign import KINDS, SCRUBS, Chaos, Options, promises
+from tests.campaigns.chaos.campaign import KINDS, SCRUB_EVENT, Chaos, Options, evaluate_availability
 from tests.campaigns.chaos.faults import Fault, KillLeader, LeaderBitFlip, LeaderDiskHangs, ResetClients
 from tests.campaigns.chaos.meter import FaultSpan
 from tests.campaigns.chaos.schedule import ROUND, plan
@@ -23,7 +23,7 @@ def leader_kills(*unavailable_s: float) -> list[FaultSpan]:
 
 
 def test_fast_recoveries_meet_all_targets() -> None:
-    results = promises(leader_kills(*[0.2] * 29, 1.4), Options(minutes=20))
+    results = evaluate_availability(leader_kills(*[0.2] * 29, 1.4), Options(minutes=20))
     assert [promise.kept for promise in results] == [True, True, True]
 
 
@@ -36,7 +36,7 @@ def test_fast_recoveries_meet_all_targets() -> None:
     ],
 )
 def test_slow_recoveries_or_too_few_kills_miss_a_target(unavailable_s: list[float], missed: str) -> None:
-    results = promises(leader_kills(*unavailable_s), Options(minutes=20))
+    results = evaluate_availability(leader_kills(*unavailable_s), Options(minutes=20))
     (text,) = [promise.text for promise in results if not promise.kept]
     assert missed in text
 
@@ -45,13 +45,13 @@ def test_slow_recoveries_or_too_few_kills_miss_a_target(unavailable_s: list[floa
 @pytest.mark.parametrize(("gap_s", "kept"), [(4.9, True), (5.1, False)])
 def test_writes_must_resume_within_five_seconds_of_a_disk_fault(fault: type[Fault], gap_s: float, kept: bool) -> None:
     span = FaultSpan(1, fault.kind, "n1", 0.0, 10.0, 11.0, gap_s, gap_s)
-    assert [promise.kept for promise in promises([span], Options(only="disk"))] == [kept]
+    assert [promise.kept for promise in evaluate_availability([span], Options(only="disk"))] == [kept]
 
 
 def test_long_campaign_fails_on_missing_event_or_excessive_data_loss(tmp_path: Path) -> None:
     campaign = Chaos(Options(minutes=10), tmp_path)
     campaign.spans, campaign.digest, campaign.losses_s = leader_kills(*[0.2] * 15), "equal", [0.3]
-    campaign.counts.update([*KINDS, SCRUBS])
+    campaign.counts.update([*KINDS, SCRUB_EVENT])
     assert campaign.passed
     campaign.counts["compact"], campaign.losses_s = 0, [0.3, 2.1]
     assert [promise.measured for promise in campaign.promises() if not promise.kept] == ["missing: compact", "2.10 s"]

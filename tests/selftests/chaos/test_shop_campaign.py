@@ -36,10 +36,10 @@ def shoppers_report(**changes: Any) -> ShoppersReport:
 
 def outage_results(erasures: int) -> list[OutageResult]:
     """Return a result for every outage. The last one has `erasures` erasures after the restart."""
-    enough = {"sign-ins": 50, "erasures": 5}
+    sufficient_counts = {"sign-ins": 50, "erasures": 5}
     *others, last = OUTAGES
-    outages = [OutageResult(outage.name, 30.0, enough, enough) for outage in others]
-    return [*outages, OutageResult(last.name, 30.0, enough, enough | {"erasures": erasures})]
+    outages = [OutageResult(outage.name, 30.0, sufficient_counts, sufficient_counts) for outage in others]
+    return [*outages, OutageResult(last.name, 30.0, sufficient_counts, sufficient_counts | {"erasures": erasures})]
 
 
 def finished_campaign(**changes: Any) -> ShopChaos:

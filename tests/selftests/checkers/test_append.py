@@ -27,12 +27,12 @@ def txn(text: str) -> tuple[Steps, Lists]:
     return Steps(tuple(steps)), Lists(tuple(lists))
 
 
-def ok_txn(called: int, returned: int, text: str) -> Entry:
-    return ok(called, returned, *txn(text))
+def ok_txn(called_at: int, returned_at: int, text: str) -> Entry:
+    return ok(called_at, returned_at, *txn(text))
 
 
-def unknown_txn(called: int, text: str) -> Entry:
-    return unknown(called, txn(text)[0])
+def unknown_txn(called_at: int, text: str) -> Entry:
+    return unknown(called_at, txn(text)[0])
 
 
 def assert_violates(rule: str, *entries: Entry) -> str:

@@ -95,24 +95,24 @@ def ok_change(revision: int, writes: dict[bytes, bytes | None]) -> Entry:
     return ok(revision, revision, Change(writes), revision=revision, changed=True)
 
 
-FIRST, SECOND = ok_change(3, {b"a": b"1"}), ok_change(4, {b"b": b"0"})
-LATER = ok_change(8, {b"a": b"9", b"b": None})
+FIRST_CHANGE, SECOND_CHANGE = ok_change(3, {b"a": b"1"}), ok_change(4, {b"b": b"0"})
+CHANGE_AFTER_BACKUP = ok_change(8, {b"a": b"9", b"b": None})
 
 
 def test_backup_with_all_changes_passes() -> None:
-    lost = unknown(5, Change({b"b": b"2"}))
-    check_changes(backup(A, B), [b"a", b"b", b"c"], [FIRST, SECOND, lost, LATER])
-    check_changes(backup(B), [b"a"], [FIRST, ok_change(5, {b"a": None}), LATER])
-    check_changes(backup(B), [b"a"], [FIRST, unknown(5, Change({b"a": None})), LATER])
+    unknown_change = unknown(5, Change({b"b": b"2"}))
+    check_changes(backup(A, B), [b"a", b"b", b"c"], [FIRST_CHANGE, SECOND_CHANGE, unknown_change, CHANGE_AFTER_BACKUP])
+    check_changes(backup(B), [b"a"], [FIRST_CHANGE, ok_change(5, {b"a": None}), CHANGE_AFTER_BACKUP])
+    check_changes(backup(B), [b"a"], [FIRST_CHANGE, unknown(5, Change({b"a": None})), CHANGE_AFTER_BACKUP])
 
 
 @pytest.mark.parametrize(
     ("records", "entries"),
     [
-        ([B], [FIRST]),
-        ([A], [FIRST, ok_change(5, {b"a": b"2"})]),
+        ([B], [FIRST_CHANGE]),
+        ([A], [FIRST_CHANGE, ok_change(5, {b"a": b"2"})]),
         ([A], [ok_change(3, {b"a": b"2"})]),
-        ([A], [FIRST, ok_change(5, {b"a": None})]),
+        ([A], [FIRST_CHANGE, ok_change(5, {b"a": None})]),
         ([A], []),
         ([A], [failed(1, 2, Change({b"a": b"1"}))]),
         ([A], [unknown(1, Change({b"a": b"2"}))]),

@@ -29,7 +29,7 @@ pytestmark = pytest.mark.slow
 
 
 # In these tests, an event's number is also its time in seconds.
-def timed(entry: Entry) -> Entry:
+def with_timestamps(entry: Entry) -> Entry:
     entry.called_at_s, entry.returned_at_s = float(entry.called), float(entry.returned)
     return entry
 
@@ -43,32 +43,34 @@ def waiter(token: int) -> Waiter:
 
 
 def acquire(called: int, token: int, valid_for_s: float = 9.9) -> Entry:
-    return timed(ok(called, called + 1, Acquire("l", 10.0), Held(key(token), token, valid_for_s)))
+    return with_timestamps(ok(called, called + 1, Acquire("l", 10.0), Held(key(token), token, valid_for_s)))
 
 
 def ok_write(called: int, token: int, number: int, revision: int, before: Write | None, *queue: int) -> Entry:
     observation = Observation(tuple(map(waiter, queue)), before, True, 9.9)
     operation = FencedWrite("l", key(token), token, number)
-    return timed(ok(called, called + 1, operation, observation, revision=revision, changed=True))
+    return with_timestamps(ok(called, called + 1, operation, observation, revision=revision, changed=True))
 
 
 def rejected_write(called: int, token: int, number: int, revision: int, before: Write | None, *queue: int) -> Entry:
     operation = FencedWrite("l", key(token), token, number)
-    return timed(ok(called, called + 1, operation, Observation(tuple(map(waiter, queue)), before), revision=revision))
+    return with_timestamps(
+        ok(called, called + 1, operation, Observation(tuple(map(waiter, queue)), before), revision=revision)
+    )
 
 
 def read_lock(called: int, revision: int, before: Write | None, *queue: int) -> Entry:
-    return timed(
+    return with_timestamps(
         ok(called, called + 1, ReadLock("l"), Observation(tuple(map(waiter, queue)), before), revision=revision)
     )
 
 
 def release(called: int, token: int, valid_for_s: float = 9.9) -> Entry:
-    return timed(ok(called, called + 1, Release("l", token, valid_for_s)))
+    return with_timestamps(ok(called, called + 1, Release("l", token, valid_for_s)))
 
 
 def unknown_at(called: int, operation: Any) -> Entry:
-    return timed(unknown(called, operation))
+    return with_timestamps(unknown(called, operation))
 
 
 def assert_violates(rule: str, *entries: Entry) -> None:
@@ -114,23 +116,25 @@ def test_detects_rejected_write_by_the_holder() -> None:
 
 
 def test_detects_earlier_holder_writing_after_a_later_one() -> None:
-    lost = unknown_at(2, FencedWrite("l", key(5), 5, 1))
-    late = Write(1, 5, 10)
+    unknown_write = unknown_at(2, FencedWrite("l", key(5), 5, 1))
+    late_write = Write(1, 5, 10)
     assert_violates(
         "lock_fence_order",
         ACQUIRE,
-        lost,
+        unknown_write,
         release(3, 5),
         acquire(5, 8),
         ok_write(7, 8, 2, 9, None, 8),
-        read_lock(9, 10, late, 8),
+        read_lock(9, 10, late_write, 8),
     )
 
 
 def test_detects_lost_and_phantom_fenced_writes() -> None:
     assert_violates("lock_writes", ACQUIRE, WRITE, read_lock(4, 7, None, 5))
     assert_violates("lock_writes", ACQUIRE, read_lock(4, 7, W1, 5))
-    assert_violates("lock_writes", ACQUIRE, timed(failed(2, 3, FencedWrite("l", key(5), 5, 1))), read_lock(4, 7, W1, 5))
+    assert_violates(
+        "lock_writes", ACQUIRE, with_timestamps(failed(2, 3, FencedWrite("l", key(5), 5, 1))), read_lock(4, 7, W1, 5)
+    )
     assert_violates("lock_writes", ACQUIRE, WRITE, read_lock(4, 7, Write(1, 4, 6), 5))
     assert_violates("lock_writes", ACQUIRE, WRITE, read_lock(4, 7, Write(1, 5, 7), 5))
     assert_violates("lock_writes", ACQUIRE, rejected_write(2, 5, 1, 7, None), read_lock(4, 7, W1))
@@ -150,11 +154,13 @@ def test_detects_two_simultaneous_holders() -> None:
     assert_violates("lock_held_twice", ACQUIRE, ok_write(8, 5, 1, 6, None, 5), acquire(14, 8))
     assert_violates("lock_held_twice", ACQUIRE, release(8, 5), acquire(4, 8))
     # The client that called first acquires the lock last.
-    assert_violates("lock_held_twice", timed(ok(0, 5, Acquire("l", 10.0), Held(key(5), 5, 9.9))), acquire(2, 8))
+    assert_violates(
+        "lock_held_twice", with_timestamps(ok(0, 5, Acquire("l", 10.0), Held(key(5), 5, 9.9))), acquire(2, 8)
+    )
     # The overlap is valid if the first lease was revoked.
-    check_lock([ACQUIRE, timed(ok(2, 3, Evict("l", key(5)))), acquire(5, 8)])
+    check_lock([ACQUIRE, with_timestamps(ok(2, 3, Evict("l", key(5)))), acquire(5, 8)])
     check_lock([ACQUIRE, unknown_at(2, Evict("l", key(5))), acquire(5, 8)])
-    assert_violates("lock_held_twice", ACQUIRE, timed(failed(2, 3, Evict("l", key(5)))), acquire(5, 8))
+    assert_violates("lock_held_twice", ACQUIRE, with_timestamps(failed(2, 3, Evict("l", key(5)))), acquire(5, 8))
 
 
 def test_detects_holder_missing_from_the_queue() -> None:

@@ -38,7 +38,7 @@ from tests.support.workloads.register import DELTAS, OPERATIONS_PER_KEY
 pytestmark = pytest.mark.slow
 
 K = b"k"
-HISTORIES = 3_000
+HISTORY_COUNT = 3_000
 _HISTORY = History(lambda: 0.0)
 Orders = Generator[list[Entry], bool, None]
 
@@ -53,7 +53,7 @@ class SerialExecution:
         self.mod_revision = 0
         self.entries: list[Entry] = []
 
-    def run(self, operations: Sequence[Any], apply: Callable[[Any], Any], unknown_share: float) -> list[Entry]:
+    def run(self, operations: Sequence[Any], apply: Callable[[Any], Any], unknown_probability: float) -> list[Entry]:
         """Apply operation n at time n, and return a history in which its call and return are spread around that."""
         events: list[tuple[float, str, int]] = []
         responses: list[Any] = []
@@ -61,7 +61,7 @@ class SerialExecution:
             spread = self.rng.choice((0.4, 4.0))
             events.append((number - self.rng.random() * spread, "call", number))
             events.append((number + self.rng.random() * spread, "return", number))
-            is_unknown = self.rng.random() < unknown_share
+            is_unknown = self.rng.random() < unknown_probability
             takes_effect = not is_unknown or self.rng.random() < 0.5
             response = apply(operation) if takes_effect else None
             responses.append(None if is_unknown else response)
@@ -121,12 +121,12 @@ class SerialExecution:
         return Sum(value + operation.delta, self._set(b"%d" % (value + operation.delta)))
 
 
-def draw_operation(rng: Random, *, numbers: bool) -> Any:
+def draw_operation(rng: Random, *, with_additions: bool) -> Any:
     kind = rng.randrange(7)
     value = rng.choice((b"1", b"2", b"3"))
     if kind < 2:
         return Get(K)
-    if kind == 2 and numbers:
+    if kind == 2 and with_additions:
         return Add(K, rng.choice((1, 1, -1, 2)), rng.choice((None, 0)))
     if kind == 3:
         return Delete(K)
@@ -136,18 +136,18 @@ def draw_operation(rng: Random, *, numbers: bool) -> Any:
 
 
 def draw_register(rng: Random, size: int) -> list[Entry]:
-    numbers = rng.random() < 0.5
-    operations = [draw_operation(rng, numbers=numbers) for _ in range(rng.randint(2, size))]
+    with_additions = rng.random() < 0.5
+    operations = [draw_operation(rng, with_additions=with_additions) for _ in range(rng.randint(2, size))]
     execution = SerialExecution(rng)
     return execution.run(operations, execution.apply, rng.choice((0.0, 0.4)))
 
 
 def corrupt_register(rng: Random, entries: list[Entry]) -> None:
     """Corrupt one response, or mark a successful write as failed."""
-    known = [entry for entry in entries if entry.is_ok]
-    if not known:
+    ok_entries = [entry for entry in entries if entry.is_ok]
+    if not ok_entries:
         return
-    entry = rng.choice(known)
+    entry = rng.choice(ok_entries)
     result = entry.result
     if isinstance(result, Seen):
         entry.result = Seen(rng.choice((None, b"1", b"2", b"3")))
@@ -182,30 +182,30 @@ def every_order(entries: list[Entry]) -> Orders:
 
     Send True to extend the sequence just yielded, or False to prune it.
     """
-    known = [entry for entry in entries if entry.is_ok]
-    usable = [entry for entry in entries if not entry.is_failed]
+    ok_entries = [entry for entry in entries if entry.is_ok]
+    candidates = [entry for entry in entries if not entry.is_failed]
 
     def extend(order: list[Entry]) -> Orders:
         should_extend = yield order
         if not should_extend:
             return
-        remaining = [entry for entry in usable if entry not in order]
+        remaining = [entry for entry in candidates if entry not in order]
         bound = min((entry.returned for entry in remaining), default=NEVER)
         for entry in remaining:
             if entry.called <= bound:
                 yield from extend([*order, entry])
 
-    assert all(entry.returned != NEVER for entry in known)
+    assert all(entry.returned != NEVER for entry in ok_entries)
     return extend([])
 
 
 def has_valid_order(entries: list[Entry], explains: Callable[[list[Entry]], bool]) -> bool:
-    known = sum(1 for entry in entries if entry.is_ok)
+    ok_count = sum(1 for entry in entries if entry.is_ok)
     orders = every_order(entries)
     order = next(orders)
     while True:
         is_valid = explains(order)
-        if is_valid and sum(1 for entry in order if entry.is_ok) == known:
+        if is_valid and sum(1 for entry in order if entry.is_ok) == ok_count:
             return True
         try:
             order = orders.send(is_valid)
@@ -244,18 +244,18 @@ def compare_register(rng: Random) -> bool:
         corrupt_register(rng, entries)
     strip_revisions(entries)
     expected = has_valid_order(entries, explains_register)
-    possible = [entry for entry in entries if not entry.is_failed]
-    search = find_order(RegisterModel(), possible)
+    candidates = [entry for entry in entries if not entry.is_failed]
+    search = find_order(RegisterModel(), candidates)
     assert search.complete is expected, "\n".join(map(str, entries))
     if not expected:
-        core = shorten(RegisterModel(), possible, search.steps)
-        assert not has_valid_order(core, explains_register), "the shortened history must also be invalid"
+        counterexample = shorten(RegisterModel(), candidates, search.steps)
+        assert not has_valid_order(counterexample, explains_register), "the shortened history must also be invalid"
     return expected
 
 
 def test_register_checker_agrees_with_brute_force() -> None:
-    verdicts = [compare_register(Random(seed)) for seed in range(HISTORIES)]
-    assert HISTORIES / 10 < sum(verdicts) < HISTORIES * 9 / 10
+    verdicts = [compare_register(Random(seed)) for seed in range(HISTORY_COUNT)]
+    assert HISTORY_COUNT / 10 < sum(verdicts) < HISTORY_COUNT * 9 / 10
 
 
 @given(st.randoms(use_true_random=False))
@@ -273,7 +273,7 @@ def test_long_uncorrupted_histories_are_valid(seed: int) -> None:
         check_revisions(entries)
 
 
-def draw_workload_operations(rng: Random, size: int, *, numbers: bool) -> Iterator[Any]:
+def draw_workload_operations(rng: Random, size: int, *, with_additions: bool) -> Iterator[Any]:
     """Draw operations on one key, in the same proportions as `workloads.register`. All values are unique."""
     for number in range(size):
         kind = rng.random()
@@ -282,7 +282,7 @@ def draw_workload_operations(rng: Random, size: int, *, numbers: bool) -> Iterat
             yield Get(K)
         elif kind < 0.52:
             yield Delete(K)
-        elif numbers:
+        elif with_additions:
             delta = rng.choice(DELTAS)
             yield Add(K, delta, 0 if delta < 0 else None)
         elif kind < 0.76:
@@ -295,11 +295,11 @@ def draw_workload_operations(rng: Random, size: int, *, numbers: bool) -> Iterat
 
 @pytest.mark.parametrize("with_additions", [False, True])
 @pytest.mark.parametrize("unknown_probability", [0.3, 0.5, 0.7, 0.9])
-def test_many_unknown_outcomes_take_few_steps(numbers: bool, unknown_share: float) -> None:
+def test_many_unknown_outcomes_take_few_steps(with_additions: bool, unknown_probability: float) -> None:
     for seed in range(40):
         execution = SerialExecution(Random(seed))
-        operations = list(draw_workload_operations(execution.rng, OPERATIONS_PER_KEY, numbers=numbers))
-        entries = execution.run(operations, execution.apply, unknown_share)
+        operations = list(draw_workload_operations(execution.rng, OPERATIONS_PER_KEY, with_additions=with_additions))
+        entries = execution.run(operations, execution.apply, unknown_probability)
         assert check(RegisterModel(), entries) < STEPS_MAX / 10
 
 
@@ -337,10 +337,10 @@ def draw_append(rng: Random) -> list[Entry]:
 
 
 def corrupt_append(rng: Random, entries: list[Entry]) -> None:
-    known = [entry for entry in entries if entry.is_ok]
-    if not known:
+    ok_entries = [entry for entry in entries if entry.is_ok]
+    if not ok_entries:
         return
-    entry = rng.choice(known)
+    entry = rng.choice(ok_entries)
     if rng.random() < 0.1:
         entry.outcome = Outcome.FAILED
         return
@@ -384,8 +384,8 @@ def compare_append(rng: Random) -> bool:
 
 
 def test_append_checker_agrees_with_brute_force() -> None:
-    verdicts = [compare_append(Random(seed)) for seed in range(HISTORIES)]
-    assert HISTORIES / 10 < sum(verdicts) < HISTORIES * 9 / 10
+    verdicts = [compare_append(Random(seed)) for seed in range(HISTORY_COUNT)]
+    assert HISTORY_COUNT / 10 < sum(verdicts) < HISTORY_COUNT * 9 / 10
 
 
 @given(st.randoms(use_true_random=False))

@@ -71,14 +71,14 @@ def test_model_accepts_only_the_correct_replies(commands: str, replies: tuple[An
         assert violated_rule(lambda wrong=wrong: check_keys(ok(1, 2, block(commands), wrong))) == "linearizability"  # type: ignore[misc]
 
 
-def test_block_must_be_atomic() -> None:
+def test_transaction_must_be_atomic() -> None:
     both, first, second = block("INCRBY n 1; INCRBY m 1"), block("GET n"), block("GET m")
     check_keys(ok(1, 8, both, (1, 1)), ok(2, 3, first, (None,)), ok(4, 5, second, (b"1",)))
     torn = ok(1, 8, both, (1, 1)), ok(2, 3, first, (b"1",)), ok(4, 5, second, (None,))
     assert violated_rule(lambda: check_keys(*torn)) == "linearizability"
 
 
-def test_watched_block_takes_effect_only_if_the_key_is_unchanged() -> None:
+def test_transaction_takes_effect_only_if_watched_key_is_unchanged() -> None:
     change = block("GET n; INCRBY n 1", None)
     check_keys(unknown(1, change), ok(2, 3, block("GET n"), (b"1",)))
     others = ok(1, 2, block("INCRBY n 5"), (5,)), ok(4, 5, block("GET n"), (b"6",))
@@ -119,18 +119,22 @@ def test_only_the_holder_can_extend_and_release() -> None:
     extend = ok(3, 4, Extend("l", b"a", 10.0, 3), TimedReply(True, 4))
     check_locks(acquire(1, b"a"), extend, read_owner(11, b"a"), read_owner(14, None))
     assert violated_rule(lambda: check_locks(acquire(1, b"a"), extend, read_owner(11, None))) == "linearizability"
-    other = ok(3, 4, Release("l", b"b"), TimedReply(False, 4))
-    own = ok(5, 6, Release("l", b"a"), TimedReply(True, 6))
-    check_locks(acquire(1, b"a"), other, own, acquire(7, b"b"))
-    assert violated_rule(lambda: check_locks(acquire(1, b"a"), own, read_owner(7, b"a"))) == "linearizability"
-    wrong = ok(3, 4, Release("l", b"a"), TimedReply(False, 4))
-    assert violated_rule(lambda: check_locks(acquire(1, b"a"), wrong)) == "linearizability"
+    foreign_release = ok(3, 4, Release("l", b"b"), TimedReply(False, 4))
+    holder_release = ok(5, 6, Release("l", b"a"), TimedReply(True, 6))
+    check_locks(acquire(1, b"a"), foreign_release, holder_release, acquire(7, b"b"))
+    assert (
+        violated_rule(lambda: check_locks(acquire(1, b"a"), holder_release, read_owner(7, b"a"))) == "linearizability"
+    )
+    failed_release = ok(3, 4, Release("l", b"a"), TimedReply(False, 4))
+    assert violated_rule(lambda: check_locks(acquire(1, b"a"), failed_release)) == "linearizability"
 
 
 def test_unknown_acquire_may_take_effect_after_expiry() -> None:
-    lost = unknown(2, Acquire("l", b"b", 10.0, 2))
-    check_locks(acquire(1, b"a"), lost, read_owner(13, b"b"), read_owner(24, None))
-    assert violated_rule(lambda: check_locks(acquire(1, b"a"), lost, read_owner(5, b"b"))) == "linearizability"
+    unknown_acquire = unknown(2, Acquire("l", b"b", 10.0, 2))
+    check_locks(acquire(1, b"a"), unknown_acquire, read_owner(13, b"b"), read_owner(24, None))
+    assert (
+        violated_rule(lambda: check_locks(acquire(1, b"a"), unknown_acquire, read_owner(5, b"b"))) == "linearizability"
+    )
 
 
 # --- raffles ----------------------------------------------------------------------------------------------------------

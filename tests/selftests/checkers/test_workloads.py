@@ -152,7 +152,7 @@ class RepeatsWrites(BuggyStore):
         return result
 
 
-class RepeatsLate(BuggyStore):
+class RepeatsWritesLater(BuggyStore):
     """Applies an acknowledged write again after some later ones."""
 
     delayed_write: Mutation | None = None
@@ -168,18 +168,18 @@ class RepeatsLate(BuggyStore):
         return result
 
 
-class ReadsStale(BuggyStore):
+class ServesStaleReads(BuggyStore):
     """Serves a read of the latest state from several revisions ago."""
 
     def read(self, request: Range | Txn) -> Result:
         if (isinstance(request, Range) and request.revision) or not self.should_trigger(0.1):
             return super().read(request)
-        newest = self.history
-        self.history = newest[:-6]
+        full_history = self.history
+        self.history = full_history[:-6]
         try:
             result = super().read(request)
         finally:
-            self.history = newest
+            self.history = full_history
         if isinstance(result, RangeResult):
             return RangeResult(self.revision, result.records, result.count, result.more)
         assert isinstance(result, TxnResult)
@@ -251,8 +251,8 @@ RUNS_MAX = 10
 DETECTED_BY = [
     (LosesWrites, ("register", "append", "bank", "sale", "counters", "queue")),
     (RepeatsWrites, ("register", "bank", "sale", "counters")),
-    (RepeatsLate, ("register", "bank", "sale", "counters")),
-    (ReadsStale, ("register", "append", "bank", "sale", "counters", "queue")),
+    (RepeatsWritesLater, ("register", "bank", "sale", "counters")),
+    (ServesStaleReads, ("register", "append", "bank", "sale", "counters", "queue")),
     (TearsTransactions, ("append", "bank", "sale", "counters", "queue")),
     (IgnoresCompares, ("register", "append", "bank", "queue")),
     (IgnoresBounds, ("register", "bank", "sale")),

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from kvstore import Client, Put
 from tests.campaigns.chaos.features.base import Feature, Program
-from tests.campaigns.chaos.features.worker import LEASE_S, QUEUE_NAME, STYLES, Payment
+from tests.campaigns.chaos.features.worker import LEASE_TTL_S, QUEUE_NAME, STYLES, Payment
 from tests.campaigns.runner import Violation, checking
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
@@ -28,11 +28,11 @@ _STARTED_PREFIX = f"_queue/{QUEUE_NAME}/begun/".encode()
 _BATCH_SIZE = 5
 # One job in 100 runs for more than twice the lease's TTL. That also exceeds the 5 s after which version 1.0.0
 # reassigned a job.
-_LONG_EVERY, _LONG_S = 100, 7.0
-_POLL_S = 0.1
+_LONG_JOB_INTERVAL, _LONG_JOB_DURATION_S = 100, 7.0
+_POLL_INTERVAL_S = 0.1
 
 
-class Run(NamedTuple):
+class JobRun(NamedTuple):
     """One execution of a long job. Times are Unix timestamps, and `healthy_until` is a lower bound."""
 
     number: int
@@ -43,7 +43,7 @@ class Run(NamedTuple):
     is_cancelled: bool
 
 
-def parse_runs(worker: str, log: str, exited_at: float, is_killed: bool) -> list[Run]:
+def parse_runs(worker: str, log: str, exited_at: float, is_killed: bool) -> list[JobRun]:
     """Return the runs in the log of a worker that exited or was killed at `exited_at`."""
     events = [(kind, int(n), float(at)) for kind, n, at in re.findall(r"note (\w+) (\d+) (\S+)\n", log)]
     runs = []
@@ -54,11 +54,13 @@ def parse_runs(worker: str, log: str, exited_at: float, is_killed: bool) -> list
             ends = ((kind, at) for kind, n, at in events[index:] if n == number and kind in ("ended", "cancelled"))
             outcome, ended_at = next(ends, ("killed" if is_killed else "cancelled", exited_at))
             # Count only half the lease, because a worker may give up before its lease actually expires.
-            runs.append(Run(number, worker, started_at, ended_at, renewed_at + LEASE_S / 2, outcome == "cancelled"))
+            runs.append(
+                JobRun(number, worker, started_at, ended_at, renewed_at + LEASE_TTL_S / 2, outcome == "cancelled")
+            )
     return runs
 
 
-def check_runs(runs: list[Run]) -> None:
+def check_runs(runs: list[JobRun]) -> None:
     for first, second in itertools.permutations(runs, 2):
         exclusive_until = min(first.ended_at, first.healthy_until)
         if first.number == second.number and first.started_at <= second.started_at < exclusive_until:
@@ -72,15 +74,18 @@ async def check_effects(kv: Client, job_count: int) -> None:
     """Raise `Violation` unless each of the first `job_count` jobs took effect exactly once and the queue is empty."""
     effects = Counter({record.parts[1]: int(record.text) async for record in kv.scan(prefix=("effects",))})
     effects.subtract(range(job_count))
-    if wrong := [(number, excess + 1) for number, excess in effects.items() if excess]:
+    if mismatches := [(number, excess + 1) for number, excess in effects.items() if excess]:
         raise Violation(
-            "each job takes effect once", f"{len(wrong)} jobs were lost or repeated; (job, count): {wrong[:10]}"
+            "each job takes effect once",
+            f"{len(mismatches)} jobs were lost or repeated; (job, count): {mismatches[:10]}",
         )
-    owed = Counter({record.parts: -int(record.text) async for record in kv.scan(prefix=("accounts",))})
+    shortfalls = Counter({record.parts: -int(record.text) async for record in kv.scan(prefix=("accounts",))})
     for payment in map(Payment, range(job_count)):
-        owed[payment.account] += payment.cents
-    if any(owed.values()):
-        raise Violation("each balance is the sum of its jobs", f"cents missing: {+owed}, in excess: {-owed}")
+        shortfalls[payment.account] += payment.cents
+    if any(shortfalls.values()):
+        raise Violation(
+            "each balance is the sum of its jobs", f"cents missing: {+shortfalls}, in excess: {-shortfalls}"
+        )
     if any(counts := await kv.queue(QUEUE_NAME, Payment).counts()):
         raise Violation("no jobs or dead letters remain", str(counts))
     keys = [record.key async for record in kv.scan(prefix=_STARTED_PREFIX)]
@@ -95,7 +100,7 @@ class Jobs(Feature):
     async def start(self) -> None:
         record = await self.kv.get(_JOB_COUNT_KEY)  # a disk rollback also rolls back this count
         self._job_count = self._initial_count = int(record.text) if record else 0
-        self._runs: list[Run] = []
+        self._runs: list[JobRun] = []
         self._workers = [self._start_worker() for _ in STYLES]
 
     def _start_worker(self) -> Program:
@@ -112,7 +117,8 @@ class Jobs(Feature):
     async def step(self) -> None:
         queue, end = self.kv.queue(QUEUE_NAME, Payment), self._job_count + _BATCH_SIZE
         payments = [
-            Payment(n, 0 if n % _LONG_EVERY else _LONG_S * self.context.pace) for n in range(self._job_count, end)
+            Payment(n, 0 if n % _LONG_JOB_INTERVAL else _LONG_JOB_DURATION_S * self.context.pace)
+            for n in range(self._job_count, end)
         ]
         jobs = [queue.put_op(payment, delay_s=payment.delay_s) for payment in payments]
         await self.kv.txn(success=[Put(_JOB_COUNT_KEY, str(end)), *jobs])
@@ -130,7 +136,7 @@ class Jobs(Feature):
         """Pause a worker until its lease expires, so that it resumes jobs that others have taken over."""
         worker = self.rng.choice(self._workers)
         worker.signal(signal.SIGSTOP)
-        await asyncio.sleep(LEASE_S * self.rng.uniform(1.5, 3))
+        await asyncio.sleep(LEASE_TTL_S * self.rng.uniform(1.5, 3))
         worker.signal(signal.SIGCONT)
 
     async def stop_a_worker(self) -> None:
@@ -149,7 +155,7 @@ class Jobs(Feature):
             return (await self.kv.queue(QUEUE_NAME, Payment).counts())[:2] == (0, 0)
 
         with checking("no job is stuck"):
-            await until(is_empty, PATIENCE_S, "the queue to drain", _POLL_S)
+            await until(is_empty, PATIENCE_S, "the queue to drain", _POLL_INTERVAL_S)
         for worker in self._workers:
             self._kill(worker)
         check_runs(self._runs)

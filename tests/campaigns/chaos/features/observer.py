@@ -33,11 +33,11 @@ class Observer:
                     raise
 
     async def _follow(self, kv: Client) -> None:
-        first = await latest_revision(kv)
-        records = {record.key: fingerprint(record) async for record in kv.scan(prefix=b"", revision=first)}
-        self.revision = first
-        state = self.states[first] = sum(records.values())
-        async with kv.watch(prefix=b"", from_revision=first + 1) as watch:
+        start_revision = await latest_revision(kv)
+        records = {record.key: fingerprint(record) async for record in kv.scan(prefix=b"", revision=start_revision)}
+        self.revision = start_revision
+        state = self.states[start_revision] = sum(records.values())
+        async with kv.watch(prefix=b"", from_revision=start_revision + 1) as watch:
             async for events in watch.revisions():
                 for event in events:
                     state -= records.pop(event.key, 0)

@@ -37,13 +37,13 @@ _TIME_SLACK_S = 1.2
 # Longer than an election, and much longer than the follower's poll interval.
 _DOWNTIME_MAX_S = 3.0
 _EXIT_UNAVAILABLE = 3
-_POLL_S = 0.05
+_POLL_INTERVAL_S = 0.05
 
 
-class Stamp(NamedTuple):
+class TimedRevision(NamedTuple):
     """A revision that was committed or backed up between two Unix timestamps."""
 
-    era: int
+    generation: int
     revision: int
     started_at: float
     ended_at: float
@@ -71,30 +71,30 @@ class Restores(Feature):
         self._identity.write_text(f"{key}\n")
         self._observers: list[Observer] = []  # one per generation
         self._observer_task: asyncio.Task[None] | None = None
-        self._written: list[Stamp] = []
-        self._saved: list[Stamp] = []
-        self._numbers = itertools.count(1)
+        self._written_revisions: list[TimedRevision] = []
+        self._backed_up_revisions: list[TimedRevision] = []
+        self._restore_counter = itertools.count(1)
 
     @property
-    def _era(self) -> int:
+    def _generation(self) -> int:
         return len(self._observers) - 1
 
     async def start(self) -> None:
         self._observers.append(Observer())
         self._observer_task = asyncio.create_task(self._observers[-1].run(self.kv))
-        if not self._era:
+        if not self._generation:
             self.resume_follower()
             await self.wait_until_caught_up()
 
     async def step(self) -> None:
         started_at = time.time()
         put = await self.kv.put(b"stamp/%d" % self.rng.randrange(50), b"", ttl=self.rng.uniform(1, 5))
-        self._written.append(Stamp(self._era, put.revision, started_at, time.time()))
+        self._written_revisions.append(TimedRevision(self._generation, put.revision, started_at, time.time()))
 
     async def finish(self) -> None:
         self._check_chains(await self.wait_until_caught_up())
         code, _, err = await self._command("backup", "--check", self._directory, "--identity", str(self._identity))
-        if code and not (self._era and "backup_incomplete" in err):
+        if code and not (self._generation and "backup_incomplete" in err):
             raise Violation("the backup passes --check", err)
         await self._stop_observing()
 
@@ -133,9 +133,11 @@ class Restores(Feature):
             return any(s.last_ms > 1000 * started_at and s.last_revision >= revision for s in self._spans()[-1:])
 
         with checking("the backup catches up"):
-            await until(has_caught_up, PATIENCE_S, f"the backup to reach revision {revision}", _POLL_S)
+            await until(has_caught_up, PATIENCE_S, f"the backup to reach revision {revision}", _POLL_INTERVAL_S)
         spans = self._spans()
-        self._saved.append(Stamp(self._era, spans[-1].last_revision, started_at, time.time()))
+        self._backed_up_revisions.append(
+            TimedRevision(self._generation, spans[-1].last_revision, started_at, time.time())
+        )
         await self._wait_for_observer(revision)
         return spans
 
@@ -148,9 +150,9 @@ class Restores(Feature):
         await until(has_caught_up, PATIENCE_S, f"the observer to reach revision {revision}")
 
     def _check_chains(self, spans: list[Span]) -> None:
-        if len(spans) != self._era + 1:
-            rule = "the backup has no gap" if len(spans) > self._era + 1 else "each rollback starts a new chain"
-            raise Violation(rule, f"chains after {self._era} disk rollbacks: {list(map(str, spans))}")
+        if len(spans) != self._generation + 1:
+            rule = "the backup has no gap" if len(spans) > self._generation + 1 else "each rollback starts a new chain"
+            raise Violation(rule, f"chains after {self._generation} disk rollbacks: {list(map(str, spans))}")
 
     async def kill_the_backup(self) -> None:
         await self._interrupt(self.follower.kill)
@@ -181,7 +183,7 @@ class Restores(Feature):
 
     async def start_paused_watcher(self) -> Program:
         """Start a `kvstore watch`, and pause it once it has printed an event."""
-        watcher = self.create_program(f"watcher-{self._era}")
+        watcher = self.create_program(f"watcher-{self._generation}")
         watcher.launch("watch", "stamp/", "--prefix", "--timeout", f"{PATIENCE_S:g}")
 
         async def has_printed_event() -> bool:
@@ -209,7 +211,7 @@ class Restores(Feature):
         watcher.may_exit = True
         watcher.signal(signal.SIGCONT)
         with checking("no watch continues across a rollback"):
-            await until(has_exited, PATIENCE_S, f"{watcher.name} to exit", _POLL_S)
+            await until(has_exited, PATIENCE_S, f"{watcher.name} to exit", _POLL_INTERVAL_S)
             assert "revision_compacted" in watcher.log(), watcher.log()[-2000:]
 
     # --- restores -----------------------------------------------------------------------------------------------------
@@ -219,20 +221,22 @@ class Restores(Feature):
         return self.rng.choice(list(enumerate(spans)))
 
     async def restore_to_a_revision(self) -> bool:
-        era, span = await self._random_chain()
+        generation, span = await self._random_chain()
         revision = self.rng.randint(span.first_revision, span.last_revision)
-        chain_option = ["--chain", str(era + 1)] if self._era else []
-        restored = await self._restore(era, "--revision", str(revision), *chain_option)
-        assert restored in (None, revision), f"expected to restore revision {revision}, got {restored}"
-        return restored is not None
+        chain_option = ["--chain", str(generation + 1)] if self._generation else []
+        restored_revision = await self._restore(generation, "--revision", str(revision), *chain_option)
+        assert restored_revision in (None, revision), (
+            f"expected to restore revision {revision}, got {restored_revision}"
+        )
+        return restored_revision is not None
 
     async def restore_to_a_time(self) -> bool:
-        era, span = await self._random_chain()
+        generation, span = await self._random_chain()
         at_ms = self.rng.randint(span.first_ms, span.last_ms)
-        revision = await self._restore(era, "--at", format_time(at_ms))
+        revision = await self._restore(generation, "--at", format_time(at_ms))
         if revision is None:
             return False
-        target_s, written = at_ms / 1000, [stamp for stamp in self._written if stamp.era == era]
+        target_s, written = at_ms / 1000, [stamp for stamp in self._written_revisions if stamp.generation == generation]
         earliest, latest = target_s - _TIME_SLACK_S, target_s + _TIME_SLACK_S
         missing = [stamp for stamp in written if stamp.ended_at < earliest and stamp.revision > revision]
         too_new = [stamp for stamp in written if stamp.started_at > latest and stamp.revision <= revision]
@@ -245,7 +249,7 @@ class Restores(Feature):
 
     async def restore_the_newest_state(self) -> bool:
         spans = await self.wait_until_caught_up()
-        revision = await self._restore(self._era)
+        revision = await self._restore(self._generation)
         assert revision is None or revision >= spans[-1].last_revision, f"restored {revision}, expected {spans[-1]}"
         self._check_chains(spans)
         return revision is not None
@@ -253,19 +257,21 @@ class Restores(Feature):
     async def measure_data_loss(self, lost_at: float) -> None:
         """Restore after the follower was killed at `lost_at`, and record how many seconds of writes are missing."""
         revision = self._spans()[-1].last_revision
-        assert await self._restore(self._era) in (None, revision), f"the restore is not at revision {revision}"
+        assert await self._restore(self._generation) in (None, revision), f"the restore is not at revision {revision}"
         lost_write_times = [
-            stamp.ended_at for stamp in self._written if stamp.era == self._era and stamp.revision > revision
+            stamp.ended_at
+            for stamp in self._written_revisions
+            if stamp.generation == self._generation and stamp.revision > revision
         ]
         self._losses_s.append(lost_at - min([lost_at, *lost_write_times]))
 
-    async def _restore(self, era: int, *target: str) -> int | None:
+    async def _restore(self, generation: int, *target: str) -> int | None:
         """Restore to the point that the `target` options select, check the result, and return its revision.
 
         Returns None if the time is ambiguous or the observer skipped the revision. Raises `Violation` if a check fails.
         """
-        saved_at = max(stamp.started_at for stamp in self._saved)
-        node = Program(f"restored-{next(self._numbers)}", self.context)
+        saved_at = max(stamp.started_at for stamp in self._backed_up_revisions)
+        node = Program(f"restored-{next(self._restore_counter)}", self.context)
         peer, client = (f"127.0.0.1:{port}" for port in free_ports(2))
         node_options = ("--name", "n1", "--data-dir", str(node.data_dir), "--peers", f"n1={peer}/{client}")
         code, out, err = await self._command(
@@ -280,28 +286,29 @@ class Restores(Feature):
             async with kvstore.connect(client, timeout_s=PATIENCE_S) as kv:
                 records = kv.scan(prefix=b"", revision=revision + RESTORED_AHEAD)  # before any lease has expired
                 state, grants = sum([fingerprint(record) async for record in records]), await read_grants(kv)
-            leases = await check_leases(client)
+            lease_count = await check_leases(client)
         finally:
             node.kill()
         await self._wait_for_observer(await latest_revision(self.kv))
-        observed = self._observers[era].states.get(revision)
-        if observed not in (None, state):
+        expected_state = self._observers[generation].states.get(revision)
+        if expected_state not in (None, state):
             raise Violation("a restore matches the observed state", f"{node.name} {target}: {json.loads(out)}")
 
-        def next_revision_at(stamps: list[Stamp]) -> float:
+        def next_revision_at(stamps: list[TimedRevision]) -> float:
             return min(
-                (stamp.ended_at for stamp in stamps if stamp.era == era and stamp.revision > revision), default=math.inf
+                (stamp.ended_at for stamp in stamps if stamp.generation == generation and stamp.revision > revision),
+                default=math.inf,
             )
 
         # Restoring the latest state uses the permissions from the follower's last poll, which may be later than its
         # last revision.
         times = RestoreTimes(
-            passed_at=next_revision_at(self._written if target else self._saved),
-            polled_at=next_revision_at(self._saved),
+            past_restore_point_at=next_revision_at(self._written_revisions if target else self._backed_up_revisions),
+            polled_at=next_revision_at(self._backed_up_revisions),
             saved_at=saved_at,
         )
         async with self._rights.lock:
-            check_grants(grants, self._rights.changes, era, revision, times)
-        self.context.counts["restored leases renewed and revoked"] += leases
+            check_grants(grants, self._rights.changes, generation, revision, times)
+        self.context.counts["restored leases renewed and revoked"] += lease_count
         shutil.rmtree(node.data_dir)
-        return None if observed is None else revision
+        return None if expected_state is None else revision

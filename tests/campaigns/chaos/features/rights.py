@@ -36,7 +36,7 @@ class Change(NamedTuple):
     """
 
     name: str
-    era: int
+    generation: int
     revision: int
     started_at: float
     ended_at: float
@@ -47,12 +47,12 @@ class Change(NamedTuple):
 class RestoreTimes(NamedTuple):
     """Unix timestamps that bound which permission changes a restore can reflect.
 
-    - `passed_at`: the cluster had moved past the restore point.
+    - `past_restore_point_at`: the cluster had moved past the restore point.
     - `polled_at`: the follower had polled after the restore point.
     - `saved_at`: every earlier change was in the backup when the restore started.
     """
 
-    passed_at: float
+    past_restore_point_at: float
     polled_at: float
     saved_at: float
 
@@ -67,23 +67,30 @@ async def read_grants(kv: Client) -> Grants:
     return frozenset(grants)
 
 
-def check_grants(restored: Grants, changes: list[Change], era: int, revision: int, times: RestoreTimes) -> None:
+def check_grants(restored: Grants, changes: list[Change], generation: int, revision: int, times: RestoreTimes) -> None:
     """Raise `Violation` unless the `restored` grants are valid for this generation and revision."""
-    changes = [change for change in changes if change.era >= era]
+    changes = [change for change in changes if change.generation >= generation]
     revoked = frozenset().union(*(change.revoked for change in changes if change.ended_at < times.saved_at))
-    if revived := restored & revoked:
-        raise Violation("a restore contains no permission that was revoked later", str(sorted(revived)))
+    if revived_grants := restored & revoked:
+        raise Violation("a restore contains no permission that was revoked later", str(sorted(revived_grants)))
     granted = frozenset().union(
-        *(change.grants for change in changes if change.era == era and change.started_at < times.passed_at)
+        *(
+            change.grants
+            for change in changes
+            if change.generation == generation and change.started_at < times.past_restore_point_at
+        )
     )
-    if later := [grant for grant in restored - granted if grant[1] != "secret"]:
-        raise Violation("a restore contains no permission that was granted later", str(sorted(later)))
-    last = max((i for i, change in enumerate(changes) if change.era == era and change.revision < revision), default=0)
+    if future_grants := [grant for grant in restored - granted if grant[1] != "secret"]:
+        raise Violation("a restore contains no permission that was granted later", str(sorted(future_grants)))
+    last_change_index = max(
+        (i for i, change in enumerate(changes) if change.generation == generation and change.revision < revision),
+        default=0,
+    )
     # If a key changed between the restore point and the next poll, the follower may have missed its earlier state.
-    unseen = {change.name for change in changes[last:] if change.started_at < times.polled_at}
-    never_revoked = frozenset.intersection(*(change.grants for change in changes[last:]))
-    if lost := [grant for grant in never_revoked - restored if grant[0] not in unseen]:
-        raise Violation("a restore contains every permission that was never revoked", str(sorted(lost)))
+    uncertain_names = {change.name for change in changes[last_change_index:] if change.started_at < times.polled_at}
+    never_revoked = frozenset.intersection(*(change.grants for change in changes[last_change_index:]))
+    if missing_grants := [grant for grant in never_revoked - restored if grant[0] not in uncertain_names]:
+        raise Violation("a restore contains every permission that was never revoked", str(sorted(missing_grants)))
 
 
 class Rights(Feature):
@@ -95,12 +102,12 @@ class Rights(Feature):
         super().__init__(context)
         self.changes: list[Change] = []
         self.lock = asyncio.Lock()
-        self._numbers = itertools.count(1)
-        self._era = -1
+        self._id_counter = itertools.count(1)
+        self._generation = -1
 
     async def start(self) -> None:
-        self._era += 1
-        if not self._era:
+        self._generation += 1
+        if not self._generation:
             await self.kv.access_add(ANYBODY, admin=True)
             await self.kv.access_add("backup", read=[b""], secret=SECRET)
             for name in ("holder", "stranger"):
@@ -114,7 +121,9 @@ class Rights(Feature):
             before, started_at = await read_grants(self.kv), time.time()
             await call(name, *args, **kwargs)
             grants, revision = await read_grants(self.kv), await latest_revision(self.kv)
-            self.changes.append(Change(name, self._era, revision, started_at, time.time(), grants, before - grants))
+            self.changes.append(
+                Change(name, self._generation, revision, started_at, time.time(), grants, before - grants)
+            )
 
     async def _random_key(self) -> AccessKey:
         while not (keys := [key for key in await self.kv.access_list() if key.name.startswith("key-")]):
@@ -122,8 +131,8 @@ class Rights(Feature):
         return self.rng.choice(keys)
 
     async def add_a_key(self) -> None:
-        prefixes = [b"%d/" % next(self._numbers) for _ in range(4)]
-        await self._change(self.kv.access_add, f"key-{next(self._numbers)}", read=prefixes, write=prefixes)
+        prefixes = [b"%d/" % next(self._id_counter) for _ in range(4)]
+        await self._change(self.kv.access_add, f"key-{next(self._id_counter)}", read=prefixes, write=prefixes)
 
     async def narrow_a_key(self) -> bool:
         key = await self._random_key()
@@ -132,7 +141,7 @@ class Rights(Feature):
 
     async def widen_a_key(self) -> None:
         key = await self._random_key()
-        await self._change(self.kv.access_change, key.name, read=[*key.read, b"%d/" % next(self._numbers)])
+        await self._change(self.kv.access_change, key.name, read=[*key.read, b"%d/" % next(self._id_counter)])
 
     async def change_a_secret(self) -> None:
         key = await self._random_key()
@@ -149,7 +158,7 @@ class Rights(Feature):
     async def grant_a_lease(self) -> None:
         async with _connect("holder", self.context.endpoints()) as holder:
             lease = (await holder.grant_lease(_DAY_S)).lease
-            await holder.put(_LEASED_PREFIX + b"%d" % (next(self._numbers) % 3), b"", lease=lease)
+            await holder.put(_LEASED_PREFIX + b"%d" % (next(self._id_counter) % 3), b"", lease=lease)
 
 
 async def check_leases(address: str) -> int:

@@ -21,12 +21,12 @@ import kvstore
 from kvstore.protocol.model import LeaseResult
 
 STYLES: Final = ("asyncio", "blocking")
-ACCOUNTS: Final = 251  # few enough that jobs conflict
+ACCOUNT_COUNT: Final = 251  # few enough that jobs conflict
 QUEUE_NAME: Final = "payments"
 # Allow enough attempts that injected faults never dead-letter a job.
 SETTINGS: Final[dict[str, Any]] = {"pause_min_s": 0.05, "pause_max_s": 1.0, "attempts_max": 1000}
-LEASE_S: Final = 3.0  # outlasts an election, but not a long fault
-STOP_S: Final = 100.0  # enough for a long job to be retried after conflicts during a fault
+LEASE_TTL_S: Final = 3.0  # outlasts an election, but not a long fault
+SHUTDOWN_TIMEOUT_S: Final = 100.0  # enough for a long job to be retried after conflicts during a fault
 
 
 @dataclass(frozen=True)
@@ -38,7 +38,7 @@ class Payment:
 
     @property
     def account(self) -> tuple[str, int]:
-        return "accounts", self.number % ACCOUNTS
+        return "accounts", self.number % ACCOUNT_COUNT
 
     @property
     def cents(self) -> int:
@@ -90,7 +90,9 @@ def pay_blocking(txn: kvstore.SyncTransaction, job: kvstore.TypedJob[Payment]) -
 
 async def work_with_asyncio() -> None:
     async with kvstore.connect() as kv:
-        await kv.queue(QUEUE_NAME, Payment, **SETTINGS).work(pay_with_asyncio, lease_s=LEASE_S, stop_s=STOP_S)
+        await kv.queue(QUEUE_NAME, Payment, **SETTINGS).work(
+            pay_with_asyncio, lease_s=LEASE_TTL_S, stop_s=SHUTDOWN_TIMEOUT_S
+        )
 
 
 def exit_with_parent() -> None:
@@ -113,7 +115,7 @@ def main(style: str) -> None:
         asyncio.run(work_with_asyncio())
     else:
         with kvstore.connect_sync() as kv:
-            kv.queue(QUEUE_NAME, Payment, **SETTINGS).work(pay_blocking, lease_s=LEASE_S, stop_s=STOP_S)
+            kv.queue(QUEUE_NAME, Payment, **SETTINGS).work(pay_blocking, lease_s=LEASE_TTL_S, stop_s=SHUTDOWN_TIMEOUT_S)
 
 
 if __name__ == "__main__":

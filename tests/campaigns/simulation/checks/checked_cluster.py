@@ -13,7 +13,7 @@ import pytest
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.node import RaftNode
 from kvstore.raft.wire import messages
-from tests.campaigns.simulation.checks.ledger import RuleBroken
+from tests.campaigns.simulation.checks.ledger import InvariantViolation
 from tests.campaigns.simulation.checks.process import ProcessMonitor
 from tests.campaigns.simulation.checks.rules import RULES, Checks
 from tests.campaigns.simulation.report.outcome import Counts, Violation
@@ -88,10 +88,10 @@ def cluster_with_uncommitted(*texts: str) -> CheckedCluster:
     cluster.silence("b", "a")
     for text in texts:
         cluster.propose(cluster.nodes["a"], text)
-    last = cluster.wal("a").last_index + len(texts)
-    cluster.until(lambda: cluster.wal("b").last_index == last)
+    last_index = cluster.wal("a").last_index + len(texts)
+    cluster.until(lambda: cluster.wal("b").last_index == last_index)
     cluster.time.advance(0.01)
-    assert cluster.nodes["b"].committed < last
+    assert cluster.nodes["b"].committed < last_index
     return cluster
 
 
@@ -108,7 +108,7 @@ def expect_violation(rule: str, *fragments: str) -> Iterator[None]:
 @contextmanager
 def expect_broken_rule(rule: str) -> Iterator[None]:
     assert rule in RULES
-    with pytest.raises(RuleBroken) as caught:
+    with pytest.raises(InvariantViolation) as caught:
         yield
     assert caught.value.rule == rule, caught.value
 

@@ -31,7 +31,7 @@ from kvstore.raft.wire.messages import (
     RequestVote,
     TimeoutNow,
 )
-from tests.campaigns.simulation.checks.ledger import RuleBroken
+from tests.campaigns.simulation.checks.ledger import InvariantViolation
 
 if TYPE_CHECKING:
     from tests.campaigns.simulation.checks.process import ProcessMonitor
@@ -44,11 +44,11 @@ RULES = {
         "a leader sends entries in order, resends only those that may have been lost, and never skips rejected ones"
     ),
 }
-_REQUEST_VOTE = 3  # the second byte of a RequestVote message
+_REQUEST_VOTE_TAG = 3  # the second byte of a RequestVote message
 # A loop iteration reads the clock once, at its start. The checks read it later, after up to four stalls.
 _SLACK_S = 0.6
 # A sync must block the event loop for longer than this to restart the leader's quorum timeout.
-_BLOCKED_S = 0.25
+_BLOCKED_THRESHOLD_S = 0.25
 
 
 class ConductMonitor:
@@ -63,7 +63,7 @@ class ConductMonitor:
         self._leader_contact_at = -math.inf
         self._leader = ""
         # term -> peers that granted a pre-vote for it (recent terms only)
-        self._grants: dict[int, set[str]] = {}
+        self._pre_vote_grants: dict[int, set[str]] = {}
         self._transfer_term = 0  # the term in which the leader asked this node to take over
         # The term of the latest election that this node started, and the configuration at that time.
         self._campaign: tuple[int, Configuration] | None = None
@@ -72,11 +72,11 @@ class ConductMonitor:
         self._quorum_timer_start = 0.0
         self._last_configuration: object = None
         # peer -> (term, last index sent). A peer is removed when messages to it may have been lost.
-        self._sent: dict[str, tuple[int, int]] = {}
-        # peer -> last index actually sent, if acknowledgements have since advanced `_sent` beyond it
-        self._actually_sent: dict[str, int] = {}
+        self._sent_positions: dict[str, tuple[int, int]] = {}
+        # peer -> last index actually sent, if acknowledgements have since advanced `_sent_positions` beyond it
+        self._actual_sent_indexes: dict[str, int] = {}
         # (peer, term) -> lowest index that the peer has rejected on this connection since its last acknowledgement
-        self._rejected: dict[tuple[str, int], int] = {}
+        self._lowest_rejected_indexes: dict[tuple[str, int], int] = {}
         self._hook_node(raft)
         self._hook_appends(raft)
 
@@ -85,7 +85,7 @@ class ConductMonitor:
         run_actions, extend_timeouts = raft._run_actions, raft._extend_peer_timeouts
 
         def extend_timeouts_hook(blocked_at: float) -> None:
-            if (now := raft._env.clock.monotonic()) - blocked_at > _BLOCKED_S:
+            if (now := raft._env.clock.monotonic()) - blocked_at > _BLOCKED_THRESHOLD_S:
                 self._quorum_timer_start = now
             extend_timeouts(blocked_at)
 
@@ -110,7 +110,7 @@ class ConductMonitor:
             peer_down(name)
 
         def send_hook(peer: str, body: bytes) -> bool:
-            if body[1] == _REQUEST_VOTE:
+            if body[1] == _REQUEST_VOTE_TAG:
                 self._monitor._run_check(self._check_vote_request, messages.decode(body))
             return send(peer, body)  # type: ignore[no-any-return]
 
@@ -143,13 +143,13 @@ class ConductMonitor:
             return add_append(peer, append, position)  # type: ignore[no-any-return]
 
         def peer_up_hook(name: str) -> None:
-            self._sent.pop(name, None)
-            for key in [key for key in self._rejected if key[0] == name]:
-                del self._rejected[key]
+            self._sent_positions.pop(name, None)
+            for key in [key for key in self._lowest_rejected_indexes if key[0] == name]:
+                del self._lowest_rejected_indexes[key]
             peer_up(name)
 
         def peer_down_hook(name: str) -> None:
-            self._sent.pop(name, None)
+            self._sent_positions.pop(name, None)
             peer_down(name)
 
         outbox.add_append, raft.peer_up, raft.peer_down = add_append_hook, peer_up_hook, peer_down_hook
@@ -160,11 +160,11 @@ class ConductMonitor:
         append_dropped, snapshot_sent = replicas.on_append_dropped, replicas._on_snapshot_sent
 
         def append_dropped_hook(peer: str, first_unsent: int) -> None:
-            self._sent.pop(peer, None)
+            self._sent_positions.pop(peer, None)
             append_dropped(peer, first_unsent)
 
         def snapshot_sent_hook(peer: str, *outcome: Any) -> None:
-            self._sent.pop(peer, None)
+            self._sent_positions.pop(peer, None)
             snapshot_sent(peer, *outcome)
 
         replicas.on_append_dropped, replicas._on_snapshot_sent = append_dropped_hook, snapshot_sent_hook
@@ -178,14 +178,14 @@ class ConductMonitor:
                 self._replied_at[peer] = now
             if isinstance(message, AppendReply) and message.term == term:
                 if ForgetAcks(peer) in actions:  # the "false alarm" rule verifies the loss
-                    self._rejected.pop((peer, term), None)
+                    self._lowest_rejected_indexes.pop((peer, term), None)
                 self._record_append_reply(peer, message)
         elif isinstance(message, (AppendEntries, ReadProbe)):
             if message.term >= term and actions:
                 self._leader_contact_at, self._leader = now, peer
         elif isinstance(message, PreVoteReply):
             if message.granted:
-                self._grants.setdefault(message.next_term, set()).add(peer)
+                self._pre_vote_grants.setdefault(message.next_term, set()).add(peer)
         elif isinstance(message, TimeoutNow):
             if message.term == term:
                 self._transfer_term = term + 1
@@ -208,27 +208,27 @@ class ConductMonitor:
             message = (
                 f"{self._monitor.name} considers {vote_kind} for {candidate} in term {term}, but heard from the leader"
             )
-            raise RuleBroken("leader stickiness", f"{message} {self._leader} {elapsed_s:.3f} s ago")
+            raise InvariantViolation("leader stickiness", f"{message} {self._leader} {elapsed_s:.3f} s ago")
 
     def _check_vote_request(self, request: RequestVote) -> None:
         name = self._monitor.name
         if request.transfer:
             if request.term != self._transfer_term:
-                raise RuleBroken(
+                raise InvariantViolation(
                     "pre-vote",
                     f"{name} falsely claims that its leader asked it to take over in term {request.term}",
                 )
             return
-        granted = {name, *self._grants.get(request.term, ())}
-        for term in [term for term in self._grants if term < request.term]:
-            del self._grants[term]
+        granted = {name, *self._pre_vote_grants.get(request.term, ())}
+        for term in [term for term in self._pre_vote_grants if term < request.term]:
+            del self._pre_vote_grants[term]
         # The message may have been delayed by a sync, so use the configuration from the start of the election.
         campaign_term, configuration = self._campaign or (0, self._monitor.configuration())
         if campaign_term != request.term:
             configuration = self._monitor.configuration()
         if len(granted & configuration.voters) < configuration.quorum:
             supporters = ", ".join(sorted(granted - {name})) or "nobody"
-            raise RuleBroken(
+            raise InvariantViolation(
                 "pre-vote",
                 f"{name} raises its term to {request.term} without a majority: {supporters} granted a pre-vote",
             )
@@ -239,28 +239,33 @@ class ConductMonitor:
         A rejection that is no lower than an earlier one is ignored, because it refers to an append that was already in
         flight.
         """
-        sent_term, last = self._sent.get(peer, (0, 0))
+        sent_term, last_index = self._sent_positions.get(peer, (0, 0))
         is_known = sent_term == reply.term
         if reply.success:
-            self._rejected.pop((peer, reply.term), None)
-            if is_known and reply.next_index - 1 > last:
+            self._lowest_rejected_indexes.pop((peer, reply.term), None)
+            if is_known and reply.next_index - 1 > last_index:
                 # The leader may resume after the acknowledged entry. If that entry is not yet on its own disk, the
                 # acknowledgement is clamped, so any index between the old and the new position is valid.
-                self._sent[peer] = (reply.term, reply.next_index - 1)
-                self._actually_sent.setdefault(peer, last)
-        elif reply.next_index < self._rejected.get((peer, reply.term), math.inf):
-            self._rejected[peer, reply.term] = reply.next_index
+                self._sent_positions[peer] = (reply.term, reply.next_index - 1)
+                self._actual_sent_indexes.setdefault(peer, last_index)
+        elif reply.next_index < self._lowest_rejected_indexes.get((peer, reply.term), math.inf):
+            self._lowest_rejected_indexes[peer, reply.term] = reply.next_index
             resume_index = max(reply.next_index, self._raft._guard._acked_indexes.get(peer, 0) + 1)
-            self._sent[peer] = (reply.term, min(last, resume_index - 1) if is_known else resume_index - 1)
+            self._sent_positions[peer] = (
+                reply.term,
+                min(last_index, resume_index - 1) if is_known else resume_index - 1,
+            )
 
-    def _check_append_order(self, peer: str, term: int, first: int, count: int) -> None:
-        sent_term, last = self._sent.get(peer, (0, 0))
-        last_sent = self._actually_sent.pop(peer, last)
-        if sent_term == term and not min(last_sent, last) < first <= last + 1:
-            problem = "they cannot have been lost" if first <= last else "the gap was rejected or never sent"
-            message = f"{self._monitor.name} sends entries starting at {first} to {peer} in term {term}, after {last}"
-            raise RuleBroken("appends in order", f"{message}; {problem}", first, last)
-        self._sent[peer] = (term, first + count - 1)
+    def _check_append_order(self, peer: str, term: int, first_index: int, count: int) -> None:
+        sent_term, last_index = self._sent_positions.get(peer, (0, 0))
+        last_sent = self._actual_sent_indexes.pop(peer, last_index)
+        if sent_term == term and not min(last_sent, last_index) < first_index <= last_index + 1:
+            problem = (
+                "they cannot have been lost" if first_index <= last_index else "the gap was rejected or never sent"
+            )
+            message = f"{self._monitor.name} sends entries starting at {first_index} to {peer} in term {term}, after {last_index}"
+            raise InvariantViolation("appends in order", f"{message}; {problem}", first_index, last_index)
+        self._sent_positions[peer] = (term, first_index + count - 1)
 
     def _check_quorum_contact(self, now: float) -> None:
         """Check after a tick that a node which is still leading has recently heard from a quorum."""
@@ -272,12 +277,12 @@ class ConductMonitor:
         if now - self._quorum_timer_start <= self._election_max_s + _SLACK_S:
             return
         cutoff = now - self._election_max_s - _SLACK_S
-        responsive = sum(
+        responsive_count = sum(
             1
             for member in configuration.members
             if member.voter
             and (member.name == self._monitor.name or self._replied_at.get(member.name, -math.inf) >= cutoff)
         )
-        if responsive < configuration.quorum:
-            message = f"{self._monitor.name} leads term {term}, but heard from only {responsive} of the voters in"
-            raise RuleBroken("deaf leader", f"{message} the last {self._election_max_s + _SLACK_S:.1f} s")
+        if responsive_count < configuration.quorum:
+            message = f"{self._monitor.name} leads term {term}, but heard from only {responsive_count} of the voters in"
+            raise InvariantViolation("deaf leader", f"{message} the last {self._election_max_s + _SLACK_S:.1f} s")

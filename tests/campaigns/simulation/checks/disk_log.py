@@ -24,7 +24,7 @@ from kvstore.raft.log.record_format import (
 )
 from kvstore.raft.model.fsm import EntryKind
 from kvstore.raft.model.members import Configuration
-from tests.campaigns.simulation.checks.ledger import RuleBroken
+from tests.campaigns.simulation.checks.ledger import InvariantViolation
 from tests.support.fakes.files import FaultyFiles
 
 _SUFFIX = ".wal"
@@ -35,7 +35,7 @@ _CHUNK_BYTES = 8192
 _HEADER = struct.Struct("<2sBxIIQQII")
 _POSITION = struct.Struct("<Q")
 _MAGIC = b"\xd7\x1e"
-_COVERED_BYTES = RECORD_HEADER_BYTES - 4
+_CHECKSUMMED_BYTES = RECORD_HEADER_BYTES - 4
 assert _HEADER.size == RECORD_HEADER_BYTES
 
 # Called with (index, term, payload) of each entry found on the disk.
@@ -46,15 +46,15 @@ class DurableLog:
     """The durable log of one node: its entries (`first`, `terms`), and its recorded vote (`term`, `voted_for`)."""
 
     __slots__ = (
-        "_pre_loss_snapshots",
         "_configurations",
-        "_trailing_entries_start",
+        "_known_synced_position",
         "_offset",
         "_on_entry",
         "_path",
         "_position",
-        "_known_synced_position",
+        "_pre_loss_snapshots",
         "_seed",
+        "_trailing_entries_start",
         "directory",
         "files",
         "first",
@@ -80,7 +80,7 @@ class DurableLog:
         self.removals_on_disk = self.removals_in_memory = 0
         # True while no process is using the disk.
         self.is_frozen = False
-        self._before_losses: list[tuple[int, list[int]]] = []  # `first` and `terms` before each injected loss
+        self._pre_loss_snapshots: list[tuple[int, list[int]]] = []  # `first` and `terms` before each injected loss
         self._on_entry = on_entry
         self._seed = checksum_seed(node_id)
         self._reset()
@@ -92,8 +92,8 @@ class DurableLog:
         self.term = 0
         self.voted_for: str | None = None
         self._path = ""
-        self._position = self._offset = self._proven_synced = 0
-        self._entries_from = 0  # the position after the last record that is not an entry
+        self._position = self._offset = self._known_synced_position = 0
+        self._trailing_entries_start = 0  # the position after the last record that is not an entry
 
     @property
     def last(self) -> int:
@@ -133,21 +133,22 @@ class DurableLog:
         Nothing on disk proves that this batch was synced, so damage to it is indistinguishable from a torn write.
         """
         return (
-            path == self._path and self._offset - (self._position - self._proven_synced) <= offset_bytes < self._offset
+            path == self._path
+            and self._offset - (self._position - self._known_synced_position) <= offset_bytes < self._offset
         )
 
-    def last_entries(self) -> tuple[str, range]:
+    def trailing_entries_range(self) -> tuple[str, range]:
         """Return the last segment's path and the byte range of the trailing entries in its last batch.
 
         Damage in this range destroys only entries, never a term, a vote or another record.
         """
-        size_bytes = self._position - max(self._proven_synced, self._entries_from)
+        size_bytes = self._position - max(self._known_synced_position, self._trailing_entries_start)
         return self._path, range(self._offset - size_bytes, self._offset)
 
     def locate(self, position: int) -> tuple[str, int] | None:
         """Return (segment path, offset) for a log position, or None if it is not known to be synced."""
         self.refresh()
-        if position >= self._proven_synced:
+        if position >= self._known_synced_position:
             return None
         name = f"{self.directory}/{position:020d}{_SUFFIX}"
         path = max(path for path in self.files.durable_paths(self.directory + "/") if path <= name)
@@ -164,13 +165,14 @@ class DurableLog:
 
     def record_loss(self) -> None:
         """Record that a fault removed the tail of the log while the node was down."""
-        self._before_losses.append((self.first, self.terms))
+        self._pre_loss_snapshots.append((self.first, self.terms))
         self.reload()
 
     def held_before_loss(self, index: int, term: int) -> bool:
         """Return whether an entry was durable just before an injected tail loss."""
         return any(
-            index < first or terms[index - first : index - first + 1] == [term] for first, terms in self._before_losses
+            index < first or terms[index - first : index - first + 1] == [term]
+            for first, terms in self._pre_loss_snapshots
         )
 
     def _is_current(self, index: int) -> bool:
@@ -203,7 +205,7 @@ class DurableLog:
         if not self._path:
             self.term, self.voted_for = header.term, header.voted_for
         self._path, self._position = path, header.start_position
-        self._proven_synced = header.start_position + header.first_batch_bytes
+        self._known_synced_position = header.start_position + header.first_batch_bytes
 
     def _read_segment(self) -> bool:
         """Read all new records of the current segment. Return True at its end."""
@@ -227,8 +229,8 @@ class DurableLog:
             )
             if magic != _MAGIC or (kind, index) == (RecordKind.MARK, CONTINUED):  # this mark occupies no position
                 return offset, 0
-            covered = data[offset : offset + _COVERED_BYTES] + _POSITION.pack(self._position)
-            if crc32c(self._seed, covered) != checksum:
+            checksum_input = data[offset : offset + _CHECKSUMMED_BYTES] + _POSITION.pack(self._position)
+            if crc32c(self._seed, checksum_input) != checksum:
                 return offset, 0
             end = payload_start + payload_bytes
             if end > size:
@@ -237,11 +239,11 @@ class DurableLog:
             if crc32c(0, payload) != payload_checksum:
                 return offset, 0
             self._replay(kind, index, term, payload)
-            self._proven_synced = max(self._proven_synced, self._position - batch_offset)
+            self._known_synced_position = max(self._known_synced_position, self._position - batch_offset)
             self._position += end - offset
             self._offset += end - offset
             if kind != RecordKind.ENTRY:
-                self._entries_from = self._position
+                self._trailing_entries_start = self._position
             offset = end
 
     def _replay(self, kind: int, index: int, term: int, payload: bytes) -> None:
@@ -250,7 +252,9 @@ class DurableLog:
                 self.first = index
             elif index != self.first + len(self.terms):
                 message = f"the disk of {self.name} has entry {index} of term {term} after entry {self.last}"
-                raise RuleBroken("nothing durable is lost", f"{message}: this log cannot be read", self.last, index)
+                raise InvariantViolation(
+                    "nothing durable is lost", f"{message}: this log cannot be read", self.last, index
+                )
             self.terms.append(term)
             if payload[0] == EntryKind.MEMBERS:
                 self._configurations[index] = payload[1:]

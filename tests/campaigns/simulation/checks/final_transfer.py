@@ -23,16 +23,16 @@ if TYPE_CHECKING:
     from tests.campaigns.simulation.cluster.world import World
 
 # Enough writers to fill the leader's four-entry pipeline, so that an entry is always in flight.
-WRITERS = 8
-# A leader that has lasted for `STABLE_S` has established all its connections.
-STABLE_S, SETTLE_TIMEOUT_S = 2.0, 10.0
+WRITER_COUNT = 8
+# A leader that has lasted for `STABLE_PERIOD_S` has established all its connections.
+STABLE_PERIOD_S, SETTLE_TIMEOUT_S = 2.0, 10.0
 # A transfer is attempted for two election timeouts. The resulting election takes one or two round trips.
-TRANSFER_TIMEOUT_S, ELECTION_S = 3.0, 0.3
+TRANSFER_TIMEOUT_S, ELECTION_TIMEOUT_S = 3.0, 0.3
 # The pause outlasts the transfer attempt and the subsequent write.
-PAUSE_S, WRITE_TIMEOUT_S = 8.0, 4.5
+PAUSE_DURATION_S, WRITE_TIMEOUT_S = 8.0, 4.5
 # Enough writes that the lagging node needs a snapshot, unless the run flushes rarely. They are issued in rounds to keep
 # log entries at a normal size.
-MISSED_ROUNDS, MISSED_VALUE = 20, bytes(100)
+BACKLOG_ROUNDS, BACKLOG_VALUE = 20, bytes(100)
 
 
 async def check_final_transfer(world: World, rng: Random) -> None:
@@ -53,16 +53,16 @@ async def check_final_transfer(world: World, rng: Random) -> None:
 
 
 async def _wait_for_stable_leader(world: World) -> Machine:
-    """Return the leader once it has lasted for `STABLE_S` and can replicate to every node."""
-    since_s, last = world.time.now_s, None
+    """Return the leader once it has lasted for `STABLE_PERIOD_S` and can replicate to every node."""
+    stable_since, last_leader = world.time.now_s, None
 
     def is_stable() -> bool:
-        nonlocal since_s, last
+        nonlocal stable_since, last_leader
         leader = world.leader()
         term = leader.node.raft.term if leader is not None and leader.node is not None else 0
-        if leader is None or (leader.name, term) != last:
-            since_s, last = world.time.now_s, (leader.name, term) if leader is not None else None
-        if leader is None or world.time.now_s - since_s < STABLE_S:
+        if leader is None or (leader.name, term) != last_leader:
+            stable_since, last_leader = world.time.now_s, (leader.name, term) if leader is not None else None
+        if leader is None or world.time.now_s - stable_since < STABLE_PERIOD_S:
             return False
         return _all_connected(world) and not _is_snapshot_pending(leader)
 
@@ -94,7 +94,7 @@ async def _transfer_to_each(world: World, names: list[str]) -> None:
         while not stopping:
             await world.operator.client.put(b"last/%d" % number, b"%f" % world.time.now_s, timeout=TRANSFER_TIMEOUT_S)
 
-    writers = [world.loop.create_task(write(number)) for number in range(WRITERS)]
+    writers = [world.loop.create_task(write(number)) for number in range(WRITER_COUNT)]
     for name in names:
         world.story.log("final", "transfer leadership under load", name=name)
         await _transfer(world, name)
@@ -109,8 +109,8 @@ async def _transfer_to_lagging_node(world: World, name: str) -> None:
     world.story.log("final", "transfer leadership to a lagging node", name=name)
     machine, put = world.machines[name], world.operator.client.put
     machine.kill()
-    for _ in range(MISSED_ROUNDS):
-        writes = [put(b"last/%d" % number, MISSED_VALUE, timeout=TRANSFER_TIMEOUT_S) for number in range(WRITERS)]
+    for _ in range(BACKLOG_ROUNDS):
+        writes = [put(b"last/%d" % number, BACKLOG_VALUE, timeout=TRANSFER_TIMEOUT_S) for number in range(WRITER_COUNT)]
         for outcome in await asyncio.gather(*writes, return_exceptions=True):
             if isinstance(outcome, BaseException):
                 world.fail(
@@ -164,21 +164,21 @@ async def _transfer(world: World, name: str, reachable: set[str] | None = None) 
         leader = world.leader()
         return leader is not None and leader.name == name
 
-    deadline_s = world.time.now_s + ELECTION_S
+    deadline_s = world.time.now_s + ELECTION_TIMEOUT_S
     while not is_leader():
         if world.time.now_s > deadline_s:
             leader = world.leader()
             leader_name = leader.name if leader is not None else "nobody"
             world.fail(
                 "leadership transfer",
-                f"the transfer to {name} reported success, but {ELECTION_S} s later {leader_name} is the leader",
+                f"the transfer to {name} reported success, but {ELECTION_TIMEOUT_S} s later {leader_name} is the leader",
             )
         await asyncio.sleep(0.01)
 
 
 async def _transfer_to_paused_node(world: World, leader: Machine, name: str) -> None:
     world.story.log("final", "transfer leadership to a paused node", name=name)
-    world.machines[name].block(PAUSE_S)
+    world.machines[name].block(PAUSE_DURATION_S)
     try:
         await world.operator.client.transfer_leader(name, timeout=TRANSFER_TIMEOUT_S)
     except KvError as error:

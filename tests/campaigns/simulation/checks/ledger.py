@@ -1,6 +1,6 @@
 """The cluster-wide record of a run: entries, leaders, votes, commits and results.
 
-Each event is compared with all earlier ones, and a contradiction raises `RuleBroken`. The ledger never queries a node
+Each event is compared with all earlier ones, and a contradiction raises `InvariantViolation`. The ledger never queries a node
 and never forgets a commit. The rules come from the Raft paper (figure 3) and Ongaro's thesis.
 """
 
@@ -14,13 +14,13 @@ from tests.campaigns.simulation.report.outcome import Counts
 
 NOOP = bytes([EntryKind.NOOP])
 # Log time may run 1 % ahead of a leader's monotonic clock, which itself may run up to 1 % fast.
-LOG_TIME_RATE = 1.02
+LOG_TIME_RATE_MAX = 1.02
 # Entries are checked when applied rather than when stamped. The delay varies, because a leader may wait up to a second
 # for its quorum.
 LOG_TIME_SLACK_MS = 2000.0
 
 
-class RuleBroken(Exception):
+class InvariantViolation(Exception):
     """Raised when a check fails. `indexes` identifies the log entries involved."""
 
     def __init__(self, rule: str, message: str, *indexes: int) -> None:
@@ -35,7 +35,7 @@ class Entry(NamedTuple):
     previous_term: int | None  # None if unknown, because the entry was the first of a log
 
 
-class Applied(NamedTuple):
+class AppliedResult(NamedTuple):
     result: Any
     node_name: str
 
@@ -54,7 +54,7 @@ class Ledger:
         self.removed: set[str] = set()  # ids of nodes whose removal was committed at least once
         self.leaders: dict[int, str] = {}  # term -> node id
         self.votes: dict[tuple[str, int], str] = {}  # (node id, term) -> the name voted for
-        self.applied: dict[int, Applied] = {}
+        self.applied: dict[int, AppliedResult] = {}
         self.acknowledged = 0  # the highest index whose result was returned to a client
         self.log_time_origin: tuple[int, int, float] | None = None  # the first DATA entry: index, log time, real time
         self.log_time_ms = 0
@@ -77,14 +77,14 @@ class Ledger:
                 f"{node_name} has a conflicting entry {index} of term {term}: {describe_payload(payload)}, not "
                 f"{describe_payload(known[0])}"
             )
-            raise RuleBroken("log matching", message, index)
+            raise InvariantViolation("log matching", message, index)
         if known[1] != previous_term:
             if previous_term is not None and known[1] is not None:
                 message = (
                     f"{node_name} has an entry of term {previous_term} before entry {index} of term {term}; other "
                     f"logs have one of term {known[1]}"
                 )
-                raise RuleBroken("log matching", message, index - 1, index)
+                raise InvariantViolation("log matching", message, index - 1, index)
             if known[1] is None:
                 self.entries[index, term] = Entry(known[0], previous_term)
         return True
@@ -94,13 +94,15 @@ class Ledger:
     def record_vote(self, node_name: str, node_id: str, term: int, candidate: str) -> None:
         previous = self.votes.setdefault((node_id, term), candidate)
         if previous != candidate:
-            raise RuleBroken("one vote", f"{node_name} voted for {previous} and for {candidate} in term {term}")
+            raise InvariantViolation("one vote", f"{node_name} voted for {previous} and for {candidate} in term {term}")
 
     def record_leader(self, node_name: str, node_id: str, term: int) -> None:
         previous = self.leaders.get(term)
         if previous is not None:
             detail = "a second time" if previous == node_id else f"after node {previous}"
-            raise RuleBroken("election safety", f"{node_name} (node {node_id}) became leader of term {term} {detail}")
+            raise InvariantViolation(
+                "election safety", f"{node_name} (node {node_id}) became leader of term {term} {detail}"
+            )
         self.leaders[term] = node_id
         self.counts.elections += 1
 
@@ -148,12 +150,12 @@ class Ledger:
             message = (
                 f"{node_name} regards entry {index} of term {term} as committed, but leaders have committed only up to"
             )
-            raise RuleBroken("commit safety", f"{message} {self.commit}", index)
+            raise InvariantViolation("commit safety", f"{message} {self.commit}", index)
         if self.committed[index] != term:
             message = (
                 f"{node_name} regards its entry {index} of term {term} as committed, but the committed one is of term"
             )
-            raise RuleBroken("commit safety", f"{message} {self.committed[index]}", index)
+            raise InvariantViolation("commit safety", f"{message} {self.committed[index]}", index)
 
     # --- apply --------------------------------------------------------------------------------------------------------
 
@@ -166,51 +168,51 @@ class Ledger:
                 else "nothing is committed there"
             )
             message = f"the state of {node_name} contains entry {index} of term {term}, but {detail}"
-            raise RuleBroken("state machine safety", message, index)
+            raise InvariantViolation("state machine safety", message, index)
 
     def record_result(self, node_name: str, index: int, result: Any) -> bool:
         """Record the result of applying an entry, and return whether it had been applied before."""
         known = self.applied.get(index)
         if known is None:
-            self.applied[index] = Applied(result, node_name)
+            self.applied[index] = AppliedResult(result, node_name)
             return False
         if known[0] != result:
             message = (
                 f"entry {index} returned {short_repr(result)} on {node_name}, but {short_repr(known[0])} on {known[1]}"
             )
-            raise RuleBroken("replicas equal", message, index)
+            raise InvariantViolation("replicas equal", message, index)
         return True
 
     def record_log_time(self, node_name: str, index: int, log_time_ms: int, now_s: float) -> None:
         """Check the state's log time after a DATA entry is applied for the first time."""
         if log_time_ms < self.log_time_ms:
             message = f"entry {index} sets log time back from {self.log_time_ms} to {log_time_ms} ms on {node_name}"
-            raise RuleBroken("log time", message, index)
+            raise InvariantViolation("log time", message, index)
         self.log_time_ms = log_time_ms
         if self.log_time_origin is None:
             self.log_time_origin = (index, log_time_ms, now_s)
             return
         first, start_ms, start_s = self.log_time_origin
         ahead_ms = log_time_ms - start_ms - (now_s - start_s) * 1000
-        if ahead_ms > (now_s - start_s) * 1000 * (LOG_TIME_RATE - 1) + LOG_TIME_SLACK_MS:
+        if ahead_ms > (now_s - start_s) * 1000 * (LOG_TIME_RATE_MAX - 1) + LOG_TIME_SLACK_MS:
             message = (
                 f"log time ran {ahead_ms:.0f} ms ahead of real time in the {now_s - start_s:.3f} s from entry {first}"
             )
-            raise RuleBroken("log time", f"{message} to {index}, on {node_name}", index)
+            raise InvariantViolation("log time", f"{message} to {index}, on {node_name}", index)
 
     def record_digest(self, node_name: str, index: int, digest: str) -> None:
         known = self.digests.setdefault(index, (digest, node_name))
         if known[0] != digest:
             message = f"after entry {index}, {node_name} has state digest {digest}, but {known[1]} has {known[0]}"
-            raise RuleBroken("replicas equal", message, index)
+            raise InvariantViolation("replicas equal", message, index)
 
 
-def check_change(node_name: str, before: Configuration, after: Configuration, index: int) -> None:
+def check_membership_change(node_name: str, before: Configuration, after: Configuration, index: int) -> None:
     """Check that successive configurations differ by at most one voter, so that their majorities overlap."""
     changed = before.voters ^ after.voters
     if len(changed) > 1:
         message = f"entry {index} on {node_name} changes {len(changed)} voters at once ({', '.join(sorted(changed))})"
-        raise RuleBroken("configuration", message, index)
+        raise InvariantViolation("configuration", message, index)
 
 
 def _roles(configuration: Configuration) -> list[tuple[str, bool]]:

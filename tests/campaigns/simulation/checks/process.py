@@ -31,7 +31,12 @@ from kvstore.raft.wire import messages
 from kvstore.raft.wire.messages import AppendReply, ReadAck, RequestVote, VoteReply
 from kvstore.state.machine import Machine as StoreMachine
 from tests.campaigns.simulation.checks.disk_log import DurableLog
-from tests.campaigns.simulation.checks.ledger import RuleBroken, check_change, describe_members, describe_payload
+from tests.campaigns.simulation.checks.ledger import (
+    InvariantViolation,
+    check_membership_change,
+    describe_members,
+    describe_payload,
+)
 
 if TYPE_CHECKING:
     from tests.campaigns.simulation.checks.rules import Checks
@@ -40,7 +45,7 @@ _LEADER = 2
 _MEMBERS, _DATA = int(EntryKind.MEMBERS), int(EntryKind.DATA)
 # Tags (the second byte) of the messages that report a term, vote or entry, and thereby promise that it is durable:
 # AppendReply, RequestVote, VoteReply and ReadAck.
-_PROMISES = frozenset({2, 3, 4, 10})
+_PROMISE_TAGS = frozenset({2, 3, 4, 10})
 
 
 class ProcessMonitor:
@@ -63,13 +68,13 @@ class ProcessMonitor:
         self.leader_term = 0  # the last term in which this node led
         self.engine_commit = 0
         self.commit = 0
-        self.flushed = raft.machine.applied_index  # a lower bound on the durable state's index
-        self.members_seen: Configuration | None = None  # the last one that `check_members` saw
+        self.flushed_index = raft.machine.applied_index  # a lower bound on the durable state's index
+        self.checked_members: Configuration | None = None  # the last one that `check_members` saw
         self.tick_configuration: Configuration | None = None  # the configuration at the start of the current tick
-        self.voters_seen: object = None
-        self.changes: list[tuple[int, Configuration]] = []  # MEMBERS entries in the log
-        self.failure_seen: KvError | None = None
-        self._rejected: dict[int, bytes] = {}  # definitively rejected entries, by id()
+        self.checked_voters: object = None
+        self.membership_changes: list[tuple[int, Configuration]] = []  # MEMBERS entries in the log
+        self.checked_failure: KvError | None = None
+        self._rejected_entries: dict[int, bytes] = {}  # definitively rejected entries, by id()
 
     def start(self) -> None:
         """Check the node's initial state and install the hooks."""
@@ -89,8 +94,8 @@ class ProcessMonitor:
     def _run_check(self, check: Callable[..., None], *args: Any) -> None:
         try:
             check(*args)
-        except RuleBroken as broken:
-            self.checks.record_violation(broken)
+        except InvariantViolation as violation:
+            self.checks.record_violation(violation)
 
     # --- startup ------------------------------------------------------------------------------------------------------
 
@@ -116,11 +121,11 @@ class ProcessMonitor:
                 self.ledger.check_applied(self.name, index, term)
             elif (index, term) not in known:
                 message = f"{self.name} starts with entry {index} of term {term}, which no leader created"
-                raise RuleBroken("log matching", f"{message}: {describe_payload(payload)}", index)
+                raise InvariantViolation("log matching", f"{message}: {describe_payload(payload)}", index)
             else:
                 self.ledger.record_entry(self.name, payload, index, term, previous_term)
             if payload[0] == _MEMBERS:
-                self.changes.append((index, Configuration.decode(payload[1:])))
+                self.membership_changes.append((index, Configuration.decode(payload[1:])))
             previous_term = term
         assert len(committed) > 1
 
@@ -129,7 +134,7 @@ class ProcessMonitor:
         disk, wal = self.disk, self.wal
         if wal.term < disk.term or (wal.term == disk.term and disk.voted_for not in (None, wal.voted_for)):
             durable, recovered = (disk.term, disk.voted_for), (wal.term, wal.voted_for)
-            raise RuleBroken(
+            raise InvariantViolation(
                 "nothing durable is lost",
                 f"{self.name} had term and vote {durable} on disk, but starts with {recovered}",
             )
@@ -138,7 +143,7 @@ class ProcessMonitor:
             index, term = required
             if wal.term_at(index) != term and not self._may_lack_entry(index, term):
                 message = f"entry {index} of term {term} was on the disk of {self.name}, but is not in its log after a"
-                raise RuleBroken("nothing durable is lost", f"{message} restart", index)
+                raise InvariantViolation("nothing durable is lost", f"{message} restart", index)
         disk.refresh()
         disk.removals_in_memory = disk.removals_on_disk
 
@@ -149,7 +154,7 @@ class ProcessMonitor:
         self.ledger.check_applied(self.name, applied, term)
         if applied and wal.term_at(applied) != term:
             message = f"the state of {self.name} ends with entry {applied} of term {term}, but its log has term"
-            raise RuleBroken("state machine safety", f"{message} {wal.term_at(applied)} there", applied)
+            raise InvariantViolation("state machine safety", f"{message} {wal.term_at(applied)} there", applied)
         if committed_at_start := self.raft.committed:  # 0 for a sole voter that has synced nothing yet
             self.ledger.check_follower_commit(self.name, committed_at_start, wal.term_at(committed_at_start))
 
@@ -187,7 +192,7 @@ class ProcessMonitor:
             set_term(term, voted_for)
 
         def unload_hook(index: int) -> None:
-            self.flushed = index
+            self.flushed_index = index
             unload(index)
 
         def rewrite_hook() -> None:
@@ -207,7 +212,9 @@ class ProcessMonitor:
         """Check that a rewrite changed no entries and dropped only applied ones."""
         first = min(self.wal.first_index, self.raft.machine.applied_index)
         if self.entries != [entry for entry in before if entry[1] >= first]:
-            raise RuleBroken("nothing durable is lost", f"{self.name} has lost or changed entries by rewriting its log")
+            raise InvariantViolation(
+                "nothing durable is lost", f"{self.name} has lost or changed entries by rewriting its log"
+            )
 
     def after_append(self, payload: bytes, index: int, term: int) -> None:
         entries = self.entries
@@ -216,73 +223,81 @@ class ProcessMonitor:
             if self.leader_term != self.core._SyncObj__raftCurrentTerm:
                 self._check_new_leader(first_own_index=index)  # this entry is appended during the election itself
             if term != self.leader_term:
-                raise RuleBroken(
+                raise InvariantViolation(
                     "log matching", f"{self.name} leads term {self.leader_term} but appends in term {term}", index
                 )
-            if self._rejected and id(payload) in self._rejected:
-                raise RuleBroken(
+            if self._rejected_entries and id(payload) in self._rejected_entries:
+                raise InvariantViolation(
                     "responses", f"{self.name} appends entry {index} after definitively rejecting it", index
                 )
             if self.ledger.record_entry(self.name, payload, index, term, previous_term):
-                raise RuleBroken(
+                raise InvariantViolation(
                     "log matching", f"{self.name} creates entry {index} of term {term} a second time", index
                 )
             if payload[0] == _MEMBERS and self.wal.term_at(self.raft.committed) != term:
                 message = (
                     f"{self.name} appends configuration {index} before it has committed anything in its term {term}"
                 )
-                raise RuleBroken("configuration", message, index)
-            if payload[0] == _MEMBERS and self.changes and self.changes[-1][0] > self.raft.committed:
-                message = f"{self.name} appends configuration {index} while {self.changes[-1][0]} is not committed"
-                raise RuleBroken("configuration", message, self.changes[-1][0], index)
+                raise InvariantViolation("configuration", message, index)
+            if (
+                payload[0] == _MEMBERS
+                and self.membership_changes
+                and self.membership_changes[-1][0] > self.raft.committed
+            ):
+                message = (
+                    f"{self.name} appends configuration {index} while {self.membership_changes[-1][0]} is not committed"
+                )
+                raise InvariantViolation("configuration", message, self.membership_changes[-1][0], index)
         elif not self.ledger.record_entry(self.name, payload, index, term, previous_term):
             message = (
                 f"{self.name} accepts entry {index} of term {term}, which no leader created: "
                 f"{describe_payload(payload)}"
             )
-            raise RuleBroken("log matching", message, index)
+            raise InvariantViolation("log matching", message, index)
         if payload[0] == _MEMBERS:
             # A joining node starts with the cluster's current configuration, and then replays older ones from the log.
-            has_joined = bool(self.changes or self.raft.machine.members)
+            has_joined = bool(self.membership_changes or self.raft.machine.members)
             before, after = self.configuration(), Configuration.decode(payload[1:])
             if self.core._SyncObj__raftState == _LEADER and not after.is_voter(self.name):
                 message = f"leader {self.name} appends configuration {index}, in which it is not a voter"
-                raise RuleBroken("configuration", message, index)
-            self.changes.append((index, after))
-            self.members_seen = None
+                raise InvariantViolation("configuration", message, index)
+            self.membership_changes.append((index, after))
+            self.checked_members = None
             if has_joined or self.core._SyncObj__raftState == _LEADER:
-                check_change(self.name, before, after, index)
+                check_membership_change(self.name, before, after, index)
 
     def before_truncate(self, index: int) -> None:
         self.disk.removals_in_memory += 1
         self._forget_changes(index)
         if self.core._SyncObj__raftState == _LEADER:
-            raise RuleBroken("leader append-only", f"leader {self.name} truncates its log at entry {index}", index)
+            raise InvariantViolation(
+                "leader append-only", f"leader {self.name} truncates its log at entry {index}", index
+            )
         term = self.wal.term_at(index)
         if term is not None and self.ledger.is_committed(index, term):
-            raise RuleBroken(
+            raise InvariantViolation(
                 "commit safety", f"{self.name} removes entry {index} of term {term}, which is committed", index
             )
         if index <= max(self.commit, self.raft.machine.applied_index):
             message = f"{self.name} removes entry {index}, but had regarded entries up to {self.commit} as committed"
-            raise RuleBroken("commit safety", f"{message} and applied {self.raft.machine.applied_index}", index)
+            raise InvariantViolation("commit safety", f"{message} and applied {self.raft.machine.applied_index}", index)
         leader = self.checks.leader_of(self.core._SyncObj__raftCurrentTerm)
         if leader is not None and term is not None and leader.wal.term_at(index) == term:
             message = f"{self.name} removes entry {index} of term {term}, which its leader {leader.name} also holds"
-            raise RuleBroken("no needless truncation", message, index)
+            raise InvariantViolation("no needless truncation", message, index)
 
     def before_reset(self, index: int, term: int) -> None:
         """Check the log reset that accompanies a snapshot install."""
         self.disk.removals_in_memory += 1
-        self.changes.clear()
-        self.members_seen = None
+        self.membership_changes.clear()
+        self.checked_members = None
         wal = self.wal
         if self.core._SyncObj__raftState == _LEADER:
-            raise RuleBroken(
+            raise InvariantViolation(
                 "leader append-only", f"leader {self.name} replaces its log with a snapshot at {index}", index
             )
         if index < self.commit:
-            raise RuleBroken(
+            raise InvariantViolation(
                 "commit safety", f"{self.name} is rolled back from entry {self.commit} to {index} by a snapshot", index
             )
         if wal.term_at(index) == term and wal.last_index > index:
@@ -290,20 +305,20 @@ class ProcessMonitor:
                 f"{self.name} drops entries {index + 1} to {wal.last_index} for a snapshot "
                 f"of entry {index}, which its log"
             )
-            raise RuleBroken("no needless truncation", f"{message} holds", index, wal.last_index)
+            raise InvariantViolation("no needless truncation", f"{message} holds", index, wal.last_index)
         self.ledger.check_applied(self.name, index, term)
 
     def _forget_changes(self, index: int) -> None:
-        while self.changes and self.changes[-1][0] >= index:
-            self.changes.pop()
-            self.members_seen = None
+        while self.membership_changes and self.membership_changes[-1][0] >= index:
+            self.membership_changes.pop()
+            self.checked_members = None
 
     def before_set_term(self, term: int, voted_for: str | None) -> None:
         wal = self.wal
         if term < wal.term:
-            raise RuleBroken("terms", f"{self.name} lowers its term from {wal.term} to {term}")
+            raise InvariantViolation("terms", f"{self.name} lowers its term from {wal.term} to {term}")
         if term == wal.term and wal.voted_for not in (None, voted_for):
-            raise RuleBroken(
+            raise InvariantViolation(
                 "one vote", f"{self.name} voted for {wal.voted_for} in term {term}, and now for {voted_for}"
             )
 
@@ -316,7 +331,7 @@ class ProcessMonitor:
         self.commit = self.raft.committed
         tick, deliver, adopt_term, after_step = engine.tick, engine.deliver, engine.adopt_term, self.after_step
         deliver_ack = engine.deliver_ack
-        matched: dict[str, tuple[int, int]] = {}  # peer -> last checked (term, match index)
+        checked_matches: dict[str, tuple[int, int]] = {}  # peer -> last checked (term, match index)
 
         def tick_hook(*, campaign: bool = False) -> None:
             self.tick_configuration = self.configuration()
@@ -331,8 +346,8 @@ class ProcessMonitor:
         def deliver_ack_hook(peer: str, next_index: int, success: bool, is_fresh: bool = True) -> None:
             deliver_ack(peer, next_index, success, is_fresh)
             match = (self.leader_term, engine.match_index(peer))
-            if match != matched.get(peer):
-                matched[peer] = match
+            if match != checked_matches.get(peer):
+                checked_matches[peer] = match
                 self._run_check(self.check_match_index, peer, match[1])
 
         def adopt_term_hook(term: int) -> None:
@@ -367,7 +382,7 @@ class ProcessMonitor:
                     votes.append(member.name)
         if len(votes) < configuration.quorum:
             message = f"{self.name} became leader of term {term} with the votes of {votes} in configuration"
-            raise RuleBroken("election safety", f"{message} {describe_members(configuration)}")
+            raise InvariantViolation("election safety", f"{message} {describe_members(configuration)}")
         # Votes may arrive late, so entries committed in a later term need not be in this leader's log.
         index, wal = ledger.committed_before(term), self.wal
         last = first_own_index - 1 if first_own_index else wal.last_index
@@ -376,7 +391,7 @@ class ProcessMonitor:
             message = (
                 f"{self.name} became leader of term {term} without entry {index} of term {ledger.committed[index]}"
             )
-            raise RuleBroken(
+            raise InvariantViolation(
                 "leader completeness", f"{message}, which is committed; its log has term {log_term} there", index
             )
 
@@ -386,7 +401,7 @@ class ProcessMonitor:
         if commit in (self.commit, 0):
             return  # 0 for a sole voter that has synced nothing yet
         if commit < self.commit:
-            raise RuleBroken(
+            raise InvariantViolation(
                 "commit safety", f"{self.name} lowers its commit index from {self.commit} to {commit}", commit
             )
         self.commit = commit
@@ -401,9 +416,11 @@ class ProcessMonitor:
     def _check_quorum(self, commit: int, term: int | None) -> None:
         """Check that the entry being committed is durable on a majority of the voters."""
         if term is None or self.wal.first_index > self.ledger.commit + 1:
-            raise RuleBroken("commit safety", f"{self.name} commits entry {commit}, which it does not hold", commit)
+            raise InvariantViolation(
+                "commit safety", f"{self.name} commits entry {commit}, which it does not hold", commit
+            )
         configuration = self.configuration()
-        if self.tick_configuration is not None and self.changes and self.changes[-1][0] > commit:
+        if self.tick_configuration is not None and self.membership_changes and self.membership_changes[-1][0] > commit:
             # A leader that appends a configuration during this tick still counted with the previous one. That is safe,
             # because their majorities overlap.
             configuration = self.tick_configuration
@@ -412,7 +429,7 @@ class ProcessMonitor:
             message = (
                 f"{self.name} commits entry {commit} of term {term} by counting replicas in term {self.leader_term}"
             )
-            raise RuleBroken("commit safety", f"{message} (figure 8 of the Raft paper)", commit)
+            raise InvariantViolation("commit safety", f"{message} (figure 8 of the Raft paper)", commit)
         holders = []
         for member in voters:
             disk = self.checks.disk_of(member.name, member.node_id)
@@ -420,7 +437,9 @@ class ProcessMonitor:
                 holders.append(member.name)
         if 2 * len(holders) <= len(voters):
             message = f"{self.name} commits entry {commit} of term {term}, which is only on the disks of {holders}"
-            raise RuleBroken("commit durability", f"{message}; voters are {describe_members(configuration)}", commit)
+            raise InvariantViolation(
+                "commit durability", f"{message}; voters are {describe_members(configuration)}", commit
+            )
 
     def check_match_index(self, peer: str, index: int) -> None:
         """Check a leader's match index for `peer` against the peer's disk.
@@ -438,19 +457,19 @@ class ProcessMonitor:
             message = (
                 f"{self.name} believes that {peer} holds entry {index} of term {term}, but the disk of {peer} does not"
             )
-            raise RuleBroken("acknowledged is proven", message, index)
+            raise InvariantViolation("acknowledged is proven", message, index)
 
     # --- promises to peers --------------------------------------------------------------------------------------------
 
     def _hook_transport(self) -> None:
         transport: Any = self.raft._transport
         send = transport.send
-        last: tuple[str, bytes, int] = ("", b"", 0)
+        last_promise: tuple[str, bytes, int] = ("", b"", 0)
 
         def send_hook(peer: str, body: bytes) -> bool:
-            nonlocal last
-            if body[1] in _PROMISES and last != (promise := (peer, body, self.disk.removals_in_memory)):
-                last = promise  # heartbeat replies are identical, so check only the first
+            nonlocal last_promise
+            if body[1] in _PROMISE_TAGS and last_promise != (promise := (peer, body, self.disk.removals_in_memory)):
+                last_promise = promise  # heartbeat replies are identical, so check only the first
                 self._run_check(self.check_promise, peer, messages.decode(body))
             return send(peer, body)  # type: ignore[no-any-return]
 
@@ -466,7 +485,7 @@ class ProcessMonitor:
                 disk.refresh()
             if disk.term < term or (disk.term == term and disk.voted_for != candidate):
                 problem = f"{self.name} reports its vote for {candidate} in term {term}, but its disk records"
-                raise RuleBroken("promises are durable", f"{problem} {disk.voted_for} in term {disk.term}")
+                raise InvariantViolation("promises are durable", f"{problem} {disk.voted_for} in term {disk.term}")
             if isinstance(message, VoteReply):
                 self._check_up_to_date(peer, term)
             return
@@ -474,7 +493,7 @@ class ProcessMonitor:
             disk.refresh()
             if disk.term < term:
                 description = f"{self.name} replies to {peer} in term {term}, but its disk records term {disk.term}"
-                raise RuleBroken("promises are durable", description)
+                raise InvariantViolation("promises are durable", description)
         if isinstance(message, AppendReply) and message.success:
             self._check_acknowledged(peer, term, message.next_index - 1)
         else:
@@ -486,7 +505,7 @@ class ProcessMonitor:
             message = (
                 f"{self.name} acknowledges up to entry {index} to {peer}, but its durable log ends at {self.disk.last}"
             )
-            raise RuleBroken("promises are durable", message, index)
+            raise InvariantViolation("promises are durable", message, index)
         leader = self.checks.leader_of(term)
         if (
             disk_term
@@ -497,7 +516,7 @@ class ProcessMonitor:
             message = (
                 f"{self.name} acknowledges entry {index}, which is of term {disk_term} on its disk, but its leader"
             )
-            raise RuleBroken(
+            raise InvariantViolation(
                 "acknowledged is proven", f"{message} {leader.name} has term {leader.wal.term_at(index)}", index
             )
 
@@ -512,7 +531,7 @@ class ProcessMonitor:
             message = (
                 f"{self.name} (last term and index {ours}) votes in term {term} for {candidate}, which ends at {theirs}"
             )
-            raise RuleBroken("leader completeness", message, ours[1])
+            raise InvariantViolation("leader completeness", message, ours[1])
 
     # --- state --------------------------------------------------------------------------------------------------------
 
@@ -555,7 +574,7 @@ class ProcessMonitor:
                 f"{self.name} applies {describe_payload(actual)} as entry {index} of term {term}, but that entry is "
                 f"{describe_payload(expected)}"
             )
-            raise RuleBroken("state machine safety", message, index)
+            raise InvariantViolation("state machine safety", message, index)
 
     def after_apply(self, machine: Any, index: int, kind: EntryKind, payload: Any, result: Any, is_store: bool) -> None:
         if not self.ledger.record_result(self.name, index, result) and is_store and kind == _DATA:
@@ -616,45 +635,45 @@ class ProcessMonitor:
             known = ledger.entries.get((index, committed)) if committed is not None else None
             if known is None or (known[0] is not entry and known[0] != entry):
                 message = f"{self.name} responds with the result of entry {index}, which belongs to another request"
-                raise RuleBroken("responses", f"{message}; expected {describe_payload(entry)}", index)
+                raise InvariantViolation("responses", f"{message}; expected {describe_payload(entry)}", index)
             ledger.record_result(self.name, index, result)
         elif not isinstance(error, OutcomeUnknown):
             # The entry must never reach the log. Keep a reference so that its id() is not reused.
-            self._rejected[id(entry)] = entry
+            self._rejected_entries[id(entry)] = entry
             if any(logged[0] is entry for logged in self.entries[-16:]):
-                raise RuleBroken(
+                raise InvariantViolation(
                     "responses", f"{self.name} rejects an entry that is in its log: {describe_payload(entry)}"
                 )
 
     def report_stale_read(self, min_index: int) -> None:
         applied = self.raft.machine.applied_index
         message = f"{self.name} serves a read at entry {applied}, but {min_index} was acknowledged before it started"
-        raise RuleBroken("linearizable reads", message, min_index)
+        raise InvariantViolation("linearizable reads", message, min_index)
 
     # --- the configuration --------------------------------------------------------------------------------------------
 
     def configuration(self) -> Configuration:
         """Return the latest configuration in the node's log or state, whether committed or not."""
         first = self.entries[0][1] if self.entries else 0
-        if self.changes and self.changes[-1][0] >= first:
-            return self.changes[-1][1]
+        if self.membership_changes and self.membership_changes[-1][0] >= first:
+            return self.membership_changes[-1][1]
         members = self.raft.machine.members
         return Configuration.decode(members) if members else Configuration.of(self.raft.config.members)
 
     def check_members(self) -> None:
         """Check the configuration after a callback that may have changed it."""
         raft, core = self.raft, self.core
-        self.members_seen, self.voters_seen = raft._members, core._SyncObj__otherNodes
+        self.checked_members, self.checked_voters = raft._members, core._SyncObj__otherNodes
         expected = self.configuration()
         if raft._members.members != expected.members:
             message = (
                 f"{self.name} uses {describe_members(raft._members)}, but its log says {describe_members(expected)}"
             )
-            raise RuleBroken("configuration", message)
+            raise InvariantViolation("configuration", message)
         voters = {node.id for node in core._SyncObj__otherNodes}
         learners = {node.id for node in core._SyncObj__readonlyNodes}
         if voters != expected.voters - {self.name} or learners != expected.learners - {self.name}:
             message = f"the engine of {self.name} has voters {sorted(voters)} and learners {sorted(learners)}"
-            raise RuleBroken(
+            raise InvariantViolation(
                 "configuration", f"{message} besides itself, but its log says {describe_members(expected)}"
             )

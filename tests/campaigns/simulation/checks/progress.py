@@ -31,13 +31,13 @@ RULES = {
     "catching up": "a healthy member catches up with a healthy leader, without waiting for another election",
 }
 # The longest acceptable outage after a leader fails.
-WRITE_S = 5.0
+WRITE_TIMEOUT_S = 5.0
 # A majority first gets 5 s to recover from its own faults: reconnecting takes up to 4 s, and a failed snapshot is
 # retried after 5 s.
-HEALTHY_S = 5.0 + WRITE_S
+HEALTHY_PERIOD_S = 5.0 + WRITE_TIMEOUT_S
 # 5 s to recover, plus 5 s to transfer the entries or a snapshot.
-CATCH_UP_S = 10.0
-# Much shorter than `WRITE_S`, but long enough to add little to the workloads.
+CATCH_UP_TIMEOUT_S = 10.0
+# Much shorter than `WRITE_TIMEOUT_S`, but long enough to add little to the workloads.
 _WRITE_INTERVAL_S = 0.5
 
 
@@ -65,7 +65,7 @@ class ProgressCheck:
         client = world.client(SimulatedConnector(world, "progress"))
         while not world.is_over:
             try:
-                await client.put(b"progress", b"", timeout=WRITE_S)
+                await client.put(b"progress", b"", timeout=WRITE_TIMEOUT_S)
             except KvError as error:
                 world.story.log("checks", "a write failed", code=error.code)
             else:
@@ -125,22 +125,26 @@ class ProgressCheck:
         return {name for name in self._rafts if configuration.has_member(name, newest_id(name))}
 
     def _healthy_majority(self, committed: Configuration) -> tuple[str, ...]:
-        """Return a majority that has been healthy for `HEALTHY_S`, or an empty tuple.
+        """Return a majority that has been healthy for `HEALTHY_PERIOD_S`, or an empty tuple.
 
         It must be a quorum in the committed configuration and in every newer one in a running node's log.
         """
         checks = self._world.checks
-        newer = [
+        pending_configurations = [
             configuration
             for monitor in checks.monitors.values()
-            for index, configuration in monitor.changes
+            for index, configuration in monitor.membership_changes
             if monitor.alive and index > checks.ledger.configuration_index
         ]
-        names = [name for name in sorted(self._healthy_members(committed)) if self._has_been_healthy([name], HEALTHY_S)]
+        names = [
+            name
+            for name in sorted(self._healthy_members(committed))
+            if self._has_been_healthy([name], HEALTHY_PERIOD_S)
+        ]
         for size in range(committed.quorum, len(names) + 1):
             for group in combinations(names, size):
-                is_majority = all(config.has_quorum(set(group)) for config in (committed, *newer))
-                if is_majority and self._has_been_healthy(group, HEALTHY_S):
+                is_majority = all(config.has_quorum(set(group)) for config in (committed, *pending_configurations))
+                if is_majority and self._has_been_healthy(group, HEALTHY_PERIOD_S):
                     return group
         return ()
 
@@ -152,19 +156,19 @@ class ProgressCheck:
         world.counts.judged_s += elapsed_s
         if not self._has_been_healthy(committed.voters, 0.0):
             world.counts.judged_degraded_s += elapsed_s
-        if world.time.now_s - self._waiting_since > WRITE_S:
+        if world.time.now_s - self._waiting_since > WRITE_TIMEOUT_S:
             unhealthy = {
                 name: sorted(faults) for name, machine in world.machines.items() if (faults := machine.faults())
             }
             world.fail(
                 "writes during faults",
-                f"{' '.join(majority)} have been healthy and connected for {HEALTHY_S:.0f} s, but no write has "
-                f"succeeded for {WRITE_S:.0f} s; faults: {unhealthy}; {world.describe_nodes()}",
+                f"{' '.join(majority)} have been healthy and connected for {HEALTHY_PERIOD_S:.0f} s, but no write has "
+                f"succeeded for {WRITE_TIMEOUT_S:.0f} s; faults: {unhealthy}; {world.describe_nodes()}",
             )
 
     def _check_catching_up(self) -> None:
         world, leader, ledger = self._world, self._leader, self._world.checks.ledger
-        before, self._targets = self._targets, {}
+        previous_targets, self._targets = self._targets, {}
         if leader is None or leader.node is None or ledger.configuration is None:
             return
         now_s, raft = world.time.now_s, leader.node.raft
@@ -172,13 +176,13 @@ class ProgressCheck:
             node, key = world.machines[name].node, (leader.name, raft.term, name)
             if node is None or not self._has_been_healthy([leader.name, name], 0.0):
                 continue
-            deadline_s, index = before.get(key, (now_s, 0))
+            deadline_s, index = previous_targets.get(key, (now_s, 0))
             if node.machine.applied_index >= index:
-                deadline_s, index = now_s + CATCH_UP_S, raft.committed
-            elif now_s > deadline_s and self._has_been_healthy([leader.name, name], CATCH_UP_S):
+                deadline_s, index = now_s + CATCH_UP_TIMEOUT_S, raft.committed
+            elif now_s > deadline_s and self._has_been_healthy([leader.name, name], CATCH_UP_TIMEOUT_S):
                 world.fail(
                     "catching up",
-                    f"{name} and its leader {leader.name} have been healthy and connected for {CATCH_UP_S:.0f} s, "
+                    f"{name} and its leader {leader.name} have been healthy and connected for {CATCH_UP_TIMEOUT_S:.0f} s, "
                     f"but {name} has not applied entry {index}, which was committed earlier; {world.describe_nodes()}",
                 )
             self._targets[key] = deadline_s, index

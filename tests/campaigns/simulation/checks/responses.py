@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from kvstore.protocol import codec
 from kvstore.protocol.model import CloseSession, ErrorResult, KeepSession
-from tests.campaigns.simulation.checks.ledger import RuleBroken, short_repr
+from tests.campaigns.simulation.checks.ledger import InvariantViolation, short_repr
 
 _ERROR_TAG = 127
 # Requests that renew or close a session. Their seq is ignored.
@@ -20,7 +20,7 @@ _SESSION_REQUESTS = frozenset({KeepSession, CloseSession})
 
 class ExactlyOnceCheck:
     def __init__(self) -> None:
-        self._executed: dict[tuple[int, int], tuple[int, bytes]] = {}  # (session, seq) -> (index, response)
+        self._executed_requests: dict[tuple[int, int], tuple[int, bytes]] = {}  # (session, seq) -> (index, response)
         # A request may be rejected as `overloaded` before or after its acknowledgement is processed, so these two are
         # lower and upper bounds on the session's actual value.
         self._acked_below: dict[int, int] = {}
@@ -31,7 +31,7 @@ class ExactlyOnceCheck:
         """Check a DATA entry that was applied for the first time. `payload` excludes the kind byte."""
         items = codec.decode_batch(payload).items
         if len(items) != len(responses):
-            raise RuleBroken(
+            raise InvariantViolation(
                 "exactly once", f"entry {index} has {len(items)} requests but {len(responses)} responses", index
             )
         for item, response in zip(items, responses, strict=True):
@@ -46,39 +46,41 @@ class ExactlyOnceCheck:
         if error_code == "session_expired":
             self._expired_at.setdefault(session, index)
             return
-        sent = self._sent_acked_below[session] = max(self._sent_acked_below.get(session, 1), item.acked_below)
+        sent_acked_below = self._sent_acked_below[session] = max(
+            self._sent_acked_below.get(session, 1), item.acked_below
+        )
         if error_code == "overloaded":
             return
         if session in self._expired_at:
             message = f"session {session} expired at entry {self._expired_at[session]}, but is alive again at {index}"
-            raise RuleBroken("exactly once", message, self._expired_at[session], index)
-        acked = self._acked_below.get(session, 1)
-        if item.acked_below > acked:
-            self._acked_below[session] = acked = item.acked_below
+            raise InvariantViolation("exactly once", message, self._expired_at[session], index)
+        acked_below = self._acked_below.get(session, 1)
+        if item.acked_below > acked_below:
+            self._acked_below[session] = acked_below = item.acked_below
         if type(item.request) in _SESSION_REQUESTS or seq < 1:
             return
-        known = self._executed.get((session, seq))
+        first_execution = self._executed_requests.get((session, seq))
         if error_code == "stale_sequence":
-            if seq >= sent:
-                raise RuleBroken(
+            if seq >= sent_acked_below:
+                raise InvariantViolation(
                     "exactly once", f"entry {index} rejects request {seq} of session {session} as stale", index
                 )
-            self._acked_below[session] = max(acked, seq + 1)
-        elif seq < acked:
+            self._acked_below[session] = max(acked_below, seq + 1)
+        elif seq < acked_below:
             message = (
                 f"entry {index} executes request {seq} of session {session} again, though all "
-                f"below {acked} are acknowledged"
+                f"below {acked_below} are acknowledged"
             )
-            raise RuleBroken("exactly once", f"{message}: {short_repr(response)}", index)
-        elif known is not None:
-            if known[1] != response:
+            raise InvariantViolation("exactly once", f"{message}: {short_repr(response)}", index)
+        elif first_execution is not None:
+            if first_execution[1] != response:
                 message = (
-                    f"request {seq} of session {session} got {short_repr(known[1])} from entry {known[0]} and "
+                    f"request {seq} of session {session} got {short_repr(first_execution[1])} from entry {first_execution[0]} and "
                     f"{short_repr(response)} from entry {index}"
                 )
-                raise RuleBroken("exactly once", message, known[0], index)
+                raise InvariantViolation("exactly once", message, first_execution[0], index)
         elif error_code != "session_full":
-            self._executed[session, seq] = (index, response)
+            self._executed_requests[session, seq] = (index, response)
 
 
 def _error_code(response: bytes) -> str:

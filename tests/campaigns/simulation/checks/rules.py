@@ -24,7 +24,13 @@ from kvstore.raft.node import RaftNode
 from tests.campaigns.simulation.checks import conduct
 from tests.campaigns.simulation.checks.conduct import ConductMonitor
 from tests.campaigns.simulation.checks.disk_log import DurableLog
-from tests.campaigns.simulation.checks.ledger import Ledger, RuleBroken, describe_members, describe_payload, short_repr
+from tests.campaigns.simulation.checks.ledger import (
+    InvariantViolation,
+    Ledger,
+    describe_members,
+    describe_payload,
+    short_repr,
+)
 from tests.campaigns.simulation.checks.process import ProcessMonitor
 from tests.campaigns.simulation.checks.redis_time import RedisTimeCheck
 from tests.campaigns.simulation.checks.responses import ExactlyOnceCheck
@@ -88,8 +94,8 @@ RULES = {
 }
 
 # Entries between state digests. With a thousand records, this costs a few microseconds per entry.
-DIGEST_ENTRIES = 128
-_REMOVED = "removed_from_cluster"
+DIGEST_INTERVAL_ENTRIES = 128
+_REMOVED_CODE = "removed_from_cluster"
 
 
 class Checks:
@@ -103,7 +109,7 @@ class Checks:
         self.monitors: dict[str, ProcessMonitor] = {}  # by machine name, including exited processes
         self._disks: dict[str, DurableLog] = {}  # by node id
         self._newest_ids: dict[str, str] = {}  # name -> node id of the newest node with that name
-        self._next_digest = DIGEST_ENTRIES
+        self._next_digest_index = DIGEST_INTERVAL_ENTRIES
         self._violation: Violation | None = None
 
     # --- called by the world ------------------------------------------------------------------------------------------
@@ -128,8 +134,8 @@ class Checks:
         try:
             monitor.start()
             ConductMonitor(monitor)
-        except RuleBroken as broken:
-            self.record_violation(broken)
+        except InvariantViolation as violation:
+            self.record_violation(violation)
         self._raise_pending()
 
     def observe(self, machine: Machine) -> None:
@@ -143,13 +149,16 @@ class Checks:
             self.on_boot(machine)
             monitor = self.monitors[machine.name]
         raft = monitor.raft
-        if raft._failure is not monitor.failure_seen:
+        if raft._failure is not monitor.checked_failure:
             self._check_failure(monitor)
-        if raft._members is not monitor.members_seen or monitor.core._SyncObj__otherNodes is not monitor.voters_seen:
+        if (
+            raft._members is not monitor.checked_members
+            or monitor.core._SyncObj__otherNodes is not monitor.checked_voters
+        ):
             try:
                 monitor.check_members()
-            except RuleBroken as broken:
-                self.record_violation(broken)
+            except InvariantViolation as violation:
+                self.record_violation(violation)
             self._raise_pending()
 
     def on_crash(self, machine: Machine) -> None:
@@ -164,8 +173,8 @@ class Checks:
         self._raise_pending()
         try:
             self._check_end()
-        except RuleBroken as broken:
-            self.record_violation(broken)
+        except InvariantViolation as violation:
+            self.record_violation(violation)
         self._raise_pending()
 
     def is_in_last_batch(self, machine: Machine, path: str, offset_bytes: int) -> bool:
@@ -179,20 +188,24 @@ class Checks:
         try:
             for node_id in self._newest_ids.values():
                 configurations += self._disks[node_id].configurations_after(self.ledger.configuration_index)
-        except RuleBroken as broken:
-            self.record_violation(broken)
+        except InvariantViolation as violation:
+            self.record_violation(violation)
         self._raise_pending()
         return configurations
 
     # --- called by monitors -------------------------------------------------------------------------------------------
 
-    def record_violation(self, broken: RuleBroken) -> None:
+    def record_violation(self, violation: InvariantViolation) -> None:
         """Record the first violation, to be raised after the node's current callback returns."""
         if self._violation is None:
             message = "\n".join(
-                [broken.message, *self._describe_entries(broken.indexes), *self._describe_nodes(broken.indexes)]
+                [
+                    violation.message,
+                    *self._describe_entries(violation.indexes),
+                    *self._describe_nodes(violation.indexes),
+                ]
             )
-            self._violation = Violation(broken.rule, message)
+            self._violation = Violation(violation.rule, message)
 
     def leader_of(self, term: int) -> ProcessMonitor | None:
         """Return the monitor of the running leader of `term`, if there is one."""
@@ -230,11 +243,11 @@ class Checks:
                         f"{leader.name} commits entry {index} of term {term}; {monitor.name}, leader of the later term"
                     )
                     message = f"{message} {monitor.leader_term}, has an entry of term {log_term} there"
-                    raise RuleBroken("leader completeness", message, index)
+                    raise InvariantViolation("leader completeness", message, index)
 
     def is_digest_due(self, index: int) -> bool:
-        if index >= self._next_digest:
-            self._next_digest = index + DIGEST_ENTRIES
+        if index >= self._next_digest_index:
+            self._next_digest_index = index + DIGEST_INTERVAL_ENTRIES
             return True
         return index in self.ledger.digests
 
@@ -249,8 +262,8 @@ class Checks:
         disk, wal = monitor.disk, monitor.wal
         try:
             disk.refresh()
-        except RuleBroken as broken:
-            self.record_violation(broken)
+        except InvariantViolation as violation:
+            self.record_violation(violation)
         disk.is_frozen = True
         # The prefix on which disk and memory agree must survive, whatever happens to unsynced writes.
         index = min(disk.last, wal.last_index)
@@ -267,25 +280,27 @@ class Checks:
                 f"entry {index} of term {term} is stored on disk as {describe_payload(payload)}, but the ledger has "
                 f"{expected}"
             )
-            raise RuleBroken("log matching", message, index)
+            raise InvariantViolation("log matching", message, index)
 
     def _check_failure(self, monitor: ProcessMonitor) -> None:
-        monitor.failure_seen = failure = monitor.raft._failure
+        monitor.checked_failure = failure = monitor.raft._failure
         if failure is None:
             return
         expected: set[str] = getattr(monitor.machine, "expected_failures", set())
         segment: str = getattr(monitor.machine, "damaged_segment", "")  # rereading an unloaded entry from it may fail
-        if failure.code == _REMOVED:
+        if failure.code == _REMOVED_CODE:
             # The node may not know yet that it was re-added.
             should_know = monitor.node_id not in self.ledger.removed or monitor.configuration().has_member(
                 monitor.name, monitor.node_id
             )
             if should_know and self.ledger.is_member(monitor.name, monitor.node_id):
                 message = f"{monitor.name} believes that it was removed, but it is a member: {failure.message}"
-                self.record_violation(RuleBroken("node stopped", message, self.ledger.configuration_index))
-        elif _cause(failure) not in expected and not (segment and f"{segment} is damaged" in failure.message):
+                self.record_violation(InvariantViolation("node stopped", message, self.ledger.configuration_index))
+        elif _failure_cause(failure) not in expected and not (segment and f"{segment} is damaged" in failure.message):
             self.record_violation(
-                RuleBroken("node stopped", f"{monitor.name} stopped unexpectedly: {failure.code}: {failure.message}")
+                InvariantViolation(
+                    "node stopped", f"{monitor.name} stopped unexpectedly: {failure.code}: {failure.message}"
+                )
             )
         self._raise_pending()
 
@@ -297,14 +312,16 @@ class Checks:
             if monitor is None or not ledger.is_member(monitor.name, monitor.node_id):
                 continue
             if not monitor.alive or monitor.raft.failure is not None:
-                raise RuleBroken("whole at the end", f"{monitor.name} is a member, but is not participating")
+                raise InvariantViolation("whole at the end", f"{monitor.name} is a member, but is not participating")
             applied[monitor.name] = monitor.raft.machine.applied_index
         indexes = sorted(set(applied.values()))
         if len(indexes) != 1:
-            raise RuleBroken("whole at the end", f"members have not applied the same entries: {applied}", *indexes)
+            raise InvariantViolation(
+                "whole at the end", f"members have not applied the same entries: {applied}", *indexes
+            )
         if indexes[0] < ledger.acknowledged:
             message = f"all members have applied up to {indexes[0]}, but {ledger.acknowledged} was acknowledged"
-            raise RuleBroken("whole at the end", message, ledger.acknowledged)
+            raise InvariantViolation("whole at the end", message, ledger.acknowledged)
         for monitor in self.monitors.values():
             if monitor.alive and monitor.name in applied:
                 monitor.check_digest(monitor.raft.machine, indexes[0])
@@ -344,7 +361,7 @@ class Checks:
         return lines
 
 
-def _cause(failure: KvError) -> str:
+def _failure_cause(failure: KvError) -> str:
     """Return a failure's code, or its class name for hangs and damage, which share their code with a full disk."""
     return type(failure).__name__ if isinstance(failure, (DiskUnresponsive, StateDamaged)) else failure.code
 

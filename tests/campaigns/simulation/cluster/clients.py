@@ -209,7 +209,7 @@ class Operator:
         world = self._world
         machine = world.machines[name]
         # Sometimes leave the node as a learner for a while.
-        promote_after_s = world.time.now_s + (0.0 if world.is_over else self._rng.choice([0.0, 3.0]))
+        promote_at = world.time.now_s + (0.0 if world.is_over else self._rng.choice([0.0, 3.0]))
         while True:
             status = await self.client.status()
             if machine.process is None:
@@ -228,7 +228,7 @@ class Operator:
                     )
                 elif member.voter:
                     return
-                elif node.status().applied_index >= status.commit_index and world.time.now_s >= promote_after_s:
+                elif node.status().applied_index >= status.commit_index and world.time.now_s >= promote_at:
                     await self.client.member_promote(name)
             except KvError as error:
                 world.story.log("operator", "join: retrying", name=name, code=error.code)

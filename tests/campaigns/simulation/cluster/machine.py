@@ -44,11 +44,11 @@ T = TypeVar("T")
 # 25 times the 0.02 % by which real clocks drift.
 DRIFT_MAX = 0.005
 # Range of the round-trip latency to a worker thread, as measured with a busy event loop.
-THREAD_MIN_S, THREAD_MAX_S = 0.0002, 0.010
+THREAD_LATENCY_MIN_S, THREAD_LATENCY_MAX_S = 0.0002, 0.010
 DATA_DIR = "/data"
 STATE_DIR = f"{DATA_DIR}/state"
 # Error codes with which a node may stop, or fail to start, while its disk is failing or full.
-DISK_FAILURES = frozenset({"storage_failed", "startup_failed"})
+DISK_FAILURE_CODES = frozenset({"storage_failed", "startup_failed"})
 # Probability of a spontaneous flush after a batch, as in RocksDB. Low, but enough to occur in every run.
 AUTO_FLUSH_PROBABILITY = 0.005
 
@@ -218,7 +218,7 @@ class Process:
             done(result, error)
 
         rng = machine.rng
-        duration_s += THREAD_MIN_S + (THREAD_MAX_S - THREAD_MIN_S) * rng.random() ** 4
+        duration_s += THREAD_LATENCY_MIN_S + (THREAD_LATENCY_MAX_S - THREAD_LATENCY_MIN_S) * rng.random() ** 4
         self._time.call_later(duration_s, self.run, complete)
 
     # --- running callbacks --------------------------------------------------------------------------------------------
@@ -325,14 +325,14 @@ class _Disk(FaultyFiles):
         self._directories = {path for path in self._directories if not f"{path}/".startswith(prefixes)}
 
     def take_sync_failure(self) -> bool:
-        fails = super().take_sync_failure()
-        if fails:
+        should_fail = super().take_sync_failure()
+        if should_fail:
             self.report_failure("failing sync")
-        return fails
+        return should_fail
 
     def report_failure(self, kind: str) -> None:
         machine = self.machine
-        machine.expected_failures |= DISK_FAILURES
+        machine.expected_failures |= DISK_FAILURE_CODES
         machine.world.nemesis.on_triggered(machine, kind)
 
 
@@ -376,9 +376,9 @@ class _Storage(FileStorage):
 
     def flush(self) -> None:
         """Flush, first completing any flush in another thread (such as a scrub's), because RocksDB serialises them."""
-        files, earlier = self._files, self._last_flush
-        if earlier is not None and earlier is not files._work:
-            files.commit(earlier)
+        files, previous_flush = self._files, self._last_flush
+        if previous_flush is not None and previous_flush is not files._work:
+            files.commit(previous_flush)
         self._last_flush = files._work
         super().flush()
 
@@ -566,13 +566,13 @@ class Machine:
         """Terminate a process that cannot open its data, and report a violation unless a fault explains it."""
         world = self.world
         world.story.log(self.name, "refused to start", code=error.code, message=error.message)
-        may_give_up = {
+        is_allowed_by_code = {
             "state_damaged": sum(directory[-1].isdigit() for directory in self.quarantine_dirs()) >= REPAIRS_MAX,
             "removed_from_cluster": world.checks.newest_id(self.name) in world.checks.ledger.removed,
         }
         is_log_lost = self.has_damaged_log and (self.has_damaged_state or not self.is_damage_redundant)
         is_expected = error.code in self.expected_failures or (error.code == "wal_damaged" and is_log_lost)
-        if not is_expected and not (self.has_damaged_state and may_give_up.get(error.code)):
+        if not is_expected and not (self.has_damaged_state and is_allowed_by_code.get(error.code)):
             world.fail("starts again", f"{self.name} refuses to start: {error} [{error.code}]", error)
         self._end_process(silently=False)
         self.files.kill()
@@ -670,7 +670,7 @@ class Machine:
     def _mark_up(self, event: str) -> None:
         assert self.node is not None
         if self.files.capacity_bytes is None and not self.files.pending_sync_failures:
-            self.expected_failures -= DISK_FAILURES
+            self.expected_failures -= DISK_FAILURE_CODES
         self.expected_failures -= {DiskUnresponsive.__name__, StateDamaged.__name__}
         self.has_damaged_state = False  # the storage reads all its files when it is opened
         self.world.story.log(self.name, event, term=self.node.raft.term, applied=self.node.machine.applied_index)
@@ -742,7 +742,7 @@ class Machine:
 
         process.run(lambda: process.loop.create_task(node.stop()).add_done_callback(on_done))
         await self.world.wait(
-            lambda: stopped.done() or not process.is_alive, within_s=30.0, what=f"{self.name} to stop"
+            lambda: stopped.done() or not process.is_alive, within_s=30.0, description=f"{self.name} to stop"
         )
         if process.is_alive:
             self.world.story.log(self.name, "stopped")

@@ -67,21 +67,21 @@ class FileStorage(BaseMemoryStorage):
         self._is_open = True
         self._map = SortedMap({})
         self._unflushed: list[tuple[Any, ...]] = []
-        self._first = self._next = 0  # numbers of the first live file and the next file
-        self._release: Callable[[], None] = _noop
+        self._first_part = self._next_part = 0  # numbers of the first live file and the next file
+        self._release_lock: Callable[[], None] = _noop
         try:
             if not read_only:
                 files.make_dirs(path)
                 release = files.lock(f"{path}/LOCK")
                 if release is None:
                     raise StartupError(f"{path} is in use by another process", code="data_dir_in_use")
-                self._release = release
+                self._release_lock = release
             self._load()
         except OSError as error:
-            self._release()
+            self._release_lock()
             raise _io_error(f"opening {path}", error) from error
         except StartupError:
-            self._release()
+            self._release_lock()
             raise
 
     @staticmethod
@@ -101,35 +101,37 @@ class FileStorage(BaseMemoryStorage):
         return self._map.values.get(key)
 
     def write(self, batch: MemoryBatch) -> None:
-        self._check("writing")
+        self._ensure_open("writing")
         assert not self._read_only
         self._map.apply(batch.steps)
         self._unflushed += batch.steps
 
     def flush(self) -> None:
-        self._check("flushing")
+        self._ensure_open("flushing")
         if not self._unflushed:
             return
-        is_compaction = self._next - self._first >= PARTS_MAX and not self.damage  # known damage pauses compactions
+        is_compaction = (
+            self._next_part - self._first_part >= PARTS_MAX and not self.damage
+        )  # known damage pauses compactions
         if is_compaction:
             self.verify()
         steps, self._unflushed = self._unflushed, []
         try:
             if is_compaction:
-                self._write_part(self._path, self._next, True, 0, list(self._map.values.items()))
+                self._write_part(self._path, self._next_part, True, 0, list(self._map.values.items()))
             else:
-                self._write_part(self._path, self._next, False, 0, steps)
+                self._write_part(self._path, self._next_part, False, 0, steps)
             self._files.sync_dir(self._path)
         except OSError as error:
             self._unflushed = steps + self._unflushed
             raise _io_error("flushing", error) from error
-        self._next += 1
+        self._next_part += 1
         if is_compaction:
-            obsolete, self._first = range(self._first, self._next - 1), self._next - 1
+            obsolete, self._first_part = range(self._first_part, self._next_part - 1), self._next_part - 1
             self._remove([f"{number}.part" for number in obsolete])
 
     def checkpoint(self, path: str) -> None:
-        self._check("writing a checkpoint")
+        self._ensure_open("writing a checkpoint")
         files = self._files
         try:
             if files.exists(path):
@@ -147,7 +149,7 @@ class FileStorage(BaseMemoryStorage):
             raise _io_error(f"writing a checkpoint to {path}", error) from error
 
     def verify(self, is_cancelled: Callable[[], bool] = lambda: False) -> None:
-        self._check("verifying")
+        self._ensure_open("verifying")
         if damaged := self.damaged_files():
             self.damage = self.damage or f"the checksum of {damaged[0]} is wrong"
             raise StorageFailed(errno.EIO, self.damage)
@@ -155,13 +157,13 @@ class FileStorage(BaseMemoryStorage):
     def close(self) -> None:
         if self._is_open:
             self._is_open = False
-            self._release()
+            self._release_lock()
 
     # --- files --------------------------------------------------------------------------------------------------------
 
     def damaged_files(self) -> list[str]:
         """Return the paths of live files with a bad checksum. Unlike `verify`, this does not set `damage`."""
-        paths = [f"{self._path}/{number}.part" for number in range(self._first, self._next)]
+        paths = [f"{self._path}/{number}.part" for number in range(self._first_part, self._next_part)]
         return [path for path in paths if not _has_valid_checksum(self._files.read(path))]
 
     def _write_part(
@@ -210,7 +212,7 @@ class FileStorage(BaseMemoryStorage):
         if numbers and not contents[base].is_base and numbers[base] != 0:
             raise _damage_error(path, "the first files are missing")
         if numbers:
-            self._first, self._next = numbers[base], numbers[-1] + 1
+            self._first_part, self._next_part = numbers[base], numbers[-1] + 1
         if not self._read_only:
             if numbers:
                 files.sync_dir(path)  # an earlier process may have died between a rename and its sync
@@ -238,7 +240,7 @@ class FileStorage(BaseMemoryStorage):
         for name in names:
             self._files.remove(f"{self._path}/{name}")
 
-    def _check(self, operation: str) -> None:
+    def _ensure_open(self, operation: str) -> None:
         if not self._is_open or self._generation != self._files.generation:
             raise _closed_error(operation)
 

@@ -77,12 +77,12 @@ OPERATIONS_PER_S = 8.5
 EXTENSION_FACTOR_MAX = 5
 # The deadlines below are a few times the worst of a hundred runs: 0.9 s to elect the first leader, 2 s to elect
 # another, 4 s for the replicas to converge, and 7 s to replace lost nodes.
-FIRST_LEADER_S = 5.0
+FIRST_ELECTION_TIMEOUT_S = 5.0
 # An initial member that dies during the bootstrap restarts within 7.5 s, and its peers redial at least every 2 s.
 BOOTSTRAP_TIMEOUT_S = 12.0
-PROGRESS_S = 10.0
-REPAIR_S = 30.0
-# Several scrubs in each run, and at least two within `REPAIR_S`.
+PROGRESS_TIMEOUT_S = 10.0
+REPAIR_TIMEOUT_S = 30.0
+# Several scrubs in each run, and at least two within `REPAIR_TIMEOUT_S`.
 SCRUB_INTERVALS_S = (3.0, 10.0)
 # Frequent enough to sample even the shortest election a few times.
 SAMPLE_INTERVAL_S = 0.1
@@ -97,7 +97,7 @@ def has_redis(seed: int) -> bool:
 
 def run(options: Options, print_line: Callable[[str], None] | None = None) -> Outcome:
     """Run one seed. Violations are reported in the outcome, so an exception indicates a bug in the simulation."""
-    start_s = real_time.perf_counter()
+    started_at = real_time.perf_counter()
     if options.mutant:
         from tests.campaigns.simulation.faults.mutants import MUTANTS
 
@@ -114,7 +114,7 @@ def run(options: Options, print_line: Callable[[str], None] | None = None) -> Ou
         finally:
             asyncio._set_running_loop(outer_loop)
     outcome = Outcome(options=options, counts=world.counts, at_s=world.time.now_s, story_digest=world.story.digest())
-    outcome.real_s = real_time.perf_counter() - start_s
+    outcome.real_s = real_time.perf_counter() - started_at
     if violation is not None:
         outcome.rule, outcome.violation = violation.rule, violation.message
         outcome.story = violation_report(world, violation)
@@ -252,10 +252,10 @@ class World:
             main.exception()
 
     async def _main(self) -> None:
-        initial = tuple(machine.endpoint for machine in self.machines.values())
+        initial_members = tuple(machine.endpoint for machine in self.machines.values())
         for machine in self.machines.values():
             machine.is_initial_member = True
-            machine.boot(initial)
+            machine.boot(initial_members)
         await asyncio.sleep(0.0)  # let each initial member create its log
         self.nemesis.disrupt_bootstrap()
         await self.wait(
@@ -265,7 +265,7 @@ class World:
         )
         for machine in self.machines.values():
             machine.files.stop_after = None
-        await self.wait(lambda: self.leader() is not None, FIRST_LEADER_S, "the first leader")
+        await self.wait(lambda: self.leader() is not None, FIRST_ELECTION_TIMEOUT_S, "the first leader")
         self.operator = Operator(self)
         workloads = all_workloads(
             self.history,
@@ -343,48 +343,48 @@ class World:
 
     async def _settle(self) -> None:
         """Restart all members, replace lost nodes, and check that the cluster makes progress."""
-        start_s = self.time.now_s
-        await self.wait(lambda: not self.operator.is_busy, REPAIR_S, "the operator to finish")
+        started_at = self.time.now_s
+        await self.wait(lambda: not self.operator.is_busy, REPAIR_TIMEOUT_S, "the operator to finish")
         removed = [machine for machine in self.machines.values() if machine.is_removed]
         self._revive_all()
         broken = [machine for machine in self.machines.values() if machine.broken_reason]
         self.story.log("world", "repair", broken=[machine.name for machine in broken])
         if len(broken) < len(self.machines):
-            await self.wait(self._revive_and_find_leader, PROGRESS_S, "a leader after healing")
+            await self.wait(self._revive_and_find_leader, PROGRESS_TIMEOUT_S, "a leader after healing")
             # A wiped node has a new id that was never a member, so it is not notified.
             to_notify = [machine for machine in removed if not machine.broken_reason]
             await self.wait(
                 lambda: not any(map(_is_unaware_of_removal, to_notify)),
-                PROGRESS_S,
+                PROGRESS_TIMEOUT_S,
                 f"{' '.join(machine.name for machine in to_notify)} to learn of their removal",
             )
         for machine in removed:
             self.retire(machine.name)
         damaged = " ".join(machine.name for machine in self.machines.values() if machine.needs_repair)
-        repair_start_s = self.time.now_s
-        await self.wait(self._are_repaired, REPAIR_S, f"{damaged} to repair their damaged files")
-        start_s += self.time.now_s - repair_start_s
+        repair_started_at = self.time.now_s
+        await self.wait(self._is_all_damage_repaired, REPAIR_TIMEOUT_S, f"{damaged} to repair their damaged files")
+        started_at += self.time.now_s - repair_started_at
         while True:
-            if self.time.now_s > start_s + REPAIR_S:
-                self.fail("liveness", f"the cluster has not fully recovered {REPAIR_S:.0f} s after healing")
+            if self.time.now_s > started_at + REPAIR_TIMEOUT_S:
+                self.fail("liveness", f"the cluster has not fully recovered {REPAIR_TIMEOUT_S:.0f} s after healing")
             next_repair = await self._next_repair()
             if next_repair is None:
                 break
             self.operator.start(*next_repair)
-            await self.wait(lambda: not self.operator.is_busy, REPAIR_S, "the operator to finish")
+            await self.wait(lambda: not self.operator.is_busy, REPAIR_TIMEOUT_S, "the operator to finish")
             self._revive_all()
         try:
-            await self.operator.client.put(b"probe", b"%f" % self.time.now_s, timeout=PROGRESS_S)
+            await self.operator.client.put(b"probe", b"%f" % self.time.now_s, timeout=PROGRESS_TIMEOUT_S)
         except KvError as error:
-            self.fail("liveness", f"no write succeeded within {PROGRESS_S:.0f} s after healing: {error!r}")
+            self.fail("liveness", f"no write succeeded within {PROGRESS_TIMEOUT_S:.0f} s after healing: {error!r}")
         await check_final_transfer(self, Random(self.rng.getrandbits(64)))
 
     async def _next_repair(self) -> tuple[str, str] | None:
         """Return the next repair as (operation, name), or None if the voters match the existing machines."""
         try:
-            status = await self.operator.client.status(timeout=PROGRESS_S)
+            status = await self.operator.client.status(timeout=PROGRESS_TIMEOUT_S)
         except KvError as error:
-            self.fail("liveness", f"no status response within {PROGRESS_S:.0f} s after healing: {error!r}")
+            self.fail("liveness", f"no status response within {PROGRESS_TIMEOUT_S:.0f} s after healing: {error!r}")
         # The status may come from a lagging node, so prefer the leader's member list.
         leader = self.leader()
         member_list = status.members if leader is None or leader.node is None else leader.node.raft.members
@@ -408,7 +408,7 @@ class World:
         self._revive_all()
         return self.leader()
 
-    def _are_repaired(self) -> bool:
+    def _is_all_damage_repaired(self) -> bool:
         """Return whether all damage is repaired. Damaged non-members get no snapshot, so they are marked as broken."""
         self._revive_all()
         for name, machine in self.machines.items():
@@ -435,7 +435,7 @@ class World:
             last = {node.raft.status().last_index for node in nodes if node is not None}
             return None not in nodes and len(applied) == 1 and applied == last
 
-        await self.wait(have_converged, PROGRESS_S, "all replicas to converge")
+        await self.wait(have_converged, PROGRESS_TIMEOUT_S, "all replicas to converge")
 
     # --- used by faults, clients and checks ---------------------------------------------------------------------------
 
@@ -452,16 +452,16 @@ class World:
 
     def leader(self) -> Machine | None:
         """Return the leader with the highest term, if any."""
-        best: Machine | None = None
+        leader: Machine | None = None
         for machine in self.machines.values():
             node = machine.node
             if (
                 node is not None
                 and node.raft.is_leader
-                and (best is None or best.node is None or node.raft.term > best.node.raft.term)
+                and (leader is None or leader.node is None or node.raft.term > leader.node.raft.term)
             ):
-                best = machine
-        return best
+                leader = machine
+        return leader
 
     def client(self, connector: SimulatedConnector, credentials: Credentials | None = None) -> Client:
         return Client(
@@ -521,19 +521,19 @@ class World:
         self._ambushes.clear()
 
     def trigger_ambushes(self, machine: Machine, event: str) -> None:
-        for number, (awaited, action) in list(self._ambushes.items()):
-            if awaited in event:
+        for number, (trigger, action) in list(self._ambushes.items()):
+            if trigger in event:
                 del self._ambushes[number]
                 action(machine)
 
-    async def wait(self, condition: Callable[[], object], within_s: float, what: str) -> None:
+    async def wait(self, condition: Callable[[], object], within_s: float, description: str) -> None:
         """Wait until `condition()` is true, or report a liveness violation after `within_s`."""
         deadline_s = self.time.now_s + within_s
         while not condition():
             if self.time.now_s > deadline_s:
                 self.fail(
                     "liveness",
-                    f"timed out after {within_s:.0f} virtual seconds waiting for {what}; {self.describe_nodes()}",
+                    f"timed out after {within_s:.0f} virtual seconds waiting for {description}; {self.describe_nodes()}",
                 )
             await asyncio.sleep(0.01)
 

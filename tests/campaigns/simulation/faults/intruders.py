@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from tests.campaigns.simulation.cluster.machine import Machine
     from tests.campaigns.simulation.cluster.world import World
 
-_HUGE = 1 << 61
+_HUGE_NUMBER = 1 << 61
 _ATTACKER_KEY = NodeKey(bytes(32))
 
 
@@ -67,8 +67,14 @@ class Intruders:
         credential = self._rng.choice(applied.credentials)
         member = applied.get(credential.name)
         assert member is not None
-        forged = replace(_ATTACKER_KEY.admit(cluster_id, _ATTACKER_KEY.public, _HUGE), signer=credential.key)
-        identities = [Identity(cluster_id, "stranger", "id", member_at=(_HUGE, _HUGE), admissions=(forged,))]
+        forged_admission = replace(
+            _ATTACKER_KEY.admit(cluster_id, _ATTACKER_KEY.public, _HUGE_NUMBER), signer=credential.key
+        )
+        identities = [
+            Identity(
+                cluster_id, "stranger", "id", member_at=(_HUGE_NUMBER, _HUGE_NUMBER), admissions=(forged_admission,)
+            )
+        ]
         if credential.name != raft.config.name and raft._members.has_member(member.name, member.node_id):
             identities.append(Identity(cluster_id, member.name, member.node_id))
         return [(identity, _ATTACKER_KEY) for identity in identities]
@@ -83,7 +89,7 @@ class Intruders:
             identity = roster.own
             is_member = ledger.is_member(identity.name, node_id) or raft._members.has_member(identity.name, node_id)
             if node_id in ledger.removed and not is_member and identity.name != raft.config.name:
-                identities.append((replace(identity, member_at=(_HUGE, _HUGE)), key))
+                identities.append((replace(identity, member_at=(_HUGE_NUMBER, _HUGE_NUMBER)), key))
         return identities
 
     def _send_forgeries(self, raft: Any, name: str) -> None:
@@ -91,6 +97,6 @@ class Intruders:
         term, entry = wal.term + 1000, bytes([EntryKind.NOOP]) + b"forged"
         for message in (
             messages.AppendEntries(term, 0, wal.last_index, wal.last_term, ((term, entry),)),
-            messages.RequestVote(term + 1, _HUGE, term, transfer=True),
+            messages.RequestVote(term + 1, _HUGE_NUMBER, term, transfer=True),
         ):
             raft.received(name, messages.encode(message))

@@ -97,7 +97,7 @@ FAULTS: dict[str, float] = {
 # that may never happen.
 KINDS_MIN = 8
 # Faults that are counted when they take effect, even though their method returns True.
-COUNTED_LATER = frozenset({"stall", "hasty removal"})
+DEFERRED_COUNT_FAULTS = frozenset({"stall", "hasty removal"})
 # Faults that need a second node.
 MULTI_NODE_FAULTS = frozenset({"delay", "slow link", "reset", "duplicate", "one way", "graceful transfer", "replace"})
 # Faults become this many times rarer once a run exceeds its planned duration.
@@ -114,14 +114,14 @@ AMBUSH_EVENTS = (
 )
 # Messages saved per link for the `duplicate` fault.
 SAVED_MESSAGES_MAX = 12
-# A disk stays full until a write fails, or for at most `FULL_MAX_S`. Freed space is periodically refilled.
-FULL_MAX_S, REFILL_INTERVAL_S = 15.0, 0.5
+# A disk stays full until a write fails, or for at most `DISK_FULL_MAX_S`. Freed space is periodically refilled.
+DISK_FULL_MAX_S, REFILL_INTERVAL_S = 15.0, 0.5
 # Range of disk stall durations. It straddles the 10 s after which a node gives up on its disk.
 DISK_STALL_RANGE_S = (2.0, 14.0)
 # A gradual stall starts with slow syncs, so that the node moves them to a thread and its loop keeps running.
-ONSET_SYNC_S, ONSET_S = 0.1, 1.0
+ONSET_SYNC_S, ONSET_DURATION_S = 0.1, 1.0
 # How long a fault must last for the liveness check to detect that writes are failing.
-FAILOVER_S = progress.WRITE_S + 2 * ONSET_S
+OUTAGE_DURATION_S = progress.WRITE_TIMEOUT_S + 2 * ONSET_DURATION_S
 # Probability of a quiet period after a lost log tail. Without one, the next election would mask a stuck follower.
 QUIET_PROBABILITY = 0.3
 
@@ -129,7 +129,7 @@ QUIET_PROBABILITY = 0.3
 # Client requests saved for replay.
 SAVED_REQUESTS_MAX = 16
 # Long enough for an election or two, with enough jitter to reorder messages across links.
-ECHO_S, ECHO_JITTER_S = 3.0, 0.3
+ECHO_DURATION_S, ECHO_JITTER_S = 3.0, 0.3
 # Just long enough for the other nodes to elect a new leader.
 LEADER_PARTITION_S = 1.3
 # A sync slow enough to be moved to a thread, and how long disks stay slow after the partition heals.
@@ -137,13 +137,13 @@ SLOW_SYNC_S, SLOW_AFTER_HEAL_S = 0.2, 2.0
 # Interval and limit for attempts to transfer leadership back to a deposed leader.
 REINSTATE_INTERVAL_S, REINSTATE_ATTEMPTS_MAX = 0.03, 120
 # Size and duration of a burst of reads. The clients keep writing throughout.
-BURST_READS, BURST_S = 600, 1.0
+BURST_READS, BURST_DURATION_S = 600, 1.0
 # How long `deposed and back` pauses the follower that was partitioned with the leader, while it replays old messages.
 COMPANION_PAUSE_S = 0.5
 # Recent messages saved per node.
 RECENT_MESSAGES_MAX = 40
 # Number of junk messages, and the period over which they are mixed with real traffic.
-JUNK_MESSAGES, JUNK_S = 12, 0.5
+JUNK_MESSAGE_COUNT, JUNK_DURATION_S = 12, 0.5
 # Upper bounds on the file operations before an injected crash. An install takes 8, and a restart about 20.
 INSTALL_OPERATIONS, START_OPERATIONS = 10, 40
 # The same bound for a repair, which receives a snapshot's files and then quarantines the damaged ones.
@@ -151,10 +151,10 @@ REPAIR_OPERATIONS = 30
 # The same bounds for swapping in a replacement state, and for rewriting a damaged log.
 SWAP_OPERATIONS, REWRITE_OPERATIONS = 20, 14
 # Maximum delay of a power loss after a restart, and after the removal of a segment.
-LOSS_AFTER_BOOT_S, LOSS_AFTER_REMOVAL_S = 1.0, 0.01
+POWER_LOSS_AFTER_BOOT_S, POWER_LOSS_AFTER_REMOVAL_S = 1.0, 0.01
 # Clock reads that the `stall` fault affects (a few busy seconds' worth), and each stall's probability and length. A
 # stall exceeds the 0.1 s that the engine spends on commands in one tick.
-STALL_READINGS, STALL_PROBABILITY, STALL_S = 400, 0.02, 0.15
+STALL_CLOCK_READS, STALL_PROBABILITY, STALL_DURATION_S = 400, 0.02, 0.15
 # Enough attempts to hit a suitable byte, even if only record headers qualify.
 FLIP_ATTEMPTS = 64
 # Streams to interrupt per fault, because partial revisions are rare.
@@ -218,7 +218,7 @@ class _StubConnection:
         self.actor = actor
 
 
-class _CutReceivers:
+class _InterruptibleReceivers:
     """Wraps a client's receivers, and drops every frame that arrives after the stream has been cut."""
 
     def __init__(self, receivers: Any, try_cut: Callable[[], bool]) -> None:
@@ -239,7 +239,7 @@ class _CutReceivers:
 
 IDENTITY_RULE = "one identity"
 # A bootstrap takes a few round trips.
-BOOTSTRAP_S = 0.1
+BOOTSTRAP_DURATION_S = 0.1
 _POLL_INTERVAL_S = 0.05
 
 
@@ -261,17 +261,17 @@ class Nemesis:
         self._task: asyncio.Task[None] | None = None
         self._saved_messages: dict[tuple[str, str], list[bytes]] = {}
         self._crash_causes: dict[str, str] = {}  # machine -> fault that will crash it in a file operation
-        self._armed: set[tuple[Machine, str]] = set()  # faults waiting for a machine to trigger them
+        self._armed_faults: set[tuple[Machine, str]] = set()  # faults waiting for a machine to trigger them
         self._echo_until_s = 0.0
         self._saved_requests: list[tuple[codec.Write, Any]] = []  # (request, connection)
         self._pending_flips = 0
         self._pending_power_losses: set[str] = set()  # machines that will lose power soon after restarting
         self._startup_crashes: dict[str, int] = {}  # machine -> file operations before its next startup crashes
-        self._ghost_count = 0
+        self._fake_learner_count = 0
         self._highest_read_revision = 0  # among burst reads
         self._recent_messages: dict[str, deque[tuple[str, bytes]]] = {}
         self._quiet_until_s = 0.0  # no new fault starts before this time
-        self._truncated: set[Machine] = set()
+        self._unbootable_machines: set[Machine] = set()
         self._pending_cuts = 0  # streams still to be cut partway through a revision
 
     def start(self) -> None:
@@ -285,7 +285,7 @@ class Nemesis:
         self._task.result()
         world = self.world
         self._pending_flips = self._pending_cuts = 0
-        self._armed.clear()
+        self._armed_faults.clear()
         world.clear_ambushes()
         world.network.heal()
         for machine in world.machines.values():
@@ -315,7 +315,7 @@ class Nemesis:
             if world.time.now_s < self._quiet_until_s:
                 continue
             kind = rng.choices(self.kinds, self._weights)[0]
-            if self._methods[kind]() is not False and kind not in COUNTED_LATER:
+            if self._methods[kind]() is not False and kind not in DEFERRED_COUNT_FAULTS:
                 self._count_fault(kind)
 
     def _count_fault(self, kind: str) -> None:
@@ -324,15 +324,15 @@ class Nemesis:
 
     def on_triggered(self, machine: Machine, kind: str) -> None:
         """Handle a machine running into an armed fault. Only the first occurrence counts."""
-        if (machine, kind) not in self._armed:
+        if (machine, kind) not in self._armed_faults:
             return
-        self._armed.discard((machine, kind))
+        self._armed_faults.discard((machine, kind))
         self._count_fault(kind)
         if kind == "full disk":
             self._log("out of space", name=machine.name)
             self.world.call_later(self._random_duration_s(), self._free_space, machine)
         elif kind == "failing sync" and self.rng.random() < 0.3:  # otherwise the node reopens its files by itself
-            self._restart_failed(machine)
+            self._restart_if_failed(machine)
 
     # --- helpers ------------------------------------------------------------------------------------------------------
 
@@ -362,8 +362,8 @@ class Nemesis:
         self.world.call_later(delay_s, self._boot, machine)
 
     def _boot(self, machine: Machine) -> None:
-        present = self.world.machines.get(machine.name) is machine
-        if not present or machine.process is not None or machine.broken_reason or machine.boot():
+        is_present = self.world.machines.get(machine.name) is machine
+        if not is_present or machine.process is not None or machine.broken_reason or machine.boot():
             return
         self.on_boot_failed(machine)
 
@@ -494,7 +494,7 @@ class Nemesis:
 
     def on_boot(self, machine: Machine) -> None:
         """Install the hooks that this run's faults need on a node that has just started."""
-        if machine in self._truncated:
+        if machine in self._unbootable_machines:
             self.world.fail("starts again", f"{machine.name} started with a truncated or missing segment")
         node = machine.node
         if node is not None:
@@ -534,11 +534,11 @@ class Nemesis:
         return True
 
     def _power_loss_of_all(self) -> None:
-        ahead = self.rng.random() < 0.4
-        self._log("power loss of all", clocks_ahead=ahead)
+        clocks_ahead = self.rng.random() < 0.4
+        self._log("power loss of all", clocks_ahead=clocks_ahead)
         for machine in self._running_machines():
             machine.lose_power()
-            if ahead:  # as with a failing clock battery
+            if clocks_ahead:  # as with a failing clock battery
                 machine.clock.jump_ms += int(1000 * 10 ** (4 * self.rng.random()))
             self._boot_later(machine, self.rng.random())
 
@@ -633,9 +633,9 @@ class Nemesis:
 
         def heal() -> None:
             victim.files.sync_duration_s = None
-            self._armed.discard((victim, "slow disk"))
+            self._armed_faults.discard((victim, "slow disk"))
 
-        self._armed.add((victim, "slow disk"))
+        self._armed_faults.add((victim, "slow disk"))
         victim.files.sync_duration_s = sync_duration_s
         self.world.call_later(self._random_duration_s(), heal)
         return False
@@ -651,7 +651,7 @@ class Nemesis:
 
     def _stalled_leader(self) -> bool:
         def inject(leader: Machine) -> None:
-            duration_s = self.rng.uniform(FAILOVER_S, DISK_STALL_RANGE_S[1])
+            duration_s = self.rng.uniform(OUTAGE_DURATION_S, DISK_STALL_RANGE_S[1])
             self._stall_disk(leader, "stalled leader", duration_s, self._stalled_sync_s(), is_gradual=True)
 
         self._test_failover(inject)
@@ -668,12 +668,12 @@ class Nemesis:
                 links = [(victim.name, other) for other in self.world.machines if other != victim.name]
                 if action == "lose power":
                     victim.lose_power()
-                    self._boot_later(victim, FAILOVER_S)
+                    self._boot_later(victim, OUTAGE_DURATION_S)
                 elif action == "pause":
-                    victim.block(FAILOVER_S)
+                    victim.block(OUTAGE_DURATION_S)
                 elif links:
                     links = [(target, source) for source, target in links] if action == "deaf" else links
-                    self._cut(links, one_way=action != "isolate", duration_s=FAILOVER_S)
+                    self._cut(links, one_way=action != "isolate", duration_s=OUTAGE_DURATION_S)
             self._count_fault("lost minority")
 
         self._test_failover(inject)
@@ -682,19 +682,19 @@ class Nemesis:
     def _test_failover(self, inject: Callable[[Machine], None]) -> None:
         """Let the cluster recover, then call `inject` on its leader.
 
-        No other fault starts for a further `FAILOVER_S`, so the remaining nodes form a healthy majority that must take
+        No other fault starts for a further `OUTAGE_DURATION_S`, so the remaining nodes form a healthy majority that must take
         over in time.
         """
-        world, recover_s = self.world, progress.HEALTHY_S - progress.WRITE_S
+        world, recovery_s = self.world, progress.HEALTHY_PERIOD_S - progress.WRITE_TIMEOUT_S
 
         def inject_on_leader() -> None:
             if (leader := world.leader()) is not None:
                 inject(leader)
 
-        if world.time.now_s + recover_s + FAILOVER_S < world.options.duration_s and self._start_quiet_period(
-            recover_s + FAILOVER_S
+        if world.time.now_s + recovery_s + OUTAGE_DURATION_S < world.options.duration_s and self._start_quiet_period(
+            recovery_s + OUTAGE_DURATION_S
         ):
-            world.call_later(recover_s, inject_on_leader)
+            world.call_later(recovery_s, inject_on_leader)
 
     def _start_quiet_period(self, duration_s: float) -> bool:
         """Suspend new faults for `duration_s`, so that the liveness checks can reach a verdict.
@@ -726,9 +726,9 @@ class Nemesis:
         self._log(
             "disk stalls", name=victim.name, for_s=f"{duration_s:.1f}", sync_s=sync_s, path=path, gradual=is_gradual
         )
-        self._armed.add((victim, kind))
+        self._armed_faults.add((victim, kind))
         victim.stall = stall._replace(sync_s=ONSET_SYNC_S)
-        world.call_later(ONSET_S if is_gradual else 0.0, setattr, victim, "stall", stall)
+        world.call_later(ONSET_DURATION_S if is_gradual else 0.0, setattr, victim, "stall", stall)
 
     def _slow_apply(self) -> bool:
         victim = self._pick_victim()
@@ -739,9 +739,9 @@ class Nemesis:
 
         def heal() -> None:
             victim.apply_delay_s = 0.0
-            self._armed.discard((victim, "slow apply"))
+            self._armed_faults.discard((victim, "slow apply"))
 
-        self._armed.add((victim, "slow apply"))
+        self._armed_faults.add((victim, "slow apply"))
         self.world.call_later(self._random_duration_s(), heal)
         return False
 
@@ -750,7 +750,7 @@ class Nemesis:
         if victim is None:
             return False
         self._log("the next sync fails", name=victim.name)
-        self._armed.add((victim, "failing sync"))
+        self._armed_faults.add((victim, "failing sync"))
         victim.files.fail_sync()
         return False
 
@@ -761,15 +761,15 @@ class Nemesis:
             return False
         free_bytes = self.rng.choice([0, 200, 5_000, 40_000])
         self._log("disk fills", name=victim.name, free_bytes=free_bytes)
-        self._armed.add((victim, "full disk"))
-        self._fill(victim, free_bytes, self.world.time.now_s + FULL_MAX_S)
+        self._armed_faults.add((victim, "full disk"))
+        self._fill(victim, free_bytes, self.world.time.now_s + DISK_FULL_MAX_S)
         return False
 
     def _fill(self, victim: Machine, free_bytes: int, until_s: float) -> None:
-        if (victim, "full disk") not in self._armed:
+        if (victim, "full disk") not in self._armed_faults:
             return
         if self.world.time.now_s > until_s or victim.broken_reason:
-            self._armed.discard((victim, "full disk"))
+            self._armed_faults.discard((victim, "full disk"))
             self._free_space(victim)
             return
         files = victim.files  # a wiped machine has new files
@@ -781,9 +781,9 @@ class Nemesis:
     def _free_space(self, machine: Machine) -> None:
         machine.files.capacity_bytes = None
         if self.rng.random() < 0.3:
-            self._restart_failed(machine)
+            self._restart_if_failed(machine)
 
-    def _restart_failed(self, machine: Machine) -> None:
+    def _restart_if_failed(self, machine: Machine) -> None:
         """Restart the node after a delay if it is still failing, as an operator would."""
 
         def restart() -> None:
@@ -845,7 +845,7 @@ class Nemesis:
         slot = rng.randrange(1, len(monitor.entries))  # the first entry may be a placeholder
         payload, index, _ = monitor.entries[slot]
         payload_offset = rng.randrange(-record_format.RECORD_HEADER_BYTES, len(payload))
-        is_redundant = payload_offset >= 0 and index <= monitor.flushed
+        is_redundant = payload_offset >= 0 and index <= monitor.flushed_index
         location = monitor.disk.locate(
             monitor.wal._positions[slot] + record_format.RECORD_HEADER_BYTES + payload_offset
         )
@@ -870,7 +870,7 @@ class Nemesis:
         victim = self._pick_victim()
         if victim is None or (log := self._crash_for_tail_loss(victim)) is None:
             return False
-        path, offsets = log.last_entries()
+        path, offsets = log.trailing_entries_range()
         if not offsets:
             return False
         victim.files.flip(path, self.rng.choice(offsets), self.rng.randrange(8))
@@ -904,7 +904,7 @@ class Nemesis:
         self.world.machines[log.name].terms_with_losses.add(log.term)
         self._log(event, name=log.name, last=log.last)
         if self.world.leader() is not None and self.rng.random() < QUIET_PROBABILITY:
-            self._start_quiet_period(progress.CATCH_UP_S + 3.0)  # most crashed nodes are back within 3 s
+            self._start_quiet_period(progress.CATCH_UP_TIMEOUT_S + 3.0)  # most crashed nodes are back within 3 s
 
     def _crash_for_tail_loss(self, victim: Machine) -> DurableLog | None:
         """Crash a node and schedule its restart. Return its log if the cluster can afford to lose the tail."""
@@ -926,7 +926,7 @@ class Nemesis:
         victim = self._pick_victim()
         if victim is None or not victim.is_intact or not self._can_lose_disk(victim):
             return False
-        path, offsets = self._crash_and_read_log(victim).last_entries()
+        path, offsets = self._crash_and_read_log(victim).trailing_entries_range()
         size_bytes = self.rng.randrange(min(offsets.stop + offsets.stop // 4, victim.files.size(path)))
         self._log("a segment is truncated", name=victim.name, path=path, size_bytes=size_bytes)
         victim.files.truncate_durably(path, size_bytes)
@@ -957,7 +957,7 @@ class Nemesis:
     def _expect_startup_failure(self, victim: Machine) -> None:
         victim.is_irreparable = True
         victim.expected_failures.add("wal_damaged")
-        self._truncated.add(victim)
+        self._unbootable_machines.add(victim)
 
     # --- clocks, history ----------------------------------------------------------------------------------------------
 
@@ -1068,7 +1068,7 @@ class Nemesis:
         """Prepare a newly started node for the targeted faults that are enabled."""
         if machine.name in self._pending_power_losses:
             self._pending_power_losses.discard(machine.name)
-            self.world.call_later(LOSS_AFTER_BOOT_S * self.rng.random(), self._lose_power, machine)
+            self.world.call_later(POWER_LOSS_AFTER_BOOT_S * self.rng.random(), self._lose_power, machine)
         if "echo" in self.kinds or "deposed and back" in self.kinds:
             self._hook_messages(machine)
         if {"late request", "deposed and back", "lonely leader"} & set(self.kinds):
@@ -1080,7 +1080,7 @@ class Nemesis:
 
     def _echo(self) -> None:
         """Temporarily add jitter and duplicates to all peer links, and isolate the leader to force an election."""
-        world, until_s = self.world, self.world.time.now_s + ECHO_S
+        world, until_s = self.world, self.world.time.now_s + ECHO_DURATION_S
         self._echo_until_s = until_s
         self._log("messages arrive twice", until_s=f"{until_s:.2f}")
         names = list(world.machines)
@@ -1088,10 +1088,10 @@ class Nemesis:
             for target in names:
                 if source != target:
                     world.network.set_link(source, target, jitter_s=ECHO_JITTER_S)
-                    world.call_later(ECHO_S, world.network.clear_link, source, target)
+                    world.call_later(ECHO_DURATION_S, world.network.clear_link, source, target)
         leader = world.leader()
         if leader is not None:
-            self._partition_leader(leader, ECHO_S, 0)
+            self._partition_leader(leader, ECHO_DURATION_S, 0)
 
     def _hook_messages(self, machine: Machine) -> None:
         assert machine.node is not None
@@ -1165,18 +1165,22 @@ class Nemesis:
             world.network.cut(name, other)
 
         isolated = [world.machines[name] for name in minority]
-        slow = self.rng.random() < 0.5
-        restart = not slow and self.rng.random() < 0.7
+        has_slow_disks = self.rng.random() < 0.5
+        should_restart = not has_slow_disks and self.rng.random() < 0.7
         if self.rng.random() < 0.5 and leader.process is not None and leader.node is not None:
             # Add a learner that has no machine. The change cannot be committed during the partition.
-            self._ghost_count += 1
-            ghost = Member(
-                f"ghost{self._ghost_count}", "127.0.1.9:7410", "127.0.1.9:7420", f"{self._ghost_count}", voter=False
+            self._fake_learner_count += 1
+            fake_learner = Member(
+                f"ghost{self._fake_learner_count}",
+                "127.0.1.9:7410",
+                "127.0.1.9:7420",
+                f"{self._fake_learner_count}",
+                voter=False,
             )
-            leader.process.run(leader.node.raft.add_learner, ghost, lambda _error: None)
+            leader.process.run(leader.node.raft.add_learner, fake_learner, lambda _error: None)
         if self.rng.random() < 0.5:
             self._propose_many(leader, 1)
-        for machine in isolated if slow else []:
+        for machine in isolated if has_slow_disks else []:
             machine.files.sync_duration_s = lambda: SLOW_SYNC_S * self.rng.random()
 
         def heal() -> None:
@@ -1184,7 +1188,7 @@ class Nemesis:
             for name, other in pairs:
                 world.network.uncut(name, other)
                 world.network.break_streams(name, other)  # otherwise they would take seconds to redial
-            for machine in isolated if restart else []:
+            for machine in isolated if should_restart else []:
                 # A restart makes the node forget its commit index.
                 if machine.is_up and not world.is_over:
                     machine.kill()
@@ -1198,7 +1202,7 @@ class Nemesis:
             # Change leaders again on the majority side, so that the logs diverge further back.
             world.call_later((0.3 + 0.6 * self.rng.random()) * duration_s, self._transfer_among_others, leader)
         world.call_later(duration_s, heal)
-        if slow:
+        if has_slow_disks:
             world.call_later(duration_s + SLOW_AFTER_HEAL_S, heal_disks)
         return companions
 
@@ -1293,9 +1297,9 @@ class Nemesis:
         if sender is None or not others:
             return False
         receiver = self.rng.choice(others)
-        self._log("junk", sender=sender.name, to=receiver.name, messages=JUNK_MESSAGES)
-        for _ in range(JUNK_MESSAGES):
-            world.call_later(JUNK_S * self.rng.random(), self._send_junk, sender, receiver)
+        self._log("junk", sender=sender.name, to=receiver.name, messages=JUNK_MESSAGE_COUNT)
+        for _ in range(JUNK_MESSAGE_COUNT):
+            world.call_later(JUNK_DURATION_S * self.rng.random(), self._send_junk, sender, receiver)
         return True
 
     def _send_junk(self, sender: Machine, receiver: Machine) -> None:
@@ -1316,15 +1320,15 @@ class Nemesis:
     def _invalid_append(self, term: int, last_index: int, last_term: int) -> messages.AppendEntries:
         """Return an append that continues the receiver's log, but contains an invalid entry."""
         rng = self.rng
-        valid = (term, bytes([EntryKind.NOOP]))
+        valid_entry = (term, bytes([EntryKind.NOOP]))
         entries = rng.choice(
             [
                 [(term, b"")],
                 *([(term, bytes([kind]) + b"junk")] for kind in (0, 2, 3, 255)),
-                [valid, (term, b"\x00command")],
+                [valid_entry, (term, b"\x00command")],
                 [(term, bytes([EntryKind.MEMBERS]) + b"\xc1")],
-                [(term + 1, valid[1])],  # term higher than the leader's
-                [valid, (max(term - 1, 0), valid[1])],  # term lower than the previous entry's
+                [(term + 1, valid_entry[1])],  # term higher than the leader's
+                [valid_entry, (max(term - 1, 0), valid_entry[1])],  # term lower than the previous entry's
             ]
         )
         return messages.AppendEntries(term, last_index + rng.randrange(3), last_index, last_term, tuple(entries))
@@ -1341,7 +1345,7 @@ class Nemesis:
         if "cut in a revision" not in self.kinds:
             return
         receivers: Any = protocol._receivers
-        protocol._receivers = cast("Any", _CutReceivers(receivers, lambda: self._try_cut(host, protocol)))
+        protocol._receivers = cast("Any", _InterruptibleReceivers(receivers, lambda: self._try_cut(host, protocol)))
 
     def _try_cut(self, host: str, protocol: ClientProtocol) -> bool:
         if not self._pending_cuts or self.world.is_over:
@@ -1358,7 +1362,7 @@ class Nemesis:
         """Send a burst of linearizable reads to random nodes, and check that revisions never go backwards."""
         self._log("burst of reads")
         for _ in range(BURST_READS):
-            self.world.call_later(BURST_S * self.rng.random(), self._read_from_random_node)
+            self.world.call_later(BURST_DURATION_S * self.rng.random(), self._read_from_random_node)
 
     def _read_from_random_node(self) -> None:
         world = self.world
@@ -1389,8 +1393,8 @@ class Nemesis:
         victim = self._pick_victim()
         if victim is None:
             return False
-        victim.clock.set_stalls(STALL_READINGS, STALL_PROBABILITY, STALL_S)
-        self._log("intermittent stalls", name=victim.name, readings=STALL_READINGS)
+        victim.clock.set_stalls(STALL_CLOCK_READS, STALL_PROBABILITY, STALL_DURATION_S)
+        self._log("intermittent stalls", name=victim.name, readings=STALL_CLOCK_READS)
         return True
 
     def _stop_in_its_start(self) -> bool:
@@ -1463,7 +1467,7 @@ class Nemesis:
             if path.endswith(".wal") and not self.world.is_over:
                 victim.files.on_removed = None
                 self._count_fault("loss behind a removal")
-                self.world.call_later(LOSS_AFTER_REMOVAL_S * self.rng.random(), self._lose_power, victim)
+                self.world.call_later(POWER_LOSS_AFTER_REMOVAL_S * self.rng.random(), self._lose_power, victim)
 
         victim.files.on_removed = on_removed
         return False
@@ -1486,14 +1490,14 @@ class Nemesis:
         def verify_hook(transfer: Any) -> list[int]:
             if self._pending_flips:
                 self._pending_flips -= 1
-                self._flip_received(machine, transfer)
+                self._corrupt_received_snapshot(machine, transfer)
                 self._count_fault("flip in a snapshot")
             damaged: list[int] = verify(transfer)
             return damaged
 
         receiver._verify = verify_hook
 
-    def _flip_received(self, machine: Machine, transfer: Any) -> None:
+    def _corrupt_received_snapshot(self, machine: Machine, transfer: Any) -> None:
         sizes = [info.size_bytes for info in transfer.offer.files]
         number = self.rng.choices(range(len(sizes)), sizes)[0]
         path, offset = f"{transfer.path}/{transfer.offer.files[number].name}", self.rng.randrange(sizes[number])
@@ -1543,8 +1547,8 @@ class Nemesis:
         """Concurrently add two learners that have no machine, then remove them."""
         if self.world.operator.client.revision == 0:
             return False
-        self._ghost_count += 2
-        names = [f"ghost{self._ghost_count - 1}", f"ghost{self._ghost_count}"]
+        self._fake_learner_count += 2
+        names = [f"ghost{self._fake_learner_count - 1}", f"ghost{self._fake_learner_count}"]
         self._log("concurrent membership changes", names=names)
         self.world.spawn(self._add_and_remove_learners(names))
         return True
@@ -1593,7 +1597,7 @@ class Nemesis:
         """In about half of the runs, crash an initial member during the bootstrap."""
         machine = self.rng.choice(list(self.world.machines.values()))
         if self.rng.random() < 0.25:
-            self.world.call_later(BOOTSTRAP_S * self.rng.random() ** 2, self._kill_initial_member, machine)
+            self.world.call_later(BOOTSTRAP_DURATION_S * self.rng.random() ** 2, self._kill_initial_member, machine)
         elif self.rng.random() < 0.33 and not machine.is_up:
             machine.stops_by_power_loss = self.rng.random() < 0.6
             machine.files.stop_after = machine.files.operation_count + self.rng.randrange(3)  # while it writes META

@@ -18,7 +18,7 @@ from msgspec import Struct, field
 from tests.campaigns.simulation.report.outcome import Counts, Options, Outcome
 from tests.campaigns.simulation.report.pool import Run, run_in_pool
 
-NODES = (3, 5)
+CLUSTER_SIZES = (3, 5)
 FULL_SEEDS = 1000
 FULL_DURATION_S = 60.0
 # Minimums for each seed of a full campaign.
@@ -134,10 +134,10 @@ class Summary(Struct, kw_only=True):
         for name, minimum in PER_THOUSAND_MIN.items():
             per_thousand = getattr(total, name) * 1000 / runs
             floors.append(Floor(f"{name.replace('_', ' ')} per 1,000 seeds", per_thousand, minimum))
-        with_leader = 100.0 * total.led_s / max(1.0, total.faulty_s)
-        acknowledged = 100.0 * total.acknowledged / max(1, total.client_operations)
-        floors.append(Floor("percent of the fault phase with a leader", with_leader, LEADER_PERCENT_MIN))
-        floors.append(Floor("percent of operations acknowledged", acknowledged, ACKNOWLEDGED_PERCENT_MIN))
+        leader_percent = 100.0 * total.led_s / max(1.0, total.faulty_s)
+        acknowledged_percent = 100.0 * total.acknowledged / max(1, total.client_operations)
+        floors.append(Floor("percent of the fault phase with a leader", leader_percent, LEADER_PERCENT_MIN))
+        floors.append(Floor("percent of operations acknowledged", acknowledged_percent, ACKNOWLEDGED_PERCENT_MIN))
         if 3 in self.counts:
             floors.append(Floor("cluster-seconds per core-second, 3 nodes", self.speed(3), SPEED_MIN))
         return floors
@@ -188,24 +188,24 @@ def campaign(
         duration_s=first.duration_s,
         jobs=jobs,
         is_standard=not (first.mutant or first.without or first.aim)
-        and {options.nodes for options in runs} >= set(NODES),
+        and {options.nodes for options in runs} >= set(CLUSTER_SIZES),
     )
-    start_s = time.monotonic()
+    started_at = time.monotonic()
 
     def on_tick() -> None:
-        summary.elapsed_s = time.monotonic() - start_s
+        summary.elapsed_s = time.monotonic() - started_at
         tick(summary)
 
     try:
         with closing(run_in_pool(run, runs, jobs, tick=on_tick)) as results:
             for outcome in results:
                 summary.record(outcome)
-                summary.elapsed_s = time.monotonic() - start_s
+                summary.elapsed_s = time.monotonic() - started_at
                 on_outcome(summary, outcome)
                 if fail_fast and outcome.rule:
                     summary.is_interrupted = summary.runs < len(runs)
                     break
     except KeyboardInterrupt:
         summary.is_interrupted = True
-    summary.elapsed_s = time.monotonic() - start_s
+    summary.elapsed_s = time.monotonic() - started_at
     return summary

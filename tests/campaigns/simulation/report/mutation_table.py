@@ -5,7 +5,7 @@
     python -m tests.campaigns.simulation.report.mutation_table --check           replay only; a stale seed fails
 
 A run catches a mutant if it ends in a violation and the same run without the mutant passes. Hangs and crashes of the
-simulation itself do not count. If the recorded seed no longer catches the mutant, seeds 1 to `SEEDS` are tried, and the
+simulation itself do not count. If the recorded seed no longer catches the mutant, seeds 1 to `SEEDS_MAX` are tried, and the
 exit code is 1 if it survives them all. Rows are written as they complete, so an interruption loses little.
 """
 
@@ -29,14 +29,14 @@ from tests.campaigns.simulation.faults.mutants.rules import PAGE as RULES_PAGE
 from tests.campaigns.simulation.faults.mutants.rules import read_rules
 from tests.campaigns.simulation.report.autopsy import replay_command
 from tests.campaigns.simulation.report.outcome import Options, Outcome
-from tests.campaigns.simulation.report.pool import DIED, HANGS, RAISED, Run, run_in_pool
+from tests.campaigns.simulation.report.pool import RUN_RAISED, WORKER_DIED, WORKER_HUNG, Run, run_in_pool
 
-SEEDS = 200
+SEEDS_MAX = 200
 PAGE = Path(__file__).parents[4] / "docs/develop/mutants.md"
 BEGIN, END = "<!-- mutation table: begin -->", "<!-- mutation table: end -->"
 _TABLE_HEADER = "| mutant | seed | caught by |\n|---|---|---|\n"
 _ROW = re.compile(r"^\| `(\w+)` \|")
-_HARNESS_FAILURES = frozenset({DIED, HANGS, RAISED})
+_HARNESS_FAILURES = frozenset({WORKER_DIED, WORKER_HUNG, RUN_RAISED})
 
 
 class Trial(Struct):
@@ -80,7 +80,7 @@ class Trial(Struct):
         return not self.in_flight and not self.needs_run(seeds)
 
 
-class Controls:
+class ControlRuns:
     """Control runs of the unmodified product, one for each mutant run that found a violation."""
 
     def __init__(self) -> None:
@@ -121,7 +121,7 @@ def run_trials(
     Call `on_finished` for each completed trial, and return the control runs that failed.
     """
     trials = {trial.mutant.name: trial for trial in all_trials}
-    controls = Controls()
+    controls = ControlRuns()
 
     def next_runs() -> Iterator[Options]:
         # The pool consumes this lazily, so each choice reflects the latest results. Mutants with no run in flight go
@@ -197,7 +197,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         prog="python -m tests.campaigns.simulation.report.mutation_table", description=__doc__
     )
     parser.add_argument("--only", nargs="+", metavar="NAME", choices=sorted(MUTANTS), help="run only these mutants")
-    parser.add_argument("--seeds", type=int, default=SEEDS, help="give up after this many seeds (default: %(default)s)")
+    parser.add_argument(
+        "--seeds", type=int, default=SEEDS_MAX, help="give up after this many seeds (default: %(default)s)"
+    )
     parser.add_argument(
         "--jobs", type=int, default=os.cpu_count() or 1, help="number of processes (default: one per core)"
     )
@@ -215,12 +217,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     recorded = recorded_seeds(PAGE.read_text(encoding="utf-8"))
     trials = [Trial(mutant, recorded.get(mutant.name, 0)) for mutant in mutants]
     seeds = 0 if options.check else options.seeds
-    start_s = time.monotonic()
-    done = 0
+    started_at = time.monotonic()
+    finished_count = 0
 
     def on_finished(trial: Trial) -> None:
-        nonlocal done
-        done += 1
+        nonlocal finished_count
+        finished_count += 1
         caught = trial.caught
         status = "NOT CAUGHT"
         if caught is not None:
@@ -229,23 +231,23 @@ def main(arguments: Sequence[str] | None = None) -> int:
             status += f" (seed {trial.recorded} is stale)" if trial.recorded else " (no seed was recorded)"
         if not options.check:
             PAGE.write_text(update_table(PAGE.read_text(encoding="utf-8"), [trial], seeds), encoding="utf-8")
-        elapsed_s = time.monotonic() - start_s
+        elapsed_s = time.monotonic() - started_at
         print(
-            f"{elapsed_s:6.0f} s {done:3}/{len(mutants)}  {trial.mutant.rule:5} {trial.mutant.name}: {status}",
+            f"{elapsed_s:6.0f} s {finished_count:3}/{len(mutants)}  {trial.mutant.rule:5} {trial.mutant.name}: {status}",
             flush=True,
         )
         for outcome in trial.inconclusive:
             first_line = outcome.violation.splitlines()[0]
             print(f"        seed {outcome.options.seed} is inconclusive: {outcome.rule}: {first_line}", flush=True)
 
-    failed = run_trials(run, trials, seeds, options.jobs, on_finished)
+    failed_controls = run_trials(run, trials, seeds, options.jobs, on_finished)
     for trial in trials:
         if not trial.tried:
             on_finished(trial)
     print(_summary(trials))
-    for outcome in failed:
+    for outcome in failed_controls:
         print(f"fails without a mutant: {outcome.rule}: {outcome.violation}\n    {replay_command(outcome.options)}")
-    return 0 if not failed and all(trial.caught is not None for trial in trials) else 1
+    return 0 if not failed_controls and all(trial.caught is not None for trial in trials) else 1
 
 
 if __name__ == "__main__":

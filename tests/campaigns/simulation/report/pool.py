@@ -26,27 +26,27 @@ from tests.campaigns.simulation.report.outcome import Counts, Options, Outcome
 Run = Callable[[Options], Outcome]
 
 # Values of `Outcome.rule` for failures of the simulation itself.
-RAISED, DIED, HANGS = "the simulation raised", "the process died", "the process hangs"
+RUN_RAISED, WORKER_DIED, WORKER_HUNG = "the simulation raised", "the process died", "the process hangs"
 # Fifty times the real time that a virtual second normally takes with three nodes, to allow for a busy machine.
 TIMEOUT_PER_VIRTUAL_S = 2.5
 TIMEOUT_MIN_S = 60.0
 # Approximate upper bound on the virtual time for healing and the final checks.
-SETTLE_S = 60.0
+SETTLE_DURATION_S = 60.0
 # Maximum interval between calls to `tick`.
-TICK_S = 0.25
+TICK_INTERVAL_S = 0.25
 # Protects the host from a runaway run. A normal one needs about 100 MB.
 MEMORY_MAX_BYTES = 8 << 30
 
 
 def default_timeout_s(options: Options) -> float:
     """Return the time limit of a run in real seconds."""
-    return max(TIMEOUT_MIN_S, TIMEOUT_PER_VIRTUAL_S * (options.duration_s + SETTLE_S))
+    return max(TIMEOUT_MIN_S, TIMEOUT_PER_VIRTUAL_S * (options.duration_s + SETTLE_DURATION_S))
 
 
 def run_in_pool(
     run: Run,
     runs: Iterable[Options],
-    workers: int,
+    worker_count: int,
     *,
     timeout_for: Callable[[Options], float] = default_timeout_s,
     tick: Callable[[], None] = lambda: None,
@@ -58,10 +58,10 @@ def run_in_pool(
         for options in pending:
             pool.append(_Worker(run, pool, timeout_for))
             pool[-1].submit(options)
-            if len(pool) == workers:
+            if len(pool) == worker_count:
                 break
         while pool:
-            wait([worker.pipe for worker in pool], TICK_S)
+            wait([worker.pipe for worker in pool], TICK_INTERVAL_S)
             tick()
             for index, worker in enumerate(list(pool)):
                 outcome = worker.poll()
@@ -92,10 +92,10 @@ class _Worker:
         self._timeout_for = timeout_for
         self._options: Options | None = None
         self._deadline_s = 0.0
-        self._traces: IO[str] = tempfile.TemporaryFile("w+")  # noqa: SIM115  (closed in `kill`)
+        self._traceback_file: IO[str] = tempfile.TemporaryFile("w+")  # noqa: SIM115  (closed in `kill`)
         parent_pipes = [sibling.pipe for sibling in siblings] + [self.pipe]
         self._process = context.Process(
-            target=_worker_main, args=(run, child_pipe, parent_pipes, self._traces), daemon=True
+            target=_worker_main, args=(run, child_pipe, parent_pipes, self._traceback_file), daemon=True
         )
         self._process.start()
         child_pipe.close()
@@ -118,7 +118,7 @@ class _Worker:
             self._process.join(10.0)
             status = _describe_exit(self._process.exitcode)
             return self._failure_outcome(
-                options, DIED, f"while running seed {options.seed}, {options.nodes} nodes: {status}"
+                options, WORKER_DIED, f"while running seed {options.seed}, {options.nodes} nodes: {status}"
             )
         if time.monotonic() > self._deadline_s:
             return self._report_hang(options)
@@ -133,12 +133,12 @@ class _Worker:
         message = (
             f"seed {options.seed}, {options.nodes} nodes: timed out after {self._timeout_for(options):.0f} real seconds"
         )
-        return self._failure_outcome(options, HANGS, message)
+        return self._failure_outcome(options, WORKER_HUNG, message)
 
     def _failure_outcome(self, options: Options, rule: str, message: str) -> Outcome:
         self.is_dead = True
-        self._traces.seek(0)
-        stack = self._traces.read().strip()
+        self._traceback_file.seek(0)
+        stack = self._traceback_file.read().strip()
         return Outcome(options=options, counts=Counts(runs=1), rule=rule, violation=message, story=stack)
 
     def kill(self) -> None:
@@ -147,7 +147,7 @@ class _Worker:
         self._process.kill()
         self._process.join()
         self._process.close()
-        self._traces.close()
+        self._traceback_file.close()
 
 
 def _describe_exit(exitcode: int | None) -> str:
@@ -159,13 +159,13 @@ def _describe_exit(exitcode: int | None) -> str:
 # --- in the worker process --------------------------------------------------------------------------------------------
 
 
-def _worker_main(run: Run, pipe: Connection, parent_pipes: list[Connection], traces: IO[str]) -> None:
+def _worker_main(run: Run, pipe: Connection, parent_pipes: list[Connection], traceback_file: IO[str]) -> None:
     for parent_pipe in parent_pipes:
         parent_pipe.close()  # otherwise a worker would not see EOF when its parent exits
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C and kills the workers
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    faulthandler.enable(traces)
-    faulthandler.register(signal.SIGUSR1, traces)
+    faulthandler.enable(traceback_file)
+    faulthandler.register(signal.SIGUSR1, traceback_file)
     resource.setrlimit(resource.RLIMIT_AS, (MEMORY_MAX_BYTES, MEMORY_MAX_BYTES))
     gc.freeze()  # exclude imported objects from garbage collection
     # A run creates little garbage until it ends, so collecting less often saves 10 % at no cost in memory.
@@ -180,16 +180,16 @@ def _worker_main(run: Run, pipe: Connection, parent_pipes: list[Connection], tra
 
 
 def _run_safely(run: Run, options: Options) -> Outcome:
-    start_s = time.process_time()
+    started_at = time.process_time()
     try:
         outcome = run(options)
-        outcome.cpu_s = time.process_time() - start_s
+        outcome.cpu_s = time.process_time() - started_at
         return outcome
     except Exception as error:
         return Outcome(
             options=options,
             counts=Counts(runs=1),
-            rule=RAISED,
+            rule=RUN_RAISED,
             violation=f"{type(error).__name__}: {error}",
             story=traceback.format_exc(),
         )

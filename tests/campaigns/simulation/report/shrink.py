@@ -19,7 +19,7 @@ from tests.campaigns.simulation.report.pool import Run, run_in_pool
 from tests.campaigns.simulation.report.terminal import print_violation
 
 # Additional seeds to try for each reduction.
-OTHER_SEEDS = range(1, 20)
+EXTRA_SEEDS = range(1, 20)
 DURATION_MIN_S = 1.0
 
 
@@ -62,7 +62,7 @@ def _fault_kinds(outcome: Outcome) -> list[str]:
 def _try_reduction(best: Outcome, change: dict[str, object], run: Run, jobs: int, console: Console) -> Outcome | None:
     """Return a run with `change` applied that breaks the same rule, or None if no seed does."""
     options = msgspec.structs.replace(best.options, **change)
-    seeds = [options.seed, *(seed for seed in OTHER_SEEDS if seed != options.seed)]
+    seeds = [options.seed, *(seed for seed in EXTRA_SEEDS if seed != options.seed)]
     outcome = _first_violation([msgspec.structs.replace(options, seed=seed) for seed in seeds], run, jobs, best.rule)
     if outcome is not None:
         _print_progress(console, "smaller", outcome)

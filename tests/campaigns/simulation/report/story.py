@@ -23,7 +23,7 @@ EVENTS_PER_SOURCE = 25
 # Events are hashed in chunks of this size to reduce overhead.
 BUFFER_BYTES = 64 * 1024
 # Longer values are truncated when printed.
-VALUE_MAX = 400
+VALUE_LENGTH_MAX = 400
 
 
 class Event(NamedTuple):
@@ -48,7 +48,7 @@ class Story:
         self._hash = hashlib.blake2b(digest_size=16)
         self._buffer = bytearray()
         self._encode_into = msgspec.msgpack.Encoder(enc_hook=_stringify).encode_into
-        self._last: dict[str, deque[Event]] = {}
+        self._recent_events: dict[str, deque[Event]] = {}
         self._count = 0
 
     def log(self, source: str, message: str, /, **fields: Any) -> None:
@@ -61,9 +61,9 @@ class Story:
             self._hash.update(buffer)
             buffer.clear()
         try:
-            self._last[source].append(event)
+            self._recent_events[source].append(event)
         except KeyError:
-            self._last[source] = deque((event,), maxlen=EVENTS_PER_SOURCE)
+            self._recent_events[source] = deque((event,), maxlen=EVENTS_PER_SOURCE)
         if self._print_line is not None:
             self._print_line(event.line())
 
@@ -80,12 +80,12 @@ class Story:
 
     def last(self, source: str, limit: int = EVENTS_PER_SOURCE) -> list[Event]:
         """Return a source's most recent events, oldest first."""
-        return list(self._last.get(source, ()))[-limit:]
+        return list(self._recent_events.get(source, ()))[-limit:]
 
     @property
     def sources(self) -> list[str]:
         """The names of all sources, in order of first appearance."""
-        return list(self._last)
+        return list(self._recent_events)
 
 
 def merge_events(streams: Iterable[Iterable[Event]]) -> list[Event]:
@@ -115,4 +115,4 @@ def _format_value(value: Any) -> str:
         text = str(value)
     # Keep tracebacks and other multi-line values on one line.
     text = text.replace("\n", " | ")
-    return text if len(text) <= VALUE_MAX else f"{text[:VALUE_MAX]}… ({len(text)} characters)"
+    return text if len(text) <= VALUE_LENGTH_MAX else f"{text[:VALUE_LENGTH_MAX]}… ({len(text)} characters)"

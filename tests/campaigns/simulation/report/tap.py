@@ -23,11 +23,11 @@ PrintLine = Callable[[str], None]
 @contextmanager
 def tracing(print_line: PrintLine, *, every_message: bool = False) -> Iterator[None]:
     """Print client calls with their responses and, if `every_message` is set, each message that a node receives."""
-    taps: list[tuple[Any, str, Callable[..., Callable[..., None]]]]
-    taps = [(Entry, "ok", _trace_call), (Entry, "failed", _trace_call), (Entry, "unknown", _trace_call)]
+    hooks: list[tuple[Any, str, Callable[..., Callable[..., None]]]]
+    hooks = [(Entry, "ok", _trace_call), (Entry, "failed", _trace_call), (Entry, "unknown", _trace_call)]
     if every_message:
-        taps += [(RaftNode, "received", _trace_message), (ServerNode, "handle", _trace_request)]
-    patches = [patch.object(owner, name, wrap(getattr(owner, name), print_line)) for owner, name, wrap in taps]
+        hooks += [(RaftNode, "received", _trace_message), (ServerNode, "handle", _trace_request)]
+    patches = [patch.object(owner, name, wrap(getattr(owner, name), print_line)) for owner, name, wrap in hooks]
     for patcher in patches:
         patcher.start()
     try:

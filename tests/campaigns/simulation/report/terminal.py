@@ -15,7 +15,7 @@ from rich.table import Table
 from rich.text import Text
 
 from tests.campaigns.simulation.report.autopsy import replay_command
-from tests.campaigns.simulation.report.campaign import NODES, Floor, Summary
+from tests.campaigns.simulation.report.campaign import CLUSTER_SIZES, Floor, Summary
 from tests.campaigns.simulation.report.outcome import Counts, Outcome
 
 # Only the first few violations are reported in full. The rest get a summary and a replay command.
@@ -52,7 +52,7 @@ class Display:
 
     def __init__(self, console: Console, seeds: int) -> None:
         self._console = console
-        self._reported = 0
+        self._violation_count = 0
         self._printed_at_s = time.monotonic()
         self._bar = Progress(
             TextColumn("seeds"),
@@ -92,8 +92,8 @@ class Display:
     def on_outcome(self, summary: Summary, outcome: Outcome) -> None:
         self.tick(summary)
         if outcome.rule:
-            self._reported += 1
-            print_violation(self._console, outcome, with_story=self._reported <= FULL_REPORTS_MAX)
+            self._violation_count += 1
+            print_violation(self._console, outcome, with_story=self._violation_count <= FULL_REPORTS_MAX)
 
 
 def print_violation(console: Console, outcome: Outcome, *, with_story: bool) -> None:
@@ -117,10 +117,10 @@ def print_violation(console: Console, outcome: Outcome, *, with_story: bool) -> 
 
 
 def print_summary(console: Console, summary: Summary) -> None:
-    sizes = [nodes for nodes in NODES if nodes in summary.counts]
+    sizes = [nodes for nodes in CLUSTER_SIZES if nodes in summary.counts]
     total = summary.total
     console.print(
-        f"{summary.runs:,} of {summary.seeds:,} seeds in {_duration(summary.elapsed_s)}, {summary.jobs} at a time"
+        f"{summary.runs:,} of {summary.seeds:,} seeds in {_format_duration(summary.elapsed_s)}, {summary.jobs} at a time"
         + (", then interrupted" if summary.is_interrupted else ""),
         highlight=False,
     )
@@ -208,7 +208,9 @@ def print_outcome(console: Console, outcome: Outcome, seconds: float) -> None:
 _LINE = re.compile(r"(?P<time> *[\d.]+)  (?P<source>\S+) +(?P<message>.*?)(?P<fields>  \w+=.*)?$", re.DOTALL)
 _NODE_STYLES = ("cyan", "magenta", "yellow", "blue", "green", "bright_cyan", "bright_magenta")
 _SOURCE_STYLES = {"faults": "red", "checks": "bold red", "operator": "bold", "world": "bold"}
-_IMPORTANT = re.compile(r"VIOLATION|became leader|killed|power lost|stopped|refused to start|healing|removed|installed")
+_IMPORTANT_EVENTS = re.compile(
+    r"VIOLATION|became leader|killed|power lost|stopped|refused to start|healing|removed|installed"
+)
 
 
 def highlight_line(line: str) -> Text:
@@ -222,7 +224,7 @@ def highlight_line(line: str) -> Text:
         "  ",
         (f"{source:<9}", _source_style(source)),
         " ",
-        (message, "bold" if _IMPORTANT.search(message) else ""),
+        (message, "bold" if _IMPORTANT_EVENTS.search(message) else ""),
         (match["fields"] or "", "dim"),
     )
 
@@ -247,5 +249,5 @@ def _pluralise(number: int, noun: str) -> str:
     return f"{number:,} {noun}" if number == 1 else f"{number:,} {noun}s"
 
 
-def _duration(seconds: float) -> str:
+def _format_duration(seconds: float) -> str:
     return f"{seconds:.0f} s" if seconds < 120 else f"{seconds / 60:.1f} min"

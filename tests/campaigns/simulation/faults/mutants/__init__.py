@@ -23,7 +23,7 @@ from tests.campaigns.simulation.faults.mutants import (
     of_the_state,
     of_watches,
 )
-from tests.campaigns.simulation.faults.mutants.mutant import Mutant, Outdated, Patches
+from tests.campaigns.simulation.faults.mutants.mutant import Mutant, OutdatedMutant, Patches
 
 __all__ = ["MUTANTS", "Mutant", "Outdated", "Patches"]
 

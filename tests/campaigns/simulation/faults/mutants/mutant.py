@@ -1,7 +1,7 @@
 """Tools for temporarily removing one rule from the product, to prove that the checks detect its absence.
 
 Most mutants imitate a plausible mistake. `Patches.rewrite` replaces a unique fragment of a function's source and
-recompiles the function in its module. If the fragment no longer matches, it raises `Outdated` rather than silently
+recompiles the function in its module. If the fragment no longer matches, it raises `OutdatedMutant` rather than silently
 doing nothing.
 
 Classes and modules stay patched for the duration of `Mutant.applied`. Mutants cannot be combined.
@@ -19,7 +19,7 @@ from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 
-class Outdated(Exception):
+class OutdatedMutant(Exception):
     """The code that a mutant patches has changed. Review the rule and update the mutant."""
 
 
@@ -32,14 +32,14 @@ class Patches:
     def replace(self, owner: type | ModuleType, name: str, value: Any) -> None:
         """Set `owner.name` to `value` until `undo`."""
         if name not in vars(owner):
-            raise Outdated(f"{owner.__name__} no longer defines {name}")
+            raise OutdatedMutant(f"{owner.__name__} no longer defines {name}")
         self._undo.append(partial(setattr, owner, name, vars(owner)[name]))
         setattr(owner, name, value)
 
     def override(self, owner: type, name: str, value: Any) -> None:
         """Override an inherited attribute until `undo`."""
         if name in vars(owner) or not hasattr(owner, name):
-            raise Outdated(f"{owner.__name__} no longer inherits {name}")
+            raise OutdatedMutant(f"{owner.__name__} no longer inherits {name}")
         self._undo.append(partial(delattr, owner, name))
         setattr(owner, name, value)
 
@@ -53,7 +53,7 @@ class Patches:
         """
         attribute = vars(owner).get(name)
         if attribute is None:
-            raise Outdated(f"{owner.__name__} no longer defines {name}")
+            raise OutdatedMutant(f"{owner.__name__} no longer defines {name}")
         function = _unwrap(attribute)
         replacement = _wrap_like(attribute, _recompile(function, changes, f"{owner.__name__}.{name}"))
         for target in (owner, *imported_by):
@@ -85,13 +85,13 @@ def _recompile(function: FunctionType, changes: tuple[tuple[str, str], ...], qua
     source = source[def_match.start() :]  # drop the decorators
     for old, new in changes:
         if source.count(old) != 1:
-            raise Outdated(
+            raise OutdatedMutant(
                 f"{qualified_name} contains this fragment {source.count(old)} times instead of once: {old!r}"
             )
         source = source.replace(old, new)
     free_vars = function.__code__.co_freevars
     if free_vars not in ((), ("__class__",)):
-        raise Outdated(f"{qualified_name} is a closure over {free_vars}")
+        raise OutdatedMutant(f"{qualified_name} is a closure over {free_vars}")
     indented = textwrap.indent(source, "    ")
     factory_source = f"def make(__class__):\n{indented}\n    return {function.__name__}\n"
     code = compile(

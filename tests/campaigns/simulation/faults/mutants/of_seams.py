@@ -11,7 +11,7 @@ from kvstore.raft.engine import Engine, _WalJournal
 from kvstore.raft.guard import Guard
 from kvstore.raft.model.members import Configuration
 from kvstore.raft.proposals import Proposals
-from tests.campaigns.simulation.faults.mutants.mutant import Catalogue, Outdated, Patches
+from tests.campaigns.simulation.faults.mutants.mutant import Catalogue, OutdatedMutant, Patches
 
 catalogue = Catalogue()
 mutant = catalogue.mutant
@@ -99,7 +99,7 @@ def learners_count_for_commits(patches: Patches) -> None:
     with open(path, encoding="utf-8") as file:
         source = file.read()
     if source.count(old) != 1:
-        raise Outdated("pysyncobj's commit loop has changed")
+        raise OutdatedMutant("pysyncobj's commit loop has changed")
     compiled = engine_module._compiled_module()[0], compile(source.replace(old, new), path, "exec")
     patches.replace(engine_module, "_compiled_module", lambda: compiled)
 
