@@ -10,7 +10,7 @@ The campaign reports a `Violation` if:
 - the providers' books show an order paid twice, or disagree with the accounting export;
 - an email is lost, the audit fails, or replicas differ.
 
-It must also reach targets for the number of orders, kills and failures, and cover every scenario in `scenarios.py`. During
+It must also reach its targets for orders, kills and failures, and cover every scenario in `scenarios.py`. During
 each outage, the other service must keep working.
 """
 

@@ -107,7 +107,7 @@ class Drill(Campaign[Options]):
             await buyers.check_sign_out()
 
         operations: tuple[tuple[str, Callable[[], Awaitable[object]]], ...] = (
-            ("all certificates are renewed", lambda: self._renew(shop)),
+            ("all certificates are renewed", lambda: self._renew_certificates(shop)),
             ("an access key is rotated", shop.rotate_key),
             ("only the user service is upgraded", lambda: shop.upgrade(Service.USERS, new_version, check_services)),
             ("only the order service is upgraded", lambda: shop.upgrade(Service.ORDERS, new_version, check_services)),
@@ -132,7 +132,7 @@ class Drill(Campaign[Options]):
                 self.add_violation(f"buyers waited longer than {FAILOVER_MAX_S:g} s", description)
 
     @staticmethod
-    async def _renew(shop: Deployment) -> None:
+    async def _renew_certificates(shop: Deployment) -> None:
         await shop.issue_certificates()
         await shop.wait_for_new_certificates()
 

@@ -59,7 +59,7 @@ _REQUEST_COUNT_PATTERN: Final = re.compile(
 
 
 class FuzzedShop:
-    """An async context manager that runs the shop. `known_values` holds each service's existing path parameter values."""
+    """Runs the shop in `async with`. `known_values` holds each service's existing path parameter values."""
 
     def __init__(self, path: Path, token_ttl_s: float) -> None:
         self.path = path

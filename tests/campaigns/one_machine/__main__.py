@@ -231,15 +231,13 @@ def restore(machine: Machine, visitors: Visitors, wrong_keys: str, keys: str, or
     file.write_text(keys)
     machine.run(RESTORE)
     token = visitors.sign_in()["access_token"]
-    lost_order_ages = [
+    lost_ages = [
         age_s
         for order, age_s in order_ages.items()
         if visitors.status("GET", f"{ORDERS}/v1/orders/{order}", token) != 200
     ]
-    log(
-        f"restored: lost {len(lost_order_ages)} of {len(order_ages)} orders (the last {max(lost_order_ages, default=0):.1f} s)"
-    )
-    assert max(lost_order_ages, default=0) <= 5
+    log(f"restored: lost {len(lost_ages)} of {len(order_ages)} orders (the last {max(lost_ages, default=0):.1f} s)")
+    assert max(lost_ages, default=0) <= 5
     assert _RESTORE_NOTICE in visitors.back_office()
     assert '"erased"' in machine.run("sudo cat my-shop/data/erased-accounts")
     assert visitors.stylesheet_contains("#123456")
