@@ -649,7 +649,7 @@ class _Rollback(Disaster):
 
             await until(has_passed_old_revision, PATIENCE_S, f"the cluster to pass revision {old_revision}")
             restores.resume_follower()
-        await restores.restore_the_newest_state()
+        await restores.restore_newest_state()
         await restores.check_rollback_is_reported(watcher)
 
 

@@ -168,8 +168,8 @@ class Load:
     ) -> None:
         """Create the load.
 
-        `endpoints` is a callable because membership changes. `backup_dir` is the directory for one-off backups, or None to
-        disable them. `features` maps each feature to its sequence of events.
+        `endpoints` is a callable because membership changes. `backup_dir` is the directory for one-off backups, or None
+        to disable them. `features` maps each feature to its sequence of events.
         """
         self._endpoints = endpoints
         self._meter = meter
@@ -329,8 +329,9 @@ class Load:
             event = next(self.features[feature], None)
             if event is None:
                 return
+            method_name = "_".join(word for word in event.split() if word not in ("a", "the"))
             with checking(event):
-                took_effect = await getattr(feature, event.replace(" ", "_"))() is not False
+                took_effect = await getattr(feature, method_name)() is not False
             feature.context.counts[event if took_effect else f"{event}: no effect"] += 1
 
     async def _back_up(self, backups: Backups, kv: Client) -> None:

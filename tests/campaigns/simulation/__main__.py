@@ -151,7 +151,7 @@ def run_campaign(options: argparse.Namespace, console: Console) -> int:
 
 def replay(options: argparse.Namespace, console: Console) -> int:
     from tests.campaigns.simulation.cluster.world import run
-    from tests.campaigns.simulation.report.tap import tracing
+    from tests.campaigns.simulation.report.tracing import tracing
 
     run_options = _run_options(options, options.seed)
     started_at = time.perf_counter()

@@ -68,7 +68,7 @@ def test_every_fault_is_scheduled_and_has_a_unique_name() -> None:
 
 
 async def test_applying_a_retried_request_twice_is_a_violation(tmp_path: Path) -> None:
-    options = Options(main="tests.campaigns.chaos.forgetful_main")
+    options = Options(main="tests.campaigns.chaos.without_deduplication")
     campaign = Chaos(options, tmp_path, plan=plan((ResetClients, 3.0)))
     await campaign.run()
     (violation,) = campaign.violations

@@ -26,12 +26,12 @@ class Gateway(Feature):
     async def start(self) -> None:
         (self._port,) = free_ports(1)
         self._process = self.create_program("gateway")
-        await self.kill_the_gateway()
+        await self.kill_gateway()
         prefix = b"raffle/%d/" % len(self.programs)
         self._raffles = RaffleWorkload(History(time.monotonic), cast(Gateways, self), prefix=prefix)
         await self._raffles.set_up(self.kv)
 
-    async def kill_the_gateway(self) -> None:
+    async def kill_gateway(self) -> None:
         self._process.kill()
         self._process.launch("redis", "--listen", f"127.0.0.1:{self._port}")
 

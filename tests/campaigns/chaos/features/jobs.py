@@ -129,17 +129,17 @@ class Jobs(Feature):
         self._workers.append(self._start_worker())
         return self._workers.pop(self.rng.randrange(len(self._workers) - 1))
 
-    async def kill_a_worker(self) -> None:
+    async def kill_worker(self) -> None:
         self._kill(self._replace_worker())
 
-    async def pause_a_worker(self) -> None:
+    async def pause_worker(self) -> None:
         """Pause a worker until its lease expires, so that it resumes jobs that others have taken over."""
         worker = self.rng.choice(self._workers)
         worker.signal(signal.SIGSTOP)
         await asyncio.sleep(LEASE_TTL_S * self.rng.uniform(1.5, 3))
         worker.signal(signal.SIGCONT)
 
-    async def stop_a_worker(self) -> None:
+    async def stop_worker(self) -> None:
         worker = self._replace_worker()
 
         async def has_exited() -> bool:

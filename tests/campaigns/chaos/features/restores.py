@@ -154,10 +154,10 @@ class Restores(Feature):
             rule = "the backup has no gap" if len(spans) > self._generation + 1 else "each rollback starts a new chain"
             raise Violation(rule, f"chains after {self._generation} disk rollbacks: {list(map(str, spans))}")
 
-    async def kill_the_backup(self) -> None:
+    async def kill_backup(self) -> None:
         await self._interrupt(self.follower.kill)
 
-    async def pause_the_backup(self) -> None:
+    async def pause_backup(self) -> None:
         await self._interrupt(lambda: self.follower.signal(signal.SIGSTOP))
 
     async def _interrupt(self, stop: Callable[[], None]) -> None:
@@ -174,7 +174,7 @@ class Restores(Feature):
             self._check_chains(await self.wait_until_caught_up())
         return not code
 
-    async def write_a_large_transaction(self) -> None:
+    async def write_large_transaction(self) -> None:
         """Write a transaction that the follower cannot fetch in a single page."""
         await self.kv.txn(success=[Put(b"many/%d" % number, self.rng.randbytes(1000)) for number in range(1000)])
         await self.kv.delete_prefix(b"many/")
@@ -220,7 +220,7 @@ class Restores(Feature):
         self._check_chains(spans := await self.wait_until_caught_up())
         return self.rng.choice(list(enumerate(spans)))
 
-    async def restore_to_a_revision(self) -> bool:
+    async def restore_to_revision(self) -> bool:
         generation, span = await self._random_chain()
         revision = self.rng.randint(span.first_revision, span.last_revision)
         chain_option = ["--chain", str(generation + 1)] if self._generation else []
@@ -230,7 +230,7 @@ class Restores(Feature):
         )
         return restored_revision is not None
 
-    async def restore_to_a_time(self) -> bool:
+    async def restore_to_time(self) -> bool:
         generation, span = await self._random_chain()
         at_ms = self.rng.randint(span.first_ms, span.last_ms)
         revision = await self._restore(generation, "--at", format_time(at_ms))
@@ -247,7 +247,7 @@ class Restores(Feature):
             )
         return True
 
-    async def restore_the_newest_state(self) -> bool:
+    async def restore_newest_state(self) -> bool:
         spans = await self.wait_until_caught_up()
         revision = await self._restore(self._generation)
         assert revision is None or revision >= spans[-1].last_revision, f"restored {revision}, expected {spans[-1]}"

@@ -112,9 +112,9 @@ class Rights(Feature):
             await self.kv.access_add("backup", read=[b""], secret=SECRET)
             for name in ("holder", "stranger"):
                 await self.kv.access_add(name, read=[_LEASED_PREFIX], write=[_LEASED_PREFIX], secret=SECRET)
-            await self.grant_a_lease()
+            await self.grant_lease()
         for _ in range(3):
-            await self.add_a_key()
+            await self.add_key()
 
     async def _change(self, call: Callable[..., Awaitable[object]], name: str, *args: object, **kwargs: object) -> None:
         async with self.lock:
@@ -127,35 +127,35 @@ class Rights(Feature):
 
     async def _random_key(self) -> AccessKey:
         while not (keys := [key for key in await self.kv.access_list() if key.name.startswith("key-")]):
-            await self.add_a_key()
+            await self.add_key()
         return self.rng.choice(keys)
 
-    async def add_a_key(self) -> None:
+    async def add_key(self) -> None:
         prefixes = [b"%d/" % next(self._id_counter) for _ in range(4)]
         await self._change(self.kv.access_add, f"key-{next(self._id_counter)}", read=prefixes, write=prefixes)
 
-    async def narrow_a_key(self) -> bool:
+    async def narrow_key(self) -> bool:
         key = await self._random_key()
         await self._change(self.kv.access_change, key.name, read=key.read[1:], write=key.write[2:])
         return bool(key.read)
 
-    async def widen_a_key(self) -> None:
+    async def widen_key(self) -> None:
         key = await self._random_key()
         await self._change(self.kv.access_change, key.name, read=[*key.read, b"%d/" % next(self._id_counter)])
 
-    async def change_a_secret(self) -> None:
+    async def change_secret(self) -> None:
         key = await self._random_key()
         if len(key.secrets) == 1:  # a disk rollback can leave a key halfway through a rotation
             await self._change(self.kv.access_rotate, key.name, overlap_s=_DAY_S)
         await self._change(self.kv.access_end_secret, key.name, key.secrets[0].number)
 
-    async def remove_a_key(self) -> None:
+    async def remove_key(self) -> None:
         await self._change(self.kv.access_remove, (await self._random_key()).name)
 
-    async def revoke_a_certificate(self) -> None:
+    async def revoke_certificate(self) -> None:
         await self._change(self.kv.certificates_revoke, self.rng.choice(_CERTIFICATES), int(time.time()))
 
-    async def grant_a_lease(self) -> None:
+    async def grant_lease(self) -> None:
         async with _connect("holder", self.context.endpoints()) as holder:
             lease = (await holder.grant_lease(_DAY_S)).lease
             await holder.put(_LEASED_PREFIX + b"%d" % (next(self._id_counter) % 3), b"", lease=lease)

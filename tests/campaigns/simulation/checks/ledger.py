@@ -1,7 +1,7 @@
 """The cluster-wide record of a run: entries, leaders, votes, commits and results.
 
-Each event is compared with all earlier ones, and a contradiction raises `InvariantViolation`. The ledger never queries a node
-and never forgets a commit. The rules come from the Raft paper (figure 3) and Ongaro's thesis.
+Each event is compared with all earlier ones, and a contradiction raises `InvariantViolation`. The ledger never queries
+a node and never forgets a commit. The rules come from the Raft paper (figure 3) and Ongaro's thesis.
 """
 
 from __future__ import annotations

@@ -79,7 +79,7 @@ class SimulatedConnector:
 class BalancedConnector(SimulatedConnector):
     """A connector that can reach only a round-robin load balancer, which performs no health checks."""
 
-    _connections = 0
+    _connection_count = 0
 
     def endpoints(self) -> list[str]:
         return [BALANCER]
@@ -88,9 +88,9 @@ class BalancedConnector(SimulatedConnector):
         if address != BALANCER:
             self._world.loop.call_soon(events.on_failed, f"{address} is unreachable")
             return
-        self._connections += 1
+        self._connection_count += 1
         addresses = super().endpoints()
-        super().connect(addresses[self._connections % len(addresses)], events)
+        super().connect(addresses[self._connection_count % len(addresses)], events)
 
 
 class Worker:

@@ -101,13 +101,13 @@ class FileStorage(BaseMemoryStorage):
         return self._map.values.get(key)
 
     def write(self, batch: MemoryBatch) -> None:
-        self._ensure_open("writing")
+        self._check("writing")
         assert not self._read_only
         self._map.apply(batch.steps)
         self._unflushed += batch.steps
 
     def flush(self) -> None:
-        self._ensure_open("flushing")
+        self._check("flushing")
         if not self._unflushed:
             return
         is_compaction = (
@@ -131,7 +131,7 @@ class FileStorage(BaseMemoryStorage):
             self._remove([f"{number}.part" for number in obsolete])
 
     def checkpoint(self, path: str) -> None:
-        self._ensure_open("writing a checkpoint")
+        self._check("writing a checkpoint")
         files = self._files
         try:
             if files.exists(path):
@@ -149,7 +149,7 @@ class FileStorage(BaseMemoryStorage):
             raise _io_error(f"writing a checkpoint to {path}", error) from error
 
     def verify(self, is_cancelled: Callable[[], bool] = lambda: False) -> None:
-        self._ensure_open("verifying")
+        self._check("verifying")
         if damaged := self.damaged_files():
             self.damage = self.damage or f"the checksum of {damaged[0]} is wrong"
             raise StorageFailed(errno.EIO, self.damage)
@@ -240,7 +240,7 @@ class FileStorage(BaseMemoryStorage):
         for name in names:
             self._files.remove(f"{self._path}/{name}")
 
-    def _ensure_open(self, operation: str) -> None:
+    def _check(self, operation: str) -> None:
         if not self._is_open or self._generation != self._files.generation:
             raise _closed_error(operation)
 

@@ -53,9 +53,9 @@ from tests.campaigns.simulation.cluster.loop import VirtualLoop
 from tests.campaigns.simulation.cluster.machine import Machine
 from tests.campaigns.simulation.faults.aims import AIMS
 from tests.campaigns.simulation.faults.nemesis import Nemesis
-from tests.campaigns.simulation.report.autopsy import violation_report
 from tests.campaigns.simulation.report.outcome import Counts, Options, Outcome, Violation
 from tests.campaigns.simulation.report.story import Story
+from tests.campaigns.simulation.report.violations import violation_report
 from tests.support.checkers.history import History
 from tests.support.checkers.history import Outcome as Answered
 from tests.support.checkers.verdict import CheckBudgetExceeded, Inconsistent

@@ -682,8 +682,8 @@ class Nemesis:
     def _test_failover(self, inject: Callable[[Machine], None]) -> None:
         """Let the cluster recover, then call `inject` on its leader.
 
-        No other fault starts for a further `OUTAGE_DURATION_S`, so the remaining nodes form a healthy majority that must take
-        over in time.
+        No other fault starts for a further `OUTAGE_DURATION_S`, so the remaining nodes form a healthy majority that
+        must take over in time.
         """
         world, recovery_s = self.world, progress.HEALTHY_PERIOD_S - progress.WRITE_TIMEOUT_S
 

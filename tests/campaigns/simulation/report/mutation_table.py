@@ -5,8 +5,8 @@
     python -m tests.campaigns.simulation.report.mutation_table --check           replay only; a stale seed fails
 
 A run catches a mutant if it ends in a violation and the same run without the mutant passes. Hangs and crashes of the
-simulation itself do not count. If the recorded seed no longer catches the mutant, seeds 1 to `SEEDS_MAX` are tried, and the
-exit code is 1 if it survives them all. Rows are written as they complete, so an interruption loses little.
+simulation itself do not count. If the recorded seed no longer catches the mutant, seeds 1 to `SEEDS_MAX` are tried, and
+the exit code is 1 if it survives them all. Rows are written as they complete, so an interruption loses little.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ from tests.campaigns.simulation.faults.aims import options_for_aim
 from tests.campaigns.simulation.faults.mutants import MUTANTS, Mutant
 from tests.campaigns.simulation.faults.mutants.rules import PAGE as RULES_PAGE
 from tests.campaigns.simulation.faults.mutants.rules import read_rules
-from tests.campaigns.simulation.report.autopsy import replay_command
 from tests.campaigns.simulation.report.outcome import Options, Outcome
 from tests.campaigns.simulation.report.pool import RUN_RAISED, WORKER_DIED, WORKER_HUNG, Run, run_in_pool
+from tests.campaigns.simulation.report.violations import replay_command
 
 SEEDS_MAX = 200
 PAGE = Path(__file__).parents[4] / "docs/develop/mutants.md"

@@ -13,10 +13,10 @@ import msgspec
 from rich.console import Console
 
 from tests.campaigns.simulation.faults.nemesis import FAULTS
-from tests.campaigns.simulation.report.autopsy import replay_command
 from tests.campaigns.simulation.report.outcome import Options, Outcome
 from tests.campaigns.simulation.report.pool import Run, run_in_pool
 from tests.campaigns.simulation.report.terminal import print_violation
+from tests.campaigns.simulation.report.violations import replay_command
 
 # Additional seeds to try for each reduction.
 EXTRA_SEEDS = range(1, 20)

@@ -6,7 +6,7 @@ these that are not mutated later. Other objects are hashed as their `str`, which
 set.
 
 Each source's most recent events are kept for the violation report. Individual calls and messages are printed by
-`tap.py` instead, so that verbosity does not affect the digest.
+`tracing.py` instead, so that verbosity does not affect the digest.
 """
 
 from __future__ import annotations

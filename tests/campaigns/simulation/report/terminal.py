@@ -14,9 +14,9 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from rich.table import Table
 from rich.text import Text
 
-from tests.campaigns.simulation.report.autopsy import replay_command
 from tests.campaigns.simulation.report.campaign import CLUSTER_SIZES, Floor, Summary
 from tests.campaigns.simulation.report.outcome import Counts, Outcome
+from tests.campaigns.simulation.report.violations import replay_command
 
 # Only the first few violations are reported in full. The rest get a summary and a replay command.
 FULL_REPORTS_MAX = 3
@@ -34,7 +34,7 @@ ROWS = (
     ("crashes", "crashes"),
     ("snapshot_installs", "snapshot installs"),
     ("repairs", "repairs of a damaged state"),
-    ("online_repairs", "repairs started while still serving"),
+    ("online_repairs", "replacement states received while serving"),
     ("rewrites", "rewrites of a damaged log"),
     ("resends", "resends of lost entries"),
     ("scrubs", "scrubs"),

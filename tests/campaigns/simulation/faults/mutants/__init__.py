@@ -8,42 +8,42 @@ another if it is stale.
 from __future__ import annotations
 
 from tests.campaigns.simulation.faults.mutants import (
-    of_access,
-    of_admission,
-    of_bootstrap,
-    of_commands,
-    of_elections,
-    of_leases,
-    of_locks,
-    of_messages,
-    of_reads,
-    of_requests,
-    of_seams,
-    of_the_log,
-    of_the_state,
-    of_watches,
+    access,
+    admission,
+    bootstrap,
+    client_requests,
+    elections,
+    engine,
+    leases,
+    locks,
+    messages,
+    reads,
+    redis_commands,
+    state,
+    wal,
+    watches,
 )
 from tests.campaigns.simulation.faults.mutants.mutant import Mutant, OutdatedMutant, Patches
 
-__all__ = ["MUTANTS", "Mutant", "Outdated", "Patches"]
+__all__ = ["MUTANTS", "Mutant", "OutdatedMutant", "Patches"]
 
 _ALL = [
     mutant
     for module in (
-        of_messages,
-        of_elections,
-        of_admission,
-        of_reads,
-        of_seams,
-        of_the_log,
-        of_the_state,
-        of_bootstrap,
-        of_requests,
-        of_leases,
-        of_watches,
-        of_locks,
-        of_access,
-        of_commands,
+        messages,
+        elections,
+        admission,
+        reads,
+        engine,
+        wal,
+        state,
+        bootstrap,
+        client_requests,
+        leases,
+        watches,
+        locks,
+        access,
+        redis_commands,
     )
     for mutant in module.catalogue.mutants
 ]

@@ -1,8 +1,8 @@
 """Tools for temporarily removing one rule from the product, to prove that the checks detect its absence.
 
 Most mutants imitate a plausible mistake. `Patches.rewrite` replaces a unique fragment of a function's source and
-recompiles the function in its module. If the fragment no longer matches, it raises `OutdatedMutant` rather than silently
-doing nothing.
+recompiles the function in its module. If the fragment no longer matches, it raises `OutdatedMutant` rather than
+silently doing nothing.
 
 Classes and modules stay patched for the duration of `Mutant.applied`. Mutants cannot be combined.
 """
