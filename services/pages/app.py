@@ -117,10 +117,7 @@ def load_site(
     *,
     has_cache: bool = True,
 ) -> Site:
-    """Validate the command-line options and return the site settings.
-
-    Raises `CannotServe` if an option is invalid, and `kvstore.StartupError` if the secret is unusable.
-    """
+    """Validate the options and return the site settings. Raises `CannotServe` or `kvstore.StartupError`."""
     for option, url in (("--public-url", public_url), ("--console-url", console_url)):
         if url:
             check_service_url(option, url, insecure=True)
@@ -192,10 +189,7 @@ def create_app(
 
 
 async def _poll_shop_details(backends: Backends) -> None:
-    """Poll the shop's name, logo and top-level categories, so that requests never wait for them.
-
-    If a poll fails, the previous values remain in use.
-    """
+    """Poll the shop's name, logo and top-level categories, so that requests never wait for them."""
     is_loaded = False
     while True:
         is_up = await backends.known_shop.refresh()

@@ -37,20 +37,15 @@ async def export_account(visit: Visit, user_id: str | None = None, guest_email: 
 
 
 async def export_guest(visit: Visit, email: str) -> web.Response:
-    """Export the guest orders placed with this email address. Raises `Refusal`."""
     return _json_download("guest-orders.json", b"null", {"orders": await guest_orders(visit, email)})
 
 
 async def guest_orders(visit: Visit, email: str) -> AsyncIterator[Raw]:
-    """Return an iterator over the guest orders placed with this email address, as raw JSON."""
     return await iter_items(visit.orders, _ORDER_EXPORTS_PATH, guest_email=email)
 
 
 async def iter_items(service: Service, path: str, **parameters: str | None) -> AsyncIterator[Raw]:
-    """Return an iterator over all items of a paginated list.
-
-    The first page is fetched eagerly, so that errors are raised before the download starts.
-    """
+    """Iterate over a paginated list. Fetch the first page now, so that errors are raised before the download starts."""
 
     async def fetch_page(after: str | None) -> paging.Page[Raw]:
         return await service.get(path, paging.Page[Raw], limit=100, starting_after=after, **parameters)

@@ -24,14 +24,11 @@ _IN_TRANSIT_MESSAGES = {
 
 
 class PendingStep(Struct, frozen=True):
-    """A pending step: the party that must act, and a translated description."""
-
     party: Party
     text: str
 
 
 def _unshipped_units(order: OrderBody) -> int:
-    """Return the number of unshipped units, or 0 if the order is not confirmed."""
     units = sum(line.quantity - line.cancelled - line.shipped for line in order.lines)
     return units if order.state is OrderState.CONFIRMED else 0
 
@@ -69,7 +66,6 @@ def next_step_label(order: OrderBody) -> str:
 
 
 def pending_steps(view: OrderView, reader: Reader) -> list[PendingStep]:
-    """Return all pending steps of the order."""
     return [
         PendingStep(party, reader.text(message, **values)) for party, message, values in _step_messages(view, reader)
     ]

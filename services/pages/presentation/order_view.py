@@ -56,7 +56,6 @@ class OrderView(OrderPageBody, frozen=True, kw_only=True):
 
     @property
     def holds(self) -> list[str]:
-        """The attention codes that put the order on hold."""
         return [code for code in self.attention_codes if code in set(HoldReason)]
 
     def name_of(self, sku: str) -> str:
@@ -66,10 +65,6 @@ class OrderView(OrderPageBody, frozen=True, kw_only=True):
         return tracking_link(parcel.carrier, parcel.tracking)
 
     def is_for_customer(self, event: EventBody) -> bool:
-        """Return whether an event appears in the customer's history.
-
-        Internal events, provisional grants and hidden refunds do not.
-        """
         number = event.data.get("number")
         if event.type.startswith("refund."):
             return any(refund.number == number for refund in self.refunds)

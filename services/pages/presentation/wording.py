@@ -90,7 +90,6 @@ ORDER_EVENTS: Final = {
     "order.withdrawal_decided": N_("Withdrawal processed"),
     "order.attended": N_("Reviewed by staff"),
 }
-# Internal events, which are hidden from customers.
 STAFF_ONLY_EVENTS: Final = frozenset(
     {"order.needs_attention", "order.attended"}
     | {f"payment.{state}" for state in ("created", "authorising", "unknown", "authorised", "capturing", "voiding")}
@@ -225,7 +224,6 @@ PAYMENT_FAILURES: Final = {
     "expired_card": N_("The card has expired."),
     "hold_lost": N_("The payment authorisation has expired."),
 }
-# Titles of the built-in payment providers.
 PROVIDERS: Final = {
     "bank_transfer": N_("Bank transfer"),
     "cash_on_delivery": N_("Cash on delivery"),
@@ -470,7 +468,6 @@ def page_text(refusal: Refusal, names: Container[str]) -> str:
 
 
 def failure_text(flow: str, failure: str) -> str:
-    """Return the message for a failed payment."""
     failures = (
         {"insufficient_funds": N_("Your credit does not cover the amount.")} if flow == "account" else PAYMENT_FAILURES
     )
@@ -494,7 +491,6 @@ def field_text(refusal: Refusal, name: str, value: str) -> str:
 
 
 def has_field_error(refusal: Refusal | None, name: str) -> bool:
-    """Return whether the refusal includes an error for this field."""
     return refusal is not None and any(field_name(error) == name for error in refusal.errors)
 
 

@@ -29,7 +29,6 @@ def accepts_gzip(request: web.Request) -> bool:
 
 
 def may_compress_secrets(request: web.Request) -> bool:
-    """Return whether a page may be compressed together with its secrets."""
     return not request.query_string and request.headers.get("Sec-Fetch-Site") in ("same-origin", "none")
 
 

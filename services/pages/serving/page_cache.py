@@ -71,7 +71,6 @@ class PageCache:
         return response
 
     async def personal_response(self, show: PageHandler, parameters: Sequence[str], visit: Visit) -> web.Response:
-        """Return the page with the visitor's personal fragments."""
         html = await self._get_html(show, parameters, visit.request, visit.memory.language)
         return html.response(visit.request, visit)
 

@@ -263,7 +263,6 @@ async def serve_static(overlay: Overlay, request: web.Request) -> web.StreamResp
 
 
 def _option_list(options: Iterable[tuple[str, str]], selected: str) -> Markup:
-    """Render `<option>` elements from (value, label) pairs."""
     option = Markup('<option value="{}"').format(selected)
     return _render_options(tuple(options)).replace(option, option + " selected")
 

@@ -125,7 +125,6 @@ class Moved(Refusal):
 
 
 def redirect(url: str) -> web.Response:
-    """Return a 303 See Other response."""
     return web.Response(status=303, headers={"Location": url})
 
 
@@ -146,7 +145,6 @@ class Router:
         self._uploads = {True: 0, False: 0}  # by `is_staff`, so that signed-out browsers cannot block staff uploads
 
     def routes(self, pages: list[Page]) -> list[web.RouteDef]:
-        """Return the routes for `pages`, the stylesheet and a catch-all 404 page."""
         routes = [
             web.get("/style-{hash}.css", partial(serve_stylesheet, self._site.overlay, self._backends.known_shop))
         ]
@@ -328,11 +326,7 @@ class Router:
             visit.refusal = Refusal("stale_form" if request_cookies(visit.request) else no_cookie_code, 403)
 
     async def _read_upload(self, visit: Visit, bytes_max: int) -> None:
-        """Parse a multipart form.
-
-        If the files exceed `bytes_max` in total, discard them but read the other fields, so that the form can be
-        redisplayed.
-        """
+        """Parse a multipart form. Discard oversized files but keep the other fields, so that it can be redisplayed."""
         is_staff = visit.is_staff
         if self._uploads[is_staff] >= _UPLOADS_MAX:
             raise Refusal("overloaded", 503)
@@ -470,10 +464,7 @@ async def _dispatch(page: Page, visit: Visit) -> web.Response:
 
 
 def _can_resubmit(visit: Visit, refusal: Refusal) -> bool:
-    """Return whether to offer resubmitting the form with the same idempotency key.
-
-    Forms with a password or a file are excluded, because those are never written into a page.
-    """
+    """Return whether to offer resubmitting the form. Passwords and files are never written into a page."""
     return (refusal.is_transient or refusal.status == 429) and bool(visit.form) and not visit.has_secret
 
 

@@ -33,7 +33,6 @@ async def _fetch_orders(visit: Visit, limit: int, after: str | None) -> paging.P
 
 
 async def show_orders(visit: Visit) -> View:
-    """Show the user's orders. The account navigation is rendered even if the order service is unavailable."""
     page = await visit.optional(visit.orders, _fetch_orders(visit, ORDERS_PER_PAGE, visit.parameter("starting_after")))
     return View("shop/account_orders.html", page=page)
 
@@ -45,9 +44,6 @@ async def show_credit(visit: Visit) -> View:
         visit.users.get(f"{_ACCOUNT_PATH}/credit-entries", paging.Page[CreditEntryBody], starting_after=after),
     )
     return View("shop/account_credit.html", balances=credit.balances, page=page)
-
-
-# --- addresses --------------------------------------------------------------------------------------------------------
 
 
 async def show_addresses(visit: Visit) -> View:
@@ -81,9 +77,6 @@ async def change_address(visit: Visit) -> str | web.Response:
     )
     visit.flash(N_("Address saved."))
     return "/account/addresses"
-
-
-# --- name, email, password, sessions ----------------------------------------------------------------------------------
 
 
 async def show_settings(visit: Visit) -> View:
@@ -138,9 +131,6 @@ async def revoke_session(visit: Visit) -> None:
 async def revoke_other_sessions(visit: Visit) -> None:
     await visit.users.send("DELETE", "/v1/sessions")
     visit.flash(N_("Your other devices have been signed out."))
-
-
-# --- export and erasure -----------------------------------------------------------------------------------------------
 
 
 async def show_data(visit: Visit) -> View:

@@ -39,10 +39,7 @@ async def read_sku(visit: Visit, sku: str) -> SkuBody:
 
 
 async def read_cart(visit: Visit) -> CartBody | QuoteBody | None:
-    """Return the visitor's cart with current prices and stock, or None if it is empty. Raises `Refusal`.
-
-    Totals reflect the selected country and coupon.
-    """
+    """Return the visitor's cart with current prices and stock, or None if it is empty. Raises `Refusal`."""
     cart = await _priced_cart(visit)
     if cart is not None and cart.problem is not None and cart.problem.startswith("coupon_"):
         # Drop an invalid coupon, because the service counts every lookup of an unknown code as a guess.
@@ -217,7 +214,6 @@ async def _newest_cart(visit: Visit, terms: dict[str, str]) -> CartBody | None:
 
 
 async def _quote_guest_cart(visit: Visit, **terms: str) -> QuoteBody | None:
-    """Request a quote for the guest cart, or return None if it is empty."""
     lines, units = _as_lines(visit.memory.guest_cart), sum(visit.memory.guest_cart.values())
     if visit.user is None and units < visit.memory.cart_units:  # the browser dropped some of the cart cookies
         visit.flash(_ITEMS_UNAVAILABLE)

@@ -38,7 +38,6 @@ from services.shared.http.admission import Stage
 
 
 async def saved_addresses(visit: Visit) -> list[AddressBody]:
-    """Return the user's saved addresses. Raises `Refusal`."""
     return (await visit.users.get("/v1/users/me/addresses", paging.Page[AddressBody], limit=100)).data
 
 

@@ -16,7 +16,6 @@ NOTICES_PATH: Final = "/v1/shop/guarantee-notices"
 
 
 async def show_guarantee(visit: Visit) -> View:
-    """Show the notice in the visitor's language, falling back to the shop's language, English, and then any other."""
     if not visit.shop.is_in_eu:
         raise Refusal("not_found", 404)
     languages = await visit.orders.get(NOTICES_PATH, list[str])

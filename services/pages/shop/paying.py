@@ -41,10 +41,7 @@ class PaymentOption(NamedTuple):
 
 
 async def payment_options(visit: Visit, amount: int, currency: str, *, as_guest: bool) -> list[PaymentOption]:
-    """Return the visitor's payment options for an amount in minor units. Raises `Refusal`.
-
-    Insufficient store credit is listed last as a disabled option, with an explanation.
-    """
+    """Return the visitor's payment options for an amount in minor units. Raises `Refusal`."""
     if not amount:
         return []
     translate, options, disabled = visit.reader.text, list[PaymentOption](), list[PaymentOption]()
@@ -85,13 +82,11 @@ async def _available_credit(visit: Visit, currency: str) -> int:
 
 
 def selected_payment(visit: Visit, order_id: str) -> dict[str, str]:
-    """Return the request body for the payment option selected in the form."""
     provider, _, token = visit.text("way").partition(":")
     return {"provider": provider, "token": token, "return_url": f"{visit.origin}/orders/{order_id}/from-bank"}
 
 
 def qr_image(payment: PaymentBody | None) -> str:
-    """Return the payment's QR code as a data URL, or an empty string if there is none to scan."""
     if payment is None or payment.state is not PaymentState.REQUIRES_ACTION or not payment.action_qr:
         return ""
     return str(segno.make(payment.action_qr, micro=False).svg_data_uri(scale=5, light="white"))

@@ -45,10 +45,7 @@ class Choice(NamedTuple):
 
 
 def option_choices(variants: list[VariantBody], selected: VariantBody, option: int) -> list[Choice]:
-    """Return the choices for the option at index `option`.
-
-    Each links to the variant closest to the selected one. Ties favour variants that are in stock.
-    """
+    """Return the choices for the option at this index. Each links to the variant closest to the selected one."""
 
     def distance(variant: VariantBody) -> tuple[int, bool]:
         pairs = enumerate(zip(variant.options, selected.options, strict=True))
@@ -126,10 +123,7 @@ def _sanitise(description: str) -> Markup:
 
 
 async def _related_products(visit: Visit, product: ProductBody, category: CategoryBody | None) -> list[ProductSummary]:
-    """Return the newest other products in a category, in-stock ones first.
-
-    The list is empty if search is unavailable or slow, because the page works without it.
-    """
+    """Return other products in the category, or an empty list if search is unavailable or slow."""
     if category is None:
         return []
     query = f"category={category.id}&sort=newest&limit={2 * _RELATED_MAX}&is_active=true&allow_partial=true"
@@ -154,7 +148,6 @@ async def show_variant(visit: Visit) -> web.Response:
 
 
 async def serve_image(visit: Visit) -> web.Response:
-    """Proxy an image from the order service."""
     reply = await visit.orders.send("GET", f"/v1/pictures/{visit.path_param('hash')}/{visit.path_param('size')}")
     # Never forward the content type: a compromised order service could return HTML with a script.
     return web.Response(body=reply.body, content_type="image/webp", headers={"Cache-Control": IMAGE_CACHE_CONTROL})

@@ -24,7 +24,6 @@ from services.pages.visitor.visit import Visit
 
 
 async def show_home(visit: Visit) -> View:
-    """Show the home page, or a listing if the URL contains search or filter parameters."""
     if any(map(visit.parameter, LISTING_PARAMETERS)):
         return await show_products(visit)
     is_active = "true" if visit.is_staff else None

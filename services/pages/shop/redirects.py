@@ -46,7 +46,6 @@ async def redirect_to_category(visit: Visit) -> NoReturn:
 
 
 async def redirect_to_page(visit: Visit) -> NoReturn:
-    """Redirect to the custom page with this slug, or to our equivalent of a Shopify policy page."""
     slug = _slug(visit).lower()
     if any(page.name == slug for page in visit.shop.pages):
         raise Moved(f"/pages/{slug}")

@@ -15,7 +15,6 @@ _PAGE_PATH: Final = "/staff/categories"
 
 
 async def show_categories(visit: Visit) -> View:
-    """Show the category tree, with a form to edit the selected category or add a new one."""
     categories = await read_categories(visit)
     selected = next((category for category in categories if str(category.id) == visit.parameter("change")), None)
     valid_parents = [

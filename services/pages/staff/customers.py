@@ -72,7 +72,6 @@ class _RevocationStatus(Struct):
 
 
 def _flash_revocation(visit: Visit, reply: Reply, result: str) -> None:
-    """Flash `result`, adding whether the order service has acknowledged the session revocation."""
     if reply.decoded(_RevocationStatus).orders_acknowledged:
         message = N_("%(done)s The change is now in effect.")
     else:
@@ -111,7 +110,6 @@ async def revoke_sessions(visit: Visit) -> None:
 
 
 async def _verified_email(visit: Visit) -> str:
-    """Return the account's email address if it is verified, or else an empty string."""
     account = await visit.users.get(_user_path(visit), AccountForStaffBody)
     return account.email if account.is_email_verified else ""
 

@@ -35,7 +35,6 @@ async def show_documents(visit: Visit) -> View:
 
 
 async def _read_settings(visit: Visit) -> tuple[Invoicing | None, str]:
-    """Return the invoicing settings, or None if they are not configured, and their ETag."""
     try:
         reply = await visit.orders.send("GET", _SETTINGS_PATH)
     except Refusal as refusal:

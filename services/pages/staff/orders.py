@@ -50,10 +50,7 @@ _JOBS_MAX: Final = 100  # an order page may miss failed jobs beyond this limit; 
 
 
 async def _find_account_id(visit: Visit, query: str) -> int | None:
-    """Return the id of the account whose email is `query`, or None. Raises `Refusal`.
-
-    This lets a search find the account's orders even if they have a different email or none.
-    """
+    """Look up an account by email, so that a search also finds its orders that have a different email or none."""
     if not _EMAIL.fullmatch(query):
         return None
     try:

@@ -29,7 +29,6 @@ _VALID_YEARS: Final = range(2000, 3000)  # avoids overflow in date arithmetic
 
 
 def date_parameter(visit: Visit, name: str) -> date | None:
-    """Parse a query parameter as a date, or return None if it is empty. Raises `Refusal`."""
     try:
         day = date.fromisoformat(visit.parameter(name)) if visit.parameter(name) else None
     except ValueError:
@@ -49,7 +48,6 @@ class QueueStatus(NamedTuple):
 
 
 async def _read_queues(visit: Visit) -> list[QueueStatus]:
-    """Return the job queue of each available service. Raises `Refusal`."""
 
     async def read(service: Service) -> QueueStatus:
         after = {state: visit.parameter(f"{service.name}_{state}_after") for state in ("parked", "waiting")}
@@ -120,7 +118,6 @@ async def show_jobs(visit: Visit) -> View:
 
 
 async def _trigger_job(visit: Visit, state: str, verb: str) -> None:
-    """Ask the owning service to run the form's job now."""
     subject = quote(visit.text("subject").replace(".", ""), safe="")  # the subject of an email job contains slashes
     service = visit.users if visit.text("service") == "users" else visit.orders
     headers = {"Idempotency-Key": visit.header_value("key")}

@@ -33,7 +33,6 @@ async def show_packing(visit: Visit) -> View:
 
 
 async def export(visit: Visit) -> web.Response:
-    """Download the orders to ship. The file name indicates whether the list was truncated."""
     reply = await visit.orders.send("GET", "/v1/shipping-export", is_large=True)
     name = "oldest-orders-to-ship" if NEXT_CURSOR_HEADER in reply.headers else "orders-to-ship"
     headers = {"Content-Disposition": f'attachment; filename="{name}-{visit.reader.now():%Y-%m-%d}.csv"'}
@@ -41,7 +40,6 @@ async def export(visit: Visit) -> web.Response:
 
 
 def parse_tracking(visit: Visit) -> dict[str, str | None]:
-    """Return the form's carrier and tracking number."""
     return {name: visit.text(name) or None for name in ("carrier", "tracking")}
 
 

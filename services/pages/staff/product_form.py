@@ -106,7 +106,6 @@ class ProductForm:
             raise invalid_field("delta", "stock_of_variants")
 
     def body(self) -> dict[str, Any]:
-        """Return the request body for the order service."""
         visit, tags = self._visit, self._product.tags
         if visit.text("tags") != ", ".join(tags):  # reparse only if edited, because an imported tag may contain a comma
             tags = _distinct(re.split("[,，]", visit.text("tags")))
@@ -258,7 +257,6 @@ class ProductForm:
             self.rows.sort(key=lambda row: ranks.setdefault(row.variant.options[0], len(ranks)))
 
     def _generate_skus(self) -> None:
-        """Generate a SKU such as `blue-shirt-M` for each variant that has none."""
         product, first = self._product, self.rows[0]
         stem = self._visit.text("sku") or product.handle or "-".join(self._visit.text("name").lower().split())
         if not product.id and first.variant.options:

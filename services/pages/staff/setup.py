@@ -46,7 +46,6 @@ class Step(NamedTuple):
 
 
 async def read_steps(visit: Visit) -> tuple[SetupBody, dict[str, Step]]:
-    """Return the setup status and the checklist steps by name. Raises `Refusal`."""
     setup = await visit.orders.get(f"{_SHOP_PATH}/setup", SetupBody)
     has_email = setup.mail is MailDelivery.SMTP and setup.test_mail is not None and not setup.test_mail.failure
     accepts_payments = bool(set(setup.providers) - {credit.PROVIDER}) and not setup.test_providers
@@ -91,7 +90,6 @@ async def show_setup(visit: Visit) -> View:
 
 
 async def save_branding(visit: Visit) -> None:
-    """Save the shop's name and colour, and the logo if one was uploaded."""
     colour = "" if visit.text("colour") == SHOP_COLOUR else visit.text("colour")  # a colour picker is never empty
     body = {"name": visit.text("name"), "colour": colour, "shows_name": "shows_name" in visit.form}
     await visit.orders.send("PUT", _SHOP_PATH, body)

@@ -72,7 +72,6 @@ def field_pointer(name: str) -> str:
 
 
 def invalid_field(name: str, code: str) -> Refusal:
-    """Return a validation error for a single form field."""
     return Refusal("invalid_body", errors=(FieldError(field_pointer(name), code, ""),))
 
 
@@ -164,10 +163,7 @@ class Service:
         headers: Mapping[str, str] | None = None,
         is_large: bool = False,
     ) -> Reply:
-        """Send a request. `body` is encoded as JSON unless it is bytes.
-
-        `is_large` extends the timeout, for imports and exports.
-        """
+        """Send a request. `body` is encoded as JSON unless it is bytes. `is_large` extends the timeout."""
         all_headers = {**self._headers(path), **(headers or {})}
         if body is not None and not isinstance(body, bytes):
             body, all_headers["Content-Type"] = msgspec.json.encode(body), "application/json"

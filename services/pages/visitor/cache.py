@@ -69,11 +69,7 @@ class Cache(Generic[T]):
         return None
 
     async def get(self, key: Hashable, load: Callable[[], Awaitable[Entry[T]]], admit: Admit | None = None) -> T:
-        """Return the cached value, calling `load` on a miss.
-
-        `admit` is awaited before starting or joining a load. Raises `Refusal`, and propagates errors from both
-        callbacks.
-        """
+        """Return the cached value, calling `load` on a miss. `admit` is awaited before starting or joining a load."""
         entry = self.find(key)
         if entry is not None and (time.monotonic() < entry.expires_at or key in self._loading):
             self._hits.inc()

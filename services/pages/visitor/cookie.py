@@ -94,8 +94,6 @@ class Memory(Struct):
 
 
 class Cookies:
-    """Reads and writes the cookies. Create one per process."""
-
     def __init__(self, secret: Reloadable[str]) -> None:
         self._secret = secret
 
@@ -157,7 +155,6 @@ def is_plain_http(request: web.Request) -> bool:
 
 
 def has_loopback_host(request: web.Request) -> bool:
-    """Return whether the Host header refers to the loopback interface."""
     match = _HOST.fullmatch(request.headers.get("Host", "").lower())
     return match is not None and is_loopback(match[1] or match[2])
 
@@ -167,7 +164,6 @@ def _has_proxy(request: web.Request) -> bool:
 
 
 def cart_fits(cart: dict[str, int]) -> bool:
-    """Return whether a guest cart fits in the cart cookies."""
     return len(_encode_cart(cart)) <= _CART_COOKIES_MAX
 
 
@@ -192,7 +188,6 @@ def request_cookies(request: web.Request) -> dict[str, str]:
 
 
 def cipher(secret: Reloadable[str]) -> MultiFernet:
-    """Return the cipher for the current secret."""
     return _fernet(current_value(secret))
 
 

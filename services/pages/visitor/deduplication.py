@@ -81,9 +81,6 @@ class FormDeduplicator:
 
 
 def _submission_key(visit: Visit) -> bytes:
-    """Hash the form together with the CSRF token, so that different visitors never share a key.
-
-    A form on a shared page may have no token, in which case the cookie's token is used.
-    """
+    """Hash the form together with the CSRF token, so that different visitors never share a key."""
     path, token = visit.request.raw_path.encode(errors="replace"), visit.text("form_token") or visit.memory.form_token
     return hashlib.sha256(msgspec.msgpack.encode([path, token, visit.form, visit.uploads])).digest()

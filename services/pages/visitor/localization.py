@@ -86,7 +86,6 @@ class Reader:
         return numbers.format_decimal(round(value, digits), locale=self._locale)
 
     def size(self, size_bytes: int) -> str:
-        """Format a byte count in a suitable unit."""
         power = min((len(str(size_bytes)) - 1) // 3, 3)
         unit = ("byte", "kilobyte", "megabyte", "gigabyte")[power]
         length: Literal["short", "long"] = "short" if power else "long"  # the short form of "2 bytes" is "2 byte"
@@ -179,7 +178,6 @@ class Reader:
         return dates.format_date(day, "medium", locale=self._date_locale)
 
     def now(self) -> datetime:
-        """Return the current time in the shop's time zone."""
         return datetime.now().astimezone(self._zone)
 
     def midnight(self, day: date, days_later: int = 0) -> str:
@@ -194,7 +192,6 @@ class Reader:
 
     @property
     def country(self) -> str:
-        """The country of the reader's locale, or an empty string."""
         return str(self._locale.territory) if self._locale.territory in COUNTRIES else ""
 
     @property
@@ -211,7 +208,6 @@ class Reader:
         return str(Locale(self.language).territories.get(code, code))
 
     def address_form(self, country: str) -> AddressForm:
-        """Return the address fields for a country, or generic fields if it is unknown."""
         return _address_form(country if country in COUNTRIES else "", is_latin=not self.writes_name_last)
 
     def address(self, address: PostalAddress) -> list[str]:

@@ -34,10 +34,7 @@ class Renewals:
         self._renewals: TTLCache[str, _Renewal] = TTLCache(_RENEWALS_MAX, TOKEN_TTL_S)  # by refresh token
 
     async def renew(self, users: Service, refresh_token: str, timeout_s: float | None) -> SessionBody | None:
-        """Return new tokens, or None if they do not arrive within `timeout_s` of the start of the refresh.
-
-        If `timeout_s` is None, wait until the refresh completes. Raises `Refusal`.
-        """
+        """Return new tokens, or None if they do not arrive within `timeout_s` of the start of the refresh."""
         renewal = self._renewals.get(refresh_token)
         if renewal is None or (renewal.task.done() and isinstance(renewal.task.result(), Refusal)):
             task = asyncio.create_task(_refresh(users, refresh_token))
@@ -54,7 +51,6 @@ class Renewals:
         return msgspec.structs.replace(result, expires_in=result.expires_in - elapsed_s)
 
     async def close(self) -> None:
-        """Cancel all refreshes in flight."""
         tasks = [renewal.task for renewal in self._renewals.values()]
         for task in tasks:
             task.cancel()

@@ -107,7 +107,6 @@ class Backends:
         self.settings: Cache[Any] = self.new_cache("settings", self.page_ttl_s, _SETTINGS_CACHE_BYTES)
 
     def new_cache(self, name: str, ttl_s: float, region_bytes: int, stale_s: float = 0) -> Cache[Any]:
-        """Create a cache for order service data. `name` is its metrics label."""
         return Cache(name, ttl_s, region_bytes, stale_s, self._lookups)
 
 
@@ -185,7 +184,6 @@ class Visit:
 
     @property
     def shop(self) -> ShopBody:
-        """The shop's name and logo."""
         return self.known_shop.shop
 
     # --- authentication -----------------------------------------------------------------------------------------------
@@ -231,7 +229,6 @@ class Visit:
         return {**self._orders_headers, "Authorization": f"Bearer {token}"} if token else self._orders_headers
 
     def store_tokens(self, session: SessionBody) -> None:
-        """Store the tokens issued by the user service."""
         expires_s = time.time() + session.expires_in
         tokens = session.access_token, session.account_token, session.refresh_token
         self.set_user(UserSession(session.user_id, session.role, *tokens, expires_s, session.needs_second_factor))
@@ -252,7 +249,6 @@ class Visit:
 
     @property
     def has_token(self) -> bool:
-        """Whether the visitor is signed in, with a token that has not expired."""
         return self.user is not None and self.user.expires_s > time.time()
 
     @property
@@ -311,14 +307,12 @@ class Visit:
 
     @property
     def is_plain_http(self) -> bool:
-        """Whether the browser is using plain HTTP and will therefore drop the cookies."""
         return is_plain_http(self.request)
 
     def path_param(self, name: str) -> str:
         return self.request.match_info[name]
 
     def parameter(self, name: str) -> str:
-        """Return a query parameter, or an empty string."""
         return self.request.query.get(name, "").strip()
 
     def link(self, **changes: str | None) -> str:
@@ -373,7 +367,6 @@ class Visit:
         return is_submitted
 
     def register_error(self, field_id: str, label: str, message: str) -> str:
-        """Add a field error to the page's error summary, and return the message."""
         self.wrong_fields[field_id] = label, message
         return message
 
@@ -425,11 +418,9 @@ class Visit:
             raise Refusal("order_changed", 412) if refusal.code == "precondition_failed" else refusal from None
 
     def text(self, name: str) -> str:
-        """Return a form field's normalised value, or an empty string."""
         return normalise_input(self.form.get(name, ""))
 
     def password(self, name: str = "password") -> str:
-        """Return a form field's raw value."""
         return self.form.get(name, "")
 
     def path_segment(self, name: str) -> str:
@@ -469,7 +460,6 @@ class Visit:
         return lines
 
     def address(self, prefix: str = "") -> dict[str, str]:
-        """Return the postal address in the form fields that start with `prefix`."""
         return {name: self.text(prefix + name) for name in ADDRESS_FIELDS}
 
     def confirmed_address(self, prefix: str = "") -> dict[str, str]:
@@ -481,7 +471,6 @@ class Visit:
 
 
 def normalise_input(value: str) -> str:
-    """Convert CRLF to LF and tabs to spaces, and strip surrounding whitespace."""
     return value.replace("\r\n", "\n").replace("\t", " ").strip()
 
 

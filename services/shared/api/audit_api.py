@@ -96,7 +96,6 @@ class AuditQuery(PageQuery, frozen=True):
         return {user_id for user_id in (self.user, about_id) if user_id}
 
     def matches(self, entry: AuditEntry) -> bool:
-        """Return whether an entry matches the `action` and `user` filters."""
         return self.action in (None, entry.action) and self.user in (None, entry.actor, entry.subject)
 
 
@@ -125,8 +124,6 @@ class AuditEntryBody(Struct, frozen=True):
 
 
 class AuditReader:
-    """Reads a service's audit log and erases the associated personal data."""
-
     def __init__(self, store: kvstore.Client, service: Service) -> None:
         self._store = store
         self._service = service
