@@ -263,7 +263,10 @@ class ConductMonitor:
             problem = (
                 "they cannot have been lost" if first_index <= last_index else "the gap was rejected or never sent"
             )
-            message = f"{self._monitor.name} sends entries starting at {first_index} to {peer} in term {term}, after {last_index}"
+            message = (
+                f"{self._monitor.name} sends entries starting at {first_index} to {peer} in term {term}, "
+                f"after {last_index}"
+            )
             raise InvariantViolation("appends in order", f"{message}; {problem}", first_index, last_index)
         self._sent_positions[peer] = (term, first_index + count - 1)
 

@@ -171,7 +171,8 @@ async def _transfer(world: World, name: str, reachable: set[str] | None = None) 
             leader_name = leader.name if leader is not None else "nobody"
             world.fail(
                 "leadership transfer",
-                f"the transfer to {name} reported success, but {ELECTION_TIMEOUT_S} s later {leader_name} is the leader",
+                f"the transfer to {name} reported success, but {ELECTION_TIMEOUT_S} s later "
+                f"{leader_name} is the leader",
             )
         await asyncio.sleep(0.01)
 

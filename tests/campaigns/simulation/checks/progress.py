@@ -182,7 +182,8 @@ class ProgressCheck:
             elif now_s > deadline_s and self._has_been_healthy([leader.name, name], CATCH_UP_TIMEOUT_S):
                 world.fail(
                     "catching up",
-                    f"{name} and its leader {leader.name} have been healthy and connected for {CATCH_UP_TIMEOUT_S:.0f} s, "
+                    f"{name} and its leader {leader.name} have been healthy and connected "
+                    f"for {CATCH_UP_TIMEOUT_S:.0f} s, "
                     f"but {name} has not applied entry {index}, which was committed earlier; {world.describe_nodes()}",
                 )
             self._targets[key] = deadline_s, index

@@ -75,8 +75,8 @@ class ExactlyOnceCheck:
         elif first_execution is not None:
             if first_execution[1] != response:
                 message = (
-                    f"request {seq} of session {session} got {short_repr(first_execution[1])} from entry {first_execution[0]} and "
-                    f"{short_repr(response)} from entry {index}"
+                    f"request {seq} of session {session} got {short_repr(first_execution[1])} "
+                    f"from entry {first_execution[0]} and {short_repr(response)} from entry {index}"
                 )
                 raise InvariantViolation("exactly once", message, first_execution[0], index)
         elif error_code != "session_full":

@@ -533,7 +533,8 @@ class World:
             if self.time.now_s > deadline_s:
                 self.fail(
                     "liveness",
-                    f"timed out after {within_s:.0f} virtual seconds waiting for {description}; {self.describe_nodes()}",
+                    f"timed out after {within_s:.0f} virtual seconds waiting for {description}; "
+                    f"{self.describe_nodes()}",
                 )
             await asyncio.sleep(0.01)
 

@@ -233,7 +233,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
             PAGE.write_text(update_table(PAGE.read_text(encoding="utf-8"), [trial], seeds), encoding="utf-8")
         elapsed_s = time.monotonic() - started_at
         print(
-            f"{elapsed_s:6.0f} s {finished_count:3}/{len(mutants)}  {trial.mutant.rule:5} {trial.mutant.name}: {status}",
+            f"{elapsed_s:6.0f} s {finished_count:3}/{len(mutants)}  "
+            f"{trial.mutant.rule:5} {trial.mutant.name}: {status}",
             flush=True,
         )
         for outcome in trial.inconclusive:

@@ -120,8 +120,8 @@ def print_summary(console: Console, summary: Summary) -> None:
     sizes = [nodes for nodes in CLUSTER_SIZES if nodes in summary.counts]
     total = summary.total
     console.print(
-        f"{summary.runs:,} of {summary.seeds:,} seeds in {_format_duration(summary.elapsed_s)}, {summary.jobs} at a time"
-        + (", then interrupted" if summary.is_interrupted else ""),
+        f"{summary.runs:,} of {summary.seeds:,} seeds in {_format_duration(summary.elapsed_s)}, "
+        f"{summary.jobs} at a time" + (", then interrupted" if summary.is_interrupted else ""),
         highlight=False,
     )
     table = _table("statistic", *(f"{nodes} nodes" for nodes in sizes), "total")
