@@ -65,7 +65,6 @@ class Clocks:
         return round_id
 
     def record_reply(self, peer: str, round_id: int, wall_ms: int, now: float) -> None:
-        """Record a peer's wall clock reading, and update the estimate once a majority has replied."""
         readings = self._rounds.get(round_id)
         if readings is None or peer in readings:
             return

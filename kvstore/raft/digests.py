@@ -31,6 +31,5 @@ class Digests:
         return sorted(self.diverged_peers - previously_diverged)
 
     def set_members(self, names: Collection[str]) -> None:
-        """Forget the nodes that are no longer members."""
         self._peers = {name: digest for name, digest in self._peers.items() if name in names}
         self.diverged_peers.intersection_update(names)

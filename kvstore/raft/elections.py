@@ -55,7 +55,6 @@ class Elections:
         self.reset_deadline(now)
 
     def reset_deadline(self, now: float) -> None:
-        """Restart the election timer with a new random timeout."""
         spread_s = self._timeout_max_s - self._timeout_min_s + 2 * self.sync_s
         self.deadline = now + self._timeout_min_s + 2 * self.sync_s + spread_s * self._rng.random()
 
@@ -65,7 +64,6 @@ class Elections:
             self._granted_term, self.deadline = next_term, max(self.deadline, now + 2 * self.sync_s)
 
     def on_leader_contact(self, now: float) -> None:
-        """Record a message from the current term's leader."""
         self.heard_at = now
         self.pre_vote_term = 0
         self.reset_deadline(now)
@@ -79,7 +77,6 @@ class Elections:
         self.deadline = min(self.deadline, now + self._timeout_min_s * (0.1 + 0.4 * self._rng.random()))
 
     def has_leader_contact(self, now: float) -> bool:
-        """Return whether a leader has been in contact within the maximum election timeout."""
         return now - self.heard_at <= self._timeout_max_s
 
     def sticks_to_leader(self, now: float) -> bool:

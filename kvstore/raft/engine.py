@@ -70,8 +70,6 @@ class PickleDisabled(Exception):
 
 
 class _DisabledPickle:
-    """A replacement for the pickle module that always raises."""
-
     @staticmethod
     def loads(_data: object) -> Any:
         raise PickleDisabled("the engine called pickle.loads(), which is disabled")
@@ -104,8 +102,6 @@ class _CommandQueue(deque[tuple[bytes, None]]):
 
 
 class _NullSerializer:
-    """A no-op replacement for the engine's snapshot serialiser."""
-
     def getTransmissionData(self, _node: Node) -> None:  # noqa: N802
         return None
 
@@ -114,8 +110,6 @@ class _NullSerializer:
 
 
 class _WalJournal(Journal):  # type: ignore[misc]  # pysyncobj has no types
-    """Adapts `Wal` to the engine's journal interface."""
-
     def __init__(self, wal: Wal, members_changed: Callable[[], None]) -> None:
         self._wal = wal
         self._members_changed = members_changed
@@ -169,8 +163,6 @@ def _create_journal(wal: Wal, members_changed: Callable[[], None]) -> _WalJourna
 
 
 class _EmittingTransport(Transport):  # type: ignore[misc]
-    """Passes the engine's messages to `emit`. The engine opens no connections."""
-
     ready = True
 
     def __init__(self, emit: Callable[[str, dict[str, Any]], None]) -> None:
@@ -371,7 +363,6 @@ class Engine:
         self._quorum_check_at = self._next_broadcast_at = -math.inf
 
     def set_connected(self, peer: str, connected: bool) -> None:
-        """Enable or disable sending to a peer."""
         nodes: set[Node] = self._core._SyncObj__connectedNodes
         if connected:
             nodes.add(self._node(peer))
@@ -387,7 +378,6 @@ class Engine:
         self._core._SyncObj__raftMatchIndex[self._node(peer)] = 0
 
     def set_next_index(self, peer: str, index: int) -> None:
-        """Set the index of the next entry to send to a peer."""
         node = self._node(peer)
         if node in self._core._SyncObj__raftNextIndex:
             self._core._SyncObj__raftNextIndex[node] = index

@@ -95,15 +95,11 @@ class Campaign(Struct, frozen=True, gc=False):
 
 
 class HandleRead(Struct, frozen=True, gc=False):
-    """Process a validated ReadIndex message."""
-
     peer: str
     message: Union[ReadAck, ReadRequest, ReadReply]
 
 
 class HandleRepair(Struct, frozen=True, gc=False):
-    """Process a snapshot request or a state digest."""
-
     peer: str
     message: Union[SnapshotRequest, StateDigest]
 
@@ -184,7 +180,6 @@ class Guard:
         self.was_member = self.applied_members.has_member(self.name, node_id)
 
     def receive(self, peer: str, message: Message, now: float) -> list[Action]:
-        """Return the actions to take for a message from `peer`."""
         return self._handlers[type(message)](peer, message, now)
 
     def _drop(self, reason: str) -> list[Action]:
@@ -327,7 +322,6 @@ class Guard:
         self._loss_suspected_at.pop(peer, None)
 
     def term_changed(self) -> None:
-        """Discard the previous term's acknowledgements."""
         self._acked_indexes.clear()
         self._rejected_indexes.clear()
         self._loss_suspected_at.clear()
@@ -461,10 +455,7 @@ class Guard:
 
 
 def _is_well_formed(request: AppendEntries) -> bool:
-    """Return whether a correct leader could have sent this append.
-
-    Entry terms must never decrease or exceed the leader's term, and every entry must be of a known kind.
-    """
+    """Return whether a correct leader could have sent this append."""
     term = request.prev_term
     for entry_term, payload in request.entries:
         if entry_term < term or not payload or payload[0] not in _KINDS:

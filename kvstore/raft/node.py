@@ -352,7 +352,6 @@ class RaftNode:
         return self._roster.version_of(name, node_id)
 
     def snapshot_statistics(self) -> dict[str, int]:
-        """Return the snapshot metrics, by name."""
         return self._snapshots.statistics() | {"snapshots_installed_total": self._installed_count}
 
     def status(self) -> RaftStatus:
@@ -409,11 +408,7 @@ class RaftNode:
         return "candidate" if self._engine.is_candidate else "follower"
 
     def propose(self, payload: bytes, done: ProposalCallback) -> None:
-        """Propose `payload` for replication. Only the leader accepts proposals.
-
-        `done(result, None)` is called once the entry is applied. On failure, `done(None, error)` receives `Unavailable`
-        if the entry was definitely not appended, or `OutcomeUnknown` if it may have been or may yet be committed.
-        """
+        """Propose `payload` for replication. Only the leader accepts proposals. See `ProposalCallback` for outcomes."""
         self.propose_entry(bytes([EntryKind.DATA]) + payload, done)
 
     def propose_entry(self, entry: bytes, done: ProposalCallback) -> None:
@@ -481,10 +476,7 @@ class RaftNode:
         self._changes.remove(name, done, force)
 
     def transfer(self, name: str, done: Done) -> None:
-        """Transfer leadership to `name` or, if it is empty, to the live voter with the longest log.
-
-        After two election timeouts, the transfer is aborted and `done` receives an error.
-        """
+        """Start a leadership transfer (see `MembershipChanges.transfer`), which fails after two election timeouts."""
         self._changes.transfer(name, self._env.clock.monotonic() + 2 * self.config.election_max_ms / 1000, done)
         self._wake()
 
@@ -778,7 +770,6 @@ class RaftNode:
             self._tick(now)
 
     def _step_components(self, now: float) -> None:
-        """Advance pending reads, leadership transfers and snapshots."""
         if not self._reads.is_idle:
             commit = self.committed
             self._reads.step(now, commit, self._wal.term_at(commit), self._transport.connected)
@@ -807,7 +798,6 @@ class RaftNode:
         self._outbox.add(peer, message, wal.position)
 
     def _send_now(self, peer: str, message: Message) -> None:
-        """Send a message that does not depend on a sync."""
         self._outbox.add(peer, message, 0)
 
     def _emit(self, peer: str, raw: dict[str, Any]) -> None:
@@ -897,7 +887,6 @@ class RaftNode:
         self._are_members_stale = True
 
     def _refresh_members(self) -> None:
-        """Look up the current configuration, and propagate it to all components."""
         self._are_members_stale, self._are_identities_stale = False, True
         self._members = self._reads.members = self._changes.members = members = self._refresh_roster()
         self._guard.set_members(members)
@@ -952,7 +941,6 @@ class RaftNode:
     # --- snapshots ----------------------------------------------------------------------------------------------------
 
     def snapshot_offered(self, peer: str, checkpoint: Checkpoint) -> KvError | None:
-        """Return None to accept the offered snapshot, or an error to reject it."""
         if self._repair_min_index and self._unavailable_error() is None:
             min_index = max(self._repair_min_index, self._wal.first_index)
             rejection = self._validate_snapshot(peer, checkpoint)
@@ -967,7 +955,6 @@ class RaftNode:
         return messages.check_snapshot_position(checkpoint, self._wal.term, self._env.clock.wall_ms())
 
     def is_snapshot_redundant(self, checkpoint: Checkpoint) -> bool:
-        """Return whether this node already has everything in the snapshot, so that the transfer can be skipped."""
         if self._unavailable_error() or self._engine.is_leader or self._repair_min_index:
             return False
         return self._log_covers(checkpoint)
@@ -1032,7 +1019,6 @@ class RaftNode:
         return self.committed >= checkpoint.index or self._wal.term_at(checkpoint.index) == checkpoint.term
 
     def _set_timer(self) -> None:
-        """Set the timer for the earliest deadline."""
         is_leader = self._is_leading
         due = self._engine.next_heartbeat if is_leader else self._elections.deadline
         if self._must_wait_for_sync():

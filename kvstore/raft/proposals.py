@@ -1,8 +1,4 @@
-"""Tracks the leader's pending proposals, of which the batcher allows at most four.
-
-After the engine appends a proposal, it is located in the log by object identity to learn its index and term. Its
-callback is called exactly once: when that index is applied, or when the proposal fails.
-"""
+"""Tracks the leader's pending proposals, of which the batcher allows at most four. Each callback runs exactly once."""
 
 from __future__ import annotations
 
@@ -29,7 +25,7 @@ class Proposals:
         self.queued.append((entry, done))
 
     def on_appended(self, entries: Sequence[tuple[bytes, int, int]]) -> None:
-        """Match queued proposals with the `entries` that the last tick appended, and reject the rest."""
+        """Match queued proposals, by identity, with the `entries` that the last tick appended. Reject the rest."""
         queue, self.queued = self.queued, []
         matched = 0
         for payload, index, term in entries:

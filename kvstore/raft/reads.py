@@ -76,17 +76,13 @@ class ReadIndex:
         self._request_id = rng.getrandbits(48)
 
     def request(self, done: Done) -> None:
-        """Call `done(None)` once this node has applied every write acknowledged so far.
-
-        Nothing is sent until the next `step`.
-        """
+        """Call `done(None)` once this node has applied every write acknowledged so far. `step` sends the request."""
         if self._engine.is_leader:
             self._waiting.append(lambda index: self._wait_for(index, done))
         else:
             self._reads_to_forward.append(done)
 
     def on_applied(self, index: int) -> None:
-        """Release the reads that were waiting for the state machine to reach `index`."""
         self._applied = index
         if not self._awaiting_apply:
             return
@@ -100,7 +96,6 @@ class ReadIndex:
 
     @property
     def is_idle(self) -> bool:
-        """True if `step` has nothing to do."""
         return not (self._waiting or self._rounds or self._reads_to_forward or self._requests)
 
     def step(self, now: float, commit_index: int, commit_term: int | None, can_reach: Callable[[str], bool]) -> None:
@@ -144,7 +139,6 @@ class ReadIndex:
         return self._requests[0].deadline if self._requests else None
 
     def receive(self, peer: str, message: ReadAck | ReadRequest | ReadReply) -> None:
-        """Process a message that passed the guard."""
         if isinstance(message, ReadAck):
             for waiting_round in self._rounds:
                 # A voter that confirms a round also confirms all earlier ones.
@@ -181,7 +175,6 @@ class ReadIndex:
                 self._fail(request.waiting, "the leader changed")
 
     def fail_all(self) -> None:
-        """Fail all pending reads."""
         self.leadership_lost()
         self.leader_lost()
         self._fail(self._reads_to_forward, "this node stopped")

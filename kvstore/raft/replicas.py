@@ -88,7 +88,6 @@ class Replicas:
         self._retry_at: dict[str, float] = {}  # when each member's failed snapshot may be retried
 
     def update_connected(self, peer: str) -> None:
-        """Update whether the engine may send to a peer."""
         is_ready = peer not in self._congested_peers and peer not in self._receiving and peer not in self._need_snapshot
         self._engine.set_connected(peer, is_ready and self._transport.connected(peer))
 
@@ -168,7 +167,6 @@ class Replicas:
         )
 
     def on_entries_lost(self, peer: str) -> None:
-        """Stop counting the acknowledgements of a peer whose disk has lost entries, and raise an alarm."""
         self._log.error("peer has lost entries", peer=peer, acknowledged=self._engine.match_index(peer))
         self._temporary_alarms.setdefault(peer, {})[ENTRIES_LOST] = (
             self._env.clock.monotonic() + ENTRIES_LOST_ALARM_TTL_S
@@ -231,7 +229,6 @@ class Replicas:
                 self._send(peer, ReadProbe(self._engine.term, 0))
 
     def _is_up_to_date(self, peer: str) -> bool:
-        """Return whether a peer lags by no more than the entries that may be in flight."""
         wal = self._engine.wal
         in_flight = _IN_FLIGHT_ALLOWANCE + len(wal.entries) // 100
         return self._engine.match_index(peer) >= max(wal.first_index, wal.last_index - in_flight)
@@ -256,7 +253,6 @@ class Replicas:
         self._wake()
 
     def set_members(self, names: Collection[str]) -> None:
-        """Forget the peers that are not in `names`, and cancel their snapshots."""
         self._need_snapshot.intersection_update(names)
         for by_peer in (self._catching_up, self._alarms, self._retry_at, self._temporary_alarms):
             for peer in by_peer.keys() - set(names):

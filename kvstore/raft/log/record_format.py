@@ -94,8 +94,6 @@ class SegmentDamaged(Exception):
 
 
 class NewerFormat(Exception):
-    """A segment was written in a newer, unsupported format."""
-
     def __init__(self, version: int) -> None:
         super().__init__(f"format version {version}")
         self.version = version
@@ -116,14 +114,12 @@ _KINDS = frozenset(RecordKind)
 
 
 def checksum_seed(node_id: str) -> int:
-    """Return the initial checksum value for this node's record headers."""
     return int(crc32c(0, node_id.encode()))
 
 
 def encode_record_header(
     seed: int, kind: int, position: int, batch_start: int, index: int, term: int, payload: bytes
 ) -> bytes:
-    """Return the 36-byte header for `payload`."""
     checksummed = _RECORD.pack(
         _MAGIC, kind, len(payload), position - batch_start, index, term, crc32c(0, payload), position
     )
@@ -232,10 +228,7 @@ def _used_bytes(data: bytes) -> int:
 
 
 def _find_sync_proof(seed: int, data: bytes, offset: int, position: int) -> int | None:
-    """Return the offset of a later record that proves `position` was synced, or None.
-
-    This scans the rest of the segment, and checksums everything that looks like a header.
-    """
+    """Return the offset of a later record that proves `position` was synced, or None."""
     base_position = position - offset
     for match in _RECORD_START.finditer(data, offset + 1):
         candidate = match.start()

@@ -161,7 +161,6 @@ class LogSync:
         return self._running
 
     async def finish(self) -> None:
-        """Wait for a running threaded sync."""
         if self._running:
             self._done = asyncio.Event()
             await self._done.wait()

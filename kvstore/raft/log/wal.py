@@ -64,7 +64,6 @@ MEMORY_BYTES_MAX = 256 * 1024 * 1024
 LOAD_BATCH_MAX = 2048
 # Freeing this many entries takes about 2 ms. There may be millions after a peer has caught up.
 DROP_BATCH_MAX = 8192
-# An upper bound on the size of a segment header.
 _HEADER_BYTES_MAX = 4096
 _MEMBERS = bytes([EntryKind.MEMBERS])
 _SUFFIX = ".wal"
@@ -230,7 +229,6 @@ class Wal:
         self._write(RecordKind.ENTRY, index, term, payload)
 
     def truncate_from(self, index: int) -> None:
-        """Remove all entries from `index` onwards."""
         if not self.entries or index > self.last_index:
             return
         keep_count = max(index - self.first_index, 0)
@@ -287,7 +285,6 @@ class Wal:
         return count == DROP_BATCH_MAX
 
     def _truncate(self, keep_count: int) -> None:
-        """Keep only the oldest `keep_count` entries in memory."""
         self.size_bytes -= sum(len(entry[0]) for entry in self.entries[keep_count:])
         del self.entries[keep_count:], self._positions[keep_count:]
         last = self.last_index
@@ -297,7 +294,6 @@ class Wal:
         self._syncing_index = min(self._syncing_index, last)
 
     def _write(self, kind: int, index: int, term: int, payload: bytes) -> None:
-        """Add a record to the buffer. The next sync writes it."""
         position = self.position
         self.position = position + RECORD_HEADER_BYTES + len(payload)
         if self.failed is not None:
@@ -383,10 +379,7 @@ class Wal:
             self._is_removing = False
 
     def close(self) -> None:
-        """Sync the log, append a MARK record, and close the file. Raises OSError.
-
-        No sync may be in progress.
-        """
+        """Sync, append a MARK record, and close the file. No sync may be in progress. Raises OSError."""
         if self._file is None:
             return
         assert self._batch is None or self.failed is not None, "cannot close the log during a sync"
@@ -581,7 +574,6 @@ class Wal:
         self._switch_segment(batch)
 
     def _switch_segment(self, batch: _Batch) -> None:
-        """Direct future writes to the segment that `batch` created."""
         assert batch.segment is not None
         if self._file is not None:
             self._file.close()
@@ -684,8 +676,6 @@ class Wal:
 
 
 class _LoadedSegment(NamedTuple):
-    """A segment as read from disk."""
-
     header: SegmentHeader
     body_start: int
     records: list[Record]

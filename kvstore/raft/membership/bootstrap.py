@@ -47,7 +47,6 @@ def bootstrap_hash(names: Iterable[str], token: str) -> str:
 
 
 def derive_cluster_id(settings_hash: str, node_ids: Iterable[str]) -> str:
-    """Derive the cluster id from a `bootstrap_hash` and the initial node ids."""
     return settings_hash[:_HALF_ID_LENGTH] + _hash(settings_hash, *sorted(node_ids))[:_HALF_ID_LENGTH]
 
 
@@ -105,7 +104,6 @@ class Bootstrap:
 
     @property
     def waiting_reason(self) -> str:
-        """An explanation for the operator of why this node is still waiting."""
         if self._conflicts:
             return self._conflicts[min(self._conflicts)]
         missing = [name for name in self._peers if not self._transport.connected(name)] or list(self._peers)
@@ -140,8 +138,6 @@ class Bootstrap:
             self._conflicts[name] = conflict
             self._log.error("no cluster", code="wrong_cluster", message=conflict)
 
-    # --- called by the transport --------------------------------------------------------------------------------------
-
     def accept(self, identity: Identity) -> tuple[str, str] | None:
         rejection = self.check_peer(identity)
         if rejection is None and self._node_ids.get(identity.name) != identity.node_id:
@@ -171,8 +167,6 @@ class Bootstrap:
         self._proposals[name] = body
         self._check_agreement()
 
-    # --- internals ----------------------------------------------------------------------------------------------------
-
     def _own_proposal(self) -> bytes:
         """Return the cluster id to propose, or b"" until all initial node ids are known."""
         is_complete = len(self._node_ids) > len(self._peers)
@@ -193,8 +187,6 @@ class Bootstrap:
 
 
 class _BootstrapTransport(Transport):
-    """A transport that reports cluster id mismatches to `Bootstrap`."""
-
     def __init__(
         self, env: Environment, identity: Identity, listen_address: str, bootstrap: Bootstrap, log: Log
     ) -> None:

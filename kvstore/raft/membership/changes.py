@@ -87,8 +87,6 @@ class MembershipChanges:
         self._now = 0.0
         self._transfer: _LeadershipTransfer | None = None
 
-    # --- membership ---------------------------------------------------------------------------------------------------
-
     def add_learner(self, member: Member, done: Done, version: int = 0) -> None:
         """Add a non-voting member, unless it is known not to support `version`."""
 
@@ -204,8 +202,6 @@ class MembershipChanges:
         if self._has_pending_change or wal.term_at(committed) != self._leader.term:
             return True
         return any(entry[0][0] == EntryKind.MEMBERS for entry in wal.entries[committed + 1 - wal.first_index :])
-
-    # --- leadership transfer ------------------------------------------------------------------------------------------
 
     @property
     def is_transferring(self) -> bool:

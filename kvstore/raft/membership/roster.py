@@ -50,7 +50,6 @@ _LEARNER_MESSAGES = (AppendReply, ReadAck, ReadRequest, TermNotice, PreVote, Sna
 
 
 def own_identity(config: RaftConfig, node_id: str, key: bytes = b"") -> Identity:
-    """Return the identity that this node reports to others. `key` is its public key."""
     peer_address = config.peer_address or config.listen_address
     return Identity(
         config.cluster_id,
@@ -115,8 +114,6 @@ class Roster:
         admitted = {name for name, identity in self._seen.items() if self._is_admitted(identity)}
         self.voters = self._members.voters | self._committed.voters | admitted
 
-    # --- authorisation ------------------------------------------------------------------------------------------------
-
     def check_peer(self, identity: Identity) -> tuple[str, str] | None:
         """Return None if the peer may connect, or (error code, message) otherwise."""
         name, node_id = identity.name, identity.node_id
@@ -172,8 +169,6 @@ class Roster:
             self._committed.has_member(name, node_id) or self._members.is_voter(name)
         )
 
-    # --- reported identities ------------------------------------------------------------------------------------------
-
     def record(self, identity: Identity) -> bool:
         """Record an accepted node's identity, and return whether it is new or has changed."""
         is_new = self._seen.get(identity.name) != identity
@@ -203,7 +198,6 @@ class Roster:
         return identity if identity is not None and node_id in ("", identity.node_id) else None
 
     def reported_keys(self, config: Configuration) -> dict[str, bytes]:
-        """Return the public keys that these members have presented, by name."""
         reported = (self._get_identity(member.name, member.node_id) for member in config.members if member.node_id)
         return {
             identity.name: identity.key

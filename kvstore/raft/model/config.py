@@ -1,5 +1,3 @@
-"""The settings of a Raft node, and the status that it reports."""
-
 from __future__ import annotations
 
 from collections.abc import Mapping

@@ -105,7 +105,6 @@ class Configuration(msgspec.Struct, frozen=True, dict=True):
         return self if self.cluster_id == cluster_id else Configuration(self.members)
 
     def entry(self) -> bytes:
-        """Encode this configuration as a log entry."""
         return bytes([EntryKind.MEMBERS]) + self.encode()
 
     def get(self, name: str) -> Member | None:
@@ -120,7 +119,6 @@ class Configuration(msgspec.Struct, frozen=True, dict=True):
         return member is not None and member.node_id == node_id
 
     def credential(self, name: str, node_id: str) -> Credential | None:
-        """Return the credential of the member with this name and node id; None if there is none."""
         matches = (credential for credential in self.credentials if credential.name == name)
         return next(matches, None) if self.has_member(name, node_id) else None
 
@@ -138,7 +136,6 @@ class Configuration(msgspec.Struct, frozen=True, dict=True):
 
     @cached_property
     def quorum(self) -> int:
-        """The number of voters that form a majority."""
         return len(self.voters) // 2 + 1
 
     def has_quorum(self, names: Collection[str]) -> bool:
@@ -167,7 +164,6 @@ class Configuration(msgspec.Struct, frozen=True, dict=True):
         return self._with_member(msgspec.structs.replace(learner, voter=False))
 
     def _check_addresses(self, learner: Member) -> None:
-        """Check that the peer and client addresses differ, and that no other member uses them."""
         if learner.peer_address == learner.client_address:
             raise Refused(
                 f"{learner.name} needs separate peer and client addresses; both are {learner.peer_address}",

@@ -1,7 +1,4 @@
-"""Writes a checkpoint and checksums its files, so that the receiver can verify its copy.
-
-These functions run in a thread, and read one block at a time.
-"""
+"""Writes a checkpoint and checksums its files, so that the receiver can verify its copy. Runs in a thread."""
 
 from __future__ import annotations
 

@@ -98,7 +98,6 @@ class Worker:
         self._env.scheduler.run_in_thread(work, on_done)
 
     async def finish(self) -> None:
-        """Wait until no work is left."""
         while self.is_busy or self._tasks:
             self._idle = asyncio.Event()
             await self._idle.wait()
@@ -129,7 +128,6 @@ class _Transfer(Struct, eq=False):
     install_attempts: int = 0
 
     def drop_chunks(self) -> None:
-        """Discard the chunks that have not been handed to the worker yet."""
         self.chunks.clear()
         self.waiting_bytes = 0
 
@@ -144,7 +142,6 @@ class SnapshotReceiver:
         log: Log,
         resume_timeout_s: float = RESUME_TIMEOUT_S,
     ) -> None:
-        """Create a receiver that keeps a partial snapshot for `resume_timeout_s` after its sender disconnects."""
         self._resume_timeout_s = resume_timeout_s
         self._env = env
         self._inspect = inspect
@@ -157,7 +154,6 @@ class SnapshotReceiver:
         self._is_stopped = False
 
     def accept(self, peer: str) -> _InboundStream:
-        """Return the handler for a stream on which a peer sends a snapshot."""
         return _InboundStream(self, peer)
 
     def stop(self) -> None:
@@ -441,7 +437,6 @@ class SnapshotReceiver:
         self._end(transfer, error)
 
     def _end(self, transfer: _Transfer, error: KvError | None) -> None:
-        """Send the final result to the sender, and clean up."""
         inbound, transfer.inbound = transfer.inbound, None
         if inbound is not None:
             inbound.transfer = None

@@ -50,7 +50,6 @@ class BandwidthLimiter:
         self._available_at = 0.0
 
     def wait_s(self) -> float:
-        """Return how many seconds to wait before sending more."""
         return max(0.0, self._available_at - self._env.clock.monotonic())
 
     def consume(self, size_bytes: int) -> None:
@@ -109,8 +108,6 @@ class SnapshotSender:
         if self._state is not _State.FINISHED:
             self._finish(error)
 
-    # --- states -------------------------------------------------------------------------------------------------------
-
     def _enter(self, state: _State, timeout_s: float | None = None) -> None:
         self._countdown.stop()
         self._state = state
@@ -148,8 +145,6 @@ class SnapshotSender:
         self._outcome = error
         if not self._is_reading:
             self._on_finished(error)
-
-    # --- the stream ---------------------------------------------------------------------------------------------------
 
     def opened(self) -> None:
         self._enter(_State.OFFERED, WANT_TIMEOUT_S)
@@ -199,10 +194,7 @@ class SnapshotSender:
         self._attempt.connection.send(wire.encode(message))
         self._attempt.connection.flush()
 
-    # --- streaming ----------------------------------------------------------------------------------------------------
-
     def _send_next(self) -> None:
-        """Send the next block, if the send queue and the rate limit allow it."""
         if self._state is not _State.STREAMING or self._is_reading or self._countdown.is_pending:
             return
         assert self._attempt is not None

@@ -43,8 +43,6 @@ class _SharedCheckpoint(Struct, eq=False):
 
 
 class _Recipient(Struct, eq=False):
-    """A peer that a snapshot is being sent to."""
-
     done: Done
     checkpoint: _SharedCheckpoint
     sender: SnapshotSender | None = None
@@ -134,17 +132,14 @@ class Snapshots:
         return bool(self._recipients) or self._worker.is_busy or self.receiver.is_active
 
     def offer_to(self, peer: str) -> Offer | None:
-        """Return the offer being sent to a peer, or None if there is none yet."""
         recipient = self._recipients.get(peer)
         return None if recipient is None else recipient.checkpoint.offer
 
     @property
     def receiving_bytes(self) -> tuple[int, int]:
-        """The (received, total) bytes of the incoming snapshot, or (0, 0)."""
         return self.receiver.progress
 
     def statistics(self) -> dict[str, int]:
-        """Return the snapshot metrics, by name."""
         received_bytes, total_bytes = self.receiving_bytes
         return {
             "snapshots_sent_total": self._sent_count,
@@ -185,8 +180,6 @@ class Snapshots:
         await self._worker.finish()
         await self.receiver.finish()
 
-    # --- taking checkpoints -------------------------------------------------------------------------------------------
-
     def _take_checkpoint(self, checkpoint: _SharedCheckpoint) -> None:
         snapshot_id = f"{self._env.rng.getrandbits(64):016x}"
         self._worker.run(
@@ -225,8 +218,6 @@ class Snapshots:
             lambda error: self._on_sent(peer, recipient, error),
         )
         recipient.sender.start()
-
-    # --- completion and cleanup ---------------------------------------------------------------------------------------
 
     def _on_sent(self, peer: str, recipient: _Recipient, error: KvError | None) -> None:
         self._sender_count -= 1

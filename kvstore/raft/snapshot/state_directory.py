@@ -130,10 +130,7 @@ class StateDirectory:
         return [path for path in paths if path not in protected]
 
     def remove_leftovers(self, paths: list[str]) -> None:
-        """Remove the paths that `leftovers` returned. May run in a thread, because freeing space takes time.
-
-        Raises OSError.
-        """
+        """Remove the paths that `leftovers` returned. This is slow, so it may run in a thread. Raises OSError."""
         for path in paths:
             if self._files.is_dir(path):
                 self._files.remove_tree(path)

@@ -1,3 +1,1 @@
-"""Connections between nodes. Start with `transport.py`; `connection.py` implements framing and the handshake, and
-`messages.py` defines the Raft messages.
-"""
+"""Connections and messages between nodes. Start with `transport.py`."""

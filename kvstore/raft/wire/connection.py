@@ -268,7 +268,6 @@ class Connection(asyncio.Protocol):
         return self.waiting_bytes <= self._low_water_bytes
 
     def flush(self) -> None:
-        """Pass all queued frames to the stream in one write."""
         if self._queued and self._stream is not None:
             queued, self._queued = self._queued, []
             self._written_bytes += self._queued_bytes
@@ -404,7 +403,6 @@ class Connection(asyncio.Protocol):
         self._write(kind, _PREFIX.pack(MAGIC, PROTOCOL_VERSION) + _encoder.encode(hello))
 
     def _handle_control_frame(self, kind: int, body: bytes) -> None:
-        """Handle a frame that is neither a body nor a keepalive."""
         if kind == _Kind.REFUSE:
             rejection = self._decode(_refusal_decoder, body)
             if rejection is not None:

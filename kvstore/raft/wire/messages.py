@@ -1,9 +1,7 @@
-"""The messages between nodes, encoded as tagged msgpack arrays and validated by msgspec.
+"""The messages between nodes, encoded as tagged msgpack arrays. Decoding raises only `MalformedMessage`.
 
 Every message carries the sender's `term`, which the guard needs but pysyncobj omits from some messages (fault 3). An
 entry is sent as `(term, payload)`, and its index is implied by its position in the message.
-
-Decoding invalid input raises only `MalformedMessage`.
 """
 
 from __future__ import annotations
@@ -121,8 +119,6 @@ class ReadAck(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, 
 
 
 class ReadRequest(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=11):
-    """Asks the leader for a read index."""
-
     term: Number
     id: Number
 
@@ -193,7 +189,6 @@ def encode(message: Message) -> bytes:
 
 
 def decode(body: bytes) -> Message:
-    """Decode a message. Raises `MalformedMessage` if it is invalid or a number is out of range."""
     try:
         message: Message = _decoder.decode(body)
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:

@@ -1,7 +1,5 @@
 """Holds outgoing messages until the log position that they depend on is durable.
 
-An append that goes to several peers is encoded only once.
-
 Once a peer's appends reach `PEER_ITERATION_BYTES_MAX` in one iteration, the caller pauses that peer, so that it cannot
 pull the whole log into memory (fault 20).
 """
@@ -93,7 +91,6 @@ class Outbox:
         return body
 
     def end_iteration(self) -> None:
-        """Reset the per-iteration limits and the encoding cache."""
         self._iteration_bytes.clear()
         self._heartbeats.clear()
         self._last_encoded = None
