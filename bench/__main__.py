@@ -26,11 +26,15 @@ def main() -> int:
     core_parser.add_argument(
         "--peers", choices=("etcd", "none"), default="etcd", help="the store to compare with (default: %(default)s)"
     )
-    core_parser.add_argument("--brief", action="store_true", help="measure only what the README needs")
+    core_parser.add_argument(
+        "--brief", action="store_true", help="measure only the main workloads and connection counts"
+    )
     core_parser.add_argument(
         "--endpoints", default="", help="use these running nodes (host:port,…) instead of starting a cluster"
     )
-    core_parser.add_argument("--workloads", default=",".join(Kind), help="any of %(default)s")
+    core_parser.add_argument(
+        "--workloads", default=",".join(Kind), help="comma-separated workloads (default: %(default)s)"
+    )
     core_parser.add_argument("--rounds", type=int, default=ROUNDS_MIN, help="rounds per system (default: %(default)s)")
     core_parser.add_argument("--window", type=float, help="seconds per measurement")
     core_parser.add_argument("--keys", type=int, default=2000, help="number of keys (default: %(default)s)")

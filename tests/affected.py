@@ -1,4 +1,4 @@
-"""Run the tests closest to your changes for about 30 seconds. `make check` calls this.
+"""Run the tests closest to your changes within a time budget. `make check` calls this.
 
 By default it looks at uncommitted changes, falling back to what the branch adds to main and then to the last commit.
 Edited test files run first and always to completion. Test modules that import a changed module, directly or indirectly,

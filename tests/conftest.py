@@ -1,4 +1,4 @@
-"""Configuration and fixtures shared by all tests. Async tests run on uvloop, as the product does."""
+"""Configuration and fixtures shared by all tests. Async tests run on uvloop, unless they are marked `idle_clock`."""
 
 from __future__ import annotations
 

@@ -76,7 +76,7 @@ def _run_shell(text: str, cleanup: ExitStack) -> None:
     deadline = time.monotonic() + PATIENCE_S
     while ready not in log_path.read_text():
         assert process.poll() is None, f"{text}\n{log_path.read_text()}"
-        assert time.monotonic() < deadline, f"not ready: {text}\n{log_path.read_text()}"
+        assert time.monotonic() < deadline, f"the command did not become ready: {text}\n{log_path.read_text()}"
         time.sleep(0.05)
 
 

@@ -65,14 +65,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     parser.description = (
         "Measure the working tree and a commit alternately, and print the ratios. It takes a few minutes, and "
-        "needs the programs of `make bench-deps`. bench/README.md explains the figures."
+        "requires `make bench-deps`. bench/README.md explains the figures."
     )
     add("commit", help="the commit to compare with, for example HEAD")
     add(
         "--workloads", type=subset_of(_WORKLOADS), default=",".join(_DEFAULT_WORKLOADS),
         help=f"any of {','.join(_WORKLOADS)} (default: %(default)s)",
     )  # fmt: skip
-    add("--peers", type=subset_of(_PEERS), default=",".join(_PEERS), help="%(default)s (default) or none")
+    add("--peers", type=subset_of(_PEERS), default=",".join(_PEERS), help="also measure %(default)s, or none")
     add("--rounds", type=between(1, 100), default=3, help="rounds per system (default: %(default)s)")
     add("--window", type=between(1, 60), default=3, help="seconds per measurement (default: %(default)s)")
     add("--scratch", type=absolute_path, help="data directory, on the disk to measure (default: temporary)")
@@ -95,7 +95,7 @@ def run(options: argparse.Namespace, console: Console) -> int:
                 highlight=False,
             )
             result.measurements.append(measurement)
-    header = ("workload", "figure", TREE, "compared with", "its figure", "ratio")
+    header = ("workload", "figure", TREE, "compared with", "baseline", "ratio")
     parts = (
         f"\n{report.machine_line(result.machine)}\n{result.command}: median (lowest to highest) of the rounds",
         markdown.table(header, rows(result.measurements)),

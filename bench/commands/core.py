@@ -1,7 +1,7 @@
 """`python -m bench core`: measure kvstore and etcd on the same machine, one at a time.
 
-Each round starts fresh clusters, in alternating order. The first round measures the full matrix, and later rounds
-repeat only the main points.
+A point is one combination of workload, connection count and pipeline depth. Each round starts fresh clusters, in
+alternating order. The first round measures all points unless `--brief` is set, and later rounds repeat the main ones.
 """
 
 from __future__ import annotations

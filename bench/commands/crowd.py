@@ -48,11 +48,16 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     def add(name: str, parse: Callable[[str], object], default: object, help_text: str) -> None:
         parser.add_argument(name, type=parse, default=default, help=f"{help_text} (default: %(default)s)")
 
-    add("--scenarios", _parse_scenarios, _SCENARIOS, "such as ample:5, ample:10:120s or scarce:900people; or none")
+    add(
+        "--scenarios",
+        _parse_scenarios,
+        _SCENARIOS,
+        "comma-separated scenarios, such as ample:5,ample:10:120s,scarce:900people, or none",
+    )
     add("--capacity", between(0, 10_000, float), 0, "purchases per second; 0 measures it in each round")
     add("--window", between(0.5, 600, float), 15, "seconds for which the capacity is measured")
     add("--arrivals", between(0.5, 600, float), 60, "seconds for which visitors arrive")
-    add("--drain", between(0, 3600, float), 60, "further seconds until visitors who are still queuing leave")
+    add("--drain", between(0, 3600, float), 60, "seconds after the last arrival until queued visitors leave")
     add(
         "--patience", between(0.5, 3600, float), 600, "seconds a buyer waits for the checkout, and for the confirmation"
     )
@@ -66,8 +71,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--cores", between(1, 64), 1, "cores that the shop and its proxy share")
     add("--rounds", between(1, 100), 1, "rounds per scenario")
     add("--plot", absolute_path, "build/bench/crowd.png", "file for the plot")
-    parser.add_argument("--proxy", choices=PROXIES, default="caddy", help="(default: %(default)s)")
-    parser.add_argument("--against", metavar="COMMIT", help="also measure this commit, alternately")
+    parser.add_argument("--proxy", choices=PROXIES, default="caddy", help="reverse proxy (default: %(default)s)")
+    parser.add_argument("--against", metavar="COMMIT", help="compare with this commit in alternating rounds")
     parser.add_argument("--scratch", type=absolute_path, help="directory for the data (default: temporary)")
     parser.add_argument("--json", type=Path, help="also write all results to this file")
 
@@ -142,7 +147,7 @@ def format_results(results: Sequence[Result]) -> Iterator[str]:
         }
         if steps := list(zip_longest(*timelines.values(), fillvalue="")):
             rows = [(str(number * STEP_S), *step) for number, step in enumerate(steps)]
-            yield markdown.table(("from second", *timelines), rows)
+            yield markdown.table(("time, s", *timelines), rows)
     for result in results:
         yield from (
             f"**Warning:** {result.system}, round {result.round + 1}, {result.scenario}: {text}"

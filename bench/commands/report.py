@@ -26,7 +26,7 @@ def print_report(report: Report, console: Console) -> None:
     for ceiling in report.generator_ceiling:
         cpu = ceiling.cpu_us_per_op["generator"]
         console.print(
-            f"generator alone ({ceiling.workload}, {ceiling.connections} x {ceiling.pipeline}): "
+            f"load generator limit ({ceiling.workload}, {ceiling.connections} x {ceiling.pipeline}): "
             f"{ceiling.per_second:,.0f}/s against a stub server, {cpu:.1f} µs of CPU per request, "
             f"or {1e6 / cpu:,.0f}/s per core",
             highlight=False,
@@ -51,8 +51,8 @@ def noise_warning(measurements: Sequence[Measurement]) -> str:
     if not noisy:
         return ""
     return (
-        f"Other processes used up to {max(noisy):.2f} cores during {len(noisy)} of {len(measurements)} measurements, "
-        "which understate the throughput."
+        f"Other processes used up to {max(noisy):.2f} cores during {len(noisy)} of {len(measurements)} measurements. "
+        "Those results may be too low."
     )
 
 

@@ -49,13 +49,19 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--bare", action="store_true", help="sell without tax, shipping, coupon, invoice and emails, as the peers do")
     add("--priced", action="store_true", help="with --bare: keep tax, shipping costs and the coupon")
     add("--documents", action="store_true", help="with --bare: keep the invoice and the email")
-    add("--aged", type=between(0, 10**7), default=0, metavar="SALES", help="start from a shop with this many sales")
+    add(
+        "--aged",
+        type=between(0, 10**7),
+        default=0,
+        metavar="SALES",
+        help="age the shop first by running this many sales",
+    )
     add(
         "--retention", type=between(0, 3600), default=0, metavar="SECONDS",
         help="measure the steady state by deleting MVCC history, idempotency records and events after this time",
     )  # fmt: skip
     add("--keep", type=Path, metavar="DIRECTORY", help="save the aged shop here, and reuse it in later runs")
-    add("--each", action="store_true", help="measure each option separately, against a shop without any")
+    add("--each", action="store_true", help="compare each option separately with the baseline shop")
     add("--peers", type=subset_of(peer.SYSTEMS), default=(), help=f"with --bare: any of {','.join(peer.SYSTEMS)}")
     add("--replay", type=Path, metavar="FILE", help="replay the orders in this CSV file")
     add(
@@ -63,7 +69,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help=f"concurrent buyers (default: {BUYERS}, plus {_BUYERS_PER_PROVIDER_MS} per ms of provider latency)",
     )  # fmt: skip
     add("--rounds", type=between(0, 100), help="rounds per shop (default: 3, or 1 for a replay)")
-    add("--window", type=between(0.5, 600, float), default=defaults.window_s, help="seconds (default: %(default)s)")
+    add(
+        "--window",
+        type=between(0.5, 600, float),
+        default=defaults.window_s,
+        help="seconds per measurement (default: %(default)s)",
+    )
     add("--no-audit", action="store_true", help="skip the final audit, which is slow in an aged shop")
     add("--scratch", type=absolute_path, help="data directory, on the disk to measure (default: temporary)")
     add("--json", type=Path, help="also write all results to this file")

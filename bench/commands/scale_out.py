@@ -38,7 +38,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--share", type=between(SHARE_MIN, 1, float), default=_SHARE, help="cores per process (default: %(default)s)")
     add("--up-to", type=int, choices=_COUNTS[1:], default=4, help="maximum number of processes (default: %(default)s)")
     add("--rounds", type=between(1, 100), default=3, help="rounds per point (default: %(default)s)")
-    add("--window", type=between(0.5, 600, float), help="seconds (default: 3 to 10, depending on the curve)")
+    add(
+        "--window",
+        type=between(0.5, 600, float),
+        help="seconds per measurement (default: 3 to 10, depending on the curve)",
+    )
     add("--products", type=between(10, 99_999), default=Run().products, help="catalogue size (default: %(default)s)")
     add("--bare", action="store_true", help="sell without tax, shipping, coupon, invoice or emails")
     add("--scratch", type=absolute_path, help="data directory, on the disk to measure (default: temporary)")

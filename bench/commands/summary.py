@@ -29,7 +29,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     add = parser.add_argument
     add("--quick", action="store_true", help="one round with short windows")
-    add("--peers", type=subset_of(_PEERS), default=",".join(_PEERS), help="any of %(default)s, or none")
+    add(
+        "--peers",
+        type=subset_of(_PEERS),
+        default=",".join(_PEERS),
+        help="systems to compare with, or none (default: %(default)s)",
+    )
     add("--rounds", type=between(1, 100), help="rounds per system (default: 5, or 1 with --quick)")
     add("--window", type=between(1, 60), help="seconds per measurement (default: 10, or 2 with --quick)")
     add("--replay", type=Path, metavar="FILE", help="also replay the orders in this CSV file, with tax and documents")

@@ -123,7 +123,7 @@ def _crowd(run: crowd.CrowdReport) -> str:
         if result.system == compare.TREE and kind == AMPLE:
             columns.setdefault(multiple, []).append(result)
     if not columns or not all(result.is_clean for rounds in columns.values() for result in rounds):
-        raise BenchError(f"`{run.command}` has no `{AMPLE}` scenario, or failed an audit. Measure the crowd again")
+        raise BenchError(f"`{run.command}` has no `{AMPLE}` scenario, or failed an audit. Run the benchmark again")
     rows = [
         (name, *(crowd.format_median(rounds, name) for rounds in columns.values()))
         for name in (GOODPUT, DRAINING, EARLIEST, UNCONFIRMED, LONGEST_WAIT)

@@ -35,7 +35,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--without-file-cache", action="store_true", help="also measure our shop with the storefront serving images")
     add("--peers", type=subset_of(["oscar"]), default=(), help="oscar: also measure django-oscar")
     add("--rounds", type=between(1, 100), default=1, help="rounds per shop (default: %(default)s)")
-    add("--window", type=between(0.5, 600, float), default=defaults.window_s, help="seconds (default: %(default)s)")
+    add(
+        "--window",
+        type=between(0.5, 600, float),
+        default=defaults.window_s,
+        help="seconds per measurement (default: %(default)s)",
+    )
     add("--scratch", type=absolute_path, help="data directory, on the disk to measure (default: temporary)")
     add("--json", type=Path, help="also write all results to this file")
 

@@ -11,7 +11,7 @@ GOODPUT, DRAINING = "goodput while people arrive, %", "goodput while the queue d
 UNCONFIRMED, P99 = "**charged without confirmation**", "p99 of admitted requests, s"
 EARLIEST, WAITED = "winners who arrived earliest, %", "buyers who saw a waiting page"
 LONGEST_WAIT = "longest wait for a confirmation, s"
-STEP_S = 10  # the resolution of the timelines
+STEP_S = 10
 _DRAIN_MIN_S = 5.0  # a shorter phase contains too few purchases for a meaningful rate
 _NOTICE_S = 25
 
@@ -19,9 +19,10 @@ _NOTICE_S = 25
 def goodput(
     buyers: Sequence[Visitor], capacity: float, first_s: float, arrivals_s: float
 ) -> tuple[dict[str, float], list[float]]:
-    """Return the goodput per phase and per `STEP_S` until the queue is empty, as a percentage of the capacity.
+    """Return the rate of confirmed purchases, as a percentage of the capacity, per phase and as a timeline.
 
-    `first_s` is the earliest time at which a confirmation is possible.
+    The timeline lasts until the queue is empty. `earliest_sale_at` is the first time at which a confirmation is
+    possible.
     """
     sales_s = [buyer.ended_s - first_s for buyer in buyers if buyer.outcome == COMPLETED]
     end_s = max(arrivals_s, max(buyer.queued_until_s for buyer in buyers) - first_s)

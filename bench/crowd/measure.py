@@ -38,7 +38,7 @@ _BACKGROUND_BUYER_LOAD = 0.5  # as a fraction of the capacity, in the sign-in an
 _CLOSED_LOOP_BUYERS = 24  # enough to keep a core busy, and too few to be sent to a waiting page
 _RAMP_S = 3.0  # time for the number of open streams to stabilise
 _WARMUP_BUYERS = 4  # per storefront process, so that each is likely to compile its templates
-_LAG_MAX_S = 0.1  # half of a hammerer's retry delay
+_LAG_MAX_S = 0.1  # half the delay between an aggressive visitor's retries
 _OTHER_CORES_MAX = 0.25  # allows for the provider, the mail server and kernel networking
 
 _Visit = Callable[[Visitor], Coroutine[None, None, None]]
@@ -78,8 +78,10 @@ class Run(Struct, frozen=True, kw_only=True):
 
 
 class Result(Struct, kw_only=True):
-    """The result of one scenario in one round. `figures` is keyed by report row, and `timelines` contains one value per
-    `STEP_S`."""
+    """The result of one scenario in one round.
+
+    `figures` is keyed by report row, and each timeline contains one value per `TIMELINE_STEP_S`.
+    """
 
     scenario: str
     figures: dict[str, float]
@@ -122,7 +124,7 @@ def count_unconfirmed(charged: Counter[int], confirmed: set[int]) -> int:
     `charged` counts the charges per order id. Raises BenchError if a confirmed order was never charged.
     """
     if unpaid := confirmed - charged.keys():
-        raise BenchError(f"buyers saw {len(unpaid)} orders as paid that the provider has not charged: {min(unpaid)}")
+        raise BenchError(f"{len(unpaid)} orders were shown as paid but never charged, such as order {min(unpaid)}")
     return charged.total() - len(confirmed)
 
 
@@ -167,7 +169,7 @@ class _Round:
 
     async def _check_and_drain(self, observations: Observations) -> None:
         if failed := [buyer.outcome for buyer in observations.visitors if buyer.outcome != COMPLETED]:
-            raise BenchError(f"{len(failed)} purchases failed without a crowd. First failure: {failed[0]}")
+            raise BenchError(f"{len(failed)} purchases failed under normal load. First failure: {failed[0]}")
         if not await self._shop.wait_until_idle(self._provider):
             raise BenchError("the shop did not become idle")
 

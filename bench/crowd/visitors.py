@@ -88,7 +88,7 @@ class _VisitEnded(Exception):
 
 
 class Visitor(Browser):
-    """A visitor whose browser loads no images. A hammerer ignores `Retry-After`.
+    """A visitor whose browser loads no images. An aggressive visitor ("hammerer") ignores `Retry-After`.
 
     After `buy`, `sign_in` or `crawl`, `outcome` is `COMPLETED`, `GAVE_UP`, `SOLD_OUT`, or a description of an
     unexpected page. `has_ended` and `ended_s` are set as soon as the outcome is known. `order_id` is 0 unless a

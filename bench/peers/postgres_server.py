@@ -41,7 +41,7 @@ class PostgresServer:
         self.directory = Path()
 
     def start(self, scratch: Path) -> None:
-        """Start a server with an empty database in `scratch`, and wait until it responds. Raises BenchError."""
+        """Start a server with an empty database in `scratch`, and wait for it. Raises BenchError or ProcessError."""
         self.directory = scratch
         if self._user is not None:  # the server's user needs access to the data and the socket
             os.chown(scratch, self._user.pw_uid, self._user.pw_gid)

@@ -32,7 +32,7 @@ _PAYMENT = b'{"token":"tok_ok"}'
 # four first polls succeed.
 _SHRINK_FACTOR, _GROWTH_FACTOR = 0.8, 1.5
 _INITIAL_RATE_ESTIMATE = 1000  # sales per second
-_SALES_TO_ADAPT = 1 / 8  # the span of the delay's moving average, in sales per buyer
+_SALES_TO_ADAPT = 1 / 8  # of the poll delay, in sales per buyer
 _RETRY_DELAY_S = 1.0  # the API asks for this delay after a long poll without a result
 _DELAY_MIN_S = 0.005  # no shop is faster under load, and event loop timers have millisecond resolution
 

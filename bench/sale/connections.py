@@ -87,7 +87,7 @@ class Connection(asyncio.Protocol):
         )
 
     def send(self, request: bytes) -> asyncio.Future[tuple[int, bytes, bytes]]:
-        """Send a request, and return the status, the head and the body of its response. Raises ConnectionError."""
+        """Send a request, and return a future for the response's (status, head, body). Raises ConnectionError."""
         if self.transport is None:
             raise ConnectionError("the server closed the connection")
         self._response = asyncio.get_running_loop().create_future()

@@ -246,7 +246,8 @@ class OurShop:
                 # The auditor requires a user service record. The master key that encrypts it is never needed again.
                 os.environ.setdefault(MASTER_KEY[Service.USERS], secrets.token_urlsafe(24))
                 await store.put(SIGNING_KEYS, await personal_data(store, Service.USERS).encode(self._setup.ring, SHOP))
-                # Adding the key locks this client out, so the response may be lost. The next step needs the key anyway.
+                # Adding the key locks this client out, so the response may be lost. If the key was not added, the next
+                # step fails.
                 with suppress(kvstore.OutcomeUnknown):
                     await store.access_add(ADMIN, admin=True, secret=secret)
             await provision_access_keys(

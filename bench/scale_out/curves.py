@@ -59,7 +59,7 @@ MeasurePoint = Callable[[int], Measurement]
 
 
 class Curve(Struct, frozen=True):
-    """A scaling curve. `limited` lists the throttled roles, and `window_s` allows each a few dozen operations."""
+    """A scaling curve. `window_s` is long enough for each throttled process to complete a few dozen operations."""
 
     title: str
     limited: tuple[str, ...]
@@ -228,7 +228,7 @@ async def _add_learner(cluster: MeasuredCluster, name: str) -> str:
         status = await cluster.status(name)
         return status is not None and bool(status.leader) and status.revision >= revision
 
-    await until(has_caught_up, PATIENCE_S, f"{name} catches up")
+    await until(has_caught_up, PATIENCE_S, f"{name} to catch up")
     return name
 
 

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow
 _FIELDS = "".join(f'<input name="{name}">' for name in ("name", "line1", "postal_code", "city", "email"))
 _BUTTONS = {"/product": "Add to cart", "/cart": "Go to checkout", "/checkout": "Order and pay"}
 _NEXT = {"/product": "/cart", "/cart": "/checkout", "/checkout": "/orders/7"}
-_REQUESTS = 7  # per purchase: four pages and three forms
+_REQUESTS = 7  # four pages and three forms
 
 
 async def buy(
@@ -70,7 +70,7 @@ async def buy(
     return visitor, observations
 
 
-@pytest.mark.parametrize(("retry_after_s", "is_hammerer"), [(0, False), (3600, True)])
+@pytest.mark.parametrize(("retry_after_s", "is_aggressive"), [(0, False), (3600, True)])
 async def test_buyer_retries_each_request_until_admitted(retry_after_s: int, is_hammerer: bool) -> None:
     visitor, observations = await buy(retry_after_s, PATIENCE_S, is_hammerer=is_hammerer)
     assert (visitor.outcome, visitor.order_id, visitor.has_waited) == (COMPLETED, 7, True)
@@ -107,5 +107,5 @@ def test_each_charge_needs_its_own_confirmation() -> None:
     assert count_unconfirmed(Counter([1, 2]), {1, 2}) == 0
     assert count_unconfirmed(Counter([1, 2]), {1}) == 1
     assert count_unconfirmed(Counter([1, 1]), {1}) == 1
-    with pytest.raises(BenchError, match="has not charged: 2"):
+    with pytest.raises(BenchError, match="never charged, such as order 2"):
         count_unconfirmed(Counter([1]), {1, 2})

@@ -51,7 +51,7 @@ def run_bench(directory: Path, arguments: str) -> str:
 
 def needs(*programs: str) -> pytest.MarkDecorator:
     missing = [program for program in programs if shutil.which(program) is None]
-    return pytest.mark.skipif(bool(missing), reason=f"{', '.join(missing)} not installed: make bench-deps")
+    return pytest.mark.skipif(bool(missing), reason=f"{', '.join(missing)} not installed: run make bench-deps")
 
 
 def needs_cgroups() -> pytest.MarkDecorator:

@@ -76,7 +76,7 @@ def pack(directory: Path, facts: Facts, archive: Path) -> None:
 
 
 def unpack(archive: Path, directory: Path) -> Facts:
-    """Extract an archive into `directory` with owner-only permissions, and return its facts."""
+    """Extract an archive into `directory` with owner-only permissions, and return its manifest."""
     with zipfile.ZipFile(archive) as file:
         for entry in file.infolist():
             os.truncate(file.extract(entry, directory), int(entry.comment))

@@ -403,7 +403,7 @@ async def _add_disputed_order(paid_shop: PaidShop) -> int:
 
 
 async def _add_handed_over_order(paid_shop: PaidShop) -> dict[str, int]:
-    """Add an order that is handed over to the warehouse and has a pending cancellation request. Return its id."""
+    """Add an order that is with the warehouse and has a pending cancellation request. Return {scenario: id}."""
     order = await paid_shop.place_order({"cup": 1})
     await paid_shop.pay(order)
     await paid_shop.wait_for_order(order, payment_status="paid")
@@ -415,7 +415,7 @@ async def _add_handed_over_order(paid_shop: PaidShop) -> dict[str, int]:
 
 
 async def _add_replaced_order(paid_shop: PaidShop) -> dict[str, int]:
-    """Add an order with a free replacement and a return that is partly refunded as store credit. Return its id."""
+    """Add an order with a free replacement and a return partly refunded as store credit. Return {scenario: id}."""
     order = await paid_shop.place_order({"cup": 1})
     path, lines = f"/v1/orders/{order['id']}", [{"sku": "cup", "quantity": 1}]
     await paid_shop.pay(order)

@@ -2,4 +2,4 @@
 
 from tests.services.conftest import attacked, cheap_hashes, shop, store
 
-__all__ = ["attacked", "cheap_hashes", "shop", "store"]
+__all__ = ["target_cluster", "cheap_hashes", "shop", "store"]

@@ -31,7 +31,7 @@ from tests.support.rig.shop import (
     sandbox_variables,
 )
 
-KILL_TO_ORDER_MS_MAX = 3000  # twice the promised median, which a single run cannot verify
+KILL_TO_ORDER_MS_MAX = 3000  # from killing the leader to the next order; twice the documented median
 
 
 @asynccontextmanager

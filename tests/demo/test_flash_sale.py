@@ -97,6 +97,6 @@ async def test_sale_that_cannot_start_reports_the_reason(tmp_path: Path) -> None
             sale = await controls.sale()
             return sale is not None and sale.state == "failed" and "kvstore dev" in sale.failure
 
-        await until(has_failed, PATIENCE_S, "the sale has failed")
+        await until(has_failed, PATIENCE_S, "the sale to fail")
         await controls.start_sale()
         await controls.close()

@@ -375,7 +375,7 @@ async def test_retries_under_all_failures_create_one_charge_per_key(tmp_path: Pa
                     return await psp.provider.authorise(payment)
                 except ProviderUnknown:
                     pass
-            raise AssertionError("a hundred failures in a row")
+            raise AssertionError("the payment failed 100 times in a row")
 
         payments = [payment_request() for _ in range(100)]
         results = await asyncio.gather(*(pay(payment) for payment in payments))

@@ -262,7 +262,7 @@ async def test_real_process_resets_and_holds_connections(tmp_path: Path) -> None
         async def is_held() -> bool:
             return len(await patient.charges()) == 3
 
-        await until(is_held, PATIENCE_S, "the third charge is held")
+        await until(is_held, PATIENCE_S, "the third charge to be held")
         assert await psp.terminate() == 0
         with pytest.raises(ProviderUnknown):
             await held

@@ -172,7 +172,7 @@ def test_stop_timeouts_allow_graceful_shutdown() -> None:
         r"(?:TimeoutStopSec=|stop_grace_period: |terminationGracePeriodSeconds: ?\D*)(\d+)", "\n".join(texts)
     )
     assert len(timeouts) >= 4
-    # Requests get GRACE_S to finish, and a multi-process service needs another 5 s.
+    # Requests get SHUTDOWN_GRACE_S to finish. The extra 10 s cover the 5 s that a multi-process service needs.
     assert min(map(int, timeouts)) >= SHUTDOWN_GRACE_S + 10
 
 
@@ -293,7 +293,7 @@ async def test_nginx_routes_by_host_name_and_hides_internal_paths(tmp_path: Path
             return await reply.text() if reply.ok else reply.status
 
     try:
-        await until(is_listening, PATIENCE_S, "nginx listens")
+        await until(is_listening, PATIENCE_S, "nginx to listen")
         for host, name in (
             ("users.shop.example", "users"),
             ("orders.shop.example", "orders"),

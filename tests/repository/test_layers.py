@@ -109,7 +109,7 @@ def test_architecture_page_matches_layers(root: str, packages: dict[str, set[str
         layer = layers.get(package or "__init__", 1)
         for name in dependencies:
             lower = layers.get(name.partition(".")[0] or "__init__", 1)
-            assert lower < layer, f"the page does not show {name} below {package}"
+            assert lower < layer, f"architecture.md does not show {name} below {package}"
 
 
 def find_import_cycle(root: str, *, by_directory: bool = True) -> list[str]:
@@ -234,7 +234,7 @@ def test_state_machine_is_pure() -> None:
             assert top_package(module) not in {"asyncio", "uvloop"}, f"{relative_path(path)} imports {module}"
             if path.name != "storage.py":
                 assert top_package(module) != "rocksdict", (
-                    f"{relative_path(path)} imports {module}; only storage.py may"
+                    f"{relative_path(path)} imports {module}; only storage.py may import it"
                 )
 
 
@@ -245,7 +245,7 @@ def test_only_the_engine_uses_pysyncobj() -> None:
             continue
         for module in imports(path):
             assert top_package(module) != "pysyncobj", (
-                f"{relative_path(path)} imports {module}; only raft/engine.py may"
+                f"{relative_path(path)} imports {module}; only raft/engine.py may import it"
             )
         assert "_SyncObj__" not in path.read_text(), f"{relative_path(path)} touches a private name of pysyncobj"
 

@@ -76,8 +76,10 @@ def test_wheel_contains_only_kvstore(tmp_path: Path) -> None:
         info = Parser().parsestr(archive.read(next(name for name in names if name.endswith("/METADATA"))).decode())
     assert {name.partition("/")[0] for name in names} == {"kvstore", f"kvstore_raft-{info['Version']}.dist-info"}
     assert info["Version"] == kvstore.__version__
-    assert info.get_all("Provides-Extra") == ["otel", "server"], "code outside the wheel uses a dependency group"
-    assert not re.search(r"\]\((?!https://)", str(info.get_payload())), "PyPI cannot resolve a relative link"
+    assert info.get_all("Provides-Extra") == ["otel", "server"], (
+        "code outside the wheel should use a dependency group, not an extra"
+    )
+    assert not re.search(r"\]\((?!https://)", str(info.get_payload())), "links must be absolute to work on PyPI"
     assert {name for name in names if name.startswith("kvstore/")} == {
         path.relative_to(ROOT).as_posix()
         for path in (ROOT / "kvstore").rglob("*")

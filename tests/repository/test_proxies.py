@@ -1,6 +1,7 @@
 """Tests for the shipped Caddy and nginx configurations, in front of a fake storefront.
 
-Only addresses, paths, delays and lane sizes are changed.
+A lane is a class of requests with its own limit on connections to the storefront. The tests adapt addresses and paths,
+disable TLS, and reduce delays and limits.
 """
 
 from __future__ import annotations

@@ -36,7 +36,7 @@ def test_docs_mention_only_existing_files() -> None:
 @pytest.mark.slow
 def test_site_contains_all_pages_and_works_offline(tmp_path: Path) -> None:
     """The build itself fails on a broken link, a table it cannot generate, or a page missing from docs/README.md."""
-    pytest.importorskip("sphinx", reason="`make` installs it")
+    pytest.importorskip("sphinx", reason="Sphinx is not installed: run `make`")
     command = [sys.executable, "-m", "sphinx", "-q", "--fail-on-warning", "--keep-going", "-c", "docs/site", "."]
     result = subprocess.run([*command, str(tmp_path)], cwd=ROOT, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
@@ -50,4 +50,4 @@ def test_site_contains_all_pages_and_works_offline(tmp_path: Path) -> None:
         assert "<!-- generated:" not in page.read_text(), f"{page.name} lacks a generated table"
     reference = (tmp_path / "docs" / "site" / "reference.html").read_text()
     assert {name for name in kvstore.__all__ if f'id="kvstore.{name}"' not in reference} == set()
-    assert not re.search(r"\. Internal[.:]", reference), "the reference defines the stable API"
+    assert not re.search(r"\. Internal[.:]", reference), "the API reference must not list internal names"

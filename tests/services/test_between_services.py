@@ -79,7 +79,7 @@ async def eventually(condition: Callable[[], Awaitable[Any]]) -> None:
     async def holds() -> bool:
         return bool(await condition())
 
-    await until(holds, PATIENCE_S, "the events arrive", poll_s=0.01)
+    await until(holds, PATIENCE_S, "the events to arrive", poll_s=0.01)
 
 
 async def restore_backup(file: Path) -> Path:

@@ -31,7 +31,7 @@ CUP = [{"sku": "cup", "quantity": 1}]
 
 
 async def place_guest_order(paid_shop: PaidShop, **payment: str) -> str:
-    """Place a guest order, set `paid.buyer` to the guest, and return the order's URL path."""
+    """Place a guest order, make the guest the shop's current buyer, and return the order's URL path."""
     body: dict[str, Any] = {"lines": CUP, "ship_to": ADDRESS, "contact": {"email": "ada@example.com"}}
     body |= {"payment": payment} if payment else {}
     key = {"Idempotency-Key": uuid.uuid4().hex}

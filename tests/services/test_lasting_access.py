@@ -140,7 +140,7 @@ async def test_1_0_0_subscription_is_suspended_when_any_admin_leaves(shop: Shop,
     resumed, next_leaver = await api.rotate(admin, same_url), await shop.register(Role.ADMIN)
     assert (await set_role(shop, admin, next_leaver.id, "staff")).status == 200
     await shop.wait_for_user_events()
-    assert await api.statuses(resumed) == [401], "it is still unknown who chose the URL"
+    assert await api.statuses(resumed) == [401], "should be suspended again, because its URL has no known author"
 
 
 async def test_demoted_admin_stops_receiving_owner_emails(shop: Shop) -> None:

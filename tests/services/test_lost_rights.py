@@ -21,7 +21,8 @@ from tests.support.shop.shop import Person, Shop, problem
 
 CUP = {"name": "A cup", "price": 0, "currency": "EUR"}
 MANUFACTURER = {"name": "Mine", "address": "1 Road, Berlin", "country": "DE", "electronic_address": "a@b.example"}
-# Writes that are not commands and must check the session themselves. `idempotency.py` checks all others.
+# Write endpoints without an idempotency key, which must check the session themselves. `idempotency.py` checks it for
+# all others.
 SELF_GUARDED_ENDPOINTS = {
     "put_product",
     "create_import",

@@ -184,7 +184,7 @@ async def test_running_process_migrates_restored_old_backup(
 
     async with build_migrations().running(store, asyncio.Event()):
         await store.txn(success=[kvstore.Put(NUMBERS, b"0"), kvstore.Delete(MIGRATIONS.position_key)])
-        await until(is_converted, PATIENCE_S, "the record is converted")
+        await until(is_converted, PATIENCE_S, "the record to be converted")
 
 
 async def test_unexpected_error_in_background_run_is_logged_and_retried(store: kvstore.Client) -> None:
@@ -233,7 +233,7 @@ async def test_migration_deletes_collected_links_but_keeps_other_emails(store: k
 
 
 async def create_legacy_chargebacks(paid_shop: PaidShop) -> dict[str, Any]:
-    """Return an order of 25.00 with two chargebacks of 10.00, as 1.0.0 recorded them. No worker runs afterwards."""
+    """Stop the workers and return an order of 25.00 with two chargebacks of 10.00, as 1.0.0 recorded them."""
     order = await paid_shop.place_order({"cup": 2})
     await paid_shop.pay(order)
     await paid_shop.wait_for_order(order, payment_status="paid")
@@ -278,7 +278,7 @@ async def test_damaged_order_is_skipped_then_converted_once_repaired(paid_shop: 
         return await store.get(poll.key) is None
 
     await store.txn(success=[poll])
-    await until(has_polled, PATIENCE_S, "the worker has run the job")
+    await until(has_polled, PATIENCE_S, "the worker to run the job")
     assert await read_amounts(store, order) == (2000, 0, 500)
     assert (await paid_shop.post(paid_shop.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})).status == 503
     await MIGRATIONS.run(store)

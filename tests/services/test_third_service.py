@@ -59,7 +59,7 @@ async def test_two_instances_keep_balances_and_traces_through_kills(
                     async with send(f"http://127.0.0.1:{port}/redemptions") as response:
                         statuses.add(response.status)
                 except aiohttp.ClientError:
-                    assert port == ports[0], "only the first instance is killed"
+                    assert port == ports[0], "the second instance should stay reachable"
             assert statuses <= {201, 409, 503}
             return 201 in statuses
 

@@ -30,7 +30,7 @@ from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.programs import as_program
 from tests.support.shop.shop import PASSWORD
 
-__all__ = ["attacked", "cheap_hashes", "store"]
+__all__ = ["target_cluster", "cheap_hashes", "store"]
 SECRET = "a secret that only the tests of the pages have"
 
 
