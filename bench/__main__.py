@@ -97,10 +97,10 @@ def main() -> int:
     except ValueError as error:
         parser.error(str(error))
 
-    return exit_code(lambda: _done(core.run(core_options, console)), console)
+    return exit_code(lambda: _success_code(core.run(core_options, console)), console)
 
 
-def _done(_: Report) -> int:
+def _success_code(_: Report) -> int:
     return 0
 
 

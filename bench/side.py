@@ -24,7 +24,7 @@ from bench.store import load, workloads
 from bench.visit import measure as visit
 
 # The `Run` flags that each sale workload enables.
-_SALES = {"paid sales": (), PRICED_SALES: ("is_priced",), SALES_WITH_DOCUMENTS: ("is_priced", "has_documents")}
+_SALE_FLAGS = {"paid sales": (), PRICED_SALES: ("is_priced",), SALES_WITH_DOCUMENTS: ("is_priced", "has_documents")}
 
 
 def check_imports(tree: Path) -> None:
@@ -40,9 +40,9 @@ def check_imports(tree: Path) -> None:
 
 
 def _measure(workload: str, connections: int, warmup_s: float, window_s: float, scratch: Path) -> Measurement:
-    if workload in _SALES:
+    if workload in _SALE_FLAGS:
         run = measure.Run(buyers=connections, warmup_s=warmup_s, window_s=window_s)
-        run = msgspec.structs.replace(run, **dict.fromkeys(_SALES[workload], True))
+        run = msgspec.structs.replace(run, **dict.fromkeys(_SALE_FLAGS[workload], True))
         measurement = measure.measure(OurShop(), run, orders.synthetic(), scratch, print)
         return msgspec.structs.replace(measurement, workload=workload)
     if workload == visit.WORKLOAD:

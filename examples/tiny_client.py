@@ -11,7 +11,7 @@ HELLO, WRITE, READ, WELCOME, ANSWER, FAILURE = 12, 2, 3, 1, 2, 3  # frame tags
 PUT, RANGE, ADD, TXN, OPEN_SESSION, ERROR_RESULT = 1, 3, 4, 5, 16, 127  # request tags, and the error result's tag
 RETRYABLE = {"not_leader", "no_leader", "unavailable", "overloaded", "shutting_down", "storage_failed", "timeout"}
 RETRYABLE |= {"closed", "upgrade_pending", "session_full", "outcome_unknown"}
-NOT_FINAL = {"session_expired", "stale_sequence", "unauthenticated", "access_denied", "quota_exceeded"}
+INCONCLUSIVE = {"session_expired", "stale_sequence", "unauthenticated", "access_denied", "quota_exceeded"}
 
 
 class Error(Exception):
@@ -62,7 +62,7 @@ class Client:
             if response[0] == ANSWER and response[2][0] != ERROR_RESULT:
                 return response[2]
             code, message, leader = (*response[2][1:3], "") if response[0] == ANSWER else response[2:5]
-            if response[0] == ANSWER and code not in RETRYABLE | NOT_FINAL:
+            if response[0] == ANSWER and code not in RETRYABLE | INCONCLUSIVE:
                 raise Error(code, message)
             is_unknown |= is_write and (code == "outcome_unknown" or (is_sent and response[1] == 0))
             self.close()

@@ -24,7 +24,7 @@ import pytest
 from tests.support.imports import ROOT, imported_modules, modules, relative_path
 
 # `make check` should finish within a minute, including ruff, mypy and pytest's startup.
-BUDGET_S: Final = 35
+TIME_BUDGET_S: Final = 35
 # Importing a test module takes time even if none of its tests run.
 MODULES_MAX: Final = 25
 # These tests start processes or simulate clusters for many seconds, so they run only when edited.
@@ -129,7 +129,7 @@ def main(arguments: list[str]) -> int:
         prog="python -m tests.affected", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--since", default="", metavar="COMMIT", help="compare against this commit")
-    parser.add_argument("--seconds", type=float, default=BUDGET_S, help="time budget (default: %(default)s)")
+    parser.add_argument("--seconds", type=float, default=TIME_BUDGET_S, help="time budget (default: %(default)s)")
     parser.add_argument(
         "--modules",
         type=int,

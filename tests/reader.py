@@ -22,10 +22,14 @@ from typing import Final, NamedTuple
 from tests.support.patience import PATIENCE_S
 
 _EXAMPLE: Final = re.compile(r"^```(python|sh)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-_FILE: Final = re.compile(r"# (\w+\.py)\n")
-_PRINTED: Final = re.compile(r"^ *print\(.*\)  # (.*)$", re.MULTILINE)
+_FILE_NAME_COMMENT: Final = re.compile(r"# (\w+\.py)\n")
+_OUTPUT_COMMENT: Final = re.compile(r"^ *print\(.*\)  # (.*)$", re.MULTILINE)
 # What each long-running command prints once it is ready.
-_READY: Final = {"kvstore dev": "export KVSTORE_URL=", "kvstore redis": "can connect", "kvstore serve": "serving"}
+_READY_MESSAGES: Final = {
+    "kvstore dev": "export KVSTORE_URL=",
+    "kvstore redis": "can connect",
+    "kvstore serve": "serving",
+}
 
 
 class Example(NamedTuple):
@@ -40,7 +44,7 @@ def examples(page: str) -> Iterator[Example]:
 
 def expected_output(page: str) -> list[str]:
     """Return the output that the page documents in the comments after its `print` calls."""
-    return [line for example in examples(page) for line in _PRINTED.findall(example.text)]
+    return [line for example in examples(page) for line in _OUTPUT_COMMENT.findall(example.text)]
 
 
 def run_page(path: Path) -> None:
@@ -48,7 +52,7 @@ def run_page(path: Path) -> None:
     sys.displayhook = lambda value: None  # do not echo the values of expressions
     with ExitStack() as cleanup:
         for language, text in examples(path.read_text(encoding="utf-8")):
-            file = _FILE.match(text)
+            file = _FILE_NAME_COMMENT.match(text)
             if language == "sh":
                 _run_shell(text, cleanup)
             elif file is not None:
@@ -72,7 +76,7 @@ def _run_shell(text: str, cleanup: ExitStack) -> None:
         return
     cleanup.callback(process.wait, PATIENCE_S)
     cleanup.callback(process.terminate)
-    ready = next(ready for command, ready in _READY.items() if command in text)
+    ready = next(ready for command, ready in _READY_MESSAGES.items() if command in text)
     deadline = time.monotonic() + PATIENCE_S
     while ready not in log_path.read_text():
         assert process.poll() is None, f"{text}\n{log_path.read_text()}"

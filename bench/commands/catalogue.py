@@ -40,7 +40,7 @@ from tests.support.rig.cluster import until
 
 _PUTS_PER_TXN = 1000  # a transaction is limited to 1,024 operations
 _TIMEOUT_S = 600.0  # ten times as long as exporting 100,000 products
-_ADDRESS = "198.18.0.1"  # reserved for benchmarks (RFC 2544)
+_CLIENT_IP = "198.18.0.1"  # reserved for benchmarks (RFC 2544)
 _Log = Callable[[str], None]
 
 
@@ -72,21 +72,21 @@ class LargeShop(ShopWithStorefront):
 
     def __init__(self, products: int) -> None:
         super().__init__(Catalogue(10), customers=0, has_cache=False)
-        self._products = products
+        self._product_count = products
 
     async def measure(self, idle_s: float, log: _Log) -> None:
         cookies: dict[bytes, bytes] = {}
         connection = Connection()
         await OUR_STOREFRONT.sign_in(
-            Browser(connection, self.port, _ADDRESS, cookies, defaultdict(list)), customer_email(0)
+            Browser(connection, self.port, _CLIENT_IP, cookies, defaultdict(list)), customer_email(0)
         )
         connection.close()
-        staff = {"Cookie": b"; ".join(map(b"=".join, cookies.items())).decode()}
-        proxy = {"X-Forwarded-For": _ADDRESS}
-        async with aiohttp.ClientSession(headers=proxy, timeout=aiohttp.ClientTimeout(_TIMEOUT_S)) as session:
-            log(f"{self._products:,} products\n\n{await self._measure_restart(session)}\n")
+        staff_headers = {"Cookie": b"; ".join(map(b"=".join, cookies.items())).decode()}
+        proxy_headers = {"X-Forwarded-For": _CLIENT_IP}
+        async with aiohttp.ClientSession(headers=proxy_headers, timeout=aiohttp.ClientTimeout(_TIMEOUT_S)) as session:
+            log(f"{self._product_count:,} products\n\n{await self._measure_restart(session)}\n")
             rows = [
-                await self._measure_page(session, path, staff if "/staff" in path else {})
+                await self._measure_page(session, path, staff_headers if "/staff" in path else {})
                 for path in await self._paths()
             ]
         log(markdown.table(("page", "CPU ms, all processes", "KB"), rows))
@@ -101,28 +101,28 @@ class LargeShop(ShopWithStorefront):
         [orders], rows = self._roles["orders"], []
         orders.kill()
         orders.start()
-        started_s, before = time.monotonic(), self._cpu_s()
+        started_at, cpu_before_s = time.monotonic(), self._cpu_s()
         for name, url in (
             ("the home page works", f"http://127.0.0.1:{self.port}/"),
             ("lists are complete", f"http://127.0.0.1:{self._setup.port}/v1/products"),
             ("the search is complete", f"http://127.0.0.1:{self._setup.port}/readyz"),
         ):
             await until(partial(is_available, url), _TIMEOUT_S, name, poll_s=0.1)
-            rows.append((name, f"{time.monotonic() - started_s:.1f}", f"{self._cpu_s() - before:.1f}"))
+            rows.append((name, f"{time.monotonic() - started_at:.1f}", f"{self._cpu_s() - cpu_before_s:.1f}"))
         return markdown.table(("after a restart", "seconds", "CPU seconds, all processes"), rows)
 
     async def _measure_page(
         self, session: aiohttp.ClientSession, path: str, headers: dict[str, str]
     ) -> tuple[str, str, str]:
         """Request a page once and return its table row, which therefore includes any first-request costs."""
-        before, size = self._cpu_s(), 0
+        cpu_before_s, size = self._cpu_s(), 0
         url = f"http://127.0.0.1:{self._setup.port if path.startswith('/v1/') else self.port}{path}"
         async with session.get(url, headers=headers, allow_redirects=False) as response:
             if response.status != 200:
                 raise BenchError(f"{path} returned status {response.status}")
             async for chunk in response.content.iter_any():
                 size += len(chunk)
-        return path, f"{(self._cpu_s() - before) * 1000:,.0f}", f"{size / 1000:,.0f}"
+        return path, f"{(self._cpu_s() - cpu_before_s) * 1000:,.0f}", f"{size / 1000:,.0f}"
 
     async def _paths(self) -> list[str]:
         async with kvstore.connect(self._url(ADMIN)) as store:
@@ -140,7 +140,7 @@ class LargeShop(ShopWithStorefront):
         async with kvstore.connect(self._url(ADMIN)) as store:
             first_index = (await store.status()).commit_index
             await asyncio.sleep(idle_s)
-            entries = (await store.status()).commit_index - first_index
+            entry_count = (await store.status()).commit_index - first_index
         roles = {
             **self._cluster.pids,
             **{role: [process.pid for process in processes] for role, processes in self._roles.items()},
@@ -148,19 +148,20 @@ class LargeShop(ShopWithStorefront):
         memory = {role: sum(map(_memory_bytes, pids)) for role, pids in roles.items() if role != "mail server"}
         rows = [(role, f"{size / 1e6:,.0f}") for role, size in (*memory.items(), ("all", sum(memory.values())))]
         table = markdown.table(("process", "memory, MB"), rows)
-        return f"{table}\n\nThe idle shop writes {entries / idle_s:.1f} log entries per second."
+        return f"{table}\n\nThe idle shop writes {entry_count / idle_s:.1f} log entries per second."
 
     def _cpu_s(self) -> float:
         return sum(self.cpu_seconds().values())
 
-    async def _fill(self) -> None:
+    async def _populate_catalogue(self) -> None:
         [orders] = self._roles["orders"]
         orders.stop()  # it would waste time indexing each product before the restart
         async with kvstore.connect(self._url(ADMIN)) as store:
             await load_prices(store)
             categories = Categories(store)
-            puts = _puts(
-                self._products, {category.path: await categories.ensure(category.path, None) for category in CATEGORIES}
+            puts = _product_puts(
+                self._product_count,
+                {category.path: await categories.ensure(category.path, None) for category in CATEGORIES},
             )
 
             async def write() -> None:
@@ -175,7 +176,7 @@ class LargeShop(ShopWithStorefront):
             await create_staff(store, customer_email(0), PASSWORD, "Ada", 30, Role.ADMIN, replace=False)
 
 
-def _puts(count: int, category_ids: dict[tuple[str, ...], int]) -> Iterator[kvstore.Put]:
+def _product_puts(count: int, category_ids: dict[tuple[str, ...], int]) -> Iterator[kvstore.Put]:
     """Yield the records of the first `count` seed products."""
     ids = IdGenerator()
     for seeded in (generate_product(SEED, number) for number in range(1, count + 1)):

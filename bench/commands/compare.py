@@ -32,7 +32,7 @@ from bench.visit import measure as visit
 from tests.support.rig.cluster import ROOT
 from tests.support.rig.process import Process
 
-TREE = "working tree"
+WORKING_TREE = "working tree"
 KEYS = 2000  # as in `python -m bench core`
 PRICED_SALES = "paid sales with tax, shipping and a coupon"
 SALES_WITH_DOCUMENTS = "paid sales with tax, shipping, a coupon, an invoice and mails"
@@ -87,7 +87,7 @@ def run(options: argparse.Namespace, console: Console) -> int:
         result = Comparison(
             machine=machine.describe(scratch), command=report.command_line(sys.argv[1:]), measurements=[]
         )
-        for round_index, system, measure in _schedule(options, {TREE: ROOT, commit: scratch / "source"}):
+        for round_index, system, measure in _schedule(options, {WORKING_TREE: ROOT, commit: scratch / "source"}):
             with tempfile.TemporaryDirectory(dir=scratch) as data:
                 measurement = msgspec.structs.replace(measure(Path(data)), system=system, round=round_index)
             console.out(
@@ -95,9 +95,9 @@ def run(options: argparse.Namespace, console: Console) -> int:
                 highlight=False,
             )
             result.measurements.append(measurement)
-    header = ("workload", "figure", TREE, "compared with", "baseline", "ratio")
+    header = ("workload", "figure", WORKING_TREE, "compared with", "baseline", "ratio")
     parts = (
-        f"\n{report.machine_line(result.machine)}\n{result.command}: median (lowest to highest) of the rounds",
+        f"\n{report.format_machine(result.machine)}\n{result.command}: median (lowest to highest) of the rounds",
         markdown.table(header, rows(result.measurements)),
         report.noise_warning(result.measurements),
     )
@@ -113,9 +113,9 @@ def rows(measurements: Sequence[Measurement]) -> Iterator[tuple[str, ...]]:
         workload = f"{measurement.workload} at {measurement.connections}"
         rounds.setdefault((workload, measurement.system), []).append(_figures(measurement))
     for (workload, system), others in rounds.items():
-        for figure in rounds[workload, TREE][0]:
-            if system != TREE and all(other.get(figure) for other in others):
-                ours = [figures[figure] for figures in rounds[workload, TREE]]
+        for figure in rounds[workload, WORKING_TREE][0]:
+            if system != WORKING_TREE and all(other.get(figure) for other in others):
+                ours = [figures[figure] for figures in rounds[workload, WORKING_TREE]]
                 theirs = [figures[figure] for figures in others]
                 ratios = [our / their for our, their in zip(ours, theirs, strict=True)]
                 yield workload, figure, format_spread(ours), system, format_spread(theirs), format_spread(ratios)

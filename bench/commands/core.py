@@ -33,19 +33,22 @@ from tests.support.rig.cluster import ROOT, free_ports
 from tests.support.rig.process import Process, python, wait_until
 
 # The kvstore points that every round measures, including those in the README's table.
-_EVERY_ROUND = (
+_MAIN_POINTS = (
     Point(kind=Kind.PUT, connections=1),
     Point(kind=Kind.PUT, connections=256),
     Point(kind=Kind.GET, connections=64),
     Point(kind=Kind.ORDER_HOT, connections=64),
     Point(kind=Kind.ORDER_MANY, connections=64),
 )
-_MATRIX = tuple(
+_ALL_POINTS = tuple(
     Point(kind=kind, connections=connections, pipeline=pipeline)
     for kind in Kind
     for connections, pipeline in ((1, 1), (8, 1), (64, 1), (256, 1), (64, 16))
 )
-_CEILING = (Point(kind=Kind.PUT, connections=256), Point(kind=Kind.ORDER_HOT, connections=64, pipeline=16))
+_GENERATOR_LIMIT_POINTS = (
+    Point(kind=Kind.PUT, connections=256),
+    Point(kind=Kind.ORDER_HOT, connections=64, pipeline=16),
+)
 
 
 class Options(Struct, frozen=True, kw_only=True):
@@ -66,18 +69,18 @@ def run(options: Options, console: Console) -> Report:
     """Run the benchmark and print the report. Raises BenchError if etcd is missing, a request fails or a node exits."""
     settings = LoadSettings(options.keys, options.warmup_s, options.window_s, options.generators)
     peers = {"etcd": Etcd(settings)} if "etcd" in options.peers else {}
-    started = datetime.now(UTC).strftime("%Y-%m-%d %H:%M UTC")
+    started_at = datetime.now(UTC).strftime("%Y-%m-%d %H:%M UTC")
     with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as name:
         scratch = Path(name)
         runner = _Runner(options, peers, scratch, console)
         host = machine.describe(scratch)
-        ceiling = () if options.is_brief else tuple(runner.ceiling())
+        ceiling = () if options.is_brief else tuple(runner.measure_generator_limit())
         measurements = tuple(runner.rounds())
     result = Report(
         machine=host,
         commit=_current_commit(),
         command=report.command_line(sys.argv[1:]),
-        started=started,
+        started=started_at,
         window_s=options.window_s,
         warmup_s=options.warmup_s,
         generator_ceiling=ceiling,
@@ -110,23 +113,23 @@ class _Runner:
         )
         # Order ids include the run number to avoid collisions. An existing cluster may contain orders from earlier
         # runs, so its numbering starts at random.
-        self._runs = count(secrets.randbelow(9000) if options.endpoints else 0)
+        self._run_numbers = count(secrets.randbelow(9000) if options.endpoints else 0)
 
-    def ceiling(self) -> Iterator[Measurement]:
+    def measure_generator_limit(self) -> Iterator[Measurement]:
         """Measure the generator's maximum request rate, to show whether it is the bottleneck."""
         (port,) = free_ports(1)
         with Process(self._scratch / "stub.log", python("bench.store.stub_server", str(port))) as server:
             server.wait_for_port(port)
-            for point in _CEILING:
+            for point in _GENERATOR_LIMIT_POINTS:
                 pids = {"stub": [server.pid]}
-                yield load.measure("stub", f"127.0.0.1:{port}", pids, point, self._load, next(self._runs))
+                yield load.measure("stub", f"127.0.0.1:{port}", pids, point, self._load, next(self._run_numbers))
 
     def rounds(self) -> Iterator[Measurement]:
-        matrix = [point for point in _MATRIX if point.kind in self._options.kinds]
-        repeated = [point for point in _EVERY_ROUND if point.kind in self._options.kinds]
+        matrix = [point for point in _ALL_POINTS if point.kind in self._options.kinds]
+        main_points = [point for point in _MAIN_POINTS if point.kind in self._options.kinds]
         for round_index in range(self._options.rounds):
             all_points = round_index == 0 and not self._options.is_brief
-            stores = [self._measure_kvstore(round_index, matrix if all_points else repeated)]
+            stores = [self._measure_kvstore(round_index, matrix if all_points else main_points)]
             stores += [self._measure_peer(round_index, name, all_points) for name in self._peers]
             for store in reversed(stores) if round_index % 2 else stores:
                 for result in store:
@@ -146,7 +149,7 @@ class _Runner:
             populate(endpoints, records)
             leader = wait_until("a leader", lambda: find_leader(endpoints))
             for point in points:
-                yield load.measure(report.EXTERNAL, leader, {}, point, self._load, next(self._runs))
+                yield load.measure(report.EXTERNAL, leader, {}, point, self._load, next(self._run_numbers))
                 if find_leader(endpoints) != leader:
                     raise BenchError("the leader changed during the run")
             return
@@ -156,7 +159,7 @@ class _Runner:
             populate(cluster.url, records)
             for point in points:
                 yield load.measure(
-                    report.OURS, cluster.leader_address, cluster.pids, point, self._load, next(self._runs)
+                    report.OURS, cluster.leader_address, cluster.pids, point, self._load, next(self._run_numbers)
                 )
                 cluster.check()
 

@@ -22,15 +22,15 @@ from bench.commands import compare, report
 from bench.common import machine, markdown
 from bench.common.arguments import absolute_path, between
 from bench.common.results import BenchError, Machine, write_json
-from bench.crowd.figures import STEP_S
+from bench.crowd.figures import TIMELINE_STEP_S
 from bench.crowd.measure import KINDS, Result, Run, Scenario, measure
 from bench.crowd.shop import PROXIES
-from bench.crowd.visitors import Habits
+from bench.crowd.visitors import VisitorTiming
 from tests.support.rig.cluster import ROOT
 from tests.support.rig.process import Process, python
 
-_SCENARIOS = "ample:0.7,ample:2,ample:5,ample:10,scarce:10000people,sign-ins:5,crawler:10"
-_SCENARIO = re.compile(rf"({'|'.join(KINDS)}):(?:([\d.]+)|([1-9]\d*)people)(?::([1-9]\d*)s)?")
+_DEFAULT_SCENARIOS = "ample:0.7,ample:2,ample:5,ample:10,scarce:10000people,sign-ins:5,crawler:10"
+_SCENARIO_PATTERN = re.compile(rf"({'|'.join(KINDS)}):(?:([\d.]+)|([1-9]\d*)people)(?::([1-9]\d*)s)?")
 _TIMEOUT_S = 7200.0  # a round with the default options takes a quarter of an hour
 
 
@@ -51,7 +51,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add(
         "--scenarios",
         _parse_scenarios,
-        _SCENARIOS,
+        _DEFAULT_SCENARIOS,
         "comma-separated scenarios, such as ample:5,ample:10:120s,scarce:900people, or none",
     )
     add("--capacity", between(0, 10_000, float), 0, "purchases per second; 0 measures it in each round")
@@ -84,7 +84,7 @@ def run(options: argparse.Namespace, console: Console) -> int:
     log = partial(console.out, highlight=False)
     load = Run(
         scenarios=options.scenarios,
-        habits=Habits(options.typing, options.patience),
+        timing=VisitorTiming(options.typing, options.patience),
         arrivals_s=options.arrivals,
         provider_s=options.provider,
         capacity=options.capacity,
@@ -100,8 +100,10 @@ def run(options: argparse.Namespace, console: Console) -> int:
     )
     with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as name:
         scratch = Path(name).resolve()
-        crowds = CrowdReport(machine=machine.describe(scratch), command=report.command_line(sys.argv[1:]), results=[])
-        systems = {compare.TREE: partial(measure, load)}
+        crowd_report = CrowdReport(
+            machine=machine.describe(scratch), command=report.command_line(sys.argv[1:]), results=[]
+        )
+        systems = {compare.WORKING_TREE: partial(measure, load)}
         if options.against:
             tree = scratch / "source"
             systems[compare.extract(options.against, tree)] = partial(_measure_tree, tree)
@@ -113,15 +115,15 @@ def run(options: argparse.Namespace, console: Console) -> int:
             for system in reversed(systems) if round_index % 2 else systems:
                 with tempfile.TemporaryDirectory(dir=scratch) as data:
                     results = systems[system](Path(data), partial(log, f"round {round_index + 1}, {system}:"))
-                crowds.results.extend(replace(result, system=system, round=round_index) for result in results)
-                write_json(options.json, crowds, console)  # a failure in a later round must not lose this one
-    heading = f"\n{report.machine_line(crowds.machine)}\n{crowds.command}: the median of the rounds"
-    log(heading, *format_results(crowds.results), sep="\n\n")
-    if plotted := [result for result in crowds.results if result.timelines]:
+                crowd_report.results.extend(replace(result, system=system, round=round_index) for result in results)
+                write_json(options.json, crowd_report, console)  # a failure in a later round must not lose this one
+    heading = f"\n{report.format_machine(crowd_report.machine)}\n{crowd_report.command}: the median of the rounds"
+    log(heading, *format_results(crowd_report.results), sep="\n\n")
+    if plotted := [result for result in crowd_report.results if result.timelines]:
         options.plot.parent.mkdir(parents=True, exist_ok=True)
         plots.crowds(plotted).savefig(options.plot)
         log(f"\nplot saved to {options.plot}")
-    if not all(result.is_clean for result in crowds.results):
+    if not all(result.is_clean for result in crowd_report.results):
         raise BenchError("an audit failed. See the progress output above for its findings")
     return 0
 
@@ -146,7 +148,7 @@ def format_results(results: Sequence[Result]) -> Iterator[str]:
             for name in rounds[0].timelines
         }
         if steps := list(zip_longest(*timelines.values(), fillvalue="")):
-            rows = [(str(number * STEP_S), *step) for number, step in enumerate(steps)]
+            rows = [(str(number * TIMELINE_STEP_S), *step) for number, step in enumerate(steps)]
             yield markdown.table(("time, s", *timelines), rows)
     for result in results:
         yield from (
@@ -177,14 +179,14 @@ def _measure_tree(tree: Path, data: Path, log: Callable[[str], None]) -> list[Re
     if not results.exists():
         raise BenchError(f"the other commit exited with code {code}. It may be too old:\n{child.describe()}")
     for line in child.log().partition("written to")[0].splitlines():
-        log(line.removeprefix(f"round 1, {compare.TREE}: "))
+        log(line.removeprefix(f"round 1, {compare.WORKING_TREE}: "))
     return msgspec.json.decode(results.read_bytes(), type=CrowdReport).results
 
 
 def _parse_scenarios(text: str) -> list[Scenario]:
     scenarios = []
     for name in () if text == "none" else text.split(","):
-        if not (match := _SCENARIO.fullmatch(name)):
+        if not (match := _SCENARIO_PATTERN.fullmatch(name)):
             raise argparse.ArgumentTypeError(
                 f"invalid scenario {name}: expected KIND:MULTIPLE, where KIND is one of {', '.join(KINDS)}"
             )

@@ -68,7 +68,14 @@ def crowds(results: Sequence[Result]) -> Figure:
     figure.suptitle("Crowds at multiples of the capacity: bars are medians, and dots are rounds")
     scenarios = list(dict.fromkeys(result.scenario for result in results))
     systems = list(dict.fromkeys(result.system for result in results))
-    names = (crowd.GOODPUT, crowd.DRAINING, crowd.EARLIEST, crowd.UNCONFIRMED, crowd.P99, crowd.WAITED)
+    names = (
+        crowd.GOODPUT,
+        crowd.DRAIN_GOODPUT,
+        crowd.FAIRNESS,
+        crowd.UNCONFIRMED_CHARGES,
+        crowd.P99_LATENCY,
+        crowd.QUEUED_BUYERS,
+    )
     width, legend = 0.8 / len(systems), {}
     for position, name in enumerate(names, 1):
         axes = figure.add_subplot(2, 3, position, title=name.strip("*"))

@@ -17,7 +17,7 @@ _WORKLOADS = ("put", "get", "get-local", "order-hot", "order-1000")
 
 def print_report(report: Report, console: Console) -> None:
     console.print(
-        f"\n{machine_line(report.machine)}\n{report.started}: {report.command}; {report.window_s:g} s windows, "
+        f"\n{format_machine(report.machine)}\n{report.started}: {report.command}; {report.window_s:g} s windows, "
         f"{report.warmup_s:g} s warm-up",
         highlight=False,
     )
@@ -35,7 +35,7 @@ def print_report(report: Report, console: Console) -> None:
         console.print(f"[yellow]{warning} They are marked with *.[/yellow]", highlight=False)
 
 
-def machine_line(machine: Machine) -> str:
+def format_machine(machine: Machine) -> str:
     return (
         f"{machine.cpu}, {machine.cores} cores (shared by nodes and load), {machine.kernel}, "
         f"Python {machine.python}, {machine.filesystem}, fdatasync p50 {machine.fdatasync_512_p50_ms:.2f} ms (512 B), "
@@ -45,13 +45,13 @@ def machine_line(machine: Machine) -> str:
 
 def noise_warning(measurements: Sequence[Measurement]) -> str:
     """Return a warning if other processes disturbed any measurement, or an empty string."""
-    noisy = [
+    background_cores = [
         result.others_cores for result in measurements if result.others_cores is not None and result.others_cores > 0.1
     ]
-    if not noisy:
+    if not background_cores:
         return ""
     return (
-        f"Other processes used up to {max(noisy):.2f} cores during {len(noisy)} of {len(measurements)} measurements. "
+        f"Other processes used up to {max(background_cores):.2f} cores during {len(background_cores)} of {len(measurements)} measurements. "
         "Those results may be too low."
     )
 

@@ -89,7 +89,7 @@ def build_variants(options: argparse.Namespace, sales: int = 0) -> list[Variant]
         raise BenchError("--peers requires --bare, because the peers have no tax, invoices or emails")
     baseline = Run(warmup_s=min(Run().warmup_s, options.window), window_s=options.window, sales=sales)
     baseline = replace(baseline, is_priced=not options.bare, has_documents=not options.bare)
-    requested = {
+    requested_changes = {
         f"provider of {options.provider_ms} ms": {"provider_ms": options.provider_ms},
         f"{options.workers} workers": {"workers": options.workers},
         "two requests": {"two_requests": options.two_requests},
@@ -98,11 +98,15 @@ def build_variants(options: argparse.Namespace, sales: int = 0) -> list[Variant]
         "invoices and emails": {"has_documents": options.documents or baseline.has_documents},
     }
     # Age and retention form a single variant. The warm-up lasts until the first new records are deleted.
-    age = [f"after {options.aged:,} sales"] if options.aged else []
-    age += [f"retention of {options.retention} s"] if options.retention else []
+    age_labels = [f"after {options.aged:,} sales"] if options.aged else []
+    age_labels += [f"retention of {options.retention} s"] if options.retention else []
     warmup_s = baseline.warmup_s + options.retention
-    requested[", ".join(age)] = {"aged": options.aged, "retention_s": options.retention, "warmup_s": warmup_s}
-    changes = {name: change for name, change in requested.items() if replace(baseline, **change) != baseline}
+    requested_changes[", ".join(age_labels)] = {
+        "aged": options.aged,
+        "retention_s": options.retention,
+        "warmup_s": warmup_s,
+    }
+    changes = {name: change for name, change in requested_changes.items() if replace(baseline, **change) != baseline}
     if options.each:
         runs = {OURS: baseline} | {name: replace(baseline, **change) for name, change in changes.items()}
     else:
@@ -139,16 +143,18 @@ def run(options: argparse.Namespace, console: Console) -> int:
             switched_on=_describe_features(variants[0].run, demand),
             measurements=[],
         )
-        aged = (options.keep or scratch).resolve() / f"after-{options.aged}-sales-retention-{options.retention}"
-        if options.aged and not aged.exists():
+        aged_directory = (
+            options.keep or scratch
+        ).resolve() / f"after-{options.aged}-sales-retention-{options.retention}"
+        if options.aged and not aged_directory.exists():
             _create_aged_shop(
-                aged, Run(sales=options.aged, retention_s=options.retention, is_audited=False), demand, log
+                aged_directory, Run(sales=options.aged, retention_s=options.retention, is_audited=False), demand, log
             )
         for round_index in range(rounds):
             for variant in reversed(variants) if round_index % 2 else variants:
                 with tempfile.TemporaryDirectory(dir=scratch) as data:
                     if variant.run.aged:
-                        shutil.copytree(aged, data, dirs_exist_ok=True)
+                        shutil.copytree(aged_directory, data, dirs_exist_ok=True)
                         os.sync()  # keep the copy's writeback out of the measurement
                     os.chmod(data, 0o711)
                     load = replace(variant.run, is_audited=round_index == rounds - 1 and not options.no_audit)
@@ -157,7 +163,7 @@ def run(options: argparse.Namespace, console: Console) -> int:
                 log_round(f"{measurement.per_second:,.0f}/s")
                 result.measurements.append(replace(measurement, system=variant.name, round=round_index))
     if result.measurements:
-        log(f"\n{report.machine_line(result.machine)}\n{result.command}: median (lowest to highest) of the rounds\n")
+        log(f"\n{report.format_machine(result.machine)}\n{result.command}: median (lowest to highest) of the rounds\n")
         log(markdown.table(("shop", "figure", "value", "ratio"), rows(result.measurements)))
         log(report.noise_warning(result.measurements))
         write_json(options.json, result, console)

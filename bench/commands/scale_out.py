@@ -23,9 +23,9 @@ from bench.scale_out.quota import SHARE_MIN, Quota
 from bench.visit.measure import Run
 
 # At this share, four order services plus the nodes, the provider and the load use about half of a two-core machine.
-_SHARE = 0.08
-_COUNTS = (1, 2, 4, 8, 16)  # a queue has 16 partitions, so further workers would get no jobs
-_SATURATION = 0.85  # the utilisation of a machine or a quota above which requests start to queue
+_DEFAULT_CPU_SHARE = 0.08
+_PROCESS_COUNTS = (1, 2, 4, 8, 16)  # a queue has 16 partitions, so further workers would get no jobs
+_SATURATION_THRESHOLD = 0.85  # the utilisation of a machine or a quota above which requests start to queue
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -35,8 +35,19 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "to create cgroups. See docs/operate/scale.md."
     )
     add("--curves", type=subset_of(CURVES), default=tuple(CURVES), help=f"any of {','.join(CURVES)} (default: all)")
-    add("--share", type=between(SHARE_MIN, 1, float), default=_SHARE, help="cores per process (default: %(default)s)")
-    add("--up-to", type=int, choices=_COUNTS[1:], default=4, help="maximum number of processes (default: %(default)s)")
+    add(
+        "--share",
+        type=between(SHARE_MIN, 1, float),
+        default=_DEFAULT_CPU_SHARE,
+        help="cores per process (default: %(default)s)",
+    )
+    add(
+        "--up-to",
+        type=int,
+        choices=_PROCESS_COUNTS[1:],
+        default=4,
+        help="maximum number of processes (default: %(default)s)",
+    )
     add("--rounds", type=between(1, 100), default=3, help="rounds per point (default: %(default)s)")
     add(
         "--window",
@@ -52,7 +63,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(options: argparse.Namespace, console: Console) -> int:
     """Run the benchmark and print the results. Raises BenchError if a run or an audit fails."""
     log, quota = partial(console.out, highlight=False), Quota(options.share)
-    counts = [count for count in _COUNTS if count <= options.up_to]
+    counts = [count for count in _PROCESS_COUNTS if count <= options.up_to]
     with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as name:
         scratch = Path(name).resolve()
         host = machine.describe(scratch)
@@ -75,13 +86,15 @@ def run(options: argparse.Namespace, console: Console) -> int:
                 for round_index in range(options.rounds):
                     for count in reversed(counts) if round_index % 2 else counts:
                         point = replace(
-                            measure(count), system=f"{count} of {' and '.join(curve.limited)}", round=round_index
+                            measure(count),
+                            system=f"{count} of {' and '.join(curve.throttled_roles)}",
+                            round=round_index,
                         )
                         log_curve(f"round {round_index + 1}, {point.system}: {number(point.per_second)}/s")
                         points[count].append(point)
                         result.measurements.append(point)
             parts.append(format_curve(curve, points, quota.share, host.cores))
-    heading = f"\n{report.machine_line(host)}\n{result.command}: median (lowest to highest) of the rounds"
+    heading = f"\n{report.format_machine(host)}\n{result.command}: median (lowest to highest) of the rounds"
     log(heading, *parts, report.noise_warning(result.measurements), sep="\n\n")
     write_json(options.json, result, console)
     return 0
@@ -92,10 +105,10 @@ def format_curve(curve: Curve, points: dict[int, list[Measurement]], share: floa
 
     `points` maps each process count to its rounds. Ratios are relative to a single process in the same round.
     """
-    used = {count: _cores_used(rounds) for count, rounds in points.items()}
-    roles = list(used[max(used)])
-    limited = [role for role in roles if role.partition(" ")[0] in curve.limited]
-    others = [role for role in roles if role not in limited]
+    cores_used = {count: _cores_used(rounds) for count, rounds in points.items()}
+    roles = list(cores_used[max(cores_used)])
+    throttled_roles = [role for role in roles if role.partition(" ")[0] in curve.throttled_roles]
+    other_roles = [role for role in roles if role not in throttled_roles]
 
     def column(count: int) -> Iterator[str]:
         rounds = points[count]
@@ -105,21 +118,21 @@ def format_curve(curve: Curve, points: dict[int, list[Measurement]], share: floa
         )
         yield number(median(result.p50_ms or 0 for result in rounds))
         yield number(median(result.p99_ms or 0 for result in rounds))
-        for role in limited:
-            yield f"{used[count][role] / share:.0%}" if int(role.partition(" ")[2]) <= count else ""
-        yield from (f"{used[count][role]:.2f}" for role in others)
+        for role in throttled_roles:
+            yield f"{cores_used[count][role] / share:.0%}" if int(role.partition(" ")[2]) <= count else ""
+        yield from (f"{cores_used[count][role]:.2f}" for role in other_roles)
         yield f"{median(map(_machine_cores, rounds)):.2f}"
 
     def warnings(count: int) -> Iterator[str]:
-        if (busy := max(map(_machine_cores, points[count]))) > _SATURATION * cores:
-            yield f"the machine was saturated ({busy:.2f} of {cores} cores), which limited throughput. Lower --share"
-        if max(used[count].get(role, 0) for role in limited) < _SATURATION * share:
+        if (busy_cores := max(map(_machine_cores, points[count]))) > _SATURATION_THRESHOLD * cores:
+            yield f"the machine was saturated ({busy_cores:.2f} of {cores} cores), which limited throughput. Lower --share"
+        if max(cores_used[count].get(role, 0) for role in throttled_roles) < _SATURATION_THRESHOLD * share:
             yield "no throttled process used its full quota, so the bottleneck was elsewhere"
 
-    names = ["per second", "**speed-up**", "p50 ms", "p99 ms", *(f"{role}: quota used" for role in limited)]
-    names += [*(f"{role}: cores" for role in others), f"whole machine: cores, out of {cores}"]
+    names = ["per second", "**speed-up**", "p50 ms", "p99 ms", *(f"{role}: quota used" for role in throttled_roles)]
+    names += [*(f"{role}: cores" for role in other_roles), f"whole machine: cores, out of {cores}"]
     table = markdown.table(("", *map(str, points)), zip(names, *map(column, points), strict=True))
-    limits = f"Limited to {share:g} of a core each: {', '.join(limited)}. No other process was limited."
+    limits = f"Limited to {share:g} of a core each: {', '.join(throttled_roles)}. No other process was limited."
     warning_lines = [
         f"**Warning:** at a process count of {count}, {text}." for count in points for text in warnings(count)
     ]

@@ -16,7 +16,7 @@ from bench.commands.compare import Comparison
 from bench.common import markdown
 from bench.common.markdown import number
 from bench.common.results import ROUNDS_MIN, BenchError, Measurement, Report, merge_rounds, select_rounds
-from bench.crowd.figures import DRAINING, EARLIEST, GOODPUT, LONGEST_WAIT, UNCONFIRMED
+from bench.crowd.figures import DRAIN_GOODPUT, FAIRNESS, GOODPUT, LONGEST_WAIT, UNCONFIRMED_CHARGES
 from bench.crowd.measure import AMPLE, Result
 from bench.peers import etcd
 
@@ -75,7 +75,7 @@ def readme_tables(summary: Summary) -> Iterator[tuple[str, str]]:
     """Yield the name and text of each README table whose figures were measured."""
     yield "figures", overview(summary, ROUNDS_MIN)
     if summary.crowds is not None:
-        yield "crowd", _crowd(summary.crowds)
+        yield "crowd", _format_crowd(summary.crowds)
 
 
 def with_table(page: str, name: str, table: str) -> str:
@@ -96,7 +96,7 @@ def overview(summary: Summary, rounds_min: int = 1) -> str:
     runs = {title: summary.shops[name] for name, title in SHOPS.items() if name in summary.shops}
     points = [run.measurements for run in runs.values()] + [list(summary.store.measurements)]
     caption = (
-        f"Commit {summary.store.commit}, {summary.store.started}: {report.machine_line(summary.store.machine)}. "
+        f"Commit {summary.store.commit}, {summary.store.started}: {report.format_machine(summary.store.machine)}. "
         "Three nodes, fsync on. Each ratio is the median of alternating rounds, followed by their range. "
         f"{report.noise_warning([point for group in points for point in merge_rounds(group)])}"
     )
@@ -112,7 +112,7 @@ def overview(summary: Summary, rounds_min: int = 1) -> str:
     return f"{_wrap(caption)}\n\n{markdown.table(('', 'kvstore', 'peer', 'kvstore is'), rows)}"
 
 
-def _crowd(run: crowd.CrowdReport) -> str:
+def _format_crowd(run: crowd.CrowdReport) -> str:
     """Format the working tree's main figures for each `ample` scenario.
 
     Raises BenchError if there is no such scenario, or if an audit failed.
@@ -120,13 +120,13 @@ def _crowd(run: crowd.CrowdReport) -> str:
     columns: dict[str, list[Result]] = {}
     for result in run.results:
         kind, _, multiple = result.scenario.partition(":")
-        if result.system == compare.TREE and kind == AMPLE:
+        if result.system == compare.WORKING_TREE and kind == AMPLE:
             columns.setdefault(multiple, []).append(result)
     if not columns or not all(result.is_clean for rounds in columns.values() for result in rounds):
         raise BenchError(f"`{run.command}` has no `{AMPLE}` scenario, or failed an audit. Run the benchmark again")
     rows = [
         (name, *(crowd.format_median(rounds, name) for rounds in columns.values()))
-        for name in (GOODPUT, DRAINING, EARLIEST, UNCONFIRMED, LONGEST_WAIT)
+        for name in (GOODPUT, DRAIN_GOODPUT, FAIRNESS, UNCONFIRMED_CHARGES, LONGEST_WAIT)
     ]
     caption = _wrap(f"From `{run.command}`, on {run.machine.cpu}. Medians of the rounds.")
     return f"{caption}\n\n{markdown.table(('buyers, as a multiple of capacity', *columns), rows)}"
@@ -136,7 +136,7 @@ def _rate(measurement: Measurement) -> float:
     return measurement.per_second
 
 
-def _leader_us(measurement: Measurement) -> float:
+def _leader_cpu_us(measurement: Measurement) -> float:
     return measurement.cpu_us_per_op.get("leader", 0.0)
 
 
@@ -153,7 +153,9 @@ def _shop_rows(name: str, run: Comparison, rounds_min: int) -> Iterator[tuple[st
     for system, ours in shops.items():
         if system.startswith(sale.OURS):
             variant = system.removeprefix(sale.OURS)
-            peers = [rounds for other, rounds in shops.items() if other.endswith(variant) and not _leader_us(rounds[0])]
+            peers = [
+                rounds for other, rounds in shops.items() if other.endswith(variant) and not _leader_cpu_us(rounds[0])
+            ]
             fastest = max(peers, key=lambda rounds: median(map(_rate, rounds)), default=[])
             yield _cells(f"**{name}{variant}**: {run.switched_on}", ours, fastest, rounds_min)
 

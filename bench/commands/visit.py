@@ -22,7 +22,7 @@ from bench.peers.oscar import peer as oscar
 from bench.visit.measure import Run, measure
 
 _Log = Callable[[str], None]
-_CACHE = {"on": True, "off": False}
+_CACHE_CHOICES = {"on": True, "off": False}
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -31,7 +31,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     # Seed SKUs have five digits. Visitors are limited because each signs in before the run, which takes about 50 ms.
     add("--products", type=between(10, 99_999), default=defaults.products, help="catalogue size (default: %(default)s)")
     add("--visitors", type=between(1, 1000), default=defaults.visitors, help="concurrency (default: %(default)s)")
-    add("--cache", type=subset_of(_CACHE), default="on", help="each shop's page cache: on (default), off, or on,off")
+    add(
+        "--cache",
+        type=subset_of(_CACHE_CHOICES),
+        default="on",
+        help="each shop's page cache: on (default), off, or on,off",
+    )
     add("--without-file-cache", action="store_true", help="also measure our shop with the storefront serving images")
     add("--peers", type=subset_of(["oscar"]), default=(), help="oscar: also measure django-oscar")
     add("--rounds", type=between(1, 100), default=1, help="rounds per shop (default: %(default)s)")
@@ -60,7 +65,7 @@ def run(options: argparse.Namespace, console: Console) -> int:
             switched_on=f"10 pages with images, {load.products:,} products; 3 % buy, with tax, invoice and emails",
             measurements=[],
         )
-        runs = {f"cache {state}": replace(load, has_cache=_CACHE[state]) for state in options.cache}
+        runs = {f"cache {state}": replace(load, has_cache=_CACHE_CHOICES[state]) for state in options.cache}
         shops: dict[str, Callable[[_Log], Measurement]] = {}
         if options.peers:
             log(oscar.DIFFERENCES)
@@ -79,7 +84,7 @@ def run(options: argparse.Namespace, console: Console) -> int:
                 measurement = shops[shop](partial(log, f"round {round_index + 1}, {shop}:"))
                 result.measurements.append(replace(measurement, system=shop, round=round_index))
     log(
-        f"\n{report.machine_line(result.machine)}\n{result.command}: each shop's round with the median throughput",
+        f"\n{report.format_machine(result.machine)}\n{result.command}: each shop's round with the median throughput",
         *map(format_details, merge_rounds(result.measurements)),
         format_rates(result.measurements),
         report.noise_warning(result.measurements),

@@ -23,9 +23,9 @@ from msgspec.structs import replace
 
 from bench.common import machine
 from bench.common.results import BenchError, percentile
-from bench.crowd.figures import STEP_S, UNCONFIRMED, goodput, outcomes, sellout
+from bench.crowd.figures import TIMELINE_STEP_S, UNCONFIRMED_CHARGES, goodput, outcome_figures, sellout_figures
 from bench.crowd.shop import ShopBehindProxy
-from bench.crowd.visitors import COMPLETED, GAVE_UP, SOLD_OUT, Habits, Observations, Visitor
+from bench.crowd.visitors import COMPLETED, GAVE_UP, SOLD_OUT, Observations, Visitor, VisitorTiming
 from bench.sale import measure as sale
 from bench.sale.connections import ConnectionPool
 from bench.sale.orders import STOCK
@@ -33,10 +33,10 @@ from bench.visit.visitors import Catalogue
 from demo.sandbox.records import ChargeBody
 
 AMPLE, SCARCE, SIGN_INS, CRAWLER = KINDS = "ample", "scarce", "sign-ins", "crawler"
-_CAPACITY = "capacity, purchases per second"
+_CAPACITY_LABEL = "capacity, purchases per second"
 _BACKGROUND_BUYER_LOAD = 0.5  # as a fraction of the capacity, in the sign-in and crawler scenarios
 _CLOSED_LOOP_BUYERS = 24  # enough to keep a core busy, and too few to be sent to a waiting page
-_RAMP_S = 3.0  # time for the number of open streams to stabilise
+_RAMP_UP_S = 3.0  # time for the number of open streams to stabilise
 _WARMUP_BUYERS = 4  # per storefront process, so that each is likely to compile its templates
 _LAG_MAX_S = 0.1  # half the delay between an aggressive visitor's retries
 _OTHER_CORES_MAX = 0.25  # allows for the provider, the mail server and kernel networking
@@ -62,7 +62,7 @@ class Run(Struct, frozen=True, kw_only=True):
     """The command-line options. See `--help` for their meaning."""
 
     scenarios: Sequence[Scenario]
-    habits: Habits
+    timing: VisitorTiming
     arrivals_s: float
     drain_s: float
     window_s: float
@@ -118,22 +118,24 @@ def measure(run: Run, directory: Path, log: Callable[[str], None]) -> list[Resul
     return results
 
 
-def count_unconfirmed(charged: Counter[int], confirmed: set[int]) -> int:
+def count_unconfirmed(charge_counts: Counter[int], confirmed_ids: set[int]) -> int:
     """Count the charges whose confirmation no buyer saw.
 
-    `charged` counts the charges per order id. Raises BenchError if a confirmed order was never charged.
+    `charge_counts` counts the charges per order id. Raises BenchError if a confirmed order was never charged.
     """
-    if unpaid := confirmed - charged.keys():
-        raise BenchError(f"{len(unpaid)} orders were shown as paid but never charged, such as order {min(unpaid)}")
-    return charged.total() - len(confirmed)
+    if unpaid_ids := confirmed_ids - charge_counts.keys():
+        raise BenchError(
+            f"{len(unpaid_ids)} orders were shown as paid but never charged, such as order {min(unpaid_ids)}"
+        )
+    return charge_counts.total() - len(confirmed_ids)
 
 
 class _Round:
     def __init__(
-        self, run: Run, shop: ShopBehindProxy, provider: ConnectionPool, key: bytes, log: Callable[[str], None]
+        self, run: Run, shop: ShopBehindProxy, provider: ConnectionPool, auth_header: bytes, log: Callable[[str], None]
     ) -> None:
         self._run, self._shop, self._pids = run, shop, shop.pids()
-        self._provider, self._provider_auth, self._log = provider, key, log
+        self._provider, self._provider_auth, self._log = provider, auth_header, log
         self._catalogue = Catalogue(run.products)
 
     async def run(self) -> tuple[list[Result], int]:
@@ -141,7 +143,7 @@ class _Round:
         with closing(self._provider):
             path = await self._warm_up()
             baseline = [] if self._run.capacity else [await self._measure_capacity(path)]
-            capacity = self._run.capacity or baseline[0].figures[_CAPACITY]
+            capacity = self._run.capacity or baseline[0].figures[_CAPACITY_LABEL]
             self._log(f"the capacity is {capacity:.1f} purchases per second")
             if self._run.provider_s:
                 faults = msgspec.json.encode({"rates": {"slow": 1}, "slow_ms": round(self._run.provider_s * 1000)})
@@ -152,18 +154,18 @@ class _Round:
             }
             if baseline and crowds and not self._run.provider_s:  # shows how far the machine's speed has drifted
                 rerun = await self._measure_capacity(path)
-                baseline[0].figures["capacity after the crowds"] = rerun.figures[_CAPACITY]
+                baseline[0].figures["capacity after the crowds"] = rerun.figures[_CAPACITY_LABEL]
             ledger, orders = await self._read_ledger(), await self._shop.orders()
         for sku, (result, confirmed) in crowds.items():
             charged = Counter({order_id: ledger[reference] for order_id, reference in orders[sku].items()})
-            result.figures[UNCONFIRMED] = count_unconfirmed(+charged, confirmed)
+            result.figures[UNCONFIRMED_CHARGES] = count_unconfirmed(+charged, confirmed)
         return baseline + [result for result, _ in crowds.values()], ledger.total()
 
     async def _warm_up(self) -> str:
         """Sell a few units of a new product, and return the path of its page."""
         path, observations = await self._shop.add_product("warm-up", STOCK), Observations()
-        count, habits = _WARMUP_BUYERS * self._run.page_processes, Habits(0, 60, reading_s=0.2)
-        await asyncio.gather(*(Visitor(self._shop.port, habits, observations).buy(path) for _ in range(count)))
+        count, timing = _WARMUP_BUYERS * self._run.page_processes, VisitorTiming(0, 60, reading_s=0.2)
+        await asyncio.gather(*(Visitor(self._shop.port, timing, observations).buy(path) for _ in range(count)))
         await self._check_and_drain(observations)
         return path
 
@@ -175,30 +177,31 @@ class _Round:
 
     async def _measure_capacity(self, path: str) -> Result:
         """Measure closed-loop purchases per second, and the CPU time per purchase, including its email and invoice."""
-        observations, from_s = Observations(), time.monotonic() + _RAMP_S
-        to_s = from_s + self._run.window_s
+        observations, window_start = Observations(), time.monotonic() + _RAMP_UP_S
+        window_end = window_start + self._run.window_s
 
         async def buy_in_loop() -> None:
-            while time.monotonic() < to_s:
-                buyer = Visitor(self._shop.port, Habits(0, 60), observations, is_hammerer=True)
+            while time.monotonic() < window_end:
+                buyer = Visitor(self._shop.port, VisitorTiming(0, 60), observations, is_aggressive=True)
                 group.create_task(buyer.buy(path))
                 await buyer.has_ended.wait()  # the stream stays open while the next buyer starts
 
-        with self._measure_cpu() as (used, warnings):
+        with self._measure_cpu() as (cpu_s, warnings):
             async with asyncio.TaskGroup() as group:
                 for _ in range(_CLOSED_LOOP_BUYERS):
                     group.create_task(buy_in_loop())
             await self._check_and_drain(observations)
         # Buyers finish in waves, so weight each purchase by the fraction of its duration that falls within the window.
         shares = (
-            max(0, min(buyer.ended_s, to_s) - max(buyer.started_s, from_s)) / (buyer.ended_s - buyer.started_s)
+            max(0, min(buyer.ended_at, window_end) - max(buyer.started_at, window_start))
+            / (buyer.ended_at - buyer.started_at)
             for buyer in observations.visitors
         )
         costs_ms = {
-            f"CPU ms per purchase: {role}": 1000 * used[role] / len(observations.visitors) for role in self._pids
+            f"CPU ms per purchase: {role}": 1000 * cpu_s[role] / len(observations.visitors) for role in self._pids
         }
         figures = {
-            _CAPACITY: sum(shares) / self._run.window_s,
+            _CAPACITY_LABEL: sum(shares) / self._run.window_s,
             "**CPU ms per purchase**": sum(costs_ms.values()),
             **costs_ms,
             "streamed pages per purchase": observations.responses.pop("streamed page", 0) / len(observations.visitors),
@@ -225,30 +228,34 @@ class _Round:
         groups.append((self._visitors(buyers), buyer_arrivals, lambda buyer: buyer.buy(path)))
         bots = await self._prepare_bots(sku, path, buyers) if scenario.kind == SCARCE else []
         # The bots arrive too late to win fairly, but early enough to win by jumping the queue.
-        late_s = arrivals[min(2 * run.units, len(arrivals) - 1)]
-        groups.append((iter(bots), [late_s + n / len(bots) for n in range(len(bots))], lambda bot: bot.buy(path)))
+        bot_delay_s = arrivals[min(2 * run.units, len(arrivals) - 1)]
+        groups.append((iter(bots), [bot_delay_s + n / len(bots) for n in range(len(bots))], lambda bot: bot.buy(path)))
         memory_mb: list[float] = []
-        with self._measure_cpu() as (used, warnings):
-            started_s = time.monotonic()
-            buyers.closing_s = others.closing_s = started_s + arrivals_s + run.drain_s
-            crowd = asyncio.gather(*(_start_visitors(started_s, buyers, *group) for group in groups))
+        with self._measure_cpu() as (cpu_s, warnings):
+            started_at = time.monotonic()
+            buyers.closes_at = others.closes_at = started_at + arrivals_s + run.drain_s
+            crowd = asyncio.gather(*(_start_visitors(started_at, buyers, *group) for group in groups))
             while not crowd.done():
-                await asyncio.wait([crowd], timeout=started_s + len(memory_mb) + 1 - time.monotonic())
+                await asyncio.wait([crowd], timeout=started_at + len(memory_mb) + 1 - time.monotonic())
                 memory_mb.append(machine.resident_bytes(self._pids["proxy"]) / 1e6)
             await crowd
-        seconds, lag_s = time.monotonic() - started_s, percentile(sorted(buyers.lags_s + others.lags_s), 0.99)
-        phases, steps = goodput(buyers.visitors, capacity, started_s + run.habits.typing_s + run.provider_s, arrivals_s)
+        seconds, lag_s = time.monotonic() - started_at, percentile(sorted(buyers.lags_s + others.lags_s), 0.99)
+        phases, steps = goodput(
+            buyers.visitors, capacity, started_at + run.timing.typing_s + run.provider_s, arrivals_s
+        )
         timelines = {
             "goodput, %": steps,
-            "proxy, MB": [max(memory_mb[start : start + STEP_S]) for start in range(0, len(memory_mb), STEP_S)],
+            "proxy, MB": [
+                max(memory_mb[start : start + TIMELINE_STEP_S]) for start in range(0, len(memory_mb), TIMELINE_STEP_S)
+            ],
         }
         figures = {
-            _CAPACITY: capacity,
-            **(sellout(buyers.visitors, bots, started_s) if scenario.kind == SCARCE else phases),
-            **outcomes(buyers),
+            _CAPACITY_LABEL: capacity,
+            **(sellout_figures(buyers.visitors, bots, started_at) if scenario.kind == SCARCE else phases),
+            **outcome_figures(buyers),
             "peak memory of the proxy, MB": max(memory_mb),
             "seconds until the last visitor left": seconds,
-            **{f"CPU s: {role}": spent for role, spent in used.items()},
+            **{f"CPU s: {role}": spent for role, spent in cpu_s.items()},
             "p99 of the generator's lag, ms": lag_s * 1000,
         }
         if others.visitors:
@@ -259,26 +266,30 @@ class _Round:
             warnings.append(f"{len(unexpected)} visitors reached an unexpected page, such as: {unexpected[0]}")
         if lag_s > _LAG_MAX_S:
             warnings.append(f"the generator fell behind by {lag_s:.2f} s at p99, so the load was too light")
-        if unsent := (buyers.responses + others.responses)["no descriptor"]:
-            warnings.append(f"the generator ran out of file descriptors, causing {unsent:,} errors. Raise `ulimit -Hn`")
+        if unsent_count := (buyers.responses + others.responses)["no descriptor"]:
+            warnings.append(
+                f"the generator ran out of file descriptors, causing {unsent_count:,} errors. Raise `ulimit -Hn`"
+            )
         if not await self._shop.wait_until_idle(self._provider):
             warnings.append("the shop did not become idle afterwards, which may have disturbed the next scenario")
         confirmed = {buyer.order_id for buyer in buyers.visitors if buyer.order_id}
         self._log(
             f"{scenario.name}: {len(confirmed):,} of {len(buyers.visitors):,} buyers confirmed in {seconds:.0f} s; "
-            f"idle after {time.monotonic() - started_s:.0f} s; goodput {[round(step) for step in steps]}"
+            f"idle after {time.monotonic() - started_at:.0f} s; goodput {[round(step) for step in steps]}"
         )
         return Result(scenario=scenario.name, figures=figures, warnings=warnings, timelines=timelines), confirmed
 
     def _visitors(self, observations: Observations) -> Iterator[Visitor]:
         percent = self._run.hammerers_percent
         for number in itertools.count(1):
-            yield Visitor(self._shop.port, self._run.habits, observations, is_hammerer=number * percent % 100 < percent)
+            yield Visitor(
+                self._shop.port, self._run.timing, observations, is_aggressive=number * percent % 100 < percent
+            )
 
     async def _prepare_bots(self, sku: str, path: str, observations: Observations) -> list[Visitor]:
         """Create buyers who already have a cart, retry aggressively, and fill in forms instantly."""
-        other_path, habits = await self._shop.add_product(f"decoy-{sku}", STOCK), replace(self._run.habits, typing_s=0)
-        bots = [Visitor(self._shop.port, habits, observations, is_hammerer=True) for _ in range(self._run.bots)]
+        other_path, timing = await self._shop.add_product(f"decoy-{sku}", STOCK), replace(self._run.timing, typing_s=0)
+        bots = [Visitor(self._shop.port, timing, observations, is_aggressive=True) for _ in range(self._run.bots)]
         for bot in bots:
             await bot.prepare(other_path, path)
         observations.latencies_s.clear()
@@ -287,17 +298,17 @@ class _Round:
     @contextmanager
     def _measure_cpu(self) -> Iterator[tuple[dict[str, float], list[str]]]:
         """Yield the CPU seconds by role and a list of warnings. Both are filled in when the block exits."""
-        roles, used, warnings = self._pids | {"generator": [os.getpid()]}, dict[str, float](), list[str]()
+        roles, cpu_s, warnings = self._pids | {"generator": [os.getpid()]}, dict[str, float](), list[str]()
         gc.collect()
         gc.disable()  # with thousands of visitors, each collection would be a long pause
         before = {role: machine.cpu_seconds(pids) for role, pids in roles.items()}
-        busy_s, started_s = machine.busy_seconds(), time.monotonic()
+        busy_s, started_at = machine.busy_seconds(), time.monotonic()
         try:
-            yield used, warnings
+            yield cpu_s, warnings
         finally:
             gc.enable()
-        used |= {role: machine.cpu_seconds(pids) - before[role] for role, pids in roles.items()}
-        cores = (machine.busy_seconds() - busy_s - sum(used.values())) / (time.monotonic() - started_s)
+        cpu_s |= {role: machine.cpu_seconds(pids) - before[role] for role, pids in roles.items()}
+        cores = (machine.busy_seconds() - busy_s - sum(cpu_s.values())) / (time.monotonic() - started_at)
         if cores > _OTHER_CORES_MAX:
             warnings.append(f"other processes, including the provider and the mail server, used {cores:.2f} cores")
 
@@ -319,10 +330,10 @@ def _arrival_times(per_second: float, seconds: float) -> list[float]:
 
 
 async def _start_visitors(
-    started_s: float, observations: Observations, visitors: Iterator[Visitor], arrivals: Sequence[float], visit: _Visit
+    started_at: float, observations: Observations, visitors: Iterator[Visitor], arrivals: Sequence[float], visit: _Visit
 ) -> None:
     """Start a visitor at each arrival time, regardless of the shop's speed, and wait for all of them to leave."""
     async with asyncio.TaskGroup() as group:
         for offset_s in arrivals:
-            await observations.sleep_until(started_s + offset_s)
+            await observations.sleep_until(started_at + offset_s)
             group.create_task(visit(next(visitors)))

@@ -33,8 +33,10 @@ from tests.support.rig.shop import ServiceProcess
 PROXIES = ("caddy", "nginx")
 _CADDY_UNIT = proxy.CADDYFILE.parent / "caddy.service.d/own-shop.conf"
 _DEPLOYMENT_OPTIONS = ("--no-access-log", "--trusted-proxy=127.0.0.1")
-_TICK_S = 0.25  # /proc reports CPU time in 10 ms ticks, so a shorter interval is too coarse to detect idleness
-_IDLE_CORES = 0.25  # an idle shop uses far less, and a busy one at least a full core
+_SAMPLE_INTERVAL_S = (
+    0.25  # /proc reports CPU time in 10 ms ticks, so a shorter interval is too coarse to detect idleness
+)
+_IDLE_THRESHOLD_CORES = 0.25  # an idle shop uses far less, and a busy one at least a full core
 _IDLE_TIMEOUT_S = 60.0  # several times the retry delay of a timed-out payment
 
 
@@ -82,14 +84,14 @@ class ShopBehindProxy(OurShop):
     async def wait_until_idle(self, provider: ConnectionPool) -> bool:
         """Wait for all requests, payments, webhooks, invoices and emails to finish. Return False on timeout."""
         pids, deadline_s = [pid for group in self.pids().values() for pid in group], time.monotonic() + _IDLE_TIMEOUT_S
-        unpaid = STATE_INDEX + f"{OrderState.PENDING_PAYMENT}/".encode()
+        unpaid_prefix = STATE_INDEX + f"{OrderState.PENDING_PAYMENT}/".encode()
         async with kvstore.connect(self._url(ADMIN)) as store, self.backlog() as backlog:
             while time.monotonic() < deadline_s:  # other processes do this work, so there is no event to wait for
-                before_s = machine.cpu_seconds(pids)
-                await asyncio.sleep(_TICK_S)
+                cpu_before_s = machine.cpu_seconds(pids)
+                await asyncio.sleep(_SAMPLE_INTERVAL_S)
                 if not (
-                    machine.cpu_seconds(pids) - before_s > _IDLE_CORES * _TICK_S
-                    or (await store.range(unpaid, kvstore.prefix_end(unpaid), limit=1)).records
+                    machine.cpu_seconds(pids) - cpu_before_s > _IDLE_THRESHOLD_CORES * _SAMPLE_INTERVAL_S
+                    or (await store.range(unpaid_prefix, kvstore.prefix_end(unpaid_prefix), limit=1)).records
                     or (await sale.count_webhooks(provider, sale.provider_auth(self._setup))).waiting
                     or await backlog()
                 ):
@@ -114,14 +116,16 @@ class ShopBehindProxy(OurShop):
     def _set_up_shop(self, is_new: bool) -> None:
         setup, (self.port, pages_port, users_port) = self._setup, free_ports(3)
         asyncio.run(provision_access_keys(self._url(ADMIN), ("users", "pages"), setup.directory / "access"))
-        asyncio.run(self._fill())
+        asyncio.run(self._populate_catalogue())
         setup.environment["SHOP_URL"] = url = f"http://127.0.0.1:{self.port}"
         users_option = f"--users-url=http://127.0.0.1:{users_port}"
-        common = (*_DEPLOYMENT_OPTIONS, f"--orders-url=http://127.0.0.1:{setup.port}")
+        common_options = (*_DEPLOYMENT_OPTIONS, f"--orders-url=http://127.0.0.1:{setup.port}")
         shop = self._start_services(users_option, *_DEPLOYMENT_OPTIONS)
         pages_options = (users_option, f"--public-url={url}", f"--workers={self._page_processes}")
-        users = ServiceProcess("users", self._url("users"), setup.directory, *common, port=users_port)
-        pages = ServiceProcess("pages", self._url("pages"), setup.directory, *common, *pages_options, port=pages_port)
+        users = ServiceProcess("users", self._url("users"), setup.directory, *common_options, port=users_port)
+        pages = ServiceProcess(
+            "pages", self._url("pages"), setup.directory, *common_options, *pages_options, port=pages_port
+        )
         pages.command[:3] = python("bench.crowd.pages")
         self._roles |= {"users": [shop.add("users", users)], "pages": [shop.add("pages", pages)]}
         asyncio.run(shop.start("users", "pages"))
@@ -139,7 +143,7 @@ class ShopBehindProxy(OurShop):
         self._roles["proxy"] = [self._cleanup.enter_context(proxy_context)]
         machine.pin([os.getpid(), self._roles["mail server"][0].pid], cores[: -self._cores] or cores)
 
-    async def _fill(self) -> None:
+    async def _populate_catalogue(self) -> None:
         async with kvstore.connect(self._url(ADMIN)) as store:
             await load_prices(store)
             await load_products(store, SEED, self._products, lambda _: None)

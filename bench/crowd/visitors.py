@@ -25,29 +25,29 @@ from bench.visit.visitors import PASSWORD, Catalogue, customer_email, search_wor
 from services.pages.presentation.wording import LINE_PROBLEMS, REFUSALS
 
 COMPLETED, GAVE_UP, SOLD_OUT = "completed", "gave up", "sold out"
-_HAMMER_S = 0.2
-_RETRY_S = 2.0  # time to read an error page and click its button
-_RELOAD_S = 1.0  # for an order page without a live stream, while the payment is pending
-_RECONNECT_S = (0.5, 1, 2, 5)  # as in live.js
+_AGGRESSIVE_RETRY_DELAY_S = 0.2
+_RETRY_DELAY_S = 2.0  # time to read an error page and click its button
+_RELOAD_INTERVAL_S = 1.0  # for an order page without a live stream, while the payment is pending
+_RECONNECT_DELAYS_S = (0.5, 1, 2, 5)  # as in live.js
 _SPARE_DESCRIPTORS = 2000  # reserved for requests in flight, at the expense of idle connections
-_LIVE = b"stream-lost"  # live.js opens a stream if the page contains this class
+_LIVE_STREAM_MARKER = b"stream-lost"  # live.js opens a stream if the page contains this class
 _SHOWN_EVENT = re.compile(rb'data-shown-event="(\d+)"')
-_PAID = b"<dt>Paid</dt>"
+_PAID_MARKER = b"<dt>Paid</dt>"
 _REDIRECTS_MAX = 5  # submitting a form takes one
 _ADDRESS = {"name": "Anna Weber", "line1": "Lindenstraße 1", "postal_code": "10115", "city": "Berlin"}
 _SORTS = ("", "name", "price", "newest")
 _RETRY_AFTER = re.compile(rb"\r\nretry-after: *(\d+)", re.IGNORECASE)
-_WAITING = re.compile(rb"\r\nshop-queue: *waiting", re.IGNORECASE)
+_WAITING_HEADER = re.compile(rb"\r\nshop-queue: *waiting", re.IGNORECASE)
 _LOCATION = re.compile(rb"\r\nlocation: *([^\r]+)", re.IGNORECASE)
 _NO_STOCK_TEXTS = ('class="badge">Sold out<', LINE_PROBLEMS["insufficient_stock"], REFUSALS["insufficient_stock"])
 _NO_STOCK = re.compile("|".join(map(re.escape, _NO_STOCK_TEXTS)).encode())
 # Only these tags affect what a form submits. Parsing the others would dominate the generator's CPU time.
-_CONTROLS = re.compile(rb"<(?:/?form|input|select|/?textarea|option [^>]*selected)\b[^>]*>|<button\b[^>]*>[^<]*")
+_FORM_CONTROLS = re.compile(rb"<(?:/?form|input|select|/?textarea|option [^>]*selected)\b[^>]*>|<button\b[^>]*>[^<]*")
 # Addresses are not reused across scenarios, so the shop's rate limits treat each visitor as a new client.
-_sources = map(client_address, itertools.count())
+_source_addresses = map(client_address, itertools.count())
 
 
-class Habits(Struct, frozen=True):
+class VisitorTiming(Struct, frozen=True):
     """A visitor's timing.
 
     - `typing_s`: time spent on the checkout form.
@@ -67,7 +67,7 @@ class Observations:
     - `responses`: counts waiting pages ("waiting"), 429s ("limited"), 5xx and resets ("error"), stream events
       ("streamed page", "stream failed"), and the generator's own failures ("no descriptor").
     - `lags_s`: how late the generator woke from each sleep.
-    - `closing_s`: the time at which visitors who have not reached the checkout leave.
+    - `closes_at`: the time at which visitors who have not reached the checkout leave.
     """
 
     def __init__(self) -> None:
@@ -75,12 +75,12 @@ class Observations:
         self.latencies_s: list[float] = []
         self.responses = Counter[str]()
         self.lags_s: list[float] = []
-        self.closing_s = math.inf
+        self.closes_at = math.inf
 
-    async def sleep_until(self, due_s: float) -> None:
-        if (remaining_s := due_s - time.monotonic()) > 0:  # always sleeping would allow only one arrival per iteration
+    async def sleep_until(self, due_at: float) -> None:
+        if (remaining_s := due_at - time.monotonic()) > 0:  # always sleeping would allow only one arrival per iteration
             await asyncio.sleep(remaining_s)
-        self.lags_s.append(time.monotonic() - due_s)
+        self.lags_s.append(time.monotonic() - due_at)
 
 
 class _VisitEnded(Exception):
@@ -91,43 +91,45 @@ class Visitor(Browser):
     """A visitor whose browser loads no images. An aggressive visitor ("hammerer") ignores `Retry-After`.
 
     After `buy`, `sign_in` or `crawl`, `outcome` is `COMPLETED`, `GAVE_UP`, `SOLD_OUT`, or a description of an
-    unexpected page. `has_ended` and `ended_s` are set as soon as the outcome is known. `order_id` is 0 unless a
-    confirmation was shown. `queued_until_s` is when a buyer reached the checkout or left, and `ordered_s` is when they
+    unexpected page. `has_ended` and `ended_at` are set as soon as the outcome is known. `order_id` is 0 unless a
+    confirmation was shown. `left_queue_at` is when a buyer reached the checkout or left, and `ordered_at` is when they
     submitted the order.
     """
 
     _connection: StreamingConnection
 
-    def __init__(self, port: int, habits: Habits, observations: Observations, *, is_hammerer: bool = False) -> None:
-        source = next(_sources)
+    def __init__(
+        self, port: int, timing: VisitorTiming, observations: Observations, *, is_aggressive: bool = False
+    ) -> None:
+        source = next(_source_addresses)
         super().__init__(StreamingConnection(source), port, source, {}, defaultdict(list))
-        self.is_hammerer, self.has_waited, self.outcome, self.order_id = is_hammerer, False, "", 0
-        self.started_s = self.queued_until_s = self.ordered_s = self.ended_s = time.monotonic()
+        self.is_aggressive, self.has_waited, self.outcome, self.order_id = is_aggressive, False, "", 0
+        self.started_at = self.left_queue_at = self.ordered_at = self.ended_at = time.monotonic()
         self.has_ended = asyncio.Event()
-        self._habits, self._observations, self._email = habits, observations, f"buyer-{source}@example.com"
+        self._timing, self._observations, self._email = timing, observations, f"buyer-{source}@example.com"
         self._number = len(observations.visitors)
         observations.visitors.append(self)
 
     async def prepare(self, other_path: str, product_path: str) -> None:
         """Prepare for a sale as a bot would: add another product to the cart, then open the target product's page."""
-        async with asyncio.timeout(self._habits.patience_s):
+        async with asyncio.timeout(self._timing.patience_s):
             await self.open("product", other_path)
             await self.press("cart", "Add to cart")
             await self.open("product", product_path)
 
     async def buy(self, product_path: str) -> None:
-        self.started_s = time.monotonic()
+        self.started_at = time.monotonic()
         await self._attempt(self._buy(product_path))
 
     async def sign_in(self) -> None:
-        await self._attempt(asyncio.wait_for(self._sign_in(), self._patience_s()))
+        await self._attempt(asyncio.wait_for(self._sign_in(), self._wait_timeout_s()))
 
     async def crawl(self, catalogue: Catalogue) -> None:
         """Request one uncached product list, without retrying."""
         rng = random.Random(self._number)
         words = search_words(rng.choice(catalogue.products), is_narrow=False) if self._number % 2 else ""
         query = {"q": words, "sort": rng.choice(_SORTS), "currency": "EUR", "max_price": 50 + self._number}
-        await self._attempt(asyncio.wait_for(self._crawl(f"/?{urlencode(query)}"), self._patience_s()))
+        await self._attempt(asyncio.wait_for(self._crawl(f"/?{urlencode(query)}"), self._wait_timeout_s()))
 
     async def open(self, kind: str, path: str, form: bytes | None = None) -> None:
         """Get a page or post a form, and follow redirects. Retry each request until the shop serves it."""
@@ -135,7 +137,13 @@ class Visitor(Browser):
             status, head = await self._load(path, form)
             while _is_unavailable(status):  # bounded by the caller's timeout
                 retry_after = _RETRY_AFTER.search(head)
-                await self._sleep(_HAMMER_S if self.is_hammerer else int(retry_after[1]) if retry_after else _RETRY_S)
+                await self._sleep(
+                    _AGGRESSIVE_RETRY_DELAY_S
+                    if self.is_aggressive
+                    else int(retry_after[1])
+                    if retry_after
+                    else _RETRY_DELAY_S
+                )
                 status, head = await self._load(path, form)
             if not (location := _LOCATION.search(head)):
                 break
@@ -146,7 +154,7 @@ class Visitor(Browser):
             raise self._failure(f"returned status {status}")
 
     async def press(self, kind: str, button: str, values: Mapping[str, str] = {}, page: bytes = b"") -> None:
-        await super().press(kind, button, values, b"".join(_CONTROLS.findall(page or self.page)))
+        await super().press(kind, button, values, b"".join(_FORM_CONTROLS.findall(page or self.page)))
 
     async def _attempt(self, steps: Awaitable[None]) -> None:
         with closing(self._connection):  # like closing the tab
@@ -161,48 +169,48 @@ class Visitor(Browser):
 
     def _end(self, outcome: str) -> None:
         if not self.outcome:
-            self.outcome, self.ended_s = outcome, time.monotonic()
+            self.outcome, self.ended_at = outcome, time.monotonic()
             self.has_ended.set()
 
-    def _patience_s(self) -> float:
-        return min(self._habits.patience_s, self._observations.closing_s - time.monotonic())
+    def _wait_timeout_s(self) -> float:
+        return min(self._timing.patience_s, self._observations.closes_at - time.monotonic())
 
     async def _buy(self, product_path: str) -> None:
         try:
-            async with asyncio.timeout(self._patience_s()):
+            async with asyncio.timeout(self._wait_timeout_s()):
                 if self.path != product_path:
                     await self.open("product", product_path)
                 await self.press("cart", "Add to cart")
                 await self.press("checkout", "Go to checkout")
         finally:
-            self.queued_until_s = time.monotonic()
-        await self._sleep(self._habits.typing_s)
-        self.ordered_s = time.monotonic()
-        async with asyncio.timeout(self._habits.patience_s) as deadline:
+            self.left_queue_at = time.monotonic()
+        await self._sleep(self._timing.typing_s)
+        self.ordered_at = time.monotonic()
+        async with asyncio.timeout(self._timing.patience_s) as deadline:
             await self.press("order", "Order and pay", {**_ADDRESS, "email": self._email})
             self._check_confirmation(deadline)
-            while not (self.order_id or _LIVE in self.page):
-                await self._sleep(_HAMMER_S if self.is_hammerer else _RELOAD_S)
+            while not (self.order_id or _LIVE_STREAM_MARKER in self.page):
+                await self._sleep(_AGGRESSIVE_RETRY_DELAY_S if self.is_aggressive else _RELOAD_INTERVAL_S)
                 await self.open("order", self.path)
                 self._check_confirmation(deadline)
-            if _LIVE in self.page:
+            if _LIVE_STREAM_MARKER in self.page:
                 await self._follow_order(deadline)
 
     def _check_confirmation(self, deadline: asyncio.Timeout) -> None:
         """Record the first confirmation, and schedule the visitor to leave `reading_s` later."""
-        if _PAID not in self.page:
+        if _PAID_MARKER not in self.page:
             self.expect(b'role="alert"', is_shown=False)
         elif not self.order_id:
             self.order_id = int(self.path.removeprefix("/orders/").partition("?")[0])
             self._end(COMPLETED)
-            deadline.reschedule(asyncio.get_running_loop().time() + self._habits.reading_s)
+            deadline.reschedule(asyncio.get_running_loop().time() + self._timing.reading_s)
 
     async def _follow_order(self, deadline: asyncio.Timeout) -> None:
         """Read the page's stream and reconnect, as live.js does, until the visitor leaves."""
         path = self.path
         if match := _SHOWN_EVENT.search(self.page):
             path += f"{'&' if '?' in path else '?'}shown_event={match[1].decode()}"
-        for delay_s in itertools.chain(_RECONNECT_S, itertools.repeat(_RECONNECT_S[-1])):
+        for delay_s in itertools.chain(_RECONNECT_DELAYS_S, itertools.repeat(_RECONNECT_DELAYS_S[-1])):
             request, path = self._encode_request(path, "text/event-stream", None), self.path
             with suppress(OSError, EOFError):
                 async with aclosing(self._connection.events(self._port, request)) as events:
@@ -245,7 +253,7 @@ class Visitor(Browser):
 
     async def _load(self, path: str, form: bytes | None) -> tuple[int, bytes]:
         """Send one request, update the page, and return the status and head. A broken connection counts as a 502."""
-        observations, started_s, kind = self._observations, time.monotonic(), ""
+        observations, started_at, kind = self._observations, time.monotonic(), ""
         try:
             try:
                 status, head, body = await self._request(path, "text/html", form)
@@ -255,7 +263,7 @@ class Visitor(Browser):
                 self._connection.close()
                 status, head, body = 502, b"", b""
             if _is_unavailable(status):
-                kind = "waiting" if _WAITING.search(head) else "limited" if status == 429 else "error"
+                kind = "waiting" if _WAITING_HEADER.search(head) else "limited" if status == 429 else "error"
                 observations.responses[kind] += 1
                 self.has_waited |= kind == "waiting"
             elif b"\r\ncontent-encoding: gzip" in head.lower():
@@ -264,7 +272,7 @@ class Visitor(Browser):
             return status, head
         finally:
             if kind not in ("waiting", "limited"):
-                observations.latencies_s.append(time.monotonic() - started_s)
+                observations.latencies_s.append(time.monotonic() - started_at)
 
 
 def _is_unavailable(status: int) -> bool:

@@ -29,7 +29,7 @@ def encoded_batch(kind: Kind, count: int) -> bytes:
     return codec.encode_batch(1_700_000_000_000, items, versions.VERSION)
 
 
-class Entries:
+class EntryBuilder:
     """Builds consecutive log entries for a state machine."""
 
     def __init__(self, machine: Machine) -> None:

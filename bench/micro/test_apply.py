@@ -13,7 +13,7 @@ import pytest
 from msgspec import Raw
 from pytest_benchmark.fixture import BenchmarkFixture
 
-from bench.micro.batches import ORDERS_PER_BATCH, PUTS_PER_BATCH, Entries
+from bench.micro.batches import ORDERS_PER_BATCH, PUTS_PER_BATCH, EntryBuilder
 from bench.store import workloads
 from bench.store.workloads import Kind
 from kvstore.protocol import codec
@@ -27,10 +27,10 @@ ROUNDS = 200
 
 
 @pytest.fixture
-def entries(tmp_path: Path) -> Iterator[Entries]:
+def entries(tmp_path: Path) -> Iterator[EntryBuilder]:
     """Yield an entry builder whose state machine contains the workloads' initial records."""
     machine = open_machine(RocksStorage, str(tmp_path / "state"))
-    entries = Entries(machine)
+    entries = EntryBuilder(machine)
     entries.apply(
         [codec.RawBatchItem(0, 0, 0, Raw(codec.encode_request(put))) for put in workloads.initial_records(KEYS)]
     )
@@ -40,7 +40,7 @@ def entries(tmp_path: Path) -> Iterator[Entries]:
 
 
 @pytest.mark.parametrize(("kind", "batch"), [(Kind.PUT, PUTS_PER_BATCH), (Kind.ORDER_HOT, ORDERS_PER_BATCH)])
-def test_apply(benchmark: BenchmarkFixture, entries: Entries, kind: Kind, batch: int) -> None:
+def test_apply(benchmark: BenchmarkFixture, entries: EntryBuilder, kind: Kind, batch: int) -> None:
     sessions = entries.open_sessions(batch)
     requests = workloads.requests(kind, KEYS, 1, 1)
     sequences = count(1)
@@ -59,7 +59,7 @@ def test_apply(benchmark: BenchmarkFixture, entries: Entries, kind: Kind, batch:
     assert [workloads.RESULT_TAGS[kind]] * batch == [result[1] for result in results]
 
 
-def test_machine_read(benchmark: BenchmarkFixture, entries: Entries) -> None:
+def test_machine_read(benchmark: BenchmarkFixture, entries: EntryBuilder) -> None:
     """Read one key with a Range, as a `get` does."""
     result = benchmark(entries.machine.read, Range(workloads.nth_key(7)))
     assert workloads.nth_value(7) in result

@@ -12,7 +12,7 @@ import pytest
 from msgspec import Raw
 from pytest_benchmark.fixture import BenchmarkFixture
 
-from bench.micro.batches import Entries
+from bench.micro.batches import EntryBuilder
 from kvstore.protocol import codec
 from kvstore.protocol.model import Put, Range
 from kvstore.server.assembly import open_machine
@@ -26,7 +26,7 @@ ALL_KEYS = Range(b"k/", b"k0")
 @pytest.mark.parametrize("versions", [1, 1000])
 def test_range_of_current_values(benchmark: BenchmarkFixture, tmp_path: Path, versions: int) -> None:
     machine = open_machine(RocksStorage, str(tmp_path / "state"))
-    entries = Entries(machine)
+    entries = EntryBuilder(machine)
     for version in range(versions):
         puts = [Put(b"k/%03d" % number, b"%0100d" % version) for number in range(KEYS)]
         entries.apply([codec.RawBatchItem(0, 0, 0, Raw(codec.encode_request(put))) for put in puts])

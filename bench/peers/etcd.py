@@ -118,9 +118,9 @@ class Etcd:
         )
         pids = [server.pid for server in self._servers]
         leader = pids.pop(self._addresses.index(self.leader))
-        before = self.revision()
+        revision_before = self.revision()
         measurement = load.measure(SYSTEM, self.leader, {"leader": [leader], "followers": pids}, point, etcd_load, 0)
-        self.check(before, measurement.operations if point.kind is Kind.PUT else 0)
+        self.check(revision_before, measurement.operations if point.kind is Kind.PUT else 0)
         return measurement
 
     def fill(self, records: Iterable[tuple[bytes, bytes]], value_bytes: int) -> None:
@@ -148,8 +148,8 @@ class Etcd:
             server.check()
         if self._find_leader() != self.leader:
             raise BenchError("etcd's leader changed during the run")
-        if (stored := self.revision() - revision_before) < puts:
-            raise BenchError(f"{puts:,} puts were counted, but etcd's revision has grown by only {stored:,}")
+        if (stored_count := self.revision() - revision_before) < puts:
+            raise BenchError(f"{puts:,} puts were counted, but etcd's revision has grown by only {stored_count:,}")
 
     def _nodes(self) -> list[_Node]:
         output = run_tool(

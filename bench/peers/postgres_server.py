@@ -21,13 +21,13 @@ DATABASE = "postgres"
 USER = "bench"
 _PORT = 5432  # used only in the socket's name
 # Debian keeps the server programs of each version in a separate directory.
-_VERSIONS = Path("/usr/lib/postgresql")
+_VERSIONS_DIRECTORY = Path("/usr/lib/postgresql")
 _INITDB_OPTIONS = ["--username", USER, "--auth", "trust", "--encoding", "UTF8", "--locale", "C", "-D"]
 
 
 def find_program(name: str) -> str:
     """Return the path of a PostgreSQL program from PATH or the newest version. Raises BenchError if it is missing."""
-    versions = sorted(_VERSIONS.glob("*/bin"), key=lambda path: float(path.parent.name))
+    versions = sorted(_VERSIONS_DIRECTORY.glob("*/bin"), key=lambda path: float(path.parent.name))
     return require("postgres", name, [str(path) for path in reversed(versions)])
 
 
@@ -68,7 +68,7 @@ class PostgresServer:
         """Return the CPU time of the primary's postmaster and backends, including those that have exited."""
         return machine.tree_cpu_seconds(self._servers[0].pid)
 
-    def standby_seconds(self) -> float:
+    def standby_cpu_seconds(self) -> float:
         """Return the CPU time of all standbys."""
         return sum(machine.tree_cpu_seconds(server.pid) for server in self._servers[1:])
 

@@ -26,13 +26,13 @@ from services.users.authentication.signing_keys import KeyRing
 
 _FIRST_USER_ID = 10**15  # as long as real ids, and fixed so that an aged shop sees the same customers
 _ADDRESS = b'{"name":"Customer %d","line1":"%d Bell Yard","city":"London","postal_code":"WC2A 2JR","country":"GB"}'
-_WAIT = b"?wait=%d" % WAIT_MAX_S
+_WAIT_QUERY = b"?wait=%d" % WAIT_MAX_S
 _PAYMENT = b'{"token":"tok_ok"}'
 # The poll delay shrinks if the first poll finds the order paid, and grows otherwise. With these factors, about three in
 # four first polls succeed.
 _SHRINK_FACTOR, _GROWTH_FACTOR = 0.8, 1.5
 _INITIAL_RATE_ESTIMATE = 1000  # sales per second
-_SALES_TO_ADAPT = 1 / 8  # of the poll delay, in sales per buyer
+_MOVING_AVERAGE_SPAN = 1 / 8  # of the poll delay, in sales per buyer
 _RETRY_DELAY_S = 1.0  # the API asks for this delay after a long poll without a result
 _DELAY_MIN_S = 0.005  # no shop is faster under load, and event loop timers have millisecond resolution
 
@@ -58,7 +58,7 @@ _decode_payment = msgspec.json.Decoder(_Payment).decode
 class Buyers:
     """State shared by all buyers.
 
-    `paid` counts fully captured orders, and `reads` counts status requests. Clearing `may_order` pauses new sales.
+    `paid_count` counts fully captured orders, and `read_count` counts status requests. Clearing `may_order` pauses new sales.
     """
 
     def __init__(
@@ -78,19 +78,19 @@ class Buyers:
         Unless the buyers poll, `shop` needs a connection for each. `two_requests` sends the payment separately from the
         order.
         """
-        self.paid = self.reads = 0
+        self.paid_count = self.read_count = 0
         self.latencies_s: list[float] = []  # from ordering to capture
         self.may_order = asyncio.Event()
         self.may_order.set()
         self._shop = shop
-        self._polls = polls
+        self._uses_polling = polls
         self._ring = ring
         self._orders = orders
         self._two_requests = two_requests
         self._has_contact = has_contact
         self._coupon = b',"coupon":"%b"' % coupon.encode() if coupon else b""
         self._poll_delay_s = count / _INITIAL_RATE_ESTIMATE
-        self._weight = min(1.0, 1 / (count * _SALES_TO_ADAPT))
+        self._weight = min(1.0, 1 / (count * _MOVING_AVERAGE_SPAN))
         self._tokens: dict[int, tuple[bytes, float]] = {}
         # The keys are as long as a UUID.
         self._idempotency_header = b"Idempotency-Key: %b%%012d\r\n" % secrets.token_hex(12).encode()
@@ -98,8 +98,8 @@ class Buyers:
 
     def authorization(self, customer: int) -> bytes:
         """Return a customer's Authorization header, renewing the token halfway through its lifetime."""
-        header, renew_s = self._tokens.get(customer, (b"", 0.0))
-        if time.monotonic() >= renew_s:
+        header, renew_at = self._tokens.get(customer, (b"", 0.0))
+        if time.monotonic() >= renew_at:
             token = self._ring.current.sign(_FIRST_USER_ID + customer, Role.CUSTOMER, secrets.token_urlsafe(16))
             header = f"Authorization: Bearer {token}\r\n".encode()
             self._tokens[customer] = header, time.monotonic() + TOKEN_TTL_S / 2
@@ -108,12 +108,12 @@ class Buyers:
     async def buy(self) -> None:
         """Place orders until none are left. Raises BenchError if a request is rejected or a payment fails."""
         while await self.may_order.wait() and (order := next(self._orders, None)):
-            auth_header, started_s = self.authorization(order.customer), time.perf_counter()
+            auth_header, started_at = self.authorization(order.customer), time.perf_counter()
             placed = await self._order_and_pay(order, auth_header)
             if placed.captured != placed.total:
-                await (self._poll(placed.id, auth_header) if self._polls else self._wait(placed, auth_header))
-            self.paid += 1
-            self.latencies_s.append(time.perf_counter() - started_s)
+                await (self._poll(placed.id, auth_header) if self._uses_polling else self._wait(placed, auth_header))
+            self.paid_count += 1
+            self.latencies_s.append(time.perf_counter() - started_at)
 
     def finish(self) -> None:
         """Let the sales in flight complete, but start no new ones."""
@@ -129,15 +129,17 @@ class Buyers:
             await self._post(b"POST /v1/orders/%d/payments" % placed.id, auth_header, _PAYMENT)
             return placed
         body = b'{"lines":%b,"ship_to":%b,"payment":%b%b}' % (order.lines, address, _PAYMENT, self._coupon)
-        return _decode(await self._post(b"POST /v1/orders" + (b"" if self._polls else _WAIT), auth_header, body))
+        return _decode(
+            await self._post(b"POST /v1/orders" + (b"" if self._uses_polling else _WAIT_QUERY), auth_header, body)
+        )
 
     async def _post(self, line: bytes, auth_header: bytes, body: bytes) -> bytes:
         return await self._shop.send(line, auth_header + self._idempotency_header % next(self._numbers), body)
 
     async def _wait(self, order: _Order, auth_header: bytes) -> None:
-        line = b"GET /v1/orders/%d/payments/1%b" % (order.id, _WAIT)
+        line = b"GET /v1/orders/%d/payments/1%b" % (order.id, _WAIT_QUERY)
         while True:  # `measure.py` aborts the run if sales stall
-            self.reads += 1
+            self.read_count += 1
             payment = _decode_payment(await self._shop.send(line, auth_header))
             if payment.captured == order.total:
                 return
@@ -151,7 +153,7 @@ class Buyers:
         target_s = waited_s * _SHRINK_FACTOR
         while True:  # `measure.py` aborts the run if sales stall
             await asyncio.sleep(delay_s)
-            self.reads += 1
+            self.read_count += 1
             order = _decode(await self._shop.send(b"GET /v1/orders/%d" % order_id, auth_header))
             if order.state not in ("pending_payment", "confirmed"):
                 raise BenchError(f"an order was not paid: {order}")

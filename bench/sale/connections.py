@@ -10,8 +10,8 @@ from typing import cast
 
 from bench.common.results import BenchError
 
-_LENGTH = re.compile(rb"\r\ncontent-length: *(\d+)", re.IGNORECASE)
-_CODE = re.compile(rb'"code": *"(\w+)"')
+_CONTENT_LENGTH = re.compile(rb"\r\ncontent-length: *(\d+)", re.IGNORECASE)
+_PROBLEM_CODE = re.compile(rb'"code": *"(\w+)"')
 # Backoff after a 503, totalling about half a minute.
 _RETRY_DELAYS_S = tuple(0.05 * 1.5**attempt for attempt in range(14))
 
@@ -28,9 +28,9 @@ class ConnectionPool:
         self.retries = Counter[str]()  # by problem code
         self._port = port
         self._connections = [Connection(client_address(number)) for number in range(count)]
-        self._free: asyncio.Queue[Connection] = asyncio.Queue()
+        self._idle_connections: asyncio.Queue[Connection] = asyncio.Queue()
         for connection in self._connections:
-            self._free.put_nowait(connection)
+            self._idle_connections.put_nowait(connection)
 
     async def open(self) -> None:
         """Open all connections now instead of on first use. Raises BenchError."""
@@ -49,19 +49,19 @@ class ConnectionPool:
         if body:
             request += b"Content-Type: application/json\r\nContent-Length: %d\r\n" % len(body)
         for delay_s in _RETRY_DELAYS_S:
-            connection = await self._free.get()
+            connection = await self._idle_connections.get()
             try:
                 if connection.transport is None:
                     await connection.open(self._port)
                 status, _, response = await connection.send(b"%b\r\n%b" % (request, body))
             except OSError as error:
                 raise BenchError(f"{line.decode()}: {error}") from None
-            self._free.put_nowait(connection)
+            self._idle_connections.put_nowait(connection)
             if status < 300:
                 return response
             if status != 503:
                 break
-            code = _CODE.search(response)
+            code = _PROBLEM_CODE.search(response)
             self.retries[code[1].decode() if code else "503"] += 1
             await asyncio.sleep(delay_s)
         raise BenchError(f"{line.decode()} returned status {status}: {response[:400]!r}")
@@ -106,7 +106,7 @@ class Connection(asyncio.Protocol):
         head, separator, body = self._received.partition(b"\r\n\r\n")
         if not separator or self._response is None or self._response.done():
             return
-        length = _LENGTH.search(head)
+        length = _CONTENT_LENGTH.search(head)
         if b"transfer-encoding: chunked" in head.lower():  # sent by proxies that compress
             if (content := _decode_chunked(body)) is not None:
                 self._received = b""

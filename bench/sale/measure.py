@@ -26,7 +26,7 @@ from bench.sale.buyers import Buyers
 from bench.sale.connections import ConnectionPool
 from bench.sale.orders import Demand, Order
 from bench.sale.shop import OurShop
-from bench.sale.system import COUPON, Product, SaleSystem, Setup, WithDocuments
+from bench.sale.system import COUPON, Product, SaleSystem, Setup, SupportsDocuments
 from services.shared.events.signatures import new_secret
 from services.shared.http.connections import raise_descriptor_limit
 from services.users.authentication.signing_keys import KeyRing
@@ -38,10 +38,10 @@ from tests.support.rig.shop import (
 WORKLOAD = "paid sales"
 BUYERS = 256
 CONNECTIONS = 256  # the size of the pool that polling buyers share
-_TICK_S = 0.05
-_PROGRESS_S = 5.0
+_POLL_INTERVAL_S = 0.05
+_PROGRESS_INTERVAL_S = 5.0
 _STALL_TIMEOUT_S = 60.0  # the longest time without a sale or a webhook
-_PROVIDER_START_S = 300.0  # for an aged shop, the provider must first load its earlier charges
+_PROVIDER_START_TIMEOUT_S = 300.0  # for an aged shop, the provider must first load its earlier charges
 
 
 class Run(Struct, frozen=True, kw_only=True):
@@ -69,14 +69,14 @@ class Run(Struct, frozen=True, kw_only=True):
     is_audited: bool = True
 
 
-class Webhooks(Struct, frozen=True):
+class WebhookCounts(Struct, frozen=True):
     waiting: int
     delivered: int = 0
     failed_attempts: int = 0
 
 
 class _Counts(Struct, frozen=True):
-    webhooks: Webhooks
+    webhooks: WebhookCounts
 
 
 @contextmanager
@@ -106,7 +106,7 @@ def running(
         stack.callback(provider.start().stop)
         stack.callback(system.stop)
         system.start(setup)
-        provider.wait_for_port(provider_port, _PROVIDER_START_S)
+        provider.wait_for_port(provider_port, _PROVIDER_START_TIMEOUT_S)
         yield setup, provider
 
 
@@ -115,9 +115,9 @@ def provider_auth(setup: Setup) -> bytes:
     return f"Authorization: Bearer {setup.environment['SANDBOX_PSP_API_KEY']}\r\n".encode()
 
 
-async def count_webhooks(provider: ConnectionPool, key: bytes) -> Webhooks:
+async def count_webhooks(provider: ConnectionPool, auth_header: bytes) -> WebhookCounts:
     """Fetch the provider's webhook counters. Raises BenchError."""
-    counts = await asyncio.wait_for(provider.send(b"GET /control/counts", key), _STALL_TIMEOUT_S)
+    counts = await asyncio.wait_for(provider.send(b"GET /control/counts", auth_header), _STALL_TIMEOUT_S)
     return msgspec.json.decode(counts, type=_Counts).webhooks
 
 
@@ -132,7 +132,7 @@ def measure(system: SaleSystem, run: Run, demand: Demand, directory: Path, log: 
         async def load() -> tuple[Measurement, int]:
             async with AsyncExitStack() as stack:
                 backlog = None
-                if run.has_documents and isinstance(system, WithDocuments):
+                if run.has_documents and isinstance(system, SupportsDocuments):
                     backlog = await stack.enter_async_context(system.backlog())
                 return await _Load(setup, provider.port, run, demand, log, backlog).run(cpu_seconds)
 
@@ -181,9 +181,9 @@ class _Load:
             self._buyers.authorization(order.customer)
         self._tasks: list[asyncio.Task[None]] = []
         self._failures: list[BaseException] = []
-        self._webhooks = Webhooks(0)
+        self._webhooks = WebhookCounts(0)
         self._ticks = self._paused_ticks = 0
-        self._last_logged_s = time.monotonic()
+        self._last_logged_at = time.monotonic()
 
     async def run(self, cpu_seconds: Callable[[], dict[str, float]]) -> tuple[Measurement, int]:
         """Return the measurement and the total number of sales, including the warm-up."""
@@ -192,7 +192,7 @@ class _Load:
                 faults = msgspec.json.encode({"rates": {"slow": 1}, "slow_ms": self._run.provider_ms})
                 await self._provider.send(b"PUT /control/failures", self._provider_auth, faults)
             await self._shop.open()
-            before, busy_before, started_s = cpu_seconds(), machine.busy_seconds(), time.monotonic()
+            cpu_before, busy_before, started_at = cpu_seconds(), machine.busy_seconds(), time.monotonic()
             self._tasks = [asyncio.create_task(self._buy()) for _ in range(self._run.buyers)]
             try:
                 window = None if self._run.sales else await self._measure_window(cpu_seconds)
@@ -202,20 +202,24 @@ class _Load:
             finally:
                 for task in self._tasks:
                     task.cancel()
-        used = {role: spent - before[role] for role, spent in cpu_seconds().items()}
-        busy, elapsed_s, sales = machine.busy_seconds() - busy_before, time.monotonic() - started_s, self._buyers.paid
+        total_cpu = {role: spent - cpu_before[role] for role, spent in cpu_seconds().items()}
+        busy_s, elapsed_s, sales = (
+            machine.busy_seconds() - busy_before,
+            time.monotonic() - started_at,
+            self._buyers.paid_count,
+        )
         if self._webhooks.delivered < sales:
             raise BenchError(f"the shop accepted only {self._webhooks.delivered:,} webhooks for {sales:,} sales")
         retries = self._shop.retries + Counter(webhook=self._webhooks.failed_attempts)
         backlog_name = "webhooks and documents" if self._run.has_documents else "webhooks"
         self._log(
-            f"{sales:,} sales in {elapsed_s:.1f} s on {sum(used.values()) / elapsed_s:.2f} cores; per sale, "
-            f"{self._buyers.reads / sales:.2f} reads and {self._webhooks.delivered / sales:.2f} webhooks; "
+            f"{sales:,} sales in {elapsed_s:.1f} s on {sum(total_cpu.values()) / elapsed_s:.2f} cores; per sale, "
+            f"{self._buyers.read_count / sales:.2f} reads and {self._webhooks.delivered / sales:.2f} webhooks; "
             f"retried: {', '.join(f'{count:,} ({reason})' for reason, count in retries.items()) or 'nothing'}; "
             f"buyers waited for {backlog_name} {self._paused_ticks / self._ticks:.0%} of the time"
         )
-        operations, seconds, window_cpu = window or (sales, elapsed_s, used)
-        cpu_s, sale_count = (window_cpu, operations) if self._run.retention_s else (used, sales)
+        operations, seconds, window_cpu = window or (sales, elapsed_s, total_cpu)
+        cpu_s, sale_count = (window_cpu, operations) if self._run.retention_s else (total_cpu, sales)
         latencies_s = sorted(self._buyers.latencies_s[-operations:])
         return Measurement(
             system="",
@@ -227,7 +231,7 @@ class _Load:
             p50_ms=percentile(latencies_s, 0.5) * 1000,
             p99_ms=percentile(latencies_s, 0.99) * 1000,
             cpu_us_per_op={role: spent * 1e6 / sale_count for role, spent in cpu_s.items()},
-            others_cores=max(0.0, busy - sum(used.values())) / elapsed_s,
+            others_cores=max(0.0, busy_s - sum(total_cpu.values())) / elapsed_s,
         ), sales
 
     async def _buy(self) -> None:
@@ -241,18 +245,24 @@ class _Load:
         run, buyers = self._run, self._buyers
         # All buyers start together, and take about two sales each to drift apart.
         warmup_end_s = time.monotonic() + run.warmup_s
-        await self._monitor_until(lambda: time.monotonic() >= warmup_end_s and buyers.paid >= 2 * run.buyers)
-        cpu_before, before, started_s = cpu_seconds(), buyers.paid, time.monotonic()
-        await self._monitor_until(lambda: time.monotonic() >= started_s + run.window_s and buyers.paid > before)
+        await self._monitor_until(lambda: time.monotonic() >= warmup_end_s and buyers.paid_count >= 2 * run.buyers)
+        cpu_before, paid_before, started_at = cpu_seconds(), buyers.paid_count, time.monotonic()
+        await self._monitor_until(
+            lambda: time.monotonic() >= started_at + run.window_s and buyers.paid_count > paid_before
+        )
         buyers.finish()
-        seconds = time.monotonic() - started_s
-        return buyers.paid - before, seconds, {role: spent - cpu_before[role] for role, spent in cpu_seconds().items()}
+        seconds = time.monotonic() - started_at
+        return (
+            buyers.paid_count - paid_before,
+            seconds,
+            {role: spent - cpu_before[role] for role, spent in cpu_seconds().items()},
+        )
 
     async def _monitor_until(self, is_done: Callable[[], bool]) -> None:
         """Apply backpressure to the buyers until `is_done()` is true. Raises BenchError if they fail or stall."""
-        progress, progress_s = (0, 0), time.monotonic()
+        progress, last_progress_at = (0, 0), time.monotonic()
         while True:
-            await asyncio.sleep(_TICK_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
             self._webhooks = await count_webhooks(self._provider, self._provider_auth)
             if self._failures:
                 raise self._failures[0]
@@ -267,11 +277,11 @@ class _Load:
                 self._buyers.may_order.set()
             if is_done():
                 return
-            now_s, paid = time.monotonic(), self._buyers.paid
+            now_s, paid = time.monotonic(), self._buyers.paid_count
             if progress != (paid, self._webhooks.delivered):
-                progress, progress_s = (paid, self._webhooks.delivered), now_s
-            elif now_s > progress_s + _STALL_TIMEOUT_S:
+                progress, last_progress_at = (paid, self._webhooks.delivered), now_s
+            elif now_s > last_progress_at + _STALL_TIMEOUT_S:
                 raise BenchError(f"no order was paid for {_STALL_TIMEOUT_S:.0f} s, after {paid:,} sales")
-            if self._run.sales and now_s > self._last_logged_s + _PROGRESS_S:
-                self._last_logged_s = now_s
+            if self._run.sales and now_s > self._last_logged_at + _PROGRESS_INTERVAL_S:
+                self._last_logged_at = now_s
                 self._log(f"{paid:,} of {self._run.sales:,} sales")

@@ -60,9 +60,9 @@ from tests.support.rig.shop import (
 
 ADMIN = "bench"  # the name of our access key
 _SETUP_CONCURRENCY = 16
-_JOBS_MAX = 10  # an idle shop has only a few recurring jobs
+_IDLE_JOBS_MAX = 10  # an idle shop has only a few recurring jobs
 _EXPIRING_PREFIXES = {"idempotency records": responses_prefix(Service.ORDERS), "events": EVENT_LOG.prefix}
-_DELETION_DEADLINE = 1.5  # in retention periods; deletions run at intervals of up to a tenth of one
+_DELETION_DEADLINE_FACTOR = 1.5  # in retention periods; deletions run at intervals of up to a tenth of one
 _PRICE_TABLES = {
     "home": "GB",  # where the buyers live
     "tax_rates": [{"countries": ["GB"], "rate": 20_000}],
@@ -84,13 +84,15 @@ class OurShop:
 
     def start(self, setup: Setup) -> None:
         self._setup, directory = setup, setup.directory
-        ports = directory / "ports.json"  # a restarted node must keep its addresses
-        is_new = not ports.exists()
+        ports_file = directory / "ports.json"  # a restarted node must keep its addresses
+        is_new = not ports_file.exists()
         if is_new:
-            ports.write_bytes(msgspec.json.encode(free_ports(2 * NODES)))
+            ports_file.write_bytes(msgspec.json.encode(free_ports(2 * NODES)))
         secret = access_key(directory / "access", ADMIN)
-        history = [f"--history-age={setup.retention_s}"] if setup.retention_s else []
-        self._cluster = cluster = MeasuredCluster(directory, msgspec.json.decode(ports.read_bytes()), history)
+        history_options = [f"--history-age={setup.retention_s}"] if setup.retention_s else []
+        self._cluster = cluster = MeasuredCluster(
+            directory, msgspec.json.decode(ports_file.read_bytes()), history_options
+        )
         cluster.url = cluster.endpoints if is_new else self._url(ADMIN)
         self._cleanup.enter_context(cluster)
         asyncio.run(self._prepare_store(secret, is_new))
@@ -144,7 +146,7 @@ class OurShop:
 
         Raises BenchError if they are not, because the throughput would then omit part of the work.
         """
-        age_s = _DELETION_DEADLINE * self._setup.retention_s
+        age_s = _DELETION_DEADLINE_FACTOR * self._setup.retention_s
 
         async def find_overdue() -> Iterable[str]:
             async with kvstore.connect(self._url(ADMIN)) as store:
@@ -232,9 +234,9 @@ class OurShop:
                 return sum([decode_order(record.value).is_mailed async for record in store.scan(prefix=ORDERS)])
 
         with smtplib.SMTP("127.0.0.1", self._email_port, "bench") as server:
-            messages, orders = int(server.noop()[1]), asyncio.run(count_emailed())
-        if not 0 < orders <= messages:
-            raise BenchError(f"the mail server received {messages:,} emails for {orders:,} orders")
+            email_count, order_count = int(server.noop()[1]), asyncio.run(count_emailed())
+        if not 0 < order_count <= email_count:
+            raise BenchError(f"the mail server received {email_count:,} emails for {order_count:,} orders")
 
     async def _put_invoicing(self) -> None:
         with closing(ConnectionPool(self._setup.port, 1)) as service:
@@ -270,11 +272,11 @@ class OurShop:
 
     async def _put_products(self) -> None:
         """Create the products and their stock through the service, as staff do."""
-        staff = self._staff_auth()
+        staff_auth = self._staff_auth()
 
         async def put(product: Product) -> None:
             body = {"name": product.name, "price": product.price, "currency": CURRENCY}
-            await service.send(f"PUT /v1/products/{product.sku}".encode(), staff, msgspec.json.encode(body))
+            await service.send(f"PUT /v1/products/{product.sku}".encode(), staff_auth, msgspec.json.encode(body))
 
         with closing(ConnectionPool(self._setup.port, _SETUP_CONCURRENCY)) as service:
             await asyncio.gather(*map(put, self._setup.products))
@@ -282,11 +284,11 @@ class OurShop:
 
     async def _add_stock(self, skus: Iterable[str]) -> None:
         """Add more stock than any run can sell."""
-        staff = self._staff_auth()
+        staff_auth = self._staff_auth()
         delivery = msgspec.json.encode({"delta": STOCK, "reason": "received"})
 
         async def receive(sku: str) -> None:
-            headers = b"%bIdempotency-Key: %b\r\n" % (staff, secrets.token_hex(16).encode())
+            headers = b"%bIdempotency-Key: %b\r\n" % (staff_auth, secrets.token_hex(16).encode())
             await service.send(f"POST /v1/products/{quote_segment(sku)}/stock".encode(), headers, delivery)
 
         with closing(ConnectionPool(self._setup.port, _SETUP_CONCURRENCY)) as service:
@@ -306,5 +308,5 @@ def check_counts(report: Report, paid: int, sales: int) -> None:
     """
     checked = report.checked
     counts = paid, checked["orders"], checked["charges on the books"] - report.books_unsettled
-    if counts != (sales, sales, sales) or checked["jobs parked"] or checked["jobs due"] > _JOBS_MAX:
+    if counts != (sales, sales, sales) or checked["jobs parked"] or checked["jobs due"] > _IDLE_JOBS_MAX:
         raise BenchError(f"the buyers saw {sales:,} sales, but {paid:,} orders are paid. Audit counts: {checked}")

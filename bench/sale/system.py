@@ -30,7 +30,7 @@ class Setup(Struct, frozen=True, kw_only=True):
     - `ring`: contains the key that signs the buyers' tokens.
     - `environment`: extra variables for the shop's processes, including the provider's secrets.
     - `is_priced`: charge tax and shipping, and accept `COUPON`. Only our shop supports this.
-    - `has_documents`: issue an invoice and send an email for each sale. Requires `WithDocuments`.
+    - `has_documents`: issue an invoice and send an email for each sale. Requires `SupportsDocuments`.
     - `retention_s`: delete MVCC history, idempotency records and events after this time. 0 keeps the defaults.
     """
 
@@ -68,7 +68,7 @@ class SaleSystem(Protocol):
 
 
 @runtime_checkable
-class WithDocuments(Protocol):
+class SupportsDocuments(Protocol):
     """A shop that issues invoices and sends emails after a sale."""
 
     def backlog(self) -> AbstractAsyncContextManager[Callable[[], Awaitable[int]]]:

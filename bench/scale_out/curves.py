@@ -41,7 +41,7 @@ _VISITORS, _BUYERS, _READERS, _READS_IN_FLIGHT = 2, 16, 16, 16
 _KEYS = 2000
 _WARMUP_S = 1.0
 # The order service's approximate CPU time for a full and a bare sale. Used only to choose the number of sales.
-_SALE_S, _BARE_SALE_S = 0.003, 0.001
+_SALE_CPU_S, _BARE_SALE_CPU_S = 0.003, 0.001
 
 
 class Settings(Struct, frozen=True, kw_only=True):
@@ -62,7 +62,7 @@ class Curve(Struct, frozen=True):
     """A scaling curve. `window_s` is long enough for each throttled process to complete a few dozen operations."""
 
     title: str
-    limited: tuple[str, ...]
+    throttled_roles: tuple[str, ...]
     window_s: float
     running: Callable[[Settings], AbstractContextManager[MeasurePoint]]
 
@@ -100,7 +100,7 @@ class _VisitShop(ShopWithStorefront, _ReplicatedShop):
 
 
 @contextmanager
-def _visits(settings: Settings) -> Iterator[MeasurePoint]:
+def _visit_curve(settings: Settings) -> Iterator[MeasurePoint]:
     """Measure all points on one shop, because its catalogue is slow to populate.
 
     Storefront processes share nothing, so an idle one does no work for the others.
@@ -163,7 +163,7 @@ class _SaleShop(_ReplicatedShop):
 
 
 @contextmanager
-def _sales(settings: Settings) -> Iterator[MeasurePoint]:
+def _sale_curve(settings: Settings) -> Iterator[MeasurePoint]:
     """Measure each point on a new shop, because spare processes would take a share of the jobs and emails.
 
     A throttled process completes sales in bursts, which makes a short window unreliable. Each point therefore runs a
@@ -172,15 +172,19 @@ def _sales(settings: Settings) -> Iterator[MeasurePoint]:
     is_full, demand = not settings.is_bare, orders.synthetic()
     run = sale.Run(is_priced=is_full, has_documents=is_full)
     sales_per_process = max(
-        _BUYERS, round(settings.window_s * settings.quota.share / (_SALE_S if is_full else _BARE_SALE_S))
+        _BUYERS, round(settings.window_s * settings.quota.share / (_SALE_CPU_S if is_full else _BARE_SALE_CPU_S))
     )
-    audited: set[int] = set()
+    audited_counts: set[int] = set()
 
     def measure_point(count: int) -> Measurement:
         point_run = replace(
-            run, sales=sales_per_process * count, buyers=_BUYERS * count, workers=count, is_audited=count not in audited
+            run,
+            sales=sales_per_process * count,
+            buyers=_BUYERS * count,
+            workers=count,
+            is_audited=count not in audited_counts,
         )
-        audited.add(count)
+        audited_counts.add(count)
         with tempfile.TemporaryDirectory(dir=settings.directory) as data:
             return sale.measure(_SaleShop(settings.quota), point_run, demand, Path(data), settings.log)
 
@@ -191,7 +195,7 @@ def _sales(settings: Settings) -> Iterator[MeasurePoint]:
 
 
 @contextmanager
-def _reads(settings: Settings) -> Iterator[MeasurePoint]:
+def _read_curve(settings: Settings) -> Iterator[MeasurePoint]:
     """Serve the reads from learners, so that every point has the same three voters and spare nodes do not help."""
     with MeasuredCluster(settings.directory) as cluster:
         voters: Mapping[str, list[int]] = cluster.pids
@@ -233,7 +237,7 @@ async def _add_learner(cluster: MeasuredCluster, name: str) -> str:
 
 
 CURVES = {
-    "visits": Curve("Visits, by number of storefront processes", (PAGES,), 10.0, _visits),
-    "sales": Curve("Paid sales, by number of order services and workers", (ORDERS, WORKER), 7.0, _sales),
-    "reads": Curve("Linearizable reads, by number of serving nodes", (REPLICA,), 3.0, _reads),
+    "visits": Curve("Visits, by number of storefront processes", (PAGES,), 10.0, _visit_curve),
+    "sales": Curve("Paid sales, by number of order services and workers", (ORDERS, WORKER), 7.0, _sale_curve),
+    "reads": Curve("Linearizable reads, by number of serving nodes", (REPLICA,), 3.0, _read_curve),
 }

@@ -15,7 +15,9 @@ from bench.common.results import BenchError
 # A process that exhausts its quota is suspended for the rest of the period, so keep it far below the election timeout.
 PERIOD_US = 50_000
 SHARE_MIN = 1000 / PERIOD_US  # the kernel's minimum quota is 1 ms
-_HELP = "Run it as root, or with `systemd-run --user --scope --property=Delegate=yes`: see docs/operate/scale.md"
+_PERMISSION_HINT = (
+    "Run it as root, or with `systemd-run --user --scope --property=Delegate=yes`: see docs/operate/scale.md"
+)
 
 
 class Quota:
@@ -32,11 +34,11 @@ class Quota:
         )
         if (parent := next(candidates, None)) is None:
             raise BenchError(
-                f"no ancestor of {self._original_group} enables the `cpu` controller for its children. {_HELP}"
+                f"no ancestor of {self._original_group} enables the `cpu` controller for its children. {_PERMISSION_HINT}"
             )
         self._parent = parent
         if not os.access(parent / "cgroup.procs", os.W_OK):
-            raise BenchError(f"no permission to create a cgroup in {parent}. {_HELP}")
+            raise BenchError(f"no permission to create a cgroup in {parent}. {_PERMISSION_HINT}")
 
     @contextmanager
     def throttle(self, pids: Iterable[int]) -> Iterator[None]:
@@ -59,7 +61,7 @@ class Quota:
                 for name, value in (*settings.items(), ("cgroup.procs", pid)):
                     (group / name).write_text(str(value))
             except OSError as error:
-                raise BenchError(f"cannot limit process {pid} in {group}: {error}. {_HELP}") from None
+                raise BenchError(f"cannot limit process {pid} in {group}: {error}. {_PERMISSION_HINT}") from None
             yield
 
     def _remove(self, group: Path) -> None:

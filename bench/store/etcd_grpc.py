@@ -83,9 +83,9 @@ class Channel(asyncio.Protocol, Generic[_T]):
             b"\x40%c%b%c%b" % (len(name), name, len(value), value) for name, value in headers.items()
         )
         self._stream = -1
-        self._unsent: deque[tuple[bytes, _T]] = deque()
-        self._waiting: dict[int, _T] = {}
-        self._has_message: set[int] = set()
+        self._queued_calls: deque[tuple[bytes, _T]] = deque()
+        self._pending_calls: dict[int, _T] = {}
+        self._streams_with_message: set[int] = set()
         self._send_window_bytes = _INITIAL_WINDOW_BYTES
         self._received_bytes = 0
         # Acknowledgements are piggybacked on the next call, which saves both sides a system call.
@@ -95,7 +95,7 @@ class Channel(asyncio.Protocol, Generic[_T]):
 
     @property
     def is_idle(self) -> bool:
-        return not self._waiting and not self._unsent
+        return not self._pending_calls and not self._queued_calls
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop's transports have asyncio's methods but not its base class.
@@ -112,15 +112,15 @@ class Channel(asyncio.Protocol, Generic[_T]):
 
     def call(self, message: bytes, token: _T) -> None:
         """Queue a call until the next `flush`. The message must not exceed MESSAGE_BYTES_MAX."""
-        self._unsent.append((message, token))
+        self._queued_calls.append((message, token))
 
     def flush(self) -> None:
         """Send as many calls as flow control allows. The rest are sent when the window opens."""
-        out, unsent = self._out, self._unsent
+        out, unsent = self._out, self._queued_calls
         while unsent and (size := len(unsent[0][0]) + 5) <= self._send_window_bytes:
             self._send_window_bytes -= size
             self._stream = stream = self._stream + 2
-            message, self._waiting[stream] = unsent.popleft()
+            message, self._pending_calls[stream] = unsent.popleft()
             out += (
                 _FRAME.pack(len(self._headers) << 8 | _HEADERS, _END_HEADERS, stream),
                 self._headers,
@@ -144,13 +144,13 @@ class Channel(asyncio.Protocol, Generic[_T]):
                 break
             if kind == _HEADERS:
                 if flags & _END_STREAM:
-                    if stream not in self._has_message:
+                    if stream not in self._streams_with_message:
                         self._on_failure("etcd rejected a request")
                         return
-                    self._has_message.remove(stream)
-                    completed.append(self._waiting.pop(stream))
+                    self._streams_with_message.remove(stream)
+                    completed.append(self._pending_calls.pop(stream))
             elif kind == _DATA:
-                self._has_message.add(stream)
+                self._streams_with_message.add(stream)
                 self._received_bytes += head >> 8
             else:
                 self._handle_control_frame(kind, flags, stream, data[offset + 9 : frame_end])
@@ -161,7 +161,7 @@ class Channel(asyncio.Protocol, Generic[_T]):
             self._received_bytes = 0
         if completed:
             self._on_success(completed)
-        if self._unsent:
+        if self._queued_calls:
             self.flush()
 
     def _handle_control_frame(self, kind: int, flags: int, stream: int, payload: bytes) -> None:
@@ -171,7 +171,7 @@ class Channel(asyncio.Protocol, Generic[_T]):
             self._out.append(_frame(_SETTINGS, _ACK))
         elif kind == _PING and not flags & _ACK:
             asyncio.get_running_loop().call_later(_PING_ACK_DELAY_S, self._out.append, _frame(_PING, _ACK, payload))
-        elif kind == _GOAWAY or (kind == _RST_STREAM and stream in self._waiting):
+        elif kind == _GOAWAY or (kind == _RST_STREAM and stream in self._pending_calls):
             self._on_failure(f"etcd reset a stream or the connection: {payload!r}")
 
 
@@ -182,32 +182,32 @@ async def connect(address: str, method: bytes, timeout_s: float) -> AsyncIterato
     The function raises BenchError once any call has failed, or if pending calls get no response for `timeout_s`.
     """
     loop = asyncio.get_running_loop()
-    waiting: set[asyncio.Future[None]] = set()
+    pending_calls: set[asyncio.Future[None]] = set()
     failure, response_count = "", 0
 
     def wake_callers(calls: list[asyncio.Future[None]]) -> None:
         nonlocal response_count
         response_count += 1
         for future in calls:
-            waiting.discard(future)
+            pending_calls.discard(future)
             if not future.done():
                 future.set_result(None)
 
     def on_failure(message: str) -> None:
         nonlocal failure
         failure = failure or message
-        wake_callers(list(waiting))
+        wake_callers(list(pending_calls))
 
     async def detect_timeout() -> None:
         while True:
-            before = response_count if waiting else None
+            previous_count = response_count if pending_calls else None
             await asyncio.sleep(timeout_s)
-            if response_count == before:
+            if response_count == previous_count:
                 on_failure(f"etcd did not respond within {timeout_s:.0f} s")
 
     async def call(message: bytes) -> None:
         if not failure:
-            waiting.add(response := loop.create_future())
+            pending_calls.add(response := loop.create_future())
             channel.call(message, response)
             loop.call_soon(channel.flush)  # send all calls from this loop iteration together
             await response

@@ -160,7 +160,7 @@ class Connection(asyncio.Protocol):
         self._level = workloads.READ_LEVELS.get(generator.spec.kind)
         self._tag = workloads.RESULT_TAGS[generator.spec.kind]
         # Request id -> send time. In insertion order, the first key is the oldest pending request.
-        self._sent: dict[int, int] = {}
+        self._send_times: dict[int, int] = {}
         self._id = _FIRST_ID - 1
         self._session = 0
         self._buffer = b""
@@ -204,8 +204,8 @@ class Connection(asyncio.Protocol):
     def _request(self, now: int) -> bytes:
         request = self._next_request()
         self._id = request_id = self._id + 1
-        sent = self._sent
-        sent[request_id] = now
+        send_times = self._send_times
+        send_times[request_id] = now
         if self._level is not None:
             return _READ.pack(_READ_BODY_BYTES + len(request), 0x9503, _UINT32, request_id, self._level, 0) + request
         # Request ids double as sequence numbers, which may start anywhere and only need to increase.
@@ -220,7 +220,7 @@ class Connection(asyncio.Protocol):
                 _UINT32,
                 request_id,
                 _UINT32,
-                next(iter(sent)),
+                next(iter(send_times)),
             )
             + request
         )
@@ -230,7 +230,7 @@ class Connection(asyncio.Protocol):
         if self._buffer:
             data = self._buffer + data
         offset, end = 0, len(data)
-        completed = 0
+        completed_count = 0
         while end - offset >= 4:
             # Anything shorter than the fixed layout is left to the codec.
             if end - offset >= _RESPONSE.size:
@@ -247,21 +247,21 @@ class Connection(asyncio.Protocol):
                     continue
                 request_id = decoded_id
             offset = frame_end
-            sent_at = self._sent.pop(request_id, None)
+            sent_at = self._send_times.pop(request_id, None)
             if sent_at is None:
                 self._generator.fail(f"received a response to request {request_id}, which is not pending")
                 return
-            completed += 1
+            completed_count += 1
             if self._generator.start_ns <= now < self._generator.end_ns:
                 self._generator.latencies_ns.append(now - sent_at)
         self._buffer = data[offset:]
-        if completed:
+        if completed_count:
             if now < self._generator.end_ns:
-                if completed == 1:
+                if completed_count == 1:
                     self._transport.write(self._request(now))
                 else:
-                    self._transport.write(b"".join([self._request(now) for _ in range(completed)]))
-            elif not self._sent:
+                    self._transport.write(b"".join([self._request(now) for _ in range(completed_count)]))
+            elif not self._send_times:
                 self._loading = False
                 self._generator.connection_finished()
 
@@ -284,7 +284,7 @@ class Connection(asyncio.Protocol):
                 if isinstance(result, ErrorResult):
                     self._on_rejection(result.code, result.message)
                     return None
-                if self._loading and frame.id in self._sent and body[-len(bytes(frame.result)) + 1] == self._tag:
+                if self._loading and frame.id in self._send_times and body[-len(bytes(frame.result)) + 1] == self._tag:
                     return frame.id
             if isinstance(frame, codec.Failure):
                 self._on_rejection(frame.code, frame.message)

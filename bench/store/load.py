@@ -20,7 +20,7 @@ from bench.store.generator import Outcome, Spec
 from bench.store.workloads import Kind
 
 # Time for the generators to read the start signal before the warm-up.
-_START_S = 0.05
+_START_DELAY_S = 0.05
 
 
 class Point(Struct, frozen=True, kw_only=True):
@@ -67,12 +67,12 @@ def measure(
                 samples=str(load.scratch / f"samples-{index}"),
                 is_etcd=load.is_etcd,
             )
-            child = _Child(spec)
+            child = _GeneratorProcess(spec)
             stack.callback(child.close)
             children.append(child)
         for child in children:
             child.wait_ready()
-        start = time.monotonic() + _START_S + load.warmup_s
+        start = time.monotonic() + _START_DELAY_S + load.warmup_s
         end = start + load.window_s
         for child in children:
             child.start(int(start * 1e9), int(end * 1e9))
@@ -84,7 +84,7 @@ def measure(
         latencies_ns = sorted(latency for child in children for latency in child.finish())
     if not latencies_ns:
         raise BenchError(f"no {point.kind} request completed within {load.window_s:.1f} s")
-    used = {name: after[name] - before[name] for name in pids_by_role}
+    cpu_s = {name: after[name] - before[name] for name in pids_by_role}
     operations = len(latencies_ns)
     return Measurement(
         system=system,
@@ -97,13 +97,13 @@ def measure(
         p50_ms=percentile(latencies_ns, 0.5) / 1e6,
         p99_ms=percentile(latencies_ns, 0.99) / 1e6,
         p999_ms=percentile(latencies_ns, 0.999) / 1e6,
-        cpu_us_per_op={name: seconds * 1e6 / operations for name, seconds in used.items()},
+        cpu_us_per_op={name: seconds * 1e6 / operations for name, seconds in cpu_s.items()},
         # This can be computed only if the servers' processes are known.
-        others_cores=max(0.0, busy_after - busy_before - sum(used.values())) / load.window_s if pids else None,
+        others_cores=max(0.0, busy_after - busy_before - sum(cpu_s.values())) / load.window_s if pids else None,
     )
 
 
-class _Child:
+class _GeneratorProcess:
     """A generator subprocess, controlled through its standard input and output."""
 
     def __init__(self, spec: Spec) -> None:

@@ -76,7 +76,7 @@ def requests(kind: Kind, keys: int, connection: int, run: int) -> Iterator[bytes
         products = [0] if kind is Kind.ORDER_HOT else list(range(PRODUCTS))
         random.Random(connection).shuffle(products)
         return _orders([_order_parts(product) for product in products], b"%04d/%04d" % (connection, run))
-    numbers = _shuffled(keys, connection)
+    numbers = _shuffled_key_numbers(keys, connection)
     if kind is Kind.PUT:
         return _cycle([codec.encode_request(Put(nth_key(number), nth_value(number))) for number in numbers])
     return _cycle([codec.encode_request(Range(nth_key(number))) for number in numbers])
@@ -84,13 +84,13 @@ def requests(kind: Kind, keys: int, connection: int, run: int) -> Iterator[bytes
 
 def etcd_requests(kind: Kind, keys: int, connection: int) -> Iterator[bytes]:
     """Yield the same puts or gets as `requests`, encoded for etcd."""
-    numbers = _shuffled(keys, connection)
+    numbers = _shuffled_key_numbers(keys, connection)
     if kind is Kind.PUT:
         return _cycle([etcd_grpc.put(nth_key(number), nth_value(number)) for number in numbers])
     return _cycle([etcd_grpc.get(nth_key(number)) for number in numbers])
 
 
-def _shuffled(keys: int, connection: int) -> list[int]:
+def _shuffled_key_numbers(keys: int, connection: int) -> list[int]:
     numbers = list(range(keys))
     random.Random(connection).shuffle(numbers)
     return numbers

@@ -20,11 +20,11 @@ from bench.common.results import BenchError
 from bench.sale.connections import Connection
 
 IMAGE, STYLESHEET = "image", "stylesheet"
-_FILES = {
+_ASSET_PATTERNS = {
     IMAGE: re.compile(rb'<img [^>]*?src="(/[^"]+)"'),
     STYLESHEET: re.compile(rb'<link rel="stylesheet"[^>]*? href="(/[^"]+)"'),
 }
-_TYPES = {IMAGE: b"\r\ncontent-type: image/", STYLESHEET: b"\r\ncontent-type: text/css"}
+_CONTENT_TYPES = {IMAGE: b"\r\ncontent-type: image/", STYLESHEET: b"\r\ncontent-type: text/css"}
 _CACHEABLE = re.compile(rb"\r\ncache-control:[^\r]*max-age=[1-9]")
 _COOKIE = re.compile(rb"\r\nset-cookie: *([^=]+)=([^;\r]*)([^\r]*)", re.IGNORECASE)
 _MAX_AGE = re.compile(rb"; *max-age=(-?\d+)", re.IGNORECASE)
@@ -58,17 +58,17 @@ class Browser:
 
     async def open(self, kind: str, path: str, form: bytes | None = None) -> None:
         """Get a page or post a form, follow redirects, and fetch any uncached images and stylesheets."""
-        started_s = time.perf_counter()
+        started_at = time.perf_counter()
         for _ in range(_REDIRECTS_MAX):
             status, head, body = await self._request(path, "text/html", form)
             if not (location := _LOCATION.search(head)):
                 break
             path, form = self._resolve_url(path, location[1].decode()), form if status == 307 else None
-        self._latencies[kind].append(time.perf_counter() - started_s)
+        self._latencies[kind].append(time.perf_counter() - started_at)
         self.path, self.page = path, gzip.decompress(body) if b"\r\ncontent-encoding: gzip" in head.lower() else body
         if status != 200:
             raise self._failure(f"returned status {status}")
-        for file_kind, pattern in _FILES.items():
+        for file_kind, pattern in _ASSET_PATTERNS.items():
             for file in pattern.findall(self.page):
                 if file not in self._cache:
                     await self._fetch(file_kind, file)
@@ -110,11 +110,11 @@ class Browser:
         return urljoin(base, link).removeprefix(self._origin)
 
     async def _fetch(self, kind: str, file: bytes) -> None:
-        started_s = time.perf_counter()
+        started_at = time.perf_counter()
         status, head, body = await self._request(unescape(file.decode()), "*/*", None)
-        self._latencies[kind].append(time.perf_counter() - started_s)
+        self._latencies[kind].append(time.perf_counter() - started_at)
         head = head.lower()
-        if status != 200 or not body or _TYPES[kind] not in head:
+        if status != 200 or not body or _CONTENT_TYPES[kind] not in head:
             raise BenchError(f"{file.decode()} is not a valid {kind}: {head[:400]!r}")
         if _CACHEABLE.search(head):
             self._cache.add(file)

@@ -39,7 +39,7 @@ from tests.support.rig.cluster import free_ports
 WORKLOAD = "visits"
 VISITORS = 32  # visitors never pause, so this saturates the shop, and more would only add latency
 _TIMEOUT_S = 120.0  # a visit takes a few seconds, and draining the backlog less
-_TICK_S = 0.02  # adds less than 1 % to the shortest window in normal use
+_POLL_INTERVAL_S = 0.02  # adds less than 1 % to the shortest window in normal use
 
 
 class Run(Struct, frozen=True, kw_only=True):
@@ -56,7 +56,7 @@ class Run(Struct, frozen=True, kw_only=True):
 
 def measure(run: Run, directory: Path, log: Callable[[str], None]) -> Measurement:
     """Measure one run. Raises BenchError if the run or its audit fails."""
-    catalogue, started_s = Catalogue(run.products), time.monotonic()
+    catalogue, started_at = Catalogue(run.products), time.monotonic()
     with ExitStack() as stack:
         files = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm")))  # a tmpfs, as on a server
         file_cache = files if run.has_file_cache else None
@@ -64,7 +64,7 @@ def measure(run: Run, directory: Path, log: Callable[[str], None]) -> Measuremen
         setup, provider = stack.enter_context(sale.running(shop, sale.Run(has_documents=True), (), directory))
         (port,) = free_ports(1)
         caddy = stack.enter_context(proxy.running(directory, port, {"pages": shop.port}, {"SHOP_FILES": str(files)}))
-        log(f"loaded {run.products:,} products in {time.monotonic() - started_s:.0f} s")
+        log(f"loaded {run.products:,} products in {time.monotonic() - started_at:.0f} s")
         load = Load(run, catalogue, [port], log)
 
         def cpu_seconds() -> dict[str, float]:
@@ -88,7 +88,7 @@ async def wait_until_idle(shop: ShopWithStorefront, setup: Setup, provider_port:
                 webhooks = await sale.count_webhooks(control, sale.provider_auth(setup))
                 if not (webhooks.waiting or await backlog()):
                     return
-                await asyncio.sleep(_TICK_S)
+                await asyncio.sleep(_POLL_INTERVAL_S)
 
 
 class Load:
@@ -118,18 +118,18 @@ class Load:
         await self._run_visits(-(10**6) * VISITS_PER_CYCLE, self._run.warmup_s, 0)
         await _with_timeout("the background work", wait_until_idle())
         self._latencies.clear()
-        before, busy_before, started_s = cpu_seconds(), machine.busy_seconds(), time.monotonic()
+        cpu_before, busy_before, started_at = cpu_seconds(), machine.busy_seconds(), time.monotonic()
         visits = await self._run_visits(0, self._run.window_s, self._run.visits_min)
         await _with_timeout("the background work", wait_until_idle())
-        used = {role: spent - before[role] for role, spent in cpu_seconds().items()}
-        busy, seconds = machine.busy_seconds() - busy_before, time.monotonic() - started_s
+        cpu_s = {role: spent - cpu_before[role] for role, spent in cpu_seconds().items()}
+        busy_s, seconds = machine.busy_seconds() - busy_before, time.monotonic() - started_at
         by_kind = {kind: sorted(samples) for kind, samples in self._latencies.items()}
-        pages = sorted(
+        page_latencies = sorted(
             latency for kind, samples in by_kind.items() if kind not in (IMAGE, STYLESHEET) for latency in samples
         )
         self._log(
-            f"{visits:,} visits in {seconds:.1f} s on {sum(used.values()) / seconds:.2f} cores; per visit, "
-            f"{len(pages) / visits:.1f} pages and {len(by_kind[IMAGE]) / visits:.1f} images"
+            f"{visits:,} visits in {seconds:.1f} s on {sum(cpu_s.values()) / seconds:.2f} cores; per visit, "
+            f"{len(page_latencies) / visits:.1f} pages and {len(by_kind[IMAGE]) / visits:.1f} images"
         )
         return Measurement(
             system="",
@@ -138,23 +138,23 @@ class Load:
             seconds=seconds,
             operations=visits,
             per_second=visits / seconds,
-            p50_ms=percentile(pages, 0.5) * 1000,
-            p99_ms=percentile(pages, 0.99) * 1000,
+            p50_ms=percentile(page_latencies, 0.5) * 1000,
+            p99_ms=percentile(page_latencies, 0.99) * 1000,
             latencies_ms={
                 kind: (percentile(samples, 0.5) * 1000, percentile(samples, 0.99) * 1000)
                 for kind, samples in by_kind.items()
             },
-            cpu_us_per_op={role: spent * 1e6 / visits for role, spent in used.items()},
-            others_cores=max(0.0, busy - sum(used.values())) / seconds,
+            cpu_us_per_op={role: spent * 1e6 / visits for role, spent in cpu_s.items()},
+            others_cores=max(0.0, busy_s - sum(cpu_s.values())) / seconds,
         )
 
     async def _run_visits(self, first: int, seconds: float, count_min: int) -> int:
         """Run visits numbered from `first`, wait for them to complete, and return their count."""
-        count, end_s = 0, time.monotonic() + seconds
+        count, deadline = 0, time.monotonic() + seconds
 
         async def visit_in_loop(slot: int) -> None:
             nonlocal count
-            while count < count_min or time.monotonic() < end_s:
+            while count < count_min or time.monotonic() < deadline:
                 visit_plan, count = plan_visit(first + count), count + 1
                 cookies = self._accounts[slot] if visit_plan.is_signed_in else {}
                 with self._browser(slot, visit_plan.number, cookies) as browser:

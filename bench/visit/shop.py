@@ -39,7 +39,7 @@ class ShopWithStorefront(OurShop):
             f"--orders-url=http://127.0.0.1:{setup.port}",
         )
         shop = self._start_services(users_option, *_PROXY_OPTIONS)
-        asyncio.run(self._fill())
+        asyncio.run(self._populate_catalogue())
         # Start the storefront last, so that it cannot cache pages of the empty shop.
         pages_options = (
             users_option,
@@ -54,7 +54,7 @@ class ShopWithStorefront(OurShop):
         asyncio.run(shop.start("users", "pages"))
         asyncio.run(self._register())
 
-    async def _fill(self) -> None:
+    async def _populate_catalogue(self) -> None:
         async with kvstore.connect(self._url(ADMIN)) as store:
             await load_prices(store)
             await load_products(store, SEED, self._catalogue.count, lambda _: None)

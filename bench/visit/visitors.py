@@ -19,12 +19,12 @@ SEED = 1
 PASSWORD = "a visit needs no secret"
 VISITS_PER_CYCLE = 100  # the mix of visit types repeats after this many
 # Only this many products are added to carts, because seed stock is low and restocking takes a request per product.
-_BESTSELLERS = 100
+_BESTSELLER_COUNT = 100
 # Ten pages: the home page, a category and its subcategory, two searches, and five products.
 _PRODUCT_ROUTES = ("category", "link", "search", "link", "search")
 _ADDRESS = {"name": "Anna Weber", "line1": "Lindenstraße 1", "postal_code": "10115", "city": "Berlin"}
-_CART_COUNT, _ACCOUNT_LINK, _PAID = b'<span class="count">', b'href="/account"', b"<dt>Paid</dt>"
-_RELOAD_S = 1.0  # rarely needed, because the checkout already waits for the payment
+_CART_COUNT, _ACCOUNT_LINK, _PAID_MARKER = b'<span class="count">', b'href="/account"', b"<dt>Paid</dt>"
+_RELOAD_INTERVAL_S = 1.0  # rarely needed, because the checkout already waits for the payment
 
 
 class Plan(Struct, frozen=True):
@@ -55,7 +55,7 @@ class Catalogue:
             seed for number in range(1, count + 1) if (seed := generate_product(SEED, number)).product.is_active
         ]
         random.Random(SEED).shuffle(self.products)
-        self.bestsellers = self.products[:_BESTSELLERS]
+        self.bestsellers = self.products[:_BESTSELLER_COUNT]
         self._weights = list(itertools.accumulate(1 / rank for rank in range(1, len(self.products) + 1)))
 
     def choose_products(self, plan: Plan) -> list[tuple[str, SeedProduct]]:
@@ -63,7 +63,7 @@ class Catalogue:
         rng, weights = random.Random(plan.number), self._weights
         products = rng.choices(self.products, cum_weights=weights, k=len(_PRODUCT_ROUTES))
         if plan.has_cart:
-            products[:1] = rng.choices(self.bestsellers, cum_weights=weights[:_BESTSELLERS])
+            products[:1] = rng.choices(self.bestsellers, cum_weights=weights[:_BESTSELLER_COUNT])
         return list(zip(_PRODUCT_ROUTES, products, strict=True))
 
 
@@ -106,7 +106,7 @@ async def _sign_in(browser: Browser, email: str) -> None:
 
 async def visit(browser: Browser, shop: Storefront, catalogue: Catalogue, plan: Plan) -> None:
     """Perform one visit. Raises BenchError if a page is wrong, or shows another visitor's cart or account."""
-    has_cart, searches = False, 0
+    has_cart, search_count = False, 0
 
     def check(*fragments: bytes) -> None:
         for fragment in fragments:
@@ -123,7 +123,7 @@ async def visit(browser: Browser, shop: Storefront, catalogue: Catalogue, plan: 
                 await browser.follow(route, category)
                 check(f"<h1>{shop.escape(category)}</h1>".encode(), shop.list_marker)
         elif route == "search":
-            words, searches = search_words(seed, is_narrow=searches > 0), searches + 1
+            words, search_count = search_words(seed, is_narrow=search_count > 0), search_count + 1
             await browser.press(route, "Search", {"q": words}, page=home)
             check(shop.search_marker % shop.escape(words).encode(), shop.list_marker)
         await browser.open("product", shop.product(seed, plan.has_cart and not has_cart))
@@ -155,9 +155,9 @@ async def _buy(browser: Browser, plan: Plan) -> None:
     if plan.is_signed_in and b'name="address"' in browser.page:
         values["address"] = "new"
     await browser.press("order and pay", "Order and pay", values)
-    while _PAID not in browser.page:  # `measure.py` times out a visit that hangs
+    while _PAID_MARKER not in browser.page:  # `measure.py` times out a visit that hangs
         browser.expect(b'role="alert"', is_shown=False)
-        await asyncio.sleep(_RELOAD_S)
+        await asyncio.sleep(_RELOAD_INTERVAL_S)
         await browser.open("order and pay", browser.path)
     browser.expect(b"% tax<")
 

@@ -16,10 +16,10 @@ from services.contracts.states import GRANT, ORDER, PAYMENT, REFUND, RETURN, SHI
 
 BOX_W: Final = 132
 BOX_H: Final = 34
-COLUMN: Final = 190
-ROW: Final = 92
+COLUMN_WIDTH: Final = 190
+ROW_HEIGHT: Final = 92
 MARGIN: Final = 24
-TITLE: Final = 34
+TITLE_HEIGHT: Final = 34
 
 # The column and row of each state. A machine's entry arrow comes from the left of its first state.
 Position = tuple[float, float]
@@ -60,8 +60,8 @@ _RETURN: Final[dict[str, Position]] = {
 
 # Routes for arrows that cannot run straight from left to right: (exit side, exit offset, entry side, entry offset,
 # label position from 0 to 1). The sides are l, r, t and b.
-Bend = tuple[str, float, str, float, float]
-_BENDS: Final[dict[tuple[str, str, str], Bend]] = {
+Route = tuple[str, float, str, float, float]
+_ROUTES: Final[dict[tuple[str, str, str], Route]] = {
     ("order", "pending_payment", "confirmed"): ("r", -7, "l", -7, 0.3),
     ("order", "confirmed", "pending_payment"): ("l", 4, "r", 4, 0.3),
     ("order", "pending_payment", "expired"): ("b", 0, "t", 0, 0.5),
@@ -195,7 +195,9 @@ def _draw_panel(panel: Panel) -> list[str]:
     for transition in machine.transitions:
         events.setdefault((str(transition.source or ""), str(transition.target)), []).append(_label(transition.event))
     non_terminal = {source for source, _ in events}
-    parts = [f'<text class="title" x="{panel.x + MARGIN}" y="{panel.y + TITLE}">{machine.noun.capitalize()}</text>']
+    parts = [
+        f'<text class="title" x="{panel.x + MARGIN}" y="{panel.y + TITLE_HEIGHT}">{machine.noun.capitalize()}</text>'
+    ]
     arrows, labels = [], []
     for (source, target), names in events.items():
         path, anchor = _arrow(panel, source, target)
@@ -219,20 +221,22 @@ def _label(event: StrEnum) -> str:
 
 
 def _centre(panel: Panel, position: Position) -> tuple[float, float]:
-    return panel.x + MARGIN + BOX_W / 2 + position[0] * COLUMN, panel.y + TITLE + MARGIN + BOX_H / 2 + position[1] * ROW
+    return panel.x + MARGIN + BOX_W / 2 + position[
+        0
+    ] * COLUMN_WIDTH, panel.y + TITLE_HEIGHT + MARGIN + BOX_H / 2 + position[1] * ROW_HEIGHT
 
 
 def _arrow(panel: Panel, source: str, target: str) -> tuple[str, tuple[float, float]]:
     """Return an arrow's SVG path and the position of its label."""
     target_centre = _centre(panel, panel.positions[target])
-    if not source and (panel.machine.noun, "", target) in _BENDS:  # from above, because the left side is taken
+    if not source and (panel.machine.noun, "", target) in _ROUTES:  # from above, because the left side is taken
         (x, y), _ = _border_point(target_centre, "t", 0)
         return f"M{x:.0f},{y - 40:.0f} L{x:.0f},{y:.0f}", (x + 32, y - 20)
     if not source:
         x, y = target_centre[0] - BOX_W / 2, target_centre[1]
         return f"M{x - 80:.0f},{y:.0f} L{x:.0f},{y:.0f}", (x - 42, y - 7)
     source_centre = _centre(panel, panel.positions[source])
-    exit_side, exit_offset, entry_side, entry_offset, label_t = _BENDS.get(
+    exit_side, exit_offset, entry_side, entry_offset, label_t = _ROUTES.get(
         (panel.machine.noun, source, target), ("r", 0, "l", 0, 0.5)
     )
     (x1, y1), (dx1, dy1) = _border_point(source_centre, exit_side, exit_offset)

@@ -27,20 +27,24 @@ from tests.support.imports import ROOT
 def commands() -> str:
     """Return tables of the commands that behave as in Redis, and of those that lack subcommands."""
     groups, supported = command_groups(), asyncio.run(probe_support())
-    different = documented_commands("A little different")
-    identical: dict[str, list[str]] = {group: [] for group in groups.values()}
-    incomplete = []
+    differing_commands = documented_commands("A little different")
+    identical_by_group: dict[str, list[str]] = {group: [] for group in groups.values()}
+    incomplete_rows = []
     for name in sorted(name for name in groups if "|" not in name and supported[name]):
         if text := _describe_subcommands(name, supported):
-            incomplete.append((_format_names([name]), text))
-        elif name not in different:
-            identical[groups[name]].append(name)
+            incomplete_rows.append((_format_names([name]), text))
+        elif name not in differing_commands:
+            identical_by_group[groups[name]].append(name)
     return "\n\n".join(
         [
             "### Identical to Redis",
-            _table("group", "commands", [(group, _format_names(names)) for group, names in identical.items() if names]),
+            _table(
+                "group",
+                "commands",
+                [(group, _format_names(names)) for group, names in identical_by_group.items() if names],
+            ),
             "### Missing subcommands",
-            _table("command", "subcommands", incomplete),
+            _table("command", "subcommands", incomplete_rows),
         ]
     )
 

@@ -7,10 +7,10 @@ from unittest.mock import Mock
 import pytest
 
 from bench.commands import tables
-from bench.commands.compare import TREE, Comparison
+from bench.commands.compare import WORKING_TREE, Comparison
 from bench.commands.crowd import CrowdReport
 from bench.common.results import ROUNDS_MIN, BenchError, Measurement
-from bench.crowd.figures import GOODPUT, UNCONFIRMED
+from bench.crowd.figures import GOODPUT, UNCONFIRMED_CHARGES
 from bench.crowd.measure import Result
 from bench.sale.shop import check_counts
 from services.admin.audit.run import Report
@@ -54,15 +54,18 @@ def test_published_ratio_needs_five_rounds_and_shows_its_range() -> None:
 
 def test_readme_shows_crowd_medians_unless_an_audit_failed() -> None:
     def render_readme(*, is_clean: bool) -> str:
-        runs = [(TREE, "ample:2", value) for value in (50, 61, 90)] + [("old", "ample:2", 1), (TREE, "scarce:10", 1)]
+        runs = [(WORKING_TREE, "ample:2", value) for value in (50, 61, 90)] + [
+            ("old", "ample:2", 1),
+            (WORKING_TREE, "scarce:10", 1),
+        ]
         results = [
             Result(
                 system=system, scenario=scenario, warnings=[], is_clean=is_clean,
-                figures={GOODPUT: goodput, UNCONFIRMED: 0},
+                figures={GOODPUT: goodput, UNCONFIRMED_CHARGES: 0},
             )
             for system, scenario, goodput in runs
         ]  # fmt: skip
-        table = tables._crowd(CrowdReport(machine=Mock(), command="", results=results))
+        table = tables._format_crowd(CrowdReport(machine=Mock(), command="", results=results))
         return tables.with_table((ROOT / "README.md").read_text(encoding="utf-8"), "crowd", table)
 
     assert f"| {GOODPUT} | 61 | |" in " ".join(render_readme(is_clean=True).split())

@@ -13,19 +13,19 @@ from aiohttp.test_utils import TestServer
 from bench.common.results import BenchError
 from bench.crowd import figures
 from bench.crowd.measure import count_unconfirmed
-from bench.crowd.visitors import COMPLETED, GAVE_UP, SOLD_OUT, Habits, Observations, Visitor
+from bench.crowd.visitors import COMPLETED, GAVE_UP, SOLD_OUT, Observations, Visitor, VisitorTiming
 from tests.support.patience import PATIENCE_S
 
 pytestmark = pytest.mark.slow
 
 _FIELDS = "".join(f'<input name="{name}">' for name in ("name", "line1", "postal_code", "city", "email"))
 _BUTTONS = {"/product": "Add to cart", "/cart": "Go to checkout", "/checkout": "Order and pay"}
-_NEXT = {"/product": "/cart", "/cart": "/checkout", "/checkout": "/orders/7"}
-_REQUESTS = 7  # four pages and three forms
+_NEXT_PATH = {"/product": "/cart", "/cart": "/checkout", "/checkout": "/orders/7"}
+_REQUESTS_PER_PURCHASE = 7  # four pages and three forms
 
 
 async def buy(
-    retry_after_s: int, patience_s: float, *, is_hammerer: bool, closes_in_s: float = math.inf
+    retry_after_s: int, patience_s: float, *, is_aggressive: bool, closes_in_s: float = math.inf
 ) -> tuple[Visitor, Observations]:
     """Buy from a fake shop that serves a request only when it is retried unchanged with the waiting page's cookie.
 
@@ -55,7 +55,7 @@ async def buy(
         if request.method == "POST":
             assert request.headers["Sec-Fetch-Site"] == "same-origin"
             assert request.headers["Origin"] == f"http://{request.host}"
-            return web.Response(status=303, headers={"Location": _NEXT[request.path]})
+            return web.Response(status=303, headers={"Location": _NEXT_PATH[request.path]})
         if request.path in _BUTTONS:
             return web.Response(text=f'<form method="post">{_FIELDS}<button>{_BUTTONS[request.path]}</button></form>')
         return web.Response(text='<p class="stream-lost" data-shown-event="3">')
@@ -64,23 +64,29 @@ async def buy(
     app.router.add_route("*", "/{path:.*}", respond)
     async with TestServer(app) as server:
         assert server.port is not None
-        visitor = Visitor(server.port, Habits(0, patience_s, reading_s=0), observations, is_hammerer=is_hammerer)
-        observations.closing_s = time.monotonic() + closes_in_s
+        visitor = Visitor(
+            server.port, VisitorTiming(0, patience_s, reading_s=0), observations, is_aggressive=is_aggressive
+        )
+        observations.closes_at = time.monotonic() + closes_in_s
         await visitor.buy("/product")
     return visitor, observations
 
 
 @pytest.mark.parametrize(("retry_after_s", "is_aggressive"), [(0, False), (3600, True)])
-async def test_buyer_retries_each_request_until_admitted(retry_after_s: int, is_hammerer: bool) -> None:
-    visitor, observations = await buy(retry_after_s, PATIENCE_S, is_hammerer=is_hammerer)
+async def test_buyer_retries_each_request_until_admitted(retry_after_s: int, is_aggressive: bool) -> None:
+    visitor, observations = await buy(retry_after_s, PATIENCE_S, is_aggressive=is_aggressive)
     assert (visitor.outcome, visitor.order_id, visitor.has_waited) == (COMPLETED, 7, True)
-    assert [observations.responses[kind] for kind in ("waiting", "error", "streamed page")] == [_REQUESTS, 0, 1]
-    assert len(observations.latencies_s) == _REQUESTS
+    assert [observations.responses[kind] for kind in ("waiting", "error", "streamed page")] == [
+        _REQUESTS_PER_PURCHASE,
+        0,
+        1,
+    ]
+    assert len(observations.latencies_s) == _REQUESTS_PER_PURCHASE
 
 
 @pytest.mark.parametrize(("patience_s", "closes_in_s"), [(0.2, math.inf), (3600, 0.2)])
 async def test_patient_buyer_obeys_retry_after_and_gives_up(patience_s: float, closes_in_s: float) -> None:
-    visitor, observations = await buy(3600, patience_s, is_hammerer=False, closes_in_s=closes_in_s)
+    visitor, observations = await buy(3600, patience_s, is_aggressive=False, closes_in_s=closes_in_s)
     assert (visitor.outcome, visitor.order_id) == (GAVE_UP, 0)
     assert observations.responses["waiting"] <= 1
 
@@ -88,12 +94,15 @@ async def test_patient_buyer_obeys_retry_after_and_gives_up(patience_s: float, c
 def test_sale_figures_when_a_bot_jumps_the_queue() -> None:
     observations = Observations()
     visits = [(5, 6, COMPLETED), (0, 2, COMPLETED), (1, 14, COMPLETED), (2, 30, GAVE_UP), (3, 20, SOLD_OUT)]
-    for started_s, ended_s, outcome in visits:
-        buyer = Visitor(0, Habits(0, 0), observations)
-        buyer.started_s, buyer.queued_until_s, buyer.ended_s, buyer.outcome = started_s, ended_s, ended_s, outcome
-    assert figures.goodput(observations.visitors, 1, 0, 10) == ({figures.GOODPUT: 20, figures.DRAINING: 5}, [20, 10, 0])
-    assert round(figures.outcomes(observations)[figures.EARLIEST]) == 67
-    assert figures.sellout(observations.visitors, observations.visitors[:1], 0) == {
+    for started_at, ended_at, outcome in visits:
+        buyer = Visitor(0, VisitorTiming(0, 0), observations)
+        buyer.started_at, buyer.left_queue_at, buyer.ended_at, buyer.outcome = started_at, ended_at, ended_at, outcome
+    assert figures.goodput(observations.visitors, 1, 0, 10) == (
+        {figures.GOODPUT: 20, figures.DRAIN_GOODPUT: 5},
+        [20, 10, 0],
+    )
+    assert round(figures.outcome_figures(observations)[figures.FAIRNESS]) == 67
+    assert figures.sellout_figures(observations.visitors, observations.visitors[:1], 0) == {
         "last sale, s": 14,
         "bots' wins": 1,
         "bots' proportional share of the wins": 0.6,

@@ -7,7 +7,7 @@
 | `backups/`, `age.key` | since 3.0.0: a follower's signed backups of another store, and their private key |
 | `erased-accounts` | the user service's list of erased accounts |
 | `psp/` | the sandbox payment provider's records |
-| `facts.json` | the serialised `Facts` |
+| `manifest.json` | the serialised `Manifest` |
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from msgspec import Struct
 RELEASES: Final = Path(__file__).parent / "releases"
 
 
-class Facts(Struct, frozen=True):
+class Manifest(Struct, frozen=True):
     """The archived shop's credentials, and the data that later versions must find.
 
     The keys and password protect nothing but this archive.
@@ -59,13 +59,13 @@ class Facts(Struct, frozen=True):
     devices: dict[UUID, str] = {}
 
 
-def pack(directory: Path, facts: Facts, archive: Path) -> None:
-    """Archive `facts` and the contents of `directory`, except for RocksDB's diagnostic logs.
+def pack(directory: Path, manifest: Manifest, archive: Path) -> None:
+    """Archive `manifest` and the contents of `directory`, except for RocksDB's diagnostic logs.
 
     The store's log ends in megabytes of zeros, so trailing zeros are stripped and each file's size is saved in its
     comment.
     """
-    (directory / "facts.json").write_bytes(msgspec.json.encode(facts))
+    (directory / "facts.json").write_bytes(msgspec.json.encode(manifest))
     archive.parent.mkdir(exist_ok=True)
     with zipfile.ZipFile(archive, "w") as file:
         for path in sorted(directory.rglob("*")):
@@ -75,11 +75,11 @@ def pack(directory: Path, facts: Facts, archive: Path) -> None:
                 file.writestr(entry, content.rstrip(b"\0"), zipfile.ZIP_DEFLATED, 9)
 
 
-def unpack(archive: Path, directory: Path) -> Facts:
+def unpack(archive: Path, directory: Path) -> Manifest:
     """Extract an archive into `directory` with owner-only permissions, and return its manifest."""
     with zipfile.ZipFile(archive) as file:
         for entry in file.infolist():
             os.truncate(file.extract(entry, directory), int(entry.comment))
     for path in directory.rglob("*"):
         path.chmod(0o700 if path.is_dir() else 0o600)
-    return msgspec.json.decode((directory / "facts.json").read_bytes(), type=Facts)
+    return msgspec.json.decode((directory / "facts.json").read_bytes(), type=Manifest)

@@ -34,7 +34,7 @@ from services.shared.store.master_keys import MASTER_KEY
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.users.service import create_staff
-from tests.compatibility.archive import RELEASES, Facts, pack
+from tests.compatibility.archive import RELEASES, Manifest, pack
 from tests.kvstore.backup.test_follow import Site
 from tests.kvstore.cli.test_encrypted_backups import generate_key as new_write_key
 from tests.support.environment import working_directory
@@ -53,11 +53,11 @@ _ARCHIVE_DATE: Final = datetime(2025, 2, 1, tzinfo=UTC)
 _IMAGE: Final = (ROOT / "docs" / "cup.webp").read_bytes()
 _SHIRT_SKUS: Final = ("SHIRT S/blue", "衬衫 M")
 _COUNTED_SKUS: Final = ("cup", "pot", "leaflet", "bowl", "tea", "mug", _SHIRT_SKUS[0])
-_UPLOADS: Final = ("/v1/shop/logo", "/v1/shop/banner", "/v1/shop/guarantee-notices/de")
+_UPLOAD_PATHS: Final = ("/v1/shop/logo", "/v1/shop/banner", "/v1/shop/guarantee-notices/de")
 # The second UUID contains bytes that must be escaped in a key.
 _DEVICES: Final = {UUID("f81d4fae-7dec-11d0-a765-00a0c91e6bf6"): "till", UUID(int=0x0001_00FF): "scanner"}
 # Maps each write to a read that verifies it. The only expiry is over a thousand years away.
-_REDIS: Final = {
+_REDIS_COMMANDS: Final = {
     "SET text hello PXAT 40000000000000": "PEXPIRETIME text",
     "APPEND text !": "GET text",
     "HSET hash name Ada": "HGETALL hash",
@@ -82,7 +82,7 @@ def main(replace: bool) -> None:
     click.echo(f"Wrote {archive.relative_to(ROOT)} ({archive.stat().st_size:,} bytes)")
 
 
-async def _populate(directory: Path, keys: dict[str, str]) -> Facts:
+async def _populate(directory: Path, keys: dict[str, str]) -> Manifest:
     await _write_signed_backups(directory)
     async with (
         embedded_store(directory / "store") as store,
@@ -107,7 +107,7 @@ async def _populate(directory: Path, keys: dict[str, str]) -> Facts:
         )
         orders |= special_orders
         await _correct_email(paid_shop, orders["guest"])
-        erased, orders["erased"] = await _add_erased_customer(paid_shop)
+        erased_email, orders["erased"] = await _add_erased_customer(paid_shop)
         factors = await _add_staff_with_totp(paid_shop)
         key = await paid_shop.post_ok(paid_shop.staff, "/v1/api-keys", {"name": "Warehouse", "scopes": ["orders:read"]})
         await paid_shop.stop_workers()
@@ -143,7 +143,9 @@ async def _populate(directory: Path, keys: dict[str, str]) -> Facts:
             overview = await paid_shop.get(path := f"/v1/orders/{order_id}/overview", paid_shop.staff)
             if overview["grants"] or overview["withdrawals"]:
                 responses[path] = {part: overview[part] for part in ("grants", "balance", "withdrawals")}
-        images = {path: sha256(await (await paid_shop.shop.orders.get(path)).read()).hexdigest() for path in _UPLOADS}
+        images = {
+            path: sha256(await (await paid_shop.shop.orders.get(path)).read()).hexdigest() for path in _UPLOAD_PATHS
+        }
         await store.txn(
             success=[kvstore.Put(("devices", device_id), name.encode()) for device_id, name in _DEVICES.items()]
         )
@@ -154,14 +156,14 @@ async def _populate(directory: Path, keys: dict[str, str]) -> Facts:
         account_paths = ("/v1/users/me", "/v1/users/me/addresses", "/v1/users/me/credit")
         own_responses = {path: await _users_request(paid_shop, paid_shop.buyer, "GET", path) for path in account_paths}
         with InProcessGateway(store, Random(1)).connected() as redis:
-            await redis.run(*(write.encode().split() for write in _REDIS))
-            replies = {read: repr(*await redis.run(read.encode().split())) for read in _REDIS.values()}
+            await redis.run(*(write.encode().split() for write in _REDIS_COMMANDS))
+            replies = {read: repr(*await redis.run(read.encode().split())) for read in _REDIS_COMMANDS.values()}
         report = await audit(store, paid_shop.books)
         assert report.is_clean, report.violations
         await store.backup(directory / "shop.backup")
-        emails = (paid_shop.staff.email, paid_shop.buyer.email, erased)
+        emails = (paid_shop.staff.email, paid_shop.buyer.email, erased_email)
         recorded = (responses, own_responses, replies)
-        return Facts(keys, PASSWORD, *emails, orders, *recorded, factors, stock, key["secret"], images, _DEVICES)
+        return Manifest(keys, PASSWORD, *emails, orders, *recorded, factors, stock, key["secret"], images, _DEVICES)
 
 
 async def _write_signed_backups(directory: Path) -> None:
@@ -186,7 +188,7 @@ async def _configure_shop(paid_shop: PaidShop) -> list[str]:
     for path, body in settings.items():
         await _staff_request(paid_shop, "PUT", path, json=body)
     await _staff_request(paid_shop, "PUT", "/v1/coupons/TEN", json={"percent": 10, "limit": 10})
-    for path in _UPLOADS:
+    for path in _UPLOAD_PATHS:
         await _staff_request(paid_shop, "PUT", path, data=_IMAGE)
     await _staff_request(paid_shop, "POST", "/v1/shop/test-mail", json={"email": paid_shop.staff.email})
     await paid_shop.post_ok(paid_shop.staff, "/v1/subscriptions", {"name": "Books", "types": ["order.*"]})
@@ -362,15 +364,15 @@ async def _add_withdrawals(paid_shop: PaidShop, unpaid_id: int) -> int:
     )
     await paid_shop.wait_for_order(order, refunded=1250)
 
-    async def are_matched() -> bool:
+    async def only_unknown_order_is_unmatched() -> bool:
         return len((await paid_shop.shop.store.range(prefix=DECLARATIONS)).records) == 1
 
     for number, email in (("unknown", "eve@example.net"), (order["number"], "eve@example.net")):
         await _declare_withdrawal(paid_shop, str(number), email)
-    await until(are_matched, PATIENCE_S, "a matched withdrawal")
+    await until(only_unknown_order_is_unmatched, PATIENCE_S, "a matched withdrawal")
     await paid_shop.post_ok(paid_shop.staff, f"{path}/withdrawals/2/close", {"note": "not from the customer"})
     await _declare_withdrawal(paid_shop, str(order["number"]), paid_shop.buyer.email)
-    await until(are_matched, PATIENCE_S, "a matched withdrawal")
+    await until(only_unknown_order_is_unmatched, PATIENCE_S, "a matched withdrawal")
     # Detach the record from its 90-day lease, which could expire as soon as a test opens the archive.
     (unmatched,) = (await paid_shop.shop.store.range(prefix=DECLARATIONS)).records
     await paid_shop.shop.store.put(unmatched.key, unmatched.value)

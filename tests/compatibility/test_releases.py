@@ -34,7 +34,7 @@ from services.shared.store.owners import Service
 from services.shared.store.records import revision_of
 from services.shared.work.jobs import queue_of
 from services.shared.work.worker import Worker
-from tests.compatibility.archive import RELEASES, Facts, unpack
+from tests.compatibility.archive import RELEASES, Manifest, unpack
 from tests.support.fakes.gateway import InProcessGateway
 from tests.support.imports import ROOT
 from tests.support.shop.job_runs import create_job_run
@@ -43,7 +43,7 @@ from tests.support.shop.shop import problem, sync_erased_list
 from tests.support.stores import embedded_store
 
 _ARCHIVES = sorted(RELEASES.glob("*.zip"))
-_BEFORE_3 = ("1.0.0", "2.0.0")
+_LEGACY_VERSIONS = ("1.0.0", "2.0.0")
 # [granted, paid out, pending, owed] by scenario. The disputed order has one goodwill grant whose refund failed twice,
 # and a return with no refund.
 _EXPECTED_BALANCES = {
@@ -80,8 +80,8 @@ def test_current_version_has_archive_and_matches_docs_and_manifests() -> None:
 async def test_archived_shop_keeps_its_data_and_takes_orders(
     archive: Path, source: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    facts, directory = unpack(archive, tmp_path), tmp_path / "store"
-    for name, key in facts.secrets.items():
+    manifest, directory = unpack(archive, tmp_path), tmp_path / "store"
+    for name, key in manifest.secrets.items():
         monkeypatch.setenv(name, key)
     if source == "backup":
         directory = tmp_path / "restored"
@@ -91,12 +91,12 @@ async def test_archived_shop_keeps_its_data_and_takes_orders(
     async with embedded_store(directory) as store:
         assert {"admin", "users", "orders"} <= {key.name for key in await store.access_list()}
         with InProcessGateway(store, Random(1)).connected() as redis:
-            assert {read: repr(*await redis.run(read.encode().split())) for read in facts.redis} == facts.redis
+            assert {read: repr(*await redis.run(read.encode().split())) for read in manifest.redis} == manifest.redis
         devices = {
             kvstore.key_parts(record.key): record.value.decode() async for record in store.scan(prefix=("devices",))
         }
-        assert devices == {("devices", device_id): name for device_id, name in facts.devices.items()}
-        stock = facts.stock or await _read_v1_stock(store)
+        assert devices == {("devices", device_id): name for device_id, name in manifest.devices.items()}
+        stock = manifest.stock or await _read_v1_stock(store)
         await MIGRATIONS.run(store)
         assert (await audit(store)).violations == []
         assert await _find_unknown_fields(store) == {}
@@ -104,11 +104,11 @@ async def test_archived_shop_keeps_its_data_and_takes_orders(
         async with PaidShop(
             store, tmp_path, workers=0, with_users=True, all_methods=True, with_credit=True
         ) as paid_shop:
-            await _check_archived_data(paid_shop, facts, has_old_names=archive.stem in _BEFORE_3)
+            await _check_archived_data(paid_shop, manifest, has_old_names=archive.stem in _LEGACY_VERSIONS)
             await _check_stock(paid_shop, stock)
-            if facts.api_key:
+            if manifest.api_key:
                 response = await paid_shop.shop.orders.get(
-                    "/v1/orders", headers={"Authorization": f"Bearer {facts.api_key}"}
+                    "/v1/orders", headers={"Authorization": f"Bearer {manifest.api_key}"}
                 )
                 assert response.status == (401 if source == "backup" else 200)
             # Later imports compare these revisions to detect that the stock is unchanged since it was imported.
@@ -121,14 +121,14 @@ async def test_archived_shop_keeps_its_data_and_takes_orders(
                 await paid_shop.post_ok(
                     paid_shop.staff, "/v1/restore/confirm", {"noticed_at": restore_status["noticed_at"]}
                 )
-            await _check_cancel_and_expiry(paid_shop, facts, stock)
+            await _check_cancel_and_expiry(paid_shop, manifest, stock)
             paid_shop.start_patient_worker()
-            await _check_shipping_and_new_order(paid_shop, facts)
+            await _check_shipping_and_new_order(paid_shop, manifest)
             assert (await audit(store, paid_shop.books)).violations == []
 
 
 @pytest.mark.parametrize(
-    "archive", [path for path in _ARCHIVES if path.stem not in _BEFORE_3], ids=lambda path: path.stem
+    "archive", [path for path in _ARCHIVES if path.stem not in _LEGACY_VERSIONS], ids=lambda path: path.stem
 )
 async def test_archived_signed_backups_can_be_restored(archive: Path, tmp_path: Path) -> None:
     unpack(archive, tmp_path)
@@ -160,17 +160,17 @@ async def _check_stock(paid_shop: PaidShop, stock: dict[str, dict[str, int]]) ->
         }
 
 
-async def _check_cancel_and_expiry(paid_shop: PaidShop, facts: Facts, stock: dict[str, dict[str, int]]) -> None:
+async def _check_cancel_and_expiry(paid_shop: PaidShop, manifest: Manifest, stock: dict[str, dict[str, int]]) -> None:
     """Cancel an archived paid order and let an unpaid one expire, then check that their stock is released."""
-    cancelled, expired = ({"id": facts.orders[name]} for name in ("guest", "transfer"))
+    cancelled, expired = ({"id": manifest.orders[name]} for name in ("guest", "transfer"))
     response = await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{cancelled['id']}/cancel", {"reason": "no"})
     assert response["state"] == "cancelling"
     await _check_stock(paid_shop, stock)
     paid_shop.start_patient_worker()
     await paid_shop.wait_for_order(expired, state="expired")
-    if "unreserved" in facts.orders:  # archives since 3.0.0, which also contain a pending refund
-        await paid_shop.wait_for_order({"id": facts.orders["unreserved"]}, state="expired")
-        await paid_shop.wait_for_order({"id": facts.orders["express"]}, refunded=1290)
+    if "unreserved" in manifest.orders:  # archives since 3.0.0, which also contain a pending refund
+        await paid_shop.wait_for_order({"id": manifest.orders["unreserved"]}, state="expired")
+        await paid_shop.wait_for_order({"id": manifest.orders["express"]}, refunded=1290)
     buyer, paid_shop.buyer = paid_shop.buyer, paid_shop.staff  # staff can read a guest's order
     await paid_shop.wait_for_order(cancelled, state="cancelled")
     paid_shop.buyer = buyer
@@ -226,34 +226,34 @@ async def test_jobs_queued_by_3_0_0_still_run(tmp_path: Path, monkeypatch: pytes
             assert (await worker.attempt(run))[1] in ("", PROVIDER_MISSING), run.job
 
 
-async def _check_archived_data(paid_shop: PaidShop, facts: Facts, *, has_old_names: bool) -> None:
+async def _check_archived_data(paid_shop: PaidShop, manifest: Manifest, *, has_old_names: bool) -> None:
     shop = paid_shop.shop
     paid_shop.staff, paid_shop.buyer = [
-        await shop.sign_in(email, facts.password) for email in (facts.admin, facts.customer)
+        await shop.sign_in(email, manifest.password) for email in (manifest.admin, manifest.customer)
     ]
-    for path, expected in facts.answers.items():
+    for path, expected in manifest.answers.items():
         actual = await (
             _get_in_legacy_format(paid_shop, path) if has_old_names else paid_shop.get(path, paid_shop.staff)
         )
         assert _drop_new_fields(actual, expected) == expected, path
-    for path, digest in facts.images.items():
+    for path, digest in manifest.images.items():
         assert sha256(await (await shop.orders.get(path)).read()).hexdigest() == digest, path
     for name, balance in _EXPECTED_BALANCES.items():
-        if name in facts.orders:
-            overview = await paid_shop.get(f"/v1/orders/{facts.orders[name]}/overview", paid_shop.staff)
+        if name in manifest.orders:
+            overview = await paid_shop.get(f"/v1/orders/{manifest.orders[name]}/overview", paid_shop.staff)
             assert [overview["balance"][field] for field in ("granted", "paid_out", "pending", "owed")] == balance, name
-    for path, expected in facts.own_responses.items():
+    for path, expected in manifest.own_responses.items():
         assert (
             _drop_new_fields(
                 await (await shop.users.get(path, headers=paid_shop.buyer.account_headers)).json(), expected
             )
             == expected
         ), path
-    for email, secret in facts.second_factors.items():
-        body = {"email": email, "password": facts.password}
+    for email, secret in manifest.second_factors.items():
+        body = {"email": email, "password": manifest.password}
         await problem(await shop.users.post("/v1/sessions", json=body), 403, "code_required")
         assert (await shop.users.post("/v1/sessions", json={**body, "code": pyotp.TOTP(secret).now()})).ok
-    for path, email in (("/v1/users?role=admin", facts.admin), ("/v1/users", facts.customer)):
+    for path, email in (("/v1/users?role=admin", manifest.admin), ("/v1/users", manifest.customer)):
         assert email in await (await shop.users.get(path, headers=paid_shop.staff.account_headers)).text(), path
     assert (await paid_shop.get("/v1/imports/latest", paid_shop.staff))["state"] == "done"
     (shirt,) = (await paid_shop.get("/v1/products?q=linen"))["data"]
@@ -261,27 +261,29 @@ async def _check_archived_data(paid_shop: PaidShop, facts: Facts, *, has_old_nam
     for path in ("/v1/shop/logo", f"/v1/pictures/{shirt['pictures'][0]['hash']}/small"):
         assert (await shop.orders.get(path)).content_type.startswith("image/")
     results = await paid_shop.get("/v1/staff-orders?q=guest@example", paid_shop.staff)
-    assert str(facts.orders["guest"]) in str(results)
-    sign_in = await shop.users.post("/v1/sessions", json={"email": facts.erased, "password": facts.password})
+    assert str(manifest.orders["guest"]) in str(results)
+    sign_in = await shop.users.post("/v1/sessions", json={"email": manifest.erased, "password": manifest.password})
     await problem(sign_in, 401, "wrong_credentials")
-    assert (await paid_shop.get(f"/v1/orders/{facts.orders['erased']}/details", paid_shop.staff))["ship_to"] is None
+    assert (await paid_shop.get(f"/v1/orders/{manifest.orders['erased']}/details", paid_shop.staff))["ship_to"] is None
 
 
-async def _check_shipping_and_new_order(paid_shop: PaidShop, facts: Facts) -> None:
+async def _check_shipping_and_new_order(paid_shop: PaidShop, manifest: Manifest) -> None:
     """Ship an archived order, then order the same goods again and check that invoice numbering continues."""
-    old = await paid_shop.get(f"/v1/orders/{facts.orders['to ship']}")
-    goods = {line["sku"]: line["quantity"] for line in old["lines"]}
+    archived_order = await paid_shop.get(f"/v1/orders/{manifest.orders['to ship']}")
+    goods = {line["sku"]: line["quantity"] for line in archived_order["lines"]}
     lines = [{"sku": sku, "quantity": quantity} for sku, quantity in goods.items()]
     await paid_shop.post_ok(
-        paid_shop.staff, f"/v1/orders/{old['id']}/shipments", {"lines": lines, "carrier": "Post", "tracking": "1"}
+        paid_shop.staff,
+        f"/v1/orders/{archived_order['id']}/shipments",
+        {"lines": lines, "carrier": "Post", "tracking": "1"},
     )
-    await paid_shop.wait_for_order(old, fulfilment_status="shipped")
-    newest = (await paid_shop.get("/v1/documents?limit=1", paid_shop.staff))["data"][0]
-    new = await paid_shop.place_order(goods)
-    await paid_shop.pay(new)
-    await paid_shop.wait_for_order(new, payment_status="paid")
-    (invoice,) = await paid_shop.get(f"/v1/orders/{new['id']}/documents")
-    assert invoice["number"] > newest["number"]
+    await paid_shop.wait_for_order(archived_order, fulfilment_status="shipped")
+    latest_document = (await paid_shop.get("/v1/documents?limit=1", paid_shop.staff))["data"][0]
+    new_order = await paid_shop.place_order(goods)
+    await paid_shop.pay(new_order)
+    await paid_shop.wait_for_order(new_order, payment_status="paid")
+    (invoice,) = await paid_shop.get(f"/v1/orders/{new_order['id']}/documents")
+    assert invoice["number"] > latest_document["number"]
 
 
 async def _get_in_legacy_format(paid_shop: PaidShop, path: str) -> Any:

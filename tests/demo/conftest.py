@@ -1,5 +1,5 @@
 """Reuse the store and shop fixtures of the service tests."""
 
-from tests.services.conftest import attacked, cheap_hashes, shop, store
+from tests.services.conftest import cheap_hashes, shop, store, target_cluster
 
-__all__ = ["target_cluster", "cheap_hashes", "shop", "store"]
+__all__ = ["cheap_hashes", "shop", "store", "target_cluster"]

@@ -103,7 +103,7 @@ async def test_demo_passes_on_real_processes(tmp_path: Path, monkeypatch: pytest
     orders_port, psp_port = free_ports(2)
     for name, value in sandbox_variables(f"http://127.0.0.1:{psp_port}").items():
         monkeypatch.setenv(name, value)
-    data, killed = tmp_path / "data", []
+    data, killed_nodes = tmp_path / "data", []
     for directory in (data, tmp_path / "users"):
         directory.mkdir()
     users_port = free_base_port(other_than=base_port)
@@ -133,7 +133,7 @@ async def test_demo_passes_on_real_processes(tmp_path: Path, monkeypatch: pytest
         ):
             statistics = await run_scenario(tmp_path, users.url, orders.url, psp.url)
             assert statistics["passed"] is True
-            killed.append(statistics["killed"])
+            killed_nodes.append(statistics["killed"])
             assert statistics["new_leader"] != statistics["killed"]
             assert 0 < float(str(statistics["kill_to_order_ms"])) < KILL_TO_ORDER_MS_MAX
             assert float(str(statistics["kill_to_back_ms"])) > 1000
@@ -143,7 +143,7 @@ async def test_demo_passes_on_real_processes(tmp_path: Path, monkeypatch: pytest
             await check_printed_urls_and_commands(statistics, users_store.url("users"))
             for process in (worker, orders, psp, users):
                 assert await process.terminate() == 0
-    assert all(killed)
+    assert all(killed_nodes)
 
 
 def test_unrelated_pid_is_not_recognised_as_kvstore() -> None:

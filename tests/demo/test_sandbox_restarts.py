@@ -188,8 +188,8 @@ async def test_one_charge_per_key_after_kill(tmp_path: Path) -> None:
     payments = [payment_request() for _ in range(100)]
     psp = SandboxProcess(tmp_path)
     charge_ids: dict[str, str] = {}
-    unknown: set[str] = set()
-    killed: list[int] = []
+    unknown_keys: set[str] = set()
+    killed_pids: list[int] = []
     async with aiohttp.ClientSession() as session:
         provider = SandboxProvider(session, psp.url, API_KEY, [WEBHOOK_SECRET])
 
@@ -197,18 +197,18 @@ async def test_one_charge_per_key_after_kill(tmp_path: Path) -> None:
             try:
                 result = await provider.authorise(payment)
             except ProviderUnknown:
-                unknown.add(payment.key)
+                unknown_keys.add(payment.key)
                 return
             assert isinstance(result, Succeeded)
             assert charge_ids.setdefault(payment.key, result.charge.id) == result.charge.id
-            if len(charge_ids) == 40 and not killed:  # the count can still be 40 after the restart
-                killed.append(psp.pid)
+            if len(charge_ids) == 40 and not killed_pids:  # the count can still be 40 after the restart
+                killed_pids.append(psp.pid)
                 os.kill(psp.pid, signal.SIGKILL)
 
         async with psp:
             await asyncio.gather(*(pay(payment) for payment in payments for _ in range(3)))
             assert len(charge_ids) >= 40
-            assert unknown - set(charge_ids), "the kill came too late to interrupt any request"
+            assert unknown_keys - set(charge_ids), "the kill came too late to interrupt any request"
         before = dict(charge_ids)
         with (tmp_path / "psp" / FILE_NAME).open("ab") as journal:
             journal.write(b'0a1b2c3d {"charge":{"id":"ch_00')  # simulate a torn write
@@ -250,19 +250,19 @@ async def test_real_process_resets_and_holds_connections(tmp_path: Path) -> None
     """Shutdown must not wait for held connections."""
     psp = SandboxProcess(tmp_path)
     async with psp, aiohttp.ClientSession() as session:
-        impatient = SandboxProvider(session, psp.url, API_KEY, [WEBHOOK_SECRET], timeout_s=0.3)
+        short_timeout_provider = SandboxProvider(session, psp.url, API_KEY, [WEBHOOK_SECRET], timeout_s=0.3)
         for failure in ("reset_after", "timeout_after"):
             payment = payment_request(f"tok_{failure}")
             with pytest.raises(ProviderUnknown):
-                await impatient.authorise(payment)
-            assert isinstance(await impatient.find(Lookup(payment.key)), Succeeded)
-        patient = SandboxProvider(session, psp.url, API_KEY, [WEBHOOK_SECRET])
-        held = asyncio.ensure_future(patient.authorise(payment_request("tok_timeout_after")))
+                await short_timeout_provider.authorise(payment)
+            assert isinstance(await short_timeout_provider.find(Lookup(payment.key)), Succeeded)
+        provider = SandboxProvider(session, psp.url, API_KEY, [WEBHOOK_SECRET])
+        held_request = asyncio.ensure_future(provider.authorise(payment_request("tok_timeout_after")))
 
         async def is_held() -> bool:
-            return len(await patient.charges()) == 3
+            return len(await provider.charges()) == 3
 
         await until(is_held, PATIENCE_S, "the third charge to be held")
         assert await psp.terminate() == 0
         with pytest.raises(ProviderUnknown):
-            await held
+            await held_request

@@ -191,10 +191,10 @@ async def test_worker_processes_jobs_and_releases_them_on_sigterm(cluster: Clust
         with example_process(work, tmp_path, **environment) as process:
             await run_python(*add[1:], "0", str(HUGE_PRIME))
 
-            async def only_the_prime_is_left() -> bool:
+            async def only_prime_remains() -> bool:
                 return await numbers.counts() == (1, 0, 1)
 
-            await until(only_the_prime_is_left, PATIENCE_S, "two results and a dead letter")
+            await until(only_prime_remains, PATIENCE_S, "two results and a dead letter")
             assert await process.terminate() == 0
         assert (await kv.range(prefix="_queue/numbers/worker/")).count == 0
     assert (await run_python(*show[1:])).splitlines() == [

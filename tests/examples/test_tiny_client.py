@@ -49,7 +49,7 @@ def test_interrupt_closes_connection_to_discard_pending_response() -> None:
 def test_client_is_short_and_self_contained() -> None:
     assert len(PATH.read_text().splitlines()) <= 100
     assert {name.partition(".")[0] for name in imports(PATH)} == {"msgpack", "socket", "sys", "time", "typing"}
-    assert tiny_client.RETRYABLE | tiny_client.NOT_FINAL <= CODES
+    assert tiny_client.RETRYABLE | tiny_client.INCONCLUSIVE <= CODES
 
 
 async def test_write_applies_once_despite_lost_response_and_leader_failure(tmp_path: Path) -> None:

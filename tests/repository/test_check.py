@@ -15,19 +15,27 @@ from tests.repository.test_verify import commit
 from tests.support.imports import ROOT
 
 # `tests/conftest.py` lists this file name as slow.
-AFFECTED = "tests/test_demo.py"
+AFFECTED_FILE = "tests/test_demo.py"
 # Tests in this directory are selected only if they were edited.
-EDITED = "tests/cluster/test_edited.py"
-SLOW = "import pytest\n@pytest.mark.slow\n"
+EDITED_FILE = "tests/cluster/test_edited.py"
+SLOW_MARKER = "import pytest\n@pytest.mark.slow\n"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "is_committed", "expected"),
     [
-        ([], False, [f"FAILED {EDITED}::test_broken", f"PASSED {EDITED}::test_good", f"PASSED {AFFECTED}::test_near"]),
-        (["--seconds", "0"], False, [f"FAILED {EDITED}::test_broken", f"PASSED {EDITED}::test_good"]),
-        (["--modules", "0"], True, [f"FAILED {EDITED}::test_broken", f"PASSED {EDITED}::test_good"]),
+        (
+            [],
+            False,
+            [
+                f"FAILED {EDITED_FILE}::test_broken",
+                f"PASSED {EDITED_FILE}::test_good",
+                f"PASSED {AFFECTED_FILE}::test_near",
+            ],
+        ),
+        (["--seconds", "0"], False, [f"FAILED {EDITED_FILE}::test_broken", f"PASSED {EDITED_FILE}::test_good"]),
+        (["--modules", "0"], True, [f"FAILED {EDITED_FILE}::test_broken", f"PASSED {EDITED_FILE}::test_good"]),
     ],
     ids=["default", "no time", "no modules, and committed"],
 )
@@ -37,16 +45,18 @@ def test_broken_test_file_fails_the_check(
     shutil.copytree(ROOT / "tests/support", tmp_path / "tests/support")
     for name in (".gitignore", "pyproject.toml", "tests/__init__.py", "tests/affected.py", "tests/conftest.py"):
         shutil.copy(ROOT / name, tmp_path / name)
-    for name in (EDITED, "tests/repository/test_layers.py"):
+    for name in (EDITED_FILE, "tests/repository/test_layers.py"):
         (tmp_path / name).parent.mkdir()
         (tmp_path / name).touch()
-    (tmp_path / EDITED).write_text("def test_good(): pass\n")
-    (tmp_path / AFFECTED).write_text(f"import tests.helper\ndef test_near(): pass\n{SLOW}def test_slow(): pass\n")
+    (tmp_path / EDITED_FILE).write_text("def test_good(): pass\n")
+    (tmp_path / AFFECTED_FILE).write_text(
+        f"import tests.helper\ndef test_near(): pass\n{SLOW_MARKER}def test_slow(): pass\n"
+    )
     git(tmp_path, "init", "-q")
     commit(tmp_path)
 
     (tmp_path / "tests/helper.py").touch()
-    (tmp_path / EDITED).write_text(f"{SLOW}def test_broken(): assert False\ndef test_good(): pass\n")
+    (tmp_path / EDITED_FILE).write_text(f"{SLOW_MARKER}def test_broken(): assert False\ndef test_good(): pass\n")
     if is_committed:
         commit(tmp_path)
         (tmp_path / "notes.txt").touch()

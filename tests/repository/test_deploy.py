@@ -379,8 +379,8 @@ def check_query(query: str, known: dict[str, set[str]]) -> set[str]:
     labels = set(re.findall(r"(\w+) *(?:=~|!=|!~|=)", selectors))
     for group in re.findall(r"\b(?:by|without|on) *\(([^)]*)\)", query):
         labels |= set(re.findall(r"\w+", group))
-    bare = re.sub(r"\{[^}]*\}|\[[^]]*\]|\b(?:by|without|on) *\([^)]*\)", " ", query)
-    names = set(re.findall(r"\b[a-z]\w*\b(?! *\()", bare)) - {"and", "or", "unless"}
+    stripped_query = re.sub(r"\{[^}]*\}|\[[^]]*\]|\b(?:by|without|on) *\([^)]*\)", " ", query)
+    names = set(re.findall(r"\b[a-z]\w*\b(?! *\()", stripped_query)) - {"and", "or", "unless"}
     assert names, query
     assert names <= set(known), query
     assert labels <= set().union(*(known[name] for name in names)), query

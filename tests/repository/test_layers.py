@@ -16,23 +16,23 @@ from tests.support.imports import ROOT, imported_modules, imports, modules, rela
 
 # The packages that each package may import, besides itself. A file directly in kvstore/ or services/ counts as one.
 # A single module of a package can be listed as "package.module".
-LOWEST = {"protocol", "shares", "work"}
+LOWEST_LAYER = {"protocol", "shares", "work"}
 SYSTEM_INTERFACES = {f"system.{name}" for name in ("env", "rate_limited_log", "shortage", "tls.transport")}
 SYSTEM_INTERFACES |= {f"system.timing.{name}" for name in ("backoff", "countdown", "meters", "throttle")}
 CERTIFICATES = {f"system.tls.{name}" for name in ("certificates", "trust", "x509")}
-KVSTORE = {
+KVSTORE_LAYERS = {
     "protocol": set(),
     "shares": set(),
     "work": set(),
     "system": {"protocol"},
-    "state": LOWEST
+    "state": LOWEST_LAYER
     | {f"system.{name}" for name in ("checkpoint", "compactor", "damage_note", "files.disk", "manifest", "shortage")},
-    "raft": LOWEST | SYSTEM_INTERFACES,
+    "raft": LOWEST_LAYER | SYSTEM_INTERFACES,
     "backup": {"protocol", "system", "state"},
     "client": {"protocol", "system", "backup"},
-    "redis": LOWEST | {"system", "state", "raft.clocks", "client"},
+    "redis": LOWEST_LAYER | {"system", "state", "raft.clocks", "client"},
     "console": {"protocol", "system", "client"},
-    "server": LOWEST
+    "server": LOWEST_LAYER
     | SYSTEM_INTERFACES
     | CERTIFICATES
     | {"system.pauses", "state", "raft", "backup", "redis.node.extension"},
@@ -41,20 +41,20 @@ KVSTORE = {
     "unstable": {"protocol", "client", "system.tls.certificates", "system.tls.https"},
     "": {"protocol", "client", "embedded"},
 }
-BASE = {"shared", "contracts"}
-SERVICES = {
+COMMON_PACKAGES = {"shared", "contracts"}
+SERVICE_LAYERS = {
     "shared": set(),
     "contracts": {"shared"},
-    "users": BASE,
-    "orders": BASE,
-    "pages": BASE,
-    "admin": BASE | {"users", "orders", "pages"},
-    "__main__": BASE | {"users", "orders", "pages", "admin"},
+    "users": COMMON_PACKAGES,
+    "orders": COMMON_PACKAGES,
+    "pages": COMMON_PACKAGES,
+    "admin": COMMON_PACKAGES | {"users", "orders", "pages"},
+    "__main__": COMMON_PACKAGES | {"users", "orders", "pages", "admin"},
 }
 # The layers of services/orders/. Anything not listed is in the feature layer.
 FEATURE_LAYER = 3
-ORDERS = {"records": 1, "providers.provider": 1, "rules": 2, "api": 4}
-ORDERS |= dict.fromkeys(("app", "worker", "jobs", "user_events", "command", "__main__"), 5)
+ORDER_SERVICE_LAYERS = {"records": 1, "providers.provider": 1, "rules": 2, "api": 4}
+ORDER_SERVICE_LAYERS |= dict.fromkeys(("app", "worker", "jobs", "user_events", "command", "__main__"), 5)
 
 NONDETERMINISTIC_MODULES = {
     "_thread",
@@ -83,20 +83,20 @@ NONDETERMINISTIC_MODULES = {
 PICKLE_MODULES = {"pickle", "_pickle", "cPickle", "cloudpickle", "dill", "marshal", "shelve"}
 
 
-@pytest.mark.parametrize(("root", "layers"), [("kvstore", KVSTORE), ("services", SERVICES)])
+@pytest.mark.parametrize(("root", "layers"), [("kvstore", KVSTORE_LAYERS), ("services", SERVICE_LAYERS)])
 def test_package_imports_only_from_lower_layers(root: str, layers: dict[str, set[str]]) -> None:
-    known = modules(root)
-    packages = {name.split(".")[1] if "." in name else "" for name in known}
+    module_paths = modules(root)
+    packages = {name.split(".")[1] if "." in name else "" for name in module_paths}
     assert packages - {""} <= set(layers), f"these packages have no layer yet: {sorted(packages - set(layers))}"
-    for name, path in known.items():
+    for name, path in module_paths.items():
         package = name.split(".")[1] if "." in name else ""
-        for module in imported_modules(path, known, with_types=True):
+        for module in imported_modules(path, module_paths, with_types=True):
             target = module.removeprefix(root).removeprefix(".")
             allowed = {target, target.split(".")[0]} & (layers.get(package, set()) | {package})
             assert allowed, f"{relative_path(path)} imports {module}, which is not below {package or root}"
 
 
-@pytest.mark.parametrize(("root", "packages"), [("kvstore", KVSTORE), ("services", SERVICES)])
+@pytest.mark.parametrize(("root", "packages"), [("kvstore", KVSTORE_LAYERS), ("services", SERVICE_LAYERS)])
 def test_architecture_page_matches_layers(root: str, packages: dict[str, set[str]]) -> None:
     """docs/architecture.md must list each package in a higher layer than everything it may import."""
     page = (ROOT / "docs" / "architecture.md").read_text(encoding="utf-8")
@@ -119,10 +119,10 @@ def find_import_cycle(root: str, *, by_directory: bool = True) -> list[str]:
     then `a/b` depends on `a/c`. Type-only imports count, except in the simulation, whose components refer back to the
     world that owns them.
     """
-    known, graph = modules(root), TopologicalSorter[str]()
-    for name, path in known.items():
-        for module in imported_modules(path, known, with_types="tests.campaigns.simulation" not in name):
-            source, target = relative_path(path).split("/"), relative_path(known[module]).split("/")
+    module_paths, graph = modules(root), TopologicalSorter[str]()
+    for name, path in module_paths.items():
+        for module in imported_modules(path, module_paths, with_types="tests.campaigns.simulation" not in name):
+            source, target = relative_path(path).split("/"), relative_path(module_paths[module]).split("/")
             depth = next(n for n in count(1) if source[:n] != target[:n]) if by_directory else None
             graph.add("/".join(source[:depth]), "/".join(target[:depth]))
     try:
@@ -157,11 +157,11 @@ def test_import_cycle_is_detected(
 def test_no_layer_of_orders_imports_a_higher_one() -> None:
     def layer(module: str) -> int:
         name = module.removeprefix("services.orders.")
-        return ORDERS.get(name, ORDERS.get(top_package(name), FEATURE_LAYER))
+        return ORDER_SERVICE_LAYERS.get(name, ORDER_SERVICE_LAYERS.get(top_package(name), FEATURE_LAYER))
 
-    known = modules("services/orders")
-    for name, path in known.items():
-        for module in imported_modules(path, known, with_types=True):
+    module_paths = modules("services/orders")
+    for name, path in module_paths.items():
+        for module in imported_modules(path, module_paths, with_types=True):
             assert layer(module) <= layer(name), f"{name} imports {module}, which is in a higher layer"
 
 

@@ -196,18 +196,20 @@ def test_install_instructions_never_use_the_wrong_package_name() -> None:
     """On PyPI, `kvstore` is an unrelated project. Ours is kvstore-raft."""
     installs = r"\b(?:pip3?|pipx|uv|uvx|poetry|pdm|conda)\b[^\n`]{0,40}?\b(?:install|add|download|run)\b"
     options = r"""(?:[\s\\"'#]+[\w=<>.-]+){0,6}?[\s\\"'#]+"""  # also spans other packages and line breaks
-    advice = re.compile(rf"{installs}{options}kvstore(?![\w/-]|\.\w)|(?<![\w./-])kvstore\[[a-z$]|\buvx kvstore")
+    wrong_install_pattern = re.compile(
+        rf"{installs}{options}kvstore(?![\w/-]|\.\w)|(?<![\w./-])kvstore\[[a-z$]|\buvx kvstore"
+    )
     for example in (
         "pip install -U kvstore",
         "uv add a 'kvstore==2'",
         'pip install "\n  "kvstore',
         "`kvstore[server]`",
     ):
-        assert advice.search(example), example
+        assert wrong_install_pattern.search(example), example
     names = subprocess.run(["git", "ls-files"], cwd=ROOT, check=True, capture_output=True, text=True).stdout
     paths = [path for name in names.splitlines() if (path := ROOT / name).is_file() and path != Path(__file__)]
     texts = ((path, path.read_text(errors="replace")) for path in paths)
-    assert [f"{path}: {match[0]}" for path, text in texts for match in advice.finditer(text)] == []
+    assert [f"{path}: {match[0]}" for path, text in texts for match in wrong_install_pattern.finditer(text)] == []
 
 
 def test_services_report_missing_dependencies(tmp_path: Path) -> None:

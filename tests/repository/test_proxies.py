@@ -26,7 +26,7 @@ from tests.support.rig.cluster import free_ports, until
 from tests.support.rig.process import Process
 
 LANE_SIZE = 2
-HOLD_S = 0.3
+HOLD_DURATION_S = 0.3
 BUSY_PAGE = (DEPLOY / "nginx/busy.html").read_text()
 only_nginx = pytest.mark.parametrize("harness", ["nginx"], indirect=True)
 
@@ -118,12 +118,12 @@ async def harness(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterat
 
 
 async def assert_busy(harness: ProxyHarness, path: str, after_s: float, form: str | None) -> None:
-    started_s = time.monotonic()
+    started_at = time.monotonic()
     status, text, headers = await harness.send(path, form)
     assert (status, text, headers["Content-Type"][:9]) == (503, BUSY_PAGE, "text/html")
     assert (headers["Shop-Queue"], headers["Retry-After"], headers["Cache-Control"]) == ("waiting", "5", "no-store")
     assert headers.get("Refresh") == (None if form else "5")
-    assert time.monotonic() - started_s > after_s * 0.9
+    assert time.monotonic() - started_at > after_s * 0.9
 
 
 async def test_header_limit_just_fits_the_largest_cart(harness: ProxyHarness) -> None:
@@ -183,11 +183,13 @@ async def test_held_requests_and_slow_clients_occupy_no_lane(harness: ProxyHarne
 
 
 async def test_proxy_holds_request_when_storefront_asks(harness: ProxyHarness) -> None:
-    delay = f"{HOLD_S * 1000:.0f}ms"
+    delay = f"{HOLD_DURATION_S * 1000:.0f}ms"
     await harness.start(caddy={r"\{args.0\}s": delay}, nginx={r"delay \d+s": f"delay {delay}"})
     paths = [f"/cart?size=0&X-Accel-Redirect=@hold{seconds}" for seconds in (2, 4, 8, 16, 30)]
     paths.append(paths[0].replace("cart", ""))
-    await asyncio.gather(*(assert_busy(harness, path, HOLD_S, form) for path in paths for form in (None, "a=1")))
+    await asyncio.gather(
+        *(assert_busy(harness, path, HOLD_DURATION_S, form) for path in paths for form in (None, "a=1"))
+    )
     assert [request.headers["Shop-Proxy"] for request in harness.requests] == ["holds"] * 2 * len(paths)
 
 

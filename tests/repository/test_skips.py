@@ -10,16 +10,16 @@ import pytest
 
 from tests.support.rig.process import python
 
-SKIPPED = "def test_skipped(): pytest.skip()"
+SKIPPED_TEST = "def test_skipped(): pytest.skip()"
 
 
 @pytest.mark.parametrize(
     ("source", "options", "exit_code"),
     [
-        (SKIPPED, "", 0),
-        (SKIPPED, "--fail-on-skip", 1),
+        (SKIPPED_TEST, "", 0),
+        (SKIPPED_TEST, "--fail-on-skip", 1),
         ("pytest.importorskip('missing')", "--fail-on-skip", 1),
-        (f"@pytest.mark.may_skip\n{SKIPPED}", "--fail-on-skip", 0),
+        (f"@pytest.mark.may_skip\n{SKIPPED_TEST}", "--fail-on-skip", 0),
     ],
     ids=["default", "test", "module", "expected"],
 )

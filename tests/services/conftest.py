@@ -19,7 +19,7 @@ from tests.support.stores import embedded_store
 
 
 @pytest.fixture
-def attacked(request: pytest.FixtureRequest) -> Cluster | None:
+def target_cluster(request: pytest.FixtureRequest) -> Cluster | None:
     """Return the cluster under attack by `python -m tests.campaigns.security`, or None in a normal run."""
     return request.getfixturevalue("tls_cluster") if get_effort(request.config).nodes else None
 
@@ -39,10 +39,10 @@ def cheap_hashes() -> Iterator[None]:
 
 
 @pytest.fixture
-async def store(attacked: Cluster | None, tmp_path: Path, cheap_hashes: None) -> AsyncIterator[kvstore.Client]:
+async def store(target_cluster: Cluster | None, tmp_path: Path, cheap_hashes: None) -> AsyncIterator[kvstore.Client]:
     """Yield a client for an empty embedded store, or for the emptied cluster under attack."""
-    if attacked is not None:
-        async with attacked.client() as client:
+    if target_cluster is not None:
+        async with target_cluster.client() as client:
             await client.delete(b"", b"")
             yield client
         return

@@ -184,9 +184,9 @@ async def test_inbox_handles_duplicate_reordered_and_unknown_events(store: kvsto
     async with Shop(store, with_users=False) as shop:
         ada, bob, erased = await shop.customer(), await shop.customer(), events.ACCOUNT_ERASED
         await shop.stock(await shop.staff(), "cup", 5)
-        early = await post_event(shop, 3, erased, erasure_data(bob.id), after=event_id(2))
-        await problem(early, 409, "events_missing")
-        assert early.headers["Webhook-Rewind"] == "0"
+        early_response = await post_event(shop, 3, erased, erasure_data(bob.id), after=event_id(2))
+        await problem(early_response, 409, "events_missing")
+        assert early_response.headers["Webhook-Rewind"] == "0"
         assert (await post_event(shop, 1, erased, erasure_data(ada.id))).status == 204
         assert (await post_event(shop, 2, "account.renamed", {"user_id": "?"}, after=event_id(1))).status == 204
         assert (await post_event(shop, 3, erased, erasure_data(bob.id), after=event_id(2))).status == 204
@@ -495,8 +495,12 @@ async def test_user_store_restore_revokes_sessions_and_reapplies_erasures(
         assert restore.accounts is not None
         assert 0 < restore.accounts.from_ms < restore.accounts.until_ms
         # The event alone invalidates older tokens, even if the order service still trusts their signing key.
-        stale = bearer_header(await shop.signing_key(), iat=int(time.time()) - 60, exp=int(time.time()) + 60, sid="old")
-        await problem(await shop.orders.get("/v1/orders", headers={"Authorization": stale}), 401, "invalid_token")
+        stale_bearer = bearer_header(
+            await shop.signing_key(), iat=int(time.time()) - 60, exp=int(time.time()) + 60, sid="old"
+        )
+        await problem(
+            await shop.orders.get("/v1/orders", headers={"Authorization": stale_bearer}), 401, "invalid_token"
+        )
         assert (await shop.orders.get("/v1/orders", headers=(await shop.sign_in(bob.email)).headers)).status == 200
 
 

@@ -119,8 +119,13 @@ async def test_erased_order_without_claims_keeps_no_customer_input(paid_shop: Pa
 
 async def test_return_url_must_point_to_the_shop(paid_shop: PaidShop) -> None:
     order = await paid_shop.place_order()
-    tricks = ("shop.example.evil.test", "shop.example@evil.test", "evil.test\\@shop.example", "evil.test#@shop.example")
-    for host in ("evil.test", "shop.example:8443", "/shop.example", "localhost.evil.test", *tricks):
+    deceptive_hosts = (
+        "shop.example.evil.test",
+        "shop.example@evil.test",
+        "evil.test\\@shop.example",
+        "evil.test#@shop.example",
+    )
+    for host in ("evil.test", "shop.example:8443", "/shop.example", "localhost.evil.test", *deceptive_hosts):
         payment = {"token": "tok_ok", "return_url": f"https://{host}/back"}
         await problem(
             await paid_shop.post(paid_shop.buyer, f"/v1/orders/{order['id']}/payments", payment), 422, "unusable_value"

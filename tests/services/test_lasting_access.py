@@ -60,14 +60,14 @@ class Subscriptions:
         return [(await self._client.get("/v1/events", headers=header)).status for header in headers]
 
 
-async def test_stolen_session_cannot_create_lasting_access(shop: Shop) -> None:
+async def test_stolen_session_cannot_create_persistent_access(shop: Shop) -> None:
     shop.clock.ahead_s = -RECENT_SIGN_IN_S - 1
     email = (await shop.register(Role.ADMIN)).email
-    stolen = await (await shop.users.post("/v1/sessions", json={"email": email, "password": PASSWORD})).json()
+    stolen_session = await (await shop.users.post("/v1/sessions", json={"email": email, "password": PASSWORD})).json()
     shop.clock.ahead_s = 0
     admin = await shop.sign_in(email)  # does not count as a recent sign-in for the older session
     tokens = await (
-        await shop.users.post("/v1/sessions/refresh", json={"refresh_token": stolen["refresh_token"]})
+        await shop.users.post("/v1/sessions/refresh", json={"refresh_token": stolen_session["refresh_token"]})
     ).json()
     attacker = Person(admin.id, "", tokens["access_token"], tokens["account_token"])
     without_claim = Person(7, "", bearer_header(await shop.signing_key()).removeprefix("Bearer "))
@@ -92,34 +92,42 @@ async def test_stolen_session_cannot_create_lasting_access(shop: Shop) -> None:
 
 @pytest.mark.parametrize("service", Service)
 async def test_demoting_admin_suspends_their_subscriptions(shop: Shop, service: Service) -> None:
-    api, admin, leaver = Subscriptions(shop, service), await shop.register(Role.ADMIN), await shop.register(Role.ADMIN)
-    own, redirected = await api.create(leaver), await api.create(admin)
-    await api.request_ok(leaver, "PATCH", f"/{redirected['id']}", URL)
-    rotated = await api.rotate(leaver, await api.create(admin))
-    overlapping = await api.rotate(admin, await api.create(leaver))
-    same_url = await api.rotate(admin, await api.create(leaver, **URL), overlap_s=0)
-    taken_over = await api.rotate(admin, await api.create(leaver, **URL), overlap_s=0)
+    api, admin, departing_admin = (
+        Subscriptions(shop, service),
+        await shop.register(Role.ADMIN),
+        await shop.register(Role.ADMIN),
+    )
+    own, redirected = await api.create(departing_admin), await api.create(admin)
+    await api.request_ok(departing_admin, "PATCH", f"/{redirected['id']}", URL)
+    rotated = await api.rotate(departing_admin, await api.create(admin))
+    overlapping = await api.rotate(admin, await api.create(departing_admin))
+    same_url = await api.rotate(admin, await api.create(departing_admin, **URL), overlap_s=0)
+    taken_over = await api.rotate(admin, await api.create(departing_admin, **URL), overlap_s=0)
     await api.request_ok(admin, "PATCH", f"/{taken_over['id']}", URL)
-    await api.request_ok(leaver, "PATCH", f"/{taken_over['id']}", {"name": "Ledger"})
+    await api.request_ok(departing_admin, "PATCH", f"/{taken_over['id']}", {"name": "Ledger"})
 
-    assert (await set_role(shop, admin, leaver.id, "staff")).status == 200
+    assert (await set_role(shop, admin, departing_admin.id, "staff")).status == 200
     await shop.wait_for_user_events()
     assert await api.statuses(own, redirected, rotated, overlapping, same_url, taken_over) == [401] * 5 + [200]
     assert [row["is_suspended"] for row in (await api.request_ok(admin, "GET", ""))["data"]] == [True] * 5 + [False]
     assert not [violation for violation in (await audit(shop.store)).violations if "subscription" in str(violation)]
 
     resumed = await api.rotate(admin, same_url)
-    await shop.confirm_account(leaver.id, Role.CUSTOMER)
+    await shop.confirm_account(departing_admin.id, Role.CUSTOMER)
     await shop.wait_for_user_events()
     assert await api.statuses(same_url, resumed) == [401, 200]
 
 
 @pytest.mark.parametrize("service", Service)
 async def test_1_0_0_subscription_is_suspended_when_any_admin_leaves(shop: Shop, service: Service) -> None:
-    api, admin, leaver = Subscriptions(shop, service), await shop.register(Role.ADMIN), await shop.register(Role.ADMIN)
+    api, admin, departing_admin = (
+        Subscriptions(shop, service),
+        await shop.register(Role.ADMIN),
+        await shop.register(Role.ADMIN),
+    )
 
     async def create_legacy(**options: str) -> Any:
-        subscription = await api.create(leaver, **options)
+        subscription = await api.create(departing_admin, **options)
         record = await shop.store.get(SubscriberKeys(service, subscription["id"]).subscription)
         fields = {name: value for name, value in json.loads(record.value).items() if not name.endswith("_grant")}
         await shop.store.put(record.key, json.dumps(fields, separators=(",", ":")))
@@ -133,12 +141,12 @@ async def test_1_0_0_subscription_is_suspended_when_any_admin_leaves(shop: Shop,
     await shop.wait_for_user_events()
     assert await api.statuses(untouched, overlapping, same_url, taken_over) == [200] * 4
 
-    assert (await set_role(shop, admin, leaver.id, "staff")).status == 200
+    assert (await set_role(shop, admin, departing_admin.id, "staff")).status == 200
     await shop.wait_for_user_events()
     assert await api.statuses(untouched, overlapping, same_url, taken_over) == [401] * 3 + [200]
 
-    resumed, next_leaver = await api.rotate(admin, same_url), await shop.register(Role.ADMIN)
-    assert (await set_role(shop, admin, next_leaver.id, "staff")).status == 200
+    resumed, other_admin = await api.rotate(admin, same_url), await shop.register(Role.ADMIN)
+    assert (await set_role(shop, admin, other_admin.id, "staff")).status == 200
     await shop.wait_for_user_events()
     assert await api.statuses(resumed) == [401], "should be suspended again, because its URL has no known author"
 
@@ -148,8 +156,8 @@ async def test_demoted_admin_stops_receiving_owner_emails(shop: Shop) -> None:
     for person in (first, last):
         response = await shop.orders.put("/v1/shop/owner-mails", json={"email": person.email}, headers=person.headers)
         assert response.status == 200
-    for leaver, address, alerts in ((first, last.email, []), (last, "", [Alarm.OWNER_EMAIL_REMOVED])):
-        assert (await set_role(shop, admin, leaver.id, "staff")).status == 200
+    for departing_admin, address, alerts in ((first, last.email, []), (last, "", [Alarm.OWNER_EMAIL_REMOVED])):
+        assert (await set_role(shop, admin, departing_admin.id, "staff")).status == 200
         await shop.wait_for_user_events()
         assert (await read_owner(shop.store)).email == address
         assert list(await recent_alerts(shop.store)) == alerts
@@ -179,28 +187,28 @@ async def test_user_events_suspend_order_service_subscriptions(shop: Shop) -> No
     known_until_ms = now_ms()
     lost, ended_ms = await api.create(creator := await shop.admin(), **URL), now_ms() + 1
     await until(lambda: now_ms() > ended_ms)
-    before_the_event = await api.create(admin)
+    created_before_event = await api.create(admin)
     await publish_user_event(shop, events.ALL_SESSIONS_ENDED, known_until_ms=known_until_ms, ended_ms=ended_ms)
-    assert await api.statuses(unaffected, orphaned, lost, before_the_event) == [200, 401, 401, 401]
+    assert await api.statuses(unaffected, orphaned, lost, created_before_event) == [200, 401, 401, 401]
     resumed = await api.rotate(await shop.admin(), lost)
     await publish_user_event(shop, events.ALL_SESSIONS_ENDED, known_until_ms=known_until_ms, ended_ms=ended_ms)
     assert await api.statuses(resumed) == [200]
     await publish_user_event(shop, events.ROLE_CHANGED, user_id=creator.id, role="staff")  # they chose the URL
     assert await api.statuses(resumed) == [401]
 
-    leaver = await shop.admin()
+    departing_admin = await shop.admin()
     await publish_user_event(
-        shop, events.ROLE_CHANGED, user_id=leaver.id, role="staff"
+        shop, events.ROLE_CHANGED, user_id=departing_admin.id, role="staff"
     )  # `session.ended` has not arrived yet
-    await problem(await api.request(leaver, "POST", f"/{unaffected['id']}/rotate", {}), 401, "invalid_token")
+    await problem(await api.request(departing_admin, "POST", f"/{unaffected['id']}/rotate", {}), 401, "invalid_token")
 
 
 async def test_damaged_subscription_is_isolated_and_can_be_deleted(shop: Shop) -> None:
     api, admin = Subscriptions(shop, Service.USERS), await shop.register(Role.ADMIN)
     damaged, intact = await api.create(admin), await api.create(admin)
     await shop.store.put(SubscriberKeys(Service.USERS, damaged["id"]).subscription, b"{")
-    leaver = await shop.register(Role.ADMIN)
-    assert (await set_role(shop, admin, leaver.id, "staff")).status == 200
+    departing_admin = await shop.register(Role.ADMIN)
+    assert (await set_role(shop, admin, departing_admin.id, "staff")).status == 200
     await shop.wait_for_user_events()
     assert await api.statuses(damaged, intact) == [401, 200]
     assert [row["is_suspended"] for row in (await api.request_ok(admin, "GET", ""))["data"]] == [True, False]

@@ -62,43 +62,47 @@ SELF_GUARDED_ENDPOINTS = {
 
 
 @pytest.fixture
-async def other(shop: Shop) -> AsyncIterator[Shop]:
+async def second_instance(shop: Shop) -> AsyncIterator[Shop]:
     """Yield a second instance of each service."""
     async with Shop(shop.store) as second_shop:
         yield second_shop
 
 
-async def warm_revocation_cache(other: Shop, person: Person) -> None:
-    """Have both services of `other` load the revoked sessions, which they cache for five seconds."""
-    assert (await other.users.get("/v1/sessions", headers=person.account_headers)).status == 200
-    assert (await other.orders.get("/v1/orders", headers=person.headers)).status == 200
+async def warm_revocation_cache(second_instance: Shop, person: Person) -> None:
+    """Have both services of `second_instance` load the revoked sessions, which they cache for five seconds."""
+    assert (await second_instance.users.get("/v1/sessions", headers=person.account_headers)).status == 200
+    assert (await second_instance.orders.get("/v1/orders", headers=person.headers)).status == 200
 
 
-async def test_demoted_admin_is_rejected_immediately(shop: Shop, other: Shop) -> None:
+async def test_demoted_admin_is_rejected_immediately(shop: Shop, second_instance: Shop) -> None:
     admin, mallory, ada = await shop.register(Role.ADMIN), await shop.register(Role.ADMIN), await shop.register()
     await shop.confirm_account(ada.id)
     await shop.stock(admin, "cup", 5)
     order = await (await shop.order(ada, {"cup": 1})).json()
     cup_url = f"/v1/catalogue/products/{await shop.product_id('cup')}"
     category_url = f"/v1/categories/{await Categories(shop.store).ensure(['Tea'], None)}"
-    discounted = {"name": "A pot", "currency": "EUR", "variants": [{"sku": "pot", "price": 1, "former_price": 2}]}
+    discounted_product = {
+        "name": "A pot",
+        "currency": "EUR",
+        "variants": [{"sku": "pot", "price": 1, "former_price": 2}],
+    }
     assert (
-        await shop.orders.post("/v1/catalogue/products", json=discounted, headers=admin.command_headers())
+        await shop.orders.post("/v1/catalogue/products", json=discounted_product, headers=admin.command_headers())
     ).status == 201
     product = {"name": "A cup", "currency": "EUR", "variants": [{"sku": "cup", "price": 0}]}
     upload = await shop.orders.post("/v1/imports?currency=EUR", data=b"Handle\ncup", headers=admin.headers)
     import_url = f"/v1/imports/{(await upload.json())['id']}"
     assert (await shop.orders.post(f"{import_url}/stop", headers=admin.headers)).status == 200
-    await warm_revocation_cache(other, mallory)
+    await warm_revocation_cache(second_instance, mallory)
     assert (await set_role(shop, admin, mallory.id, "customer")).status == 200
-    before = (await shop.store.range(b"users/user/", limit=1)).revision
+    revision_before = (await shop.store.range(b"users/user/", limit=1)).revision
 
-    users, orders, headers = other.users, other.orders, mallory.headers
+    users, orders, headers = second_instance.users, second_instance.orders, mallory.headers
     ada_url, order_url = f"/v1/users/{ada.id}", f"/v1/orders/{order['id']}"
     for response in (
-        await set_role(other, mallory, ada.id, "admin"),
-        await set_role(other, mallory, mallory.id, "admin"),
-        await block(other, mallory, ada.id),
+        await set_role(second_instance, mallory, ada.id, "admin"),
+        await set_role(second_instance, mallory, mallory.id, "admin"),
+        await block(second_instance, mallory, ada.id),
         await users.post(f"{ada_url}/second-factor-reset", json={"password": "x"}, headers=mallory.account_headers),
         await users.post(f"{ada_url}/erasure", json={"password": "x"}, headers=mallory.account_headers),
         await users.post(
@@ -128,7 +132,7 @@ async def test_demoted_admin_is_rejected_immediately(shop: Shop, other: Shop) ->
         await orders.delete("/v1/shop/banner", headers=headers),
         await orders.put("/v1/catalogue/manufacturer", json=MANUFACTURER, headers=headers),
         await orders.delete("/v1/catalogue/manufacturer", headers=headers),
-        await orders.post("/v1/catalogue/prior-prices", json={"revision": before}, headers=headers),
+        await orders.post("/v1/catalogue/prior-prices", json={"revision": revision_before}, headers=headers),
         await orders.put("/v1/shop/guarantee-notices/de", data=encode(solid_image(RED)), headers=headers),
         await orders.delete("/v1/shop/guarantee-notices/de", headers=headers),
         await orders.put("/v1/shop/texts/terms/en", json={"text": "Mine"}, headers=headers),
@@ -148,24 +152,26 @@ async def test_demoted_admin_is_rejected_immediately(shop: Shop, other: Shop) ->
         await orders.get(f"/v1/orders?user_id={ada.id}", headers=headers),
     ):
         await problem(response, 401, "invalid_token")
-    assert (await shop.store.range(b"users/user/", limit=1)).revision == before
+    assert (await shop.store.range(b"users/user/", limit=1)).revision == revision_before
 
 
-async def test_blocked_staff_cannot_change_prices(shop: Shop, other: Shop) -> None:
+async def test_blocked_staff_cannot_change_prices(shop: Shop, second_instance: Shop) -> None:
     admin, sam = await shop.register(Role.ADMIN), await shop.register(Role.STAFF)
-    await warm_revocation_cache(other, sam)
+    await warm_revocation_cache(second_instance, sam)
     assert (await block(shop, admin, sam.id)).status == 200
-    await problem(await other.orders.put("/v1/products/cup", json=CUP, headers=sam.headers), 401, "invalid_token")
+    await problem(
+        await second_instance.orders.put("/v1/products/cup", json=CUP, headers=sam.headers), 401, "invalid_token"
+    )
 
 
-async def test_stored_response_is_not_replayed_to_demoted_staff(shop: Shop, other: Shop) -> None:
+async def test_stored_response_is_not_replayed_to_demoted_staff(shop: Shop, second_instance: Shop) -> None:
     admin, sam = await shop.register(Role.ADMIN), await shop.register(Role.STAFF)
     await shop.stock(sam, "cup", 5)
-    await warm_revocation_cache(other, sam)
+    await warm_revocation_cache(second_instance, sam)
     headers, adjustment = sam.command_headers(), {"delta": 1, "reason": "found"}
     assert (await shop.orders.post("/v1/products/cup/stock", json=adjustment, headers=headers)).status == 201
     assert (await set_role(shop, admin, sam.id, "customer")).status == 200
-    response = await other.orders.post("/v1/products/cup/stock", json=adjustment, headers=headers)
+    response = await second_instance.orders.post("/v1/products/cup/stock", json=adjustment, headers=headers)
     await problem(response, 401, "invalid_token")
     assert await shop.on_hand("cup") == 6
 

@@ -41,7 +41,7 @@ from tests.support.shop.programs import as_program
 from tests.support.shop.shop import Shop, problem
 from tests.support.stores import embedded_store
 
-NUMBERS = b"orders/number/"
+NUMBERS_PREFIX = b"orders/number/"
 
 
 async def add_one(store: kvstore.Client, record: kvstore.Record) -> Conversion:
@@ -50,16 +50,18 @@ async def add_one(store: kvstore.Client, record: kvstore.Record) -> Conversion:
 
 
 def build_migrations(convert: Any = add_one) -> Migrations:
-    return Migrations(Service.ORDERS, Migration(1, "add one", NUMBERS, lambda _: True, convert))
+    return Migrations(Service.ORDERS, Migration(1, "add one", NUMBERS_PREFIX, lambda _: True, convert))
 
 
 async def put_zeros(store: kvstore.Client, count: int) -> None:
     for start in range(0, count, 500):
-        await store.txn(success=[kvstore.Put(b"%b%05d" % (NUMBERS, n), b"0") for n in range(count)[start:][:500]])
+        await store.txn(
+            success=[kvstore.Put(b"%b%05d" % (NUMBERS_PREFIX, n), b"0") for n in range(count)[start:][:500]]
+        )
 
 
 async def distinct_values(store: kvstore.Client) -> set[bytes]:
-    return {record.value async for record in store.scan(prefix=NUMBERS)}
+    return {record.value async for record in store.scan(prefix=NUMBERS_PREFIX)}
 
 
 async def test_concurrent_processes_convert_each_record_once(
@@ -74,9 +76,9 @@ async def test_concurrent_processes_convert_each_record_once(
     assert await distinct_values(store) == {b"1"}
     progress = {(call.args[0], call.kwargs["records"]) for call in log.info.call_args_list}
     assert progress == {("migrating", 1000), ("migrating", 2000), ("migrated", 2500)}
-    revision = (await store.range(NUMBERS)).revision
+    revision = (await store.range(NUMBERS_PREFIX)).revision
     await build_migrations().run(store)
-    assert (await store.range(NUMBERS)).revision == revision
+    assert (await store.range(NUMBERS_PREFIX)).revision == revision
 
 
 async def test_batch_of_large_records_fits_in_a_request(store: kvstore.Client) -> None:
@@ -84,7 +86,7 @@ async def test_batch_of_large_records_fits_in_a_request(store: kvstore.Client) -
         return Conversion([kvstore.Put(record.key, record.value * 2)])
 
     for number in range(20):
-        await store.put(b"%b%d" % (NUMBERS, number), bytes(100_000))
+        await store.put(b"%b%d" % (NUMBERS_PREFIX, number), bytes(100_000))
     await build_migrations(double).run(store)
     assert await distinct_values(store) == {bytes(200_000)}
 
@@ -183,7 +185,7 @@ async def test_running_process_migrates_restored_old_backup(
         return await distinct_values(store) == {b"1"}
 
     async with build_migrations().running(store, asyncio.Event()):
-        await store.txn(success=[kvstore.Put(NUMBERS, b"0"), kvstore.Delete(MIGRATIONS.position_key)])
+        await store.txn(success=[kvstore.Put(NUMBERS_PREFIX, b"0"), kvstore.Delete(MIGRATIONS.position_key)])
         await until(is_converted, PATIENCE_S, "the record to be converted")
 
 
@@ -201,20 +203,20 @@ async def test_unexpected_error_in_background_run_is_logged_and_retried(store: k
 
 
 async def test_restored_user_service_is_unavailable_until_migrated(store: kvstore.Client, tmp_path: Path) -> None:
-    erased, personal = tmp_path / "erased", personal_data(store, Service.USERS)
-    async with Shop(store, erased_list=erased) as shop:
+    erased_list, codec = tmp_path / "erased", personal_data(store, Service.USERS)
+    async with Shop(store, erased_list=erased_list) as shop:
         ada = await shop.register()
     record = await store.get(user_key(ada.id))
     assert record is not None
-    blocked = msgspec.structs.replace(await personal.decode(User, record.value), is_blocked=True)
-    await store.put(record.key, await personal.encode(blocked, ada.id))
+    blocked_user = msgspec.structs.replace(await codec.decode(User, record.value), is_blocked=True)
+    await store.put(record.key, await codec.encode(blocked_user, ada.id))
     await store.delete(USER_MIGRATIONS.position_key)
     await store.backup(tmp_path / "backup")
     async with embedded_store(await restore_backup(tmp_path / "backup")) as restored_store:
         async with Shop(restored_store) as shop:  # without the list of erased accounts, the keys stay locked
             await problem(await shop.users.get("/v1/users/me"), 503, "store_unavailable")
             assert [(await shop.users.get(path)).status for path in ("/readyz", "/livez")] == [503, 200]
-        async with Shop(restored_store, erased_list=erased):
+        async with Shop(restored_store, erased_list=erased_list):
 
             async def block_has_arrived() -> bool:
                 return bool((await restored_store.range(prefix=b"orders/blocked")).records)

@@ -66,17 +66,17 @@ async def scan_records(store: kvstore.Client, prefix: bytes = b"") -> list[kvsto
 async def assert_tokens_rejected(shop: Shop, victim: Person, tokens: list[str]) -> None:
     """Assert that no user service endpoint accepts any of `tokens`."""
     paths = (await (await shop.users.get("/openapi.json")).json())["paths"]
-    guarded = [
+    protected_endpoints = [
         (method, re.sub(r"\{\w+\}", str(victim.id), path))
         for path, methods in paths.items()
         for method, operation in methods.items()
         if operation.get("security") and {} not in operation["security"]
     ]
-    assert ("put", f"/v1/users/{victim.id}/role") in guarded
+    assert ("put", f"/v1/users/{victim.id}/role") in protected_endpoints
     assert (await shop.users.get("/v1/users/me", headers=victim.account_headers)).status == 200
     for number, token in enumerate(tokens):
         # All endpoints share the verification code, so one token is enough to find an endpoint that skips it.
-        for method, path in guarded if number == 0 else [("get", "/v1/users/me")]:
+        for method, path in protected_endpoints if number == 0 else [("get", "/v1/users/me")]:
             response = await shop.users.request(method, path, headers={"Authorization": f"Bearer {token}"})
             assert response.status == 401, (method, path, token)
         assert (await shop.users.post("/v1/sessions/refresh", json={"refresh_token": token})).status in (401, 422)
@@ -126,18 +126,18 @@ async def test_stolen_secrets_do_not_grant_account_access(pages: Pages, program:
     # Plant a public key, under both its own key ID and the real one.
     real_kid = jwt.get_unverified_header(admin.token)["kid"]
     look_alike = SigningKey(real_kid, rogue_key.secret, rogue_key.public)
-    planted = encode(KeySet((rogue_key.as_jwk(), look_alike.as_jwk())))
-    assert await outcome_of(attacker.put(COPY_KEY, planted)) == expected
-    assert await outcome_of(attacker.put(b"users/signing-keys", planted)) == "access_denied"
+    planted_keys = encode(KeySet((rogue_key.as_jwk(), look_alike.as_jwk())))
+    assert await outcome_of(attacker.put(COPY_KEY, planted_keys)) == expected
+    assert await outcome_of(attacker.put(b"users/signing-keys", planted_keys)) == "access_denied"
 
     # Forge tokens with the planted keys, with each known secret as an HMAC key, and with no signature.
     claims = jwt.decode(admin.account_token, options={"verify_signature": False})
-    published = [key["x"] for key in (await (await shop.users.get(JWKS_PATH)).json())["keys"]]
-    secrets = [value for name, value in SECRETS.items() if name != MASTER_KEY[Service.USERS]] + [SECRET, *published]
-    forged = [key.sign(admin.id, Role.ADMIN, claims["sid"], Audience.USERS) for key in (rogue_key, look_alike)]
-    forged += [jwt.encode(claims, secret.ljust(32, "\0"), "HS256", {"kid": real_kid}) for secret in secrets]
-    forged.append(jwt.encode(claims, "", "none", {"kid": real_kid}))
-    await assert_tokens_rejected(shop, admin, forged)
+    public_keys = [key["x"] for key in (await (await shop.users.get(JWKS_PATH)).json())["keys"]]
+    secrets = [value for name, value in SECRETS.items() if name != MASTER_KEY[Service.USERS]] + [SECRET, *public_keys]
+    forged_tokens = [key.sign(admin.id, Role.ADMIN, claims["sid"], Audience.USERS) for key in (rogue_key, look_alike)]
+    forged_tokens += [jwt.encode(claims, secret.ljust(32, "\0"), "HS256", {"kid": real_kid}) for secret in secrets]
+    forged_tokens.append(jwt.encode(claims, "", "none", {"kid": real_kid}))
+    await assert_tokens_rejected(shop, admin, forged_tokens)
 
     # Plant a job that emails the admin's reset code to the attacker, or a forged user event.
     arguments: dict[str, Any] = {"purpose": RESET, "user": admin.id, "secured": 0, "to": "thief@example.com"}
@@ -231,13 +231,15 @@ async def test_access_key_cannot_alter_or_delete_its_audit_log(pages: Pages, pro
     assert owner is not None
     log = await scan_records(attacker, audit_prefix(owner))
     assert len({record.key.split(b"/")[2] for record in log}) == 2, "expected entries and one index"
-    short, long = [(await attacker.grant_lease(ttl_s)).lease for ttl_s in (RETENTION_S - 60, RETENTION_S + 3600)]
+    short_lease, long_lease = [
+        (await attacker.grant_lease(ttl_s)).lease for ttl_s in (RETENTION_S - 60, RETENTION_S + 3600)
+    ]
     for record in log:
         attempts = [
             attacker.delete(record.key),
             attacker.put(record.key, b"{}"),
-            attacker.put(record.key, record.value, lease=long),
-            attacker.put(record.key + b"0", record.value, lease=short),
+            attacker.put(record.key, record.value, lease=long_lease),
+            attacker.put(record.key + b"0", record.value, lease=short_lease),
             attacker.put(record.key + b"0", record.value, ttl=RETENTION_S - 60),
         ]
         for attempt in attempts:

@@ -85,14 +85,14 @@ async def test_two_instances_keep_balances_and_traces_through_kills(
         for quantity, customer in customers.items():
             assert await balances.get(customer.id) == ORDERS_PER_CUSTOMER * (10 * quantity - 3)
 
-        async def trace_reaches_the_points() -> bool:
+        async def has_end_to_end_trace() -> bool:
             traces = {span.trace_id for span in collector.spans if span.name == "order.confirmed"}
             paths = (path for trace_id in traces for path in collector.paths(trace_id))
             return any(
                 path.startswith("POST /v1/orders >") and path.endswith("> order.confirmed > Txn") for path in paths
             )
 
-        await until(trace_reaches_the_points, PATIENCE_S, "a trace from the order to the points")
+        await until(has_end_to_end_trace, PATIENCE_S, "a trace from the order to the points")
         assert "GET /v1/events" not in {span.name for span in collector.spans}, "polling must not create traces"
 
         async def responds(path: str, status: int) -> bool:

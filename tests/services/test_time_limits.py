@@ -153,9 +153,9 @@ async def test_token_is_valid_until_its_last_second(store: kvstore.Client) -> No
 
 async def test_revocations_are_picked_up_by_polling_or_full_reload(store: kvstore.Client) -> None:
     clock = Clock()
-    ended = EndedSessions(store, Service.ORDERS, 2 * FULL_RELOAD_EVERY_S, clock)
-    ended.mark_revoked(["here"])
-    assert await ended.is_revoked("here")
+    ended_sessions = EndedSessions(store, Service.ORDERS, 2 * FULL_RELOAD_EVERY_S, clock)
+    ended_sessions.mark_revoked(["here"])
+    assert await ended_sessions.is_revoked("here")
     await store.put(ended_key(Service.ORDERS, "elsewhere", now_ms()), b"")
     await store.put(ended_key(Service.ORDERS, "by-a-wrong-clock", 0), b"")
     for after_s, expected in (
@@ -165,7 +165,7 @@ async def test_revocations_are_picked_up_by_polling_or_full_reload(store: kvstor
         (2 * FULL_RELOAD_EVERY_S, [False, True, True]),
     ):
         clock.now_s = Clock.now_s + after_s
-        assert ended.is_known_active("other") is (after_s < POLL_EVERY_S)
+        assert ended_sessions.is_known_active("other") is (after_s < POLL_EVERY_S)
         assert [
-            await ended.is_revoked(session_id) for session_id in ("here", "elsewhere", "by-a-wrong-clock")
+            await ended_sessions.is_revoked(session_id) for session_id in ("here", "elsewhere", "by-a-wrong-clock")
         ] == expected

@@ -56,7 +56,7 @@ http://127.0.0.1:%d {
 }
 """
 # Every order is for one unit, so each of these counts must equal the number of orders.
-_COUNTS = {
+_COUNT_QUERIES = {
     "orders with an address": "SELECT count(shipping_address_id) FROM order_order",
     "ordered units": "SELECT coalesce(sum(quantity), 0) FROM order_line",
     "allocated units": "SELECT coalesce(sum(num_allocated), 0) FROM partner_stockrecord",
@@ -78,7 +78,7 @@ def running(
         raise BenchError("django-oscar is not installed. Run `make bench-deps`")
     caddy, redis = require("oscar", "caddy"), require("oscar", "redis-server")
     database = PostgresServer(["shared_buffers=512MB", "jit=off"])
-    catalogue, started_s, (redis_port, email_port) = Catalogue(run.products), time.monotonic(), free_ports(2)
+    catalogue, started_at, (redis_port, email_port) = Catalogue(run.products), time.monotonic(), free_ports(2)
     variables = {
         "PYTHONPATH": str(ROOT),
         "DJANGO_SETTINGS_MODULE": f"{_SITE}.settings",
@@ -102,16 +102,16 @@ def running(
         port, servers = shops[run.has_cache]
 
         def cpu_seconds() -> dict[str, float]:
-            used = {role: machine.tree_cpu_seconds(server.pid) for role, server in servers.items()}
-            return {"database": database.cpu_seconds(), **used, "load": time.process_time()}
+            cpu_s = {role: machine.tree_cpu_seconds(server.pid) for role, server in servers.items()}
+            return {"database": database.cpu_seconds(), **cpu_s, "load": time.process_time()}
 
-        load = Load(run, catalogue, [port], log_round, _PAGES)
+        load = Load(run, catalogue, [port], log_round, _STOREFRONT)
         try:
             measurement = uvloop.run(load.run(cpu_seconds, lambda: asyncio.sleep(0)))  # no background work
         except BenchError as error:
             raise BenchError(f"{error}\n{servers['gunicorn'].describe()}") from None
         sales += load.sales
-        counts = {name: int(database.sql("-c", query)) for name, query in _COUNTS.items()}
+        counts = {name: int(database.sql("-c", query)) for name, query in _COUNT_QUERIES.items()}
         with smtplib.SMTP("127.0.0.1", email_port, "bench") as server:
             counts["emails"] = int(server.noop()[1])
         if set(counts.values()) != {sales}:
@@ -125,7 +125,7 @@ def running(
         database.start(directory / "postgres")
         fill = [sys.executable, "-m", f"{_SITE}.fill", str(_export(catalogue, run.visitors, directory))]
         run_tool(fill, environment=os.environ | variables, timeout_s=_FILL_TIMEOUT_S)
-        common = {
+        shared_servers = {
             "redis": serve(redis_port, redis, "--port", str(redis_port), "--bind", "127.0.0.1", "--save", ""),
             "mail server": serve(email_port, *python("bench.sale.mail_server", str(email_port))),
         }
@@ -135,8 +135,8 @@ def running(
             command, ttl_s = python("gunicorn", *options, f"{_SITE}.wsgi"), SHARED_TTL_S if has_cache else 0
             gunicorn = serve(app_port, *command, OSCAR_PAGE_CACHE_SECONDS=str(ttl_s))
             (directory / "Caddyfile").write_text(_CADDYFILE % (port, app_port))
-            shops[has_cache] = port, {"gunicorn": gunicorn, "proxy": serve(port, caddy, "run"), **common}
-        log(f"loaded {run.products:,} products in {time.monotonic() - started_s:.0f} s")
+            shops[has_cache] = port, {"gunicorn": gunicorn, "proxy": serve(port, caddy, "run"), **shared_servers}
+        log(f"loaded {run.products:,} products in {time.monotonic() - started_at:.0f} s")
         yield measure
 
 
@@ -181,7 +181,7 @@ def _product_path(seed: SeedProduct, for_cart: bool) -> str:
 async def _sign_in(browser: Browser, email: str) -> None:
     await browser.open("sign in", "/accounts/login/")
     await browser.press("sign in", "Log In", {"login-username": email, "login-password": PASSWORD})
-    browser.expect(_PAGES.signed_in_marker)
+    browser.expect(_STOREFRONT.signed_in_marker)
 
 
 async def _empty_cart(browser: Browser) -> None:
@@ -201,7 +201,7 @@ async def _buy(browser: Browser, plan: Plan) -> None:
     browser.expect(b"confirmation email")
 
 
-_PAGES = Storefront(
+_STOREFRONT = Storefront(
     home="/catalogue/",
     product=_product_path,
     escape=html.escape,

@@ -10,7 +10,7 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 # Larger batches gain nothing and hold their locks for longer.
-BATCH_MAX = 256
+BATCH_SIZE_MAX = 256
 
 
 class Batcher(Generic[T, R]):
@@ -34,7 +34,7 @@ class Batcher(Generic[T, R]):
 
     async def _write_all(self) -> None:
         while self._waiting:
-            batch, self._waiting = self._waiting[:BATCH_MAX], self._waiting[BATCH_MAX:]
+            batch, self._waiting = self._waiting[:BATCH_SIZE_MAX], self._waiting[BATCH_SIZE_MAX:]
             try:
                 results = await self._write([item for item, _ in batch])
             except Exception as error:

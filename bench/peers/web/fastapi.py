@@ -12,7 +12,7 @@ from services.users.authentication.signing_keys import KeyRing
 from tests.support.rig.process import Process, python, wait_until
 
 SYSTEM = "FastAPI + asyncpg + PostgreSQL (1 node)"
-READY = "Application startup complete"  # printed by each uvicorn process
+READY_MESSAGE = "Application startup complete"  # printed by each uvicorn process
 _PROBE_TIMEOUT_S = 10.0
 _SCHEMA = Path(__file__).with_name("orders.sql")
 

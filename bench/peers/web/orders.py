@@ -19,13 +19,15 @@ from fastapi import Request, Response
 from bench.peers.web.tokens import Caller, Refused, TokenVerifier
 from services.shared.store.ids import IdGenerator, now_ms, order_number, timestamp
 
-DSN = "BENCH_POSTGRES"
+DSN_VARIABLE = "BENCH_POSTGRES"
 EXPIRY_MS = 30 * 60 * 1000
 # An attempt is retried only if a cached product has changed, or if another process generated the same id.
 _ATTEMPTS_MAX = 8
 _IDEMPOTENCY_KEY = re.compile(r"\A[!-~]{1,255}\Z")
-_PLACE = "SELECT * FROM place_order($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17)"
-_STORE_REJECTION = "INSERT INTO idempotency VALUES ($1, $2, $3, '', $4, $5) ON CONFLICT DO NOTHING"
+_PLACE_ORDER_SQL = (
+    "SELECT * FROM place_order($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17)"
+)
+_STORE_REJECTION_SQL = "INSERT INTO idempotency VALUES ($1, $2, $3, '', $4, $5) ON CONFLICT DO NOTHING"
 _encode = msgspec.json.Encoder().encode
 
 
@@ -69,8 +71,10 @@ class Orders:
             async with self._refresh_lock:
                 if self._verifier.is_stale():
                     keys = await self._pool.fetch("SELECT kid, public FROM signing_key")
-                    ended = await self._pool.fetch("SELECT id FROM ended_session")
-                    self._verifier.refresh({row["kid"]: row["public"] for row in keys}, {row["id"] for row in ended})
+                    ended_sessions = await self._pool.fetch("SELECT id FROM ended_session")
+                    self._verifier.refresh(
+                        {row["kid"]: row["public"] for row in keys}, {row["id"] for row in ended_sessions}
+                    )
         return self._verifier.authenticate(request.headers.get("authorization"))
 
     async def idempotency_scope(self, request: Request, path: str) -> tuple[int, str] | Response:
@@ -152,7 +156,7 @@ class Orders:
 
     async def _store(self, *order: object) -> Any:
         """Call `place_order`. Return None if the order was placed, or the stored response if this is a replay."""
-        return await self._pool.fetchrow(_PLACE, *order)
+        return await self._pool.fetchrow(_PLACE_ORDER_SQL, *order)
 
     async def _load_products(self, skus: list[str]) -> list[Product] | None:
         missing = [sku for sku in skus if sku not in self._products]
@@ -167,7 +171,9 @@ class Orders:
 
     async def _reject(self, scope: str, fingerprint: str, status: int, code: str) -> Response:
         response = problem(status, code)
-        await self._pool.execute(_STORE_REJECTION, scope, fingerprint, status, bytes(response.body).decode(), now_ms())
+        await self._pool.execute(
+            _STORE_REJECTION_SQL, scope, fingerprint, status, bytes(response.body).decode(), now_ms()
+        )
         return response
 
 
@@ -194,7 +200,9 @@ def problem(status: int, code: str) -> Response:
 
 def open_pool(size: int) -> Any:
     """Create a pool of `size` connections, for use with `async with`."""
-    return asyncpg.create_pool(os.environ[DSN], min_size=size, max_size=size, connection_class=NoResetConnection)
+    return asyncpg.create_pool(
+        os.environ[DSN_VARIABLE], min_size=size, max_size=size, connection_class=NoResetConnection
+    )
 
 
 async def readyz() -> Response:

@@ -58,7 +58,7 @@ _AUDIT_QUERIES = {
     "expiry jobs for orders that no longer await payment": """
         SELECT count(*) FROM job JOIN orders ON id = order_id WHERE payment = 0 AND state <> 'pending_payment'""",
 }
-_PAID = """
+_PAID_ORDERS_SQL = """
 SELECT id || ':' || attempt || ':authorise', charge, total, currency
 FROM orders JOIN payment ON order_id = id WHERE payment.state = 'captured'
 """
@@ -80,8 +80,8 @@ class FastApiSale:
         self._database.run_script("schema.sql", fastapi.schema(setup.ring, products) + SCHEMA.read_text())
         variables = {
             **setup.environment,
-            orders.DSN: fastapi.dsn(directory),
-            sales.SHOP_KEY: secrets.token_hex(KEY_BYTES),
+            orders.DSN_VARIABLE: fastapi.dsn(directory),
+            sales.SHOP_KEY_VARIABLE: secrets.token_hex(KEY_BYTES),
         }
         self._servers.append(fastapi.start_uvicorn(sales.__name__, setup.port, _PROCESSES, directory, variables))
         for number in range(setup.workers):
@@ -89,15 +89,15 @@ class FastApiSale:
             log = directory / f"worker-{number}.log"
             self._servers.append(Process(log, command, environment=variables).start())
         service, *workers = self._servers
-        fastapi.wait_ready(service, f"http://127.0.0.1:{setup.port}", fastapi.READY, _PROCESSES)
+        fastapi.wait_ready(service, f"http://127.0.0.1:{setup.port}", fastapi.READY_MESSAGE, _PROCESSES)
         for process in workers:
-            process.wait_for_log(worker.READY)
+            process.wait_for_log(worker.READY_MESSAGE)
 
     def cpu_seconds(self) -> Mapping[str, float]:
         service, *workers = self._servers
         return {
             "database": self._database.cpu_seconds(),
-            **({"standbys": self._database.standby_seconds()} if self._standbys else {}),
+            **({"standbys": self._database.standby_cpu_seconds()} if self._standbys else {}),
             "orders": machine.tree_cpu_seconds(service.pid),
             "worker": machine.cpu_seconds([process.pid for process in workers]),
         }
@@ -134,22 +134,22 @@ async def audit(database: PostgresServer, books: Books, sales: int) -> str:
 
     Returns a one-line summary. Raises BenchError on any mismatch.
     """
-    rows = database.sql(*(f"--command={query}" for query in (*_AUDIT_QUERIES.values(), _PAID))).splitlines()
+    rows = database.sql(*(f"--command={query}" for query in (*_AUDIT_QUERIES.values(), _PAID_ORDERS_SQL))).splitlines()
     for description, count in zip(_AUDIT_QUERIES, rows, strict=False):
         if int(count):
             raise BenchError(f"the peer has {description}: {count}")
-    paid = rows[len(_AUDIT_QUERIES) :]
-    if len(paid) != sales:
-        raise BenchError(f"the buyers saw {sales} paid orders, but the peer recorded {len(paid)}")
-    charged, after = set(), ""
+    paid_orders = rows[len(_AUDIT_QUERIES) :]
+    if len(paid_orders) != sales:
+        raise BenchError(f"the buyers saw {sales} paid orders, but the peer recorded {len(paid_orders)}")
+    provider_charges, cursor = set(), ""
     try:
-        while page := await books.charges(after):
+        while page := await books.charges(cursor):
             authorised = [(entry.key, entry.charge) for entry in page if entry.charge.authorised]
-            charged |= {f"{key}|{charge.id}|{charge.captured}|{charge.currency}" for key, charge in authorised}
-            after = page[-1].charge.id
+            provider_charges |= {f"{key}|{charge.id}|{charge.captured}|{charge.currency}" for key, charge in authorised}
+            cursor = page[-1].charge.id
     except ProviderUnknown as error:
         raise BenchError(f"cannot list the provider's charges: {error}") from None
-    if mismatches := charged.symmetric_difference(paid):
+    if mismatches := provider_charges.symmetric_difference(paid_orders):
         raise BenchError(
             f"{len(mismatches)} charges differ between the peer and the provider, such as {min(mismatches)}"
         )

@@ -46,12 +46,12 @@ from services.shared.serving.serve import tune_gc
 from services.shared.store.ids import now_ms, parse_id, timestamp
 from services.shared.store.sealing import DataKey
 
-SHOP_KEY = "BENCH_SHOP_KEY"
-_CONNECTIONS = 4  # one for each kind of batch, and one for the rest
-_READ = """
+SHOP_KEY_VARIABLE = "BENCH_SHOP_KEY"
+_POOL_SIZE = 4  # one for each kind of batch, and one for the rest
+_READ_ORDERS_SQL = """
 SELECT id, number, user_id, state, currency, lines, total, created_ms, expires_ms FROM orders WHERE id = ANY($1)
 """
-_SCHEDULE_LOOKUP = """
+_SCHEDULE_LOOKUP_SQL = """
 INSERT INTO job SELECT $3, order_id, attempt FROM payment
 WHERE (order_id, attempt) = ($1, $2) AND state IN ('started', 'waiting')
 """
@@ -137,7 +137,7 @@ class Sales(Orders):
             if event.news is News.ANSWER:
                 continue
             order_id, attempt, _ = event.key.split(":")
-            await self._pool.execute(_SCHEDULE_LOOKUP, int(order_id), int(attempt), now_ms())
+            await self._pool.execute(_SCHEDULE_LOOKUP_SQL, int(order_id), int(attempt), now_ms())
         return Response(status_code=204)
 
     async def _store(self, *order: object) -> Any:
@@ -153,7 +153,7 @@ class Sales(Orders):
         return await self._pool.fetch("SELECT * FROM pay_orders($1)", batch)
 
     async def _read_all(self, ids: list[int]) -> list[Any]:
-        rows = {row["id"]: row for row in await self._pool.fetch(_READ, ids)}
+        rows = {row["id"]: row for row in await self._pool.fetch(_READ_ORDERS_SQL, ids)}
         return [rows.get(order_id) for order_id in ids]
 
 
@@ -167,8 +167,10 @@ def add_routes(application: FastAPI, sales: Sales) -> None:
 
 @asynccontextmanager
 async def _lifespan(application: FastAPI) -> AsyncIterator[None]:
-    async with open_pool(_CONNECTIONS) as pool, aiohttp.ClientSession() as session:
-        add_routes(application, Sales(pool, DataKey(0, bytes.fromhex(os.environ[SHOP_KEY])), open_sandbox(session)))
+    async with open_pool(_POOL_SIZE) as pool, aiohttp.ClientSession() as session:
+        add_routes(
+            application, Sales(pool, DataKey(0, bytes.fromhex(os.environ[SHOP_KEY_VARIABLE])), open_sandbox(session))
+        )
         tune_gc()
         yield
 

@@ -35,18 +35,18 @@ class TokenVerifier:
     def __init__(self, audience: Audience = Audience.SERVICES) -> None:
         self._audience = audience
         self._keys: dict[str, bytes] = {}
-        self._ended: Collection[str] = frozenset()
+        self._ended_sessions: Collection[str] = frozenset()
         self._refreshed_at_s = float("-inf")
-        self._verified: dict[str, tuple[Caller, float]] = {}
+        self._verified_tokens: dict[str, tuple[Caller, float]] = {}
 
     def is_stale(self) -> bool:
         return time.time() - self._refreshed_at_s >= REFRESH_INTERVAL_S
 
-    def refresh(self, keys: Mapping[str, bytes], ended: Collection[str]) -> None:
+    def refresh(self, keys: Mapping[str, bytes], ended_sessions: Collection[str]) -> None:
         if keys != self._keys:
             self._keys = dict(keys)
-            self._verified.clear()
-        self._ended = frozenset(ended)
+            self._verified_tokens.clear()
+        self._ended_sessions = frozenset(ended_sessions)
         self._refreshed_at_s = time.time()
 
     def authenticate(self, header: str | None) -> Caller:
@@ -56,14 +56,14 @@ class TokenVerifier:
         scheme, _, token = header.partition(" ")
         if scheme.lower() != "bearer" or not token:
             raise Refused("invalid_token")
-        entry = self._verified.get(token)
+        entry = self._verified_tokens.get(token)
         if entry is None:
             entry = self._verify(token)
         elif time.time() >= entry[1]:
-            del self._verified[token]
+            del self._verified_tokens[token]
             raise Refused("token_expired")
         caller = entry[0]
-        if caller.session_id in self._ended:
+        if caller.session_id in self._ended_sessions:
             raise Refused("invalid_token")
         return caller
 
@@ -79,12 +79,12 @@ class TokenVerifier:
                 options=_OPTIONS,  # type: ignore[arg-type]
             )
             caller = Caller(int(claims["sub"]), str(claims["role"]), str(claims.get("sid", "")))
-            expires_s = float(claims["exp"]) + _CLOCK_SKEW_S
+            expires_at = float(claims["exp"]) + _CLOCK_SKEW_S
         except (jwt.InvalidTokenError, KeyError, TypeError, ValueError):
             raise Refused("invalid_token") from None
-        if time.time() >= expires_s:
+        if time.time() >= expires_at:
             raise Refused("token_expired")
-        if len(self._verified) >= CACHED_TOKENS_MAX:
-            self._verified.clear()
-        self._verified[token] = (caller, expires_s)
-        return caller, expires_s
+        if len(self._verified_tokens) >= CACHED_TOKENS_MAX:
+            self._verified_tokens.clear()
+        self._verified_tokens[token] = (caller, expires_at)
+        return caller, expires_at

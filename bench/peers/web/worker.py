@@ -39,12 +39,12 @@ from services.shared.http.connections import create_connector, raise_descriptor_
 from services.shared.serving.serve import tune_gc
 from services.shared.store.ids import now_ms
 
-READY = "worker started"
+READY_MESSAGE = "worker started"
 JOBS_MAX = 2048  # concurrent jobs; allows 6,800 sales per second at a provider latency of 300 ms
-CLAIM_MS = 30_000  # a job makes at most two calls, of at most 10 s each
-RECHECK_MS = 5_000  # how often to look up a pending payment if no webhook arrives
-_POLL_S = 0.01  # unnoticeable to buyers, yet collects about ten jobs per claim under load
-_CONNECTIONS = 3  # for claims, results, and expiry
+CLAIM_TIMEOUT_MS = 30_000  # a job makes at most two calls, of at most 10 s each
+RECHECK_INTERVAL_MS = 5_000  # how often to look up a pending payment if no webhook arrives
+_POLL_INTERVAL_S = 0.01  # unnoticeable to buyers, yet collects about ten jobs per claim under load
+_POOL_SIZE = 3  # for claims, results, and expiry
 
 
 class Worker:
@@ -52,19 +52,21 @@ class Worker:
         self._pool = pool
         self._provider = provider
         self._results: Batcher[tuple[object, ...], None] = Batcher(self._finish_all)
-        self._running = 0
+        self._running_count = 0
 
     async def run(self) -> None:
         """Process jobs until cancelled. Database errors are fatal, so that a benchmark cannot overlook them."""
         async with asyncio.TaskGroup() as group:
             while True:
                 await self.claim(group, now_ms())
-                await asyncio.sleep(_POLL_S)
+                await asyncio.sleep(_POLL_INTERVAL_S)
 
     async def claim(self, group: asyncio.TaskGroup, at_ms: int) -> None:
         """Claim the jobs that are due at `at_ms`, and start them in `group`."""
-        jobs = await self._pool.fetch("SELECT * FROM claim_jobs($1, $2, $3)", at_ms, CLAIM_MS, JOBS_MAX - self._running)
-        self._running += len(jobs)
+        jobs = await self._pool.fetch(
+            "SELECT * FROM claim_jobs($1, $2, $3)", at_ms, CLAIM_TIMEOUT_MS, JOBS_MAX - self._running_count
+        )
+        self._running_count += len(jobs)
         for job in jobs:
             group.create_task(self._run_job(job, at_ms))
 
@@ -78,7 +80,7 @@ class Worker:
         except ProviderUnknown as error:
             print(f"order {job['order_id']}: {error}. The job will be retried", file=sys.stderr)
         finally:
-            self._running -= 1
+            self._running_count -= 1
 
     async def _settle(self, job: Any, at_ms: int) -> tuple[str, str | None]:
         """Call the provider, and return the payment's new state and its charge id. Raises `ProviderUnknown`."""
@@ -111,13 +113,13 @@ class Worker:
 
     async def _finish_all(self, batch: list[tuple[object, ...]]) -> None:
         now = now_ms()
-        await self._pool.execute("SELECT finish_payments($1, $2, $3)", batch, now, now + RECHECK_MS)
+        await self._pool.execute("SELECT finish_payments($1, $2, $3)", batch, now, now + RECHECK_INTERVAL_MS)
 
 
 async def _main(provider_url: str) -> None:
-    async with open_pool(_CONNECTIONS) as pool, aiohttp.ClientSession(connector=create_connector(JOBS_MAX)) as session:
+    async with open_pool(_POOL_SIZE) as pool, aiohttp.ClientSession(connector=create_connector(JOBS_MAX)) as session:
         worker = Worker(pool, open_sandbox(session, provider_url))
-        print(READY, flush=True)
+        print(READY_MESSAGE, flush=True)
         await worker.run()
 
 

@@ -216,7 +216,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/users/test_second_factor.py::test_staff_session_lifetime_cannot_be_extended",
     ),
     "lasting-access": (
-        "services/test_lasting_access.py::test_stolen_session_cannot_create_lasting_access",
+        "services/test_lasting_access.py::test_stolen_session_cannot_create_persistent_access",
         "services/pages/staff/test_api_keys.py::test_creating_key_requires_recent_sign_in_and_preserves_form",
     ),
     "known-secret": ("services/shared/test_secrets.py",),

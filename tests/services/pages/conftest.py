@@ -23,14 +23,14 @@ from services.shared.http.client_addresses import PROXIES, Proxies
 from services.shared.http.limits import Limit
 from services.shared.overlay import OverlaidTemplates
 from services.users.service import create_staff
-from tests.services.conftest import attacked, cheap_hashes, store
+from tests.services.conftest import cheap_hashes, store, target_cluster
 from tests.services.pages.visitor import Visitor
 from tests.support.patience import PATIENCE_S
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.programs import as_program
 from tests.support.shop.shop import PASSWORD
 
-__all__ = ["target_cluster", "cheap_hashes", "store"]
+__all__ = ["cheap_hashes", "store", "target_cluster"]
 SECRET = "a secret that only the tests of the pages have"
 
 

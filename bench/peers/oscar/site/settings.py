@@ -42,10 +42,10 @@ TEMPLATES = [{"BACKEND": _ENGINE, "DIRS": _DIRS, "APP_DIRS": True, "OPTIONS": {"
 _DATABASE = {"ENGINE": "django.db.backends.postgresql", "HOST": f"{_DIRECTORY}/postgres", "NAME": "postgres"}
 DATABASES = {"default": {**_DATABASE, "USER": "bench", "ATOMIC_REQUESTS": True, "CONN_MAX_AGE": None}}
 # Lists read the cache for every thumbnail and category, so use local memory, with room for all of them.
-_CACHE = {"BACKEND": "django.core.cache.backends.locmem.LocMemCache", "OPTIONS": {"MAX_ENTRIES": 100_000}}
+_LOCAL_CACHE = {"BACKEND": "django.core.cache.backends.locmem.LocMemCache", "OPTIONS": {"MAX_ENTRIES": 100_000}}
 # Pages and product tiles are expensive to render, so all workers share them.
-_SHARED = {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": os.environ["OSCAR_REDIS_URL"]}
-CACHES = {"default": {**_CACHE, "TIMEOUT": None}, "pages": _SHARED, "template_fragments": _SHARED}
+_SHARED_CACHE = {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": os.environ["OSCAR_REDIS_URL"]}
+CACHES = {"default": {**_LOCAL_CACHE, "TIMEOUT": None}, "pages": _SHARED_CACHE, "template_fragments": _SHARED_CACHE}
 PAGE_CACHE_SECONDS = int(os.environ.get("OSCAR_PAGE_CACHE_SECONDS", "0"))
 SESSION_ENGINE = "django.contrib.sessions.backends.signed_cookies"  # as in our shop
 AUTHENTICATION_BACKENDS = ["oscar.apps.customer.auth_backends.EmailBackend"]

@@ -72,7 +72,7 @@ def find_leaks(data: bytes) -> list[bytes]:
 async def test_personal_data_never_appears_in_plaintext(
     shop: Shop,
     store: kvstore.Client,
-    attacked: Cluster | None,
+    target_cluster: Cluster | None,
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -92,7 +92,7 @@ async def test_personal_data_never_appears_in_plaintext(
     assert find_leaks(await dump_store(shop)) == []
     await store.backup(str(tmp_path / "backup"))
     files = [path for path in tmp_path.rglob("*") if path.is_file()]
-    assert len(files) > (3 if attacked is None else 0)  # external nodes keep their files elsewhere
+    assert len(files) > (3 if target_cluster is None else 0)  # external nodes keep their files elsewhere
     assert {path.name: leaks for path in files if (leaks := find_leaks(path.read_bytes()))} == {}
     search_response = await shop.users.get("/v1/users", params={"email": ada.email}, headers=staff.account_headers)
     assert (await search_response.json())["data"][0]["id"] == ada.id
