@@ -1,10 +1,7 @@
-"""The asyncio client API.
+"""The asyncio client API. Routing, retries and sessions are in `transport/`.
 
-This module converts calls to requests, and responses to return values. In `transport/`, `pool.py` chooses the node,
-`call.py` sends and retries requests, and `session.py` makes retried writes idempotent.
-
-A client can be used on several event loops, each with its own connections and session (`loop_state.py`). A forked child
-also opens its own. A watch, lease or lock belongs to the loop that created it.
+A client can be used on several event loops, each with its own connections and session. A forked child also opens its
+own. A watch, lease or lock belongs to the loop that created it.
 """
 
 from __future__ import annotations
@@ -692,7 +689,6 @@ class Client(Traceable):
         return await self._read_whole_range(request, result, timeout) if result.more and not limit else result
 
     async def _read_whole_range(self, request: Range, first_page: RangeResult, timeout: float | None) -> RangeResult:
-        """Fetch the pages after `first_page`, and return all records as one result."""
         if request.sort is not SortBy.KEY:
             raise Refused("a sorted range returns at most 1 MiB: pass a limit", code="result_too_large")
         records: list[Record] = []
@@ -1373,14 +1369,12 @@ class Client(Traceable):
     # --- event loops --------------------------------------------------------------------------------------------------
 
     def _loop_state(self) -> LoopState:
-        """Return the state for the running loop. Raises `Unavailable` (`closed`)."""
         state = self._state
         if state is not None and state.loop is get_running_loop() and not state.closed:
             return state
         return self._enter_loop(get_running_loop())
 
     def _enter_loop(self, loop: asyncio.AbstractEventLoop) -> LoopState:
-        """Switch to the state for `loop`, creating it if necessary."""
         if self._closed:
             raise client_closed_error()
         for stale_loop in [other for other, state in tuple(self._states.items()) if state.closed or other.is_closed()]:
@@ -1420,7 +1414,6 @@ class Client(Traceable):
         return True
 
     def _reset_after_fork(self) -> object:
-        """Detach and return the state inherited from the parent process."""
         states, self._states, self._state = self._states, {}, None
         return states
 
@@ -1437,7 +1430,6 @@ def client_closed_error() -> Unavailable:
 
 
 def expect(result: object, expected_type: type[_T]) -> _T:
-    """Return `result`, or raise `InternalError` if it is not an instance of `expected_type`."""
     if not isinstance(result, expected_type):
         raise InternalError(f"the server responded with {type(result).__name__} instead of {expected_type.__name__}")
     return result

@@ -125,7 +125,6 @@ class LoopThread:
 
 
 async def cancel_tasks(tasks: Callable[[], set[asyncio.Task[object]]]) -> None:
-    """Cancel and await all of `tasks()` except the current task."""
     others = tasks() - {asyncio.current_task()}
     for task in others:
         task.cancel()

@@ -21,7 +21,6 @@ _OTHERS = b""
 async def count_sizes(
     read: Callable[[CountSizes], Awaitable[SizesPage]], prefix: bytes, records_max: int
 ) -> tuple[PrefixSize, ...]:
-    """Return the largest groups under `prefix`. See `Client.sizes`."""
     records, size_bytes = Counter[bytes](), Counter[bytes]()
     pending = deque([(_OTHERS, prefix)])  # (unfinished group, next key)
 

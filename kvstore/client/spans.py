@@ -22,7 +22,6 @@ class Spans:
         self._tracer = trace.get_tracer("kvstore", version, provider)
 
     def request(self, request: object) -> AbstractContextManager[object]:
-        """Return the span of a read or write."""
         if context.get_value(_SUPPRESSED):
             return nullcontext()
         name = type(request).__name__

@@ -102,7 +102,6 @@ class _ClientThread:
 
     @property
     def is_usable(self) -> bool:
-        """True if the thread belongs to this process and has not been stopped."""
         return not self._stopping and self._pid == os.getpid()
 
     @property
@@ -116,7 +115,6 @@ class _ClientThread:
             )
 
     def run(self, work: Callable[[], Awaitable[T]]) -> T:
-        """Run `work` on the loop, and wait for its result."""
         self.check_not_current()
         is_abandoned = False
         task: asyncio.Task[Any] | None = None
@@ -184,7 +182,6 @@ class _ClientThread:
             self._thread.close_dropped(lambda: self.run(self.client.close), self._stop)
 
     def close(self) -> None:
-        """Close the client and cancel its pending calls."""
         self._finalizer.detach()
         try:
             self.run(self.client.close)
@@ -255,8 +252,6 @@ def _wraps(method: Callable[..., Any]) -> Callable[[Func], Func]:
 
 
 class _SupportsUnwrap(Protocol[Wrapped_co]):
-    """A blocking wrapper around an asyncio object, such as a `Transaction`."""
-
     def _unwrap(self) -> tuple[_ClientThread, Wrapped_co]:
         """Return the client thread and the wrapped object."""
 
@@ -264,7 +259,6 @@ class _SupportsUnwrap(Protocol[Wrapped_co]):
 def _blocking(
     method: Callable[Concatenate[Wrapped, P], Awaitable[T]],
 ) -> Callable[Concatenate[_SupportsUnwrap[Wrapped], P], T]:
-    """Return a blocking version of an async method."""
 
     @_wraps(method)
     def call(self: _SupportsUnwrap[Wrapped], /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -517,8 +511,7 @@ class SyncClient(Traceable):
                 try:
                     with txn, transaction_scope(thread.client, attempt):
                         result = body(txn)
-                        # A returned generator usually means that the body never ran. Allow it if the transaction was
-                        # used.
+                        # A returned generator means that the body never ran, unless the transaction was used.
                         if not (inspect.isgenerator(result) and attempt._is_used()):
                             check_callback_result("body", result)
                         return result
@@ -618,8 +611,6 @@ class SyncClient(Traceable):
 
 
 class _SyncWrapper(Generic[Wrapped]):
-    """An asyncio object together with the thread that runs it."""
-
     def __init__(self, thread: _ClientThread, wrapped: Wrapped) -> None:
         self._thread = thread
         self._wrapped = wrapped

@@ -55,7 +55,6 @@ class VerifyResult(Struct, frozen=True):
 
     @property
     def agree(self) -> bool:
-        """True if all members were compared and are identical."""
         return all(replica.status == "same" for replica in self.replicas)
 
 
@@ -93,7 +92,6 @@ async def verify(client: Client, progress: Progress = lambda done, total: None) 
         *(_digest_replica(client, member, revision, on_page) for member in addressable_members)
     )
     pages_by_name = {member.name: response for member, response in zip(addressable_members, responses, strict=True)}
-    # Distinct contents with their replica counts, most common first.
     variants = Counter(pages for pages in pages_by_name.values() if not isinstance(pages, KvError)).most_common()
     undecided = len(variants) > 1 and variants[0][1] == variants[1][1]
 

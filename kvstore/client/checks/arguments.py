@@ -1,7 +1,4 @@
-"""Argument validation, performed before anything is sent.
-
-An argument of the wrong type raises `TypeError`. An out-of-range number, including NaN, raises `ValueError`.
-"""
+"""Argument validation, performed before anything is sent."""
 
 from __future__ import annotations
 
@@ -42,7 +39,6 @@ def resolve_range(start: Key | None, end: Key | None, prefix: Key | None) -> tup
 
 
 def default_record(key: Key, default: Value | None) -> Record | None:
-    """Return the result of `get` for a missing key: None, or a record containing `default` at revision 0."""
     return None if default is None else Record(key_bytes(key), value_bytes(default, "default"), 0, 0, 0)
 
 
@@ -84,7 +80,6 @@ def check_callback_result(name: str, result: object, *, awaited: bool = False) -
 
 
 def validate_timeout(timeout: float) -> float:
-    """Validate and return a timeout in seconds."""
     _check_number("timeout", timeout)
     if not 0 < timeout <= TIMEOUT_MAX_S:
         raise ValueError(f"timeout must be greater than 0 and at most {TIMEOUT_MAX_S:.0f} seconds, not {timeout!r}")
@@ -92,7 +87,6 @@ def validate_timeout(timeout: float) -> float:
 
 
 def ttl_ms(ttl_s: float, name: str = "ttl_s") -> int:
-    """Validate a lease's TTL and convert it to whole milliseconds."""
     _check_number(name, ttl_s)
     if not LEASE_TTL_MS_MIN <= ttl_s * 1000 <= LEASE_TTL_MS_MAX:
         min_s, max_s = LEASE_TTL_MS_MIN / 1000, LEASE_TTL_MS_MAX / 1000
@@ -111,7 +105,6 @@ def lease_for(ttl: float) -> int:
 
 
 def resolve_lease(lease: int, ttl: float | None) -> int:
-    """Convert the mutually exclusive `lease` and `ttl` arguments to an operation's `lease` field."""
     if type(lease) is not int:
         check_int("lease", lease)
     if ttl is None:

@@ -1,13 +1,6 @@
 """Collections: the records under one prefix, with values of one type.
 
-    orders = kv.collection("orders", Order)
-    await orders.put(7, Order("ada", 2500))  # the key ("orders", 7), the value {"buyer":"ada","total":2500}
-
-A collection only encodes keys and values. It delegates everything else to the client or transaction, and inherits their
-guarantees and errors. See `values.py` for the JSON encoding, and `sync.py` for the blocking wrappers.
-
-Scans, pages and watches decode values lazily. A mismatched record therefore raises in the body of the caller's loop,
-which can catch the error and continue.
+A collection only encodes keys and values, and inherits the guarantees and errors of its client or transaction.
 """
 
 from __future__ import annotations

@@ -31,7 +31,6 @@ class Page(Struct, Generic[_Item], frozen=True):
 
 
 def cursor_after(prefix: bytes, last_key: bytes, reverse: bool) -> str:
-    """Return the cursor for the page that follows `last_key`."""
     checksum = zlib.crc32(b"%d %d %b" % (reverse, len(prefix), last_key)).to_bytes(_CHECKSUM_BYTES)
     return base64.urlsafe_b64encode(checksum + last_key[len(prefix) :]).decode().rstrip("=")
 

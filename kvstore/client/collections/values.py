@@ -80,28 +80,21 @@ _encode = msgspec.json.Encoder(enc_hook=_dump_model).encode
 
 
 class ValueCodec(Generic[T]):
-    """Encodes and decodes the values of one type."""
-
     def __init__(self, value_type: Any) -> None:
-        """Create a codec, or raise `TypeError` if msgspec does not support `value_type`."""
         self.kind = value_type
         self.name = value_type.__name__ if isinstance(value_type, type) else str(value_type).replace("typing.", "")
         self._decoder: msgspec.json.Decoder[T] = msgspec.json.Decoder(value_type, dec_hook=_load_model)
         _check_defaults(value_type)
 
     def encode(self, key: bytes, value: T) -> bytes:
-        """Encode `value` as JSON. `key` is only used in error messages.
-
-        Raises `TypeError` if the value has the wrong type, and `ValueError` if it does not survive a round trip.
-        """
+        """Encode `value` as JSON, or raise `TypeError` or `ValueError`. `key` is only used in error messages."""
         try:
             encoded = _encode(value)
             difference = _find_difference(value, self._decoder.decode(encoded))
         except TypeError as error:
             raise TypeError(self._error_message(key, error)) from None
         except msgspec.ValidationError as error:
-            # The cause may be a non-finite float, which was encoded as `null`. Comparing the value with itself finds
-            # those.
+            # The cause may be a non-finite float, encoded as `null`. Comparing the value with itself finds it.
             if (difference := _find_difference(value, value)) is None:
                 raise TypeError(self._error_message(key, error)) from None
         except (msgspec.MsgspecError, ValueError, ArithmeticError, RecursionError) as error:
@@ -115,7 +108,6 @@ class ValueCodec(Generic[T]):
         return encoded
 
     def decode(self, record: Record) -> T:
-        """Return the value of a record. Raises `RecordMismatch`."""
         try:
             return self._decoder.decode(record.value)
         except Exception as error:  # a `__post_init__` may raise anything
@@ -202,7 +194,6 @@ def _find_dropped_field(stored: object, reencoded: object) -> str:
 
 
 def _canonicalize(data: object) -> object:
-    """Return decoded JSON with all its arrays and objects in a canonical order."""
     if isinstance(data, dict):
         return {name: _canonicalize(data[name]) for name in sorted(data)}
     return sorted(map(_canonicalize, data), key=repr) if isinstance(data, list) else data
@@ -213,7 +204,6 @@ def _is_not_finite(value: object) -> bool:
 
 
 def _fields(value: Any) -> dict[str, object] | None:
-    """Return the fields of a model, struct or dataclass by name, or None for any other value."""
     if _is_model(type(value)):
         # `getattr` would warn about a deprecated field, and fail on one that `model_construct` has left out.
         return {name: vars(value).get(name) for name in type(value).model_fields} | {"model_extra": value.model_extra}

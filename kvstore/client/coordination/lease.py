@@ -34,7 +34,6 @@ from kvstore.system.cancellation import clean_up
 LOG_TIME_RATE = 1.021
 # With three renewals per TTL, one can be missed with a third of the TTL to spare.
 RENEWALS_PER_TTL = 3
-# A failed keep-alive is retried after a tenth of the renewal interval.
 RETRIES_PER_RENEWAL = 10
 
 _LOOP_BLOCKED_WARNING = (
@@ -127,10 +126,7 @@ class Lease(AsyncOnlyContext):
                     raise
 
     def _abandon(self) -> None:
-        """Stop renewing the lease and let it expire.
-
-        This is for coroutines closed by the garbage collector, which cannot await a revocation.
-        """
+        """Let the lease expire, because a coroutine closed by the garbage collector cannot await a revocation."""
         assert self._loop is not None
         assert self._task is not None
         self._valid_until = 0.0
@@ -138,7 +134,6 @@ class Lease(AsyncOnlyContext):
             self._loop.call_soon_threadsafe(self._task.cancel)
 
     async def _adopt(self, lease: int) -> LeaseResult:
-        """Take over an existing lease and renew it once."""
         self._loop = asyncio.get_running_loop()
         self._id = lease
         result = await self._track_validity(self._client.keep_lease(lease))
@@ -179,7 +174,6 @@ class Lease(AsyncOnlyContext):
         raise Unavailable(f"{message}, so it may have expired{last_error}", code="timeout")
 
     def _warn_if_loop_blocked(self, due_at: float) -> None:
-        """Log a warning if the lease was lost while the event loop was blocked well past `due_at`."""
         assert self._loop is not None
         late_s = self._loop.time() - due_at
         if self.lost and late_s > self._ttl_s / RENEWALS_PER_TTL:

@@ -81,7 +81,6 @@ class LockClient(LeaseClient, Protocol):
 
 
 def lock_prefix(name: Key) -> bytes:
-    """Return the key prefix for a lock's holder and waiters. Raises `ValueError` if the name is invalid."""
     raw_name = key_bytes(name, "name")
     if raw_name and isinstance(name, tuple):
         raw_name = show_key(raw_name).encode()  # encoded tuples contain NULs
@@ -198,7 +197,6 @@ class Lock(AsyncOnlyContext):
         self.token = token
 
     def _contenders_range(self, limit: int, *, newest_first: bool = False) -> Range:
-        """Build a request for the keys of the holder and the waiters, sorted by arrival."""
         return Range(
             self._prefix,
             prefix_end(self._prefix),
@@ -230,11 +228,7 @@ class Lock(AsyncOnlyContext):
 
 
 class _Waiter:
-    """Retries reads and waits for changes until `wait_s` elapses or the lease is lost.
-
-    Its methods then raise `Unavailable`, with the code `lock_held` or `lock_lost` respectively. Election observers have
-    neither limit.
-    """
+    """Retries reads and waits for changes until `wait_s` elapses (`lock_held`) or the lease is lost (`lock_lost`)."""
 
     def __init__(self, lease: Lease | None = None, wait_s: float | None = None) -> None:
         self._loop = asyncio.get_running_loop()
@@ -244,7 +238,6 @@ class _Waiter:
         self._error_detail = ""  # empty unless the last read failed
 
     async def read(self, send_read: Callable[[float], Awaitable[_T]]) -> _T:
-        """Return the result of `send_read(timeout_s)`, retrying while the store is unavailable."""
         while True:
             remaining_s = self._remaining_s()
             try:
@@ -278,7 +271,6 @@ class _Waiter:
             await watch.close()
 
     def _remaining_s(self) -> float:
-        """Return the timeout for the next call."""
         remaining_s = self._deadline - self._loop.time()
         if remaining_s <= 0.0:
             message = (

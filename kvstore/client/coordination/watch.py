@@ -118,7 +118,6 @@ class Stream:
             self._waiter = None
 
     def mark_consumed(self, size_bytes: int) -> None:
-        """Free the window space of events that the reader has consumed."""
         if self.error is not None:
             return
         self._buffered_bytes -= size_bytes
@@ -151,7 +150,6 @@ class Stream:
     # --- subscription -------------------------------------------------------------------------------------------------
 
     def subscribe(self) -> None:
-        """Subscribe on a node, or wait in the pool if none is connected."""
         self._is_window_full = self._free_bytes < WINDOW_BYTES // 4
         if self._is_window_full:
             self._timeout_timer.stop()
@@ -340,7 +338,6 @@ class Stream:
         self._notify()
 
     def _on_failure(self, code: str, message: str, leader: str) -> None:
-        """Resubscribe if the node is unavailable. Any other error ends the stream."""
         link, self._link = self._link, None
         if code in UNAVAILABLE_CODES:
             self._last_error = f"{link.address if link else ''}: {message} [{code}]"

@@ -101,7 +101,6 @@ class ResultWriter:
         self._waiting: deque[tuple[int, asyncio.Future[None]]] = deque()  # empty while there is capacity
 
     async def txn(self, compare: Sequence[Compare], success: Sequence[Operation] = ()) -> TxnResult:
-        """Wait for capacity, then call `Client.txn`."""
         operation_count, ready = 1 + len(success), None
         if self._capacity > 0:
             self._capacity -= operation_count
@@ -170,10 +169,7 @@ class JobRun:
         return False
 
     async def _write_mark(self, mark: Put) -> None:
-        """Record that this attempt has started.
-
-        Raises `Again` if the attempt has already crashed a worker, or `JobLost`.
-        """
+        """Record that this attempt has started. Raises `Again` if it has already crashed a worker."""
         if self._has_crashed:
             raise Again(INTERRUPTED)
         try:
@@ -186,10 +182,7 @@ class JobRun:
                 raise JobLost(f"{self.job.kind} {self.job.subject}")
 
     async def _end_in_transaction(self, store: Store, body: Callable[[Transaction], Awaitable[None]]) -> None:
-        """Run `body` in a transaction that also deletes the job.
-
-        Raises `JobLost`, or `Conflict` after repeated conflicts.
-        """
+        """Run `body` in a transaction that also deletes the job. Raises `JobLost` or `Conflict`."""
         ownership, time = (self._fence, unchanged(self.key, self.revision)), asyncio.get_running_loop().time
         call_count, elapsed_s = 0, 0.0
 

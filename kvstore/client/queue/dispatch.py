@@ -131,7 +131,6 @@ class Dispatcher:
         return min((ms for ms in (*due_times, self.failing_since_ms) if ms is not None), default=None)
 
     def open(self, number: int, marks: Marks) -> None:
-        """Start processing a partition."""
         queue = self._queue
         partition = self.partitions[number] = Partition(queue.partition_prefixes[number], marks, queue.clock_ms())
         partition.watch_task = self._group.create_task(self._watch(partition))
@@ -239,8 +238,7 @@ class Dispatcher:
         """Read one page from `start`, and advance the cursors past it."""
         prefix, now = partition.prefix, self._queue.clock_ms()
         end = position_after(now + partition.lookahead_ms)
-        # The watch may rewind cursors during the read. Set them to the end for now, and keep the lower value
-        # afterwards.
+        # The watch may rewind cursors during the read, so set them to the end and keep the lower value afterwards.
         new_cursors = {kind: cursor for kind, cursor in partition.cursors.items() if cursor >= start}
         partition.cursors.update(dict.fromkeys(new_cursors, _END))
         ended_jobs = self._ended_during_read = set()
@@ -301,7 +299,6 @@ class Dispatcher:
         return JobRun(self._results, self._queue, record, partition.marks.fence)
 
     async def _run_lane(self, partition: Partition, kind: bytes, job_name: bytes, lane: _Lane) -> None:
-        """Run the jobs in a lane sequentially."""
         interruption_count = 0
         try:
             while True:
@@ -330,7 +327,6 @@ class Dispatcher:
             self.writes_failing_since_ms = None
 
     async def _attempt_when_admitted(self, partition: Partition, run: JobRun) -> bool:
-        """Run an attempt once the gate admits it. Returns False if the job may still be in the store unchanged."""
         marks = partition.marks
         mark = marks.prepare(
             run, sum(len(owned.marks.inherited) for owned in self.partitions.values()) if marks.inherited else 0

@@ -231,16 +231,13 @@ class Queue:
     # --- keys ---------------------------------------------------------------------------------------------------------
 
     def key(self, kind: str, subject: str, due_ms: int) -> bytes:
-        """Return the key of a job."""
         raw_subject = subject.encode()
         return b"%b%016d/%b/%b" % (self._partition_prefix(raw_subject), due_ms, kind.encode(), raw_subject)
 
     def parked_key(self, kind: str, subject: str) -> bytes:
-        """Return the key of a job's dead letter."""
         return self.parked_prefix + f"{kind}/{subject}".encode()
 
     def index_key(self, kind: str, subject: str) -> bytes:
-        """Return the key of a job's index entry."""
         return self.prefix + f"id/{kind}/{subject}".encode()
 
     def owner_count_key(self, partition: int) -> bytes:

@@ -66,7 +66,6 @@ class Member:
         self._log(level, "worker is waiting for the store", code=error.code)
 
     async def join(self, lease: int) -> None:
-        """Register as a member. Raises `KvError`."""
         await self.release()  # the previous lease may have survived an outage
         self._lease, self._share, self._unbalanced_since_ms = lease, 0, None
         await self._write_state(b"" if self.unhealthy_since_ms is None else _AWAY)

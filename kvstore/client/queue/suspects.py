@@ -82,7 +82,6 @@ class Marks:
         return mark
 
     def forget(self, run: JobRun) -> None:
-        """Stop tracking an attempt's mark if its outcome was recorded."""
         if run._mark is not None and run.is_ended:
             self.inherited.pop(run._mark.key, None)
             self._written_keys.discard(run._mark.key)
@@ -138,7 +137,6 @@ class Gate:
         self._last_duration_s = self._time() - self.running.pop(run)
 
     def age_s(self, run: JobRun) -> float:
-        """Return how long an attempt has been running, in seconds."""
         return self._time() - self.running[run]
 
     def is_long(self, age_s: float) -> bool:

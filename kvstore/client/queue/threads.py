@@ -16,11 +16,7 @@ from queue import SimpleQueue
 
 
 class HandlerThreads:
-    """A context manager that runs a pool of `count` threads.
-
-    Threads are reused because frameworks such as Django keep one connection per thread. On exit, each thread stops
-    after its current call.
-    """
+    """A pool of `count` threads, which are reused because frameworks such as Django keep one connection per thread."""
 
     def __init__(self, count: int) -> None:
         self._count = count

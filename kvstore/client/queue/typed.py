@@ -120,7 +120,6 @@ class QueueLayout(Generic[T]):
         return job.subject, self.queue.write(job)
 
     def build_job(self, id: str, value: T, delay_s: float, *, is_indexed: bool) -> Job:
-        """Validate the value and delay, and build the job. See `TypedQueue.put` for the errors."""
         if not 0 <= delay_s <= DELAY_MAX_S:
             raise ValueError(f"delay_s must be a delay in seconds between 0 and 100 years, not {delay_s}")
         data = self._values.encode(self.queue.prefix, value)
@@ -135,7 +134,6 @@ class QueueLayout(Generic[T]):
 
     @contextmanager
     def explain_access_denied(self) -> Iterator[None]:
-        """Add the permissions that this queue requires to any `access_denied` error raised in the block."""
         try:
             yield
         except Refused as error:
@@ -150,7 +148,6 @@ class QueueLayout(Generic[T]):
             ) from None
 
     def decode_value(self, key: bytes, job: Job) -> T:
-        """Decode a job's value. Raises `RecordMismatch`, which names `key`."""
         return self._values.decode(Record(key, bytes(job.value), 0, 0, 0))
 
 

@@ -26,10 +26,7 @@ _START, _END = b"begun/", b"worker/"
 
 
 async def move_old_jobs(store: Store, old_prefix: bytes, new_prefix: bytes) -> None:
-    """Move the jobs and dead letters to `new_prefix`, if the access key may read `old_prefix`.
-
-    Raises `KvError`.
-    """
+    """Move the jobs and dead letters to `new_prefix`, if the access key may read `old_prefix`."""
     start, more = old_prefix + _START, True
     while more:
         try:
@@ -53,7 +50,6 @@ async def move_old_jobs(store: Store, old_prefix: bytes, new_prefix: bytes) -> N
 async def move_with_retries(
     store: Store, old_prefix: bytes, new_prefix: bytes, warn: Callable[[KvError], None]
 ) -> None:
-    """Retry `move_old_jobs` until it succeeds."""
     while True:
         try:
             return await move_old_jobs(store, old_prefix, new_prefix)

@@ -1,14 +1,10 @@
 """A worker owns a share of a queue's partitions, and runs the handlers for their jobs.
 
-**Shutdown.** A stopping worker starts no new jobs, and releases each partition as soon as it is idle. Handlers still
-running after `stop_s` are cancelled, which does not count as a failed attempt. If a worker dies, the others take over
-when its lease expires. A live worker that loses its lease cancels its handlers and rejoins.
+A stopping worker starts no new jobs, and releases each partition as soon as it is idle. A worker that loses its lease
+cancels its handlers and rejoins. Neither cancellation nor a store outage counts as a failed attempt, but repeated
+conflicts and a handler's exceptions do.
 
-**Failures.** A handler raises `Again` to be retried later, or `Park` to dead-letter the job. Repeated conflicts and all
-other exceptions, even `SystemExit`, are treated as `Again`. A store outage does not count as a failed attempt.
-
-**Unreadable jobs.** A job that is damaged or was written by a newer version is dead-lettered with its raw bytes intact,
-and `Queue.unpark` restores it.
+A job that is damaged or was written by a newer version is dead-lettered with its raw bytes, for `Queue.unpark`.
 """
 
 from __future__ import annotations
@@ -333,7 +329,6 @@ class Worker:
     async def _retry_or_dead_letter(
         self, run: JobRun, code: str, after_s: float | None = None, detail: str = ""
     ) -> AttemptOutcome:
-        """Schedule a retry, or dead-letter the job if it has no attempts left."""
         if run._is_cancelled:  # the handler converted its cancellation into another error
             raise JobLost(f"{run.job.kind} {run.job.subject}")
         failed_attempts = run.job.attempt + 1
@@ -386,7 +381,6 @@ class Worker:
         return AttemptOutcome.PARKED
 
     async def _call_dead_letter_hook(self, job: Job, code: str) -> tuple[list[Compare], list[Operation]]:
-        """Return the conditions and operations from `on_dead_letter`, or empty lists if the hook fails."""
         if self._on_dead_letter is None:
             return [], []
         try:

@@ -118,7 +118,6 @@ class RetryState:
         return self._intent is not None
 
     def start_attempt(self) -> Transaction:
-        """Return the transaction for the next attempt."""
         self._attempts_left -= 1
         self._attempts_made += 1
         self._first_read_at = None
@@ -224,7 +223,6 @@ class WriteIntent:
         self._rng = rng
         self._parts: list[IntentBegin] = []
         self.keys: set[bytes] = set()
-        """The keys that the intent protects."""
 
     async def acquire(self, keys: Iterable[bytes], wait_s: float, duration_s: float) -> None:
         """Wait for a read-write intent on as many of `keys` as fit in one request.
@@ -261,7 +259,6 @@ class WriteIntent:
         return cast("asyncio.Future[CommandsResult]", call.future)
 
     def release(self, commit: WriteCall | None = None) -> None:
-        """Release the intent, if there is one. Does not wait for the response."""
         parts, self._parts, self.keys = self._parts, [], set()
         for part in parts:
             _send_release(self._client, part, commit, self._on_contended)

@@ -324,7 +324,6 @@ class Transaction(AsyncOnlyContext):
         return key in self._point_reads or key in self._range_records
 
     def _cached_record(self, key: bytes) -> Record | None:
-        """Return the snapshot's record if the transaction has already read it."""
         return self._point_reads.get(key) or self._range_records.get(key)
 
     def _record_to_replace(self, key: bytes) -> Record | None:
@@ -332,7 +331,6 @@ class Transaction(AsyncOnlyContext):
         return None if key in self._writes else self._cached_record(key)
 
     async def _read_key(self, key: bytes) -> Record | None:
-        """Read a key from the snapshot, and add it to the read set."""
         if self._is_cached(key):
             return self._cached_record(key)
         result = await self._fetch(Range(key))
@@ -420,7 +418,6 @@ _active_transaction: ContextVar[tuple[object, Transaction] | None] = ContextVar(
 
 @contextmanager
 def transaction_scope(client: object, txn: Transaction) -> Iterator[None]:
-    """Mark a block as a transaction body, for `check_not_in_transaction`."""
     token = _active_transaction.set((client, txn))
     try:
         yield
@@ -430,7 +427,6 @@ def transaction_scope(client: object, txn: Transaction) -> Iterator[None]:
 
 
 def check_not_in_transaction(client: object) -> None:
-    """Raise `RuntimeError` if called from the body of one of this client's transactions."""
     active = _active_transaction.get()
     if active is not None and active[0] is client and active[1]._state == "open":
         raise RuntimeError(

@@ -192,7 +192,6 @@ class Call:
         self.on_done()
 
     def pending_reason(self) -> Reason:
-        """Return the best known explanation for why the call is still pending."""
         if self.last_error:
             return Reason("" if self.in_flight else self.last_code, self.last_error)
         if self._link is not None:
@@ -308,11 +307,7 @@ class IntentCall(ReadCall):
 
 
 class AdminCall(Call):
-    """A status request or a change to the cluster.
-
-    Status requests are always retried. Changes have no session to deduplicate them, so they fail as soon as an
-    attempt's outcome is unknown.
-    """
+    """A status request or a cluster change. Changes have no session, so they are not retried if they may have run."""
 
     __slots__ = ("_make_frame",)
 
@@ -374,7 +369,6 @@ class Dispatcher:
         return self._pool.leader_ready
 
     def submit_read(self, call: ReadCall) -> None:
-        """Send a read. Raises `Unavailable` (`overloaded`) if too many reads are in flight."""
         if self._read_count >= READS_MAX:
             raise Unavailable(
                 f"this client already has {READS_MAX} reads in flight; send fewer at a time", code="overloaded"
@@ -394,7 +388,6 @@ class Dispatcher:
         self._deadlines.add(call)
 
     def attempt(self, call: Call) -> None:
-        """Send the call on a ready connection, or queue it in the pool if there is none."""
         link = call.choose(self._pool)
         channel = link.channel if link is not None else None
         if link is None or channel is None:
@@ -423,12 +416,10 @@ class Dispatcher:
             self.schedule_retry(call)
 
     def schedule_retry(self, call: Call) -> None:
-        """Schedule another attempt, using exponential backoff with full jitter."""
         delay_s = backoff_s(call.attempts - 1, BACKOFF_MIN_S, BACKOFF_MAX_S, self._rng.random())
         call.set_retry_timer(self._loop.call_later(delay_s, call.wake))
 
     def calls(self) -> list[Call]:
-        """Return all pending calls."""
         return [call for call in self._deadlines.items() if isinstance(call, Call)]
 
     def remove_waiter(self, call: Call) -> None:
@@ -438,7 +429,6 @@ class Dispatcher:
         self._deadlines.remove(call)
 
     def close(self) -> None:
-        """Fail all pending calls."""
         for call in self._deadlines.close():
             assert isinstance(call, Call)
             call.fail(call.no_response_error("this client was closed", "closed"))

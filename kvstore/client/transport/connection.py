@@ -77,8 +77,6 @@ class Connector(Protocol):
 
 
 class TcpConnector:
-    """Opens channels over TCP on a running loop."""
-
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,

@@ -53,7 +53,6 @@ class Deadlines:
             items.pop(item, None)
 
     def items(self) -> list[Expiring]:
-        """Return the items that have not expired."""
         return [item for items in self._slots.values() for item in items]
 
     def close(self) -> list[Expiring]:

@@ -74,8 +74,6 @@ class ClientProtocol(asyncio.Protocol):
         self._close_reason = ""
         self._close_code = ""
 
-    # --- the channel --------------------------------------------------------------------------------------------------
-
     def send(self, frame: ClientFrame, receiver: Receiver) -> None:
         if self._transport is None or self._close_reason:
             # The pool does not know yet that the connection has closed. Reporting an unsent frame as lost is safe.
@@ -107,8 +105,6 @@ class ClientProtocol(asyncio.Protocol):
         self._close_reason = self._close_reason or reason
         if self._transport is not None:
             self._transport.abort()
-
-    # --- asyncio ------------------------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -152,8 +148,6 @@ class ClientProtocol(asyncio.Protocol):
         self._writable = True
         self._flush()
 
-    # --- internals ----------------------------------------------------------------------------------------------------
-
     def _flush(self) -> None:
         self._flush_scheduled = False
         # uvloop raises on writes to a closed transport, even before it calls `connection_lost`.
@@ -165,7 +159,6 @@ class ClientProtocol(asyncio.Protocol):
         self._transport.write(data)
 
     def _poll(self) -> None:
-        """Check whether the node is silent."""
         receivers = self._receivers
         if not (receivers.calls or receivers.watches) or self._transport is None:
             self._poll_timer = None

@@ -78,10 +78,7 @@ class LoopState:
         self._shutdown_hook = at_loop_shutdown(self._close) if connector is None else None
 
     async def close(self) -> None:
-        """Close the session and all connections. Safe to call twice.
-
-        Pending calls fail with `Unavailable` (`closed`), or with `OutcomeUnknown` if they may have taken effect.
-        """
+        """Close the session and all connections, and fail the pending calls. Safe to call twice."""
         if self._shutdown_hook is not None:
             await self._shutdown_hook.aclose()
         else:

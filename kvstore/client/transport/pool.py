@@ -161,7 +161,6 @@ class Link:
 
     @property
     def not_ready_reason(self) -> str:
-        """A human-readable explanation of why there is no connection. May be empty."""
         if self.state is LinkState.OPENING and not self._handshake_timer.is_pending:
             return f"still connecting to {self.address}{f' ({self.last_error})' if self.last_error else ''}"
         return self.last_error
@@ -432,7 +431,6 @@ class Pool:
 
     @property
     def last_error(self) -> str:
-        """A human-readable summary of why links are not ready."""
         return "; ".join(filter(None, (link.not_ready_reason for link in self._links.values())))
 
     def wait_reason(self, route: Route) -> Reason:
@@ -449,7 +447,6 @@ class Pool:
         return Reason(code, "; ".join(filter(None, (*(reason.text for reason in reasons), self.last_error))))
 
     def start_connecting(self) -> None:
-        """Start connecting to the leader, or to all nodes if the leader is unknown."""
         now = self.loop.time()
         if self._leader is not None and self._leader.open(now):
             return
@@ -465,7 +462,6 @@ class Pool:
     # --- for links ----------------------------------------------------------------------------------------------------
 
     def hello(self) -> ClientFrame:
-        """Return the first frame for a connection."""
         key = self.credentials
         if key is None:
             return Hello(self.next_id(), codec.PROTOCOL_VERSION, self.required_cluster_id)
@@ -530,7 +526,6 @@ class Pool:
     # --- internals ----------------------------------------------------------------------------------------------------
 
     def _update_members(self, link: Link, status: NodeStatus) -> None:
-        """Update the member list and the leader from a status."""
         members = {member.client_address for member in status.members if member.client_address}
         for address in members:
             if address not in self._links and len(self._links) < ENDPOINTS_MAX:
@@ -592,7 +587,6 @@ class Pool:
             self._wake()
 
     def _on_leader_lost(self) -> None:
-        """Probe all connected nodes for the new leader and for relays."""
         self._forget_relays()
         self._probe_all()
 

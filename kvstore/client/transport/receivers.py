@@ -49,7 +49,6 @@ class Receivers:
         return True
 
     def notify_lost(self) -> None:
-        """Notify all receivers that the channel has closed."""
         receivers = [*self.calls.values(), *self.watches.values()]
         self.calls, self.watches = {}, {}
         for receiver in receivers:

@@ -55,8 +55,6 @@ _RENEW_REQUEST = codec.encode_request(KeepSession())
 
 
 class Session:
-    """The id and sequence numbers of one session."""
-
     __slots__ = ("_acked_out_of_order", "acked_below", "id", "next_seq", "was_used")
 
     def __init__(self, id: int) -> None:
@@ -226,7 +224,6 @@ class Sessions:
         self._timeout_s = timeout_s
         self._session: Session | None = None
         self.opening: WriteCall | None = None
-        """The pending `OpenSession` call, if any."""
         self._queue: OrderedDict[WriteCall, None] = OrderedDict()
         self._in_flight_bytes = 0
         self._renewal_interval_s = RENEWAL_INTERVAL_S
@@ -239,7 +236,6 @@ class Sessions:
         return 0 if self._session is None else self._session.id
 
     def submit(self, call: WriteCall) -> None:
-        """Send or queue a write. Raises `Unavailable` (`overloaded`) if the queue is full."""
         session = self._session
         if session is not None and (
             (not self._queue and self._has_room(session)) or self._may_skip_queue(session, call)
@@ -258,7 +254,6 @@ class Sessions:
             self._open()
 
     def on_call_done(self, call: WriteCall) -> None:
-        """Release the sequence number or queue entry of a call that has ended."""
         session = call.session
         if session is None:
             self._queue.pop(call, None)
@@ -269,7 +264,6 @@ class Sessions:
             self._send_queued()
 
     def on_expired(self, session: Session) -> None:
-        """Discard an expired session, so that unsent writes get a new one."""
         if session is self._session:
             self._session = None
 
@@ -319,7 +313,6 @@ class Sessions:
         self._dispatcher.attempt(call)
 
     def _send_queued(self) -> None:
-        """Send queued writes while the window has room."""
         session = self._session
         if session is None:
             return

@@ -167,10 +167,7 @@ def _parse_credentials(userinfo: str, secret_file: str, allow_remote: bool) -> C
 
 
 def _read_key(path: str, name: str) -> tuple[str, str]:
-    """Read an access key's name and secret from a file. `name` is the name in the URL, if any.
-
-    Raises `ValueError` or `StartupError` (`file_not_private`).
-    """
+    """Read an access key's name and secret from a file. `name` is the name in the URL, if any."""
     stored_name, _, secret = read_private(path).rpartition(":")
     if stored_name and not is_node_name(stored_name):  # for example, the whole URL printed by `kvstore access add`
         raise ValueError("secret_file must contain one line with NAME:SECRET, without the rest of the URL")
