@@ -85,7 +85,7 @@ class Generator:
         self.start_ns = self.end_ns = 0
         self.latencies_ns = array("q")
         self._connections: list[Connection | EtcdConnection] = []
-        self._loading = 0
+        self._active_count = 0
         self._idle = asyncio.Event()
         self._failure: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
 
@@ -112,7 +112,7 @@ class Generator:
     async def run(self, start_ns: int, end_ns: int) -> None:
         """Send requests until `end_ns`, recording latencies from `start_ns`, and wait for the last response."""
         self.start_ns, self.end_ns = start_ns, end_ns
-        self._loading = len(self._connections)
+        self._active_count = len(self._connections)
         for connection in self._connections:
             connection.start()
         await self._wait_or_fail(self._idle.wait(), (end_ns - _now()) / 1e9 + RESPONSE_TIMEOUT_S)
@@ -131,8 +131,8 @@ class Generator:
 
     def connection_finished(self) -> None:
         """Record that a connection has stopped sending and received its last response."""
-        self._loading -= 1
-        if self._loading == 0:
+        self._active_count -= 1
+        if self._active_count == 0:
             self._idle.set()
 
     async def _wait_or_fail(self, work: Awaitable[object], timeout_s: float) -> None:
@@ -164,7 +164,7 @@ class Connection(asyncio.Protocol):
         self._id = _FIRST_ID - 1
         self._session = 0
         self._buffer = b""
-        self._loading = False
+        self._is_running = False
         loop = asyncio.get_running_loop()
         self.ready: asyncio.Future[None] = loop.create_future()
         self._closed: asyncio.Future[None] = loop.create_future()
@@ -184,7 +184,7 @@ class Connection(asyncio.Protocol):
 
     def start(self) -> None:
         """Send the first `pipeline` requests. Each response then triggers the next request."""
-        self._loading = True
+        self._is_running = True
         self._transport.write(b"".join([self._request(_now()) for _ in range(self._generator.spec.pipeline)]))
 
     async def close_session(self) -> None:
@@ -240,7 +240,7 @@ class Connection(asyncio.Protocol):
             frame_end = offset + 4 + size
             if frame_end > end:
                 break
-            if head != _RESPONSE_HEAD or kind != _UINT32 or tag != self._tag or not self._loading:
+            if head != _RESPONSE_HEAD or kind != _UINT32 or tag != self._tag or not self._is_running:
                 decoded_id = self._decode_frame(data[offset + 4 : frame_end])
                 if decoded_id is None:
                     offset = frame_end
@@ -262,7 +262,7 @@ class Connection(asyncio.Protocol):
                 else:
                     self._transport.write(b"".join([self._request(now) for _ in range(completed_count)]))
             elif not self._send_times:
-                self._loading = False
+                self._is_running = False
                 self._generator.connection_finished()
 
     def _decode_frame(self, body: bytes) -> int | None:
@@ -284,7 +284,11 @@ class Connection(asyncio.Protocol):
                 if isinstance(result, ErrorResult):
                     self._on_rejection(result.code, result.message)
                     return None
-                if self._loading and frame.id in self._send_times and body[-len(bytes(frame.result)) + 1] == self._tag:
+                if (
+                    self._is_running
+                    and frame.id in self._send_times
+                    and body[-len(bytes(frame.result)) + 1] == self._tag
+                ):
                     return frame.id
             if isinstance(frame, codec.Failure):
                 self._on_rejection(frame.code, frame.message)

@@ -191,7 +191,7 @@ def test_systemd_accepts_the_units(tmp_path: Path) -> None:
         program.touch(mode=0o755)
     assert run(analyze, "verify", "--man=no", f"--root={tmp_path}", *units, cwd=tmp_path) == ""
     for unit in units:
-        if unit.endswith(".service"):  # 30 is an exposure of 3.0
+        if unit.endswith(".service"):  # a threshold of 30 means an exposure score of 3.0
             run(analyze, "security", f"--root={tmp_path}", "--offline=true", "--threshold=30", unit, cwd=tmp_path)
 
 

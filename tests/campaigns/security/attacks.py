@@ -216,7 +216,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/users/test_second_factor.py::test_staff_session_lifetime_cannot_be_extended",
     ),
     "lasting-access": (
-        "services/test_lasting_access.py::test_stolen_session_cannot_create_persistent_access",
+        "services/test_persistent_access.py::test_stolen_session_cannot_create_persistent_access",
         "services/pages/staff/test_api_keys.py::test_creating_key_requires_recent_sign_in_and_preserves_form",
     ),
     "known-secret": ("services/shared/test_secrets.py",),
@@ -268,17 +268,17 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     # staff
     "former-staff": (
-        "services/test_lost_rights.py::test_demoted_admin_is_rejected_immediately",
-        "services/test_lost_rights.py::test_blocked_staff_cannot_change_prices",
-        "services/test_lost_rights.py::test_stored_response_is_not_replayed_to_demoted_staff",
+        "services/test_revoked_permissions.py::test_demoted_admin_is_rejected_immediately",
+        "services/test_revoked_permissions.py::test_blocked_staff_cannot_change_prices",
+        "services/test_revoked_permissions.py::test_stored_response_is_not_replayed_to_demoted_staff",
     ),
     "kept-api-key": (
         "services/orders/staff/test_api_keys.py::test_demoting_an_admin_permanently_disables_their_keys",
         "services/orders/staff/test_api_keys.py::test_key_creation_requires_an_admin_and_is_limited",
     ),
     "kept-subscription": (
-        "services/test_lasting_access.py::test_demoting_admin_suspends_their_subscriptions",
-        "services/test_lasting_access.py::test_user_events_suspend_order_service_subscriptions",
+        "services/test_persistent_access.py::test_demoting_admin_suspends_their_subscriptions",
+        "services/test_persistent_access.py::test_user_events_suspend_order_service_subscriptions",
     ),
     "promotion": ("services/users/test_administration.py::test_administration_endpoints_require_a_sufficient_role",),
     "coupons": (
@@ -322,7 +322,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "false-seller": ("services/orders/staff/test_own_orders.py::test_only_admins_can_change_the_sellers_details",),
     "curiosity": (
         "services/shared/store/test_audit_log.py::test_order_changes_and_reads_of_customer_data_are_recorded",
-        "services/test_lost_rights.py::test_every_read_of_personal_data_is_audited",
+        "services/test_revoked_permissions.py::test_every_read_of_personal_data_is_audited",
     ),
     "no-traces": (
         "services/shared/store/test_audit_log.py::test_erasing_staff_keeps_their_actions_but_not_their_ip_address",
@@ -377,7 +377,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "kvstore/state/access/test_access.py::test_denial_names_missing_permission_and_changes_nothing",
     ),
     "taken-over": (
-        "services/test_taken_over.py",
+        "services/test_compromised_services.py",
         "services/shared/store/test_audit_log.py::test_stolen_access_key_cannot_hide_an_entry",
     ),
     "rewritten-log": ("kvstore/state/access/test_append.py",),

@@ -21,7 +21,7 @@ from services.shared.work import jobs
 from services.users.records import ERASED_ORDERS, User, user_key
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS as TYPED_ADDRESS
-from tests.services.test_lost_rights import endpoints
+from tests.services.test_revoked_permissions import endpoints
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import ADDRESS

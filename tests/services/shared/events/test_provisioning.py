@@ -18,8 +18,8 @@ from services.shared.events.log import EventLog
 from services.shared.events.subscriptions import SUBSCRIPTIONS_MAX, Subscriptions
 from services.shared.problems import Problem
 from services.shared.store.owners import Service
-from tests.services.test_lasting_access import URL
-from tests.services.test_lasting_access import Subscriptions as SubscriptionApi
+from tests.services.test_persistent_access import URL
+from tests.services.test_persistent_access import Subscriptions as SubscriptionApi
 from tests.support.shop.event_history import assert_has_type
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.programs import as_program
