@@ -50,5 +50,4 @@ SEPARATE_USERS_STORE: Final = LocalStore(
 
 
 def local_store(service: Service) -> LocalStore:
-    """Return the store that a service uses."""
     return SEPARATE_USERS_STORE if service is Service.USERS and SEPARATE_USERS_STORE.directory.exists() else MAIN_STORE

@@ -109,7 +109,6 @@ class Overlay:
             self.errors.append(f"{name}: unrecognised file. Expected {_SUPPORTED_FILES}")
 
     def translated(self, language: str, message: str) -> str:
-        """Translate a message, or return it unchanged if there is no translation."""
         return self._translations.get(language, {}).get(message) or builtin_translations(language).get(message, message)
 
     def warn(self) -> None:
@@ -238,7 +237,6 @@ def _inheritance_errors(
 
 
 def _is_full_page(tree: nodes.Template, source: str) -> bool:
-    """Return whether a template has an `<html>` element, or may get one from another template."""
     return "<html" in source.lower() or any(tree.find_all((nodes.Extends, nodes.Include)))
 
 

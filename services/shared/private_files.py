@@ -46,7 +46,6 @@ def private_opener(path: str, flags: int, dir_fd: int | None = None) -> int:
 
 
 def make_private_directory(path: Path) -> None:
-    """Create an owner-only directory and any missing parents. Raises OSError."""
     for directory in (*reversed(path.parents), path):
         if not directory.is_dir():
             directory.mkdir(mode=0o700, exist_ok=True)
@@ -95,10 +94,7 @@ def replace_file(path: Path, content: bytes, dir_fd: int | None = None) -> None:
 
 
 def sync_file(fd: int) -> None:
-    """Flush a file to stable storage. Raises OSError.
-
-    macOS needs `F_FULLFSYNC`, because its `fsync` leaves data in the drive's cache.
-    """
+    """Flush a file to stable storage. On macOS, plain `fsync` would leave it in the drive's cache."""
     if (full_sync := getattr(fcntl, "F_FULLFSYNC", None)) is not None:
         try:
             fcntl.fcntl(fd, full_sync)
@@ -158,7 +154,6 @@ def reloading_secret(name: str, parse: Callable[[str], T]) -> Callable[[], T]:
 
 
 def current_value(source: Reloadable[T]) -> T:
-    """Return the current value of a reloadable secret."""
     return source() if callable(source) else source
 
 
@@ -190,7 +185,6 @@ def access_key(directory: Path, name: str) -> str:
 
 
 def _read_or_create(path: Path, prefix: str = "") -> str:
-    """Read a secret file, creating it if needed. Raises OSError or `kvstore.StartupError`."""
     if not path.exists():
         _create_secret(path, prefix)
     return _read(path)

@@ -13,8 +13,6 @@ from msgspec import Struct
 
 
 class ProblemKind(NamedTuple):
-    """The attributes shared by all problems with the same code."""
-
     status: int
     title: str
     retryable: bool = False
@@ -235,7 +233,6 @@ class ProblemType(Struct, frozen=True):
 
 
 def field_problem(pointer: str, code: str, message: str, *, problem: str = "invalid_body") -> Problem:
-    """Return a problem for an invalid body field."""
     return Problem(problem, message, errors=(FieldError(pointer, code, message),))
 
 
@@ -248,5 +245,4 @@ def unusable_value(pointer: str, code: str, message: str) -> Problem:
 
 
 def parameter_problem(name: str, code: str, message: str, place: Literal["query", "path"] = "query") -> Problem:
-    """Return a problem for an invalid query or path parameter."""
     return Problem("invalid_parameter", message, errors=(FieldError(f"/{name}", code, message, place),))

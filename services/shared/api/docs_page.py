@@ -56,7 +56,6 @@ _PAGE: Final = """<!doctype html>
 
 
 def routes(title: str) -> Iterable[web.RouteDef]:
-    """Return the routes for the page and its static files."""
     page = _PAGE.format(title=html.escape(title)).encode()
     files: dict[str, bytes] = {"start.js": _INIT_SCRIPT.encode()}  # the other files are loaded on first request
 

@@ -209,7 +209,6 @@ class Call:
 
     @property
     def caller_if_any(self) -> Caller | None:
-        """The signed-in user, or None if the request has no token."""
         return self._caller
 
     @property
@@ -277,8 +276,6 @@ class Admission(Protocol):
 
 
 class BoundEndpoint(Struct, frozen=True):
-    """An endpoint with its bound handler method."""
-
     endpoint: Endpoint
     handler: Handler
     tag: str
@@ -329,7 +326,6 @@ class Api:
                 self.endpoints.append(BoundEndpoint(_with_signature(endpoint), getattr(owner, name), tag))
 
     def routes(self) -> list[web.RouteDef]:
-        """Return the routes of all endpoints."""
         paths = frozenset(bound.endpoint.path for bound in self.endpoints)
         routes: list[web.RouteDef] = []
         for bound in self.endpoints:
@@ -444,7 +440,6 @@ class Api:
         return handle if uploads is None else uploads.wrap(handle)
 
     async def _authenticate(self, request: web.Request, endpoint: Endpoint) -> Caller | None:
-        """Return the caller, or None if the request is anonymous. Raises `Problem`."""
         if endpoint.access is not Access.ANYONE or (endpoint.reads_token and AUTHORIZATION in request.headers):
             cached = self._tokens.cached_caller(request.headers.get(AUTHORIZATION))
             return cached or await self._verify_token(request, endpoint)
@@ -453,7 +448,6 @@ class Api:
         return None
 
     def _authorise(self, call: Call, endpoint: Endpoint) -> None:
-        """Check the caller's scopes and role, and that the sign-in is recent if required. Raises `Problem`."""
         if call._caller is not None and call._caller.api_key and endpoint.scope not in call._caller.scopes:
             if endpoint.access is not Access.ANYONE or endpoint.checks_token:
                 requirement = f"an API key with the scope {endpoint.scope}" if endpoint.scope else "a signed-in user"
@@ -533,7 +527,6 @@ class Api:
 
 
 def bearer_token(request: web.Request) -> str:
-    """Return the bearer token from the Authorization header, or an empty string."""
     scheme, _, token = request.headers.get(AUTHORIZATION, "").partition(" ")
     return token if scheme.lower() == "bearer" else ""
 
@@ -570,7 +563,6 @@ def _audit_target(path: str) -> str:
 
 
 def _format_path(path: str, arguments: dict[str, Any]) -> str:
-    """Substitute percent-encoded arguments into a path template."""
     return path.format(
         **{name: quote(value, safe="") if type(value) is str else value for name, value in arguments.items()}
     )
@@ -622,16 +614,11 @@ def _route_pattern(path: str, paths: frozenset[str]) -> str:
 
 
 def _type_description(annotation: Any) -> str:
-    """Return the description of an annotated type, or an empty string."""
     descriptions = (meta.description for meta in getattr(annotation, "__metadata__", ()) if isinstance(meta, Meta))
     return next(filter(None, descriptions), "")
 
 
 def _path_reader(name: str, param_type: Any, *, creates: bool) -> Callable[[str], Any]:
-    """Return a parser for a path parameter.
-
-    A malformed value results in 404, or in 400 if the request `creates` the resource.
-    """
     format_hint = _type_description(param_type)
     if param_type == Id:
 

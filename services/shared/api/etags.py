@@ -24,12 +24,10 @@ _TAG: Final = re.compile(r'(W/)?("[!#-~]*")')
 
 
 def etag(*revisions: int) -> str:
-    """Format revisions as an ETag."""
     return f'"{revisions[0]}"' if len(revisions) == 1 else f'"{"-".join(map(str, revisions))}"'
 
 
 def is_not_modified(request: web.Request, tag: str) -> bool:
-    """Return whether `If-None-Match` matches this ETag."""
     header = request.headers.get(hdrs.IF_NONE_MATCH)
     # RFC 9110 specifies weak comparison for reads.
     return header is not None and (
@@ -74,7 +72,7 @@ def check_match(request: web.Request, revision: int) -> None:
 
 
 def check_tags(request: web.Request, current_tags: Collection[str]) -> None:
-    """Check a write's preconditions against the resource's `current_tags` ETags (empty if it does not exist).
+    """Check a write's preconditions against the resource's current ETags (empty if it does not exist).
 
     `If-Match: "7"` requires revision 7, `If-Match: *` an existing resource, and `If-None-Match: *` a missing one. The
     caller must compare the same revisions again in its transaction. Raises `Problem`: `precondition_failed`, or

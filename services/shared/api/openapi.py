@@ -1,8 +1,4 @@
-"""Generates a service's OpenAPI 3.1 document from its endpoint declarations.
-
-The document includes request and response headers, the problem codes for each status, and links between operations
-(`openapi_links.py`). Tests and the fuzzer check that the services conform to it.
-"""
+"""Generates a service's OpenAPI 3.1 document from its endpoint declarations."""
 
 from __future__ import annotations
 
@@ -74,7 +70,6 @@ def encoded_document(api: Api) -> bytes:
 
 
 def document(api: Api) -> dict[str, Any]:
-    """Build the OpenAPI document as a JSON-serialisable dict."""
     schemas = _Schemas(api)
     token = "account_token" if api.audience is Audience.USERS else "access_token"
     paths: dict[str, dict[str, Any]] = {}
@@ -161,7 +156,6 @@ def _describe_default(field: dict[str, Any]) -> None:
 
 
 def _body_types(response: Any) -> tuple[Any, ...]:
-    """Return the possible JSON body types of a response."""
     if response in (None, EventStream) or isinstance(response, Media):
         return ()
     return response if isinstance(response, tuple) else (response,)

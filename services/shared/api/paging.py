@@ -49,7 +49,6 @@ class Page(Struct, Generic[T], frozen=True):
     next_cursor: str | None
 
     def with_items(self, data: Iterable[S]) -> Page[S]:
-        """Return a copy of the page with its items replaced."""
         return Page(list(data), self.has_more, self.next_cursor)
 
 

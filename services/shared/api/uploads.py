@@ -46,8 +46,6 @@ class Upload(Struct, frozen=True):
 
 
 class UploadReader:
-    """Reads an endpoint's uploads and limits their concurrency."""
-
     def __init__(self, upload: Upload) -> None:
         self._upload = upload
         self._families = tuple(f"{name.partition('/')[0]}/" for name in upload.media_types)

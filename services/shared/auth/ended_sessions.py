@@ -65,11 +65,9 @@ class EndedSessions:
         self._load_lock = asyncio.Lock()
 
     def is_known_active(self, session_id: str) -> bool:
-        """Return whether the cache is fresh and does not list this session as revoked."""
         return session_id not in self._ended and self._clock_s() - self._loaded_at_s < POLL_EVERY_S
 
     async def is_revoked(self, session_id: str) -> bool:
-        """Return whether this session was revoked recently."""
         age_s = self._clock_s() - self._loaded_at_s
         # While another request is reloading, use the cached list unless it is too stale.
         if age_s >= CACHE_AGE_MAX_S or (age_s >= POLL_EVERY_S and not self._load_lock.locked()):
@@ -92,7 +90,6 @@ class EndedSessions:
         return [kvstore.Put(key, b"", lease=self._lease) for key in keys]
 
     def mark_all_revoked(self, issued_before_s: int) -> None:
-        """Reject all tokens issued before the given Unix time."""
         self.issue_cutoff_s = max(self.issue_cutoff_s, issued_before_s)
 
     def mark_revoked(self, session_ids: Iterable[str]) -> None:

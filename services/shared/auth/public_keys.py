@@ -80,7 +80,6 @@ class PublicKeys(ABC):
         return self._clock_s() > self._reload_at_s
 
     async def renew(self) -> None:
-        """Reload the keys if due, unless another request is already doing so."""
         if self.is_due and not self._load_lock.locked():
             await self.reload()
 
@@ -207,7 +206,6 @@ class FetchedKeys(PublicKeys):
         return copy, record.mod_revision
 
     async def _fetch(self) -> KeySet | None:
-        """Fetch the key set, or return None on failure. Consecutive failures are logged only once."""
         try:
             async with aiohttp.request("GET", self._url, timeout=_FETCH_TIMEOUT, allow_redirects=False) as response:
                 response.raise_for_status()

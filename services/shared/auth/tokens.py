@@ -52,8 +52,6 @@ _TOKEN_CHARS_MAX: Final = 4096  # ours are about 400
 
 
 class Audience(StrEnum):
-    """The services that accept a token."""
-
     USERS = "users"
     SERVICES = "services"
 
@@ -104,8 +102,6 @@ def mailbox_hash(inbox: str) -> str:
 
 
 class _Claims(Struct, frozen=True):
-    """Token claims. Tokens with missing or wrongly typed claims are rejected."""
-
     iss: str
     aud: str
     sub: str
@@ -169,7 +165,6 @@ class Tokens:
         return self._clock_s() < caller.valid_until_s and not await self._is_revoked(caller)
 
     def check_recent_sign_in(self, caller: Caller) -> None:
-        """Raise `Problem` `sign_in_too_old` if the caller signed in more than `RECENT_SIGN_IN_S` ago."""
         if self._clock_s() > caller.signed_in_s + RECENT_SIGN_IN_S:
             detail = f"Sign in again and retry within {RECENT_SIGN_IN_S} s. Refreshing the session is not enough"
             challenge = f'Bearer error="insufficient_user_authentication", max_age="{RECENT_SIGN_IN_S}"'
@@ -220,7 +215,6 @@ class Tokens:
 
 @lru_cache(maxsize=16)  # all tokens of one signing key have the same header
 def _unverified_header(segment: str) -> dict[str, Any]:
-    """Decode a token's header segment, or return an empty dict if it is malformed."""
     try:
         return jwt.get_unverified_header(f"{segment}..")
     except jwt.InvalidTokenError:
@@ -228,7 +222,6 @@ def _unverified_header(segment: str) -> dict[str, Any]:
 
 
 def token_problem(code: str, detail: str) -> Problem:
-    """Return a 401 problem with a WWW-Authenticate challenge."""
     challenge = (
         "Bearer" if code == "authentication_required" else f'Bearer error="invalid_token", error_description="{detail}"'
     )

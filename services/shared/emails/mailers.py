@@ -60,7 +60,6 @@ class NotSent(Exception):
 
 
 def job_failure(error: NotSent | OSError) -> Again | Park:
-    """Return the exception for a failed email job: dead-letter permanent rejections, and retry anything else."""
     code = error.code if isinstance(error, NotSent) else MAILER_FAILED
     return Park(code, str(error)) if code == EMAIL_REFUSED else Again(code)
 

@@ -41,7 +41,6 @@ class Paragraph(NamedTuple):
 
 
 def split_paragraphs(text: str) -> list[Paragraph]:
-    """Split an email body at blank lines."""
     return [
         Paragraph([link[1]], link[2]) if (link := _LINK.fullmatch(part)) else Paragraph(part.splitlines())
         for part in re.split(r"\n{2,}", text.strip())
@@ -49,8 +48,6 @@ def split_paragraphs(text: str) -> list[Paragraph]:
 
 
 class Templates:
-    """The email templates. `shop_url` is the storefront's URL."""
-
     def __init__(self, shop_name: str = SHOP_NAME, shop_url: str = SHOP_URL, overlay: Overlay = NO_OVERLAY) -> None:
         self.shop_url = shop_url.rstrip("/")
         self.overlay = overlay

@@ -113,7 +113,6 @@ class SmtpMailer:
             raise NotSent(MAILER_FAILED, f"{type(error).__name__}: {error}") from None
 
     async def _deliver(self, to: str, message: bytes) -> None:
-        """Send a message on an idle or new connection, which is closed on any failure."""
         encoding = "ascii" if (to + self._sender).isascii() else "utf-8"
         connection = self._idle.pop()[1] if self._idle else self._new_connection()
         try:
@@ -158,7 +157,6 @@ class SmtpMailer:
         await connection.mail(self._sender, options=[] if encoding == "ascii" else ["SMTPUTF8"], encoding=encoding)
 
     async def _close_idle(self) -> None:
-        """Close connections that stay idle, and all idle connections on cancellation."""
         try:
             while self._idle:
                 await asyncio.sleep(_IDLE_TIMEOUT_S)

@@ -1,4 +1,1 @@
-"""Events for other services: a transactional outbox (`log.py`) and webhooks (`delivery.py`).
-
-See docs/shop/events.md.
-"""
+"""Events for other services: a transactional outbox and webhooks. See docs/shop/events.md."""

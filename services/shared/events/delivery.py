@@ -63,7 +63,6 @@ log = structlog.get_logger("services.events")
 
 
 def delivery_metrics(registry: CollectorRegistry) -> tuple[Counter, Gauge]:
-    """Register and return the attempt counter and the lag gauge."""
     attempts = Counter(
         "webhooks",
         "Webhook delivery attempts by outcome: delivered, failed, given_up (a final failure, also counted as "
@@ -114,8 +113,6 @@ class Delivery:
         self._subscriber_names: list[str] = []  # webhook subscribers, as of the last poll
         self._has_work = asyncio.Event()
 
-    # --- subscriber progress ------------------------------------------------------------------------------------------
-
     def is_configured(self, name: str) -> bool:
         return name in self._configured
 
@@ -158,8 +155,6 @@ class Delivery:
     async def _progress(self, name: str) -> tuple[Progress, int]:
         record = await self._store.get(SubscriberKeys(self._service, name).progress)
         return _parse_progress(record), revision_of(record)
-
-    # --- running ------------------------------------------------------------------------------------------------------
 
     async def run(self, registry: CollectorRegistry) -> None:
         """Deliver and sweep until cancelled, retrying while the store is unavailable."""
@@ -282,8 +277,6 @@ class Delivery:
             lag.labels(name).set(await self.lag_s(name))
             for outcome in _OUTCOMES:  # initialise to 0, or alerts would miss the first increment
                 attempts.labels(name, outcome)
-
-    # --- cleanup ------------------------------------------------------------------------------------------------------
 
     async def sweep(self) -> None:
         """Delete expired events from the log and the dead-letter lists."""

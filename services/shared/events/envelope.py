@@ -74,5 +74,4 @@ def is_at_or_after(event_id: str, other_id: str) -> bool:
 
 
 def sequence_of(event_id: str) -> str:
-    """Return the `sequence` of the event with this id."""
     return event_id.rpartition("-")[0]

@@ -107,7 +107,6 @@ class EventLog:
         return kvstore.Append(self.prefix, encode((now_ms(), events, trace) if trace else (now_ms(), events)))
 
     def emit(self, txn: kvstore.Transaction, type_: str, subject: str, data: dict[str, Any]) -> None:
-        """Write an event within `txn`."""
         txn.append(self.prefix, self.append((type_, subject, data)).value)
 
     def events_of(self, record: kvstore.Record) -> list[Event]:
@@ -184,7 +183,6 @@ class EventLog:
         return batch._replace(events=[event for event in batch.events if event.type != UNREADABLE_TYPE])
 
     async def has(self, store: kvstore.Client, event_id: str) -> bool:
-        """Return whether an event is in the log or the archive."""
         position = sequence_of(event_id).rpartition("-")[0].encode()
         records = await store.get_many((self._archive_prefix + position, self.prefix + position))
         return any(event.id == event_id for record in filter(None, records) for event in self.events_of(record))
@@ -259,7 +257,6 @@ class EventLog:
 
 
 def _try_decode(record: kvstore.Record) -> _LogRecord | None:
-    """Decode a log record, or return None if it is damaged."""
     try:
         return _decode(record.value)
     except _DECODE_ERRORS:

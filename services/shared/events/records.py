@@ -42,7 +42,6 @@ class Grant(Struct, frozen=True):
     at_ms: int
 
     def may_belong_to(self, admin: int) -> bool:
-        """Return whether the grant belongs to this admin or to an unknown one."""
         return self.admin in (admin, UNKNOWN_GRANT.admin)
 
 
@@ -77,7 +76,6 @@ class Subscription(Struct, frozen=True, tag_field="v", tag=1):
 
     @property
     def grants(self) -> list[Grant]:
-        """The grants for the current URL and secrets."""
         grants = (
             self.url_grant if self.url else None,
             self.secret_grant if self.token_hash else None,
@@ -170,13 +168,10 @@ def progress_prefix(service: Service) -> bytes:
 
 
 def prefix_range(prefix: bytes, limit: int = 0) -> kvstore.Range:
-    """Return a range read for a key prefix."""
     return kvstore.Range(prefix, kvstore.prefix_end(prefix), limit=limit)
 
 
 class SubscriberKeys:
-    """A subscriber's keys and key prefixes."""
-
     def __init__(self, service: Service, name: int | str) -> None:
         encoded_name = str(name).encode()
         self.subscription = subscriptions_prefix(service) + encoded_name
@@ -193,7 +188,6 @@ class SubscriberKeys:
         return b"%b%016d/%b" % (self.retries, due_ms, subject.encode())
 
     def parse_retry(self, key: bytes) -> tuple[int, str]:
-        """Return the due time and subject of a `retry` key."""
         due, _, subject = key[len(self.retries) :].partition(b"/")
         return int(due), subject.decode()
 
@@ -206,6 +200,5 @@ class SubscriberKeys:
         ]
 
     def release(self, event: Event) -> list[kvstore.Delete]:
-        """Return the writes that release a held event."""
         sequence = event.sequence.encode()
         return [kvstore.Delete(self.held_prefix(event.subject) + sequence), kvstore.Delete(self.held_since + sequence)]

@@ -86,8 +86,6 @@ class Subscriber(Struct, frozen=True, kw_only=True):
 
 
 class Outcome(NamedTuple):
-    """The result of a round: the new progress, any other writes, and counts by delivery outcome."""
-
     progress: Progress
     writes: list[kvstore.Operation]
     counts: Counter[str]
@@ -149,7 +147,6 @@ async def _rewind_target(store: kvstore.Client, log: EventLog, result: SendResul
 
 
 def _rewind(progress: Progress, rewind_id: str, now: int) -> Progress:
-    """Return progress that resumes delivery after the event id `rewind_id`."""
     rewinds = progress.rewinds + 1 if now - progress.rewound_ms < _REWIND_RESET_AFTER_MS else 1
     excess = rewinds - _REWINDS_BEFORE_BACKOFF
     delay_s = min(_REWIND_BACKOFF_MAX_S, 2 ** min(excess, 10)) if excess > 0 else 0

@@ -57,7 +57,6 @@ class _InternalAddress(OSError):
 
 
 def is_allowed(address: IPv4Address | IPv6Address, allowed: Networks) -> bool:
-    """Return whether an address is public or in an `allowed` network."""
     if isinstance(address, IPv6Address):
         embedded = IPv4Address(address.packed[-4:]) if address in _NAT64 else address.ipv4_mapped
         if embedded is not None:
@@ -197,5 +196,4 @@ async def _post(
 
 
 def is_internal_address_error(error: Exception) -> bool:
-    """Return whether a `webhook_session` request failed because the address is internal."""
     return isinstance(error, aiohttp.ClientConnectorError) and isinstance(error.os_error, _InternalAddress)

@@ -39,7 +39,6 @@ class BadSignature(Exception):
 
 
 def new_secret() -> str:
-    """Return a random secret: `whsec_` and 32 bytes in base64."""
     return encode_secret(token_bytes(_SECRET_BYTES))
 
 
@@ -77,7 +76,6 @@ def configured_secrets(variable: str) -> Callable[[], list[str]]:
 
 
 def encode_secret(key: bytes) -> str:
-    """Encode key bytes in the standard's secret format."""
     return _PREFIX + base64.b64encode(key).decode()
 
 
@@ -89,10 +87,7 @@ def sign(secrets: Sequence[str], message_id: str, body: bytes, now_s: float) -> 
 
 
 def verify(headers: Mapping[str, str], secrets: Sequence[str], body: bytes, now_s: float) -> str:
-    """Verify a webhook and return its id.
-
-    Raises `BadSignature` unless it was signed with one of `secrets` within `TOLERANCE_S` of `now_s`.
-    """
+    """Return a webhook's id. Raises `BadSignature` unless it was signed recently with one of `secrets`."""
     message_id, time, header = (headers.get(f"webhook-{name}", "") for name in ("id", "timestamp", "signature"))
     if not (message_id and time and header):
         raise BadSignature("signature_missing", "Send webhook-id, webhook-timestamp and webhook-signature")

@@ -155,7 +155,6 @@ class Subscriptions:
         self._ids = IdGenerator()
 
     async def find_by_token(self, token: str) -> Subscription | None:
-        """Return the subscription for a token, or None."""
         subscription_id = parse_id(token.removeprefix(TOKEN_PREFIX).partition("_")[0])
         result = (
             await self._store.range(SubscriberKeys(self._service, subscription_id).subscription)
@@ -178,7 +177,6 @@ class Subscriptions:
         return await self._body(stored.subscription, stored.progress)
 
     async def page(self, query: PageQuery) -> Page[SubscriptionBody]:
-        """Return a page of subscriptions, oldest first."""
         page = await read_page(self._store, subscriptions_prefix(self._service), query)
         reads = [await self._store.range(record.key) for record in page.data]  # reread to detect restored records
         subscriptions = [sub for read in reads for sub in decode_subscriptions(read)]
@@ -396,7 +394,6 @@ class Subscriptions:
 
 
 def _with_new_secrets(subscription: Subscription) -> tuple[Subscription, SubscriptionSecretsBody]:
-    """Return the subscription with a new token and secret, and the response body that contains them."""
     token, secret = f"{TOKEN_PREFIX}{subscription.id}_{secrets.token_hex(32)}", new_secret()
     credentials = SubscriptionSecretsBody(subscription.id, token, secret)
     return replace(subscription, secret=secret, token_hash=_hash(token)), credentials

@@ -90,10 +90,7 @@ def reject_compressed(request: web.Request) -> None:
 
 
 def media_type(request: web.Request) -> str:
-    """Return the Content-Type without parameters.
-
-    aiohttp's `content_type` is avoided, because some 8 KiB headers make it fail or take a second.
-    """
+    """Return the media type. aiohttp's `content_type` fails or takes a second on some 8 KiB headers."""
     return request.headers.get("Content-Type", "").partition(";")[0].strip().lower()
 
 

@@ -44,8 +44,6 @@ log = structlog.get_logger("services")
 
 
 class Proxies:
-    """The trusted proxies. Create one per process."""
-
     def __init__(self, networks: Iterable[str] = ()) -> None:
         """`networks` are addresses or networks, such as 10.0.0.0/8. Raises ValueError."""
         self._networks = tuple(map(_parse_network, networks))
@@ -80,7 +78,6 @@ class Proxies:
         return parsed is not None and any(parsed in network for network in self._networks)
 
     def _warn(self, reason: str) -> None:
-        """Log a possible proxy misconfiguration, once per reason."""
         if reason not in self._logged_warnings and len(self._logged_warnings) < _WARNINGS_MAX:
             self._logged_warnings.add(reason)
             log.warning("cannot determine client addresses", why=reason)
@@ -90,7 +87,6 @@ PROXIES: Final = web.AppKey("proxies", Proxies)
 
 
 def client_of(request: web.Request) -> Client:
-    """Return the request's client, caching it on the request."""
     context = request[CONTEXT]
     if context.client is None:
         context.client = request.app[PROXIES].client_of(request)
@@ -147,7 +143,6 @@ def user_agent(request: web.Request) -> str:
 
 
 def origin_of(request: web.Request) -> Origin:
-    """Return the request's origin for the audit log."""
     return Origin(client_address(request), user_agent(request), request[CONTEXT].request_id)
 
 

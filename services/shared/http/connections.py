@@ -69,7 +69,6 @@ def raise_descriptor_limit() -> None:
 
 
 def connections_max() -> int:
-    """Return the maximum number of concurrent client connections."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     limit = DESCRIPTORS_MAX if soft == resource.RLIM_INFINITY else min(soft, DESCRIPTORS_MAX)
     return limit - limit // _RESERVE_DIVISOR
@@ -99,8 +98,6 @@ def create_connector(limit: int = 100) -> aiohttp.TCPConnector:
 
 
 class Connection(RequestHandler):
-    """An HTTP connection that notifies its `Server` when it opens and closes."""
-
     __slots__ = ("_server", "_stream")
 
     def __init__(self, server: Server, **options: Any) -> None:
@@ -147,14 +144,10 @@ class Server(web.Server):
         )
 
     def connection(self) -> Connection:
-        """Create the protocol for a new connection."""
         return Connection(self, loop=self._loop, **self._kwargs)
 
     def enable_tls(self, certificate: str, key: str, *, accepts_plain: bool) -> None:
-        """Use TLS for new connections, also allowing plaintext if `accepts_plain` is set.
-
-        Raises `kvstore.StartupError` if the certificate or key cannot be loaded.
-        """
+        """Use TLS for new connections. Raises `kvstore.StartupError` if the certificate or key cannot be loaded."""
         self._tls_protocol_factory = unstable.accept_tls(
             self.connection,
             certificate=certificate,
@@ -180,7 +173,6 @@ class Server(web.Server):
         return False
 
     def unregister(self, connection: Connection) -> None:
-        """Stop tracking a connection. Idempotent."""
         self._open.discard(connection)
         self._idle.pop(connection, None)
         self._awaiting_request.discard(connection)
@@ -219,7 +211,6 @@ class Server(web.Server):
 
 
 def rejection_reason(request: web.BaseRequest) -> str:
-    """Return why the request must not reach the application, or an empty string."""
     if len(request.raw_path) > PATH_CHARS_MAX and len(request.rel_url.raw_path) > PATH_CHARS_MAX:
         return f"The path must be at most {PATH_CHARS_MAX} characters"
     if request.raw_path.count("&") >= _PARAMETERS_MAX:

@@ -52,12 +52,10 @@ def allow_origins(app: web.Application, origins: Collection[str]) -> None:
 
 
 def is_preflight(request: web.Request) -> bool:
-    """Return whether an OPTIONS request is a preflight and the application handles CORS."""
     return hdrs.ACCESS_CONTROL_REQUEST_METHOD in request.headers and _ALLOWED_ORIGINS in request.app
 
 
 async def respond_to_preflight(request: web.Request) -> web.Response:
-    """Respond with 204. Raises `Problem` `origin_not_allowed`."""
     if request.headers.get(hdrs.ORIGIN) not in request.app[_ALLOWED_ORIGINS]:
         detail = "The shop's owner can allow http and https origins in CORS_ORIGINS. The null origin is never allowed"
         raise Problem("origin_not_allowed", detail)

@@ -68,7 +68,6 @@ STATE: Final = web.AppKey("state", State)
 
 
 def release_slot(request: web.Request) -> None:
-    """Release the request's admission slot, if it holds one."""
     context = request[CONTEXT]
     release, context.release_slot = context.release_slot, None
     if release is not None:

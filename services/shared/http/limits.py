@@ -72,11 +72,9 @@ class Limit:
         return max(0, math.ceil(drain_time_s + (count - self._quota) * self._interval_s))
 
     def has_usage(self, client: object) -> bool:
-        """Return whether any of the client's quota is in use."""
         return client in self._empty_at and self._empty_at[client] > self._clock_s()
 
     def refund(self, client: object) -> None:
-        """Refund one request, up to the full quota."""
         if client in self._empty_at:
             self._empty_at[client] -= self._interval_s
 
@@ -86,7 +84,6 @@ class Limit:
         self._update(client, max(self._empty_at.pop(client, now), now) + cost * self._interval_s)
 
     def clear(self) -> None:
-        """Reset every client's quota."""
         self._empty_at.clear()
 
     def _update(self, client: object, empty_at: float) -> None:
@@ -95,7 +92,6 @@ class Limit:
         self._empty_at[client] = empty_at  # reinsert at the end, to maintain LRU order
 
     def headers(self, status: LimitStatus) -> dict[str, str]:
-        """Return the RateLimit response headers."""
         return {
             "RateLimit-Policy": self.policy,
             "RateLimit": f'"{self._name}";r={status.remaining};t={status.reset_s}',

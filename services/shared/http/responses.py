@@ -67,12 +67,10 @@ def add_headers(response: web.StreamResponse, request: web.BaseRequest) -> None:
 
 
 def json_response(body: bytes, status: int = 200, headers: dict[str, str] | None = None) -> web.Response:
-    """Build a response from encoded JSON."""
     return web.Response(body=body, status=status, content_type="application/json", headers=headers)
 
 
 def command_response(result: Response) -> web.Response:
-    """Build a response from a command's result."""
     response = json_response(result.body, result.status)
     if result.status >= 400:
         response.content_type = PROBLEM_TYPE

@@ -12,8 +12,6 @@ from collections.abc import Callable, Hashable
 
 
 class SlowClients:
-    """Tracks the clients in one kind of wait."""
-
     def __init__(self, capacity: int, timeout_s: float) -> None:
         self._capacity = capacity
         self._timeout_s = timeout_s
@@ -29,13 +27,11 @@ class SlowClients:
         self._waiting[client] = asyncio.get_running_loop().call_later(self._timeout_s, self._evict, client), on_evict
 
     def discard(self, client: Hashable) -> None:
-        """Stop waiting for a client, if it is tracked."""
         entry = self._waiting.pop(client, None)
         if entry is not None:
             entry[0].cancel()
 
     def evict_oldest(self) -> bool:
-        """Evict the client that has stalled longest. Return False if there is none."""
         for client in self._waiting:
             self._evict(client)
             return True

@@ -115,7 +115,6 @@ def event_frame(event_id: int | str, type_: str, data: bytes) -> bytes:
 
 
 def is_disconnected(request: web.Request) -> bool:
-    """Return whether the client has closed the connection."""
     return request.transport is None or request.transport.is_closing()
 
 

@@ -1,18 +1,7 @@
-"""A service's two aiohttp applications: the public one and the monitoring one.
+"""A service's two aiohttp applications: the public one, and the monitoring one, whose port must not be exposed.
 
-The public application serves the endpoints, `/openapi.json`, `/docs` and pass/fail health checks. The monitoring
-application serves metrics and detailed health checks on a separate port, which must not be exposed.
-
-For each request, `_request_middleware`:
-- assigns a request id, or keeps the client's `X-Request-Id` if it is valid
-- starts or continues a trace (`tracing.py`)
-- sheds load (`in_flight.py`), except for health probes and CORS preflights
-- converts errors to problem responses, and logs unexpected ones without exposing the traceback
-- converts store errors to 503: `outcome_unknown` if a write may have been applied, otherwise `store_unavailable`,
-  `store_full` or `contended`
-- writes the access log and records metrics
-
-These steps share one middleware, because each extra one would cost a coroutine per request.
+Request ids, tracing, load shedding, error responses, the access log and metrics all share `_request_middleware`,
+because each extra middleware would cost a coroutine per request.
 """
 
 from __future__ import annotations
@@ -70,7 +59,6 @@ _VALID_REQUEST_ID: Final = re.compile(r"\A[A-Za-z0-9._:-]{8,128}\Z")
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 log = structlog.get_logger("services")
 
-# Problem codes for aiohttp's own errors, by status.
 _HTTP_PROBLEMS: Final = {404: "not_found", 405: "method_not_allowed", 413: "body_too_large"}
 
 METRICS: Final = web.AppKey("metrics", Metrics)
@@ -161,9 +149,6 @@ def _create_base_app(
     return app
 
 
-# --- middleware -------------------------------------------------------------------------------------------------------
-
-
 def _request_middleware(state: State, metrics: Metrics, access_log: AccessLog | None) -> Middleware:
     has_span = tracing.is_recording()  # if so, the tracing middleware has already started the trace
 
@@ -234,9 +219,6 @@ def _problem_for(error: Exception, request: web.Request, request_id: str) -> Pro
     return Problem("internal", "The error has been logged under this request's id")
 
 
-# --- health and problem pages -----------------------------------------------------------------------------------------
-
-
 async def _handle_liveness(request: web.Request) -> web.Response:
     return json_response(b'{"status":"ok"}')
 
@@ -267,14 +249,12 @@ class Health:
             await monitor.stop(app)
 
     async def handle_detailed(self, request: web.Request) -> web.Response:
-        """Respond with 200, or 503 with the reason."""
         problem = self._shutdown_problem() or await self._check(_needs_writes(request))
         if problem is not None:
             raise problem
         return json_response(b'{"status":"ok"}')
 
     async def handle_public(self, request: web.Request) -> web.Response:
-        """Respond with 200, or 503 without a reason."""
         problem = self._shutdown_problem() or await self._cached_problem(request) or self._shutdown_problem()
         if problem is not None:
             raise Problem(problem.code, "Send requests to another process", headers=problem.headers)

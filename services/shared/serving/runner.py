@@ -1,8 +1,4 @@
-"""An aiohttp runner that returns problem responses for requests that never reach the middleware.
-
-These are requests that aiohttp's parser rejects, which it would answer in plain text, and those that parse but are too
-expensive or ambiguous (`rejection_reason` in `connections.py`).
-"""
+"""An aiohttp runner that returns problem responses for malformed requests, which never reach the middleware."""
 
 from __future__ import annotations
 
@@ -64,8 +60,6 @@ def _error_response(request: web.BaseRequest, problem: Problem) -> web.Response:
 
 
 class ServiceRunner(BoundedRunner):
-    """Runs a service's application."""
-
     server_class = _Server
 
     def __init__(self, app: web.Application) -> None:

@@ -118,7 +118,6 @@ def tune_gc() -> None:
 
 
 def check_host(host: str, insecure: bool) -> None:
-    """Raise `CannotServe` for a non-loopback address, unless `insecure` is set."""
     if not insecure and not is_loopback(host):
         raise CannotServe(
             "address_not_loopback",
@@ -128,10 +127,7 @@ def check_host(host: str, insecure: bool) -> None:
 
 
 def check_service_url(option: str, url: str, insecure: bool) -> None:
-    """Validate another service's URL. Raises `CannotServe`.
-
-    Requests carry tokens, so remote URLs must use HTTPS unless `insecure` is set.
-    """
+    """Validate another service's URL. Requests carry tokens, so remote URLs must use HTTPS. Raises `CannotServe`."""
     parts = re.fullmatch(r"(https?)://(?:\[([^]]+)\]|([^/?#@:\s]+))(?::[0-9]+)?/?", url)
     if parts is None:
         raise CannotServe("startup_failed", f"{option} must look like https://shop.example.com, without a path")
@@ -142,7 +138,6 @@ def check_service_url(option: str, url: str, insecure: bool) -> None:
 
 @lru_cache(16)  # the storefront calls this for every request, and parsing is slow
 def is_loopback(host: str) -> bool:
-    """Return whether only this machine can reach the address."""
     if host == "localhost":
         return True
     with contextlib.suppress(ValueError):
@@ -231,7 +226,6 @@ def stop_with_parent(loop: asyncio.AbstractEventLoop, stop: asyncio.Event) -> No
 
 
 def listen_error(error: OSError, host: str, port: int) -> CannotServe:
-    """Convert a bind error to `CannotServe`."""
     if error.errno == errno.EADDRINUSE:
         return CannotServe("address_in_use", f"{host}:{port} is in use: stop the other process or choose another port")
     return CannotServe("startup_failed", f"cannot listen on {host}:{port}: {error.strerror or error}")

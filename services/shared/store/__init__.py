@@ -1,4 +1,1 @@
-"""Storage helpers: records, ids, idempotent commands, personal data encryption and the audit log.
-
-Start with `records.py` and `idempotency.py`.
-"""
+"""Storage helpers for the services. Start with `records.py` and `idempotency.py`."""

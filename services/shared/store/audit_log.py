@@ -58,8 +58,6 @@ Fields = dict[str, Any]
 
 
 class Origin(Struct, frozen=True):
-    """Where a request comes from."""
-
     address: str
     user_agent: str
     request_id: str
@@ -128,10 +126,7 @@ class StaffRequest(Struct, frozen=True):
         return [msgspec.structs.replace(kvstore.absent(read.start), end=read.end) for read in self.revocation_reads]
 
     def check(self, results: Sequence[kvstore.RangeResult]) -> Sequence[kvstore.RangeResult]:
-        """Consume the results of `revocation_reads` and return the rest.
-
-        Raises `Problem` `invalid_token` if the session is revoked.
-        """
+        """Raise `Problem` if the results of `revocation_reads` show a revocation. Return the remaining results."""
         count = len(self.revocation_reads)
         if any(result.records for result in results[:count]):
             raise session_ended()
@@ -175,7 +170,7 @@ def _truncate(value: Any) -> Any:
 
 
 class AuditLog:
-    """Writes a service's audit log."""
+    """Writes a service's audit log. Staff writes raise `Problem` `invalid_token` if the session is revoked."""
 
     def __init__(self, store: kvstore.Client, service: Service, clock_ms: Callable[[], int] = now_ms) -> None:
         self._store = store
@@ -229,10 +224,7 @@ class AuditLog:
         compare: Sequence[kvstore.Compare],
         writes: Sequence[kvstore.Operation],
     ) -> kvstore.TxnResult:
-        """Run a transaction, adding an audit entry if `staff` is given.
-
-        Raises `Problem` `invalid_token` if the session is revoked.
-        """
+        """Run a transaction, adding an audit entry if `staff` is given."""
         if staff is None:
             return await self._store.txn(compare, writes)
         entry = await self.staff_puts(staff, change)
@@ -259,10 +251,7 @@ class AuditLog:
         await self._store.txn(success=await self.puts(action, origin, subject, actor=actor))
 
     async def record_view(self, staff: StaffRequest, *customers: int) -> None:
-        """Record that staff viewed customer data. Call before sending the response.
-
-        Raises `Problem` `invalid_token` if the session is revoked.
-        """
+        """Record that staff viewed customer data. Call before sending the response."""
         result = await self._store.txn(staff.session_guards, await self.staff_puts(staff, Change(customers)))
         if not result.succeeded:
             raise session_ended()
@@ -274,7 +263,6 @@ class AuditLog:
         )
 
     async def _puts(self, entry: AuditEntry, origin: Origin, owner: int, indexes: list[bytes]) -> list[kvstore.Put]:
-        """Return the writes for an entry, its origin (encrypted for `owner`) and a key under each index prefix."""
         entry_origin = EntryOrigin(origin.address, origin.user_agent)
         encrypted_origin = await self._personal_data.encode(entry_origin, owner)
         value = encode(msgspec.structs.replace(entry, origin_hash=hash_origin(encrypted_origin)))
