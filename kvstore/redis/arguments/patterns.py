@@ -64,7 +64,6 @@ def compile_glob(pattern: bytes) -> re.Pattern[bytes]:
 
 
 def literal_prefix(pattern: bytes) -> bytes:
-    """Return the part of the pattern before its first special character."""
     match = re.match(rb"[^*?\[\\]*", pattern)
     return match[0] if match else b""
 

@@ -1,7 +1,4 @@
-"""The command registry, which maps each command name to its handler, arity and key arguments.
-
-Modules register their commands with the `command` decorator.
-"""
+"""The command registry, which maps each command name to its handler, arity and key arguments."""
 
 from __future__ import annotations
 
@@ -144,7 +141,6 @@ def command(
 
 
 def subcommand_error(name: str, args: Args) -> CommandError:
-    """Return the error for invalid arguments to the subcommand `args[0]`."""
     return CommandError(
         f"ERR unknown subcommand or wrong number of arguments for '{_subcommand_name(args)}'. Try {name} HELP."
     )
@@ -155,7 +151,6 @@ def _subcommand_name(args: Args) -> str:
 
 
 def help_reply(name: str, subcommands: Iterable[str]) -> list[str]:
-    """Return the reply to the HELP subcommand."""
     return [f"{name} has these subcommands:", *subcommands, "HELP"]
 
 

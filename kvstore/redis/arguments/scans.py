@@ -36,7 +36,6 @@ class ScanOptions(Struct, frozen=True):
 
 
 def parse_scan_options(view: View, args: Args) -> ScanOptions:
-    """Parse a cursor and the options that follow it. Raises `CommandError`."""
     cursor, start = args[0], b""
     if cursor.startswith(CURSOR_PREFIX):
         start = cursor[len(CURSOR_PREFIX) :]

@@ -15,15 +15,11 @@ _EXPIRY_OPTIONS = {b"EX": (1000, True), b"PX": (1, True), b"EXAT": (1000, False)
 
 
 def is_expiry_option(option: bytes) -> bool:
-    """Return whether an upper-case option is EX, PX, EXAT or PXAT."""
     return option in _EXPIRY_OPTIONS
 
 
 def parse_deadline(db: Database, command: str, option: bytes, text: bytes) -> int:
-    """Parse an expiry option into a deadline, in milliseconds of Redis time.
-
-    Raises `CommandError` unless the value is positive.
-    """
+    """Parse an expiry option with a positive value into a deadline, in milliseconds of Redis time."""
     unit_ms, is_relative = _EXPIRY_OPTIONS[option]
     deadline_ms = parse_signed_deadline(db, command, unit_ms, text, is_relative=is_relative)
     if parse_int(text) <= 0:
@@ -55,5 +51,4 @@ def _invalid_expire_time(command: str) -> CommandError:
 
 
 def parse_trailing_timeout(args: Args) -> float:
-    """Parse the last argument as a timeout. Raises `CommandError`."""
     return parse_timeout(args[-1])

@@ -47,9 +47,6 @@ def _write_bits(value: bytearray, start: int, end: int, number: int) -> None:
     value[first:stop] = (int.from_bytes(value[first:stop]) ^ flipped_bits << -end % 8).to_bytes(stop - first)
 
 
-# --- single bits and bit fields ---------------------------------------------------------------------------------------
-
-
 class _FieldOperation(Struct, frozen=True):
     """A GET, SET or INCRBY operation on the integer in bits `[start, end)`."""
 
@@ -80,7 +77,6 @@ class _FieldOperation(Struct, frozen=True):
 
 
 def _parse_operations(args: Args) -> list[_FieldOperation]:
-    """Parse the arguments of BITFIELD. Raises `CommandError`."""
     operations, overflow, tokens = [], b"WRAP", iter(args)
     for action in map(bytes.upper, tokens):
         count = {b"OVERFLOW": 1, b"GET": 2, b"SET": 3, b"INCRBY": 3}.get(action, 0)
@@ -105,7 +101,6 @@ def _parse_operations(args: Args) -> list[_FieldOperation]:
 
 
 def _apply_operations(db: Database, name: bytes, operations: list[_FieldOperation]) -> list[int | None]:
-    """Pad the string to cover all writes, then apply the operations and return their results."""
     old = get_string(db, name) or b""
     size_bytes = max([(operation.end + 7) // 8 for operation in operations if operation.action != b"GET"], default=0)
     if size_bytes > STRING_BYTES_MAX:
@@ -145,11 +140,7 @@ def bitfield_ro(db: Database, args: Args) -> Reply:
     return _apply_operations(db, args[0], operations)
 
 
-# --- bit ranges -------------------------------------------------------------------------------------------------------
-
-
 def _parse_unit_bits(args: Args) -> int:
-    """Parse the optional BIT or BYTE argument, and return the unit in bits."""
     unit = args[0].upper() if args else b"BYTE"
     if unit not in (b"BIT", b"BYTE"):
         raise syntax_error()
