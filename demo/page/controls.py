@@ -46,7 +46,6 @@ class DemoControls:
         self._sale_task: asyncio.Task[None] | None = None
 
     async def nodes(self) -> list[Node]:
-        """Return the cluster's nodes, or an empty list if it has not started."""
         try:
             cluster = self._cluster.read()
         except DemoFailed:
@@ -89,7 +88,6 @@ class DemoControls:
         self._sale_task = asyncio.create_task(self._run_sale(crowd_url))
 
     async def sale(self) -> Sale | None:
-        """Return the progress of the latest sale, or None if there has been none."""
         return self._sale
 
     async def emails(self, count: int) -> list[EmailMessage]:
@@ -121,7 +119,6 @@ class DemoControls:
             self._sale = sale if sale.is_over else replace(sale, state="failed", failure=failure)
 
     async def _start_child(self, crowd_url: str) -> Process:
-        """Spawn the sale process. Raises `DemoFailed`, `kvstore.StartupError` or OSError."""
         url = dev_store(self._data_dir, for_users=True).url(_SALE_ACCESS_KEY)
         return await asyncio.create_subprocess_exec(
             sys.executable, "-m", "demo", "flash-sale", "--with-parent", "--crowd-url", crowd_url, *self._sale_options,
@@ -130,7 +127,6 @@ class DemoControls:
 
 
 async def _kill_child(child: Process) -> None:
-    """Kill the child if it is still running, and close its pipes. It has no state to save."""
     if child.returncode is None:
         with contextlib.suppress(ProcessLookupError):  # it has just exited
             child.kill()

@@ -25,8 +25,6 @@ _STATUS_TIMEOUT_S = 1.0  # ample for a local node
 
 
 class DevNode(Struct, frozen=True):
-    """A node in `cluster.json`."""
-
     name: str
     pid: int | None
     peer_address: str
@@ -74,18 +72,14 @@ def _read_cluster_file(path: Path) -> DevCluster:
 
 
 class LocalCluster:
-    """The cluster whose data directory is `data_dir`."""
-
     def __init__(self, store: kvstore.Client, data_dir: str) -> None:
         self._store = store
         self._path = _absolute(data_dir) / _CLUSTER_FILE
 
     def read(self) -> DevCluster:
-        """Read `cluster.json`. Raises `DemoFailed`."""
         return _read_cluster_file(self._path)
 
     async def status(self, node: DevNode) -> unstable.NodeStatus:
-        """Return the status of one node. Raises `KvError`."""
         return await self._store.status(node.client_address, timeout=_STATUS_TIMEOUT_S)
 
     async def ready(self) -> DevCluster:
@@ -104,7 +98,6 @@ class LocalCluster:
         return cluster
 
     async def leader(self) -> DevNode:
-        """Return the node that reports itself as leader. Raises `DemoFailed` or `KvError`."""
         cluster = self.read()
         for node in cluster.nodes:
             try:
@@ -136,7 +129,6 @@ class LocalCluster:
         return {status.name: status for status in statuses if status is not None and not status.storage_error}
 
     def kill(self, node: DevNode) -> None:
-        """Send SIGKILL to a node. Raises `DemoFailed` on failure."""
         if node.pid is None or not _is_kvstore_process(node.pid):
             raise DemoFailed(f"{self._path} lists {node.name} as process {node.pid}, which is not kvstore")
         try:

@@ -1,8 +1,6 @@
 """The demo page, where any local visitor can kill a node, start a flash sale and read the shop's emails.
 
-For a full view of the cluster, use `kvstore console`.
-
-    python -m services pages --extension demo.page.page:open_demo
+Load it with `python -m services pages --extension demo.page.page:open_demo`.
 """
 
 from __future__ import annotations

@@ -165,11 +165,9 @@ class Acquirer:
         return self._commit_and_notify("charge.captured", rules.pay_late(self._books.charge(charge_id)))
 
     def charge_back(self, charge_id: str, amount: int | None) -> Charge:
-        """Open a chargeback for `amount`, or for the remaining balance if None. Raises `Refusal`."""
         return self._commit_and_notify("charge.charged_back", rules.charge_back(self._books.charge(charge_id), amount))
 
     def end_chargebacks(self, charge_id: str, *, is_won: bool) -> Charge:
-        """Resolve a charge's open chargebacks, returning the money if the merchant won. Raises `Refusal`."""
         charge = rules.end_chargebacks(self._books.charge(charge_id), is_won=is_won)
         return self._commit_and_notify(f"charge.chargeback_{'won' if is_won else 'lost'}", charge)
 
@@ -180,7 +178,6 @@ class Acquirer:
         return charge
 
     def fail_refund(self, refund: Refund) -> Refund:
-        """Reverse a refund that had succeeded. Raises `Refusal`."""
         charge, refund = rules.fail_refund(self._books.charge(refund.charge), refund)
         self._commit(Change(charge, refund, event=self._build_event("refund.failed", refund.key, charge, refund)))
         return refund

@@ -186,8 +186,6 @@ class SandboxProvider:
         self._secrets = webhook_secrets
         self._timeout = aiohttp.ClientTimeout(total=timeout_s, connect=min(timeout_s, CONNECT_TIMEOUT_S))
 
-    # --- operations ---------------------------------------------------------------------------------------------------
-
     async def authorise(self, request: Authorise, *, traceparent: str | None = None) -> Result:
         body = {
             "amount": request.amount,
@@ -227,8 +225,6 @@ class SandboxProvider:
             return None
         return _to_result(operation)
 
-    # --- webhooks -----------------------------------------------------------------------------------------------------
-
     async def verify(self, headers: Mapping[str, str], body: bytes, now_s: float) -> Webhook:
         try:
             signatures.verify(headers, current_value(self._secrets), body, now_s)
@@ -248,8 +244,6 @@ class SandboxProvider:
         warning = HoldReason.FRAUD_WARNING if event.type == "charge.fraud_warning" else None
         return Webhook((WebhookEvent(event.id, event.type, key, event.charge, event.created_ms, event_kind, warning),))
 
-    # --- listings for the auditor -------------------------------------------------------------------------------------
-
     async def charges(self, after: str = "") -> list[ChargeEntry]:
         page = await self._list("/v1/charges", after, _Charges)
         return [ChargeEntry(charge.key, _to_charge(charge)) for charge in page.data]
@@ -260,8 +254,6 @@ class SandboxProvider:
             RefundEntry(refund.id, refund.key, refund.charge, refund.amount, refund.currency, refund.status)
             for refund in page.data
         ]
-
-    # --- HTTP requests ------------------------------------------------------------------------------------------------
 
     async def _post_operation(self, path: str, key: str, body: dict[str, Any], traceparent: str | None) -> Result:
         status, raw = await self._send("POST", path, traceparent, key=key, body=msgspec.json.encode(body))
@@ -289,7 +281,6 @@ class SandboxProvider:
         key: str = "",
         body: bytes | None = None,
     ) -> tuple[int, bytes]:
-        """Send one request and return the response's status and body. Raises `ProviderUnknown`."""
         headers = {"Authorization": f"Bearer {current_value(self._api_key)}", "Accept-Encoding": "identity"}
         if key:
             headers |= {"Idempotency-Key": key, "Content-Type": "application/json"}
@@ -320,9 +311,6 @@ async def _read_limited(response: aiohttp.ClientResponse) -> bytes:
         if size > RESPONSE_BYTES_MAX:
             raise ProviderUnknown("answer_too_large", f"the response exceeds {RESPONSE_BYTES_MAX} bytes")
     return b"".join(chunks)
-
-
-# --- response parsing -------------------------------------------------------------------------------------------------
 
 
 def _path(charge: str, operation: str) -> str:

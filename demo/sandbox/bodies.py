@@ -71,7 +71,6 @@ _decoder: Final = cache(msgspec.json.Decoder)
 
 
 async def read_body(request: web.Request, body_type: type[B]) -> B:
-    """Read and validate a request body. Raises `Refusal`."""
     decoder: msgspec.json.Decoder[B] = _decoder(body_type)
     try:
         return decode_strictly(decoder, await request.read())
@@ -82,7 +81,6 @@ async def read_body(request: web.Request, body_type: type[B]) -> B:
 
 
 def validate_key(key: str | None) -> str:
-    """Validate and return an idempotency key. Raises `Refusal`."""
     if key is None or not _IDEMPOTENCY_KEY.match(key):
         raise Refusal(400, "idempotency_key", "Send an idempotency key of 1 to 255 visible ASCII characters")
     return key

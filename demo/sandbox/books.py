@@ -32,8 +32,6 @@ T = TypeVar("T")
 
 
 class Books:
-    """All charges, refunds, operations and undelivered events."""
-
     def __init__(self, directory: Path) -> None:
         """Replay the journal in `directory`. Raises `JournalDamaged` or OSError."""
         self.charges: dict[str, Charge] = {}
@@ -60,11 +58,9 @@ class Books:
         self._apply(change)
 
     async def synced(self) -> None:
-        """Wait until all committed changes are on disk. Raises OSError."""
         await self._journal.synced()
 
     async def close(self) -> None:
-        """Flush and close the journal. Raises OSError."""
         await self._journal.close()
 
     def stored_operation(self, key: str, fingerprint: str) -> Operation | None:
@@ -88,7 +84,6 @@ class Books:
         return self._superseded.get(key) or self.operations.get(key)
 
     def charge(self, charge_id: str) -> Charge:
-        """Return a charge. Raises `Refusal` (404)."""
         charge = self.charges.get(charge_id)
         if charge is None:
             raise Refusal(404, "not_found", "No such charge")

@@ -21,8 +21,6 @@ HELD_REQUESTS_MAX: Final = 10_000
 
 
 class ConnectionFaults:
-    """Injects failures into requests. Not thread-safe."""
-
     def __init__(self) -> None:
         self._is_closing = False
         self._waiters: set[asyncio.Future[None]] = set()

@@ -86,7 +86,6 @@ class ControlEndpoints:
         return json_response(encode(self._failures.settings))
 
     async def counts(self, request: web.Request) -> web.Response:
-        """Return failure and webhook counts since startup, and the number of records."""
         webhooks = self._webhooks
         counts = {
             "failures": dict(self._failures.counts),
@@ -107,8 +106,6 @@ class ControlEndpoints:
 
     async def forget_keys(self, request: web.Request) -> web.Response:
         return json_response(encode({"forgotten": self._books.forget_keys()}))
-
-    # --- changes not initiated by the merchant ------------------------------------------------------------------------
 
     async def lapse(self, request: web.Request) -> web.Response:
         return self._charge_response(request, self._acquirer.lapse(request.match_info["charge"]))

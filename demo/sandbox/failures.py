@@ -122,13 +122,10 @@ CARDS: Final = {
 
 
 def plan_for(token: str) -> Plan:
-    """Return the plan for a token. Unknown tokens are declined."""
     return TOKENS.get(token, INVALID_TOKEN_PLAN)
 
 
 class Failures:
-    """Chooses and counts injected failures."""
-
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
         self.counts: Counter[Failure] = Counter()
@@ -146,7 +143,6 @@ class Failures:
         return self._record(self._draw((Failure.DECLINE,), key)) is not None
 
     def for_webhook(self, event: Event, plan: Plan) -> Failure | None:
-        """Return the failure to inject into a webhook, if any."""
         if plan.failure in WEBHOOK_FAILURES:
             return self._record(plan.failure)
         return self._record(self._draw(WEBHOOK_FAILURES, f"{event.type} {event.key}"))

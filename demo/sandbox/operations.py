@@ -35,8 +35,6 @@ def _origin(scheme: str, host: str) -> str:
 
 
 class Operations:
-    """Handles authorisations, captures, voids, refunds and lookups."""
-
     def __init__(
         self, books: Books, failures: Failures, acquirer: Acquirer, faults: ConnectionFaults, public_url: str
     ) -> None:

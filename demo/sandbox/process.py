@@ -55,10 +55,6 @@ class Options(Struct, frozen=True, kw_only=True):
 
 
 def run_command(*, seed: int, rates: tuple[str, ...], **options: Any) -> None:
-    """Run `python -m demo sandbox-psp`.
-
-    Raises `CannotServe`, ValueError, or `kvstore.StartupError` if the secrets cannot be loaded.
-    """
     configure_logs("sandbox-psp")
     run(Options(**sandbox_secrets()._asdict(), settings=parse_settings(seed, rates), **options))
 
@@ -79,7 +75,6 @@ def run(options: Options) -> None:
 
 @contextlib.asynccontextmanager
 async def sandbox(options: Options) -> AsyncIterator[web.Application]:
-    """Open the books, start the webhooks, and yield the application. Raises `CannotServe`."""
     try:
         books = Books(options.data_dir)
     except JournalDamaged as error:

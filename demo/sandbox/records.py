@@ -90,7 +90,6 @@ class Charge(Struct, frozen=True, omit_defaults=True, gc=False):
     mode: Mode = Mode.TOKEN
 
     def check(self) -> None:
-        """Assert the charge's invariants."""
         assert min(self.refunded, self.charged_back) >= 0, self
         assert max(self.refunded, self.charged_back) <= self.captured <= self.authorised <= self.amount, self
         assert self.status not in (ChargeStatus.VOIDED, ChargeStatus.EXPIRED) or self.captured == 0, self
@@ -149,9 +148,6 @@ class Change(Struct, frozen=True, omit_defaults=True):
     event: Event | None = None
     event_done: str = ""
     barred: str = ""
-
-
-# --- response bodies --------------------------------------------------------------------------------------------------
 
 
 class ChargeBody(Struct, frozen=True):

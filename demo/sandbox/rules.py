@@ -34,7 +34,6 @@ def set_initial_status(charge: Charge, status: ChargeStatus, decline_code: str) 
 
 
 def decide(charge: Charge, decline_code: str) -> Charge:
-    """Decline a waiting charge if `decline_code` is set, and approve it otherwise."""
     assert charge.status in _WAITING_STATUSES, charge
     if decline_code:
         return _next_version(charge, status=ChargeStatus.DECLINED, decline_code=decline_code)
@@ -88,7 +87,6 @@ def fail_refund(charge: Charge, refund: Refund) -> tuple[Charge, Refund]:
 
 
 def lapse(charge: Charge) -> Charge:
-    """Expire an uncaptured authorisation."""
     if charge.status is not ChargeStatus.AUTHORISED:
         raise _wrong_state(charge, "expired")
     return _next_version(charge, status=ChargeStatus.EXPIRED)

@@ -59,7 +59,6 @@ class Webhooks:
             self.deliver(event)
 
     def deliver(self, event: Event) -> None:
-        """Deliver an event in the background."""
         if len(self._tasks) >= PENDING_EVENTS_MAX:
             self._mark_done(event, "overflown")
             return

@@ -130,8 +130,6 @@ class FlashSale:
         )
         return Account(self._rng.randrange(_IP_POOL_SIZE), email, password, users, orders, self._rng)
 
-    # --- preparing ----------------------------------------------------------------------------------------------------
-
     async def _prepare(self) -> None:
         password = load_secret("SHOPPERS_PASSWORD")  # stable across sales, because the accounts are reused
         count = min(_ACCOUNTS_MAX, 1 + (self._options.units - 1) // _UNITS_PER_ACCOUNT)
@@ -164,8 +162,6 @@ class FlashSale:
 
     async def _archive(self, sku: str) -> None:
         await self._staff.request("PUT", "/v1/products/{}", sku, body={**PRODUCT, "is_active": False})
-
-    # --- selling ------------------------------------------------------------------------------------------------------
 
     async def _sell(self) -> None:
         units, requested, self._started_at = self._options.units, 0, time.monotonic()
@@ -200,7 +196,6 @@ class FlashSale:
             await asyncio.sleep(_POLL_INTERVAL_S)
 
     async def _poll(self) -> None:
-        """Read the stock and report progress."""
         stock = (await self._staff.request("GET", "/v1/products/{}/stock", self._sku)).body
         left, curve = stock["on_hand"], self._sale.stock
         sold = self._options.units - left
@@ -213,8 +208,6 @@ class FlashSale:
             stock=[*(curve if len(curve) < _STOCK_SAMPLES_MAX else curve[::2]), (round(time.time(), 2), left)],
         )
         self._on_progress(self._sale)
-
-    # --- paying and checking ------------------------------------------------------------------------------------------
 
     async def _wait_until_paid(self) -> None:
         deadline_s = time.monotonic() + _PAYMENT_TIMEOUT_S
@@ -240,7 +233,6 @@ class FlashSale:
         return await self._fetch_all("/v1/orders", f"sku={self._sku}&placed_from={self._created_at}")
 
     async def _fetch_all(self, path: str, filters: str) -> list[Any]:
-        """Return every item from a paginated endpoint."""
         items, cursor = [], ""
         while True:
             page = (await self._staff.request("GET", path, query=f"?{filters}&limit=100{cursor}")).body

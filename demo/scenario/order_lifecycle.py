@@ -30,7 +30,6 @@ class OrderLifecycle:
         self._id = self._total = 0
 
     async def run(self) -> None:
-        """Run all steps. Raises `DemoFailed`."""
         await self._place()
         await self._pay()
         await self._ship()
@@ -145,7 +144,6 @@ class OrderLifecycle:
 
 
 async def post(account: Account, path: str, body: dict[str, Any] | None = None) -> Any:
-    """Send a command with a fresh idempotency key, and return the response body."""
     return (await account.command(path, key=uuid.uuid4().hex, body=body)).body
 
 

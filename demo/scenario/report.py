@@ -56,7 +56,6 @@ class Report:
         self._console.print(text, markup=False, highlight=False)
 
     def print_waiting(self, description: str) -> None:
-        """Print what the demo is waiting for."""
         text = textwrap.shorten(f"waiting for {description}", _WAIT_MESSAGE_WIDTH, placeholder=" …")
         self._console.print(f"  [dim]… {escape(text)}[/]")
 
@@ -69,7 +68,6 @@ class Report:
         self.add(step, (time.perf_counter() - started_at) * 1000)
 
     def add(self, step: Step, duration_ms: float) -> None:
-        """Record and print a completed step."""
         step.duration_ms = round(duration_ms, 1)
         self.statistics.steps.append(step)
         number = len(self.statistics.steps)
@@ -79,12 +77,10 @@ class Report:
         )
 
     def fail(self, name: str, reason: str) -> None:
-        """Print why the demo failed."""
         self.statistics.failure = f"{name}: {reason}"
         self._console.print(f"[red]✗[/]     {escape(name)}: {escape(reason)}")
 
     def end(self) -> None:
-        """Print the statistics, if the output is JSON."""
         if self._as_json:
             print(msgspec.json.encode(self.statistics).decode(), flush=True)
 

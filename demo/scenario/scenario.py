@@ -78,10 +78,7 @@ async def run_demo(
     stay: bool,
     as_json: bool,
 ) -> int:
-    """Run the demo and return the exit code, which is 0 if all steps passed.
-
-    `redis` is the gateway's address. It may be empty, as may `pages_url` and `console_url`.
-    """
+    """Run the demo and return the exit code. `redis` is the gateway's address, if there is one."""
     report = Report(as_json)
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -189,7 +186,6 @@ class _Scenario:
             await _wait_for(report, "the services", lambda: self._check_ready(*urls), _STARTUP_TIMEOUT_S)
 
     def _store_env(self, orders_key: str, users_key: str) -> dict[str, str]:
-        """Return environment variables that point at both stores with the given access keys."""
         return {
             "KVSTORE_URL": self._orders_store.url(orders_key),
             "KVSTORE_USERS_URL": self._users_store.url(users_key),
@@ -324,7 +320,6 @@ class _Scenario:
         )
 
     async def _check_ready(self, *urls: str) -> None:
-        """Raise `DemoFailed` if a service is not ready."""
         for url in urls:
             try:
                 async with self._session.get(f"{url}/readyz", timeout=aiohttp.ClientTimeout(2.0)) as response:
@@ -395,13 +390,11 @@ async def _wait_for(report: Report, description: str, attempt: Callable[[], Awai
 
 
 async def _has_access_keys(local_store: LocalStore) -> bool:
-    """Return whether a store has access keys. Raises `KvError` if it is unavailable."""
     async with kvstore.connect(local_store.url(ADMIN)) as store:
         return bool(await store.access_list())
 
 
 async def _upload_product_image(session: aiohttp.ClientSession, orders_url: str, token: str) -> None:
-    """Upload an image for the demo product. Raises `DemoFailed`."""
     headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/octet-stream"}
     try:
         async with session.get(f"{orders_url}/v1/products/{SKU}", raise_for_status=True) as response:

@@ -1,4 +1,1 @@
-"""Deterministic test products and customers for `python -m demo seed`.
-
-Start with `load.py`. `products.py` and `people.py` generate the data, and `drawings.py` the images.
-"""
+"""Deterministic test products and customers for `python -m demo seed`. Start with `load.py`."""

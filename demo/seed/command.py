@@ -43,7 +43,6 @@ class Summary(Struct, frozen=True):
 async def run_seed(
     endpoints: str, users_endpoints: str, products: int, users: int, seed: int, password: str, as_json: bool
 ) -> None:
-    """Load the test data, and print a summary. Raises `KvError`, `Problem`."""
     started_at = time.perf_counter()
     console = Console(stderr=True)
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())

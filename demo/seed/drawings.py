@@ -89,7 +89,6 @@ def motif_for(name: str, colour_index: int) -> Motif:
 
 
 def draw(motif: Motif) -> Image.Image:
-    """Render a motif as a square RGB image."""
     side, inks, polygons = _IMAGE_SIZE * _SUPERSAMPLING, _inks(motif.colour), parse_drawing(motif.drawing)
     points = [point for polygon in polygons if polygon.ink != "back" for point in polygon.points]
     xs, ys = [point.real for point in points], [point.imag for point in points]

@@ -180,7 +180,6 @@ async def load_images(store: kvstore.Client, seed: int, count: int, on_progress:
 
 @cache  # benchmarks seed many shops, and there are only about 700 motifs of 10 KB each
 def seed_image(motif: Motif) -> ResizedImage:
-    """Render a motif in all stored sizes."""
     return resize_image(draw(motif))
 
 
@@ -202,10 +201,7 @@ def variant_motifs(seed: int, number: int) -> dict[str, Motif]:
 async def load_users(
     store: kvstore.Client, seed: int, count: int, password: str, on_progress: ProgressCallback
 ) -> LoadCounts:
-    """Create any of a seed's first `count` customers that are missing.
-
-    Raises `KvError`, or `Problem` if, for example, the password is too common.
-    """
+    """Create any of a seed's first `count` customers that are missing. Raises `Problem` or `KvError`."""
     check_length(password)
     counts, ids, address_ids = LoadCounts(), IdGenerator(), IdGenerator()
     audit = AuditLog(store, Service.USERS)

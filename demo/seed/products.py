@@ -40,7 +40,6 @@ class SeedProduct(Struct, frozen=True):
 
     @property
     def sku(self) -> str:
-        """The SKU of the first variant."""
         return self.product.variants[0].sku
 
 

@@ -156,7 +156,6 @@ class Account:
         return await self.request("POST", template, *parts, key=key, body=body, allowed=allowed, headers=headers)
 
     async def events(self, order_id: int, after: int = 0) -> AsyncGenerator[StreamEvent, None]:
-        """Stream an order's events, starting after sequence number `after`."""
         path = "/v1/orders/{}/events/stream"
         return self._orders.stream(path, order_id, token=await self.token(), after=after)
 
@@ -180,7 +179,6 @@ class Guest(Account):
 
 
 async def open_accounts(accounts: list[Account]) -> None:
-    """Register and sign in every account, and record its latest order."""
     semaphore = asyncio.Semaphore(_SIGN_IN_CONCURRENCY)
 
     async def open_account(number: int, account: Account) -> None:

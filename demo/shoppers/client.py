@@ -55,16 +55,12 @@ class UnexpectedResponse(Exception):
 
 
 class StreamEvent(NamedTuple):
-    """An event from an order's stream."""
-
     seq: int
     type: str
     data: Any
 
 
 class ServiceClient:
-    """A client for one service."""
-
     def __init__(
         self,
         session: aiohttp.ClientSession,

@@ -103,7 +103,6 @@ def build_report(simulation: Simulation, duration_s: float, orders_read_back: in
 
 
 def show_report(console: Console, report: ShoppersReport) -> None:
-    """Print a human-readable report."""
     if not console.is_terminal:
         console.width = _WIDTH
     endpoints = Table("endpoint", title="Responses", title_justify="left", box=None, pad_edge=False)
@@ -130,7 +129,6 @@ def show_report(console: Console, report: ShoppersReport) -> None:
 
 
 async def _show_progress(console: Console, simulation: Simulation, started_at: float) -> None:
-    """Display a progress bar with running totals until cancelled."""
     total_s = 60 * simulation.options.minutes
     tally: Tally = simulation.tally
     columns = (BarColumn(), TimeRemainingColumn(), TextColumn("{task.description}"))

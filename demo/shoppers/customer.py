@@ -70,8 +70,6 @@ class CustomerLeft(Exception):
 
 
 class Customer:
-    """A customer making a single visit."""
-
     def __init__(
         self,
         account: Account,
@@ -406,7 +404,6 @@ class Customer:
         raise CustomerLeft("left_waiting_for_payment")
 
     async def _next_event(self, tracked: TrackedOrder, deadline: float) -> None:
-        """Wait for the next event in the order's stream, but not past the deadline."""
         try:
             async with (
                 asyncio.timeout(max(0.0, deadline - time.monotonic())),

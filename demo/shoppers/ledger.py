@@ -74,8 +74,6 @@ _REACHABLE: Final = {
 
 
 class OrderSnapshot(NamedTuple):
-    """An order's known states and amounts at a point in time."""
-
     states: Mapping[PartId, str]
     captured: int
     refunded: int
@@ -104,7 +102,6 @@ class TrackedOrder(Struct, eq=False):
     events_seen: int = 0
 
     def snapshot(self) -> OrderSnapshot:
-        """Return a copy of the known states and amounts."""
         return OrderSnapshot(dict(self.states), self.captured, self.refunded)
 
     @property
@@ -124,8 +121,6 @@ class Ledger:
         self.reopened: set[int] = set()
         self.refunds_failed: Counter[int] = Counter()
         """The amount of successful refunds that may be reversed, in minor units, by order id."""
-
-    # --- during the simulation ----------------------------------------------------------------------------------------
 
     def record_request(self, account: Account, lines: Mapping[str, int], cart_id: int | None = None) -> Placement:
         """Record an attempt to place an order. Call this before sending the request."""
@@ -185,13 +180,8 @@ class Ledger:
     def _report_violation(self, code: str, message: str) -> None:
         self._tally.error(f"{code}: {message}")
 
-    # --- at the end ---------------------------------------------------------------------------------------------------
-
     async def read_back(self, accounts: list[Account]) -> int:
-        """Re-read and check all acknowledged orders, and return the count.
-
-        Raises `RetryTimeout` or `UnexpectedResponse`.
-        """
+        """Check all acknowledged orders and return the count. Raises `RetryTimeout` or `UnexpectedResponse`."""
         listed_orders: dict[int, Any] = {}
         for account in accounts:
             orders = await self._list_orders(account)

@@ -102,7 +102,6 @@ class Simulation:
             yield simulation
 
     async def prepare(self) -> None:
-        """Create the accounts and products. Raises `RetryTimeout` or `UnexpectedResponse`."""
         await self.staff_account.sign_in()
         await open_accounts(self.accounts)
         await self._staff.open_shop(self.options.stock)
@@ -149,7 +148,6 @@ class Simulation:
         self.tally.outcomes["(cut short)"] += len(pending)
 
     async def read_back(self) -> int:
-        """Check all acknowledged orders and return the count. Raises `RetryTimeout` or `UnexpectedResponse`."""
         return await self.ledger.read_back(self.accounts)
 
     async def _run_shopper(self, number: int) -> None:

@@ -220,14 +220,12 @@ class Staff:
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async def run_order_triage(self) -> None:
-        """Resolve orders that need attention and retry dead-lettered jobs, until cancelled."""
         while True:
             await self._attempt(self._for_each_order("?needs_attention=true&limit=50", self._resolve_attention))
             await self._attempt(self._retry_dead_letters())
             await asyncio.sleep(4 * POLL_INTERVAL_S)
 
     async def run_returns(self) -> None:
-        """Process returns as they arrive, until cancelled."""
         while True:
             pending = self._desk.next()
             if pending is None:
@@ -236,7 +234,6 @@ class Staff:
                 await self._attempt(self._process_return(*pending))
 
     async def finish_returns(self) -> None:
-        """Handle the remaining returns."""
         while (pending := self._desk.next()) is not None:
             await self._attempt(self._process_return(*pending))
 

@@ -55,8 +55,6 @@ class EndpointStatistics(Struct, frozen=True):
 
 
 class Tally:
-    """A simulation's counters."""
-
     def __init__(self) -> None:
         self.outcomes: Counter[str] = Counter()
         self.error_messages: list[str] = []
@@ -74,7 +72,6 @@ class Tally:
         self._responses.setdefault(endpoint, Counter())[outcome] += 1
 
     def error(self, message: str) -> None:
-        """Record a service error."""
         self.error_count += 1
         if len(self.error_messages) < ERROR_MESSAGES_MAX:
             self.error_messages.append(message)

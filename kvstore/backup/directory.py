@@ -239,7 +239,6 @@ class DirectoryWriter:
             self.close = stack.pop_all().close
 
     def sha256(self, name: str) -> bytes:
-        """Return the hash of a file in the directory."""
         with open(name, "rb", opener=self._opener) as file:
             return hashlib.file_digest(file, "sha256").digest()
 
