@@ -92,7 +92,7 @@ def pytest_asyncio_loop_factories(item: pytest.Item) -> dict[str, Callable[[], a
 
 
 @pytest.fixture(scope="session", autouse=True)
-def _outside_the_checkout() -> Iterator[None]:
+def _temporary_working_directory() -> Iterator[None]:
     with contextlib.chdir(working_directory()):
         yield
 

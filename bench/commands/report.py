@@ -51,7 +51,8 @@ def noise_warning(measurements: Sequence[Measurement]) -> str:
     if not background_cores:
         return ""
     return (
-        f"Other processes used up to {max(background_cores):.2f} cores during {len(background_cores)} of {len(measurements)} measurements. "
+        f"Other processes used up to {max(background_cores):.2f} cores "
+        f"during {len(background_cores)} of {len(measurements)} measurements. "
         "Those results may be too low."
     )
 

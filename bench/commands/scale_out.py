@@ -125,7 +125,7 @@ def format_curve(curve: Curve, points: dict[int, list[Measurement]], share: floa
 
     def warnings(count: int) -> Iterator[str]:
         if (busy_cores := max(map(_machine_cores, points[count]))) > _SATURATION_THRESHOLD * cores:
-            yield f"the machine was saturated ({busy_cores:.2f} of {cores} cores), which limited throughput. Lower --share"
+            yield f"the machine was saturated ({busy_cores:.2f} of {cores} cores), limiting throughput. Lower --share"
         if max(cores_used[count].get(role, 0) for role in throttled_roles) < _SATURATION_THRESHOLD * share:
             yield "no throttled process used its full quota, so the bottleneck was elsewhere"
 

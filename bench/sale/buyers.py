@@ -58,7 +58,8 @@ _decode_payment = msgspec.json.Decoder(_Payment).decode
 class Buyers:
     """State shared by all buyers.
 
-    `paid_count` counts fully captured orders, and `read_count` counts status requests. Clearing `may_order` pauses new sales.
+    `paid_count` counts fully captured orders, and `read_count` counts status requests.
+    Clearing `may_order` pauses new sales.
     """
 
     def __init__(

@@ -34,7 +34,8 @@ class Quota:
         )
         if (parent := next(candidates, None)) is None:
             raise BenchError(
-                f"no ancestor of {self._original_group} enables the `cpu` controller for its children. {_PERMISSION_HINT}"
+                f"no ancestor of {self._original_group} enables the `cpu` controller for its children. "
+                f"{_PERMISSION_HINT}"
             )
         self._parent = parent
         if not os.access(parent / "cgroup.procs", os.W_OK):

@@ -100,7 +100,7 @@ class Browser:
     def expect(self, text: bytes, is_shown: bool = True) -> None:
         """Check that the page contains this HTML or, if `is_shown` is false, that it does not."""
         if (text in self.page) != is_shown:
-            raise self._failure(f"{'lacks' if is_shown else 'has'} {text.decode()!r}")
+            raise self._failure(f"{'lacks' if is_shown else 'unexpectedly contains'} {text.decode()!r}")
 
     def _failure(self, problem: str) -> BenchError:
         text = re.sub(rb"(?s)(<script\b.*?</script>|<[^>]*>|\s)+", b" ", self.page).decode(errors="replace")

@@ -7,7 +7,7 @@
 | `backups/`, `age.key` | since 3.0.0: a follower's signed backups of another store, and their private key |
 | `erased-accounts` | the user service's list of erased accounts |
 | `psp/` | the sandbox payment provider's records |
-| `manifest.json` | the serialised `Manifest` |
+| `facts.json` | the serialised `Manifest` |
 """
 
 from __future__ import annotations
