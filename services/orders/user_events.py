@@ -214,7 +214,6 @@ class UserEventEndpoints:
     async def _revoke(
         self, txn: kvstore.Transaction, reason: ApiKeyState, should_revoke: Callable[[Grant], bool]
     ) -> None:
-        """Revoke the API keys, subscriptions and owner notifications whose grant matches `should_revoke`."""
         await self._api_keys.disable(txn, reason, should_revoke)
         await suspend_subscriptions(txn, Service.ORDERS, should_revoke)
         owner = await txn.range(OWNER_KEY)
@@ -228,7 +227,6 @@ class UserEventEndpoints:
 
 
 def _has_received(position: str, event_id: str) -> bool:
-    """Return whether an inbox at `position` has already received the event."""
     return event_id == NO_EVENT or (position != NO_EVENT and is_at_or_after(position, event_id))
 
 

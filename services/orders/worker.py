@@ -49,8 +49,6 @@ log = structlog.get_logger("services.worker")
 
 
 class Listener(Struct, frozen=True):
-    """The address at which a worker serves monitoring requests."""
-
     host: str
     port: int
     insecure: bool = False
@@ -146,7 +144,6 @@ async def _check_master_key(store: kvstore.Client) -> None:
 
 
 async def _schedule_reconciliation(store: kvstore.Client, providers: Sequence[Provider]) -> None:
-    """Create the recurring reconciliation jobs, retrying until the store is available."""
     while True:
         try:
             await ensure_reconciliation_jobs(store)

@@ -22,8 +22,6 @@ _TRACKED_REJECTIONS_MAX: Final = 50_000  # about 15 MB. Beyond this, the oldest 
 
 
 class OrderAdmission:
-    """The admission policy of one process."""
-
     def __init__(self) -> None:
         # Maps the hash of a rejected request's path and idempotency key to (first arrival time, retry interval).
         self._arrivals: TLRUCache[int, tuple[float, int]] = TLRUCache(
@@ -32,7 +30,6 @@ class OrderAdmission:
         self._backlog_s = self._backlog_until_s = 0.0  # as reported by the storefront
 
     def stage_of(self, endpoint: Endpoint) -> Stage:
-        """Return the stage of a purchase that an endpoint belongs to."""
         path, is_read = endpoint.path, endpoint.method == "GET"
         if path.startswith("/v1/orders/{id}"):
             return Stage.CONFIRMATION if is_read and "/documents" not in path else Stage.ORDER

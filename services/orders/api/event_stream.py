@@ -43,8 +43,6 @@ _PAGE_SIZE: Final = 500
 
 
 class EventFeed:
-    """Serves the order event streams of one process."""
-
     def __init__(self, store: kvstore.Client, tokens: Tokens, streams: Streams) -> None:
         self._store = store
         self._tokens = tokens

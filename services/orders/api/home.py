@@ -116,5 +116,4 @@ class HomeApi:
 
 
 def _audit_fields(fields: Fields) -> Fields:
-    """Join each tuple of ids into a string for the audit log."""
     return {name: " ".join(map(str, value)) if isinstance(value, tuple) else value for name, value in fields.items()}

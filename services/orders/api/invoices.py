@@ -189,7 +189,6 @@ class InvoiceApi:
         return web.Response(body=xml, content_type=_XML, charset="utf-8")
 
     async def _document(self, call: Call, order_id: int, number: int) -> DocumentBody:
-        """Return a document that the caller may read. Raises `Problem` `not_found`."""
         order = (await self._orders.read_for(call.caller, order_id)).order
         record = await self._store.get(document_key(order_id, number))
         document = record and decode_document(record.value)
@@ -202,7 +201,6 @@ class InvoiceApi:
 
 
 def validate_invoicing(body: InvoicingInput) -> StoredInvoicing:
-    """Validate the settings and return their stored form. Raises `Problem`: `invalid_body`, `unusable_value`."""
     if not (body.vat_id or body.tax_number):
         raise field_problem("/vat_id", "needs_tax_id", "An invoice needs the seller's VAT id or tax number")
     if body.vat_id and body.vat_id[:2] not in _VAT_COUNTRIES:
@@ -221,7 +219,6 @@ def _encode_settings(settings: StoredInvoicing) -> bytes:
 
 
 def _flatten(settings: Invoicing) -> SimpleNamespace:
-    """Flatten the nested settings for the audit log."""
     fields: dict[str, Any] = msgspec.to_builtins(settings)
     fields |= fields.pop("seller")
     fields |= fields.pop("address")

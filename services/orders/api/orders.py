@@ -589,7 +589,6 @@ class OrderEndpoints:
         return response
 
     async def _read_contact(self, order_id: int) -> tuple[bytes, ShipTo | None]:
-        """Return an order's `ShipTo` as `(stored bytes, decrypted value)`."""
         record = await self._store.get(address_key(order_id))
         return (record.value, await self._personal.decode(ShipTo, record.value)) if record else (b"", None)
 

@@ -120,7 +120,6 @@ class RefundLineInput(RequestBody, frozen=True):
 
 
 def _required_integer_schema(name: str) -> dict[str, Any]:
-    """Return a JSON Schema that requires the property `name` to be an integer."""
     return {"required": [name], "properties": {name: {"type": "integer"}}}
 
 

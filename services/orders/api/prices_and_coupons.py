@@ -227,7 +227,6 @@ class PriceApi:
 
 
 def validate_tables(body: PriceTablesInput) -> PriceTables:
-    """Validate and normalise the tables. Raises `Problem` `invalid_body`."""
     if body.home is None and (body.tax_rates or body.shipping_rates or body.export_countries):
         raise field_problem("/home", "needs_home", "The shop's home country is required")
     _validate_countries([body.home] if body.home else [], "/home")
@@ -269,7 +268,6 @@ def validate_tables(body: PriceTablesInput) -> PriceTables:
 
 
 def validate_coupon(code: str, body: CouponInput) -> StoredCoupon:
-    """Validate a coupon and return its stored form. Raises `Problem` `invalid_body`."""
     if bool(body.percent) is bool(body.amount):
         raise field_problem("/percent", "percent_or_amount", "Send either a percent or an amount")
     if body.currency is not None:
@@ -314,7 +312,6 @@ def _coupon_body(coupon: Coupon, uses: kvstore.Record | None) -> CouponBody:
 
 
 def _audit_change(old: PriceTables, new: PriceTables) -> Change:
-    """Describe the changed settings and the removed and added rows for the audit log."""
     before, after = diff_fields(old, new, ("prices", "home", "export_countries"))
     for name in ("tax_rates", "shipping_rates"):
         old_rows, new_rows = getattr(old, name), getattr(new, name)

@@ -196,7 +196,6 @@ class ProductApi:
         return web.Response(body=file, content_type=_WEBP_TYPE, headers={"Cache-Control": _CACHE_FOREVER})
 
     async def _response(self, call: Call, stored: StoredProduct | None, name: str) -> web.Response:
-        """Return the product with its ETag, if the caller may see it. Raises `Problem` `not_found`."""
         is_staff = is_from_staff(call)
         if stored is None or not (is_staff or _is_for_sale(stored.product)):
             raise product_not_found(name)
@@ -304,7 +303,6 @@ class SkuApi:
         return etag_response(call.request, encode(body), stored.revision)
 
     async def _to_product_input(self, call: Call, sku: str, body: SkuInput, before: Product | None) -> ProductInput:
-        """Merge `body` into the existing product, if any. Raises `Problem` `product_has_options`."""
         if before is not None and before.options:
             raise Problem("product_has_options", f"Change it at /v1/catalogue/products/{before.id}")
         categories = await _product_categories(self._catalogue, before) if before else ()
@@ -393,5 +391,4 @@ def _is_anonymous(call: Call) -> bool:
 
 
 def is_from_staff(call: Call) -> bool:
-    """Return whether a request to a public endpoint comes from staff."""
     return call.caller_if_any is not None and call.caller_if_any.is_staff

@@ -415,7 +415,6 @@ def _sanitise(text: str) -> str:
 
 
 def _has_tax_for_all_destinations(tables: StoredTables) -> bool:
-    """Return whether each country with shipping costs has a tax rate, or is listed for export."""
     covered_countries = {country for row in tables.tax_rates for country in row.countries}.union(
         tables.export_countries
     )

@@ -106,10 +106,7 @@ class Catalogue:
         self._ids = IdGenerator()
         self.categories = Categories(store)
 
-    # --- reading products ---------------------------------------------------------------------------------------------
-
     async def product(self, product_id: int) -> StoredProduct | None:
-        """Return the current product, or None if it does not exist."""
         record = await self._store.get(product_key(product_id))
         return None if record is None else StoredProduct(decode_product(record.value), record.mod_revision)
 
@@ -154,8 +151,6 @@ class Catalogue:
         canonical = unescape_sku(matches.records[0].key.removeprefix(start)) if matches.count == 1 else sku
         return canonical, kvstore.Compare(start, kvstore.Target.COUNT, kvstore.Relation.EQUAL, matches.count, end)
 
-    # --- writing products ---------------------------------------------------------------------------------------------
-
     async def save(
         self,
         data: ProductInput,
@@ -165,7 +160,6 @@ class Catalogue:
         stock: Mapping[str, int] = EMPTY,
         reason: str = "",
     ) -> StoredProduct:
-        """Create a product or replace `before`. Shorthand for `prepare` followed by `commit`."""
         return await self.commit(await self.prepare(data, before, staff, stock=stock, reason=reason), staff)
 
     async def prepare(
@@ -277,14 +271,11 @@ class Catalogue:
             if not records:
                 raise field_problem(f"/pictures/{index}/hash", "not_found", "Unknown image: upload it first")
 
-    # --- item cache ---------------------------------------------------------------------------------------------------
-
     def cached(self, sku: str) -> StoredItem | None:
         """Return the cached item, which may be stale, or None on a cache miss."""
         return self._item_cache.get(sku)
 
     def forget(self, skus: Iterable[str]) -> None:
-        """Evict items from the cache."""
         for sku in skus:
             self._item_cache.pop(sku, None)
 
@@ -297,8 +288,6 @@ class Catalogue:
             item = decode_item(record.value)
             unchanged = kvstore.unchanged(record.key, record.mod_revision)
             self._item_cache[sku] = StoredItem(item, on_hand_key(sku), unchanged)
-
-    # --- stock --------------------------------------------------------------------------------------------------------
 
     async def stocks(self, skus: Sequence[str], *, for_staff: bool) -> dict[str, StockLevel]:
         """Return a consistent snapshot of the stock of up to 250 SKUs, in the given order.

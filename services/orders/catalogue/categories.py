@@ -42,7 +42,6 @@ class Tree:
         return () if category is None else (*self.path(category.parent_id), category)
 
     def subtree(self, category_id: int) -> set[int]:
-        """Return the ids of a category and all its descendants."""
         return {category_id, *self.descendants(category_id)}
 
     def descendants(self, parent_id: int = 0) -> Iterator[int]:
@@ -57,7 +56,6 @@ class Tree:
         return [children[name] for name in sorted(children, key=str.casefold)]
 
     def find(self, names: Sequence[str], parent_id: int = 0) -> int | None:
-        """Return the id of the category with this path of names, or None."""
         for name in names:
             child_id = self._children.get(parent_id, {}).get(name)
             if child_id is None:
@@ -66,12 +64,10 @@ class Tree:
         return parent_id
 
     def body(self, category: Category) -> CategoryBody:
-        """Return the API representation of a category."""
         path = (*(ancestor.name for ancestor in self.path(category.parent_id)), category.name)
         return CategoryBody(category.id, category.name, category.parent_id, path)
 
     def bodies(self, category_ids: Sequence[int]) -> tuple[CategoryBody, ...]:
-        """Return the API representations of these categories, skipping unknown ids."""
         return tuple(self.body(self.by_id[id_]) for id_ in category_ids if id_ in self.by_id)
 
     def check(self, category: Category) -> None:
@@ -109,7 +105,6 @@ class Categories:
         self._write_lock = asyncio.Lock()  # avoids conflicts within this process
 
     async def tree(self) -> Tree:
-        """Return the current tree."""
         return (await self.tree_and_records(()))[0]
 
     async def tree_and_records(
@@ -196,7 +191,6 @@ class Categories:
 def _build_transaction(
     tree: Tree, category_id: int, category: Category | None
 ) -> tuple[list[kvstore.Compare], list[kvstore.Operation], Change]:
-    """Build the transaction that writes or deletes a category. Raises the same problems as `Tree.check`."""
     key = category_key(category_id)
     if category is not None:
         tree.check(category)

@@ -29,7 +29,6 @@ class Images:
         self._resize_lock = asyncio.Lock()  # one resize can take a full core and several hundred MB
 
     async def resize(self, upload: bytes) -> ResizedImage:
-        """Resize an upload in a worker thread. Raises `Problem` `invalid_picture`."""
         async with self._resize_lock:
             return await asyncio.to_thread(resize_upload, upload)
 

@@ -26,7 +26,6 @@ PAST_PRICES_MAX: Final = 4  # per variant, so that 250 histories take a tenth of
 
 
 def with_history(product: Product, before: Product | None, at_ms: int, *, is_imported: bool) -> Product:
-    """Return the product with its variants' price histories updated for this write."""
     if before is None:  # an imported or already discounted product was previously sold elsewhere
         new_history = PriceHistory(at_ms)
         histories = [None if is_imported or variant.is_reduced else new_history for variant in product.variants]
@@ -43,7 +42,6 @@ def with_history(product: Product, before: Product | None, at_ms: int, *, is_imp
 
 
 def _history_of(product: Product, variant: Variant) -> PriceHistory:
-    """Return the variant's history, defaulting to one that starts at the product's last update."""
     return variant.history or PriceHistory(product.updated_ms, known_from_ms=product.updated_ms)
 
 
@@ -68,12 +66,10 @@ def _next_history(before: Product, old: Variant, new: Variant, is_for_sale: bool
 
 
 def has_unconfirmed_price(product: Product) -> bool:
-    """Return whether any variant for sale has an unconfirmed prior price."""
     return product.is_active and any(variant.is_active and variant.price_to_confirm for variant in product.variants)
 
 
 def with_confirmed_prices(product: Product) -> Product:
-    """Return the product with the prior prices of its active variants confirmed."""
     variants = (
         replace(variant, history=replace(_history_of(product, variant), confirmed=variant.price_to_confirm))
         if variant.is_active and variant.price_to_confirm

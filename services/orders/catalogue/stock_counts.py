@@ -62,8 +62,6 @@ class CountsBody(Struct, frozen=True):
 
 
 class StockCounts:
-    """Applies stock counts. One per process."""
-
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
         self._ids = IdGenerator()

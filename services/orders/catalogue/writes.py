@@ -65,8 +65,6 @@ _OPTIONAL_VARIANT_FIELDS: Final = ("net_quantity", "prior_price")
 
 
 class StoredProduct(Struct, frozen=True):
-    """A product, and the revision of its record."""
-
     product: Product
     revision: int
 

@@ -54,20 +54,16 @@ class _Offer(NamedTuple):
 
 
 def cart_summary(cart: Cart) -> CartItemBody:
-    """Return the summary of a cart shown in list responses."""
     return body_of(CartItemBody, cart, line_count=len(cart.lines))
 
 
 class Quotes:
-    """Prices stored carts and ad hoc lists of lines."""
-
     def __init__(self, store: kvstore.Client, pricing: Pricing, limits: Limits) -> None:
         self._store = store
         self._pricing = pricing
         self._limits = limits
 
     async def quote_cart(self, cart: Cart, choices: Choices, shopper: Shopper) -> CartBody:
-        """Return the cart with current prices and stock levels."""
         offers = await self._read_offers(cart.lines)
         return cart_body(cart, await self._quote(cart.lines, offers, cart.currency, choices, shopper))
 
@@ -140,7 +136,6 @@ class Quotes:
 
 
 def cart_body(cart: Cart, quote: QuoteBody = _EMPTY_QUOTE) -> CartBody:
-    """Combine a cart and its quote into a response body."""
     can_be_ordered = quote.can_be_ordered and cart.state is CartState.ACTIVE
     return body_of(CartBody, cart, **asdict(quote) | {"can_be_ordered": can_be_ordered})
 

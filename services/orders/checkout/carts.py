@@ -78,7 +78,6 @@ class StoredCart(Struct, frozen=True):
 
     @property
     def unchanged(self) -> kvstore.Compare:
-        """A comparison that fails if the cart has changed since it was read."""
         return kvstore.unchanged(cart_key(self.cart.id), self.revision)
 
 
@@ -98,7 +97,6 @@ def active_carts_prefix(user_id: int) -> bytes:
 
 
 def cart_index_keys(cart: Cart) -> tuple[bytes, bytes]:
-    """Return the cart's keys in the index of all carts and the index of active carts."""
     suffix = b"%016d" % (ID_MAX - cart.id)
     return user_carts_prefix(cart.user_id) + suffix, active_carts_prefix(cart.user_id) + suffix
 
@@ -147,15 +145,12 @@ def _with_current_state(cart: Cart, order: kvstore.Record | None) -> Cart:
 
 
 def check_active(cart: Cart) -> None:
-    """Raise `Problem` `cart_ordered` unless the cart is active."""
     if cart.state is not CartState.ACTIVE:
         detail = f"This cart was checked out as order {cart.order_id}: create a new cart, or cancel that order first"
         raise Problem("cart_ordered", detail)
 
 
 class Carts:
-    """Reads and updates carts. Use one instance per process."""
-
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
         self._ids = IdGenerator()
@@ -192,7 +187,6 @@ class Carts:
         return page.with_items(map(_with_current_state, carts, orders))
 
     async def newest_id(self, user_id: int) -> int:
-        """Return the id of the user's newest cart, or 0 if there is none."""
         records = (await self._store.range(prefix=user_carts_prefix(user_id), limit=1)).records
         return ID_MAX - int(records[0].key.rpartition(b"/")[2]) if records else 0
 

@@ -34,8 +34,6 @@ _SEEN_USERS_MAX: Final = 10_000  # about 1 MB; an evicted customer's order costs
 
 
 class CustomerLimits:
-    """Checks `customer_limit`. Use one instance per process."""
-
     def __init__(self, store: kvstore.Client, methods: PaymentMethods) -> None:
         self._store = store
         self._methods = methods

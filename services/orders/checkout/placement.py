@@ -180,8 +180,6 @@ class GuestOrderInput(OrderInput, frozen=True):
 
 
 class RequestedLines(Struct, frozen=True):
-    """The lines to order, taken from the request or from `cart`."""
-
     lines: Sequence[OrderLineInput | CartLine]
     cart: StoredCart | None = None
 
@@ -191,8 +189,6 @@ class RequestedLines(Struct, frozen=True):
 
 
 class OrderPlacement:
-    """Places orders. Use one instance per process."""
-
     def __init__(
         self,
         store: kvstore.Client,
@@ -305,12 +301,10 @@ class OrderPlacement:
         return placed_body(decode_order(record.value), expires_ms)
 
     async def _with_canonical_skus(self, lines: tuple[OrderLineInput, ...]) -> tuple[OrderLineInput, ...]:
-        """Return the lines with the catalogue's spelling of their SKUs."""
         skus = await self._catalogue.canonical_skus([line.sku for line in lines])
         return tuple(replace(line, sku=sku) for line, sku in zip(lines, skus, strict=True))
 
     async def _requested_lines(self, body: OrderInput, user_id: int) -> RequestedLines:
-        """Return the lines to order. Raises `Problem`: `not_found`, `cart_ordered`, `cart_changed`, `cart_empty`."""
         if body.lines is not UNSET:
             return RequestedLines(body.lines)
         assert body.cart_id is not UNSET
@@ -326,7 +320,6 @@ class OrderPlacement:
         return RequestedLines(cart.lines, stored)
 
     async def _load(self, skus: list[str], requested: RequestedLines) -> list[StoredItem]:
-        """Return the products, loading any that are not cached. Raises `Problem` `unknown_product`."""
         await self._catalogue.load([sku for sku in skus if self._catalogue.cached(sku) is None])
         products = [stored for sku in skus if (stored := self._catalogue.cached(sku)) is not None]
         if len(products) < len(skus):
@@ -379,10 +372,6 @@ class OrderPlacement:
         country: str,
         method_id: str,
     ) -> Order:
-        """Build an order for the given quantities by SKU.
-
-        Raises `Problem`: `mixed_currencies`, `too_many_pieces`, `total_too_large`, and those of `Terms.price`.
-        """
         cart = requested.cart
         currency = products[0].item.currency if cart is None else cart.cart.currency
         goods: list[tuple[Item, int]] = []
@@ -451,10 +440,6 @@ class OrderPlacement:
         terms: Terms,
         limits: Mapping[bytes, int],
     ) -> Attempt:
-        """Build the transaction that places the order.
-
-        It fails if a product, the terms or the cart have changed, the order id is taken, or the account is erased.
-        """
         erased = erased_key(Service.ORDERS, order.user_id)
         compare = [kvstore.absent(order_key(order.id)), kvstore.absent(erased), terms.tables.unchanged, *conditions]
         compare += [stored.unchanged for stored in products]
@@ -488,7 +473,6 @@ class OrderPlacement:
 
 
 def _build_ship_to(body: OrderInput) -> ShipTo | None:
-    """Validate and return the addresses and contact, if any. Raises `Problem`: `invalid_body`, `unusable_value`."""
     contact, bill_to = body.contact, None
     if body.ship_to is UNSET:
         if contact is not UNSET or body.bill_to is not UNSET or body.note is not UNSET:
@@ -507,7 +491,6 @@ def _build_ship_to(body: OrderInput) -> ShipTo | None:
 
 
 def _check_for_sale(products: Sequence[StoredItem], requested: RequestedLines) -> None:
-    """Raise `Problem` `product_unavailable` for an archived product, or `product_changed` for a renamed one."""
     names: dict[str, str] = {}
     for stored in products:
         if stored.item.is_active:

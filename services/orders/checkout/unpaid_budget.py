@@ -37,7 +37,6 @@ def budget_from_record(record: kvstore.Record | None) -> Budget:
 
 
 def reservation_for(flow: PaymentFlow | None) -> Reservation:
-    """Return the kind of reservation that a payment flow needs. `flow` is None if there is no payment yet."""
     return Reservation.LONG if flow is not None and flow.is_manual else Reservation.PAYING
 
 

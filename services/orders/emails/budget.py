@@ -41,8 +41,6 @@ def is_rate_limited(full_order: FullOrder, kind: OrderEmail) -> bool:
 
 
 class EmailBudget:
-    """Enforces the rate limits. One instance per process."""
-
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
 

@@ -52,7 +52,6 @@ class NotificationFollower:
         self._delay_s = _DELAY_PER_EMAIL_S
 
     async def run(self) -> None:
-        """Follow the log until the task is cancelled."""
         while True:
             try:
                 page = await self._step()

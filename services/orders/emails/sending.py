@@ -210,7 +210,6 @@ class OrderEmails:
         await self._mailer.send(replace(message, attachments=files))
 
     async def _contact(self, address: kvstore.Record | None) -> ShipTo | None:
-        """Return the contact in the address record of an order, or None if it was erased."""
         contact = None if address is None else await self._personal.decode(ShipTo, address.value)
         return contact if contact is not None and contact.email else None
 
@@ -224,7 +223,6 @@ class OrderEmails:
 
 
 def email_job(email: DueEmail) -> unstable.Job:
-    """Build the individual job for an email."""
     # The job subject determines the Message-ID, which mailboxes use to drop duplicates.
     subject, now = f"{email.order_id}-{email.version}-{email.kind}-{email.number}", now_ms()
     arguments = {"order": email.order_id, "mail": email.kind, "number": email.number, "detail": email.detail}

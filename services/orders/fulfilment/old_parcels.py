@@ -23,14 +23,12 @@ TRANSIT_TIME_MAX_MS: Final = 30 * 24 * 3_600_000
 
 
 def may_have_old_parcels(order: Order, now_ms: int) -> bool:
-    """Return whether the order is older than `TRANSIT_TIME_MAX_MS` and has goods in transit."""
     return order.created_ms + TRANSIT_TIME_MAX_MS <= now_ms and any(
         line.shipped > line.delivered for line in order.lines
     )
 
 
 def deliver_if_old(draft: Draft, number: int) -> None:
-    """Mark a parcel as delivered if it has been in transit for `TRANSIT_TIME_MAX_MS`."""
     shipment = draft.shipments[number]
     if shipment.state is ShipmentState.SHIPPED and shipment.created_ms + TRANSIT_TIME_MAX_MS <= draft.now_ms:
         deliver(draft, number)

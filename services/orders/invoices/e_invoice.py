@@ -119,7 +119,6 @@ def _country(code: str) -> str:
 
 
 def _sanitise(value: Any) -> Any:
-    """Recursively replace characters that are invalid in XML."""
     if isinstance(value, dict):
         return {name: _sanitise(item) for name, item in value.items()}
     if isinstance(value, list):

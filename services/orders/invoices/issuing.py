@@ -161,7 +161,6 @@ async def issue_documents(store: kvstore.Client, run: JobRun) -> None:
 
 
 async def retry_failed_documents(store: kvstore.Client, orders: OrderStore, run: JobRun) -> None:
-    """Handle `FAILED_JOB` by retrying an order's failed documents."""
     order_id = int(run.job.subject)
     try:
         if not await issue_all(store, failed_documents_prefix(order_id)):

@@ -81,7 +81,6 @@ async def network_number(personal: PersonalData, address: str) -> int:
 
 
 async def guest_number(personal: PersonalData, name: str) -> int:
-    """Hash `name` to an id in `GUEST_IDS`."""
     return GUEST_IDS[int(await personal.pseudonym(f"guest {name}"), 16) % len(GUEST_IDS)]
 
 

@@ -77,8 +77,6 @@ class _LostStockRace(Exception):
 
 
 class OrderStore:
-    """Reads and updates orders. Use one instance per process."""
-
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
 
@@ -96,7 +94,6 @@ class OrderStore:
         return await self._with_availability(snapshot) if order.is_waiting_unreserved else snapshot
 
     async def _with_availability(self, snapshot: FullOrder) -> FullOrder:
-        """Add the current stock and coupon availability to the snapshot of an unreserved order."""
         order, code = snapshot.order, snapshot.order.quote.coupon
         keys = [build_key(line.sku) for line in order.lines for build_key in (item_key, on_hand_key)]
         keys += [coupon_key(code), uses_key(code), customer_uses_key(code, order.user_id)] if code else []
@@ -112,7 +109,6 @@ class OrderStore:
         return replace(snapshot, is_sold_out=is_sold_out, coupon_max=limit)
 
     async def _read_all(self, prefixes: list[bytes], revision: int) -> list[Sequence[kvstore.Record]]:
-        """Return the records under each prefix at a revision."""
         ranges = [kvstore.Range(prefix, kvstore.prefix_end(prefix), revision=revision) for prefix in prefixes]
         try:
             return [result.records for result in (await self._store.txn(success=ranges)).ranges]
@@ -243,7 +239,6 @@ async def commit(write: Write, snapshot: FullOrder, draft: Draft) -> bool:
 
 
 def _response(before: FullOrder, order: Order, part: Part | None) -> Response:
-    """Build the response for an updated part, or for the order if `part` is None."""
     if part is None:
         return Response(200, encode_order_body(order))
     if part.number in parts_of(before, type(part)):
@@ -252,7 +247,6 @@ def _response(before: FullOrder, order: Order, part: Part | None) -> Response:
 
 
 def _audit_change(snapshot: FullOrder, draft: Draft, *, is_flagged: bool) -> Change:
-    """Return the difference between the snapshot and the draft, for the audit log."""
     before, after = diff_fields(snapshot.order, draft.order, _AUDITED_FIELDS)
     for kind in DECODERS:
         old_parts = parts_of(snapshot, kind)

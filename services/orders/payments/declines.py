@@ -92,7 +92,6 @@ class DeclineCounter:
         )
 
     def open(self, attempt: object, user_id: int, network: int) -> None:
-        """Start counting an attempt that has no result yet."""
         self.close(attempt)
         senders = _senders(user_id, network)
         self._open[attempt] = self._clock_s(), senders
@@ -109,7 +108,6 @@ class DeclineCounter:
         return senders
 
     def open_payments(self, user_id: int, network: int) -> list[bytes]:
-        """Return the payment keys of this user's and this network's open attempts."""
         attempts = {
             attempt for sender in _senders(user_id, network) for attempt in self._open_by_sender.get(sender, ())
         }
@@ -126,7 +124,6 @@ class DeclineCounter:
             self.close(key)
 
     def record_decline(self, key: bytes, revision: int) -> None:
-        """Count a new entry in the shared list of declines."""
         self._counted_revision = revision
         for sender in _senders(*parse_payer(key)):
             self._limit(sender).add(sender, 1)
@@ -200,7 +197,6 @@ class CardLimit:
             self._declines.observe(key, payment, revision)
 
     async def close(self, _: web.Application) -> None:
-        """Stop the watch. This is an aiohttp `on_shutdown` handler."""
         if self._watch_task is not None:
             self._watch_task.cancel()
             await asyncio.wait((self._watch_task,))

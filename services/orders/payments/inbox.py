@@ -23,8 +23,6 @@ INBOX_TTL_S: Final = 30 * 24 * 3600.0
 
 
 class Inbox:
-    """Deduplicates provider events, and turns them into jobs."""
-
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
         self._orders = OrderStore(store)

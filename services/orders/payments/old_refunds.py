@@ -84,10 +84,7 @@ async def to_grant(store: kvstore.Client, record: kvstore.Record) -> Conversion:
 
 
 def may_owe(record: kvstore.Record) -> bool:
-    """Return whether an order needs `record_debts`.
-
-    It does if it has no grants yet, and has a refund, a deduction, or a dispute that may have blocked a refund.
-    """
+    """Return whether an order without grants has a refund, a deduction or a dispute that may have blocked a refund."""
     value = record.value
     is_candidate = b'"refunds":' in value or (
         b'"disputes":' in value and _CANCELLED_OR_RETURNED.search(value) is not None

@@ -139,7 +139,6 @@ class PaymentJobs:
         return [draft.unchanged], draft.operations()
 
     async def handle_expiry(self, run: JobRun) -> None:
-        """Expire an unpaid order."""
         if not await self._postpone_after_restore(run, int(run.job.subject)):
             await self._orders.finish(run, int(run.job.subject), cancellation_rules.expire)
 
@@ -156,7 +155,6 @@ class PaymentJobs:
         return True
 
     async def handle_changes(self, run: JobRun) -> None:
-        """Read a page of a provider's events."""
         if run.job.subject in self._limiters:
             await self._limiters[run.job.subject].acquire()
         await read_changes(run, self._providers.get(run.job.subject), self._inbox)
@@ -524,7 +522,6 @@ def _may_change_at_provider(payment: Payment) -> bool:
 
 
 def _lookup(payment: Payment) -> Lookup:
-    """Build the `Lookup` for the payment's current request."""
     return Lookup(payment.request_key, payment.requested_ms or payment.created_ms, payment.charge)
 
 
@@ -535,7 +532,6 @@ def _check_state(draft: Draft, payment: Payment) -> None:
 
 
 def _store_new_key(payment: Payment, draft: Draft) -> None:
-    """Record a rejected void, so that the next one uses a new idempotency key."""
     _check_state(draft, payment)
     payment_rules.on_void_rejected(draft, payment.attempt)
 

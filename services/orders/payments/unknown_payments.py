@@ -52,8 +52,6 @@ decode_unknown: Final = msgspec.json.Decoder(UnknownPaymentBody).decode
 
 
 class UnknownPayments:
-    """The job handlers that find unknown payments."""
-
     def __init__(
         self, store: kvstore.Client, providers: Mapping[str, Provider], limiters: Mapping[str, RateLimiter]
     ) -> None:

@@ -41,8 +41,6 @@ class LinePrice(Struct, gc=False):
 
 
 class PriceResult(Struct, frozen=True, gc=False):
-    """The result of a calculation: one line per item, the price breakdown, and the total to pay."""
-
     lines: list[LinePrice]
     quote: Quote
     total: int

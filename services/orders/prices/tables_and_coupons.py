@@ -128,7 +128,6 @@ class Tables:
     def _options(
         self, country: str, currency: str, weight_g: int, method_id: str, goods_total: int
     ) -> tuple[ShippingOption, tuple[ShippingOption, ...]]:
-        """Return the chosen shipping option and all available options."""
         options = shipping_options(self._shipping[country], currency, weight_g, goods_total, method_id)
         for option in options:
             if option.is_chosen:

@@ -99,7 +99,6 @@ class ShopSurvey:
         self._store, self._pricing, self._extreme_items = store, pricing, boundary_items
 
     async def read(self, can_pay: Callable[[int, str], bool]) -> Survey:
-        """Return the survey. Raises `KvError`."""
         surveyor, start = Surveyor((await self._pricing.read()).tables, Survey(), can_pay), ITEMS
         for _ in range(_SAMPLE_PAGES):
             page = await self._store.range(start, kvstore.prefix_end(ITEMS), limit=_PAGE_SIZE)

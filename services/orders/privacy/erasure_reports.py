@@ -41,7 +41,6 @@ class ErasureReports:
         self._secrets = secrets
 
     async def run(self) -> None:
-        """Send queued reports until cancelled."""
         while self._url:
             await asyncio.sleep(REPORT_INTERVAL_S)
             try:

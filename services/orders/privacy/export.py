@@ -157,7 +157,6 @@ class ExportEndpoints:
         return json_response(encode(page.with_items(bodies)))
 
     async def _target_user_id(self, call: Call, query: ExportQuery) -> int:
-        """Return the user whose data is exported. Raises `Problem` `forbidden`."""
         if query.user_id is None:
             return call.caller.user_id
         _check_admin(call)

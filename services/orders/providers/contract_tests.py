@@ -151,7 +151,6 @@ class _Payment:
         return result
 
     async def final_result(self, result: Result | None, key: str = "") -> Result | None:
-        """Poll until the request's result is final, and return it."""
         deadline_s = time.monotonic() + self._rig.patience_s
         while isinstance(result, Pending | RequiresAction):
             _expect(time.monotonic() < deadline_s, f"a result within {self._rig.patience_s:g} s", result)
@@ -169,7 +168,6 @@ class _Payment:
         return charge
 
     async def pay(self) -> None:
-        """Authorise and capture the full amount."""
         if not (await self.authorise()).captured:
             await self.expect_success(self.provider.capture, self.capture(self.request.amount))
 
@@ -181,7 +179,6 @@ class _Payment:
         )
 
     async def expect_charge(self, **amounts: int) -> None:
-        """Check fields of the charge that `find` currently returns."""
         charge = _expect_type(Succeeded, await self.find(), "the charge from `find`").charge
         _expect(all(getattr(charge, name) == value for name, value in amounts.items()), f"{amounts}", charge)
 
@@ -208,7 +205,6 @@ async def _expect_rejection(response: Awaitable[Result], expected: str) -> None:
 
 
 def _skip_reason(rig: Rig, *abilities: Ability) -> str | None:
-    """Return a reason to skip a check if the method is offline or lacks one of `abilities`, otherwise None."""
     method = rig.provider.method
     if method.flow.is_manual:
         return _OFFLINE_REASON
@@ -216,8 +212,6 @@ def _skip_reason(rig: Rig, *abilities: Ability) -> str | None:
         (f"the provider does not declare {ability}" for ability in abilities if ability not in method.abilities), None
     )
 
-
-# --- the checks -------------------------------------------------------------------------------------------------------
 
 Check = Callable[[Rig], Awaitable[str | None]]
 CHECKS: Final[list[Check]] = []

@@ -83,7 +83,6 @@ class StoreCredit:
     method = METHOD
 
     def __init__(self, session: aiohttp.ClientSession, url: str, secrets: Callable[[], Sequence[str]]) -> None:
-        """`url` is the user service's base URL."""
         self._session = session
         self._url = url.rstrip("/") + REQUESTS_PATH
         self._secrets = secrets
@@ -124,7 +123,6 @@ class StoreCredit:
         return result
 
     async def _send(self, request: CreditRequest, traceparent: str | None) -> CreditResult:
-        """Send a signed request and return the verified response. Raises `ProviderUnknown`."""
         request_id, body, secrets = token_hex(16), encode(request), self._secrets()
         headers = {"Content-Type": "application/json", **sign(secrets, request_id, body, time.time())}
         if traceparent:

@@ -28,7 +28,6 @@ BUILT_IN: Final[dict[str, str]] = {
 
 
 def default_providers() -> tuple[str, ...]:
-    """Return the default providers: bank transfer if a bank account is configured, otherwise none."""
     return ("bank_transfer",) if os.environ.get("BANK_TRANSFER_INSTRUCTIONS") else ()
 
 
@@ -46,7 +45,6 @@ def _load(name: str) -> ProviderFactory:
 
 
 def by_name(providers: Iterable[Provider]) -> dict[str, Provider]:
-    """Index providers by name, preserving their order. Raises `CannotServe` on a duplicate name."""
     index: dict[str, Provider] = {}
     for provider in providers:
         if provider.method.name in index:

@@ -38,7 +38,6 @@ class RateLimiter:
         return self._waiter_count > 0 and self._waiter_count * self._interval_s > _CONGESTION_THRESHOLD_S
 
     async def acquire(self) -> None:
-        """Wait until the rate limit allows the next call."""
         if not self._calls_per_s:
             return
         loop = asyncio.get_running_loop()

@@ -276,7 +276,6 @@ class _Page(Struct, Generic[ItemT], frozen=True):
 
     @property
     def after(self) -> str:
-        """The cursor for the next page, or "" on the last page."""
         return self.data[-1].id if self.has_more and self.data else ""
 
 
@@ -414,7 +413,6 @@ class StripeProvider:
 
     @property
     def _api(self) -> stripe.StripeClient:
-        """The SDK client, recreated whenever the API key changes."""
         key = current_value(self._api_key)
         if self._client is None or self._client[0] != key:
             client = stripe.StripeClient(
@@ -566,7 +564,6 @@ class StripeProvider:
         )
 
     async def _convert_event(self, event: _Event) -> tuple[WebhookEvent, ...]:
-        """Convert a Stripe event to a tuple of one `WebhookEvent`, or to () if it does not concern the shop."""
         if event.type not in EVENTS:
             return ()
         subject = event.data.object
@@ -719,9 +716,6 @@ def _is_signed(body: bytes, header: str, secret: str) -> bool:
     with suppress(stripe.SignatureVerificationError, UnicodeError):
         return header.isascii() and bool(stripe.WebhookSignature.verify_header(body.decode(), header, secret))
     return False
-
-
-# --- settings ---------------------------------------------------------------------------------------------------------
 
 
 def open_stripe(session: aiohttp.ClientSession) -> StripeProvider:

@@ -34,7 +34,6 @@ log = structlog.get_logger("services.orders")
 
 
 def put_alert(alarm: Alarm) -> kvstore.Put:
-    """Return the write that records an alert, for use in the caller's transaction."""
     return kvstore.Put(alert_key(alarm), encode(StoredAlert(now_ms())))
 
 

@@ -63,7 +63,6 @@ async def read_backup(store: kvstore.Client) -> tuple[BackupBody, set[Alarm]]:
 
 
 async def watch_backups(store: kvstore.Client) -> None:
-    """Raise backup and disk alerts until cancelled."""
     previous: set[Alarm] = set()
     while True:
         await asyncio.sleep(_CHECK_INTERVAL_S)

@@ -28,7 +28,6 @@ decode_manufacturer = msgspec.json.Decoder(StoredManufacturer).decode
 
 
 def brand_code(brand: str) -> str:
-    """Normalise a brand name for comparison."""
     return " ".join(brand.lower().split())
 
 

@@ -23,7 +23,6 @@ log = structlog.get_logger("services.orders")
 
 
 async def report_damage(store: kvstore.Client, key: bytes) -> None:
-    """Log the key of a damaged record and alert the owner. Raises `KvError`."""
     log.error("skipping a damaged record", record=key.decode(errors="replace"))
     await raise_alert(store, Alarm.DAMAGED_RECORD)
 

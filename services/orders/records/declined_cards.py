@@ -18,7 +18,6 @@ UNRESOLVED_STATES: Final = frozenset({*IN_FLIGHT_STATES, PaymentState.CREATED}) 
 
 
 def window_start_key(now_ms: int) -> bytes:
-    """Return the first key within the current window."""
     return b"%b%016d" % (DECLINES, max(0, now_ms - DECLINE_WINDOW_MS))
 
 
@@ -30,11 +29,9 @@ def record_decline(payment: Payment) -> tuple[kvstore.Delete, kvstore.Put]:
 
 
 def parse_decline_time_ms(key: bytes) -> int:
-    """Return the time of an entry."""
     return int(key.removeprefix(DECLINES).partition(b"/")[0])
 
 
 def parse_payer(key: bytes) -> tuple[int, int]:
-    """Return the user id and network number in an entry's key."""
     *_, user_id, network = key.split(b"/")
     return int(user_id), int(network)

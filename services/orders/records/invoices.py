@@ -75,8 +75,6 @@ class Buyer(PostalAddress, frozen=True, tag_field="v", tag=1):
 
 
 class Counter(Struct, frozen=True, tag_field="v", tag=1):
-    """The number and issue time of the latest document."""
-
     number: int = 0
     issued_ms: int = 0
 
@@ -132,7 +130,6 @@ def buyer_key(order_id: int, edition: int = 0) -> bytes:
 
 
 def issue_job(now_ms: int) -> kvstore.Put:
-    """Return the write that enqueues the job to number all pending documents."""
     due_ms = (now_ms // _BATCH_WINDOW_MS + 1) * _BATCH_WINDOW_MS
     return jobs.put(Service.ORDERS, ISSUE_JOB, "all", due_ms=due_ms, traceparent="")
 

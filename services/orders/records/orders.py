@@ -76,8 +76,6 @@ MIGRATED_TO_GRANT: Final = "now_a_grant"  # the `failure` of a 2.0.0 refund that
 PAID_WITHOUT_STOCK: Final = "paid_without_stock"  # an attention code
 _HOLD_REASONS: Final = frozenset(HoldReason)
 
-# --- an order and its parts -------------------------------------------------------------------------------------------
-
 
 class StockHeld(StrEnum):
     """How stock is held for an order's unshipped units."""
@@ -135,7 +133,6 @@ class OrderLine(Struct, frozen=True, omit_defaults=True, gc=False):
 
     @property
     def open(self) -> int:
-        """The number of units that are still to be shipped."""
         return self.quantity - self.cancelled - self.shipped
 
     @property
@@ -302,7 +299,6 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
 
     @property
     def is_unpaid(self) -> bool:
-        """Whether the order is open and not yet paid."""
         return self.state is OrderState.PENDING_PAYMENT or self.is_due_on_delivery
 
     @property
@@ -329,12 +325,10 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
 
     @property
     def has_open_dispute(self) -> bool:
-        """Whether a payment dispute is awaiting the bank's decision."""
         return self.disputes.open > 0
 
     @property
     def has_open_withdrawal(self) -> bool:
-        """Whether a withdrawal is awaiting a staff decision."""
         return any(withdrawal.state is WithdrawalState.OPEN for withdrawal in self.withdrawals)
 
     @property
@@ -365,7 +359,6 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
 
     @property
     def first_state(self) -> OrderState:
-        """The state in which the order was placed."""
         return OrderState.PENDING_PAYMENT if self.total else OrderState.CONFIRMED
 
     @property
@@ -375,7 +368,6 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
 
     @property
     def holds(self) -> tuple[str, ...]:
-        """The reasons for which the order is on hold, if any."""
         return tuple(code for code in self.attention_codes if code in _HOLD_REASONS)
 
     @property
@@ -580,13 +572,10 @@ class Shipment(Struct, frozen=True, tag_field="v", tag=1):
 
     @property
     def goods(self) -> tuple[LineItem, ...]:
-        """The units sent, excluding missing ones."""
         return subtract_lines(self.lines, self.missing)
 
 
 class ReturnWait(StrEnum):
-    """What an open return is waiting for."""
-
     DECISION = "decision"
     GOODS = "goods"
 
@@ -621,12 +610,10 @@ class Return(Struct, frozen=True, tag_field="v", tag=1):
 
     @property
     def awaited_lines(self) -> tuple[LineItem, ...]:
-        """The units that have not arrived yet."""
         return subtract_lines(self.lines, self.received)
 
     @property
     def waits_for(self) -> ReturnWait | None:
-        """What the return is waiting for, or None if it has ended."""
         return _RETURN_WAITS.get(self.state)
 
 
@@ -697,7 +684,6 @@ def order_key(order_id: int) -> bytes:
 
 
 def user_order_key(user_id: int, order_id: int, created_ms: int) -> bytes:
-    """Return an order's key in its user's index. The time is inverted so that the newest sorts first."""
     return b"%b%016d/%d" % (user_orders_prefix(user_id), ID_MAX - created_ms, order_id)
 
 

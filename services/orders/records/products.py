@@ -287,7 +287,6 @@ def image_file_key(image_hash: str, size: str) -> bytes:
 
 
 def image_users_prefix(image_hash: str) -> bytes:
-    """Return the index prefix for the products that use an image."""
     return image_prefix(image_hash) + b"of/"
 
 

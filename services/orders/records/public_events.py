@@ -62,7 +62,6 @@ def placement_entry(order: Order) -> RawEvent:
 
 
 def order_event(type_: str, order: Order, part: Part | None = None, **extra: Any) -> RawEvent:
-    """Return an event for an order or one of its parts."""
     data = {"order_id": order.id, "user_id": order.user_id, **extra}
     if order.metadata:
         data["metadata"] = order.metadata
@@ -78,7 +77,6 @@ def order_event(type_: str, order: Order, part: Part | None = None, **extra: Any
 
 
 def stock_changed(sku: str, on_hand: int, reserved: int = 0, allocated: int = 0, **cause: int) -> RawEvent:
-    """Return an event for the given changes to a SKU's stock levels."""
     data = {"sku": sku, "on_hand": on_hand, "reserved": reserved, "allocated": allocated, **cause}
     return events.STOCK_CHANGED, events.stock(sku), data
 

@@ -54,7 +54,6 @@ class LostInterval(Struct, frozen=True):
     until_ms: int
 
     def merge(self, earlier: LostInterval | None) -> LostInterval:
-        """Return this period, extended to cover an earlier unconfirmed one."""
         return self if earlier is None else LostInterval(min(self.from_ms, earlier.from_ms), self.until_ms)
 
 

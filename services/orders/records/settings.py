@@ -112,13 +112,11 @@ async def read_text(store: kvstore.Client, name: str, language: str) -> tuple[Te
 
 
 async def read_owner(store: kvstore.Client) -> StoredOwner:
-    """Return the owner's email settings. Raises `KvError`."""
     record = await store.get(OWNER_KEY)
     return await personal_data(store, Service.ORDERS).decode(StoredOwner, record.value) if record else StoredOwner()
 
 
 async def owner_write(store: kvstore.Client, owner: StoredOwner) -> kvstore.Operation:
-    """Return the operation that stores the owner's email settings. Raises `KvError`."""
     if not owner.email:
         return kvstore.Delete(OWNER_KEY)
     return kvstore.Put(OWNER_KEY, await personal_data(store, Service.ORDERS).encode(owner, SHOP))

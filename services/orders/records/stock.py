@@ -48,7 +48,6 @@ log = structlog.get_logger("services.orders")
 
 
 def units_in_flight(order: Order) -> dict[str, int]:
-    """Return an order's stock-tracked units by SKU, or an empty dict if it is not in flight."""
     return {line.sku: line.quantity for line in order.lines if line.is_counted} if order.is_in_flight else {}
 
 

@@ -48,12 +48,10 @@ def plaintext_fields(fields: dict[str, Any]) -> dict[str, str]:
 
 
 def new_text_key(shop_key: DataKey) -> bytes:
-    """Return a value for `Order.text_key`."""
     return shop_key.encrypt(secrets.token_bytes(KEY_BYTES))
 
 
 def seal_text(shop_key: DataKey, order_id: int, text_key: bytes, text: str) -> str:
-    """Encrypt `text` for storage."""
     encrypted = DataKey(order_id, shop_key.decrypt(text_key)).encrypt(text.encode())
     return f"{_MARKER}{order_id}:{base64.b64encode(encrypted).decode()}"
 

@@ -118,8 +118,6 @@ def build_packing_slip(
 
 
 class _DryRun:
-    """Runs rules against throwaway drafts of an order."""
-
     def __init__(self, snapshot: FullOrder, now_ms: int, restore: Restore) -> None:
         self.snapshot = snapshot
         self.restore = restore

@@ -188,7 +188,6 @@ _BODY_TYPES: Final[dict[type[Part], type[Struct]]] = {
 
 
 def redact_part(part: P, *, is_staff: bool) -> P:
-    """Hide the payment reference and restocked units unless the caller is staff."""
     if is_staff or isinstance(part, Grant | Refund):
         return part
     return replace(part, reference="") if isinstance(part, Payment) else replace(part, restocked=())

@@ -162,7 +162,6 @@ class FullOrder(Struct, frozen=True):
 
     @property
     def was_authorised(self) -> bool:
-        """Whether a payment has ever been authorised or captured."""
         return any(payment.authorised or payment.captured for payment in self.payments.values())
 
 
@@ -193,7 +192,6 @@ def extra_part_prefixes(order: Order) -> dict[type[Part], bytes]:
 def build_full_order(
     order: Order, revision: int, parts: Mapping[type[Part], Sequence[kvstore.Record]], address: bytes
 ) -> FullOrder:
-    """Build a snapshot from an order, its revision and the records of its parts."""
     return FullOrder(
         order,
         revision,
@@ -240,8 +238,6 @@ def _first_payment_job(order: Order, size_bytes: int, payment: Payment, *, has_a
 
 
 class Draft:
-    """An uncommitted update to an order."""
-
     def __init__(self, before: FullOrder, now_ms: int, actor: int = 0, shop_key: DataKey | None = None) -> None:
         """Start a draft. `actor` is the acting user, or 0 for a worker. `shop_key` is needed to encrypt free text."""
         self._shop_key = shop_key
@@ -279,7 +275,6 @@ class Draft:
         return self.order.is_in_progress or (self.has_address and self.order.owes_refund)
 
     def set(self, **changes: Any) -> None:
-        """Change fields of the order."""
         if self._shop_key is not None:
             changes |= self._seal_fields(changes, self._shop_key)
         self.order = replace(self.order, **changes)
@@ -304,7 +299,6 @@ class Draft:
         return True
 
     def is_same_text(self, stored: str, text: str) -> bool:
-        """Return whether `stored` decrypts to `text`."""
         if self._shop_key is None:
             return stored == text
         return is_same_text(self._shop_key, self.order.id, self.order.text_key, stored, text)
@@ -372,7 +366,6 @@ class Draft:
             self._writes |= {prune.start: prune, entry.key: entry}
 
     def _index_returns(self) -> None:
-        """Update the order's entries in the open-return index."""
         waits = {return_.waits_for for return_ in self.returns.values()}
         for wait in ReturnWait:
             key = open_return_key(wait, self.order.id)
@@ -404,7 +397,6 @@ class Draft:
                         self.schedule(PAYMENT_JOB, payment_subject(self.order.id, other.attempt), once=True)
 
     def add_event(self, type_: str, **data: Any) -> None:
-        """Append an event to the order's history."""
         if self._shop_key is not None:
             data |= self._seal_fields(data, self._shop_key)
         seq = self.order.events + 1
@@ -435,14 +427,12 @@ class Draft:
             self.hold(HoldReason.CHANGED_AFTER_RELEASE)
 
     def clear_flags(self, *codes: str) -> None:
-        """Remove the given attention codes."""
         remaining = [code for code in self.order.attention_codes if code not in codes]
         if len(remaining) < len(self.order.attention_codes):
             self.set(needs_attention=" ".join(remaining))
             self.add_event("order.attended")
 
     def check_contact(self, ship_to: bytes) -> None:
-        """Raise `Problem` `contended` if the stored `ShipTo` no longer equals `ship_to`."""
         if ship_to != self.before.address:
             raise Problem("contended", "This order's address or email was changed concurrently: try again")
 
@@ -546,11 +536,9 @@ class Draft:
         self._stock[sku][_HELD_POSITIONS.get(self.order.stock, _ON_HAND)] -= quantity
 
     def restock(self, sku: str, quantity: int) -> None:
-        """Return units to the stock on hand."""
         self._stock[sku][_ON_HAND] += quantity
 
     def restore_held_stock(self, sku: str, quantity: int) -> None:
-        """Return units to the order's reserved or allocated stock."""
         self._stock[sku][_HELD_POSITIONS[self.order.stock]] += quantity
 
     def take_replacement_stock(self, sku: str, quantity: int) -> None:
@@ -584,7 +572,6 @@ class Draft:
         self._writes[job.key] = job
 
     def unschedule(self, kind: str, subject: str, due_ms: int) -> None:
-        """Delete the durable job that is due at `due_ms`, if there is one."""
         job = jobs.cancel(Service.ORDERS, kind, subject, due_ms)
         self._writes[job.start] = job
 
@@ -592,7 +579,6 @@ class Draft:
 
     @property
     def unchanged(self) -> kvstore.Compare:
-        """A comparison that fails if the order has changed since it was read."""
         return kvstore.unchanged(order_key(self.order.id), self.before.revision)
 
     def operations(self) -> list[kvstore.Operation]:
@@ -634,7 +620,6 @@ class Draft:
         return writes
 
     def _next_record(self) -> Order:
-        """Return the order with its timestamp, reservation and change counter brought up to date."""
         reservation = self.order.reservation if self.order.is_unpaid and not self.order.shipments else None
         order, before = replace(self.order, updated_ms=self.now_ms, reservation=reservation), self.before.order
         refunds_changed = (order.refunded, order.outstanding) != (before.refunded, before.outstanding)
@@ -644,7 +629,6 @@ class Draft:
         return order
 
     def _outbox_writes(self, stock: dict[str, list[int]]) -> list[kvstore.Operation]:
-        """Return the write that publishes this draft's events and notifications, if there are any."""
         order = self.order
         notices = new_customer_notices(self.before, self) if order.is_mailed else ()
         emails = [due_email(order, notice, self._staff_message()) for notice in notices]
@@ -674,7 +658,6 @@ class Draft:
         ]
 
     def _double_refund_delta(self) -> int:
-        """Return the change in the amount refunded twice."""
         if not self.refunds:
             return 0
         before = sum(payment.given_twice for payment in self.before.payments.values())

@@ -141,7 +141,6 @@ def send_replacement(draft: Draft, items: tuple[LineItem, ...], carrier: str, tr
 
 
 def hold_manually(draft: Draft) -> None:
-    """Put an order on hold at the request of staff. Raises `Problem` `order_state`."""
     if not draft.order.is_in_progress:
         raise Problem("order_state", "This order has nothing left to ship")
     draft.hold(HoldReason.HELD_BY_STAFF)
@@ -268,7 +267,6 @@ def take_back(draft: Draft, number: int, restocked: tuple[LineItem, ...], reason
 
 
 def _fail_shipment(draft: Draft, shipment: Shipment, event: ShipmentEvent) -> ShipmentState:
-    """Return a failed shipment's next state. Raises `Problem` `order_state`."""
     if shipment.state is ShipmentState.DELIVERED:
         detail = "This shipment was already delivered: refund missing items, or use a return for items sent back"
         raise Problem("order_state", detail)
@@ -278,7 +276,6 @@ def _fail_shipment(draft: Draft, shipment: Shipment, event: ShipmentEvent) -> Sh
 
 
 def _match_lines(draft: Draft, goods: tuple[LineItem, ...]) -> list[tuple[OrderLine, int]]:
-    """Return an (order line, quantity) pair for each item."""
     lines = {line.sku: line for line in draft.order.lines}
     return [(lines[item.sku], item.quantity) for item in goods]
 

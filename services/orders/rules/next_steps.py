@@ -33,7 +33,6 @@ class OrderWithParts(Protocol):
 
 
 def pending_steps(snapshot: OrderWithParts) -> Iterator[Turn]:
-    """Yield every step that the order is waiting for."""
     order, payment = snapshot.order, snapshot.payments.get(snapshot.order.payments)
     if payment is not None and payment.state in AWAITING_PROVIDER:
         yield Turn(Step.PROCESS_PAYMENT, payment.attempt)

@@ -86,7 +86,6 @@ def new_shop_notices(before: OrderWithParts | None, after: OrderWithParts) -> li
 
 
 def is_outdated(current: OrderWithParts, notice: Notice) -> bool:
-    """Return whether a delayed email no longer applies."""
     return notice.kind not in _RECEIPTS and notice not in _customer_notices(current)
 
 

@@ -330,7 +330,6 @@ def on_void_rejected(draft: Draft, attempt: int) -> None:
 
 
 def void_if_nothing_owed(draft: Draft) -> None:
-    """Void the authorisation if cancellations have reduced the amount owed to zero."""
     payment = draft.live_payment
     if payment is not None and payment.state is PaymentState.AUTHORISED and draft.order.owed == 0:
         abandon(draft, payment)
@@ -585,11 +584,7 @@ def on_voided(draft: Draft, attempt: int, charge: str = "") -> None:
     settle(draft)
 
 
-# --- helpers ----------------------------------------------------------------------------------------------------------
-
-
 def _void(draft: Draft, payment: Payment, **changes: Any) -> None:
-    """Update a payment and schedule the request that voids it."""
     key = request_key(payment.order_id, payment.attempt, Operation.VOID)
     _send(draft, payment, state=PAYMENT.next(payment.state, PaymentEvent.VOID), request_key=key, **changes)
 

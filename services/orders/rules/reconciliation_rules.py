@@ -79,7 +79,6 @@ def _charge_refunds(refunds: Iterable[Refund], attempt: int) -> list[Refund]:
 
 
 def _compare_disputes(draft: Draft, charge: Charge) -> None:
-    """Record the disputes that were opened, won or lost, and flag the order for staff."""
     events = set_disputes(draft, charge.charged_back, charge.lost)
     if "dispute_opened" in events:
         draft.hold(HoldReason.CHARGED_BACK)
@@ -142,6 +141,5 @@ def _record_double_refund(draft: Draft, attempt: int, charge: Charge) -> None:
 
 
 def reverse(draft: Draft, refund: Refund, failure: str) -> None:
-    """Record that an external refund was reversed."""
     draft.move(refund, RefundEvent.REVERSE, failure=failure)
     refund_rules.adjust_refunded(draft, refund.attempt, -refund.amount)

@@ -29,8 +29,6 @@ from services.orders.records.orders import Grant, Order, OrderLine
 
 
 class Purpose(Struct, frozen=True):
-    """What a grant covers: order lines and an amount of shipping."""
-
     lines: tuple[RefundLine, ...] = ()
     shipping: int = 0
 
@@ -88,7 +86,6 @@ class GrantTotals:
         return line.total - line.uncharged - self._amounts[line.sku]
 
     def shipped_units(self, line: OrderLine) -> int:
-        """Return how many shipped units of a line were refunded."""
         return min(self._units[line.sku], line.shipped)
 
     def needs_decision(self, line: OrderLine) -> bool:
@@ -112,7 +109,6 @@ class GrantTotals:
         return 0 if is_reversed or is_fully_granted or is_refunded else line.open
 
     def all_remaining(self, *, is_cancelled: bool) -> Purpose:
-        """Return everything that can still be granted."""
         lines = []
         for line in self._order.lines:
             if remaining := self.remaining(line):

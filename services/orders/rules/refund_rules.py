@@ -104,7 +104,6 @@ def pay_new_grant(draft: Draft, number: int, *, to_credit: bool) -> Grant:
 
 
 def _build_purpose(draft: Draft, lines: Sequence[RefundLine], shipping: int) -> Purpose:
-    """Validate and price the requested lines and shipping. Raises `Problem` as `refund` does."""
     order, totals = draft.order, grant_totals(draft)
 
     def check(pointer: str, amount: int, remaining: int, label: str) -> None:
@@ -354,7 +353,6 @@ def adjust_refunded(draft: Draft, attempt: int, amount: int) -> None:
 
 
 def refund_succeeded(draft: Draft, number: int, provider_id: str) -> None:
-    """Record a successful refund and the provider's id for it."""
     payout = draft.move(draft.find(Refund, number), RefundEvent.SUCCEED, provider_id=provider_id)
     draft.set(refunds_pending=draft.order.refunds_pending - payout.amount)
     _update_grant(draft, draft.grants[payout.grant])

@@ -34,7 +34,6 @@ _ACTIVE_STATES: Final = (OrderState.PENDING_PAYMENT, OrderState.CONFIRMED, Order
 
 
 def withdrawable(order: Order) -> tuple[LineItem, ...]:
-    """Return the units that are neither cancelled nor in a return."""
     lines = order.lines if order.state in _ACTIVE_STATES else ()
     return tuple(LineItem(line.sku, count) for line in lines if (count := line.open + line.returnable))
 

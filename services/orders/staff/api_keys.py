@@ -69,8 +69,6 @@ decode_api_key: Final = msgspec.json.Decoder(ApiKey).decode
 
 
 class ApiKeys:
-    """Creates, verifies and revokes keys."""
-
     def __init__(self, store: kvstore.Client, ended_sessions: EndedSessions) -> None:
         self._store = store
         self._ended_sessions = ended_sessions
@@ -90,7 +88,6 @@ class ApiKeys:
         return Caller(key.id, Role.STAFF, key.session_id, expires_at, now_s, api_key=key.name, scopes=key.scopes)
 
     async def read_all(self) -> list[ApiKeyBody]:
-        """Return all keys, oldest first."""
         keys = await self._decode_keys(await self._store.range(API_KEYS, _RANGE_END))
         return sorted(map(_body, keys), key=lambda key: key.created_at)
 

@@ -142,7 +142,6 @@ class Snapshot(NamedTuple):
     is_complete: bool
 
     def counts(self) -> dict[WaitsFor, int]:
-        """Return the number of orders waiting for each action."""
         sums = map(sum, zip((0,) * len(ACTION_BITS), *(block.counts for block in self.blocks), strict=True))
         return dict(zip(ACTION_BITS, sums, strict=True))
 
@@ -178,7 +177,6 @@ class Snapshot(NamedTuple):
         return matches[:limit]
 
     async def has_match(self, text: str) -> bool:
-        """Return whether any order matches `text`."""
         return bool(await self.find(text, None, range(ID_MAX + 1), 1, oldest_first=False))
 
     async def fallback_queries(self, text: str) -> list[str]:
@@ -216,7 +214,6 @@ class OrderIndex:
             return await self._catch_up()
 
     async def snapshot(self) -> Snapshot:
-        """Catch up, and return the index."""
         async with self._lock:
             is_complete = await self._catch_up()
             await self._load()
@@ -232,7 +229,6 @@ class OrderIndex:
         await _repeat(write, _INDEXING_INTERVAL_S)
 
     async def run_cache_refresh(self) -> None:
-        """Refresh the cached blocks periodically until cancelled."""
 
         async def load() -> bool:
             async with self._lock:

@@ -31,8 +31,6 @@ NOTES_MAX: Final = 50
 
 
 class OrderNotes:
-    """Adds and reads notes. One per process."""
-
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
         self._personal_data = personal_data(store, Service.ORDERS)
@@ -79,7 +77,6 @@ class OrderNotes:
         return [body_of(NoteBody, note) for note in notes]
 
     async def _read(self, order_id: int, *, keys_only: bool = False) -> tuple[Order, tuple[kvstore.Record, ...]]:
-        """Return the order, and the records of its notes. Raises `Problem` `not_found`."""
         ranges = [kvstore.Range(order_key(order_id)), _notes_range(order_id, keys_only=keys_only)]
         order, notes = await read_ranges(self._store, ranges)
         if not order:
@@ -88,7 +85,6 @@ class OrderNotes:
 
 
 async def forget_notes(store: kvstore.Client, order_ids: Sequence[int]) -> None:
-    """Delete all notes of these orders."""
     ranges = [_notes_range(order_id, keys_only=True) for order_id in order_ids]
     for notes in await read_ranges(store, ranges):
         if notes:  # one transaction per order, to stay within the store's limits

@@ -192,7 +192,6 @@ class _Criteria(Struct, frozen=True):
 
 
 def _parse_criteria(query: StaffQuery) -> _Criteria:
-    """Parse and validate a query's date filter. Raises `Problem` `invalid_parameter`."""
     from_ms = parse_time_parameter("placed_from", query.placed_from)
     to_ms = parse_time_parameter("placed_to", query.placed_to)
     if from_ms is not None and to_ms is not None and from_ms > to_ms:
@@ -201,8 +200,6 @@ def _parse_criteria(query: StaffQuery) -> _Criteria:
 
 
 class OrderSearch:
-    """Finds orders."""
-
     def __init__(self, store: kvstore.Client, audit: AuditLog, index: OrderIndex) -> None:
         self._store = store
         self._audit = audit
@@ -341,7 +338,6 @@ class OrderSearch:
         return ids
 
     async def _merge_indexes(self, prefixes: list[bytes], criteria: _Criteria, scan_limit: int) -> _Candidates:
-        """Merge the candidates from several indexes that are ordered by inverted id."""
         positions = await read_positions(self._store, prefixes, *criteria.id_bounds(), scan_limit + 1)
         return _Candidates(
             positions[:scan_limit],

@@ -113,7 +113,6 @@ async def read_statistics(store: kvstore.Client, query: StatisticsQuery) -> Stat
 
 
 def _interval_starts_ms(query: StatisticsQuery) -> range:
-    """Return the start time of each interval. Raises `Problem` `invalid_parameter`."""
     from_ms = parse_time_parameter("placed_from", query.placed_from)
     to_ms = parse_time_parameter("placed_to", query.placed_to)
     assert from_ms is not None

@@ -147,12 +147,10 @@ class Entry(Struct):
 
 
 def parse_cells(row: Row, **parsers: Callable[[str], Any]) -> dict[str, Any]:
-    """Parse each named cell that is present in the row."""
     return {name: parse(row[name]) for name, parse in parsers.items() if name in row.cells}
 
 
 def is_valid(value: str, value_type: object) -> bool:
-    """Return whether `value` satisfies the constraints of the annotated type `value_type`."""
     try:
         msgspec.convert(value, value_type)
     except msgspec.ValidationError:
@@ -176,7 +174,6 @@ def clean_line(cell: str) -> str:
 
 
 def clean_lines(cell: str) -> str:
-    """Apply `clean_line` to each line of a cell."""
     return "\n".join(map(clean_line, cell.splitlines()))
 
 
@@ -195,7 +192,6 @@ def escape(text: str) -> str:
 
 
 def parse_names(cell: str) -> tuple[str, ...]:
-    """Return the distinct names in a comma-separated list."""
     return tuple(dict.fromkeys(map(unescape, split_list(cell))))
 
 
@@ -223,7 +219,6 @@ def decimal_marks(cell: str) -> list[str]:
 
 
 def parse_currency(row: Row) -> str:
-    """Return the row's currency code, or an empty string."""
     return row["currency"].upper().replace("RMB", "CNY") if len(row["currency"]) == 3 else ""
 
 
@@ -272,7 +267,6 @@ def parse_net_quantity(entry: Entry, row: Row, unit: str) -> dict[str, str]:
 
 
 def parse_weight(entry: Entry, row: Row, unit: str) -> dict[str, int]:
-    """Return the `weight_g` field if the row gives a valid weight."""
     try:
         grams = max(round_half_up(parse_number(row["weight"] or "0") * GRAMS_PER_UNIT[unit]), 0)
     except Refused:

@@ -73,7 +73,6 @@ async def export(store: kvstore.Client, image_location: Callable[[str], str]) ->
 
 
 def remark_lines(remarks: Iterable[Remark | FieldChange]) -> bytes:
-    """Encode remarks and changes as the CSV rows that follow `REMARKS_HEADER`."""
     return _encode_rows(
         (note.row, "refused" if note.is_refusal else "warning", note.code, note.value, REASONS[note.code], "", "")
         if isinstance(note, Remark)

@@ -38,7 +38,6 @@ _EXPORTED_IMAGE: Final = re.compile(r"(?:\A|/pictures/)([0-9a-f]{16})[/.]large(?
 
 
 def file_name(image_hash: str, size: Size) -> str:
-    """Return the file name under which an image is exported."""
     return f"{image_hash}.{size}.webp"
 
 
@@ -49,8 +48,6 @@ def exported_hash(source: str) -> str:
 
 
 class ImageSources:
-    """Fetches the images for one import. Create it with `image_sources`."""
-
     def __init__(self, session: aiohttp.ClientSession, directory: Path | None) -> None:
         self._session = session
         self._directory = directory.resolve() if directory is not None else None

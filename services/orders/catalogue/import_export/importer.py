@@ -354,7 +354,6 @@ class Importer:
         return product_id, {item.sku for item in items if item.product_id != product_id}
 
     async def _find_variable_product(self, name: str) -> int:
-        """Return the id of the product with options that matches both `name` and the handle derived from it, or 0."""
         record = await self._store.get(handle_key(slugify(name)))
         owner = await self._catalogue.product(int(record.value)) if record is not None else None
         return owner.product.id if owner is not None and owner.product.options and owner.product.name == name else 0
@@ -446,7 +445,6 @@ class Importer:
 
 
 def _warn_image_skipped(problem: Problem, entry: Entry, row: int, source: str) -> None:
-    """Warn that an image was not saved. Re-raise `problem` if it is not specific to this product."""
     if problem.code not in ("contended", "product_too_large"):
         raise problem
     entry.warn(row, "contended" if problem.code == "contended" else "value_left_out", source)

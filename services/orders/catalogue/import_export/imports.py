@@ -109,7 +109,6 @@ class Imports:
         self._ids = IdGenerator()
 
     async def latest(self) -> tuple[Import | None, int]:
-        """Return the latest import, if there is one, and the revision of its record."""
         record = await self._store.get(LATEST_KEY)
         return decode_import(record.value) if record is not None else None, revision_of(record)
 
@@ -166,7 +165,6 @@ class Imports:
         raise Problem("contended", "The import was modified concurrently: try again")
 
     async def remarks(self, import_id: int) -> AsyncIterator[list[Remark] | list[FieldChange]]:
-        """Yield an import's remarks and changes in chunks."""
         prefix = _key_prefix(_REMARKS_PREFIX, import_id)
         async for record in self._store.scan(prefix, kvstore.prefix_end(prefix)):
             yield (_decode_changes if record.key.endswith(_CHANGES_SUFFIX) else _decode_remarks)(
@@ -187,10 +185,7 @@ class Imports:
             if not (await self._store.txn([guard], [kvstore.Delete(start, records[-1].key + b"\0")])).succeeded:
                 return
 
-    # --- the job ------------------------------------------------------------------------------------------------------
-
     async def run(self, job: unstable.JobRun) -> None:
-        """Import the rest of the file."""
         latest, revision = await self.latest()
         if latest is not None:  # delete files left by earlier imports and interrupted uploads
             await self._delete(

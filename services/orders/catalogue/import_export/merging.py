@@ -115,7 +115,6 @@ class _VariantMerger:
         self._imported_options.add(_options_key(options))
 
     def option_names(self) -> tuple[str, ...]:
-        """Return the merged product's option names."""
         names = self._names
         if self._is_update:  # do not add an option that only rejected rows use
             used = {name for fields in self._variants.values() for name, value in fields["options"].items() if value}
@@ -141,7 +140,6 @@ class _VariantMerger:
         return is_identified and "price" in row.fields and set(self._old_names) <= set(self._names)
 
     def _reject_if_foreign(self, row: VariantEntry) -> None:
-        """Drop the row's images and raise `Refused` if it belongs to another product."""
         entry, old_skus = self._entry, self._old_skus
         if old_skus and row.lacks_handle and row.sku in self._taken_skus and generate_sku(entry, row) not in old_skus:
             entry.pictures = {source: number for source, number in entry.pictures.items() if number != row.row}
@@ -177,7 +175,6 @@ class _VariantMerger:
 
 
 def _merge_product_fields(entry: Entry, old: ProductInput | None, overrides: dict[str, Any]) -> ProductInput:
-    """Apply the entry's fields and then `overrides` to `old`. Raises `Refused`."""
     before = msgspec.to_builtins(old) if old else {}
     fields = before | {name: value for name, value in entry.fields.items() if name != "name" or value} | overrides
     if not fields.get("name"):
@@ -326,7 +323,6 @@ def image_rows(entry: Entry) -> dict[str, int]:
 
 
 def stored_source(source: str) -> str:
-    """Return an image's URL or file name in the truncated form that is stored."""
     return clean_line(source)[-_SOURCE_CHARS_MAX:]
 
 

@@ -306,10 +306,7 @@ class ProductFile:
 
 
 def generate_sku(entry: Entry, variant: VariantEntry) -> str:
-    """Generate a deterministic SKU for a variant whose own SKU is missing or unusable.
-
-    It starts with the variant's SKU if there is one, and otherwise with `entry.sku_prefix`.
-    """
+    """Generate a deterministic SKU for a variant whose own SKU is missing or unusable."""
     name = entry.handle or entry.fields.get("name", "")
     words = variant.sku or entry.sku_prefix + "-".join(re.findall(r"\w+", " ".join([name, *variant.options]).lower()))
     suffix = _short_hash([name, entry.foreign_id, variant.options])

@@ -39,7 +39,6 @@ _EOF_SENTINEL: Final = "\ufdd0"  # a Unicode noncharacter, used as an end-of-fil
 
 
 def escape_formula(cell: str) -> str:
-    """Escape a cell so that spreadsheets do not evaluate it."""
     return f"'{cell}" if _FORMULA.match(cell) else cell
 
 

@@ -87,7 +87,6 @@ def _has_option_values(row: Row) -> bool:
 
 
 def parse_entry(rows: list[Row], currency: str) -> Entry:
-    """Return the product that these rows describe."""
     combined = {name: cell for row in reversed(rows) if row["handle"] for name, cell in row.cells.items()}
     first = next((row for row in rows if row["name"]), replace(rows[0], cells=combined | rows[0].cells))
     entry = Entry([row.number for row in rows], "" if first["sku"] and not first["handle"] else parse_handle(first))
@@ -165,7 +164,6 @@ def _categories(row: Row) -> list[tuple[str, ...]] | None:
 
 
 def _parse_variant(entry: Entry, row: Row, options: tuple[str, ...], currency: str) -> VariantEntry:
-    """Parse the variant in a row. Raises `Refused`."""
     if currency not in MINOR_DIGITS:
         raise Refused("unknown_currency", currency)
     fields: dict[str, Any] = parse_cells(row, barcode=clean_line, is_active=is_yes, needs_shipping=is_yes)

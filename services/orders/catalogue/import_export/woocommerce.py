@@ -140,7 +140,6 @@ def parse_entry(rows: list[Row], currency: str, unit: str, today: str) -> Entry:
 
 
 def _warn_unsupported(entry: Entry, parent: Row, variations: list[Row], choices: dict[str, tuple[str, ...]]) -> None:
-    """Warn about values in recognised columns that the catalogue cannot represent."""
     if variations and parent["sku"]:
         entry.warn(parent.number, "no_place", parent["sku"])
     for name, values in choices.items():
@@ -202,7 +201,6 @@ def _attributes(row: Row) -> dict[str, str]:
 
 
 def _parse_variant(entry: Entry, row: Row, parent: Row, currency: str, unit: str, today: str) -> VariantEntry:
-    """Parse the variant in a row. Raises `Refused`."""
     if currency not in MINOR_DIGITS:
         raise Refused("unknown_currency", currency)
     fields = (
@@ -251,7 +249,6 @@ def _parse_variant(entry: Entry, row: Row, parent: Row, currency: str, unit: str
 
 
 def _is_counted(entry: Entry, row: Row) -> bool:
-    """Return whether sales stop when this row's stock runs out."""
     if row["backorders"] in _BACKORDER_VALUES:
         entry.warn(row.number, "no_backorders")
     return row["backorders"] not in _BACKORDER_VALUES

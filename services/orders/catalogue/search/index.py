@@ -149,7 +149,6 @@ class Postings(Generic[K]):
         return BitMap.union(single, *[slots for slots in postings if isinstance(slots, BitMap)])
 
     def counts(self) -> Iterator[tuple[K, int]]:
-        """Iterate over `(key, slot count)` pairs."""
         return ((key, 1 if isinstance(slots, int) else len(slots)) for key, slots in self._slots.items())
 
     def between(self, lowest: K | None, highest: K | None) -> Iterator[K]:
@@ -159,8 +158,6 @@ class Postings(Generic[K]):
 
 
 class Terms(Postings[str]):
-    """Postings for text terms, with prefix and typo lookup."""
-
     def __init__(self) -> None:
         super().__init__()
         self.vocabulary = Vocabulary()
@@ -212,7 +209,6 @@ class Results(NamedTuple):
 
     @property
     def demoted(self) -> BitMap:
-        """The slots with a negative relevance."""
         return self.slots & BitMap().union(*(slots for level, slots in self.by_relevance.items() if level < 0))
 
 
@@ -292,11 +288,9 @@ class SearchIndex:
                 self.unconfirmed_ids.add(after.id)
 
     def brand_name(self, code: str) -> str:
-        """Return the display name for a key of `brands`, taken from one of its products."""
         return self._entries[self.brands.lookup([code]).min()].brand
 
     def set_category_names(self, names: Mapping[int, str]) -> None:
-        """Set the searchable text for each category id."""
         self._category_ids, self._category_terms = dict(enumerate(names)), Terms()
         for slot, name in enumerate(names.values()):
             self._category_terms.change(slot, set(), self._analyser.terms(name))
@@ -462,7 +456,6 @@ class SearchIndex:
         return levels
 
     def _match_word(self, word: QueryWord) -> Matches:
-        """Yield `(weight, slots)` for each field and type of match."""
         if self._analyser.forms_compounds and word.is_required:
             for text in word.spellings:  # stems rank lower: the stem of `reise` also matches "Basmatireis"
                 yield (

@@ -196,7 +196,6 @@ class ProductSearch:
         return index.demote(results.slots, (product_id for product_id in candidate_ids if stock.get(product_id) == 0))
 
     async def _read_stock(self, entries: list[Entry], stock: Stock, may_be_stale: bool) -> None:
-        """Load the stock of any entries that are missing from `stock`."""
         entries = [entry for entry in entries if entry.id not in stock]
         keys = [on_hand_key(sku) for entry in entries for sku in entry.counted_skus or ()]
         records: list[kvstore.Record | None] = []
@@ -257,7 +256,6 @@ class ProductSearch:
         return self._index
 
     async def index_if_fresh(self) -> SearchIndex | None:
-        """Return the index if it catches up within `_PARTIAL_TIMEOUT_S`, otherwise None."""
         revision = revision_of(await self._store.get(PRODUCTS_CHANGED))
         await self._wait_until(lambda: self._revision >= revision, _PARTIAL_TIMEOUT_S)
         return self._index if self._revision >= revision else None
@@ -302,8 +300,6 @@ class ProductSearch:
             return index.find_in_names(query.q, slots)
         return index.find(query.q, slots, include_similar=query.include_similar)
 
-    # --- categories ---------------------------------------------------------------------------------------------------
-
     def _index_categories(self, tree: Tree) -> None:
         if tree is self._tree:
             return
@@ -328,8 +324,6 @@ class ProductSearch:
                     yield from walk(child, depth + 1)
 
         return walk(0, 0)
-
-    # --- keeping the index fresh --------------------------------------------------------------------------------------
 
     async def run(self) -> None:
         """Load the index and apply product changes, rebuilding it after a store error."""
@@ -387,13 +381,11 @@ class ProductSearch:
             self._progress.notify_all()
 
     async def _wait_for_revision(self, revision: int) -> None:
-        """Wait until the index reaches `revision`. Raises `Problem` `search_not_ready`."""
         await self._wait_until(lambda: self._revision >= revision, INDEX_TIMEOUT_S)
         if self._revision < revision:
             raise _not_ready_error()
 
     async def _wait_until(self, predicate: Callable[[], bool], timeout_s: float) -> None:
-        """Wait for `predicate`, returning silently on timeout."""
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s), self._progress:
                 await self._progress.wait_for(predicate)
@@ -432,7 +424,6 @@ def _take_within_budget(ordered: Iterator[tuple[Position, Entry]]) -> tuple[list
 
 
 def _decode_cursor(cursor: str | None) -> Position | None:
-    """Decode a cursor into a position. Raises `Problem` `invalid_parameter`."""
     if cursor is None:
         return None
     try:

@@ -195,7 +195,6 @@ def without_noun_suffixes(text: str) -> str:
 
 
 def tokenise(text: str) -> list[str]:
-    """Split `text` into folded words."""
     return _fold_and_split(text.translate(_DROP_APOSTROPHES))
 
 
