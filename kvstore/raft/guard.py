@@ -216,7 +216,7 @@ class Guard:
         elif log.term_at(prev_index) != request.prev_term:
             if prev_index == commit:
                 raise SafetyViolation(
-                    f"{peer} claims conflicting term {request.prev_term} for committed entry {commit}"
+                    f"{peer} reported a conflicting term, {request.prev_term}, for committed entry {commit}"
                 )
             return self._heartbeat(peer, request, commit, commit + 1, False)
         matched_count = 0

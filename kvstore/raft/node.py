@@ -989,7 +989,7 @@ class RaftNode:
                 return
             except Exception as error:
                 # The state may be closed now, so nothing can be applied or read here until a restart.
-                self._fail(InternalError(f"the snapshot from {peer} cannot be opened: {error!r}", code="state_damaged"))
+                self._fail(InternalError(f"could not open the snapshot from {peer}: {error!r}", code="state_damaged"))
                 finish(self._failure)
                 return
             self._installed_count += 1

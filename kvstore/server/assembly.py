@@ -25,12 +25,10 @@ EXTENSION: Extension = RedisExtension()
 def open_machine(
     open_storage: OpenStorage, path: str, retention: Retention | None = None, scrub_ms: int = 0
 ) -> Machine:
-    """Open the state machine stored at `path`."""
     return Machine(open_storage, path, EXTENSION, retention or Retention(), scrub_ms)
 
 
 def open_read_only(open_storage: OpenStorage, path: str) -> Machine:
-    """Open the state machine stored at `path` in read-only mode."""
     return open_machine(lambda directory, _read_only=False: open_storage(directory, True), path)
 
 

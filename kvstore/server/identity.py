@@ -50,7 +50,6 @@ _RAFT_FILE_PATTERNS = {
 
 
 def check_name(name: str) -> str:
-    """Return `name` if it is a valid node name, otherwise raise `StartupError`."""
     if not is_node_name(name):
         raise StartupError(f"{name!r} is not a valid node name: use 1 to 64 letters, digits, '.', '_' or '-'")
     return name
@@ -275,10 +274,7 @@ class DataDirectory:
         )
 
     def claim(self, meta: Meta) -> None:
-        """Write `META`, replacing any previous identity. Raises `StartupError`.
-
-        Call this after creating the log and before acknowledging anything.
-        """
+        """Write `META`, after the log is created and before anything is acknowledged. Raises `StartupError`."""
         try:
             self._files.replace(self._meta_path, msgspec.json.encode(meta))
         except OSError as error:
@@ -291,7 +287,6 @@ class DataDirectory:
         return {}
 
     def save_revoked(self, revoked: dict[str, int]) -> None:
-        """Save `Access.revoked` if it has changed. Raises OSError."""
         if revoked != self.revoked():
             self._files.replace(f"{self.path}/REVOKED", msgspec.json.encode(revoked))
 

@@ -441,7 +441,6 @@ class ServerNode:
         return self._access.account(NOBODY if connection is None else connection.actor)
 
     def connection_closed(self, connection: ClientConnection) -> None:
-        """Release the watches and write intents of a closed connection."""
         if self._running:
             self._watches.connection_closed(connection)
             self._intents.connection_closed(connection)
@@ -517,7 +516,6 @@ class ServerNode:
             respond()
 
     def _write(self, frame: codec.Write, reply: Reply, connection: ClientConnection | None) -> None:
-        """Validate a write and submit it to the log."""
         raft, actor = self._raft, NOBODY if connection is None else connection.actor
         if not raft.is_leader:
             reply(self._failure(frame.id, not_leader_error(raft)))
@@ -746,7 +744,6 @@ class ServerNode:
         )
 
     def queue_lengths(self) -> dict[str, int]:
-        """Return the length of each queue."""
         batcher = self._batcher
         return {
             "writes": batcher.waiting,
@@ -773,11 +770,9 @@ class ServerNode:
         return times
 
     def proposal_counts(self) -> tuple[int, int]:
-        """Return the numbers of proposed entries and proposed requests."""
         return self._batcher.proposed_entries, self._batcher.proposed_requests
 
     def watch_counts(self) -> tuple[int, int]:
-        """Return the numbers of open watches and lagging watches."""
         return self._watches.count, self._watches.lagging
 
     def unavailable_reason(self) -> str:
@@ -792,7 +787,6 @@ class ServerNode:
         return self.machine.describe(False)
 
     def certificate_expires_in_s(self) -> float | None:
-        """Return the seconds until the certificate or a CA in its chain expires, or None without TLS."""
         return None if self._certificate is None else self._certificate.expires_in_s
 
     def listener_stats(self) -> NativeStats | None:
@@ -859,7 +853,6 @@ class ServerNode:
                 self._log.error("failed to save the list of revoked certificates", error=str(error))
 
     def _on_raft_failure(self, error: KvError) -> None:
-        """Report that Raft has stopped, and start recovery if the cause was a storage failure."""
         self.on_fatal(error)
         if not isinstance(error, StorageFailure):
             return
@@ -879,7 +872,6 @@ class ServerNode:
         check_headroom(self._env.files, self.options.data_dir, failure.required_bytes)
 
     def _on_recovery_failed(self, error: KvError) -> None:
-        """Record that the log and state cannot be reopened."""
         self._reopen_error = error
         self.on_fatal(error)
 
@@ -981,7 +973,6 @@ class ServerNode:
 
     @staticmethod
     async def _listen(address: str, start: Callable[[str], Awaitable[None]]) -> None:
-        """Open a listener. Raises `StartupError`."""
         try:
             await start(address)
         except OSError as error:

@@ -35,14 +35,9 @@ from kvstore.state.machine import Machine
 from kvstore.state.storage.storage import OpenStorage
 from kvstore.system.env import Files, RandomSource
 
-# --- restoring --------------------------------------------------------------------------------------------------------
-
 
 class RestoreResult(Struct, frozen=True):
-    """The result of a restore.
-
-    `ancestors` starts with the backup's cluster. See `RestoredAccess` for `later_keys` and `changed_keys`.
-    """
+    """`ancestors` starts with the backup's cluster. See `RestoredAccess` for `later_keys` and `changed_keys`."""
 
     ancestors: tuple[str, ...]
     backup_sha256: bytes
@@ -246,9 +241,6 @@ def _load_backup(
     raise AssertionError("the backup has no end marker")
 
 
-# --- opening a node's files -------------------------------------------------------------------------------------------
-
-
 @contextmanager
 def _open_log_and_state(files: Files, open_storage: OpenStorage, data_dir: str) -> Iterator[tuple[Wal, Machine | None]]:
     """Open and verify the state (read-only) and the log (writable)."""
@@ -263,9 +255,6 @@ def _open_log_and_state(files: Files, open_storage: OpenStorage, data_dir: str) 
 def _members_and_position(machine: Machine | None) -> tuple[bytes, tuple[int, int]]:
     """Return the state's encoded membership and its applied (term, index)."""
     return (b"", (0, 0)) if machine is None else (machine.members, (machine.applied_term, machine.applied_index))
-
-
-# --- recovering -------------------------------------------------------------------------------------------------------
 
 
 class RecoveryResult(Struct, frozen=True):
@@ -318,7 +307,6 @@ def recover(files: Files, rng: RandomSource, open_storage: OpenStorage, data_dir
 
 
 def _skip_revisions_payload() -> bytes:
-    """Return the payload of a log entry that skips revisions."""
     item = codec.RawActorItem(0, 0, 0, Raw(codec.encode_request(SkipRevisions())), NODE)
     return codec.encode_batch(0, [item], versions.OLDEST)
 
@@ -359,9 +347,6 @@ def replay(
         machine.flush()
         wal.reset(machine.applied_index, machine.applied_term)
         wal.sync()
-
-
-# --- inspecting -------------------------------------------------------------------------------------------------------
 
 
 def inspect(files: Files, open_storage: OpenStorage, data_dir: str, *, digest: bool = False) -> dict[str, Any]:

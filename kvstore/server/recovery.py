@@ -57,7 +57,6 @@ class Recovery:
 
     @property
     def recovered_recently(self) -> bool:
-        """Whether the node recovered within the last `BACKOFF_RESET_S`."""
         return self._env.clock.monotonic() - self._recovered_at < BACKOFF_RESET_S
 
     def start(self, *, immediately: bool = False) -> None:

@@ -66,7 +66,6 @@ def upgrade(files: Files, open_storage: OpenStorage, directory: DataDirectory, m
 
 
 def _read_applied_position(open_storage: OpenStorage, path: str) -> tuple[int, int]:
-    """Return the index and term of the last applied entry, or (0, 0). Opens the state read-only."""
     with closing(open_storage(path, True)) as storage:
         encoded = storage.get(layout.M_POSITION)
     if encoded is None:

@@ -59,7 +59,6 @@ class BackupNotes(Struct, array_like=True, frozen=True):
         return notes
 
     def alarms(self, now_ms: int) -> tuple[str, ...]:
-        """Return the alarms that are active at the Unix time `now_ms`."""
         has_failed = self.failed_ms and (
             self.saved_ms < self.failed_ms or now_ms - self.failed_ms < _FAILURE_ALARM_MS_MIN
         )
@@ -68,11 +67,9 @@ class BackupNotes(Struct, array_like=True, frozen=True):
         return tuple(name for name, is_active in alarms.items() if is_active)
 
     def has_active_follower(self, now_ms: int) -> bool:
-        """Return whether a backup follower has reported recently."""
         return bool(self.followed_ms) and now_ms - self.followed_ms <= _FOLLOWER_LATE_AFTER_MS
 
     def statistics(self, now_ms: int) -> dict[str, float]:
-        """Return the backup ages and revision as metrics, omitting those for which no backup exists."""
         metrics: dict[str, float] = {}
         if self.saved_ms:
             metrics.update(backup_age_seconds=max(0, now_ms - self.saved_ms) / 1000, backup_revision=self.revision)

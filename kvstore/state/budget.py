@@ -113,7 +113,6 @@ class Budget:
             self.work.allow(_CHEAP_REQUEST_US_MAX if done_us < 3 * work.WORK_US_MAX // 2 else 0)
 
     def too_much_work(self) -> Refused | Unavailable:
-        """Return the error for a request that raised `TooMuchWork`."""
         return retry_later_error() if self._only_cheap else Refused(TooMuchWork.message, code="range_too_large")
 
     def begin(self) -> None:
@@ -151,7 +150,6 @@ class Budget:
         return max(0, scanned.records_limit - scanned.records), max(0, scanned.bytes_limit - scanned.size_bytes)
 
     def track_scanned(self, pairs: Pairs) -> Pairs:
-        """Yield the pairs, and count each as scanned."""
         scanned, spend = self._scanned, self.work.spend
         for pair in pairs:
             size_bytes = len(pair[0]) + len(pair[1])
@@ -163,13 +161,11 @@ class Budget:
             yield pair
 
     def count_scanned(self, records: int, size_bytes: int, record_cost_us: int = _SCAN_COST_US) -> None:
-        """Count records as scanned, at a cost of `record_cost_us` per record."""
         if self._scanned.add(records, size_bytes):
             raise _scan_limit_error() if self._limit_records else _byte_limit_error("read", model.SCANNED_BYTES_MAX)
         self.work.spend(records * record_cost_us + size_bytes // BYTES_PER_US)
 
     def scan_limit_error(self, records: int, size_bytes: int) -> Refused:
-        """Count the records, and return the error for exceeding the scan limit."""
         self._scanned.add(records, size_bytes)
         return _scan_limit_error()
 
@@ -178,7 +174,6 @@ class Budget:
         self.count_scanned(count // _WRITTEN_KEYS_PER_RECORD, 0)
 
     def count_past_range(self) -> None:
-        """Charge a transaction for a range at an older revision."""
         self.count_scanned(model.SCANNED_MAX // _PAST_RANGES_MAX, 0)
 
     def count_ahead(self, pairs: Pairs) -> int:
@@ -205,7 +200,6 @@ class Budget:
         self._scanned.bytes_limit += size_bytes
 
     def count_replaced(self, records: int, size_bytes: int) -> None:
-        """Count records that the request is about to replace."""
         if self._replaced.add(records, size_bytes):
             if not self._limit_records:
                 raise _byte_limit_error("delete or replace", model.REPLACED_BYTES_MAX)

@@ -34,7 +34,6 @@ class ProposedEntries(dict[int, tuple[bytes, DecodedEntry]]):
     """This node's in-flight entries and their payloads, maintained by the batcher."""
 
     def decode(self, index: int, payload: bytes | memoryview) -> DecodedEntry:
-        """Return the cached entry for this payload, falling back to `decode_entry`."""
         for proposed_payload, entry in self.values():
             if len(proposed_payload) == len(payload) and proposed_payload.startswith(
                 payload
@@ -44,10 +43,7 @@ class ProposedEntries(dict[int, tuple[bytes, DecodedEntry]]):
 
 
 def decode_entry(index: int, payload: bytes | memoryview) -> codec.Batch:
-    """Decode the log entry at `index`.
-
-    Raises `InternalError` if it is damaged, and `StartupError` if its version is unsupported.
-    """
+    """Decode an entry. Raises `InternalError` if it is damaged, or `StartupError` if its version is unsupported."""
     try:
         entry = (
             codec.decode_batch(payload) if len(payload) <= _SINGLE_PASS_BYTES_MAX else _decode_incrementally(payload)

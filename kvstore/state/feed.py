@@ -160,10 +160,7 @@ class Feed:
         return [part for batch in batches for part in _batch_changes(batch, first, limit, keys)]
 
     def recent_keys(self, first: int, limit: int) -> list[bytes] | None:
-        """Return a superset of the keys changed at or after revision `first`.
-
-        Returns None if there are more than `limit`, or if they are no longer cached.
-        """
+        """Return a superset of the keys changed from revision `first` on, or None if over `limit` or not cached."""
         if not self._recent or self._recent[0].first_revision > first:
             return None
         keys: list[bytes] = []

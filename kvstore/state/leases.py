@@ -127,7 +127,6 @@ class Leases:
         return leases
 
     def expiry_due(self, log_time_ms: int) -> bool:
-        """Return whether any lease has reached its deadline."""
         return self._deadlines.due(log_time_ms) is not None
 
     def abandoned_ids(self, is_removed: Callable[[int], bool]) -> list[int]:
@@ -187,12 +186,10 @@ class Leases:
         return renewals[:limit], len(renewals) > limit
 
     def logical_state(self) -> list[tuple[int, int, int, list[bytes]]]:
-        """Return (id, ttl, deadline, keys) for each lease, sorted by id."""
         ordered = [lease for _, lease in sorted(self.by_id.items())]
         return [(lease.id, lease.ttl_ms, lease.deadline_ms, sorted(lease.keys)) for lease in ordered]
 
     def owners(self) -> list[tuple[int, int]]:
-        """Return (id, owner) for each lease that has an owner, sorted by id."""
         return [(lease.id, lease.owner) for _, lease in sorted(self.by_id.items()) if lease.owner]
 
     def authorize_describe(self, request: model.DescribeLease, rights: Rights) -> Refused | None:
@@ -285,7 +282,6 @@ class LeaseChanges:
         return self._base.by_id.get(lease_id)
 
     def require(self, lease_id: int) -> Lease:
-        """Return the lease. Raises `Refused(lease_not_found)`."""
         lease = self.find(lease_id)
         if lease is None:
             raise lease_not_found(lease_id)
@@ -299,12 +295,10 @@ class LeaseChanges:
         return lease
 
     def attached_keys(self, lease_id: int) -> list[bytes]:
-        """Return the sorted keys attached to a lease. Raises `Refused(lease_not_found)`."""
         attached = dict.fromkeys(self.require(lease_id).keys, True) | self.attached.get(lease_id, {})
         return paced_sorted([key for key, is_attached in attached.items() if is_attached])
 
     def key_count(self, lease_id: int) -> int:
-        """Return the number of keys attached to a lease. Raises `Refused(lease_not_found)`."""
         return len(self.require(lease_id).keys) + self._key_deltas.get(lease_id, 0)
 
     def check_key_count(self, lease_id: int, added: int) -> None:
@@ -347,7 +341,6 @@ class LeaseChanges:
         self.add(Lease(lease_id, ttl_ms, now_ms + ttl_ms, {}, 0, self.rights.number))
 
     def check_count(self, added: int) -> None:
-        """Raise `Refused(too_many_leases)` if `added` more leases would exceed the limit."""
         if self.count + added > LEASES_MAX:
             raise Refused(f"there are {LEASES_MAX} leases; let some expire first", code="too_many_leases")
 
@@ -408,7 +401,6 @@ class LeaseChanges:
                 raise Refused(message, code="access_denied")
 
     def renew(self, lease_id: int, now_ms: int) -> Lease:
-        """Renew a lease and return it. Raises `Refused(lease_not_found)`."""
         lease = self.require_owned(lease_id)
         renewed = Lease(lease_id, lease.ttl_ms, now_ms + lease.ttl_ms, lease.keys, lease.size_bytes, lease.owner)
         self.changed[lease_id] = renewed
@@ -456,7 +448,6 @@ class LeaseChanges:
         return lease
 
     def prepare(self, batch: Batch) -> None:
-        """Add all changes to the write batch."""
         for lease_id, lease in self.changed.items():
             pace(2)
             if lease is None:
@@ -550,7 +541,6 @@ class LeaseMoves:
             self._changes.add(lease)
 
     def _has_room(self, lease_id: int, deadline_ms: int, size_bytes: int) -> bool:
-        """Return whether this is a shared lease with the given deadline and room for one more record."""
         changes = self._changes
         lease = changes.require(lease_id)
         records, added_bytes = self._deltas.get(lease_id, (0, 0))

@@ -745,17 +745,14 @@ class Machine:
         return codec.encode_result(page)
 
     def changes_for_key(self, key: bytes, first: int) -> list[KeyChange] | None:
-        """Return the changes to `key` starting at revision `first`, or None (see `Feed.changes_for_key`)."""
         return self._feed.changes_for_key(key, first)
 
     def recent_changes(
         self, first: int, limit: int, keys: Set[bytes] | None = None
     ) -> list[KeyChange | LargeRevision] | None:
-        """Return the cached changes starting at revision `first`, or None (see `Feed.recent_changes`)."""
         return self._feed.recent_changes(first, limit, keys)
 
     def recent_keys(self, first: int, limit: int) -> list[bytes] | None:
-        """Return the keys changed at or after revision `first`, or None (see `Feed.recent_keys`)."""
         return self._feed.recent_keys(first, limit)
 
     def read_changes(self, cursor: Cursor) -> Iterator[KeyChange]:
@@ -768,7 +765,6 @@ class Machine:
         return changes
 
     def event(self, change: KeyChange, prev: bool) -> bytes:
-        """Return the encoded `model.Event` of a change. Raises `StorageFailed`."""
         return self._feed.event(change, prev)
 
     def lease_expiry_due(self, log_time_ms: int) -> bool:
@@ -859,7 +855,6 @@ class Machine:
         return self._storage.is_compacting()
 
     def storage_statistics(self) -> dict[str, int]:
-        """Return the storage engine's metrics. Raises `StorageFailed`."""
         return self._storage.statistics()
 
     def checkpoint(self, path: str) -> Checkpoint:
@@ -948,7 +943,6 @@ def _replay_cost(request: RunCommands, changed_records: int) -> int:
 
 
 def _authorize(rights: Rights, request: model.Mutation | model.Read) -> bytes | None:
-    """Return an encoded error if `rights` does not allow the request, otherwise None."""
     try:
         rights.check(request)
     except Refused as error:

@@ -169,7 +169,6 @@ class Records:
 
     @property
     def history_bytes(self) -> int:
-        """The size of the retained history."""
         return sum(map(_get_size, self.epochs))
 
     # --- current reads ------------------------------------------------------------------------------------------------
@@ -222,7 +221,6 @@ class Records:
         return size_bytes
 
     def get_cached(self, keys: Iterable[bytes]) -> Iterable[tuple[bytes, bytes]]:
-        """Return (key, packed record) for each of `keys` that is in the hot generation."""
         hits = list(filter(self._hot.__contains__, keys))
         return zip(hits, map(self._hot.__getitem__, hits), strict=True)
 
@@ -721,7 +719,7 @@ class Overlay:
         if revision <= self._base_revision:
             if self.budget.is_entry:
                 # The scan skips over later changes. Their number varies by replica, so charge for all of them. Reads
-                # outside the log are simply cancelled if they take too long (`server/reads/reads.py`).
+                # outside the log are simply cancelled if they take too long (`server/reads/long_reads.py`).
                 for size_bytes in self._base.batch_sizes_since(revision):
                     self.budget.work.spend(2 + size_bytes // _HISTORY_BYTES_PER_US)
             return self._base.scan_at(start, end, revision, reverse)

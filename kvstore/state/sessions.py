@@ -89,7 +89,6 @@ class Session:
     __slots__ = ("acked_below", "id", "is_dirty", "last_ms", "owner", "responses", "size_bytes")
 
     def __init__(self, session_id: int, last_ms: int, owner: int) -> None:
-        """Create a session that belongs to the access key numbered `owner`."""
         self.id = session_id
         self.last_ms = last_ms
         self.owner = owner
@@ -150,8 +149,6 @@ class Sessions:
         self._outcomes: layout.Outcomes = []
         self._ended: list[int] = []
 
-    # --- applying an entry --------------------------------------------------------------------------------------------
-
     def begin(self, index: int, now_ms: int) -> None:
         self._index = index
         self.now_ms = now_ms
@@ -186,7 +183,6 @@ class Sessions:
         return response
 
     def store_response(self, session: Session, item: BatchItem, response: bytes) -> None:
-        """Store the response to an admitted and executed request."""
         seq = item.seq
         session.responses[seq] = response
         session.size_bytes += len(response)
@@ -248,7 +244,6 @@ class Sessions:
         return count
 
     def prepare(self, batch: Batch) -> None:
-        """Add the current entry's changes to the write batch."""
         index = self._index
         for session_id in self._ended:
             batch.delete(SESSION + pack_u64(session_id))
@@ -274,10 +269,7 @@ class Sessions:
         if index % _TRIM_INTERVAL_ENTRIES == 0:
             batch.delete_range(OUTCOME, OUTCOME + pack_u64(self.outcomes_from))
 
-    # --- expiry -----------------------------------------------------------------------------------------------------
-
     def expiry_due(self, log_time_ms: int) -> bool:
-        """Return whether any session has reached its deadline."""
         return self._deadlines.due(log_time_ms) is not None
 
     def _get_deadline(self, session_id: int) -> int | None:
@@ -285,17 +277,13 @@ class Sessions:
         return None if session is None else session.last_ms + TTL_MS
 
     def logical_state(self) -> list[tuple[int, int, int, list[tuple[int, bytes]]]]:
-        """Return (id, last_ms, acked_below, responses) for each session, sorted by id."""
         return [
             (session.id, session.last_ms, session.acked_below, sorted(session.responses.items()))
             for _, session in sorted(self.by_id.items())
         ]
 
     def owners(self) -> list[tuple[int, int]]:
-        """Return (id, owner) for each session that has an owner, sorted by id."""
         return [(session.id, session.owner) for _, session in sorted(self.by_id.items()) if session.owner]
-
-    # --- loading ------------------------------------------------------------------------------------------------------
 
     @classmethod
     def load(cls, storage: Storage, outcomes_from: int) -> Sessions:
@@ -345,8 +333,6 @@ class Sessions:
         for session_id in record.ended:
             if session_id in self.by_id:
                 self._remove(session_id)
-
-    # --- helpers ------------------------------------------------------------------------------------------------------
 
     def _add(self, session_id: int, now_ms: int, owner: int) -> Session:
         session = Session(session_id, now_ms, owner)

@@ -248,7 +248,6 @@ class _Executor:
         return TxnResult(self._current_revision(), succeeded, tuple(results))
 
     def run_operations(self, operations: tuple[Operation, ...], results: list[OperationResult]) -> None:
-        """Run operations in order, and add their results to `results`. Raises `Refused`."""
         # Put and Add are inlined, because they are the most common operations under load.
         get, writes, replaced, revision = self._view.get, self._writes, self._before, self._revision
         put_result = PutResult(revision)
@@ -325,7 +324,6 @@ class _Executor:
         return AppendResult(revision, key)
 
     def _pack_with_ttl(self, key: bytes, before: bytes | None, write: Put | Append) -> bytes:
-        """Return the packed record for a write with a TTL. Raises `Refused`."""
         view, revision = self._view, self._revision
         if key.startswith(view.leases.rights.appends.prefixes):
             view.leases.check_append(before, write.lease)
@@ -337,7 +335,6 @@ class _Executor:
         return _pack_put(Put(key, write.value, lease), before, revision)
 
     def _pack_with_shared_lease(self, before: bytes, put: Put, size_bytes: int) -> bytes:
-        """Return the packed record for a put that specifies a shared lease. Raises `Refused`."""
         lease = put.lease
         if self._lease_moves is not None and int.from_bytes(before[RECORD_LEASE], "big") == lease:
             lease = self._lease_moves.write_keeping_deadline(put.key, before, lease, size_bytes, self._revision)
@@ -373,10 +370,6 @@ class _Executor:
         return DeleteResult(self._current_revision(), deleted, tuple(previous))
 
     def _move_to_lease(self, lease: int, key: bytes, before: bytes | None, size_bytes: int) -> None:
-        """Account for replacing `before` with a record of `size_bytes` attached to `lease` (0: no lease).
-
-        Raises `Refused`: `lease_not_found`, `lease_full`.
-        """
         if self._lease_moves is not None:
             self._lease_moves.write(key, before, lease, size_bytes)
         elif lease:
@@ -592,7 +585,6 @@ def read_multi_get(revision: int, txn: Txn, get: Callable[[bytes], bytes | None]
 
 
 def read_digest(view: Overlay, request: model.Digest) -> bytes:
-    """Execute a Digest request, and return the encoded result or error."""
     revision = view.revision
     try:
         _check_readable(view, request.revision, revision)
@@ -616,7 +608,6 @@ def read_digest(view: Overlay, request: model.Digest) -> bytes:
 
 
 def _check_readable(view: Overlay, revision: int, newest: int) -> None:
-    """Raise `Refused` if the revision cannot be read: `revision_in_future`, `revision_compacted`."""
     if revision > newest:
         raise Refused(f"revision {revision} is in the future; the newest is {newest}", code="revision_in_future")
     if revision and revision < view.compacted_revision:
@@ -788,7 +779,6 @@ class _TopRecords:
             self._prune()
 
     def pairs(self) -> Pairs:
-        """Return the keys and packed records, in order."""
         self._prune()
         return iter([(sort_key[1], packed) for sort_key, packed in self._candidates])
 

@@ -41,7 +41,6 @@ def raise_limit() -> None:
 
 
 def current_limit() -> int:
-    """Return the soft limit on open files, capped at `OPEN_FILES_MAX`."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return OPEN_FILES_MAX if soft == resource.RLIM_INFINITY else min(soft, OPEN_FILES_MAX)
 

@@ -53,8 +53,6 @@ def _is_ip_address(host: str) -> bool:
 
 
 class Dialler:
-    """Opens connections on one event loop."""
-
     def __init__(self, loop: asyncio.AbstractEventLoop, resolver: Resolver = _system_resolver) -> None:
         """`resolver(host, port)` is called in a separate thread. Tests can substitute a slow one."""
         self._loop = loop

@@ -161,8 +161,6 @@ class Files(Protocol):
 
 
 class Log(Protocol):
-    """A structured logger."""
-
     def info(self, event: str, /, **fields: Any) -> Any: ...
 
     def warning(self, event: str, /, **fields: Any) -> Any: ...
@@ -320,7 +318,6 @@ class LoopScheduler:
         self._loop.run_in_executor(self._threads, work).add_done_callback(on_done)
 
     def close(self) -> None:
-        """Wait for pending work, then stop the threads."""
         self._threads.shutdown(wait=True)
 
 
@@ -544,7 +541,6 @@ def _resident_bytes() -> int | None:
 
 
 def system_environment(loop: asyncio.AbstractEventLoop) -> Environment:
-    """Return the real environment for a running loop."""
     return Environment(
         SystemClock(),
         SystemRandomSource(),

@@ -191,7 +191,6 @@ class Transport:
 
     @property
     def address(self) -> str:
-        """The `host:port` on which this node listens."""
         assert self._listener is not None, "the transport has not been started"
         return self._listener.address
 
@@ -257,10 +256,7 @@ class Transport:
         return link is not None and link.connection is not None and link.connection.is_open
 
     def send(self, peer: str, body: bytes) -> bool:
-        """Queue a body for a peer, or return False if the peer is not connected or its queue is full.
-
-        A `flush` is scheduled automatically.
-        """
+        """Queue a body and schedule a `flush`, or return False if the peer is not connected or its queue is full."""
         link = self._links.get(peer)
         if link is None or link.connection is None:
             return False
@@ -276,7 +272,6 @@ class Transport:
         self._is_flush_due = True
 
     def flush(self) -> None:
-        """Flush all queues, with one write per peer."""
         self._is_flush_due = False
         for link in self._links.values():
             if link.connection is not None:
@@ -343,10 +338,7 @@ class Transport:
     # --- streams ------------------------------------------------------------------------------------------------------
 
     def open_stream(self, peer: str, purpose: Purpose, handler: StreamHandler) -> None:
-        """Open a separate connection to a peer, then call `handler.opened` or `handler.closed`.
-
-        Streams are not reconnected automatically.
-        """
+        """Open a separate connection to a peer, then call `handler.opened` or `handler.closed`. Never reconnects."""
         link = self._links.get(peer)
         if link is None or self._is_stopped:
             error = Unavailable(f"{peer} is not a peer of this node", code="member_unknown")
@@ -512,7 +504,6 @@ class Transport:
 
 
 def _cluster_mismatch(local: Identity, remote: Identity) -> tuple[str, str]:
-    """Return (error code, message) for two nodes whose cluster ids differ."""
     for new, old in ((local, remote), (remote, local)):
         if new.cluster_id.startswith(NOT_BOOTSTRAPPED) and new.node_id in old.founders:
             return "unavailable", f"{new.name} has not finished bootstrapping yet"
@@ -528,7 +519,5 @@ def _cluster_mismatch(local: Identity, remote: Identity) -> tuple[str, str]:
 
 
 class _AbortingProtocol(asyncio.Protocol):
-    """Aborts an unwanted connection immediately."""
-
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         cast(asyncio.Transport, transport).abort()  # uvloop's transports do not inherit from asyncio's

@@ -38,8 +38,6 @@ def write_rescue_file(files: Files, data_dir: str, name: str, sha256: bytes, cre
 
 
 class AdminKeys:
-    """Determines whether the leader needs to create an admin key."""
-
     def __init__(self, files: Files, clock: Clock, log: Log, data_dir: str, first_key: SetAccess | None) -> None:
         """`first_key` is the request that creates the first access key, or None for a cluster without keys."""
         self._files = files

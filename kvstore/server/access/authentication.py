@@ -92,5 +92,4 @@ class Authenticator:
 
 
 def key_revoked_error() -> Refused:
-    """Return the error for a client whose access has been revoked."""
     return Refused("this connection's access key was revoked, or a key is now required", code="unauthenticated")

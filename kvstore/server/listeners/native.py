@@ -119,8 +119,6 @@ class NativeStats(Struct, frozen=True):
 
 
 class NativeListener:
-    """Accepts and manages client connections."""
-
     def __init__(self, env: Environment, handler: Handler, log: Log, rate: int = 0) -> None:
         """`rate` is the limit per connection in requests per second, or 0 for no limit."""
         self.rate = rate
@@ -182,13 +180,11 @@ class NativeListener:
         )
 
     def set_backpressure(self, enabled: bool) -> None:
-        """Pause or resume reading on all connections."""
         self._backpressure = enabled
         for connection in tuple(self._connections):
             connection.update_reading()
 
     def disconnect_revoked(self, is_known: Callable[[int], bool], error: Refused) -> None:
-        """Close every connection whose actor fails `is_known`."""
         for connection in tuple(self._connections):
             connection.disconnect_revoked(is_known, error)
 
@@ -451,7 +447,6 @@ class _Connection(asyncio.Protocol):
         return True
 
     def resume(self) -> None:
-        """Continue with deferred work."""
         self._over_time_share = False
         self._run_postponed()
         self.data_received(b"")
@@ -572,7 +567,6 @@ class _Connection(asyncio.Protocol):
         self._respond("other", response)
 
     def _respond(self, kind: str, response: codec.ServerFrame) -> None:
-        """Record a response in the statistics and send it."""
         if type(response) is codec.Answer:
             outcome = "refused" if codec.is_error_result(response.result) else "ok"
         else:
@@ -594,7 +588,6 @@ class _Connection(asyncio.Protocol):
             self._listener.call_soon(self._flush)
 
     def _flush(self) -> None:
-        """Write the frames buffered during this loop iteration."""
         self._flush_due = False
         transport = self._transport
         if transport is None or transport.is_closing():
@@ -672,7 +665,6 @@ class _Connection(asyncio.Protocol):
         self.update_reading()
 
     def reject_throttled(self, error: Unavailable) -> None:
-        """Reject all requests that are still queued by the rate limit."""
         if self._throttle is not None and not self._closing:
             for body in self._throttle.drain():
                 self._reject_request(body, error)
@@ -688,7 +680,6 @@ class _Connection(asyncio.Protocol):
 
     @property
     def _has_capacity(self) -> bool:
-        """Whether this connection can accept another request."""
         return not (
             self._in_flight >= IN_FLIGHT_MAX
             or self._in_flight_bytes >= IN_FLIGHT_BYTES_MAX
@@ -701,7 +692,6 @@ class _Connection(asyncio.Protocol):
     # --- reading, deadlines, closing ----------------------------------------------------------------------------------
 
     def update_reading(self) -> None:
-        """Pause or resume reading from the socket, depending on available capacity."""
         transport = self._transport
         if transport is None or transport.is_closing():
             return
@@ -765,7 +755,6 @@ class _Connection(asyncio.Protocol):
             self._transport.abort()
 
     def _reject(self, error: Refused) -> None:
-        """Log the error, report it to the client and close the connection."""
         self._listener.record_invalid_input(self.peer, error)
         self._fail(error.code, error.message)
 

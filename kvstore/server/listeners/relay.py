@@ -91,8 +91,6 @@ _DECODE_ERRORS = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 
 
 class Relay:
-    """Forwards the requests of local clients, and serves requests forwarded by peers."""
-
     def __init__(
         self,
         env: Environment,
@@ -120,7 +118,6 @@ class Relay:
 
     @property
     def waiting(self) -> int:
-        """The number of forwarded requests that are awaiting a response."""
         return sum(len(upstream.in_flight) for upstream in self._upstreams.values())
 
     @property
@@ -134,8 +131,6 @@ class Relay:
         self._check_timer.stop()
         for upstream in tuple(self._upstreams.values()):
             upstream.close(shutdown_error())
-
-    # --- requests from local clients ----------------------------------------------------------------------------------
 
     def forward(self, relayed: codec.Relayed, reply: Reply, connection: ClientConnection | None) -> None:
         """Route a frame to its target node, which may be this one."""
@@ -170,7 +165,6 @@ class Relay:
             )
 
     def remove_upstream(self, upstream: _Upstream, was_open: bool) -> None:
-        """Remove a closed stream, and back off from its peer if it never opened."""
         if self._upstreams.get(upstream.peer) is upstream:
             del self._upstreams[upstream.peer]
         if not was_open:
@@ -186,10 +180,7 @@ class Relay:
         if self._upstreams:
             self._check_timer.start(CHECK_INTERVAL_S, self._check_upstreams)
 
-    # --- requests from peers ------------------------------------------------------------------------------------------
-
     def serve(self, request: _Request, stream: Connection, reply: Reply) -> None:
-        """Serve a request that another node has forwarded."""
         revoked = self._access().revoked
         if revoked and is_revoked((request.certified_name,), request.made_s, revoked):
             # Not `Refused`: an earlier attempt may have taken effect. The relay will disconnect the client soon.

@@ -41,7 +41,6 @@ class _Bucket:
         self._refilled_at = now
 
     def try_consume(self, now: float) -> bool:
-        """Consume a token if one is available, and return whether it was."""
         self._refill(now)
         if self._tokens < 1.0:
             return False
@@ -49,7 +48,6 @@ class _Bucket:
         return True
 
     def wait_s(self, now: float) -> float:
-        """Return the seconds until a token is available."""
         self._refill(now)
         return max(0.0, (1.0 - self._tokens) / self._rate)
 
@@ -105,7 +103,6 @@ class Throttle:
         return None
 
     def drain(self) -> list[bytes]:
-        """Remove and return all requests, in priority order."""
         bodies = [request.body for queue in (self._keep_alives, self._other_requests) for request in queue]
         self._keep_alives.clear()
         self._other_requests.clear()
@@ -113,7 +110,6 @@ class Throttle:
         return bodies
 
     def poll_delay_s(self, now: float) -> float:
-        """Return the seconds to wait before polling a non-empty queue again."""
         wait_s = self._shared_bucket.wait_s(now)
         return POLL_MAX_S if wait_s == 0.0 else min(max(wait_s, POLL_MIN_S), POLL_MAX_S)
 

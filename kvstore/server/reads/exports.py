@@ -79,7 +79,6 @@ class Exports:
         return cursor.response
 
     def stop(self) -> None:
-        """Close all exports."""
         self._countdown.stop()
         for cursor in self._cursors.values():
             cursor.export.close()

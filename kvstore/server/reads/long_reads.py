@@ -64,7 +64,6 @@ class LongReads:
         self._schedule()
 
     def stop(self, error: KvError) -> None:
-        """Fail all reads."""
         self._running.cancel()
         queues, self._queues, self.waiting = self._queues, {}, 0
         for queue in queues.values():

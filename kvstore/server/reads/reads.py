@@ -91,8 +91,6 @@ class _RevisionWaiter(NamedTuple):
 
 
 class Reads:
-    """Queues, batches and serves a node's reads."""
-
     def __init__(
         self,
         env: Environment,
@@ -185,8 +183,6 @@ class Reads:
         self._catch_up_timer.stop()
         self._reject(waiting, shutdown_error())
 
-    # --- barriers -----------------------------------------------------------------------------------------------------
-
     def _start_round(self) -> None:
         self._is_round_scheduled = False
         if not self._next_round:
@@ -211,8 +207,6 @@ class Reads:
                 self._reject(reads, error)
 
         self._raft.read_index(on_barrier)
-
-    # --- serving ------------------------------------------------------------------------------------------------------
 
     def _enqueue(self, reads: list[PendingRead]) -> None:
         self._ready.extend(reads)
@@ -258,7 +252,6 @@ class Reads:
             self._env.scheduler.call_soon(self._serve)
 
     def _prefetch(self, count: int) -> None:
-        """Load the records for the first `count` ready reads in one batch."""
         # Any error will recur in the read that needs the record, which reports it to the client.
         with suppress(OSError):
             self._machine().prefetch([read.request for read in islice(self._ready, count)])
@@ -341,8 +334,6 @@ class Reads:
             return 0
         read.reply(codec.Answer(read.id, Raw(result)))
         return len(result)
-
-    # --- rejecting ----------------------------------------------------------------------------------------------------
 
     def _reject_if_full(self, read: PendingRead) -> bool:
         """Reject the read and return True if there is no capacity for it. Otherwise, count it as pending."""

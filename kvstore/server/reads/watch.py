@@ -300,8 +300,6 @@ _PendingWatches = dict[tuple[ClientConnection, int], tuple[codec.Watch, Reply, i
 
 
 class WatchHub:
-    """Manages all watches on a node."""
-
     def __init__(
         self,
         env: Environment,
@@ -338,7 +336,6 @@ class WatchHub:
 
     @property
     def lagging(self) -> int:
-        """The number of watches that are behind or paused."""
         live = _State.LIVE
         return sum(watch.state is not live for watcher in self._watchers.values() for watch in watcher.watches.values())
 
@@ -411,7 +408,6 @@ class WatchHub:
 
     @in_order
     def connection_closed(self, connection: ClientConnection) -> None:
-        """Remove the watches of a closed connection."""
         watcher = self._watchers.get(connection)
         if watcher is not None:
             for watch in tuple(watcher.watches.values()):
@@ -423,7 +419,6 @@ class WatchHub:
     # --- opening ------------------------------------------------------------------------------------------------------
 
     def _check_can_add(self, frame: codec.Watch, connection: ClientConnection) -> None:
-        """Raise `Refused` if the watch id is in use or the connection has too many watches."""
         watcher = self._watchers.get(connection)
         if watcher is None:
             return
@@ -437,7 +432,6 @@ class WatchHub:
             )
 
     def _check_permissions(self, start: bytes, end: bytes | None, connection: ClientConnection) -> None:
-        """Raise `Refused` (`access_denied` or `unauthenticated`) if the client may not watch this range."""
         permissions = self._machine().access.rights(connection.actor)
         if permissions is None:
             raise key_revoked_error()
@@ -708,7 +702,6 @@ class WatchHub:
 
     @in_order
     def _resume(self, watch: _Watch) -> None:
-        """Resume a paused watch that has received credit."""
         watcher = watch.watcher
         if watch.state is _State.PAUSED and watch.credit > 0 and watcher.watches.get(watch.id) is watch:
             watcher.queue[watch] = None
@@ -723,7 +716,6 @@ class WatchHub:
 
     @in_order
     def _resume_batch(self, watcher: _Watcher) -> None:
-        """Resume a batch of queued watches, and schedule the next batch."""
         started_at = self._time_shares.now()
         for watch in paced(tuple(islice(watcher.queue, watcher.resume_batch_size)), 1):
             del watcher.queue[watch]

@@ -50,7 +50,6 @@ class ClientConnection(Protocol):
 
 
 def not_leader_error(raft: RaftNode) -> Unavailable:
-    """Return the error that explains why this node cannot accept writes."""
     failure = raft.failure
     if failure is not None:
         # Any other failure, such as removal, ends the process. Both codes make the client look for another leader.
@@ -80,5 +79,4 @@ def error_response(request_id: int, error: KvError) -> codec.Answer:
 
 
 def fair_share_error(pool: str) -> Unavailable:
-    """Return the error for a client that has exhausted its share of a pool (`kvstore/shares.py`)."""
     return Unavailable(f"this access key has used its fair share of {pool}; try again in a moment", code="overloaded")

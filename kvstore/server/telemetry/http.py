@@ -88,8 +88,6 @@ class HttpListener:
         for connection in tuple(self._connections):  # any that remain are not reading their responses
             connection.abort()
 
-    # --- called by connections ----------------------------------------------------------------------------------------
-
     def register(self, connection: _Connection) -> None:
         if len(self._connections) >= self._connection_limit:
             next(iter(self._connections)).abort()
@@ -107,8 +105,6 @@ class HttpListener:
 
     def _log_handshake_failure(self, peer: str, error: KvError) -> None:
         self._log.warning("connection_refused", error.code, peer=peer, message=error.message)
-
-    # --- requests -----------------------------------------------------------------------------------------------------
 
     def not_ready_reason(self) -> str:
         """Return why this node is not ready to serve requests, or "" if it is."""
@@ -189,12 +185,10 @@ class _Connection(web.RequestHandler):
         self._set_timeout(None)
 
     def headers_received(self) -> None:
-        """Cancel the header timeout."""
         if not self.writing_paused:
             self._set_timeout(None)
 
     def abort(self) -> None:
-        """Close the connection immediately, discarding any unsent response."""
         self._listener.unregister(self)
         if self._stream is not None:
             self._stream.abort()

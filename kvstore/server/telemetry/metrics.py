@@ -81,8 +81,6 @@ _HISTOGRAM_HELP = {
 
 
 class NodeCollector:
-    """Collects the metrics of one node."""
-
     def __init__(self, node: MetricsSource, pauses: LoopPauses) -> None:
         self._node = node
         self._pauses = pauses

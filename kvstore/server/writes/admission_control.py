@@ -64,7 +64,6 @@ class AdmissionControl:
         self._refilled_at: dict[int, float] = {}  # read-only key -> time at which its allowance is fully restored
 
     def submit(self, write: codec.Write, mutation: model.Mutation, reply: Reply, actor: int) -> None:
-        """Forward a validated write to the batcher, or reject it."""
         machine = self._machine()
         caller, size_bytes = machine.access.caller(actor), max(len(write.request), _REQUEST_BYTES_MIN)
         if not self._usage.allows(PENDING_BYTES_MAX, caller, size_bytes):

@@ -87,7 +87,6 @@ def _count_operations(request: model.Mutation) -> int:
 
 
 def _queue_id(request: model.Mutation, account: int) -> int:
-    """Return the id of the queue for a request from `account` (see `Access.account`)."""
     kind = type(request)
     return keep_alive_account(account) if kind is model.KeepLease or kind is model.KeepSession else account
 
@@ -107,8 +106,6 @@ class _Entry:
 
 
 class Batcher:
-    """Queues validated writes, proposes them in batches, and responds once they are applied."""
-
     def __init__(
         self,
         env: Environment,
@@ -257,7 +254,6 @@ class Batcher:
             self._env.scheduler.call_soon(self._propose_waiting)
 
     def _propose_waiting(self) -> None:
-        """Propose queued requests, up to the in-flight limit."""
         self._is_scheduled = False
         if not self._waiting_requests:
             return
@@ -374,7 +370,6 @@ class Batcher:
     # --- queue accounting ---------------------------------------------------------------------------------------------
 
     def _should_shed(self, queue: deque[_Entry]) -> bool:
-        """Return whether this is the longest queue and backpressure is imminent."""
         fill_ratio = max(self._waiting_requests / WAITING_REQUESTS_HIGH, self._waiting_bytes / WAITING_BYTES_HIGH)
         return fill_ratio >= _LOAD_SHED_FRACTION and len(queue) == max(map(len, self._queues.values()))
 

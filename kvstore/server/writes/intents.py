@@ -162,7 +162,6 @@ class WriteIntents:
         """If this is empty, no write has to wait."""
 
     def handle(self, frame: codec.Intent, reply: Reply, connection: ClientConnection | None) -> None:
-        """Respond to an `IntentBegin` or an `IntentEnd`."""
         actor = NOBODY if connection is None else connection.actor
         access = self._machine().access
         permissions = access.rights(actor)
@@ -290,7 +289,6 @@ class WriteIntents:
                     yield index, key
 
     def connection_closed(self, connection: ClientConnection) -> None:
-        """Release the intents of a closed connection."""
         self._release([intent for intent in self._intents.values() if intent.connection is connection])
 
     def release_all(self, error: KvError) -> None:
@@ -333,7 +331,6 @@ class WriteIntents:
             _respond(intent, True)
 
     def _resume_reads(self, intent: _Intent) -> None:
-        """Resume the reads that were waiting for the writes before this intent."""
         if intent.connection in self._early_intents and self._early_intents[intent.connection][0] is intent:
             for resume in self._early_intents.pop(intent.connection)[1]:
                 resume()
@@ -380,7 +377,6 @@ class WriteIntents:
 
 
 def _respond(intent: _Intent, outcome: KvError | bool) -> None:
-    """Respond to the `IntentBegin`, at most once."""
     respond, intent.respond = intent.respond, None
     if respond is not None:
         respond(outcome)

@@ -65,7 +65,6 @@ class Maintenance:
 
     @property
     def is_raising_version(self) -> bool:
-        """Whether this leader has a cluster version increase in flight."""
         return _RAISE_VERSION_TASK in self._in_flight
 
     def _tick(self) -> None:
@@ -89,7 +88,6 @@ class Maintenance:
             self._propose(_RAISE_VERSION_TASK, model.RaiseVersion(common_version))
 
     def _maintain_access_keys(self) -> None:
-        """Create any requested admin key, and expire old secrets."""
         access = self._machine().access
         create_key = self._admin_keys.pending_request(access)
         if create_key is not None:

@@ -50,7 +50,6 @@ class Quota:
         self.exceeded = False
 
     def update_alarm(self) -> None:
-        """Raise or clear the alarm according to the current size. Takes about a microsecond."""
         if not self._quota_bytes:
             return
         size_bytes = self._machine().size_bytes

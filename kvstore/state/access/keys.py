@@ -103,8 +103,6 @@ class Access:
         access.changed_at = {record.key.name: record.changed_at for record in records if record.changed_at}
         return access
 
-    # --- queries ------------------------------------------------------------------------------------------------------
-
     @property
     def is_open(self) -> bool:
         return not self.by_name
@@ -119,11 +117,7 @@ class Access:
         return NOBODY if rights is None else ADMINS if rights.is_admin else rights.number
 
     def account(self, actor: int) -> int:
-        """Return the account charged for an actor's CPU time (`TimeShares`).
-
-        Every key has its own account, including admin keys. The node itself and clients of an open cluster use
-        `ADMINS`.
-        """
+        """Return the CPU time account (`TimeShares`): the actor's key, or `ADMINS` for the node or an open cluster."""
         rights = self._rights.get(actor, self._default_rights)
         return NOBODY if rights is None else ADMINS if rights is FULL_ACCESS else rights.number
 
@@ -141,7 +135,6 @@ class Access:
         return None
 
     def secret_hash(self, actor: int) -> bytes:
-        """Return the hash of an actor's secret, or `b""` if it has none."""
         return self._hashes.get(actor, b"")
 
     def list_keys(self, after: str) -> AccessList:
@@ -158,7 +151,6 @@ class Access:
         return AccessList(tuple(keys))
 
     def digest(self) -> bytes:
-        """Return a cached hash of all keys and certificate revocations."""
         self._digest = self._digest or access_digest(self.by_name.values(), self.revoked)
         return self._digest
 
@@ -169,8 +161,6 @@ class Access:
                 if 0 < secret.until_ms <= log_time_ms:
                     return EndSecret(key.name, secret.number)
         return None
-
-    # --- updates ------------------------------------------------------------------------------------------------------
 
     def with_change(self, request: AccessRequest, log_time_ms: int, revision: int) -> Access:
         """Return a copy with the request applied, recording `revision` in `changed_at`. Raises `Refused`."""
@@ -251,7 +241,6 @@ class Access:
         return is_changed or self.is_open != before.is_open or self.revoked != before.revoked
 
     def prepare(self, batch: Batch, before: Access) -> None:
-        """Add all changes since `before` to the write batch."""
         # Includes changes reverted within the entry.
         touched_names = {name for name, _ in self.changed_at.items() - before.changed_at.items()}
         for name in sorted(touched_names.union(self.changed_since(before))):
@@ -269,7 +258,6 @@ class Access:
         batch.put(M_ACCESS, b"%d" % self.last_number)
 
     def logical_state(self) -> list[AccessKey]:
-        """Return all keys, sorted by name."""
         return [key for _, key in sorted(self.by_name.items())]
 
 
@@ -304,7 +292,6 @@ def is_change_lost(storage: Storage, last: model.Fingerprint, seen: model.Finger
 
 
 def _with_append(key: AccessKey, request: SetAccess) -> AccessKey:
-    """Return `key` with the request's append-only settings. Raises `Refused` for an append-only admin key."""
     key = replace(
         key,
         append=key.append if request.append is None else request.append,

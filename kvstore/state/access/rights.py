@@ -178,12 +178,10 @@ class Rights:
             raise self.admin_required_error()
 
     def check_read(self, start: bytes, end: bytes | None) -> None:
-        """Raise `Refused(access_denied)` if the key may not read this key or range."""
         if not self.reads.contains(start, end):
             raise self._denied_error("read", start, end)
 
     def check_write(self, start: bytes, end: bytes | None) -> None:
-        """Raise `Refused(access_denied)` if the key may not write this key or range."""
         if self.appends.prefixes and self.appends.overlaps(start, end):
             raise self._denied_error("change or delete", start, end, ": it may only append there")
         if not self.writes.contains(start, end):

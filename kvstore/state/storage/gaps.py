@@ -79,7 +79,6 @@ class Gaps:
         self._replace(first, last, [low, high])
 
     def evict(self, key: bytes) -> None:
-        """Remove the gap containing `key`, if any."""
         index = bisect_right(self._bounds, key)
         if index & 1:
             self._replace(index - 1, index + 1, [])

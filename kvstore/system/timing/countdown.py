@@ -22,7 +22,6 @@ class Countdown:
 
     @property
     def is_pending(self) -> bool:
-        """Whether a call is pending."""
         return self._timer is not None
 
     def start(self, delay_s: float, callback: Callable[..., object], *args: Any) -> None:
@@ -31,7 +30,6 @@ class Countdown:
         self._timer = self._call_later(delay_s, self._fire, callback, args)
 
     def stop(self) -> None:
-        """Cancel the pending call, if any."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

@@ -9,10 +9,7 @@ BUCKET_BOUNDS_S = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0
 
 
 class Meter:
-    """A non-cumulative histogram.
-
-    `counts[i]` is the bucket that ends at `BUCKET_BOUNDS_S[i]`. The last bucket is unbounded.
-    """
+    """A non-cumulative histogram. `counts[i]` ends at `BUCKET_BOUNDS_S[i]`, and the last bucket is unbounded."""
 
     __slots__ = ("counts", "total_s")
 

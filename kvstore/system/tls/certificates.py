@@ -135,7 +135,6 @@ class Reloader(Generic[T]):
             self._loaded_signature, self._failed_signature, self._reported_signature = signature, None, None
 
     def _signature(self) -> object:
-        """Return a value that changes whenever one of the files does."""
         return tuple(_file_signature(path) for path in self._paths)
 
 
@@ -144,9 +143,6 @@ def _file_signature(path: str) -> tuple[int, ...]:
         info = os.stat(path)
         return info.st_ino, info.st_mtime_ns, info.st_ctime_ns, info.st_size, info.st_mode, info.st_uid
     return ()
-
-
-# --- contexts ---------------------------------------------------------------------------------------------------------
 
 
 def client_context(files: CertificateFiles) -> ssl.SSLContext:

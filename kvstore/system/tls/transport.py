@@ -74,7 +74,6 @@ class PeerCheck(NamedTuple):
 
 
 def _receiver(protocol: AppProtocol) -> Callable[[bytes], None]:
-    """Return a function that delivers received bytes to `protocol`."""
     if not isinstance(protocol, asyncio.BufferedProtocol):
         return protocol.data_received
 
@@ -245,7 +244,6 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         return error is None
 
     def _handle_plaintext(self, data: bytes) -> None:
-        """Handle a peer that does not use TLS."""
         if not self._is_acceptor:
             self._fail(
                 Refused(
@@ -406,14 +404,8 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
             self.reject(Unavailable("closed locally", code="closed"))
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """Return the same information as asyncio's TLS transport.
-
-        With a `PeerCheck`, `certificate` additionally gives the peer's parsed `Certificate`.
-        """
+        """Return the same information as asyncio's TLS transport, plus the `certificate` from a `PeerCheck`."""
         return self._extra[name] if name in self._extra else self._transport.get_extra_info(name, default)
-
-
-# --- listeners --------------------------------------------------------------------------------------------------------
 
 
 class Acceptor:
@@ -442,7 +434,6 @@ class Acceptor:
         self._handshakes: dict[TlsStream, None] = {}  # oldest first
 
     def accept(self) -> asyncio.Protocol:
-        """Return the protocol for a new connection."""
 
         def on_handshake(error: KvError | None) -> None:
             self._handshakes.pop(stream, None)
@@ -469,12 +460,8 @@ class Acceptor:
         return stream
 
     def close(self) -> None:
-        """Abort all handshakes in progress."""
         for stream in tuple(self._handshakes):
             stream.abort()
-
-
-# --- node configuration -----------------------------------------------------------------------------------------------
 
 
 class Tls:

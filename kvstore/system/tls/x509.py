@@ -104,7 +104,6 @@ def _build_certificate(chain: list[Any], sent: list[Any]) -> Certificate:
 
 
 def infer_purpose(*, server_auth: bool, client_auth: bool, has_names: bool) -> Purpose:
-    """Return a certificate's purpose, given its extended key usage and whether it contains DNS names."""
     return "server" if not client_auth else "node" if server_auth and has_names else "client"
 
 
