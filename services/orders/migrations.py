@@ -36,8 +36,7 @@ log = structlog.get_logger("services.orders")
 
 
 def _is_link_digest(record: kvstore.Record) -> bool:
-    """Return whether a record belongs to the obsolete digest of order links, which 1.0.0 sent to rate-limited
-    mailboxes."""
+    """Return whether a record belongs to the digest of order links that 1.0.0 sent to rate-limited mailboxes."""
     return b"/order-links-" in record.key or b"/collected/" in record.key
 
 

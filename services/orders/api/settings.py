@@ -1,4 +1,4 @@
-"""This content is published in the owner's name, so only admins can change it. Every change is audited."""
+"""Shop settings endpoints. Only admins can make changes, and every change is audited."""
 
 from __future__ import annotations
 

@@ -125,10 +125,7 @@ class BackOfficeEndpoints:
     async def _hand_over(
         self, ids: Iterable[int], select_units: Callable[[FullOrder, int, Restore], object], restore: Restore
     ) -> list[FullOrder]:
-        """Record a handover for each order for which `select_units` returns any units.
-
-        Return every readable order, in its state at that moment. Raises `Problem` `contended`.
-        """
+        """Hand over each order for which `select_units` returns any units, and return all readable orders."""
         orders: dict[int, FullOrder | None] = dict.fromkeys(ids)
 
         def hand_over(draft: Draft) -> None:

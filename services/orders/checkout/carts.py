@@ -227,8 +227,7 @@ class Carts:
         return await self._change(user_id, cart_id, check, change)
 
     async def delete_line(self, user_id: int, cart_id: int, sku: str, check: Callable[[int], None]) -> StoredCart:
-        """Remove a product from the cart. `check` works as in `put_lines`. Raises `Problem`: `not_found` (cart or
-        line), `cart_ordered`, `too_many_carts`."""
+        """Remove a product from the cart. Raises `Problem`: `not_found`, `cart_ordered`, `too_many_carts`."""
 
         def change(cart: Cart) -> Cart:
             lines = tuple(line for line in cart.lines if line.sku != sku)
@@ -285,10 +284,6 @@ def _too_many_carts() -> Problem:
 
 
 def _build_line(sku: str, quantity: int, product: Item | None, lines: dict[str, CartLine], currency: str) -> CartLine:
-    """Build a line for a cart with the given `lines` and `currency`.
-
-    Raises `Problem`: `not_found`, `product_unavailable`, `mixed_currencies`, `too_many_lines`.
-    """
     if product is None:
         raise product_not_found(sku)
     if not product.is_active:

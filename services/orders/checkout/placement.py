@@ -330,10 +330,6 @@ class OrderPlacement:
     async def _price(
         self, body: OrderInput, requested: RequestedLines, user_id: int, terms: Terms, is_verified: bool
     ) -> tuple[list[StoredItem], Order, Payment | None]:
-        """Return the products, the priced order and its payment, if any.
-
-        Raises `Problem` if the order is invalid or the payment method does not accept its total.
-        """
         quantities: dict[str, int] = {}
         for line in requested.lines:
             quantities[line.sku] = quantities.get(line.sku, 0) + line.quantity

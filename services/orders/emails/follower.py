@@ -108,8 +108,7 @@ class NotificationFollower:
         if is_digest_due:
             writes += await flush_digest(store, unsent, kinds)
         if (value := encode(unsent)) != (stored.value if stored else encode(PendingDigest())):
-            # Use the store's reserved capacity, because a full store cannot delete old events until the cursor
-            # advances.
+            # Use the store's reserve, because a full store cannot delete old events until the cursor advances.
             writes += [kvstore.Put(UNSENT_KEY, value), use_reserve(Service.ORDERS)]
             is_digest_due &= (await store.txn([kvstore.unchanged(UNSENT_KEY, revision_of(stored))], writes)).succeeded
         if is_digest_due:

@@ -260,10 +260,7 @@ def _audit_change(snapshot: FullOrder, draft: Draft, *, is_flagged: bool) -> Cha
 
 
 def _shortage_problem(error: kvstore.Refused, operations: list[kvstore.Operation], draft: Draft) -> Problem:
-    """Convert a store error caused by insufficient stock or an exhausted coupon into a `Problem`.
-
-    Raises `ReservationLimitExceeded` for a reservation counter, and re-raises any other error.
-    """
+    """Convert a stock or coupon shortage into a `Problem`. Raises `ReservationLimitExceeded` or `error` otherwise."""
     if error.code == "out_of_range":
         operation = operations[error.operation[0]]
         if isinstance(operation, kvstore.Add) and operation.key in draft.limits:

@@ -143,10 +143,7 @@ class PaymentJobs:
             await self._orders.finish(run, int(run.job.subject), cancellation_rules.expire)
 
     async def _postpone_after_restore(self, run: JobRun, order_id: int) -> bool:
-        """Postpone the job and return True if an unconfirmed restore may have lost the order's payment.
-
-        This keeps a paid order from being expired or cancelled as unpaid.
-        """
+        """Postpone the job and return True if an unconfirmed restore may have lost the order's payment."""
         if not (await read_restore(self._store)).is_in_doubt(order_id):
             return False
         await run.finish(
@@ -454,11 +451,7 @@ class PaymentJobs:
         *,
         force_lookup: bool = False,
     ) -> Result | ProviderRefused:
-        """Look up a request's result, and send the request if there is none. Raises `Again`.
-
-        Unless `force_lookup` is set, the first attempt at a new request may skip the lookup and rely on the idempotency
-        key.
-        """
+        """Look up a request's result, and send the request if there is none. A new request may skip the lookup."""
         is_new = abs(now_ms() - lookup.sent_ms) < _NEW_REQUEST_AGE_MAX_MS and not (
             force_lookup or run.job.attempt or run.job.once
         )
@@ -476,10 +469,7 @@ class PaymentJobs:
     async def _send(
         self, payment: Payment, send: Callable[..., Awaitable[Result]], request: Struct
     ) -> Result | ProviderRefused:
-        """Send a request, and return its result or its final rejection.
-
-        Raises `Again` if the outcome is unknown or the rejection is retryable.
-        """
+        """Send a request, and return its result or its final rejection. Raises `Again` if there is neither."""
         try:
             with client_span(f"provider {type(request).__name__.lower()}", {}):
                 return await send(request, traceparent=traceparent() or None)

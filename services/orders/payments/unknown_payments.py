@@ -111,10 +111,7 @@ class UnknownPayments:
             raise Again("contended", 0.0)
 
     def _should_scan(self, name: str) -> bool:
-        """Return whether a provider's charges need scanning.
-
-        Only external providers do. If several share an account, only the alphabetically first is scanned.
-        """
+        """Return whether a provider is external, and alphabetically first among those that share its account."""
         method = self._providers[name].method
         is_external = not (method.flow.is_manual or method.flow.needs_account)
         return is_external and name == min(method.names_on_books & self._providers.keys())

@@ -130,11 +130,7 @@ def _taxed_amount(rate: int, amount: int, tax: int, is_gross: bool) -> Taxed:
 
 
 def _shipping_weights(items: Sequence[Item], lines: Sequence[LinePrice], rates: Sequence[int]) -> list[int]:
-    """Return the weights used to split the shipping cost across tax rates.
-
-    Each weight is the discounted value of the shippable goods at that rate. If all are zero, fall back to the
-    undiscounted value, and then to the number of units.
-    """
+    """Return the weights that split shipping across tax rates: discounted value, else full value, else quantity."""
     lines = [line for item, line in zip(items, lines, strict=True) if item.needs_shipping]
     amounts = [line.total for line in lines]
     if not any(amounts):

@@ -404,10 +404,7 @@ class Draft:
         self._events.append(EventRecord(self.order.id, seq, type_, self.now_ms, data, self._actor))
 
     def flag_for_review(self, code: str) -> None:
-        """Add the attention code `code`, unless it is already set.
-
-        Customers see the event but not the code. Beyond `ATTENTION_CODES_MAX`, the oldest code is dropped.
-        """
+        """Add an attention code, unless it is already set. Customers see the event but not the code."""
         assert len(code.split()) == 1, code
         open_codes = self.order.attention_codes
         if code not in open_codes:

@@ -281,10 +281,7 @@ def _match_lines(draft: Draft, goods: tuple[LineItem, ...]) -> list[tuple[OrderL
 
 
 def _reopen(draft: Draft, lost: tuple[LineItem, ...]) -> None:
-    """Reopen lost units for shipping, without holding stock for them.
-
-    Raises `Problem` `order_state` if they are part of a return.
-    """
+    """Reopen lost units for shipping, without holding stock for them."""
     totals, withdrawn = grant_totals(draft), draft.order.withdrawn_units
     changed_lines = []
     for line, quantity in _match_lines(draft, lost):
@@ -300,10 +297,7 @@ def _reopen(draft: Draft, lost: tuple[LineItem, ...]) -> None:
 
 
 def _undo_loss(draft: Draft, shipment: Shipment) -> None:
-    """Count the units of a recovered parcel as shipped again.
-
-    Raises `Problem` `order_state` if they have since been reshipped or cancelled.
-    """
+    """Count the units of a recovered parcel as shipped again."""
     changed_lines = []
     for line, quantity in _match_lines(draft, shipment.goods):
         if draft.order.state is not OrderState.CONFIRMED or line.unheld < quantity:
@@ -414,10 +408,7 @@ def receive_return(
 
 
 def _infer_deliveries(draft: Draft, received: tuple[LineItem, ...]) -> None:
-    """Mark enough parcels as delivered, oldest first, to account for the returned units.
-
-    Raises `Problem` `order_state` if they are too large for one transaction.
-    """
+    """Mark enough parcels as delivered, oldest first, to account for the returned units."""
     size_bytes = 0
     for number, shipment in sorted(draft.shipments.items()):
         undelivered = {

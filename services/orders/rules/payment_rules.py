@@ -192,10 +192,7 @@ def _amount_problem(order: Order, method: Method, amounts: range) -> Problem:
 
 
 def _abandon_pending_payments(draft: Draft, method: Method, token: str) -> None:
-    """Abandon the payments in progress so that the customer can try another card.
-
-    Raises `Problem` `payment_in_progress` if the same card is being charged (a double submit) or money was captured.
-    """
+    """Abandon the payments in progress so that the customer can try another card. Reject a double submit."""
     live, queued = draft.live_payment, draft.queued_payment
     for payment in (live, queued):
         if payment is None or (payment.provider, payment.token) != (method.name, token):

@@ -171,8 +171,7 @@ def deduct(draft: Draft, due: Purpose, granted: int = 0) -> None:
     """Record that staff chose to refund only `granted` out of `due`. Call this before adding the grant."""
     order, paid, totals = draft.order, due.up_to(granted), grant_totals(draft)
     withheld = Counter({line.sku: line.amount for line in due.lines})
-    # If `due` covers a line's whole remaining balance, also deduct the part of its price that manual grants have used
-    # up.
+    # If `due` covers a line's whole remaining balance, also deduct what manual grants have used of its price.
     withheld |= Counter(
         {line.sku: totals.shortfall(line) for line in order.lines if 0 < totals.remaining(line) == withheld[line.sku]}
     )

@@ -178,10 +178,7 @@ class ProductSearch:
     async def _demote_sold_out(
         self, results: Results, query: ProductsQuery, stock: Stock, may_be_stale: bool
     ) -> Results:
-        """Move the sold-out products among the first `VARIANTS_READ_MAX` variants to the end of the listing.
-
-        Stock is read incrementally, until there are enough available products to fill the page.
-        """
+        """Rank the sold-out products among the first `VARIANTS_READ_MAX` variants last, reading stock as needed."""
         index, after = self._index, _decode_cursor(query.starting_after)
 
         def list_entries(start: Position | None, size: int | None) -> list[Entry]:
@@ -235,10 +232,7 @@ class ProductSearch:
         return [body_of(ProductSummary, entry, available=stock[entry.id], is_similar=False) for entry in entries], tiles
 
     async def _wait_for_index(self, query: ProductsQuery, revision: int) -> bool:
-        """Wait until the index can serve a query. Raises `Problem` `search_not_ready`.
-
-        Return False if the index is still loading and the query allows partial results.
-        """
+        """Wait until the index can serve a query. Return False if it can only give partial results."""
 
         def is_loaded() -> bool:
             return self._revision >= 0 and not (query.q and self._index.unanalysed)
