@@ -95,9 +95,8 @@ class StateFlusher:
                 if needed_index == self._compact_to and not self._has_more_to_drop:
                     self._compact_to = 0
         if not self.running and (self.is_requested or machine.flush_due(self._threshold_fraction)):
-            self._threshold_fraction = (
-                self._initial_fraction if self.is_requested else 1.0
-            )  # stagger again after a requested flush
+            # Stagger again after a requested flush.
+            self._threshold_fraction = self._initial_fraction if self.is_requested else 1.0
             self.is_requested = False
             self.running, self.started_at = True, self._env.clock.monotonic()
             applied = Checkpoint(machine.applied_index, machine.applied_term, machine.members)

@@ -16,7 +16,6 @@ and the current time, and returns actions for the node to run in order. It never
   a leadership transfer, and must win a pre-vote before raising its term (fault 12). A stale leader or candidate is
   notified of the current term.
 - **Reads**: a probe is acknowledged only in its own term.
-- Malformed and unexpected messages are dropped, and counted in `dropped`.
 """
 
 from __future__ import annotations

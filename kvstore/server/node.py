@@ -3,17 +3,6 @@
 Every request enters through `handle(frame, reply)`, from the native listener or an embedded client. `reply` is called
 at most once, either immediately or later on the event loop.
 
-- `Hello` goes to the `Authenticator`.
-- Writes are validated in `_write` and go to the `Batcher`. Non-admin writes first pass `AdmissionControl`, which keeps
-  unauthorised writes out of the log.
-- A follower responds to writes with `not_leader` and the leader's address. A client that cannot reach the leader asks
-  the follower to forward them (`listeners/relay.py`).
-- Read-only requests sent as writes are served as linearizable reads (`writes/read_only.py`).
-- Reads are validated in `_read` and go to `Reads`.
-- Write intents go to `WriteIntents`, which may also delay writes.
-- Watches go to the `WatchHub`, which pushes events to the client's connection.
-- Membership changes and leadership transfers go to Raft.
-
 An invalid request gets an `ErrorResult`. One that was not accepted, or whose outcome is unknown, gets a `Failure`.
 
 **Startup**: lock the directory, start Raft (which opens the log and state) and open the listeners. A joining node

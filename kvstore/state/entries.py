@@ -35,9 +35,8 @@ class ProposedEntries(dict[int, tuple[bytes, DecodedEntry]]):
 
     def decode(self, index: int, payload: bytes | memoryview) -> DecodedEntry:
         for proposed_payload, entry in self.values():
-            if len(proposed_payload) == len(payload) and proposed_payload.startswith(
-                payload
-            ):  # `==` is slow for a memoryview
+            # `==` is slow for a memoryview.
+            if len(proposed_payload) == len(payload) and proposed_payload.startswith(payload):
                 return entry
         return decode_entry(index, payload), repeat(None)
 

@@ -2,9 +2,6 @@
 
 Changes from the last few entries are cached in memory (`Feed.recent_changes`), and older ones are read from the stored
 history (`Feed.read`). History entries generally omit the records, which `Feed.event` looks up on demand.
-
-A revision can contain tens of thousands of changes. If it exceeds the reader's limit, `Feed.recent_changes` returns
-only its keys, and the reader pages through the history using a `Cursor`.
 """
 
 from __future__ import annotations

@@ -12,7 +12,6 @@ neither shortens nor renews leases. None expire while the whole cluster is down,
 - A lease belongs to the access key that granted it, and is invisible to other non-admin keys: they cannot renew or
   revoke it, attach records to it, or (without full read access) describe it. A record that is already attached may stay
   attached when they overwrite it.
-- An entry buffers its changes in `LeaseChanges`, which is merged into `Leases` after the storage write succeeds.
 
 Records with their own TTL (`put(key, value, ttl=60)`) use **shared leases**, which the store grants for records that
 expire at about the same time. A million such records need only a few leases, and rewriting a record does not leave a

@@ -10,7 +10,6 @@ Rules:
 - A transaction that changes data increments the revision once. Each result carries the revision after its operation.
 - A result contains at most `RESULT_BYTES_MAX` of records, or a single record of any size. Beyond that, a standalone
   Range is truncated and sets `more`, and any other request is rejected.
-- All parts of a request share one budget of scanned and replaced records (`budget.py`).
 - Sessions store responses, so error messages are replicated state. Rewording one requires a new cluster version
   (`versions.py`).
 """

@@ -27,8 +27,6 @@ on what follows:
   separate batch.
 - If everything after some point reads as zeroes, it appears never to have been written.
 - Sector writes must be atomic, as for any log that appends to a partly filled sector.
-
-`wal.py` checks that the sequence of records is consistent.
 """
 
 from __future__ import annotations

@@ -9,9 +9,6 @@ their node ids, which are random and stored only on disk, so wiped nodes can nev
    belonged to a cluster, because a bootstrapped node never proposes an id.
 4. If a member misses that step, the others dial it and list the initial node ids in their handshake (`founders`). If
    its own id is listed, it adopts their cluster id. Otherwise it has lost its disk, and waits for an operator.
-
-For example, if a, b and c form a cluster and c restarts with an empty disk, a and b do not list its new node id. It can
-neither rejoin their cluster nor bootstrap a second one.
 """
 
 from __future__ import annotations

@@ -9,7 +9,6 @@
 - An interrupted transfer resumes if the sender repeats its offer. A different offer replaces the current transfer,
   unless verification has started.
 - All file I/O runs sequentially in a thread. Reading from the stream pauses while `BUFFERED_BYTES_MAX` are queued.
-- If the disk fills up or fails, the transfer is aborted and its files are removed.
 """
 
 from __future__ import annotations

@@ -13,10 +13,7 @@ The layout of the magic, the version and REFUSE never changes, so incompatible v
 - An oversized, unknown or undecodable frame closes the connection without raising.
 - Timeouts are counted in ticks, one per second, rather than read from a clock. A process that was suspended sees
   one late tick, and so does not mistake its own pause for the peer's silence.
-- The send queue is limited to `queue_bytes_max`, and each `flush` sends it in one write.
 - The owner is called only from the event loop, and never re-entrantly.
-
-`transport.py` handles dialling, reconnection and access control.
 """
 
 from __future__ import annotations
@@ -360,9 +357,8 @@ class Connection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         if not self._is_closed:
             lost_error = Unavailable(f"the connection was lost: {exc or 'closed by the other side'}", code="closed")
-            self._mark_closed(
-                exc if isinstance(exc, KvError) else lost_error
-            )  # the TLS layer gives a more specific error
+            # The TLS layer gives a more specific error.
+            self._mark_closed(exc if isinstance(exc, KvError) else lost_error)
         assert self._error is not None
         self._owner.closed(self, self._error)
 

@@ -9,7 +9,6 @@ breaks; retransmission is left to Raft.
 - If a peer reconnects for the same purpose, the old connection is closed before the new one delivers anything.
 - The handler is called on the event loop and, except for `accept` and `check_peer`, never re-entrantly.
 - The handler authorises every handshake, in both directions. Rejections are counted, and logged with a rate limit.
-- New connections are always accepted. If too many handshakes are pending, an old one is evicted.
 
 Streams (`open_stream`, `accept_streams`) are separate, bidirectional connections. Snapshots and relayed client requests
 use them so as not to delay Raft messages.

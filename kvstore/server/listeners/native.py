@@ -12,8 +12,6 @@
   evicts an old unauthenticated one, or is rejected if there is none.
 - Each access key gets a fair share of connections and buffer memory (`kvstore/shares.py`). Connections beyond that
   share are rejected or closed.
-- Requests that exceed the rate limit are still read, and are queued (`Throttle`) so that keep-alives can overtake them.
-  Those that wait too long fail with `overloaded`.
 - One socket read may contain thousands of frames. After `_ITERATION_BUDGET_US` of work, the rest are deferred to the
   next loop iteration, which serves connections round robin.
 - Processing time is charged to the connection's access key. While the key exceeds its fair share, its connections are
@@ -420,9 +418,8 @@ class _Connection(asyncio.Protocol):
                 if listener.budget_us <= 0:
                     self._yield_to_loop()
                     break
-                if (
-                    time_shares.waiting and self._pause_if_over_time_share()
-                ):  # Hello may have identified a throttled key
+                # Hello may have identified a throttled key.
+                if time_shares.waiting and self._pause_if_over_time_share():
                     break
         except Refused as error:
             self._reject(error)

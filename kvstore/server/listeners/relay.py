@@ -9,7 +9,6 @@ returns the response. Reads and watches need no relay because every node serves 
   `overloaded`.
 - If the stream never opened, its requests had no effect. If it broke, they fail with `outcome_unknown`, and the client
   retries writes with the same sequence number so that they apply once.
-- After a leader change, the old leader, which may be dead, has up to a second to respond.
 - The receiver authorises a request with the original client's permissions. It trusts the claimed identity only if the
   relay is a member, as proven by its certificate. Without TLS, the request must carry the hash of the client's secret
   instead, so that the peer port cannot be used to bypass access control.

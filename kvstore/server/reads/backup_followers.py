@@ -24,9 +24,8 @@ _UNKNOWN_FOLLOWER = -1
 class BackupFollowers:
     def __init__(self, clock: Clock, machine: Callable[[], Machine]) -> None:
         self._clock, self._machine = clock, machine
-        self._next_revisions: TTLCache[int, int] = TTLCache(
-            _FOLLOWERS_MAX, FOLLOWER_TTL_S, clock.monotonic
-        )  # by follower id
+        # By follower id.
+        self._next_revisions: TTLCache[int, int] = TTLCache(_FOLLOWERS_MAX, FOLLOWER_TTL_S, clock.monotonic)
         self._delayed_since = self._last_delayed_at = -FOLLOWER_TTL_S
         self._delayed_revision = 0  # the lowest revision whose compaction is being delayed
 

@@ -10,9 +10,6 @@ A watch is only a position in the store's MVCC history; no events are buffered f
   time (`TimeShares`). It is excluded from matching while it waits for credit or in its connection's queue, and then
   catches up.
 
-A watch on a single key often starts slightly in the past or pauses briefly. If the record has been replaced at most
-once since then, the change is read from the record itself and the watch becomes live immediately.
-
 A revision may contain tens of thousands of changes. Live watches that match such a revision fall behind, and the rest
 skip it. A slice of history may end mid-revision, so no watch reads a change twice and no step outlasts a slice.
 

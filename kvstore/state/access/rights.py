@@ -106,9 +106,8 @@ class Prefixes:
             return start.startswith(self.prefixes)
         if end and end <= start:
             return False
-        index = (
-            bisect_left(self._starts, end) if end else len(self._starts)
-        ) - 1  # last interval starting before `end`
+        # Last interval starting before `end`.
+        index = (bisect_left(self._starts, end) if end else len(self._starts)) - 1
         return index >= 0 and (not self._ends[index] or start < self._ends[index])
 
 

@@ -105,9 +105,8 @@ class Gaps:
         for key in compress(keys, is_in_gap):
             index = bisect_right(bounds, key)
             low, after, high = bounds[index - 1], key + b"\0", bounds[index]
-            if (
-                len(keys_in_gaps) >= TRACKED_KEYS_MAX
-            ):  # drop the part of the gap that the remaining keys could fall into
+            # Drop the part of the gap that the remaining keys could fall into.
+            if len(keys_in_gaps) >= TRACKED_KEYS_MAX:
                 last = last or max(keys)
                 after = max(after, last + b"\0")
             halves = ([low, key] if low < key else []) + ([after, high] if after < high else [])

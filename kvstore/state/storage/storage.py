@@ -9,8 +9,6 @@ Every implementation provides these guarantees, which a property test checks:
 - The cost of a scan depends on the live keys, not the deleted ones. The first scan over many deleted keys may pause.
 - Every disk failure is raised as `StorageFailed`. Damaged files also set `damage`, so that the node finds out
   regardless of who catches the exception.
-
-`RocksStorage` is the production implementation. Tests use others that simulate power loss.
 """
 
 from __future__ import annotations

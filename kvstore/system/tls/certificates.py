@@ -1,7 +1,6 @@
 """Loads the certificates of nodes and clients, and builds TLS contexts from them.
 
 - Files are in PEM format, and may come from `kvstore certs` or any other CA.
-- Files are validated before use. Errors state the file, the problem and the remedy.
 - `Reloader` picks up renewed files for new connections without a restart. `trust.py` revalidates open connections.
 
 Nodes and clients require TLS 1.3, since there are no older peers to support.
