@@ -183,7 +183,6 @@ class EmbeddedClient(DualClient):
         )
 
     def _reset_after_fork(self) -> object:
-        """Abandon the store in a forked child, because it still belongs to the parent."""
         inherited = (self._embedded_connector, self._shutdown_hook)
         self._connector = self._embedded_connector = EmbeddedConnector()
         self._owner_loop = self._shutdown_hook = None
@@ -295,8 +294,6 @@ class _NoListener:
 
 
 class _NoNetwork:
-    """A stub network that accepts no connections and reaches no address."""
-
     async def listen(self, address: str, factory: Callable[[], asyncio.Protocol]) -> _NoListener:
         return _NoListener()
 

@@ -157,7 +157,6 @@ class Acquirer:
         return charge
 
     def lapse(self, charge_id: str) -> Charge:
-        """Expire an uncaptured authorisation. Raises `Refusal`."""
         return self._commit_and_notify("charge.expired", rules.lapse(self._books.charge(charge_id)))
 
     def pay_late(self, charge_id: str) -> Charge:

@@ -72,10 +72,7 @@ def is_encrypted(file: BufferedReader) -> bool:
 
 @contextmanager
 def encrypting(file: BinaryIO, recipients: Sequence[WriteKey]) -> Iterator[BinaryIO]:
-    """Yield a stream that encrypts to `file` for all `recipients`.
-
-    Raises `StartupError` if a recipient is not a valid age public key.
-    """
+    """Yield a stream that encrypts to `file`. Raises `StartupError` if a recipient is not a valid age public key."""
     pyrage, keys = _import_pyrage(), _public_keys(recipients)
     with _pipe_to_thread("wb", lambda source: pyrage.encrypt_io(source, file, keys)) as stream:
         yield stream

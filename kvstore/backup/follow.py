@@ -67,8 +67,6 @@ class _PendingBase(NamedTuple):
 
 
 class FollowerClient(BackupSource, BackupReporter, Protocol):
-    """The client methods that a follower needs."""
-
     async def changes(self, request: ReadChanges) -> tuple[str, ChangesPage]: ...
     async def note_backup_failure(self, problem: str, *, timeout: float | None = None) -> None: ...
 
@@ -346,7 +344,6 @@ class Follower:
         self._log.info("base backup complete", revision=result.revision, time=format_time(chain.time_ms))
 
     async def cancel_base(self) -> None:
-        """Cancel the base backup in progress, if any."""
         if self._pending_base is not None:
             task, self._pending_base = self._pending_base.task, None
             task.cancel()

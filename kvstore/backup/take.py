@@ -191,8 +191,6 @@ class _ForwardOnly:
 
 
 class _Tee:
-    """Passes everything written to a file to a callback as well."""
-
     def __init__(self, file: BinaryIO, copy: Callable[[bytes], object]) -> None:
         self._file, self._copy, self.flush = file, copy, file.flush
 
@@ -202,8 +200,6 @@ class _Tee:
 
 
 class BackupSource(Protocol):
-    """The client methods that a backup needs."""
-
     async def status(self, address: str = "") -> NodeStatus: ...
     async def access_list(self) -> tuple[AccessKey, ...]: ...
     async def certificates_revoked(self) -> dict[str, int]: ...

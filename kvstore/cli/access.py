@@ -60,7 +60,6 @@ def group() -> None:
 
 
 def permission_options(command: F) -> F:
-    """Add the options that specify a key's permissions."""
     prefix_option = partial(click.option, multiple=True, type=BYTES, metavar="PREFIX")
     for option in (
         click.option("--admin", is_flag=True, help="Allow everything: members, access keys, backups, all records."),
@@ -84,8 +83,6 @@ def permission_options(command: F) -> F:
 
 
 class _Permissions:
-    """Permissions parsed from command-line options."""
-
     def __init__(
         self,
         read: tuple[str, ...],

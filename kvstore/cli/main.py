@@ -70,7 +70,6 @@ _ADVICE_BY_CLASS = {
     InternalError: "This is a bug in kvstore. Please report it, and include the node logs.",
 }
 
-# The names of the commands in each module.
 MODULES = {
     "nodes.commands": ("serve", "join", "dev"),
     "cluster": ("status", "health", "leave", "transfer-leader", "member"),
@@ -168,7 +167,6 @@ def exit_code(error: KvError) -> int:
 
 
 def show_error(error: KvError) -> None:
-    """Print an error, its code and any advice to standard error."""
     location = f" (operation {'.'.join(map(str, error.operation))})" if error.operation else ""
     echo(f" [{error.code}]{location}: {error.message}", prefix=click.style("error", fg="red", bold=True), err=True)
     advice = _ADVICE_BY_CODE.get(error.code, _ADVICE_BY_CLASS.get(type(error)))
@@ -184,7 +182,6 @@ def _show_click_error(error: click.ClickException) -> None:
 
 
 def run(arguments: list[str] | None = None) -> int:
-    """Run the command and return its exit code."""
     code = _run(arguments)
     try:
         check_output()

@@ -29,8 +29,6 @@ class _Unavailable(click.ClickException):
 
 
 class Failure(Struct, frozen=True):
-    """A key that could not be copied, and why."""
-
     database: int
     key: bytes
     type: str
@@ -144,7 +142,6 @@ def _plan_transfers(source: _Address, target: _Address, *, overwrite: bool) -> l
 
 @contextmanager
 def _handle_redis_errors(transfers: list[Transfer]) -> Iterator[None]:
-    """Convert Redis errors to user-facing errors."""
     import redis
 
     try:

@@ -158,8 +158,6 @@ class Monitor:
 
 
 class _Node:
-    """A member and its status probe."""
-
     def __init__(self, store: Client, member: Member) -> None:
         self.member = member
         self.probe = Probe(lambda: member_status(store, self.member, timeout=_STATUS_TIMEOUT_S))
@@ -167,7 +165,6 @@ class _Node:
 
     @property
     def status(self) -> NodeStatus | None:
-        """The node's status. None if its last request failed."""
         return None if self.probe.error else self.probe.response
 
     def view(self, leader: NodeStatus | None) -> NodeView:
@@ -210,7 +207,6 @@ class _Sampler:
         self._samples: deque[Sample] = deque(maxlen=round(SAMPLE_WINDOW_S / SAMPLE_INTERVAL_S))
 
     async def sample(self) -> ClusterView:
-        """Take a sample, and return the updated view."""
         if not self._statuses():
             await self._find_members()
         tasks = [self._read.start(self._group), self._write.start(self._group)]

@@ -29,8 +29,6 @@ Context = dict[str, Any]
 
 
 class Visit(NamedTuple):
-    """A page request: the visitor's client, the latest cluster view, and the query parameters."""
-
     client: Client
     cluster: ClusterView
     query: Mapping[str, str]

@@ -33,7 +33,6 @@ def split_address(address: str, *, port_min: int = 1) -> tuple[str, int]:
 
 
 def listen_error(address: str, error: OSError) -> StartupError:
-    """Convert a failure to listen on `address` into a `StartupError`."""
     if error.errno == errno.EADDRINUSE:
         return StartupError(
             f"{address} is in use by another process; stop it or choose another port", code="address_in_use"
@@ -42,7 +41,6 @@ def listen_error(address: str, error: OSError) -> StartupError:
 
 
 def is_loopback(host: str) -> bool:
-    """Return whether `host` is `localhost` or a loopback IP address."""
     try:
         return host == "localhost" or ipaddress.ip_address(host).is_loopback
     except ValueError:  # a host name could resolve to any address
@@ -50,10 +48,7 @@ def is_loopback(host: str) -> bool:
 
 
 def is_loopback_address(address: str) -> bool:
-    """Return whether the host of `address` is a loopback host.
-
-    Raises `StartupError(startup_failed)` if the address is malformed.
-    """
+    """Return whether `address` has a loopback host. Raises `StartupError` if it is malformed."""
     try:
         host, _ = split_address(address, port_min=0)
     except ValueError as error:

@@ -466,7 +466,6 @@ def encode_result(result: model.Result) -> bytes:
 
 
 def decode_result(data: Buffer) -> model.Result:
-    """Decode a result. Raises `Refused(malformed_frame)`."""
     return _decode(_result_decoder, data, "result", "malformed_frame")
 
 
@@ -486,7 +485,6 @@ def encode_event(event: model.Event) -> bytes:
 
 
 def decode_events(events: list[Raw]) -> tuple[model.Event, ...]:
-    """Decode a list of events. Raises `Refused(malformed_frame)`."""
     return tuple(_decode(_event_decoder, event, "event", "malformed_frame") for event in events)
 
 
@@ -497,7 +495,6 @@ def encode_batch(
 
 
 def decode_batch(data: Buffer) -> Batch:
-    """Decode the payload of a log entry. Raises `Refused(invalid_request)`."""
     return _decode(_batch_decoder, data, "batch", "invalid_request")
 
 
@@ -523,21 +520,16 @@ def decode_client_frame(body: Buffer) -> ClientFrame:
 
 
 def protocol_mismatch(protocol: int) -> Refused:
-    """Return the error for a client that uses a different protocol version."""
     message = f"this node speaks protocol {PROTOCOL_VERSION}, but the client speaks {protocol}; upgrade the older side"
     return Refused(message, code="version_mismatch")
 
 
 def decode_server_frame(body: Buffer) -> ServerFrame:
-    """Decode a frame sent by a node. Raises `Refused(malformed_frame)`."""
     return _decode(_server_frame_decoder, body, "frame", "malformed_frame")
 
 
 def frame_size_error(size: int, size_max: int) -> Refused:
-    """Return the error for a length prefix that exceeds the limit.
-
-    The code is `frame_too_large`, or `tls_not_offered` if the prefix is really the start of a TLS handshake.
-    """
+    """Return the error for an oversized length prefix, which may really be the start of a TLS handshake."""
     if size >> 16 == 0x1603:
         return Refused("this port does not use TLS, because its node has no certificate", code="tls_not_offered")
     return Refused(f"a frame of {size} bytes is over the limit of {size_max}", code="frame_too_large")
@@ -560,7 +552,6 @@ class FrameReader:
 
     @property
     def held_bytes(self) -> int:
-        """The number of bytes currently buffered."""
         return len(self._buffer)
 
     def append(self, data: bytes) -> None:

@@ -114,7 +114,6 @@ def read_certificates(path: Path, authorities: Sequence[Path] = ()) -> list[Cert
 
 
 def read_certificate(path: Path) -> Certificate:
-    """Read the first certificate in a PEM file. Raises `StartupError`."""
     return read_certificates(path)[0]
 
 
@@ -200,10 +199,7 @@ def _may_overwrite_ca(path: Path) -> bool:
 
 
 def _create_or_renew(directory: Path, name: str, kind: str, addresses: tuple[str, ...], days: int) -> tuple[str, ...]:
-    """Create or renew a certificate, print its file names, and return its addresses.
-
-    Raises `StartupError` or `click.UsageError`.
-    """
+    """Create or renew a certificate, print its file names, and return its addresses."""
     if not is_node_name(name) or name == _CA_NAME:
         raise click.UsageError(f"invalid name {name!r}: use 1 to 64 letters, digits, '.', '_' or '-'; 'ca' is reserved")
     for address in addresses:

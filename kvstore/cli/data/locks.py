@@ -103,7 +103,6 @@ class _SignalForwarder:
     def __init__(self) -> None:
         loop = asyncio.get_running_loop()
         self.first_signal: asyncio.Future[int] = loop.create_future()
-        """Resolves to the first signal received."""
         self.waiting_task = asyncio.current_task()
         """The task to cancel if a signal arrives before the lock is acquired."""
         self.process: asyncio.subprocess.Process | None = None

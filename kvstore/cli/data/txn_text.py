@@ -207,7 +207,6 @@ def _build_compare(spec: _Compare) -> model.Compare:
 
 
 def _decode_value(value: Any) -> Any:
-    """Decode base64 and UUIDs, and convert a list to a tuple. Return other values unchanged."""
     if isinstance(value, list):
         return tuple(map(_decode_value, value))
     if isinstance(value, _Part):
@@ -220,11 +219,7 @@ def _decode_value(value: Any) -> Any:
         raise click.UsageError(f"{value.base64!r} is not base64: {error}") from None
 
 
-# --- results ----------------------------------------------------------------------------------------------------------
-
-
 def result_json(result: model.OperationResult, encoding: str) -> dict[str, Any]:
-    """Return the result of one operation as JSON."""
     document = as_json(result, encoding)
     if isinstance(result, model.TxnResult):
         document["results"] = [result_json(part, encoding) for part in result.results]
@@ -232,7 +227,6 @@ def result_json(result: model.OperationResult, encoding: str) -> dict[str, Any]:
 
 
 def result_lines(result: model.TxnResult, encoding: str, indent: str = "  ") -> list[str]:
-    """Format a transaction's results as human-readable lines."""
     lines = []
     for part in result.results:
         if isinstance(part, model.TxnResult):

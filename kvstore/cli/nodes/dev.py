@@ -71,8 +71,6 @@ class _Node:
 
 
 class Supervisor:
-    """Starts, monitors and stops the node processes."""
-
     def __init__(self, options: DevOptions) -> None:
         self._options = options
         self._path = Path(options.data_dir)
@@ -155,10 +153,7 @@ class Supervisor:
             self._log(f"{self._failed_node.name} failed to start: {error}{hint}")
         return self._exit_code
 
-    # --- children -----------------------------------------------------------------------------------------------------
-
     async def _supervise(self, node: _Node) -> None:
-        """Keep one node running."""
         while not self._stopping.is_set():
             code = await self._run_once(node)
             if self._stopping.is_set():
@@ -226,7 +221,6 @@ class Supervisor:
         ]  # fmt: skip
 
     async def _forward_output(self, node: _Node, process: Process) -> None:
-        """Print each line of a child's output, prefixed with its name."""
         assert process.stdout is not None, "stdout must be a pipe"
         rest = b""
         while chunk := await process.stdout.read(_LINE_BYTES_MAX):
@@ -243,8 +237,6 @@ class Supervisor:
         if text.startswith("error ["):
             node.last_error = text.removeprefix("error ")
         self._print(node.name, text)
-
-    # --- status output ------------------------------------------------------------------------------------------------
 
     async def _announce(self) -> None:
         """Print connection instructions once the cluster is ready, ignoring any other cluster on the same ports."""
@@ -269,7 +261,6 @@ class Supervisor:
         self._write(f"export {URL_VARIABLES[0]}={shlex.quote(self.url)}")
 
     def _write_cluster_file(self) -> None:
-        """Write `cluster.json`, if the cluster is bootstrapped."""
         if not self.cluster_id:
             return
         document = {
@@ -316,7 +307,6 @@ class Supervisor:
 
 
 def run_dev(options: DevOptions) -> int:
-    """Run `kvstore dev`, and return its exit code."""
 
     return asyncio.run(Supervisor(options).run())
 

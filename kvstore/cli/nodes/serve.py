@@ -2,8 +2,6 @@
 
 SIGTERM or SIGINT starts a graceful, time-limited shutdown, in which a leader transfers leadership and in-flight
 requests complete. A second signal exits immediately, without losing any acknowledged write.
-
-Tests can supply their own environment, such as a file system that simulates power loss.
 """
 
 from __future__ import annotations

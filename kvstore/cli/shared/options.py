@@ -184,8 +184,6 @@ def require_utf8(command: click.Command) -> click.Command:
 
 
 class Connection:
-    """A command's connection settings."""
-
     def __init__(self, endpoints: str, timeout_s: float) -> None:
         self.endpoints = endpoints
         self.timeout_s = timeout_s

@@ -75,7 +75,6 @@ def binary_output() -> BinaryIO:
 
 
 def to_bytes(text: str, encoding: str) -> bytes:
-    """Decode an argument to bytes. Raises `click.BadParameter`."""
     if encoding == "utf8":
         return text.encode("utf-8", "surrogateescape")  # recovers the original command-line bytes
     try:
@@ -143,7 +142,6 @@ def echo(text: str, *, prefix: str = "", err: bool = False, keep: str = "") -> N
 
 
 def write_bytes(data: bytes) -> None:
-    """Write raw bytes to standard output, without a trailing newline."""
     _print(data, newline=False)
 
 
@@ -193,7 +191,6 @@ def print_json(document: Any, *, compact: bool = False) -> None:
 
 
 def print_result(output: str, document: Any, *lines: str) -> None:
-    """Print `document` if the output format is JSON, and `lines` otherwise."""
     if output == "json":
         print_json(document)
     else:
