@@ -1,4 +1,1 @@
-"""The user service: `accounts/`, `authentication/`, `erasure/` and store credit (`credit.py`), exposed by `api/`.
-
-Start with `records.py`, which lists the keys, and `service.py`, which wires the components together.
-"""
+"""The user service. Start with `records.py`, which lists the keys, and `service.py`, which wires it together."""

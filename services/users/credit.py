@@ -142,8 +142,6 @@ class _AccountStatus(Struct, frozen=True):
 
 
 class CreditLedger:
-    """Manages store credit for all accounts. Use one instance per process."""
-
     def __init__(
         self, store: kvstore.Client, clock_ms: Callable[[], int], daily_limit: int = DAILY_GRANT_LIMIT
     ) -> None:
@@ -171,10 +169,7 @@ class CreditLedger:
         )
 
     async def execute(self, request: CreditRequest) -> CreditResult:
-        """Execute a request, or replay the result stored under its key.
-
-        Raises `LedgerClosed` or `Problem` `invalid_body`.
-        """
+        """Execute a request, or replay its stored result. Raises `LedgerClosed` or `Problem` `invalid_body`."""
         _validate(request)
         hold_key = HOLDS + _payment_id(request).encode()
 
@@ -199,7 +194,6 @@ class CreditLedger:
         return await self._store.run_transaction(body)
 
     async def set_closed(self, is_closed: bool) -> None:
-        """Close or reopen the ledger."""
         await self._store.put(_CLOSED_KEY, b"closed" if is_closed else b"")
 
     async def correct(
@@ -235,7 +229,6 @@ class CreditLedger:
         return await self._store.run_transaction(body)
 
     async def _grant(self, txn: kvstore.Transaction, request: CreditRequest) -> CreditRefusal | None:
-        """Grant credit and count it towards the daily limit, or return the reason for rejecting it."""
         key, today = _DAILY_GRANTS_PREFIX + request.currency.encode(), self._clock_ms() // _DAY_MS
         daily_total = await _read(txn, key, DailyGrantTotal)
         if daily_total is None or daily_total.day < today:
@@ -317,7 +310,6 @@ class CreditLedger:
 
 
 def _validate(request: CreditRequest) -> None:
-    """Raise `Problem` `invalid_body` if the key or amount is invalid for the operation."""
     if request.operation is None:
         return
     verb = request.key.rpartition(":")[2].partition("-")[0]

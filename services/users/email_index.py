@@ -27,12 +27,10 @@ async def find_account(store: kvstore.Client, email: str) -> int | None:
 
 
 async def read_email_owner(txn: kvstore.Transaction, key: bytes) -> int | None:
-    """Return the user id stored under an index key within `txn`, or None."""
     owner = await txn.get(key)
     return int(owner.value) if owner is not None else None
 
 
 async def remove_email(txn: kvstore.Transaction, key: bytes, user_id: int) -> None:
-    """Remove an entry within `txn`, if it belongs to this user."""
     if await read_email_owner(txn, key) == user_id:
         txn.delete(key)

@@ -105,7 +105,6 @@ def email_job(purpose: str, user_id: int, revocation_revision: int = 0, email_id
 
 
 def queue_email(txn: kvstore.Transaction, purpose: str, user_id: int, revocation_revision: int = 0) -> None:
-    """Queue an email within `txn`. See `email_job`."""
     write(txn, [email_job(purpose, user_id, revocation_revision)])
 
 
@@ -133,8 +132,6 @@ def split_token(token: str) -> tuple[str, str]:
 
 
 class EmailJobs:
-    """Handles email jobs. Use one instance per process."""
-
     def __init__(
         self,
         store: kvstore.Client,

@@ -34,7 +34,6 @@ _REVOCATION_AGE_MAX_MS: Final = 3_600_000
 
 
 def orders_subscriber(url: str, secrets: Callable[[], Sequence[str]]) -> Subscriber:
-    """Return the order service at `url` as a subscriber."""
     return Subscriber(
         name=ORDERS,
         url=url.rstrip("/") + events.INBOX_PATH,
@@ -70,7 +69,6 @@ class OrdersService:
         return self._is_subscriber and await self._delivery.wait_acknowledged(ORDERS, None, ACK_TIMEOUT_S)
 
     async def erasure(self, user_id: int) -> ErasureBody:
-        """Return the status of an account's erasure. Raises `Problem` `not_found`."""
         record = await self._store.get(erased_key(Service.USERS, user_id))
         if record is None:
             raise Problem("not_found", "No account with this id was erased")

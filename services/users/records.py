@@ -113,21 +113,15 @@ class SecondFactor(Struct, frozen=True, tag_field="v", tag=1):
 
 
 class StoredUser(Struct, frozen=True):
-    """An account, and the revision of its record."""
-
     user: User
     revision: int
 
 
 class KnownAddresses(Struct, frozen=True, tag_field="v", tag=1):
-    """IP addresses that the user has authenticated from, newest first."""
-
     addresses: Personal[tuple[str, ...]] = ()
 
 
 class Address(PostalAddress, frozen=True, kw_only=True, tag_field="v", tag=1):
-    """A saved postal address."""
-
     id: int
     created_ms: int
 
@@ -186,12 +180,10 @@ encode = msgspec.json.Encoder().encode
 
 
 def redacted_user(value: bytes) -> User:
-    """Decode an account without decrypting its personal data."""
     return decode_redacted(User, value)
 
 
 def redacted_session(value: bytes) -> Session:
-    """Decode a session without decrypting its IP address and user agent."""
     return decode_redacted(Session, value)
 
 

@@ -76,8 +76,6 @@ class Settings(Struct, frozen=True, kw_only=True):
 
 
 class UserService:
-    """A container for the user service's components."""
-
     def __init__(self, store: kvstore.Client, passwords: Passwords, settings: Settings) -> None:
         clock_ms = settings.clock_ms
         self.keys = SigningKeys(store)

@@ -91,8 +91,6 @@ class Attempts(Struct, frozen=True, tag_field="v", tag=1):
 
 
 class AttemptCounter(NamedTuple):
-    """Identifies a counter by its rule and the subject whose attempts it counts."""
-
     rule: Rule
     subject: str
 
@@ -113,7 +111,6 @@ class Increment(NamedTuple):
         return kvstore.unchanged(self.counter.key, self.revision)
 
     def with_record(self, record: kvstore.Record | None) -> Increment | None:
-        """Return a copy updated from the counter's current record, or None if that no longer exists."""
         if record is None:
             return None
         return Increment(self.counter, _decode(record.value), record.mod_revision)

@@ -102,10 +102,7 @@ def create_api_app(store: kvstore.Client, api: Api, access_log: AccessLog | None
 def add_admitted_routes(
     app: web.Application, routes: list[web.RouteDef], admit_other: Callable[[web.Request], Awaitable[None]]
 ) -> None:
-    """Add routes that handle their own admission.
-
-    All other requests except probes go through `admit_other`, even if they match no route.
-    """
+    """Add routes that handle their own admission. All other requests except probes go through `admit_other`."""
     handlers = {route.handler for route in app.add_routes(routes)}
 
     @web.middleware

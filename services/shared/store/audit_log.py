@@ -293,7 +293,6 @@ def origins_prefix(service: Service) -> bytes:
 
 
 def account_index(service: Service, user_id: int) -> bytes:
-    """Return the index prefix for an account's activity."""
     return b"%baccount/%d/" % (audit_prefix(service), user_id)
 
 

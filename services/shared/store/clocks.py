@@ -32,7 +32,6 @@ log = structlog.get_logger("services")
 
 @contextlib.asynccontextmanager
 async def monitor_clock_skew(store: kvstore.Client) -> AsyncIterator[None]:
-    """Check for clock skew periodically for the duration of the block."""
 
     async def check_periodically() -> None:
         while True:
@@ -51,7 +50,6 @@ async def monitor_clock_skew(store: kvstore.Client) -> AsyncIterator[None]:
 
 
 async def wait_for_correct_clock(store: kvstore.Client) -> None:
-    """Wait until the store is reachable and the skew is below `_SKEW_MAX_MS`."""
     while True:
         with contextlib.suppress(kvstore.KvError):
             if abs(await compare_clocks(store)) < _SKEW_MAX_MS:

@@ -106,10 +106,7 @@ BuildBody = Callable[..., Awaitable[bytes]]
 
 
 class IdempotentRequest:
-    """A command to execute at most once.
-
-    `path` and `request_id` appear in stored problem responses. `staff` is None for customers.
-    """
+    """A command to execute at most once. `path` and `request_id` appear in stored problem responses."""
 
     __slots__ = ("_audit", "_digest", "_path", "_personal_data", "_request_id", "check_match", "key", "staff")
 
@@ -208,7 +205,6 @@ class IdempotentRequest:
 
 
 def responses_prefix(service: Service) -> bytes:
-    """Return the key prefix of a service's stored responses."""
     return service.prefix + b"idem/"
 
 

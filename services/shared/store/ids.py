@@ -52,7 +52,6 @@ random_bits: Final = random.Random().getrandbits  # noqa: S311
 
 
 def now_ms() -> int:
-    """Return the current Unix time in milliseconds."""
     return time.time_ns() // 1_000_000
 
 
@@ -111,7 +110,6 @@ def parse_id(text: str) -> int | None:
 
 
 def order_number(order_id: int) -> str:
-    """Format an order id as an order number."""
     assert 0 < order_id <= ID_MAX, order_id
     high, low = divmod(order_id, 1 << 15)
     start, interim = _number_prefix(high)

@@ -163,7 +163,6 @@ class Migrations:
                 log.exception("migration failed; retrying")
 
     async def _position(self, store: kvstore.Client) -> tuple[Position, int]:
-        """Return the position and the revision of its record."""
         record, position = await store.get(self.position_key), Position()
         if record is not None:
             try:

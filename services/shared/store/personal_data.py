@@ -113,7 +113,6 @@ _instances: Final = {service: weakref.WeakKeyDictionary[kvstore.Client, "Persona
 
 
 def shop_keys_key(service: Service) -> bytes:
-    """Return the key of a service's `ShopKeys` record."""
     return service.prefix + b"keys"
 
 
@@ -128,7 +127,6 @@ def key_reads(service: Service, *user_ids: int) -> list[kvstore.Range]:
 
 
 def erased_key(service: Service, user_id: int) -> bytes:
-    """Return the key of the marker for an erased account."""
     return b"%berased-user/%d" % (service.prefix, user_id)
 
 
@@ -218,7 +216,6 @@ class PersonalData:
         return _ENCRYPTED_PREFIX + keys.name_cipher.encrypt(text.encode(), None).hex()
 
     async def decrypt_name(self, name: str) -> str:
-        """Reverse `encrypt_name`."""
         keys = await self._shop_keys()
         if not name.startswith(_ENCRYPTED_PREFIX):
             return name
@@ -261,10 +258,7 @@ class PersonalData:
         raise RuntimeError(f"too many conflicts while creating the key for user {owner}")
 
     async def _load(self, owners: Iterable[int]) -> dict[int, DataKey | None]:
-        """Return each owner's key, or None if they have none.
-
-        Use the result instead of the cache, because entries may be evicted during the read.
-        """
+        """Return each owner's key, or None. Use the result, because cache entries may be evicted during the read."""
         by_owner = {owner: self._cached_key(owner) for owner in owners}
         missing = [owner for owner, key in by_owner.items() if key is None]
         if not missing:
@@ -343,7 +337,6 @@ class PersonalData:
         )
 
     async def check_unlocked(self) -> None:
-        """Call `poll`, and raise `Problem` `store_unavailable` if customer keys are locked."""
         await self.poll()
         if self.are_locked:
             raise Problem("store_unavailable", _LOCKED_MESSAGE)
@@ -355,11 +348,7 @@ class PersonalData:
         await self._rewrite(lambda stored: msgspec.structs.replace(stored, wrapped=wrapped))
 
     async def _rewrite(self, change: Callable[[ShopKeys], ShopKeys], *, unlocks: bool = False) -> None:
-        """Update the `ShopKeys` record.
-
-        Any write to it lifts the restore lock, so while locked this raises `Problem` `store_unavailable` unless
-        `unlocks` is set.
-        """
+        """Update the `ShopKeys` record. Any write lifts the restore lock, so this fails while locked unless `unlocks`."""
 
         async def body(txn: kvstore.Transaction) -> None:
             result = await txn.range(self._record_key)
@@ -424,10 +413,7 @@ class PersonalData:
 
 
 async def _try_rewrap(service: Service, wrapped: bytes) -> bytes:
-    """Rewrap the shop keys with the current master key.
-
-    If unwrapping fails, return them unchanged, because this process's master key may be the older one.
-    """
+    """Rewrap the shop keys, or return them unchanged on failure: this process may have an older master key."""
     try:
         master_key = load_master_key(service, create=False)
         return await master_key.wrap(await master_key.unwrap(wrapped))
@@ -437,7 +423,6 @@ async def _try_rewrap(service: Service, wrapped: bytes) -> bytes:
 
 
 def _are_locked(shop_keys: kvstore.RangeResult) -> bool:
-    """Return whether customer keys are locked, given a read of `shop_keys_key`."""
     return any(map(shop_keys.is_from_backup, shop_keys.records))
 
 

@@ -1,7 +1,4 @@
-"""Helpers for reading and writing records, and converting them to response bodies.
-
-Records are JSON, with a format version in the field `v`.
-"""
+"""Helpers for reading and writing records, which are JSON with a format version in the field `v`."""
 
 from __future__ import annotations
 
@@ -64,7 +61,6 @@ async def read_ranges(store: kvstore.Client, ranges: Sequence[kvstore.Range]) ->
 
 
 def record_of(result: kvstore.RangeResult) -> kvstore.Record | None:
-    """Return the record from a single-key read, or None."""
     return result.records[0] if result.records else None
 
 
@@ -74,7 +70,6 @@ def revision_of(record: kvstore.Record | None) -> int:
 
 
 async def read_values(store: kvstore.Client, keys: Iterable[bytes], decode: Callable[[bytes], T]) -> list[T]:
-    """Return the decoded values of the keys that exist."""
     return [decode(record.value) for record in await store.get_many(keys) if record is not None]
 
 
@@ -100,7 +95,6 @@ def body_of(kind: type[B], record: Struct, **values: Any) -> B:
 
 @cache
 def _field_getters(kind: type[Struct]) -> list[tuple[str, Callable[[Struct], Any]]]:
-    """Return (name, getter) pairs that read a body's fields from a record."""
     return [(field.name, _field_getter(field.name, field.type)) for field in msgspec.structs.fields(kind)]
 
 

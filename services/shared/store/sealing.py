@@ -65,7 +65,6 @@ class DataKey:
         return nonce + self._cipher.encrypt(nonce, plain, self._context)
 
     def decrypt(self, data: bytes) -> bytes:
-        """Decrypt and authenticate data. Raises `DecryptionError`."""
         try:
             return self._cipher.decrypt(data[:_NONCE_BYTES], data[_NONCE_BYTES:], self._context)
         except (InvalidTag, ValueError):
@@ -87,7 +86,6 @@ _decode_envelope: Final = msgspec.json.Decoder(_Envelope).decode
 
 
 def is_blank(record: Struct) -> bool:
-    """Return whether all of a record's personal fields are blank."""
     return not any(_shape_of(type(record)).read_personal(record))
 
 
@@ -180,7 +178,6 @@ def _shape_of(kind: type[Struct]) -> _Shape:
 
 
 def _tuple_getter(names: list[str]) -> Callable[[Struct], tuple[Any, ...]]:
-    """Return an `attrgetter` equivalent that always returns a tuple."""
     if len(names) > 1:
         return attrgetter(*names)
     return lambda record: tuple(getattr(record, name) for name in names)

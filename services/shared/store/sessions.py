@@ -43,5 +43,4 @@ def marker_reads(service: Service, session_id: str, issued_s: int) -> list[kvsto
 
 
 def session_ended() -> Problem:
-    """Return the `Problem` for a request whose session is revoked."""
     return Problem("invalid_token", "This token's session has ended; sign in again")

@@ -81,7 +81,6 @@ class _StructlogHandler(logging.Handler):
 
 
 def add_traceparent(logger: Any, method: str, event: structlog.typing.EventDict) -> structlog.typing.EventDict:
-    """Add the current trace to a log event. This is a structlog processor."""
     trace = traceparent()
     if trace:
         event.setdefault("traceparent", trace)
@@ -112,7 +111,6 @@ class AccessLog:
     """A buffered access log. Must be used from a single event loop."""
 
     def __init__(self, service: str, stream: BinaryIO | None = None) -> None:
-        """If `stream` is None, the log goes to standard output."""
         self._service = service
         self._stream = LossyStream(sys.stdout.buffer if stream is None else stream)
         self._is_terminal = stream is None and sys.stdout.isatty()

@@ -27,8 +27,6 @@ _PUBLISH_AFTER_S: Final = 1.0  # Prometheus scrapes every 15 s
 
 
 class _Durations:
-    """Histogram bucket counts and the total duration."""
-
     __slots__ = ("counts", "total_s")
 
     def __init__(self) -> None:
@@ -37,8 +35,6 @@ class _Durations:
 
 
 class Metrics:
-    """An application's metrics. `registry` may contain other metrics too."""
-
     def __init__(self, registry: CollectorRegistry | None = None) -> None:
         self.registry = registry or CollectorRegistry()
         self._latency = Histogram(
@@ -64,10 +60,7 @@ class Metrics:
             self._publish_later()
 
     def record_end(self, method: str, path: str | None, status: int, started_s: float) -> None:
-        """Record a completed request.
-
-        `path` is the route template, or None if no route matched. `started_s` is from `time.perf_counter()`.
-        """
+        """Record a request. `path` is its route template, if any. `started_s` is from `time.perf_counter()`."""
         self._in_flight_count -= 1
         durations = self._pending_durations[method if path is not None else "", path or _UNMATCHED_PATH, status]
         duration_s = time.perf_counter() - started_s

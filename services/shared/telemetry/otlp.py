@@ -59,7 +59,6 @@ class Recorder:
         atexit.register(self.close)
 
     def close(self, wait_s: float = _FLUSH_TIMEOUT_S) -> None:
-        """Flush the remaining spans, waiting at most `wait_s`."""
         atexit.unregister(self.close)
         self._closing.set()
         self._closer.join(wait_s)
@@ -128,7 +127,6 @@ class _KeyedSampler(Sampler):
 
 
 def _sampling_ratio() -> float:
-    """Return the fraction of traces to record. Raises `kvstore.StartupError`."""
     sampler = read_env("OTEL_TRACES_SAMPLER").lower().removeprefix("parentbased_") or "always_on"
     ratios = {"always_on": "1", "always_off": "0", "traceidratio": read_env("OTEL_TRACES_SAMPLER_ARG") or "1"}
     try:

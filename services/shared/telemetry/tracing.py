@@ -54,7 +54,6 @@ _recorder: Recorder | None = None
 
 
 def traceparent() -> str:
-    """Return the current `traceparent`, or an empty string."""
     return _current.get()
 
 
@@ -86,10 +85,7 @@ def _parse_traceparent(header: str) -> str | None:
 
 
 def start_recording(service: str) -> None:
-    """Enable span recording if an OTLP endpoint is configured. Raises `kvstore.StartupError`.
-
-    Call before creating any application.
-    """
+    """Record spans if an OTLP endpoint is set. Call before creating an application. Raises `kvstore.StartupError`."""
     global _recorder
     address = read_env("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT") or read_env("OTEL_EXPORTER_OTLP_ENDPOINT")
     if not address or read_env("OTEL_SDK_DISABLED").lower() == "true" or read_env("OTEL_TRACES_EXPORTER") == "none":
@@ -111,7 +107,6 @@ def start_recording(service: str) -> None:
 
 
 def is_recording() -> bool:
-    """Return whether this process records spans."""
     return _recorder is not None
 
 
@@ -230,7 +225,6 @@ def server_middlewares() -> list[Middleware]:
 
 
 def client_middlewares() -> list[aiohttp.ClientMiddlewareType]:
-    """Return the middlewares that trace outgoing requests and propagate `traceparent`."""
     return [_client_middleware] if is_recording() else []
 
 

@@ -66,5 +66,4 @@ def put(
 
 
 def cancel(service: Service, kind: str, subject: str, due_ms: int) -> kvstore.Delete:
-    """Return a delete that cancels a job (see `unstable.Queue.cancel`)."""
     return queue_of(service, kind).cancel(kind, subject, due_ms)

@@ -63,10 +63,7 @@ async def run_now(
     subject: str,
     build_response: Callable[[Job], Response],
 ) -> Response:
-    """Make a waiting job due immediately, without resetting its backoff.
-
-    `build_response` receives the updated job. Raises `Problem` `not_found` if no such job is waiting.
-    """
+    """Make a waiting job due immediately, without resetting its backoff. Raises `Problem` `not_found`."""
 
     queue = queue_of(service, kind)
 
@@ -81,7 +78,6 @@ async def run_now(
 async def _find_waiting_job(
     store: kvstore.Client, queue: unstable.Queue, kind: str, subject: str
 ) -> tuple[kvstore.Record, Job]:
-    """Return a waiting job's record and decoded value. Raises `Problem`: `not_found`, `contended`."""
     for _ in range(_ATTEMPTS_MAX):
         records = [await store.get(key) for key in await queue.find_keys(store, kind, subject, _horizon_ms(queue))]
         if None in records:

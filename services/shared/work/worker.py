@@ -27,11 +27,6 @@ log = structlog.get_logger("services.work")
 
 
 class Worker(unstable.Worker):
-    """A worker for one of the service's queues.
-
-    `options` are passed to `unstable.Worker`. `stop_s` defaults to the shutdown grace period for requests.
-    """
-
     def __init__(
         self,
         store: kvstore.Client,
@@ -49,7 +44,6 @@ class Worker(unstable.Worker):
 
     @property
     def readiness_error(self) -> str:
-        """Why the worker is not taking jobs, or an empty string if it is."""
         return "" if self.is_working else "This worker has no lease or cannot read its jobs. See its log for details"
 
     async def keep_running(self) -> None:

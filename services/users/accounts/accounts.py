@@ -85,8 +85,6 @@ class Accounts:
         self._clock_ms = clock_ms
         self._ids = IdGenerator(clock_ms)
 
-    # --- registration and sign-in -------------------------------------------------------------------------------------
-
     async def register(
         self,
         email: str,
@@ -229,8 +227,6 @@ class Accounts:
             await self._store.wait_for_others(attempt)
         raise Problem("contended", "The account was modified concurrently; try again")
 
-    # --- profile and password -----------------------------------------------------------------------------------------
-
     async def read(self, user_id: int) -> StoredUser | None:
         return await decode_stored_user(self._store, await self._store.get(user_key(user_id)))
 
@@ -303,8 +299,6 @@ class Accounts:
         write(txn, await self._audit.puts(action, origin, user.id, actor=actor))
         return await self._sessions.revoke_all(txn, user.id, keep)
 
-    # --- for operators ------------------------------------------------------------------------------------------------
-
     async def ensure(self, email: str, password: str, name: str, age: int, role: Role) -> User:
         """Create an account, or unblock the existing one and overwrite its name, age, password and role."""
         try:
@@ -338,7 +332,6 @@ class Accounts:
 
 
 def account_absent(user: User, index_key: bytes) -> list[kvstore.Compare]:
-    """Return compares asserting that neither the email's `index_key` nor the user's id is taken."""
     return [
         kvstore.absent(index_key),
         kvstore.absent(user_key(user.id)),
@@ -347,7 +340,6 @@ def account_absent(user: User, index_key: bytes) -> list[kvstore.Compare]:
 
 
 async def account_puts(store: kvstore.Client, user: User, index_key: bytes) -> list[kvstore.Operation]:
-    """Return the writes for a new account: its encryption key, record, index entries and event."""
     codec = personal_data(store, Service.USERS)
     return [
         *await codec.new_key(user.id),

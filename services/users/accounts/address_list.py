@@ -33,8 +33,6 @@ class StoredAddress(Struct, frozen=True):
 
 
 class PostalAddresses:
-    """Manages users' postal addresses. Use one instance per process."""
-
     def __init__(self, store: kvstore.Client, audit: AuditLog, clock_ms: Callable[[], int]) -> None:
         self._store = store
         self._audit = audit
@@ -49,7 +47,6 @@ class PostalAddresses:
         return page.with_items(body_of(AddressBody, address) for address in addresses)
 
     async def read(self, user_id: int, address_id: int) -> StoredAddress:
-        """Return an address. Raises `Problem` `not_found`."""
         return await self._decode_or_raise(await self._store.get(address_key(user_id, address_id)))
 
     async def add(self, user_id: int, fields: AddressInput, origin: Origin) -> Address:
@@ -75,10 +72,7 @@ class PostalAddresses:
     async def change(
         self, user_id: int, address_id: int, fields: AddressInput, origin: Origin, check_revision: Callable[[int], None]
     ) -> Address:
-        """Replace an address. `check_revision` receives its current revision, and may raise.
-
-        Raises `Problem`: `not_found`, `invalid_body`, `unusable_value`.
-        """
+        """Replace an address. `check_revision` receives its current revision, and may raise."""
         fields = validate_address(fields)
 
         async def body(txn: kvstore.Transaction) -> Address:

@@ -59,8 +59,6 @@ class UsersQuery(PageQuery, frozen=True):
 
 
 class Administration:
-    """Finds accounts, changes roles and blocks accounts. Use one instance per process."""
-
     def __init__(
         self,
         store: kvstore.Client,
@@ -98,11 +96,7 @@ class Administration:
         return [user for user in users if user.email]
 
     async def change_role(self, user_id: int, role: Role, password: str, admin: StaffRequest) -> User:
-        """Change an account's role and revoke its sessions. `password` is the admin's own.
-
-        Raises `Problem`: `not_found`, `last_admin`, `email_not_confirmed`, `account_blocked` when promoting a blocked
-        account to admin, and those of `_reauthenticate`.
-        """
+        """Change an account's role and revoke its sessions. `password` is the admin's own. Raises `Problem`."""
         authenticated = await self._reauthenticate(admin, password)
 
         async def body(txn: kvstore.Transaction) -> tuple[User, list[str]]:
@@ -124,10 +118,7 @@ class Administration:
         return self._after_commit(await self._store.run_transaction(body))
 
     async def reset_second_factor(self, user_id: int, password: str, admin: StaffRequest) -> User:
-        """Remove another user's second factor and revoke their sessions.
-
-        Raises `Problem`: `not_found`, `own_account`, and those of `_reauthenticate`.
-        """
+        """Remove another user's second factor and revoke their sessions. Raises `Problem`."""
         if user_id == admin.user_id:
             raise Problem("own_account", "Ask another admin, or enrol again with a recovery code")
         authenticated = await self._reauthenticate(admin, password)
@@ -156,7 +147,6 @@ class Administration:
         return self._after_commit(await self._store.run_transaction(body))
 
     async def unblock(self, user_id: int, admin: StaffRequest) -> User:
-        """Unblock an account. Raises `Problem` `not_found`."""
 
         async def body(txn: kvstore.Transaction) -> tuple[User, list[str]]:
             await check_session(txn, admin.user_id, admin.session_id)
@@ -188,10 +178,7 @@ class Administration:
         return partial(self._require_session, admin=admin, authenticated=await self._reauthenticate(admin, password))
 
     async def _reauthenticate(self, admin: StaffRequest, password: str) -> AuthenticatedUser:
-        """Verify the admin's password, so that a stolen session cannot be used to gain lasting access.
-
-        Raises `Problem`: `wrong_password`, `sign_in_throttled`, `invalid_token`.
-        """
+        """Verify the admin's password, so that a stolen session cannot be used to gain lasting access."""
         async with self._store.transaction() as txn:  # a revoked session must not be able to guess passwords
             await check_session(txn, admin.user_id, admin.session_id)
         return await self._credentials.confirm(admin.user_id, password, admin.origin, "/password")
@@ -212,7 +199,6 @@ class Administration:
         user_id: int,
         details: dict[str, str] | None = None,
     ) -> None:
-        """Write an audit entry within `txn`. The account's owner can see it too."""
         write(
             txn,
             await self._audit.puts(action, admin.origin, user_id, details, actor=admin.user_id, target=admin.target),

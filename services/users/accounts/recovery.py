@@ -73,8 +73,6 @@ from services.users.throttle import (
 
 
 class Recovery:
-    """Requests and redeems emailed tokens. Use one instance per process."""
-
     def __init__(
         self,
         store: kvstore.Client,
@@ -94,8 +92,6 @@ class Recovery:
         self._throttle = throttle
         self._audit = audit
         self._clock_ms = clock_ms
-
-    # --- password reset -----------------------------------------------------------------------------------------------
 
     async def request_reset(self, email: str, origin: Origin) -> None:
         """Queue a password reset email. Raises `Problem` `mail_throttled`, whether or not the account exists."""
@@ -128,13 +124,8 @@ class Recovery:
 
         self._sessions.mark_revoked(await self._store.run_transaction(body))
 
-    # --- email change and verification --------------------------------------------------------------------------------
-
     async def request_email_change(self, user_id: int, password: str, email: str, origin: Origin) -> None:
-        """Queue a confirmation email to the new address, replacing any unconfirmed change.
-
-        Raises `Problem`: `wrong_password`, `sign_in_throttled`, `mail_throttled`, `invalid_body`.
-        """
+        """Queue a confirmation email to the new address, replacing any unconfirmed change. Raises `Problem`."""
         email = clean_email(email)
         authenticated = await self._credentials.confirm(user_id, password, origin, "/password")
         # Limit by both requester and recipient. The recipient's counter is separate from the one for password resets,
@@ -209,8 +200,6 @@ class Recovery:
 
         self._sessions.mark_revoked(await self._store.run_transaction(body))
 
-    # --- helpers ------------------------------------------------------------------------------------------------------
-
     async def _throttle_email(self, origin: Origin, *subjects: str) -> None:
         address = await ip_subject(self._store, origin.address)
         counters = [AttemptCounter(EMAILS_PER_ACCOUNT, subject) for subject in subjects]
@@ -218,10 +207,6 @@ class Recovery:
         await self._throttle.count_attempt("mail_throttled", counters)
 
     async def _check_token(self, txn: kvstore.Transaction, user_id: int, key: bytes, *purposes: str) -> EmailedToken:
-        """Return the emailed token stored at `key`.
-
-        Raises `Problem` `invalid_mail_token` if it is unknown, expired, revoked or meant for another purpose.
-        """
         record = await txn.get(key)
         stored_token = (
             await personal_data(self._store, Service.USERS).decode(EmailedToken, record.value)

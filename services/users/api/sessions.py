@@ -138,7 +138,6 @@ class SessionsApi:
 
 
 async def session_response(call: Call, keys: SigningKeys, grant: SessionGrant, status: int) -> web.Response:
-    """Sign a session's tokens and return them as a response."""
     call.request[CONTEXT].caller_id = grant.user_id
     key = await keys.current()
     sign = partial(key.sign, grant.user_id, grant.role, grant.session_id, signed_in_s=grant.signed_in_s)

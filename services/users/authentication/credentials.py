@@ -68,7 +68,6 @@ class AccountSnapshot(Struct, frozen=True):
         return cls(stored, addresses, revision_of(addresses_record), results[2])
 
     def unchanged(self, user_id: int) -> list[kvstore.Compare]:
-        """Return compares that hold as long as none of these records has changed."""
         start = sessions_prefix(user_id)
         end, count, next_revision = kvstore.prefix_end(start), len(self.sessions.records), self.sessions.revision + 1
         return [
@@ -94,8 +93,6 @@ class AuthenticatedUser(StoredUser, frozen=True):
 
 
 class Credentials:
-    """Checks passwords. Use one instance per process."""
-
     def __init__(self, store: kvstore.Client, passwords: Passwords, throttle: Throttle, audit: AuditLog) -> None:
         self._store = store
         self._passwords = passwords
@@ -180,7 +177,6 @@ def _authenticated_user(
 
 
 def snapshot_reads(user_id: int) -> list[kvstore.Range]:
-    """Return the reads for `AccountSnapshot.from_results`."""
     prefix = sessions_prefix(user_id)
     return [
         kvstore.Range(user_key(user_id)),
@@ -191,7 +187,6 @@ def snapshot_reads(user_id: int) -> list[kvstore.Range]:
 
 
 async def read_user(store: kvstore.Client, txn: kvstore.Transaction, user_id: int) -> StoredUser:
-    """Read an account within `txn`. Raises `Problem` `not_found`."""
     stored = await decode_stored_user(store, await txn.get(user_key(user_id)))
     if stored is None:
         raise account_not_found()
@@ -215,10 +210,7 @@ async def decode_stored_user(store: kvstore.Client, record: kvstore.Record | Non
 
 
 async def remember_address(store: kvstore.Client, txn: kvstore.Transaction, user_id: int, origin: Origin) -> None:
-    """Add the request's IP address to the account's known addresses.
-
-    Call this only after the user has proved ownership, with the password or an emailed token.
-    """
+    """Add the request's IP address to the known ones. Call only after the user has proved account ownership."""
     if address_bucket(origin.address) is None:
         return
     record = await txn.get(known_addresses_key(user_id))

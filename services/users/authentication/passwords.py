@@ -1,8 +1,4 @@
-"""Password policy and argon2id hashing.
-
-Following OWASP ASVS 5, chapter 6, a password is 8 to 128 characters of any kind and must not be easy to guess. Strength
-is estimated by zxcvbn, which recognises leaked passwords, words, names, dates and keyboard patterns. Hashes use 19 MiB
-and two passes.
+"""Password policy (OWASP ASVS 5, chapter 6) and argon2id hashing.
 
 Hashing and strength estimation each take up to about 25 ms of CPU time. Both run in a small thread pool. Once
 `PENDING_HASHES_MAX` are pending, requests fail with `overloaded`, so that sign-ins cannot exhaust CPU and memory.
@@ -107,7 +103,6 @@ class Passwords:
         await self.verify(self._dummy_hash, password)
 
     def needs_rehash(self, password_hash: str) -> bool:
-        """Return whether a hash uses outdated parameters."""
         return self._hasher.check_needs_rehash(password_hash)
 
     def close(self) -> None:

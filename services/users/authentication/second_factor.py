@@ -52,8 +52,6 @@ _RECOVERY_BYTES: Final = 10  # 80 bits, so a fast hash is enough
 
 
 class SecondFactors:
-    """Enrols, verifies and resets second factors. Use one instance per process."""
-
     def __init__(
         self,
         store: kvstore.Client,
@@ -71,18 +69,13 @@ class SecondFactors:
         self._clock_ms = clock_ms
 
     async def status(self, user_id: int) -> SecondFactorBody:
-        """Return whether an account has a second factor. Raises `Problem`: `forbidden` for a customer, `not_found`."""
         async with self._store.transaction() as txn:
             _require_staff((await read_user(self._store, txn, user_id)).user)
             factor = await self._read(txn, second_factor_key(user_id))
         return SecondFactorBody(factor is not None, len(factor.recovery_hashes) if factor is not None else 0)
 
     async def check(self, user: User, code: str | None, origin: Origin) -> None:
-        """Verify and consume a code, if the account has a second factor.
-
-        The password must already have been verified. Raises `Problem`: `code_required`, `wrong_code`,
-        `sign_in_throttled`.
-        """
+        """Verify and consume a code, if one is required. The password must already be verified. Raises `Problem`."""
         if not user.has_second_factor:
             return
         if not code:
@@ -126,10 +119,7 @@ class SecondFactors:
         await self._throttle.undo(increments)
 
     async def start_enrolment(self, caller: Caller, password: str, code: str | None, origin: Origin) -> EnrolmentBody:
-        """Generate a secret and recovery codes, to be activated by `confirm`.
-
-        Raises `Problem`: `forbidden`, `wrong_password`, `not_found`, and those of `check`.
-        """
+        """Generate a secret and recovery codes, to be activated by `confirm`. Raises `Problem`."""
         authenticated = await self._credentials.confirm(caller.user_id, password, origin, "/password")
         user = authenticated.user
         _require_staff(user)
@@ -148,10 +138,7 @@ class SecondFactors:
         return EnrolmentBody(secret, pyotp.TOTP(secret).provisioning_uri(user.email), codes)
 
     async def confirm(self, caller: Caller, code: str, origin: Origin) -> SessionGrant:
-        """Activate this session's pending enrolment, and return a new session that replaces all others.
-
-        Raises `Problem`: `no_enrolment`, `wrong_code`, `not_found`.
-        """
+        """Activate this session's pending enrolment, and return a session that replaces all others. Raises `Problem`."""
         user_id = caller.user_id
 
         async def body(txn: kvstore.Transaction) -> tuple[SessionGrant, list[str]]:
@@ -178,10 +165,7 @@ class SecondFactors:
     async def reset(
         self, txn: kvstore.Transaction, user_id: int, origin: Origin, actor: int, target: str = ""
     ) -> tuple[User, list[str]]:
-        """Remove an account's second factor within `txn`, and revoke all access.
-
-        Return the updated user and the revoked session ids. Raises `Problem` `not_found`.
-        """
+        """Remove the second factor and revoke all access within `txn`. Return the user and the revoked session ids."""
         user = (await read_user(self._store, txn, user_id)).user
         if not user.has_second_factor:
             return user, []

@@ -108,8 +108,6 @@ class PreparedSession(NamedTuple):
 
 
 class Sessions:
-    """Creates, refreshes and revokes sessions. Use one instance per process."""
-
     def __init__(
         self,
         store: kvstore.Client,
@@ -221,8 +219,7 @@ class Sessions:
     # --- in their own transaction -------------------------------------------------------------------------------------
 
     async def refresh(self, token: str, origin: Origin) -> SessionGrant:
-        """Exchange a refresh token for its successor. Raises `Problem`: `invalid_refresh_token`,
-        `refresh_token_reused`."""
+        """Exchange a refresh token for its successor. Raises `Problem` if it is invalid or reused."""
         user_text, _, rest = token.partition(".")
         family, _, secret = rest.partition(".")
         user_id = parse_id(user_text)
@@ -260,7 +257,6 @@ class Sessions:
         return grant
 
     async def list_active(self, user_id: int) -> list[Session]:
-        """Return a user's active sessions, most recently refreshed first."""
         result = await self._store.range(prefix=sessions_prefix(user_id))
         now = self._clock_ms()
         sessions = await personal_data(self._store, Service.USERS).decode_all(
@@ -283,10 +279,7 @@ class Sessions:
         self.mark_revoked([session_id])
 
     async def end_others(self, user_id: int, keep: str, origin: Origin) -> int:
-        """Revoke all of a user's sessions except the calling session `keep`, and return the count.
-
-        Raises `Problem` `invalid_token` if `keep` has ended.
-        """
+        """Revoke all of a user's sessions except `keep`, which must still be valid. Return the count."""
 
         async def body(txn: kvstore.Transaction) -> list[str]:
             await check_session(txn, user_id, keep)

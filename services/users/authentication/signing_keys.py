@@ -134,7 +134,6 @@ class SigningKeys(PublicKeys):
         return self._ring.current
 
     async def published(self) -> KeySet:
-        """Return the public keys."""
         await self.reload()
         return self._ring.public()
 
@@ -173,7 +172,6 @@ async def _decode_ring(store: kvstore.Client, result: kvstore.RangeResult) -> Ke
 async def _update_ring(
     store: kvstore.Client, change: Callable[[KeyRing], KeyRing], on_rotate: RotationHook | None = None
 ) -> KeyRing:
-    """Apply `change` to the stored key ring, or to a new one if there is none, and return the result."""
 
     async def body(txn: kvstore.Transaction) -> KeyRing:
         before = await _decode_ring(store, await txn.range(SIGNING_KEYS))

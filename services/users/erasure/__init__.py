@@ -1,4 +1,1 @@
-"""Export and erasure of user data.
-
-Start with `erasure.py`. `erased_list.py` prevents a restore from reviving erased accounts.
-"""
+"""Export and erasure of user data. Start with `erasure.py`."""

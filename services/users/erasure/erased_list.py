@@ -63,8 +63,6 @@ def _sort_key(line: _Line) -> tuple[int, int, int]:
 
 
 class ErasedList:
-    """Maintains the erasure list file. Use one instance per process."""
-
     def __init__(self, store: kvstore.Client, erasure: Erasure, sessions: Sessions, path: Path) -> None:
         self._store = store
         self._erasure = erasure
@@ -95,10 +93,7 @@ class ErasedList:
                     return
 
     async def sync(self) -> None:
-        """Repeat erasures undone by a restore, and append new ones to the file.
-
-        Raises `KvError`, `Problem` or OSError.
-        """
+        """Repeat erasures undone by a restore, and append new ones to the file."""
         codec = personal_data(self._store, Service.USERS)
         await codec.poll()
         was_restored = codec.are_locked
@@ -157,7 +152,6 @@ class ErasedList:
         ]
 
     def _read(self) -> set[_Line] | None:
-        """Return the lines of the file, or None if there is no file."""
         try:
             lines = self._path.read_bytes().splitlines()
         except FileNotFoundError:

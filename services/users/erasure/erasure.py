@@ -139,8 +139,6 @@ class ExportBody(Struct, frozen=True):
 
 
 class Erasure:
-    """Exports and erases accounts. Use one instance per process."""
-
     def __init__(
         self,
         store: kvstore.Client,
@@ -197,7 +195,6 @@ class Erasure:
     async def _audit_puts(
         self, action: Action, origin: Origin, user_id: int, admin: StaffRequest | None
     ) -> list[kvstore.Put]:
-        """Return the writes for an audit entry, attributed to `admin` if given and otherwise to the user."""
         if admin is None:
             return await self._audit.puts(action, origin, user_id)
         return await self._audit.puts(action, admin.origin, user_id, actor=admin.user_id, target=admin.target)
@@ -229,10 +226,7 @@ class Erasure:
         return await self._after_commit(await self._store.run_transaction(body))
 
     async def erase_as_admin(self, user_id: int, admin: StaffRequest, guard: TransactionGuard) -> ErasedUser:
-        """Erase an account. `guard` runs in the transaction to check that the admin is still authorised.
-
-        Raises `Problem`: `admin_account`, `not_found`, and those of `guard`.
-        """
+        """Erase an account. `guard` runs in the transaction to check that the admin is still authorised."""
 
         async def body(txn: kvstore.Transaction) -> tuple[ErasedUser, list[str]]:
             await guard(txn)
@@ -301,7 +295,6 @@ class Erasure:
         await self._store.run_transaction(body)
 
     async def _mark_guest_erased(self, txn: kvstore.Transaction, order_id: int) -> None:
-        """Write the erasure marker and event for a guest's order within `txn`, unless it is already marked."""
         marker = b"%b%d" % (ERASED_ORDERS, order_id)
         if await txn.get(marker) is None:
             txn.put(marker, b"")
@@ -332,7 +325,6 @@ class Erasure:
         return self._mark_erased(txn, user_id), revoked_ids
 
     def _mark_erased(self, txn: kvstore.Transaction, user_id: int) -> ErasedUser:
-        """Write an account's erasure marker and event within `txn`."""
         now = self._clock_ms()
         # Until existing access tokens expire, they could still be used to store a cart or address in the order service.
         last_copy_ms = now + int(TOKEN_AGE_MAX_S * 1000)
