@@ -54,9 +54,6 @@ class Point(NamedTuple):
     latitude: float
 
 
-# --- distances --------------------------------------------------------------------------------------------------------
-
-
 def distance_m(start: Point, end: Point) -> float:
     """Return the great-circle distance between two points, using the haversine formula."""
     north = _abs_sin((end.latitude * _RADIANS_PER_DEGREE - start.latitude * _RADIANS_PER_DEGREE) / 2)
@@ -152,9 +149,6 @@ def _interleave(column: int, row: int) -> int:
     return int(f"{column:b}", 4) << 1 | int(f"{row:b}", 4)  # in base 4, each digit takes two bits
 
 
-# --- arguments --------------------------------------------------------------------------------------------------------
-
-
 def _parse_point(args: Args) -> Point:
     longitude, latitude = map(parse_score, args)
     if abs(longitude) > LONGITUDE_MAX or abs(latitude) > LATITUDE_MAX:
@@ -239,7 +233,6 @@ class _Search(Struct):
     stores_distances: bool = False
 
     def apply_option(self, option: bytes, values: Args) -> None:
-        """Parse and apply one option. Raises `CommandError`."""
         self.options.add(option)
         if any(pair <= self.options for pair in _EXCLUSIVE_OPTIONS):
             raise syntax_error()
@@ -323,7 +316,6 @@ class _Search(Struct):
 
 
 def _split_options(args: Args, allowed: dict[bytes, int]) -> Iterator[tuple[bytes, Args]]:
-    """Yield each option with its values. Raises `CommandError`."""
     tokens = iter(args)
     for option in map(bytes.upper, tokens):
         values = list(islice(tokens, allowed.get(option, 0)))
@@ -355,7 +347,6 @@ def _search(db: Database, args: Args, target: bytes | None, allowed: dict[bytes,
 
 
 def _target_keys(options_start: int, args: Args) -> Args:
-    """Return the STORE or STOREDIST key, if any."""
     try:
         options = list(_split_options(args[options_start:], _RADIUS_OPTIONS))
     except CommandError:  # the command itself will report the error

@@ -20,9 +20,6 @@ def _find_table(db: Database, name: bytes) -> Table | None:
     return None if key is None else key.table
 
 
-# --- reading ----------------------------------------------------------------------------------------------------------
-
-
 @command("HGET", 3)
 def hget(db: Database, args: Args) -> Reply:
     table = _find_table(db, args[0])
@@ -93,10 +90,7 @@ def hscan(db: Database, args: Args) -> Reply:
 
 
 def scan_members(db: Database, args: Args, kind: Kind) -> tuple[bytes, list[tuple[bytes, bytes]]]:
-    """Scan one page of a hash or set, and return the next cursor and the (name, value) pairs.
-
-    `args` contains the key, the cursor and the options. Raises `CommandError`.
-    """
+    """Scan one page of a hash or set, and return the next cursor and the (name, value) pairs."""
     # As in Redis, validate the cursor first, and the options only if the key exists.
     parse_scan_options(db.shared.view, args[1:2])
     key = db.find(args[0], kind)
@@ -112,9 +106,6 @@ def scan_members(db: Database, args: Args, kind: Kind) -> tuple[bytes, list[tupl
         members = dict(islice(key.table.scan(options.start), options.count + 1))
         names, cursor = paginate(members, options.count)
     return cursor, [(name, members[name]) for name in names if options.matches(name)]
-
-
-# --- writing ----------------------------------------------------------------------------------------------------------
 
 
 def _set_fields(db: Database, command_name: str, args: Args) -> int:
@@ -157,9 +148,6 @@ def hdel(db: Database, args: Args) -> Reply:
     if count:
         db.notify("h", "hdel", args[0])
     return count
-
-
-# --- numbers ----------------------------------------------------------------------------------------------------------
 
 
 @command("HINCRBY", 4, writes=True)

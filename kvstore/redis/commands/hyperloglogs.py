@@ -107,9 +107,6 @@ def pfmerge(db: Database, args: Args) -> Reply:
     return "OK"
 
 
-# --- encoding ---------------------------------------------------------------------------------------------------------
-
-
 def _decode_registers(db: Database, value: bytes | None) -> bytes | None:
     """Return one byte for each register, or None if there is no value. Raises `CommandError`."""
     if value is None:
@@ -150,14 +147,10 @@ def _set_value(db: Database, name: bytes, value: bytes) -> None:
 
 
 def _encode_run(run: bytes) -> bytes:
-    """Return the sparse encoding of a run of equal registers."""
     repeats = len(run) - 1
     if run[0]:
         return bytes([0x80 | run[0] - 1 << 2 | repeats])
     return bytes([repeats]) if repeats < 0x40 else (0x4000 | repeats).to_bytes(2)
-
-
-# --- arithmetic -------------------------------------------------------------------------------------------------------
 
 
 def _hash(element: bytes) -> int:

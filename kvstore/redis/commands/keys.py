@@ -232,7 +232,6 @@ def select(db: Database, args: Args) -> Reply:
 
 
 def parse_database_number(text: bytes) -> int:
-    """Parse a database number. Raises `CommandError` unless it is between 0 and 15."""
     number = parse_int(text)
     if not 0 <= number < DATABASE_COUNT:
         raise CommandError("ERR DB index is out of range")

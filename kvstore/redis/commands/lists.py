@@ -1,7 +1,4 @@
-"""List commands. See `elements.py` for the storage layout.
-
-Blocking commands return null instead of blocking, and the gateway retries them when one of their keys changes.
-"""
+"""List commands. See `elements.py` for the storage layout."""
 
 from __future__ import annotations
 
@@ -15,7 +12,6 @@ from kvstore.redis.storage.elements import insert, pop, push, remove, scan, slic
 
 
 def _is_left(side: bytes) -> bool:
-    """Return True for LEFT and False for RIGHT. Raises `CommandError` for anything else."""
     side = side.upper()
     if side not in (b"LEFT", b"RIGHT"):
         raise syntax_error()
@@ -27,9 +23,6 @@ def _index_range(key: Key, first: int, last: int) -> tuple[int, int]:
     count = key.table.count
     start = max(0, first + count if first < 0 else first)
     return start, min(count, (last + count if last < 0 else last) + 1)
-
-
-# --- pushing ----------------------------------------------------------------------------------------------------------
 
 
 def _push(db: Database, key: Key, elements: Args, *, is_left: bool) -> int:
@@ -60,9 +53,6 @@ def rpushx(db: Database, args: Args) -> Reply:
     return 0 if key is None else _push(db, key, args[1:], is_left=False)
 
 
-# --- popping ----------------------------------------------------------------------------------------------------------
-
-
 def _pop(db: Database, key: Key, *, is_left: bool) -> bytes:
     element = pop(key, is_left=is_left)
     db.notify("l", "lpop" if is_left else "rpop", key.name)
@@ -70,7 +60,6 @@ def _pop(db: Database, key: Key, *, is_left: bool) -> bytes:
 
 
 def _pop_many(db: Database, key: Key, count: int, *, is_left: bool) -> list[bytes]:
-    """Remove and return up to `count` elements, in the order they are popped."""
     if count == 0:
         return []
     if count == 1:
@@ -154,9 +143,6 @@ def blmpop(db: Database, args: Args) -> Reply:
     return _multi_pop(db, args[1:], args[0])
 
 
-# --- moving -----------------------------------------------------------------------------------------------------------
-
-
 def _move(db: Database, source: bytes, target: bytes, *, from_left: bool, to_left: bool) -> bytes | None:
     key = db.find(source, Kind.LIST)
     if key is None:
@@ -191,9 +177,6 @@ def brpoplpush(db: Database, args: Args) -> Reply:
     return _move(db, args[0], args[1], from_left=False, to_left=True)
 
 
-# --- reading ----------------------------------------------------------------------------------------------------------
-
-
 @command("LLEN", 2)
 def llen(db: Database, args: Args) -> Reply:
     key = db.find(args[0], Kind.LIST)
@@ -208,7 +191,6 @@ def lrange(db: Database, args: Args) -> Reply:
 
 
 def _name_at(key: Key, text: bytes) -> bytes | None:
-    """Return the member name at an index, or None if the index is out of range."""
     index = parse_int(text)
     count = key.table.count
     if index < 0:
@@ -267,9 +249,6 @@ def _find_indexes(key: Key, target: bytes, rank: int, count: int, maxlen: int) -
         if len(indexes) == count:
             break
     return indexes
-
-
-# --- modifying --------------------------------------------------------------------------------------------------------
 
 
 @command("LSET", 4, writes=True)

@@ -13,7 +13,6 @@ from kvstore.redis.storage.database import Database, Key, Kind
 
 # The approximate storage overhead per record, excluding its name and value.
 _RECORD_OVERHEAD_BYTES = 64
-# How many members MEMORY USAGE samples by default.
 _DEFAULT_SAMPLES = 5
 
 
@@ -42,7 +41,6 @@ def _encoding(key: Key) -> bytes:
 
 
 def _key_subcommand(describe: Callable[[Key], Reply]) -> tuple[int, CommandHandler]:
-    """Return the arity and handler of a subcommand that describes one key, or replies null if it is missing."""
 
     def run(db: Database, args: Args) -> Reply:
         key = db.find(args[1])

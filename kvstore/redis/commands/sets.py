@@ -20,9 +20,6 @@ def _find_table(db: Database, name: bytes) -> Table | None:
     return None if key is None else key.table
 
 
-# --- one set ----------------------------------------------------------------------------------------------------------
-
-
 @command("SADD", -3, writes=True)
 def sadd(db: Database, args: Args) -> Reply:
     table = db.get_or_create(args[0], Kind.SET).table
@@ -94,9 +91,6 @@ def smove(db: Database, args: Args) -> Reply:
     return 1
 
 
-# --- random members ---------------------------------------------------------------------------------------------------
-
-
 @command("SRANDMEMBER", -2)
 def srandmember(db: Database, args: Args) -> Reply:
     if len(args) > 2:
@@ -138,9 +132,6 @@ def _pop_many(db: Database, name: bytes, count: int) -> Members:
     return members
 
 
-# --- several sets -----------------------------------------------------------------------------------------------------
-
-
 def _union(db: Database, names: Args) -> Iterable[bytes]:
     tables = [_find_table(db, name) for name in names]
     return dict.fromkeys(member for table in tables if table is not None for member, _ in table.items())
@@ -158,7 +149,6 @@ def _intersection(db: Database, names: Args) -> Iterator[bytes]:
 
 
 def _difference(db: Database, names: Args) -> Iterable[bytes]:
-    """Return the members of the first set that are in none of the others."""
     first, *others = [_find_table(db, name) for name in names]
     remaining = {} if first is None else dict(first.items())
     for table in db.shared.view.work.each(others, 1 + len(remaining) // DICT_SLOTS_PER_US):

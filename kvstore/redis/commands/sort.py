@@ -17,7 +17,6 @@ from kvstore.redis.storage.database import Database, Key, Kind
 from kvstore.redis.storage.elements import push, slice_members
 from kvstore.work import paced
 
-# How many values follow each option.
 _OPTION_ARITY = {b"ASC": 0, b"DESC": 0, b"ALPHA": 0, b"LIMIT": 2, b"BY": 1, b"GET": 1, b"STORE": 1}
 # How many GET lookups cost one step (`View.spend`).
 _GETS_PER_STEP = 2
@@ -44,7 +43,6 @@ class _Query(Struct):
 
 
 def _parse_query(options: Args, *, may_store: bool = True) -> _Query:
-    """Parse the options of SORT. Raises `CommandError`."""
     query, pos = _Query(), 0
     while pos < len(options):
         option = options[pos].upper()
@@ -72,10 +70,7 @@ def _parse_query(options: Args, *, may_store: bool = True) -> _Query:
 
 
 def _extract_keys(args: Args) -> Args:
-    """Return the keys that SORT uses.
-
-    If a pattern can refer to arbitrary keys, return none, so that access to the whole database is required.
-    """
+    """Return the keys that SORT uses. With a `*` pattern, return none, which requires access to the whole database."""
     try:
         query = _parse_query(args[2:])
     except CommandError:
@@ -139,7 +134,6 @@ def _elements(key: Key, start: int, stop: int) -> Iterable[bytes]:
 
 
 def _sort_by_weight(db: Database, elements: Iterable[bytes], query: _Query) -> list[bytes]:
-    """Sort the elements by weight. Without ALPHA, raises `CommandError` if a weight is not a number."""
     get_weight = _build_getter(db, query.by)
 
     def alpha_key(element: bytes) -> tuple[bool, bytes]:

@@ -86,7 +86,6 @@ def zadd(db: Database, args: Args) -> Reply:
 
 
 def _should_skip(options: Set[bytes], old: bytes | None, new: bytes) -> bool:
-    """Return whether the NX, XX, GT or LT option prevents this score update."""
     if old is None:
         return b"XX" in options
     return b"NX" in options or (b"GT" in options and new <= old) or (b"LT" in options and new >= old)
@@ -204,14 +203,8 @@ _RANK, _SCORE, _LEX = b"", b"BYSCORE", b"BYLEX"
 _AFTER_MEMBERS = b"u"
 
 
-# --- range bounds -----------------------------------------------------------------------------------------------------
-
-
 def _parse_score_range(low: bytes, high: bytes) -> _Bounds:
-    """Parse a score range into table names `[start, end)`. Raises `CommandError`.
-
-    A `(` prefix makes a bound exclusive.
-    """
+    """Parse a score range into table names `[start, end)`."""
     start, end = _parse_score_bound(low), _parse_score_bound(high)
     if low[:1] == b"(":
         start = _next_score(start)
@@ -230,10 +223,7 @@ def _next_score(packed: bytes) -> bytes:
 
 
 def _parse_lex_range(low: bytes, high: bytes) -> _Bounds:
-    """Parse a lexicographic range into table names `[start, end)`. Raises `CommandError`.
-
-    A bound starts with `[` (inclusive) or `(` (exclusive). `-` and `+` mean unbounded.
-    """
+    """Parse a lexicographic range into table names `[start, end)`."""
     return _parse_lex_bound(low, b"("), _parse_lex_bound(high, b"[")
 
 
@@ -250,9 +240,6 @@ def _parse_lex_bound(text: bytes, after_marker: bytes) -> bytes:
 
 _ALL_SCORES = _parse_score_range(b"-inf", b"inf")
 _ALL_MEMBERS = _parse_lex_range(b"-", b"+")
-
-
-# --- reading ----------------------------------------------------------------------------------------------------------
 
 
 def _parse_selector(
@@ -292,7 +279,6 @@ def _parse_selector(
 
 
 def _score_page(key: Key, bounds: _Bounds, offset: int, limit: int, *, reverse: bool) -> Iterable[ScoredMember]:
-    """Return the members in a score range, applying `LIMIT offset limit`."""
     if not key.table.should_use_index(offset):
         return _apply_limit(scan(key, *bounds, reverse=reverse), offset, limit)
     low, high = rank_of(key, bounds[0]), rank_of(key, bounds[1])
@@ -301,7 +287,6 @@ def _score_page(key: Key, bounds: _Bounds, offset: int, limit: int, *, reverse: 
 
 
 def _lex_page(key: Key, bounds: _Bounds, offset: int, limit: int, *, reverse: bool) -> Iterable[ScoredMember]:
-    """Return the members in a lexicographic range, applying `LIMIT offset limit`."""
     if key.table.should_use_index(offset) and (score_bounds := to_score_range(key, *bounds)):
         return _score_page(key, score_bounds, offset, limit, reverse=reverse)
     return _apply_limit(scan_by_member(key, *bounds, reverse=reverse), offset, limit)
@@ -449,7 +434,6 @@ def zremrangebylex(db: Database, args: Args) -> Reply:
 
 
 def _pop(db: Database, name: bytes, size: int, *, is_highest: bool) -> list[tuple[bytes, float]]:
-    """Remove and return up to `size` members with their scores, in the order they are popped."""
     key = db.find(name, Kind.SORTED_SET)
     if key is None or not size:
         return []
@@ -531,9 +515,6 @@ _SOURCES = KeySpec(numkeys_index=1)
 _TARGET_AND_SOURCES = KeySpec(1, 1, numkeys_index=2)
 
 
-# --- arguments --------------------------------------------------------------------------------------------------------
-
-
 class _Source:
     """An input set, whose scores are multiplied by `weight`."""
 
@@ -546,7 +527,6 @@ class _Source:
         self.weight = 1.0
 
     def items(self) -> Iterator[tuple[bytes, float]]:
-        """Yield the members and their scores."""
         if self._key is None:
             return
         if self._is_plain:
@@ -557,7 +537,6 @@ class _Source:
                 yield member, _nan_to_zero(self.weight * unpack(packed))
 
     def get(self, member: bytes) -> float | None:
-        """Return the score of a member, or None."""
         if self._key is not None and self._is_plain:
             return None if self._key.table.get(member) is None else self.weight
         score = get_score(self._key, member)
@@ -617,9 +596,6 @@ def _parse_query(db: Database, name: str, args: Args, *allowed: bytes) -> _Query
     return query
 
 
-# --- replies ----------------------------------------------------------------------------------------------------------
-
-
 def _sources_by_size(query: _Query) -> list[_Source]:
     return sorted(query.sources, key=lambda source: source.size)
 
@@ -647,7 +623,6 @@ def _intersection(query: _Query) -> Iterator[tuple[bytes, float]]:
 
 
 def _difference(db: Database, query: _Query) -> dict[bytes, float]:
-    """Return the members of the first set that are in none of the others."""
     first, *others = query.sources
     remaining = dict(first.items())
     for other in db.shared.view.work.each(others, 2 + len(remaining) // DICT_SLOTS_PER_US):

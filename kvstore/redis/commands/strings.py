@@ -23,7 +23,6 @@ _DIGITS_PER_STEP = 512  # see `View.spend`
 
 
 def get_string(db: Database, name: bytes) -> bytes | None:
-    """Return the value of a string, or None if there is no such key. Raises `CommandError(WRONGTYPE)`."""
     key = db.find(name, Kind.STRING)
     return None if key is None else key.value
 
@@ -223,7 +222,6 @@ def setrange(db: Database, args: Args) -> Reply:
 
 
 def _get_counter(db: Database, name: bytes) -> bytes:
-    """Return the unparsed value of a counter, or `0` if the key is missing. Charge for parsing a long value."""
     text = get_string(db, name)
     if text is not None and len(text) >= _DIGITS_PER_STEP:
         db.shared.view.spend(len(text) // _DIGITS_PER_STEP)

@@ -192,7 +192,6 @@ class Gateway:
 
 
 async def _is_revoked(store: Store) -> bool:
-    """Return whether the cluster rejects the store's access key. An unavailable cluster counts as False."""
     try:
         await store.client.status(timeout=LOGIN_TIMEOUT_S)
     except KvError as failure:

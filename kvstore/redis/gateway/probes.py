@@ -39,7 +39,6 @@ class Probes:
         return _Probe(self)
 
     def respond(self, request: bytes) -> bytes:
-        """Return the HTTP response to a raw request."""
         if request.startswith(b"GET /readyz ") and not self._is_ready():
             status, body = b"503 Service Unavailable", _NOT_READY
         elif request.startswith((b"GET /livez ", b"GET /readyz ")):
@@ -51,7 +50,6 @@ class Probes:
         return b"HTTP/1.1 %b\r\n%b\r\nContent-Length: %d\r\n\r\n%b\n" % (status, _HEADERS, len(body) + 1, body)
 
     def _metrics(self) -> bytes:
-        """Render the metrics in Prometheus format. Unauthenticated clients share one label."""
         lines = []
         for metric, field in (
             ("kvstore_key_busy_seconds_total", "used_s"),

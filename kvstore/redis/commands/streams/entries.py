@@ -1,12 +1,4 @@
-"""Commands on stream entries. See `stream_records.py` for the storage layout.
-
-| module | commands |
-|---|---|
-| `entries.py` | XADD, XTRIM, XDEL, XSETID, XLEN, XRANGE, XREVRANGE |
-| `stream_reads.py` | XREAD, XREADGROUP |
-| `stream_groups.py` | XGROUP, XACK, XPENDING, XCLAIM, XAUTOCLAIM |
-| `stream_info.py` | XINFO |
-"""
+"""Commands that add, trim, delete and list stream entries. See `stream_records.py` for the storage layout."""
 
 from __future__ import annotations
 
@@ -26,9 +18,6 @@ from kvstore.redis.storage.stream_records import ENTRIES_BYTES_MAX, Stream, enco
 # Approximate trimming (`~`) removes whole blocks. In Redis, a block holds up to 100 entries or 4 KiB.
 BLOCK_ENTRIES = 100
 _DEFAULT_TRIM_LIMIT = 100 * BLOCK_ENTRIES
-
-
-# --- trimming ---------------------------------------------------------------------------------------------------------
 
 
 class _TrimStrategy(Struct):
@@ -146,9 +135,6 @@ def xtrim(db: Database, args: Args) -> Reply:
     return count
 
 
-# --- adding and deleting ----------------------------------------------------------------------------------------------
-
-
 def _next_id(stream: Stream, id_prefix: bytes) -> bytes:
     """Return the id for a new entry, given the part that the client specified. Raises `CommandError`."""
     last_id = stream.state.last_id
@@ -243,9 +229,6 @@ def xsetid(db: Database, args: Args) -> Reply:
     stream.save()
     stream.notify("xsetid")
     return "OK"
-
-
-# --- reading ----------------------------------------------------------------------------------------------------------
 
 
 @command("XLEN", 2)

@@ -78,7 +78,6 @@ class Pending(Struct, array_like=True, gc=False):
     owner: bytes = b""
 
     def to_bytes(self) -> bytes:
-        """Return the stored form, which omits an empty `owner`."""
         return encode(self if self.owner else (self.consumer, self.delivered_ms, self.deliveries))
 
 
@@ -117,7 +116,6 @@ class Group:
 
     @classmethod
     def all(cls, stream: Stream) -> list[Group]:
-        """Return all groups of a stream, sorted by name."""
         members = stream.table.scan(_GROUPS, prefix_end(_GROUPS))
         return [cls(stream, name[len(_GROUPS) :], _decode_group(value)) for name, value in members]
 
@@ -126,7 +124,6 @@ class Group:
         cls(stream, name, GroupState(stream.new_number(), last_id, entries_read)).save()
 
     def save(self) -> None:
-        """Store the group and its loaded consumers."""
         table = self.stream.table
         for consumer in self._consumers.values():
             consumer.pending.refresh_lower_bound()
@@ -186,7 +183,6 @@ class Group:
         return consumer
 
     def touch_consumer(self, name: bytes) -> Consumer:
-        """Return the consumer, creating it if necessary, and update its last-seen time."""
         consumer = self.consumer(name)
         if consumer is None:
             return self.create_consumer(name)
@@ -240,7 +236,6 @@ class Group:
     def scan_consumer(
         self, consumer: Consumer, first: bytes = LOWEST, last: bytes = HIGHEST, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, Pending]]:
-        """Yield one consumer's pending entries from `first` to `last`, in order."""
         for entry_id, _ in consumer.pending.scan(first, last, reverse=reverse):
             value = self._pending.get(entry_id)
             assert value is not None, "a consumer's pending entry is missing from its group"
@@ -313,7 +308,6 @@ def parse_orphan(name: bytes) -> tuple[bytes, Callable[[bytes], bool]]:
 
 
 def find_group(db: Database, key_name: bytes, name: bytes, error_suffix: str = "") -> Group:
-    """Return the group. Raises `CommandError` if the key or group does not exist."""
     stream = Stream.find(db, key_name)
     group = None if stream is None else Group.find(stream, name)
     if group is None:
@@ -337,7 +331,6 @@ def _decode_name(name: bytes) -> str:
 
 
 def _parse_group_options(args: Args, *, is_create: bool) -> tuple[bool, int]:
-    """Return the values of the MKSTREAM and ENTRIESREAD options."""
     create_stream, entries_read = False, UNKNOWN
     options = iter(args[4:])
     for argument in options:
@@ -465,9 +458,6 @@ def xack(db: Database, args: Args) -> Reply:
     return count
 
 
-# --- XPENDING ---------------------------------------------------------------------------------------------------------
-
-
 @command("XPENDING", -3)
 def xpending(db: Database, args: Args) -> Reply:
     if len(args) == 2:
@@ -495,7 +485,6 @@ def xpending(db: Database, args: Args) -> Reply:
 
 
 def _pending_summary(group: Group) -> Reply:
-    """Return the number of pending entries, their lowest and highest ids, and the count per consumer."""
     count = group.state.pending.count
     if not count:
         return [0, None, None, NULL_ARRAY]
@@ -513,7 +502,6 @@ def _pending_summary(group: Group) -> Reply:
 
 
 def _parse_int_argument(text: bytes, argument: str) -> int:
-    """Parse an integer. `argument` describes it in the error message."""
     try:
         return parse_int(text)
     except CommandError:
@@ -560,7 +548,6 @@ def _parse_claim_options(db: Database, args: Args) -> _ClaimOptions:
 
 
 def _parse_leading_ids(args: Args) -> list[bytes]:
-    """Parse ids up to the first argument that is not an id."""
     entry_ids = []
     for text in args:
         try:

@@ -50,9 +50,6 @@ def _group_summary(group: Group) -> _Info:
     }
 
 
-# --- XINFO STREAM with FULL -------------------------------------------------------------------------------------------
-
-
 def _group_details(group: Group, count: int | None) -> _Info:
     return {
         b"name": group.name,
@@ -76,9 +73,6 @@ def _consumer_details(group: Group, consumer: Consumer, count: int | None) -> _I
             for entry_id, pending in islice(group.scan_consumer(consumer), count)
         ],
     }
-
-
-# --- the subcommands --------------------------------------------------------------------------------------------------
 
 
 def _info_stream(db: Database, args: Args) -> Reply:

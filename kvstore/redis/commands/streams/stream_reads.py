@@ -1,9 +1,4 @@
-"""XREAD and XREADGROUP, which read entries from one or more streams.
-
-They return null instead of blocking, and the gateway retries them when one of their keys changes.
-
-A reply contains only as many entries as fit. The client receives the rest on its next read.
-"""
+"""XREAD and XREADGROUP. A reply contains only as many entries as fit, and the next read returns the rest."""
 
 from __future__ import annotations
 
@@ -26,9 +21,6 @@ from kvstore.work import paced
 _UNDELIVERED = HIGHEST  # XREADGROUP with `>`: the entries that the group has not yet delivered
 
 
-# --- arguments --------------------------------------------------------------------------------------------------------
-
-
 class _ReadRequest(Struct):
     """The parsed arguments of a read.
 
@@ -48,7 +40,6 @@ class _ReadRequest(Struct):
     remaining_bytes: int = ENTRIES_BYTES_MAX
 
     def take(self, entries: Iterable[Entry]) -> list[Entry]:
-        """Return up to `count` entries, stopping when the reply is full."""
         selected = []
         for entry in islice(entries, self.count):
             self.remaining_bytes -= reply_bytes(entry[1])
@@ -124,9 +115,6 @@ def _block_timeout(args: Args) -> float | None:
     return None if wait_ms is None else wait_ms / 1000
 
 
-# --- XREAD ------------------------------------------------------------------------------------------------------------
-
-
 @command("XREAD", -4, KeySpec(extractor=_extract_keys), timeout_parser=_block_timeout)
 def xread(db: Database, args: Args) -> Reply:
     request = _parse_request(meter_args((b"XREAD", *args), db.shared.view.work))
@@ -149,9 +137,6 @@ def xread(db: Database, args: Args) -> Reply:
             if entries:
                 reply.setdefault(name, []).extend(map(format_entry, entries))
     return reply or NULL_ARRAY
-
-
-# --- XREADGROUP -------------------------------------------------------------------------------------------------------
 
 
 @command("XREADGROUP", -7, KeySpec(extractor=_extract_keys), writes=True, timeout_parser=_block_timeout)

@@ -58,8 +58,6 @@ class Subscriber(Protocol):
 
 
 class _Feed:
-    """The subscribers that share an access key, their pattern counts, and the task that receives their messages."""
-
     def __init__(self, store: Store) -> None:
         self.store = store
         self.connections: set[Subscriber] = set()
@@ -84,16 +82,12 @@ class Channels:
         """One future per SUBSCRIBE that is waiting for the store. More may be pipelined behind it."""
 
     async def listen(self, feed: _Feed) -> None:
-        """Start receiving messages for `feed`, unless already started.
-
-        Raises `KvError` if the store is unavailable or the access key may not read messages.
-        """
+        """Start receiving messages for `feed`, unless already started. Raises `KvError`."""
         revision = (await feed.store.client.range(feed.store.root + MESSAGES)).revision
         if feed.task is None and feed.connections:
             feed.task = asyncio.get_running_loop().create_task(self._receive(feed, revision + 1))
 
     def check_limits(self, connection: Subscriber, names: set[bytes], *, is_pattern: bool) -> None:
-        """Raise `CommandError` if these additional subscriptions would exceed a limit."""
         connection.check_memory(sum(_subscription_size(name, is_pattern) for name in names))
         if is_pattern:
             for name in names:
@@ -143,10 +137,7 @@ class Channels:
                 feed.task.cancel()
 
     async def matching_patterns(self, channel: bytes, candidates: Iterable[bytes], store: Store) -> list[bytes]:
-        """Return the patterns in `candidates` that match `channel`, periodically yielding to the event loop.
-
-        Matching is throttled by the CPU share of `store`.
-        """
+        """Return the patterns in `candidates` that match `channel`, throttled by the CPU share of `store`."""
         names = tuple(candidates)
         if not names or len(channel) > CHANNEL_BYTES_MAX:
             return []
@@ -208,7 +199,6 @@ def _subscribers_in(feed: _Feed, subscribers: dict[Subscriber, None]) -> set[Sub
 
 
 def encode_push(connection: Subscriber, parts: list[object]) -> bytes:
-    """Encode an out-of-band message in the connection's protocol version."""
     encoded = connection.encode(parts)
     return b">" + encoded[1:] if connection.protocol == 3 else encoded
 

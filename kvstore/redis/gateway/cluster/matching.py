@@ -25,7 +25,6 @@ def pattern_weight(glob: bytes) -> int:
 
 
 def check_patterns(patterns: Sequence[bytes]) -> None:
-    """Raise `CommandError` if the combined length of the patterns exceeds the limit."""
     if sum(map(len, patterns)) + len(patterns) > PATTERN_BYTES_MAX + 1:
         raise CommandError(f"ERR pattern exceeds the limit of {PATTERN_BYTES_MAX} bytes")
 

@@ -20,9 +20,7 @@ from kvstore.redis.protocol import block_replies
 from kvstore.redis.protocol.errors import CommandError
 from kvstore.redis.protocol.reply import REPLY_BYTES_MAX
 
-# Maps each command to the scan command that paginates it.
 _SCAN_COMMANDS = {b"KEYS": b"SCAN", b"SMEMBERS": b"SSCAN", b"HGETALL": b"HSCAN", b"HKEYS": b"HSCAN", b"HVALS": b"HSCAN"}
-# Maps each command that takes an index range to the command that returns the collection's length.
 _LENGTH_COMMANDS = {b"LRANGE": b"LLEN", b"ZRANGE": b"ZCARD", b"ZREVRANGE": b"ZCARD"}
 _RESP3_KINDS = {b"SMEMBERS": b"~", b"HGETALL": b"%"}
 
@@ -31,7 +29,6 @@ Page = tuple[int, bytes]
 
 
 def can_paginate(args: Command) -> bool:
-    """Return whether `PagedReader` supports this command."""
     name = args[0].upper()
     return name in _SCAN_COMMANDS or (
         name in _LENGTH_COMMANDS and {option.upper() for option in args[4:]} <= {b"WITHSCORES", b"REV"}
@@ -64,7 +61,6 @@ class Snapshot:
         self._at_ms = 1000 * seconds + microseconds // 1000
 
     async def execute(self, database: int, protocol: int, commands: Sequence[Sequence[bytes]]) -> bytes:
-        """Run read-only commands on the snapshot and return the block's reply."""
         block = Block(database, protocol, ((AT, b"%d" % self.revision), *map(tuple, commands)), (), self._at_ms)
         reply, deadline = block_replies.CHANGED, asyncio.get_running_loop().time() + TIMEOUT_S
         while reply == block_replies.CHANGED:
@@ -146,7 +142,6 @@ def _parse_page(array: bytes) -> Page:
 
 
 def _check_reply(block_reply: bytes) -> bytes:
-    """Return the reply unchanged, or raise `CommandError` if it is an error."""
     reply = rejection_reply(block_reply) if block_reply[:1].isalpha() else block_reply
     if reply[:1] == b"-":
         raise CommandError(reply[1 : reply.index(b"\r\n")].decode(errors="surrogateescape"))

@@ -187,7 +187,6 @@ class Store:
         return await future
 
     def handle_reply(self, pending: PendingBlock, reply: bytes, revision: int) -> None:
-        """Deliver a block's reply, or resubmit the block if the reply calls for it."""
         if not reply[:1].isalpha():
             pending.on_reply(reply, revision)
         elif reply == block_replies.AGAIN:
@@ -222,7 +221,6 @@ class Store:
             _Lane(self, writes=pending.needs_log, defers=pending.needs_log).add(pending)
 
     def record_problem(self, problem: str) -> None:
-        """Record a store problem observed by a request that has just finished."""
         self._problem, self._problem_at = problem, asyncio.get_running_loop().time()
 
     def with_root_cause(self, failure: bytes) -> bytes:
@@ -257,7 +255,6 @@ class Store:
 def _pending_with_future(
     block: Block, writes: bool, deadline: float
 ) -> tuple[PendingBlock, asyncio.Future[tuple[bytes, int]]]:
-    """Return a pending block and a future for its reply."""
     future: asyncio.Future[tuple[bytes, int]] = asyncio.get_running_loop().create_future()
 
     def on_reply(reply: bytes, revision: int) -> None:
@@ -415,7 +412,6 @@ class _Lane:
 
 
 def _deliver_late_replies(batch: list[PendingBlock], result: CommandsResult) -> None:
-    """Deliver the late replies to a request whose outcome was unknown."""
     for index, pending in enumerate(batch):
         if pending.on_late is not None:
             has_run = result.answers and not result.answers[index][:1].isalpha()
@@ -440,7 +436,6 @@ def not_run_error(reason: str) -> bytes:
 
 
 def error_reply(failure: KvError) -> bytes:
-    """Convert a `KvError` to an error reply."""
     if isinstance(failure, GatewayBusy):
         return not_run_error(failure.message)
     if not isinstance(failure, (Refused, Unavailable)):  # only these two guarantee that nothing changed

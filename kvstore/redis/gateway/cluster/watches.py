@@ -20,8 +20,6 @@ class Waiter(Protocol):
 
 
 class _KeyWatch:
-    """The watch on one key, and its waiters."""
-
     __slots__ = ("revision", "stream_state", "task", "waiters")
 
     def __init__(self) -> None:

@@ -61,7 +61,6 @@ class _BlockedCommand:
         connection.cancel_wait = self._cancel
 
     def wake(self) -> None:
-        """Attempt the command, or schedule another attempt if one is in flight."""
         if self._is_in_flight:
             self._needs_retry = True
             return
@@ -193,12 +192,10 @@ class _LastIdResolver:
 
 
 def _stream_ids(args: Command) -> Command:
-    """Return the trailing ID arguments of an XREAD, one per key."""
     return args[len(args) - len(blocking_keys(args)) :]
 
 
 def _last_id(reply: bytes) -> bytes:
-    """Return the last ID from an XINFO STREAM reply, or 0-0 if the stream does not exist."""
     if reply[:1] not in b"*%":
         return b"0-0"
     parts = split(reply[reply.index(b"\n") + 1 :])

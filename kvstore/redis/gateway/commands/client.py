@@ -24,7 +24,6 @@ _HANDSHAKE_ERRORS = ("tls_", "certificate_", "wrong_cluster", "version_mismatch"
 
 
 async def _log_in(connection: Connection, name: bytes, secret: bytes) -> None:
-    """Authenticate the connection with an access key. Raises `CommandError` or `KvError`."""
     try:
         store = await connection.backend.authenticate(name.decode(), secret.decode(), connection.host)
     except (ValueError, Refused) as failure:
@@ -184,7 +183,6 @@ def _set_name(connection: Connection, args: Command) -> str:
 
 
 def _parse_filter(option: bytes, value: bytes) -> Callable[[Connection], bool]:
-    """Return a connection predicate for a filter such as `ID 7` or `TYPE pubsub`. Raises `CommandError`."""
     name, text = option.upper(), value.decode(errors="replace")
     if name == b"ID":
         client_id = parse_unsigned(value, "ERR client-id should be greater than 0", 1)
@@ -235,7 +233,6 @@ def _list(connection: Connection, args: Command) -> bytes:
 
 
 def _kill(connection: Connection, args: Command) -> str | int:
-    """Handle `CLIENT KILL ip:port` and `CLIENT KILL ID id ADDR ip:port USER name SKIPME yes`."""
     connections = _visible_connections(connection)
     if len(args) == 1:
         matches = list(filter(_parse_filter(b"ADDR", args[0]), connections))

@@ -105,10 +105,6 @@ async def _restore(connection: Connection, payload: bytes, policy: bytes) -> Non
 
 
 def _merge_libraries(old: list[Library], new: list[Library], *, overwrite: bool, quote: str = "") -> list[Library]:
-    """Return the union of `old` and `new`. Raises `CommandError` on a name clash, unless `overwrite` is true.
-
-    `quote` surrounds the library name in the error message.
-    """
     by_name = {library.name: library for library in old}
     for library in new:
         if by_name.pop(library.name, None) is not None and not overwrite:

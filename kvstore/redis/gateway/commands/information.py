@@ -124,7 +124,6 @@ def render_info(connection: Connection, args: Command) -> bytes:
 
 
 def _requested_sections(args: Command) -> set[str]:
-    """Return the lowercase names of the requested INFO sections."""
     requested = {name.decode(errors="replace").lower() for name in args[1:]} or {"default"}
     if requested & {"all", "everything"}:
         return {*_DEFAULT_SECTIONS, "commandstats"}
@@ -144,7 +143,6 @@ def _format_size(size_bytes: int) -> str:
 
 
 def _reset_statistics(connection: Connection) -> None:
-    """Reset the statistics of all clients."""
     connection.connections.accepted_count = 0
     for statistics in connection.connections.statistics.values():
         statistics.reset()

@@ -97,8 +97,6 @@ def execute(connection: Connection, args: Command) -> bytes | None:
 
 
 class _Execution:
-    """An EXEC in progress."""
-
     def __init__(self, connection: Connection, commands: list[Command], watched: tuple[WatchedKey, ...]) -> None:
         self._connection = connection
         self._commands = commands
@@ -172,7 +170,6 @@ class _Execution:
         connection.send_reply(reply)
 
     def _merge_local_replies(self, store_replies: list[bytes]) -> bytes:
-        """Run the local commands and merge their replies with the store's, in command order."""
         replies, rest, local_bytes = [], iter(store_replies), 0
         for args in self._commands:
             if not _is_local(args):

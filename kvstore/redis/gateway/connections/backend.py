@@ -80,7 +80,6 @@ class Backend:
         return self.rng.getrandbits(52) + 1
 
     def spawn(self, coroutine: Coroutine[object, object, None]) -> None:
-        """Run a coroutine in the background."""
         task = asyncio.get_running_loop().create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -127,7 +126,6 @@ class Backend:
             self._login_usage.add(host, -1)
 
     def _evict_store(self) -> None:
-        """Close the oldest unused cluster client."""
         active_stores = self._get_active_stores()
         for credentials, store in self._stores.items():
             if store not in active_stores and store not in self.channels.feeds:

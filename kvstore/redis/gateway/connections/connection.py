@@ -156,7 +156,6 @@ def handler(
     is_local: bool = False,
     hint: str = "",
 ) -> Callable[[HandlerFunction], HandlerFunction]:
-    """Register the decorated function as a command handler."""
 
     def register(handle: HandlerFunction) -> HandlerFunction:
         HANDLERS[name.encode()] = Handler(handle, arity, permissions, is_local, hint)
@@ -178,7 +177,6 @@ class Transaction:
         self.has_errors = False
 
     def add(self, args: Command) -> bytes:
-        """Queue a command and return the reply."""
         name = args[0].upper()
         try:
             if isinstance(args, OversizedCommand):
@@ -203,11 +201,7 @@ class Transaction:
 
 
 class Connection(asyncio.Protocol):
-    """A Redis client connection.
-
-    `store` gives access to the cluster with the client's permissions once it is authenticated. `is_busy` is true while
-    a command is awaiting its reply.
-    """
+    """A Redis client connection. `is_busy` is true while a command is awaiting its reply."""
 
     def __init__(self, connections: Connections) -> None:
         self.connections = connections
@@ -346,7 +340,6 @@ class Connection(asyncio.Protocol):
         return self._store is not None
 
     def admit(self, store: Store, user: str) -> None:
-        """Mark the client as authenticated as `user`, with access to `store`."""
         self._leave_pools()
         self._store = store
         if not self._is_released:
@@ -372,7 +365,6 @@ class Connection(asyncio.Protocol):
         self._update_reading()
 
     def send_store_reply(self, reply: bytes, revision: int) -> None:
-        """Forward a reply from the store, translating its errors."""
         if revision == NO_REVISION:
             reply = self.client_error(reply)
         self.send_reply(rejection_reply(reply) if reply[:1].isalpha() else reply)
@@ -500,25 +492,20 @@ class Connection(asyncio.Protocol):
         return failure
 
     def track_writes(self, reply: bytes) -> None:
-        """Update `may_have_written` from the reply to the current commands."""
         self.may_have_written = self.may_have_written or (self._may_write and not reply.startswith((LOADING, NOAUTH)))
 
     def check_memory(self, extra_bytes: int) -> None:
-        """Raise `CommandError` if `extra_bytes` would exceed the client's memory share."""
         usage, limit, caller = self._pool
         if not usage.allows(limit, caller, extra_bytes):
             raise CommandError("OOM this access key has exhausted its share of the gateway's memory")
 
     def reset_deadline(self) -> None:
-        """Restart the timeout for the current command."""
         self.deadline = asyncio.get_running_loop().time() + TIMEOUT_S
 
     def encode(self, reply: object) -> bytes:
-        """Encode a reply in the client's protocol version."""
         return encode(reply, self.protocol)  # type: ignore[arg-type]
 
     def select(self, number: bytes) -> None:
-        """Switch to another database. Raises `CommandError`."""
         self.database = parse_database_number(number)
 
     @property
@@ -579,7 +566,6 @@ class Connection(asyncio.Protocol):
     # --- internals ----------------------------------------------------------------------------------------------------
 
     def _stop(self) -> None:
-        """Drop queued commands and cancel any blocking command."""
         self.is_closing = True
         self._queue.clear()
         if self.cancel_wait is not None:
@@ -651,7 +637,6 @@ class Connection(asyncio.Protocol):
             self._output.clear()
 
     def _mark_running(self, commands: Sequence[Command], size_bytes: int, *, writes: bool) -> None:
-        """Mark dequeued commands as running."""
         self.is_busy, self._may_write = True, writes
         self._running, self.started_at = commands, self.backend.now()
         self._queued_bytes -= size_bytes
@@ -899,7 +884,6 @@ class Connections:
         return self.statistics[user]
 
     def all_statistics(self) -> Statistics:
-        """Return the combined statistics of all clients."""
         total = Statistics(self._command_names)
         total.add(self.statistics.values())
         total.login_count = self.accepted_count
@@ -911,7 +895,6 @@ class Connections:
         return is_counted or self.slots.allows(allocate_shares(current_limit()).clients, store.caller)
 
     def _evict_anonymous(self) -> bool:
-        """Abort the oldest unauthenticated connection. Return False if there is none."""
         while self._anonymous:
             oldest = self._anonymous.pop(next(iter(self._anonymous)))
             if not oldest.is_authenticated:
@@ -920,7 +903,6 @@ class Connections:
         return False
 
     def apply_default_access(self, connection: Connection) -> None:
-        """Admit a local client if no password is required. Otherwise track it as unauthenticated."""
         if not self._needs_auth and is_loopback(connection.host):
             connection.admit(self.backend.default_store, "default")
         else:
@@ -938,14 +920,12 @@ class Connections:
         self.unsubscribe(connection)
 
     def unsubscribe(self, connection: Connection) -> None:
-        """Remove all of a client's subscriptions."""
         for name in tuple(connection.channels):
             self.backend.channels.unsubscribe(connection, name, is_pattern=False)
         for name in tuple(connection.patterns):
             self.backend.channels.unsubscribe(connection, name, is_pattern=True)
 
     def stores(self) -> set[Store]:
-        """Return the stores in use by any connection."""
         return {connection.store for connection in self.by_id.values() if connection.is_authenticated}
 
 

@@ -60,7 +60,6 @@ class Statistics:
                 self._count_error(args[0], reply)
 
     def add(self, others: Iterable[Statistics]) -> None:
-        """Add the counters of `others` to this instance."""
         for other in others:
             self.login_count += other.login_count
             self.received_bytes += other.received_bytes

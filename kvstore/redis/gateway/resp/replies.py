@@ -16,7 +16,6 @@ def split(replies: bytes) -> list[bytes]:
 
 
 def _find_end(replies: bytes, offset: int) -> int:
-    """Return the end offset of the reply that starts at `offset`."""
     remaining = 1
     while remaining:
         kind = replies[offset : offset + 1]

@@ -179,7 +179,6 @@ class RequestParser:
             self._parts = [data[offset:]]
 
     def _parse_bulk_length(self, text: bytes) -> int:
-        """Parse an argument's length, and flag the command if it is oversized. Raises `ProtocolError`."""
         size_bytes = _parse_length(text, _BULK_BYTES_MAX, "bulk")
         if size_bytes > ARGUMENT_BYTES_MAX:
             self.size_error = self.size_error or argument_too_long(size_bytes)
@@ -187,7 +186,6 @@ class RequestParser:
 
 
 def _parse_length(text: bytes, limit: int, kind: str) -> int:
-    """Parse the length of a bulk string or array. Raises `ProtocolError`."""
     try:
         length = parse_int(text)
     except CommandError:

@@ -87,7 +87,6 @@ class ScriptRun(Struct):
 
     @property
     def parts(self) -> list[Part]:
-        """The run's own commands, followed by any pipelined scripts batched with them."""
         first = Part(self.database, self.protocol, self.commands, self.keys)
         return [first] if self.pipeline is None else [first, *self.pipeline.parts]
 
@@ -111,7 +110,6 @@ class RunQueue:
         self.worker: asyncio.Task[None] | None = None
 
     def take(self) -> list[ScriptRun]:
-        """Dequeue the next batch of runs."""
         runs = list[ScriptRun]()
         self.fill_batch(runs, lambda _: True)
         return runs
@@ -184,7 +182,6 @@ class RunQueues:
         return self._root + b"%d/%b" % (database, key)
 
     def queue_for(self, run: ScriptRun) -> RunQueue:
-        """Return the queue that `run` belongs in."""
         if not self._queues:
             return self.common
         for key in self._declared_keys(run):
@@ -242,7 +239,6 @@ class RunQueues:
         return (prefix + key for key in islice(keys, INTENT_KEYS_MAX))
 
     def _dedicated_queue(self, run: ScriptRun) -> RunQueue:
-        """Return the run's dedicated queue. If it has none, create one, or reuse one when at the limit."""
         queue = self.queue_for(run)
         if queue is not self.common:
             return queue
@@ -264,7 +260,6 @@ class RunQueues:
         queue.contended_keys = dict.fromkeys(list({**queue.contended_keys, **dict.fromkeys(keys)})[-_QUEUE_KEYS_MAX:])
 
     def _schedule_reset(self, remaining_s: float) -> None:
-        """Reset the queues after `_QUIET_PERIOD_S` without contention, or after `remaining_s` at the latest."""
 
         def on_timer() -> None:
             if self._saw_contention and remaining_s > _QUIET_PERIOD_S:
