@@ -197,9 +197,8 @@ class SubscriptionRound:
         if count < len(batch.events):
             batch = batch._replace(events=batch.events[:count], last=batch.events[count - 1], has_more=True)
         last_swept_id = await log.swept(self._store)
-        if (
-            "" < self._progress.cursor < sequence_of(last_swept_id)
-        ):  # an empty cursor means "from the oldest retained event"
+        # An empty cursor means "from the oldest retained event".
+        if "" < self._progress.cursor < sequence_of(last_swept_id):
             self._counts["missed"] += 1
             self._progress = replace(self._progress, missed_to=last_swept_id)
         due_queues = await self._load_due_queues()

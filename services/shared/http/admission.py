@@ -244,17 +244,15 @@ class Gate:
         self._rejections.labels(stage).inc()
         self.last_rejection_s = now_s
         if waiter.stage is Stage.NEW_CART and not waiter.is_greedy:  # a flood that delays only itself is not a backlog
-            front_arrival_s = (
-                waiters[len(waiters) // 2] if waiters else waiter
-            ).arrived_s  # the median ignores outliers
+            # The median ignores outliers.
+            front_arrival_s = (waiters[len(waiters) // 2] if waiters else waiter).arrived_s
             self._backlog_s, self._backlog_until_s = now_s - front_arrival_s, time.monotonic() + BACKLOG_TTL_S
         if now_s - self._logged_at_s > _LOG_EVERY_S:
             self._logged_at_s = now_s
             log.warning("the queue is active", stage=stage)
         ahead, rate = queue.ahead_of(waiter.arrived_s, now_s) + bisect_left(waiters, waiter), queue.rate(now_s)
-        is_next = (
-            ahead < _FRONT_OF_QUEUE_MAX and len(pool.waiters) < self._waiting_max
-        )  # a full pool would reject it again
+        # A full pool would reject it again.
+        is_next = ahead < _FRONT_OF_QUEUE_MAX and len(pool.waiters) < self._waiting_max
         retry_s = 0.0 if is_next else max((ahead - _FRONT_OF_QUEUE_MAX / 2) / rate / 2, 1)
         if units is not None:
             retry_s = min(retry_s, units / rate + random.uniform(*_SOLD_OUT_JITTER_S))  # noqa: S311  # jitter

@@ -26,9 +26,8 @@ class _Connection(Connection):
         exc: BaseException | None = None,
         message: str | None = None,
     ) -> web.StreamResponse:
-        default_response = super().handle_error(
-            request, status, exc, message
-        )  # logs, and raises if a response has started
+        # Logs, and raises if a response has started.
+        default_response = super().handle_error(request, status, exc, message)
         code = "malformed_request" if 400 <= status < 500 else "internal"
         detail = "The request line or a header is too long or is not valid HTTP"
         problem = Problem(code, detail if code == "malformed_request" else "The error has been logged")

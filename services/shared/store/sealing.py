@@ -43,11 +43,8 @@ class DecryptionError(ValueError):
     """Encrypted data is damaged, or was encrypted with another key."""
 
 
-DECODE_ERRORS: Final = (
-    msgspec.DecodeError,
-    UnicodeDecodeError,
-    DecryptionError,
-)  # raised when decoding a damaged record
+# Raised when decoding a damaged record.
+DECODE_ERRORS: Final = (msgspec.DecodeError, UnicodeDecodeError, DecryptionError)
 
 
 class DataKey:

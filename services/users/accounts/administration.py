@@ -28,7 +28,7 @@ from services.shared.store.audit_log import AuditLog, StaffRequest
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import write
-from services.shared.store.sealing import DecryptionError
+from services.shared.store.sealing import DECODE_ERRORS
 from services.users.accounts.accounts import assign_role
 from services.users.audit_log import Action
 from services.users.authentication.credentials import AuthenticatedUser, Credentials, read_user, write_user
@@ -88,7 +88,7 @@ class Administration:
         values = [record.value for record in await self._store.get_many(map(user_key, ids)) if record is not None]
         try:
             users = await personal_data(self._store, Service.USERS).decode_all(User, values)
-        except (msgspec.DecodeError, UnicodeDecodeError, DecryptionError):
+        except DECODE_ERRORS:
             if half := len(ids) // 2:
                 return await self._load_users(ids[:half]) + await self._load_users(ids[half:])
             log.error("skipping a damaged record", record=user_key(ids[0]).decode())
