@@ -348,7 +348,7 @@ class PersonalData:
         await self._rewrite(lambda stored: msgspec.structs.replace(stored, wrapped=wrapped))
 
     async def _rewrite(self, change: Callable[[ShopKeys], ShopKeys], *, unlocks: bool = False) -> None:
-        """Update the `ShopKeys` record. Any write lifts the restore lock, so this fails while locked unless `unlocks`."""
+        """Update the `ShopKeys` record. Any write lifts the restore lock, so a locked record requires `unlocks`."""
 
         async def body(txn: kvstore.Transaction) -> None:
             result = await txn.range(self._record_key)
