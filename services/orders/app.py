@@ -132,7 +132,7 @@ def create_app(
     pay_within_ms = int(settings.pay_within_s * 1000)
     has_emails = settings.mailer is not None
     placement = OrderPlacement(
-        store, catalogue, pricing, carts, pay_within_ms, settings.limits, methods, has_emails=has_emails
+        store, catalogue, pricing, pay_within_ms, settings.limits, methods, has_emails=has_emails
     )
     keys = FetchedKeys(store, settings.users_url)
     tokens = Tokens(keys)

@@ -116,20 +116,10 @@ class Categories:
         version = revision_of(marker)
         async with self._reload_lock:
             if version > self._tree.version or version < cached_version:  # the version drops after a restore
-                categories = await self._read_all()
+                scan = self._store.scan(prefix=CATEGORIES, page_records=500)
+                categories = [decode_category(record.value) async for record in scan]
                 self._tree = Tree({category.id: category for category in categories}, version)
         return self._tree, records
-
-    async def _read_all(self) -> list[Category]:
-        """Read all categories at a single revision."""
-        categories: list[Category] = []
-        start, revision = CATEGORIES, 0
-        while True:
-            page = await self._store.range(start, kvstore.prefix_end(CATEGORIES), limit=500, revision=revision)
-            categories += (decode_category(record.value) for record in page.records)
-            if not page.more:
-                return categories
-            start, revision = page.records[-1].key + b"\0", revision or page.revision
 
     async def ensure(self, names: Sequence[str], staff: StaffRequest | None) -> int:
         """Return the id of the category at this path, creating it and any missing ancestors.

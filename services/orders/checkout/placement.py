@@ -48,7 +48,6 @@ from services.orders.catalogue.catalogue import Catalogue, StoredItem
 from services.orders.catalogue.limits import Limits
 from services.orders.checkout.carts import (
     CartLine,
-    Carts,
     StoredCart,
     cart_operations,
     check_active,
@@ -194,7 +193,6 @@ class OrderPlacement:
         store: kvstore.Client,
         catalogue: Catalogue,
         pricing: Pricing,
-        carts: Carts,
         pay_within_ms: int,
         limits: Limits,
         methods: PaymentMethods,
@@ -205,7 +203,6 @@ class OrderPlacement:
         self._personal = personal_data(store, Service.ORDERS)
         self._catalogue = catalogue
         self._pricing = pricing
-        self._carts = carts
         self._pay_within_ms = pay_within_ms
         self._limits = limits
         self._methods = methods

@@ -26,9 +26,8 @@ from services.shared.time_zone import shop_zone
 
 OWNER_SUMMARY: Final = "owner-summary"
 TEST_EMAIL: Final = "test"
-_LINK_PATTERN: Final = re.compile(
-    r"://|@|\w[.\u3002\uff0e\uff61][^\W\d]{2}|\d(\.\d+){3}"
-)  # IDNA allows four kinds of dot
+# IDNA allows four kinds of dot.
+_LINK_PATTERN: Final = re.compile(r"://|@|\w[.\u3002\uff0e\uff61][^\W\d]{2}|\d(\.\d+){3}")
 
 _ORDER: Final = {
     "number": "1234",
@@ -159,9 +158,8 @@ def email_values(
     if kind in (OrderEmail.PAID, OrderEmail.INVOICE_REISSUED, OrderEmail.REFUNDED):
         # The document is numbered asynchronously, so link to a page that looks it up on demand.
         page, _, token = link.partition("?")
-        grant = number and (
-            full_order.refunds[number].grant or full_order.order.grants
-        )  # the newest, for a dashboard refund
+        # A dashboard refund has no grant of its own, so use the newest.
+        grant = number and (full_order.refunds[number].grant or full_order.order.grants)
         query = "&".join(filter(None, [f"refund={grant}" if grant else "", token]))
         values["document_link"] = f"{page}/documents?{query}".removesuffix("?") if order.is_invoiced else ""
     match kind:

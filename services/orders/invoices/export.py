@@ -43,9 +43,8 @@ async def export(store: kvstore.Client, from_ms: int, to_ms: int) -> bytes:
     """
     if from_ms > to_ms:
         raise parameter_problem("issued_to", "not_combinable", "issued_to is before issued_from")
-    pending_records = (
-        await store.range(prefix=PENDING_DOCUMENTS, limit=1)
-    ).records  # these pile up if no worker is running
+    # Pending documents pile up if no worker is running.
+    pending_records = (await store.range(prefix=PENDING_DOCUMENTS, limit=1)).records
     is_due = all(cause.at_ms < to_ms for cause in await decode_intact(store, pending_records, decode_cause))
     if pending_records and is_due and not await issue_all(store):
         raise Problem("documents_waiting", "Check that a worker is running, and try again")

@@ -109,9 +109,8 @@ async def issue_batch(store: kvstore.Client, prefix: bytes = PENDING_DOCUMENTS) 
         order_id = 0
         try:
             cause = decode_cause(record.value)
-            at_ms = (
-                cause.at_ms if prefix == PENDING_DOCUMENTS else now_ms()
-            )  # a retry must not land in an exported period
+            # A retry must not land in an exported period.
+            at_ms = cause.at_ms if prefix == PENDING_DOCUMENTS else now_ms()
             order_id, next_counter = cause.order_id, Counter(counter.number + 1, max(counter.issued_ms, at_ms))
             document = build(cause, next_counter)
             puts = [

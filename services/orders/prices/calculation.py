@@ -76,9 +76,8 @@ def calculate(
         lines.append(line)
         groups.setdefault(rate, []).append(line)
 
-    discount = min(
-        subtotal, divide_half_up(subtotal * coupon.percent, 100) if coupon.percent else coupon.amount
-    )  # rule 2
+    # rule 2
+    discount = min(subtotal, divide_half_up(subtotal * coupon.percent, 100) if coupon.percent else coupon.amount)
     if discount:
         for line, share in zip(lines, apportion(discount, [line.total for line in lines]), strict=True):
             line.discount = share

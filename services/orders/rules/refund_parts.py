@@ -124,9 +124,8 @@ class GrantTotals:
             if price > 0:
                 quantity = line.cancelled_or_returned - previous.cancelled_or_returned
                 lines.append(RefundLine(line.sku, quantity, price, line.cancelled > previous.cancelled))
-        lines.sort(
-            key=lambda line: self.manual_amounts[line.sku]
-        )  # a reduced refund cuts previously refunded lines first
+        # A reduced refund cuts previously refunded lines first.
+        lines.sort(key=lambda line: self.manual_amounts[line.sku])
         return Purpose(tuple(lines), self.shipping_due() if self._no_units_remain else 0)
 
     def shortfall(self, line: OrderLine) -> int:

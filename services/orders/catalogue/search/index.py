@@ -343,9 +343,8 @@ class SearchIndex:
         closest: dict[int, BitMap] = {}
         for level in sorted(levels, reverse=True):
             count, weight = divmod(level, _WORD_WEIGHT)
-            is_close = (
-                count >= min_matches and weight > 3 * count * _DESCRIPTION_WEIGHTS[0]
-            )  # descriptions are not enough
+            # Matches in the description alone are not enough.
+            is_close = count >= min_matches and weight > 3 * count * _DESCRIPTION_WEIGHTS[0]
             if count == len(words) or (is_close and sum(map(len, closest.values())) < _SIMILAR_RESULTS_TARGET):
                 closest[level - _WORD_WEIGHT * (len(words) + 1)] = levels[level]
         return closest
