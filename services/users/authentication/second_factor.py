@@ -138,7 +138,7 @@ class SecondFactors:
         return EnrolmentBody(secret, pyotp.TOTP(secret).provisioning_uri(user.email), codes)
 
     async def confirm(self, caller: Caller, code: str, origin: Origin) -> SessionGrant:
-        """Activate this session's pending enrolment, and return a session that replaces all others. Raises `Problem`."""
+        """Activate this session's enrolment, and return a session that replaces all others. Raises `Problem`."""
         user_id = caller.user_id
 
         async def body(txn: kvstore.Transaction) -> tuple[SessionGrant, list[str]]:
