@@ -1,5 +1,3 @@
-"""The entry point of `make chaos`."""
-
 import itertools
 import sys
 

@@ -1,8 +1,4 @@
-"""Backs up a cluster under load with `kvstore backup`, as an operator would.
-
-Each successful backup is restored into an empty directory, which verifies the whole file. Its digest must match that of
-a replica, if the replica can still provide one for that revision. A failed backup must not leave a file that looks
-valid. The final backup runs without faults: it must succeed, and match every replica and the restored store.
+"""Backs up a cluster under load, restores each backup, and compares its digest with the replicas.
 
 The commands run in subprocesses, so that hashing does not block the prober's event loop.
 """
@@ -33,7 +29,6 @@ class Backups:
     """Call `take` repeatedly (not concurrently), then `take_final`. Both raise `Inconsistent` if a check fails."""
 
     def __init__(self, path: Path, endpoints: Callable[[], str]) -> None:
-        """Keep backups and restored stores under `path`. `endpoints` returns the cluster's current endpoints."""
         self._path = path
         self._endpoints = endpoints
         self._attempt_count = 0
@@ -109,7 +104,6 @@ class Backups:
 
 
 def _check_leftover(file: Path) -> None:
-    """Raise `Inconsistent` unless a file left by a failed backup is an invalid `.part` file."""
     try:
         with file.open("rb") as stream:
             for _ in read_backup(stream):

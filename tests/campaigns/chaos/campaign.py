@@ -1,17 +1,6 @@
 """Injects faults into a cluster under load, and evaluates the results.
 
-Each fault is measured in isolation, because the next one waits until the cluster is healthy. A fault's unavailability
-is the prober's longest gap between acknowledged writes, from injection until all nodes have recovered.
-
-The campaign fails if:
-- a node exits unexpectedly;
-- after a fault, writes do not resume within `RESUME_TIMEOUT_S` or the cluster is not healthy within
-  `RECOVERY_TIMEOUT_S`;
-- a hung disk raises no alarm, or a damaged node does not repair itself;
-- a node reports diverged replicas, or damage that was not injected;
-- a worker gets an unexpected error, or one of the checks in `features/` fails;
-- at the end, the replicas differ, a history is inconsistent, a target for unavailability or data loss is missed, or
-  some kind of fault or event never occurred.
+Each fault is measured in isolation, because the next one waits until the cluster is healthy.
 """
 
 from __future__ import annotations
@@ -125,7 +114,6 @@ class Chaos(Campaign[Options]):
         self.meter = Meter()
         self.spans: list[FaultSpan] = []
         self.checked_histories: dict[str, int] = {}
-        """The number of histories that passed their checks, by workload."""
         self.digest = ""
         self.lasted_s = 0.0
         self.longest_lag_s = 0.0
@@ -172,7 +160,6 @@ class Chaos(Campaign[Options]):
                 await load.close()
 
     def _build_features(self, context: FeatureContext) -> dict[Feature, Iterator[str]]:
-        """Return the features that the selected faults and events need, each with its sequence of events."""
         rights = Rights(context)
         features = [feature for feature in (Jobs(context), Gateway(context)) if set(feature.events) & set(self._events)]
         has_disaster = any(issubclass(fault, Disaster) for fault in self._fault_types)
@@ -194,10 +181,7 @@ class Chaos(Campaign[Options]):
 
     @property
     def _missing_kinds(self) -> list[str]:
-        """The selected faults and events that have not occurred yet."""
         return [kind for kind in (*(fault.kind for fault in self._fault_types), *self._events) if not self.counts[kind]]
-
-    # --- faults -------------------------------------------------------------------------------------------------------
 
     def _active_fault_suffix(self) -> str:
         fault = self._fault
@@ -279,7 +263,6 @@ class Chaos(Campaign[Options]):
             raise Violation("the cluster recovers", f"{error} ({context})") from None
 
     async def _watch_processes(self, cluster: ProxiedCluster) -> None:
-        """Raise `Violation` when a node exits unexpectedly."""
         while True:
             for name, node in list(cluster.nodes.items()):
                 code = node.process.poll() if node.process is not None else None
@@ -290,7 +273,6 @@ class Chaos(Campaign[Options]):
             await asyncio.sleep(_POLL_INTERVAL_S)
 
     async def _watch_alarms(self, cluster: ProxiedCluster) -> None:
-        """Raise `Violation` on an alarm about diverged replicas, or about damage that was not injected."""
         while True:
             previous_fault = self._fault
             alarms = await cluster.alarms()
@@ -299,8 +281,6 @@ class Chaos(Campaign[Options]):
                 if alarm.startswith(("replicas_differ", "state_damaged")):
                     raise Violation("damage does not spread", f"unexpected alarm {alarm}")
             await asyncio.sleep(_ALARM_POLL_INTERVAL_S)
-
-    # --- final checks -------------------------------------------------------------------------------------------------
 
     async def _run_final_checks(self, cluster: ProxiedCluster, load: Load) -> None:
         self.log("faults finished; checking histories and comparing replicas")
@@ -311,8 +291,6 @@ class Chaos(Campaign[Options]):
         await self._wait_until_healthy(cluster, "at the end")
         with checking("replicas are equal"):
             self.digest = await cluster.converged(CONVERGE_TIMEOUT_S)
-
-    # --- reporting ----------------------------------------------------------------------------------------------------
 
     def status(self) -> str:
         acknowledged = self.meter.acknowledged_at
@@ -359,7 +337,6 @@ class Chaos(Campaign[Options]):
 
 
 async def _watch_load(load: Load) -> None:
-    """Wait until a worker fails, and raise its error as a `Violation`."""
     with checking("a client got an unexpected error"):
         await asyncio.shield(load.failure)  # the future must survive this task's cancellation
 

@@ -25,8 +25,6 @@ from tests.support.rig.cluster import CLI_MODULE, Cluster, Main, NodeProcess, fr
 
 
 class ProxiedCluster(Cluster):
-    """A `Cluster` whose `endpoints`, `peers` and `client` go through the proxy."""
-
     def __init__(
         self,
         path: Path,
@@ -60,8 +58,6 @@ class ProxiedCluster(Cluster):
     ) -> None:
         await super().__aexit__(exc_type, error, trace)
         await self.network.__aexit__(exc_type, error, trace)
-
-    # --- addresses ----------------------------------------------------------------------------------------------------
 
     @property
     def endpoints(self) -> str:
@@ -97,10 +93,7 @@ class ProxiedCluster(Cluster):
         await self.network.open(Listener(name, peer, port_of(node.peer_address), for_peers=True))
         await self.network.open(Listener(name, client, port_of(node.client_address), for_peers=False))
 
-    # --- joining and leaving ------------------------------------------------------------------------------------------
-
     async def join_via_proxy(self, name: str) -> NodeProcess:
-        """Start a new or wiped node with `kvstore join`."""
         endpoints = self.endpoints
         if name not in self.nodes:
             peer_port, client_port = free_ports(2)
@@ -116,7 +109,6 @@ class ProxiedCluster(Cluster):
         return node
 
     def wipe(self, name: str) -> None:
-        """Delete a stopped node's data directory."""
         node = self.nodes[name]
         assert not node.running, f"{name} is still running"
         shutil.rmtree(node.data_dir)
@@ -129,13 +121,9 @@ class ProxiedCluster(Cluster):
         del self.nodes[name]
 
     def fresh_name(self) -> str:
-        """Return a node name that has never been used."""
         return f"m{next(self._name_counter)}"
 
-    # --- waiting ------------------------------------------------------------------------------------------------------
-
     async def wait_for_exit(self, name: str, within_s: float = PATIENCE_S) -> int:
-        """Wait for a node's process to exit, and return its exit code."""
         node = self.nodes[name]
 
         async def has_exited() -> bool:
@@ -147,7 +135,6 @@ class ProxiedCluster(Cluster):
         return code
 
     async def terminate(self, name: str, within_s: float = PATIENCE_S) -> int:
-        """Send SIGTERM and wait. Return the exit code."""
         self.nodes[name].signal(signal.SIGTERM)
         return await self.wait_for_exit(name, within_s)
 
@@ -174,8 +161,6 @@ class ProxiedCluster(Cluster):
         await until(is_healthy, within_s, "all nodes to follow one leader and catch up", poll_s=0.05)
         return leader_name
 
-    # --- disks --------------------------------------------------------------------------------------------------------
-
     async def copy_disks(self) -> None:
         """Copy all data directories at the same instant, like a snapshot of virtual machines."""
         for name in self.nodes:
@@ -187,7 +172,6 @@ class ProxiedCluster(Cluster):
             self.resume(name)
 
     def roll_back_disks(self) -> None:
-        """Kill all nodes, and restart them from the copies that `copy_disks` made."""
         self.kill_all()
         for name, node in self.nodes.items():
             self.wipe(name)
@@ -200,7 +184,6 @@ class ProxiedCluster(Cluster):
         return sum(nodes > 1 for nodes in scrubs.values())
 
     def disk_bytes(self) -> int:
-        """Return the total size of the data directories."""
         size_bytes = 0
         for node in self.nodes.values():
             for directory, _, files in os.walk(node.data_dir):

@@ -1,10 +1,4 @@
-"""The faults that a campaign injects, one class for each kind.
-
-`inject` starts a fault and `heal` ends it; the schedule sets the time in between. `note` names the affected nodes,
-which depend on the current leader and the fault's `rng`.
-
-To add a fault, subclass `Fault` and list it in `schedule.ROUND`.
-"""
+"""The faults that a campaign injects. To add one, subclass `Fault` and list it in `schedule.ROUND`."""
 
 from __future__ import annotations
 
@@ -51,7 +45,6 @@ class Fault(ABC):
         self.note = ""
         self.struck_at = 0.0
         self.expected_exits: set[str] = set()
-        """Nodes that are allowed to exit during this fault."""
         self.expected_alarms: set[str] = set()
         """Alarms that are allowed only during this fault."""
 
@@ -82,8 +75,6 @@ class Fault(ABC):
 
 
 class _Kill(Fault):
-    """Kills nodes with SIGKILL, and later restarts them."""
-
     def victims(self) -> list[str]:
         raise NotImplementedError
 
@@ -129,8 +120,6 @@ class KillAll(_Kill):
 
 
 class _Pause(Fault):
-    """Pauses nodes with SIGSTOP, and later resumes them."""
-
     def victims(self) -> list[str]:
         raise NotImplementedError
 
@@ -167,8 +156,6 @@ class PauseAll(_Pause):
 
 
 class RollingRestart(Fault):
-    """Restarts each node gracefully, the leader last, and waits for it to catch up."""
-
     kind = "rolling restart"
 
     async def inject(self) -> None:
@@ -315,8 +302,6 @@ class SlowLeader(_NetworkFault):
 
 
 class _RepeatingFault(_NetworkFault):
-    """A fault that calls `step` repeatedly until it is healed."""
-
     async def inject(self) -> None:
         self._stopping = asyncio.Event()
         self.record_start(self.leader)
@@ -546,8 +531,6 @@ class _MembershipFault(Fault):
 
 
 class JoinAndLeave(_MembershipFault):
-    """A new node joins, and then an existing one leaves, possibly the leader."""
-
     kind = "a node joins, another leaves"
 
     async def inject(self) -> None:
@@ -563,8 +546,6 @@ class JoinAndLeave(_MembershipFault):
 
 
 class ReplaceNode(_MembershipFault):
-    """A node dies and loses its data. It is removed, and a replacement joins under the same name or a new one."""
-
     kind = "a dead node is replaced"
 
     async def inject(self) -> None:

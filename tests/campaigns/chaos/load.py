@@ -42,7 +42,6 @@ PROBE_INTERVAL_S = 0.01
 PROBE_KEY = b"probe"
 # Long enough for several faults, short enough to be checked within a fraction of a second.
 EPOCH_DURATION_S = 30.0
-# Workers for each of an epoch's workloads.
 WORKERS_PER_WORKLOAD = 2
 LEDGER_WORKERS = 4
 CLIENT_COUNT = 4
@@ -51,10 +50,7 @@ FEATURE_STEP_INTERVAL_S = 0.1
 
 
 class LedgerWorkload:
-    """Writes per-worker keys and shared counters (see tests/cluster/histories.py).
-
-    Checks that no acknowledged write is lost or applied twice, and that transactions are atomic.
-    """
+    """Checks that no acknowledged write is lost or applied twice, and that transactions are atomic."""
 
     name = "ledger"
     _PREFIXES = (b"put/", b"sums/", b"receipt/", b"receipts/")
@@ -118,8 +114,6 @@ class MeteredClient:
 
 
 class _Epoch:
-    """The workloads of one epoch."""
-
     def __init__(self, number: int, now: Callable[[], float], rng: Random, steps: int) -> None:
         self._history = History(now)
         prefix = b"epoch/%d/" % number
@@ -166,11 +160,7 @@ class Load:
         backup_dir: Path | None = None,
         features: Mapping[Feature, Iterator[str]],
     ) -> None:
-        """Create the load.
-
-        `endpoints` is a callable because membership changes. `backup_dir` is the directory for one-off backups, or None
-        to disable them. `features` maps each feature to its sequence of events.
-        """
+        """`endpoints` is a callable because membership changes. Without `backup_dir`, no one-off backups are taken."""
         self._endpoints = endpoints
         self._meter = meter
         self._now = now
@@ -192,7 +182,6 @@ class Load:
         """This process's longest event loop stall, which limits the precision of measured gaps."""
 
     async def start(self) -> None:
-        """Start the features, the workers and the prober."""
         self._stopping.clear()
         self._ledger, self._epoch = LedgerWorkload(), self._new_epoch()
         for feature in self.features:
@@ -218,7 +207,6 @@ class Load:
         gc.freeze()  # keep long-lived objects out of later collections
 
     async def stop(self) -> None:
-        """Stop the workers, and wait for their current steps to finish."""
         self._stopping.set()
         await asyncio.gather(*self._tasks)
 
@@ -248,8 +236,6 @@ class Load:
             await kv.close()
         if self.failure.done() and not self.failure.cancelled():
             self.failure.exception()
-
-    # --- internals ----------------------------------------------------------------------------------------------------
 
     def _connect(self, timeout_s: float) -> Client:
         self._clients.append(kvstore.connect(self._endpoints(), timeout_s=timeout_s))

@@ -22,8 +22,6 @@ LATENCY_WINDOW_S = 1.0
 
 
 class Meter:
-    """Records the timing of the workers' and the prober's acknowledged operations."""
-
     def __init__(self) -> None:
         self.acknowledged_at = array("d")
         self.latency_s = array("d")
@@ -58,8 +56,6 @@ class FaultSpan(msgspec.Struct, frozen=True):
 
 
 class KindSummary(msgspec.Struct, frozen=True):
-    """Unavailability statistics for one kind of fault."""
-
     name: str
     count: int
     median_s: float
@@ -100,7 +96,6 @@ def longest_gap(acknowledged_at: Sequence[float], start: float, end: float) -> f
 
 
 def summarise_by_kind(spans: Iterable[FaultSpan]) -> list[KindSummary]:
-    """Return a summary for each kind of fault, sorted by name."""
     by_name: dict[str, list[FaultSpan]] = {}
     for span in spans:
         by_name.setdefault(span.kind, []).append(span)

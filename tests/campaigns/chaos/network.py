@@ -1,12 +1,6 @@
-"""Runs and controls the proxy in a subprocess.
+"""Runs the proxy in a subprocess, so that clients, checkers and plotting cannot delay the traffic.
 
-    async with Network() as network:
-        await network.open(Listener("n1", 20001, 20002, for_peers=True))
-        await network.cut(HOLD, ["n1"], ["n2", "n3"])
-        await network.heal()
-
-A separate process keeps clients, checkers and plotting from delaying the traffic. It reads one JSON command per line
-from stdin, executes it, and replies with its counters. It exits at EOF, so it never outlives the campaign.
+The subprocess reads one JSON command per line from stdin. It exits at EOF, so it never outlives the campaign.
 """
 
 from __future__ import annotations
@@ -67,8 +61,6 @@ _decoder = msgspec.json.Decoder(_Command)
 
 
 class Network:
-    """An async context manager that owns the proxy process."""
-
     def __init__(self, seed: int = 0) -> None:
         self._seed = seed
         self._process: asyncio.subprocess.Process | None = None
@@ -109,18 +101,15 @@ class Network:
         await self._send(_SetRule(pairs + [(target, source) for source, target in pairs], rule))
 
     async def cut_one_way(self, rule: Rule, sources: Iterable[str], targets: Iterable[str]) -> None:
-        """Apply a rule to traffic from `sources` to `targets` only."""
         await self._send(_SetRule(_pairs(sources, targets), rule))
 
     async def heal_link(self, sources: Iterable[str], targets: Iterable[str]) -> None:
         await self.cut(PASS, sources, targets)
 
     async def heal(self) -> None:
-        """Remove all rules."""
         await self._send(_Heal())
 
     async def reset(self, sources: Iterable[str], targets: Iterable[str]) -> None:
-        """Reset the existing connections between `sources` and `targets`."""
         await self._send(_Reset(_pairs(sources, targets)))
 
     async def blackhole(self, sources: Iterable[str], targets: Iterable[str]) -> None:

@@ -1,8 +1,4 @@
-"""Plots a campaign's throughput and latency over time.
-
-The timeline is split into strips of a few minutes, so that a one-second outage is visible. Faults appear as vertical
-bands, coloured by category and numbered as in the report.
-"""
+"""Plots throughput and latency over time, in strips short enough for a one-second outage to be visible."""
 
 from __future__ import annotations
 
@@ -46,7 +42,6 @@ def fault_category(kind: str) -> str:
 
 
 def draw(report: Statistics, subject: str, path: Path) -> None:
-    """Save the plot to `path`, in the format that its suffix implies."""
     strip_count = max(1, math.ceil(report.lasted_s / STRIP_DURATION_S))
     length_s = max(report.lasted_s, 1.0) / strip_count
     figure = Figure(figsize=(18, 1.2 + 3.6 * strip_count), layout="constrained")

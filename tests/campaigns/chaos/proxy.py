@@ -32,7 +32,6 @@ from typing import cast
 
 import msgspec
 
-# The party name shared by all clients.
 CLIENTS = "clients"
 # Comparable to the kernel's loopback buffers. A larger buffer would hide backpressure.
 BUFFER_BYTES_MAX = 1024 * 1024
@@ -76,8 +75,6 @@ class Listener(msgspec.Struct, frozen=True):
 
 
 class Counts(msgspec.Struct):
-    """Cumulative traffic counters."""
-
     connections: int = 0
     open_connections: int = 0
     passed_bytes: int = 0
@@ -107,8 +104,6 @@ class Proxy:
         self._tunnels: dict[_Tunnel, None] = {}
         self._dial_tasks: set[asyncio.Task[None]] = set()
 
-    # --- listeners ----------------------------------------------------------------------------------------------------
-
     async def open(self, listener: Listener) -> None:
         loop = asyncio.get_running_loop()
         assert listener.port not in self._servers, f"port {listener.port} already has a listener"
@@ -117,7 +112,6 @@ class Proxy:
         )
 
     async def close(self) -> None:
-        """Close all listeners and connections."""
         for server in self._servers.values():
             server.close()
         self._servers.clear()
@@ -128,8 +122,6 @@ class Proxy:
             tunnel.abort()
         while self._tunnels:  # `connection_lost` runs in a later loop iteration
             await asyncio.sleep(0)
-
-    # --- rules --------------------------------------------------------------------------------------------------------
 
     def rule(self, source: str, target: str) -> Rule:
         return self._rules.get((source, target), PASS)
@@ -145,7 +137,6 @@ class Proxy:
             tunnel.rule_changed(source, old_rule)
 
     def heal(self) -> None:
-        """Remove all rules, and reset the blackholed connections."""
         for source, target in list(self._rules):
             self.set_rule(source, target, PASS)
         for tunnel in list(self._tunnels):
@@ -153,14 +144,12 @@ class Proxy:
                 tunnel.abort()
 
     def reset(self, first: str, second: str) -> int:
-        """Reset the existing connections between two parties, and return how many there were."""
         tunnels = self._tunnels_between(first, second)
         for tunnel in tunnels:
             tunnel.abort()
         return len(tunnels)
 
     def blackhole(self, first: str, second: str) -> int:
-        """Discard all further traffic on the existing connections between two parties, and return their count."""
         tunnels = self._tunnels_between(first, second)
         for tunnel in tunnels:
             tunnel.blackhole()
@@ -168,8 +157,6 @@ class Proxy:
 
     def _tunnels_between(self, first: str, second: str) -> list[_Tunnel]:
         return [tunnel for tunnel in self._tunnels if {tunnel.dialler, tunnel.listener.target} == {first, second}]
-
-    # --- called by tunnels --------------------------------------------------------------------------------------------
 
     def register(self, tunnel: _Tunnel) -> None:
         self._tunnels[tunnel] = None
@@ -300,7 +287,6 @@ class _End(asyncio.Protocol):
         self.tunnel = tunnel
         self.has_dropped = False
         self.is_disconnected = False
-        """Whether the connection to the party has been lost."""
         self._transport: asyncio.Transport | None = None
         self._is_aborted = False
         self._buffer: deque[tuple[float, bytes]] = deque()  # (due time, data)
@@ -326,11 +312,8 @@ class _End(asyncio.Protocol):
 
     @property
     def writable_transport(self) -> asyncio.Transport | None:
-        """The transport to the party, or None if it is not writable."""
         transport = self._transport
         return None if transport is None or self.is_disconnected or transport.is_closing() else transport
-
-    # --- called by asyncio --------------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -385,8 +368,6 @@ class _End(asyncio.Protocol):
     def resume_writing(self) -> None:
         self.other._other_is_full = False
         self.other._apply_backpressure()
-
-    # --- buffered data ------------------------------------------------------------------------------------------------
 
     def flush(self) -> None:
         """Forward the buffered data that is due, unless a rule holds it."""
@@ -451,7 +432,6 @@ class _End(asyncio.Protocol):
             self._transport.close()
 
     def _apply_backpressure(self) -> None:
-        """Pause reading while the buffer or the receiver is full, and resume it otherwise."""
         if self._transport is None or self.is_disconnected or self._is_aborted or self._transport.is_closing():
             return
         is_full = self._buffered_bytes >= BUFFER_BYTES_MAX or (self._other_is_full and not self.tunnel.is_blackholed)

@@ -1,5 +1,3 @@
-"""The statistics section of the campaign's report."""
-
 from __future__ import annotations
 
 import msgspec
@@ -62,7 +60,6 @@ def compute_statistics(
 
 
 def render_details(stats: Statistics) -> list[str]:
-    """Return the lines for `report.md`."""
     kinds = [
         (k.name, k.count, *(f"{seconds:.2f}" for seconds in (k.median_s, k.p95_s, k.longest_s, k.slowest_s)))
         for k in stats.kinds

@@ -16,8 +16,6 @@ from tests.campaigns.runner import shuffled_rounds
 
 
 class Entry(NamedTuple):
-    """A kind of fault, with its count per round and the range of its duration."""
-
     fault: type[Fault]
     per_round: int
     duration_s: tuple[float, float]

@@ -1,8 +1,4 @@
-"""The `kvstore` command with small limits, and with the protection named by `$WITHOUT` disabled.
-
-`python -m tests.campaigns.chaos --without NAME` runs its nodes and helper processes through this module, and must
-report a violation.
-"""
+"""The `kvstore` command with small limits, and with the protection named by `$WITHOUT` disabled."""
 
 from __future__ import annotations
 

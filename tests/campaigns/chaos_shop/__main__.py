@@ -1,5 +1,3 @@
-"""The entry point of `make verify NAME=chaos-shop`."""
-
 import sys
 
 from tests.campaigns.chaos_shop.campaign import Options, ShopChaos

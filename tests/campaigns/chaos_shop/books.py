@@ -15,7 +15,6 @@ from services.shared.store.ids import now_ms
 
 
 async def find_double_charges(all_books: Sequence[Books], ignored_charges: Container[str] = ()) -> list[str]:
-    """Return the orders that were charged more than once, across all providers. Raises `ProviderUnknown`."""
     captures: Counter[str] = Counter()
     for books in all_books:
         async for entry in _charges(books):

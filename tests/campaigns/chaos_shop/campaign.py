@@ -1,18 +1,4 @@
-"""Runs shoppers through kills, outages and provider failures, then checks that the shop is consistent.
-
-The campaign reports a `Violation` if:
-- a process exits unexpectedly or fails to restart, or a service logs an unexpected exception;
-- a shopper gets a wrong response, or finds that an acknowledged change was lost;
-- an erasure or sign-out never reaches the order service;
-- jobs are still due long after the last fault, or were dead-lettered for an unknown reason;
-- an order cannot be placed, paid and confirmed after the last fault;
-- after a restore, the shop ships before an admin confirms, misses a lost payment, or shows an erased guest;
-- the providers' books show an order paid twice, or disagree with the accounting export;
-- an email is lost, the audit fails, or replicas differ.
-
-It must also reach its targets for orders, kills and failures, and cover every scenario in `scenarios.py`. During
-each outage, the other service must keep working.
-"""
+"""Runs shoppers through kills, outages and provider failures, then checks that the shop is consistent."""
 
 from __future__ import annotations
 
@@ -236,7 +222,6 @@ class ShopChaos(Campaign[Options]):
     # --- faults -------------------------------------------------------------------------------------------------------
 
     async def _run_faults(self, world: World) -> None:
-        """Run the shoppers and the faults until the last shopper has finished. Raises `Violation`."""
         options = self.options
         shop, simulation, departing_users, provider = (
             world.shop,
@@ -318,7 +303,6 @@ class ShopChaos(Campaign[Options]):
         self.log(f"killed {target} ({', '.join(names)}), restarted after {self.now() - killed_at:.1f} s")
 
     async def _run_outages(self, shop: Shop, count_work: Callable[[], Counter[str]], duration_s: float) -> None:
-        """Run the scheduled outages. `count_work` returns the operations completed so far. Raises `Violation`."""
         for outage, start_s, down_s in schedule(self.options.seed, duration_s):
             await asyncio.sleep(start_s - self.now())
             async with self._lane_locks[0], self._lane_locks[1]:
@@ -344,10 +328,7 @@ class ShopChaos(Campaign[Options]):
         self.log(f"{outage.name} is back up. Completed during the outage: {result}")
 
     async def _email_outage(self, mail_server: EmailServer, duration_s: float) -> None:
-        """Take the mail server down, and try to keep it down until a delivery has failed.
-
-        That may take a while, because the shop may be down too.
-        """
+        """Take the mail server down until a delivery has failed, which may take a while if the shop is down too."""
         await asyncio.sleep(duration_s / 2 - self.now())
         self.log("the mail server is down")
         mail_server.is_down = True
@@ -362,7 +343,6 @@ class ShopChaos(Campaign[Options]):
         self.log(f"the mail server is back up after {mail_server.aborted_deliveries} failed deliveries")
 
     async def _check_revocations(self, departing_users: DepartingUsers) -> None:
-        """Wait until every erasure and sign-out has reached the order service."""
 
         async def all_propagated() -> bool:
             return not departing_users.pending
@@ -381,7 +361,6 @@ class ShopChaos(Campaign[Options]):
     # --- final checks -------------------------------------------------------------------------------------------------
 
     async def _run_final_checks(self, world: World) -> None:
-        """Check everything after the last fault. Raises `Violation`, `RetryTimeout` or `UnexpectedResponse`."""
         shop, store, simulation, departing_users, provider, stripe, late_events, mail_server = world
         self.log("faults finished; waiting for pending jobs")
         healed_at = self.now()
@@ -459,10 +438,7 @@ class ShopChaos(Campaign[Options]):
             raise Violation("the provider did not recover", f"waited {HEAL_TIMEOUT_S:g} s") from None
 
     async def _wait_until_idle(self, stores: Stores, world: World) -> None:
-        """Wait until no job is due, running or awaiting a retry, and all webhooks are delivered.
-
-        Jobs scheduled for later, such as order expiry, may remain. Raises `Violation` on timeout.
-        """
+        """Wait for all due jobs and webhooks. Jobs scheduled for later, such as order expiry, may remain."""
 
         async def is_idle() -> bool:
             has_webhooks = await world.provider.poll() != 0 or bool(world.stripe.deliveries)
@@ -512,7 +488,6 @@ class ShopChaos(Campaign[Options]):
         return True
 
     async def _audit(self, shop: Shop, stripe: FailingStripe) -> Any:
-        """Return the auditor's report. Raises `Violation` if the auditor crashes or times out."""
         try:
             code, out, err = await run_command(
                 "audit", "--declined-cards=1000", "--json", "--endpoints", shop.clusters[Service.ORDERS].endpoints,
@@ -668,12 +643,10 @@ async def _verify_emails(shop: Shop, accounts: Sequence[Account]) -> None:
 
 
 def _stripe_environment(stripe: FailingStripe) -> dict[str, str]:
-    """Return the environment variables that point a process at the fake Stripe."""
     return stripe_adapter.environment(stripe.url, API_KEY, WEBHOOK_SECRET)
 
 
 def _count_sales(simulation: Simulation) -> Counter[str]:
-    """Count the orders, payments and shipments that the order service has acknowledged."""
     orders = simulation.ledger.orders.values()
     return Counter(
         {

@@ -65,7 +65,6 @@ class DepartingUsers:
         self._numbers = count()
 
     async def run(self, simulation: Simulation) -> None:
-        """Run visits while the shop is open. Raises `RetryTimeout` if the user service does not recover."""
 
         async def visit_repeatedly(*, buys: bool) -> None:
             while simulation.is_open:

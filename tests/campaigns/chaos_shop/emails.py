@@ -1,5 +1,3 @@
-"""Checks that no order email was lost."""
-
 from __future__ import annotations
 
 from collections import Counter

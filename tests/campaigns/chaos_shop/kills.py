@@ -2,8 +2,6 @@
 
 Kills run in two independent lanes, one for store nodes and one for services, so a service may start while its cluster
 has no leader. Within a lane, kills do not overlap.
-
-To add a kind of kill, add a `Target` to one of the rounds.
 """
 
 from __future__ import annotations
@@ -16,8 +14,6 @@ from tests.campaigns.runner import shuffled_rounds
 
 
 class KillContext(NamedTuple):
-    """One cluster's roles at the time of a kill, and the kill's random generator."""
-
     leader: str
     followers: list[str]
     rng: Random
@@ -59,7 +55,6 @@ class Kill(NamedTuple):
 
 
 def kill_schedule(seed: int, per_round: dict[Target, int], pause_s: float) -> Iterator[Kill]:
-    """Yield kills indefinitely, with a mean delay of `pause_s` between them."""
     rng = Random(f"{seed} {' '.join(target.name for target in per_round)}")
     for target in shuffled_rounds(rng, per_round):
         down_s, delay_s = rng.uniform(*target.down_s), rng.uniform(0.5, 1.5) * pause_s

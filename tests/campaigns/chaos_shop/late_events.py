@@ -70,7 +70,6 @@ class LateEvents:
         """Duplicate charges that staff refunded directly at the provider."""
 
     async def run(self) -> None:
-        """Inject events until cancelled."""
         async with asyncio.TaskGroup() as group:
 
             async def watch_payments() -> None:
@@ -151,10 +150,7 @@ class LateEvents:
 
 
 async def fast_forward_reconciliation(store: kvstore.Client, timeout_s: float) -> None:
-    """Run the jobs that compensate for lost webhooks now, and wait for a full reconciliation of all orders.
-
-    Raises `AssertionError` after `timeout_s`.
-    """
+    """Run the jobs that compensate for lost webhooks now, and wait for a full reconciliation of all orders."""
     for record, job in await _scheduled_jobs(store, lambda job: job.kind in (PAYMENT_JOB, CHANGES_JOB)):
         if job.kind == PAYMENT_JOB:
             payment = await store.get(part_key("payment", *map(int, job.subject.split("-"))))

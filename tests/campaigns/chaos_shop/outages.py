@@ -31,15 +31,12 @@ OPERATIONS_PER_MINUTE_MIN: Final = 10
 
 
 class Outage(NamedTuple):
-    """An outage of `service`, caused by killing the processes in `victims`."""
-
     name: str
     service: Service
     victims: tuple[str, ...]
 
     @property
     def survivors(self) -> tuple[str, ...]:
-        """The processes of the other service."""
         return PROCESSES[Service.ORDERS if self.service is Service.USERS else Service.USERS]
 
 

@@ -40,7 +40,6 @@ class ProviderControl:
         return {str(kind): total[kind] for kind in Failure}
 
     async def watch(self) -> None:
-        """Poll the counters until cancelled."""
         while True:
             await self.poll()
             await asyncio.sleep(_POLL_INTERVAL_S)
@@ -55,7 +54,6 @@ class ProviderControl:
         return int(counters["webhooks"]["waiting"])
 
     async def before_kill(self) -> None:
-        """Save the counters, which the kill will reset."""
         await self.poll()
         self._saved_counts += Counter(self._current_counts)
         self._current_counts = {}
@@ -83,10 +81,7 @@ class ProviderControl:
             await self._request("POST", path, body)
 
     async def refund_directly(self, charge_id: str) -> bool:
-        """Refund a charge in full, bypassing the shop. Return whether anything had been captured.
-
-        Raises `aiohttp.ClientError`.
-        """
+        """Refund a charge in full, bypassing the shop. Return whether anything had been captured."""
         charge = await self._request("GET", f"/v1/charges/{charge_id}")
         if charge["captured"]:
             body = {"amount": charge["captured"], "currency": charge["currency"]}

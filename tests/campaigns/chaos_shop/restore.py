@@ -89,7 +89,6 @@ async def restore_orders(shop: Shop, simulation: Simulation, provider: ProviderC
 
 
 async def _place_paid_order(buyer: Account, sku: str) -> int:
-    """Place an order, wait until it is paid, and return its id."""
     body = {"lines": [{"sku": sku, "quantity": 1}], "ship_to": ADDRESS, "payment": {"token": "tok_ok"}}
     if isinstance(buyer, Guest):
         order = buyer.adopt_order(

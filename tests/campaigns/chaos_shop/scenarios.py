@@ -38,7 +38,6 @@ _PROVIDERS = ("sandbox", "sandbox_page", "sandbox_qr", "bank_transfer", "cash_on
 
 
 async def count_scenarios(store: kvstore.Client, outcomes: Mapping[str, int]) -> dict[str, int]:
-    """Count each scenario, including those that never occurred, from the orders store and the shoppers' outcomes."""
     orders = [decode_order(record.value) async for record in store.scan(prefix=ORDERS)]
     payments = [decode_payment(record.value) async for record in store.scan(prefix=PAYMENTS)]
     refunds = [decode_refund(record.value) async for record in store.scan(prefix=REFUNDS)]

@@ -13,7 +13,6 @@ from tests.campaigns.runner import run_concurrently
 from tests.support.rig.cluster import CLI_MODULE, Cluster, Main, free_ports
 from tests.support.rig.shop import SandboxProcess, ServiceProcess, Shop, WorkerProcess
 
-# Process names by service.
 PROCESSES = {Service.USERS: ("users",), Service.ORDERS: ("orders 1", "orders 2", "worker 1", "worker 2")}
 PROVIDERS = (*sandbox.PROVIDERS, "bank_transfer", "cash_on_delivery", "store_credit")
 
@@ -31,11 +30,7 @@ async def open_shop(
     extra_providers: Sequence[str] = (),
     environment: Mapping[str, str] | None = None,
 ) -> AsyncIterator[Shop]:
-    """Start all processes.
-
-    `rates` are the sandbox provider's failure rates, which persist across restarts. `environment` adds variables for
-    the services.
-    """
+    """Start all processes. `rates` are the sandbox provider's failure rates, which persist across restarts."""
     paths = {service: path / service for service in Service}  # each service keeps its cluster file here
     for directory in paths.values():
         directory.mkdir()

@@ -13,7 +13,6 @@ NAME = f"{__name__}:open_stripe"  # for `--provider`
 
 
 def environment(url: str, api_key: str, webhook_secret: str) -> dict[str, str]:
-    """Return the variables that `open_stripe` reads."""
     return {"FAKE_STRIPE": f"{url} {api_key} {webhook_secret}"}
 
 

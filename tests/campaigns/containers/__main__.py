@@ -1,5 +1,3 @@
-"""Follows the operator's steps, and raises AssertionError if the deployment does not behave as documented."""
-
 from __future__ import annotations
 
 import json
@@ -71,7 +69,6 @@ def run_compose(terminal: Terminal) -> None:
 
 def run_kubernetes(terminal: Terminal) -> None:
     def restart_counts(exclude: str = "") -> dict[str, int]:
-        """Return each pod's restart count, keyed by UID."""
         items = json.loads(terminal.run(f"k get pods --selector 'app!={exclude}' --output json"))["items"]
         return {pod["metadata"]["uid"]: pod["status"]["containerStatuses"][0]["restartCount"] for pod in items}
 

@@ -133,7 +133,6 @@ class _Genome:
 
 
 def generate(name: str, genes: Sequence[int], scale: float) -> Input:
-    """Generate the input for a command or request type, with sizes multiplied by `scale`."""
     genome = _Genome(genes, scale)
     is_restricted, events, copies = genome.pick(False, True), genome.pick(False, False, True), genome.pick(1, 1, _MEGA)
     request = _commands(name, genome) if name in SYNTAX else {**NATIVE, EFFECTS: _effects}[name](genome)

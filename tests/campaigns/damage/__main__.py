@@ -27,7 +27,6 @@ _PROGRAM = "python -m tests.campaigns.damage"
 
 
 async def run(cases: list[Case], options: argparse.Namespace, path: Path) -> Counter[str]:
-    """Run the cases, and return how often each outcome occurred."""
     outcomes: Counter[str] = Counter()
     pending = iter(cases)
 

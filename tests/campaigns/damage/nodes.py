@@ -1,5 +1,3 @@
-"""The real nodes whose files the campaign damages."""
-
 from __future__ import annotations
 
 import asyncio
@@ -58,7 +56,6 @@ class ForkedCluster(Cluster):
         await asyncio.gather(*(node.shut_down(killed=killed) for node in self.nodes.values()))
 
     async def command(self, *arguments: str | Path) -> tuple[int | None, str]:
-        """Run a `kvstore` command, and return its exit code and output."""
         process = ForkedNode("operator", self.path, 0, 0)
         process.run(_PROGRAM, list(map(str, arguments)), preload_environment())
         try:

@@ -1,5 +1,3 @@
-"""Runs one campaign case for each fault."""
-
 from __future__ import annotations
 
 import subprocess

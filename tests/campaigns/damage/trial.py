@@ -132,8 +132,6 @@ class Trial:
     def _has_quorum(self) -> bool:
         return 2 * len(self._in_state("intact", "alarmed")) > len(self._nodes)
 
-    # --- clients ------------------------------------------------------------------------------------------------------
-
     async def _write(self, timeout_s: float) -> bool:
         """Add a key, and overwrite a record with its own value. Return whether that was acknowledged."""
         key = b"new %d" % time.monotonic_ns()
@@ -162,14 +160,11 @@ class Trial:
         return groups_served == len(GROUPS)
 
     async def _check_service(self) -> None:
-        """Check that the cluster accepts a write and returns everything that it has acknowledged."""
         assert await self._write(self._patience_s), "outage: the cluster does not accept writes"
         async with self._cluster.client(self._patience_s) as client:
             records, added = [_values(await client.range(prefix=prefix)) for prefix in (b"record ", b"new ")]
         assert records == self._history[max(self._history)], "lost write: a write from before the damage is missing"
         assert self._acknowledged <= added.keys(), "lost write: a write from after the damage is missing"
-
-    # --- the operator -------------------------------------------------------------------------------------------------
 
     def _in_state(self, *states: str) -> list[str]:
         return [name for name, state in self._states.items() if state in states]

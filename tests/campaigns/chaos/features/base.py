@@ -1,5 +1,3 @@
-"""The base class of features, each of which has its own processes, load and seeded sequence of events."""
-
 from __future__ import annotations
 
 from collections import Counter

@@ -44,7 +44,6 @@ class JobRun(NamedTuple):
 
 
 def parse_runs(worker: str, log: str, exited_at: float, is_killed: bool) -> list[JobRun]:
-    """Return the runs in the log of a worker that exited or was killed at `exited_at`."""
     events = [(kind, int(n), float(at)) for kind, n, at in re.findall(r"note (\w+) (\d+) (\S+)\n", log)]
     runs = []
     for index, (event, number, started_at) in enumerate(events):
@@ -71,7 +70,6 @@ def check_runs(runs: list[JobRun]) -> None:
 
 
 async def check_effects(kv: Client, job_count: int) -> None:
-    """Raise `Violation` unless each of the first `job_count` jobs took effect exactly once and the queue is empty."""
     effects = Counter({record.parts[1]: int(record.text) async for record in kv.scan(prefix=("effects",))})
     effects.subtract(range(job_count))
     if mismatches := [(number, excess + 1) for number, excess in effects.items() if excess]:

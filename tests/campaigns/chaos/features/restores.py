@@ -55,7 +55,6 @@ class Restores(Feature):
     pause_s = 1.5
 
     def __init__(self, context: FeatureContext, rights: Rights, losses_s: list[float]) -> None:
-        """Create the feature. `measure_data_loss` appends its results to `losses_s`."""
         import pyrage  # optional dependency
 
         super().__init__(context)
@@ -111,10 +110,7 @@ class Restores(Feature):
         environment = {**self.context.environment, "KVSTORE_URL": self.context.endpoints()}
         return await run_command(*arguments, "-ojson", main=self.context.main, environment=environment)
 
-    # --- the follower -------------------------------------------------------------------------------------------------
-
     def resume_follower(self) -> None:
-        """Start the follower, or resume it if it is paused."""
         if self.follower.process is not None:
             self.follower.signal(signal.SIGCONT)
             return
@@ -179,10 +175,7 @@ class Restores(Feature):
         await self.kv.txn(success=[Put(b"many/%d" % number, self.rng.randbytes(1000)) for number in range(1000)])
         await self.kv.delete_prefix(b"many/")
 
-    # --- disk rollbacks -----------------------------------------------------------------------------------------------
-
     async def start_paused_watcher(self) -> Program:
-        """Start a `kvstore watch`, and pause it once it has printed an event."""
         watcher = self.create_program(f"watcher-{self._generation}")
         watcher.launch("watch", "stamp/", "--prefix", "--timeout", f"{PATIENCE_S:g}")
 
@@ -213,8 +206,6 @@ class Restores(Feature):
         with checking("no watch continues across a rollback"):
             await until(has_exited, PATIENCE_S, f"{watcher.name} to exit", _POLL_INTERVAL_S)
             assert "revision_compacted" in watcher.log(), watcher.log()[-2000:]
-
-    # --- restores -----------------------------------------------------------------------------------------------------
 
     async def _random_chain(self) -> tuple[int, Span]:
         self._check_chains(spans := await self.wait_until_caught_up())

@@ -68,7 +68,6 @@ async def read_grants(kv: Client) -> Grants:
 
 
 def check_grants(restored: Grants, changes: list[Change], generation: int, revision: int, times: RestoreTimes) -> None:
-    """Raise `Violation` unless the `restored` grants are valid for this generation and revision."""
     changes = [change for change in changes if change.generation >= generation]
     revoked = frozenset().union(*(change.revoked for change in changes if change.ended_at < times.saved_at))
     if revived_grants := restored & revoked:
@@ -162,10 +161,7 @@ class Rights(Feature):
 
 
 async def check_leases(address: str) -> int:
-    """Check that only its owner can renew each restored lease, and that the owner can revoke it.
-
-    Returns the number of leases. Raises `Violation`.
-    """
+    """Check that each restored lease still belongs to its owner, and return the number of leases."""
     async with _connect("holder", address) as holder, _connect("stranger", address) as other:
         records = (await holder.range(prefix=_LEASED_PREFIX)).records
         for record in records:
