@@ -178,7 +178,6 @@ class TimeShares:
     """
 
     def __init__(self, now: Callable[[], float], call_later: Callable[..., object]) -> None:
-        """Use `now` as the monotonic clock, and `call_later` to schedule checks on the event loop."""
         self.now = now
         self._call_later = call_later
         self._entries_s = 0.0

@@ -154,8 +154,6 @@ def _sorted(
     return list(chain.from_iterable(_charged_batches(iter(merge(*runs, key=key, reverse=reverse)), 2, charge)))
 
 
-# --- slices -----------------------------------------------------------------------------------------------------------
-
 _PAUSED = object()
 
 

@@ -179,8 +179,7 @@ class Record(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, g
 # --- access keys -----------------------------------------------------------------------------------------------------
 
 ANYBODY = "anybody"
-"""The name of the access key for anonymous clients. They have full access until the first key is created.
-"""
+"""The name of the access key for anonymous clients, who have full access until the first key is created."""
 
 
 class AccessSecret(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
@@ -398,7 +397,6 @@ class Compare(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, 
 
 
 def _encode_range(part: Delete | Range | Compare, start_field: str) -> None:
-    """Encode both bounds of a range as bytes, in place."""
     force_setattr(part, start_field, key_bytes(getattr(part, start_field)))
     if part.end is not None:
         force_setattr(part, "end", key_bytes(part.end, "end"))

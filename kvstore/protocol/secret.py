@@ -14,7 +14,6 @@ _SECRET_BYTES = 32
 
 
 def new_secret() -> str:
-    """Generate a random URL-safe secret."""
     return secrets.token_urlsafe(_SECRET_BYTES)
 
 

@@ -1,5 +1,3 @@
-"""`python -m services.admin`: see command.py."""
-
 from services.shared.imports import explain_missing_packages, fast_imports
 
 if __name__ == "__main__":

@@ -139,10 +139,7 @@ def _print_summary(report: Report, is_dry_run: bool, as_json: bool) -> None:
 
 
 async def run_export(endpoints: str, path: Path, images: Path | None) -> None:
-    """Export the catalogue to `path`, and its images to the directory `images`.
-
-    The file is renamed into place only once the export is complete. Raises `KvError` or `OSError`.
-    """
+    """Export the catalogue to `path` atomically, and its images to `images`. Raises `KvError` or `OSError`."""
     temp_path, hashes = path.with_name(f"{path.name}.part"), set[str]()
 
     def register_image(image_hash: str) -> str:

@@ -54,7 +54,6 @@ class Permissions(Struct, frozen=True):
 
 
 def _owner_permissions(*services: Service) -> Permissions:
-    """Return the permissions of a program that owns these services' records."""
     prefixes = {service.prefix for service in services}
     return Permissions(prefixes | {READY_KEY}, prefixes, {audit_prefix(service) for service in services})
 

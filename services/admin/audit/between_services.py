@@ -157,7 +157,6 @@ async def _revoked_sessions(orders: View, users: View) -> AsyncIterator[tuple[kv
 
 
 async def _check_erased_customers(orders: View, users: View, jobs: DurableJobs) -> None:
-    """Check the accounts and orders of customers that the order service has marked as erased."""
     async for markers in batched(orders.scan(_ERASURE_MARKERS, keys_only=True), KEYS_PER_READ):
         accounts = await users.get(
             [b"users/user/" + _last_segment(marker).encode() for marker in markers], keys_only=True

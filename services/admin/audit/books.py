@@ -195,8 +195,6 @@ class BooksPass:
         records = await self._view.get([b"orders/order/%d" % order_id for order_id in ids], keys_only=True)
         return [record.mod_revision if record is not None else 0 for record in records]
 
-    # --- Comparisons --------------------------------------------------------------------------------------------------
-
     def _compare_charge(self, entry: ChargeEntry, payment: Payment | None, order: OrderPayments | None) -> None:
         key, charge = entry.key.encode(), entry.charge
         if payment is None or order is None:
@@ -292,7 +290,6 @@ def _has_unreported_capture(payment: Payment, charge: Charge) -> bool:
 
 
 def _void_status_matches(payment: Payment, charge: Charge) -> bool:
-    """Return whether `charge.is_voided` is consistent with the payment's state."""
     if payment.state == "voided":  # a charge that was never authorised needs no voiding
         return charge.is_voided or charge.authorised == 0
     return not charge.is_voided or payment.state in ("voiding", "failed", "requires_action", "authorising", "unknown")

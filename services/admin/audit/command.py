@@ -32,10 +32,7 @@ _UNBOUNDED_WIDTH: Final = 100_000  # avoids truncation when the output is not a 
 async def run_audit(
     endpoints: str, users_endpoints: str, providers: Sequence[ProviderFactory], *, as_json: bool, declined_cards: int
 ) -> int:
-    """Run the auditor, print its report, and return the exit code.
-
-    `users_endpoints` is empty if the two services share a store.
-    """
+    """Print the audit report and return the exit code. `users_endpoints` is empty if the services share a store."""
     try:
         async with (
             connect_service(endpoints, Service.ORDERS, is_command=True) as store,
@@ -79,12 +76,10 @@ async def require_both_services(orders_store: kvstore.Client, users_store: kvsto
 
 
 def print_checks() -> None:
-    """Print the code and description of every check."""
     _print_table(("code", "invariant"), sorted(CODES.items()))
 
 
 def print_report(report: Report) -> None:
-    """Print the violations, followed by a summary."""
     if report.violations:
         rows = [(violation.code, violation.key, violation.expected, violation.found) for violation in report.violations]
         _print_table(("violation", "at", "expected", "found"), rows)

@@ -71,7 +71,6 @@ class Checks(Generic[T]):
         return register
 
     def run(self, subject: T, findings: Findings) -> None:
-        """Run all checks on one subject."""
         for code, check in self._checks:
             for difference in check(subject):
                 findings.add(code, *difference)

@@ -39,7 +39,6 @@ EMAIL_CURSOR: Final = declare(
 
 
 async def check_shop(view: View) -> None:
-    """Report undecodable records, an invalid email cursor, and a logo or banner that does not match its hash."""
     identity, logo = await view.get([IDENTITY_KEY, LOGO_KEY])
     shop = StoredShop() if identity is None else view.decode(decode_shop, identity)
     actual_hash = "" if logo is None else logo_hash(logo.value)

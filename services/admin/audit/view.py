@@ -70,7 +70,6 @@ class View:
         return results
 
     async def read(self, ranges: Sequence[kvstore.Range]) -> list[tuple[kvstore.Record, ...]]:
-        """Return the records of each range."""
         return await read_ranges(self._store, ranges)
 
     def decode(self, decoder: Callable[[bytes], T], record: kvstore.Record) -> T | None:
@@ -130,13 +129,11 @@ class GroupedScan:
 
 
 def chunks(items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
-    """Split a sequence into parts of at most `size` items."""
     for start in range(0, len(items), size):
         yield items[start : start + size]
 
 
 async def batched(items: AsyncIterator[T], size: int) -> AsyncIterator[list[T]]:
-    """Collect the items of an iterator into lists of at most `size` items."""
     batch: list[T] = []
     async for item in items:
         batch.append(item)

@@ -89,7 +89,6 @@ def main(email: str, directory: Path, port: int, store_port: int) -> None:
 
 
 def check_ports(port: int, store_port: int) -> None:
-    """Exit if any of the shop's ports is in use."""
     for required_port in (*range(port, port + 3), store_port, store_port + CLIENT_PORT_OFFSET):
         with socket.socket() as probe:
             if probe.connect_ex(("127.0.0.1", required_port)) == 0:

@@ -189,7 +189,6 @@ class Generation(NamedTuple):
 
 
 def is_restorable(generation: Path) -> bool:
-    """Return whether a generation contains a complete base backup and a file archive."""
     return bool((generation / _MANIFEST).exists() and Generation.read(generation).last_ms and list_archives(generation))
 
 

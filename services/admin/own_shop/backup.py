@@ -260,7 +260,6 @@ def require_disk(target: Path, default_target: Path) -> None:
 
 
 def _reject_links(generation: Path) -> None:
-    """Raise `kvstore.StartupError` if a generation's directories have been replaced by links or files."""
     for path in (generation.parent, generation, generation / "store"):
         if path.is_symlink() or (path.exists() and not path.is_dir()):
             raise kvstore.StartupError(f"{path} is a link or a file, not a directory: delete it", code="backup_damaged")
@@ -300,7 +299,6 @@ def _start_next_generation(generation: Path) -> bool:
 
 
 def _covers_retention_period(generation: Path) -> bool:
-    """Return whether the oldest base of a generation is older than `_RETENTION_S`. Raises OSError."""
     try:
         oldest_base_at = Generation.read(generation).first_ms / 1000
     except (OSError, kvstore.StartupError):  # the damaged manifest was reported when its successor was created

@@ -115,7 +115,6 @@ def _restore_to_staging(
     directory: Path, *, source: Path, keys_file: Path, at: datetime | None, revision: int | None, trial: bool,
     store_port: int, allow_unauthenticated: bool, allow_older_files: bool,
 ) -> None:  # fmt: skip
-    """Verify the backups, and restore them into the staging directory."""
     if not keys_file.exists():
         message = f"{keys_file} does not exist: pass your copy of {KEYS_FILE} as KEYS=FILE (on a server: --keys FILE)"
         raise kvstore.StartupError(message, code="key_unusable")

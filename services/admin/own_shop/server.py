@@ -418,7 +418,6 @@ def _spawn(
 
 
 def _wait(process: subprocess.Popen[bytes]) -> None:
-    """Wait for a process, which prints its own errors. If it fails, exit with its code."""
     if code := process.wait():
         sys.exit(code)
 
@@ -469,7 +468,6 @@ def _remove(directory: Path) -> None:
 
 
 def _run(*command: str | Path) -> str:
-    """Run a command and return its stdout, passing stderr through. Raises `click.ClickException`."""
     result = subprocess.run(command, stdout=subprocess.PIPE, text=True)  # noqa: S603  # trusted commands
     if result.returncode:
         raise click.ClickException(f"`{' '.join(map(str, command))}` failed")

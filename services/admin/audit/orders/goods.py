@@ -25,7 +25,6 @@ FAILED_SHIPMENT_STATES: Final = ("lost", "returned_to_sender")
 
 
 def sum_quantities(line_groups: Iterable[Iterable[LineItem]]) -> Counter[str]:
-    """Return the total quantity per SKU."""
     total: Counter[str] = Counter()
     for lines in line_groups:
         for line in lines:
@@ -34,7 +33,6 @@ def sum_quantities(line_groups: Iterable[Iterable[LineItem]]) -> Counter[str]:
 
 
 def _compare_lines(case: Case, field: str, expected: Counter[str]) -> Iterator[Difference]:
-    """Compare a field of the order's lines with the expected quantities."""
     actual = Counter({line.sku: getattr(line, field) for line in case.order.lines})
     for sku in sorted(actual.keys() | expected.keys()):
         if actual[sku] != expected[sku]:
@@ -162,7 +160,7 @@ def return_received(case: Case) -> Iterator[Difference]:
             "closed": received < requested,
         }.get(return_.state, not received)
         if not is_consistent:
-            expected = f"quantities consistent with a {return_.state} return of {dict(requested)}"
+            expected = f"quantities consistent with a return of {dict(requested)} that is {return_.state}"
             yield Difference(case.part_key("return", return_.number), expected, dict(received))
 
 

@@ -82,7 +82,6 @@ class DocumentPass:
                 self._view.findings.add(MISSING_JOB, record.key, f"a job {FAILED_JOB}/{subject}", "none")
 
     def add(self, case: Case, records: Sequence[kvstore.Record]) -> None:
-        """Check the documents of an order."""
         view, order = self._view, case.order
         self._document_count += len(records)
         documents = [document for record in records if (document := view.decode(decode_document, record)) is not None]

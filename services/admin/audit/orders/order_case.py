@@ -21,7 +21,6 @@ class DurableJobs(Struct, frozen=True):
     parked: frozenset[str]
 
     def has(self, kind: str, subject: str) -> bool:
-        """Return whether the job is scheduled or dead-lettered."""
         name = f"{kind}/{subject}"
         return name in self.due or name in self.parked
 

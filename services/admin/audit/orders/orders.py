@@ -85,7 +85,6 @@ class OrderPass:
         self.expected_refunds: dict[str, set[str]] = {name: set() for name in self.expected_charges}
 
     async def run(self) -> None:
-        """Check all orders."""
         groups = {kind: GroupedScan(self._view, prefix, self._report_orphan) for kind, (prefix, _) in PARTS.items()}
         addresses = GroupedScan(self._view, ADDRESSES, self._report_orphan)
         documents = GroupedScan(self._view, DOCUMENTS, self._report_orphan)

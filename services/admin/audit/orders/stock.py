@@ -177,6 +177,5 @@ async def check_stock(view: View, expected: ExpectedStock, skus: set[str]) -> No
 
 
 def _split_key(key: bytes) -> tuple[str, str]:
-    """Split a key, whose prefix has been removed, into the SKU and the remainder."""
     name, _, rest = key.partition(b"/")
     return unescape_sku(name), rest.decode(errors="replace")
