@@ -15,7 +15,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import secrets
-import time
 from collections.abc import Callable
 
 from msgspec import Raw, Struct, msgpack
@@ -40,6 +39,7 @@ from demo.sandbox.records import (
 )
 from demo.sandbox.rules import Refusal
 from demo.sandbox.webhooks import Webhooks
+from services.shared.store.ids import now_ms
 
 _NON_FINAL_STATUSES = (ChargeStatus.REQUIRES_ACTION, ChargeStatus.PENDING)  # webhooks are sent only for final statuses
 
@@ -119,7 +119,7 @@ class Acquirer:
             currency=body.currency,
             token=token,
             reference=body.reference,
-            created_ms=_now_ms(),
+            created_ms=now_ms(),
             # Must be unguessable, because anyone with the URL can approve the payment.
             action=secrets.token_urlsafe(24) if status is ChargeStatus.REQUIRES_ACTION else "",
             return_url="" if body.mode is Mode.QR else body.return_url,  # the code is scanned on another device
@@ -142,7 +142,7 @@ class Acquirer:
     def refund(self, key: str, charge_id: str, amount: int, currency: str) -> Outcome:
         charge = self._books.charge(charge_id)
         status = RefundStatus.PENDING if plan_for(charge.token).refund_pends else RefundStatus.SUCCEEDED
-        refund = Refund(self._books.next_refund_id(), key, charge_id, amount, currency, status, _now_ms())
+        refund = Refund(self._books.next_refund_id(), key, charge_id, amount, currency, status, now_ms())
         return Outcome(rules.refund(charge, refund), refund)
 
     # --- changes not initiated by the merchant ------------------------------------------------------------------------
@@ -247,7 +247,7 @@ class Acquirer:
             return None
         refund_id = refund.id if refund is not None else ""
         return Event(
-            self._books.next_event_id(), event_type, key, charge.id, _now_ms(), refund_id, charge.key, in_answer
+            self._books.next_event_id(), event_type, key, charge.id, now_ms(), refund_id, charge.key, in_answer
         )
 
 
@@ -256,7 +256,3 @@ def _event_type(charge: Charge, refund: Refund | None) -> str:
     if refund is not None:
         return "" if refund.status is RefundStatus.PENDING else f"refund.{refund.status}"
     return "" if charge.status in _NON_FINAL_STATUSES else f"charge.{charge.status}"
-
-
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000

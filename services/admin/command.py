@@ -159,7 +159,6 @@ def access(
     from services.admin.access_keys import provision_access_keys
     from services.admin.permissions import PERMISSIONS, PROGRAMS_BY_SERVICE
 
-    programs += PROGRAMS_BY_SERVICE[Service(service)] if service else ()
     unknown = sorted(set(programs) - set(PERMISSIONS))
     if unknown:
         raise click.UsageError(f"unknown program {unknown[0]}; choose from {', '.join(PERMISSIONS)}")
