@@ -57,7 +57,6 @@ def find_command(args: Args, *, is_hidden: bool = False) -> Command:
 
 
 def find_public_command(args: Args) -> Command:
-    """Look up a command like `find_command`, but treat internal commands (which start with `_`) as unknown."""
     return find_command(args, is_hidden=args[0][:1] == b"_")
 
 

@@ -70,9 +70,6 @@ def collection_commands(kind: str, name: bytes, target: bytes, execute: Execute)
             return
 
 
-# --- streams ----------------------------------------------------------------------------------------------------------
-
-
 def stream_commands(name: bytes, target: bytes, execute: Execute) -> Iterator[list[Command]]:
     """Yield the commands that copy a stream to `target`, including its groups, consumers and pending entries."""
     yield [("XGROUP", "CREATE", target, "new", "0", "MKSTREAM"), ("XGROUP", "DESTROY", target, "new")]
@@ -114,5 +111,4 @@ def _iter_pages(execute: Execute, page_command: Callable[[bytes], Command]) -> I
 
 
 def _pairs_to_dict(reply: list[Any]) -> dict[bytes, Any]:
-    """Convert a flat list of names and values to a dict."""
     return dict(zip(reply[::2], reply[1::2], strict=True))

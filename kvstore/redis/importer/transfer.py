@@ -85,7 +85,6 @@ class Server:
         return replies
 
     def execute_one(self, command: Command) -> Any:
-        """Run one command like `execute_many`, but raise `redis.ResponseError` if it fails."""
         (reply,) = self.execute_many(command)
         if isinstance(reply, Exception):
             raise reply
@@ -103,7 +102,6 @@ class Key(Struct, frozen=True):
 
     @property
     def staging_name(self) -> bytes:
-        """The temporary name under which the copy is built."""
         return self.name + STAGING_SUFFIX
 
 
@@ -173,7 +171,6 @@ class Transfer:
         return self._overwrite or self._is_retry
 
     def _wait_for_servers(self) -> None:
-        """Wait until both servers respond. Re-raises the last error on timeout."""
         deadline = time.monotonic() + _RECONNECT_TIMEOUT_S
         while True:
             try:
@@ -239,7 +236,6 @@ class Transfer:
         return large_keys
 
     def _copy_large(self, key: Key) -> None:
-        """Copy a key one page at a time."""
         staging_name, read = key.staging_name, self._source.execute_one
         if key.kind == "stream":
             pages = stream_commands(key.name, staging_name, read)
@@ -261,7 +257,6 @@ class Transfer:
             )
 
     def _record_result(self, key: Key, replies: list[Any]) -> None:
-        """Record a key as copied, skipped or failed, based on the replies to its writes."""
         errors = [reply for reply in replies if isinstance(reply, Exception)]
         if not errors:
             # Only the reply to SET or RENAMENX shows whether the key already existed.
@@ -282,7 +277,6 @@ def _first_page_command(key: Key) -> Command:
 
 
 def _commit_commands(key: Key, ttl_ms: int, *, overwrite: bool) -> list[Command]:
-    """Return the commands that set the TTL of a staged key and rename it into place."""
     commands: list[Command] = [
         ("RENAME" if overwrite else "RENAMENX", key.staging_name, key.name),
         ("DEL", key.staging_name),

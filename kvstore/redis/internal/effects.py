@@ -39,7 +39,6 @@ _decode = msgpack.Decoder(Effects).decode
 
 
 def pack_if_small(effects: Effects) -> bytes | None:
-    """Return the packed effects, or None if they are too large for a node."""
     if max(len(effects.read), len(effects.written)) > RECORDS_MAX:
         return None
     packed = msgpack.encode(effects)
@@ -47,7 +46,6 @@ def pack_if_small(effects: Effects) -> bytes | None:
 
 
 def unpack(packed: bytes) -> Effects:
-    """Decode the result of `pack_if_small`. Raises `RequestRefused`."""
     if len(packed) > PACKED_BYTES_MAX:
         raise RequestRefused(f"ERR the effects of scripts may have {PACKED_BYTES_MAX} bytes")
     try:

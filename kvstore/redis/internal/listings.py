@@ -59,7 +59,6 @@ class Listings:
 
 
 def digest(db: Database, start: bytes, end: bytes, pattern: bytes) -> bytes:
-    """Return the SHA-256 of the names in a range that match a pattern. Raises `TooMuchWork`."""
     matches, hasher = build_matcher(db.shared.view, pattern), sha256()
     for name in db.names(start):
         if end and name >= end:

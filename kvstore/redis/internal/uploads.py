@@ -87,7 +87,6 @@ def build_commands(block: Block, token: bytes) -> Iterator[tuple[bytes, ...]]:
 
 
 def _quota_marker(names: Iterable[bytes]) -> bytes:
-    """Return the quota marker for an upload with these command names."""
     kinds = {(may_grow((name,)), frees_space((name,))) for name in names}
     if (True, False) not in kinds:
         return ADDS_NOTHING
@@ -111,7 +110,6 @@ def _iter_chunks(block: Block) -> Iterator[bytes]:
 
 
 def argument_too_long(size_bytes: int) -> str:
-    """Return the error message for an argument that is too large to store."""
     return f"ERR an argument of {size_bytes} bytes is too large: values and members are limited to 1 MiB; split it"
 
 

@@ -22,7 +22,6 @@ class RedisClock:
         self._applied_at_ms = self._stamped_at_ms = self._steady_ms()
 
     def observe(self, applied: RedisTime | None) -> None:
-        """Record the Redis time of the applied state."""
         if applied is not self._applied:
             self._applied, self._applied_at_ms = applied, self._steady_ms()
 

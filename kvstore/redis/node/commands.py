@@ -98,7 +98,6 @@ class Environment(Struct, frozen=True):
 
 
 def run_writes(view: Overlay, request: RunCommands, env: Environment) -> bytes:
-    """Run the blocks of a logged request, and return the encoded result."""
     return _run_blocks(view, request, view.leases.rights, env)
 
 
@@ -229,7 +228,6 @@ def _write_effects(records: _BlockView, root: bytes, args: tuple[bytes, ...], ri
 
 
 def _upload_state(records: _BlockView, root: bytes, rights: Rights, env: Environment) -> SharedState:
-    """Return the state for an upload. Raises `RequestRefused` unless the client may write some Redis keys."""
     if not rights.is_admin and not (root == REDIS_ROOT and get_redis_access(rights).writes):
         raise RequestRefused(NO_PERMISSION)
     time = env.committed_time
@@ -299,7 +297,6 @@ def _run_block(
 
 
 def _check_permissions(rights: Rights, root: bytes, block: Block, work: Work, *, writes: bool) -> None:
-    """Raise `RequestRefused` if the client may not run these commands."""
     # Commands also write auxiliary records, such as `*members/`. Under another root, these could be someone else's.
     if root != REDIS_ROOT:
         raise RequestRefused(f"NOPERM only an admin key may run Redis commands outside of {REDIS_ROOT.decode()}")
@@ -318,7 +315,6 @@ def _check_permissions(rights: Rights, root: bytes, block: Block, work: Work, *,
 
 
 def _is_listing_unchanged(shared: SharedState, args: tuple[bytes, ...], rights: Rights) -> bool:
-    """Return whether the range in a `_LISTED` command still matches its digest. Raises `RequestRefused`."""
     shared.view.work.spend(_BLOCK_COST_US)
     if len(args) != 6 or not (args[1].isdigit() and len(args[1]) <= 2 and int(args[1]) < model.DATABASE_COUNT):
         raise RequestRefused(_BAD_INTERNAL_COMMAND)

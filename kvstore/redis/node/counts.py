@@ -43,7 +43,6 @@ class RedisCounts(Struct, array_like=True, frozen=True, gc=False):
 
 
 def recount(records: Records) -> RedisCounts:
-    """Compute the counts by scanning all Redis records."""
     changes = ((key, None, packed) for key, packed in records.scan(REDIS_ROOT, prefix_end(REDIS_ROOT)))
     return apply_changes(RedisCounts(0, [0] * DATABASE_COUNT, [0] * DATABASE_COUNT), changes)
 

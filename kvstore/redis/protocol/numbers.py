@@ -24,7 +24,6 @@ def parse_int(text: bytes) -> int:
 
 
 def parse_unsigned(text: bytes, error: str, minimum: int = 0) -> int:
-    """Parse an integer that is at least `minimum`. Raises `CommandError(error)`."""
     try:
         number = parse_int(text)
     except CommandError:
@@ -43,7 +42,6 @@ def parse_sample_count(text: bytes) -> int:
 
 
 def parse_float(text: bytes, error: str = "") -> float:
-    """Parse a double, which may be infinite. Raises `CommandError`, with `error` as the message if given."""
     try:
         number = float(text)
     except ValueError:

@@ -69,10 +69,7 @@ class ReplyTooLarge(Exception):
 
 
 def encode(reply: Reply, protocol: int = 3, bytes_max: int = REPLY_BYTES_MAX) -> bytes:
-    """Encode a reply. `protocol` is 2 or 3.
-
-    Raises `ReplyTooLarge` if a list or map exceeds `bytes_max`.
-    """
+    """Encode a reply in RESP2 or RESP3. Raises `ReplyTooLarge` if a list or map exceeds `bytes_max`."""
     kind = type(reply)
     if kind is bytes:
         return b"$%d\r\n%b\r\n" % (len(reply), reply)  # type: ignore[arg-type,str-format]
@@ -149,5 +146,4 @@ def _encode_items(buffer: bytearray, replies: Sequence[Any], protocol: int, byte
 
 
 def encode_error(text: str) -> bytes:
-    """Encode an error, replacing line breaks with spaces."""
     return b"-%b\r\n" % text.encode(errors="surrogateescape").replace(b"\r", b" ").replace(b"\n", b" ")

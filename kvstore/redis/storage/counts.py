@@ -73,7 +73,6 @@ class Node(Struct, array_like=True, gc=False):
         return self.common + self.starts[index] if index else self.starts[0]
 
     def find_child(self, name: bytes) -> int:
-        """Return the index of the child whose range covers `name`."""
         if name.startswith(self.common):
             return bisect_right(self.starts, name[len(self.common) :], 1) - 1
         return 0 if name < self.common else len(self.starts) - 1
@@ -210,7 +209,6 @@ class CountIndex:
         return _Bucket(node.start(index), end, rank, node.counts[index])
 
     def _find_path(self, name: bytes) -> _Path:
-        """Return the path to the bucket whose range covers `name`."""
         path: _Path = []
         number, node = 0, self._nodes[0]
         for _ in range(_HEIGHT_MAX):
@@ -233,7 +231,6 @@ class CountIndex:
         return node
 
     def _expand(self, node: Node) -> None:
-        """Restore the common prefix to a node's starts."""
         if node.common:
             self._view.work.spend(_NODE_COST_US + len(node.common) * len(node.starts) // _RETAINED_BYTES_PER_US)
             node.starts[1:], node.common = [node.common + start for start in node.starts[1:]], b""
@@ -268,7 +265,6 @@ class CountIndex:
             end = rank
 
     def _apply_pending(self) -> None:
-        """Apply the buffered changes to the nodes."""
         changes, self._pending = self._pending, {}
         self._change_count += len(changes)
         for name, change in changes.items():
@@ -374,7 +370,6 @@ class CountIndex:
             self._insert_children(self._nodes[0], 0, parts)
 
     def _split_node(self, node: Node) -> list[Node]:
-        """Return `[node]`, or several smaller nodes if it is too large."""
         starts, size = node.starts, len(node.starts)
         self._view.work.spend(_NODE_COST_US + size // 8 + len(starts[-1]) * min(size, CHILDREN_MAX) // _BYTES_PER_US)
         if size <= CHILDREN_MAX and (
@@ -389,7 +384,6 @@ class CountIndex:
         ]
 
     def _insert_children(self, parent: Node, index: int, nodes: Sequence[Node]) -> None:
-        """Assign numbers to new nodes, and insert them into `parent`."""
         numbers = range(self._last_number + 1, self._last_number + 1 + len(nodes))
         self._last_number += len(nodes)
         for number, node in zip(numbers, nodes, strict=True):

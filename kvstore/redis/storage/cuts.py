@@ -102,11 +102,9 @@ class Cuts:
         view.work.spend(1 + len(self.parts.starts) // 2)
 
     def tag(self, name: bytes) -> bytes:
-        """Return the tag of the part that covers `name`."""
         return self.parts.tags[bisect_right(self.parts.starts, name, 1) - 1]
 
     def scan(self, start: bytes, end: bytes, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the names in `[start, end)` with the values of their records, in order."""
         for tag, low, high in self._segments(start, end, reverse):
             yield from self._scan(tag, low, high, reverse)
 

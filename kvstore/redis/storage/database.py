@@ -141,7 +141,6 @@ class Key:
         self.is_new = False  # the key was created, and its `new` event has not been published yet
 
     def set_value(self, value: bytes) -> None:
-        """Set the value of a string. Raises `CommandError` if it is too long."""
         if len(value) > STRING_BYTES_MAX:
             raise value_too_long()
         self.value = value
@@ -234,7 +233,6 @@ class SharedState:
         return self._rng.random()
 
     def advance_seed(self) -> None:
-        """Start a new random sequence. Called after each write command."""
         self.seed += 1
         self._rng = None
 
@@ -272,7 +270,6 @@ class SharedState:
         self.messages.append((channel, payload))
 
     def extend_ttls(self, time_ms: int) -> None:
-        """Extend all TTLs set so far in this request by `time_ms`."""
         for database in self._databases.values() if self.relative_deadlines and time_ms else ():
             database.extend_ttls(time_ms)
 
@@ -282,7 +279,6 @@ class SharedState:
         del self.selected
 
     def save(self) -> None:
-        """Write all modified keys and published messages."""
         for database in self._databases.values():
             database.save()
         if self.messages:
@@ -316,8 +312,6 @@ class Database:
         self._keys: dict[bytes, Key | None] = {}
         self._used: list[Key] = []  # the keys accessed by the current command
 
-    # --- keys ---------------------------------------------------------------------------------------------------------
-
     def find(self, name: bytes, kind: int = 0) -> Key | None:
         """Return the key, or None. Raises `CommandError(WRONGTYPE)` if `kind` is given and does not match."""
         self._work.spend(2 + len(name) // _RETAINED_BYTES_PER_US)
@@ -345,14 +339,10 @@ class Database:
         return 0 if self.find(name) is None else self.shared.view.revision(self.prefix + name)
 
     def get_or_create(self, name: bytes, kind: int) -> Key:
-        """Return the key, creating an empty one if necessary. A new key is stored only once it has a value or member.
-
-        Raises `CommandError(WRONGTYPE)` if the key has a different type.
-        """
+        """Return the key, creating an empty one if necessary. A new key is stored only once it has a value or member."""
         return self.find(name, kind) or self._create_key(name, kind, None)
 
     def replace(self, name: bytes, kind: int) -> Key:
-        """Delete any existing key with this name, and return a new, empty one."""
         old = self.find(name)
         if old is not None:
             self.remove(old)
@@ -372,7 +362,6 @@ class Database:
 
     @contextmanager
     def hide_keys(self, keys: Sequence[Key]) -> Iterator[None]:
-        """Temporarily make these keys appear to be missing."""
         self._keys.update(dict.fromkeys([key.name for key in keys]))
         try:
             yield
@@ -446,8 +435,6 @@ class Database:
             return record
         return _encode(msgspec.structs.replace(stored, deadline_ms=deadline_ms, leapt_ms=None))
 
-    # --- all keys -----------------------------------------------------------------------------------------------------
-
     def scan(self, start: bytes = b"") -> Iterator[Key]:
         """Yield the unexpired keys from `start` onwards, in order. Do not modify the database while iterating."""
         self.save()
@@ -474,8 +461,6 @@ class Database:
                     continue
             yield name
 
-    # --- finishing commands and requests ------------------------------------------------------------------------------
-
     def finish_command(self) -> None:
         """Delete the keys that the command left empty, and charge for the large strings that it used."""
         for key in self._used if len(self._used) < _PACED_KEYS_MIN else paced(self._used, 1):
@@ -498,7 +483,6 @@ class Database:
                 key.expire_at(min(INT64_MAX, key.deadline_ms + time_ms))
 
     def save(self) -> None:
-        """Write all modified keys."""
         for key in self._keys.values():
             if key is None or not (key.is_changed or key.table.is_changed):
                 self._work.spend(1)
@@ -540,8 +524,6 @@ class Database:
 
     def _expiry_index_key(self, key: Key) -> bytes:
         return self.shared.root + EXPIRY + b"%b%d/%b" % (key.looked_at_ms.to_bytes(8, "big"), self.number, key.name)
-
-    # --- messages -----------------------------------------------------------------------------------------------------
 
     def notify(self, event_class: str, event: str, name: bytes) -> None:
         """Publish a keyspace event, if its class is enabled.

@@ -52,11 +52,7 @@ def bounds(info: bytes) -> tuple[bytes, bytes]:
     return _name(first), _name(last + 1)
 
 
-# --- both ends --------------------------------------------------------------------------------------------------------
-
-
 def push(key: Key, elements: Sequence[bytes], *, is_left: bool) -> None:
-    """Push the elements onto one end, in order."""
     first, last, had_insertion = _unpack_info(key)
     put = key.table.put
     for element in elements:
@@ -114,9 +110,6 @@ def trim(db: Database, key: Key, start: int, stop: int) -> None:
         key.set_info(_INFO.pack(_position(first), _position(last), _unpack_info(key)[2]))
 
 
-# --- by index ---------------------------------------------------------------------------------------------------------
-
-
 def _is_evenly_spaced(key: Key) -> bool:
     first, last, had_insertion = _unpack_info(key)
     return not had_insertion and last - first == STEP * (key.table.count - 1)
@@ -162,9 +155,6 @@ def slice_members(key: Key, start: int, stop: int) -> Iterator[tuple[bytes, byte
     if start <= count - stop:
         return islice(scan(key), start, stop)
     return reversed(list(islice(scan(key, reverse=True), count - stop, count - start)))
-
-
-# --- by element -------------------------------------------------------------------------------------------------------
 
 
 def scan(key: Key, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:

@@ -50,9 +50,6 @@ _DOUBLE = struct.Struct(">d")
 _INFO_BYTES_MAX = 256
 
 
-# --- scores -----------------------------------------------------------------------------------------------------------
-
-
 def parse_score(text: bytes, error: str = "ERR value is not a valid float") -> float:
     """Parse a score, which may be infinite. Raises `CommandError(error)`."""
     score = parse_float(text, error)
@@ -68,7 +65,6 @@ def pack(score: float) -> bytes:
 
 
 def unpack(packed: bytes) -> float:
-    """Decode the result of `pack`."""
     bits = int.from_bytes(packed, "big")
     score: float = _DOUBLE.unpack((bits ^ (_SIGN_BIT if bits & _SIGN_BIT else _ALL_BITS)).to_bytes(8, "big"))[0]
     return score
@@ -78,7 +74,6 @@ def unpack(packed: bytes) -> float:
 
 
 def count(key: Key | None) -> int:
-    """Return the number of members."""
     return 0 if key is None else key.table.count // 2
 
 
@@ -91,7 +86,6 @@ def is_stale(key: Key, member: bytes, value: bytes) -> bool:
 
 
 def get_packed_score(key: Key, member: bytes) -> bytes | None:
-    """Return the packed score of a member, or None."""
     value = key.table.get(MEMBER + member)
     return None if value is None or is_stale(key, member, value) else value[:SCORE_BYTES]
 
@@ -127,7 +121,6 @@ def parse_cut_name(name: bytes, tag: bytes) -> tuple[bytes, Callable[[bytes], bo
 
 
 def get_score(key: Key | None, member: bytes) -> float | None:
-    """Return the score of a member, or None."""
     packed = None if key is None else get_packed_score(key, member)
     return None if packed is None else unpack(packed)
 
@@ -144,7 +137,6 @@ def count_between(key: Key, start: bytes = SCORE, end: bytes = MEMBER) -> int:
 
 
 def rank_of(key: Key, name: bytes) -> int:
-    """Return the number of by-score names before `name`."""
     return count_between(key, end=name)
 
 
@@ -206,7 +198,6 @@ def put(key: Key, member: bytes, packed: bytes, old: bytes | None = None) -> Non
 
 
 def remove(key: Key, member: bytes) -> bool:
-    """Remove a member, and return whether it existed."""
     packed = get_packed_score(key, member)
     if packed is None:
         return False

@@ -65,7 +65,6 @@ def cut(stream: Stream, count: int) -> None:
 
 
 def count_up_to(stream: Stream, last: bytes) -> int:
-    """Return how many entries have an id up to `last`."""
     entries = stream.entries
     scan_limit = _direct_scan_limit(stream)
     if (count := sum(1 for _ in islice(entries.scan(last=last), scan_limit))) < scan_limit:
@@ -80,7 +79,6 @@ def count_up_to(stream: Stream, last: bytes) -> int:
 
 
 def _id_at(stream: Stream, index: int) -> bytes:
-    """Return the id of the entry at a zero-based index."""
     if index < _direct_scan_limit(stream):
         return next(islice(stream.entries.scan(), index, None))[0]
     block, end, rank = next(item for item in _blocks_newest_first(stream) if item[2] <= index)

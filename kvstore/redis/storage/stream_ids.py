@@ -16,7 +16,6 @@ _TEXT_BYTES_MAX = 127  # Redis rejects longer ids
 
 
 def to_text(entry_id: bytes) -> bytes:
-    """Return the id as clients see it."""
     return b"%d-%d" % _ID_STRUCT.unpack(entry_id)
 
 
@@ -52,7 +51,6 @@ def parse_partial(text: bytes) -> bytes:
 
 
 def parse_bound(text: bytes, default_sequence: int = 0) -> bytes:
-    """Parse an id, also accepting `-` for the lowest id and `+` for the highest."""
     if text == b"-":
         return LOWEST
     return HIGHEST if text == b"+" else parse(text, default_sequence)

@@ -78,7 +78,6 @@ class IdMap:
             state.count += 1
 
     def delete(self, entry_id: bytes) -> bool:
-        """Delete a member, and return whether it existed."""
         if not self._table.delete(self._prefix + entry_id):
             return False
         state = self.state
@@ -109,7 +108,6 @@ class IdMap:
             self._table.discard(start, prefix_end(self._prefix), self.state.count, linked, links)
 
     def first(self) -> bytes:
-        """Return the first id, or `LOWEST` if the map is empty."""
         state = self.state
         if not state.count:
             return LOWEST
@@ -182,13 +180,11 @@ class Stream:
 
     @classmethod
     def find(cls, db: Database, name: bytes) -> Stream | None:
-        """Return the stream, or None. Raises `CommandError(WRONGTYPE)`."""
         key = db.find(name, Kind.STREAM)
         return None if key is None else cls(db, key)
 
     @classmethod
     def get_or_create(cls, db: Database, name: bytes) -> Stream:
-        """Return the stream, creating an empty one if necessary. Raises `CommandError(WRONGTYPE)`."""
         return cls(db, db.get_or_create(name, Kind.STREAM))
 
     def save(self) -> None:
@@ -196,7 +192,6 @@ class Stream:
         self._key.set_info(encode(self.state if self.state.block else astuple(self.state)[:-1]))
 
     def notify(self, event: str) -> None:
-        """Publish a keyspace event for the stream."""
         self._db.notify("t", event, self._key.name)
 
     def new_number(self) -> bytes:
@@ -218,8 +213,6 @@ class Stream:
         fields = _decode_fields(value)
         self._db.shared.view.work.spend(3 + len(fields))
         return entry_id, fields
-
-    # --- logical positions --------------------------------------------------------------------------------------------
 
     def has_gap_after(self, entry_id: bytes) -> bool:
         """Return whether XDEL may have deleted entries at or after this id, which makes their count unknown."""
@@ -243,7 +236,6 @@ class Stream:
 
 
 def format_entry(entry: Entry) -> list[object]:
-    """Return an entry as clients see it."""
     return [stream_ids.to_text(entry[0]), entry[1]]
 
 
@@ -253,12 +245,10 @@ def reply_bytes(fields: Sequence[bytes]) -> int:
 
 
 def decode_last_id(info: bytes) -> bytes:
-    """Return the last generated id of the stream with this `info`."""
     return _decode_state(info).last_id if info else LOWEST
 
 
 def is_entry_after(name: bytes, entry_id: bytes) -> bool:
-    """Return whether a member name belongs to an entry after `entry_id`."""
     return name.startswith(ENTRIES) and name[len(ENTRIES) :] > entry_id
 
 

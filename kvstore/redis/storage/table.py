@@ -126,7 +126,6 @@ class Table:
     # --- single members -----------------------------------------------------------------------------------------------
 
     def get(self, name: bytes) -> bytes | None:
-        """Return the value of a member, or None."""
         if self._members is not None:
             value = self._members.get(name)
             self._view.work.spend(1 + (len(name) + len(value or b"")) // _BYTES_PER_US)
@@ -154,7 +153,6 @@ class Table:
         return is_new
 
     def delete(self, name: bytes) -> bool:
-        """Delete a member, and return whether it existed."""
         self._view.work.spend(2 + len(name) // _BYTES_PER_US)
         if self._members is not None:
             if self._members.pop(name, None) is None:
@@ -177,10 +175,7 @@ class Table:
     # --- many members -------------------------------------------------------------------------------------------------
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yield all members. Do not modify the table while iterating.
-
-        As in Redis, a small table preserves insertion order.
-        """
+        """Yield all members, in insertion order if the table is small. Do not modify the table while iterating."""
         return self.scan() if self._members is None else self._meter(iter(self._members.items()))
 
     def scan(self, start: bytes = b"", end: bytes = b"", reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
@@ -227,11 +222,9 @@ class Table:
         return member
 
     def _scan_records(self, start: bytes, end: bytes, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the records of a large table for names in `[start, end)`."""
         return self._scan_suffixes(record_suffix(start), record_suffix(end), reverse)
 
     def _scan_suffixes(self, first: bytes, last: bytes, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the records of a large table for record key suffixes in `[first, last)`."""
         if self._cuts is not None:
             return self._cuts.scan(max(first, self._low), last or LAST, reverse)
         prefix = self._prefix
@@ -503,7 +496,6 @@ class Table:
 
 
 def members_prefix(root: bytes, table_id: bytes) -> bytes:
-    """Return the common key prefix of a table's member records."""
     return root + b"*members/" + table_id
 
 

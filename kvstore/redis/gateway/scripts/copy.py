@@ -91,7 +91,6 @@ class Page(NamedTuple):
 
 
 Target = bytes | Page
-"""Something to fetch: a record key or a page."""
 
 
 class _Owner(NamedTuple):
@@ -150,12 +149,10 @@ class RecordCache:
         return keys
 
     def watched(self, key: bytes) -> WatchedKey:
-        """Return the database, name and revision for a record key."""
         database, _, name = key[len(self._root) :].partition(b"/")
         return WatchedKey(int(database), name, self.revisions.get(key, 0))
 
     def owner(self, member: bytes) -> _Owner:
-        """Return the owner of a member record."""
         return self._owners[member[: self.prefix_bytes]]
 
     def load(self, database: int, names: Sequence[bytes], prefetch_count: int) -> None:
@@ -238,7 +235,6 @@ class RecordCache:
         return sum([_estimate_size(reply) for reply in (records, *replies) if isinstance(reply, list)])
 
     def _read_keys(self, database: int, keys: list[bytes], commands: list[Command]) -> list[Any]:
-        """Fetch `keys` and run `commands` in the same request. Return all replies."""
         name_offset = len(self._root + b"%d/" % database)
         replies = self._request(database, [[b"_RECORDS", *[key[name_offset:] for key in keys]], *commands])
         self._add_keys(keys, replies[0][1::2], replies[0][2::2])
@@ -293,7 +289,6 @@ class RecordCache:
         self._add_owner(key, decode_record(record))
 
     def _reject_second_owner(self, first: WatchedKey) -> None:
-        """Raise the appropriate error when a second key refers to the table owned by `first`."""
         (reply,) = self._request(first.database, [[b"_RECORDS", first.key]])
         if reply[2] == first.revision:  # both keys really share the table, so a retry would fail too
             raise RequestRefused(DAMAGED)
@@ -326,7 +321,6 @@ def _is_nonempty(target: Target) -> bool:
 
 
 def _estimate_size(reply: list[Any]) -> int:
-    """Estimate the size of a reply in bytes."""
     return 8 * len(reply) + sum([len(part) for part in reply if type(part) is bytes])
 
 
@@ -370,7 +364,6 @@ class Copy:
 
     @property
     def watched(self) -> tuple[WatchedKey, ...]:
-        """The keys that were read, with their revisions."""
         return tuple(map(self._cache.watched, self._keys_read))
 
     @property
@@ -503,7 +496,6 @@ class Copy:
         return True
 
     def _prefix_of(self, key: bytes) -> bytes:
-        """Return the prefix of the table or database that contains a record."""
         if key.startswith(self._internal_prefix):
             return key[: self._cache.prefix_bytes]
         return key[: key.index(b"/", len(self._root)) + 1]

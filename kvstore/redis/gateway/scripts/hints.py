@@ -139,7 +139,6 @@ class Hints:
         self._batch_count = 0
 
     def record_batch(self) -> None:
-        """Count a new batch, periodically clearing all hints."""
         self._batch_count += 1
         if self._batch_count % _CLEAR_INTERVAL_BATCHES == 0:
             self._hints.clear()

@@ -83,7 +83,6 @@ class Libraries:
 
 
 def pack_libraries(libraries: list[Library]) -> bytes:
-    """Serialise libraries. Raises `CommandError` if two functions have the same name."""
     names = set()
     for library in libraries:
         for function in library.functions:
@@ -94,7 +93,6 @@ def pack_libraries(libraries: list[Library]) -> bytes:
 
 
 def unpack_libraries(value: bytes) -> list[Library]:
-    """Deserialise libraries. Raises `ValueError` if the data is invalid."""
     try:
         return msgpack.decode(value, type=list[Library])
     except (DecodeError, RecursionError) as failure:
@@ -102,7 +100,6 @@ def unpack_libraries(value: bytes) -> list[Library]:
 
 
 def find_function(libraries: Sequence[Library], name: bytes) -> tuple[Library, Function]:
-    """Return the named function and its library as `(library, function)`. Raises `CommandError` if not found."""
     name = name.lower()
     for library in libraries:
         for function in library.functions:

@@ -182,7 +182,6 @@ class ScriptEngine:
         raise failure
 
     def _reset_runtime(self) -> None:
-        """Create a fresh Lua runtime with an empty script cache."""
         self._lua = lua = lua51.LuaRuntime(
             encoding=None,
             max_memory=self._memory_bytes_max,
@@ -238,7 +237,6 @@ class ScriptEngine:
         self._lua.set_max_memory(self._memory_bytes_max)
 
     def _free_memory(self) -> None:
-        """Collect garbage, and replace the runtime if that does not free enough memory."""
         self._lua.set_max_memory(0)
         self._lua.gccollect()
         self._restore_memory_limit()
@@ -246,7 +244,6 @@ class ScriptEngine:
             self._reset_runtime()
 
     def _compile(self, script: bytes, is_library: bool) -> _Script:
-        """Compile and cache a script. Raises `CommandError`."""
         if is_library:
             line_end, has_flags, writes = len(script.partition(b"\n")[0]), False, False
             name, source, kind, prepare = "", b"@user_function", "function", self._prepare_library
@@ -282,7 +279,6 @@ class ScriptEngine:
         return self._run(function, -1, *tables)
 
     def _to_reply(self, name: str, result: Any) -> Reply:
-        """Convert the result of `_invoke` to a reply."""
         if type(result) is not tuple:
             return None if result is None else to_int64(result)
         has_more, *values = result
@@ -340,7 +336,6 @@ class ScriptEngine:
             return None, False
 
     def _run_command(self, args: tuple[bytes, ...]) -> Reply:
-        """Run a command if the script is allowed to, and return the reply."""
         if self._failure is not None:  # the script caught the error that should have aborted it
             raise self._failure
         command = self._commands.get(args[0]) or self._commands.get(args[0].upper())
@@ -362,7 +357,6 @@ class ScriptEngine:
         return RequestRefused(f"ERR the script ran for more than {self._time_limit_s:g} s and was stopped")
 
     def _should_abort(self) -> bool:
-        """Call `on_tick`, check the deadline, and return whether Lua must abort the script."""
         try:
             if self._failure is None and self.on_tick is not None and self._deadline < inf:
                 self.on_tick()
@@ -374,7 +368,6 @@ class ScriptEngine:
         return self._is_aborted
 
     def _digest(self, text: bytes) -> bytes | None:
-        """Return the SHA-1 hex digest of a string, or None if Lua is low on memory."""
         return None if self._memory_used() > self._soft_limit_bytes else _digest(text).encode()
 
     def _set_protocol(self, protocol: int) -> None:
@@ -382,10 +375,7 @@ class ScriptEngine:
 
 
 def _parse_shebang(script: bytes) -> tuple[int, bool, bool]:
-    """Return the offset of the script's body, whether it has a shebang, and whether it may write.
-
-    Raises `CommandError` if the shebang is invalid.
-    """
+    """Return the offset of the script's body, whether it has a shebang, and whether it may write."""
     if not script.startswith(b"#!"):
         return 0, False, True
     line_end = script.find(b"\n")
@@ -439,7 +429,6 @@ def _has_block_option(parse_timeout: TimeoutParser, args: tuple[bytes, ...]) -> 
 
 
 def _invalid_call_error(args: tuple[bytes, ...]) -> CommandError:
-    """Return the error for an unknown or forbidden command, or for a wrong number of arguments."""
     name = args[0].upper()
     command = None if name.startswith(b"_") else COMMANDS.get(name)
     if command is not None and not command.accepts(args):

@@ -109,7 +109,6 @@ class _MapKey(dict[Any, Any]):
 
 
 def _to_hashable(reply: Reply) -> Any:
-    """Return an equivalent reply that can be used as a dict key."""
     if isinstance(reply, dict):
         return _MapKey(reply)
     return tuple(map(_to_hashable, reply)) if isinstance(reply, list) else reply

@@ -78,10 +78,7 @@ class Mirror(RecordCache):
         self.revision = self.received_bytes = self._correct_streak = 0
 
     def sync(self, read_store: ReadStore, database: int, names: Sequence[bytes], prefetch_count: int) -> bool:
-        """Catch up to the current revision and fetch keys as `load` does. Return False if the mirror cannot be used.
-
-        Raises `RequestRefused` if the store does not reply.
-        """
+        """Catch up to the current revision and fetch keys as `load` does. Return False if the mirror cannot be used."""
         if len(names) > _DECLARED_KEYS_MAX or sum(map(len, names)) > _DECLARED_BYTES_MAX:
             return False
         self._read_store, prefix = read_store, self._root + b"%d/" % database
@@ -212,7 +209,6 @@ class Mirror(RecordCache):
         raise RequestRefused(DAMAGED)  # all records share one revision, so this cannot be a rename
 
     def _apply(self, packed: bytes) -> None:
-        """Apply packed `RawRecords` to the mirror."""
         raw, bounds = decode_raw(packed), self.bounds
         deleted = [key for key, record in raw.records.items() if record is None and self.records.get(key) is not None]
         self.records.update(raw.records)

@@ -139,7 +139,6 @@ class Runner:
             run.on_reply(outcome.reply, NO_REVISION)
 
     async def _run_on_snapshot(self, task: Run, deadline: float, limit_s: float) -> tuple[Done | Failed, int]:
-        """Run a task on a new snapshot, and return its outcome and the snapshot's revision."""
         snapshot = Snapshot(self._store)
         try:
             await snapshot.open()
@@ -158,14 +157,12 @@ class Runner:
             worker.add_done_callback(self._workers.pop)
 
     def _hand_over(self, worker: asyncio.Task[Any]) -> None:
-        """Hand the queue over to a new worker, if `worker` still owns it."""
         queue = self._workers.get(worker)
         if queue is not None and queue.worker is worker:
             queue.worker = None
             self._ensure_worker(queue)
 
     def _requeue(self, runs: list[ScriptRun], *, at_end: bool = False) -> None:
-        """Put runs back at the front of their queues, or at the back with `at_end`."""
         for run in runs if at_end else reversed(runs):
             queue = self._queues.queue_for(run)
             queue.waiting.insert(len(queue.waiting) if at_end else 0, run)
@@ -196,7 +193,6 @@ class Runner:
             self._hand_over(worker)
 
     async def _acquire_intent(self, queue: RunQueue, intent: WriteIntent) -> None:
-        """Try to acquire the write intent for the queue's next batch."""
         first = queue.waiting[0]
         # Warm up a sandbox first, so that the intent does not block writers during startup. If none is available,
         # `_run_in_sandbox` reports the error.
@@ -326,7 +322,6 @@ class Runner:
         return [self._queues.record_key(entry.database, entry.key) for entry in watched]
 
     def _effects_read_set(self, packed: bytes) -> tuple[WatchedKey, ...]:
-        """Return the keys that packed effects depend on."""
         watched = []
         for key, revision in effects.unpack(packed).read.items():
             database, _, name = key.removeprefix(self._store.root).partition(b"/")
@@ -430,7 +425,6 @@ class Runner:
 
 
 def _split_batch(runs: list[ScriptRun]) -> None:
-    """Make each run, and each of its pipelined scripts, execute individually from now on."""
     for run in runs:
         run.runs_alone = True
         if run.pipeline is not None:

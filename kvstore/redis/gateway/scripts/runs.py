@@ -189,7 +189,6 @@ def declared_keys(args: Command) -> Sequence[bytes]:
 
 
 def execute_task(task: Task, scripts: ScriptEngine, hints: Hints, mirror: Mirror, send_query: SendQuery) -> Outcome:
-    """Execute a task and return its outcome. Raises `MemoryError`."""
     try:
         if isinstance(task, Run):
             runner = _Runner(task, scripts, hints, mirror, send_query)
@@ -234,7 +233,6 @@ class _Runner:
         self._cache = mirror if self._uses_mirror else RecordCache(self._read_store, task.root)
         self._copy = Copy(self._cache, task.root)
         self.parts = list(task.parts)
-        """The task's initial parts, and any that joined later."""
         self._may_grow = task.may_grow and self._uses_mirror and not _calls_functions(task.parts)
         self._after_ms = 0  # arrival of the last part, relative to the start of the run
         self._effects: bytes | None = None
@@ -252,7 +250,6 @@ class _Runner:
             return Stale(self._copy.watched)
 
     def _sync_mirror(self) -> bool:
-        """Update the mirror and load the declared keys. Return False if the mirror cannot be used."""
         (database, names), *others = self._keys.items()
         return not others and self._mirror.sync(
             self._read_for_mirror, database, list(dict.fromkeys(names)), self._prefetch_count
@@ -300,7 +297,6 @@ class _Runner:
         return len(self.parts) > len(self._task.parts)
 
     def _apply_hints(self, shared: SharedState, parts: list[Part]) -> None:
-        """Register the undeclared keys that `parts` are predicted to read."""
         for calls in _group_calls(parts):
             self._copy.expect(calls.database, self._hints.predict(calls, shared.database(calls.database)))
 
@@ -470,7 +466,6 @@ def _calls_functions(parts: list[Part]) -> bool:
 
 
 def _parse_replies(reply: bytes, count: int) -> list[Any]:
-    """Parse `count` replies from a block's reply. Raises `TooLarge`, `Denied` or `RequestRefused`."""
     if reply == block_replies.TOO_LARGE:
         raise TooLarge
     if reply[:1].isalpha():
@@ -499,7 +494,6 @@ def _run_and_compare(shared: SharedState, args: Command) -> tuple[Reply, bool]:
 
 
 def _check_reply(reply: bytes) -> bytes:
-    """Return the reply unchanged, or raise `RequestRefused` if it is an error."""
     if reply[:1] == b"-":
         raise RequestRefused(to_str(reply[1:].rstrip()))
     return reply

@@ -99,8 +99,6 @@ class Sandbox(Protocol):
 
 
 class SandboxProcess:
-    """A `Sandbox` that runs in a subprocess."""
-
     def __init__(self) -> None:
         """Spawn the process. Raises `OSError`."""
         environment = {name: value for name, value in os.environ.items() if not name.startswith("KVSTORE_")}
@@ -176,7 +174,6 @@ class SandboxProcess:
         return _TaskMessage(_map_scripts(task, intern_script), cached_count, new_sources)
 
     async def _receive(self, limit_s: float) -> bytes:
-        """Return the next message. Raises `TimeoutError` after `limit_s`, or another `OSError` on failure."""
         try:
             async with asyncio.timeout(limit_s):
                 size_bytes = int.from_bytes(await self._reader.readexactly(4), "big")
@@ -241,7 +238,6 @@ class Sandboxes:
                 permit.set_result(None)
 
     def trim(self) -> None:
-        """Close sandboxes that have been idle for `_IDLE_TIMEOUT_S`, always keeping one."""
         while len(self._idle) > 1 and self._idle[0][1] < asyncio.get_running_loop().time() - _IDLE_TIMEOUT_S:
             self._idle.pop(0)[0].close()
 
@@ -252,7 +248,6 @@ class Sandboxes:
 
 
 def _map_scripts(task: _Work, transform: Callable[[bytes], bytes]) -> _Work:
-    """Return the task with `transform` applied to each script."""
 
     def map_command(command: Command) -> Command:
         is_script = len(command) > 1 and command[0].upper() in EVAL_COMMANDS
@@ -276,7 +271,6 @@ def _send(sock: socket.socket, message: bytes) -> None:
 
 
 def _receive(sock: socket.socket) -> bytearray:
-    """Return the next message. Raises `OSError`."""
     return _read_exactly(sock, int.from_bytes(_read_exactly(sock, 4), "big"))
 
 
@@ -292,7 +286,6 @@ def _read_exactly(sock: socket.socket, size_bytes: int) -> bytearray:
 
 
 def _receive_task(gateway: socket.socket, sources: list[bytes]) -> Task | MoreParts:
-    """Receive the next task and restore its script sources. Raises `OSError`."""
     message = _decode_task(_receive(gateway))
     sources[message.cached_count :] = message.new_sources
     return _map_scripts(message.task, lambda index: sources[int(index)])

@@ -41,13 +41,11 @@ class ScriptCache:
         return len(self._cache)
 
     def add(self, source: bytes) -> bytes:
-        """Cache a script and return its SHA-1."""
         sha = _sha1_hex(source)
         self._cache[sha] = source
         return sha
 
     def get_cached(self, sha: bytes) -> bytes | None:
-        """Return a script's source if it is cached locally."""
         return self._cache.get(sha.lower())
 
     def resolve_cached(self, args: Command) -> Command | None:
@@ -88,10 +86,7 @@ def _sha1_hex(source: bytes) -> bytes:
 
 
 async def resolve_scripts(cache: ScriptCache, commands: Sequence[Command]) -> list[Command]:
-    """Return the commands with each EVALSHA rewritten as EVAL. Raises `KvError`.
-
-    A call to an unknown script is left unchanged, and fails with `NOSCRIPT` when it runs.
-    """
+    """Rewrite each EVALSHA as EVAL. An unknown script is left unchanged, and fails with `NOSCRIPT` when it runs."""
     resolved = []
     for args in commands:
         name = EVALSHA_TO_EVAL.get(args[0].upper())
