@@ -341,6 +341,3 @@ class Election:
 
 def _first_record(result: RangeResult) -> Record | None:
     return result.records[0] if result.records else None
-
-
-__all__ = ["LOCKS_PREFIX", "LOCK_TTL_S", "Election", "Lock", "lock_prefix"]

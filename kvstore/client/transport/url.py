@@ -184,7 +184,7 @@ def _parse_query(query: str) -> dict[str, str]:
     parameters: dict[str, str] = {}
     for name, value in parse_qsl(query, keep_blank_values=True):
         if name not in _PARAMETERS:
-            supported = ", ".join(sorted(_PARAMETERS)) or "none"
+            supported = ", ".join(sorted(_PARAMETERS))
             redacted = "…" if "@" in name else redact_secrets(name)[:32]  # a secret may contain "?"
             raise ValueError(f"the URL has an unknown parameter {redacted!r}; supported parameters: {supported}")
         if name in parameters or not value:

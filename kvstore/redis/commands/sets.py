@@ -208,9 +208,7 @@ def sdiffstore(db: Database, args: Args) -> Reply:
 
 @command("SINTERCARD", -3, KeySpec(numkeys_index=1))
 def sintercard(db: Database, args: Args) -> Reply:
-    count = parse_unsigned(args[0], "ERR numkeys should be greater than 0")
-    if not count:
-        raise CommandError("ERR numkeys should be greater than 0")
+    count = parse_unsigned(args[0], "ERR numkeys should be greater than 0", 1)
     if count > len(args) - 1:
         raise CommandError("ERR Number of keys can't be greater than number of args")
     limit = 0

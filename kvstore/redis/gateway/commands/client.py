@@ -12,7 +12,7 @@ from kvstore.protocol.errors import Refused
 from kvstore.redis.gateway.connections.connection import Connection, handler
 from kvstore.redis.gateway.connections.permissions import Permission
 from kvstore.redis.gateway.resp.requests import Command
-from kvstore.redis.protocol.errors import CommandError, not_an_integer, syntax_error, wrong_arity
+from kvstore.redis.protocol.errors import CommandError, syntax_error, wrong_arity
 from kvstore.redis.protocol.numbers import parse_int, parse_unsigned
 
 VERSION = "7.0.15"
@@ -256,10 +256,7 @@ def _kill(connection: Connection, args: Command) -> str | int:
 
 
 def _unblock(connection: Connection, args: Command) -> int:
-    try:
-        client_id = parse_int(args[0])
-    except CommandError:
-        raise not_an_integer() from None
+    client_id = parse_int(args[0])
     reason = args[1].upper() if len(args) > 1 else b"TIMEOUT"
     if reason not in (b"TIMEOUT", b"ERROR"):
         raise CommandError("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
