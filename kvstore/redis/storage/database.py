@@ -339,7 +339,7 @@ class Database:
         return 0 if self.find(name) is None else self.shared.view.revision(self.prefix + name)
 
     def get_or_create(self, name: bytes, kind: int) -> Key:
-        """Return the key, creating an empty one if necessary. A new key is stored only once it has a value or member."""
+        """Return the key, creating it if necessary. A new key is stored only once it has a value or member."""
         return self.find(name, kind) or self._create_key(name, kind, None)
 
     def replace(self, name: bytes, kind: int) -> Key:
