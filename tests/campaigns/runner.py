@@ -80,7 +80,6 @@ class Campaign(ABC, Generic[OptionsT]):
     title: ClassVar[str]
 
     def __init__(self, options: OptionsT, out: Path) -> None:
-        """Create a campaign that writes its report to the directory `out`."""
         self.options = options
         self.out = out.resolve()
         self.path = self.out / "files"
@@ -118,11 +117,9 @@ class Campaign(ABC, Generic[OptionsT]):
     # --- helpers for subclasses ---------------------------------------------------------------------------------------
 
     def now(self) -> float:
-        """Return the seconds elapsed since the campaign started."""
         return time.monotonic() - self.started_at
 
     def log(self, text: str) -> None:
-        """Print a timestamped progress line, and keep it for the report."""
         self._log_lines.append(f"{format_duration(self.now()):>6}  {text}")
         self._console.print(self._log_lines[-1])
 
@@ -138,8 +135,6 @@ class Campaign(ABC, Generic[OptionsT]):
                 yield
         except Violation as violation:
             self.violations.append(violation)
-
-    # --- running ------------------------------------------------------------------------------------------------------
 
     @classmethod
     def parse(cls, options: type[OptionsT], arguments: Sequence[str] | None = None) -> Self:
@@ -211,14 +206,11 @@ class Campaign(ABC, Generic[OptionsT]):
             f"{format_duration(self.now()):>6}  {self.status()}", style="bold", no_wrap=True, overflow="ellipsis"
         )
 
-    # --- the report ---------------------------------------------------------------------------------------------------
-
     def _verdict(self) -> str:
         missed = sum(not promise.kept for promise in self.promises())
         return "PASSED." if self.passed else f"FAILED: {len(self.violations)} violations, {missed} broken promises."
 
     def markdown(self) -> str:
-        """Return the text of `report.md`."""
         lines = [f"# {self.title}", "", f"**{self._verdict()}** {self._start_date}; {_describe_machine()}.", ""]
         lines += [f"    {self.command}", ""]
         for violation in self.violations:
@@ -230,7 +222,6 @@ class Campaign(ABC, Generic[OptionsT]):
         return "\n".join([*lines, *self.details(), ""])
 
     def write_report(self) -> None:
-        """Write a readable `report.md`, and `report.json` with all measurements."""
         report = {
             "command": self.command,
             "options": self.options,
@@ -292,7 +283,6 @@ def table(title: str, header: str, rows: Iterable[Iterable[object]], text: str =
 
 
 def format_duration(seconds: float) -> str:
-    """Format a duration as M:SS."""
     return f"{int(seconds) // 60}:{int(seconds) % 60:02d}"
 
 

@@ -1,5 +1,3 @@
-"""The entry point of `make verify NAME=deploy-drill`."""
-
 import sys
 
 from tests.campaigns.drill.drill import Drill, Options

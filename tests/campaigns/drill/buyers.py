@@ -1,7 +1,4 @@
-"""Customers who order continuously, and their wait times.
-
-Each customer has random personal data, so that leaks are easy to search for.
-"""
+"""Customers who order continuously. Each has random personal data, so that leaks are easy to search for."""
 
 from __future__ import annotations
 
@@ -37,8 +34,6 @@ _RETRY_DELAY_S: Final = (0.05, 0.15)
 
 
 class Order(NamedTuple):
-    """When an order was first requested, and when it was acknowledged."""
-
     requested_at: float
     acked_at: float
 
@@ -64,8 +59,6 @@ def longest_waits(orders: Iterable[Order], start_s: float, end_s: float) -> Wait
 
 
 class Customer:
-    """A customer with an account. `number` determines their IP address."""
-
     def __init__(self, number: int, users: ServiceClient, orders: ServiceClient, scanner: LeakScanner) -> None:
         self._users = users
         self._scanner = scanner
@@ -90,7 +83,6 @@ class Customer:
         scanner.add("network address", address)
 
     async def register(self) -> None:
-        """Register, sign in, and store a postal address."""
         await self.account.register(self.name, 36)
         await self.account.sign_in()
         token = await self.account.account_token()
@@ -109,7 +101,6 @@ class Customer:
         return (await self._users.send("POST", path, token=token, body=body, headers=self._headers)).body
 
     async def order(self) -> Any:
-        """Order a cup, and return the order."""
         body = {"lines": [{"sku": SKU, "quantity": 1}], "ship_to": self.postal_address}
         return (await self.account.command("/v1/orders", key=uuid.uuid4().hex, body=body)).body
 
@@ -118,8 +109,6 @@ class Customer:
 
 
 class Buyers:
-    """All customers and the staff account. Use as `async with Buyers.open(…) as buyers`."""
-
     def __init__(self, session: aiohttp.ClientSession, users_url: str, orders_url: str, scanner: LeakScanner) -> None:
         self.tally = Tally()
         self.ledger = Ledger(self.tally)
@@ -150,14 +139,12 @@ class Buyers:
         return Customer(number, self._users, self._orders, self._scanner)
 
     async def stock_product(self, staff_email: str, staff_password: str) -> None:
-        """Create and stock the product as a staff member."""
         token = await self._enrol({"email": staff_email, "password": staff_password})
         await self._orders.send("PUT", "/v1/products/{}", SKU, token=token, body=_CUP)
         delivery = {"delta": 1_000_000, "reason": "enough for all"}
         await self._orders.send("POST", "/v1/products/{}/stock", SKU, token=token, key=uuid.uuid4().hex, body=delivery)
 
     async def start(self, staff_email: str, staff_password: str) -> None:
-        """Stock the product, register the buyers and start placing orders."""
         await self.stock_product(staff_email, staff_password)
         await asyncio.gather(*(buyer.register() for buyer in self.customers))
         self._tasks = [asyncio.create_task(self._keep_ordering(buyer)) for buyer in self.customers]
@@ -184,7 +171,6 @@ class Buyers:
             await buyer.account.sign_in()
 
     async def check_sign_out(self) -> None:
-        """Sign in and out, then wait until the order service rejects the session's token."""
         session = (await self._users.send("POST", "/v1/sessions", body=self.customers[0].credentials)).body
 
         async def is_rejected() -> bool:
@@ -221,7 +207,6 @@ class Buyers:
         await until(has_enough_orders, PATIENCE_S, f"{count} more orders")
 
     async def can_sign_in(self, users_url: str, customer: Customer) -> bool:
-        """Return whether the customer can sign in to the user service at `users_url`."""
         users = ServiceClient(self._session, [users_url], self.tally, Random(2), PATIENCE_S, _RETRY_DELAY_S)
         try:
             await users.send("POST", "/v1/sessions", body=customer.credentials, allowed=("wrong_credentials",))

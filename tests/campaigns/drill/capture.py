@@ -72,7 +72,6 @@ class PacketCapture:
 
 
 def read_frames(path: Path) -> Iterator[bytes]:
-    """Yield the frames of a pcap file."""
     with path.open("rb") as file:
         file.seek(len(_HEADER))
         while record := file.read(_RECORD.size):
@@ -101,5 +100,4 @@ def reassemble_streams(frames: Iterable[bytes]) -> dict[str, bytes]:
 
 
 def is_tls(stream: bytes) -> bool:
-    """Return whether a stream starts with a TLS record."""
     return 20 <= stream[0] <= 23 and stream[1:2] == b"\x03"

@@ -1,5 +1,3 @@
-"""The drill's scenario and checks."""
-
 from __future__ import annotations
 
 import asyncio
@@ -96,10 +94,7 @@ class Drill(Campaign[Options]):
             self._scanner.add("postal address", *(address.line1 for address in person.addresses))
             self._scanner.add("phone number", *(address.phone for address in person.addresses if address.phone))
 
-    # --- operations ---------------------------------------------------------------------------------------------------
-
     async def _run_operations(self, shop: Deployment, buyers: Buyers) -> None:
-        """Run each operation in turn, and check how long buyers had to wait."""
         new_version = await asyncio.to_thread(install_new_version, self.path / "newer")
 
         async def check_services() -> None:
@@ -162,10 +157,7 @@ class Drill(Campaign[Options]):
         await shop.start_users()
         await buyers.check_sign_out()
 
-    # --- checks -------------------------------------------------------------------------------------------------------
-
     async def _check_orders(self, shop: Deployment, buyers: Buyers) -> None:
-        """Check that no order is lost and that the audit is clean."""
         orders = await buyers.finish()
         for message in buyers.tally.error_messages:
             self.add_violation("a buyer got an error", message)
@@ -190,7 +182,6 @@ class Drill(Campaign[Options]):
         self.log("the restore recovered the accounts, except the erased one")
 
     def _check_traffic(self, capture: PacketCapture) -> None:
-        """Check that all connections between machines use TLS and leak no personal data or secrets."""
         if dropped := capture.close():
             self.add_violation("the packet capture is incomplete", f"{dropped} frames were dropped")
         streams = self.path / "wires"
@@ -202,7 +193,6 @@ class Drill(Campaign[Options]):
         self._search("in network traffic", [streams], CANARY)
 
     def _check_files(self, backups: dict[Service, Path]) -> None:
-        """Check that no file contains readable personal data or secrets."""
         unpacked = {service: backup.with_name("unpacked") for service, backup in backups.items()}
         for service, backup in backups.items():
             with backup.open("rb") as file:

@@ -44,10 +44,7 @@ class LeakScanner:
             self._labels.update({form.lower(): label for form in forms})
 
     def search(self, paths: Iterable[Path], canary: str) -> list[Leak]:
-        """Return the matches in these files and directories.
-
-        Raises AssertionError unless `canary` is found, because the search would then prove nothing.
-        """
+        """Return the matches under `paths`. Raises AssertionError unless `canary` is found too."""
         result = subprocess.run(
             ["grep", "--recursive", "--text", "--only-matching", "--ignore-case", "--fixed-strings", "--null",
              "--with-filename", "--file=-", *map(str, paths)],

@@ -127,8 +127,6 @@ class Machine:
 
 
 class Program(Process):
-    """A program that runs on a machine and logs to its directory."""
-
     has_own_session = False  # without namespaces, `run_isolated` kills the programs by process group
 
     def __init__(self, machine: Machine, name: str, module: str, *arguments: str, **environment: str) -> None:

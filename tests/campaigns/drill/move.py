@@ -37,8 +37,6 @@ _OVERLAY_CONTENT: Final = "a file of the overlay"
 
 
 class Move:
-    """The migration scenario. `play` raises AssertionError if the deployment does not behave as documented."""
-
     _session: aiohttp.ClientSession
 
     def __init__(self, path: Path, log: Callable[[str], None]) -> None:
@@ -215,7 +213,6 @@ class Move:
             return None
 
     async def _wait_until_healthy(self, server: Server) -> None:
-        """Wait until all three of a machine's services pass their health checks."""
         for port in PORTS:
             await self._wait_for_status(200, server, port)
 

@@ -44,8 +44,6 @@ class Host:
 
 
 class Route:
-    """A port, and the hosts behind it."""
-
     def __init__(self, hosts: list[Host]) -> None:
         self.hosts = hosts
 

@@ -78,7 +78,6 @@ class Server(Machine):
         }
 
     async def run(self, commands: str) -> None:
-        """Run a code block from deploy.md. Raises AssertionError if it fails."""
         for is_systemd, lines in groupby(commands.splitlines(), lambda line: line.startswith(("systemctl", "journal"))):
             if not is_systemd:
                 await shell("\n".join(lines), self.path)

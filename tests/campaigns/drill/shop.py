@@ -73,7 +73,6 @@ class Deployment:
         """The order cluster's machines, by node name."""
         self.u1 = Machine("u1", 5, path)
         self.service_hosts = [self.nodes["n1"], self.nodes["n2"]]
-        """The machines that run the services."""
         self.spare = Machine("spare", 4, path)
         self.proxy = Machine("proxy", 10, path)
         self.worker_host = Machine("back", 11, path, reaches=self.proxy)
@@ -97,7 +96,6 @@ class Deployment:
     @classmethod
     @asynccontextmanager
     async def open(cls, path: Path, scanner: LeakScanner) -> AsyncIterator[Deployment]:
-        """Start the deployment, and kill all its programs on exit."""
         shop = cls(path, scanner)
         async with AsyncExitStack() as stack:
             stack.callback(shop.kill_all)
@@ -140,7 +138,6 @@ class Deployment:
         return f"kvstore://{addresses}?ca={self.credential_dirs[cluster]}/ca.pem&{credentials}"
 
     def _key_file(self, name: str, cluster: Service = Service.ORDERS) -> Path:
-        """Return the path of an access key's secret file."""
         return self.credential_dirs[cluster] / "keys" / name
 
     def _write_key(self, name: str, secret: str, cluster: Service = Service.ORDERS) -> None:
@@ -160,7 +157,6 @@ class Deployment:
         return out
 
     def start(self, machine: Machine, name: str, module: str, *arguments: str, **environment: str) -> Program:
-        """Create and start a program on a machine."""
         variables = {secret: self.secrets[secret] for secret in _PROGRAM_SECRETS[name]}
         if name in ("orders", "worker"):
             variables |= sandbox_variables("http://127.0.0.1:8003")
@@ -411,11 +407,9 @@ class Deployment:
                 )
 
     async def stop_users(self) -> None:
-        """Stop all processes of the user service."""
         await asyncio.gather(*(program.terminate() for program, _ in self._service_programs(Service.USERS)))
 
     async def start_users(self) -> None:
-        """Restart the user service and its node, and wait until it is reachable through the proxy."""
         self.programs["node on u1"].start()
         for program, _ in self._service_programs(Service.USERS):
             program.start()
@@ -476,7 +470,6 @@ class Deployment:
     # --- inspection ---------------------------------------------------------------------------------------------------
 
     async def wait_for_url(self, url: str) -> None:
-        """Wait until a URL responds with 200."""
         await until(lambda: self._fetch(url), PATIENCE_S, url, poll_s=0.1)
 
     async def _fetch(self, url: str) -> bytes:
@@ -489,7 +482,6 @@ class Deployment:
         return b""
 
     async def metrics(self) -> bytes:
-        """Return the metrics of all nodes and services."""
         ports = [(machine, HTTP_PORT) for machine in (*self.nodes.values(), self.u1)]
         ports += [
             (machine, port) for machine in self.service_hosts for port in (USERS_METRICS_PORT, ORDERS_METRICS_PORT)
@@ -517,7 +509,6 @@ class Deployment:
 
 
 def format_peer(name: str, machine: Machine, port: int = CLIENT_PORT) -> str:
-    """Format a node for --peers."""
     return f"{name}={machine.address}:{PEER_PORT}/{machine.address}:{port}"
 
 

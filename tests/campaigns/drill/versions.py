@@ -13,7 +13,6 @@ VERSION_MARKER: Final = "the next version"
 
 
 def install_new_version(path: Path) -> Path:
-    """Copy the source to `path`, mark its OpenAPI titles, and return `path`."""
     for package in ("kvstore", "services"):
         shutil.copytree(ROOT / package, path / package)
     for service, title in (("users", "User service"), ("orders", "Order service")):

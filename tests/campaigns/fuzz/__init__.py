@@ -1,4 +1,1 @@
-"""Fuzzes both services with requests generated from their OpenAPI documents.
-
-`python -m tests.campaigns.fuzz` runs the full campaign, and `make test` runs a short version.
-"""
+"""Fuzzes both services with requests generated from their OpenAPI documents: `make verify NAME=fuzz`."""

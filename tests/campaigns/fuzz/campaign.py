@@ -62,7 +62,6 @@ class Outcome:
 
 
 async def fuzz(shop: FuzzedShop, service: str, caller: str, budget: Budget) -> Outcome:
-    """Fuzz one service as one caller. The report contains a curl command and the response for each failure."""
     config = shop.path / f"{service}-{caller}.toml"
     skip_coverage = f'[[operations]]\nexclude-name = "{budget.coverage_operation}"\nphases.coverage.enabled = false\n'
     settings = (_HERE / "schemathesis.toml").read_text() + _dictionaries(shop.known_values[service])

@@ -134,10 +134,7 @@ class FuzzedShop:
         return Counter({(method, path, int(status)): int(count) for method, path, status, count in samples})
 
     async def run_audit(self) -> Report:
-        """Audit the store against the provider's records."""
         return await audit(self._store, self._provider)
-
-    # --- setup --------------------------------------------------------------------------------------------------------
 
     async def _serve(self, stack: AsyncExitStack, name: str, app: web.Application, listener: socket.socket) -> None:
         runner = ServiceRunner(app)

@@ -1,5 +1,3 @@
-"""Tests of the fuzzer's failure filter."""
-
 from __future__ import annotations
 
 from types import SimpleNamespace

@@ -1,5 +1,3 @@
-"""The entry point of `make verify NAME=hardships`."""
-
 import sys
 
 from tests.campaigns.hardships.hardships import Hardships, Options

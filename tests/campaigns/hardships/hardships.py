@@ -75,7 +75,6 @@ class Program(Process):
         return [(int(number), float(at)) for number, at in re.findall(r"(?m)^(\d+) ([\d.]+)\n", self.log())]
 
     async def wait_for_orders(self, count: int) -> None:
-        """Wait until `count` more orders are acknowledged."""
         before = len(self.orders())
 
         async def has_enough_orders() -> bool:
@@ -117,10 +116,7 @@ class Testbed:
         nodes = self.cluster.nodes.values()
         write_names(self._hosts_file, {f"{node.name}.test": node.client_address.split(":")[0] for node in nodes})
 
-    # --- faults -------------------------------------------------------------------------------------------------------
-
     async def hold_idle_connections(self, count: int, hold_s: float) -> None:
-        """Open `count` connections to each node, send nothing, and close them after `hold_s`."""
         _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
         descriptor_count = count * len(self.cluster.nodes) + 256
         resource.setrlimit(resource.RLIMIT_NOFILE, (min(descriptor_count, hard_limit), hard_limit))
@@ -134,7 +130,6 @@ class Testbed:
             await asyncio.sleep(hold_s)
 
     async def fill_disks(self, hold_s: float) -> None:
-        """Prevent all nodes' files from growing for `hold_s`."""
         for name in self.cluster.nodes:
             self.cluster.fill_disk(name)
         await asyncio.sleep(hold_s)
@@ -154,7 +149,6 @@ class Testbed:
             cluster.start(name)
 
     async def restore(self) -> None:
-        """Take a backup, wait for more orders, then destroy all nodes and restore them."""
         cluster, file = self.cluster, str(self._path / "shop.backup")
         self.backup_started_at = time.monotonic()
         await self._command("backup", file)
@@ -175,8 +169,6 @@ class Testbed:
         environment = {"KVSTORE_ENDPOINTS": self.cluster.endpoints}
         code, _, error = await run_command(*arguments, environment=environment)
         assert code == 0, error
-
-    # --- verification -------------------------------------------------------------------------------------------------
 
     async def audit(self) -> int:
         """Check that no acknowledged order is lost and that the stock matches. Return the number of orders.

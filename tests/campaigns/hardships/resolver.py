@@ -1,8 +1,4 @@
-"""A fake DNS resolver whose records a test can change.
-
-Names under the reserved `.test` domain (RFC 6761) are resolved from a file with one name and address per line. All
-other names go to the system resolver.
-"""
+"""A fake DNS resolver for the reserved `.test` domain (RFC 6761), whose records a test can change."""
 
 from __future__ import annotations
 

@@ -1,5 +1,3 @@
-"""A short run of `make verify NAME=hardships`."""
-
 from __future__ import annotations
 
 from pathlib import Path

@@ -1,5 +1,3 @@
-"""Follows a server's life cycle, and raises AssertionError if it does not behave as documented."""
-
 from __future__ import annotations
 
 import os

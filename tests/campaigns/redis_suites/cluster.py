@@ -85,7 +85,6 @@ async def open_cluster(
 
 
 async def wait_for_redis(port: int) -> None:
-    """Wait until the server on `port` replies to PING."""
     await until(lambda: asyncio.to_thread(_ping, port), PATIENCE_S, f"a reply to PING on port {port}")
 
 

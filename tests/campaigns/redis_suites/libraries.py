@@ -108,7 +108,6 @@ async def run_standalone(name: str, options: argparse.Namespace, log: LogFunctio
 
 
 async def run(names: Sequence[str], options: argparse.Namespace, console: Console) -> bool:
-    """Run the named checks and print their results. Return whether all passed."""
     task = asyncio.current_task()
     assert task is not None, "must run inside a task"
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)  # cancellation kills the subprocesses

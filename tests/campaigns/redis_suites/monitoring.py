@@ -91,7 +91,6 @@ async def _metrics(exporter: str, port: int) -> dict[str, float]:
 
 
 async def _first_stat_line(port: int) -> str:
-    """Return the first line of numbers that `redis-cli --stat` prints."""
     async with _running("stdbuf", "-oL", "redis-cli", "-p", str(port), "--stat") as output, asyncio.timeout(PATIENCE_S):
         lines = [await output.readline() for _ in range(3)]
     return " ".join(lines[-1].decode().split())

@@ -39,7 +39,6 @@ def node_with_bullmq() -> tuple[str, ...]:
 
 
 def python_with_libraries() -> Path:
-    """Return an interpreter with all the libraries installed. Raises `CalledProcessError`."""
     return ensure_venv(REQUIREMENTS, VENV_DIR)
 
 

@@ -1,5 +1,3 @@
-"""The server that the upstream suites run against."""
-
 from __future__ import annotations
 
 import tempfile

@@ -46,7 +46,6 @@ class Result(Struct, frozen=True):
 
 @contextmanager
 def run_module(path: Path, name: str, module: str, *arguments: str, **environment: str) -> Iterator[None]:
-    """Run a Python module in a subprocess for the duration of the block."""
     with Process(path / f"{name}.log", python(module, *arguments), environment=environment) as process:
         try:
             yield
@@ -55,7 +54,6 @@ def run_module(path: Path, name: str, module: str, *arguments: str, **environmen
 
 
 async def run(path: Path, seconds: int, kills: int) -> Result:
-    """Load the service for `seconds`, killing the leader `kills` times."""
     redis_port, port = free_ports(2)
     redis_address, address = f"127.0.0.1:{redis_port}", f"127.0.0.1:{port}"
     async with Cluster(path, nodes=3) as cluster:
@@ -103,7 +101,6 @@ def _populate(port: int) -> None:
 
 
 async def _run_wrk(address: str, seconds: int) -> str:
-    """Run wrk and return its output."""
     assert WRK is not None, "wrk is not installed: apt install wrk"
     process = await asyncio.create_subprocess_exec(
         WRK, "--threads", str(_CONNECTIONS), "--connections", str(_CONNECTIONS), "--duration", f"{seconds}s",

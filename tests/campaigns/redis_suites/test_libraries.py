@@ -29,7 +29,6 @@ async def test_flow_completes_one_round(tmp_path: Path, name: str) -> None:
 
 
 def sample_ledger() -> Ledger:
-    """Return a ledger with one acknowledged, one rejected and one unknown write."""
     ledger = Ledger()
     with ledger.write("sure", 5):
         pass

@@ -1,5 +1,3 @@
-"""Tests of the load tests' journal. `make verify` runs the job queues themselves."""
-
 from __future__ import annotations
 
 from pathlib import Path

@@ -1,5 +1,3 @@
-"""A short run of `service.py`."""
-
 from __future__ import annotations
 
 from pathlib import Path

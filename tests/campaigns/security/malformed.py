@@ -42,7 +42,6 @@ def random_value(kind: inspect.Type, rng: Random, depth: int = 0) -> Any:
 
 
 def mutate(data: bytes, rng: Random) -> bytes:
-    """Apply one to three random mutations, each of which replaces, inserts, repeats or deletes bytes."""
     mutated = bytearray(data)
     for _ in range(rng.randint(1, 3)):
         offset = rng.randrange(len(mutated) + 1)

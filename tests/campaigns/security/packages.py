@@ -39,7 +39,6 @@ AuditResults = dict[str, AuditResult]
 
 
 def parse_pins(constraints: str) -> list[str]:
-    """Return the `name==version` lines of a constraints file, with normalised names."""
     return [_normalise_pin(*line.split("==")) for line in constraints.split() if "==" in line]
 
 

@@ -1,5 +1,3 @@
-"""Tests for the list of attacks and the campaign's reporter."""
-
 from __future__ import annotations
 
 import re

@@ -64,8 +64,6 @@ def cases(request: pytest.FixtureRequest) -> Cases:
     return generate
 
 
-# --- clients ----------------------------------------------------------------------------------------------------------
-
 WRITES, READS, MESSAGES = map(msgspec.inspect.type_info, (model.Mutation, model.Read, messages.Message))
 INTENTS = msgspec.inspect.type_info(IntentRequest)
 LAST_ID: Final = 1_000_000
@@ -120,9 +118,6 @@ async def test_malformed_requests_do_not_crash_or_diverge_nodes(tls_cluster: Clu
     await tls_cluster.converged()
 
 
-# --- nodes ------------------------------------------------------------------------------------------------------------
-
-
 def peer_frame(kind: int, body: bytes) -> bytes:
     return struct.pack(">IB", len(body), kind) + body
 
@@ -170,9 +165,6 @@ def test_tampered_tls_handshake_never_delivers_forged_data(pki: Pki, cases: Case
         world.network.corrupt = lambda _source, _dest, data: data
         honest_client, _ = world.dial(pki.tls("n2"))
         assert honest_client.stream is not None
-
-
-# --- certificates and URLs --------------------------------------------------------------------------------------------
 
 
 def test_damaged_certificate_loads_or_is_named_in_the_error(pki: Pki, tmp_path: Path, cases: Cases) -> None:

@@ -84,7 +84,6 @@ def parse_args(arguments: list[str]) -> argparse.Namespace:
 
 
 def _resolve_aim(parser: argparse.ArgumentParser, mutant: str, aim: str | None) -> str:
-    """Return `aim` if given, or else the mutant's aim. Exit with a usage error if either name is unknown."""
     if aim is not None and aim not in AIMS:
         parser.error(f"no such aim: {aim}; choose from: {', '.join(filter(None, AIMS))}")
     if not mutant:

@@ -31,7 +31,6 @@ class Target:
         self.count = 0
         """The number of completed rounds."""
         self.longest_s = 0.0
-        """The duration of the slowest round."""
         self.note = ""
         """Appended to the flow's summary line."""
         self._should_stop = should_stop
@@ -50,7 +49,6 @@ FLOWS: Final[dict[str, Flow]] = {}
 
 
 def flow(name: str) -> Callable[[Flow], Flow]:
-    """Register a flow."""
 
     def register(run: Flow) -> Flow:
         FLOWS[name] = run

@@ -17,7 +17,6 @@ async def stop_worker(worker: asyncio.Task[object]) -> None:
 
 @flow("arq")
 def arq(target: Target) -> None:
-    """Run immediate and deferred jobs."""
     from arq import create_pool
     from arq.connections import RedisSettings
     from arq.worker import Worker, func
@@ -44,7 +43,6 @@ def arq(target: Target) -> None:
 
 @flow("taskiq-redis")
 def taskiq(target: Target) -> None:
-    """Run tasks from a list and from a stream."""
     from taskiq.receiver import Receiver
     from taskiq_redis import ListQueueBroker, RedisAsyncResultBackend, RedisStreamBroker
 
@@ -73,7 +71,6 @@ def taskiq(target: Target) -> None:
 
 @flow("saq")
 def saq(target: Target) -> None:
-    """Run immediate and scheduled jobs."""
     import time
 
     from saq import Queue, Worker
@@ -99,7 +96,6 @@ def saq(target: Target) -> None:
 
 @flow("bullmq")
 def bullmq(target: Target) -> None:
-    """Run immediate, delayed and retried jobs."""
     from bullmq import Queue, Worker
 
     done: asyncio.Queue[tuple[str, int]] = asyncio.Queue()

@@ -1,5 +1,3 @@
-"""Flows for caching libraries."""
-
 from __future__ import annotations
 
 import asyncio
@@ -9,7 +7,6 @@ from tests.campaigns.redis_suites.flows import HOST, Target, flow
 
 @flow("flask-caching")
 def flask_caching(target: Target) -> None:
-    """Cache a view."""
     from flask import Flask
     from flask_caching import Cache
 
@@ -31,7 +28,6 @@ def flask_caching(target: Target) -> None:
 
 @flow("dogpile.cache")
 def dogpile(target: Target) -> None:
-    """Cache a value under a distributed dogpile lock."""
     from dogpile.cache import make_region
 
     region = make_region().configure(
@@ -50,7 +46,6 @@ def dogpile(target: Target) -> None:
 
 @flow("aiocache")
 def aiocache(target: Target) -> None:
-    """Use single and batch operations, a counter and a lock."""
     from aiocache import RedisCache
     from aiocache.lock import RedLock
 
@@ -72,7 +67,6 @@ def aiocache(target: Target) -> None:
 
 @flow("cashews")
 def cashews(target: Target) -> None:
-    """Cache a function's result and invalidate it by tag."""
     from cashews import cache
 
     async def run() -> None:
@@ -98,7 +92,6 @@ def cashews(target: Target) -> None:
 
 @flow("fastapi-cache2")
 def fastapi_cache(target: Target) -> None:
-    """Cache a function's result."""
     from fastapi_cache import FastAPICache
     from fastapi_cache.backends.redis import RedisBackend
     from fastapi_cache.decorator import cache

@@ -9,7 +9,6 @@ from tests.campaigns.redis_suites.flows import HOST, PATIENCE_S, Target, flow
 
 @flow("redis")
 def redis_py(target: Target) -> None:
-    """Update a hash in a transaction, scan keys and increment a counter."""
     from redis import Redis
     from redis.client import Pipeline
 
@@ -33,7 +32,6 @@ def redis_py(target: Target) -> None:
 
 @flow("redis-asyncio")
 def redis_asyncio(target: Target) -> None:
-    """Use pipelines and pub/sub."""
     from redis.asyncio import Redis
 
     async def run() -> None:
@@ -62,7 +60,6 @@ def redis_asyncio(target: Target) -> None:
 
 @flow("walrus")
 def walrus(target: Target) -> None:
-    """Use containers, a cache, a rate limit, a lock and indexed models."""
     from walrus import Database, IntegerField, Model, TextField
 
     database = Database(host=HOST, port=target.port, db=target.database)
@@ -89,7 +86,6 @@ def walrus(target: Target) -> None:
 
 @flow("pottery")
 def pottery(target: Target) -> None:
-    """Use Redis-backed collections, an id generator and a lock."""
     from pottery import NextID, RedisCounter, RedisDict, Redlock
     from redis import Redis
 

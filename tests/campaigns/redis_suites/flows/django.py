@@ -1,5 +1,3 @@
-"""Flows for Django's Redis-backed cache, sessions and jobs."""
-
 from __future__ import annotations
 
 from tests.campaigns.redis_suites.flows import PATIENCE_S, Target, flow
@@ -8,7 +6,6 @@ from tests.campaigns.redis_suites.flows.queues import rq_worker
 
 
 def set_up(target: Target, backend: str) -> None:
-    """Configure Django for this process."""
     import django
     from django.conf import settings
 
@@ -47,7 +44,6 @@ def use_cache_and_session(name: str) -> None:
 
 @flow("django")
 def django(target: Target) -> None:
-    """Use Django's built-in cache backend."""
     set_up(target, "django.core.cache.backends.redis.RedisCache")
     for name in target.rounds():
         use_cache_and_session(name)
@@ -55,7 +51,6 @@ def django(target: Target) -> None:
 
 @flow("django-redis")
 def django_redis(target: Target) -> None:
-    """Use the django-redis backend, including its extensions to the cache API."""
     set_up(target, "django_redis.cache.RedisCache")
     from django.core.cache import cache
 
@@ -72,7 +67,6 @@ def django_redis(target: Target) -> None:
 
 @flow("django-rq")
 def django_rq(target: Target) -> None:
-    """Run jobs through django-rq."""
     set_up(target, "django.core.cache.backends.redis.RedisCache")
     import django_rq as library
 

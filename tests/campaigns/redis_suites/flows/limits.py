@@ -1,5 +1,3 @@
-"""Flows for rate limiters."""
-
 from __future__ import annotations
 
 from tests.campaigns.redis_suites.flows import Target, flow
@@ -7,7 +5,6 @@ from tests.campaigns.redis_suites.flows import Target, flow
 
 @flow("limits")
 def limits(target: Target) -> None:
-    """Allow two calls a minute under each of three strategies."""
     from limits import RateLimitItemPerMinute, storage, strategies
 
     store = storage.storage_from_string(target.url)
@@ -27,7 +24,6 @@ def limits(target: Target) -> None:
 
 @flow("flask-limiter")
 def flask_limiter(target: Target) -> None:
-    """Reject the second request for a path."""
     from flask import Flask, request
     from flask_limiter import Limiter
 
@@ -45,7 +41,6 @@ def flask_limiter(target: Target) -> None:
 
 @flow("pyrate-limiter")
 def pyrate_limiter(target: Target) -> None:
-    """Allow two calls an hour."""
     from pyrate_limiter import Duration, Limiter, Rate, RedisBucket
     from redis import Redis
 

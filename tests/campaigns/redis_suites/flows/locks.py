@@ -1,5 +1,3 @@
-"""Flows for distributed locks."""
-
 from __future__ import annotations
 
 from tests.campaigns.redis_suites.flows import HOST, Target, flow
@@ -7,7 +5,6 @@ from tests.campaigns.redis_suites.flows import HOST, Target, flow
 
 @flow("redis-lock")
 def redis_py_lock(target: Target) -> None:
-    """Use redis-py's built-in lock."""
     from redis import Redis
 
     redis = Redis(port=target.port, db=target.database)
@@ -22,7 +19,6 @@ def redis_py_lock(target: Target) -> None:
 
 @flow("python-redis-lock")
 def python_redis_lock(target: Target) -> None:
-    """Hold an auto-renewing lock, then acquire it again after its release."""
     from redis import Redis
     from redis_lock import Lock
 
@@ -38,7 +34,6 @@ def python_redis_lock(target: Target) -> None:
 
 @flow("redlock-py")
 def redlock(target: Target) -> None:
-    """Run the Redlock algorithm against a single server."""
     from redlock import Redlock
 
     locks = Redlock([{"host": HOST, "port": target.port, "db": target.database}])

@@ -1,5 +1,3 @@
-"""Flows for messaging libraries."""
-
 from __future__ import annotations
 
 import asyncio
@@ -9,7 +7,6 @@ from tests.campaigns.redis_suites.flows import PATIENCE_S, Target, flow
 
 @flow("channels-redis")
 def channels_redis(target: Target) -> None:
-    """Send to a group and to one channel, with both layers."""
     from channels_redis.core import RedisChannelLayer
     from channels_redis.pubsub import RedisPubSubChannelLayer
 
@@ -30,7 +27,6 @@ def channels_redis(target: Target) -> None:
 
 @flow("kombu")
 def kombu(target: Target) -> None:
-    """Publish to direct and fanout exchanges, and requeue a message."""
     from kombu import Connection, Exchange, Queue
 
     with Connection(target.url) as connection, Connection(target.url) as other:

@@ -18,7 +18,6 @@ from tests.campaigns.redis_suites.flows.jobs import add, fail
 
 
 def until(condition: Callable[[], object], description: str) -> None:
-    """Wait until the condition holds."""
     deadline = time.monotonic() + PATIENCE_S
     while not condition():
         assert time.monotonic() < deadline, f"timed out after {PATIENCE_S:g} s waiting for {description}"
@@ -27,7 +26,6 @@ def until(condition: Callable[[], object], description: str) -> None:
 
 @flow("celery")
 def celery(target: Target) -> None:
-    """Run a single task, a group, a chord and a delayed task."""
     from celery import Celery, chord, group
     from celery.contrib.testing.worker import start_worker
 
@@ -50,7 +48,6 @@ def celery(target: Target) -> None:
 
 @flow("celery-redbeat")
 def redbeat(target: Target) -> None:
-    """Send periodic tasks from a schedule stored in Redis."""
     from celery import Celery
     from celery.beat import Service
     from celery.schedules import schedule
@@ -71,7 +68,6 @@ def redbeat(target: Target) -> None:
 
 @flow("dramatiq")
 def dramatiq(target: Target) -> None:
-    """Run immediate, delayed and retried actors."""
     import dramatiq as library
     from dramatiq.brokers.redis import RedisBroker
     from dramatiq.results import Results
@@ -103,7 +99,6 @@ def dramatiq(target: Target) -> None:
 
 @flow("huey")
 def huey(target: Target) -> None:
-    """Run immediate, locked and scheduled tasks on a priority queue, and revoke a task."""
     from huey import PriorityRedisHuey
 
     queue = PriorityRedisHuey("shop", host=HOST, port=target.port, db=target.database)
@@ -128,7 +123,6 @@ def huey(target: Target) -> None:
 
 @contextmanager
 def rq_worker(target: Target) -> Iterator[None]:
-    """Run an RQ worker in a subprocess."""
     command = [sys.executable, "-m", "rq.cli", "worker", "--url", target.url, "--worker-class", "rq.SimpleWorker"]
     process = subprocess.Popen([*command, "--with-scheduler", "--quiet"])
     try:
@@ -141,7 +135,6 @@ def rq_worker(target: Target) -> Iterator[None]:
 
 @flow("rq")
 def rq(target: Target) -> None:
-    """Run immediate, dependent, delayed and failing jobs."""
     from redis import Redis
     from rq import Queue, Retry
 

@@ -9,7 +9,6 @@ from tests.campaigns.redis_suites.flows import Target, flow
 
 @flow("flask")
 def flask(target: Target) -> None:
-    """Store users in hashes with plain redis-py."""
     from flask import Flask, request
     from redis import Redis
 
@@ -33,7 +32,6 @@ def flask(target: Target) -> None:
 
 @flow("flask-session")
 def flask_session(target: Target) -> None:
-    """Count page views in a session."""
     from flask import Flask, session
     from flask_session import Session
     from redis import Redis
@@ -60,7 +58,6 @@ def flask_session(target: Target) -> None:
 
 @flow("aiohttp-session")
 def aiohttp_session(target: Target) -> None:
-    """Count page views in a session."""
     from aiohttp import web
     from aiohttp.test_utils import TestClient, TestServer
     from aiohttp_session import get_session, setup
@@ -94,8 +91,6 @@ def socketio(target: Target) -> None:
     from socketio import RedisManager, Server
 
     class RecordingManager(RedisManager):  # type: ignore[misc]
-        """Signals each event that reaches this server."""
-
         def _handle_emit(self, message: dict[str, object]) -> None:
             received[message["event"]].set()
 

@@ -47,7 +47,6 @@ class Journal:
                 self.errors.append(detail)
 
     def faults(self) -> list[str]:
-        """Return one message per kind of fault: jobs that were not added, were lost or ran twice, and errors."""
         kinds = {
             "jobs were not added": sorted(set(range(self.jobs)) - self.added),
             "jobs were added and did not run": sorted(self.added - self.runs.keys()),

@@ -19,8 +19,6 @@ Command = tuple[str | Path, ...]
 
 
 class Queue(Struct, frozen=True):
-    """A job queue library."""
-
     commands: Callable[[], tuple[Command, Command]]
     """Returns the worker and producer commands. Installs dependencies where possible, or raises `NotInstalled`."""
     unfinished_keys: tuple[str, ...]

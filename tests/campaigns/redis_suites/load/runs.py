@@ -61,7 +61,6 @@ class _Run:
         self._stack = stack
 
     def start(self, role: str, command: Command, ports: Sequence[int]) -> list[Process]:
-        """Start a process for each port."""
         started, jobs = [], self.journal.jobs
         for index, port in enumerate(ports):
             jobs_file, log_path = self._path / f"jobs-{index}", self._path / f"{role}-{index}.log"

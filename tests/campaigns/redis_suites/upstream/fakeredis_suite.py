@@ -47,10 +47,7 @@ class Result(Struct, frozen=True):
 
 
 def fetch(port: int) -> Path:
-    """Extract the tests, pointing them at `port`, and return an interpreter that can run them.
-
-    Raises `CalledProcessError`.
-    """
+    """Extract the tests, pointing them at `port`, and return an interpreter that can run them."""
     python = ensure_venv(REQUIREMENTS, BUILD_DIR / "python")
     match = re.search("^fakeredis==(.+)$", REQUIREMENTS.read_text(), re.MULTILINE)
     assert match is not None, f"{REQUIREMENTS} does not pin fakeredis"
@@ -70,7 +67,6 @@ def fetch(port: int) -> Path:
 
 
 async def run_file(python: Path, path: Path) -> Result:
-    """Run one test file, writing its log next to it."""
     report = path.with_suffix(".xml")
     report.unlink(missing_ok=True)
     with path.with_suffix(".log").open("wb") as log:

@@ -71,7 +71,6 @@ def fetch() -> Path:
 
 
 def _download(path: Path) -> None:
-    """Download the source package into an empty directory. Raises `CalledProcessError`."""
     (path / "debian.list").write_text(_APT_SOURCE + "\n")
     (path / "lists").mkdir()
     # With private state directories, apt leaves the system untouched and needs no privileges.
@@ -85,7 +84,6 @@ def _download(path: Path) -> None:
 
 
 async def run_unit(source: Path, unit: str, port: int, skipped: Sequence[str]) -> Result:
-    """Run one unit, writing its log to the build directory."""
     log = BUILD_DIR / f"{unit.replace('/', '-')}.log"
     (runner_port,) = free_ports(1)  # runtest listens on a free port among the 32 below --baseport
     with log.open("wb") as output:

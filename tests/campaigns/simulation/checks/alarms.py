@@ -23,7 +23,6 @@ RULES = {
 
 
 def check_event(machine: Machine, event: str, fields: Mapping[str, Any]) -> None:
-    """Check that a logged event is not a false alarm, and update the run's counts."""
     world = machine.world
     if event == "replicas differ":
         world.fail("false alarm", f"{machine.name} reports that replicas differ: {fields}")

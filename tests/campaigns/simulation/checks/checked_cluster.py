@@ -63,11 +63,9 @@ class CheckedCluster(Cluster):
         return self.checks.monitors[name]
 
     def wait_for_leader_other_than(self, name: str) -> None:
-        """Advance time until a node other than `name` is the leader."""
         self.until(lambda: any(node.is_leader for other, node in self.nodes.items() if other != name))
 
     def silence(self, sender: str, *receivers: str) -> None:
-        """Drop all messages from `sender` to `receivers`."""
         for receiver in receivers:
             self.network.cut(sender, receiver, one_way=True)
 

@@ -1,5 +1,3 @@
-"""Numeric workloads: counters, a lock-protected counter and transfers between accounts."""
-
 from __future__ import annotations
 
 from contextlib import suppress
@@ -29,8 +27,6 @@ class Visits(Workload):
 
 
 class Sales(Workload):
-    """HINCRBY: random amounts are added to the fields of one hash."""
-
     def step(self, client: Client) -> None:
         amount = client.rng.randint(1, 1000)
         with self.ledger.write(client.new_name(), amount):

@@ -46,8 +46,6 @@ class Queue(Workload):
 
 
 class PriorityQueue(Queue):
-    """ZADD and ZPOPMIN."""
-
     def add(self, client: Client) -> None:
         job = client.new_name()
         with self.ledger.write(job):
@@ -116,5 +114,4 @@ class Stream(Workload):
 
 
 def _entries(reply: list[Any]) -> list[tuple[str, dict[str, str]]]:
-    """Return the entries in the reply to XREADGROUP for one stream."""
     return reply[0][1] if reply else []

@@ -1,5 +1,3 @@
-"""The base class for workloads, which repeat an operation and verify the final state."""
-
 from __future__ import annotations
 
 from typing import Any
@@ -19,7 +17,7 @@ class Workload:
         """Write the initial data before the clients start."""
 
     def step(self, client: Client) -> None:
-        """Perform the operation once. May raise `Refused` or `Unknown`."""
+        """Perform the operation once. May raise `Refused` or `OutcomeUnknown`."""
         raise NotImplementedError
 
     def check(self, redis: Any) -> None:
