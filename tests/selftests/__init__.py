@@ -1,1 +1,1 @@
-"""Tests of the test infrastructure, mostly showing that each checker and campaign can detect a violation."""
+"""Tests that each checker and campaign can detect a violation."""

@@ -1,5 +1,3 @@
-"""Tests of the checks in the deployment drill (`make verify NAME=deploy-drill`)."""
-
 from __future__ import annotations
 
 import socket

@@ -56,7 +56,6 @@ def passing_run(options: Options) -> Outcome:
 
 
 def with_seed(seed: int, special_run: Callable[[Options], Outcome]) -> Callable[[Options], Outcome]:
-    """Return a runner that uses `special_run` for one seed, and `passing_run` for the rest."""
     return lambda options: special_run(options) if options.seed == seed else passing_run(options)
 
 
@@ -69,9 +68,6 @@ def violating_run(options: Options) -> Outcome:
 def build_runs(seeds: int, **overrides: object) -> list[Options]:
     defaults = [Options(seed=seed, nodes=nodes_for_seed(seed)) for seed in range(1, seeds + 1)]
     return [msgspec.structs.replace(options, **overrides) for options in defaults]
-
-
-# --- violations, crashes and hangs ------------------------------------------------------------------------------------
 
 
 def test_campaign_without_violations_exits_with_0() -> None:
@@ -137,9 +133,6 @@ def test_hung_run_is_reported_with_its_stack() -> None:
     assert "hanging_run" in by_seed[2].story
 
 
-# --- floors -----------------------------------------------------------------------------------------------------------
-
-
 def full_summary(**overrides: object) -> Summary:
     """Return the summary of a fake full campaign, with `overrides` applied to every run."""
     summary = Summary(seeds=1000)
@@ -188,9 +181,6 @@ def test_one_seed_below_minimum_misses_the_floor() -> None:
     assert (missed.what, missed.seed) == ("client operations in each seed", 77)
 
 
-# --- documentation ----------------------------------------------------------------------------------------------------
-
-
 def test_docs_list_exactly_the_existing_faults() -> None:
     page = (ROOT / "docs/develop/simulation.md").read_text(encoding="utf-8")
     table = page.partition("| fault in the simulation |")[2].partition("\n\n")[0]
@@ -222,9 +212,6 @@ def test_documented_replay_prints_documented_report() -> None:
     assert result.returncode == 1, result.stdout[-1000:]
     lines = {line.rstrip() for line in result.stdout.splitlines()}
     assert [line for line in documented if line.strip() and line not in lines] == []
-
-
-# --- a real run -------------------------------------------------------------------------------------------------------
 
 
 def _raising(error: Exception) -> Callable[..., object]:

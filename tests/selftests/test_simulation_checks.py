@@ -517,9 +517,6 @@ def test_unsynced_truncation_is_not_a_violation() -> None:
     cluster.checks.at_end()
 
 
-# --- uncommitted configurations ---------------------------------------------------------------------------------------
-
-
 def test_uncommitted_configurations_include_crashed_nodes() -> None:
     """The node would use that configuration after a restart, so the nemesis must take it into account."""
     cluster = start_cluster()

@@ -1,5 +1,3 @@
-"""Tests that each check in `conduct.py` can fail, and that none fails on a correct cluster."""
-
 from __future__ import annotations
 
 import pytest

@@ -159,7 +159,6 @@ def test_mutant_works_without_faults_and_is_reverted(mutant: Mutant) -> None:
 
 
 def _patched_objects(mutant: Mutant) -> list[type | ModuleType]:
-    """Return the classes and modules that a mutant changes."""
 
     class RecordingPatches(Patches):
         def __init__(self) -> None:

@@ -21,8 +21,6 @@ Result = Literal["passed", "failed", "unfinished", "not run"]
 
 
 class Run(msgspec.Struct, frozen=True, kw_only=True):
-    """One run of one campaign."""
-
     campaign: str
     commit: str
     is_modified: bool  # the working tree differed from the commit at the start or end of the run
@@ -63,6 +61,5 @@ def read(root: Path) -> list[Run]:
 
 
 def git(root: Path, *arguments: str) -> str:
-    """Run git and return its output without the trailing newline. Raises `CalledProcessError`."""
     command = ["git", "--no-optional-locks", *arguments]
     return subprocess.run(command, cwd=root, check=True, stdout=subprocess.PIPE, text=True).stdout.rstrip("\n")

@@ -67,7 +67,6 @@ def verify(root: Path, campaigns: Sequence[Campaign], overrides: Overrides) -> i
 
 
 def _run(root: Path, campaign: Campaign, overrides: Overrides, title: str, *, show_output: bool) -> Run:
-    """Run one campaign, and record and print its result."""
     seed = random.SystemRandom().randint(1, _SEED_MAX) if overrides.seed is None else overrides.seed
     seed = seed if "{seed}" in campaign.command else None
     size = (overrides.size or campaign.size) if campaign.size else None

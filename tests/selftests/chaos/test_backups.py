@@ -1,5 +1,3 @@
-"""Tests that a campaign detects bad backups."""
-
 from __future__ import annotations
 
 import io

@@ -1,5 +1,3 @@
-"""Tests that a chaos campaign can fail. The async tests use real processes."""
-
 from __future__ import annotations
 
 from pathlib import Path

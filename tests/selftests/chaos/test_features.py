@@ -66,5 +66,5 @@ def test_restore_with_extra_or_missing_keys_is_a_violation(restored: str, rule: 
 @pytest.mark.parametrize("name", PROTECTIONS)
 def test_patch_that_disables_a_protection_still_applies(name: str) -> None:
     patches = Patches()
-    PROTECTIONS[name](patches)  # raises Outdated if the patched code has changed
+    PROTECTIONS[name](patches)  # raises OutdatedMutant if the patched code has changed
     patches.undo()

@@ -1,5 +1,3 @@
-"""Tests that the checks of the shop's chaos campaign can fail."""
-
 from __future__ import annotations
 
 from pathlib import Path

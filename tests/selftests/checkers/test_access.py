@@ -1,5 +1,3 @@
-"""Tests for the access key checker, with an invalid history for each rule."""
-
 from __future__ import annotations
 
 import pytest

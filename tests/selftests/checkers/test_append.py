@@ -1,5 +1,3 @@
-"""Tests for the list-append checker, with valid histories and one for each anomaly."""
-
 from __future__ import annotations
 
 import pytest

@@ -1,5 +1,3 @@
-"""Tests for the backup checker, with an invalid backup for each rule."""
-
 from __future__ import annotations
 
 import io

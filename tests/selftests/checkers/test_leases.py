@@ -1,5 +1,3 @@
-"""Tests for the lease checker, with an invalid history for each rule."""
-
 from __future__ import annotations
 
 from typing import Any

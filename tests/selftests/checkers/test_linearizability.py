@@ -1,5 +1,3 @@
-"""Tests for the linearizability checker."""
-
 from __future__ import annotations
 
 import itertools
@@ -49,9 +47,6 @@ def assert_invalid(*entries: Entry) -> str:
 GET = Get(K)
 
 
-# --- basic histories --------------------------------------------------------------------------------------------------
-
-
 def test_reads_see_the_last_write() -> None:
     assert_valid(ok(1, 2, put(b"a"), DONE), ok(3, 4, GET, Seen(b"a")), ok(5, 6, Delete(K), DONE), ok(7, 8, GET, ABSENT))
 
@@ -93,9 +88,6 @@ def test_detects_wrong_previous_value() -> None:
     assert_valid(ok(1, 2, put(b"a"), WriteResult(before=ABSENT)), ok(3, 4, put(b"b"), WriteResult(before=Seen(b"a"))))
     assert_invalid(ok(1, 2, put(b"a"), WriteResult(before=ABSENT)), ok(3, 4, put(b"b"), WriteResult(before=ABSENT)))
     assert_invalid(ok(1, 2, put(b"a"), DONE), ok(3, 4, Delete(K), WriteResult(before=Seen(b"b"))))
-
-
-# --- unknown outcomes -------------------------------------------------------------------------------------------------
 
 
 def test_unknown_write_may_take_effect_late_or_never() -> None:
@@ -147,9 +139,6 @@ def test_unknown_write_can_explain_a_failed_swap() -> None:
     assert_invalid(*entries)
 
 
-# --- compare-and-put --------------------------------------------------------------------------------------------------
-
-
 def test_only_one_swap_from_the_same_value_may_succeed() -> None:
     first = ok(3, 8, Swap(K, b"b", b"a"), SwapResult(True))
     assert_valid(ok(1, 2, put(b"a"), DONE), first, ok(4, 7, Swap(K, b"c", b"a"), SwapResult(False)))
@@ -164,9 +153,6 @@ def test_only_one_swap_may_create_a_record() -> None:
 
 def test_detects_spurious_swap_failure() -> None:
     assert_invalid(ok(1, 2, put(b"a"), DONE), ok(3, 4, Swap(K, b"b", b"a"), SwapResult(False)))
-
-
-# --- revisions --------------------------------------------------------------------------------------------------------
 
 
 def test_detects_correct_value_with_wrong_revision() -> None:
@@ -196,9 +182,6 @@ def test_swap_may_match_the_revision_of_an_unknown_write() -> None:
     assert_invalid(*entries, ok(4, 5, Swap(K, b"c", None, 4), SwapResult(True, None, 8)))
 
 
-# --- counters ---------------------------------------------------------------------------------------------------------
-
-
 def test_additions_accumulate() -> None:
     assert_valid(ok(1, 2, Add(K, 1), Sum(1)), ok(3, 4, Add(K, 2), Sum(3)), ok(5, 6, GET, Seen(b"3")))
 
@@ -224,9 +207,6 @@ def test_addition_must_be_rejected_exactly_when_out_of_bounds() -> None:
     assert_valid(ok(1, 2, Add(K, 1), Sum(1)), unknown(3, decrement), ok(4, 5, decrement, Rejection("out_of_range")))
     assert_invalid(ok(1, 2, decrement, Sum(-1)))
     assert_invalid(ok(1, 2, Add(K, 5, None, 4), Sum(5)))
-
-
-# --- step limit and error message -------------------------------------------------------------------------------------
 
 
 def test_search_beyond_the_step_limit_is_inconclusive() -> None:

@@ -1,5 +1,3 @@
-"""Tests for the lock checker, with an invalid history for each rule."""
-
 from __future__ import annotations
 
 import asyncio
@@ -175,8 +173,6 @@ def test_detects_lock_acquired_with_an_expired_lease() -> None:
 
 
 class DisconnectedClient:
-    """A client that cannot reach any node."""
-
     def __getattr__(self, _name: str) -> Any:
         async def call(*_arguments: Any, **_options: Any) -> None:
             raise Unavailable("It was not sent", code="timeout")

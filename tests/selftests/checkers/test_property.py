@@ -82,8 +82,6 @@ class SerialExecution:
         self.entries.sort(key=lambda entry: entry.called)
         return self.entries
 
-    # --- the register -------------------------------------------------------------------------------------------------
-
     def apply(self, operation: Any) -> tuple[Any, int, bool]:
         before = self.seen()
         result = self._execute(operation, before)

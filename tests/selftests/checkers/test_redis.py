@@ -1,5 +1,3 @@
-"""Tests for the Redis checkers, with an invalid history for each rule and mutants that they must detect."""
-
 from __future__ import annotations
 
 import asyncio

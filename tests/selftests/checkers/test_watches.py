@@ -1,5 +1,3 @@
-"""Tests for the watch checker, with an invalid history for each rule."""
-
 from __future__ import annotations
 
 import asyncio
@@ -94,9 +92,6 @@ def test_detects_watchers_that_disagree() -> None:
     assert_violates("watches_disagree", segment(FIRST, SECOND, THIRD, FOURTH), other)
     assert_violates("watches_disagree", segment(FIRST, SECOND, to=5), other)
     check_watches(CHANGES, [segment(FIRST, SECOND, to=3), other])
-
-
-# --- violations that the workload detects -----------------------------------------------------------------------------
 
 
 class FakeWatches:

@@ -205,8 +205,6 @@ class TearsTransactions(BuggyStore):
 
 
 class IgnoresCompares(BuggyStore):
-    """Ignores a transaction's conditions."""
-
     def _txn(self, txn: Txn, staged: dict[bytes, model.Record], written: set[bytes], next_revision: int) -> TxnResult:
         if txn.compare and self.should_trigger(0.3):
             txn = Txn((), txn.success)
@@ -227,8 +225,6 @@ class IgnoresBounds(BuggyStore):
 
 
 class RejectsValidAdditions(BuggyStore):
-    """Rejects an addition although the sum is within bounds."""
-
     def _add(
         self, add: Add, staged: dict[bytes, model.Record], written: set[bytes], next_revision: int
     ) -> model.AddResult:
@@ -238,8 +234,6 @@ class RejectsValidAdditions(BuggyStore):
 
 
 class AppliesRejectedWrites(BuggyStore):
-    """Rejects a write, but applies it anyway."""
-
     def _run_atomically(self, request: model.Operation) -> Result:
         result = super()._run_atomically(request)
         if isinstance(request, (Txn, Put)) and not isinstance(result, RangeResult) and self.should_trigger():

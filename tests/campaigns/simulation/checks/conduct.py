@@ -1,15 +1,6 @@
 """Checks that a node does not disrupt a healthy cluster.
 
-- **leader stickiness**: a node that heard from a live leader within the minimum election timeout grants no vote or
-  pre-vote, except during a leadership transfer.
-- **pre-vote**: a node starts an election only after winning a pre-vote, or at the leader's request.
-- **deaf leader**: a leader steps down if it has not heard from a quorum for an election timeout. The timeout restarts
-  after a sync has blocked the event loop, because no replies could be read.
-- **appends in order**: each append to a peer continues from the previous one, or from the index that the peer rejected.
-  Entries are resent only if they may have been lost.
-
-These rules are needed for availability rather than safety (Ongaro's thesis, 4.2.3, 6.2 and 9.6). `ConductMonitor` hooks
-into the guard, the transport and the tick, and keeps its own record of when each peer was last heard from.
+These rules are needed for availability rather than safety (Ongaro's thesis, 4.2.3, 6.2 and 9.6).
 """
 
 from __future__ import annotations
@@ -47,7 +38,7 @@ RULES = {
 _REQUEST_VOTE_TAG = 3  # the second byte of a RequestVote message
 # A loop iteration reads the clock once, at its start. The checks read it later, after up to four stalls.
 _SLACK_S = 0.6
-# A sync must block the event loop for longer than this to restart the leader's quorum timeout.
+# A longer sync on the event loop restarts the leader's quorum timeout, because no replies could be read.
 _BLOCKED_THRESHOLD_S = 0.25
 
 
@@ -169,8 +160,6 @@ class ConductMonitor:
 
         replicas.on_append_dropped, replicas._on_snapshot_sent = append_dropped_hook, snapshot_sent_hook
 
-    # --- received messages --------------------------------------------------------------------------------------------
-
     def _check_received(self, peer: str, message: Message, term: int, now: float, actions: list[Action]) -> None:
         """Check the guard's `actions` for a message that arrived while this node was in `term`."""
         if isinstance(message, (AppendReply, ReadAck)):
@@ -199,8 +188,6 @@ class ConductMonitor:
             and any(isinstance(action, Deliver) for action in actions)
         ):
             self._check_stickiness(peer, "a vote", message.term, now)
-
-    # --- rules --------------------------------------------------------------------------------------------------------
 
     def _check_stickiness(self, candidate: str, vote_kind: str, term: int, now: float) -> None:
         elapsed_s = now - self._leader_contact_at
@@ -271,7 +258,6 @@ class ConductMonitor:
         self._sent_positions[peer] = (term, first_index + count - 1)
 
     def _check_quorum_contact(self, now: float) -> None:
-        """Check after a tick that a node which is still leading has recently heard from a quorum."""
         term = self._raft._engine.term
         configuration = self._raft._members
         if term != self._leader_term or configuration is not self._last_configuration:

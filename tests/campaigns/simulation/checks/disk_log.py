@@ -169,7 +169,6 @@ class DurableLog:
         self.reload()
 
     def held_before_loss(self, index: int, term: int) -> bool:
-        """Return whether an entry was durable just before an injected tail loss."""
         return any(
             index < first or terms[index - first : index - first + 1] == [term]
             for first, terms in self._pre_loss_snapshots
@@ -177,8 +176,6 @@ class DurableLog:
 
     def _is_current(self, index: int) -> bool:
         return bool(self.terms) and index <= self.last and self.removals_on_disk == self.removals_in_memory
-
-    # --- reading ------------------------------------------------------------------------------------------------------
 
     def refresh(self) -> None:
         """Read the records that have become durable since the last call."""

@@ -1,13 +1,6 @@
-"""Checks at the end of a run that a healthy cluster can transfer leadership.
+"""Checks at the end of a run that a healthy cluster can transfer leadership. The seed selects the scenario.
 
-Transfers may legitimately fail while faults are active, but a failure after healing is a bug. The seed selects one
-scenario:
-
-- **Under load**: every other voter must take over promptly, one after another.
-- **Lagging target**: a node that was down and needs a snapshot must take over once it has caught up.
-- **Replacement while a node is down**: a member is replaced under the same name and becomes the leader. The absent node
-  must follow it after restarting.
-- **Paused target**: the leader must abandon the transfer and accept writes again while the target is still paused.
+Transfers may legitimately fail while faults are active, but a failure after healing is a bug.
 """
 
 from __future__ import annotations
@@ -153,7 +146,6 @@ async def _wait_until_reachable(world: World, names: set[str]) -> None:
 
 
 async def _transfer(world: World, name: str, reachable: set[str] | None = None) -> None:
-    """Transfer leadership to `name` and wait until it leads. `reachable` lists the live nodes (default: all)."""
     await _wait_until_reachable(world, reachable or set(world.machines))
     try:
         await world.operator.client.transfer_leader(name, timeout=TRANSFER_TIMEOUT_S)

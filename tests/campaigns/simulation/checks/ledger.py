@@ -64,8 +64,6 @@ class Ledger:
     def commit(self) -> int:
         return len(self.committed) - 1
 
-    # --- log matching -------------------------------------------------------------------------------------------------
-
     def record_entry(self, node_name: str, payload: bytes, index: int, term: int, previous_term: int | None) -> bool:
         """Record that a node's log contains an entry, and return whether it was already known."""
         known = self.entries.get((index, term))
@@ -89,8 +87,6 @@ class Ledger:
                 self.entries[index, term] = Entry(known[0], previous_term)
         return True
 
-    # --- terms, votes, leaders ----------------------------------------------------------------------------------------
-
     def record_vote(self, node_name: str, node_id: str, term: int, candidate: str) -> None:
         previous = self.votes.setdefault((node_id, term), candidate)
         if previous != candidate:
@@ -105,8 +101,6 @@ class Ledger:
             )
         self.leaders[term] = node_id
         self.counts.elections += 1
-
-    # --- commit -------------------------------------------------------------------------------------------------------
 
     def is_committed(self, index: int, term: int) -> bool:
         return index < len(self.committed) and self.committed[index] == term
@@ -145,7 +139,6 @@ class Ledger:
         return member is not None and member.node_id in ("", node_id)
 
     def check_follower_commit(self, node_name: str, index: int, term: int | None) -> None:
-        """Check a node's commit index, and the term of its entry there, against the committed log."""
         if index >= len(self.committed):
             message = (
                 f"{node_name} regards entry {index} of term {term} as committed, but leaders have committed only up to"
@@ -157,10 +150,7 @@ class Ledger:
             )
             raise InvariantViolation("commit safety", f"{message} {self.committed[index]}", index)
 
-    # --- apply --------------------------------------------------------------------------------------------------------
-
     def check_applied(self, node_name: str, index: int, term: int) -> None:
-        """Check that the last entry applied to a node's state is committed."""
         if index and not self.is_committed(index, term):
             detail = (
                 f"the committed one is of term {self.committed[index]}"
@@ -220,7 +210,6 @@ def _roles(configuration: Configuration) -> list[tuple[str, bool]]:
 
 
 def describe_payload(payload: bytes) -> str:
-    """Return a one-line description of an entry's payload."""
     if not payload:
         return "an empty payload"
     try:

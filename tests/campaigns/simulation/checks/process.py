@@ -1,16 +1,7 @@
-"""Checks one running node by comparing each change with the ledger as it happens.
+"""Checks one running node by wrapping its methods, and comparing each change with the ledger as it happens.
 
-`ProcessMonitor` wraps these methods of the node's objects, without changing their behaviour:
-
-    log        append, truncate_from, reset, set_term,     additions and removals
-               rewrite, unload_before
-    engine     tick, deliver, deliver_ack, adopt_term      leadership and commits
-    transport  send                                        durability of votes and acknowledgements
-    machine    apply, restore, checkpoint                  changes to the state
-    node       propose_entry, read_index, _build_engine    responses to callers
-
-The hooks see even transient states within a callback, and cost little when nothing changes. A violation is recorded
-and raised only after the callback returns, because the node would treat an exception as an internal error and stop.
+The hooks see even transient states within a callback, and cost little when nothing changes. A violation is recorded and
+raised only after the callback returns, because the node would treat an exception as an internal error and stop.
 """
 
 from __future__ import annotations
@@ -77,7 +68,6 @@ class ProcessMonitor:
         self._rejected_entries: dict[int, bytes] = {}  # definitively rejected entries, by id()
 
     def start(self) -> None:
-        """Check the node's initial state and install the hooks."""
         try:
             self._check_log_at_start()
             self._check_disk_at_start()
@@ -148,7 +138,6 @@ class ProcessMonitor:
         disk.removals_in_memory = disk.removals_on_disk
 
     def _check_state_at_start(self) -> None:
-        """Check that the state ends at a committed entry that is in the log, and that the commit index is valid."""
         machine, wal = self.raft.machine, self.wal
         applied, term = machine.applied_index, machine.applied_term
         self.ledger.check_applied(self.name, applied, term)
@@ -396,7 +385,6 @@ class ProcessMonitor:
             )
 
     def check_commit(self) -> None:
-        """Check the node's commit index if it has changed."""
         commit = self.raft.committed
         if commit in (self.commit, 0):
             return  # 0 for a sole voter that has synced nothing yet
@@ -476,7 +464,6 @@ class ProcessMonitor:
         transport.send = send_hook
 
     def check_promise(self, peer: str, message: messages.Message) -> None:
-        """Check a message that the node is about to send."""
         disk, term = self.disk, message.term
         if isinstance(message, RequestVote | VoteReply):
             candidate = peer if isinstance(message, VoteReply) else self.name
@@ -627,7 +614,6 @@ class ProcessMonitor:
         raft.propose_entry, raft.read_index, raft._build_engine = propose_hook, read_index_hook, build_engine_hook
 
     def check_response(self, entry: bytes, result: Any, error: KvError | None) -> None:
-        """Check the response to an entry that was proposed on this node."""
         if error is None:
             ledger, index = self.ledger, self.raft.machine.applied_index
             ledger.acknowledged = max(ledger.acknowledged, index)
@@ -661,7 +647,6 @@ class ProcessMonitor:
         return Configuration.decode(members) if members else Configuration.of(self.raft.config.members)
 
     def check_members(self) -> None:
-        """Check the configuration after a callback that may have changed it."""
         raft, core = self.raft, self.core
         self.checked_members, self.checked_voters = raft._members, core._SyncObj__otherNodes
         expected = self.configuration()

@@ -27,7 +27,6 @@ class RedisTimeCheck:
         self._may_be_ahead = False
 
     def on_proposed(self, payload: bytes, voter_count: int) -> None:
-        """Record that a leader has just stamped an entry."""
         world = self._world
         machines = *world.machines.values(), *world.retired  # a clock sample can outlive its machine
         wrong_clock_count = sum(machine.clock.was_wrong(_SAMPLE_LIFETIME_S) for machine in machines)

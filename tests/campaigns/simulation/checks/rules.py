@@ -3,16 +3,7 @@
 `World` calls `Checks` when a process starts (`on_boot`), after each of its callbacks (`observe`), when it exits
 (`on_crash`), and at the end of the run (`at_end`). A `Violation` is raised from those calls, never from a hook.
 
-- `process.py` hooks into one process, to see changes within a callback.
-- `ledger.py` records the whole run's entries, leaders, votes, commits and results.
-- `responses.py` checks exactly-once semantics.
-- `conduct.py` checks that nodes do not disrupt each other.
-- `disk_log.py` reads the log that would survive a power loss.
-
-The checks inspect the in-memory log, the engine's state, sent messages and applied entries. They determine durability
-and the configuration independently instead of trusting the node.
-
-`observe` only reads a few attributes if nothing has changed. Each entry costs time linear in its size on each node.
+The checks determine durability and the configuration independently instead of trusting the node.
 """
 
 from __future__ import annotations
@@ -99,8 +90,6 @@ _REMOVED_CODE = "removed_from_cluster"
 
 
 class Checks:
-    """The checks of one `World`. Reports may read `ledger`."""
-
     def __init__(self, world: World) -> None:
         self.world = world
         self.ledger = Ledger(world.counts)
@@ -208,7 +197,6 @@ class Checks:
             self._violation = Violation(violation.rule, message)
 
     def leader_of(self, term: int) -> ProcessMonitor | None:
-        """Return the monitor of the running leader of `term`, if there is one."""
         for monitor in self.monitors.values():
             if (
                 monitor.alive
@@ -220,7 +208,6 @@ class Checks:
         return None
 
     def monitor_of(self, name: str) -> ProcessMonitor | None:
-        """Return the monitor of the named node, or None if it is down."""
         for monitor in self.monitors.values():
             if monitor.alive and monitor.name == name:
                 return monitor
@@ -329,7 +316,6 @@ class Checks:
     # --- reporting ----------------------------------------------------------------------------------------------------
 
     def _describe_entries(self, indexes: tuple[int, ...]) -> list[str]:
-        """Describe every entry that was ever created at these indexes."""
         lines = []
         for index in sorted(set(indexes)):
             terms = sorted(term for entry_index, term in self.ledger.entries if entry_index == index)
@@ -340,7 +326,6 @@ class Checks:
         return lines
 
     def _describe_nodes(self, indexes: tuple[int, ...]) -> list[str]:
-        """Return one line per node, past or present, with its status and its entries at these indexes."""
         lines = []
         for monitor in self.monitors.values():
             raft, wal, disk = monitor.raft, monitor.wal, monitor.disk

@@ -38,7 +38,6 @@ class SimulatedConnector:
         self._is_closed = False
 
     def endpoints(self) -> list[str]:
-        """Return the endpoints with which to configure the client."""
         return [machine.client_address for machine in self._world.machines.values()]
 
     def connect(self, address: str, events: ConnectionEvents) -> None:
@@ -163,7 +162,6 @@ class Operator:
         return self.task is not None and not self.task.done()
 
     def start(self, operation: str, name: str) -> None:
-        """Start an operation: "join", "leave", "replace" or "graceful transfer"."""
         assert not self.is_busy
         self._world.story.log("operator", operation, name=name)
         methods = {"join": self.join, "leave": self.leave, "replace": self.replace, "graceful transfer": self.transfer}

@@ -24,11 +24,6 @@ Post = Callable[..., Cancellable]
 
 
 class VirtualLoop(asyncio.AbstractEventLoop):
-    """An event loop that schedules through `post(delay_s, callback, *args)` and reads the time from `now_s()`.
-
-    Unhandled exceptions are passed to `on_error(context)`.
-    """
-
     def __init__(self, post: Post, now_s: Callable[[], float], on_error: Callable[[dict[str, Any]], None]) -> None:
         self._post = post
         self._on_error = on_error

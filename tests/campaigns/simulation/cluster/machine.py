@@ -110,7 +110,6 @@ class MachineClock:
         self._jump_ms = jump_ms
 
     def was_wrong(self, within_s: float) -> bool:
-        """Return whether the wall clock was wrong at any time in the last `within_s` seconds."""
         return self._wrong_until_s > self._time.now_s - within_s
 
     def wall_ms(self) -> int:
@@ -120,7 +119,6 @@ class MachineClock:
         return 0.0
 
     def to_virtual_s(self, delay_s: float) -> float:
-        """Convert a delay on this clock to virtual time."""
         return delay_s / self._rate
 
 
@@ -168,8 +166,6 @@ class Process:
         self.loop = _ProcessLoop(self.call_later, machine.clock.monotonic, self._on_loop_error)
         self.loop.machine = machine
         self.env = Environment(machine.clock, machine.rng, self, machine.world.network.host(machine.name), files)
-
-    # --- env.Scheduler ------------------------------------------------------------------------------------------------
 
     def call_soon(self, callback: Callable[..., object], *args: Any) -> _Handle:
         lag_s = self.machine.ready_at_s - self._time.now_s
@@ -220,8 +216,6 @@ class Process:
         rng = machine.rng
         duration_s += THREAD_LATENCY_MIN_S + (THREAD_LATENCY_MAX_S - THREAD_LATENCY_MIN_S) * rng.random() ** 4
         self._time.call_later(duration_s, self.run, complete)
-
-    # --- running callbacks --------------------------------------------------------------------------------------------
 
     def run(self, callback: Callable[..., object], *args: Any) -> None:
         """Run a callback of this process as soon as its machine is not blocked."""
@@ -451,7 +445,6 @@ class Machine:
 
     @property
     def is_intact(self) -> bool:
-        """Whether no fault has destroyed or damaged anything on the disk."""
         return not (self.broken_reason or self.is_irreparable or self.has_damaged_state or self.has_damaged_log)
 
     @property
@@ -492,7 +485,6 @@ class Machine:
             self.ready_at_s = max(self.ready_at_s, self.world.time.now_s) + seconds
 
     def wait_for_stalled_disk(self, path: str) -> None:
-        """Delay a sync of `path` according to the current `stall`."""
         stall = self.stall
         remaining_s = stall.until_s - max(self.world.time.now_s, self.ready_at_s) - self.thread_lag_s
         if remaining_s > 0.0 and path.startswith(stall.path):
@@ -510,7 +502,6 @@ class Machine:
         return [f"{STATE_DIR}/{name}" for name in self.files.list_dir(STATE_DIR) if name.startswith("damaged-")]
 
     def faults(self) -> set[str]:
-        """Return the faults that currently affect this machine."""
         if self.node is None or self.node.raft.failure is not None or self.broken_reason:
             return {"down"}
         now_s = self.world.time.now_s
@@ -524,8 +515,6 @@ class Machine:
             "pause": self.ready_at_s > now_s and not is_stalled,
         }
         return {fault for fault, is_active in active.items() if is_active}
-
-    # --- lifecycle ----------------------------------------------------------------------------------------------------
 
     def boot(self, members: tuple[Member, ...] | None = None) -> bool:
         """Start the node, optionally with a new list of initial `members`. Return False if it fails or dies.
@@ -684,7 +673,6 @@ class Machine:
         return storage
 
     def wipe(self) -> None:
-        """Erase the disk and mark the machine as broken."""
         assert self.process is None
         self.files = self._new_disk(Random(self.rng.getrandbits(64)))
         self.broken_reason, self.has_damaged_state = "wiped", False

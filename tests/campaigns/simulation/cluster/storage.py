@@ -57,8 +57,6 @@ _decode = msgspec.msgpack.Decoder(_Content).decode
 
 
 class FileStorage(BaseMemoryStorage):
-    """In-memory storage backed by `FaultyFiles`."""
-
     def __init__(self, files: FaultyFiles, path: str, read_only: bool = False) -> None:
         self._files = files
         self._path = path
@@ -86,14 +84,11 @@ class FileStorage(BaseMemoryStorage):
 
     @staticmethod
     def opener(files: FaultyFiles) -> OpenStorage:
-        """Return the `open_storage` function for a machine with these files."""
 
         def open_storage(path: str, read_only: bool = False, /) -> FileStorage:
             return FileStorage(files, path, read_only)
 
         return open_storage
-
-    # --- Storage ------------------------------------------------------------------------------------------------------
 
     def get(self, key: bytes, /) -> bytes | None:
         if not self._is_open or self._generation != self._files.generation:
@@ -158,8 +153,6 @@ class FileStorage(BaseMemoryStorage):
         if self._is_open:
             self._is_open = False
             self._release_lock()
-
-    # --- files --------------------------------------------------------------------------------------------------------
 
     def damaged_files(self) -> list[str]:
         """Return the paths of live files with a bad checksum. Unlike `verify`, this does not set `damage`."""

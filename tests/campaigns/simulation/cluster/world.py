@@ -183,8 +183,6 @@ def _small_limits(rng: Random, overrides: Mapping[str, int]) -> Iterator[None]:
 
 
 class World:
-    """A simulated cluster with its clients, faults and checks."""
-
     def __init__(self, options: Options, rng: Random, print_line: Callable[[str], None] | None = None) -> None:
         self.options = options
         self.aim = AIMS[options.aim]
@@ -318,7 +316,6 @@ class World:
                 self.fail("undecided", f"{workload.name}: {undecided}")
 
     async def _start_redis(self) -> None:
-        """Set up the Redis workloads and start their workers."""
         workloads = redis_workloads(
             self.history, Random(self.rng.getrandbits(64)), stall_probability=REDIS_STALL_PROBABILITY
         )
@@ -404,7 +401,6 @@ class World:
         return None
 
     def _revive_and_find_leader(self) -> Machine | None:
-        """Restart any nodes that have failed in the meantime, and return the leader, if any."""
         self._revive_all()
         return self.leader()
 
@@ -427,7 +423,6 @@ class World:
                 machine.boot()
 
     async def _wait_for_convergence(self) -> None:
-        """Wait until all members have applied the same entries."""
 
         def have_converged() -> bool:
             nodes = [machine.node for machine in self.machines.values()]
@@ -539,7 +534,6 @@ class World:
             await asyncio.sleep(0.01)
 
     def describe_nodes(self) -> str:
-        """Describe all nodes in one line."""
         lines = []
         for machine in self.machines.values():
             node = machine.node

@@ -31,11 +31,9 @@ class Aim(NamedTuple):
 
     @property
     def without(self) -> tuple[str, ...]:
-        """The faults that this aim excludes."""
         return tuple(kind for kind in FAULTS if kind not in self.faults)
 
     def nodes_for(self, seed: int) -> int:
-        """Return the cluster size for a seed."""
         return self.nodes[(seed + 1) % len(self.nodes)]
 
 
@@ -135,7 +133,6 @@ AIMS: dict[str, Aim] = {
 
 
 def options_for_aim(name: str, seed: int, mutant: str = "") -> Options:
-    """Return the options for running `seed` with the named aim."""
     aim = AIMS[name]
     return Options(
         seed=seed, nodes=aim.nodes_for(seed), duration_s=aim.duration_s, mutant=mutant, without=aim.without, aim=name

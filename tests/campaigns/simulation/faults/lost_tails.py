@@ -46,7 +46,6 @@ def _holds(world: World, disk: DurableLog, index: int, term: int) -> bool:
 
 
 def has_same_vote(log: DurableLog, copy: FaultyFiles) -> bool:
-    """Return whether an earlier copy of a node's disk records the same term and vote as its current log."""
     earlier = DurableLog(copy, log.directory, log.name, log.node_id, lambda _index, _term, _payload: None)
     earlier.refresh()
     return bool(earlier.terms) and (earlier.term, earlier.voted_for) == (log.term, log.voted_for)

@@ -126,7 +126,6 @@ OUTAGE_DURATION_S = progress.WRITE_TIMEOUT_S + 2 * ONSET_DURATION_S
 QUIET_PROBABILITY = 0.3
 
 
-# Client requests saved for replay.
 SAVED_REQUESTS_MAX = 16
 # Long enough for an election or two, with enough jitter to reorder messages across links.
 ECHO_DURATION_S, ECHO_JITTER_S = 3.0, 0.3
@@ -196,7 +195,6 @@ MALFORMED_FRAMES: tuple[bytes, ...] = (
 
 
 def _is_in_header(content: bytes, offset: int) -> bool:
-    """Return whether `offset` appears to be inside a log record's header."""
     return record_format._MAGIC in content[max(0, offset + 1 - record_format.RECORD_HEADER_BYTES) : offset]
 
 
@@ -279,7 +277,6 @@ class Nemesis:
         self._task = self.world.spawn(self._run())
 
     async def stop(self) -> None:
-        """Heal everything that can be healed."""
         assert self._task is not None
         await asyncio.wait((self._task,))
         self._task.result()
@@ -557,7 +554,6 @@ class Nemesis:
         victim.files.stop_after = victim.files.operation_count + operations
 
     def on_file_operation_crash(self, machine: Machine) -> None:
-        """Count an injected crash inside a file operation, and schedule the restart."""
         kind = self._crash_causes.pop(machine.name, "")
         if kind:
             self._count_fault(kind)
@@ -959,8 +955,6 @@ class Nemesis:
         victim.expected_failures.add("wal_damaged")
         self._unbootable_machines.add(victim)
 
-    # --- clocks, history ----------------------------------------------------------------------------------------------
-
     def _flip_random_bit(self, victim: Machine) -> str:
         """Flip a bit and return its location, or "" if no suitable one was found.
 
@@ -1001,7 +995,6 @@ class Nemesis:
             self._count_fault("compaction")
 
     def on_stall(self) -> None:
-        """Count a `stall` fault when it first freezes the process."""
         self._count_fault("stall")
 
     # --- the cluster --------------------------------------------------------------------------------------------------
@@ -1051,7 +1044,6 @@ class Nemesis:
         return True
 
     def _request_replacement(self, victim: Machine) -> None:
-        """Replace a machine as soon as the operator is idle."""
         world = self.world
         if world.is_over or world.machines.get(victim.name) is not victim:
             return
@@ -1065,7 +1057,6 @@ class Nemesis:
     # between two clock reads. Random faults would rarely hit those windows, so the following ones target them.
 
     def _prepare_targeted_faults(self, machine: Machine) -> None:
-        """Prepare a newly started node for the targeted faults that are enabled."""
         if machine.name in self._pending_power_losses:
             self._pending_power_losses.discard(machine.name)
             self.world.call_later(POWER_LOSS_AFTER_BOOT_S * self.rng.random(), self._lose_power, machine)
@@ -1341,7 +1332,6 @@ class Nemesis:
         return False
 
     def on_client_connected(self, host: str, protocol: ClientProtocol) -> None:
-        """Hook into a new client connection if `cut in a revision` is enabled."""
         if "cut in a revision" not in self.kinds:
             return
         receivers: Any = protocol._receivers
@@ -1398,7 +1388,6 @@ class Nemesis:
         return True
 
     def _stop_in_its_start(self) -> bool:
-        """Kill a node, then crash it again during startup."""
         victim = self._pick_victim()
         if victim is None:
             return False
@@ -1423,7 +1412,6 @@ class Nemesis:
         machine.files.stop_after = machine.files.operation_count + operations
 
     def _stop_in_an_install(self) -> bool:
-        """Crash the next node that installs a snapshot, partway through the install."""
         self._log("ambush set", trigger="installing a snapshot", action="stop inside")
         kind = "stop in an install"
         self.world.ambush("installing a snapshot", lambda machine: self._arm_crash(machine, INSTALL_OPERATIONS, kind))
@@ -1458,7 +1446,6 @@ class Nemesis:
         return False
 
     def _loss_behind_a_removal(self) -> bool:
-        """Cut the power of a machine that has just removed a segment of its log."""
         victim = self._pick_victim()
         if victim is None:
             return False
@@ -1527,7 +1514,6 @@ class Nemesis:
         return True
 
     def _remove_live_member(self) -> None:
-        """Try to remove a live member, and count the fault if that succeeds."""
         world, operator, machines = self.world, self.world.operator, list(self.world.machines.values())
         live = [machine for machine in machines if machine.is_up and not machine.is_removed]
         if not live or operator.is_busy or world.is_over:
@@ -1569,7 +1555,6 @@ class Nemesis:
                 world.story.log("operator", "ghost not removed", name=name, code=error.code)
 
     def _needless_snapshot(self) -> bool:
-        """Make the leader send a snapshot to a follower that does not need one."""
         leader = self.world.leader()
         if leader is None or leader.process is None or leader.node is None:
             return False

@@ -36,7 +36,6 @@ ACKNOWLEDGED_PERCENT_MIN = 90.0
 
 
 def nodes_for_seed(seed: int) -> int:
-    """Return the cluster size for a seed: 3 if it is odd, 5 if it is even."""
     return 3 if seed % 2 else 5
 
 
@@ -65,8 +64,6 @@ class Floor(Struct, frozen=True):
 
 
 class Summary(Struct, kw_only=True):
-    """The results of a campaign so far."""
-
     seeds: int
     duration_s: float = FULL_DURATION_S
     jobs: int = 1
@@ -108,10 +105,7 @@ class Summary(Struct, kw_only=True):
         return sum(counts.runs for counts in self.counts.values())
 
     def speed(self, nodes: int | None = None, *, cpu_time: bool = False) -> float:
-        """Return virtual seconds per real second on one core, or per CPU second if `cpu_time` is set.
-
-        `nodes` restricts the result to one cluster size.
-        """
+        """Return virtual seconds per real second on one core, or per CPU second if `cpu_time` is set."""
         sizes = [nodes] if nodes is not None else list(self.counts)
         virtual_s = sum(self.counts[size].virtual_s for size in sizes if size in self.counts)
         spent_s = self.cpu_s if cpu_time else self.real_s
@@ -152,7 +146,6 @@ class Summary(Struct, kw_only=True):
         return 130 if self.is_interrupted else 0
 
     def to_json(self) -> bytes:
-        """Return all results as JSON."""
         report: dict[str, Any] = {
             "seeds": self.seeds,
             "duration_s": self.duration_s,

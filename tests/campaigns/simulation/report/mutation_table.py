@@ -51,7 +51,6 @@ class Trial(Struct):
 
     @property
     def is_stale(self) -> bool:
-        """True if the recorded seed has not caught the mutant."""
         return self.caught is None or self.caught.options.seed != self.recorded
 
     def _next_seed(self, seeds: int) -> int:
@@ -168,13 +167,11 @@ def _split_page(page: str) -> tuple[str, dict[str, str], str]:
 
 
 def recorded_seeds(page: str) -> dict[str, int]:
-    """Return the seed of each mutant that has one in the table."""
     cells = {name: row.split(" | ")[1] for name, row in _split_page(page)[1].items()}
     return {name: int(cell) for name, cell in cells.items() if cell.isdigit()}
 
 
 def update_table(page: str, trials: Sequence[Trial], seeds: int) -> str:
-    """Return the page with the rows of these trials updated."""
     before, rows, after = _split_page(page)
     rows |= {trial.mutant.name: format_row(trial, seeds) for trial in trials}
     order = [rule.mutant for rule in read_rules(RULES_PAGE.read_text(encoding="utf-8")).values() if rule.mutant in rows]

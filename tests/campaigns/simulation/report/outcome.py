@@ -1,5 +1,3 @@
-"""The options of one simulated run, and its results."""
-
 from __future__ import annotations
 
 from collections import Counter

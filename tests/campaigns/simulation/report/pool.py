@@ -142,7 +142,6 @@ class _Worker:
         return Outcome(options=options, counts=Counts(runs=1), rule=rule, violation=message, story=stack)
 
     def kill(self) -> None:
-        """Kill the process and release its resources."""
         self.pipe.close()
         self._process.kill()
         self._process.join()

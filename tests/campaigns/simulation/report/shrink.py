@@ -55,7 +55,6 @@ def shrink(run: Run, options: Options, jobs: int, console: Console) -> int:
 
 
 def _fault_kinds(outcome: Outcome) -> list[str]:
-    """Return the kinds of fault that happened in this run, in a fixed order."""
     return [kind for kind in FAULTS if outcome.counts.faults.get(kind)]
 
 

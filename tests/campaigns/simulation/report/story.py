@@ -22,7 +22,6 @@ import msgspec
 EVENTS_PER_SOURCE = 25
 # Events are hashed in chunks of this size to reduce overhead.
 BUFFER_BYTES = 64 * 1024
-# Longer values are truncated when printed.
 VALUE_LENGTH_MAX = 400
 
 
@@ -34,7 +33,6 @@ class Event(NamedTuple):
     fields: dict[str, Any]
 
     def line(self) -> str:
-        """Return the event as a line of the story."""
         fields = "".join(f"  {name}={_format_value(value)}" for name, value in self.fields.items())
         return f"{self.at_s:9.4f}  {self.source:<9} {self.message}{fields}"
 
@@ -69,11 +67,9 @@ class Story:
 
     @property
     def count(self) -> int:
-        """The number of events."""
         return self._count
 
     def digest(self) -> str:
-        """Return the digest of all events so far."""
         self._hash.update(self._buffer)
         self._buffer.clear()
         return self._hash.hexdigest()
@@ -84,12 +80,10 @@ class Story:
 
     @property
     def sources(self) -> list[str]:
-        """The names of all sources, in order of first appearance."""
         return list(self._recent_events)
 
 
 def merge_events(streams: Iterable[Iterable[Event]]) -> list[Event]:
-    """Merge several sources' events in chronological order."""
     return sorted((event for events in streams for event in events), key=lambda event: event.number)
 
 

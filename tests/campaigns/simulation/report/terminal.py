@@ -1,7 +1,4 @@
-"""Terminal output for campaigns and replays.
-
-Progress is shown as a bar on a terminal, and as periodic lines when the output is redirected.
-"""
+"""Terminal output for campaigns and replays."""
 
 from __future__ import annotations
 
@@ -97,7 +94,6 @@ class Display:
 
 
 def print_violation(console: Console, outcome: Outcome, *, with_story: bool) -> None:
-    """Print the full report, or only a summary and the replay command."""
     options = outcome.options
     console.print(
         Text.assemble(
@@ -171,7 +167,6 @@ def _floor_status(floor: Floor, is_enforced: bool) -> str:
 
 
 def print_violation_table(console: Console, summary: Summary) -> None:
-    """Print a short list of the violations."""
     table = _table("rule", "seed", "nodes", "time (s)", "replay")
     for outcome in summary.violations[:LISTED_VIOLATIONS_MAX]:
         options = outcome.options
@@ -184,7 +179,6 @@ def print_violation_table(console: Console, summary: Summary) -> None:
 
 
 def print_outcome(console: Console, outcome: Outcome, seconds: float) -> None:
-    """Print a replay's statistics and result."""
     counts = outcome.counts
     console.print()
     table = _table("statistic", "")
@@ -203,8 +197,6 @@ def print_outcome(console: Console, outcome: Outcome, seconds: float) -> None:
         console.print("[green]no violation[/green]")
 
 
-# --- story highlighting -----------------------------------------------------------------------------------------------
-
 _LINE = re.compile(r"(?P<time> *[\d.]+)  (?P<source>\S+) +(?P<message>.*?)(?P<fields>  \w+=.*)?$", re.DOTALL)
 _NODE_STYLES = ("cyan", "magenta", "yellow", "blue", "green", "bright_cyan", "bright_magenta")
 _SOURCE_STYLES = {"faults": "red", "checks": "bold red", "operator": "bold", "world": "bold"}
@@ -214,7 +206,6 @@ _IMPORTANT_EVENTS = re.compile(
 
 
 def highlight_line(line: str) -> Text:
-    """Highlight a story line: dim the time and fields, colour the source, and embolden important events."""
     match = _LINE.match(line)
     if match is None:
         return Text(line)
@@ -233,9 +224,6 @@ def _source_style(source: str) -> str:
     if source[:1] == "n" and source[1:].isdigit():
         return _NODE_STYLES[int(source[1:]) % len(_NODE_STYLES)]
     return _SOURCE_STYLES.get(source, "dim")
-
-
-# --- formatting -------------------------------------------------------------------------------------------------------
 
 
 def _table(*columns: str) -> Table:

@@ -1,8 +1,4 @@
-"""Formats the report of a violation.
-
-The report shows the violation and its replay command, each node's state, the log entries around the first divergence,
-the active faults and the most recent events. A replay prints the full story.
-"""
+"""Formats the report of a violation."""
 
 from __future__ import annotations
 
@@ -56,7 +52,6 @@ class NodeState(Struct, frozen=True, kw_only=True):
 
 
 def capture_state(machine: Machine) -> NodeState:
-    """Return the current state of a machine, which may be down."""
     node = machine.node
     if node is None:
         return NodeState(name=machine.name, failure=machine.broken_reason)
@@ -90,7 +85,6 @@ def format_report(
     states: Sequence[NodeState],
     active_faults: Sequence[str],
 ) -> str:
-    """Return the full report."""
     return "\n".join(
         (
             f"VIOLATION of “{rule}” at {at_s:.4f} virtual seconds, seed {options.seed}, {options.nodes} nodes",
@@ -111,7 +105,6 @@ def format_report(
 
 
 def violation_report(world: World, violation: Violation) -> str:
-    """Return the report of a violation in `world`."""
     states = [capture_state(machine) for machine in world.machines.values()]
     now_s = world.time.now_s
     return format_report(
@@ -120,7 +113,6 @@ def violation_report(world: World, violation: Violation) -> str:
 
 
 def active_faults(world: World) -> list[str]:
-    """Describe the active faults by inspecting the network and the machines."""
     faults = []
     hosts = [*world.machines, *(worker.host for worker in world.workers)]
     for index, host in enumerate(hosts):

@@ -16,8 +16,6 @@ from tests.campaigns.simulation.faults.mutants.mutant import Catalogue, Patches
 catalogue = Catalogue()
 mutant = catalogue.mutant
 
-# --- exactly once -----------------------------------------------------------------------------------------------------
-
 
 @mutant("X1")
 def repeated_requests_run_again(patches: Patches) -> None:
@@ -84,9 +82,6 @@ def own_probe_is_a_sign_of_life(patches: Patches) -> None:
     )
 
 
-# --- log time ---------------------------------------------------------------------------------------------------------
-
-
 @mutant("X5a")
 def log_time_goes_back(patches: Patches) -> None:
     """Log time follows the last entry's timestamp, even if that moves it backwards."""
@@ -120,9 +115,6 @@ def log_time_jumps_after_a_pause(patches: Patches) -> None:
     patches.rewrite(
         LogClock, "observe", ("if stamped_index > self._applied_index:", "if log_time_ms > self._applied_ms:")
     )
-
-
-# --- transactions -----------------------------------------------------------------------------------------------------
 
 
 @mutant("X10a")

@@ -14,8 +14,6 @@ from tests.campaigns.simulation.faults.mutants.mutant import Catalogue, Patches
 catalogue = Catalogue()
 mutant = catalogue.mutant
 
-# --- G5: votes --------------------------------------------------------------------------------------------------------
-
 
 @mutant("G5a", aim="votes that come twice")
 def votes_count_as_often_as_they_come(patches: Patches) -> None:
@@ -52,9 +50,6 @@ def voters_stick_to_the_leader_in_a_transfer(patches: Patches) -> None:
     )
 
 
-# --- G6: stale leaders ------------------------------------------------------------------------------------------------
-
-
 @mutant("G6a")
 def deaf_leader_stays(patches: Patches) -> None:
     """A leader does not step down when it loses its quorum."""
@@ -74,9 +69,6 @@ def old_leader_is_not_told(patches: Patches) -> None:
 def higher_term_is_not_adopted(patches: Patches) -> None:
     """A node does not adopt a higher term."""
     patches.replace(Engine, "adopt_term", lambda _self, _term: None)
-
-
-# --- G7: leadership transfer ------------------------------------------------------------------------------------------
 
 
 @mutant("G7a", aim="last transfer")
@@ -110,9 +102,6 @@ def transfer_without_an_end(patches: Patches) -> None:
 def transfer_is_told_once(patches: Patches) -> None:
     """The request to take over is sent only once, although the target may miss it or not yet know the leader."""
     patches.rewrite(MembershipChanges, "step", ("elif now >= transfer.resend_at and", "elif not transfer.sent and"))
-
-
-# --- G9: membership ---------------------------------------------------------------------------------------------------
 
 
 @mutant("G9a")

@@ -16,8 +16,6 @@ from tests.campaigns.simulation.faults.mutants.mutant import Catalogue, Outdated
 catalogue = Catalogue()
 mutant = catalogue.mutant
 
-# --- S3: proposals and their responses --------------------------------------------------------------------------------
-
 
 @mutant("S3a")
 def responses_found_by_index_alone(patches: Patches) -> None:
@@ -42,9 +40,6 @@ def refused_proposals_stay_queued(patches: Patches) -> None:
     patches.replace(Engine, "drop_proposals", lambda _self: None)
 
 
-# --- S5: log and state at startup -------------------------------------------------------------------------------------
-
-
 @mutant("S5a")
 def whole_log_is_committed_at_start(patches: Patches) -> None:
     """A node treats its whole log as committed at startup (as stock pysyncobj may after a crash)."""
@@ -66,9 +61,6 @@ def log_is_left_behind_the_state(patches: Patches) -> None:
         "reconcile",
         ("if applied and wal.term_at(applied) != machine.applied_term:", "if False:"),
     )
-
-
-# --- S7: members ------------------------------------------------------------------------------------------------------
 
 
 @mutant("S7a")
@@ -108,9 +100,6 @@ def learners_count_for_commits(patches: Patches) -> None:
 def acknowledgements_of_strangers(patches: Patches) -> None:
     """Acknowledgements from non-members are passed to the engine."""
     patches.rewrite(Guard, "_append_reply", ("if self.members.get(peer) is None:", "if False:"))
-
-
-# --- S8: elections ----------------------------------------------------------------------------------------------------
 
 
 @mutant("S8")

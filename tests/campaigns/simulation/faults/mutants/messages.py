@@ -14,8 +14,6 @@ from tests.campaigns.simulation.faults.mutants.mutant import Catalogue, Patches
 catalogue = Catalogue()
 mutant = catalogue.mutant
 
-# --- G1: message terms ------------------------------------------------------------------------------------------------
-
 
 @mutant("G1a", aim="leaders that come back")
 def acknowledgements_of_other_terms(patches: Patches) -> None:
@@ -31,9 +29,6 @@ def acknowledgements_of_other_terms(patches: Patches) -> None:
 def acknowledgements_outlive_their_term(patches: Patches) -> None:
     """A re-elected leader keeps the acknowledgements from its earlier term."""
     patches.rewrite(Guard, "term_changed", ("self._acked_indexes.clear()", "pass"))
-
-
-# --- G2: appends ------------------------------------------------------------------------------------------------------
 
 
 @mutant("G2a")
@@ -91,16 +86,10 @@ def refusal_leads_away_from_the_conflict(patches: Patches) -> None:
     )
 
 
-# --- G3: acknowledgements ---------------------------------------------------------------------------------------------
-
-
 @mutant("G3")
 def acknowledgement_moves_back(patches: Patches) -> None:
     """An acknowledgement rewinds the next index while later entries are in flight (as in stock pysyncobj)."""
     patches.rewrite(Engine, "deliver_ack", ("if success and old_next_index > next_indexes.get(node, 0):", "if False:"))
-
-
-# --- G4: the leader's own disk ----------------------------------------------------------------------------------------
 
 
 @mutant("G4a")
@@ -131,9 +120,6 @@ def truncation_leaves_the_durable_index(patches: Patches) -> None:
     )
 
 
-# --- G8: snapshots ----------------------------------------------------------------------------------------------------
-
-
 @mutant("G8b")
 def snapshot_acknowledged_when_offered(patches: Patches) -> None:
     """A follower acknowledges a snapshot when it is offered, not when it is installed."""
@@ -153,9 +139,6 @@ def snapshot_acknowledged_when_offered(patches: Patches) -> None:
 def snapshot_replaces_a_longer_log(patches: Patches) -> None:
     """A snapshot is installed even if the log contains its last entry or is committed beyond it."""
     patches.replace(RaftNode, "_log_covers", lambda _self, _checkpoint: False)
-
-
-# --- G11: malformed messages ------------------------------------------------------------------------------------------
 
 
 @mutant("G11b")

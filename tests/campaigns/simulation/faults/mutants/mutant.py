@@ -30,7 +30,6 @@ class Patches:
         self._undo: list[Callable[[], None]] = []
 
     def replace(self, owner: type | ModuleType, name: str, value: Any) -> None:
-        """Set `owner.name` to `value` until `undo`."""
         if name not in vars(owner):
             raise OutdatedMutant(f"{owner.__name__} no longer defines {name}")
         self._undo.append(partial(setattr, owner, name, vars(owner)[name]))
@@ -130,8 +129,6 @@ class Mutant(NamedTuple):
 
 
 class Catalogue:
-    """A registry of mutants."""
-
     def __init__(self) -> None:
         self.mutants: list[Mutant] = []
 

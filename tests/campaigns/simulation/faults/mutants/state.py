@@ -18,8 +18,6 @@ from tests.campaigns.simulation.faults.mutants.mutant import Catalogue, Patches
 catalogue = Catalogue()
 mutant = catalogue.mutant
 
-# --- snapshots --------------------------------------------------------------------------------------------------------
-
 
 @mutant("D8", aim="stopped installs")
 def log_is_reset_before_the_state_is_switched(patches: Patches) -> None:
@@ -46,9 +44,6 @@ def snapshot_is_not_verified(patches: Patches) -> None:
 def snapshot_is_not_synced(patches: Patches) -> None:
     """A received snapshot's files are not synced before the state pointer switches to them."""
     patches.rewrite(SnapshotReceiver, "_verify", ("file.sync()", "pass"))
-
-
-# --- damage -----------------------------------------------------------------------------------------------------------
 
 
 @mutant("D32a", aim="rotting senders")
@@ -90,9 +85,6 @@ def repair_forgets_the_vote(patches: Patches) -> None:
 def replacement_is_swept_away(patches: Patches) -> None:
     """A running node deletes the replacement for its damaged state as a leftover before swapping it in."""
     patches.rewrite(RaftNode, "_replace_state", ("self._state_directory.retain(path)", "pass"))
-
-
-# --- flushes ----------------------------------------------------------------------------------------------------------
 
 
 @mutant("D10a", aim="removed segments")
@@ -149,9 +141,6 @@ def found_pointer_is_trusted(patches: Patches) -> None:
         "_read_pointer",
         ("        files.sync_dir(directory)\n        name = _decode", "        name = _decode"),
     )
-
-
-# --- data directory ownership -----------------------------------------------------------------------------------------
 
 
 @mutant("D13a", aim="first starts")

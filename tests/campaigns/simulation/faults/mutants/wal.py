@@ -13,8 +13,6 @@ from tests.campaigns.simulation.faults.mutants.mutant import Catalogue, Patches
 catalogue = Catalogue()
 mutant = catalogue.mutant
 
-# --- syncing before replying ------------------------------------------------------------------------------------------
-
 
 @mutant("D1")
 def acknowledgement_before_the_sync(patches: Patches) -> None:
@@ -65,9 +63,6 @@ def terms_are_not_recorded(patches: Patches) -> None:
 def reset_does_not_record_the_term(patches: Patches) -> None:
     """Resetting the log to a snapshot from a later term does not record that term."""
     patches.rewrite(Wal, "reset", ("if term > self.term:", "if False:"))
-
-
-# --- files ------------------------------------------------------------------------------------------------------------
 
 
 @mutant("D4a")
@@ -180,9 +175,6 @@ def header_checksum_is_ignored(patches: Patches) -> None:
         "_read_header",
         ("if crc32c(seed, checksummed) != _CHECKSUM.unpack_from(data, end - _CHECKSUM.size)[0]:", "if False:"),
     )
-
-
-# --- syncing ----------------------------------------------------------------------------------------------------------
 
 
 @mutant("D11a", aim="failing syncs")
