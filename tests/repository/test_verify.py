@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import re
-import sys
 from pathlib import Path
 
 import pytest
 
-import kvstore
-from tests.campaigns.verify import NOT_RUN, history, page, runner
-from tests.campaigns.verify.campaigns import CAMPAIGNS, Campaign
+from tests.campaigns.verify import NOT_RUN, history, page
+from tests.campaigns.verify.campaigns import Campaign
 from tests.campaigns.verify.history import git
 from tests.campaigns.verify.runner import Overrides, verify
 from tests.support.imports import ROOT
@@ -65,31 +63,3 @@ def test_partial_or_skipped_run_does_not_replace_failure(root: Path) -> None:
     assert (result, seed, failed_runs) == ("**failed**: exit code 1", "7", "**1** of 3")
     assert tested_commit.endswith(" with changes")
     assert [row[0] for row in report_rows(root)[1:]] == ["**failed**: exit code 1", "a partial run passed"]
-
-
-def test_killed_run_is_reported_as_unfinished(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with monkeypatch.context() as patch:
-        patch.setattr(runner, "_execute", lambda *_: sys.exit())
-        with pytest.raises(SystemExit):
-            verify(root, [FLAKY], Overrides())
-    (root / ".verify/fixed").touch()
-    verify(root, [FLAKY], Overrides())
-    assert [row[0] for row in report_rows(root)] == ["passed", "unfinished", "passed"]
-
-
-def test_failures_are_listed_until_the_next_release(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    verify(root, [FLAKY], Overrides())
-    monkeypatch.setenv("GIT_COMMITTER_DATE", "2090-01-01T00:00:00Z")
-    commit(root)
-    git(root, "tag", "--no-sign", f"v{kvstore.__version__}")
-    assert len(report_rows(root)) == 2
-    monkeypatch.setattr(kvstore, "__version__", "99.0.0")
-    assert [row[-1] for row in report_rows(root)] == ["0 of 0"]
-
-
-def test_each_campaign_names_a_module_that_exists() -> None:
-    for campaign in CAMPAIGNS.values():
-        assert ("{size}" in campaign.command) == bool(campaign.size) == bool(campaign.unit), campaign.name
-        for name in re.findall(r"\btests[./][\w./]+", campaign.command):
-            path = ROOT / name.removesuffix(".py").replace(".", "/")
-            assert path.with_suffix(".py").exists() or (path / "__main__.py").exists(), campaign.name

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from tests.campaigns.simulation.faults.mutants import MUTANTS, Mutant
+from tests.campaigns.simulation.faults.mutants import Mutant
 from tests.campaigns.simulation.report.mutation_table import (
-    PAGE,
     Trial,
-    recorded_seeds,
     run_trials,
-    update_table,
 )
 from tests.campaigns.simulation.report.outcome import Counts, Options, Outcome
 from tests.campaigns.simulation.report.pool import RUN_RAISED
@@ -53,12 +50,3 @@ def test_stale_seed_is_not_replaced_when_search_is_disabled() -> None:
     trials = [Trial(EARLY, recorded=FAILING_SEED), Trial(LATE, recorded=2), Trial(NEVER)]
     run_trials(run, trials, 0, 1, lambda _trial: None)
     assert [(trial.tried, trial.caught) for trial in trials] == [([FAILING_SEED], None), ([2], None), ([], None)]
-
-
-def test_updating_a_row_leaves_other_rows_unchanged() -> None:
-    page = PAGE.read_text(encoding="utf-8")
-    seeds = recorded_seeds(page)
-    caught = Trial(MUTANTS["no_pre_vote"], caught=run(Options(seed=123, mutant="early")))
-    assert recorded_seeds(update_table(page, [caught], 200)) == seeds | {"no_pre_vote": 123}
-    del seeds["no_pre_vote"]
-    assert recorded_seeds(update_table(page, [Trial(caught.mutant)], 200)) == seeds

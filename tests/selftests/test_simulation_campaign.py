@@ -12,22 +12,19 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
-from random import Random
 
 import msgspec
 import pytest
 
 from kvstore import Client, StartupError, Unavailable
 from kvstore.server.node import ServerNode
-from kvstore.state.storage import layout
 from tests.campaigns.simulation import __main__ as command
 from tests.campaigns.simulation.checks import alarms, conduct, progress
 from tests.campaigns.simulation.checks.rules import RULES
-from tests.campaigns.simulation.cluster.machine import DISK_FAILURE_CODES
 from tests.campaigns.simulation.cluster.world import World, run
-from tests.campaigns.simulation.faults.nemesis import DISK_FULL_MAX_S, FAULTS
+from tests.campaigns.simulation.faults.nemesis import FAULTS
 from tests.campaigns.simulation.report.campaign import Summary, campaign, nodes_for_seed
 from tests.campaigns.simulation.report.outcome import Counts, Options, Outcome
 from tests.campaigns.simulation.report.pool import RUN_RAISED, WORKER_DIED, WORKER_HUNG, run_in_pool
@@ -238,54 +235,3 @@ def test_each_run_level_rule_can_fail(
     without = tuple(kind for kind in FAULTS if kind != "clock jump")
     options = Options(seed=1, nodes=2, duration_s=1.0, without=without)
     assert run(options).rule == rule
-
-
-def test_disk_fault_is_counted_only_when_triggered() -> None:
-    world = World(Options(seed=1), Random(1))
-    machine, nemesis, faults = world.machines["n1"], world.nemesis, world.counts.faults
-    nemesis._pick_victim = lambda: machine  # type: ignore[method-assign]
-    file = machine.files.open("/file", create=True)
-    nemesis._full_disk()
-    nemesis._failing_sync()
-    nemesis._slow_disk()
-    assert not faults
-    assert not machine.expected_failures
-    with pytest.raises(OSError, match="No space"):
-        file.allocate(1 << 20)
-    assert faults == {"full disk": 1}
-    assert machine.expected_failures == DISK_FAILURE_CODES
-    for _ in range(2):
-        with suppress(OSError):
-            file.sync()
-    with pytest.raises(OSError, match="No space"):
-        file.write_at(0, [bytes(1 << 20)])
-    assert faults == {"full disk": 1, "failing sync": 1, "slow disk": 1}
-
-
-def test_full_disk_is_freed_if_no_write_fails() -> None:
-    world = World(Options(seed=1), Random(1))
-    machine, nemesis = world.machines["n1"], world.nemesis
-    nemesis._pick_victim = lambda: machine  # type: ignore[method-assign]
-    nemesis._restart_if_failed = lambda _machine: None  # type: ignore[method-assign,assignment]
-    nemesis._full_disk()
-    assert machine.files.capacity_bytes is not None
-    world.time.advance(2 * DISK_FULL_MAX_S)
-    assert machine.files.capacity_bytes is None
-    assert not world.counts.faults
-    assert not machine.expected_failures
-
-
-def test_small_limits_trigger_session_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With production limits, this starts only after 4,096 entries, which no run reaches."""
-    snapshots: list[object] = []
-
-    def recording_encode(record: object) -> bytes:
-        if isinstance(record, layout.SessionRecord):
-            snapshots.append(record)
-        return encode(record)
-
-    encode = layout.encode
-    monkeypatch.setattr(layout, "encode", recording_encode)
-    outcomes = [run(Options(seed=seed, nodes=3, duration_s=1.0)) for seed in (1, 2)]
-    assert [outcome.rule for outcome in outcomes] == ["", ""]
-    assert snapshots

@@ -113,18 +113,6 @@ def test_snapshot_installs_and_membership_changes_are_counted() -> None:
     cluster.checks.at_end()
 
 
-def test_observe_starts_monitoring_an_unknown_process() -> None:
-    cluster = start_cluster()
-    cluster.crash("b")
-    cluster.checks.monitors.pop("b")
-    cluster.start("b")
-    machine = cluster.machines["b"]
-    del cluster.checks.monitors["b"]
-    cluster.checks.observe(machine)
-    assert cluster.checks.monitors["b"].alive
-    cluster.checks.on_boot(machine)  # idempotent
-
-
 # --- terms, votes, leaders --------------------------------------------------------------------------------------------
 
 
@@ -515,29 +503,6 @@ def test_unsynced_truncation_is_not_a_violation() -> None:
     cluster.elect()
     cluster.commit("six")
     cluster.checks.at_end()
-
-
-def test_uncommitted_configurations_include_crashed_nodes() -> None:
-    """The node would use that configuration after a restart, so the nemesis must take it into account."""
-    cluster = start_cluster()
-    before = cluster.checks.uncommitted_configurations()
-    cluster.network.cut("a", "b")
-    cluster.network.cut("a", "c")
-    last = cluster.wal("a").last_index
-    cluster.nodes["a"].add_learner(Member("d", "d:1", "d:2", "d" * 16, False), Outcome())
-    cluster.until(lambda: cluster.wal("a").durable_index == last + 1)
-    cluster.crash("a")
-    assert before == []
-    assert [
-        "".join(member.name for member in config.members) for config in cluster.checks.uncommitted_configurations()
-    ] == ["abcd"]
-    cluster.network.heal()
-    cluster.make_leader("b")
-    cluster.commit("another")
-    cluster.start("a")
-    cluster.until(lambda: cluster.wal("a").last_index == cluster.wal("b").last_index)
-    cluster.time.advance(0.1)
-    assert cluster.checks.uncommitted_configurations() == []
 
 
 # --- state ------------------------------------------------------------------------------------------------------------

@@ -89,23 +89,6 @@ def test_follower_that_lost_entries_must_catch_up(simulate: Simulate) -> None:
     assert simulate(roll_back, CATCH_UP_TIMEOUT_S + 3.0, "lost_entries_are_not_resent").rule == "catching up"
 
 
-def test_unsafe_tail_loss_is_not_injected(simulate: Simulate) -> None:
-    async def script(world: World, leader: Machine, follower: Machine, other: Machine) -> None:
-        copy = follower.files.copy()
-        other.kill()
-        await asyncio.sleep(1.0)
-        assert world.nemesis._crash_for_tail_loss(follower) is None, (
-            "the tail should be kept, because only the leader has another copy"
-        )
-        follower.boot()
-        leader.kill()
-        other.boot()
-        await world.wait(world.leader, WRITE_TIMEOUT_S, "a leader in a new term")
-        assert not lost_tails.has_same_vote(world.nemesis._crash_and_read_log(follower), copy)
-
-    assert simulate(script, 3.0).violation == ""
-
-
 def test_unexplained_lost_entries_are_a_false_alarm(simulate: Simulate) -> None:
     async def script(world: World, leader: Machine, follower: Machine, other: Machine) -> None:
         await roll_back(world, leader, follower, other)

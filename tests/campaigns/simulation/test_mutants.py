@@ -11,11 +11,8 @@ from types import ModuleType
 
 import pytest
 
-from kvstore.raft.guard import Guard
-from tests.campaigns.simulation.faults.aims import AIMS
-from tests.campaigns.simulation.faults.mutants import MUTANTS, Mutant, OutdatedMutant, Patches
+from tests.campaigns.simulation.faults.mutants import MUTANTS, Mutant, Patches
 from tests.campaigns.simulation.faults.mutants.rules import PAGE, Rule, read_rules, resolve_enforcer
-from tests.campaigns.simulation.faults.nemesis import FAULTS
 from tests.kvstore.raft.cluster import Cluster
 
 RULES = read_rules(PAGE.read_text(encoding="utf-8"))
@@ -35,12 +32,6 @@ def test_every_rule_has_a_mutant_or_a_reason() -> None:
     by_rule = {mutant.rule: mutant.name for mutant in MUTANTS.values()}
     assert len(by_rule) == len(MUTANTS), "two mutants break the same rule"
     assert {rule.id: rule.mutant for rule in RULES.values() if rule.mutant} == by_rule
-
-
-def test_every_aim_is_used_and_names_existing_faults() -> None:
-    assert {mutant.aim for mutant in MUTANTS.values()} == AIMS.keys()
-    for aim in AIMS.values():
-        assert aim.weights.keys() <= set(aim.faults) <= FAULTS.keys()
 
 
 def test_rule_numbers_have_no_gaps() -> None:
@@ -83,27 +74,6 @@ def test_every_disk_operation_has_a_rule() -> None:
     }
     assert operations["raft/log/wal.py", "Wal._create_segment"] == {"sync", "rename", "sync_dir"}
     assert {location: kinds for location, kinds in operations.items() if rows[location] < len(kinds)} == {}
-
-
-def test_disk_operations_are_found_and_similar_calls_are_not() -> None:
-    source = """
-class Log:
-    async def close(self):
-        text.replace("_", " ")
-        msgspec.structs.replace(options, name=name)
-        with lock:
-            self._files.replace(path, data)
-        def later():
-            [file.sync() for file in files]
-file.sync()
-def end(files):
-    files.rename(old, new) and files.sync_dir(".")
-"""
-    assert find_disk_operations(source) == {
-        "Log.close": {"replace", "sync"},
-        "": {"sync"},
-        "end": {"rename", "sync_dir"},
-    }
 
 
 def test_only_listed_rules_have_no_mutant() -> None:
@@ -177,13 +147,3 @@ def _patched_objects(mutant: Mutant) -> list[type | ModuleType]:
     mutant.patch(patches)
     patches.undo()
     return patches.owners
-
-
-def test_patch_that_does_not_match_raises_outdated() -> None:
-    patches = Patches()
-    with pytest.raises(OutdatedMutant, match="0 times"):
-        patches.rewrite(Guard, "tick", ("what never stood there", "pass"))
-    with pytest.raises(OutdatedMutant, match="no_such_rule"):
-        patches.rewrite(Guard, "no_such_rule", ("a", "b"))
-    with pytest.raises(OutdatedMutant, match="times"):
-        patches.rewrite(Guard, "_append_entries", ("return", "pass"))

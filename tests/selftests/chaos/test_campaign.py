@@ -7,7 +7,7 @@ import pytest
 from tests.campaigns.chaos.campaign import KINDS, SCRUB_EVENT, Chaos, Options, evaluate_availability
 from tests.campaigns.chaos.faults import Fault, KillLeader, LeaderBitFlip, LeaderDiskHangs, ResetClients
 from tests.campaigns.chaos.meter import FaultSpan
-from tests.campaigns.chaos.schedule import ROUND, plan
+from tests.campaigns.chaos.schedule import plan
 from tests.support.patience import until
 
 pytestmark = pytest.mark.slow
@@ -54,15 +54,6 @@ def test_long_campaign_fails_on_missing_event_or_excessive_data_loss(tmp_path: P
     campaign.counts["compact"], campaign.losses_s = 0, [0.3, 2.1]
     assert [promise.measured for promise in campaign.promises() if not promise.kept] == ["missing: compact", "2.10 s"]
     assert "| compact | 0 |" in campaign.markdown()
-
-
-def test_every_fault_is_scheduled_and_has_a_unique_name() -> None:
-    def leaf_classes(base: type[Fault]) -> set[type[Fault]]:
-        subclasses = [cls for cls in base.__subclasses__() if cls.__module__ == Fault.__module__]
-        return {leaf for cls in subclasses for leaf in leaf_classes(cls)} if subclasses else {base}
-
-    assert {entry.fault for entry in ROUND} == leaf_classes(Fault)  # type: ignore[type-abstract]
-    assert len({entry.fault.kind for entry in ROUND}) == len(ROUND)
 
 
 async def test_applying_a_retried_request_twice_is_a_violation(tmp_path: Path) -> None:

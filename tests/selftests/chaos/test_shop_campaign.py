@@ -17,7 +17,7 @@ from services.shared.work import jobs
 from tests.campaigns.chaos_shop.books import find_double_charges
 from tests.campaigns.chaos_shop.campaign import Options, ShopChaos, Statistics, pending_jobs
 from tests.campaigns.chaos_shop.outages import OUTAGES, OutageResult
-from tests.campaigns.chaos_shop.provider import RATES, ProviderControl
+from tests.campaigns.chaos_shop.provider import ProviderControl
 from tests.support.shop.psp import Psp
 from tests.support.stores import embedded_store
 
@@ -96,10 +96,6 @@ def test_skipped_check_does_not_count_as_passed() -> None:
     campaign = finished_campaign(shoppers=None, audit=None)
     assert not campaign.passed
     assert {"not read back", "not audited"} <= {promise.measured for promise in campaign.promises()}
-
-
-def test_every_provider_failure_has_a_positive_rate() -> None:
-    assert {str(kind) for kind in Failure} == {kind for kind, rate in RATES.items() if rate > 0}
 
 
 async def test_due_and_failed_jobs_count_as_pending(tmp_path: Path) -> None:

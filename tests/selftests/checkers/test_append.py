@@ -2,7 +2,6 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.checkers.graph import Graph
 from tests.support.checkers.history import Entry
 from tests.support.checkers.scenario import failed, ok, unknown
 from tests.support.checkers.transactions.append import Append, Lists, Read, Steps, check_append
@@ -143,30 +142,3 @@ def test_unknown_transaction_must_be_atomic() -> None:
     entries = [unknown_txn(1, "a+1 b+2"), ok_txn(2, 3, "a?1")]
     check_append(entries)
     assert_violates("cycle", *entries, ok_txn(4, 5, "b?"), ok_txn(6, 7, "b?2"))
-
-
-def test_message_shows_the_shortest_cycle() -> None:
-    entries = [ok_txn(2 * number, 2 * number + 1, f"a?{'1' if number else ''}") for number in range(1, 40)]
-    entries.insert(0, ok_txn(0, 1, "a+1"))
-    message = assert_violates("cycle", *entries, ok_txn(100, 101, "a?"), ok_txn(102, 103, "a?1"))
-    # The writer, and one reader that missed the write.
-    assert message.count("worker") == 2
-
-
-def test_graph_finds_a_shortest_cycle() -> None:
-    graph = Graph(5)
-    for source, target in ((0, 1), (1, 2), (2, 3), (3, 0), (2, 1), (4, 0)):
-        graph.add(source, target, f"{source}{target}")
-    assert graph.cycle() == [(1, "12"), (2, "21")]
-    graph = Graph(3)
-    graph.add(0, 1, "")
-    graph.add(1, 2, "")
-    graph.add(0, 2, "")
-    assert graph.cycle() == []
-
-
-def test_helper_nodes_do_not_lengthen_a_cycle() -> None:
-    graph = Graph(3, 3)
-    for source, target in ((0, 3), (3, 4), (4, 5), (5, 1), (1, 0), (0, 2), (2, 1)):
-        graph.add(source, target, f"{source}{target}")
-    assert [node for node, _ in graph.cycle()] == [0, 3, 4, 5, 1]

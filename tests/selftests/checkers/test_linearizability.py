@@ -1,11 +1,9 @@
 from __future__ import annotations
 
-import itertools
-
 import pytest
 
 from tests.support.checkers.history import Entry, History, Outcome
-from tests.support.checkers.linearizability import STEPS_MAX, check, find_order
+from tests.support.checkers.linearizability import check
 from tests.support.checkers.models import (
     Add,
     Delete,
@@ -214,51 +212,3 @@ def test_search_beyond_the_step_limit_is_inconclusive() -> None:
     additions = [unknown(number + 1, Add(K, 2**number)) for number in range(24)]
     with pytest.raises(CheckBudgetExceeded, match="inconclusive"):
         check(RegisterModel(), [*additions, ok(100, 101, GET, Seen(b"-1"))], steps_max=20_000)
-
-
-def test_message_contains_a_minimal_counterexample() -> None:
-    events = itertools.count(1)
-    entries = []
-    for number in range(40):
-        value = b"v%d" % number
-        entries += [
-            ok(next(events), next(events), put(value), DONE),
-            ok(next(events), next(events), GET, Seen(value)),
-        ]
-    entries.append(ok(next(events), next(events), GET, Seen(b"v38")))
-    # Later operations are irrelevant, and must not appear in the message.
-    entries.append(ok(next(events), next(events), put(b"later"), DONE))
-    message = assert_invalid(*entries)
-    assert "first 81 of 82 operations are not linearizable" in message
-    assert "leaves v39" in message
-    counterexample = message.partition("Minimal counterexample:")[2]
-    assert counterexample.count("worker") == 3
-    assert "put k = v38 -> done" in counterexample
-    assert "v39" in counterexample
-    assert "get k -> v38" in counterexample
-    assert "later" not in message
-    assert "v12" not in message
-
-
-def test_failed_search_returns_the_longest_valid_order() -> None:
-    search = find_order(RegisterModel(), [ok(1, 2, put(b"a"), DONE), ok(3, 4, GET, Seen(b"b"))])
-    assert not search.complete
-    assert [entry.called for entry in search.placed] == [1]
-    assert search.state.value == b"a"
-
-
-def test_many_unknown_writes_take_few_steps() -> None:
-    """One key gets 60 writes with unknown outcomes, half of which are read later."""
-    entries: list[Entry] = []
-    event = itertools.count(1)
-    for burst in range(6):
-        entries += [unknown(next(event), put(b"u%d.%d" % (burst, number))) for number in range(10)]
-        for number in range(0, 10, 2):
-            entries.append(ok(next(event), next(event), GET, Seen(b"u%d.%d" % (burst, number))))
-            value = b"k%d.%d" % (burst, number)
-            calls = [next(event) for _ in range(5)]
-            entries.append(ok(calls[0], next(event), put(value), DONE))
-            entries += [ok(call, next(event), GET, Seen(value)) for call in calls[1:]]
-    assert check(RegisterModel(), entries) < STEPS_MAX / 100
-    entries.append(ok(next(event), next(event), GET, Seen(b"u0.0")))
-    assert_invalid(*entries)

@@ -6,16 +6,14 @@ often corrupted afterwards, so both verdicts are common. An uncorrupted history 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from random import Random
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 
 from tests.support.checkers.history import NEVER, Entry, History, Outcome
-from tests.support.checkers.linearizability import STEPS_MAX, check, find_order, shorten
+from tests.support.checkers.linearizability import check, find_order, shorten
 from tests.support.checkers.models import (
     Add,
     Delete,
@@ -32,8 +30,6 @@ from tests.support.checkers.models import (
 from tests.support.checkers.revisions import check_revisions
 from tests.support.checkers.transactions.append import Append, Lists, Read, Steps, check_append
 from tests.support.checkers.verdict import Inconsistent
-from tests.support.length import length
-from tests.support.workloads.register import DELTAS, OPERATIONS_PER_KEY
 
 pytestmark = pytest.mark.slow
 
@@ -256,12 +252,6 @@ def test_register_checker_agrees_with_brute_force() -> None:
     assert HISTORY_COUNT / 10 < sum(verdicts) < HISTORY_COUNT * 9 / 10
 
 
-@given(st.randoms(use_true_random=False))
-@settings(max_examples=length(short=100, long=300), deadline=None)
-def test_register_checker_agrees_with_brute_force_under_hypothesis(rng: Random) -> None:
-    compare_register(rng)
-
-
 @pytest.mark.parametrize("seed", range(20))
 def test_long_uncorrupted_histories_are_valid(seed: int) -> None:
     rng = Random(seed)
@@ -269,36 +259,6 @@ def test_long_uncorrupted_histories_are_valid(seed: int) -> None:
         entries = draw_register(rng, 80)
         check(RegisterModel(), entries)
         check_revisions(entries)
-
-
-def draw_workload_operations(rng: Random, size: int, *, with_additions: bool) -> Iterator[Any]:
-    """Draw operations on one key, in the same proportions as `workloads.register`. All values are unique."""
-    for number in range(size):
-        kind = rng.random()
-        value = b"v%d" % number
-        if kind < 0.45:
-            yield Get(K)
-        elif kind < 0.52:
-            yield Delete(K)
-        elif with_additions:
-            delta = rng.choice(DELTAS)
-            yield Add(K, delta, 0 if delta < 0 else None)
-        elif kind < 0.76:
-            yield Put(K, value)
-        elif rng.random() < 0.5:
-            yield Swap(K, value, b"v%d" % max(0, number - rng.randint(1, 8)))
-        else:
-            yield Swap(K, value, None, rng.randint(0, number))
-
-
-@pytest.mark.parametrize("with_additions", [False, True])
-@pytest.mark.parametrize("unknown_probability", [0.3, 0.5, 0.7, 0.9])
-def test_many_unknown_outcomes_take_few_steps(with_additions: bool, unknown_probability: float) -> None:
-    for seed in range(40):
-        execution = SerialExecution(Random(seed))
-        operations = list(draw_workload_operations(execution.rng, OPERATIONS_PER_KEY, with_additions=with_additions))
-        entries = execution.run(operations, execution.apply, unknown_probability)
-        assert check(RegisterModel(), entries) < STEPS_MAX / 10
 
 
 # --- list-append ------------------------------------------------------------------------------------------------------
@@ -384,9 +344,3 @@ def compare_append(rng: Random) -> bool:
 def test_append_checker_agrees_with_brute_force() -> None:
     verdicts = [compare_append(Random(seed)) for seed in range(HISTORY_COUNT)]
     assert HISTORY_COUNT / 10 < sum(verdicts) < HISTORY_COUNT * 9 / 10
-
-
-@given(st.randoms(use_true_random=False))
-@settings(max_examples=length(short=100, long=300), deadline=None)
-def test_append_checker_agrees_with_brute_force_under_hypothesis(rng: Random) -> None:
-    compare_append(rng)

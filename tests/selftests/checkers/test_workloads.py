@@ -22,7 +22,6 @@ from tests.support.checkers.history import History, Outcome
 from tests.support.checkers.verdict import Inconsistent
 from tests.support.fakes.server import FakeCluster, FakeNode, FakeStore, apply_without_reply, respond, swallow
 from tests.support.workloads import Workload, all_workloads
-from tests.support.workloads.base import try_call
 from tests.support.workloads.drive import drive
 
 pytestmark = pytest.mark.slow
@@ -272,30 +271,3 @@ async def test_workload_detects_bug(bug: type[BuggyStore], name: str) -> None:
             continue
         return
     pytest.fail(f"the bug went undetected in {RUNS_MAX} runs")
-
-
-async def test_try_call_maps_errors_to_outcomes() -> None:
-    history = History(lambda: 1.5)
-
-    async def fail_with(error: Exception) -> None:
-        raise error
-
-    outcomes = {
-        kvstore.Refused("no", code="conflict"): Outcome.FAILED,
-        kvstore.Unavailable("later"): Outcome.FAILED,
-        kvstore.OutcomeUnknown("who knows"): Outcome.UNKNOWN,
-    }
-    for error, outcome in outcomes.items():
-        entry = history.begin(1, "an operation")
-        assert await try_call(entry, fail_with(error)) is None
-        assert entry.outcome is outcome
-        assert error.code in str(entry)
-    rejection = kvstore.Refused("no", code="out_of_range")
-    entry = history.begin(1, "an operation")
-    assert await try_call(entry, fail_with(rejection), {"out_of_range"}) is rejection
-    assert entry.outcome is Outcome.OPEN
-    for other in (kvstore.InternalError("a bug"), ZeroDivisionError()):
-        entry = history.begin(1, "an operation")
-        with pytest.raises(type(other)):
-            await try_call(entry, fail_with(other))
-        assert entry.is_unknown

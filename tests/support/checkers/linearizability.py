@@ -27,8 +27,8 @@ from tests.support.checkers.history import NEVER, Entry, format_entries
 from tests.support.checkers.verdict import CheckBudgetExceeded, Inconsistent
 
 # About one second of searching. A key in the register workload has 80 operations and takes hundreds of steps, or
-# thousands if 30 to 90 % of the outcomes are unknown (tests/selftests/checkers/test_property.py allows a tenth of this
-# limit). A longer search would probably never finish, so spread such a workload over more keys instead.
+# thousands if 30 to 90 % of the outcomes are unknown. A longer search would probably never finish, so spread such a
+# workload over more keys instead.
 STEPS_MAX = 1_000_000
 # Minimising a counterexample takes several searches per operation, each about as long as the original. Once this budget
 # is spent, the counterexample is left larger than necessary.
