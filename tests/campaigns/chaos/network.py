@@ -20,7 +20,7 @@ from typing import Any, NoReturn
 import msgspec
 import uvloop
 
-from tests.campaigns.chaos.proxy import PASS, Counts, Listener, Proxy, Rule
+from tests.campaigns.chaos.proxy import PASS, Listener, Proxy, Rule
 from tests.support.patience import PATIENCE_S
 
 _ROOT = Path(__file__).parents[3]
@@ -51,11 +51,7 @@ class _Blackhole(msgspec.Struct, tag="deafen"):
     pairs: list[tuple[str, str]]
 
 
-class _GetCounts(msgspec.Struct, tag="look"):
-    pass
-
-
-_Command = _Open | _SetRule | _Heal | _Reset | _Blackhole | _GetCounts
+_Command = _Open | _SetRule | _Heal | _Reset | _Blackhole
 _encoder = msgspec.json.Encoder()
 _decoder = msgspec.json.Decoder(_Command)
 
@@ -73,7 +69,7 @@ class Network:
         )  # fmt: skip
         async with AsyncExitStack() as cleanup:
             cleanup.push_async_exit(self)
-            await self.counts()
+            await self.heal()  # returns once the proxy is ready
             cleanup.pop_all()
         return self
 
@@ -116,10 +112,7 @@ class Network:
         """Keep the existing connections between `sources` and `targets` open, but discard their traffic."""
         await self._send(_Blackhole(_pairs(sources, targets)))
 
-    async def counts(self) -> Counts:
-        return await self._send(_GetCounts())
-
-    async def _send(self, command: _Command) -> Counts:
+    async def _send(self, command: _Command) -> None:
         process = self._process
         assert process is not None, "the proxy has not been started"
         assert process.stdin is not None
@@ -128,7 +121,6 @@ class Network:
             process.stdin.write(_encoder.encode(command) + b"\n")
             line = await process.stdout.readline()
         assert line, f"the proxy exited with {process.returncode}"
-        return msgspec.json.decode(line, type=Counts)
 
 
 def _pairs(sources: Iterable[str], targets: Iterable[str]) -> list[tuple[str, str]]:
@@ -158,7 +150,7 @@ async def _serve(seed: int) -> None:
             case _Blackhole():
                 for pair in command.pairs:
                     proxy.blackhole(*pair)
-        print(_encoder.encode(proxy.counts).decode(), flush=True)
+        print("ok", flush=True)
     await proxy.close()
 
 

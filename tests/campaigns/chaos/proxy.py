@@ -9,7 +9,6 @@ applies to all traffic from one party to another, regardless of which opened the
 | `PASS` | delivered, subject to `delay_s` ± `jitter_s` and `bytes_per_s` | succeed | data is delivered |
 | `HOLD` | buffered, as if TCP were retransmitting it | hang | data is delivered |
 | `DROP` | discarded, while the connection stays open | hang | the connection is reset |
-| `REJECT` | the connection is reset | are closed immediately | |
 
 Blocking one direction also blocks new connections, because a TCP handshake needs both. `blackhole` makes existing
 connections half-open, and `reset` closes them. Neither affects new connections.
@@ -46,7 +45,6 @@ class Mode(StrEnum):
     PASS = "pass"
     HOLD = "hold"
     DROP = "drop"
-    REJECT = "reject"
 
 
 class Rule(msgspec.Struct, frozen=True, kw_only=True):
@@ -62,7 +60,6 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True):
 PASS = Rule()
 HOLD = Rule(mode=Mode.HOLD)
 DROP = Rule(mode=Mode.DROP)
-REJECT = Rule(mode=Mode.REJECT)
 
 
 class Listener(msgspec.Struct, frozen=True):
@@ -72,14 +69,6 @@ class Listener(msgspec.Struct, frozen=True):
     port: int
     target_port: int
     for_peers: bool
-
-
-class Counts(msgspec.Struct):
-    connections: int = 0
-    open_connections: int = 0
-    passed_bytes: int = 0
-    dropped_bytes: int = 0
-    refused_connections: int = 0
 
 
 def parse_dialler(first_frame: bytes) -> str:
@@ -98,7 +87,6 @@ class Proxy:
 
     def __init__(self, rng: random.Random | None = None) -> None:
         self.rng = rng or random.Random()  # only for jitter
-        self.counts = Counts()
         self._servers: dict[int, asyncio.Server] = {}
         self._rules: dict[tuple[str, str], Rule] = {}
         self._tunnels: dict[_Tunnel, None] = {}
@@ -143,30 +131,23 @@ class Proxy:
             if tunnel.is_blackholed:
                 tunnel.abort()
 
-    def reset(self, first: str, second: str) -> int:
-        tunnels = self._tunnels_between(first, second)
-        for tunnel in tunnels:
+    def reset(self, first: str, second: str) -> None:
+        for tunnel in self._tunnels_between(first, second):
             tunnel.abort()
-        return len(tunnels)
 
-    def blackhole(self, first: str, second: str) -> int:
-        tunnels = self._tunnels_between(first, second)
-        for tunnel in tunnels:
+    def blackhole(self, first: str, second: str) -> None:
+        for tunnel in self._tunnels_between(first, second):
             tunnel.blackhole()
-        return len(tunnels)
 
     def _tunnels_between(self, first: str, second: str) -> list[_Tunnel]:
         return [tunnel for tunnel in self._tunnels if {tunnel.dialler, tunnel.listener.target} == {first, second}]
 
     def register(self, tunnel: _Tunnel) -> None:
         self._tunnels[tunnel] = None
-        self.counts.connections += 1
-        self.counts.open_connections += 1
 
     def unregister(self, tunnel: _Tunnel) -> None:
         if tunnel in self._tunnels:
             del self._tunnels[tunnel]
-            self.counts.open_connections -= 1
 
     def dial(self, tunnel: _Tunnel) -> None:
         task = asyncio.get_running_loop().create_task(self._dial(tunnel))
@@ -233,10 +214,7 @@ class _Tunnel:
             self._timer = None
         outbound = self.proxy.rule(self.dialler, self.listener.target).mode
         inbound = self.proxy.rule(self.listener.target, self.dialler).mode
-        if Mode.REJECT in (outbound, inbound):
-            self.proxy.counts.refused_connections += 1
-            self.abort()
-        elif outbound is not Mode.PASS or inbound is not Mode.PASS:
+        if outbound is not Mode.PASS or inbound is not Mode.PASS:
             self.blackhole()  # a TCP handshake would not have got through, so do not connect to the target
         else:
             self.proxy.dial(self)
@@ -248,10 +226,7 @@ class _Tunnel:
     def rule_changed(self, source: str, old_rule: Rule) -> None:
         end = self.near if source == self.dialler else self.far
         mode = self.rule(end).mode
-        if mode is Mode.REJECT:
-            self.proxy.counts.refused_connections += 1
-            self.abort()
-        elif old_rule.mode in (Mode.DROP, Mode.HOLD) and mode is Mode.PASS and (self.is_blackholed or end.has_dropped):
+        if old_rule.mode in (Mode.DROP, Mode.HOLD) and mode is Mode.PASS and (self.is_blackholed or end.has_dropped):
             self.abort()  # the stream has a gap, or the target was never connected
         else:
             if old_rule.bytes_per_s and not self.rule(end).bytes_per_s:
@@ -330,18 +305,14 @@ class _End(asyncio.Protocol):
             if buffered is None:
                 return
             data = buffered
-        counts = tunnel.proxy.counts
         if tunnel.is_blackholed or self.other.is_disconnected:
-            counts.dropped_bytes += len(data)
             return
         rule = tunnel.rule(self)
         if rule.mode is Mode.DROP:
             self.has_dropped = True
-            counts.dropped_bytes += len(data)
             return
         other = self.other.writable_transport
         if rule is PASS and not self._buffer and other is not None:
-            counts.passed_bytes += len(data)
             other.write(data)
             return
         now = asyncio.get_running_loop().time()
@@ -389,7 +360,6 @@ class _End(asyncio.Protocol):
                 ready.append(self._buffer.popleft()[1])
             data = b"".join(ready)
             self._buffered_bytes -= len(data)
-            self.tunnel.proxy.counts.passed_bytes += len(data)
             other.write(data)
             if self._buffer:
                 self._timer = loop.call_at(self._buffer[0][0], self.flush)
@@ -405,7 +375,6 @@ class _End(asyncio.Protocol):
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        self.tunnel.proxy.counts.dropped_bytes += self._buffered_bytes
         self._buffer.clear()
         self._buffered_bytes = 0
         self._apply_backpressure()
