@@ -1,5 +1,3 @@
-"""The `python -m bench` command."""
-
 from __future__ import annotations
 
 import argparse

@@ -53,7 +53,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace, console: Console) -> int:
-    """Run the benchmark and print the results. Raises BenchError if a page fails."""
     shop, log = LargeShop(options.products), partial(console.out, highlight=False)
     with (
         tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as scratch,
@@ -177,7 +176,6 @@ class LargeShop(ShopWithStorefront):
 
 
 def _product_puts(count: int, category_ids: dict[tuple[str, ...], int]) -> Iterator[kvstore.Put]:
-    """Yield the records of the first `count` seed products."""
     ids = IdGenerator()
     for seeded in (generate_product(SEED, number) for number in range(1, count + 1)):
         product = replace(seeded.product, category_ids=(category_ids[seeded.category],))

@@ -80,7 +80,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace, console: Console) -> int:
-    """Run the comparison and print the results. Raises BenchError if the commit is unknown or a measurement fails."""
     with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as name:
         scratch = Path(name).resolve()
         commit = extract(options.commit, scratch / "source")
@@ -131,7 +130,6 @@ def _figures(measurement: Measurement) -> dict[str, float]:
 
 
 def format_spread(values: Sequence[float]) -> str:
-    """Format the values as "median (minimum to maximum)"."""
     middle, lowest, highest = map(markdown.number, (median(values), min(values), max(values)))
     return f"{middle} ({lowest} to {highest})" if len(values) > 1 else middle
 

@@ -1,8 +1,4 @@
-"""`python -m bench core`: measure kvstore and etcd on the same machine, one at a time.
-
-A point is one combination of workload, connection count and pipeline depth. Each round starts fresh clusters, in
-alternating order. The first round measures all points unless `--brief` is set, and later rounds repeat the main ones.
-"""
+"""`python -m bench core`: measure kvstore and etcd in alternating rounds, each on a fresh cluster."""
 
 from __future__ import annotations
 
@@ -66,7 +62,6 @@ class Options(Struct, frozen=True, kw_only=True):
 
 
 def run(options: Options, console: Console) -> Report:
-    """Run the benchmark and print the report. Raises BenchError if etcd is missing, a request fails or a node exits."""
     settings = LoadSettings(options.keys, options.warmup_s, options.window_s, options.generators)
     peers = {"etcd": Etcd(settings)} if "etcd" in options.peers else {}
     started_at = datetime.now(UTC).strftime("%Y-%m-%d %H:%M UTC")

@@ -78,7 +78,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace, console: Console) -> int:
-    """Run the benchmark and print the results. Raises BenchError if a run fails, or afterwards if an audit failed."""
     from bench.commands import plots  # matplotlib is slow to import, and most commands do not need it
 
     log = partial(console.out, highlight=False)
@@ -129,7 +128,6 @@ def run(options: argparse.Namespace, console: Console) -> int:
 
 
 def format_results(results: Sequence[Result]) -> Iterator[str]:
-    """Yield Markdown tables of the totals and timelines for each system, followed by any warnings."""
     for system in dict.fromkeys(result.system for result in results):
         columns: dict[str, list[Result]] = {}
         for result in results:

@@ -1,5 +1,3 @@
-"""Plots for `python -m bench report` and `python -m bench crowd`."""
-
 from __future__ import annotations
 
 from collections.abc import Sequence

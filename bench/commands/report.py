@@ -1,5 +1,3 @@
-"""Console output for benchmark results."""
-
 from __future__ import annotations
 
 import shlex
@@ -44,7 +42,6 @@ def format_machine(machine: Machine) -> str:
 
 
 def noise_warning(measurements: Sequence[Measurement]) -> str:
-    """Return a warning if other processes disturbed any measurement, or an empty string."""
     background_cores = [
         result.others_cores for result in measurements if result.others_cores is not None and result.others_cores > 0.1
     ]

@@ -32,8 +32,6 @@ _BUYERS_PER_PROVIDER_MS = 3
 
 
 class Variant(Struct, frozen=True):
-    """A shop and the load to measure it with."""
-
     name: str
     run: Run
     system: Callable[[], SaleSystem] = OurShop
@@ -122,7 +120,6 @@ def build_variants(options: argparse.Namespace, sales: int = 0) -> list[Variant]
 
 
 def run(options: argparse.Namespace, console: Console) -> int:
-    """Run the benchmark and print the results. Raises BenchError if a run or an audit fails."""
     log = partial(console.out, highlight=False)
     if options.replay and options.aged:
         raise BenchError("--aged cannot be used with --replay, because an aged shop has different products")

@@ -61,7 +61,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace, console: Console) -> int:
-    """Run the benchmark and print the results. Raises BenchError if a run or an audit fails."""
     log, quota = partial(console.out, highlight=False), Quota(options.share)
     counts = [count for count in _PROCESS_COUNTS if count <= options.up_to]
     with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as name:

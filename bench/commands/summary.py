@@ -1,7 +1,4 @@
-"""`python -m bench report`: run `core`, `visit` and `sale`, and combine their results.
-
-Each benchmark writes a JSON file. The report, its plots and the README's tables are generated from those files alone.
-"""
+"""`python -m bench report`: run `core`, `visit` and `sale`, and build a report from their JSON files."""
 
 from __future__ import annotations
 
@@ -45,7 +42,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace, console: Console) -> int:
-    """Write the report. Raises BenchError."""
     options.out.mkdir(parents=True, exist_ok=True)
     if options.from_json is None:
         _measure(options, console)

@@ -32,8 +32,6 @@ class Summary(Struct, kw_only=True):
 
 
 class _Row(Struct, frozen=True):
-    """A row of the README's table."""
-
     name: str
     workload: str
     connections: int
@@ -50,10 +48,7 @@ _STORE_ROWS = (
 
 
 def read(directory: Path) -> Summary:
-    """Read the results that the commands wrote with `--json`. Raises BenchError.
-
-    `core.json` is required. `crowd.json` and the files named in `SHOPS` are optional.
-    """
+    """Read the results that the commands wrote with `--json`. Only `core.json` is required."""
 
     def load(file: Path, result_type: type[_T]) -> _T:
         try:
@@ -89,10 +84,7 @@ def with_table(page: str, name: str, table: str) -> str:
 
 
 def overview(summary: Summary, rounds_min: int = 1) -> str:
-    """Format the main figures and a description of the machine as Markdown.
-
-    Raises BenchError if a ratio is based on fewer than `rounds_min` rounds.
-    """
+    """Format the main figures as Markdown. Raises BenchError if a ratio has fewer than `rounds_min` rounds."""
     runs = {title: summary.shops[name] for name, title in SHOPS.items() if name in summary.shops}
     points = [run.measurements for run in runs.values()] + [list(summary.store.measurements)]
     caption = (
@@ -113,10 +105,7 @@ def overview(summary: Summary, rounds_min: int = 1) -> str:
 
 
 def _format_crowd(run: crowd.CrowdReport) -> str:
-    """Format the working tree's main figures for each `ample` scenario.
-
-    Raises BenchError if there is no such scenario, or if an audit failed.
-    """
+    """Format the working tree's main figures for each `ample` scenario."""
     columns: dict[str, list[Result]] = {}
     for result in run.results:
         kind, _, multiple = result.scenario.partition(":")

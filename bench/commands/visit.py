@@ -51,7 +51,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace, console: Console) -> int:
-    """Run the benchmark and print the results. Raises BenchError if a response is wrong or the audit fails."""
     log, warmup_s = partial(console.out, highlight=False), min(Run().warmup_s, options.window)
     if not options.cache:
         raise BenchError("--cache must be on, off, or on,off")
@@ -117,7 +116,6 @@ def format_rates(measurements: Sequence[Measurement]) -> str:
 
 
 def format_details(measurement: Measurement) -> str:
-    """Format a shop's throughput, latencies and CPU times as Markdown."""
     latencies = [(kind, number(p50), number(p99)) for kind, (p50, p99) in measurement.latencies_ms.items()]
     latencies.append(("all pages", number(measurement.p50_ms), number(measurement.p99_ms)))
     cpu_us = {**measurement.cpu_us_per_op, "all": sum(measurement.cpu_us_per_op.values())}

@@ -53,7 +53,6 @@ class MeasuredCluster(Cluster):
 
     @property
     def pids(self) -> Mapping[str, list[int]]:
-        """The process ids by role."""
         pids = {node.client_address: node.pid for node in self.nodes.values()}
         return {"leader": [pids.pop(self.leader_address)], "followers": list(pids.values())}
 
@@ -66,10 +65,7 @@ class MeasuredCluster(Cluster):
 
 
 def find_leader(url: str, version: int = 0) -> str:
-    """Return the leader's client address.
-
-    The result is empty if no node responds, there is no leader, or the cluster version is below `version`.
-    """
+    """Return the leader's client address, or "" if there is none or the cluster version is below `version`."""
 
     async def query() -> str:
         async with kvstore.connect(url, timeout_s=_TIMEOUT_S) as kv:
@@ -83,7 +79,6 @@ def find_leader(url: str, version: int = 0) -> str:
 
 
 def populate(url: str, records: Iterable[kvstore.Put]) -> None:
-    """Write the records that a workload needs. Raises KvError."""
     puts = list(records)
 
     async def write() -> None:

@@ -1,5 +1,3 @@
-"""Error reporting and exit codes for the benchmark commands."""
-
 from __future__ import annotations
 
 import signal

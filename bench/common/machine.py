@@ -46,7 +46,6 @@ def tree_cpu_seconds(pid: int) -> float:
 
 
 def children(pid: int) -> list[int]:
-    """Return the ids of a process's direct children."""
     child_pids = []
     for entry in os.listdir("/proc"):
         if entry.isdigit():
@@ -59,7 +58,6 @@ def children(pid: int) -> list[int]:
 
 
 def resident_bytes(pids: Iterable[int]) -> int:
-    """Return the resident memory (RSS) of these processes."""
     return sum(int(_stat_fields(pid)[21]) for pid in pids) * os.sysconf("SC_PAGE_SIZE")
 
 
@@ -93,7 +91,6 @@ def _cpu_model() -> str:
 
 
 def _filesystem(path: Path) -> str:
-    """Return the type of the file system that contains `path`, by finding the longest matching mount point."""
     resolved = str(path.resolve())
     best_mount, best_type = "", "unknown"
     with open("/proc/mounts") as file:

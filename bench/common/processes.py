@@ -1,5 +1,3 @@
-"""Helpers for locating and running the peers' command-line tools."""
-
 from __future__ import annotations
 
 import shutil
@@ -10,7 +8,6 @@ from bench.common.results import BenchError
 
 
 def require(peer: str, program: str, directories: Sequence[str] = ()) -> str:
-    """Return the full path of a peer's program. Raises BenchError if it is not installed."""
     for candidate in (program, *(f"{directory}/{program}" for directory in directories)):
         path = shutil.which(candidate)
         if path is not None:

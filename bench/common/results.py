@@ -89,7 +89,6 @@ def merge_rounds(measurements: Iterable[Measurement]) -> list[Measurement]:
 
 
 def write_json(path: Path | None, report: object, console: Console) -> None:
-    """Write the report as JSON, unless `path` is None."""
     if path is not None:
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(msgspec.json.format(msgspec.json.encode(report, enc_hook=str), indent=2) + b"\n")

@@ -38,7 +38,6 @@ def goodput(
 
 
 def outcome_figures(observations: Observations) -> dict[str, float]:
-    """Summarise the buyers' outcomes, waiting times and errors."""
     buyers = sorted(observations.visitors, key=lambda buyer: buyer.started_at)
     winners = [buyer for buyer in buyers if buyer.outcome == COMPLETED]
     figures = {

@@ -98,7 +98,6 @@ class _Charges(Struct):
 
 
 def measure(run: Run, directory: Path, log: Callable[[str], None]) -> list[Result]:
-    """Run each scenario and return the results. Raises BenchError or ProcessError."""
     shop = ShopBehindProxy(run.products, run.page_processes, run.proxy, run.cores)
     with sale.running(shop, sale.Run(has_documents=True), (), directory) as (setup, provider):
         try:
@@ -287,7 +286,6 @@ class _Round:
             )
 
     async def _prepare_bots(self, sku: str, path: str, observations: Observations) -> list[Visitor]:
-        """Create buyers who already have a cart, retry aggressively, and fill in forms instantly."""
         other_path, timing = await self._shop.add_product(f"decoy-{sku}", STOCK), replace(self._run.timing, typing_s=0)
         bots = [Visitor(self._shop.port, timing, observations, is_aggressive=True) for _ in range(self._run.bots)]
         for bot in bots:

@@ -77,7 +77,6 @@ class ShopBehindProxy(OurShop):
         return f"/products/{sku}"
 
     async def register(self, customers: int) -> None:
-        """Create the first `customers` seed accounts, unless they already exist."""
         async with kvstore.connect(self._url(ADMIN)) as store:
             await load_users(store, SEED, customers, PASSWORD, lambda _: None)
 

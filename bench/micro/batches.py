@@ -30,8 +30,6 @@ def encoded_batch(kind: Kind, count: int) -> bytes:
 
 
 class EntryBuilder:
-    """Builds consecutive log entries for a state machine."""
-
     def __init__(self, machine: Machine) -> None:
         self.machine = machine
         self._index = 0

@@ -28,7 +28,6 @@ ROUNDS = 200
 
 @pytest.fixture
 def entries(tmp_path: Path) -> Iterator[EntryBuilder]:
-    """Yield an entry builder whose state machine contains the workloads' initial records."""
     machine = open_machine(RocksStorage, str(tmp_path / "state"))
     entries = EntryBuilder(machine)
     entries.apply(
@@ -60,6 +59,5 @@ def test_apply(benchmark: BenchmarkFixture, entries: EntryBuilder, kind: Kind, b
 
 
 def test_machine_read(benchmark: BenchmarkFixture, entries: EntryBuilder) -> None:
-    """Read one key with a Range, as a `get` does."""
     result = benchmark(entries.machine.read, Range(workloads.nth_key(7)))
     assert workloads.nth_value(7) in result

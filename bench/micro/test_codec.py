@@ -33,7 +33,6 @@ def test_encode_response(benchmark: BenchmarkFixture) -> None:
 
 
 def test_split_frames(benchmark: BenchmarkFixture) -> None:
-    """Split a single socket read into 16 frames."""
     (request,) = encoded_requests(Kind.PUT, 1)
     data = codec.encode_frame(codec.Write(70_000, 123_456, 77, 76, Raw(request))) * 16
     reader = codec.FrameReader()

@@ -18,8 +18,6 @@ from kvstore.raft.wire.messages import AppendEntries, AppendReply
 
 
 class _Engine:
-    """The engine of a node that is up to date in term 3."""
-
     term = 3
     commit_index = 999
     is_candidate = False
@@ -32,8 +30,6 @@ class _Engine:
 
 
 class _Log:
-    """A log with 1,000 entries of term 3, all durable."""
-
     first_index = 1
     last_index = 1000
     last_term = 3

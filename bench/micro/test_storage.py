@@ -1,5 +1,3 @@
-"""The cost of RocksDB through our storage interface: reading a key, reading a missing key, and writing a batch."""
-
 from __future__ import annotations
 
 from collections.abc import Iterator

@@ -1,5 +1,3 @@
-"""The cost of appending to the write-ahead log, with and without fdatasync, at realistic batch sizes."""
-
 from __future__ import annotations
 
 from collections.abc import Iterator

@@ -50,8 +50,6 @@ class _Node(Struct, frozen=True):
 
 
 class LoadSettings:
-    """Load settings shared by all systems in a run."""
-
     __slots__ = ("generators", "keys", "warmup_s", "window_s")
 
     def __init__(self, keys: int, warmup_s: float, window_s: float, generators: int = 1) -> None:
@@ -124,7 +122,6 @@ class Etcd:
         return measurement
 
     def fill(self, records: Iterable[tuple[bytes, bytes]], value_bytes: int) -> None:
-        """Write the keys and values in transactions. Raises BenchError."""
         puts = (etcd_grpc.put(key, value) for key, value in records)
         batch_size = min(_PUTS_PER_TXN, etcd_grpc.MESSAGE_BYTES_MAX // (value_bytes + 40))  # 40 for the key and framing
 

@@ -26,7 +26,6 @@ _INITDB_OPTIONS = ["--username", USER, "--auth", "trust", "--encoding", "UTF8", 
 
 
 def find_program(name: str) -> str:
-    """Return the path of a PostgreSQL program from PATH or the newest version. Raises BenchError if it is missing."""
     versions = sorted(_VERSIONS_DIRECTORY.glob("*/bin"), key=lambda path: float(path.parent.name))
     return require("postgres", name, [str(path) for path in reversed(versions)])
 
@@ -59,7 +58,6 @@ class PostgresServer:
             self._servers.pop(0).stop(signal.SIGINT)  # the fast shutdown, which does not wait for clients
 
     def check(self) -> None:
-        """Raise ProcessError if a server has exited."""
         assert self._servers
         for server in self._servers:
             server.check()
@@ -69,11 +67,9 @@ class PostgresServer:
         return machine.tree_cpu_seconds(self._servers[0].pid)
 
     def standby_cpu_seconds(self) -> float:
-        """Return the CPU time of all standbys."""
         return sum(machine.tree_cpu_seconds(server.pid) for server in self._servers[1:])
 
     def connection_options(self) -> list[str]:
-        """Return the connection options for PostgreSQL's own clients."""
         return ["-h", str(self.directory), "-p", str(_PORT), "-U", USER]
 
     def sql(self, *arguments: str) -> str:

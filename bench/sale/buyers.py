@@ -38,8 +38,6 @@ _DELAY_MIN_S = 0.005  # no shop is faster under load, and event loop timers have
 
 
 class _Order(Struct, frozen=True):
-    """The fields of an order response that the buyers use."""
-
     id: int
     state: str
     total: int
@@ -74,11 +72,7 @@ class Buyers:
         coupon: str = "",
         has_contact: bool = False,
     ) -> None:
-        """Prepare for `count` concurrent calls to `buy`.
-
-        Unless the buyers poll, `shop` needs a connection for each. `two_requests` sends the payment separately from the
-        order.
-        """
+        """Prepare for `count` concurrent calls to `buy`. Unless the buyers poll, `shop` needs a connection for each."""
         self.paid_count = self.read_count = 0
         self.latencies_s: list[float] = []  # from ordering to capture
         self.may_order = asyncio.Event()

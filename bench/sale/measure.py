@@ -111,18 +111,15 @@ def running(
 
 
 def provider_auth(setup: Setup) -> bytes:
-    """Return the Authorization header for requests to the provider."""
     return f"Authorization: Bearer {setup.environment['SANDBOX_PSP_API_KEY']}\r\n".encode()
 
 
 async def count_webhooks(provider: ConnectionPool, auth_header: bytes) -> WebhookCounts:
-    """Fetch the provider's webhook counters. Raises BenchError."""
     counts = await asyncio.wait_for(provider.send(b"GET /control/counts", auth_header), _STALL_TIMEOUT_S)
     return msgspec.json.decode(counts, type=_Counts).webhooks
 
 
 def measure(system: SaleSystem, run: Run, demand: Demand, directory: Path, log: Callable[[str], None]) -> Measurement:
-    """Measure one run. Raises BenchError if the run or its audit fails."""
     with running(system, run, demand.products, directory) as (setup, provider):
 
         def cpu_seconds() -> dict[str, float]:
@@ -149,8 +146,6 @@ def measure(system: SaleSystem, run: Run, demand: Demand, directory: Path, log: 
 
 
 class _Load:
-    """Runs the buyers and measures their throughput."""
-
     def __init__(
         self,
         setup: Setup,

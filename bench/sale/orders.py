@@ -43,13 +43,11 @@ class Demand(Struct, frozen=True):
 
 
 def synthetic() -> Demand:
-    """Generate one single-unit order per customer."""
     products = [Product(f"kettle-{number}", f"Kettle no. {number}", PRICE + number) for number in range(PRODUCTS)]
     return Demand(products, [_order(number, {products[number % PRODUCTS].sku: 1}) for number in range(CUSTOMERS)])
 
 
 def read(path: Path, lines_max: int) -> Demand:
-    """Read orders from a CSV file, optionally compressed with xz. Raises BenchError."""
     try:
         with (lzma.open if path.suffix == ".xz" else open)(path, "rt", encoding="utf-8", newline="") as file:
             return from_rows(csv.DictReader(file), lines_max)

@@ -72,8 +72,6 @@ _COUPON = {"percent": 10, "limit": 10**9, "customer_limit": 10**9}  # checking b
 
 
 class OurShop:
-    """The `SaleSystem` for our own shop."""
-
     _setup: Setup
     _cluster: MeasuredCluster
     _email_port: int
@@ -185,7 +183,6 @@ class OurShop:
         return f"kvstore://{self._cluster.endpoints}?secret_file={secret_file}"
 
     def _set_up_shop(self, is_new: bool) -> None:
-        """Start the services on the running cluster, and create the shop's products and settings."""
         self._start_services("--users-url=")
         if is_new:
             asyncio.run(self._put_products())
@@ -195,7 +192,6 @@ class OurShop:
             asyncio.run(self._put_invoicing())
 
     def _start_services(self, *orders_options: str) -> Shop:
-        """Start the workers and the order service, passing `orders_options` to the latter."""
         setup = self._setup
         variables = {**setup.environment, **sandbox_variables(setup.provider_url)}
         shop = Shop({Service.ORDERS: self._cluster}, variables, setup.directory)
@@ -214,7 +210,6 @@ class OurShop:
         return shop
 
     def _start_email_server(self) -> None:
-        """Start an SMTP server that discards all emails, and configure the shop to use it."""
         setup, (port,) = self._setup, free_ports(1)
         server = Process(setup.directory / "mail.log", python("bench.sale.mail_server", str(port)))
         self._cleanup.callback(server.start().stop)
@@ -271,7 +266,6 @@ class OurShop:
             await service.send(b"PUT /v1/coupons/" + COUPON.encode(), self._staff_auth(), msgspec.json.encode(_COUPON))
 
     async def _put_products(self) -> None:
-        """Create the products and their stock through the service, as staff do."""
         staff_auth = self._staff_auth()
 
         async def put(product: Product) -> None:
@@ -283,7 +277,6 @@ class OurShop:
         await self._add_stock([product.sku for product in self._setup.products])
 
     async def _add_stock(self, skus: Iterable[str]) -> None:
-        """Add more stock than any run can sell."""
         staff_auth = self._staff_auth()
         delivery = msgspec.json.encode({"delta": STOCK, "reason": "received"})
 
@@ -296,7 +289,6 @@ class OurShop:
 
 
 async def count_paid(store: kvstore.Client) -> int:
-    """Count the fully captured orders. Raises KvError."""
     orders = (decode_order(record.value) async for record in store.scan(prefix=ORDERS))
     return sum([order.captured == order.total async for order in orders])
 

@@ -89,9 +89,6 @@ class _ReplicatedShop(OurShop):
         return processes
 
 
-# --- visits -----------------------------------------------------------------------------------------------------------
-
-
 class _VisitShop(ShopWithStorefront, _ReplicatedShop):
     def add_pages(self, count: int) -> dict[int, Process]:
         """Start `count` more storefront processes, and return all of them by port."""
@@ -137,9 +134,6 @@ def _visit_curve(settings: Settings) -> Iterator[MeasurePoint]:
             run_visits(visit.Run(visitors=_VISITORS, warmup_s=0, window_s=0, visits_min=VISITS_PER_CYCLE // 2), [port])
         yield measure_point
         settings.log(f"the audit is clean: {shop.audit(sales)}")
-
-
-# --- sales ------------------------------------------------------------------------------------------------------------
 
 
 class _SaleShop(_ReplicatedShop):
@@ -191,9 +185,6 @@ def _sale_curve(settings: Settings) -> Iterator[MeasurePoint]:
     yield measure_point
 
 
-# --- reads ------------------------------------------------------------------------------------------------------------
-
-
 @contextmanager
 def _read_curve(settings: Settings) -> Iterator[MeasurePoint]:
     """Serve the reads from learners, so that every point has the same three voters and spare nodes do not help."""
@@ -222,7 +213,6 @@ def _read_curve(settings: Settings) -> Iterator[MeasurePoint]:
 
 
 async def _add_learner(cluster: MeasuredCluster, name: str) -> str:
-    """Add a learner, wait for it to catch up, and return its name."""
     async with cluster.client() as store:
         revision = (await store.range(workloads.nth_key(0))).revision
     node = cluster.join(name, "--learner", "--with-parent")

@@ -41,7 +41,6 @@ _INDEXED_HEADERS = bytes((0x83, 0x86, 0xC1, 0xC0, 0xBF, 0xBE))
 
 
 def put(key: bytes, value: bytes) -> bytes:
-    """Encode a PutRequest."""
     return _field(1, key) + _field(2, value)
 
 

@@ -78,8 +78,6 @@ class Outcome(Struct, frozen=True, kw_only=True):
 
 
 class Generator:
-    """All connections of this process."""
-
     def __init__(self, spec: Spec) -> None:
         self.spec = spec
         self.start_ns = self.end_ns = 0
@@ -90,7 +88,6 @@ class Generator:
         self._failure: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
 
     async def connect(self) -> None:
-        """Open all connections and their sessions. Raises BenchError."""
         host, port = split_address(self.spec.address)
         loop = asyncio.get_running_loop()
         for number in range(self.spec.connections):
@@ -130,7 +127,6 @@ class Generator:
             self._failure.set_exception(BenchError(message))
 
     def connection_finished(self) -> None:
-        """Record that a connection has stopped sending and received its last response."""
         self._active_count -= 1
         if self._active_count == 0:
             self._idle.set()
@@ -169,8 +165,6 @@ class Connection(asyncio.Protocol):
         self.ready: asyncio.Future[None] = loop.create_future()
         self._closed: asyncio.Future[None] = loop.create_future()
 
-    # --- setup and teardown -------------------------------------------------------------------------------------------
-
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop's transports have asyncio's methods but not its base class.
         self._transport = cast(asyncio.Transport, transport)
@@ -198,8 +192,6 @@ class Connection(asyncio.Protocol):
 
     def close(self) -> None:
         self._transport.close()
-
-    # --- hot path -----------------------------------------------------------------------------------------------------
 
     def _request(self, now: int) -> bytes:
         request = self._next_request()

@@ -24,8 +24,6 @@ _START_DELAY_S = 0.05
 
 
 class Point(Struct, frozen=True, kw_only=True):
-    """One combination of workload, connections and pipeline."""
-
     kind: Kind
     connections: int
     pipeline: int = 1
@@ -104,8 +102,6 @@ def measure(
 
 
 class _GeneratorProcess:
-    """A generator subprocess, controlled through its standard input and output."""
-
     def __init__(self, spec: Spec) -> None:
         self._spec = spec
         self._process = subprocess.Popen(

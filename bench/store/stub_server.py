@@ -1,8 +1,4 @@
-"""A stub server for measuring the generator's maximum request rate.
-
-`python -m bench.store.stub_server PORT` speaks the native protocol on loopback, stores nothing, and replies to every
-request with success.
-"""
+"""A stub server that replies to every request with success, for measuring the generator's maximum rate."""
 
 from __future__ import annotations
 

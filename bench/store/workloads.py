@@ -60,7 +60,6 @@ def stock_key(product: int) -> bytes:
 
 
 def initial_records(keys: int) -> Iterator[Put]:
-    """Yield the writes that prepare the store for all workloads."""
     for number in range(keys):
         yield Put(nth_key(number), nth_value(number))
     for product in range(PRODUCTS):

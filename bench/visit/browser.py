@@ -74,7 +74,6 @@ class Browser:
                     await self._fetch(file_kind, file)
 
     async def follow(self, kind: str, text: str) -> None:
-        """Follow the first link with this text."""
         link = re.search(rb'<a [^>]*?href="([^"]+)"[^>]*>\s*%b\s*</a>' % re.escape(escape(text).encode()), self.page)
         if link is None:
             raise self._failure(f"has no link {text!r}")
@@ -98,7 +97,6 @@ class Browser:
             await self.open(kind, f"{path.partition('?')[0]}?{fields}")
 
     def expect(self, text: bytes, is_shown: bool = True) -> None:
-        """Check that the page contains this HTML or, if `is_shown` is false, that it does not."""
         if (text in self.page) != is_shown:
             raise self._failure(f"{'lacks' if is_shown else 'unexpectedly contains'} {text.decode()!r}")
 

@@ -55,7 +55,6 @@ class Run(Struct, frozen=True, kw_only=True):
 
 
 def measure(run: Run, directory: Path, log: Callable[[str], None]) -> Measurement:
-    """Measure one run. Raises BenchError if the run or its audit fails."""
     catalogue, started_at = Catalogue(run.products), time.monotonic()
     with ExitStack() as stack:
         files = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm")))  # a tmpfs, as on a server
@@ -171,7 +170,6 @@ class Load:
 
     @contextmanager
     def _browser(self, slot: int, number: int, cookies: dict[bytes, bytes]) -> Iterator[Browser]:
-        """Yield a browser with a new connection from its own address."""
         address, port = client_address(number), self._ports[slot % len(self._ports)]
         with closing(Connection(address)) as connection:
             yield Browser(connection, port, address, cookies, self._latencies)

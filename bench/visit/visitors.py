@@ -75,7 +75,6 @@ def search_words(seed: SeedProduct, is_narrow: bool) -> str:
 
 
 def customer_email(account: int) -> str:
-    """Return the email address of a seed customer, by zero-based index."""
     return generate_user(SEED, account + 1, PASSWORD).account.email
 
 

@@ -8,12 +8,10 @@ from kvstore.protocol import codec, model
 
 
 def write_frame(value: bytes) -> codec.Write:
-    """Build a sessionless put of the key `k`."""
     return codec.Write(2, 0, 0, 0, Raw(codec.encode_request(model.Put(b"k", value))))
 
 
 def read_frame(level: int) -> codec.Read:
-    """Build a read of the key `k`."""
     return codec.Read(3, level, 0, Raw(codec.encode_request(model.Range(b"k"))))
 
 

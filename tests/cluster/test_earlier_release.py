@@ -41,7 +41,6 @@ def start_old(process: NodeProcess, *arguments: str, url: str = "") -> None:
 
 
 async def run_old_command(cluster: Cluster, *arguments: str, endpoints: str = "") -> tuple[int | None, str]:
-    """Run a command of the earlier release, and return its exit code and output."""
     process = NodeProcess("command", cluster.path, 0, 0)
     process.log_path.unlink(missing_ok=True)
     start_old(process, *arguments, "--timeout", str(PATIENCE_S), url=endpoints or cluster.endpoints)
@@ -102,7 +101,6 @@ async def old_follower(cluster: Cluster) -> AsyncIterator[None]:
 
 
 async def restore_backup(cluster: Cluster) -> Path:
-    """Restore the follower's backup with the current version, and return the new data directory."""
     path = cluster.path / "restored"
     code, _, error = await run_command("restore", str(cluster.path / "backups"), "--data-dir", str(path))
     assert code == 0, error

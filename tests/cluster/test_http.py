@@ -1,5 +1,3 @@
-"""Health checks and metrics over HTTP, with real nodes."""
-
 from __future__ import annotations
 
 import asyncio
@@ -16,8 +14,6 @@ from tests.support.rig.cluster import Cluster, free_ports, until
 
 
 class HttpCluster(Cluster):
-    """A three-node cluster with an HTTP listener on each node."""
-
     def __init__(self, path: Path, arguments: tuple[str, ...] = ()) -> None:
         super().__init__(path, arguments=arguments)
         self.http_ports = dict(zip(self.nodes, free_ports(3), strict=True))

@@ -1,9 +1,4 @@
-"""Nodes never unpickle anything, whether it comes from disk or from the network.
-
-The nodes write a marker file on any attempt to unpickle. The test covers bootstrapping, writes, failover, restarts,
-snapshot transfer, and pickles sent to the peer and client ports. `tests/kvstore/raft/test_engine.py` checks which
-private names of pysyncobj are used.
-"""
+"""Nodes never unpickle anything, whether it comes from disk or from the network."""
 
 from __future__ import annotations
 
@@ -82,7 +77,6 @@ async def send_pickles(cluster: Cluster, marker: Path) -> None:
 
 
 async def send(address: str, content: bytes) -> None:
-    """Send `content`, then wait until the node closes the connection or the timeout expires."""
     host, port = address.split(":")
     reader, writer = await asyncio.open_connection(host, int(port))
     try:

@@ -51,7 +51,6 @@ class MixedCluster(Cluster):
         await self.wait_until_caught_up(name)
 
     async def wait_until_caught_up(self, name: str) -> None:
-        """Wait until the node has applied everything committed so far."""
         commit_index = max(
             [status.commit_index for status in [await self.status(member) for member in self.nodes] if status]
         )
@@ -121,8 +120,6 @@ async def wait_for_version(cluster: Cluster, version: int) -> None:
 
 
 class Load:
-    """Background writers that put unique keys until stopped."""
-
     def __init__(self, kv: Client) -> None:
         self._kv = kv
         self._numbers = itertools.count()

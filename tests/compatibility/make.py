@@ -248,7 +248,6 @@ async def _add_tea(paid_shop: PaidShop) -> list[str]:
 
 
 async def _add_orders(paid_shop: PaidShop) -> dict[str, int]:
-    """Add orders with variants, a coupon, a guest, store credit and a bank transfer. Return their ids."""
     await _users_request(paid_shop, paid_shop.buyer, "POST", "/v1/users/me/addresses", ADDRESS)
     lines = [{"sku": sku, "quantity": 1} for sku in _SHIRT_SKUS]
     to_ship = await paid_shop.post_ok(
@@ -452,7 +451,6 @@ async def _add_orders_awaiting_stock(paid_shop: PaidShop) -> dict[str, int]:
 
 
 async def _correct_email(paid_shop: PaidShop, order_id: int) -> None:
-    """Correct a guest's email address, and wait for the user service to record the change."""
 
     async def is_reported() -> bool:
         return not (await paid_shop.shop.store.range(prefix=UNREPORTED_ERASURES)).records
@@ -481,7 +479,6 @@ async def _add_erased_customer(paid_shop: PaidShop) -> tuple[str, int]:
 
 
 async def _add_staff_with_totp(paid_shop: PaidShop) -> dict[str, str]:
-    """Add a staff member with a second factor. Return {email address: secret}."""
     person, path = await paid_shop.shop.register(Role.STAFF), "/v1/users/me/second-factor"
     secret = (await _users_request(paid_shop, person, "POST", path, {"password": PASSWORD}))["secret"]
     await _users_request(paid_shop, person, "POST", f"{path}/confirmation", {"code": pyotp.TOTP(secret).now()})

@@ -140,7 +140,6 @@ async def test_archived_signed_backups_can_be_restored(archive: Path, tmp_path: 
 
 
 async def _read_v1_stock(store: kvstore.Client) -> dict[str, dict[str, int]]:
-    """Read the stock levels by SKU from records in the format of 1.0.0."""
     stock: dict[str, dict[str, int]] = {}
     async for record in store.scan(prefix=b"orders/stock/"):
         sku, name = record.key.decode().split("/")[2:4]
@@ -161,7 +160,6 @@ async def _check_stock(paid_shop: PaidShop, stock: dict[str, dict[str, int]]) ->
 
 
 async def _check_cancel_and_expiry(paid_shop: PaidShop, manifest: Manifest, stock: dict[str, dict[str, int]]) -> None:
-    """Cancel an archived paid order and let an unpaid one expire, then check that their stock is released."""
     cancelled, expired = ({"id": manifest.orders[name]} for name in ("guest", "transfer"))
     response = await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{cancelled['id']}/cancel", {"reason": "no"})
     assert response["state"] == "cancelling"

@@ -1,5 +1,3 @@
-"""Reuse the store and shop fixtures of the service tests."""
-
 from tests.services.conftest import cheap_hashes, shop, store, target_cluster
 
 __all__ = ["cheap_hashes", "shop", "store", "target_cluster"]

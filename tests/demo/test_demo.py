@@ -1,5 +1,3 @@
-"""Tests for the demo scenario and the process runner behind `make run`."""
-
 from __future__ import annotations
 
 import asyncio
@@ -36,7 +34,6 @@ KILL_TO_ORDER_MS_MAX = 3000  # from killing the leader to the next order; twice 
 
 @asynccontextmanager
 async def dev_cluster(path: Path, base_port: int, has_keys: bool, nodes: int = 3) -> AsyncIterator[LocalStore]:
-    """Run `kvstore dev` with its data in `path`, and stop it with SIGTERM."""
     store = LocalStore(path, ",".join(f"127.0.0.1:{base_port + 10 + node}" for node in range(nodes)))
     if has_keys:
         access_key(store.access, ADMIN)
@@ -163,7 +160,6 @@ def test_invalid_cluster_file_is_an_error(tmp_path: Path, content: str | None) -
 
 @asynccontextmanager
 async def running_procfile(path: Path, procfile: str, *arguments: str) -> AsyncIterator[asyncio.subprocess.Process]:
-    """Start the process runner of `make run` with a custom Procfile."""
     (path / "Procfile").write_text(procfile)
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "demo", "run", *arguments,

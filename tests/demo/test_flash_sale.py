@@ -1,5 +1,3 @@
-"""Tests for the demo controls that start a flash sale and kill a node."""
-
 from __future__ import annotations
 
 import asyncio

@@ -1,5 +1,3 @@
-"""The Procfile starts a working shop under any runner, and with the optional features enabled together."""
-
 from __future__ import annotations
 
 import os

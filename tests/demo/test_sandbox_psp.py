@@ -1,5 +1,3 @@
-"""Tests for the sandbox payment provider's API, idempotency and fault injection."""
-
 from __future__ import annotations
 
 import asyncio
@@ -48,9 +46,6 @@ async def wait_for_result(provider: SandboxProvider, key: str) -> Result:
 
     await until(has_result, PATIENCE_S, f"the result of {key}", poll_s=0.01)
     return results[0]
-
-
-# --- the API ----------------------------------------------------------------------------------------------------------
 
 
 async def test_requests_without_api_key_are_rejected(tmp_path: Path) -> None:
@@ -187,9 +182,6 @@ async def test_action_page_redirects_to_return_url(tmp_path: Path) -> None:
             assert guess.status == 404
 
 
-# --- idempotency ------------------------------------------------------------------------------------------------------
-
-
 async def test_duplicate_requests_create_one_charge(tmp_path: Path) -> None:
     async with Psp(tmp_path) as psp:
         payment = payment_request()
@@ -231,9 +223,6 @@ async def test_key_reused_for_different_request_is_rejected(tmp_path: Path) -> N
             assert (status, response["error"]["code"]) == (409, "idempotency_key_reused")
         (entry,) = await psp.provider.charges()
         assert (entry.charge.authorised, entry.charge.captured) == (1000, 0)
-
-
-# --- failures triggered by a token ------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("failure", [*FAILURES_BEFORE_EFFECT, *FAILURES_AFTER_EFFECT])
@@ -304,9 +293,6 @@ async def test_slow_token_delays_response_but_not_charge(tmp_path: Path) -> None
         started = time.monotonic()
         await psp.authorise(payment_request("tok_slow"))
         assert time.monotonic() - started >= 0.05
-
-
-# --- random failures --------------------------------------------------------------------------------------------------
 
 
 async def test_failure_settings_are_validated_and_stored(tmp_path: Path) -> None:

@@ -1,5 +1,3 @@
-"""Tests for the sandbox provider's process, and its durability across restarts, kills and disk failures."""
-
 from __future__ import annotations
 
 import asyncio
@@ -158,7 +156,6 @@ async def test_requests_fail_after_failed_journal_write(tmp_path: Path, monkeypa
 
 
 async def test_provider_recovers_from_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Requests have an unknown outcome while the disk is full, and succeed when retried afterwards."""
     write = os.write
 
     def partial_write(file: int, data: bytes | memoryview) -> int:

@@ -1,5 +1,3 @@
-"""Tests for the signing, retries and injected failures of the sandbox provider's webhooks."""
-
 from __future__ import annotations
 
 import json

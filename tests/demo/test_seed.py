@@ -1,5 +1,3 @@
-"""Tests for `python -m demo seed`, which must be safe to repeat, interrupt and run concurrently."""
-
 from __future__ import annotations
 
 import asyncio
@@ -52,9 +50,6 @@ async def check_stock(store: kvstore.Client) -> None:
             assert adjustment.reason
     on_hand = [record async for record in store.scan(prefix=b"orders/units/") if record.key.endswith(b"/on_hand")]
     assert {record.key.split(b"/")[2].decode(): int(record.value) for record in on_hand} == levels
-
-
-# --- the generated data -----------------------------------------------------------------------------------------------
 
 
 def test_same_seed_generates_same_data() -> None:
@@ -119,9 +114,6 @@ def test_image_is_determined_by_product_name() -> None:
 def test_adjacent_products_have_different_images() -> None:
     motifs = [next(iter(variant_motifs(1, number).values())) for number in range(1, 97)]
     assert all(left != right for left, right in itertools.pairwise(motifs))
-
-
-# --- loading the data -------------------------------------------------------------------------------------------------
 
 
 async def test_seeded_products_match_what_the_service_writes(store: kvstore.Client) -> None:

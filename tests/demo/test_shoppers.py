@@ -1,5 +1,3 @@
-"""Tests for which responses the simulated shoppers count as errors."""
-
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -34,9 +32,6 @@ async def client_for(respond: Respond, patience_s: float = 5.0) -> AsyncIterator
 
 def problem(code: str) -> web.Response:
     return problem_response(Problem(code, "so it is"), "/", "1")
-
-
-# --- responses --------------------------------------------------------------------------------------------------------
 
 
 async def test_request_is_retried_with_same_idempotency_key() -> None:
@@ -118,9 +113,6 @@ async def test_gap_in_event_stream_is_an_error() -> None:
     assert tally.error_count == 1
 
 
-# --- the ledger -------------------------------------------------------------------------------------------------------
-
-
 def order_body(order_id: int = 7, **changes: Any) -> dict[str, Any]:
     body = {
         "id": order_id, "number": f"N{order_id}", "user_id": 1, "state": "pending_payment", "total": 10,
@@ -130,8 +122,6 @@ def order_body(order_id: int = 7, **changes: Any) -> dict[str, Any]:
 
 
 class LedgerHarness:
-    """A ledger that tracks one order of one account."""
-
     def __init__(self, client: ServiceClient) -> None:
         self.tally = Tally()
         self.ledger = Ledger(self.tally)
@@ -234,9 +224,6 @@ async def test_missing_acknowledged_payment_is_an_error() -> None:
         await harness.ledger.read_back([harness.account])
         assert harness.tally.error_messages == ["part_lost: order 7 has no payment 2"]
         assert harness.order.states[WHOLE_ORDER] == "pending_payment"
-
-
-# --- statistics and whole runs ----------------------------------------------------------------------------------------
 
 
 def test_percentiles_are_accurate_to_five_percent() -> None:

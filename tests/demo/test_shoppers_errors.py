@@ -1,5 +1,3 @@
-"""Tests for how the simulated shoppers count and print errors."""
-
 from __future__ import annotations
 
 from random import Random

@@ -1,5 +1,3 @@
-"""A helper that opens thousands of idle client connections."""
-
 from __future__ import annotations
 
 import contextlib

@@ -50,7 +50,6 @@ def _imports(path: Path, with_types: bool) -> Iterator[str]:
 
 
 def _statements(node: ast.AST, with_types: bool) -> Iterator[ast.AST]:
-    """Yield all statements below a node."""
     for child in ast.iter_child_nodes(node):
         if not with_types and isinstance(child, ast.If) and ast.unparse(child.test) == "TYPE_CHECKING":
             child.body = []

@@ -17,7 +17,6 @@ _BLOCK_CACHE_BYTES = 4 * 1024 * 1024
 
 
 def choose_temp_dir() -> str:
-    """Return the RAM disk if it is usable and `TMPDIR` is unset, or else the default temporary directory."""
     if "TMPDIR" not in os.environ and os.access(_RAM_DISK, os.W_OK):
         stats = os.statvfs(_RAM_DISK)
         if stats.f_bavail * stats.f_frsize >= _FREE_BYTES_MIN and not stats.f_flag & os.ST_NOEXEC:

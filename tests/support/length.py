@@ -9,5 +9,4 @@ T = TypeVar("T")
 
 
 def length(*, short: T, long: T) -> T:
-    """Return `long` if `LONG_TESTS` is set, else `short`. Use it for counts of rounds, seeds or examples."""
     return long if os.environ.get("LONG_TESTS") else short

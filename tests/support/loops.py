@@ -1,5 +1,3 @@
-"""Event loops for tests."""
-
 from __future__ import annotations
 
 import asyncio
@@ -55,7 +53,6 @@ class _IdleSelector(selectors.DefaultSelector):
         self.now_s = time.monotonic()
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        """Advance the clock by exactly `timeout` if no event occurs."""
         events = super().select(timeout)
         if not events and timeout:
             self.now_s += timeout

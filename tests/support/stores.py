@@ -1,5 +1,3 @@
-"""Embedded stores for tests."""
-
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
@@ -12,6 +10,5 @@ import kvstore
 
 @asynccontextmanager
 async def embedded_store(directory: str | Path, **options: Any) -> AsyncIterator[kvstore.Client]:
-    """Open a store as `kvstore.open_embedded` does."""
     async with kvstore.open_embedded(directory, **options) as store:
         yield store

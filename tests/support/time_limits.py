@@ -116,7 +116,6 @@ class _Watchdog:
 
 
 def _kill_children(parent: int) -> None:
-    """Kill all descendants of `parent`, so that a test's nodes do not outlive it."""
     for status in Path("/proc").glob("[0-9]*/status"):
         with suppress(OSError):  # the process has already exited
             if b"\nPPid:\t%d\n" % parent in status.read_bytes():

@@ -18,7 +18,6 @@ _SCHEMA = Path(__file__).with_name("orders.sql")
 
 
 def start_uvicorn(module: str, port: int, processes: int, scratch: Path, variables: dict[str, str]) -> Process:
-    """Serve `module:app` with the given environment variables."""
     command = python("uvicorn", f"{module}:app", "--port", str(port), "--workers", str(processes))
     command += ["--loop", "uvloop", "--http", "httptools", "--no-access-log", "--no-proxy-headers"]
     command += ["--timeout-keep-alive", "600"]  # the buyers keep idle connections open
@@ -43,7 +42,6 @@ def wait_ready(server: Process, url: str, message: str, processes: int) -> None:
 
 
 def dsn(directory: Path) -> str:
-    """Return the DSN of the database whose socket is in `directory`."""
     return f"postgresql://{postgres_server.USER}@/{postgres_server.DATABASE}?host={directory}"
 
 

@@ -56,8 +56,6 @@ class NoResetConnection(asyncpg.Connection):  # type: ignore[misc]  # asyncpg co
 
 
 class Orders:
-    """Per-process state of the order service."""
-
     def __init__(self, pool: Any) -> None:
         self._pool = pool
         self._verifier = TokenVerifier()
@@ -199,7 +197,6 @@ def problem(status: int, code: str) -> Response:
 
 
 def open_pool(size: int) -> Any:
-    """Create a pool of `size` connections, for use with `async with`."""
     return asyncpg.create_pool(
         os.environ[DSN_VARIABLE], min_size=size, max_size=size, connection_class=NoResetConnection
     )

@@ -130,10 +130,7 @@ SYSTEMS = {
 
 
 async def audit(database: PostgresServer, books: Books, sales: int) -> str:
-    """Check the number of paid orders, the provider's charges and the stock.
-
-    Returns a one-line summary. Raises BenchError on any mismatch.
-    """
+    """Check the paid orders, the provider's charges and the stock. See `SaleSystem.audit`."""
     rows = database.sql(*(f"--command={query}" for query in (*_AUDIT_QUERIES.values(), _PAID_ORDERS_SQL))).splitlines()
     for description, count in zip(_AUDIT_QUERIES, rows, strict=False):
         if int(count):

@@ -80,8 +80,6 @@ _decode_payment = msgspec.json.Decoder(_Payment).decode
 
 
 class Sales(Orders):
-    """Request handlers that batch their database access."""
-
     def __init__(self, pool: Any, key: DataKey, provider: Provider) -> None:
         super().__init__(pool)
         self._key = key

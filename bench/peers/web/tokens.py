@@ -50,7 +50,6 @@ class TokenVerifier:
         self._refreshed_at_s = time.time()
 
     def authenticate(self, header: str | None) -> Caller:
-        """Return the user identified by an Authorization header. Raises `Refused`."""
         if header is None:
             raise Refused("authentication_required")
         scheme, _, token = header.partition(" ")

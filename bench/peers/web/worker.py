@@ -62,7 +62,6 @@ class Worker:
                 await asyncio.sleep(_POLL_INTERVAL_S)
 
     async def claim(self, group: asyncio.TaskGroup, at_ms: int) -> None:
-        """Claim the jobs that are due at `at_ms`, and start them in `group`."""
         jobs = await self._pool.fetch(
             "SELECT * FROM claim_jobs($1, $2, $3)", at_ms, CLAIM_TIMEOUT_MS, JOBS_MAX - self._running_count
         )

@@ -1,5 +1,3 @@
-"""End-to-end tests of the backup, restore, verify, recover and inspect commands."""
-
 from __future__ import annotations
 
 import asyncio

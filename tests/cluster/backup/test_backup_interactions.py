@@ -1,5 +1,3 @@
-"""How backups interact with compaction, permissions and disk rollbacks on a real node."""
-
 from __future__ import annotations
 
 import asyncio

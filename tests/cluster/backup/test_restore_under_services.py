@@ -1,5 +1,3 @@
-"""The running shop recovers unaided after all nodes are lost and restored from a backup."""
-
 from __future__ import annotations
 
 import asyncio

@@ -1,5 +1,3 @@
-"""The shared client suites, failover and relaying against a real three-node cluster."""
-
 from __future__ import annotations
 
 import asyncio

@@ -1,5 +1,3 @@
-"""The blocking client against a real cluster, including its use across threads and forks."""
-
 from __future__ import annotations
 
 import asyncio

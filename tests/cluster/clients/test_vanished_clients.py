@@ -1,5 +1,3 @@
-"""A node must close a connection whose network link goes down silently."""
-
 from __future__ import annotations
 
 import asyncio

@@ -1,5 +1,3 @@
-"""Lock waiters, election observers and lease keep-alives survive a temporary loss of quorum."""
-
 from __future__ import annotations
 
 import asyncio

@@ -193,8 +193,6 @@ def is_rejected_by_parser(case: Case) -> bool:
 
 
 class CaseProcess:
-    """A forked process that runs one case."""
-
     def __init__(self, case: Case, root: Path) -> None:
         self.case, self._idle_polls, self._sigterm_sent_at = case, 0, 0.0
         self._directory = Path(tempfile.mkdtemp(dir=root))

@@ -1,5 +1,3 @@
-"""Client commands run against a real node."""
-
 from __future__ import annotations
 
 import asyncio
@@ -141,7 +139,6 @@ async def test_lock_runs_command_exclusively_and_returns_its_exit_code(kv: Run, 
     first_token = int(out)
     code, out, _ = await kv("lock", "job", "--", *print_token)
     assert (code, int(out) > first_token) == (7, True)
-    # Another command can acquire the lock only after the holder releases it.
     wait_script = f"echo in; while [ ! -e '{tmp_path}/release' ]; do sleep 0.05; done"
     holder = asyncio.ensure_future(kv("lock", "job", "sh", "-c", wait_script))
     code, err = 0, ""
@@ -177,7 +174,6 @@ class LockProcess:
         self.command_pid = 0
 
     async def wait_for_start(self) -> None:
-        """Wait for the script to print its process id."""
         assert self.process.stdout is not None
         async with asyncio.timeout(PATIENCE_S):
             self.command_pid = int(await self.process.stdout.readline())

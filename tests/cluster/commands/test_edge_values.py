@@ -1,5 +1,3 @@
-"""Edge values for options and arguments must either work or be rejected with a message."""
-
 from __future__ import annotations
 
 import inspect

@@ -40,7 +40,6 @@ def shell(
 
 @pytest.fixture
 def broken_pipe() -> Iterator[int]:
-    """Yield the write end of a pipe whose read end is closed."""
     reader, writer = os.pipe()
     os.close(reader)
     yield writer

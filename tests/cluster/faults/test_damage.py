@@ -1,5 +1,3 @@
-"""Real nodes detect damaged files, contain the damage, and repair it from another replica."""
-
 from __future__ import annotations
 
 import asyncio
@@ -50,7 +48,6 @@ def state_dir(cluster: Cluster, name: str) -> Path:
 
 
 def flip_bit(cluster: Cluster, name: str, value: bytes = VALUE, pattern: str = "state/state-*/*.sst") -> None:
-    """Flip one bit of `value` in the first matching file that contains it."""
     for path in cluster.nodes[name].data_dir.glob(pattern):
         if (offset := path.read_bytes().find(value)) >= 0:
             with path.open("r+b") as file:

@@ -1,5 +1,3 @@
-"""Nodes that run short of file descriptors."""
-
 from __future__ import annotations
 
 import asyncio

@@ -1,5 +1,3 @@
-"""Real nodes that run out of disk space. For network faults, see test_partitions.py."""
-
 from __future__ import annotations
 
 import asyncio

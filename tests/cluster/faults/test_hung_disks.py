@@ -1,5 +1,3 @@
-"""What `kvstore health` reports when nodes stay responsive while their disks hang."""
-
 from __future__ import annotations
 
 import asyncio

@@ -1,5 +1,3 @@
-"""Two-way partitions, one-way partitions and half-open connections, injected by a proxy between real nodes."""
-
 from __future__ import annotations
 
 import asyncio

@@ -64,9 +64,6 @@ def raise_on_violations(round_number: int, violations: list[str]) -> None:
         )
 
 
-# --- clusters ---------------------------------------------------------------------------------------------------------
-
-
 def build_server_options(path: Path, nodes: int) -> list[ServerOptions]:
     ports = free_ports(2 * nodes)
     addresses = [f"127.0.0.1:{port}" for port in ports]
@@ -191,9 +188,6 @@ async def test_cluster_keeps_acknowledged_writes_after_power_loss(tmp_path: Path
 async def test_check_detects_lost_writes_in_cluster_without_syncs(tmp_path: Path) -> None:
     with pytest.raises(DurabilityError, match=LOST_WRITE_PATTERN):
         await power_cycle_cluster(tmp_path, 1, CONTROL_ROUNDS, sync_does_nothing=True)
-
-
-# --- embedded stores --------------------------------------------------------------------------------------------------
 
 
 class EmbeddedRun:

@@ -78,8 +78,6 @@ async def test_paused_leader_is_replaced_and_serves_no_stale_read(tmp_path: Path
 
 
 class _Load:
-    """Background writers that run until `stop` is called."""
-
     def __init__(self, client: kvstore.Client, writers: int = 8) -> None:
         self._written: dict[bytes, bytes] = {}
         self._stopping = False
@@ -164,11 +162,7 @@ async def test_minority_serves_only_local_reads(tmp_path: Path) -> None:
             assert not isinstance(caught.value, OutcomeUnknown), "the write should be rejected outright"
 
 
-# --- startup errors ---------------------------------------------------------------------------------------------------
-
-
 async def startup_error(*arguments: str) -> str:
-    """Run a node that is expected to fail at startup, and return its stderr."""
     code, _, err = await run_command(*arguments)
     assert code == 5, (code, err)
     return err
@@ -275,11 +269,7 @@ async def test_usage_error_exits_with_code_2(arguments: list[str], tmp_path: Pat
     assert "Traceback" not in err
 
 
-# --- kvstore dev ------------------------------------------------------------------------------------------------------
-
-
 def dev_process(path: Path, *options: str) -> Process:
-    """Return a `kvstore dev` process that keeps its data in `path / "data"`."""
     return Process(path / "dev.log", python("kvstore.cli.main", "dev", "--data-dir", str(path / "data"), *options))
 
 

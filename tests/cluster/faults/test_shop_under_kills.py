@@ -1,8 +1,4 @@
-"""A short version of `make verify NAME=chaos-shop`, with process kills and payment provider failures.
-
-`tests.campaigns.chaos_shop.campaign` checks that acknowledged changes survive, that new orders are confirmed after the
-last fault, and that the audit is clean. Outages are omitted because they take too long.
-"""
+"""A short version of `make verify NAME=chaos-shop`. Outages are omitted because they take too long."""
 
 from __future__ import annotations
 

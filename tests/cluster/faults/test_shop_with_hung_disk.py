@@ -27,7 +27,6 @@ SALE_COUNT = 5
 
 
 async def wait_for_sales(simulation: Simulation) -> None:
-    """Wait until `SALE_COUNT` new orders have been placed and paid."""
     orders = simulation.ledger.orders
     earlier_ids = set(orders)
     await patience.until(

@@ -169,7 +169,6 @@ class Campaign:
 
 
 def current_leader(statuses: list[NodeStatus]) -> str:
-    """Return the name of the leader with the highest term, or "" if there is none."""
     leaders = [status for status in statuses if status.role == "leader"]
     return max(leaders, key=lambda status: status.term).name if leaders else ""
 

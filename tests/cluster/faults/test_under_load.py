@@ -1,8 +1,4 @@
-"""A short version of `make chaos`, with process faults and membership changes under load.
-
-`tests.campaigns.chaos.campaign` checks that the cluster recovers from each fault in time, no process exits
-unexpectedly, client histories are strictly serializable, no acknowledged write is lost, and the replicas are identical.
-"""
+"""A short version of `make chaos`, with process faults and membership changes under load."""
 
 from __future__ import annotations
 

@@ -1,5 +1,3 @@
-"""Real nodes that restart at different addresses."""
-
 from __future__ import annotations
 
 import json
@@ -19,7 +17,6 @@ from tests.support.rig.process import Process, python
 
 @asynccontextmanager
 async def running_command(path: Path, *arguments: str) -> AsyncIterator[None]:
-    """Run a command for the duration of the block, then check that it shuts down cleanly."""
     with Process(path / "command.log", python("kvstore.cli.main", *arguments)) as process:
         yield
         assert await process.terminate() == 0
@@ -45,7 +42,6 @@ async def test_cluster_restarts_with_all_ports_changed(tmp_path: Path) -> None:
 
 
 async def advertises(client: kvstore.Client, endpoints: str) -> bool:
-    """Return whether the cluster lists `endpoints` as its members' client addresses."""
     return ",".join(member.client_address for member in (await client.status()).members) == endpoints
 
 

@@ -1,5 +1,3 @@
-"""A cluster grows from one node to five and shrinks to three without losing writes or stalling clients."""
-
 from __future__ import annotations
 
 import asyncio
@@ -60,7 +58,6 @@ async def join_as_voter(cluster: Cluster, name: str) -> None:
 
 
 async def wait_for_exit(cluster: Cluster, name: str) -> None:
-    """Wait for a removed node to exit, and drop it from `cluster`."""
     node = cluster.nodes[name]
 
     async def has_exited() -> bool:

@@ -1,5 +1,3 @@
-"""Rejected membership changes have no effect, and no node can respond on behalf of another."""
-
 from __future__ import annotations
 
 import json

@@ -1,8 +1,4 @@
-"""The `kvstore` command with a simulated full disk.
-
-The disk of node NAME is full while the file `$KVSTORE_TEST_FAULTS/full.NAME` exists. See
-`tests/support/fakes/power_loss.py` for power loss and `tests/campaigns/chaos/proxy.py` for network faults.
-"""
+"""The `kvstore` command, with a disk that is full while `$KVSTORE_TEST_FAULTS/full.NAME` exists for node NAME."""
 
 from __future__ import annotations
 
@@ -20,8 +16,6 @@ from kvstore.system.env import Environment, File, SystemFiles, system_environmen
 
 
 class _FullFile:
-    """A file on a disk that may be full."""
-
     def __init__(self, file: File, is_full: Callable[[], bool]) -> None:
         self._file = file
         self._is_full = is_full
@@ -42,8 +36,6 @@ class _FullFile:
 
 
 class FullFiles(SystemFiles):
-    """Real files whose writes fail with ENOSPC while `flag` exists."""
-
     def __init__(self, flag: Path) -> None:
         self._flag = flag
 

@@ -59,9 +59,6 @@ class StartEmbedded(Struct, frozen=True, tag=True):
     disk: Disk
 
 
-# --- parent process ---------------------------------------------------------------------------------------------------
-
-
 def start_process(command: StartNode | StartEmbedded, log_path: Path, report_fd: int | None = None) -> Fork:
     """Start a process that logs to `log_path`. An embedded store writes its reports to `report_fd`."""
     arguments = python(__name__, msgspec.json.encode(command).decode())
@@ -77,9 +74,6 @@ def kill_together(processes: Sequence[Fork]) -> None:
         os.kill(pid, signal.SIGKILL)
     codes = [process.wait(PATIENCE_S) for process in processes]
     assert codes == [-signal.SIGKILL] * len(processes), "a process exited before it was killed"
-
-
-# --- child processes --------------------------------------------------------------------------------------------------
 
 
 def main() -> None:

@@ -42,7 +42,6 @@ class Seen(Struct, frozen=True):
 
 
 def check_access(entries: Sequence[Entry]) -> None:
-    """Raise `Inconsistent` if a request was wrongly allowed or denied."""
     changes = sorted(
         (entry for entry in entries if isinstance(entry.operation, Change)), key=lambda entry: entry.called
     )

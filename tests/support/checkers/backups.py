@@ -40,8 +40,6 @@ class Change(Struct, frozen=True):
 
 
 class Backup(Struct):
-    """The content of a backup file."""
-
     revision: int
     records: tuple[Record, ...]
     leases: frozenset[int]
@@ -81,7 +79,6 @@ def read_verified(data: bytes, revision: int, digest: bytes) -> Backup:
 
 
 def check_failed(data: bytes) -> None:
-    """Raise `Inconsistent` if the file left by a failed backup can be restored."""
     try:
         for _ in read_backup(io.BytesIO(data)):
             pass
@@ -103,7 +100,6 @@ def check_same(backup: Backup, records: Sequence[Record], source: str) -> None:
 
 
 def check_digest(backup: Backup, digest: bytes, source: str) -> None:
-    """Raise `Inconsistent` unless the backup matches a replica's digest at the same revision."""
     if backup.digest != digest:
         raise Inconsistent("backup_differs", f"{source} differs from the backup at revision {backup.revision}")
 

@@ -1,5 +1,3 @@
-"""A directed graph with labelled edges and a shortest-cycle search."""
-
 from __future__ import annotations
 
 from collections import deque

@@ -118,12 +118,10 @@ class History:
         return entry
 
     def count(self, *outcomes: Outcome) -> int:
-        """Count the operations with one of `outcomes`, or all operations if none is given."""
         return sum(1 for entry in self.entries if not outcomes or entry.outcome in outcomes)
 
 
 def format_entries(entries: Iterable[Entry], limit: int = 30) -> str:
-    """Format the last `limit` entries in call order, one per line."""
     lines = [f"  {entry}" for entry in sorted(entries, key=lambda entry: entry.called)]
     if len(lines) > limit:
         lines[: len(lines) - limit] = [f"  … {len(lines) - limit} earlier entries"]

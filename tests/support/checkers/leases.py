@@ -51,7 +51,6 @@ LEASE_NOT_FOUND = "lease_not_found"
 
 
 def check_lease(entries: Sequence[Entry]) -> None:
-    """Check the history of one lease, raising `Inconsistent` on a violation."""
     (grant,) = [entry for entry in entries if isinstance(entry.operation, Grant)]
     guaranteed_ttl_s = grant.operation.ttl_s * GUARANTEED_TTL_FRACTION
     renewals = [

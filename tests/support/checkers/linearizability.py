@@ -253,9 +253,6 @@ class _Search:
         return Order(complete, tuple(placed), state, self._steps)
 
 
-# --- failure messages -------------------------------------------------------------------------------------------------
-
-
 def _explain(model: Model[Any], key: Hashable, entries: list[Entry], partial_order: Order) -> str:
     """Describe the first invalid response, a valid order leading up to it and, if short, a minimal counterexample."""
     before, culprit = _first_violation(model, entries)

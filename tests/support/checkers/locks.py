@@ -32,8 +32,6 @@ from tests.support.checkers.verdict import Inconsistent
 
 
 class Waiter(NamedTuple):
-    """An entry in the lock's queue."""
-
     key: bytes
     create_revision: int
 

@@ -19,9 +19,6 @@ from tests.support.checkers.linearizability import UNKNOWN
 UNSEEN = -1
 
 
-# --- operations -------------------------------------------------------------------------------------------------------
-
-
 class Get(Struct, frozen=True, gc=False):
     key: bytes
 
@@ -69,9 +66,6 @@ class Add(Struct, frozen=True, gc=False):
     def __str__(self) -> str:
         bounds = "" if self.min is None and self.max is None else f" within [{self.min}, {self.max}]"
         return f"add {self.delta} to {_display(self.key)}{bounds}"
-
-
-# --- results ----------------------------------------------------------------------------------------------------------
 
 
 class Seen(Struct, frozen=True, gc=False):
@@ -129,9 +123,6 @@ class Rejection(Struct, frozen=True, gc=False):
         return self.code
 
 
-# --- the model --------------------------------------------------------------------------------------------------------
-
-
 class State(NamedTuple):
     value: bytes | None
     revision: int  # the revision of the last change, deletions included, or a lower bound
@@ -142,8 +133,6 @@ _IMPOSSIBLE: tuple[bool, State] = (False, State(None, 0, True))
 
 
 class RegisterModel:
-    """A register whose key is initially absent."""
-
     initial = State(None, 0, True)
 
     def key(self, operation: Any) -> Hashable:
@@ -290,7 +279,6 @@ def _sum(state: State, add: Add) -> tuple[str, int]:
 
 
 def _observed_record(entry: Entry) -> Seen | None:
-    """Return the record that a known operation observed, if any."""
     kind = type(entry.operation)
     observed: Seen | None = None
     if kind is Get:

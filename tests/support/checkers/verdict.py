@@ -1,5 +1,3 @@
-"""Exceptions raised by the checkers."""
-
 from __future__ import annotations
 
 

@@ -42,7 +42,6 @@ class Segment(Struct):
 
 
 def check_watches(entries: Iterable[Entry], segments: Sequence[Segment]) -> None:
-    """Check `segments` against the changes in `entries`, raising `Inconsistent` on a violation."""
     changes = [entry for entry in entries if isinstance(entry.operation, Change)]
     committed = {entry.revision: entry for entry in changes if entry.is_ok and entry.changed}
     writers = {

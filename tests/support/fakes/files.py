@@ -62,8 +62,6 @@ class Stopped(BaseException):
 
 
 class FaultyFile:
-    """An `env.File` opened by `FaultyFiles`."""
-
     __slots__ = ("_files", "_generation", "_inode", "_open", "path")
 
     def __init__(self, files: FaultyFiles, inode: Inode, path: str) -> None:
@@ -170,8 +168,6 @@ class DeferredWork:
 
 
 class FaultyFiles:
-    """An in-memory `env.Files`. See the module docstring for the faults that it can inject."""
-
     def __init__(self, rng: RandomBits | None = None, capacity_bytes: int | None = None) -> None:
         self.rng = rng or random.Random(0)
         self.capacity_bytes = capacity_bytes
@@ -310,7 +306,6 @@ class FaultyFiles:
                 sectors[number] = len(work.syncs)
 
     def _complete_syncs(self, work: DeferredWork, count: int) -> None:
-        """Complete the thread's first `count` syncs."""
         for sync in work.syncs[:count]:
             if isinstance(sync[0], str):
                 self._make_names_durable(sync[1], work)
@@ -332,7 +327,6 @@ class FaultyFiles:
     # --- reading and damaging the disk --------------------------------------------------------------------------------
 
     def image(self) -> dict[str, bytes]:
-        """Return the current content of every file, by path."""
         return {path: inode.read(0, inode.size_bytes) for path, inode in self._names.items()}
 
     def durable_paths(self, prefix: str = "") -> list[str]:

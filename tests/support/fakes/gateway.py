@@ -68,7 +68,6 @@ class InProcessGateway(Gateway):
 
     @contextmanager
     def connected(self) -> Generator[RedisClient, None, None]:
-        """Open a connection for the duration of the `with` block."""
         client = RedisClient(self)
         try:
             yield client
@@ -101,11 +100,8 @@ class RedisClient(asyncio.Transport):
         return [await reply for reply in replies]
 
     async def pushed(self) -> Any:
-        """Wait for the next push message."""
         self._pending_replies.append(message := asyncio.get_running_loop().create_future())
         return await message
-
-    # --- asyncio.Transport --------------------------------------------------------------------------------------------
 
     def write(self, data: bytes | bytearray | memoryview[int]) -> None:
         self._reader.feed(bytes(data))

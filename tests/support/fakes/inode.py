@@ -138,7 +138,6 @@ class Inode:
         self.old.clear()
 
     def start_sync(self) -> PendingSync:
-        """Start a background sync."""
         numbers = dict.fromkeys(self.old)
         for earlier in self.pending_syncs:  # these may finish later, so include their sectors
             numbers.update(dict.fromkeys(earlier.sectors))

@@ -210,7 +210,6 @@ class _Stream(asyncio.Transport):
         self.deliver_at(self.network.time.now_s + self.network.link_latency_s(self._link))
 
     def _deliver(self) -> None:
-        """Deliver everything whose arrival time has passed."""
         self._is_scheduled = False
         outbox, peer, network = self._outbox, self.other, self.network
         source, target, now_s = self.host, peer.host, network.time.now_s
@@ -264,7 +263,6 @@ class _Stream(asyncio.Transport):
             self._on_outbox_drained()
 
     def _on_outbox_drained(self) -> None:
-        """Resume writing or finish closing if the peer has consumed enough data."""
         if self.is_lost:
             if not self._outbox:
                 self.network.lingering.pop(self, None)
@@ -311,11 +309,9 @@ class _Stream(asyncio.Transport):
     # --- receiving ----------------------------------------------------------------------------------------------------
 
     def accepted(self) -> None:
-        """Deliver any data that arrived before the process accepted the stream."""
         self.other.deliver_at(0.0)
 
     def _drain_inbox(self) -> None:
-        """Pass buffered data to the protocol, followed by any pending EOF."""
         network, local, remote = self.network, self.host, self.other.host
         while self._inbox and not self._is_reading_paused and not self.is_lost:
             if (resumes_at := network.ready_at(local)) > network.time.now_s:
@@ -404,8 +400,6 @@ class _Listener:
 
 
 class _HostNetwork:
-    """The `Network` of one host."""
-
     def __init__(self, network: FakeNetwork, host: str) -> None:
         self._network = network
         self._host = host
@@ -482,7 +476,6 @@ class _ConnectAttempt:
 
 
 def _attach_protocol(stream: _Stream, factory: Factory, failed: ErrorCallback | None) -> None:
-    """Create the protocol for a new stream, or report a reset if the stream is already lost."""
     if not stream.is_lost:
         stream.protocol = factory()
         stream.protocol.connection_made(stream)

@@ -81,7 +81,6 @@ class Pki:
         return CertificateFiles(str(self.path / f"{ca}.pem"), *identity)
 
     def tls(self, name: str, ca: str = "ca", *, accepts_plain: bool = False) -> Tls:
-        """Return the TLS configuration of a node that uses these files."""
         files = self.files(name, ca)
         return Tls(Reloader((), lambda: _contexts(files), _fail_on_reload_error), files, accepts_plain=accepts_plain)
 

@@ -116,8 +116,6 @@ def _write_to_disk(file: SystemFile, changes: Sequence[_Write | _Truncate | _All
 
 
 class PowerLossFile:
-    """An `env.File` that buffers changes until they are synced."""
-
     def __init__(self, files: PowerLossFiles, inode: _Inode) -> None:
         self._files = files
         self._inode = inode
@@ -165,16 +163,12 @@ class _NameChange(NamedTuple):
 
 
 class PowerLossFiles:
-    """An `env.Files` that loses unsynced changes when its process is killed."""
-
     def __init__(self, sync_does_nothing: bool = False) -> None:
         self.sync_does_nothing = sync_does_nothing
         self.mutex = threading.RLock()
         self._system = SystemFiles()
         self._inodes: dict[str, _Inode | None] = {}  # the process's view, by path; None if removed
         self._changes: list[_NameChange] = []
-
-    # --- files --------------------------------------------------------------------------------------------------------
 
     def open(self, path: str, create: bool = False) -> File:
         path = os.path.abspath(path)
@@ -227,8 +221,6 @@ class PowerLossFiles:
         path = os.path.abspath(path)
         with self.mutex:
             self._record_name_change(self._inode(path), path, None)
-
-    # --- directories --------------------------------------------------------------------------------------------------
 
     def sync_dir(self, path: str) -> None:
         path = os.path.abspath(path)
@@ -285,8 +277,6 @@ class PowerLossFiles:
 
     def lock(self, path: str) -> Callable[[], None] | None:
         return self._system.lock(path)
-
-    # --- directory entries --------------------------------------------------------------------------------------------
 
     def _inode(self, path: str) -> _Inode:
         if path not in self._inodes:

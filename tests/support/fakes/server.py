@@ -1,8 +1,4 @@
-"""A scriptable fake cluster that speaks the native protocol over loopback.
-
-The nodes share one `Store`, by default a `FakeStore`. A test can script how each node handles its next reads and
-writes: respond, fail, apply but lose the response, ignore the request, or close the connection.
-"""
+"""A fake cluster that speaks the native protocol over loopback. Tests script how each node handles requests."""
 
 from __future__ import annotations
 
@@ -60,8 +56,6 @@ CLUSTER_ID = "fake-cluster"
 
 
 class Store(Protocol):
-    """The store behind a fake cluster."""
-
     @property
     def revision(self) -> int: ...
 
@@ -266,8 +260,6 @@ def _in_range(key: bytes, start: bytes, end: bytes | None) -> bool:
     return key == start if end is None else start <= key and (not end or key < end)
 
 
-# --- scriptable actions -----------------------------------------------------------------------------------------------
-
 Action = Callable[["FakeNode", "_Connection", "Write | Read"], None]
 
 
@@ -276,7 +268,6 @@ def respond(node: FakeNode, connection: _Connection, frame: Write | Read) -> Non
 
 
 def apply_without_reply(node: FakeNode, connection: _Connection, frame: Write | Read) -> None:
-    """Apply the request, but never respond. The connection stays open."""
     node.execute(frame)
 
 
@@ -286,7 +277,6 @@ def apply_and_close(node: FakeNode, connection: _Connection, frame: Write | Read
 
 
 def close(node: FakeNode, connection: _Connection, frame: Write | Read) -> None:
-    """Close the connection before the request takes effect."""
     connection.close()
 
 

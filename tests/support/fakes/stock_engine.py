@@ -1,7 +1,4 @@
-"""Unmodified pysyncobj 0.3.17, driven step by step by the tests that demonstrate its bugs.
-
-`peek` and `poke` read and write its name-mangled private attributes.
-"""
+"""Unmodified pysyncobj 0.3.17, driven step by step by the tests that demonstrate its bugs."""
 
 from __future__ import annotations
 
@@ -20,8 +17,6 @@ NOOP = b"\x01"
 
 
 class RecordingTransport(Transport):  # type: ignore[misc]  # pysyncobj has no types
-    """A transport that records the engine's messages and delivers nothing."""
-
     def __init__(self) -> None:
         super().__init__(None, None, [])
         self.sent: list[tuple[str, dict[str, Any]]] = []
@@ -79,12 +74,10 @@ class StockEngine(SyncObj):  # type: ignore[misc]
     def append(
         self, name: str, term: int, previous: tuple[int, int], *entries: tuple[bytes, int, int], **overrides: Any
     ) -> None:
-        """Receive an append_entries from `name`."""
         fields = {"commit_index": 1, "prevLogIdx": previous[0], "prevLogTerm": previous[1], "entries": list(entries)}
         self.receive(name, type="append_entries", term=term, **(fields | overrides))
 
     def acknowledge(self, name: str, next_index: int, success: bool = True) -> None:
-        """Receive an acknowledgement from `name`."""
         self.receive(name, type="next_node_idx", next_node_idx=next_index, reset=not success, success=success)
 
     def connect(self) -> None:
@@ -98,13 +91,11 @@ class StockEngine(SyncObj):  # type: ignore[misc]
         self.wire.sent.clear()
 
     def campaign(self) -> None:
-        """Start an election."""
         self.connect()
         self.poke("raftElectionDeadline", 0)
         self.tick()
 
     def fill(self, last_index: int, term: int) -> None:
-        """Pad the log with no-op entries up to `last_index`."""
         for index in range(self.end + 1, last_index + 1):
             self.log.add(NOOP, index, term)
 

@@ -119,7 +119,6 @@ class VirtualTime:
         return True
 
     def advance(self, delay_s: float) -> None:
-        """Run everything that is due within `delay_s` from now."""
         until_s = self.now_s + delay_s
         step = self._step
         while step(until_s):

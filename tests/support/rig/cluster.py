@@ -111,8 +111,6 @@ async def until(
 
 
 class NodeProcess(Process):
-    """A node's process, data directory and addresses."""
-
     def __init__(self, name: str, path: Path, peer_port: int, client_port: int) -> None:
         super().__init__(path / f"{name}.log")
         self.data_dir = path / name
@@ -127,8 +125,6 @@ class NodeProcess(Process):
 
 
 class Cluster:
-    """A cluster of node processes named n1, n2, and so on."""
-
     def __init__(
         self,
         path: Path,
@@ -159,8 +155,6 @@ class Cluster:
         self._initial = tuple(self.nodes)
         self.initialised: set[str] = set()  # nodes that know the cluster id and need no --peers
 
-    # --- lifecycle ----------------------------------------------------------------------------------------------------
-
     async def __aenter__(self) -> Cluster:
         try:
             for name in self.nodes:
@@ -187,8 +181,6 @@ class Cluster:
         for node in self.nodes.values():
             print(node.describe(), file=sys.stderr)
 
-    # --- nodes --------------------------------------------------------------------------------------------------------
-
     @property
     def endpoints(self) -> str:
         addresses = ",".join(node.client_address for node in self.nodes.values())
@@ -203,7 +195,6 @@ class Cluster:
 
     @property
     def peers(self) -> str:
-        """The initial members, formatted for --peers."""
         initial_nodes = (self.nodes[name] for name in self._initial)
         return ",".join(f"{node.name}={node.peer_address}/{node.client_address}" for node in initial_nodes)
 
@@ -217,11 +208,9 @@ class Cluster:
         return ["serve", *options, *self.arguments]
 
     def start(self, name: str) -> None:
-        """Start or restart a node."""
         self.nodes[name].run(self._main, self.serve_arguments(name), self._environment)
 
     def join(self, name: str, *options: str) -> NodeProcess:
-        """Start a new node with `kvstore join`."""
         peer_port, client_port = free_ports(2)
         endpoints = self.endpoints
         node = self.nodes[name] = NodeProcess(name, self.path, peer_port, client_port)
@@ -233,7 +222,6 @@ class Cluster:
         return node
 
     def kill(self, name: str) -> None:
-        """Send SIGKILL and wait for the node to exit."""
         self.nodes[name].kill()
 
     def pause(self, name: str) -> None:
@@ -258,8 +246,6 @@ class Cluster:
         _, hard = resource.prlimit(pid, resource.RLIMIT_FSIZE)
         soft = hard if size_bytes == resource.RLIM_INFINITY else size_bytes
         resource.prlimit(pid, resource.RLIMIT_FSIZE, (soft, hard))
-
-    # --- cluster state ------------------------------------------------------------------------------------------------
 
     def client(self, timeout_s: float = PATIENCE_S) -> Client:
         return kvstore.connect(self.endpoints, timeout_s=timeout_s)
@@ -291,12 +277,10 @@ class Cluster:
         return None
 
     async def status(self, name: str, *, digest: bool = False, timeout_s: float = 1.0) -> NodeStatus | None:
-        """Return the status of one node, or None if it does not respond."""
         response = await self.request(name, codec.StatusRequest(2, digest), timeout_s)
         return response.status if isinstance(response, codec.StatusAnswer) else None
 
     async def alarms(self) -> set[str]:
-        """Return the alarms of all nodes that respond."""
         statuses = await asyncio.gather(*(self.status(name) for name in self.nodes))
         return {alarm for status in statuses if status is not None for alarm in status.alarms}
 

@@ -72,7 +72,6 @@ class TableDamage:
         self.flips = 0
 
     async def flip(self) -> None:
-        """Wait until the node has a table file, then flip a random bit in it."""
 
         async def try_flip() -> bool:
             return self._flip(in_records=False)

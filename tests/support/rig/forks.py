@@ -59,7 +59,6 @@ def enable() -> None:
 
 
 def can_fork(command: Sequence[str], directory: Path) -> bool:
-    """Return whether forking is enabled and the command runs a known program of this checkout."""
     if not _is_enabled or list(command[:2]) != [sys.executable, "-m"]:
         return False
     is_other_checkout = directory != _ROOT and (directory / "kvstore").exists()

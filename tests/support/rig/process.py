@@ -34,12 +34,10 @@ class ProcessError(AssertionError):
 
 
 def python(module: str, *arguments: str) -> list[str]:
-    """Return the command that runs `module` with the current interpreter."""
     return [sys.executable, "-m", module, *arguments]
 
 
 def with_file_limit(command: list[str], descriptors_max: int) -> list[str]:
-    """Wrap `command` in `ulimit -n`, unless `descriptors_max` is 0."""
     return ["sh", "-c", 'ulimit -n "$0"; exec "$@"', str(descriptors_max), *command] if descriptors_max else command
 
 
@@ -91,8 +89,6 @@ class Process:
         if error is not None:
             print(self.describe(), file=sys.stderr)
         self.kill()
-
-    # --- lifecycle ----------------------------------------------------------------------------------------------------
 
     def start(self) -> Self:
         """Start the process, without waiting until it is ready."""
@@ -148,14 +144,10 @@ class Process:
             process.kill()  # a no-op if it has exited
 
     def kill(self) -> None:
-        """Send SIGKILL and wait for the process to exit."""
         self.stop(SIGKILL)
 
     async def terminate(self) -> int | None:
-        """Run `stop` without blocking the event loop."""
         return await asyncio.to_thread(self.stop)
-
-    # --- status and logs ----------------------------------------------------------------------------------------------
 
     @property
     def running(self) -> bool:
@@ -173,7 +165,6 @@ class Process:
         return self.process.pid
 
     def check(self) -> None:
-        """Raise ProcessError unless the process is running."""
         if not self.running:
             raise ProcessError(f"{self.name} exited with code {self.exit_code}\n{self.describe()}")
 
@@ -192,11 +183,9 @@ class Process:
         wait_until(f"{self.name} to log {text!r}", lambda: self.has_logged(text, times), [self])
 
     def wait_for_port(self, port: int, within_s: float = PATIENCE_S) -> None:
-        """Wait until the loopback port accepts connections. Raise ProcessError on exit or timeout."""
         wait_until(f"{self.name} to listen", lambda: _is_listening(port), [self], within_s)
 
     def describe(self) -> str:
-        """Return a status line followed by the tail of the log."""
         heading = f"--- {self.name}: {'running' if self.running else 'not running'}"
         return "\n".join([heading, *self.log().splitlines()[-_LOG_TAIL_LINES:]])
 

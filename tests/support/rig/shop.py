@@ -119,8 +119,6 @@ class SandboxProcess(HttpProcess):
 
 
 class WorkerProcess(ShopProcess):
-    """A background job worker."""
-
     def __init__(self, endpoints: str, path: Path, *arguments: str, name: str = "worker") -> None:
         super().__init__(path / f"{name}.log", python("services", "worker", "--endpoints", endpoints, *arguments))
 
@@ -156,7 +154,6 @@ class Shop:
         self._directory = directory
 
     def add(self, name: str, process: _P) -> _P:
-        """Add a program, without starting it."""
         process.environment |= self._environment
         process.directory = self._directory
         self.services[name] = process
@@ -181,7 +178,6 @@ class Shop:
             service.__exit__(error_type, error, traceback)
 
     def stop(self) -> None:
-        """Stop all programs with SIGTERM, in reverse order."""
         with ExitStack() as stack:
             for service in self.services.values():
                 stack.callback(service.stop)
@@ -227,16 +223,13 @@ class Shop:
         return f"{leader} of {service}"
 
     def check(self) -> None:
-        """Raise ProcessError if a process has exited unexpectedly."""
         for name in self.unexpected_exits():
             self._processes()[name].check()
 
     def unexpected_exits(self) -> list[str]:
-        """Return the names of the processes that exited without being killed."""
         return sorted({name for name, process in self._processes().items() if not process.running} - self.down)
 
     def logged_exceptions(self) -> list[str]:
-        """Return the programs' log lines that report an unexpected exception."""
         lines = []
         for name, service in self.services.items():
             with service.log_path.open("rb") as log:

@@ -14,7 +14,6 @@ _POLL_INTERVAL_S = 0.5
 
 @asynccontextmanager
 async def supervised(cluster: Cluster) -> AsyncIterator[None]:
-    """Restart any node that exits during the block, unless its exit code is in `FINAL_EXIT_CODES`."""
 
     async def supervise() -> None:
         while True:

@@ -46,7 +46,6 @@ class CurlExample(Struct, frozen=True):
 
 
 def extract_functions(page: str) -> str:
-    """Return the shell functions that the page defines."""
     return "\n".join(_FUNCTION.findall(page))
 
 

@@ -43,7 +43,6 @@ class DamagedShop:
         return fields
 
     async def set(self, key: str, **fields: Any) -> str:
-        """Update fields of a record and return its key."""
         await self.put(key, {**await self.read(key), **fields})
         return key
 
@@ -68,7 +67,6 @@ class DamagedShop:
         return f"orders/{kind}/{self.orders[name]}/{number:06d}"
 
     async def set_line(self, name: str, position: int = 0, **fields: Any) -> str:
-        """Update fields of an order line and return the order's key."""
         key = self.order(name)
         lines = (await self.read(key))["lines"]
         lines[position] |= fields

@@ -1,5 +1,3 @@
-"""A check that items, handles and images are consistent with their products."""
-
 from __future__ import annotations
 
 import kvstore

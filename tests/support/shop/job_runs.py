@@ -20,5 +20,4 @@ def create_job_run(store: kvstore.Client, service: Service, record: kvstore.Reco
 
 
 def job_put(job: unstable.Job) -> kvstore.Put:
-    """Return the `Put` that enqueues `job` for the order service."""
     return queue_of(Service.ORDERS).write(job)

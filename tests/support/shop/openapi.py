@@ -14,7 +14,6 @@ from services.users.app import create_app as create_users
 
 
 def documents() -> list[dict[str, Any]]:
-    """Return the published documents of the user service and the order service."""
 
     async def read() -> list[dict[str, Any]]:
         # The services do not use the store before they are started.

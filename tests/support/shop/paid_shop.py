@@ -170,10 +170,7 @@ class PaidShop:
             await asyncio.wait(self._worker_tasks)
         self._worker_tasks = []
 
-    # --- customer and staff requests ----------------------------------------------------------------------------------
-
     async def post(self, person: Person, path: str, body: dict[str, Any] | None = None) -> ClientResponse:
-        """Send an idempotent POST to the order service."""
         return await self.shop.orders.post(path, json=body, headers=person.command_headers())
 
     async def post_ok(self, person: Person, path: str, body: dict[str, Any] | None = None) -> dict[str, Any]:
@@ -201,7 +198,6 @@ class PaidShop:
         return await self.post_ok(payer, f"/v1/orders/{order['id']}/payments", {"token": token, **fields})
 
     async def wait_for_order(self, order: dict[str, Any], **expected: Any) -> dict[str, Any]:
-        """Wait until the order has the expected field values, and return it."""
         current: dict[str, Any] = {}
 
         async def matches() -> bool:

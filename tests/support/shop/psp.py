@@ -30,12 +30,10 @@ _order_ids = count(1)
 
 
 def psp_options(path: Path, **overrides: Any) -> Options:
-    """Return options for a sandbox that stores its data in `path / "psp"`."""
     return Options(**{"data_dir": path / "psp", "api_key": API_KEY, "webhook_secrets": (WEBHOOK_SECRET,), **overrides})
 
 
 def payment_request(token: str = "tok_ok", amount: int = 1000, *, order: int | None = None) -> Authorise:
-    """Return an authorisation request for `order`, or for a new order by default."""
     key = request_key(next(_order_ids) if order is None else order, 1, Operation.AUTHORISE)
     return Authorise(key=key, amount=amount, currency="EUR", token=token, reference="Order 0A2C-4E6G")
 
@@ -58,7 +56,6 @@ class Merchant:
 
     @property
     def events(self) -> list[tuple[str, str]]:
-        """The (type, key) of each delivery, in order."""
         events = [json.loads(body) for _, body in self.deliveries]
         return [(event["type"], event["key"]) for event in events]
 
@@ -112,7 +109,6 @@ class Psp:
         return SandboxProvider(self.session, self.url, api_key, [WEBHOOK_SECRET], timeout_s=timeout_s)
 
     async def request(self, method: str, path: str, **options: Any) -> tuple[int, Any]:
-        """Send an authenticated request and return (status, JSON body)."""
         headers = {"Authorization": f"Bearer {API_KEY}", **options.pop("headers", {})}
         async with self.session.request(method, self.url + path, headers=headers, **options) as response:
             return response.status, await response.json()
@@ -123,7 +119,6 @@ class Psp:
         return category_counts
 
     async def wait_for_webhooks(self, **expected: int) -> None:
-        """Wait until the counts of webhook outcomes match `expected`."""
 
         async def matches() -> bool:
             counts = await self.counts("webhooks")

@@ -53,8 +53,6 @@ class Response(NamedTuple):
 
 
 class Client:
-    """A connection that sends raw bytes."""
-
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader = reader
         self.writer = writer
@@ -73,7 +71,6 @@ class Client:
         return Response(int(status_line.split()[1]), headers, body)
 
     async def status(self, request: bytes = b"") -> int:
-        """Send `request` and return only the response's status."""
         return (await self.send(request)).status
 
 

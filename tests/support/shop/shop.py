@@ -125,7 +125,6 @@ class Outbox:
 
 
 def _server(app: web.Application, listener: socket.socket | None) -> TestServer:
-    """Return a server on the already bound `listener`, or on any free port."""
     return TestServer(app, socket_factory=lambda *_: listener) if listener is not None else TestServer(app)
 
 
@@ -222,7 +221,6 @@ class Shop:
         assert await self._delivery.wait_acknowledged(ORDERS, None, PATIENCE_S)
 
     def access_log(self) -> bytes:
-        """Return the combined access log of both services."""
         self._access_log.flush()
         return self._access_lines.getvalue()
 
@@ -245,7 +243,6 @@ class Shop:
         return Person(user_id, email, sign(email=email, is_email_verified=is_verified), sign(Audience.USERS))
 
     async def register(self, role: Role = Role.CUSTOMER) -> Person:
-        """Register an account with `role` and sign in to it."""
         email = f"customer{next(_user_ids)}@example.com"
         body = {"email": email, "password": PASSWORD, "name": "Ada", "age": 36}
         response = await self.users.post("/v1/users", json=body)
@@ -331,7 +328,6 @@ async def sync_erased_list(store: kvstore.Client, list_path: Path) -> None:
 
 
 def stable_headers(response: ClientResponse) -> dict[str, str]:
-    """Return the response's headers, except those that differ on every request."""
     return {name: value for name, value in response.headers.items() if name.lower() not in ("x-request-id", "date")}
 
 

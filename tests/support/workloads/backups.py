@@ -40,13 +40,10 @@ BACKUP_PROBABILITY = 0.05
 PAGE_SIZES = (30, 100, 1000)
 # Slow writers widen the window for changes between pages.
 PAGE_DELAYS_S = (0.0, 0.0, 0.1)
-# The number of backups kept for the final comparison.
 RETAINED_BACKUPS_MAX = 2
 
 
 class _SmallPageClient:
-    """A client that reads backups in small pages."""
-
     def __init__(self, kv: Client, page_records: int) -> None:
         self._kv = kv
         self._page_records = page_records

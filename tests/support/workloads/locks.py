@@ -148,8 +148,6 @@ class LockWorkload:
         for lock in self._locks:
             check_lock([entry for entry in self.history.entries if entry.operation.lock == lock])
 
-    # --- contenders ---------------------------------------------------------------------------------------------------
-
     async def _contend(self, kv: Client, worker: int, lock: str, rng: Random) -> None:
         ttl_s, wait_s, writes = rng.choice(TTLS_S), rng.choice(ACQUIRE_TIMEOUTS_S), rng.choice([0, 1, 1, 2])
         if rng.random() < LAG_PROBABILITY:
@@ -195,8 +193,6 @@ class LockWorkload:
 
         if await try_call(entry, enqueue()):
             entry.ok()
-
-    # --- requests -----------------------------------------------------------------------------------------------------
 
     async def _write(
         self, kv: Client, worker: int, name: str, fence: Compare, key: bytes, token: int, lock: Lock

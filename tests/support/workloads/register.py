@@ -109,8 +109,6 @@ class RegisterWorkload:
         check_reads(self.history.entries)
         check(RegisterModel(), (entry for entry in self.history.entries if not isinstance(entry.operation, LocalGet)))
 
-    # --- operations ---------------------------------------------------------------------------------------------------
-
     async def _get(self, kv: Client, worker: int, slot: _Slot, *, with_revision: bool) -> None:
         entry = self.history.begin(worker, models.Get(slot.key))
         if with_revision:

@@ -1,5 +1,3 @@
-"""Creates the tables and populates them from the JSON file named on the command line."""
-
 import json
 import sys
 from decimal import Decimal

@@ -55,7 +55,6 @@ class RaffleState(Struct, frozen=True):
 
 
 def check_raffle(entries: Sequence[Entry], tickets: frozenset[bytes]) -> None:
-    """Check the history of a raffle that started with `tickets`, raising `Inconsistent` on a violation."""
     acknowledged = [entry for entry in entries if isinstance(entry.operation, Draw) and entry.is_ok and entry.result]
     for entry in entries:
         if isinstance(entry.operation, ReadRaffle) and entry.is_ok:

@@ -41,8 +41,6 @@ class Block(Struct, frozen=True):
 
 
 class RedisModel:
-    """A group of Redis keys, none of which exists initially."""
-
     initial: State = ()
 
     def key(self, operation: Block) -> Hashable:
@@ -64,14 +62,10 @@ class RedisModel:
 
 
 def _put(keys: _Keys, name: bytes, members: Any) -> None:
-    """Store a collection, or delete its key if the collection is empty."""
     if members:
         keys[name] = members
     else:
         keys.pop(name, None)
-
-
-# --- strings ----------------------------------------------------------------------------------------------------------
 
 
 def _get(keys: _Keys, name: bytes) -> bytes | None:
@@ -91,9 +85,6 @@ def _incrby(keys: _Keys, name: bytes, delta: bytes) -> int:
 
 def _delete(keys: _Keys, name: bytes) -> int:
     return int(keys.pop(name, None) is not None)
-
-
-# --- hashes -----------------------------------------------------------------------------------------------------------
 
 
 def _hset(keys: _Keys, name: bytes, *pairs: bytes) -> int:
@@ -119,9 +110,6 @@ def _hdel(keys: _Keys, name: bytes, field: bytes) -> int:
 
 def _hgetall(keys: _Keys, name: bytes) -> tuple[Any, ...]:
     return tuple(keys.get(name, ()))
-
-
-# --- lists ------------------------------------------------------------------------------------------------------------
 
 
 def _lpush(keys: _Keys, name: bytes, *elements: bytes) -> int:
@@ -153,9 +141,6 @@ def _blpop(keys: _Keys, name: bytes, _timeout: bytes) -> tuple[bytes, bytes] | N
 
 def _lrange(keys: _Keys, name: bytes, _start: bytes, _stop: bytes) -> tuple[bytes, ...]:
     return tuple(keys.get(name, ()))
-
-
-# --- sorted sets ------------------------------------------------------------------------------------------------------
 
 
 def _zadd(keys: _Keys, name: bytes, score: bytes, member: bytes) -> int:

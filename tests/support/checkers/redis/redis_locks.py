@@ -66,8 +66,6 @@ class ReadOwner(Struct, frozen=True, gc=False):
 
 
 class TimedReply(Struct, frozen=True, gc=False):
-    """A result and its arrival time."""
-
     value: Any
     at_s: float
 
@@ -81,7 +79,6 @@ class State(NamedTuple):
     since_s: float  # the earliest time at which this state can have been reached
 
     def expired(self) -> State:
-        """Return the state after the key expires."""
         return self if self.token is None else State(None, 0.0, max(self.since_s, self.lives_until_s))
 
 

@@ -30,7 +30,6 @@ from tests.support.checkers.graph import Graph
 from tests.support.checkers.history import NEVER, Entry, format_entries
 from tests.support.checkers.verdict import Inconsistent
 
-# Print only the end of a long list.
 LIST_TAIL_LENGTH = 12
 
 

@@ -59,7 +59,6 @@ class Statement(Struct, frozen=True):
 
 
 def check_bank(entries: Sequence[Entry], initial: Mapping[str, int]) -> None:
-    """Check a history against the `initial` balances of all accounts, raising `Inconsistent` on a violation."""
     transfers = {entry.operation.id: entry for entry in entries if isinstance(entry.operation, Transfer)}
     for entry in entries:
         if isinstance(entry.operation, ReadAccounts) and entry.is_ok:

@@ -62,7 +62,6 @@ class QueueState(Struct, frozen=True):
 
 
 def check_queue(entries: Sequence[Entry]) -> None:
-    """Check the history of one queue, raising `Inconsistent` on a violation."""
     puts = {entry.operation.job: entry for entry in entries if isinstance(entry.operation, PutJob)}
     takes = {entry.operation.taker: entry for entry in entries if isinstance(entry.operation, Take)}
     reads = [entry for entry in entries if isinstance(entry.operation, ReadQueue) and entry.is_ok]

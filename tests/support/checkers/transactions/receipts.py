@@ -56,7 +56,6 @@ class Reading(Struct, frozen=True):
 
 
 def check_receipts(entries: Sequence[Entry], initial: int, delta: int) -> None:
-    """Check the history of one counter, raising `Inconsistent` on a violation."""
     issues = [entry for entry in entries if isinstance(entry.operation, Issue)]
     by_receipt = {entry.operation.receipt: entry for entry in issues}
     assert len(by_receipt) == len(issues), "receipts must be unique"

@@ -18,8 +18,6 @@ from services.orders.rules.draft import FullOrder, base_reads, build_full_order,
 
 
 class DictStore:
-    """An in-memory store with atomic writes and range reads."""
-
     def __init__(self) -> None:
         self.records: dict[bytes, kvstore.Record] = {}
         self.revision = 0
@@ -100,12 +98,10 @@ class Account:
 
     @property
     def net_captured(self) -> int:
-        """The captured amount that has been neither refunded nor charged back."""
         return self.captured - self.refunded - self.charged_back
 
     @property
     def has_open_hold(self) -> bool:
-        """Whether the authorisation is still open, with nothing captured."""
         return self.state == "authorised" and self.captured == 0
 
 
@@ -139,7 +135,6 @@ class Bank:
             self.capture_externally(account)
 
     def capture_externally(self, account: Account) -> None:
-        """Capture the full amount without involving the shop."""
         if account.has_open_hold:
             account.captured, account.is_captured_externally = account.authorised, True
 
@@ -181,7 +176,6 @@ class Bank:
         return Charge(account.id, "EUR", account.authorised, amount, 0, is_voided)
 
     def current_charge(self, account: Account) -> Charge:
-        """Return the charge, including its refunds and chargebacks."""
         charge = self.charge(account)
         repaid = {"refunded": account.refunded, "charged_back": account.charged_back, "lost": account.lost}
         return msgspec.structs.replace(charge, **repaid)

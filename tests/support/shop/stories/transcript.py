@@ -39,7 +39,6 @@ class Transcript:
         self.effect("refused:", problem.code, *errors, repr(problem.detail), problem.headers or "")
 
     def check(self, name: str) -> None:
-        """Assert that the transcript matches `transcripts/{name}.txt`."""
         file, text = _DIRECTORY / f"{name}.txt", "\n".join(self._lines).strip() + "\n"
         if os.environ.get("WRITE_TRANSCRIPTS"):
             file.write_text(text)

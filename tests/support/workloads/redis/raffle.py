@@ -85,8 +85,6 @@ class RaffleWorkload:
         for name in self._raffles:
             check_raffle([entry for entry in self.history.entries if entry.operation.raffle == name], TICKETS)
 
-    # --- operations ---------------------------------------------------------------------------------------------------
-
     async def _draw(self, redis: RedisClient, worker: int, name: str) -> None:
         entry = self.history.begin(worker, Draw(name))
         replies = await try_commands(entry, redis.run((b"EVAL", DRAW_SCRIPT, b"3", *self._keys(name))))

@@ -48,8 +48,6 @@ BLPOP_TIMEOUT_S = 8
 
 
 class _Group:
-    """Keys that are used and checked together."""
-
     def __init__(self, name: str) -> None:
         self.name = name
         self.entries: list[Entry] = []
@@ -189,8 +187,6 @@ class RedisKeysWorkload:
             raise Inconsistent("redis_wait", self._missed_wakeup)
         check(RedisModel(), self.history.entries)
 
-    # --- generating commands ------------------------------------------------------------------------------------------
-
     def _command(self, rng: Random) -> Command:
         number = next(self._values)
         value = b"v%d" % number
@@ -225,15 +221,12 @@ class RedisKeysWorkload:
         numbers = [next(self._values) for _ in range(count)]
         return (b"HSET", b"h", *[part for number in numbers for part in (b"f%d" % (number % 4), b"v%d" % number)])
 
-    # --- running commands ---------------------------------------------------------------------------------------------
-
     def _begin(self, worker: int, group: _Group, commands: Sequence[Command], seen: tuple[Any, ...] = ()) -> Entry:
         entry = self.history.begin(worker, Block(group.name, tuple(commands), seen))
         group.entries.append(entry)
         return entry
 
     def _qualify(self, group: _Group, command: Command) -> Command:
-        """Return `command` with its key expanded to the full name."""
         name, key, *args = command
         return (name, self._key(group, key), *args)
 

@@ -92,8 +92,6 @@ class RedisLockWorkload:
     def check(self) -> None:
         check(LockModel(self.history.skewed_times_s), self.history.entries)
 
-    # --- operations ---------------------------------------------------------------------------------------------------
-
     async def _acquire(
         self, redis: RedisClient, worker: int, lock: str, token: bytes, ttl_s: float, *, by_script: bool
     ) -> bool:
@@ -104,7 +102,6 @@ class RedisLockWorkload:
         return bool(await self._run(redis, worker, Acquire(lock, token, ttl_s, self.history.now_s()), command))
 
     async def _change(self, redis: RedisClient, worker: int, operation: Extend | Release) -> None:
-        """Extend or release a lock."""
         args = [self._key(operation.lock), operation.token]
         if isinstance(operation, Extend):
             await self._run(redis, worker, operation, (b"EVAL", EXTEND, b"1", *args, b"%d" % (operation.ttl_s * 1000)))

@@ -103,8 +103,6 @@ class AppendWorkload:
         check_revisions(self.history.root.entries)
         check_append(self.history.entries)
 
-    # --- single requests ----------------------------------------------------------------------------------------------
-
     async def _single_txn(self, kv: Client, worker: int, rng: Random, lists: list[str]) -> None:
         appended = [name for name in lists if rng.random() < 0.6]
         steps: list[Append | Read] = []
@@ -141,8 +139,6 @@ class AppendWorkload:
             _result_elements(next(responses)) if isinstance(step, Read) else None for step in entry.operation.steps
         )
         entry.ok(Lists(tuple(results)), revision=result.revision, changed=result.succeeded and bool(appended))
-
-    # --- optimistic transactions --------------------------------------------------------------------------------------
 
     async def _optimistic_txn(self, kv: Client, worker: int, rng: Random, lists: list[str]) -> None:
         is_read_only = rng.random() < 0.25
@@ -185,8 +181,6 @@ class AppendWorkload:
         changed = txn.result is not None
         revision = txn.result.revision if txn.result is not None else txn.revision
         entry.ok(Lists(tuple(results)), revision=revision or 0, changed=changed)
-
-    # --- helpers ------------------------------------------------------------------------------------------------------
 
     def _key(self, name: str) -> bytes:
         return self._prefix + name.encode()

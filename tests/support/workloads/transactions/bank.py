@@ -1,9 +1,4 @@
-"""A workload that transfers money between a few accounts and checks that the total never changes.
-
-A transfer is a blind `Txn` of two additions, a `Txn` that first compares the balance, or an optimistic transaction.
-Each writes a ledger entry. Accounts are read with a range, a local range, a read-only `Txn`, an optimistic transaction
-and, at the end, a paginated scan.
-"""
+"""A workload that transfers money between a few accounts and checks that the total never changes."""
 
 from __future__ import annotations
 
@@ -99,8 +94,6 @@ class BankWorkload:
         check_revisions(self.history.root.entries)
         check_bank(self.history.entries, self._initial_balances)
 
-    # --- transfers ----------------------------------------------------------------------------------------------------
-
     async def _transfer_blind(self, kv: Client, entry: Entry, transfer: Transfer, rng: Random) -> None:
         success: list[Operation] = [
             Add(self._account_key(transfer.source), -transfer.amount, min=0),
@@ -152,8 +145,6 @@ class BankWorkload:
         else:
             entry.failed("not enough money")
 
-    # --- reads --------------------------------------------------------------------------------------------------------
-
     async def _read_range(self, kv: Client, worker: int, *, with_ledger: bool, is_local: bool) -> None:
         with_ledger = with_ledger and self._transfer_count < LEDGER_ENTRIES_MAX
         entry = self.history.begin(worker, ReadAccounts(with_ledger, is_local, "range"))
@@ -195,8 +186,6 @@ class BankWorkload:
         response = await try_call(entry, read())
         if isinstance(response, tuple):
             entry.ok(Statement(response[0]), revision=response[1])
-
-    # --- helpers ------------------------------------------------------------------------------------------------------
 
     def _account_key(self, name: str) -> bytes:
         return self._prefix + b"account/" + name.encode()

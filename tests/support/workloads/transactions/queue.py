@@ -69,8 +69,6 @@ class QueueWorkload:
         for queue in self._queues:
             check_queue([entry for entry in self.history.entries if entry.operation.queue == queue])
 
-    # --- operations ---------------------------------------------------------------------------------------------------
-
     async def _produce(self, kv: Client, worker: int, queue: str) -> None:
         job = f"{next(self._jobs):06}"
         entry = self.history.begin(worker, PutJob(queue, job))
@@ -109,8 +107,6 @@ class QueueWorkload:
         result = await try_call(entry, kv.range(prefix=self._key(queue), level=level, timeout=self._timeout_s))
         if isinstance(result, RangeResult):
             entry.ok(self._parse_state(queue, result), revision=0 if is_local else result.revision)
-
-    # --- helpers ------------------------------------------------------------------------------------------------------
 
     def _key(self, queue: str, state: str = "", job: str = "") -> bytes:
         return self._prefix + "/".join([queue, state, job] if state else [queue, ""]).encode()

@@ -1,7 +1,4 @@
-"""Transactions that change a counter and write a receipt, shared by `SaleWorkload` and `CounterWorkload`.
-
-A counter is stored at `{prefix}{name}/number`, and its receipts under `{prefix}{name}/receipt/`.
-"""
+"""Transactions that change a counter and write a receipt, shared by `SaleWorkload` and `CounterWorkload`."""
 
 from __future__ import annotations
 
@@ -19,8 +16,6 @@ ATTEMPTS = 4
 
 
 class Receipts:
-    """Counter operations that record themselves in a history."""
-
     def __init__(self, history: History, timeout_s: float, prefix: bytes) -> None:
         self.history = history
         self.timeout_s = timeout_s

@@ -1,7 +1,4 @@
-"""A flash sale workload: all clients order the same product until it has sold out, then move on to the next.
-
-An order is a blind transaction that decrements the stock, if any is left, and writes the order.
-"""
+"""A flash sale workload: all clients order the same product until it has sold out, then move on to the next."""
 
 from __future__ import annotations
 
