@@ -12,6 +12,7 @@ import random
 from collections.abc import Iterator
 from enum import StrEnum
 from functools import cache
+from itertools import cycle
 
 from bench.store import etcd_grpc
 from kvstore.protocol import codec
@@ -77,27 +78,22 @@ def requests(kind: Kind, keys: int, connection: int, run: int) -> Iterator[bytes
         return _orders([_order_parts(product) for product in products], b"%04d/%04d" % (connection, run))
     numbers = _shuffled_key_numbers(keys, connection)
     if kind is Kind.PUT:
-        return _cycle([codec.encode_request(Put(nth_key(number), nth_value(number))) for number in numbers])
-    return _cycle([codec.encode_request(Range(nth_key(number))) for number in numbers])
+        return cycle([codec.encode_request(Put(nth_key(number), nth_value(number))) for number in numbers])
+    return cycle([codec.encode_request(Range(nth_key(number))) for number in numbers])
 
 
 def etcd_requests(kind: Kind, keys: int, connection: int) -> Iterator[bytes]:
     """Yield the same puts or gets as `requests`, encoded for etcd."""
     numbers = _shuffled_key_numbers(keys, connection)
     if kind is Kind.PUT:
-        return _cycle([etcd_grpc.put(nth_key(number), nth_value(number)) for number in numbers])
-    return _cycle([etcd_grpc.get(nth_key(number)) for number in numbers])
+        return cycle([etcd_grpc.put(nth_key(number), nth_value(number)) for number in numbers])
+    return cycle([etcd_grpc.get(nth_key(number)) for number in numbers])
 
 
 def _shuffled_key_numbers(keys: int, connection: int) -> list[int]:
     numbers = list(range(keys))
     random.Random(connection).shuffle(numbers)
     return numbers
-
-
-def _cycle(encoded: list[bytes]) -> Iterator[bytes]:
-    while True:
-        yield from encoded
 
 
 def _orders(templates: list[list[bytes]], prefix: bytes) -> Iterator[bytes]:

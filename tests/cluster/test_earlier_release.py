@@ -19,6 +19,7 @@ import pytest
 import kvstore
 from kvstore.backup.directory import DirectoryReader
 from kvstore.protocol import versions
+from tests.support import patience
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import ROOT, Cluster, NodeProcess, free_ports, run_command, until
 from tests.support.rig.process import Process, python
@@ -130,11 +131,7 @@ async def test_cleanly_stopped_cluster_upgrades_and_its_backup_restores(cluster:
 
     cluster.start("n1")
     start_old(cluster.nodes["n3"], *cluster.serve_arguments("n3"))
-
-    async def is_rejected() -> bool:
-        return "version_mismatch" in cluster.nodes["n3"].log()
-
-    await until(is_rejected, PATIENCE_S, "the old node to be rejected")
+    await patience.until(lambda: "version_mismatch" in cluster.nodes["n3"].log())
     assert cluster.stop("n3") == 0
     cluster.start("n2")
     cluster.start("n3")

@@ -15,8 +15,9 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.programs.no_pickle_node import MARKER_VARIABLE
+from tests.support import patience
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import ROOT, Cluster, until
+from tests.support.rig.cluster import ROOT, Cluster
 
 # Enough for several flushes, each of which compacts the log, so that the killed node needs a snapshot.
 BATCHES, PUTS_PER_BATCH, VALUE_BYTES = 20, 50, 1000
@@ -39,11 +40,7 @@ async def test_nothing_is_ever_unpickled(tmp_path: Path) -> None:
             await asyncio.gather(*(client.put(key, b"x" * VALUE_BYTES) for key in keys))
         cluster.start(leader)
         await cluster.converged()
-
-        async def has_received_snapshot() -> bool:
-            return "installing a snapshot" in cluster.nodes[leader].log()
-
-        await until(has_received_snapshot, PATIENCE_S, "the restarted node to receive a snapshot")
+        await patience.until(lambda: "installing a snapshot" in cluster.nodes[leader].log())
         for name in cluster.nodes:
             cluster.stop(name)
         for name in cluster.nodes:

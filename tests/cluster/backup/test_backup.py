@@ -16,8 +16,8 @@ from kvstore.raft.snapshot.state_directory import StateDirectory
 from kvstore.state.storage.layout import CURRENT
 from kvstore.state.storage.storage import RocksStorage
 from kvstore.system.env import SystemFiles
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import Cluster, run_command, until
+from tests.support import patience
+from tests.support.rig.cluster import Cluster, run_command
 
 RECORD_COUNT = 3000
 
@@ -87,7 +87,7 @@ async def test_lost_cluster_is_restored_from_backup(tmp_path: Path) -> None:
             assert (await kv.status()).ancestors == (old_id,)
             assert (await kv.put(b"more", b"")).revision == backup["revision"] + RESTORED_AHEAD + 1
         cluster.join("n4")  # an empty node must receive the restored state
-        await wait_until_voter(cluster, "n4")
+        await cluster.wait_until_voter("n4", seen_by="n2")
         async with kvstore.connect(cluster.endpoints, cluster_id=old_id) as kv:
             with pytest.raises(Refused) as caught:
                 await kv.get(b"more")
@@ -156,7 +156,7 @@ async def test_cluster_is_recovered_from_one_surviving_node(tmp_path: Path) -> N
         assert (await verify_replicas(cluster))[0] == digest
         for name in ("n4", "n5"):
             cluster.join(name)
-            await wait_until_voter(cluster, name)
+            await cluster.wait_until_voter(name, seen_by="n2")
         await cluster.leader()
         async with cluster.client() as kv:
             await kv.put(b"after", b"")
@@ -164,19 +164,7 @@ async def test_cluster_is_recovered_from_one_surviving_node(tmp_path: Path) -> N
         cluster.nodes["n1"] = lost_nodes[0]
         cluster.initialised.add("n1")
         cluster.start("n1")
-
-        async def is_rejected() -> bool:
-            return "wrong_cluster" in lost_nodes[0].log()
-
-        await until(is_rejected, PATIENCE_S, "the new cluster to reject the old node")
+        await patience.until(lambda: "wrong_cluster" in lost_nodes[0].log())
         cluster.kill("n1")
         cluster.nodes.pop("n1")
         await cluster.converged()
-
-
-async def wait_until_voter(cluster: Cluster, name: str) -> None:
-    async def is_voter() -> bool:
-        status = await cluster.status("n2")
-        return status is not None and any(member.name == name and member.voter for member in status.members)
-
-    await until(is_voter, PATIENCE_S, f"{name} to become a voter")

@@ -211,9 +211,6 @@ def test_forked_child_leaves_parent_lock_and_watch_intact(kv: SyncClient, prefix
 
 
 def test_script_exits_cleanly_without_closing_client(endpoints: str, tmp_path: Path) -> None:
-    import subprocess
-    import sys
-
     script = f"import kvstore; kvstore.connect_sync({endpoints!r}).put(b'a', b'1'); print('done')"
     result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=PATIENCE_S * 2)
     assert (result.stdout, result.stderr, result.returncode) == ("done\n", "", 0)

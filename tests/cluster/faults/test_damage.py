@@ -14,6 +14,7 @@ import kvstore
 from kvstore.cli.certs.authority import issue
 from kvstore.state.storage import layout
 from kvstore.state.storage.storage import RocksStorage
+from tests.support import patience
 from tests.support.fakes.pki import Pki
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, run_command, until
@@ -35,11 +36,9 @@ async def fill(cluster: Cluster) -> None:
             await client.txn(success=[kvstore.Put(key, value_for(key)) for key in keys])
         await asyncio.gather(*(client.put(b"more %d" % number, b"") for number in range(300)))  # causes a flush
     await cluster.converged()
-
-    async def is_compacted() -> bool:
-        return not any((node.data_dir / f"wal/{0:020}.wal").exists() for node in cluster.nodes.values())
-
-    await until(is_compacted, PATIENCE_S, "all nodes to flush and delete their first log segment")
+    await patience.until(
+        lambda: not any((node.data_dir / f"wal/{0:020}.wal").exists() for node in cluster.nodes.values())
+    )
 
 
 def state_dir(cluster: Cluster, name: str) -> Path:

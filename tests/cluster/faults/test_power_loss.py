@@ -28,9 +28,10 @@ from kvstore.raft.membership.bootstrap import bootstrap_hash
 from kvstore.server.node import ServerOptions
 from tests.cluster.histories import Ledger, random_write, read_all
 from tests.cluster.programs.power_loss_node import Disk, Report, StartEmbedded, StartNode, kill_together, start_process
+from tests.support import patience
 from tests.support.length import length
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import free_ports, until
+from tests.support.rig.cluster import free_ports
 from tests.support.rig.forks import Fork
 
 ROUNDS = length(short=5, long=20)
@@ -166,11 +167,7 @@ async def power_cycle_cluster(path: Path, nodes: int, rounds: int, *, sync_does_
 
 async def wait_for_writes(ledger: Ledger) -> None:
     target = ledger.acknowledged + ACKS_PER_ROUND
-
-    async def is_reached() -> bool:
-        return ledger.acknowledged >= target
-
-    await until(is_reached, PATIENCE_S, "writes to resume after the power loss", poll_s=0.005)
+    await patience.until(lambda: ledger.acknowledged >= target)
 
 
 def show_logs(path: Path) -> None:

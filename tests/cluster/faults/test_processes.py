@@ -15,6 +15,7 @@ import pytest
 import kvstore
 from kvstore import KvError, OutcomeUnknown
 from kvstore.server.identity import DATA_FORMAT
+from tests.support import patience
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, free_base_port, free_ports, run_command, until
 from tests.support.rig.process import Process, python
@@ -55,7 +56,7 @@ async def test_second_sigterm_stops_node_immediately(tmp_path: Path) -> None:
                 cluster.pause(name)  # stalls the leadership transfer, and with it the graceful shutdown
         node = cluster.nodes[leader]
         node.signal(signal.SIGTERM)
-        await until(lambda: _contains(node.log(), '"stopping"'), PATIENCE_S, "the node to start shutting down")
+        await patience.until(lambda: '"stopping"' in node.log())
         node.signal(signal.SIGTERM)
         assert node.reap() == 128 + signal.SIGTERM
         for name in cluster.nodes:
@@ -127,11 +128,7 @@ async def test_members_join_and_leave_under_load(tmp_path: Path) -> None:
         assert f"{leader} has left" in out
         members = {member.name for member in (await client.status()).members}
         assert members == {"n1", "n2", "n3", "n4"} - {leader}
-
-        async def has_exited() -> bool:
-            return not cluster.nodes[leader].running
-
-        await until(has_exited, PATIENCE_S, "the removed node to exit")
+        await patience.until(lambda: not cluster.nodes[leader].running)
         assert cluster.nodes[leader].reap() == 0
         written = await load.stop()
         await cluster.converged()
@@ -316,7 +313,7 @@ async def test_second_dev_on_same_directory_or_ports_fails_harmlessly(tmp_path: 
     base = str(free_base_port())
     with dev_process(tmp_path, "--nodes", "1", "--base-port", base) as process:
         cluster_json = tmp_path / "data" / "cluster.json"
-        await until(lambda: _exists(cluster_json), PATIENCE_S, "the node to start")
+        await patience.until(cluster_json.exists)
         before = cluster_json.read_bytes()
         async with kvstore.connect(json.loads(before)["endpoints"], timeout_s=20) as client:
             await client.put(b"k", b"v")
@@ -346,22 +343,10 @@ async def test_second_dev_on_same_directory_or_ports_fails_harmlessly(tmp_path: 
 async def test_nodes_exit_when_dev_is_killed(tmp_path: Path) -> None:
     cluster_json = tmp_path / "data" / "cluster.json"
     with dev_process(tmp_path, "--nodes", "1", "--base-port", str(free_base_port())) as process:
-        await until(lambda: _exists(cluster_json), PATIENCE_S, "the node to start")
+        await patience.until(cluster_json.exists)
         (pid,) = (node["pid"] for node in json.loads(cluster_json.read_text())["nodes"])
         process.kill()
-
-    async def has_exited() -> bool:
-        return not _is_alive(pid)
-
-    await until(has_exited, PATIENCE_S, "the node to exit")
-
-
-async def _contains(text: str, part: str) -> bool:
-    return part in text
-
-
-async def _exists(path: Path) -> bool:
-    return path.exists()
+    await patience.until(lambda: not _is_alive(pid))
 
 
 def _is_alive(pid: int) -> bool:

@@ -5,6 +5,7 @@ import shutil
 from pathlib import Path
 
 from kvstore import Client
+from tests.support import patience
 from tests.support.length import length
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, run_command, until
@@ -49,21 +50,12 @@ async def run_cli(cluster: Cluster, *arguments: str) -> str:
 
 async def join_as_voter(cluster: Cluster, name: str) -> None:
     cluster.join(name)
-
-    async def is_voter() -> bool:
-        status = await cluster.status(name)
-        return status is not None and any(member.name == name and member.voter for member in status.members)
-
-    await until(is_voter, PATIENCE_S, f"{name} to become a voter")
+    await cluster.wait_until_voter(name, seen_by=name)
 
 
 async def wait_for_exit(cluster: Cluster, name: str) -> None:
     node = cluster.nodes[name]
-
-    async def has_exited() -> bool:
-        return not node.running
-
-    await until(has_exited, PATIENCE_S, f"{name} to exit")
+    await patience.until(lambda: not node.running)
     assert node.reap() == 0
     del cluster.nodes[name]
 

@@ -311,6 +311,13 @@ class Cluster:
         await until(has_leader, within_s, "a leader that a majority follows")
         return leader
 
+    async def wait_until_voter(self, name: str, *, seen_by: str) -> None:
+        async def is_voter() -> bool:
+            status = await self.status(seen_by)
+            return status is not None and any(member.name == name and member.voter for member in status.members)
+
+        await until(is_voter, PATIENCE_S, f"{name} to become a voter")
+
     async def converged(self, within_s: float = PATIENCE_S) -> str:
         """Wait until all running nodes have applied the same entries, and return their common state digest."""
         digest = ""

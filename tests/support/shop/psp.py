@@ -19,6 +19,7 @@ from demo.sandbox.failures import Settings
 from demo.sandbox.process import Options, sandbox
 from services.orders.providers.provider import Authorise, Charge, Operation, Succeeded, request_key
 from services.shared.events.signatures import encode_secret
+from tests.support import patience
 from tests.support.environment import SECRETS
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
@@ -60,11 +61,7 @@ class Merchant:
         return [(event["type"], event["key"]) for event in events]
 
     async def wait_for_deliveries(self, number: int) -> None:
-
-        async def has_enough() -> bool:
-            return len(self.deliveries) >= number
-
-        await until(has_enough, PATIENCE_S, f"{number} webhooks", poll_s=0.01)
+        await patience.until(lambda: len(self.deliveries) >= number)
 
     async def _receive(self, request: web.Request) -> web.Response:
         self.deliveries.append((request.headers, await request.read()))
