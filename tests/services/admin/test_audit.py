@@ -88,9 +88,6 @@ def test_every_check_has_a_damage_case() -> None:
     assert {code for code, _ in DAMAGES} == set(CODES)
 
 
-# --- running an audit -------------------------------------------------------------------------------------------------
-
-
 async def test_report_caps_listed_violations_but_counts_all(damaged_shop: DamagedShop) -> None:
     for number in range(VIOLATIONS_PER_CODE_MAX + 10):
         await damaged_shop.put(f"orders/order-state/confirmed/{number:016d}", b"")

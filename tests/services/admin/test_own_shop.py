@@ -52,7 +52,6 @@ class GuideReader(Person):
         return super().expand(name)
 
     def save(self, section: str, values: dict[str, str], button: str = "Save") -> None:
-        """Expand a form, fill it in and submit it."""
         assert button in GUIDE_LABELS
         form = self.expand(section)
         self.type(values, form)
@@ -81,7 +80,6 @@ def own_shop(path: Path, port: int, store_port: int) -> Iterator[str]:
 
 
 def code_blocks(language: str) -> str:
-    """Return the guide's code blocks in `language`, concatenated."""
     return "".join(re.findall(rf"```{language}\n(.*?)```", GUIDE, re.DOTALL))
 
 

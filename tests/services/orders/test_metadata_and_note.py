@@ -1,5 +1,3 @@
-"""Order and product metadata, and customer notes on orders."""
-
 from __future__ import annotations
 
 import uuid

@@ -615,9 +615,6 @@ async def test_expired_token_cannot_place_or_read_orders(shop: Shop) -> None:
     assert await shop.on_hand("cup") == 4
 
 
-# --- the application --------------------------------------------------------------------------------------------------
-
-
 async def test_app_shutdown_leaves_the_store_client_open(store: kvstore.Client) -> None:
     client: TestClient[Any, Any] = TestClient(TestServer(create_app(store)))
     async with client:

@@ -216,7 +216,6 @@ async def test_concurrent_commands_leave_the_store_consistent(
 
 
 async def _race(store: kvstore.Client, paid_shop: PaidShop, workload: Workload) -> None:
-    """Run the actors while auditing the store repeatedly."""
     actors = asyncio.gather(*(workload.act() for _ in range(ACTOR_COUNT)))
     audit_count = 0
     while not actors.done():

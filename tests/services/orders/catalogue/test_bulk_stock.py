@@ -1,5 +1,3 @@
-"""Bulk stock lookups."""
-
 from __future__ import annotations
 
 from collections.abc import AsyncIterator

@@ -28,9 +28,6 @@ async def put_product(shop: Shop, staff: Person, sku: str, **fields: Any) -> dic
     return product
 
 
-# --- tokenising -------------------------------------------------------------------------------------------------------
-
-
 @pytest.mark.parametrize(
     ("text", "words"),
     [
@@ -44,9 +41,6 @@ async def put_product(shop: Shop, staff: Person, sku: str, **fields: Any) -> dic
 )
 def test_tokenise(text: str, words: tuple[str, ...]) -> None:
     assert tuple(tokenise(text)) == words
-
-
-# --- creating and replacing -------------------------------------------------------------------------------------------
 
 
 async def test_put_stores_and_replaces_all_product_fields(shop: Shop) -> None:
@@ -81,9 +75,6 @@ async def test_invalid_product_is_rejected(shop: Shop, change: dict[str, Any], p
     assert (await shop.store.range(prefix=b"orders/product")).records == ()
 
 
-# --- archived products ------------------------------------------------------------------------------------------------
-
-
 async def test_only_staff_can_see_an_archived_product(shop: Shop) -> None:
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 5)
@@ -97,9 +88,6 @@ async def test_only_staff_can_see_an_archived_product(shop: Shop) -> None:
     assert [(product["sku"], product["is_active"]) for product in products] == [("cup", False)]
     await put_product(shop, staff, "cup", is_active=True)
     assert (await shop.orders.get("/v1/products/cup")).status == 200
-
-
-# --- adjustments ------------------------------------------------------------------------------------------------------
 
 
 async def test_adjustments_are_listed_newest_first(shop: Shop) -> None:

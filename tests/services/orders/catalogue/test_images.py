@@ -1,5 +1,3 @@
-"""Validation, storage and serving of product images."""
-
 from __future__ import annotations
 
 import asyncio
@@ -104,9 +102,6 @@ async def stored_hashes(store: kvstore.Client) -> set[str]:
     return {record.key.split(b"/")[2].decode() async for record in store.scan(prefix=PICTURES, keys_only=True)}
 
 
-# --- resizing ---------------------------------------------------------------------------------------------------------
-
-
 @pytest.mark.parametrize(
     ("size", "small", "large"),
     [((1200, 600), (400, 200), (1000, 500)), ((90, 60), (90, 60), (90, 60)), ((1, 3000), (1, 400), (1, 1000))],
@@ -174,9 +169,6 @@ def test_invalid_files_are_rejected_with_a_reason() -> None:
         with pytest.raises(Problem, match=reason) as raised:
             resize_upload(file)
         assert raised.value.code == "invalid_picture"
-
-
-# --- over HTTP --------------------------------------------------------------------------------------------------------
 
 
 async def test_images_are_added_served_sorted_and_removed(shop: Shop, staff: Person) -> None:

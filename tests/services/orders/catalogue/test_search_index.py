@@ -1,5 +1,3 @@
-"""The in-memory search index: matching, relevance, sorting and updates."""
-
 from __future__ import annotations
 
 import itertools

@@ -1,5 +1,3 @@
-"""The cart API, and placing orders from carts."""
-
 from __future__ import annotations
 
 import asyncio
@@ -74,7 +72,6 @@ async def check_out(shop: Shop, person: Person, path: str, **fields: Any) -> Cli
 
 
 async def place_order(shop: Shop, person: Person, path: str) -> int:
-    """Place an order from the cart and return the order's id."""
     response = await check_out(shop, person, path)
     assert response.status == 201, await response.text()
     order_id: int = (await response.json())["id"]

@@ -1,5 +1,3 @@
-"""Per-order and per-customer limits on the quantity of a product."""
-
 from __future__ import annotations
 
 import asyncio

@@ -98,9 +98,6 @@ async def test_order_without_a_cart_must_match_the_expected_total(shop: Shop) ->
     assert (await submit_order(shop, ada, lines=[{**line, "name": "A mug"}], **expected)).status == 201
 
 
-# --- reordering -------------------------------------------------------------------------------------------------------
-
-
 async def end_order(shop: Shop, buyer: Person, order: dict[str, Any], final_state: str) -> None:
     if final_state == "cancelled":
         path = f"/v1/orders/{order['id']}/cancel"

@@ -1,5 +1,3 @@
-"""An order is rejected if it has no items, or specifies both lines and a cart."""
-
 from __future__ import annotations
 
 from typing import Any

@@ -1,5 +1,3 @@
-"""Order emails to customers."""
-
 from __future__ import annotations
 
 import secrets
@@ -220,7 +218,6 @@ async def test_cancellation_email_includes_the_reason_only_if_from_staff(store: 
 
 
 async def verify_guest_email(paid_shop: PaidShop, placed: dict[str, Any]) -> None:
-    """Verify a guest's email address using the link in the order email."""
     assert isinstance(paid_shop.mailer, Outbox)
     code = (await paid_shop.mailer.next("order-payment-due")).text.partition("&confirm=")[2].split()[0]
     guest = Person(0, "", placed["token"])

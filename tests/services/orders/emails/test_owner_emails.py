@@ -1,5 +1,3 @@
-"""Summary emails to the shop's owner."""
-
 from __future__ import annotations
 
 import asyncio

@@ -16,7 +16,6 @@ def line_items(quantity: int, sku: str = "cup") -> list[dict[str, Any]]:
 
 
 async def shipped_order(paid_shop: PaidShop, quantity: int = 2) -> tuple[dict[str, Any], str]:
-    """Place, pay for and ship an order of cups in one parcel. Return the order and its URL path."""
     order = await paid_shop.place_order({"cup": quantity})
     await paid_shop.pay(order)
     await paid_shop.wait_for_order(order, payment_status="paid")

@@ -15,7 +15,6 @@ def line_items(quantity: int, sku: str = "cup") -> list[dict[str, Any]]:
 
 
 async def delivered_order(paid_shop: PaidShop, lines: dict[str, int]) -> tuple[dict[str, Any], str]:
-    """Create a delivered order, and return it with its URL path."""
     order = await paid_shop.place_order(lines)
     await paid_shop.pay(order)
     await paid_shop.wait_for_order(order, payment_status="paid")
@@ -27,7 +26,6 @@ async def delivered_order(paid_shop: PaidShop, lines: dict[str, int]) -> tuple[d
 
 
 async def approved_return(paid_shop: PaidShop, path: str, lines: list[dict[str, Any]], number: int = 1) -> str:
-    """Request and approve a return, and return its URL path."""
     await paid_shop.post_ok(paid_shop.buyer, f"{path}/returns", {"lines": lines, "reason": "too blue"})
     await paid_shop.post_ok(paid_shop.staff, f"{path}/returns/{number}/approve", {"note": "send it"})
     return f"{path}/returns/{number}"

@@ -1,5 +1,3 @@
-"""Invoices and credit notes: amounts, numbering, export and erasure."""
-
 from __future__ import annotations
 
 import asyncio
@@ -389,7 +387,7 @@ async def test_guest_invoice_keeps_the_billing_address_after_erasure(paid_shop: 
     invoice = await (await paid_shop.shop.orders.get(f"{path}/documents/1", headers=guest)).json()
     record = await paid_shop.shop.store.get(buyer_key(placed["order"]["id"]))
     assert record is not None
-    # Keeps any extra fields.
+    # Decoding as `ShipTo` would reveal any contact details that were stored with the address.
     buyer = await personal_data(paid_shop.shop.store, Service.ORDERS).decode(ShipTo, record.value)
     assert buyer == ShipTo("Ada Ltd", "1 Street", "", "10115", "Berlin", "", "DE", "")
     assert invoice["buyer"]["name"] == "Ada Ltd"

@@ -1,5 +1,3 @@
-"""The rate limit on declined cards, and the shop-wide alert."""
-
 from __future__ import annotations
 
 import itertools

@@ -1,5 +1,3 @@
-"""Tests for reconciling an order whose refunds have not been migrated yet."""
-
 from __future__ import annotations
 
 from unittest.mock import AsyncMock, Mock

@@ -1,5 +1,3 @@
-"""Run the provider contract checks against the sandbox, bank transfer and cash on delivery adapters."""
-
 from __future__ import annotations
 
 import json

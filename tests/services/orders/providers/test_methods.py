@@ -35,7 +35,6 @@ TOTAL = 2000
 
 @pytest.fixture
 async def paid_shop(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]:
-    """Yield a shop with every payment method, and audit it after the test."""
     async with PaidShop(store, tmp_path, all_methods=True) as paid_shop:
         await paid_shop.shop.stock(paid_shop.staff, "cup", 100, price=TOTAL // 2)
         yield paid_shop
@@ -47,7 +46,6 @@ def path(order: Body, suffix: str = "") -> str:
 
 
 async def start_payment(paid_shop: PaidShop, provider: str, state: str = "requires_action") -> tuple[Body, Body]:
-    """Place an order, start a payment, and return both once the payment reaches `state`."""
     order = await paid_shop.place_order()
     await paid_shop.post_ok(paid_shop.buyer, path(order, "/payments"), {"provider": provider})
     return order, await paid_shop.wait_for_payment(order, state)

@@ -1,5 +1,3 @@
-"""Rate limiting of calls to a payment provider."""
-
 from __future__ import annotations
 
 import asyncio

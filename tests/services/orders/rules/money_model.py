@@ -391,7 +391,6 @@ class RefundStateMachine(RuleBasedStateMachine):
             model.pay(debt, via)
 
     def pick_payout(self, pick: int, *states: str) -> tuple[int, Transfer]:
-        """Pick a payout in one of `states`, and return its refund number and the payout."""
         numbers = [refund.number for refund in self.sale.full_order.refunds.values() if refund.origin == "shop"]
         payouts = [pair for pair in zip(numbers, self.model.payouts, strict=True) if pair[1].state in states]
         return payouts[-1 - pick % len(payouts)]

@@ -72,7 +72,6 @@ quantity = st.integers(1, 3)
 
 
 def total_granted(full_order: FullOrder) -> int:
-    """Return the sum of the grants that are neither withdrawn nor provisional."""
     return sum(grant.amount for grant in full_order.grants.values() if grant.is_valid and grant.origin != "provider")
 
 

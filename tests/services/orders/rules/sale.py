@@ -35,8 +35,6 @@ _TRANSFER: Final = BankTransfer("IBAN").method
 
 
 class Sale:
-    """A stored order (`full_order`) and the invoices, credit notes and other `documents` issued for it."""
-
     def __init__(
         self, items: Mapping[str, Item], shipping: int = 0, percent: int = 0, mode: PriceMode = PriceMode.GROSS,
         *, by_transfer: bool = False, on_delivery: bool = False, is_paid: bool = True, surcharge: int = 0,
@@ -79,7 +77,6 @@ class Sale:
         self.full_order = self._rules.full_order()
 
     def accepts(self, rule: Callable[..., object], *arguments: Any, **options: Any) -> bool:
-        """Try to apply a rule, and return whether it was accepted."""
         try:
             self.apply(rule, *arguments, **options)
         except Problem:

@@ -40,7 +40,6 @@ def test_rules_agree_with_the_money_model(batch: int) -> None:
 
 @pytest.fixture
 def sell() -> Iterator[SaleFactory]:
-    """Yield a factory for sales of lamps and bulbs, and audit each sale after the test."""
     sales = []
 
     def sell(lamps: int, bulbs: int = 0) -> Sale:

@@ -1,5 +1,3 @@
-"""Scopes and revocation of API keys."""
-
 from __future__ import annotations
 
 import asyncio
@@ -228,7 +226,6 @@ async def test_damaged_key_is_reported_and_does_not_block_events(shop: Shop) -> 
 
 @asynccontextmanager
 async def run_warehouse(shop: Shop, key: Person) -> AsyncIterator[asyncio.StreamReader]:
-    """Run examples/warehouse.py, yield its output stream, and kill it on exit."""
     process = await asyncio.create_subprocess_exec(
         sys.executable, ROOT / "examples/warehouse.py", str(shop.orders.make_url("")),
         env={"API_KEY": key.token}, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT,

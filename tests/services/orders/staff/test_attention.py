@@ -69,9 +69,6 @@ def test_oldest_codes_are_dropped_at_the_limit(draft: Draft) -> None:
             draft.flag_for_review(invalid_code)
 
 
-# --- over HTTP --------------------------------------------------------------------------------------------------------
-
-
 async def flagged_order(shop: Shop, buyer: Person, *codes: str) -> int:
     order_id: int = (await (await shop.order(buyer, {"cup": 1})).json())["id"]
     for code in codes:

@@ -1,5 +1,3 @@
-"""Staff notes on orders: visibility, limits and erasure."""
-
 from __future__ import annotations
 
 import asyncio

@@ -1,5 +1,3 @@
-"""Searching orders by time, product and customer."""
-
 from __future__ import annotations
 
 from typing import Any
@@ -72,9 +70,6 @@ async def assert_query_rejected(shop: Shop, person: Person, query: str, pointer:
     response = await shop.orders.get(f"/v1/orders?{query}", headers=person.headers)
     body = await problem(response, 400, "invalid_parameter")
     assert [(error["in"], error["pointer"], error["code"]) for error in body["errors"]] == [("query", pointer, code)]
-
-
-# --- by time ----------------------------------------------------------------------------------------------------------
 
 
 async def test_period_includes_its_start_and_excludes_its_end(shop: Shop) -> None:
@@ -224,9 +219,6 @@ async def test_period_that_ends_before_it_starts_is_rejected(shop: Shop) -> None
     )  # fmt: skip
 
 
-# --- by product -------------------------------------------------------------------------------------------------------
-
-
 async def test_each_page_scans_a_bounded_number_of_orders(shop: Shop) -> None:
     staff = await shop.staff()
     noon = to_ms(NOON)
@@ -247,9 +239,6 @@ async def test_each_page_scans_a_bounded_number_of_orders(shop: Shop) -> None:
 @pytest.mark.parametrize("sku", ["", " a", "..", "x" * 101, "a\nb"])
 async def test_invalid_sku_is_rejected(shop: Shop, sku: str) -> None:
     await assert_query_rejected(shop, await shop.staff(), f"sku={quote(sku, safe='')}", "/sku", "invalid_value")
-
-
-# --- by customer ------------------------------------------------------------------------------------------------------
 
 
 async def test_staff_can_filter_orders_by_customer(shop: Shop) -> None:

@@ -1,5 +1,3 @@
-"""Order statistics: grouping into intervals, and per-request limits."""
-
 from __future__ import annotations
 
 from typing import Any

@@ -18,13 +18,11 @@ def cups(quantity: int) -> list[dict[str, Any]]:
 
 
 async def lists_containing(paid_shop: PaidShop, order: dict[str, Any], **filters: Any) -> set[str]:
-    """Return the names of the work lists that contain the order."""
     search = Search(paid_shop.shop, paid_shop.staff)
     return {name for name in WaitsFor if order["id"] in await search(waits_for=name, **filters)}
 
 
 async def order_with_return(paid_shop: PaidShop) -> dict[str, Any]:
-    """Create a completed order of three cups, with a return requested for two."""
     order = await place_paid_order(paid_shop, {"cup": 3})
     await paid_shop.post_ok(paid_shop.staff, f"{order_path(order)}/shipments", parcel(3))
     await paid_shop.post_ok(paid_shop.staff, f"{order_path(order)}/shipments/1/deliver")

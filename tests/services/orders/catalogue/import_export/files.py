@@ -60,11 +60,9 @@ async def run_import(
 
 
 def remark_codes(report: Report) -> set[tuple[int, str]]:
-    """Return the row number and code of each remark."""
     return {(remark.row, remark.code) for remark in report.remarks}
 
 
 async def read_products(store: kvstore.Client) -> dict[str, Product]:
-    """Return all products, by handle."""
     products = [decode_product(record.value) async for record in store.scan(PRODUCTS, kvstore.prefix_end(PRODUCTS))]
     return {product.handle: product for product in products}

@@ -1,5 +1,3 @@
-"""Catalogue import and export against a running store."""
-
 from __future__ import annotations
 
 import csv

@@ -1,5 +1,3 @@
-"""Parsing of product files. These tests need no store."""
-
 from __future__ import annotations
 
 import io
