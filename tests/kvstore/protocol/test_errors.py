@@ -1,5 +1,3 @@
-"""Every error code used in the source must be registered in `errors.py`."""
-
 from __future__ import annotations
 
 import ast
@@ -12,7 +10,6 @@ PACKAGE_DIR = Path(__file__).parents[3] / "kvstore"
 
 
 def find_error_codes(source: str) -> Iterator[str]:
-    """Yield every literal that is passed as `code=`."""
     for node in ast.walk(ast.parse(source)) if "code=" in source else ():
         if isinstance(node, ast.keyword) and node.arg == "code" and isinstance(node.value, ast.Constant):
             yield str(node.value.value)

@@ -1,5 +1,3 @@
-"""Encoding, ordering and display of string and tuple keys."""
-
 from __future__ import annotations
 
 import itertools

@@ -1,9 +1,4 @@
-"""Real Raft nodes on a simulated network with fake disks, in virtual time.
-
-- `PayloadList`: a state machine that stores its payloads in a list.
-- `Cluster`: real `RaftNode`s, each with a disk that can lose unsynced data.
-- `ScriptedPeer`: a member that sends only the messages that the test gives it.
-"""
+"""Real Raft nodes on a simulated network with fake disks, in virtual time."""
 
 from __future__ import annotations
 
@@ -124,9 +119,6 @@ def encode_image(index: int, term: int, members: Configuration, payloads: Iterab
     return msgspec.msgpack.encode(_Image(index, term, members.encode(), list(payloads)))
 
 
-# --- real nodes -------------------------------------------------------------------------------------------------------
-
-
 class Cluster:
     """Named nodes on one simulated network. `files[name]` is a node's disk. Times are in virtual seconds.
 
@@ -243,7 +235,6 @@ class Cluster:
         return self.leader
 
     def make_leader(self, name: str) -> RaftNode:
-        """Transfer leadership to the named node, unless it is already the leader."""
         leader = self.elect()
         if leader.config.name != name:
             leader.transfer(name, Outcome())

@@ -1,13 +1,4 @@
-"""Shared helpers for the consensus tests.
-
-- `FakeEngine`, `FakeLog`: the engine and log attributes that the guard reads, as plain values.
-- `LoneNode`: one node's real engine, guard and write-ahead log, without a network. The test feeds it one message at a
-  time, which it handles as `RaftNode` does. Outgoing messages are recorded once the state that they depend on is
-  durable.
-- `Outcome`, `LogRecorder`: recorders for a request's outcome and for log lines.
-
-For complete nodes and clusters, see `cluster.py`.
-"""
+"""Shared helpers for the consensus tests. For complete nodes and clusters, see `cluster.py`."""
 
 from __future__ import annotations
 
@@ -37,7 +28,6 @@ SEGMENT_BYTES = 64 * 1024
 
 
 def data(text: str | int) -> bytes:
-    """Return a data entry that contains `text`."""
     return bytes([EntryKind.DATA]) + str(text).encode()
 
 
@@ -49,8 +39,6 @@ def configuration(voters: Iterable[str], learners: Iterable[str] = ()) -> Config
 
 
 class FixedRandom:
-    """A `RandomSource` that always returns the same value."""
-
     def __init__(self, value: float = 0.5) -> None:
         self.value = value
 
@@ -62,8 +50,6 @@ class FixedRandom:
 
 
 class ManualClock:
-    """A `Clock` that the test advances manually."""
-
     def __init__(self, now_s: float = 100.0) -> None:
         self.now_s = now_s
 
@@ -75,9 +61,6 @@ class ManualClock:
 
     def cpu_wait_s(self) -> float:
         return 0.0
-
-
-# --- the guard alone --------------------------------------------------------------------------------------------------
 
 
 class FakeEngine:
@@ -117,11 +100,12 @@ class FakeLog:
         return self.terms[offset] if 0 <= offset < len(self.terms) else None
 
 
-# --- one member without a network -------------------------------------------------------------------------------------
-
-
 class LoneNode:
-    """A single member, by default b in a cluster of a, b and c. `sent` records (peer, message) pairs."""
+    """One node's real engine, guard and write-ahead log, without a network.
+
+    It handles messages as `RaftNode` does. `sent` records each outgoing (peer, message) pair once the state that it
+    depends on is durable.
+    """
 
     def __init__(
         self,
@@ -230,7 +214,6 @@ class LoneNode:
             self.sync()
 
     def sent_messages(self, kind: type[M], peer: str | None = None) -> list[M]:
-        """Return the sent messages of type `kind`, optionally only those to `peer`."""
         return [message for to, message in self.sent if isinstance(message, kind) and peer in (None, to)]
 
     def log_terms(self) -> list[int]:
@@ -257,12 +240,7 @@ class LoneNode:
             self._outbox.add(peer, messages.VoteReply(message["term"]), self.wal.position)
 
 
-# --- recorders --------------------------------------------------------------------------------------------------------
-
-
 class LogRecorder:
-    """A `Log` that stores its lines as (event, fields)."""
-
     def __init__(self) -> None:
         self.lines: list[tuple[str, dict[str, Any]]] = []
 
@@ -290,9 +268,6 @@ class Outcome:
     @property
     def is_ok(self) -> bool:
         return self.is_done and self.error is None
-
-
-# --- messages ---------------------------------------------------------------------------------------------------------
 
 
 def append(term: int, previous: tuple[int, int], *entries: tuple[int, bytes], commit: int = 1) -> AppendEntries:

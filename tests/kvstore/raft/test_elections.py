@@ -1,5 +1,3 @@
-"""Election deadlines, leader stickiness and vote counting."""
-
 from __future__ import annotations
 
 import pytest

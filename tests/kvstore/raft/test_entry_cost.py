@@ -54,7 +54,6 @@ def test_per_entry_overhead_stays_within_budget() -> None:
 
 
 def time_write(cluster: Cluster, leader: RaftNode) -> float:
-    """Perform one write and return its latency in seconds."""
     started_at, response = cluster.time.monotonic(), cluster.propose(leader, "write")
     cluster.wait(response)
     assert response.error is None

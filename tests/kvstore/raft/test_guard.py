@@ -544,9 +544,6 @@ def candidate(voters: str = "abcde") -> FakeNode:
     return node
 
 
-# --- counting votes ---------------------------------------------------------------------------------------------------
-
-
 def test_vote_counts_once_per_voter_and_term() -> None:
     node = candidate()
     assert node.guard.receive("a", VoteReply(5), NOW) == [Deliver("a", {"type": "response_vote", "term": 5})]

@@ -45,9 +45,6 @@ def test_new_leader_knows_real_time_immediately() -> None:
     assert cluster.leader.real_time() == (now_ms, now_ms)
 
 
-# --- reads ------------------------------------------------------------------------------------------------------------
-
-
 def start_read(cluster: Cluster, leader: ScriptedPeer) -> tuple[Outcome, ReadRequest]:
     response, before = Outcome(), len(leader.received_messages(ReadRequest))
     cluster.nodes["b"].read_index(response)
@@ -85,9 +82,6 @@ def test_read_reply_from_before_snapshot_install_is_ignored() -> None:
     leader.send("b", ReadReply(1, second.id, 50))
     cluster.wait(response)
     assert response.is_ok
-
-
-# --- snapshots --------------------------------------------------------------------------------------------------------
 
 
 def install(cluster: Cluster, index: int) -> None:
@@ -145,9 +139,6 @@ def test_peer_gets_probes_instead_of_appends_during_snapshot() -> None:
     assert cluster.leader is leader
 
 
-# --- junk -------------------------------------------------------------------------------------------------------------
-
-
 @pytest.mark.parametrize("payload", [b"", b"\xff\xff", msgspec.msgpack.encode([1, "members"])])
 def test_append_with_invalid_configuration_is_dropped(payload: bytes) -> None:
     cluster, leader = start_follower()
@@ -190,9 +181,6 @@ def test_message_that_contradicts_committed_entries_stops_node() -> None:
     assert cluster.wal("b").entries[-1][0] == data("x")
 
 
-# --- elections --------------------------------------------------------------------------------------------------------
-
-
 def test_dead_leader_is_replaced_within_election_timeout() -> None:
     for seed in range(3):
         cluster = Cluster(seed=seed)
@@ -228,9 +216,6 @@ def test_leader_survives_partition_from_one_follower() -> None:
     response = cluster.propose(cluster.nodes["a"], "x")
     cluster.wait(response)
     assert response.is_ok
-
-
-# --- idle -------------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(("voters", "learners"), [("ac", "b"), ("ac", ""), ("abc", "")])

@@ -33,7 +33,6 @@ class World(VirtualTime):
         return super().wall_ms() + self.wall_offset_ms
 
     def run_pending(self) -> None:
-        """Run everything that is due now."""
         self.advance(0.0)
 
 
@@ -254,8 +253,6 @@ class FakeRaft:
 
 
 class RecordingReply:
-    """A `Reply` that records every response."""
-
     def __init__(self) -> None:
         self.frames: list[codec.ServerFrame] = []
 

@@ -24,8 +24,6 @@ from tests.kvstore.server.fakes import World, virtual_environment
 from tests.support.fakes.files import FaultyFiles
 from tests.support.fakes.network import run
 
-# --- transient failures -----------------------------------------------------------------------------------------------
-
 
 @pytest.mark.parametrize(
     "error",
@@ -72,9 +70,6 @@ async def test_startup_fails_if_threads_cannot_be_started(monkeypatch: pytest.Mo
     with pytest.raises(StartupError, match="cannot start the 4 threads"):
         LoopScheduler(asyncio.get_running_loop())
     assert remaining == [-1]
-
-
-# --- headroom checks --------------------------------------------------------------------------------------------------
 
 
 class CountingFiles(FaultyFiles):
@@ -177,9 +172,6 @@ def test_log_is_readable_after_memory_error_during_append(record: int, monkeypat
     cluster.commit("after")
     payloads = cluster.machine("a").payloads
     assert (payloads[0], payloads[-1]) == (b"before", b"after")
-
-
-# --- recovery ---------------------------------------------------------------------------------------------------------
 
 
 class Setup:

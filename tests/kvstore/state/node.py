@@ -1,5 +1,3 @@
-"""A test wrapper around a state machine with in-memory storage."""
-
 from __future__ import annotations
 
 from typing import Any
@@ -22,7 +20,6 @@ class StateNode:
         self.machine = open_machine(self.disk.open, "state")
 
     def apply_raw(self, *calls: Any, at_ms: int | None = None, version: int = versions.VERSION) -> list[bytes]:
-        """Apply an entry with these requests, and return the encoded results."""
         payload = encode_entry(self.now_ms if at_ms is None else at_ms, calls, version)
         return self.machine.apply(self.machine.applied_index + 1, 1, DATA, payload)
 

@@ -1,5 +1,3 @@
-"""Leases in the state machine."""
-
 from __future__ import annotations
 
 import pytest
@@ -38,9 +36,6 @@ def node() -> StateNode:
     return StateNode()
 
 
-# --- granting ---------------------------------------------------------------------------------------------------------
-
-
 def test_lease_id_is_derived_from_log_index_or_chosen_by_client(node: StateNode) -> None:
     _, generated, chosen = node.apply(Put(b"a", b""), GrantLease(TTL_MS), GrantLease(TTL_MS, 7))
     assert (generated.revision, generated.lease >> 16, generated.ttl_ms, chosen) == (
@@ -68,9 +63,6 @@ def test_lease_count_is_limited(node: StateNode, monkeypatch: pytest.MonkeyPatch
     assert [error_code(response) for response in responses] == ["", "", "too_many_leases"]
     node.execute(RevokeLease(1))
     assert error_code(node.execute(GrantLease(TTL_MS, 3))) == ""
-
-
-# --- records ----------------------------------------------------------------------------------------------------------
 
 
 def test_revoke_deletes_all_keys_in_one_revision(node: StateNode) -> None:
@@ -217,9 +209,6 @@ def test_oversized_lease_key_listing_is_rejected(node: StateNode) -> None:
     node.execute(Put(keys[-1], b"", 1))
     assert error_code(node.read(DescribeLease(1, True))) == "result_too_large"
     assert node.read(DescribeLease(1)).key_count == 256
-
-
-# --- expiry -----------------------------------------------------------------------------------------------------------
 
 
 def test_overdue_lease_lives_until_expiry_is_applied(node: StateNode) -> None:

@@ -1,8 +1,4 @@
-"""Check the state machine against the reference model.
-
-Covers random requests, historical reads, restarts, crashes, checkpoints and restores. Limits are lowered to make rare
-events frequent.
-"""
+"""Check the state machine against the reference model. Limits are lowered to make rare events frequent."""
 
 from __future__ import annotations
 
@@ -142,16 +138,12 @@ class Replica(RuleBasedStateMachine):
         self.machine = open_machine(self.open_storage, self.path, RETENTION)
         self.session_ids: list[int] = []
 
-    # --- storage hooks ------------------------------------------------------------------------------------------------
-
     def open_storage(self, path: str, read_only: bool = False, /) -> Any:
         raise NotImplementedError
 
     def new_path(self) -> str:
         self.path_count += 1
         return f"state-{self.path_count}"
-
-    # --- rules ------------------------------------------------------------------------------------------------------
 
     @initialize(count=st.integers(1, 3))
     def open_sessions(self, count: int) -> None:
@@ -279,8 +271,6 @@ class Replica(RuleBasedStateMachine):
             index += 1
             assert self.machine.apply(index, 3, kind, payload) == results
             assert self.machine.digest() == digest
-
-    # --- invariants ---------------------------------------------------------------------------------------------------
 
     @invariant()
     def position_matches_model(self) -> None:

@@ -31,8 +31,6 @@ from tests.support.fakes.storage import MemoryDisk, MemoryStorage
 
 
 class RecordingStorage:
-    """An in-memory storage that records its reads."""
-
     def __init__(self, storage: MemoryStorage) -> None:
         self.storage = storage
         self.gets: list[bytes] = []
@@ -144,7 +142,6 @@ def test_prefetched_miss_does_not_hide_later_write(monkeypatch: pytest.MonkeyPat
 
 
 def test_prefetching_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Records are prefetched in small batches until the byte limit is reached."""
     monkeypatch.setattr(mvcc, "_PREFETCH_BATCH_SIZE", 2)
     monkeypatch.setattr(mvcc, "_PREFETCHED_BYTES_MAX", 3000)
     node = ColdNode(value=bytes(1000))

@@ -129,9 +129,6 @@ def test_retried_open_creates_one_session(node: Node) -> None:
     assert node.machine.describe(False)["sessions"] == 2
 
 
-# --- expiry ---------------------------------------------------------------------------------------------------------
-
-
 def test_overdue_session_lives_until_expiry_is_applied(node: Node) -> None:
     idle, busy = node.open(at_ms=1000), node.open(at_ms=1000)
     node.apply(Call(INCREMENT, busy, 1, 1), at_ms=30_000)
@@ -175,9 +172,6 @@ def test_sessions_expired_per_entry_are_limited(node: Node, monkeypatch: pytest.
     assert not node.machine.expiry_due(TTL_MS + 1)
 
 
-# --- limits -----------------------------------------------------------------------------------------------------------
-
-
 def test_session_count_is_limited(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "SESSIONS_MAX", 2)
     responses = node.apply(OpenSession(), OpenSession(), OpenSession())
@@ -205,9 +199,6 @@ def test_cached_responses_are_limited_by_size(node: Node) -> None:
     node.restart()
     assert error_code(node.apply(Call(Range(b"big"), session, 5, 1))[0]) == "session_full"
     assert error_code(node.apply(Call(Range(b"big"), session, 5, 2))[0]) == ""
-
-
-# --- stored data ------------------------------------------------------------------------------------------------------
 
 
 def test_outcomes_are_deleted_once_sessions_are_snapshotted(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:

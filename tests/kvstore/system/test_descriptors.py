@@ -1,5 +1,3 @@
-"""Tests for how a node allocates its file descriptors."""
-
 from __future__ import annotations
 
 import subprocess

@@ -24,8 +24,6 @@ from tests.support.patience import PATIENCE_S
 
 
 class Greeter(asyncio.Protocol):
-    """Sends a greeting and closes the connection."""
-
     def __init__(self, greeting: bytes) -> None:
         self._greeting = greeting
 

@@ -1,5 +1,3 @@
-"""Tests for attributing event loop pauses to their causes."""
-
 from __future__ import annotations
 
 import pytest

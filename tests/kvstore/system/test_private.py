@@ -29,7 +29,6 @@ FILE_CREATION_PATTERN = re.compile(r"open\(|mkdir\(|makedirs\(|touch\(|write_tex
 
 @pytest.fixture
 def workdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """Change to an empty directory and clear the umask."""
     monkeypatch.chdir(tmp_path)
     old_umask = os.umask(0)
     yield tmp_path
@@ -100,7 +99,6 @@ def relies_on_umask(call: ast.Call) -> bool:
 
 
 def is_write_mode(value: ast.expr) -> bool:
-    """Return whether `value` is a literal `open` mode that allows writing."""
     return isinstance(value, ast.Constant) and re.fullmatch(r"[rbt]*[wax+][rbt+]*", str(value.value)) is not None
 
 

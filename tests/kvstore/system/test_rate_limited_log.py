@@ -1,5 +1,3 @@
-"""Tests for rate-limiting warnings that any client can trigger."""
-
 from __future__ import annotations
 
 from kvstore.system import rate_limited_log

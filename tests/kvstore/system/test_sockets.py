@@ -45,8 +45,6 @@ class Endpoint(asyncio.Protocol):
 
 
 class Events:
-    """Receives the events of one client connection."""
-
     def __init__(self) -> None:
         self.open: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
 

@@ -17,7 +17,6 @@ from tests.support.fakes.stock_engine import StockEngine
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> ManualClock:
-    """Replace the stock engine's clock."""
     clock = ManualClock(1000.0)
     monkeypatch.setattr(pysyncobj.syncobj, "monotonicTime", clock.monotonic)
     return clock

@@ -46,7 +46,6 @@ def dump_settings(path: Path, index: int, **conf: Any) -> dict[str, Any]:
 
 
 def install(stock: StockEngine, term: int, commit_index: int) -> None:
-    """Deliver the leader's snapshot in two chunks."""
     for chunk in ((b"x", True, False), (b"", False, True)):
         stock.receive("a", type="append_entries", term=term, commit_index=commit_index, serialized=chunk)
 

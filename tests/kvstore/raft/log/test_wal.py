@@ -1,5 +1,3 @@
-"""The write-ahead log: contents, durability and disk failures."""
-
 from __future__ import annotations
 
 import errno

@@ -84,7 +84,6 @@ def end_of_records(image: dict[str, bytes], path: str) -> int:
 
 
 def unsynced_last_batch(segment_bytes: int) -> FaultyFiles:
-    """Return a disk on which the last batch is written but not yet synced."""
     files = FaultyFiles()
     wal = write_log(files, segment_bytes)
     add_last_batch(wal)

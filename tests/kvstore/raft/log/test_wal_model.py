@@ -34,8 +34,6 @@ Entry = tuple[bytes, int, int]
 
 
 class State(NamedTuple):
-    """The content of the log, according to the model."""
-
     entries: tuple[Entry, ...]  # includes those dropped from the head
     dropped: int  # number of dropped entries
     term: int

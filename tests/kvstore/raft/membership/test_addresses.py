@@ -40,7 +40,6 @@ def restart(cluster: Cluster, addresses: Mapping[str, str], peers: Mapping[str, 
 
 
 def recorded_addresses(cluster: Cluster) -> list[dict[str, str]]:
-    """Return the addresses in each node's configuration."""
     return [{member.name: member.peer_address for member in node.members} for node in cluster.nodes.values()]
 
 

@@ -1,5 +1,3 @@
-"""The configuration of a cluster, and the rules for changing it."""
-
 from __future__ import annotations
 
 from itertools import combinations

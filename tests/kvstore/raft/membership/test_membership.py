@@ -50,9 +50,6 @@ def connected_ids(node: RaftNode) -> set[str]:
     return {connection.peer_identity.node_id for connection in node._transport._connections if connection.is_open}
 
 
-# --- replacements -----------------------------------------------------------------------------------------------------
-
-
 def test_replacement_with_same_name_does_not_inherit_match_index() -> None:
     """Otherwise the leader would count entries on the lost disk as replicated, and never resend them."""
     cluster, leader = start_cluster()
@@ -123,9 +120,6 @@ def test_new_leader_counts_only_responsive_members_as_alive() -> None:
     cluster.wait(removal)
     assert removal.error is not None
     assert removal.error.code == "would_lose_quorum"
-
-
-# --- learners ---------------------------------------------------------------------------------------------------------
 
 
 def test_learner_removed_during_partition_learns_of_removal() -> None:

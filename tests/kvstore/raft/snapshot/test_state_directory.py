@@ -12,7 +12,6 @@ from tests.support.fakes.files import FaultyFiles, Stopped
 
 
 def write_state(files: FaultyFiles, path: str, content: bytes) -> None:
-    """Write a state directory with one synced file."""
     files.make_dirs(path)
     file = files.open(f"{path}/data", create=True)
     file.write_at(0, [content])

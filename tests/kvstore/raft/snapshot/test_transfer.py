@@ -1,5 +1,3 @@
-"""Snapshot transfers: successful, interrupted, damaged, rejected and cancelled."""
-
 from __future__ import annotations
 
 import random

@@ -1,5 +1,3 @@
-"""The outbox: holding messages until a sync, merging appends, and backpressure from peers."""
-
 from __future__ import annotations
 
 from typing import Any

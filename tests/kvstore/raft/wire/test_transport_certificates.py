@@ -74,7 +74,6 @@ class Cluster:
 
 
 def count_plaintext_connections(transports: Iterable[Transport]) -> int:
-    """Return the number of open, unencrypted connections."""
     connections = [connection for transport in transports for connection in transport._connections]
     return sum(connection.is_open and connection.certified_names is None for connection in connections)
 

@@ -28,8 +28,6 @@ ADMIN_KEY = model.SetAccess("ops", True, admin=True, secret=hash_secret(SECRET))
 
 
 class SingleNodeCluster:
-    """A running single-node cluster."""
-
     def __init__(self, node: ServerNode, log: RecordingLog) -> None:
         self.node = node
         self.log = log

@@ -132,9 +132,6 @@ def test_failing_disk_ends_export_with_error(harness: Harness, monkeypatch: pyte
     assert caught.value.code == "export_ended"
 
 
-# --- backups ----------------------------------------------------------------------------------------------------------
-
-
 async def test_backup_succeeds_while_history_is_compacted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Simulate a store that is written faster than it can be read."""
     monkeypatch.setattr("kvstore.server.reads.exports.PAGE_RECORDS", 100)

@@ -21,8 +21,6 @@ WINDOW_BYTES = model.WATCH_WINDOW_BYTES_MIN
 
 
 class FakeConnection:
-    """A fake `ClientConnection` that records the frames sent to it."""
-
     def __init__(self) -> None:
         self.actor = NOBODY
         self.congested = False

@@ -75,7 +75,6 @@ class Setup:
             self.batcher.submit(*put(request_id, b"key%d" % request_id), self.responses)
 
     def entry_sizes(self) -> list[int]:
-        """Return the number of requests in each proposed entry."""
         return [len(codec.decode_batch(payload).items) for payload, _ in self.raft.proposed]
 
 

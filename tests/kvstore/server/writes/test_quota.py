@@ -1,5 +1,3 @@
-"""The storage quota: when its alarm is raised and cleared, and which requests it rejects."""
-
 from __future__ import annotations
 
 import pytest
@@ -79,7 +77,6 @@ ALWAYS_ALLOWED = [
 
 
 def rejected_mutations(setup: Setup, mutations: list[model.Mutation]) -> list[model.Mutation]:
-    """Return the mutations that the quota rejects."""
 
     def is_rejected(mutation: model.Mutation) -> bool:
         try:

@@ -47,9 +47,6 @@ PREFIX_LETTERS = (b"\x00", b"a", b"b", b"\xff")
 ACTOR, ADMIN = 3, 5
 
 
-# --- the model --------------------------------------------------------------------------------------------------------
-
-
 def is_allowed(access_key: AccessKey, request: Any) -> bool:
     def covers(prefixes: tuple[bytes, ...], start: bytes, end: bytes | None) -> bool:
         keys = [start] if end is None else [key for key in KEYSPACE if in_range(key, start, end)]
@@ -81,9 +78,6 @@ def is_allowed(access_key: AccessKey, request: Any) -> bool:
     if isinstance(request, (ListLeases, ListAccess, Export, ReadChanges)):
         return covers(access_key.read, b"", b"")
     return isinstance(request, GrantLease) and bool(access_key.write + access_key.append)
-
-
-# --- random requests --------------------------------------------------------------------------------------------------
 
 
 class RequestGenerator:

@@ -1,5 +1,3 @@
-"""A short run of the model check in `permissions_model.py`."""
-
 from __future__ import annotations
 
 from tests.kvstore.state.access.permissions_model import check_against_model

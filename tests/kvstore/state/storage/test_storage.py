@@ -1,5 +1,3 @@
-"""The options with which RocksDB is opened."""
-
 from __future__ import annotations
 
 from contextlib import closing

@@ -1,5 +1,3 @@
-"""Tests for validating certificate files and reloading renewed ones."""
-
 from __future__ import annotations
 
 import os

@@ -23,8 +23,6 @@ PLAIN_RESPONSE = b"use TLS"
 
 
 class Endpoint(asyncio.Protocol):
-    """A protocol that records all data and events."""
-
     def __init__(self) -> None:
         self.stream: Any = None
         self.received = b""
