@@ -1,5 +1,3 @@
-"""Tests for `open_embedded`: the shared client suites, and behaviour specific to embedded stores."""
-
 from __future__ import annotations
 
 import asyncio

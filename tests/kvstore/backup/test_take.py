@@ -1,5 +1,3 @@
-"""Tests for backing up a running store through the asyncio and blocking clients."""
-
 from __future__ import annotations
 
 import asyncio

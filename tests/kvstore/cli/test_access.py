@@ -1,5 +1,3 @@
-"""Tests for `kvstore access` against a real node."""
-
 from __future__ import annotations
 
 import asyncio

@@ -206,9 +206,6 @@ def test_help_explains_exit_codes(capsys: pytest.CaptureFixture[str]) -> None:
         assert any(isinstance(option, click.Option) and "--output" in option.opts for option in subcommand.params)
 
 
-# --- restore, recover -------------------------------------------------------------------------------------------------
-
-
 def test_restore_reads_cluster_token_from_option_or_environment(
     directory: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -1,5 +1,3 @@
-"""Tests for creating and renewing certificates with `kvstore certs`."""
-
 from __future__ import annotations
 
 import json
@@ -16,7 +14,6 @@ from kvstore.system.tls.certificates import certificate_files, client_context, n
 
 @pytest.fixture
 def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Return a directory containing CA, node and client certificates."""
     monkeypatch.chdir(tmp_path)
     assert run(["certs", "init"]) == 0
     assert run(["certs", "node", "n1", "--address", "10.0.0.1", "--address", "shop-1.example"]) == 0

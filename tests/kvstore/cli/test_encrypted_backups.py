@@ -1,5 +1,3 @@
-"""Tests for creating and restoring encrypted backups from the command line."""
-
 from __future__ import annotations
 
 from pathlib import Path

@@ -403,8 +403,6 @@ def test_status_json_contains_every_node_field(
 
 
 class ReadableClient:
-    """A client whose reads succeed."""
-
     async def get(self, _key: bytes, timeout: float | None) -> None:
         return None
 

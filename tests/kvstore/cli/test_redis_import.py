@@ -1,5 +1,3 @@
-"""Tests for `kvstore redis import` against a real Redis server."""
-
 from __future__ import annotations
 
 import asyncio
@@ -113,7 +111,6 @@ def dump_stream(server: Server, name: bytes) -> list[Any]:
 
 
 async def run_import(*args: str) -> int:
-    """Run `kvstore redis import`, and return its exit code."""
     return await asyncio.to_thread(run, ["redis", "import", *args])
 
 

@@ -1,5 +1,3 @@
-"""Collections (typed views of a prefix) on the asyncio and blocking clients."""
-
 from __future__ import annotations
 
 import inspect

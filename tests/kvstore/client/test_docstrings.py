@@ -17,7 +17,6 @@ from kvstore import Client, SyncClient
 
 
 def extract_example(method: object) -> str:
-    """Return the indented code in a method's docstring."""
     lines = (inspect.getdoc(method) or "").splitlines()
     return textwrap.dedent("\n".join(line for line in lines if not line or line.startswith("    "))).strip()
 

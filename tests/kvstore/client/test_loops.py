@@ -173,9 +173,6 @@ async def test_store_cannot_be_reopened_while_closing(tmp_path: Path) -> None:
         assert await kv.get(b"a") is not None
 
 
-# --- processes --------------------------------------------------------------------------------------------------------
-
-
 def run_in_child(work: Callable[[], object]) -> None:
     """Run `work` in a forked process, and assert that it succeeds in time."""
     child = os.fork()

@@ -1,5 +1,3 @@
-"""Tests of `kvstore.instrument`."""
-
 from __future__ import annotations
 
 import asyncio

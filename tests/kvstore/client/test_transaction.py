@@ -227,7 +227,6 @@ LEASED_PUT = Put(b"n", b"1", 9)
 async def test_merged_writes_keep_lease_of_last_put(
     store: _Store, writes: list[Put | Add | Delete], committed: Put | Delete
 ) -> None:
-    """Writes to one key are merged, and `add` preserves the current lease."""
     async with store.transaction() as txn:
         for write in writes:
             if isinstance(write, Put):

@@ -27,8 +27,6 @@ def event(revision: int, key: bytes = b"k") -> Event:
 
 
 class FakeLink:
-    """A link to a node that records the frames sent on it."""
-
     def __init__(self, address: str) -> None:
         self.address = address
         self.channel: FakeLink | None = self

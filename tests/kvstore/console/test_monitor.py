@@ -36,7 +36,6 @@ async def run_monitor(store: kvstore.Client) -> AsyncIterator[Monitor]:
 
 
 async def wait_for_view(monitor: Monitor, condition: Callable[[ClusterView], object]) -> ClusterView:
-    """Return the first view that meets the condition."""
     async with asyncio.timeout(PATIENCE_S):
         while not condition(view := await monitor.view()):
             await monitor.changed()

@@ -31,14 +31,12 @@ class Node(StateNode):
         return list(result.answers)
 
     def run_read(self, *blocks: Block, now_ms: int = 0) -> list[bytes]:
-        """Run the blocks as one read-only request, and return their responses."""
         result: Any = codec.decode_result(self.machine.run_commands(RunCommands(ROOT, blocks), 0, now_ms))
         assert isinstance(result, CommandsResult), result
         return list(result.answers)
 
 
 def block(*commands: str, **options: Any) -> Block:
-    """Build a block from commands whose arguments are separated by spaces."""
     return Block(0, 3, tuple(tuple(word.encode() for word in command.split(" ")) for command in commands), **options)
 
 

@@ -612,7 +612,6 @@ class ClientSuite:
         assert attempts == 3
 
     async def test_concurrent_transfers_preserve_total(self, kv: Client, kv_factory: KvFactory, prefix: bytes) -> None:
-        """A lost update or an inconsistent read would change the total."""
         accounts = [prefix + b"account/%d" % number for number in range(4)]
         await kv.txn(success=[Put(account, b"100") for account in accounts])
         clients = [kv, await kv_factory(), await kv_factory()]
@@ -634,8 +633,6 @@ class ClientSuite:
         balances = [int(record.value) for record in (await kv.range(prefix=prefix)).records]
         assert sum(balances) == 400
         assert min(balances) >= 0
-
-    # --- the cluster --------------------------------------------------------------------------------------------------
 
     async def test_status_reports_identity_and_revision(self, kv: Client, prefix: bytes) -> None:
         written = await kv.put(prefix + b"a", b"")

@@ -1,5 +1,3 @@
-"""Shared helpers for the queue tests."""
-
 from __future__ import annotations
 
 import asyncio
@@ -36,7 +34,6 @@ def worker_pool(store: kvstore.Client, count: int = 1, **handlers: Handler) -> A
 
 
 async def counting_handler(run: JobRun) -> None:
-    """Finish the job and increment a counter for its subject."""
     assert await run.finish(success=[kvstore.Add(DONE_PREFIX + run.job.subject.encode(), 1)])
 
 

@@ -42,15 +42,12 @@ async def kv(cluster: FakeCluster) -> AsyncIterator[Client]:
 
 
 def session_requests(node: FakeNode) -> list[object]:
-    """Return the types of the session management requests that a node has received, in order."""
     kinds = (OpenSession, KeepSession, CloseSession)
     mutations = [codec.decode_mutation(frame.request) for frame in node.frames if isinstance(frame, Write)]
     return [type(mutation) for mutation in mutations if isinstance(mutation, kinds)]
 
 
 class _MaxBackoffRandom(random.Random):
-    """Makes every backoff as long as possible."""
-
     def random(self) -> float:
         return 1.0
 

@@ -80,7 +80,6 @@ def test_nothing_is_written_after_abort() -> None:
 
 
 def test_outgoing_requests_do_not_keep_dead_connection_alive() -> None:
-    """This holds whether the send buffer is full or accepts everything."""
     for free_bytes in (0, 1 << 20):
         sender = Sender(FakeTransport(free_bytes))
         sender.transport.queued_bytes = 10_000 if not free_bytes else 0

@@ -1,5 +1,3 @@
-"""Parsing of connection strings: address lists and URLs."""
-
 from __future__ import annotations
 
 from pathlib import Path

@@ -1,5 +1,3 @@
-"""Tests for the bitmap commands."""
-
 from __future__ import annotations
 
 from itertools import islice

@@ -1,5 +1,3 @@
-"""Tests for the GEO commands."""
-
 from __future__ import annotations
 
 import math

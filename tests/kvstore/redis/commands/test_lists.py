@@ -1,5 +1,3 @@
-"""Tests for the list commands."""
-
 from __future__ import annotations
 
 from pathlib import Path

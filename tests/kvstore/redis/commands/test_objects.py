@@ -1,5 +1,3 @@
-"""Tests for MEMORY USAGE."""
-
 from __future__ import annotations
 
 import pytest

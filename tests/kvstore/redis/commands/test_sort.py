@@ -1,5 +1,3 @@
-"""Tests for SORT and SORT_RO."""
-
 from __future__ import annotations
 
 from pathlib import Path

@@ -1,5 +1,3 @@
-"""Tests for the sorted set commands."""
-
 from __future__ import annotations
 
 from collections.abc import Iterator
@@ -53,7 +51,6 @@ COMMANDS = {
     "ZDIFF": "2rr", "ZUNIONSTORE": "k3rrr", "ZINTERSTORE": "k3rrr", "ZDIFFSTORE": "k2rr", "ZINTERCARD": "2rr",
     "ZSCAN": "rz", "COPY": "kk",
 }  # fmt: skip
-# Optional arguments.
 LIMIT_OPTIONS = (b"LIMIT 0 1", b"limit 1 50", b"LIMIT 2 -1", b"LIMIT -1 2", b"LIMIT 1 x", b"LIMIT 1")
 RANGE_OPTIONS = (*LIMIT_OPTIONS, b"WITHSCORES", b"withscores", b"WITHSCORES", b"NONE")
 AGGREGATION_OPTIONS = (

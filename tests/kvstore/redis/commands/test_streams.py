@@ -1,5 +1,3 @@
-"""Tests for the stream commands."""
-
 from __future__ import annotations
 
 import re
@@ -225,8 +223,6 @@ def test_stream_that_does_not_fit_in_reply_is_omitted_not_empty() -> None:
 
 
 class ScanRecordingView(FakeView):
-    """Records the start key of each scan."""
-
     def __init__(self) -> None:
         super().__init__()
         self.starts: list[bytes] = []

@@ -1,5 +1,3 @@
-"""LCS chooses the same subsequence as a real Redis server."""
-
 from __future__ import annotations
 
 from itertools import islice

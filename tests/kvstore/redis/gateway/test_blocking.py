@@ -1,5 +1,3 @@
-"""Tests for blocked clients whose key is deleted, renamed or replaced by another type."""
-
 from __future__ import annotations
 
 import asyncio
@@ -57,7 +55,6 @@ async def test_blocked_command_handles_its_key_being_replaced(
 
 
 async def _execute(redis: Any, command: str) -> object:
-    """Run a command and return its reply or its error message."""
     name, *args = command.split()
     # Without a response callback, redis-py returns the reply unparsed.
     redis.response_callbacks.pop(name, None)

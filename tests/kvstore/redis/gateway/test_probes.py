@@ -1,5 +1,3 @@
-"""Tests for the gateway's liveness and readiness probes."""
-
 from __future__ import annotations
 
 import asyncio

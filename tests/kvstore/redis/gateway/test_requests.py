@@ -1,5 +1,3 @@
-"""Tests for the gateway's incremental command parser."""
-
 from __future__ import annotations
 
 from itertools import pairwise

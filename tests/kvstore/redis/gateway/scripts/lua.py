@@ -27,7 +27,6 @@ end
 
 
 def split_items(text: str) -> list[str]:
-    """Split `text` on ` | ` and newlines."""
     return text.strip().replace("\n", " | ").split(" | ")
 
 

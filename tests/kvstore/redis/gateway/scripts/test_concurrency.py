@@ -1,5 +1,3 @@
-"""Tests for concurrent clients, retryable errors and script handling in the gateway."""
-
 from __future__ import annotations
 
 import asyncio

@@ -97,9 +97,6 @@ def test_replies_convert_to_the_same_lua_values_as_in_redis(engines: EnginePair,
         engines.run(script, [protocol], command.encode().split())
 
 
-# --- isolation and limits ---------------------------------------------------------------------------------------------
-
-
 def run(scripts: ScriptEngine, code: str, *args: bytes, is_read_only: bool = False) -> Reply:
     """Run a script whose commands all return `v`."""
     return scripts.run(code.encode(), [], args, lambda command: b"v", is_read_only)

@@ -31,8 +31,6 @@ SETTINGS = (
 
 
 class CallGenerator:
-    """Generates random library calls."""
-
     def __init__(self, rng: Random) -> None:
         self._rng = rng
         self._choice = rng.choice
