@@ -14,9 +14,9 @@ import pytest
 import kvstore
 from kvstore import Client, OutcomeUnknown, StartupError, Unavailable
 from kvstore.embedded import EmbeddedClient, EmbeddedConnector
-from kvstore.system.env import Files, SystemFiles
+from kvstore.system.env import SystemFiles
 from tests.cluster.programs.faulty_main import FullFiles
-from tests.kvstore.suites.client_suite import KvFactory
+from tests.kvstore.suites.client_suite import KvFactory, value_of
 from tests.kvstore.suites.lease_suite import LeaseSuite
 from tests.kvstore.suites.lock_suite import LockSuite
 from tests.kvstore.suites.watch_suite import WatchSuite
@@ -145,11 +145,7 @@ async def test_every_write_reports_a_full_disk_until_space_is_freed(
 ) -> None:
     """This includes the first write of a new client, which cannot even open a session."""
     flag = tmp_path / "full"
-
-    def full_files(store: EmbeddedClient) -> Files:
-        return FullFiles(flag)
-
-    monkeypatch.setattr(EmbeddedClient, "_make_files", full_files)
+    monkeypatch.setattr(EmbeddedClient, "_make_files", lambda _store: FullFiles(flag))
     store = kvstore.open_embedded(tmp_path / "data")
     assert isinstance(store, EmbeddedClient)
     async with store:
@@ -165,15 +161,11 @@ async def test_every_write_reports_a_full_disk_until_space_is_freed(
                 ) as caught:
                     await kv.put(b"a", b"3", timeout=0.3)
                 assert caught.value.code == "storage_failed"
-            record = await new_client.get(b"a", level="local")
-            assert record is not None
-            assert record.value == b"1"
+            assert value_of(await new_client.get(b"a", level="local")) == b"1"
             flag.unlink()
             for kv in (store, new_client):
                 await kv.add(b"n", 1, timeout=PATIENCE_S)
-            record = await store.get(b"n")
-            assert record is not None
-            assert record.value == b"2"
+            assert value_of(await store.get(b"n")) == b"2"
 
 
 async def test_watch_misses_no_events_after_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

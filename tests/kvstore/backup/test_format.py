@@ -10,6 +10,7 @@ import subprocess
 import zlib
 from pathlib import Path
 from random import Random
+from typing import Any
 
 import google_crc32c
 import msgspec
@@ -29,7 +30,7 @@ from kvstore.server.assembly import open_machine
 from kvstore.server.identity import UNFINISHED_RESTORE_ID, DataDirectory
 from kvstore.state.storage.layout import unpack_record
 from kvstore.state.storage.storage import RocksStorage
-from kvstore.system.env import SystemFiles, SystemRandomSource
+from kvstore.system.env import Files, SystemFiles, SystemRandomSource
 from tests.support.fakes.files import FaultyFiles, Keep, Stopped, keep_everything, keep_nothing
 from tests.support.fakes.storage import MemoryDisk
 from tests.support.stores import embedded_store
@@ -137,10 +138,8 @@ def test_any_changed_byte_in_first_line_is_rejected() -> None:
     data = build_backup(records=1)
     for offset in range(data.index(b"\n") + 1):
         for byte in set(range(256)) - {data[offset]}:
-            assert read_error_code(data[:offset] + bytes([byte]) + data[offset + 1 :]) == "backup_damaged", (
-                offset,
-                byte,
-            )
+            changed = data[:offset] + bytes([byte]) + data[offset + 1 :]
+            assert read_error_code(changed) == "backup_damaged", (offset, byte)
 
 
 @pytest.mark.parametrize(("format", "code"), [(4, "backup_format_older"), (5, "")])
@@ -197,6 +196,12 @@ def restore_file(
         return offline.restore(
             SystemFiles(), SystemRandomSource(), RocksStorage, stream, str(path), name, members, "token"
         )
+
+
+def restore_bytes(data: bytes, path: str, files: Files, open_storage: Any) -> None:
+    offline.restore(
+        files, SystemRandomSource(), open_storage, io.BytesIO(data), path, EMBEDDED_NODE, SINGLE_MEMBER, "token"
+    )
 
 
 async def test_restored_store_matches_the_original(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -362,16 +367,7 @@ class SyncRecordingFiles(SystemFiles):
 def test_restored_store_is_durable(tmp_path: Path) -> None:
     files = SyncRecordingFiles()
     data_dir = tmp_path / "made" / "with" / "it"
-    offline.restore(
-        files,
-        SystemRandomSource(),
-        RocksStorage,
-        io.BytesIO(build_backup()),
-        str(data_dir),
-        EMBEDDED_NODE,
-        SINGLE_MEMBER,
-        "token",
-    )
+    restore_bytes(build_backup(), str(data_dir), files, RocksStorage)
     for path in (data_dir, *data_dir.parents, data_dir / "wal", data_dir / "state"):
         assert files.synced[str(path)] == sorted(child.name for child in path.iterdir()), path
         if path == tmp_path:
@@ -404,17 +400,7 @@ def test_failed_restore_can_be_retried(tmp_path: Path) -> None:
     data = build_backup()
 
     def restore(files: SystemFiles) -> None:
-        directory = str(tmp_path / "new")
-        offline.restore(
-            files,
-            SystemRandomSource(),
-            RocksStorage,
-            io.BytesIO(data),
-            directory,
-            EMBEDDED_NODE,
-            SINGLE_MEMBER,
-            "token",
-        )
+        restore_bytes(data, str(tmp_path / "new"), files, RocksStorage)
 
     for fails_at in (1, 2, 3):  # META, the pointer to the state, META again
         with pytest.raises((OSError, StartupError), match="cannot be synced"):
@@ -438,9 +424,7 @@ def test_node_never_starts_on_restore_interrupted_by_power_loss(keep: Keep) -> N
         files, disk = FaultyFiles(), MemoryDisk()
         files.stop_after = crash_point
         try:
-            offline.restore(
-                files, SystemRandomSource(), disk.open, io.BytesIO(data), "/data", EMBEDDED_NODE, SINGLE_MEMBER, "token"
-            )
+            restore_bytes(data, "/data", files, disk.open)
             finished = True
         except Stopped:
             crash_point += 1
@@ -469,16 +453,7 @@ def test_node_never_starts_on_restore_interrupted_by_power_loss(keep: Keep) -> N
         directory.close()
         if not finished and cluster:
             with pytest.raises(StartupError) as caught:
-                offline.restore(
-                    files,
-                    SystemRandomSource(),
-                    disk.open,
-                    io.BytesIO(data),
-                    "/data",
-                    EMBEDDED_NODE,
-                    SINGLE_MEMBER,
-                    "token",
-                )
+                restore_bytes(data, "/data", files, disk.open)
             assert caught.value.code == "data_dir_not_empty"
             assert "remove META" in caught.value.message
     assert crash_point > 20
@@ -521,16 +496,7 @@ def test_every_version_restores_the_same_state(tmp_path: Path, monkeypatch: pyte
     def restored_state(file: bytes, version: int) -> tuple[int, str]:
         monkeypatch.setattr(versions, "VERSION", version)
         disk = MemoryDisk()
-        offline.restore(
-            FaultyFiles(),
-            SystemRandomSource(),
-            disk.open,
-            io.BytesIO(file),
-            "/data",
-            EMBEDDED_NODE,
-            SINGLE_MEMBER,
-            "token",
-        )
+        restore_bytes(file, "/data", FaultyFiles(), disk.open)
         machine = open_machine(disk.open, "/data/state/state-0")
         return machine.version, machine.digest()
 

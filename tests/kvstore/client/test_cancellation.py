@@ -15,7 +15,8 @@ import pytest
 import kvstore
 from kvstore import Client, Transaction, TypedJob
 from kvstore.client.transactions import intents
-from kvstore.system.env import SystemFiles
+from tests.kvstore.client.queue.helpers import count_keys
+from tests.kvstore.client.test_garbage_collection import is_unlocked
 from tests.support.fakes.server import FakeCluster
 from tests.support.patience import PATIENCE_S, until
 
@@ -57,26 +58,9 @@ async def hold_forever(context: Any, entered: asyncio.Event) -> None:
         await asyncio.Event().wait()
 
 
-async def count_keys(kv: Client, prefix: str) -> int:
-    return (await kv.range(prefix=prefix, count_only=True)).count
-
-
-def is_closed(directory: Path) -> bool:
-    release = SystemFiles().lock(str(directory / "LOCK"))
-    if release is not None:
-        release()
-    return release is not None
-
-
 @pytest.fixture(autouse=True)
 def _long_grace_period(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(GRACE_PERIOD_TARGET, PATIENCE_S)
-
-
-@pytest.fixture
-async def kv(tmp_path: Path) -> AsyncIterator[Client]:
-    async with kvstore.open_embedded(tmp_path) as client:
-        yield client
 
 
 async def test_fastapi_client_disconnect_releases_lock(kv: Client) -> None:
@@ -112,7 +96,7 @@ async def test_cancellation_at_any_point_releases_lock(kv: Client, cancel: Cance
     count = 0
     while not finished.is_set():
         await cancel(hold, lambda: yield_to_loop(count))  # noqa: B023
-        assert await count_keys(kv, "_lock/") == 0, f"cancelled after {count} iterations"
+        assert await count_keys(kv, b"_lock/") == 0, f"cancelled after {count} iterations"
         count += 1 + count // 10
 
 
@@ -123,7 +107,7 @@ async def test_cancelled_candidate_leaves_election(kv: Client, cancel: Cancel) -
         await cancel(
             lambda: hold_forever(election.campaign("second", ttl_s=TTL_S), asyncio.Event()), lambda: anext(queue)
         )
-        assert await count_keys(kv, "_lock/") == 1
+        assert await count_keys(kv, b"_lock/") == 1
 
 
 @each_cancel_style
@@ -148,12 +132,8 @@ async def test_cancellation_closes_watch(kv: Client, cancel: Cancel, is_establis
 
 @each_cancel_style
 async def test_cancellation_releases_write_intent(kv: Client, cancel: Cancel, monkeypatch: pytest.MonkeyPatch) -> None:
-    attempts, has_intent, releases, send_release = (
-        itertools.count(),
-        asyncio.Event(),
-        list[object](),
-        intents._send_release,
-    )
+    attempts, has_intent = itertools.count(), asyncio.Event()
+    releases, send_release = list[object](), intents._send_release
     monkeypatch.setattr(intents, "_send_release", lambda *arguments: releases.append(send_release(*arguments)))
 
     async def body(txn: Transaction) -> None:
@@ -175,8 +155,8 @@ async def test_cancelled_worker_releases_partitions_cleanly(kv: Client, cancel: 
     await cancel(
         lambda: queue.work(lambda *_: hold_forever(kv.lock("a"), started), lease_s=TTL_S, stop_s=0), started.wait
     )
-    assert await count_keys(kv, "_lock/") == await count_keys(kv, "_queue/jobs/worker/") == 0
-    assert await count_keys(kv, "_queue/jobs/begun/") <= 1, (
+    assert await count_keys(kv, b"_lock/") == await count_keys(kv, b"_queue/jobs/worker/") == 0
+    assert await count_keys(kv, b"_queue/jobs/begun/") <= 1, (
         "expected at most one in-progress marker, for the interrupted job"
     )
     assert await queue.counts() == (1, 0, 0)
@@ -218,7 +198,7 @@ async def test_cancellation_at_any_point_closes_embedded_store(tmp_path: Path, c
     count = 0
     while not finished.is_set():
         await cancel(use, lambda: yield_to_loop(count))  # noqa: B023
-        assert is_closed(tmp_path), f"cancelled after {count} iterations"
+        assert is_unlocked(tmp_path), f"cancelled after {count} iterations"
         count += 1 + 4 * count
 
 

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from decimal import Decimal
@@ -17,7 +17,6 @@ import kvstore
 from kvstore import Client, Position, RecordMismatch, unstable
 from kvstore.client.collections.values import ValueCodec
 from kvstore.protocol.model import Record
-from tests.support.stores import embedded_store
 
 
 @dataclass
@@ -48,12 +47,6 @@ class RushOrder(Order):
 ADA = Order("ada", 25)
 CYCLIC_LIST: list[object] = []
 CYCLIC_LIST.append(CYCLIC_LIST)
-
-
-@pytest.fixture
-async def kv(tmp_path: Path) -> AsyncIterator[Client]:
-    async with embedded_store(tmp_path / "data") as store:
-        yield store
 
 
 @pytest.mark.parametrize(

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -12,12 +10,6 @@ import kvstore
 from kvstore import Client, Position, Put, key_bytes
 from kvstore.client.collections.pages import cursor_after
 from kvstore.protocol.keys import KEY_BYTES_MAX
-
-
-@pytest.fixture
-async def kv(tmp_path: Path) -> AsyncIterator[Client]:
-    async with kvstore.open_embedded(tmp_path, timeout_s=30.0) as kv:
-        yield kv
 
 
 async def test_tuple_keys_do_not_collide(kv: Client) -> None:

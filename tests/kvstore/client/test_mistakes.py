@@ -16,12 +16,6 @@ from kvstore.protocol import model
 from tests.support.patience import PATIENCE_S
 
 
-@pytest.fixture
-async def kv(tmp_path: Path) -> AsyncIterator[Client]:
-    async with kvstore.open_embedded(tmp_path, timeout_s=PATIENCE_S) as kv:
-        yield kv
-
-
 async def test_empty_or_failed_results_are_falsy(kv: Client) -> None:
     assert [bool(await kv.txn([kvstore.absent("a")], [Put("a", "1")])) for _ in range(2)] == [True, False]
     assert await kv.range(prefix="a", count_only=True)

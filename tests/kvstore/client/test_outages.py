@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from typing import Any, TypeVar, cast
 
 import pytest
@@ -164,12 +164,8 @@ def capture_error(store: Store, work: Coroutine[Any, Any, object]) -> KvError:
 # --- leases -----------------------------------------------------------------------------------------------------------
 
 
-async def await_lease(pending: Awaitable[Lease]) -> Lease:
-    return await pending
-
-
 def test_lease_is_renewed_immediately_after_outage(store: Store) -> None:
-    lease = store.run(await_lease(Lease(store, 60.0, None).__aenter__()))
+    lease = store.run(Lease(store, 60.0, None).__aenter__())
     store.time.advance(25.0)
     store.is_down = True
     store.time.advance(50.0)
@@ -182,7 +178,7 @@ def test_lease_is_renewed_immediately_after_outage(store: Store) -> None:
 
 
 def test_lease_with_ttl_above_maximum_timeout_is_renewed(store: Store) -> None:
-    lease = store.run(await_lease(Lease(store, 30_000.0, None).__aenter__()))
+    lease = store.run(Lease(store, 30_000.0, None).__aenter__())
     store.time.advance(59_000.0)
     assert not lease.lost
     assert len(store.renewed_at) == 5
@@ -190,7 +186,7 @@ def test_lease_with_ttl_above_maximum_timeout_is_renewed(store: Store) -> None:
 
 def test_lease_is_lost_if_outage_outlasts_ttl(store: Store) -> None:
     loss_times: list[float] = []
-    lease = store.run(await_lease(Lease(store, 60.0, lambda: loss_times.append(store.time.now_s)).__aenter__()))
+    lease = store.run(Lease(store, 60.0, lambda: loss_times.append(store.time.now_s)).__aenter__())
     store.is_down = True
     store.time.advance(58.0)
     assert not lease.lost

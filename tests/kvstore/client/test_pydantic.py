@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncIterator
 from datetime import date
 from decimal import Decimal
-from pathlib import Path
 from typing import Any, Literal
 from uuid import UUID
 
@@ -17,7 +15,6 @@ from pydantic.dataclasses import dataclass
 
 from kvstore import Client, Record, RecordMismatch, Transaction, TypedJob
 from kvstore.client.collections.values import ValueCodec
-from tests.support.stores import embedded_store
 
 
 class Line(BaseModel):
@@ -69,12 +66,6 @@ class Tree:
 
 LINE = Line(price=Decimal("1.10"))
 ORDER = Order.model_validate({"dueDate": date(2026, 1, 2), "lines": [LINE], "note": "extra"})
-
-
-@pytest.fixture
-async def kv(tmp_path: Path) -> AsyncIterator[Client]:
-    async with embedded_store(tmp_path / "data") as store:
-        yield store
 
 
 @pytest.mark.parametrize(

@@ -112,6 +112,11 @@ def new_replica(count: int = 40, value_bytes: int = 200) -> Replica:
     return replica
 
 
+@pytest.fixture
+def cluster() -> FakeClient:
+    return FakeClient(new_replica(), new_replica(), new_replica())
+
+
 def statuses(result: VerifyResult) -> dict[str, str]:
     return {replica.member.name: replica.status for replica in result.replicas}
 
@@ -120,8 +125,7 @@ def diverged_at(result: VerifyResult) -> dict[str, int]:
     return {replica.member.name: replica.differs_since for replica in result.replicas if replica.differs}
 
 
-async def test_pages_are_limited_by_size() -> None:
-    cluster = FakeClient(new_replica(), new_replica(), new_replica())
+async def test_pages_are_limited_by_size(cluster: FakeClient) -> None:
     result = await cluster.verify()
     assert result.agree
     assert set(cluster.page_sizes) == {5, 0}, "expected pages of five 237-byte records, then an empty page"
@@ -133,8 +137,9 @@ async def test_pages_are_limited_by_size() -> None:
 
 @pytest.mark.parametrize("value", [b"x" * 200, b"", b"x" * 3000])
 @pytest.mark.parametrize("key", [b"", b"0000", b"0017", b"0039", b"9"])
-async def test_divergence_is_detected_when_page_boundaries_differ(key: bytes, value: bytes) -> None:
-    cluster = FakeClient(new_replica(), new_replica(), new_replica())
+async def test_divergence_is_detected_when_page_boundaries_differ(
+    cluster: FakeClient, key: bytes, value: bytes
+) -> None:
     cluster.replicas["n2"].damage(key, value, since=29)
     result = await cluster.verify()
     assert statuses(result) == {"n1": "same", "n2": "differs", "n3": "same"}
@@ -142,15 +147,13 @@ async def test_divergence_is_detected_when_page_boundaries_differ(key: bytes, va
     assert not result.undecided
 
 
-async def test_missing_trailing_records_are_detected() -> None:
-    cluster = FakeClient(new_replica(), new_replica(), new_replica())
+async def test_missing_trailing_records_are_detected(cluster: FakeClient) -> None:
     for key in [b"%04d" % number for number in range(30, 40)]:
         del cluster.replicas["n3"].revisions[-1][key]
     assert diverged_at(await cluster.verify()) == {"n3": 40}
 
 
-async def test_largest_possible_key_is_compared() -> None:
-    cluster = FakeClient(new_replica(), new_replica(), new_replica())
+async def test_largest_possible_key_is_compared(cluster: FakeClient) -> None:
     for replica in cluster.replicas.values():
         replica.put(b"\xff" * KEY_BYTES_MAX, b"")
     assert (await cluster.verify()).agree
@@ -158,8 +161,7 @@ async def test_largest_possible_key_is_compared() -> None:
     assert diverged_at(await cluster.verify()) == {"n2": 41}
 
 
-async def test_first_bad_revision_is_found_after_data_has_shrunk() -> None:
-    cluster = FakeClient(new_replica(), new_replica(), new_replica())
+async def test_first_bad_revision_is_found_after_data_has_shrunk(cluster: FakeClient) -> None:
     for replica in cluster.replicas.values():
         for number in range(40):
             replica.put(b"%04d" % number, b"small")
@@ -167,8 +169,7 @@ async def test_first_bad_revision_is_found_after_data_has_shrunk() -> None:
     assert diverged_at(await cluster.verify()) == {"n1": 45}
 
 
-async def test_search_for_first_bad_revision_stops_at_compaction() -> None:
-    cluster = FakeClient(new_replica(), new_replica(), new_replica())
+async def test_search_for_first_bad_revision_stops_at_compaction(cluster: FakeClient) -> None:
     cluster.replicas["n1"].damage(b"0000", b"", since=1)
     for replica in cluster.replicas.values():
         replica.compacted_revision = 33
@@ -186,8 +187,7 @@ async def test_search_continues_after_node_failure() -> None:
     assert [replica.error and replica.error.code for replica in result.replicas] == [None, None, None, "timeout", None]
 
 
-async def test_search_fails_over_to_another_good_replica() -> None:
-    cluster = FakeClient(new_replica(), new_replica(), new_replica())
+async def test_search_fails_over_to_another_good_replica(cluster: FakeClient) -> None:
     cluster.replicas["n3"].damage(b"0000", b"", since=7)
     cluster.replicas["n1"].responses_left = 9 + 1
     assert diverged_at(await cluster.verify()) == {"n3": 7}
@@ -246,8 +246,7 @@ async def test_unreachable_node_is_reported_for_empty_store() -> None:
     assert not result.agree
 
 
-async def test_result_is_undecided_without_majority() -> None:
-    cluster = FakeClient(new_replica(), new_replica(), new_replica())
+async def test_result_is_undecided_without_majority(cluster: FakeClient) -> None:
     cluster.replicas["n1"].responses_left = 0
     cluster.replicas["n3"].damage(b"0000", b"", since=7)
     result = await cluster.verify()
@@ -256,8 +255,7 @@ async def test_result_is_undecided_without_majority() -> None:
     assert diverged_at(result) == {"n2": 7, "n3": 7}
 
 
-async def test_all_replicas_failing_is_reported_as_unreachable() -> None:
-    cluster = FakeClient(new_replica(), new_replica(), new_replica())
+async def test_all_replicas_failing_is_reported_as_unreachable(cluster: FakeClient) -> None:
     for replica in cluster.replicas.values():
         replica.compacted_revision = 41
     result = await cluster.verify()

@@ -103,8 +103,12 @@ class Harness:
         return [(events, revision) for events, revision, _ in self.stream.ready]
 
 
-def test_watch_resumes_after_last_received_revision() -> None:
-    harness = Harness()
+@pytest.fixture
+def harness() -> Harness:
+    return Harness()
+
+
+def test_watch_resumes_after_last_received_revision(harness: Harness) -> None:
     assert harness.last_request.from_revision == 0
     harness.establish(7)
     harness.deliver(9, event(8), event(9))
@@ -115,8 +119,7 @@ def test_watch_resumes_after_last_received_revision() -> None:
     assert harness.ready == [((event(8), event(9)), 9), ((event(11),), 12)]
 
 
-def test_watch_without_events_resumes_at_its_start_revision() -> None:
-    harness = Harness()
+def test_watch_without_events_resumes_at_its_start_revision(harness: Harness) -> None:
     harness.fail_over()
     assert harness.last_request.from_revision == 0, "a watch that was never established should request revision 0 again"
     harness.establish(7)
@@ -124,8 +127,7 @@ def test_watch_without_events_resumes_at_its_start_revision() -> None:
     assert harness.last_request.from_revision == 7
 
 
-async def test_next_revision_tracks_consumed_events() -> None:
-    harness = Harness()
+async def test_next_revision_tracks_consumed_events(harness: Harness) -> None:
     watch = Watch(harness.stream, False)
     assert watch.next_revision == 0
     harness.establish(7)
@@ -138,8 +140,7 @@ async def test_next_revision_tracks_consumed_events() -> None:
     await watch.close()
 
 
-def test_incomplete_revision_is_requested_again() -> None:
-    harness = Harness()
+def test_incomplete_revision_is_requested_again(harness: Harness) -> None:
     harness.establish(7)
     harness.deliver(7, event(7, b"k1"), more=True)
     harness.fail_over()
@@ -151,8 +152,7 @@ def test_incomplete_revision_is_requested_again() -> None:
     assert harness.ready == [(tuple(event(7, key) for key in (b"k1", b"k2", b"k3")), 7)]
 
 
-def test_empty_frame_completes_revision() -> None:
-    harness = Harness()
+def test_empty_frame_completes_revision(harness: Harness) -> None:
     harness.establish(7)
     harness.deliver(7, event(7, b"k1"), more=True)
     harness.deliver(8, size_bytes=0)
@@ -160,8 +160,7 @@ def test_empty_frame_completes_revision() -> None:
     assert harness.stream.next_revision == 9
 
 
-def test_incomplete_revision_gets_credit_once_earlier_events_are_read() -> None:
-    harness = Harness()
+def test_incomplete_revision_gets_credit_once_earlier_events_are_read(harness: Harness) -> None:
     harness.establish(1)
     half = WINDOW_BYTES // 2
     harness.deliver(1, event(1), size_bytes=half)
@@ -173,9 +172,8 @@ def test_incomplete_revision_gets_credit_once_earlier_events_are_read() -> None:
     assert harness.credits == [half, half, half]
 
 
-def test_window_returns_to_normal_after_large_revision() -> None:
+def test_window_returns_to_normal_after_large_revision(harness: Harness) -> None:
     """Credit granted to complete a large revision must not enlarge the window permanently."""
-    harness = Harness()
     harness.establish(1)
     part = WINDOW_BYTES // 2
     for _ in range(9):
@@ -196,8 +194,7 @@ def test_window_returns_to_normal_after_large_revision() -> None:
     assert harness.last_request.from_revision == 3
 
 
-def test_unread_large_revision_delays_resubscription() -> None:
-    harness = Harness()
+def test_unread_large_revision_delays_resubscription(harness: Harness) -> None:
     harness.establish(1)
     for _ in range(9):
         harness.deliver(1, event(1), size_bytes=WINDOW_BYTES // 2, more=True)
@@ -228,8 +225,7 @@ async def test_oversized_revision_fails_watch(monkeypatch: pytest.MonkeyPatch) -
     assert watch.next_revision == 2
 
 
-def test_progress_is_ignored_until_watch_is_established() -> None:
-    harness = Harness()
+def test_progress_is_ignored_until_watch_is_established(harness: Harness) -> None:
     harness.establish(7)
     harness.fail_over()
     harness.stream.on_frame(codec.WatchProgress(0, 50, ()))
@@ -241,16 +237,14 @@ def test_progress_is_ignored_until_watch_is_established() -> None:
     assert harness.stream.next_revision == 61
 
 
-def test_progress_does_not_complete_partial_revision() -> None:
-    harness = Harness()
+def test_progress_does_not_complete_partial_revision(harness: Harness) -> None:
     harness.establish(7)
     harness.deliver(7, event(7), more=True)
     harness.stream.on_frame(codec.WatchProgress(0, 9, ()))
     assert harness.stream.next_revision == 7
 
 
-def test_watch_fails_over_when_node_rejects_it() -> None:
-    harness = Harness()
+def test_watch_fails_over_when_node_rejects_it(harness: Harness) -> None:
     harness.establish(7)
     failure = codec.Failure(harness.last_request.id, "no_leader", "I know none")
     harness.active_link = harness.links[1]
@@ -261,8 +255,7 @@ def test_watch_fails_over_when_node_rejects_it() -> None:
 
 
 @pytest.mark.parametrize("established", [False, True])
-def test_watch_times_out_without_available_node(established: bool) -> None:
-    harness = Harness()
+def test_watch_times_out_without_available_node(harness: Harness, established: bool) -> None:
     if established:
         harness.establish(7)
         harness.time.advance(10 * TIMEOUT_S)
@@ -297,8 +290,9 @@ def test_error_result_fails_watch() -> None:
         codec.Answer(1, Raw(b"\xc1")),
     ],
 )
-async def test_unexpected_response_fails_watch(established: bool, response: codec.ServerFrame) -> None:
-    harness = Harness()
+async def test_unexpected_response_fails_watch(
+    harness: Harness, established: bool, response: codec.ServerFrame
+) -> None:
     receivers = Receivers()
     receivers.add(harness.last_request, harness.stream)
     if established:
@@ -313,8 +307,7 @@ async def test_unexpected_response_fails_watch(established: bool, response: code
 
 @pytest.mark.parametrize("code", ["of_a_newer_version", "internal", "outcome_unknown", "wrong_cluster"])
 @pytest.mark.parametrize("established", [False, True])
-async def test_unexpected_error_code_fails_watch(established: bool, code: str) -> None:
-    harness = Harness()
+async def test_unexpected_error_code_fails_watch(harness: Harness, established: bool, code: str) -> None:
     if established:
         harness.establish(7)
     harness.stream.on_frame(codec.Failure(harness.last_request.id, code, "because"))
@@ -336,8 +329,7 @@ def test_future_flag_is_cleared_after_first_event() -> None:
     assert (harness.last_request.from_revision, harness.last_request.future) == (101, False)
 
 
-def test_watch_with_full_window_does_not_resubscribe() -> None:
-    harness = Harness()
+def test_watch_with_full_window_does_not_resubscribe(harness: Harness) -> None:
     harness.establish(1)
     for revision in range(1, 11):
         harness.deliver(revision, event(revision), size_bytes=WINDOW_BYTES // 10)
@@ -349,8 +341,7 @@ def test_watch_with_full_window_does_not_resubscribe() -> None:
     assert harness.last_request.window_bytes >= WINDOW_BYTES // 4
 
 
-async def test_credit_is_sent_in_batches() -> None:
-    harness = Harness()
+async def test_credit_is_sent_in_batches(harness: Harness) -> None:
     harness.establish(1)
     for _ in range(3):
         harness.stream.mark_consumed(WINDOW_BYTES // 8)
@@ -360,9 +351,8 @@ async def test_credit_is_sent_in_batches() -> None:
     await asyncio.sleep(0)
 
 
-def test_closing_watch_after_loop_is_closed_sends_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_closing_watch_after_loop_is_closed_sends_nothing(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     """The garbage collector may close a watch after its event loop has been closed."""
-    harness = Harness()
     harness.establish(1)
     sent = list(harness.links[0].sent)
     monkeypatch.setattr(harness.stream.loop, "is_closed", lambda: True)
@@ -370,8 +360,7 @@ def test_closing_watch_after_loop_is_closed_sends_nothing(monkeypatch: pytest.Mo
     assert harness.links[0].sent == sent
 
 
-def test_closed_watch_does_not_resubscribe() -> None:
-    harness = Harness()
+def test_closed_watch_does_not_resubscribe(harness: Harness) -> None:
     harness.establish(1)
     for revision in range(1, 11):
         harness.deliver(revision, event(revision), size_bytes=WINDOW_BYTES // 10)
@@ -383,9 +372,8 @@ def test_closed_watch_does_not_resubscribe() -> None:
     assert not harness.links[1].sent
 
 
-def test_watch_fails_as_compacted_when_cluster_is_replaced() -> None:
+def test_watch_fails_as_compacted_when_cluster_is_replaced(harness: Harness) -> None:
     """The new cluster's revisions are unrelated to the old ones, so the watch cannot resume."""
-    harness = Harness()
     harness.stream.on_new_cluster()
     assert harness.stream.error is None, "a watch that is not yet established should survive a cluster change"
     harness.establish(5)

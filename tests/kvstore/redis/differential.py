@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from random import Random
 
-from tests.kvstore.redis.fakes import Store
+import msgspec
+
+from kvstore.redis.storage.database import SETTINGS
+from tests.kvstore.redis.fakes import ROOT, Store
 from tests.kvstore.redis.real_server import Redis, now_ms, redis_server
 
 # For each type, the command that reads a whole value, and the arguments that follow the key.
@@ -60,6 +63,20 @@ class StorePair:
 def store_pair(directory: Path) -> Iterator[StorePair]:
     with redis_server(directory) as redis:
         yield StorePair(redis)
+
+
+@contextmanager
+def assert_same_events(stores: StorePair, directory: Path) -> Iterator[None]:
+    """Assert that both stores publish the same keyspace events during the block."""
+    stores.theirs.call(b"CONFIG", b"SET", b"notify-keyspace-events", b"EAn")
+    stores.ours.view.put(ROOT + SETTINGS, msgspec.msgpack.encode({"notify-keyspace-events": "EAn"}))
+    with closing(Redis(directory / "redis.sock")) as events:
+        events.call(b"HELLO", b"2")
+        events.call(b"PSUBSCRIBE", b"*")
+        yield
+        for channel, payload in stores.ours.messages:
+            assert events.call(b"PING").split(b"\r\n")[6:9:2] == [channel, payload]
+        assert b"pong" in events.call(b"PING")
 
 
 def random_commands(rng: Random, templates: Sequence[str], words: Mapping[str, str]) -> Iterator[list[bytes]]:

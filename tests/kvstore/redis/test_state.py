@@ -35,6 +35,11 @@ class Node(StateNode):
         assert isinstance(result, CommandsResult), result
         return list(result.answers)
 
+    def restrict_access(self, read: tuple[bytes, ...], write: tuple[bytes, ...] = ()) -> None:
+        """Enable access control, and limit anonymous clients to these prefixes."""
+        self.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
+        self.apply(Call(SetAccess(model.ANYBODY, is_new=True, read=read, write=write), actor=NODE))
+
 
 def block(*commands: str, **options: Any) -> Block:
     return Block(0, 3, tuple(tuple(word.encode() for word in command.split(" ")) for command in commands), **options)
@@ -45,23 +50,25 @@ def revision_of(node: Node, key: bytes) -> int:
     return int(record.mod_revision)
 
 
-def test_time_calls_in_one_entry_return_increasing_microseconds() -> None:
-    node = Node()
+@pytest.fixture
+def node() -> Node:
+    return Node()
+
+
+def test_time_calls_in_one_entry_return_increasing_microseconds(node: Node) -> None:
     node.execute(Call(model.RaiseVersion(versions.VERSION), actor=NODE))
     microseconds = [int(reply.split()[4]) for reply in node.run(*[block("TIME")] * 1002)]
     assert microseconds == [*range(1000), 999, 999]
     assert node.run_read(block("TIME"), now_ms=node.now_ms) == [block_replies.NEEDS_LOG]  # a read would restart at 0
 
 
-def test_script_with_a_time_far_ahead_of_the_log_is_retried() -> None:
-    node = Node()
+def test_script_with_a_time_far_ahead_of_the_log_is_retried(node: Node) -> None:
     node.execute(Call(model.RaiseVersion(versions.VERSION), actor=NODE))
     assert node.run(block("SET lock 1 PX 200", at_ms=node.now_ms + 3_600_000)) == [block_replies.CHANGED]
     assert node.run(block("SET lock 1 NX PX 200", at_ms=node.now_ms + 100), block("EXISTS lock")) == [b"", b":1\r\n"]
 
 
-def test_blocks_in_a_request_run_independently() -> None:
-    node = Node()
+def test_blocks_in_a_request_run_independently(node: Node) -> None:
     replies = node.run(block("SET a 1", "INCR a", "NOPE"), block("GET a"), block("INCR a"))
     assert replies[0].startswith(b"+OK\r\n:2\r\n-ERR unknown command 'NOPE'")
     assert replies[1:] == [b"$1\r\n2\r\n", b":3\r\n"]
@@ -70,16 +77,14 @@ def test_blocks_in_a_request_run_independently() -> None:
     assert node.run_read(block("GET a")) == [b"$1\r\n3\r\n"]
 
 
-def test_replies_use_the_requested_protocol_version() -> None:
-    node = Node()
+def test_replies_use_the_requested_protocol_version(node: Node) -> None:
     assert node.run(Block(3, 2, ((b"HSET", b"h", b"f", b"v"), (b"HGETALL", b"h"), (b"GET", b"no")))) == [
         b":1\r\n*2\r\n$1\r\nf\r\n$1\r\nv\r\n$-1\r\n"
     ]
     assert node.run_read(block("SELECT 3", "HGETALL h", "GET no")) == [b"+OK\r\n%1\r\n$1\r\nf\r\n$1\r\nv\r\n_\r\n"]
 
 
-def test_block_runs_only_if_its_watched_keys_are_unchanged() -> None:
-    node = Node()
+def test_block_runs_only_if_its_watched_keys_are_unchanged(node: Node) -> None:
     node.run(block("SET a 1"))
     watched = (WatchedKey(0, b"a", revision_of(node, b"a")), WatchedKey(0, b"b", 0))
     assert node.run(block("SET c 1", watched=watched)) == [b"+OK\r\n"]
@@ -89,8 +94,7 @@ def test_block_runs_only_if_its_watched_keys_are_unchanged() -> None:
     assert node.run_read(block("GET c")) == [b"$1\r\n1\r\n"]
 
 
-def test_expiry_of_a_watched_key_counts_as_a_change() -> None:
-    node = Node()
+def test_expiry_of_a_watched_key_counts_as_a_change(node: Node) -> None:
     node.run(block("SET a 1 PX 10"))
     watched = (WatchedKey(0, b"a", revision_of(node, b"a")),)
     node.now_ms += 10
@@ -98,9 +102,8 @@ def test_expiry_of_a_watched_key_counts_as_a_change() -> None:
     assert node.run(block("SET b 1", watched=(WatchedKey(0, b"a", 0),))) == [b"+OK\r\n"]
 
 
-def test_watched_key_created_and_deleted_counts_as_changed() -> None:
+def test_watched_key_created_and_deleted_counts_as_changed(node: Node) -> None:
     """A client watching a missing key may have read it while it existed."""
-    node = Node()
     node.run(block("SET other 1"))
     watched = (WatchedKey(0, b"a", -node.machine.revision),)
     assert node.run(block("SET b 1", watched=watched)) == [b"+OK\r\n"]
@@ -117,9 +120,8 @@ def test_watched_key_created_and_deleted_counts_as_changed() -> None:
     assert node.run_read(block("GET b", watched=watched)) == [block_replies.CHANGED]
 
 
-def test_script_is_retried_if_a_key_expired_while_it_ran() -> None:
+def test_script_is_retried_if_a_key_expired_while_it_ran(node: Node) -> None:
     """The script saw the key as expired, but its commands, replayed at its start time, would still find it."""
-    node = Node()
     start_ms = node.now_ms
     node.run(block("SET a 5 PX 10"))
     node.now_ms += 20
@@ -128,9 +130,8 @@ def test_script_is_retried_if_a_key_expired_while_it_ran() -> None:
     assert node.run(block("INCR a", watched=watched, at_ms=node.now_ms), block("GET a")) == [b"", b"$1\r\n1\r\n"]
 
 
-def test_ttl_set_by_a_script_counts_from_its_commit() -> None:
+def test_ttl_set_by_a_script_counts_from_its_commit(node: Node) -> None:
     """The script may have read from a lagging node, which must not make a lock expire early."""
-    node = Node()
     start_ms = node.now_ms - 5_000
     node.run(block("SET a 1 PX 100", "SET b 1", "PEXPIRE b 100", "SET c 1", "EXPIRE c 0", "INCR c", at_ms=start_ms))
     node.now_ms += 99
@@ -139,9 +140,8 @@ def test_ttl_set_by_a_script_counts_from_its_commit() -> None:
     assert node.run(block("GET a", "GET b", "GET c")) == [b"_\r\n_\r\n$1\r\n1\r\n"]
 
 
-def test_idle_log_records_the_time_while_redis_commands_are_used() -> None:
+def test_idle_log_records_the_time_while_redis_commands_are_used(node: Node) -> None:
     """A restarted node would otherwise revive keys that expired while the log was idle."""
-    node = Node()
     node.run(block("SET a 1 PX 10"))
     late_ms = node.now_ms + LOG_TIME_INTERVAL_MS
     assert not node.machine.log_time_due(late_ms)
@@ -150,15 +150,13 @@ def test_idle_log_records_the_time_while_redis_commands_are_used() -> None:
     assert not node.machine.log_time_due(late_ms - 1)
 
 
-def test_watched_key_expires_only_once_the_log_reaches_its_expiry() -> None:
-    node = Node()
+def test_watched_key_expires_only_once_the_log_reaches_its_expiry(node: Node) -> None:
     node.run(block("SET a 1 PX 10"))
     request = block("GET b", watched=(WatchedKey(0, b"a", 0),))
     assert node.run_read(request, now_ms=node.now_ms + 10) == [block_replies.NEEDS_LOG]
 
 
-def test_read_hides_a_key_only_once_the_log_reaches_its_expiry() -> None:
-    node = Node()
+def test_read_hides_a_key_only_once_the_log_reaches_its_expiry(node: Node) -> None:
     node.run(block("SET a 1 PX 10"))
     expiry_ms = node.now_ms + 10
     assert node.run_read(block("GET a"), now_ms=expiry_ms - 1) == [b"$1\r\n1\r\n"]
@@ -168,8 +166,7 @@ def test_read_hides_a_key_only_once_the_log_reaches_its_expiry() -> None:
     assert node.run_read(block("GET a"), now_ms=expiry_ms - 5) == [b"_\r\n"]  # this node's clock is behind
 
 
-def test_read_request_cannot_write() -> None:
-    node = Node()
+def test_read_request_cannot_write(node: Node) -> None:
     (response,) = node.run_read(block("GET a", "SET a 1"))
     assert response == block_replies.REFUSED + b"ERR SET is not allowed in a read-only request"
     assert node.run_read(block("EXISTS a")) == [b":0\r\n"]
@@ -189,8 +186,7 @@ def test_script_commands_replay_deterministically() -> None:
     assert b"$9\r\n1000007-0\r\n" in results.pop()
 
 
-def test_block_with_an_oversized_reply_changes_nothing() -> None:
-    node = Node()
+def test_block_with_an_oversized_reply_changes_nothing(node: Node) -> None:
     value = "x" * 600_000
     node.run(block(f"SET a {value}"), block(f"RPUSH l {value}"))
     node.run(block(f"RPUSH l {value}"))
@@ -200,28 +196,23 @@ def test_block_with_an_oversized_reply_changes_nothing() -> None:
     assert node.run_read(block("LLEN l"), block("EXISTS n")) == [b":2\r\n", b":0\r\n"]
 
 
-def test_blocks_that_do_not_fit_in_the_result_are_retried() -> None:
-    node = Node()
+def test_blocks_that_do_not_fit_in_the_result_are_retried(node: Node) -> None:
     node.run(block("SET a " + "x" * 600_000))
     replies = node.run(block("GET a"), block("GET a"), block("INCR n"))
     assert replies[2] == block_replies.AGAIN
     assert node.run_read(block("EXISTS n")) == [b":0\r\n"]
 
 
-def test_block_that_writes_too_many_records_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
-    node = Node()
+def test_block_that_writes_too_many_records_is_rejected(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     node.run(block(*[f"SET {number} v" for number in range(2000)]))
     monkeypatch.setattr(model, "BLOCK_RECORDS_MAX", 1999)
     assert b"may write and delete" in node.run(block("FLUSHDB"))[0]
     assert node.run_read(block("DBSIZE")) == [b":2000\r\n"]
 
 
-def test_permissions_are_checked_for_each_block() -> None:
-    node = Node()
+def test_permissions_are_checked_for_each_block(node: Node) -> None:
     node.run(block("SET user:1 a", "SET order:1 b"))
-    node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
-    anybody = SetAccess(model.ANYBODY, is_new=True, read=(b"redis/0/user:",), write=(b"redis/0/user:1",))
-    node.apply(Call(anybody, actor=NODE))
+    node.restrict_access(read=(b"redis/0/user:",), write=(b"redis/0/user:1",))
     denied = block_replies.REFUSED + b"NOPERM this user has no permissions to access one of the keys used as arguments"
     replies = node.run(
         block("SET user:1 c"),
@@ -239,8 +230,7 @@ def test_permissions_are_checked_for_each_block() -> None:
     assert node.run(block("COPY user:1 user:1 DB 2 REPLACE"), block("PUBLISH c m")) == [denied, denied]
 
 
-def test_redis_commands_leave_native_records_untouched() -> None:
-    node = Node()
+def test_redis_commands_leave_native_records_untouched(node: Node) -> None:
     node.apply(Put(b"redis", b"1"), Put(b"redis0", b"2"))
     node.run(block("SET a 1"))
     assert node.run(block("KEYS *", "FLUSHALL")) == [b"*1\r\n$1\r\na\r\n+OK\r\n"]
@@ -266,9 +256,8 @@ def test_malformed_request_is_rejected(malformed: RunCommands) -> None:
 @pytest.mark.parametrize(
     "junk", [b"", b"hello", codec.encode_request(Put(b"a", b"b")), b"\x95\x02\x93\x01\x02\x03\x00\x00\xc4\x00"]
 )
-def test_junk_under_the_redis_prefix_does_not_crash_a_node(junk: bytes) -> None:
+def test_junk_under_the_redis_prefix_does_not_crash_a_node(node: Node, junk: bytes) -> None:
     """A client with write access to `redis/` can store anything there through the native protocol."""
-    node = Node()
     node.apply(Put(ROOT + b"0/a", junk), Put(ROOT + b"*settings", junk))
     for reply in (*node.run_read(block("GET a")), *node.run(block("SET b 1", "INCR a"), block("DEL a"))):
         assert reply.startswith(block_replies.REFUSED + b"ERR the records of a key are damaged"), reply
@@ -276,9 +265,8 @@ def test_junk_under_the_redis_prefix_does_not_crash_a_node(junk: bytes) -> None:
     assert node.run(block("INCR a")) == [b":1\r\n"]
 
 
-def test_orphaned_expiry_record_is_cleaned_up() -> None:
+def test_orphaned_expiry_record_is_cleaned_up(node: Node) -> None:
     """Regression test: the cleanup used to revisit the record forever, writing to the log each time."""
-    node = Node()
     node.run(block("SET a 1 PX 10"))
     node.apply(model.Delete(ROOT + b"0/a"))
     node.now_ms += 10
@@ -287,8 +275,7 @@ def test_orphaned_expiry_record_is_cleaned_up() -> None:
     assert not node.keys()
 
 
-def test_largest_record_fits_in_a_records_reply() -> None:
-    node = Node()
+def test_largest_record_fits_in_a_records_reply(node: Node) -> None:
     node.now_ms = 1_800_000_000_000  # the reply includes the time and the revision
     node.run(*[block("INCR n")] * 100)
     node.run(block("SET a " + "x" * STRING_BYTES_MAX + " EX 100"))
@@ -296,10 +283,8 @@ def test_largest_record_fits_in_a_records_reply() -> None:
     assert reply.startswith(b"*3\r\n:")
 
 
-def test_scripts_without_keys_need_no_permissions() -> None:
-    node = Node()
-    node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
-    node.apply(Call(SetAccess(model.ANYBODY, is_new=True, read=(b"redis/0/user:",)), actor=NODE))
+def test_scripts_without_keys_need_no_permissions(node: Node) -> None:
+    node.restrict_access(read=(b"redis/0/user:",))
     assert node.run_read(block("_RECORDS"))[0].startswith(b"*1\r\n:")
     (reply,) = node.run_read(block("PING", watched=(WatchedKey(0, b"order:1", 0),)))
     assert reply.startswith(block_replies.REFUSED + b"NOPERM")
@@ -320,20 +305,17 @@ def test_new_command_requires_a_new_cluster_version() -> None:
         "INCRBYFLOAT large 1",
     ],
 )
-def test_short_commands_cannot_exhaust_memory_or_cpu_time(command: str) -> None:
-    node = Node()
+def test_short_commands_cannot_exhaust_memory_or_cpu_time(node: Node, command: str) -> None:
     node.run(block("SETRANGE large 1000000 x"))
     (response,) = node.run(block(*[command.format(number) for number in range(300)]))
     assert response.startswith(block_replies.REFUSED + b"ERR this needs too much time or memory")
     assert node.machine.revision == 1
 
 
-def test_restricted_access_key_cannot_forge_redis_records() -> None:
+def test_restricted_access_key_cannot_forge_redis_records(node: Node) -> None:
     """A copy of another key's record would give it access to that key's members."""
-    node = Node()
-    node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
     prefixes = (b"redis/0/user:", b"own/")
-    node.apply(Call(SetAccess(model.ANYBODY, is_new=True, read=prefixes, write=prefixes), actor=NODE))
+    node.restrict_access(read=prefixes, write=prefixes)
     put = Put(b"redis/0/user:1", b"made up")
     for request in (put, model.Txn(failure=(put,)), RunCommands(b"redis/0/user:", (block("SET a 1"),))):
         assert node.execute(request).code == "access_denied"

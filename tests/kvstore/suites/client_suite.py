@@ -30,6 +30,10 @@ from tests.support.patience import PATIENCE_S
 KvFactory = Callable[[], Awaitable[Client]]
 
 
+def value_of(record: kvstore.Record | None) -> bytes | None:
+    return None if record is None else record.value
+
+
 def drop_connections(kv: Client) -> None:
     """Simulate a network failure by closing all of a client's connections."""
     for link in tuple(kv._loop_state().pool._links.values()):
@@ -76,9 +80,7 @@ class ClientSuite:
     async def test_keys_and_values_are_binary_safe(self, kv: Client, prefix: bytes) -> None:
         for key, value in ((b"\0", b""), (b"\xff\xff", b"\0\xff"), ("schlüssel".encode(), b"\r\n")):
             await kv.put(prefix + key, value)
-            record = await kv.get(prefix + key)
-            assert record is not None
-            assert record.value == value
+            assert value_of(await kv.get(prefix + key)) == value
 
     async def test_put_and_delete_return_the_previous_record(self, kv: Client, prefix: bytes) -> None:
         assert (await kv.put(prefix + b"a", b"1", prev=True)).prev is None
@@ -112,9 +114,7 @@ class ClientSuite:
     async def test_add_stores_and_returns_sum(self, kv: Client, prefix: bytes) -> None:
         assert (await kv.add(prefix + b"n", 5)).value == 5
         assert (await kv.add(prefix + b"n", -7)).value == -2
-        record = await kv.get(prefix + b"n")
-        assert record is not None
-        assert record.value == b"-2"
+        assert value_of(await kv.get(prefix + b"n")) == b"-2"
         assert (await kv.add(prefix + b"n", 2, min=0, max=0)).value == 0
 
     async def test_rejected_add_changes_nothing(self, kv: Client, prefix: bytes) -> None:
@@ -199,9 +199,7 @@ class ClientSuite:
         await kv.compact(new)
         async with assert_rejected("revision_compacted"):
             await kv.get(prefix + b"a", revision=old)
-        record = await kv.get(prefix + b"a", revision=new)
-        assert record is not None
-        assert record.value == b"2"
+        assert value_of(await kv.get(prefix + b"a", revision=new)) == b"2"
 
     async def test_scan_reads_all_pages_at_one_revision(self, kv: Client, kv_factory: KvFactory, prefix: bytes) -> None:
         await kv.txn(success=[Put(prefix + b"%04d" % number, b"v") for number in range(100)])
@@ -365,16 +363,12 @@ class ClientSuite:
         other = await kv_factory()
         for number in range(20):
             await kv.put(prefix + b"a", b"%d" % number)
-            record = await other.get(prefix + b"a")
-            assert record is not None
-            assert record.value == b"%d" % number
+            assert value_of(await other.get(prefix + b"a")) == b"%d" % number
 
     async def test_local_reads_see_own_writes(self, kv: Client, prefix: bytes) -> None:
         for number in range(50):
             await kv.put(prefix + b"a", b"%d" % number)
-            record = await kv.get(prefix + b"a", level="local")
-            assert record is not None
-            assert record.value == b"%d" % number
+            assert value_of(await kv.get(prefix + b"a", level="local")) == b"%d" % number
 
     async def test_concurrent_puts_get_distinct_revisions(self, kv: Client, prefix: bytes) -> None:
         results = await asyncio.gather(*(kv.put(prefix + b"%04d" % n, b"%d" % n) for n in range(1000)))
@@ -455,9 +449,7 @@ class ClientSuite:
             assert values == {b"a": b"1", b"b": b"new", b"bb": b"newer", b"n": b"10"}
             assert result.count == 4
             assert await txn.get(prefix + b"c") is None
-            number = await txn.get(prefix + b"n")
-            assert number is not None
-            assert number.value == b"10"
+            assert value_of(await txn.get(prefix + b"n")) == b"10"
             limited = await txn.range(prefix=prefix, limit=3, reverse=True)
             assert [record.key.removeprefix(prefix) for record in limited.records] == [b"n", b"bb", b"b"]
             assert limited.more
@@ -487,9 +479,7 @@ class ClientSuite:
             await kv.put(prefix + b"a", b"2")
             txn.put(prefix + b"a", b"3")
         assert txn.conflicted
-        record = await kv.get(prefix + b"a")
-        assert record is not None
-        assert record.value == b"2"
+        assert value_of(await kv.get(prefix + b"a")) == b"2"
 
     async def test_transaction_conflicts_if_key_is_created_or_deleted(self, kv: Client, prefix: bytes) -> None:
         async with assert_rejected("conflict"), kv.transaction() as txn:
@@ -550,9 +540,7 @@ class ClientSuite:
             await txn.get(prefix + b"a")
             txn.add(prefix + b"n", 1)
             await kv.add(prefix + b"n", 5)
-        record = await kv.get(prefix + b"n")
-        assert record is not None
-        assert record.value == b"6"
+        assert value_of(await kv.get(prefix + b"n")) == b"6"
         async with assert_rejected("out_of_range"), kv.transaction() as txn:
             txn.add(prefix + b"n", -7, min=0)
             txn.put(prefix + b"order", b"")

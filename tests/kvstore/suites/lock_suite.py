@@ -11,7 +11,7 @@ from kvstore import Client, Delete, KvError, OutcomeUnknown, Put, Record, Refuse
 from kvstore.client.coordination.lock import lock_prefix
 from kvstore.protocol.model import LEASE_KEYS_MAX, TXN_OPERATIONS_MAX
 from kvstore.unstable import DoneResult
-from tests.kvstore.suites.client_suite import ClientSuite, KvFactory, assert_rejected, drop_connections
+from tests.kvstore.suites.client_suite import ClientSuite, KvFactory, assert_rejected, drop_connections, value_of
 from tests.support.patience import PATIENCE_S
 
 
@@ -76,9 +76,7 @@ class LockSuite(ClientSuite):
             with pytest.raises(Refused) as caught:
                 _ = lock.held
             assert caught.value.code == "lock_not_held"
-        record = await kv.get(prefix + b"a")
-        assert record is not None
-        assert record.value == b"1"
+        assert value_of(await kv.get(prefix + b"a")) == b"1"
 
     async def test_dead_holder_keeps_lock_until_lease_expires(
         self, kv: Client, kv_factory: KvFactory, prefix: bytes

@@ -284,6 +284,20 @@ def swallow(node: FakeNode, connection: _Connection, frame: Write | Read) -> Non
     """Drop the request without applying it or responding."""
 
 
+class DelayedReplies:
+    """An action that holds requests until `release` applies them and responds."""
+
+    def __init__(self) -> None:
+        self.pending: list[tuple[FakeNode, _Connection, Write | Read]] = []
+
+    def __call__(self, node: FakeNode, connection: _Connection, frame: Write | Read) -> None:
+        self.pending.append((node, connection, frame))
+
+    def release(self) -> None:
+        while self.pending:
+            respond(*self.pending.pop(0))
+
+
 def fail(code: str, leader: str = "") -> Action:
     def action(node: FakeNode, connection: _Connection, frame: Write | Read) -> None:
         connection.reply(Failure(frame.id, code, f"injected failure: {code}", leader))

@@ -52,6 +52,13 @@ async def wait_until_drained(store: kvstore.Client) -> None:
     await wait_for_key_count(store, QUEUE.jobs_prefix, 0)
 
 
+async def run_one_job(store: kvstore.Client, handler: Handler) -> None:
+    """Enqueue a job, and run a worker until the job is finished or dead-lettered."""
+    async with worker_pool(store, kind=handler):
+        await store.txn(success=[QUEUE.put("kind", "a")])
+        await wait_until_drained(store)
+
+
 async def wait_until(predicate: Callable[[], object], description: str) -> None:
     async def condition() -> bool:
         return bool(predicate())

@@ -20,6 +20,7 @@ from tests.kvstore.client.queue.helpers import (
     list_dead_letters,
     list_jobs,
     requeue_dead_letter,
+    run_one_job,
     run_workers,
     wait_for_key_count,
     wait_until_drained,
@@ -92,16 +93,12 @@ async def test_failed_job_is_retried(store: kvstore.Client, monkeypatch: pytest.
                 return  # without finishing the job
         await counting_handler(run)
 
-    async with worker_pool(store, kind=handler):
-        await store.txn(success=[QUEUE.put("kind", "a")])
-        await wait_until_drained(store)
+    await run_one_job(store, handler)
     assert codes == ["", "timeout", "busy", "internal", "internal", "internal"]
 
 
 @pytest.mark.usefixtures("fast_retries")
-async def test_job_is_dead_lettered_on_last_attempt_or_permanent_failure(
-    store: kvstore.Client,
-) -> None:
+async def test_job_is_dead_lettered_on_last_attempt_or_permanent_failure(store: kvstore.Client) -> None:
     may_succeed = False
 
     async def time_out(run: JobRun) -> None:
@@ -265,9 +262,7 @@ async def test_failure_in_handler_task_group_counts_as_attempt(store: kvstore.Cl
         async with asyncio.TaskGroup() as group:  # before Python 3.13, this leaves the task marked as cancelled
             group.create_task(fail_permanently(run))
 
-    async with worker_pool(store, kind=handler):
-        await store.txn(success=[QUEUE.put("kind", "a")])
-        await wait_until_drained(store)
+    await run_one_job(store, handler)
     assert [(letter.code, letter.job.attempt) for letter in await list_dead_letters(store)] == [("internal", 2)]
 
 
@@ -280,9 +275,7 @@ async def test_repeatedly_interrupted_job_backs_off(store: kvstore.Client) -> No
             raise kvstore.Refused("the store is full", code="quota_exceeded")
         await counting_handler(run)
 
-    async with worker_pool(store, kind=handler):
-        await store.txn(success=[QUEUE.put("kind", "a")])
-        await wait_until_drained(store)
+    await run_one_job(store, handler)
     assert times_s[5] - times_s[4] > 0.1  # the fixture sets the initial delay to 0.01 s
 
 
@@ -293,7 +286,5 @@ async def test_handler_specific_rejection_counts_as_attempt(
     async def handler(run: JobRun) -> None:
         raise kvstore.Refused("from the handler's own client or lease", code=code)
 
-    async with worker_pool(store, kind=handler):
-        await store.txn(success=[QUEUE.put("kind", "a")])
-        await wait_until_drained(store)
+    await run_one_job(store, handler)
     assert [letter.code for letter in await list_dead_letters(store)] == ["store_refused"]

@@ -20,6 +20,7 @@ from tests.kvstore.client.queue.helpers import (
     count_keys,
     counting_handler,
     list_dead_letters,
+    run_one_job,
     run_workers,
     wait_until_drained,
     worker_pool,
@@ -107,9 +108,7 @@ async def test_self_cancellation_or_broken_repr_counts_as_attempt(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, handler: Any
 ) -> None:
     monkeypatch.setattr(QUEUE, "attempts_max", 1)
-    async with worker_pool(store, bad=handler):
-        await store.txn(success=[QUEUE.put("bad", "a")])
-        await wait_until_drained(store)
+    await run_one_job(store, handler)
     assert [letter.code for letter in await list_dead_letters(store)] == ["internal"]
 
 

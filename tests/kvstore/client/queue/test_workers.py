@@ -75,9 +75,7 @@ def job_reads(requests: list[Any]) -> list[kvstore.Range]:
     ]
 
 
-async def test_job_costs_one_transaction_and_no_read_despite_clock_skew(
-    store: kvstore.Client,
-) -> None:
+async def test_job_costs_one_transaction_and_no_read_despite_clock_skew(store: kvstore.Client) -> None:
     requests = record_requests(store)
     async with worker_pool(store, kind=counting_handler):
         await wait_until(lambda: len(job_reads(requests)) >= 16, "each partition was read")
@@ -212,9 +210,7 @@ async def test_worker_waiting_for_store_can_be_cancelled(
         await task
 
 
-async def test_worker_rejoins_if_handler_fails_during_cancellation(
-    store: kvstore.Client,
-) -> None:
+async def test_worker_rejoins_if_handler_fails_during_cancellation(store: kvstore.Client) -> None:
     runs: list[JobRun] = []
 
     async def hang_once(run: JobRun) -> None:

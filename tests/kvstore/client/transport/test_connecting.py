@@ -9,7 +9,7 @@ import sys
 import textwrap
 import threading
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -22,12 +22,6 @@ from tests.support.fakes.server import FakeCluster
 from tests.support.patience import PATIENCE_S, until
 
 pytestmark = pytest.mark.idle_clock
-
-
-@pytest.fixture
-async def cluster() -> AsyncIterator[FakeCluster]:
-    async with FakeCluster(1) as cluster:
-        yield cluster
 
 
 Resolvers = dict[str, Callable[[], list[str]]]
@@ -161,9 +155,7 @@ async def test_client_survives_cancellation_of_its_connect_tasks(cluster: FakeCl
         await kv.put(b"a", b"1")
 
 
-def test_client_reports_failure_to_start_thread_and_recovers(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_client_reports_failure_to_start_thread_and_recovers(monkeypatch: pytest.MonkeyPatch) -> None:
     kv = SyncClient(lambda: kvstore.connect("127.0.0.1:1", timeout_s=0.01))
 
     def fail_to_start(_thread: threading.Thread) -> None:

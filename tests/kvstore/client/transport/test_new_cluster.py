@@ -80,9 +80,7 @@ async def test_only_in_flight_writes_have_unknown_outcome_after_switch(cluster: 
         assert max(store.applied.values()) == 1
 
 
-async def test_client_with_cluster_id_rejects_other_clusters(
-    cluster: FakeCluster,
-) -> None:
+async def test_client_with_cluster_id_rejects_other_clusters(cluster: FakeCluster) -> None:
     original_store = cluster.fake
     async with kvstore.connect(cluster.endpoints, cluster_id=cluster.cluster_id) as kv:
         await kv.put(b"a", b"1")

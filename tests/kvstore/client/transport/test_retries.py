@@ -16,6 +16,7 @@ from kvstore.protocol.codec import Write
 from kvstore.protocol.errors import UNAVAILABLE_CODES
 from tests.support.fakes.server import (
     Action,
+    DelayedReplies,
     FakeCluster,
     FakeNode,
     apply_and_close,
@@ -23,7 +24,6 @@ from tests.support.fakes.server import (
     apply_without_reply,
     close,
     fail,
-    respond,
     swallow,
 )
 from tests.support.patience import until
@@ -31,17 +31,6 @@ from tests.support.patience import until
 pytestmark = pytest.mark.idle_clock
 
 RETRYABLE_CODES = sorted(UNAVAILABLE_CODES - {"timeout", "closed", "transfer_failed"})
-
-
-@pytest.fixture
-async def cluster() -> AsyncIterator[FakeCluster]:
-    async with FakeCluster(1) as cluster:
-        yield cluster
-
-
-@pytest.fixture
-async def node(cluster: FakeCluster) -> FakeNode:
-    return cluster.nodes[0]
 
 
 @pytest.fixture
@@ -188,15 +177,11 @@ async def test_undecodable_response_leaves_outcome_unknown(
 
 
 async def test_late_response_is_ignored(kv: Client, cluster: FakeCluster, node: FakeNode) -> None:
-    delayed_replies: list[object] = []
-
-    def delay_reply(node: FakeNode, connection: object, frame: object) -> None:
-        delayed_replies.append(lambda: respond(node, connection, frame))  # type: ignore[arg-type]
-
-    node.script.append(delay_reply)
+    delayed = DelayedReplies()
+    node.script.append(delayed)
     with pytest.raises(OutcomeUnknown):
         await kv.put(b"a", b"1", timeout=0.05)
-    delayed_replies[0]()  # type: ignore[operator]
+    delayed.release()
     await kv.put(b"b", b"2")
     assert (await kv.range(prefix=b"")).count >= 2
 

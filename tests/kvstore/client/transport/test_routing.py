@@ -17,7 +17,7 @@ from kvstore.client.transport.connection import TcpConnector
 from kvstore.client.transport.pool import LinkState, Route
 from kvstore.client.transport.url import parse_cluster
 from kvstore.protocol import codec
-from tests.support.fakes.server import FakeCluster, FakeNode, fail, respond
+from tests.support.fakes.server import DelayedReplies, FakeCluster, FakeNode, fail
 from tests.support.patience import PATIENCE_S, until
 
 pytestmark = pytest.mark.idle_clock
@@ -287,16 +287,12 @@ async def test_slow_response_does_not_count_as_silence(cluster: FakeCluster) -> 
     first = cluster.nodes[0]
     kv = await create_client(cluster.endpoints)
     async with kv:
-        delayed_replies: list[object] = []
-
-        def delay_reply(node: FakeNode, connection: object, frame: object) -> None:
-            delayed_replies.append(lambda: respond(node, connection, frame))  # type: ignore[arg-type]
-
-        first.script.append(delay_reply)
+        delayed = DelayedReplies()
+        first.script.append(delayed)
         call = asyncio.ensure_future(kv.put(b"a", b"1"))
-        await until(lambda: delayed_replies)
+        await until(lambda: delayed.pending)
         await asyncio.wait((call,), timeout=0.5)  # well past the silence timeout
-        delayed_replies[0]()  # type: ignore[operator]
+        delayed.release()
         await call
         assert len(first.writes) == 1
 

@@ -18,21 +18,19 @@ from kvstore.protocol import codec
 from kvstore.protocol.codec import Answer, ClientFrame, Failure, Read, Write
 from kvstore.protocol.model import CloseSession, ErrorResult, KeepLease, KeepSession, OpenSession, Put
 from kvstore.state.sessions import RESPONSES_MAX
-from tests.support.fakes.server import FakeCluster, FakeNode, apply_and_close, close, fail, respond, swallow
+from tests.support.fakes.server import (
+    DelayedReplies,
+    FakeCluster,
+    FakeNode,
+    apply_and_close,
+    close,
+    fail,
+    respond,
+    swallow,
+)
 from tests.support.patience import PATIENCE_S, until
 
 pytestmark = pytest.mark.idle_clock
-
-
-@pytest.fixture
-async def cluster() -> AsyncIterator[FakeCluster]:
-    async with FakeCluster(1) as cluster:
-        yield cluster
-
-
-@pytest.fixture
-async def node(cluster: FakeCluster) -> FakeNode:
-    return cluster.nodes[0]
 
 
 @pytest.fixture
@@ -171,18 +169,14 @@ async def test_completed_requests_are_acknowledged(kv: Client, cluster: FakeClus
 
 async def test_requests_in_flight_are_not_acknowledged(kv: Client, node: FakeNode) -> None:
     await kv.put(b"first", b"")
-    delayed_replies: list[object] = []
-
-    def delay_reply(node: FakeNode, connection: object, frame: Write | Read) -> None:
-        delayed_replies.append(lambda: respond(node, connection, frame))  # type: ignore[arg-type]
-
-    node.script.append(delay_reply)
+    delayed = DelayedReplies()
+    node.script.append(delayed)
     slow_write = asyncio.ensure_future(kv.put(b"slow", b""))
-    await until(lambda: delayed_replies)
+    await until(lambda: delayed.pending)
     for number in range(5):
         await kv.put(b"%d" % number, b"")
     assert [write.acked_below for write in node.writes[2:]] == [2] * 5
-    delayed_replies[0]()  # type: ignore[operator]
+    delayed.release()
     await slow_write
     await kv.put(b"last", b"")
     assert node.writes[-1].acked_below == node.writes[-1].seq
@@ -191,15 +185,11 @@ async def test_requests_in_flight_are_not_acknowledged(kv: Client, node: FakeNod
 async def test_abandoned_write_is_acknowledged_and_never_applied_later(
     kv: Client, cluster: FakeCluster, node: FakeNode
 ) -> None:
-    delayed_replies: list[object] = []
-
-    def delay_reply(node: FakeNode, connection: object, frame: Write | Read) -> None:
-        delayed_replies.append(lambda: respond(node, connection, frame))  # type: ignore[arg-type]
-
-    node.script.extend((delay_reply, delay_reply))
+    delayed = DelayedReplies()
+    node.script.extend((delayed, delayed))
     timed_out = asyncio.ensure_future(kv.put(b"late", b"", timeout=0.05))
     cancelled = asyncio.ensure_future(kv.put(b"late", b""))
-    await until(lambda: len(delayed_replies) == 2)
+    await until(lambda: len(delayed.pending) == 2)
     with pytest.raises(OutcomeUnknown):
         await timed_out
     cancelled.cancel()
@@ -207,8 +197,7 @@ async def test_abandoned_write_is_acknowledged_and_never_applied_later(
         await cancelled
     await kv.put(b"next", b"")
     assert node.writes[-1].acked_below == 3
-    for release in delayed_replies:  # deliver the delayed requests
-        release()  # type: ignore[operator]
+    delayed.release()
     assert b"late" not in cluster.fake.records
 
 
@@ -243,18 +232,13 @@ def test_acked_below_tracks_out_of_order_responses() -> None:
 
 async def test_full_window_blocks_callers(kv: Client, node: FakeNode) -> None:
     await kv.put(b"first", b"")
-    delayed_replies: list[object] = []
-
-    def delay_reply(node: FakeNode, connection: object, frame: Write | Read) -> None:
-        delayed_replies.append(lambda: respond(node, connection, frame))  # type: ignore[arg-type]
-
-    node.always = delay_reply
+    delayed = DelayedReplies()
+    node.always = delayed
     calls = [asyncio.ensure_future(kv.put(b"%d" % number, b"")) for number in range(WINDOW + 100)]
-    await until(lambda: len(delayed_replies) == WINDOW)
+    await until(lambda: len(delayed.pending) == WINDOW)
     assert len(node.writes) == WINDOW + 1
     node.always = None
-    for release in delayed_replies:
-        release()  # type: ignore[operator]
+    delayed.release()
     await asyncio.gather(*calls)
     sent = [(write.seq, write.acked_below) for write in node.writes]
     assert all(seq - acked_below < WINDOW for seq, acked_below in sent)
@@ -301,16 +285,12 @@ async def test_cancelled_queued_write_is_never_sent(
 ) -> None:
     monkeypatch.setattr(client_session, "WINDOW", 1)
     await kv.put(b"first", b"")
-    delayed_replies: list[object] = []
-
-    def delay_reply(node: FakeNode, connection: object, frame: Write | Read) -> None:
-        delayed_replies.append(lambda: respond(node, connection, frame))  # type: ignore[arg-type]
-
-    node.script.append(delay_reply)
+    delayed = DelayedReplies()
+    node.script.append(delayed)
     calls = [asyncio.ensure_future(kv.put(b"%d" % number, b"")) for number in range(3)]
-    await until(lambda: delayed_replies)
+    await until(lambda: delayed.pending)
     calls[1].cancel()
-    delayed_replies[0]()  # type: ignore[operator]
+    delayed.release()
     await calls[0]
     await calls[2]
     assert len(node.writes) == 3
@@ -335,17 +315,12 @@ async def test_write_queue_is_bounded(kv: Client, node: FakeNode, monkeypatch: p
 async def test_bytes_in_flight_are_limited(kv: Client, node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_session, "IN_FLIGHT_BYTES_MAX", 1_000_000)
     await kv.put(b"first", b"")
-    delayed_replies: list[object] = []
-
-    def delay_reply(node: FakeNode, connection: object, frame: Write | Read) -> None:
-        delayed_replies.append(lambda: respond(node, connection, frame))  # type: ignore[arg-type]
-
-    node.script.extend([delay_reply] * 3)
+    delayed = DelayedReplies()
+    node.script.extend([delayed] * 3)
     calls = [asyncio.ensure_future(kv.put(b"%d" % number, bytes(400_000))) for number in range(6)]
-    await until(lambda: len(delayed_replies) == 3)
+    await until(lambda: len(delayed.pending) == 3)
     assert len(node.writes) == 4
-    for release in delayed_replies:
-        release()  # type: ignore[operator]
+    delayed.release()
     await asyncio.gather(*calls)
     assert kv._loop_state().sessions._in_flight_bytes == 0
 

@@ -3,15 +3,13 @@ from __future__ import annotations
 from pathlib import Path
 from random import Random
 
-import msgspec
 import pytest
 
 from kvstore.redis.protocol.errors import CommandError
 from kvstore.redis.run import find_command
-from kvstore.redis.storage.database import SETTINGS
-from tests.kvstore.redis.differential import store_pair
-from tests.kvstore.redis.fakes import ROOT, Store
-from tests.kvstore.redis.real_server import Redis, needs_redis
+from tests.kvstore.redis.differential import assert_same_events, store_pair
+from tests.kvstore.redis.fakes import Store
+from tests.kvstore.redis.real_server import needs_redis
 
 KEYS = (b"a", b"b", b"c", b"none", b"text")
 ELEMENTS = (b"x", b"y", b"z", b"7", b"", b"l" * 300)
@@ -38,12 +36,7 @@ KINDS = {
 @needs_redis
 def test_random_commands_match_redis(tmp_path: Path) -> None:
     rng = Random(1)
-    with store_pair(tmp_path) as stores:
-        stores.theirs.call(b"CONFIG", b"SET", b"notify-keyspace-events", b"EAn")
-        stores.ours.view.put(ROOT + SETTINGS, msgspec.msgpack.encode({"notify-keyspace-events": "EAn"}))
-        events = Redis(tmp_path / "redis.sock")
-        events.call(b"HELLO", b"2")
-        events.call(b"PSUBSCRIBE", b"*")
+    with store_pair(tmp_path) as stores, assert_same_events(stores, tmp_path):
         for _ in range(1_500):
             name = rng.choice(list(COMMANDS))
             args = [rng.choice(KINDS[kind]) for kind in COMMANDS[name]]
@@ -56,10 +49,6 @@ def test_random_commands_match_redis(tmp_path: Path) -> None:
             stores.run(b"SET", b"text", b"v")
             stores.run(name.encode(), *args, may_wait=name[0] == "B")
             stores.compare(KEYS)
-        for channel, payload in stores.ours.messages:
-            assert events.call(b"PING").split(b"\r\n")[6:9:2] == [channel, payload]
-        assert b"pong" in events.call(b"PING")
-        events.close()
 
 
 def elements(store: Store, key: bytes) -> list[bytes]:

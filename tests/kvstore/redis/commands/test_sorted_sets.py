@@ -4,14 +4,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from random import Random
 
-import msgspec
 import pytest
 
 from kvstore.redis.arguments import registry
-from kvstore.redis.storage.database import SETTINGS
-from tests.kvstore.redis.differential import store_pair
+from tests.kvstore.redis.differential import assert_same_events, store_pair
 from tests.kvstore.redis.fakes import ROOT, FakeView, Store
-from tests.kvstore.redis.real_server import Redis, needs_redis
+from tests.kvstore.redis.real_server import needs_redis
 
 KEYS = (b"a", b"b", b"c")
 # All scores in this key are 0, because lexicographic ranges are defined only for equal scores.
@@ -107,12 +105,7 @@ def random_command(rng: Random) -> list[bytes]:
 @needs_redis
 def test_random_commands_match_redis(tmp_path: Path) -> None:
     rng = Random(1)
-    with store_pair(tmp_path) as stores:
-        stores.theirs.call(b"CONFIG", b"SET", b"notify-keyspace-events", b"EAn")
-        stores.ours.view.put(ROOT + SETTINGS, msgspec.msgpack.encode({"notify-keyspace-events": "EAn"}))
-        events = Redis(tmp_path / "redis.sock")
-        events.call(b"HELLO", b"2")
-        events.call(b"PSUBSCRIBE", b"*")
+    with store_pair(tmp_path) as stores, assert_same_events(stores, tmp_path):
         for _ in range(1_500):
             stores.run(b"SET", b"text", b"v")
             stores.run(b"SADD", b"plain", rng.choice(MEMBERS), b"%d" % rng.randrange(100))
@@ -120,9 +113,6 @@ def test_random_commands_match_redis(tmp_path: Path) -> None:
             args = random_command(rng)
             stores.run(*args, may_wait=args[0][:1] == b"B", in_any_order=args[0] == b"ZSCAN")
             stores.compare([key for key in (*KEYS, LEX_KEY) if key in args])
-        for channel, payload in stores.ours.messages:
-            assert events.call(b"PING").split(b"\r\n")[6:9:2] == [channel, payload]
-        events.close()
 
 
 class TombstoneCountingView(FakeView):

@@ -5,13 +5,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from random import Random
 
-import msgspec
-
 from kvstore.redis.arguments.registry import COMMANDS
-from kvstore.redis.storage.database import SETTINGS
-from tests.kvstore.redis.differential import StorePair, store_pair
-from tests.kvstore.redis.fakes import ROOT, FakeView, Store
-from tests.kvstore.redis.real_server import Redis, needs_redis, now_ms
+from tests.kvstore.redis.differential import StorePair, assert_same_events, store_pair
+from tests.kvstore.redis.fakes import FakeView, Store
+from tests.kvstore.redis.real_server import needs_redis, now_ms
 
 KEYS = (b"a", b"b", b"c", b"none", b"text")
 GROUPS = (b"g", b"h", b"g", b"none")
@@ -104,12 +101,7 @@ def run(stores: StorePair, *args: bytes) -> None:
 @needs_redis
 def test_random_commands_match_redis(tmp_path: Path) -> None:
     rng = CommandGenerator(1)
-    with store_pair(tmp_path) as stores:
-        stores.theirs.call(b"CONFIG", b"SET", b"notify-keyspace-events", b"EAn")
-        stores.ours.view.put(ROOT + SETTINGS, msgspec.msgpack.encode({"notify-keyspace-events": "EAn"}))
-        events = Redis(tmp_path / "redis.sock")
-        events.call(b"HELLO", b"2")
-        events.call(b"PSUBSCRIBE", b"*")
+    with store_pair(tmp_path) as stores, assert_same_events(stores, tmp_path):
         for step in range(2_000):
             if step % 300 == 0:
                 run(stores, b"SET", b"text", b"v")
@@ -118,10 +110,6 @@ def test_random_commands_match_redis(tmp_path: Path) -> None:
                     run(stores, *rng.arguments("XADD a n f f"))
             run(stores, *rng.arguments(rng.choice(TEMPLATES)))
             run(stores, b"XINFO", b"STREAM", rng.choice(KEYS), b"FULL", b"COUNT", b"0" if step % 20 == 0 else b"4")
-        for channel, payload in stores.ours.messages:
-            assert events.call(b"PING").split(b"\r\n")[6:9:2] == [channel, payload]
-        assert b"pong" in events.call(b"PING")
-        events.close()
 
 
 EDGE_CASES = """

@@ -8,8 +8,7 @@ import pytest
 from redis.exceptions import ResponseError
 
 from tests.kvstore.redis.gateway.test_gateway import client, gateway
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
+from tests.support.patience import PATIENCE_S, until
 from tests.support.stores import embedded_store
 
 READ_GROUP = "XREADGROUP GROUP g me BLOCK 0 STREAMS s >"
@@ -41,11 +40,7 @@ async def test_blocked_command_handles_its_key_being_replaced(
         if command == READ_GROUP:
             await other.xgroup_create("s", "g", mkstream=True)
         task = asyncio.ensure_future(_execute(redis, command))
-
-        async def is_blocked() -> bool:
-            return any(connection.cancel_wait is not None for connection in server.connections.by_id.values())
-
-        await until(is_blocked, PATIENCE_S, "the client is blocked", poll_s=0.005)
+        await until(lambda: any(connection.cancel_wait for connection in server.connections.by_id.values()))
         for change in changes:
             await other.execute_command(*change.split())
         actual = await asyncio.wait_for(task, PATIENCE_S)

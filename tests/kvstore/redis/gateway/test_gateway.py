@@ -28,9 +28,8 @@ from tests.support.stores import embedded_store
 
 @asynccontextmanager
 async def gateway(store: kvstore.Client, **options: Any) -> AsyncIterator[Gateway]:
-    options.setdefault(
-        "sandboxes", Sandboxes(partial(InProcessSandbox, 4.0))
-    )  # a process would take half a second to start
+    # A sandbox process would take half a second to start.
+    options.setdefault("sandboxes", Sandboxes(partial(InProcessSandbox, 4.0)))
     server = Gateway(lambda credentials: store, None, **options)
     await server.start("127.0.0.1:0")
     try:
@@ -107,9 +106,7 @@ async def test_blocked_clients_are_served_in_order(tmp_path: Path) -> None:
         assert await redis.exists("queue") == 0
 
 
-async def test_client_can_block_for_longer_than_the_command_timeout(
-    tmp_path: Path,
-) -> None:
+async def test_client_can_block_for_longer_than_the_command_timeout(tmp_path: Path) -> None:
     async with embedded_store(tmp_path / "store") as store, gateway(store) as server, client(server) as redis:
         pop = asyncio.ensure_future(redis.blpop(["queue"], 0))
         await _until_blocked(server, 1)
@@ -286,8 +283,7 @@ async def test_expired_keys_are_deleted_in_the_background(tmp_path: Path) -> Non
 
 async def test_unauthenticated_client_can_only_log_in(tmp_path: Path) -> None:
     async with embedded_store(tmp_path / "store") as store, gateway(store, needs_auth=True) as server:
-        host, _, port = server.address.rpartition(":")
-        reader, writer = await asyncio.open_connection(host, int(port))
+        reader, writer = await asyncio.open_connection(*split_address(server.address))
         writer.write(b"GET a\r\nMULTI\r\nSUBSCRIBE c\r\nHELLO 3\r\n")
         for _ in range(4):
             assert (await reader.readline()).startswith(b"-NOAUTH ")
@@ -310,8 +306,7 @@ async def test_client_sees_only_connections_with_its_own_access_key(tmp_path: Pa
 
 async def test_inline_commands_are_accepted(tmp_path: Path) -> None:
     async with embedded_store(tmp_path / "store") as store, gateway(store) as server:
-        host, _, port = server.address.rpartition(":")
-        reader, writer = await asyncio.open_connection(host, int(port))
+        reader, writer = await asyncio.open_connection(*split_address(server.address))
         writer.write(b'SET a "b c"\r\nget a\r\n_RECORDS a\r\n*1\r\n')
         assert await reader.readuntil(b"c\r\n") == b"+OK\r\n$3\r\nb c\r\n"
         assert (await reader.readline()).startswith(b"-ERR unknown command")

@@ -13,17 +13,15 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore.protocol.errors import Unavailable
-from kvstore.protocol.model import ANYBODY, Block, Delete, Put, SetAccess
+from kvstore.protocol.model import Block, Delete, Put
 from kvstore.redis.gateway.cluster.store import Store
 from kvstore.redis.gateway.connections.statistics import Statistics
 from kvstore.redis.protocol import block_replies
 from kvstore.redis.storage.database import decode_record
-from kvstore.state.access.keys import NODE
 from kvstore.state.mvcc import Records
 from kvstore.state.storage import layout
 from tests.kvstore.redis.gateway.test_gateway import client, gateway
 from tests.kvstore.redis.test_state import ROOT, Node, block
-from tests.kvstore.state.model import Call
 from tests.support.patience import until
 from tests.support.stores import embedded_store
 
@@ -81,8 +79,7 @@ def test_keys_are_scanned_only_if_the_state_lacks_counts() -> None:
 def test_access_key_sees_counts_only_for_readable_databases() -> None:
     node = Node()
     node.run(block("SET own 1", "SET other 1", "SELECT 1", "SET a 1", "SELECT 10", "SET a 1"))
-    node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
-    node.apply(Call(SetAccess(ANYBODY, is_new=True, read=(b"redis/1/", b"redis/0/own")), actor=NODE))
+    node.restrict_access(read=(b"redis/1/", b"redis/0/own"))
     assert reported_counts(node) == [None, [[1, 1, 0]]]
 
 

@@ -36,6 +36,16 @@ class ManualClient:
         return future
 
 
+async def respond_to_next(client: ManualClient, reply: bytes) -> None:
+    """Reply to the next request, or fail it if `reply` is empty."""
+    await until(lambda: client.sent)
+    future = client.sent.pop()[2]
+    if reply:
+        future.set_result(CommandsResult(1, (reply,)))
+    else:
+        future.set_exception(Unavailable("no leader"))
+
+
 def block(name: bytes) -> Block:
     return Block(0, 3, ((b"INCR", name),))
 
@@ -122,8 +132,7 @@ async def test_rest_of_pipeline_does_not_run_after_loading_error() -> None:
     pipeline = "INCR a | PUBLISH c m | BLPOP l 0 | EVAL return 0 | MULTI | INCR b | EXEC"
     with gateway.connected() as redis:
         task = asyncio.create_task(redis.run(*[tuple(command.encode().split()) for command in pipeline.split("|")]))
-        await until(lambda: client.sent)
-        client.sent.pop()[2].set_exception(Unavailable("no leader"))
+        await respond_to_next(client, b"")
         await until(lambda: task.done() or client.sent)
         assert not client.sent
         replies = await task
@@ -138,8 +147,7 @@ async def test_gateway_command_in_partly_run_pipeline_is_not_retryable() -> None
     client = FailingReadsClient()
     with InProcessGateway(cast(Client, cast(Any, client)), Random(1)).connected() as redis:
         task = asyncio.create_task(redis.run((b"INCR", b"n"), (b"SCRIPT", b"EXISTS", b"0" * 40)))
-        await until(lambda: client.sent)
-        client.sent.pop()[2].set_result(CommandsResult(1, (b":1\r\n",)))
+        await respond_to_next(client, b":1\r\n")
         assert str((await task)[-1]).startswith("ERR not run")
 
 
@@ -147,13 +155,11 @@ async def test_putting_back_a_popped_job_is_retried_after_an_outage() -> None:
     client = ManualClient()
     with InProcessGateway(cast(Client, cast(Any, client)), Random(1)).connected() as consumer:
         task = asyncio.create_task(consumer.run((b"INCR", b"n"), (b"BLPOP", b"jobs", b"0")))
-        await until(lambda: client.sent)
-        client.sent.pop()[2].set_result(CommandsResult(1, (b":1\r\n",)))
+        await respond_to_next(client, b":1\r\n")
         await until(lambda: client.sent)
     task.cancel()
     client.sent.pop()[2].set_result(CommandsResult(2, (b"*2\r\n$4\r\njobs\r\n$1\r\nj\r\n",)))
-    await until(lambda: client.sent)
-    client.sent.pop()[2].set_exception(Unavailable("no leader"))
+    await respond_to_next(client, b"")
     await until(lambda: client.sent)
     assert list(client.sent[0][0].blocks[0].commands[0]) == [b"LPUSH", b"jobs", b"j"]
 
@@ -217,16 +223,6 @@ async def test_publish_does_not_overtake_earlier_subscriptions(tmp_path: Path) -
                 assert await publishing == [1]
                 await subscribing
                 assert await message == [b"message", b"c", b"hello"]
-
-
-async def respond_to_next(client: ManualClient, reply: bytes) -> None:
-    """Reply to the next request, or fail it if `reply` is empty."""
-    await until(lambda: client.sent)
-    future = client.sent.pop()[2]
-    if reply:
-        future.set_result(CommandsResult(1, (reply,)))
-    else:
-        future.set_exception(Unavailable("no leader"))
 
 
 async def test_loading_is_safe_to_retry_if_pipeline_arrives_in_chunks() -> None:

@@ -154,8 +154,7 @@ def test_wrong_guess_has_no_side_effects(source: str) -> None:
 
 def test_loop_that_skips_forbidden_keys_succeeds() -> None:
     sandbox = Sandbox(f"RPUSH a {numbers(50, 'a{0} b{0}')}", f"MSET {numbers(50, 'a{0} 1 b{0} 2')}")
-    sandbox.node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
-    sandbox.node.apply(Call(SetAccess(ANYBODY, is_new=True, read=(ROOT + b"0/a",)), actor=NODE))
+    sandbox.node.restrict_access(read=(ROOT + b"0/a",))
     source = (
         "local n, all = 0, call('LRANGE', 'a', 0, -1) for i = 1, #all, 2 do n = n + call('STRLEN', all[i]) end return n"
     )
@@ -166,8 +165,7 @@ def test_hint_for_a_forbidden_key_is_harmless() -> None:
     sandbox = Sandbox("MSET a:more 1 b:more 1")
     source = "return KEYS[1] == 'a' and call('GET', 'a:more') or 0"
     sandbox.run_to_completion(script(source, "a"))
-    sandbox.node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
-    sandbox.node.apply(Call(SetAccess(ANYBODY, is_new=True, read=(ROOT + b"0/a",)), actor=NODE))
+    sandbox.node.restrict_access(read=(ROOT + b"0/a",))
     sandbox.hints.predict = lambda calls, db: iter([b"b:more", b"a:more"])  # type: ignore[method-assign]
     assert sandbox.run_to_completion(script(source, "a")).replies == [b"$1\r\n1\r\n"]
 

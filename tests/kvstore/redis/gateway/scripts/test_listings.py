@@ -73,8 +73,7 @@ def test_listing_check_requires_read_access_to_the_database() -> None:
     for malformed in ("_LISTED", "_LISTED 16 a b * x"):
         assert sandbox.node.run(block(malformed))[0].startswith(block_replies.REFUSED)
     prefixes = (ROOT + b"0/own",)
-    sandbox.node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
-    sandbox.node.apply(Call(SetAccess(ANYBODY, is_new=True, read=prefixes, write=prefixes), actor=NODE))
+    sandbox.node.restrict_access(read=prefixes, write=prefixes)
     assert sandbox.run_read(checks)[0].startswith(block_replies.REFUSED + b"NOPERM")
     sandbox.node.apply(Call(SetAccess(ANYBODY, is_new=False, read=(ROOT + b"0/",), write=prefixes), actor=NODE))
     assert sandbox.commit(done) == b""
