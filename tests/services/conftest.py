@@ -65,7 +65,6 @@ async def quiet_shop(store: kvstore.Client) -> AsyncIterator[Shop]:
 
 @pytest.fixture
 async def second_store(tmp_path: Path) -> AsyncIterator[kvstore.Client]:
-    """Yield a second empty embedded store."""
     async with embedded_store(tmp_path / "second-store") as client, with_programs(client):
         yield client
 

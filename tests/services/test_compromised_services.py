@@ -64,7 +64,6 @@ async def scan_records(store: kvstore.Client, prefix: bytes = b"") -> list[kvsto
 
 
 async def assert_tokens_rejected(shop: Shop, victim: Person, tokens: list[str]) -> None:
-    """Assert that no user service endpoint accepts any of `tokens`."""
     paths = (await (await shop.users.get("/openapi.json")).json())["paths"]
     protected_endpoints = [
         (method, re.sub(r"\{\w+\}", str(victim.id), path))

@@ -63,7 +63,6 @@ async def has_dispute(paid_shop: PaidShop, path: str) -> bool:
 
 
 async def run_erasure_after(paid_shop: PaidShop, path: str, days: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Run the order's erasure job with the clock advanced by `days`."""
     for module in ("order.order_store", "payments.payment_jobs"):
         monkeypatch.setattr(f"services.orders.{module}.now_ms", lambda: now_ms() + days * DAY_MS)
     job = jobs.put(Service.ORDERS, "forget-guest", path.rpartition("/")[2])

@@ -1,5 +1,3 @@
-"""Tests for the migration runner and the services' record migrations."""
-
 from __future__ import annotations
 
 import asyncio

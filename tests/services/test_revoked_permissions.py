@@ -63,7 +63,6 @@ SELF_GUARDED_ENDPOINTS = {
 
 @pytest.fixture
 async def second_instance(shop: Shop) -> AsyncIterator[Shop]:
-    """Yield a second instance of each service."""
     async with Shop(shop.store) as second_shop:
         yield second_shop
 
@@ -178,7 +177,6 @@ async def test_stored_response_is_not_replayed_to_demoted_staff(shop: Shop, seco
 
 @pytest.fixture
 def endpoints(monkeypatch: pytest.MonkeyPatch) -> dict[str, Endpoint]:
-    """Return the endpoints of both services, by name."""
     by_name: dict[str, Endpoint] = {}
     add = Api.add
 

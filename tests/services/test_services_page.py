@@ -80,7 +80,6 @@ async def _create_shell(store: kvstore.Client, paid_shop: PaidShop, tmp_path: Pa
 
 
 def _parse_staff_accounts(page: str) -> Iterator[tuple[str, str, Role]]:
-    """Yield the email, password and role from each `create-staff` command in `page`."""
     for match in re.finditer(r"^STAFF_PASSWORD=(\S+) python -m services create-staff (.*)$", page, re.MULTILINE):
         options = create_staff_command.make_context("create-staff", shlex.split(match[2])).params
         yield options["email"], match[1], Role(options["role"])
@@ -132,11 +131,7 @@ def _reason_codes() -> Iterator[str]:
     )
 
 
-# --- modules that a deployment can add --------------------------------------------------------------------------------
-
-
 def _install_example_module(name: str, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Write the documented example module `name` to `directory` and put it on the import path."""
     example = re.search(rf"^```python\n(# {name}\.py\n.*?)^```$", TEXT, re.MULTILINE | re.DOTALL)
     assert example is not None
     (directory / f"{name}.py").write_text(example[1])

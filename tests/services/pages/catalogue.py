@@ -82,7 +82,6 @@ def catalogue_paths() -> list[Path]:
 
 
 def read_translations(path: Path) -> dict[str, str]:
-    """Return a catalogue's translations, keyed by message id."""
     if not path.exists():
         return {}
     with path.open("rb") as file:
@@ -90,7 +89,6 @@ def read_translations(path: Path) -> dict[str, str]:
 
 
 def find_problems(path: Path) -> list[str]:
-    """Describe each missing or obsolete entry in a catalogue."""
     translations, expected, name = read_translations(path), messages()[path.parent], path.relative_to(ROOT)
     complete = {message for message, text in translations.items() if text or path == TEMPLATE}
     return [

@@ -1,5 +1,3 @@
-"""EU compliance features in the back office, imports and the storefront."""
-
 from __future__ import annotations
 
 import json

@@ -166,8 +166,6 @@ async def test_storefront_needs_no_store_connection(pages: Pages) -> None:
         assert (await guest.open("/readyz")).status == (await guest.open("/")).status == 200
 
 
-# --- load balancer health checks --------------------------------------------------------------------------------------
-
 READINESS_PATH = "/readyz?exclude=writes"
 
 

@@ -1,5 +1,3 @@
-"""Overlay directories: the documented examples, validation, sandboxing and fallbacks."""
-
 from __future__ import annotations
 
 import os

@@ -1,5 +1,3 @@
-"""SHOP_LANGUAGE sets the default language for pages, legal texts and emails."""
-
 from __future__ import annotations
 
 from datetime import UTC, date

@@ -1,5 +1,3 @@
-"""The waiting room, its tickets, and the storefront's rate limit."""
-
 from __future__ import annotations
 
 import asyncio

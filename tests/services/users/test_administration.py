@@ -1,5 +1,3 @@
-"""Account administration by staff and admins, the audit log, and signing key rotation."""
-
 from __future__ import annotations
 
 import asyncio
@@ -37,9 +35,6 @@ async def is_signed_in(shop: Shop, person: Person) -> bool:
     return bool((await shop.users.get("/v1/users/me", headers=person.account_headers)).status == 200)
 
 
-# --- search -----------------------------------------------------------------------------------------------------------
-
-
 async def test_staff_can_list_and_filter_accounts(shop: Shop) -> None:
     people = [await shop.register() for _ in range(3)]
     staff = await shop.register(Role.STAFF)
@@ -73,9 +68,6 @@ async def test_administration_endpoints_require_a_sufficient_role(shop: Shop) ->
         for path in (f"/v1/users/{ada.id}/block", f"/v1/users/{ada.id}/sessions"):
             await problem(await users.delete(path, headers=person.account_headers), 403, "forbidden")
     await problem(await users.get("/v1/audit", headers=staff.account_headers), 403, "forbidden")
-
-
-# --- roles ------------------------------------------------------------------------------------------------------------
 
 
 async def test_role_change_revokes_existing_tokens(shop: Shop) -> None:
@@ -128,9 +120,6 @@ async def test_create_staff_can_promote_but_not_demote_the_last_admin(store: kvs
     with pytest.raises(Problem) as raised:
         await create(Role.ADMIN, replace=False)
     assert raised.value.code == "email_taken"
-
-
-# --- blocking ---------------------------------------------------------------------------------------------------------
 
 
 async def test_blocked_account_cannot_sign_in_until_unblocked(shop: Shop) -> None:
@@ -189,9 +178,6 @@ async def test_admin_can_end_a_users_sessions(shop: Shop) -> None:
     assert await response.json() == {"ended": 0, "orders_acknowledged": True}
 
 
-# --- audit log --------------------------------------------------------------------------------------------------------
-
-
 async def test_audit_log_records_actor_action_and_ip_address(shop: Shop) -> None:
     admin, ada = await shop.register(Role.ADMIN), await shop.register()
     await shop.confirm_account(ada.id)
@@ -231,9 +217,6 @@ async def test_audit_log_records_actor_action_and_ip_address(shop: Shop) -> None
     for record in (await shop.store.range(prefix=entries_prefix(Service.USERS))).records:
         assert (await shop.store.lease_status(record.lease)).ttl_ms >= RETENTION_S * 1000
         assert ada.email.encode() not in record.value
-
-
-# --- keys and ids -----------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(("drop_old", "old_keys"), [(False, "kept until their tokens have expired"), (True, "deleted")])

@@ -1,5 +1,3 @@
-"""Export and erasure of a user's personal data."""
-
 from __future__ import annotations
 
 import asyncio

@@ -1,5 +1,3 @@
-"""An action must fail if the password changes between its verification and the write."""
-
 from __future__ import annotations
 
 from typing import Any

@@ -1,5 +1,3 @@
-"""A user's own account: profile, postal addresses, activity."""
-
 from __future__ import annotations
 
 import asyncio
@@ -23,9 +21,6 @@ async def get_etag(shop: Shop, person: Person, path: str = ME) -> str:
 async def patch(shop: Shop, person: Person, body: Any, if_match: str | None) -> Any:
     headers = person.account_headers if if_match is None else {**person.account_headers, "If-Match": if_match}
     return await shop.users.patch(ME, json=body, headers=headers)
-
-
-# --- the profile ------------------------------------------------------------------------------------------------------
 
 
 async def test_profile_update_requires_the_current_etag(shop: Shop) -> None:
@@ -85,9 +80,6 @@ async def test_token_of_nonexistent_account_gets_404(shop: Shop) -> None:
         await shop.users.post(f"{ME}/addresses", json=HOME, headers=missing_user.account_headers), 404, "not_found"
     )
     await problem(await shop.users.get(f"{ME}/export", headers=missing_user.account_headers), 404, "not_found")
-
-
-# --- postal addresses -------------------------------------------------------------------------------------------------
 
 
 async def add_address(shop: Shop, person: Person, **overrides: Any) -> Any:
@@ -160,9 +152,6 @@ async def test_invalid_postal_address_is_rejected(shop: Shop) -> None:
     ):
         details = await problem(await add_address(shop, customer, **overrides), 422, "invalid_body")
         assert [error["pointer"] for error in details["errors"]] == [pointer]
-
-
-# --- activity ---------------------------------------------------------------------------------------------------------
 
 
 async def test_users_see_only_their_own_activity(shop: Shop) -> None:

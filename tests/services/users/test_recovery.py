@@ -46,9 +46,6 @@ async def get_reset_token(shop: Shop, email: str) -> str:
     return (await shop.outbox.next("password-reset")).token
 
 
-# --- with the old password --------------------------------------------------------------------------------------------
-
-
 async def test_password_change_replaces_all_sessions_with_a_new_one(shop: Shop) -> None:
     ada = await shop.register()
     other = await shop.sign_in(ada.email)
@@ -105,9 +102,6 @@ async def test_refresh_racing_with_password_change_does_not_keep_the_session(sho
     assert changed.status == 200
     assert (await refresh()).status == 401
     assert len((await shop.store.range(prefix=sessions_prefix(ada.id))).records) == 1
-
-
-# --- password resets --------------------------------------------------------------------------------------------------
 
 
 async def test_password_reset_sets_new_password_and_ends_sessions(shop: Shop) -> None:
@@ -217,9 +211,6 @@ async def test_delayed_email_still_contains_a_valid_token(shop: Shop) -> None:
     assert (await complete_reset(shop, (await shop.outbox.next("password-reset")).token)).status == 204
 
 
-# --- email changes ----------------------------------------------------------------------------------------------------
-
-
 async def request_email_change(shop: Shop, person: Person, email: str, password: str = PASSWORD) -> Any:
     body = {"email": email, "password": password}
     return await shop.users.post("/v1/users/me/email", json=body, headers=person.account_headers)
@@ -286,9 +277,6 @@ async def test_invalid_email_change_is_rejected(shop: Shop) -> None:
     assert error["errors"][0]["pointer"] == "/email"
     error = await problem(await request_email_change(shop, ada, "a@example.com", "not it"), 403, "wrong_password")
     assert error["errors"][0]["pointer"] == "/password"
-
-
-# --- mailers ----------------------------------------------------------------------------------------------------------
 
 
 async def test_file_mailer_writes_each_message_once(tmp_path: Path) -> None:

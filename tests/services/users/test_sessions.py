@@ -1,5 +1,3 @@
-"""Sessions: refresh token rotation, sign-out and expiry, and revocation of access tokens."""
-
 from __future__ import annotations
 
 import asyncio

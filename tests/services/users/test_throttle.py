@@ -1,5 +1,3 @@
-"""Throttling: how attempts are counted, and protection against locking out other users."""
-
 from __future__ import annotations
 
 import asyncio
@@ -119,9 +117,6 @@ async def test_concurrent_attempts_cannot_bypass_the_throttle(store: kvstore.Cli
     assert (
         await store.lease_status(record.lease)
     ).ttl_ms >= SIGN_INS_PER_ACCOUNT_IP.level_max * SIGN_INS_PER_ACCOUNT_IP.leak_s * 1000
-
-
-# --- over HTTP --------------------------------------------------------------------------------------------------------
 
 
 async def sign_in(shop: Shop, email: str, password: str, address: str) -> Any:

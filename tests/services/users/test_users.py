@@ -1,5 +1,3 @@
-"""The user service over HTTP."""
-
 from __future__ import annotations
 
 import asyncio
@@ -32,9 +30,6 @@ ADA = {"email": "Ada@Example.com", "password": PASSWORD, "name": "Ada", "age": 3
 @pytest.fixture
 def cheap_hashes() -> None:
     """Override the shared fixture, so that these tests use production hashing parameters."""
-
-
-# --- registering ------------------------------------------------------------------------------------------------------
 
 
 async def test_user_can_register_sign_in_and_read_their_account(shop: Shop) -> None:
@@ -145,9 +140,6 @@ async def test_common_password_is_rejected(shop: Shop, password: str) -> None:
     assert error["errors"][0]["pointer"] == "/password"
 
 
-# --- signing in -------------------------------------------------------------------------------------------------------
-
-
 async def test_wrong_password_and_unknown_email_get_the_same_response(shop: Shop) -> None:
     ada = await shop.register()
     bodies = []
@@ -211,9 +203,6 @@ def test_normalise_email() -> None:
     assert normalise_email("straße@example.com") == "strasse@example.com"
 
 
-# --- access to accounts -----------------------------------------------------------------------------------------------
-
-
 async def test_another_users_account_is_not_found(shop: Shop) -> None:
     ada, bob, staff = await shop.register(), await shop.register(), await shop.staff()
     unknown = max(ada.id, bob.id) + 1
@@ -238,9 +227,6 @@ async def assert_not_found(shop: Shop, path: str, headers: dict[str, str]) -> No
     response = await shop.users.get(URL(path, encoded=True), headers=headers)
     assert response.status == 404
     assert (await response.json(content_type=None))["code"] == "not_found"
-
-
-# --- tokens -----------------------------------------------------------------------------------------------------------
 
 
 async def test_missing_or_malformed_bearer_token_is_rejected(shop: Shop) -> None:

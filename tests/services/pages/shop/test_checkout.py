@@ -1,5 +1,3 @@
-"""Checkout without JavaScript: tax, shipping, coupons and payment methods."""
-
 from __future__ import annotations
 
 from demo.seed.load import load_prices, load_texts

@@ -1,5 +1,3 @@
-"""The order confirmation email and the pages that it links to."""
-
 from __future__ import annotations
 
 import re

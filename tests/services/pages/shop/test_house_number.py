@@ -1,5 +1,3 @@
-"""The hint for an address without a house number."""
-
 from __future__ import annotations
 
 import pytest

@@ -1,5 +1,3 @@
-"""Product lists in the storefront and the back office."""
-
 from __future__ import annotations
 
 import pytest

@@ -1,5 +1,3 @@
-"""Search engine metadata, the sitemap, and redirects from old URLs."""
-
 from __future__ import annotations
 
 import json

@@ -1,5 +1,3 @@
-"""Shipping methods in the back office, the checkout, packing slips and the carrier export."""
-
 from __future__ import annotations
 
 import csv

@@ -162,7 +162,6 @@ async def test_customer_can_edit_export_and_erase_account(pages: Pages) -> None:
 
 
 async def _emailed_link(pages: Pages, kind: str) -> str:
-    """Wait for an email, and return the path of its link."""
     return (await pages.paid_shop.shop.outbox.next(kind)).text.partition(SHOP_URL)[2].split()[0]
 
 

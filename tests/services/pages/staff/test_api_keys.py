@@ -1,5 +1,3 @@
-"""API key management in the back office."""
-
 from __future__ import annotations
 
 from services.shared.auth.tokens import RECENT_SIGN_IN_S, Role

@@ -1,5 +1,3 @@
-"""Bulk shipping from a carrier's file or the packing list."""
-
 from __future__ import annotations
 
 import asyncio

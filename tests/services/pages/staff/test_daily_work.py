@@ -1,5 +1,3 @@
-"""Routine back office tasks: bank transfers, stocktaking, replacements and untaxed products."""
-
 from __future__ import annotations
 
 from services.admin.audit.run import audit

@@ -1,5 +1,3 @@
-"""Import and export in the back office, without JavaScript."""
-
 from __future__ import annotations
 
 import asyncio

@@ -1,5 +1,3 @@
-"""Enabling, viewing, reissuing and exporting invoices."""
-
 from __future__ import annotations
 
 from services.shared.auth.tokens import Role

@@ -1,5 +1,3 @@
-"""The packing list, packing slips and order lookup in the back office."""
-
 from __future__ import annotations
 
 from services.orders.records.restores import RESTORE_KEY, LostInterval, Restore

@@ -1,5 +1,3 @@
-"""Tax rates, shipping rates and coupons in the back office."""
-
 from __future__ import annotations
 
 from tests.services.pages.conftest import Pages

@@ -1,5 +1,3 @@
-"""The product page, the product editor and categories."""
-
 from __future__ import annotations
 
 import io

@@ -1,5 +1,3 @@
-"""Two-factor authentication for staff, and cookie rotation on password change."""
-
 from __future__ import annotations
 
 from functools import partial

@@ -1,5 +1,3 @@
-"""The setup page: the shop's name, logo, legal texts and checklist."""
-
 from __future__ import annotations
 
 import aiohttp

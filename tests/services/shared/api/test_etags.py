@@ -81,11 +81,7 @@ async def test_if_match_accepts_a_list_but_not_a_weak_etag(shop: Shop) -> None:
     await problem(await shop.orders.put("/v1/products/cup", json=body, headers=headers), 412, "precondition_failed")
 
 
-# --- conditional reads of orders and stock ----------------------------------------------------------------------------
-
-
 async def read(shop: Shop, path: str, caller: Person | None = None, etag: str | None = None) -> tuple[int, str, bytes]:
-    """Fetch `path`, and return the status, ETag and body."""
     headers = {**(caller.headers if caller else {}), **({"If-None-Match": etag} if etag is not None else {})}
     response = await shop.orders.get(path, headers=headers)
     # Authenticated responses may contain personal data.

@@ -1,5 +1,3 @@
-"""Rendering emails and delivering them over SMTP."""
-
 from __future__ import annotations
 
 import asyncio

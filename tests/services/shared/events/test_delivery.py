@@ -1,5 +1,3 @@
-"""Webhook delivery: ordering, retries and malicious receivers."""
-
 from __future__ import annotations
 
 import asyncio

@@ -1,5 +1,3 @@
-"""Reading events by page or as a stream, and the permissions required."""
-
 from __future__ import annotations
 
 import asyncio

@@ -1,5 +1,3 @@
-"""Subscriptions after a restore from backup."""
-
 from __future__ import annotations
 
 from collections.abc import AsyncIterator

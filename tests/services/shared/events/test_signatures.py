@@ -1,5 +1,3 @@
-"""Webhook signatures: compatibility with the reference library, rotation and rejection."""
-
 from __future__ import annotations
 
 from datetime import UTC, datetime

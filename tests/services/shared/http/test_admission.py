@@ -1,5 +1,3 @@
-"""The order in which a busy process admits requests."""
-
 from __future__ import annotations
 
 import asyncio

@@ -1,5 +1,3 @@
-"""Validating request bodies, and building response bodies from records."""
-
 from __future__ import annotations
 
 import asyncio

@@ -1,5 +1,3 @@
-"""Request smuggling, expensive headers and security headers."""
-
 from __future__ import annotations
 
 import time

@@ -1,5 +1,3 @@
-"""A service with a certificate serves HTTPS, and also plain HTTP when bound to loopback."""
-
 from __future__ import annotations
 
 import ssl
@@ -19,7 +17,6 @@ async def echo_scheme(request: web.Request) -> web.Response:
 
 
 async def responses_by_scheme(pki: Pki, host: str) -> dict[str, tuple[int, str]]:
-    """Bind a service to `host`, and return its status and body over HTTPS and HTTP."""
     app = web.Application()
     app.router.add_get("/", echo_scheme)
     runner = BoundedRunner(app)

@@ -1,5 +1,3 @@
-"""Access token validation and signing key rotation."""
-
 from __future__ import annotations
 
 import asyncio
@@ -173,9 +171,6 @@ async def test_unknown_key_ids_cause_at_most_one_fetch_per_second(shop: Shop, mo
     assert time.monotonic() - started_at >= public_keys.FETCH_INTERVAL_MIN_S - 0.01
     assert results == [None, None]
     assert isinstance(rejection, Problem)
-
-
-# --- after a restore --------------------------------------------------------------------------------------------------
 
 
 async def restore_backup(file: Path, directory: Path) -> Path:

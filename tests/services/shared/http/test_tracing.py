@@ -1,5 +1,3 @@
-"""Propagation of trace context from requests to logs and jobs."""
-
 from __future__ import annotations
 
 import asyncio

@@ -1,5 +1,3 @@
-"""The audit log records staff actions with their old and new values."""
-
 from __future__ import annotations
 
 import json

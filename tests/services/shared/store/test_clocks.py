@@ -1,5 +1,3 @@
-"""Detection of clock skew between a service and the store."""
-
 from __future__ import annotations
 
 import asyncio

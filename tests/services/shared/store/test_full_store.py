@@ -49,7 +49,6 @@ async def fill_store(store: kvstore.Client, reserve: bool = False) -> None:
 
 
 async def free_space(store: kvstore.Client) -> None:
-    """Delete the junk, compact the store, and wait for the alarm to clear."""
     await store.delete_prefix(JUNK_PREFIX)
     await compact_all(store)
 

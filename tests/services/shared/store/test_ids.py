@@ -1,5 +1,3 @@
-"""Ids and order numbers."""
-
 from __future__ import annotations
 
 import pytest

@@ -135,7 +135,6 @@ async def test_replayed_request_runs_a_job_only_once(shop: Shop) -> None:
 
 
 async def test_only_a_failed_job_can_be_run_now(shop: Shop) -> None:
-    """Scheduled, dead-lettered and unknown jobs all return 404."""
     staff = await shop.staff()
     expiry = Job("expire", "7", now_ms() + 60_000, now_ms())
     parked = unstable.ParkedJob(failed_job("8-1"), "provider_unknown", "no answer", 1)

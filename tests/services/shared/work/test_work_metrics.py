@@ -1,5 +1,3 @@
-"""Worker metrics and health checks."""
-
 from __future__ import annotations
 
 import asyncio
