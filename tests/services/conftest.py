@@ -14,7 +14,7 @@ from tests.campaigns.security.effort import get_effort
 from tests.support.rig.cluster import Cluster
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.programs import with_programs
-from tests.support.shop.shop import Shop
+from tests.support.shop.shop import Person, Shop
 from tests.support.stores import embedded_store
 
 
@@ -54,6 +54,12 @@ async def store(target_cluster: Cluster | None, tmp_path: Path, cheap_hashes: No
 async def shop(store: kvstore.Client) -> AsyncIterator[Shop]:
     async with Shop(store) as shop:
         yield shop
+
+
+@pytest.fixture
+async def ada(shop: Shop) -> Person:
+    """Return a registered customer who is signed in."""
+    return await shop.register()
 
 
 @pytest.fixture

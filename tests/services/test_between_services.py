@@ -76,10 +76,7 @@ def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def eventually(condition: Callable[[], Awaitable[Any]]) -> None:
-    async def holds() -> bool:
-        return bool(await condition())
-
-    await until(holds, PATIENCE_S, "the events to arrive", poll_s=0.01)
+    await until(condition, PATIENCE_S, "the events to arrive", poll_s=0.01)
 
 
 async def restore_backup(file: Path) -> Path:

@@ -51,7 +51,7 @@ async def is_missing(paid_shop: PaidShop, path: str, caller: Person) -> bool:
     return (await paid_shop.shop.orders.get(path, headers=caller.headers)).status == 404
 
 
-async def simulate_bank_action(paid_shop: PaidShop, action: str, **body: bool) -> None:
+async def simulate_bank_action(paid_shop: PaidShop, action: str, **body: object) -> None:
     (charge,) = await paid_shop.charges()
     url = paid_shop.psp.make_url(f"/control/charges/{charge.id}/{action}")
     async with paid_shop.session.post(url, json=body, headers={"Authorization": f"Bearer {API_KEY}"}) as response:

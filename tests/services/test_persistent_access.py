@@ -92,11 +92,9 @@ async def test_stolen_session_cannot_create_persistent_access(shop: Shop) -> Non
 
 @pytest.mark.parametrize("service", Service)
 async def test_demoting_admin_suspends_their_subscriptions(shop: Shop, service: Service) -> None:
-    api, admin, departing_admin = (
-        Subscriptions(shop, service),
-        await shop.register(Role.ADMIN),
-        await shop.register(Role.ADMIN),
-    )
+    api = Subscriptions(shop, service)
+    admin = await shop.register(Role.ADMIN)
+    departing_admin = await shop.register(Role.ADMIN)
     own, redirected = await api.create(departing_admin), await api.create(admin)
     await api.request_ok(departing_admin, "PATCH", f"/{redirected['id']}", URL)
     rotated = await api.rotate(departing_admin, await api.create(admin))
@@ -120,11 +118,9 @@ async def test_demoting_admin_suspends_their_subscriptions(shop: Shop, service: 
 
 @pytest.mark.parametrize("service", Service)
 async def test_1_0_0_subscription_is_suspended_when_any_admin_leaves(shop: Shop, service: Service) -> None:
-    api, admin, departing_admin = (
-        Subscriptions(shop, service),
-        await shop.register(Role.ADMIN),
-        await shop.register(Role.ADMIN),
-    )
+    api = Subscriptions(shop, service)
+    admin = await shop.register(Role.ADMIN)
+    departing_admin = await shop.register(Role.ADMIN)
 
     async def create_legacy(**options: str) -> Any:
         subscription = await api.create(departing_admin, **options)
@@ -197,9 +193,8 @@ async def test_user_events_suspend_order_service_subscriptions(shop: Shop) -> No
     assert await api.statuses(resumed) == [401]
 
     departing_admin = await shop.admin()
-    await publish_user_event(
-        shop, events.ROLE_CHANGED, user_id=departing_admin.id, role="staff"
-    )  # `session.ended` has not arrived yet
+    # `session.ended` has not arrived yet.
+    await publish_user_event(shop, events.ROLE_CHANGED, user_id=departing_admin.id, role="staff")
     await problem(await api.request(departing_admin, "POST", f"/{unaffected['id']}/rotate", {}), 401, "invalid_token")
 
 

@@ -204,10 +204,8 @@ def test_every_read_of_personal_data_is_audited(endpoints: dict[str, Endpoint]) 
     """A new endpoint that shows staff a name, email or address must call `AuditLog.record_view` and be listed here."""
     personal_reads = set()
     for name, spec in endpoints.items():
-        body_type, is_own = (
-            spec.responses.get(200),
-            spec.path.startswith(("/v1/users/me", "/v1/sessions")),
-        )
+        body_type = spec.responses.get(200)
+        is_own = spec.path.startswith(("/v1/users/me", "/v1/sessions"))
         if spec.method == "GET" and spec.access is not Access.ANYONE and not is_own and body_type is not EventStream:
             schema = "" if isinstance(body_type, Media) else str(msgspec.json.schema_components([body_type]))
             if body_type == Media("application/xml") or any(

@@ -53,9 +53,8 @@ async def paid_shop(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[Paid
 async def test_curl_examples_get_documented_responses(
     store: kvstore.Client, paid_shop: PaidShop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(
-        "services.shared.auth.tokens.RECENT_SIGN_IN_S", TEST_TIME_LIMIT_S
-    )  # a slow machine needs minutes
+    # A slow machine needs minutes.
+    monkeypatch.setattr("services.shared.auth.tokens.RECENT_SIGN_IN_S", TEST_TIME_LIMIT_S)
     shell = await _create_shell(store, paid_shop, tmp_path)
     for line in extract_commands(TEXT):
         await shell.run(line)

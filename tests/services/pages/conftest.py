@@ -24,7 +24,7 @@ from services.shared.http.limits import Limit
 from services.shared.overlay import OverlaidTemplates
 from services.users.service import create_staff
 from tests.services.conftest import cheap_hashes, store, target_cluster
-from tests.services.pages.visitor import Visitor
+from tests.services.pages.visitor import ADDRESS, Visitor
 from tests.support.patience import PATIENCE_S
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.programs import as_program
@@ -69,6 +69,12 @@ class Pages:
     async def guest(self, **headers: str) -> Visitor:
         session = aiohttp.ClientSession(cookie_jar=aiohttp.CookieJar(unsafe=True), headers=headers)
         return Visitor(await self._stack.enter_async_context(session), self.server.make_url("/"))
+
+    async def guest_with_paid_order(self, email: str) -> Visitor:
+        guest = await (await self.guest()).start_checkout("cup")
+        await guest.submit("order", {**ADDRESS, "email": email, "way": "sandbox:tok_ok"})
+        await guest.wait_for_text("Paid €12.50", "#sums")
+        return guest
 
     async def customer(self, email: str = "", name: str = "Ada") -> Visitor:
         visitor = await (await self.guest()).open("/register")

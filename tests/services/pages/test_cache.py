@@ -247,7 +247,7 @@ async def test_requests_waiting_for_a_render_do_not_block_orders(
 ) -> None:
     monkeypatch.setattr(backend, "_VISITS_MAX", 2)
     monkeypatch.setattr(admission, "WAIT_TIMEOUT_S", PATIENCE_S)
-    ada, crowd = await (await (await pages.guest()).add_to_cart("cup")).open("/checkout"), await pages.guest()
+    ada, crowd = await (await pages.guest()).start_checkout("cup"), await pages.guest()
     original_event, release_crowd = harness.unblocked, asyncio.Event()
     harness.unblocked = release_crowd
     requests = asyncio.gather(*(fetch(crowd, "/terms") for _ in range(12)))

@@ -130,7 +130,7 @@ async def test_guests_can_buy_during_flood_of_unpaid_order_reloads(pages: Pages)
     await pages.paid_shop.shop.stock(pages.paid_shop.staff, "vase", 1000)
     requests = []
     for number in range(60):
-        bot = await (await (await pages.guest()).add_to_cart("vase")).open("/checkout")
+        bot = await (await pages.guest()).start_checkout("vase")
         method = bot.page.select("[name=way][value*=transfer]")[0]["value"]
         await bot.submit("order", {**ADDRESS, "email": f"bot-{number}@example.com", "way": method})
         cookies = "; ".join(f"{morsel.key}={morsel.value}" for morsel in bot.session.cookie_jar)

@@ -34,13 +34,9 @@ def other_tab(visitor: Visitor) -> Visitor:
     return Visitor(visitor.session, visitor.url)
 
 
-async def start_checkout(visitor: Visitor) -> Visitor:
-    return await (await visitor.add_to_cart("cup")).open("/checkout")
-
-
 async def test_checkout_form_is_restored_after_sign_in_only_for_its_author(pages: Pages) -> None:
     await pages.customer(BOB)
-    ada = await start_checkout(await pages.customer(ADA))
+    ada = await (await pages.customer(ADA)).start_checkout("cup")
     await (await other_tab(ada).open("/")).submit("sign-out")
     await ada.submit("order", ADDRESS, 403)
     assert (ada.forms(), "Bell Yard" in ada.html) == ({"sign-in"}, False)
@@ -63,7 +59,7 @@ async def test_form_is_restored_after_sign_out_from_another_device(pages: Pages)
 
 async def test_sign_in_from_another_tab_preserves_form_and_version(pages: Pages) -> None:
     await pages.customer(ADA)
-    ada = await start_checkout(await pages.guest())
+    ada = await (await pages.guest()).start_checkout("cup")
     await other_tab(ada).sign_in(ADA)
     await ada.submit("order", {**ADDRESS, "email": ADA}, 403)
     assert ada.fields("order").items() >= ADDRESS.items()
@@ -76,7 +72,7 @@ async def test_sign_in_from_another_tab_preserves_form_and_version(pages: Pages)
 
 
 async def test_attackers_form_input_is_not_shown_to_the_victim(pages: Pages) -> None:
-    victim, attacker = await pages.customer(), await start_checkout(await pages.guest())
+    victim, attacker = await pages.customer(), await (await pages.guest()).start_checkout("cup")
     await victim.request("POST", attacker.url, data=attacker.fields("order", ADDRESS))
     assert (victim.status, "Bell Yard" in victim.html) == (403, False)
 
@@ -110,7 +106,7 @@ async def test_browser_that_lost_its_cookie_gets_a_new_one(pages: Pages) -> None
 
 
 async def test_input_survives_a_vanished_form_and_rate_limiting(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
-    ada = await start_checkout(await pages.customer())
+    ada = await (await pages.customer()).start_checkout("cup")
     tab = await other_tab(ada).open()
     await tab.submit("order", ADDRESS)
     await ada.submit("order", ADDRESS | {"line1": "7 Other Road"}, 409)

@@ -20,10 +20,8 @@ from tests.support.patience import PATIENCE_S, until
 from tests.support.rig.cluster import until as eventually
 from tests.support.shop.shop import PASSWORD
 
-ACCOUNTS_UNAVAILABLE, ORDERS_UNAVAILABLE = (
-    "Accounts are temporarily unavailable",
-    "carts and orders are temporarily unavailable",
-)
+ACCOUNTS_UNAVAILABLE = "Accounts are temporarily unavailable"
+ORDERS_UNAVAILABLE = "carts and orders are temporarily unavailable"
 
 
 class FaultyProxy:
@@ -86,12 +84,12 @@ async def test_ordering_and_shipping_work_without_the_user_service(
     pages: Pages, proxy: FaultyProxy, failure: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     customer, staff = await (await pages.customer()).buy({"pot": 1}), await pages.staff()
-    await (await customer.add_to_cart("pot")).open("/checkout")
+    await customer.start_checkout("pot")
     proxy.set(failure)
     set_clock_ahead(monkeypatch, 545)  # the tokens are still valid, but every request tries to renew them
     await customer.submit("order")  # with the saved address
     assert "12 Bell Yard" in customer.text("#ship-to")
-    await (await customer.add_to_cart("cup")).open("/checkout")
+    await customer.start_checkout("cup")
     assert ACCOUNTS_UNAVAILABLE in customer.text("#users-unavailable")
     await customer.submit("order", ADDRESS)
     await customer.wait_for_text("Paid €12.50", "#sums")
@@ -122,7 +120,7 @@ async def test_registration_works_and_keeps_cart_without_the_order_service(
     assert ORDERS_UNAVAILABLE in guest.text("#orders-unavailable")
     await (await guest.open("/account/settings")).submit("profile", {"name": "Ada L"})
     await staff.open("/staff/customers?email=ada@example.com")
-    await staff.open(str(staff.page.select("tbody a")[0]["href"]))
+    await staff.follow_link("tbody a")
     assert (staff.text("h1"), ORDERS_UNAVAILABLE in staff.text()) == ("Ada L", True)
     if failure == "dead":
         assert (ORDERS_UNAVAILABLE in (await guest.open("/")).text(), guest.status) == (True, 503)

@@ -76,11 +76,11 @@ async def test_invoice_link_works_before_the_worker_issues_the_invoice(
 ) -> None:
     monkeypatch.setattr("services.orders.records.invoices._BATCH_WINDOW_MS", 2**42)  # the worker's job is never due
     await load_prices(pages.store)
-    customer = await (await (await pages.customer()).add_to_cart("cup")).open("/checkout")
+    customer = await (await pages.customer()).start_checkout("cup")
     await customer.submit("order", {**ADDRESS, "country": "DE", "postal_code": "10115", "way": "sandbox:tok_ok"})
     await customer.wait_for_text("Confirmed", "#state")
     order = customer.url.path
     assert not (await pages.store.range(prefix=SUMMARIES)).records
-    await customer.open(str(customer.page.select("#documents a")[0]["href"]))
+    await customer.follow_link("#documents a")
     assert "Invoice 000001" in customer.text()
     assert "Invoice 000001" in (await customer.open(order)).text("#documents")

@@ -52,7 +52,7 @@ async def test_cross_site_forms_and_open_redirects_are_blocked(pages: Pages) -> 
 
 async def test_user_input_is_escaped(pages: Pages) -> None:
     customer, staff = await pages.customer(name=SCRIPT), await pages.staff()
-    await (await customer.add_to_cart("cup")).open("/checkout")
+    await customer.start_checkout("cup")
     await customer.submit("order", {**ADDRESS, "line1": SCRIPT, "city": "%N %A"})
     await customer.submit("cancel", {"reason": SCRIPT})
     for address in (f"/staff{customer.url.path}", "/staff/customers", str(URL("/").with_query(q=SCRIPT))):
@@ -106,7 +106,7 @@ async def test_demo_controls_reject_non_local_requests(pages: Pages) -> None:
 
 async def test_sandbox_cards_require_an_extension_bound_to_localhost(pages: Pages) -> None:
     await pages.serve(test_cards={})
-    assert "tok_ok" not in (await (await (await pages.customer()).add_to_cart("cup")).open("/checkout")).html
+    assert "tok_ok" not in (await (await pages.customer()).start_checkout("cup")).html
     code, output = await command("pages", "--extension=demo.page.page:open_demo", "--host=0.0.0.0", "--insecure")
     assert (code, "requires --host 127.0.0.1" in output) == (2, True)
 

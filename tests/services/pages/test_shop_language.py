@@ -91,7 +91,7 @@ async def test_shop_language_applies_to_pages_accounts_and_legal_texts(
 
     await (await admin.open("/staff/setup/terms/en")).submit("save", {"text": "Unsere AGB"})  # as 3.0.0 saved it
     assert (await crawler.open("/terms")).text("article p") == "Unsere AGB"
-    await admin.open(str(admin.page.select("#step-texts li a")[0]["href"]))
+    await admin.follow_link("#step-texts li a")
     assert (await admin.submit("move")).text("textarea[lang=de]") == "Unsere AGB"
     assert (await admin.open("/staff/setup/terms/en")).text("textarea") == ""
 

@@ -141,7 +141,7 @@ async def test_flooding_address_loses_its_place_in_the_queue(pages: Pages, clock
 async def test_priority_covers_one_order_for_the_admitted_items(
     pages: Pages, admissions: list[tuple[Stage, float]]
 ) -> None:
-    bot = await (await (await pages.guest()).add_to_cart("cup")).open("/checkout")
+    bot = await (await pages.guest()).start_checkout("cup")
     form = bot.fields("order") | {"do": "order", **ADDRESS, "email": "bot@example.com", "way": "sandbox:tok_ok"}
     cookies = "; ".join(f"{morsel.key}={morsel.value}" for morsel in bot.session.cookie_jar)
 
@@ -192,7 +192,7 @@ async def test_waiting_page_reports_low_stock_and_sell_out(
     shop = pages.paid_shop.shop
     await shop.stock(pages.paid_shop.staff, "vase", 1)
     product = await (await pages.guest()).open("/products/vase")
-    winner = await (await (await pages.guest()).add_to_cart("vase")).open("/checkout")
+    winner = await (await pages.guest()).start_checkout("vase")
 
     async def arrive(status: int) -> str:
         clock.now_s += 0.001
@@ -232,7 +232,7 @@ async def test_no_slot_is_held_for_a_slow_sender_or_the_payment_provider(
     order_pool = pages.server.app[GATE]._pools[Stage.ORDER]
     _, slow_writer = await asyncio.open_connection(pages.server.host, pages.server.port)
     slow_writer.write(b"POST /checkout HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\nd")
-    ada = await (await (await pages.guest()).add_to_cart("cup")).open("/checkout")
+    ada = await (await pages.guest()).start_checkout("cup")
     send, provider_called, provider_responded = Service.send, asyncio.Event(), asyncio.Event()
 
     async def slow_provider(service: Service, *arguments: Any, **options: Any) -> Reply:

@@ -42,8 +42,15 @@ class Visitor:
     def forms(self) -> set[str]:
         return {str(form["id"]) for form in self.page.select("main form[id]")}
 
+    def invalid_fields(self) -> list[str]:
+        return [str(field["name"]) for field in self.page.select("[aria-invalid]")]
+
     async def open(self, address: str = "", **headers: str) -> Visitor:
         return await self.request("GET", self.url.join(URL(address)), headers=headers)
+
+    async def follow_link(self, selector: str, prefix: str = "") -> Visitor:
+        links = [link for link in self.page.select(selector) if link.get_text().startswith(prefix)]
+        return await self.open(str(links[0]["href"]))
 
     async def request(self, method: str, url: URL, **options: object) -> Visitor:
         async with self.session.request(method, url, **options) as response:  # type: ignore[arg-type]
@@ -82,6 +89,10 @@ class Visitor:
     async def add_to_cart(self, sku: str, quantity: int = 1) -> Visitor:
         await self.open(f"/products/{sku}")
         return await self.submit("add", {"quantity": quantity})
+
+    async def start_checkout(self, sku: str, quantity: int = 1) -> Visitor:
+        await self.add_to_cart(sku, quantity)
+        return await self.open("/checkout")
 
     async def buy(self, lines: Mapping[str, int], card: str = "tok_ok") -> Visitor:
         for sku, quantity in lines.items():

@@ -67,11 +67,8 @@ def test_cookie_secret_can_be_rotated_without_ending_sessions() -> None:
     response = web.Response()
     cookies.write(response, Memory(), is_secure=False)
     request = make_mocked_request("GET", "/", {"Cookie": f"shop={response.cookies['shop'].value}"})
-    for text in (
-        f"{NEW_SECRET}\n{OLD_SECRET}",
-        "too short",
-        "",
-    ):  # an invalid file leaves the last valid secrets in use
+    # An invalid file leaves the last valid secrets in use.
+    for text in (f"{NEW_SECRET}\n{OLD_SECRET}", "too short", ""):
         write_secret("PAGES_SECRET", text)
         assert cookies.read(request, is_secure=False) is not None
     secret_file("PAGES_SECRET").unlink()

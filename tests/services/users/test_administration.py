@@ -148,8 +148,7 @@ async def test_blocked_account_cannot_sign_in_until_unblocked(shop: Shop) -> Non
     ]
     entry = (await get_json(shop, "/v1/users/me/activity", ada))["data"][4]
     assert (entry["by_me"], entry["address"], entry["user_agent"]) == (False, "", "")  # the admin's IP is hidden
-    for path in ("/v1/users/7/block",):
-        await problem(await shop.users.delete(path, headers=admin.account_headers), 404, "not_found")
+    await problem(await shop.users.delete("/v1/users/7/block", headers=admin.account_headers), 404, "not_found")
     await problem(await block(shop, admin, 7), 404, "not_found")
     error = await problem(await block(shop, admin, ada.id, ""), 422, "invalid_body")
     assert error["errors"][0]["pointer"] == "/reason"

@@ -11,7 +11,7 @@ from services.users import email_jobs
 from services.users.email_jobs import NOTICE_PASSWORD, email_job
 from services.users.throttle import EMAILS_PER_ACCOUNT, NOTICES_PER_MAILBOX
 from tests.services.users.test_recovery import complete_reset, get_reset_token, request_reset, wait_for_empty_queue
-from tests.support.shop.shop import PASSWORD, Shop
+from tests.support.shop.shop import PASSWORD, Person, Shop
 
 
 async def test_emails_contain_no_user_supplied_text(shop: Shop) -> None:
@@ -31,9 +31,8 @@ async def test_emails_contain_no_user_supplied_text(shop: Shop) -> None:
         assert message.subject.isprintable()
 
 
-async def test_security_notices_are_rate_limited_per_mailbox(shop: Shop) -> None:
+async def test_security_notices_are_rate_limited_per_mailbox(shop: Shop, ada: Person) -> None:
     """Password changes are unlimited, so the notices about them need their own limit."""
-    ada = await shop.register()
     for _ in range(NOTICES_PER_MAILBOX.free + 3):
         await shop.store.txn(success=[email_job(NOTICE_PASSWORD, ada.id)])
 
@@ -41,9 +40,8 @@ async def test_security_notices_are_rate_limited_per_mailbox(shop: Shop) -> None
     assert len(shop.outbox.mails) == NOTICES_PER_MAILBOX.free + 1
 
 
-async def test_attacker_cannot_exhaust_an_accounts_email_quota(shop: Shop) -> None:
+async def test_attacker_cannot_exhaust_an_accounts_email_quota(shop: Shop, ada: Person) -> None:
     """Requests for an unregistered `ada+1@` send nothing, and must not stop Ada from resetting her password."""
-    ada = await shop.register()
     unregistered = ada.email.replace("@", "+1@")
     assert [(await request_reset(shop, unregistered)).status for _ in range(EMAILS_PER_ACCOUNT.free + 2)][-1] == 429
     assert (await request_reset(shop, ada.email)).status == 202

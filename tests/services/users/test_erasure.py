@@ -209,8 +209,7 @@ async def test_audit_entries_for_staff_actions_survive_erasure(shop: Shop) -> No
     assert by_action["registered"].address == ""
 
 
-async def test_erased_email_can_register_again_with_a_new_id(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_erased_email_can_register_again_with_a_new_id(shop: Shop, ada: Person) -> None:
     assert (await erase(shop, ada)).status == 200
     body = {"email": ada.email, "password": PASSWORD, "name": "Ada", "age": 36}
     response = await shop.users.post("/v1/users", json=body)
@@ -218,8 +217,7 @@ async def test_erased_email_can_register_again_with_a_new_id(shop: Shop) -> None
     assert (await response.json())["id"] != ada.id
 
 
-async def test_erasure_requires_the_password_and_succeeds_only_once(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_erasure_requires_the_password_and_succeeds_only_once(shop: Shop, ada: Person) -> None:
     error = await problem(await erase(shop, ada, "guess"), 403, "wrong_password")
     assert error["errors"][0]["pointer"] == "/password"
     responses = await asyncio.gather(*(erase(shop, ada) for _ in range(3)))
@@ -228,8 +226,7 @@ async def test_erasure_requires_the_password_and_succeeds_only_once(shop: Shop) 
     assert [response.status for response in responses].count(200) == 1
 
 
-async def test_address_added_during_erasure_is_not_retained(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_address_added_during_erasure_is_not_retained(shop: Shop, ada: Person) -> None:
 
     async def add() -> Any:
         return await shop.users.post(f"{ME}/addresses", json=HOME, headers=ada.account_headers)

@@ -23,8 +23,7 @@ async def patch(shop: Shop, person: Person, body: Any, if_match: str | None) -> 
     return await shop.users.patch(ME, json=body, headers=headers)
 
 
-async def test_profile_update_requires_the_current_etag(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_profile_update_requires_the_current_etag(shop: Shop, ada: Person) -> None:
     etag = await get_etag(shop, ada)
     response = await patch(shop, ada, {"name": "Augusta"}, etag)
     assert response.status == 200
@@ -61,8 +60,7 @@ async def test_invalid_profile_update_is_rejected(shop: Shop, body: dict[str, An
     assert [error["pointer"] for error in details["errors"]] == [pointer]
 
 
-async def test_concurrent_profile_updates_are_not_lost(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_concurrent_profile_updates_are_not_lost(shop: Shop, ada: Person) -> None:
     etag = await get_etag(shop, ada)
     responses = await asyncio.gather(*(patch(shop, ada, {"age": age}, etag) for age in range(5)))
     assert sorted(response.status for response in responses) == [200, 412, 412, 412, 412]
@@ -121,8 +119,7 @@ async def test_addresses_are_added_listed_changed_and_deleted(shop: Shop) -> Non
     assert page == {"data": [office], "has_more": False, "next_cursor": None}
 
 
-async def test_address_limit_holds_under_concurrent_requests(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_address_limit_holds_under_concurrent_requests(shop: Shop, ada: Person) -> None:
     responses = await asyncio.gather(*(add_address(shop, ada) for _ in range(ADDRESSES_MAX - 2)))
     assert {response.status for response in responses} == {201}
     responses = await asyncio.gather(*(add_address(shop, ada) for _ in range(4)))

@@ -18,6 +18,7 @@ from services.shared.work import jobs
 from services.users.email_index import find_account
 from services.users.email_jobs import EMAIL_JOB_KIND, TOKEN_TTL_S, email_job
 from services.users.records import email_change_key, emailed_tokens_prefix, sessions_prefix
+from tests.services.users.test_sessions import refresh, sign_in
 from tests.support.patience import PATIENCE_S
 from tests.support.shop.shop import PASSWORD, Person, Shop, problem, stable_headers
 
@@ -46,24 +47,20 @@ async def get_reset_token(shop: Shop, email: str) -> str:
     return (await shop.outbox.next("password-reset")).token
 
 
-async def test_password_change_replaces_all_sessions_with_a_new_one(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_password_change_replaces_all_sessions_with_a_new_one(shop: Shop, ada: Person) -> None:
     other = await shop.sign_in(ada.email)
     new_session = await (await change_password(shop, ada, PASSWORD, NEW_PASSWORD)).json()
     response = await shop.users.get("/v1/sessions", headers={"Authorization": f"Bearer {new_session['account_token']}"})
     assert [session["id"] for session in (await response.json())["data"]] == [new_session["session_id"]]
     for old in (ada, other):
         await problem(await shop.users.get("/v1/users/me", headers=old.account_headers), 401, "invalid_token")
-    assert (
-        await shop.users.post("/v1/sessions/refresh", json={"refresh_token": new_session["refresh_token"]})
-    ).status == 200
+    assert (await refresh(shop, new_session["refresh_token"])).status == 200
     assert await sign_in_status(shop, ada.email, PASSWORD) == 401
     assert await sign_in_status(shop, ada.email, NEW_PASSWORD) == 201
     assert (await shop.outbox.next("password-changed")).to == ada.email
 
 
-async def test_invalid_password_change_is_rejected(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_invalid_password_change_is_rejected(shop: Shop, ada: Person) -> None:
     error = await problem(await change_password(shop, ada, "not it", NEW_PASSWORD), 403, "wrong_password")
     assert error["errors"][0]["pointer"] == "/old_password"
     for common in ("password1", ada.email):
@@ -77,8 +74,7 @@ async def test_invalid_password_change_is_rejected(shop: Shop) -> None:
     assert [entry["action"] for entry in activity["data"]] == ["password_wrong", "signed_in", "registered"]
 
 
-async def test_only_one_of_two_concurrent_password_changes_succeeds(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_only_one_of_two_concurrent_password_changes_succeeds(shop: Shop, ada: Person) -> None:
     responses = await asyncio.gather(
         *(change_password(shop, ada, PASSWORD, f"{NEW_PASSWORD} {number}") for number in range(2))
     )
@@ -87,25 +83,17 @@ async def test_only_one_of_two_concurrent_password_changes_succeeds(shop: Shop) 
     assert await sign_in_status(shop, ada.email, f"{NEW_PASSWORD} {winner}") == 201
 
 
-async def test_refresh_racing_with_password_change_does_not_keep_the_session(shop: Shop) -> None:
-    ada = await shop.register()
-    body = {"email": ada.email, "password": PASSWORD}
-    other = await (await shop.users.post("/v1/sessions", json=body)).json()
-
-    async def refresh() -> Any:
-        token = {"refresh_token": other["refresh_token"]}
-        return await shop.users.post("/v1/sessions/refresh", json=token)
-
+async def test_refresh_racing_with_password_change_does_not_keep_the_session(shop: Shop, ada: Person) -> None:
+    token = (await sign_in(shop, ada.email))["refresh_token"]
     changed, *_ = await asyncio.gather(
-        change_password(shop, ada, PASSWORD, NEW_PASSWORD), *(refresh() for _ in range(5))
+        change_password(shop, ada, PASSWORD, NEW_PASSWORD), *(refresh(shop, token) for _ in range(5))
     )
     assert changed.status == 200
-    assert (await refresh()).status == 401
+    assert (await refresh(shop, token)).status == 401
     assert len((await shop.store.range(prefix=sessions_prefix(ada.id))).records) == 1
 
 
-async def test_password_reset_sets_new_password_and_ends_sessions(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_password_reset_sets_new_password_and_ends_sessions(shop: Shop, ada: Person) -> None:
     token = await get_reset_token(shop, f" {ada.email.upper()} ")
     stored = b"\n".join([record.key + record.value async for record in shop.store.scan(b"", b"")])
     assert token.rpartition(".")[2].encode() not in stored
@@ -157,8 +145,7 @@ async def wait_for_empty_queue(store: kvstore.Client) -> bool:
     return True
 
 
-async def test_emailed_token_expires_and_is_bound_to_its_purpose(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_emailed_token_expires_and_is_bound_to_its_purpose(shop: Shop, ada: Person) -> None:
     token = await get_reset_token(shop, ada.email)
     user_id, _, secret = token.partition(".")
     for invalid in ("x", f"{user_id}.x", f"{int(user_id) + 1}.{secret}", f"0.{secret}", secret, "."):
@@ -175,8 +162,7 @@ async def test_emailed_token_expires_and_is_bound_to_its_purpose(shop: Shop) -> 
     assert (await complete_reset(shop, token)).status == 204
 
 
-async def test_emailed_token_is_single_use_under_concurrent_requests(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_emailed_token_is_single_use_under_concurrent_requests(shop: Shop, ada: Person) -> None:
     token = await get_reset_token(shop, ada.email)
     responses = await asyncio.gather(*(complete_reset(shop, token, f"{NEW_PASSWORD} {number}") for number in range(2)))
     assert sorted(response.status for response in responses) == [204, 422]
@@ -184,16 +170,14 @@ async def test_emailed_token_is_single_use_under_concurrent_requests(shop: Shop)
     assert await sign_in_status(shop, ada.email, f"{NEW_PASSWORD} {winner}") == 201
 
 
-async def test_password_change_invalidates_all_emailed_tokens(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_password_change_invalidates_all_emailed_tokens(shop: Shop, ada: Person) -> None:
     tokens = [await get_reset_token(shop, ada.email) for _ in range(2)]  # both are valid at this point
     assert (await change_password(shop, ada, PASSWORD, NEW_PASSWORD)).status == 200
     for token in tokens:
         await problem(await complete_reset(shop, token, PASSWORD), 422, "invalid_mail_token")
 
 
-async def test_failed_email_is_retried_with_a_new_token(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_failed_email_is_retried_with_a_new_token(shop: Shop, ada: Person) -> None:
     shop.outbox.failures = 1
     token = await get_reset_token(shop, ada.email)
     # The first token stays valid, because its email may have arrived.
@@ -201,8 +185,7 @@ async def test_failed_email_is_retried_with_a_new_token(shop: Shop) -> None:
     assert (await complete_reset(shop, token)).status == 204
 
 
-async def test_delayed_email_still_contains_a_valid_token(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_delayed_email_still_contains_a_valid_token(shop: Shop, ada: Person) -> None:
     put = email_job("password-reset", ada.id)
     job = json.loads(put.value)
     hour_ago_ms = now_ms() - 3_600_000
@@ -220,8 +203,7 @@ async def confirm_email(shop: Shop, person: Person, token: str) -> Any:
     return await shop.users.post("/v1/email-confirmations", json={"token": token}, headers=person.account_headers)
 
 
-async def test_email_changes_only_after_new_address_is_confirmed(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_email_changes_only_after_new_address_is_confirmed(shop: Shop, ada: Person) -> None:
     reset_token = await get_reset_token(shop, ada.email)
     assert (await request_email_change(shop, ada, "Countess@Example.com")).status == 202
     message = await shop.outbox.next("email-change")
@@ -248,8 +230,7 @@ async def test_taken_email_is_revealed_only_on_confirmation(shop: Shop) -> None:
     assert await sign_in_status(shop, bob.email, PASSWORD) == 201
 
 
-async def test_only_latest_email_change_can_be_confirmed_and_only_once(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_only_latest_email_change_can_be_confirmed_and_only_once(shop: Shop, ada: Person) -> None:
     await request_email_change(shop, ada, "one@example.com")
     first = await shop.outbox.next("email-change")
     await request_email_change(shop, ada, "two@example.com")
@@ -271,8 +252,7 @@ async def test_only_one_of_two_users_gets_the_same_new_email(shop: Shop) -> None
     assert sorted(response.status for response in responses) == [204, 409]
 
 
-async def test_invalid_email_change_is_rejected(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_invalid_email_change_is_rejected(shop: Shop, ada: Person) -> None:
     error = await problem(await request_email_change(shop, ada, "no email"), 422, "invalid_body")
     assert error["errors"][0]["pointer"] == "/email"
     error = await problem(await request_email_change(shop, ada, "a@example.com", "not it"), 403, "wrong_password")
@@ -288,16 +268,14 @@ async def test_file_mailer_writes_each_message_once(tmp_path: Path) -> None:
     assert json.loads(file.read_text())["token"] == "7.token"
 
 
-async def test_pending_email_change_outlasts_a_weekend_mail_outage(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_pending_email_change_outlasts_a_weekend_mail_outage(shop: Shop, ada: Person) -> None:
     assert (await request_email_change(shop, ada, "new@example.com", PASSWORD)).status == 202
     pending = await shop.store.get(email_change_key(ada.id))
     assert pending is not None
     assert (await shop.store.lease_status(pending.lease)).ttl_ms >= 4 * 24 * 3600 * 1000
 
 
-async def test_email_and_password_changes_are_audited(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_email_and_password_changes_are_audited(shop: Shop, ada: Person) -> None:
     assert (await request_email_change(shop, ada, "new@example.com")).status == 202
     token = (await shop.outbox.next("email-change")).token
     assert (await confirm_email(shop, ada, token)).status == 204

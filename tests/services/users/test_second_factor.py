@@ -14,7 +14,6 @@ import pytest
 from aiohttp import ClientResponse
 
 import kvstore
-from kvstore.cli.main import run
 from services.contracts.email_addresses import mailbox_key
 from services.shared.auth.tokens import Role
 from services.shared.problems import Problem
@@ -22,6 +21,9 @@ from services.users.authentication.second_factor import ENROLMENT_TTL_S, TOTP_ST
 from services.users.authentication.sessions import STAFF_LIFETIME_S
 from services.users.service import reset_second_factor
 from services.users.throttle import NOTICES_PER_MAILBOX, SECOND_FACTOR, AttemptCounter, Throttle, account_subject
+from tests.services.test_between_services import restore_backup
+from tests.services.users.test_recovery import change_password, complete_reset, get_reset_token
+from tests.services.users.test_sessions import refresh
 from tests.support.shop.shop import PASSWORD, Person, Shop, problem, sync_erased_list
 from tests.support.stores import embedded_store
 
@@ -91,9 +93,7 @@ async def exhaust_notice_quota(shop: Shop, person: Person) -> None:
 async def test_password_alone_grants_no_staff_permissions(shop: Shop) -> None:
     root = await shop.register(Role.ADMIN)
     first = await ok_json(await sign_in(shop, root))
-    renewed = await ok_json(
-        await shop.users.post("/v1/sessions/refresh", json={"refresh_token": first["refresh_token"]})
-    )
+    renewed = await ok_json(await refresh(shop, first["refresh_token"]))
     assert [(tokens["role"], tokens["needs_second_factor"]) for tokens in (first, renewed)] == [("customer", True)] * 2
     await problem(await shop.users.get("/v1/users", headers=root.account_headers), 403, "forbidden")
     await problem(await shop.orders.get("/v1/parked-jobs", headers=root.headers), 403, "forbidden")
@@ -111,7 +111,7 @@ async def test_password_alone_grants_no_staff_permissions(shop: Shop) -> None:
     await shop.outbox.next("second-factor-changed")
 
     # A session that started without a code cannot gain the role by refreshing.
-    refreshed = await shop.users.post("/v1/sessions/refresh", json={"refresh_token": renewed["refresh_token"]})
+    refreshed = await refresh(shop, renewed["refresh_token"])
     await problem(refreshed, 401, "invalid_refresh_token")
     await problem(await sign_in(shop, root), 403, "code_required")
     await problem(await sign_in(shop, root, totp(shop, secret, 1), "not the password"), 401, "wrong_credentials")
@@ -174,8 +174,8 @@ async def test_restore_does_not_revive_used_recovery_codes(tmp_path: Path) -> No
         await store.backup(tmp_path / "backup")
         await ok_json(await sign_in(shop, sam.person, sam.recovery_codes[0]))
         await sync_erased_list(store, tmp_path / "erased")
-    assert await asyncio.to_thread(run, ["restore", str(tmp_path / "backup"), "--data-dir", str(tmp_path / "new")]) == 0
-    async with embedded_store(tmp_path / "new") as store, Shop(store, requires_second_factor=True) as shop:
+    directory = await restore_backup(tmp_path / "backup")
+    async with embedded_store(directory) as store, Shop(store, requires_second_factor=True) as shop:
         await sync_erased_list(store, tmp_path / "erased")
         await problem(await sign_in(shop, sam.person, sam.recovery_codes[0]), 403, "wrong_code")
         session = await ok_json(await sign_in(shop, sam.person, totp(shop, sam.secret, 1)))
@@ -185,9 +185,7 @@ async def test_restore_does_not_revive_used_recovery_codes(tmp_path: Path) -> No
 
 async def test_password_reset_does_not_bypass_the_second_factor(shop: Shop) -> None:
     sam = await enrol(shop)
-    await shop.users.post("/v1/password-resets", json={"email": sam.person.email})
-    body = {"token": (await shop.outbox.next("password-reset")).token, "password": NEW_PASSWORD}
-    assert (await shop.users.post("/v1/password-resets/completion", json=body)).status == 204
+    assert (await complete_reset(shop, await get_reset_token(shop, sam.person.email), NEW_PASSWORD)).status == 204
     await problem(await sign_in(shop, sam.person, password=NEW_PASSWORD), 403, "code_required")
     assert (await ok_json(await sign_in(shop, sam.person, totp(shop, sam.secret, 1), NEW_PASSWORD)))["role"] == "staff"
 
@@ -239,19 +237,9 @@ async def test_role_change_requires_the_admins_password(shop: Shop) -> None:
 async def test_staff_session_lifetime_cannot_be_extended(shop: Shop) -> None:
     sam = await enrol(shop)
     session = await ok_json(await sign_in(shop, sam.person, sam.recovery_codes[0]))
-
-    async def refresh() -> ClientResponse:
-        return await shop.users.post("/v1/sessions/refresh", json={"refresh_token": session["refresh_token"]})
-
-    async def change_password(old: str, new: str) -> ClientResponse:
-        body = {"old_password": old, "new_password": new}
-        return await shop.users.post(
-            "/v1/users/me/password", json=body, headers=session_user("", session).account_headers
-        )
-
     shop.clock.ahead_s += STAFF_LIFETIME_S - 1
-    session = await ok_json(await refresh())
-    session = await ok_json(await change_password(PASSWORD, NEW_PASSWORD))
+    session = await ok_json(await refresh(shop, session["refresh_token"]))
+    session = await ok_json(await change_password(shop, session_user("", session), PASSWORD, NEW_PASSWORD))
     shop.clock.ahead_s += 1
-    await problem(await refresh(), 401, "invalid_refresh_token")
-    await problem(await change_password(NEW_PASSWORD, PASSWORD), 401, "invalid_token")
+    await problem(await refresh(shop, session["refresh_token"]), 401, "invalid_refresh_token")
+    await problem(await change_password(shop, session_user("", session), NEW_PASSWORD, PASSWORD), 401, "invalid_token")

@@ -33,8 +33,7 @@ async def sign_in(shop: Shop, email: str, **headers: str) -> dict[str, Any]:
     body = {"email": email, "password": PASSWORD}
     response = await shop.users.post("/v1/sessions", json=body, headers=headers)
     assert response.status == 201, await response.text()
-    session: dict[str, Any] = await response.json()
-    return session
+    return await response.json()
 
 
 def bearer(session: dict[str, Any]) -> dict[str, str]:
@@ -48,8 +47,7 @@ async def refresh(shop: Shop, token: str, **headers: str) -> Any:
 async def refresh_ok(shop: Shop, token: str) -> dict[str, Any]:
     response = await refresh(shop, token)
     assert response.status == 200, await response.text()
-    session: dict[str, Any] = await response.json()
-    return session
+    return await response.json()
 
 
 async def is_signed_in(shop: Shop, session: dict[str, Any]) -> bool:
@@ -59,15 +57,13 @@ async def is_signed_in(shop: Shop, session: dict[str, Any]) -> bool:
 async def list_sessions(shop: Shop, person: Person) -> list[dict[str, Any]]:
     response = await shop.users.get("/v1/sessions", headers=person.account_headers)
     assert response.status == 200, await response.text()
-    data: list[dict[str, Any]] = (await response.json())["data"]
-    return data
+    return (await response.json())["data"]
 
 
 # --- refreshing -------------------------------------------------------------------------------------------------------
 
 
-async def test_refresh_rotates_the_refresh_token(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_refresh_rotates_the_refresh_token(shop: Shop, ada: Person) -> None:
     first = await sign_in(shop, ada.email)
     assert set(first) == {
         "access_token", "account_token", "role", "token_type", "expires_in", "user_id", "refresh_token",
@@ -83,8 +79,7 @@ async def test_refresh_rotates_the_refresh_token(shop: Shop) -> None:
         assert await is_signed_in(shop, session)
 
 
-async def test_only_hashes_of_refresh_tokens_are_stored(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_only_hashes_of_refresh_tokens_are_stored(shop: Shop, ada: Person) -> None:
     first = await sign_in(shop, ada.email)
     second = await refresh_ok(shop, first["refresh_token"])
     stored = b"\n".join([record.key + record.value async for record in shop.store.scan(b"", b"")])
@@ -95,8 +90,7 @@ async def test_only_hashes_of_refresh_tokens_are_stored(shop: Shop) -> None:
         assert secret.encode() not in stored
 
 
-async def test_refresh_retried_within_grace_period_returns_the_same_token(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_refresh_retried_within_grace_period_returns_the_same_token(shop: Shop, ada: Person) -> None:
     first = await sign_in(shop, ada.email)
     second = await refresh_ok(shop, first["refresh_token"])
     shop.clock.ahead_s = REUSE_GRACE_S - 1
@@ -105,8 +99,7 @@ async def test_refresh_retried_within_grace_period_returns_the_same_token(shop: 
     assert (await refresh_ok(shop, retry["refresh_token"]))["refresh_token"] != second["refresh_token"]
 
 
-async def test_concurrent_refreshes_return_the_same_token(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_concurrent_refreshes_return_the_same_token(shop: Shop, ada: Person) -> None:
     first = await sign_in(shop, ada.email)
     sessions = await asyncio.gather(*(refresh_ok(shop, first["refresh_token"]) for _ in range(5)))
     assert len({session["refresh_token"] for session in sessions}) == 1
@@ -114,8 +107,7 @@ async def test_concurrent_refreshes_return_the_same_token(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("when", ["after the grace", "when its successor was used"])
-async def test_refresh_token_reuse_ends_the_session(shop: Shop, when: str) -> None:
-    ada = await shop.register()
+async def test_refresh_token_reuse_ends_the_session(shop: Shop, ada: Person, when: str) -> None:
     first = await sign_in(shop, ada.email)
     second = await refresh_ok(shop, first["refresh_token"])
     newest = second
@@ -132,8 +124,7 @@ async def test_refresh_token_reuse_ends_the_session(shop: Shop, when: str) -> No
     assert (await response.json())["data"][0]["action"] == "refresh_token_reused"
 
 
-async def test_token_reuse_ends_the_session_despite_a_concurrent_refresh(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_token_reuse_ends_the_session_despite_a_concurrent_refresh(shop: Shop, ada: Person) -> None:
     first = await sign_in(shop, ada.email)
     second = await refresh_ok(shop, first["refresh_token"])
     shop.clock.ahead_s = REUSE_GRACE_S + 1
@@ -150,8 +141,7 @@ async def test_invalid_refresh_token_is_rejected(shop: Shop, token: str) -> None
     await problem(await refresh(shop, token), 401, "invalid_refresh_token")
 
 
-async def test_forged_token_with_known_session_id_does_not_end_the_session(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_forged_token_with_known_session_id_does_not_end_the_session(shop: Shop, ada: Person) -> None:
     first = await sign_in(shop, ada.email)
     user_id, family, secret = first["refresh_token"].split(".")
     for forged in (f"{user_id}.{first['session_id']}.{secret}", f"{int(user_id) + 1}.{family}.{secret}"):
@@ -179,9 +169,8 @@ async def test_stale_access_token_does_not_prevent_a_refresh(shop: Shop) -> None
 
 
 async def test_refresh_with_unknown_outcome_can_be_retried_immediately(
-    shop: Shop, monkeypatch: pytest.MonkeyPatch
+    shop: Shop, ada: Person, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ada = await shop.register()
     first = await sign_in(shop, ada.email)
     run_transaction = shop.users_store.run_transaction
 
@@ -222,8 +211,7 @@ async def test_sessions_can_be_listed_and_ended_individually(shop: Shop) -> None
     assert [session["is_current"] for session in await list_sessions(shop, ada)] == [True]
 
 
-async def test_audit_log_identifies_each_ended_session(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_audit_log_identifies_each_ended_session(shop: Shop, ada: Person) -> None:
     phone, stolen = [await sign_in(shop, ada.email) for _ in range(2)]
     assert (await shop.users.delete(f"/v1/sessions/{phone['session_id']}", headers=ada.account_headers)).status == 204
     for token in (stolen["refresh_token"], (await refresh_ok(shop, stolen["refresh_token"]))["refresh_token"]):
@@ -236,8 +224,7 @@ async def test_audit_log_identifies_each_ended_session(shop: Shop) -> None:
     assert by_action["refresh_token_reused"] == (0, ada.id, {"session": stolen["session_id"]})
 
 
-async def test_sign_out_revokes_the_token(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_sign_out_revokes_the_token(shop: Shop, ada: Person) -> None:
     assert (await shop.users.delete("/v1/sessions/current", headers=ada.account_headers)).status == 204
     await problem(await shop.users.get("/v1/users/me", headers=ada.account_headers), 401, "invalid_token")
     await problem(await shop.users.delete("/v1/sessions/current"), 401, "authentication_required")
@@ -247,8 +234,7 @@ async def test_sign_out_revokes_the_token(shop: Shop) -> None:
     )
 
 
-async def test_user_can_end_all_other_sessions(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_user_can_end_all_other_sessions(shop: Shop, ada: Person) -> None:
     others = [await sign_in(shop, ada.email) for _ in range(2)]
     responses = await asyncio.gather(
         *(shop.users.delete("/v1/sessions", headers=ada.account_headers) for _ in range(2))
@@ -259,8 +245,7 @@ async def test_user_can_end_all_other_sessions(shop: Shop) -> None:
     assert (await shop.users.get("/v1/users/me", headers=ada.account_headers)).status == 200
 
 
-async def test_idle_session_expires(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_idle_session_expires(shop: Shop, ada: Person) -> None:
     first = await sign_in(shop, ada.email)
     (record, _) = (await shop.store.range(prefix=sessions_prefix(ada.id))).records
     status = await shop.store.lease_status(record.lease)
@@ -276,8 +261,7 @@ async def test_idle_session_expires(shop: Shop) -> None:
     assert await list_sessions(shop, ada) == []
 
 
-async def test_session_expires_after_maximum_lifetime_despite_refreshes(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_session_expires_after_maximum_lifetime_despite_refreshes(shop: Shop, ada: Person) -> None:
     token = (await sign_in(shop, ada.email))["refresh_token"]
     while shop.clock.ahead_s < LIFETIME_S - IDLE_TIMEOUT_S:
         shop.clock.ahead_s += IDLE_TIMEOUT_S - 60
@@ -287,8 +271,7 @@ async def test_session_expires_after_maximum_lifetime_despite_refreshes(shop: Sh
     await problem(await refresh(shop, token), 401, "invalid_refresh_token")
 
 
-async def test_sessions_per_user_are_limited(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_sessions_per_user_are_limited(shop: Shop, ada: Person) -> None:
     await asyncio.gather(*(sign_in(shop, ada.email) for _ in range(4)))
     response = await shop.store.range(prefix=sessions_prefix(ada.id))
     template = response.records[0]
@@ -324,8 +307,7 @@ async def test_other_processes_soon_reject_tokens_of_an_ended_session(store: kvs
     assert (await tokens.verify(other)).user_id == 7
 
 
-async def test_order_service_rejects_token_of_an_ended_session(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_order_service_rejects_token_of_an_ended_session(shop: Shop, ada: Person) -> None:
     assert (await shop.users.delete("/v1/sessions/current", headers=ada.account_headers)).status == 204
     await shop.wait_for_user_events()
     await problem(await shop.orders.get("/v1/orders/7", headers=ada.headers), 401, "invalid_token")
@@ -381,9 +363,8 @@ def store_calls(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 async def test_sign_in_makes_the_same_four_store_calls_on_success_and_failure(
-    shop: Shop, store_calls: list[str]
+    shop: Shop, ada: Person, store_calls: list[str]
 ) -> None:
-    ada = await shop.register()
     await sign_in(shop, ada.email, **{"X-Forwarded-For": "203.0.113.7"})
     for email, password, address, status in (
         (ada.email, PASSWORD, "203.0.113.7", 201),
@@ -403,8 +384,7 @@ async def test_sign_in_makes_the_same_four_store_calls_on_success_and_failure(
         )
 
 
-async def test_concurrent_sign_ins_succeed_and_leave_throttles_at_zero(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_concurrent_sign_ins_succeed_and_leave_throttles_at_zero(shop: Shop, ada: Person) -> None:
     await asyncio.gather(*(sign_in(shop, ada.email, **{"X-Forwarded-For": "203.0.113.7"}) for _ in range(4)))
     assert len((await shop.store.range(prefix=sessions_prefix(ada.id))).records) == 5
     for record in (await shop.store.range(prefix=b"users/throttle/sign-in-")).records:
@@ -412,9 +392,8 @@ async def test_concurrent_sign_ins_succeed_and_leave_throttles_at_zero(shop: Sho
 
 
 async def test_sign_in_fails_if_password_changes_during_verification(
-    shop: Shop, monkeypatch: pytest.MonkeyPatch
+    shop: Shop, ada: Person, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ada = await shop.register()
     verify = Passwords.verify
 
     async def verify_then_change_password(self: Passwords, password_hash: str, password: str) -> bool:

@@ -20,7 +20,7 @@ from services.users.throttle import (
     AttemptCounter,
     Throttle,
 )
-from tests.support.shop.shop import PASSWORD, Shop, problem, stable_headers
+from tests.support.shop.shop import PASSWORD, Person, Shop, problem, stable_headers
 
 
 async def throttle_records(store: kvstore.Client) -> tuple[kvstore.Record, ...]:
@@ -97,11 +97,9 @@ async def test_undo_preserves_concurrent_attempts(store: kvstore.Client) -> None
 
 
 async def test_throttled_attempt_increments_no_counter(store: kvstore.Client) -> None:
-    harness, full, other = (
-        Harness(store),
-        AttemptCounter(SIGN_INS_PER_ACCOUNT_IP, "a/x"),
-        AttemptCounter(SIGN_INS_PER_IP, "x"),
-    )
+    harness = Harness(store)
+    full = AttemptCounter(SIGN_INS_PER_ACCOUNT_IP, "a/x")
+    other = AttemptCounter(SIGN_INS_PER_IP, "x")
     for _ in range(SIGN_INS_PER_ACCOUNT_IP.free + 1):
         await harness.attempt(full)
     for _ in range(5):
@@ -132,13 +130,16 @@ async def exhaust_throttle(shop: Shop, rule: Any, subject: str) -> None:
             await throttle.count_attempt("sign_in_throttled", [AttemptCounter(rule, subject)])
 
 
+async def throttle_address(shop: Shop, rule: Any, address: str) -> None:
+    await exhaust_throttle(shop, rule, await personal_data(shop.store, Service.USERS).encrypt_name(address))
+
+
 async def account_names(shop: Shop) -> list[str]:
     page = await shop.store.range(prefix=f"users/throttle/{SIGN_INS_PER_ACCOUNT.name}/".encode(), keys_only=True)
     return [record.key.decode().rpartition("/")[2] for record in page.records]
 
 
-async def test_password_guessing_locks_out_only_the_attackers_address(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_password_guessing_locks_out_only_the_attackers_address(shop: Shop, ada: Person) -> None:
     shop.clock.stop()
     responses = [
         await sign_in(shop, ada.email, "guess", "203.0.113.66") for _ in range(SIGN_INS_PER_ACCOUNT_IP.free + 2)
@@ -156,8 +157,7 @@ async def test_password_guessing_locks_out_only_the_attackers_address(shop: Shop
     assert (await sign_in(shop, ada.email, "guess", "203.0.113.66")).status == 401
 
 
-async def test_unknown_email_is_throttled_like_a_registered_one(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_unknown_email_is_throttled_like_a_registered_one(shop: Shop, ada: Person) -> None:
     shop.clock.stop()
     observations = []
     for number, email in enumerate((ada.email, "nobody@example.com", "no email")):
@@ -173,8 +173,7 @@ async def test_unknown_email_is_throttled_like_a_registered_one(shop: Shop) -> N
     assert observations[0] == observations[1] == observations[2]
 
 
-async def test_attempts_from_other_addresses_do_not_lock_out_a_known_one(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_attempts_from_other_addresses_do_not_lock_out_a_known_one(shop: Shop, ada: Person) -> None:
     assert (await sign_in(shop, ada.email, PASSWORD, "203.0.113.7")).status == 201
     assert (await sign_in(shop, ada.email, "guess", "203.0.113.66")).status == 401
     (name,) = set(await account_names(shop))
@@ -191,21 +190,15 @@ async def test_attempts_from_other_addresses_do_not_lock_out_a_known_one(shop: S
 
 
 async def test_sign_ins_are_throttled_per_address_across_accounts(shop: Shop) -> None:
-    await exhaust_throttle(
-        shop, SIGN_INS_PER_IP, await personal_data(shop.store, Service.USERS).encrypt_name("203.0.113.66")
-    )
+    await throttle_address(shop, SIGN_INS_PER_IP, "203.0.113.66")
     await problem(await sign_in(shop, "a@example.com", "guess", "203.0.113.66"), 429, "sign_in_throttled")
     assert (await sign_in(shop, "a@example.com", "guess", "203.0.113.67")).status == 401
-    await exhaust_throttle(
-        shop, SIGN_INS_PER_IP, await personal_data(shop.store, Service.USERS).encrypt_name("2001:db8:1:200::")
-    )
+    await throttle_address(shop, SIGN_INS_PER_IP, "2001:db8:1:200::")
     await problem(await sign_in(shop, "a@example.com", "guess", "2001:db8:1:2ff::99"), 429, "sign_in_throttled")
 
 
 async def test_registrations_are_throttled_per_address(shop: Shop) -> None:
-    await exhaust_throttle(
-        shop, REGISTRATION, await personal_data(shop.store, Service.USERS).encrypt_name("203.0.113.66")
-    )
+    await throttle_address(shop, REGISTRATION, "203.0.113.66")
     body = {"email": "a@example.com", "password": PASSWORD, "name": "Ada", "age": 36}
     headers = {"X-Forwarded-For": "203.0.113.66"}
     response = await shop.users.post("/v1/users", json=body, headers=headers)
@@ -226,9 +219,8 @@ async def test_reset_requests_are_throttled_per_email(shop: Shop, email: str) ->
     assert responses[-1].headers["Retry-After"] == "60"
 
 
-async def test_password_confirmation_is_throttled_like_a_sign_in(shop: Shop) -> None:
+async def test_password_confirmation_is_throttled_like_a_sign_in(shop: Shop, ada: Person) -> None:
     """An attacker with a stolen access token must not be able to brute-force the password."""
-    ada = await shop.register()
     headers = {**ada.account_headers, "X-Forwarded-For": "203.0.113.66"}
     body = {"old_password": "guess", "new_password": "a new password"}
     responses = [
@@ -238,8 +230,7 @@ async def test_password_confirmation_is_throttled_like_a_sign_in(shop: Shop) -> 
     assert [response.status for response in responses] == [403] * (SIGN_INS_PER_ACCOUNT_IP.free + 1) + [429]
 
 
-async def test_every_throttle_counter_has_a_lease(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_every_throttle_counter_has_a_lease(shop: Shop, ada: Person) -> None:
     for password in ("guess", PASSWORD):
         body = {"email": ada.email, "password": password}
         await shop.users.post("/v1/sessions", json=body, headers={"X-Forwarded-For": "203.0.113.7"})

@@ -22,7 +22,7 @@ from services.users.authentication.passwords import (
     is_weak,
 )
 from services.users.records import user_key
-from tests.support.shop.shop import PASSWORD, Shop, problem
+from tests.support.shop.shop import PASSWORD, Person, Shop, problem
 
 ADA = {"email": "Ada@Example.com", "password": PASSWORD, "name": "Ada", "age": 36}
 
@@ -61,8 +61,7 @@ async def test_user_can_register_sign_in_and_read_their_account(shop: Shop) -> N
     assert await response.json() == {"id": ada.id, "name": "Ada", "age": 36}
 
 
-async def test_only_the_argon2id_hash_of_a_password_is_stored(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_only_the_argon2id_hash_of_a_password_is_stored(shop: Shop, ada: Person) -> None:
     record = await shop.store.get(user_key(ada.id))
     assert record is not None
     assert PASSWORD.encode() not in record.value
@@ -140,8 +139,7 @@ async def test_common_password_is_rejected(shop: Shop, password: str) -> None:
     assert error["errors"][0]["pointer"] == "/password"
 
 
-async def test_wrong_password_and_unknown_email_get_the_same_response(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_wrong_password_and_unknown_email_get_the_same_response(shop: Shop, ada: Person) -> None:
     bodies = []
     for email, password in ((ada.email, "not the password"), ("nobody@example.com", PASSWORD), ("no email", PASSWORD)):
         response = await shop.users.post("/v1/sessions", json={"email": email, "password": password})
@@ -172,8 +170,7 @@ async def test_wrong_password_and_unknown_email_cost_the_same(shop: Shop, monkey
     assert len(costs[0]) == 1
 
 
-async def test_outdated_password_hash_is_upgraded_on_sign_in(shop: Shop) -> None:
-    ada = await shop.register()
+async def test_outdated_password_hash_is_upgraded_on_sign_in(shop: Shop, ada: Person) -> None:
     weak = argon2.PasswordHasher(time_cost=1, memory_cost=8192, parallelism=1).hash(PASSWORD)
     async with shop.store.transaction() as txn:
         user = (await read_user(shop.store, txn, ada.id)).user
@@ -220,13 +217,8 @@ async def test_another_users_account_is_not_found(shop: Shop) -> None:
 @pytest.mark.parametrize("user_id", ["0", "-1", "me", "1.0", str(2**53), "9" * 500, "%00", "1%2f..", "%F0%9F"])
 async def test_invalid_user_id_returns_404(shop: Shop, user_id: str) -> None:
     staff = await shop.staff()
-    await assert_not_found(shop, f"/user/{user_id}", staff.account_headers)
-
-
-async def assert_not_found(shop: Shop, path: str, headers: dict[str, str]) -> None:
-    response = await shop.users.get(URL(path, encoded=True), headers=headers)
-    assert response.status == 404
-    assert (await response.json(content_type=None))["code"] == "not_found"
+    response = await shop.users.get(URL(f"/user/{user_id}", encoded=True), headers=staff.account_headers)
+    await problem(response, 404, "not_found")
 
 
 async def test_missing_or_malformed_bearer_token_is_rejected(shop: Shop) -> None:

@@ -10,7 +10,7 @@ async def test_cart_checkout_and_order_show_same_totals_for_foreign_address(page
     customer = await (await pages.customer()).add_to_cart("cup", 2)
     assert customer.text("#sums") == "Subtotal €25.00 Shipping to Germany €4.90 Total €29.90 Includes 19 % tax €4.77"
     await customer.submit("update", {"coupon": "no such code"}, 422)
-    assert [field["name"] for field in customer.page.select("[aria-invalid]")] == ["coupon"]
+    assert customer.invalid_fields() == ["coupon"]
     await customer.submit("update", {"coupon": "welcome10"})
     cart_totals = customer.text("#sums")
     assert "Coupon WELCOME10 -€2.50" in cart_totals
@@ -29,9 +29,9 @@ async def test_cart_checkout_and_order_show_same_totals_for_foreign_address(page
 
 
 async def test_customer_note_appears_on_staff_order_page_and_packing_slip(pages: Pages) -> None:
-    customer = await (await (await pages.customer()).add_to_cart("cup", 1)).open("/checkout")
+    customer = await (await pages.customer()).start_checkout("cup", 1)
     await customer.submit("order", {**ADDRESS, "note": "x" * 501}, 422)
-    assert [field["name"] for field in customer.page.select("[aria-invalid]")] == ["note"]
+    assert customer.invalid_fields() == ["note"]
     await customer.submit("order", {"note": "<b>Ring</b>\r\ntwice"})
     await customer.wait_for_text("Confirmed", "#state")
     staff = await pages.staff()
@@ -63,11 +63,11 @@ async def test_payment_method_can_be_changed_after_leaving_the_bank_page(pages: 
 
 
 async def test_guest_order_is_placed_once_and_requires_its_link(pages: Pages) -> None:
-    guest = await (await (await pages.guest()).add_to_cart("cup", 2)).open("/checkout")
+    guest = await (await pages.guest()).start_checkout("cup", 2)
     assert not guest.page.select("[value=cash_on_delivery]")
     billing = {f"billing_{name}": value for name, value in ADDRESS.items()} | {"has_billing": "on"}
     await guest.submit("order", {**ADDRESS, **billing, "email": "zoe@example.com", "billing_postal_code": "1"}, 422)
-    assert [field["name"] for field in guest.page.select("[aria-invalid]")] == ["billing_postal_code"]
+    assert guest.invalid_fields() == ["billing_postal_code"]
     fields, url = guest.fields("order", {"billing_postal_code": "EC1A 1BB"}), guest.url
     for click in ("first", "second"):  # the bodies differ, so only the idempotency key prevents a duplicate
         await guest.request("POST", url, data={**fields, "click": click})
@@ -86,7 +86,7 @@ async def test_guest_order_is_placed_once_and_requires_its_link(pages: Pages) ->
     assert staff.text("#customer > p") == "Guest"
     assert "Ring twice" in (await staff.submit("note", {"text": "Ring twice"})).text("#notes")
     await staff.submit("refund", {"reduction:cup": "26", "reason": "a scratch"}, 422)
-    assert [field["name"] for field in staff.page.select("[aria-invalid]")] == ["reduction:cup"]
+    assert staff.invalid_fields() == ["reduction:cup"]
     await (await other_customer.open(order)).submit("cancel", {"reason": "a mistake"})
     await guest.wait_for_text("Cancelled", "#state")
     await guest.submit("erase")

@@ -36,11 +36,11 @@ async def test_district_appears_on_every_document_and_is_stored_encrypted(
         assert {field["name"] for field in customer.page.select("#add [required]")} == {*BEIJING, "phone"}
         for phone in ("", "1380013", "21234567"):  # the last is a Hong Kong number without +852
             await customer.submit("add", {**BEIJING, "district": "朝阳区", "phone": phone}, 422)
-            assert [field["name"] for field in customer.page.select("[aria-invalid]")] == ["phone"]
+            assert customer.invalid_fields() == ["phone"]
         printed = "北京市朝阳区 建国路1号 收件人 中国"
         assert (await customer.submit("add", PHONE)).text("address") == f"{printed} +86 138 0013 8000"
 
-        await (await customer.add_to_cart("cup")).open("/checkout")
+        await customer.start_checkout("cup")
         billing = {f"billing_{name}": value for name, value in {**BEIJING, "district": "海淀区"}.items()}
         await customer.submit("order", {**billing, "has_billing": "on"})
         await customer.wait_for_text("¥88.00", "#documents")
@@ -48,7 +48,7 @@ async def test_district_appears_on_every_document_and_is_stored_encrypted(
         assert printed in " ".join((await outbox.next("order-paid")).text.split())
         await admin.open(f"/staff/packing/slips?order={customer.url.name}")
         assert admin.text("address") == f"{printed} +86 138 0013 8000"
-        await customer.open(str(customer.page.select("#documents a")[0]["href"]))
+        await customer.follow_link("#documents a")
         assert customer.text("#buyer") == printed.replace("朝阳区", "海淀区")
         assert "LineThree>海淀区<" in (await customer.open(f"{customer.url.path}/xml")).html
         await (await customer.open("/account/data")).submit("export")
@@ -65,11 +65,11 @@ async def test_checkout_requires_phone_missing_from_saved_address(
         patch.setattr(addresses, "PHONE_REQUIRED_COUNTRIES", ())
         patch.setattr(addresses, "_country_rules", addresses._country_rules.__wrapped__)
         await customer.submit("add", {**BEIJING, "region": "北京", "postal_code": "100020"})
-    await customer.open(str(customer.page.select("li.card a")[0]["href"]))
+    await customer.follow_link("li.card a")
     assert customer.fields("save")["region"] == "北京"
-    await (await customer.add_to_cart("cup")).open("/checkout")
+    await customer.start_checkout("cup")
     await customer.submit("order", status=422)
-    assert [field["name"] for field in customer.page.select("[aria-invalid]")] == ["phone"]
+    assert customer.invalid_fields() == ["phone"]
     assert "建国路1号" in (await customer.submit("order", {**PHONE, "region": "北京市"})).text("#ship-to")
 
 

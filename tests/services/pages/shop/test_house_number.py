@@ -17,7 +17,7 @@ def test_missing_house_number_is_detected() -> None:
 
 
 async def test_buyer_overrides_hint_without_retyping_or_queuing_again(pages: Pages) -> None:
-    guest = await (await (await pages.guest()).add_to_cart("cup")).open("/checkout")
+    guest = await (await pages.guest()).start_checkout("cup")
     values = ADDRESS | {"line1": "The Mill"}
     values |= {f"billing_{name}": value for name, value in values.items()}
     values |= {"has_billing": "on", "email": "zoe@example.com", "note": "Ring twice"}
@@ -36,5 +36,5 @@ async def test_saved_address_is_confirmed_only_once(pages: Pages) -> None:
     customer = await (await pages.customer()).open("/account/addresses")
     await customer.submit("add", ADDRESS | {"line1": "The Mill"}, 422)
     await customer.submit("add", {"no_house_number": "on"})
-    await (await (await customer.add_to_cart("cup")).open("/checkout")).submit("order")
+    await (await customer.start_checkout("cup")).submit("order")
     assert "The Mill" in customer.text("#ship-to")

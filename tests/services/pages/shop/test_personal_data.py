@@ -98,9 +98,8 @@ async def test_free_text_is_encrypted_exported_and_erased(pages: Pages) -> None:
 
     await (await admin.open(f"/staff/customers/{buyer.id}")).submit("erase", {"password": "not mine"}, 403)
     await admin.submit("erase", {"password": PASSWORD})
-    job = jobs.put(
-        Service.ORDERS, FORGET_CUSTOMER_JOB, str(buyer.id), by_ms=now_ms() + 60_000
-    )  # skip the ten-minute delay
+    # Skip the ten-minute delay.
+    job = jobs.put(Service.ORDERS, FORGET_CUSTOMER_JOB, str(buyer.id), by_ms=now_ms() + 60_000)
     await pages.store.txn(success=[job])
 
     async def is_done() -> bool:
@@ -127,9 +126,7 @@ async def test_admin_can_export_and_erase_a_guest(pages: Pages, monkeypatch: pyt
     monkeypatch.setattr("services.orders.privacy.export._ADDRESSES_PER_SCAN", 1)
     admin, paths = await pages.staff(Role.ADMIN), list[str]()
     for email, is_cancelled in (("Ada@example.com", True), ("bob@example.com", True), ("ada@example.com", False)):
-        guest = await (await (await pages.guest()).add_to_cart("cup")).open("/checkout")
-        await guest.submit("order", {**TYPED_ADDRESS, "email": email, "way": "sandbox:tok_ok"})
-        await guest.wait_for_text("Paid €12.50", "#sums")
+        guest = await pages.guest_with_paid_order(email)
         paths.append(guest.url.path)
         if is_cancelled:
             await guest.submit("cancel", {"reason": MARKER})
@@ -153,12 +150,8 @@ async def test_admin_can_export_and_erase_a_guest(pages: Pages, monkeypatch: pyt
 
 
 async def test_proof_of_delivery_survives_erasure_and_shows_its_expiry(pages: Pages) -> None:
-    guest, admin = (
-        await (await (await pages.guest()).add_to_cart("cup")).open("/checkout"),
-        await pages.staff(Role.ADMIN),
-    )
-    await guest.submit("order", {**TYPED_ADDRESS, "email": "ada@example.com", "way": "sandbox:tok_ok"})
-    await guest.wait_for_text("Paid €12.50", "#sums")
+    admin = await pages.staff(Role.ADMIN)
+    guest = await pages.guest_with_paid_order("ada@example.com")
     path, paid_shop = guest.url.path, pages.paid_shop
     await paid_shop.post_ok(
         paid_shop.staff, f"/v1{path}/shipments", {"lines": CUP, "carrier": "Post", "tracking": MARKER}
@@ -176,7 +169,7 @@ async def test_proof_of_delivery_survives_erasure_and_shows_its_expiry(pages: Pa
 
 
 async def test_guest_cannot_be_erased_until_manual_refund_is_sent(pages: Pages) -> None:
-    guest, staff = await (await (await pages.guest()).add_to_cart("cup")).open("/checkout"), await pages.staff()
+    guest, staff = await (await pages.guest()).start_checkout("cup"), await pages.staff()
     await guest.submit("order", {**TYPED_ADDRESS, "email": "ada@example.com", "way": "bank_transfer"})
     path = guest.url.path
     await guest.wait_for_text("IBAN")
@@ -197,16 +190,12 @@ async def test_guest_cannot_be_erased_until_manual_refund_is_sent(pages: Pages) 
 @pytest.mark.parametrize("is_verified", [True, False])
 async def test_account_data_includes_guest_orders_only_if_email_is_verified(pages: Pages, is_verified: bool) -> None:
     admin, email = await pages.staff(Role.ADMIN), "ada@example.com"
-    guest = await (await (await pages.guest()).add_to_cart("cup")).open("/checkout")
-    await guest.submit("order", {**TYPED_ADDRESS, "email": email, "way": "sandbox:tok_ok"})
-    await guest.wait_for_text("Paid €12.50", "#sums")
+    guest = await pages.guest_with_paid_order(email)
     await guest.submit("cancel", {"reason": MARKER})
     await guest.wait_for_text("Order cancelled")
     ada = await (await pages.customer(email)).open("/account/settings")
-    user_id, personal = (
-        int(ada.fields("profile")["author"].partition(":")[2]),
-        personal_data(pages.store, Service.USERS),
-    )
+    user_id = int(ada.fields("profile")["author"].partition(":")[2])
+    personal = personal_data(pages.store, Service.USERS)
     stored = await pages.store.get(user_key(user_id))
     assert stored is not None
     user = msgspec.structs.replace(await personal.decode(User, stored.value), is_email_verified=is_verified)

@@ -11,7 +11,6 @@ from services.orders.catalogue.search.index import SearchIndex
 from services.pages.presentation import product_list
 from tests.services.orders.catalogue.test_product_search import add_product, seed_catalogue
 from tests.services.pages.conftest import Pages
-from tests.services.pages.staff.test_products import follow_link
 
 
 async def test_product_lists_can_be_searched_sorted_and_filtered(
@@ -20,7 +19,7 @@ async def test_product_lists_can_be_searched_sorted_and_filtered(
     ids = await seed_catalogue(store)
     guest = await (await pages.guest()).open("/?q=hoodies")
     assert guest.text("#count, .products") == "1 product Hoodie from €40.00 Regular price €50.00 −20%"
-    assert (await follow_link(guest, ".products a")).text("h1") == "Hoodie"
+    assert (await guest.follow_link(".products a")).text("h1") == "Hoodie"
 
     await add_product(Catalogue(store), "Handspade", VariantInput(sku="h", price=100))
     await guest.open("/?q=spade&sort=price")
@@ -29,10 +28,10 @@ async def test_product_lists_can_be_searched_sorted_and_filtered(
     assert "Handspade" not in (await guest.open("/")).text("#newest")
 
     monkeypatch.setattr(product_list, "PRODUCTS_PER_PAGE", 1)
-    await follow_link(await guest.open("/?sort=-price"), ".menu a", "Home")
+    await (await guest.open("/?sort=-price")).follow_link(".menu a", "Home")
     assert guest.text("h1, #count, .products") == "Home 2 products Spade $15.00 Sold out"
     assert guest.text(".menu .depth-1") == "Garden Kitchen"
-    assert (await follow_link(guest, "[rel=next]")).text(".products .name") == "Cup"
+    assert (await guest.follow_link("[rel=next]")).text(".products .name") == "Cup"
     assert not guest.page.select("[rel=next]")
 
     await guest.open("/?currency=EUR&min_price=44,5&max_price=much")
@@ -40,7 +39,7 @@ async def test_product_lists_can_be_searched_sorted_and_filtered(
     assert [field["value"] for field in guest.page.select("[aria-invalid]")] == ["much"]
     assert (await guest.open(f"/?currency=EUR&min_price=44,5&max_price={'9' * 20}")).text(".products .name") == "Hoodie"
     await guest.open(f"/?q=hoodie&category={ids['Home']}")
-    assert (await follow_link(guest, "#results a", "Search in all")).text("#count") == "1 product"
+    assert (await guest.follow_link("#results a", "Search in all")).text("#count") == "1 product"
     assert (await guest.open("/?category=5")).status == 404
 
     staff = await (await pages.staff()).open("/staff/products?q=hoodie+xs")

@@ -25,12 +25,12 @@ async def test_guest_is_only_charged_the_shipping_price_shown(pages: Pages) -> N
     await load_prices(pages.store)
     staff, guest = await pages.staff(), await pages.guest(**{"Accept-Language": "de"})
     assert "Lieferzeit: 2–4 Werktage" in (await guest.open("/products/cup")).text("#delivery-time")
-    await guest.open(str(guest.page.select("#price-note a")[0]["href"]))
+    await guest.follow_link("#price-note a")
     assert "Deutschland Versandart Lieferzeit Versand Standardversand 2–4 Werktage 4,90 €" in guest.text("#rates")
     assert "Nachnahme" in guest.text("#payment-methods")
     assert "/shipping-and-payment" in (await guest.open("/sitemaps/categories.xml")).html
 
-    await (await guest.add_to_cart("cup")).open("/checkout")
+    await guest.start_checkout("cup")
     await guest.submit(
         "order", {**BERLIN_ADDRESS, "email": "ada@example.com", "shipping_method": shipping_methods(guest)[1]}, 409
     )

@@ -28,12 +28,12 @@ async def test_guest_keeps_cart_on_registering_and_replaces_declined_card(pages:
     assert not guest.page.select("[value=checkout]")
     await guest.submit("update", {"remove": "pot", "pieces:cup": 1})
     await guest.submit("update", {"then": "checkout", "pieces:cup": 3})
-    await guest.open(str(guest.page.select("a[href^='/register']")[0]["href"]))
+    await guest.follow_link("a[href^='/register']")
     await guest.submit("register", {"name": "Ada", "email": "zoë@example.com", "password": PASSWORD})
     assert (guest.url.path, guest.text(".summary .total")) == ("/checkout", "Total €37.50")
 
     await guest.submit("order", {**ADDRESS, "phone": "12", "way": "sandbox:tok_declined"}, 422)
-    assert [field["name"] for field in guest.page.select("[aria-invalid]")] == ["phone"]
+    assert guest.invalid_fields() == ["phone"]
     await guest.submit("order", {"phone": ""})  # the other fields keep their values
     await guest.wait_for_text("The bank declined the card")
     assert "Action required" in guest.text("#waits")
@@ -48,8 +48,7 @@ async def test_guest_keeps_cart_on_registering_and_replaces_declined_card(pages:
 
 
 async def test_checkout_rejects_changed_price_and_ignores_double_click(pages: Pages) -> None:
-    customer = await (await pages.customer()).add_to_cart("cup")
-    await customer.open("/checkout")
+    customer = await (await pages.customer()).start_checkout("cup")
     await pages.paid_shop.shop.stock(pages.paid_shop.staff, "cup", 1, price=1500)
     await customer.submit("order", ADDRESS, 409)
     assert "review the new total" in customer.text("[role=alert]")
@@ -79,8 +78,7 @@ async def test_double_click_registers_once_and_adds_to_cart_once(pages: Pages) -
 
 
 async def test_form_can_be_resubmitted_after_service_outage(pages: Pages) -> None:
-    customer = await (await pages.customer()).add_to_cart("cup")
-    await customer.open("/checkout")
+    customer = await (await pages.customer()).start_checkout("cup")
     fields, healthy_url = customer.fields("order", ADDRESS), customer.url
     await pages.serve(orders_url="http://127.0.0.1:1")  # the cookie is valid on every instance
     await customer.request("POST", pages.server.make_url("/checkout"), data=fields)
@@ -131,7 +129,7 @@ async def test_customer_can_edit_export_and_erase_account(pages: Pages) -> None:
         "ada@example.com"
     )
     await customer.open("/account/addresses")
-    await customer.open(str(customer.page.select("a[href^='/account/addresses/']")[0]["href"]))
+    await customer.follow_link("a[href^='/account/addresses/']")
     await customer.submit("save", {"city": "Leeds"})
     assert "Leeds" in customer.text("address")
     await customer.submit(next(name for name in customer.forms() if name.startswith("delete-")))
@@ -190,6 +188,6 @@ async def test_forgotten_password_can_be_reset(pages: Pages) -> None:
 async def test_language_follows_browser_until_visitor_chooses_one(pages: Pages) -> None:
     german = await (await pages.guest(**{"Accept-Language": "de-DE,de;q=0.9,en;q=0.5"})).open("/?q=cup")
     assert (german.text(".products strong"), german.text(".filters button")) == ("12,50 €", "Ergebnisse anzeigen")
-    await german.open(str(german.page.select("a[hreflang=zh]")[0]["href"]))
+    await german.follow_link("a[hreflang=zh]")
     assert (german.url.query_string, german.text(".filters button")) == ("q=cup", "查看结果")
     assert (await (await pages.guest(**{"Accept-Language": "zh-CN"})).open("/cart")).text("h1") == "我的购物车"

@@ -73,7 +73,7 @@ async def test_logo_and_brand_colour_appear_in_pages_and_emails(pages: Pages) ->
     await upload(admin, "name", {"name": "Lamps", "colour": "#ffee00"})
     assert (admin.text(".brand"), admin.page.select(".brand img")[0]["alt"]) == ("", "Lamps")
     assert (await admin.submit("name", {"shows_name": "on"})).text(".brand") == "Lamps"
-    await admin.open(str(admin.page.select("link[rel=stylesheet]")[0]["href"]))
+    await admin.follow_link("link[rel=stylesheet]")
     assert "--brand: #ffee00; --on-brand: #000000" in admin.html
     assert (admin.headers or {})["Content-Encoding"] == "gzip"
 
@@ -143,7 +143,7 @@ async def test_quantity_can_be_reverted_with_the_same_idempotency_key(pages: Pag
 
 
 async def test_error_summary_is_focused_and_links_to_invalid_fields(pages: Pages) -> None:
-    guest = await (await (await pages.guest()).add_to_cart("cup")).open("/checkout")
+    guest = await (await pages.guest()).start_checkout("cup")
     await guest.submit("order", {**ADDRESS, "email": "ada@example.com", "city": ""}, 422)
     links = [link["href"] for link in guest.page.select("#refusal[autofocus] a")]
     assert links == [f"#{field['id']}" for field in guest.page.select("[aria-invalid]")] == ["#order-city"]

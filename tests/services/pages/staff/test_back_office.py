@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from contextlib import AsyncExitStack
 from datetime import timedelta
-from pathlib import Path
 
 import pytest
 
-import kvstore
 from services.pages.staff import audit, overview
 from services.shared.api import audit_api
 from services.shared.auth.tokens import Role
@@ -16,7 +13,6 @@ from services.shared.store.owners import Service
 from services.shared.work import jobs
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS
-from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import PASSWORD
 
 PARCEL = {"carrier": "Post", "tracking": "T-1"}
@@ -78,17 +74,15 @@ async def test_form_is_rejected_if_order_changed_since_page_load(pages: Pages) -
 
 
 async def test_failed_refund_is_flagged_and_staff_note_stays_private(pages: Pages) -> None:
-    customer, staff = (
-        await (await pages.customer("ada@example.com")).buy({"cup": 1}, "tok_refund_fails"),
-        await pages.staff(),
-    )
+    customer = await (await pages.customer("ada@example.com")).buy({"cup": 1}, "tok_refund_fails")
+    staff = await pages.staff()
     await customer.wait_for_text("Paid €12.50", "#sums")
     await staff.open(f"/staff{customer.url.path}")
     await staff.submit("note", {"text": "She called.\r\nBe kind."})
     await staff.submit("refund", {"reason": "sorry", "everything": "on"})
     await staff.open("/staff")
     await staff.wait_for_text("A refund failed", "#attention")
-    await staff.open(str(staff.page.select("#attention a")[0]["href"]))
+    await staff.follow_link("#attention a")
     await staff.submit("settle-1", {"note": "by transfer"})
     assert "Be kind" in staff.text("#notes")
     assert "Be kind" not in (await customer.open()).html
@@ -130,7 +124,7 @@ async def test_order_page_shows_pending_cancellation_or_processing(
 async def test_only_admins_can_change_an_account(pages: Pages) -> None:
     customer, staff, admin = await pages.customer("ada@example.com"), await pages.staff(), await pages.staff(Role.ADMIN)
     await admin.open("/staff/customers?email=ada@example.com")
-    await admin.open(str(admin.page.select("tbody a")[0]["href"]))
+    await admin.follow_link("tbody a")
     assert (await staff.open(admin.url.path)).forms() == set()
     forged = {**staff.fields("sign-out"), "do": "block", "reason": "none"}
     assert (await staff.request("POST", staff.url, data=forged)).status == 403
@@ -177,25 +171,22 @@ async def test_audit_logs_of_both_services_are_merged(pages: Pages, monkeypatch:
     assert "This search is not valid" in (await admin.open("/staff/audit?about=cup")).text("[role=alert]")
 
 
-async def test_staff_can_record_and_refund_a_bank_transfer(store: kvstore.Client, tmp_path: Path) -> None:
-    async with PaidShop(store, tmp_path, with_users=True, all_methods=True) as paid_shop, AsyncExitStack() as stack:
-        await paid_shop.shop.stock(paid_shop.staff, "cup", 10, price=1250)
-        pages = Pages(store, paid_shop, stack)
-        await pages.serve()
-        order, staff = await paid_shop.place_order(), await pages.staff()
-        await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/payments", {"provider": "bank_transfer"})
-        await staff.open(f"/staff/orders/{order['id']}")
-        await staff.wait_for_text("The bank transfer has not arrived yet", "#waits")
-        await staff.submit("mark-paid-1", {"amount": "24.00", "reference": "statement 7"}, status=409)
-        assert "wait for the balance" in staff.text("#actions")
-        await staff.submit("mark-paid-1", {"amount": "25.00", "reference": "statement 7"})
-        assert "statement 7" in staff.text("#payment-1")
-        await staff.submit("cancel", {"reason": "sold out"})
-        await staff.wait_for_text("A refund of €25.00 is pending", "#waits")
-        await staff.submit("settle-1", {"note": "sent on Monday"})
-        await paid_shop.wait_for_order(order, state="cancelled", refunded=2500)
-        await staff.submit("mark-failed-1", {"note": "the account is closed"})
-        await paid_shop.wait_for_order(order, refunded=0)
+async def test_staff_can_record_and_refund_a_bank_transfer(pages: Pages) -> None:
+    paid_shop = pages.paid_shop
+    order, staff = await paid_shop.place_order(), await pages.staff()
+    await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/payments", {"provider": "bank_transfer"})
+    await staff.open(f"/staff/orders/{order['id']}")
+    await staff.wait_for_text("The bank transfer has not arrived yet", "#waits")
+    await staff.submit("mark-paid-1", {"amount": "24.00", "reference": "statement 7"}, status=409)
+    assert "wait for the balance" in staff.text("#actions")
+    await staff.submit("mark-paid-1", {"amount": "25.00", "reference": "statement 7"})
+    assert "statement 7" in staff.text("#payment-1")
+    await staff.submit("cancel", {"reason": "sold out"})
+    await staff.wait_for_text("A refund of €25.00 is pending", "#waits")
+    await staff.submit("settle-1", {"note": "sent on Monday"})
+    await paid_shop.wait_for_order(order, state="cancelled", refunded=2500)
+    await staff.submit("mark-failed-1", {"note": "the account is closed"})
+    await paid_shop.wait_for_order(order, refunded=0)
 
 
 async def test_refund_to_store_credit_pays_for_the_next_order(pages: Pages) -> None:
@@ -205,11 +196,11 @@ async def test_refund_to_store_credit_pays_for_the_next_order(pages: Pages) -> N
     await staff.wait_for_text("Refund to store credit")
     await staff.submit("refund", {"amount": "20.00", "to_credit": "on", "reason": "a scratch"})
     await (await customer.open("/account/credit")).wait_for_text("20.00", "#balances")
-    await (await customer.add_to_cart("cup")).open("/checkout")
+    await customer.start_checkout("cup")
     await customer.submit("order", {**ADDRESS, "way": "store_credit"})
     await (await customer.open("/account/credit")).wait_for_text("7.50", "#statement")
     assert "You still have" in (await customer.open("/account/data")).text()
-    await (await customer.add_to_cart("cup")).open("/checkout")
+    await customer.start_checkout("cup")
     assert "Your balance is €7.50. Store credit must cover the whole order." in customer.text()
     assert [radio["value"] for radio in customer.page.select("[name=way][disabled]")] == ["store_credit"]
 
@@ -225,9 +216,7 @@ async def test_staff_can_write_off_cash_and_revoke_a_guest_link(pages: Pages) ->
     await staff.submit("write-off", {"reason": "never paid"})
     await paid_shop.wait_for_order(order, state="cancelled", cancel_reason="never paid")
 
-    guest = await (await (await pages.guest()).add_to_cart("cup")).open("/checkout")
-    await guest.submit("order", {**ADDRESS, "email": "zoe@example.com", "way": "sandbox:tok_ok"})
-    await guest.wait_for_text("Paid €12.50", "#sums")
+    guest = await pages.guest_with_paid_order("zoe@example.com")
     path, link = guest.url.path, str(guest.page.select("#link a")[0]["href"])
     attacker = await pages.guest()
     assert "Bell Yard" in (await attacker.open(link)).html

@@ -43,7 +43,7 @@ async def test_file_can_be_checked_imported_and_exported(pages: Pages) -> None:
     await staff.wait_for_text("Import complete")
     assert "4 new" in staff.text("#counts")
     assert "Refresh" not in (staff.headers or {})
-    await staff.open(str(staff.page.select("a[href$='report.csv']")[0]["href"]))
+    await staff.follow_link("a[href$='report.csv']")
     assert "5,refused,grouped_product,Set," in staff.html
     await staff.open("/staff/export")
     assert "cap-co,Cap & Co," in staff.html
@@ -52,7 +52,7 @@ async def test_file_can_be_checked_imported_and_exported(pages: Pages) -> None:
     await staff.wait_for_text("Check complete")
     assert "7 → 2" in staff.text("#changes")
     assert "available to buy: 1 of 1" in staff.text("#survey")
-    await staff.open(str(staff.page.select("a[href$='report.csv']")[0]["href"]))
+    await staff.follow_link("a[href$='report.csv']")
     assert "2,change,stock,sale,,7,2" in staff.html
 
 

@@ -11,7 +11,7 @@ async def test_small_business_invoice_has_no_tax_columns(pages: Pages) -> None:
     await (await staff.open("/staff/invoices")).submit("save", seller)
     await customer.buy({"cup": 2})
     await customer.wait_for_text("Invoice 000001")
-    document = (await customer.open(str(customer.page.select("#documents a")[0]["href"]))).text("#document")
+    document = (await customer.follow_link("#documents a")).text("#document")
     assert "Total €25.00" in document
     assert "§ 19 UStG" in document
     assert "Tax rate" not in document

@@ -21,11 +21,6 @@ def field_suffix(staff: Visitor, variant: str) -> str:
     return next(str(label["id"])[4:] for label in staff.page.select(".variant strong") if label.get_text() == variant)
 
 
-async def follow_link(visitor: Visitor, selector: str, prefix: str = "") -> Visitor:
-    link = next(anchor for anchor in visitor.page.select(selector) if anchor.get_text().startswith(prefix))
-    return await visitor.open(str(link["href"]))
-
-
 async def upload(staff: Visitor, values: Mapping[str, object], *files: bytes) -> int:
     form = aiohttp.FormData()
     for file in files:
@@ -54,7 +49,7 @@ async def test_product_editor_never_loses_input(pages: Pages) -> None:
     await guest.open("/products/a-vase")
     assert guest.text("#brand, #offer, #description") == "Kiln ¥1,500 Regular price ¥2,000 −25% Only 5 left Tall"
     assert guest.page.select("img")[0]["alt"] == "From above"
-    await follow_link(guest, "#gallery li:last-child a")
+    await guest.follow_link("#gallery li:last-child a")
     async with guest.session.get(pages.server.make_url(str(guest.page.select("img")[0]["src"]))) as image:
         assert (first in image.url.path, "immutable" in image.headers["Cache-Control"]) == (True, True)
     async with aiohttp.request("GET", image.url) as anonymous_response:
@@ -112,17 +107,17 @@ async def test_guest_can_order_variant_with_special_characters_in_sku(pages: Pag
     assert (
         guest.text("#offer, .option li") == "€10.00 Available to order S M Red Blue (Unavailable in this combination)"
     )
-    await follow_link(guest, ".option a", "Blue")
+    await guest.follow_link(".option a", "Blue")
     assert (guest.text("#offer, .option strong"), guest.forms()) == ("€10.00 Sold out M Blue", set())
-    await follow_link(guest, ".option a", "Red")
+    await guest.follow_link(".option a", "Red")
     assert guest.text(".option .sold-out") == "Blue (Sold out)"
     await guest.submit("add")
     await guest.submit("update", {f"pieces:{ODD_SKU}": 2})
-    assert (await follow_link(guest, ".item a")).text("#offer") == "€12.00 Only 4 left"
+    assert (await guest.follow_link(".item a")).text("#offer") == "€12.00 Only 4 left"
     await guest.open("/checkout")
     await guest.submit("order", {**ADDRESS, "email": "ada@example.com", "way": "sandbox:tok_ok"})
     assert "Shirt (M, Red)" in guest.text(".item")
-    await follow_link(await staff.open(f"/staff{guest.url.path}"), ".item a")
+    await (await staff.open(f"/staff{guest.url.path}")).follow_link(".item a")
     assert "Available: 2" in staff.text(".variant")
 
 
@@ -180,7 +175,7 @@ async def test_categories_are_added_moved_and_removed(pages: Pages) -> None:
     for name in ("茶具", "DVDs & Men's"):
         await staff.submit("add", {"name": name})
     dvds, tea = (str(option["value"]) for option in staff.page.select("option")[1:])
-    await (await follow_link(staff, "#tree a", "茶具")).submit("save", {"name": "茶 / Tea", "parent_id": dvds})
+    await (await staff.follow_link("#tree a", "茶具")).submit("save", {"name": "茶 / Tea", "parent_id": dvds})
     await (await staff.open("/staff/variant?sku=cup")).submit("save", {f"in-{tea}": "on"})
     assert (await staff.open("/products/cup")).text("#path") == "DVDs & Men's › 茶 / Tea"
     await (await staff.open(f"/staff/categories?change={tea}")).submit("remove")

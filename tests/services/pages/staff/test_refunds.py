@@ -6,7 +6,7 @@ import pytest
 
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import Visitor
-from tests.support.shop.paid_shop import API_KEY
+from tests.services.test_erased_orders import simulate_bank_action
 from tests.support.shop.shop import problem
 
 
@@ -82,21 +82,12 @@ async def test_return_after_earlier_refund_requires_explicit_amount(pages: Pages
 @pytest.mark.slow
 async def test_dispute_holds_refund_and_offsets_it_when_lost(pages: Pages) -> None:
     customer, staff = await open_paid_order(pages, cups=2)
-    (charge,) = await pages.paid_shop.charges()
-
-    async def simulate_bank(path: str, **body: object) -> None:
-        url = pages.paid_shop.psp.make_url(f"/control/charges/{charge.id}/{path}")
-        async with pages.paid_shop.session.post(
-            url, json=body, headers={"Authorization": f"Bearer {API_KEY}"}
-        ) as response:
-            assert response.ok, await response.text()
-
-    await simulate_bank("chargeback", amount=1000)
+    await simulate_bank_action(pages.paid_shop, "chargeback", amount=1000)
     await staff.wait_for_text("In dispute €10.00", "#sums")
     await staff.submit("refund", {"reduction:cup": "3", "reason": "a scratch"})
     await customer.wait_for_text("A refund of €3.00 is on hold", "#waits")
     assert "Already included in refund 1 · A cup: €3.00" in staff.text("#cancel-lines")
-    await simulate_bank("chargeback/end", won=False)
+    await simulate_bank_action(pages.paid_shop, "chargeback/end", won=False)
     await staff.wait_for_text("already received €7.00", "#refund")
     assert "Already refunded by the bank or provider: €3.00" in (await customer.open()).text("#grant-1")
     assert "ispute" not in customer.text("#sums")

@@ -41,7 +41,7 @@ async def test_second_factor_can_be_enrolled_used_and_reset(pages: Pages) -> Non
     assert "left: 9" in (await other.open("/account/second-factor")).text()
 
     await admin.open("/staff/customers?role=staff")
-    await admin.open(str(admin.page.select("main a[href^='/staff/customers/']")[0]["href"]))
+    await admin.follow_link("main a[href^='/staff/customers/']")
     await admin.submit("reset-factor", {"password": PASSWORD})
     assert (await other.open("/account/settings")).url.path == "/sign-in"
     assert (await other.submit("sign-in", credentials)).url.path == "/account/second-factor"

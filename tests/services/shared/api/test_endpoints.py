@@ -122,74 +122,75 @@ class ApiHarness:
         return {"Authorization": f"Bearer {token}", **{name.replace("_", "-"): value for name, value in extra.items()}}
 
 
+@pytest.fixture
+async def harness(store: kvstore.Client) -> AsyncIterator[ApiHarness]:
+    async with ApiHarness(store) as harness:
+        yield harness
+
+
 async def read_message(response: Any) -> str:
     assert response.status == 200, await response.text()
-    text: str = (await response.json())["said"]
-    return text
+    return (await response.json())["said"]
 
 
 # --- request validation -----------------------------------------------------------------------------------------------
 
 
-async def test_path_and_query_parameters_are_validated(store: kvstore.Client) -> None:
-    async with ApiHarness(store) as harness:
-        fetch = harness.client.get
-        assert await read_message(await fetch("/things/7")) == "7 any 0 nobody"
-        assert await read_message(await fetch("/things/7?state=new&least=3")) == "7 new 3 nobody"
-        assert await read_message(await fetch("/things/7", headers=await harness.headers(Role.CUSTOMER))) == "7 any 0 7"
-        for invalid_id in ("0", "07", "-1", "x", str(ID_MAX + 1), "7.0"):
-            await problem(await fetch(f"/things/{invalid_id}"), 404, "not_found")
-        for query, pointer in (
-            ("least=-1", "/least"),
-            ("least=x", "/least"),
-            ("state=New", "/state"),
-            ("unknown=1", "/unknown"),
-        ):
-            body = await problem(await fetch(f"/things/7?{query}"), 400, "invalid_parameter")
-            assert [(error["pointer"], error["in"]) for error in body["errors"]] == [(pointer, "query")]
-        await problem(await fetch("/things/7?least=1&least=2"), 400, "invalid_parameter")
-        await problem(await fetch("/undeclared?x=1"), 400, "malformed_request")
+async def test_path_and_query_parameters_are_validated(harness: ApiHarness) -> None:
+    fetch = harness.client.get
+    assert await read_message(await fetch("/things/7")) == "7 any 0 nobody"
+    assert await read_message(await fetch("/things/7?state=new&least=3")) == "7 new 3 nobody"
+    assert await read_message(await fetch("/things/7", headers=await harness.headers(Role.CUSTOMER))) == "7 any 0 7"
+    for invalid_id in ("0", "07", "-1", "x", str(ID_MAX + 1), "7.0"):
+        await problem(await fetch(f"/things/{invalid_id}"), 404, "not_found")
+    for query, pointer in (
+        ("least=-1", "/least"),
+        ("least=x", "/least"),
+        ("state=New", "/state"),
+        ("unknown=1", "/unknown"),
+    ):
+        body = await problem(await fetch(f"/things/7?{query}"), 400, "invalid_parameter")
+        assert [(error["pointer"], error["in"]) for error in body["errors"]] == [(pointer, "query")]
+    await problem(await fetch("/things/7?least=1&least=2"), 400, "invalid_parameter")
+    await problem(await fetch("/undeclared?x=1"), 400, "malformed_request")
 
 
-async def test_handler_requires_the_declared_role(store: kvstore.Client) -> None:
-    async with ApiHarness(store) as harness:
-        client = harness.client
-        await problem(await client.post("/admin"), 401, "authentication_required")
-        await problem(await client.get("/things/7", headers={"Authorization": "Bearer x"}), 401, "invalid_token")
-        for role in (Role.CUSTOMER, Role.STAFF):
-            await problem(await client.post("/admin", headers=await harness.headers(role)), 403, "forbidden")
-        assert await read_message(await client.post("/admin", headers=await harness.headers(Role.ADMIN))) == "done"
+async def test_handler_requires_the_declared_role(harness: ApiHarness) -> None:
+    client = harness.client
+    await problem(await client.post("/admin"), 401, "authentication_required")
+    await problem(await client.get("/things/7", headers={"Authorization": "Bearer x"}), 401, "invalid_token")
+    for role in (Role.CUSTOMER, Role.STAFF):
+        await problem(await client.post("/admin", headers=await harness.headers(role)), 403, "forbidden")
+    assert await read_message(await client.post("/admin", headers=await harness.headers(Role.ADMIN))) == "done"
 
 
-async def test_unexpected_request_body_is_rejected(store: kvstore.Client) -> None:
-    async with ApiHarness(store) as harness:
-        client, admin = harness.client, await harness.headers(Role.ADMIN)
+async def test_unexpected_request_body_is_rejected(harness: ApiHarness) -> None:
+    client, admin = harness.client, await harness.headers(Role.ADMIN)
 
-        async def chunks() -> AsyncIterator[bytes]:
-            yield b"{}"
+    async def chunks() -> AsyncIterator[bytes]:
+        yield b"{}"
 
-        for data in (b"{{{garbage", b"{}", b" ", chunks()):
-            await problem(await client.post("/admin", data=data, headers=admin), 400, "malformed_request")
-            await problem(await client.post("/admin", data=data), 401, "authentication_required")
-        await problem(await client.get("/things/7", data=b"{}"), 400, "malformed_request")
-        for empty in (None, b""):
-            assert await read_message(await client.post("/admin", data=empty, headers=admin)) == "done"
+    for data in (b"{{{garbage", b"{}", b" ", chunks()):
+        await problem(await client.post("/admin", data=data, headers=admin), 400, "malformed_request")
+        await problem(await client.post("/admin", data=data), 401, "authentication_required")
+    await problem(await client.get("/things/7", data=b"{}"), 400, "malformed_request")
+    for empty in (None, b""):
+        assert await read_message(await client.post("/admin", data=empty, headers=admin)) == "done"
 
 
-async def test_required_keys_and_preconditions_are_checked(store: kvstore.Client) -> None:
-    async with ApiHarness(store) as harness:
-        client, thing = harness.client, {"name": "a"}
-        headers = await harness.headers(Role.CUSTOMER)
-        await problem(await client.post("/things/7", json=thing, headers=headers), 400, "idempotency_key_required")
-        with_key = await harness.headers(Role.CUSTOMER, Idempotency_Key="k")
-        assert (
-            await read_message(await client.post("/things/7", json=thing, headers=with_key))
-            == "orders/idem/7 POST /things/7 k"
-        )
-        staff = await harness.headers(Role.STAFF)
-        await problem(await client.put("/things/7", json=thing, headers=staff), 428, "precondition_required")
-        with_etag = await harness.headers(Role.STAFF, If_Match='"7"')
-        assert await read_message(await client.put("/things/7", json=thing, headers=with_etag)) == "staff"
+async def test_required_keys_and_preconditions_are_checked(harness: ApiHarness) -> None:
+    client, thing = harness.client, {"name": "a"}
+    headers = await harness.headers(Role.CUSTOMER)
+    await problem(await client.post("/things/7", json=thing, headers=headers), 400, "idempotency_key_required")
+    with_key = await harness.headers(Role.CUSTOMER, Idempotency_Key="k")
+    assert (
+        await read_message(await client.post("/things/7", json=thing, headers=with_key))
+        == "orders/idem/7 POST /things/7 k"
+    )
+    staff = await harness.headers(Role.STAFF)
+    await problem(await client.put("/things/7", json=thing, headers=staff), 428, "precondition_required")
+    with_etag = await harness.headers(Role.STAFF, If_Match='"7"')
+    assert await read_message(await client.put("/things/7", json=thing, headers=with_etag)) == "staff"
 
 
 async def test_idempotency_records_expire_after_a_day(store: kvstore.Client) -> None:
@@ -203,9 +204,8 @@ async def test_idempotency_records_expire_after_a_day(store: kvstore.Client) -> 
     assert RETENTION_S <= (await store.lease_status(record.lease)).ttl_ms / 1000 <= RETENTION_S * 1.002
 
 
-async def test_undeclared_problem_is_logged(store: kvstore.Client, capsys: pytest.CaptureFixture[str]) -> None:
-    async with ApiHarness(store) as harness:
-        await problem(await harness.client.get("/undeclared"), 409, "email_taken")
+async def test_undeclared_problem_is_logged(harness: ApiHarness, capsys: pytest.CaptureFixture[str]) -> None:
+    await problem(await harness.client.get("/undeclared"), 409, "email_taken")
     assert "undeclared problem" in capsys.readouterr().out
 
 
@@ -296,8 +296,7 @@ async def test_only_signed_webhooks_are_exempt_from_the_rate_limit(store: kvstor
 @pytest.mark.parametrize("create_app", [orders_app.create_app, users_app.create_app])
 async def test_openapi_document_is_valid_and_lists_every_endpoint(store: kvstore.Client, create_app: Any) -> None:
     app = create_app(store)
-    client: TestClient[Any, Any] = TestClient(TestServer(app))
-    async with client:
+    async with TestClient(TestServer(app)) as client:
         document = await (await client.get("/openapi.json")).json()
         page = await client.get("/docs")
         assert '="/' not in await page.text()  # links must be relative to work behind a proxy prefix
@@ -317,9 +316,8 @@ async def test_openapi_document_is_valid_and_lists_every_endpoint(store: kvstore
     assert {endpoint for endpoint in served if endpoint[0] not in undocumented} == documented
 
 
-async def test_openapi_document_describes_parameters_and_responses(store: kvstore.Client) -> None:
-    async with ApiHarness(store) as harness:
-        document = await (await harness.client.get("/openapi.json")).json()
+async def test_openapi_document_describes_parameters_and_responses(harness: ApiHarness) -> None:
+    document = await (await harness.client.get("/openapi.json")).json()
     OpenAPIV31SpecValidator(document).validate()
     read = document["paths"]["/things/{id}"]["get"]
     assert (read["summary"], read["description"]) == ("Read a thing", "With a filter.")
@@ -338,9 +336,8 @@ async def test_openapi_document_describes_parameters_and_responses(store: kvstor
     assert document["components"]["schemas"]["Thing"]["additionalProperties"] is False
 
 
-async def test_openapi_document_includes_problems_headers_and_security(store: kvstore.Client) -> None:
-    async with ApiHarness(store) as harness:
-        document = await (await harness.client.get("/openapi.json")).json()
+async def test_openapi_document_includes_problems_headers_and_security(harness: ApiHarness) -> None:
+    document = await (await harness.client.get("/openapi.json")).json()
     paths, components = document["paths"], document["components"]
     # Problems are grouped by status, with an example for each code and the accompanying headers.
     responses = paths["/things/{id}"]["post"]["responses"]
@@ -445,8 +442,7 @@ async def test_responses_link_to_related_operations(store: kvstore.Client) -> No
 async def test_literal_path_takes_precedence_over_path_parameter(store: kvstore.Client) -> None:
     api = Api("Linked", "For tests.", Tokens(SigningKeys(store)), Idempotency(store, Service.ORDERS))
     api.add(Parts(), tag="Parts")
-    client: TestClient[Any, Any] = TestClient(TestServer(create_api_app(store, api)))
-    async with client:
+    async with TestClient(TestServer(create_api_app(store, api))) as client:
         response = await client.put("/v1/parts/recent", json={"name": "a"})
         await problem(response, 405, "method_not_allowed")
         assert set(response.headers["Allow"].split(",")) == {"GET", "HEAD"}

@@ -162,10 +162,8 @@ async def test_order_details_etag_changes_with_order_and_address(paid_shop: Paid
 
     async def check_etag() -> str:
         status, tag, _ = await read(shop, f"{path}/details", staff)
-        order_revision, address_revision = (
-            await revision_of(shop, f"orders/order/{order['id']}"),
-            await revision_of(shop, key),
-        )
+        order_revision = await revision_of(shop, f"orders/order/{order['id']}")
+        address_revision = await revision_of(shop, key)
         assert (status, tag) == (200, f'"{order_revision}-{address_revision}"')
         assert await is_unchanged(shop, f"{path}/details", staff, tag)
         return tag

@@ -41,11 +41,9 @@ async def provision(
 
 @pytest.mark.parametrize("service", Service)
 async def test_subscription_is_audited_survives_demotions_and_stays_revoked(shop: Shop, service: Service) -> None:
-    api, admin, former_admin = (
-        SubscriptionApi(shop, service),
-        await shop.register(Role.ADMIN),
-        await shop.register(Role.ADMIN),
-    )
+    api = SubscriptionApi(shop, service)
+    admin = await shop.register(Role.ADMIN)
+    former_admin = await shop.register(Role.ADMIN)
     token = await provision(shop.store, service)
     await shop.confirm_account(former_admin.id, Role.CUSTOMER)
     await shop.wait_for_user_events()

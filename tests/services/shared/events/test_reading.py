@@ -8,7 +8,6 @@ import pytest
 from aiohttp import ClientResponse
 
 import kvstore
-from kvstore.cli.main import run
 from services.orders.records.public_events import EVENT_LOG
 from services.shared.events import api, subscriptions
 from services.shared.events.log import RETENTION_S, EventLog
@@ -17,6 +16,7 @@ from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from tests.services.shared.events.conftest import Publisher
+from tests.services.test_between_services import restore_backup
 from tests.support.patience import PATIENCE_S
 from tests.support.shop.shop import problem
 from tests.support.stores import embedded_store
@@ -56,9 +56,7 @@ async def test_pagination_returns_each_subscribed_event_once(publisher: Publishe
     await problem(await get_events(publisher, token, "?type=order.expird"), 400, "invalid_parameter")
 
 
-async def test_sweep_deletes_in_large_batches_and_archives_permanent_events(
-    store: kvstore.Client,
-) -> None:
+async def test_sweep_deletes_in_large_batches_and_archives_permanent_events(store: kvstore.Client) -> None:
     log = EventLog(Service.USERS, permanent=["kept"])
     for type_ in ("gone", "gone", "gone", "kept", "kept"):
         written = await store.txn(success=[log.append((type_, "", {}))] * 600)
@@ -104,9 +102,7 @@ async def test_lost_cursor_is_rejected_after_each_restore_of_a_backup(tmp_path: 
         await store.backup(tmp_path / "backup")
         lost_cursor = await emit(store, 1)
     for n in (2, 3):
-        arguments = ["restore", str(tmp_path / "backup"), "--data-dir", str(tmp_path / str(n))]
-        assert await asyncio.to_thread(run, arguments) == 0
-        async with embedded_store(tmp_path / str(n)) as store:
+        async with embedded_store(await restore_backup(tmp_path / "backup")) as store:
             new_cursor = await emit(store, n)
             assert [event.data["n"] for event in (await EVENT_LOG.resume(store, backed_up_cursor, 9)).events] == [n]
             with pytest.raises(Problem) as caught:

@@ -20,12 +20,10 @@ def test_signature_matches_the_reference_library() -> None:
 
 
 def test_secrets_are_rotated_without_a_gap() -> None:
-    assert (
-        verify(VALID_HEADERS, [OLD_SECRET, NEW_SECRET], BODY, NOW_S - TOLERANCE_S) == "evt_1"
-    )  # the receiver gets the new secret first
-    verify(
-        sign([NEW_SECRET, OLD_SECRET], "evt_1", BODY, NOW_S), [OLD_SECRET], BODY, NOW_S + TOLERANCE_S
-    )  # the sender gets it first
+    # The receiver gets the new secret first.
+    assert verify(VALID_HEADERS, [OLD_SECRET, NEW_SECRET], BODY, NOW_S - TOLERANCE_S) == "evt_1"
+    # The sender gets it first.
+    verify(sign([NEW_SECRET, OLD_SECRET], "evt_1", BODY, NOW_S), [OLD_SECRET], BODY, NOW_S + TOLERANCE_S)
     verify(
         VALID_HEADERS | {"webhook-signature": f"v1a,abc {VALID_HEADERS['webhook-signature']}"},
         [NEW_SECRET],

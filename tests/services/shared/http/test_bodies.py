@@ -49,6 +49,12 @@ def test_response_body_copies_fields_from_its_record() -> None:
     assert b'"user_id":null' in encode(body)
 
 
+def decode_error(reader: BodyReader[Any], raw: bytes) -> Problem:
+    with pytest.raises(Problem) as caught:
+        reader.decode(raw)
+    return caught.value
+
+
 def with_line(text: str) -> bytes:
     return b'{"lines":[{"sku":"first","quantity":1},' + text.encode() + b"]}"
 
@@ -81,11 +87,10 @@ def with_line(text: str) -> bytes:
     ],
 )
 def test_invalid_body_reports_pointer_and_code(raw: bytes, pointer: str, code: str) -> None:
-    with pytest.raises(Problem) as caught:
-        READER.decode(raw)
-    assert caught.value.code == "invalid_body"
-    assert [(field.pointer, field.code) for field in caught.value.errors] == [(pointer, code)]
-    assert caught.value.errors[0].message
+    error = decode_error(READER, raw)
+    assert error.code == "invalid_body"
+    assert [(field.pointer, field.code) for field in error.errors] == [(pointer, code)]
+    assert error.errors[0].message
 
 
 @pytest.mark.parametrize(
@@ -94,15 +99,12 @@ def test_invalid_body_reports_pointer_and_code(raw: bytes, pointer: str, code: s
      b'{"lines":[{"sku":"\xff","quantity":1}]}', b'{"lines":[{"sku":"a","quantity":1}]} {}'],
 )  # fmt: skip
 def test_malformed_json_is_rejected(raw: bytes) -> None:
-    with pytest.raises(Problem) as caught:
-        READER.decode(raw)
-    assert caught.value.code == "malformed_json"
+    assert decode_error(READER, raw).code == "malformed_json"
 
 
 def test_error_message_length_is_bounded() -> None:
-    with pytest.raises(Problem) as caught:
-        READER.decode(b'{"%s":1}' % (b"x" * 60_000))
-    assert len(str(caught.value)) < 1000
+    error = decode_error(READER, b'{"%s":1}' % (b"x" * 60_000))
+    assert len(str(error)) < 1000
 
 
 @pytest.mark.parametrize("text", [" - at `$", "contains unknown field `", "missing required field `", "`", "[1", ".a"])
@@ -110,10 +112,9 @@ def test_error_message_length_is_bounded() -> None:
 def test_field_name_resembling_an_error_message_is_rejected_quickly(text: str, suffix: str) -> None:
     name = text * ((BODY_BYTES_MAX - 100) // len(text)) + suffix
     started_at = time.process_time()
-    with pytest.raises(Problem) as caught:
-        READER.decode(msgspec.json.encode({name: 1}))
+    error = decode_error(READER, msgspec.json.encode({name: 1}))
     assert time.process_time() - started_at < 0.25  # typically 1 ms; a regular expression took over 1 s
-    assert caught.value.code == "invalid_body"
+    assert error.code == "invalid_body"
 
 
 def test_api_patterns_do_not_backtrack_catastrophically() -> None:
@@ -140,9 +141,12 @@ def _schemas_with_pattern(node: Any) -> Iterator[dict[str, Any]]:
 
 @pytest.mark.parametrize("name", ["", " ", "\t", "a\nb", "a\u202eb", "a\u2028", "\x7f", "x" * 256])
 def test_unprintable_or_overlong_name_is_rejected(name: str) -> None:
-    with pytest.raises(Problem) as caught:
-        BodyReader(SkuInput).decode(msgspec.json.encode({"name": name, "price": 1, "currency": "EUR"}))
-    assert caught.value.errors[0].pointer == "/name"
+    assert (
+        decode_error(BodyReader(SkuInput), msgspec.json.encode({"name": name, "price": 1, "currency": "EUR"}))
+        .errors[0]
+        .pointer
+        == "/name"
+    )
 
 
 @pytest.mark.parametrize(
@@ -159,9 +163,7 @@ def test_unprintable_or_overlong_name_is_rejected(name: str) -> None:
 )
 def test_invalid_product_field_is_reported(field: str, value: object) -> None:
     body = {"name": "A cup", "price": 1250, "currency": "EUR", field: value}
-    with pytest.raises(Problem) as caught:
-        BodyReader(SkuInput).decode(msgspec.json.encode(body))
-    assert caught.value.errors[0].pointer == f"/{field}"
+    assert decode_error(BodyReader(SkuInput), msgspec.json.encode(body)).errors[0].pointer == f"/{field}"
 
 
 class _Line(RequestBody, frozen=True):
@@ -181,9 +183,7 @@ class _Line(RequestBody, frozen=True):
 )
 def test_duplicate_keys_and_deep_nesting_are_rejected(raw: bytes) -> None:
     reader = BodyReader(_Line)
-    with pytest.raises(Problem) as caught:
-        reader.decode(raw)
-    assert caught.value.code == "malformed_json"
+    assert decode_error(reader, raw).code == "malformed_json"
     assert reader.decode(b'{"price":1,"parts":[{"price":2},{"price":2}]}').price == 1
 
 

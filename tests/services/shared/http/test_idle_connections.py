@@ -56,9 +56,7 @@ class BlockingHandler:
         return web.Response(text="answered")
 
 
-async def test_longest_idle_connection_is_evicted(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_longest_idle_connection_is_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "connections_max", lambda: 2)
     handler = BlockingHandler()
     app = web.Application()

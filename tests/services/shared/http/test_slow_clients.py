@@ -17,7 +17,7 @@ from services.shared.http.slow_clients import SlowClients
 from services.shared.problems import Problem
 from services.shared.serving import runner
 from services.users.authentication.signing_keys import SigningKeys
-from tests.support.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S, until
 from tests.support.shop.raw_clients import service
 
 POST_HEADERS: Final = (
@@ -60,21 +60,16 @@ async def test_disconnect_during_body_logs_no_error() -> None:
     async with service() as server:
         with capture_logs() as logs:
             client = await server.client(POST_HEADERS + BODY[:3])
-            async with asyncio.timeout(PATIENCE_S):
-                while not len(server.state.arriving):
-                    await asyncio.sleep(0)
-                client.writer.close()
-                while len(server.state.arriving) or server.state.in_flight:
-                    await asyncio.sleep(0)
+            await until(lambda: len(server.state.arriving))
+            client.writer.close()
+            await until(lambda: len(server.state.arriving) == server.state.in_flight == 0)
         assert logs == []
 
 
 async def test_in_flight_limit_applies_when_a_delayed_body_arrives(monkeypatch: pytest.MonkeyPatch) -> None:
     async with service() as server:
         client = await server.client(POST_HEADERS)
-        async with asyncio.timeout(PATIENCE_S):
-            while not len(server.state.arriving):
-                await asyncio.sleep(0)
+        await until(lambda: len(server.state.arriving))
         monkeypatch.setattr(in_flight, "IN_FLIGHT_MAX", 0)
         assert await client.status(BODY) == 503
 
@@ -85,9 +80,7 @@ async def test_incomplete_headers_time_out(monkeypatch: pytest.MonkeyPatch) -> N
         assert await (await server.client(b"GET /livez HTTP/1.1\r\nHost:")).status() == 0
 
 
-async def test_connection_that_never_sent_a_request_is_evicted_first(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_connection_that_never_sent_a_request_is_evicted_first(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "connections_max", lambda: 2)
     request = b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n"
     async with service() as server:

@@ -10,7 +10,6 @@ import jwt
 import pytest
 
 import kvstore
-from kvstore.cli.main import run
 from services.shared.auth import public_keys
 from services.shared.auth.public_keys import JWKS_PATH, FetchedKeys
 from services.shared.auth.tokens import TOKEN_TTL_S, Role, Tokens
@@ -25,6 +24,7 @@ from services.users.authentication.signing_keys import (
     SigningKeys,
     rotate,
 )
+from tests.services.test_between_services import restore_backup
 from tests.support.shop.shop import Shop, bearer_header, problem
 from tests.support.stores import embedded_store
 
@@ -173,16 +173,11 @@ async def test_unknown_key_ids_cause_at_most_one_fetch_per_second(shop: Shop, mo
     assert isinstance(rejection, Problem)
 
 
-async def restore_backup(file: Path, directory: Path) -> Path:
-    assert await asyncio.to_thread(run, ["restore", str(file), "--data-dir", str(directory)]) == 0
-    return directory
-
-
 async def test_signing_keys_from_a_backup_are_invalid_after_restore(tmp_path: Path) -> None:
     async with embedded_store(tmp_path / "old") as store:
         first_key = await SigningKeys(store).current()
         await store.backup(tmp_path / "first")
-    async with embedded_store(await restore_backup(tmp_path / "first", tmp_path / "new")) as store:
+    async with embedded_store(await restore_backup(tmp_path / "first")) as store:
         tokens = Tokens(SigningKeys(store))
         assert await is_rejected(tokens, bearer_header(first_key))
         assert (
@@ -191,5 +186,5 @@ async def test_signing_keys_from_a_backup_are_invalid_after_restore(tmp_path: Pa
         assert await is_rejected(Tokens(SigningKeys(store)), bearer_header(first_key))
         second_key = await SigningKeys(store).current()
         await store.backup(tmp_path / "second")
-    async with embedded_store(await restore_backup(tmp_path / "second", tmp_path / "newer")) as store:
+    async with embedded_store(await restore_backup(tmp_path / "second")) as store:
         assert await is_rejected(Tokens(SigningKeys(store)), bearer_header(second_key))

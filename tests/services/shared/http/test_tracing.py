@@ -84,8 +84,7 @@ async def test_trace_continues_from_a_request_to_its_jobs(store: kvstore.Client)
     access_log = AccessLog("things", stream)
     api = Api("Things", "For tests.", Tokens(SigningKeys(store)), Idempotency(store, Service.ORDERS))
     api.add(Things(store), tag="Things")
-    client: TestClient[web.Request, web.Application] = TestClient(TestServer(create_api_app(store, api, access_log)))
-    async with client:
+    async with TestClient(TestServer(create_api_app(store, api, access_log))) as client:
         response = await client.get("/later", headers={"traceparent": TRACEPARENT})
         assert response.status == 204
         # The next request on this connection runs in the same task, but must not inherit the context.
@@ -133,7 +132,6 @@ async def test_errors_are_logged_with_their_trace(store: kvstore.Client, monkeyp
     monkeypatch.setattr(web_app, "log", structlog.wrap_logger(None, processors=[logs.add_traceparent, capture]))
     api = Api("Things", "For tests.", Tokens(SigningKeys(store)), Idempotency(store, Service.ORDERS))
     api.add(Things(store), tag="Things")
-    client: TestClient[web.Request, web.Application] = TestClient(TestServer(create_api_app(store, api)))
-    async with client:
+    async with TestClient(TestServer(create_api_app(store, api))) as client:
         await problem(await client.get("/broken", headers={"traceparent": TRACEPARENT}), 500, "internal")
     assert [(line["event"], line["traceparent"]) for line in events] == [("unexpected error", TRACEPARENT)]

@@ -33,6 +33,12 @@ from tests.support.shop.shop import Shop, problem
 TRACEPARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 
 
+def app_with_routes(store: kvstore.Client, *routes: web.RouteDef) -> web.Application:
+    app = create_api_app(store, Api("Test", "", Tokens(SigningKeys(store)), Idempotency(store, Service.ORDERS)))
+    app.add_routes(routes)
+    return app
+
+
 async def test_valid_request_id_is_echoed_and_invalid_one_is_replaced(shop: Shop) -> None:
     response = await shop.orders.get("/livez", headers={"X-Request-Id": "trace-0123.abc:1"})
     assert response.headers["X-Request-Id"] == "trace-0123.abc:1"
@@ -98,8 +104,7 @@ async def test_readiness_fails_when_the_store_rejects_requests(shop: Shop, monke
     monkeypatch.setattr(kvstore.Client, "get", reject)
     body = await problem(await shop.orders.get("/readyz"), 503, "store_unavailable")
     assert "wrong_cluster" not in body["detail"]  # the public endpoint hides the reason
-    client: TestClient[Any, Any] = TestClient(TestServer(create_monitoring_app(shop.store)))
-    async with client:
+    async with TestClient(TestServer(create_monitoring_app(shop.store))) as client:
         body = await problem(await client.get("/readyz"), 503, "store_unavailable")
         assert "(wrong_cluster); this is another cluster" in body["detail"]
 
@@ -133,10 +138,8 @@ async def test_requests_in_flight_are_limited(store: kvstore.Client, monkeypatch
         await release.wait()
         return web.Response()
 
-    app = create_api_app(store, Api("Test", "", Tokens(SigningKeys(store)), Idempotency(store, Service.ORDERS)))
-    app.add_routes([web.get("/wait", wait)])
-    client: TestClient[Any, Any] = TestClient(TestServer(app))
-    async with client:
+    app = app_with_routes(store, web.get("/wait", wait))
+    async with TestClient(TestServer(app)) as client:
         pending = [asyncio.ensure_future(client.get("/wait")) for _ in range(2)]
         while app[STATE].in_flight < 2:
             await asyncio.sleep(0)
@@ -153,10 +156,8 @@ async def test_unexpected_error_reveals_nothing_to_the_client(store: kvstore.Cli
     async def fail(request: web.Request) -> web.Response:
         raise RuntimeError("a secret")
 
-    app = create_api_app(store, Api("Test", "", Tokens(SigningKeys(store)), Idempotency(store, Service.ORDERS)))
-    app.add_routes([web.get("/fail", fail)])
-    client: TestClient[Any, Any] = TestClient(TestServer(app))
-    async with client:
+    app = app_with_routes(store, web.get("/fail", fail))
+    async with TestClient(TestServer(app)) as client:
         response = await client.get("/fail")
         await problem(response, 500, "internal")
         assert "secret" not in await response.text()
@@ -166,10 +167,8 @@ async def test_unknown_outcome_is_retryable_only_if_idempotent(store: kvstore.Cl
     async def fail(request: web.Request) -> web.Response:
         raise kvstore.OutcomeUnknown("lost")
 
-    app = create_api_app(store, Api("Test", "", Tokens(SigningKeys(store)), Idempotency(store, Service.ORDERS)))
-    app.add_routes([web.post("/do", fail), web.put("/do", fail)])
-    client: TestClient[Any, Any] = TestClient(TestServer(app))
-    async with client:
+    app = app_with_routes(store, web.post("/do", fail), web.put("/do", fail))
+    async with TestClient(TestServer(app)) as client:
         assert (await problem(await client.post("/do"), 503, "outcome_unknown"))["retryable"] is False
         assert (await problem(await client.put("/do"), 503, "outcome_unknown"))["retryable"] is True
 
@@ -196,8 +195,7 @@ def test_every_problem_has_an_error_status() -> None:
 async def test_access_log_has_one_line_per_request(store: kvstore.Client) -> None:
     stream = io.BytesIO()
     access_log = AccessLog("orders", stream)
-    client: TestClient[Any, Any] = TestClient(TestServer(create_app(store, access_log)))
-    async with client:
+    async with TestClient(TestServer(create_app(store, access_log))) as client:
         headers = {"X-Request-Id": "trace-0123", "traceparent": TRACEPARENT}
         await client.get("/order/7?token=secret", headers=headers)
         for _ in range(300):

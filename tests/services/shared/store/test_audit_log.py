@@ -48,8 +48,7 @@ async def put_cup(shop: Shop, staff: Person, **fields: Any) -> None:
 
 
 def cup_price(fields: dict[str, Any]) -> int | None:
-    price: int | None = fields.get("variants", {}).get("cup", {}).get("price")
-    return price
+    return fields.get("variants", {}).get("cup", {}).get("price")
 
 
 async def test_temporary_price_change_is_recorded(shop: Shop) -> None:

@@ -142,8 +142,7 @@ async def test_full_store_passes_readiness_check_that_excludes_writes(shop: Shop
 
 async def test_service_is_not_ready_while_the_store_is_full(store: kvstore.Client) -> None:
     """Load balancers exclude the write check, or no process would be left to serve reads."""
-    client: TestClient[Any, Any] = TestClient(TestServer(create_monitoring_app(store)))
-    async with client:
+    async with TestClient(TestServer(create_monitoring_app(store))) as client:
         assert (await client.get("/readyz")).status == 200
         await fill_store(store)
         assert "raise the quota" in (await assert_unavailable(await client.get("/readyz")))["detail"]

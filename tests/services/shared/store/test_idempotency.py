@@ -69,12 +69,10 @@ async def dead_letter_job(store: kvstore.Client) -> None:
 
 async def test_replayed_adjustment_of_unknown_product_stays_rejected(shop: Shop) -> None:
     staff = await shop.staff()
-    headers, body = staff.command_headers(), {"delta": 5, "reason": "received"}
-    await problem(await shop.orders.post("/v1/products/new/stock", json=body, headers=headers), 404, "not_found")
+    adjustment = RejectedCommand(shop, staff, "/v1/products/new/stock", {"delta": 5, "reason": "received"})
+    await adjustment.assert_rejected(404, "not_found")
     await shop.stock(staff, "new", 0)
-    replay = await shop.orders.post("/v1/products/new/stock", json=body, headers=headers)
-    await problem(replay, 404, "not_found")
-    assert replay.headers["Idempotent-Replayed"] == "true"
+    await adjustment.assert_replay_rejected()
     assert await shop.on_hand("new") == 0
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import itertools
 import time
 from contextlib import closing
@@ -13,7 +12,6 @@ import pytest
 
 import kvstore
 from demo.seed.load import load_users
-from kvstore.cli.main import run
 from services.admin.audit import plaintext
 from services.shared.problems import Problem
 from services.shared.serving.app import METRICS
@@ -38,6 +36,7 @@ from services.users.email_index import find_account
 from services.users.erasure.erased_list import ErasedList
 from services.users.records import erased_key, user_key
 from services.users.service import Settings, UserService
+from tests.services.test_between_services import restore_backup
 from tests.services.users.test_erasure import CLIENT_IP, HOME, create_full_user, dump_store, erase
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, until
@@ -185,9 +184,7 @@ async def test_old_master_key_can_be_deleted_after_restore(
     both = path.read_text()
     new, old = both.split()
     for available, needed in ((new, old), (both, new)):  # a process without the old key does not rewrap
-        directory = f"for {needed}"
-        assert await asyncio.to_thread(run, ["restore", "backup", "--data-dir", directory]) == 0
-        async with kvstore.open_embedded(directory) as restored:
+        async with kvstore.open_embedded(await restore_backup(tmp_path / "backup")) as restored:
             path.write_text(old)
             running_process = PersonalData(restored, Service.USERS)
             await running_process.poll()
@@ -200,10 +197,11 @@ async def test_old_master_key_can_be_deleted_after_restore(
 async def test_order_service_unlocks_its_own_keys_after_restore(store: kvstore.Client, tmp_path: Path) -> None:
     """Otherwise its master key could never be rotated."""
     await personal_data(store, Service.ORDERS).poll()
-    file, directory = str(tmp_path / "backup"), str(tmp_path / "new")
-    await store.backup(file)
-    assert await asyncio.to_thread(run, ["restore", file, "--data-dir", directory]) == 0
-    async with kvstore.open_embedded(directory) as restored, Shop(restored, with_users=False):
+    await store.backup(tmp_path / "backup")
+    async with (
+        kvstore.open_embedded(await restore_backup(tmp_path / "backup")) as restored,
+        Shop(restored, with_users=False),
+    ):
 
         async def is_unlocked() -> bool:
             result = await restored.range(shop_keys_key(Service.ORDERS))
@@ -270,8 +268,8 @@ async def test_restore_does_not_resurrect_an_erased_customer(
     with open(erased_file, "a") as file:
         file.write(f'\n{{"erased":{bob.id}')  # a write torn by a crash
 
-    assert await asyncio.to_thread(run, ["restore", str(tmp_path / "backup"), "--data-dir", str(tmp_path / "new")]) == 0
-    async with kvstore.open_embedded(str(tmp_path / "new")) as restored, Shop(restored) as shop:
+    directory = await restore_backup(tmp_path / "backup")
+    async with kvstore.open_embedded(directory) as restored, Shop(restored) as shop:
         locked = await shop.users.post("/v1/sessions", json={"email": bob.email, "password": PASSWORD})
         await problem(locked, 503, "store_unavailable")
         erased_file.rename(tmp_path / "list")
@@ -292,10 +290,8 @@ async def test_restore_does_not_resurrect_an_erased_customer(
 async def test_running_process_detects_locked_customer_keys_immediately(store: kvstore.Client, tmp_path: Path) -> None:
     codec = PersonalData(store, Service.USERS, lambda: 0.0)  # the clock is frozen, so cached keys never expire
     notes = [await codec.encode(Note(user_id, "a note"), user_id) for user_id in (7, 8)]
-    file, directory = str(tmp_path / "backup"), str(tmp_path / "new")
-    await store.backup(file)
-    assert await asyncio.to_thread(run, ["restore", file, "--data-dir", directory]) == 0
-    async with kvstore.open_embedded(directory) as restored:
+    await store.backup(tmp_path / "backup")
+    async with kvstore.open_embedded(await restore_backup(tmp_path / "backup")) as restored:
         codec._store = restored
         codec.forget(8)
         for note in reversed(notes):

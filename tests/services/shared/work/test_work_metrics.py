@@ -1,7 +1,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
@@ -24,6 +24,7 @@ from services.shared.work import jobs
 from services.shared.work.jobs import queue_of
 from services.shared.work.metrics import WorkMetrics
 from services.shared.work.worker import Handler, Worker
+from tests.support import patience
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, free_ports, until
 from tests.support.rig.shop import WorkerProcess, command
@@ -64,12 +65,6 @@ class WorkerHarness:
     def ended_count(self, outcome: str, code: str = "", kind: str = "kind") -> float:
         return self.value("jobs_ended_total", kind=kind, outcome=outcome, code=code)
 
-    async def wait_until(self, condition: Callable[[], bool], description: str) -> None:
-        async def check() -> bool:
-            return condition()
-
-        await until(check, PATIENCE_S, description, poll_s=0.01)
-
 
 async def finish(run: JobRun) -> None:
     assert await run.finish()
@@ -93,9 +88,7 @@ async def test_every_job_outcome_is_counted_with_its_code(
                 raise Park("void_refused", "no")
             case "again" if run.job.attempt == 0:
                 raise Again("provider_unknown")
-            case "exhausted":
-                raise Again("provider_unknown")
-            case "dropped":
+            case "exhausted" | "dropped":
                 raise Again("provider_unknown")
             case "refused":
                 await run.finish(success=[kvstore.Add(b"n", -1, min=0)])
@@ -120,7 +113,7 @@ async def test_every_job_outcome_is_counted_with_its_code(
             return (await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix, count_only=True)).count == 0
 
         await until(is_queue_empty, PATIENCE_S, "the queue to drain", poll_s=0.01)
-        await harness.wait_until(lambda: harness.value("jobs_running") == 0, "all jobs to end")
+        await patience.until(lambda: harness.value("jobs_running") == 0)
     assert harness.ended_count("finished") == 2  # "done" and "again"
     assert harness.ended_count("retried", "provider_unknown") == 2  # "again" and "exhausted"
     assert harness.ended_count("retried", "store_refused") == 1
@@ -157,7 +150,7 @@ async def test_handler_that_exits_counts_as_a_failure(store: kvstore.Client, mon
     harness = WorkerHarness(store, exiting_handler)
     await store.txn(success=[jobs.put(Service.ORDERS, "kind", "a")])
     async with harness.run_worker():
-        await harness.wait_until(lambda: harness.ended_count("parked", "(other)") == 1, "a dead letter")
+        await patience.until(lambda: harness.ended_count("parked", "(other)") == 1)
 
 
 async def test_dead_letter_counters_are_initialised_to_zero(store: kvstore.Client) -> None:
@@ -192,17 +185,17 @@ async def test_lag_measures_the_oldest_due_job(store: kvstore.Client) -> None:
         ]
     )
     async with harness.run_worker():
-        await harness.wait_until(lambda: started_count == 2, "two jobs to start")
+        await patience.until(lambda: started_count == 2)
         assert harness.value("jobs_running") == 2
         lag_s = harness.value("jobs_lag_seconds")
         assert 0.0 <= lag_s < 60.0  # measured from creation, because the job could not have run earlier
         release.set()
-        await harness.wait_until(lambda: harness.ended_count("finished") == 2, "both jobs to finish")
-        await harness.wait_until(lambda: harness.value("jobs_lag_seconds") == 0.0, "the lag to return to zero")
+        await patience.until(lambda: harness.ended_count("finished") == 2)
+        await patience.until(lambda: harness.value("jobs_lag_seconds") == 0.0)
         assert harness.value("jobs_running") == 0
         release.clear()
         await store.txn(success=[jobs.queue_of(Service.ORDERS).write(unstable.Job("kind", "old", due_ms, due_ms))])
-        await harness.wait_until(lambda: started_count == 3, "the overdue job to start")
+        await patience.until(lambda: started_count == 3)
     # An overdue job still counts after the lease has ended, although the worker no longer sees it.
     assert harness.value("jobs_lag_seconds") >= 60.0
 
@@ -225,7 +218,7 @@ async def test_lost_lease_and_interrupted_jobs_are_counted(store: kvstore.Client
         [lease] = {record.lease async for record in store.scan(prefix=jobs.queue_of(Service.ORDERS).workers_prefix)}
         may_finish = True
         await store.revoke_lease(lease)
-        await harness.wait_until(lambda: harness.ended_count("finished") == 1, "the job to finish under a new lease")
+        await patience.until(lambda: harness.ended_count("finished") == 1)
     assert harness.value("worker_leases_lost_total") == 1
     assert harness.ended_count("interrupted") == 1
     assert harness.value("jobs_taken_total", kind="kind") == 2
