@@ -21,7 +21,14 @@ from kvstore.raft.wire import messages
 from kvstore.raft.wire.messages import Message
 from kvstore.raft.wire.transport import Identity, Transport
 from kvstore.system.env import Environment
-from tests.kvstore.raft.fixtures import ELECTION_MAX_S, ELECTION_MIN_S, LogRecorder, Outcome, configuration
+from tests.kvstore.raft.fixtures import (
+    ELECTION_MAX_S,
+    ELECTION_MIN_S,
+    LogRecorder,
+    NullPeerHandler,
+    Outcome,
+    configuration,
+)
 from tests.support.fakes.files import FaultyFiles, Keep, keep_nothing
 from tests.support.fakes.network import FakeNetwork, VirtualTime, run
 
@@ -298,7 +305,18 @@ class Cluster:
         return self.time.run_until(condition, within_s)
 
 
-class ScriptedPeer:
+def three_node_cluster() -> Cluster:
+    cluster = Cluster()
+    cluster.start("a", "b", "c")
+    return cluster
+
+
+def cluster_led_by(name: str) -> tuple[Cluster, RaftNode]:
+    cluster = three_node_cluster()
+    return cluster, cluster.make_leader(name)
+
+
+class ScriptedPeer(NullPeerHandler):
     """A fake member that sends the messages that the test gives it and records those that it receives."""
 
     def __init__(self, cluster: Cluster, name: str, *partners: str) -> None:
@@ -327,16 +345,6 @@ class ScriptedPeer:
 
     def received_messages(self, kind: type[M]) -> list[M]:
         return [message for message in self.inbox if isinstance(message, kind)]
-
-    def accept(self, identity: Identity) -> tuple[str, str] | None:
-        return None
-
-    check_peer = accept
-
-    def peer_up(self, name: str) -> None:
-        return
-
-    peer_down = peer_drained = peer_up
 
     def received(self, name: str, body: bytes) -> None:
         self.inbox.append(messages.decode(body))

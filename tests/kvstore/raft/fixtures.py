@@ -17,6 +17,7 @@ from kvstore.raft.model.members import Configuration
 from kvstore.raft.wire import messages
 from kvstore.raft.wire.messages import AppendEntries, AppendReply, Message
 from kvstore.raft.wire.outbox import Outbox
+from kvstore.raft.wire.transport import Identity
 from tests.support.fakes.files import FaultyFiles
 
 M = TypeVar("M")
@@ -238,6 +239,23 @@ class LoneNode:
             self._outbox.add(peer, vote, self.wal.position)
         elif kind == "response_vote":
             self._outbox.add(peer, messages.VoteReply(message["term"]), self.wal.position)
+
+
+class NullPeerHandler:
+    """A transport handler that accepts every peer and ignores every event."""
+
+    def accept(self, identity: Identity) -> tuple[str, str] | None:
+        return None
+
+    check_peer = accept
+
+    def peer_up(self, name: str) -> None: ...
+
+    def peer_down(self, name: str) -> None: ...
+
+    def peer_drained(self, name: str) -> None: ...
+
+    def received(self, name: str, body: bytes) -> None: ...
 
 
 class LogRecorder:

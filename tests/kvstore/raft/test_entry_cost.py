@@ -12,7 +12,7 @@ from kvstore.raft.engine import NOTICE_DELAY_S
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.node import APPLY_BATCH_INTERVAL_S, RaftNode
 from kvstore.raft.wire.connection import Connection
-from tests.kvstore.raft.cluster import Cluster
+from tests.kvstore.raft.cluster import Cluster, three_node_cluster
 from tests.kvstore.raft.fixtures import Outcome
 from tests.support.fakes.network import VirtualTime
 
@@ -27,8 +27,7 @@ COUNTER_NAMES = {
 
 
 def test_per_entry_overhead_stays_within_budget() -> None:
-    cluster = Cluster()
-    cluster.start("a", "b", "c")
+    cluster = three_node_cluster()
     cluster.commit("first")
     leader = cluster.elect()
     counts: Counter[str] = Counter()
@@ -106,8 +105,7 @@ def test_skipped_follower_catches_up_after_delay_or_on_read() -> None:
 
 
 def test_batched_applying_does_not_delay_follower_reads() -> None:
-    cluster = Cluster()
-    cluster.start("a", "b", "c")
+    cluster = three_node_cluster()
     leader = cluster.elect()
     follower = cluster.followers()[0]
     while follower.machine.applied_index == follower.committed:

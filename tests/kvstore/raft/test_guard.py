@@ -63,6 +63,11 @@ class FakeNode:
         self.guard.was_member = True
 
 
+@pytest.fixture
+def node() -> FakeNode:
+    return FakeNode()
+
+
 def fake_leader(durable: int | None = None) -> FakeNode:
     node = FakeNode()
     node.engine.is_leader = True
@@ -84,8 +89,7 @@ def test_ack_from_later_term_deposes_leader() -> None:
     assert fake_leader().guard.receive("a", AppendReply(6, 6, True), NOW) == [AdoptTerm(6)]
 
 
-def test_follower_ignores_acks() -> None:
-    node = FakeNode()
+def test_follower_ignores_acks(node: FakeNode) -> None:
     assert node.guard.receive("a", AppendReply(5, 6, True), NOW) == []
 
 
@@ -99,14 +103,12 @@ def test_acks_from_earlier_term_are_forgotten() -> None:
     assert node.guard.replay_capped_acks() == []
 
 
-def test_stale_leader_receives_term_notice() -> None:
-    node = FakeNode()
+def test_stale_leader_receives_term_notice(node: FakeNode) -> None:
     assert node.guard.receive("a", append(4, (5, 1)), NOW) == [Send("a", TermNotice(5))]
     assert node.guard.receive("a", ReadProbe(4, 1), NOW) == [Send("a", TermNotice(5))]
 
 
-def test_stale_leader_does_not_trigger_stickiness() -> None:
-    node = FakeNode()
+def test_stale_leader_does_not_trigger_stickiness(node: FakeNode) -> None:
     node.guard.receive("a", append(4, (5, 1)), NOW)
     assert not node.elections.sticks_to_leader(NOW)
     node.guard.receive("a", append(5, (5, 1)), NOW)
@@ -124,24 +126,21 @@ def deliver_append(node: FakeNode, message: AppendEntries) -> tuple[dict[str, ob
     return deliver.message, send.message
 
 
-def test_matching_entries_are_not_passed_to_engine() -> None:
-    node = FakeNode()
+def test_matching_entries_are_not_passed_to_engine(node: FakeNode) -> None:
     message, reply = deliver_append(node, append(5, (3, 1), (1, NOOP), (1, NOOP), (5, data("new"))))
     assert (message["prevLogIdx"], message["prevLogTerm"]) == (5, 1)
     assert message["entries"] == [(data("new"), 6, 5)]
     assert reply == AppendReply(5, 7, True)
 
 
-def test_commit_index_is_capped_at_last_verified_entry() -> None:
-    node = FakeNode()
+def test_commit_index_is_capped_at_last_verified_entry(node: FakeNode) -> None:
     assert deliver_append(node, append(5, (3, 1), commit=99))[0]["commit_index"] == 3
     assert deliver_append(node, append(5, (3, 1), (1, NOOP), commit=99))[0]["commit_index"] == 4
     assert deliver_append(node, append(5, (5, 1), (5, NOOP), commit=99))[0]["commit_index"] == 6
     assert deliver_append(node, append(5, (3, 1), commit=2))[0]["commit_index"] == 2
 
 
-def test_rejected_append_commits_nothing() -> None:
-    node = FakeNode()
+def test_rejected_append_commits_nothing(node: FakeNode) -> None:
     node.engine.commit_index = 2
     assert deliver_append(node, append(5, (9, 5), commit=99))[0]["commit_index"] == 2
     assert deliver_append(node, append(5, (4, 3), commit=99))[0]["commit_index"] == 2
@@ -151,14 +150,12 @@ def test_rejection_for_missing_entry_points_to_end_of_log() -> None:
     assert deliver_append(FakeNode(), append(5, (9, 5)))[1] == AppendReply(5, 6, False)
 
 
-def test_rejection_for_term_conflict_points_past_commit_index() -> None:
-    node = FakeNode()
+def test_rejection_for_term_conflict_points_past_commit_index(node: FakeNode) -> None:
     node.engine.commit_index = 2
     assert deliver_append(node, append(5, (5, 4)))[1] == AppendReply(5, 3, False)
 
 
-def test_append_below_commit_index_is_acknowledged_to_its_last_entry() -> None:
-    node = FakeNode()
+def test_append_below_commit_index_is_acknowledged_to_its_last_entry(node: FakeNode) -> None:
     node.engine.commit_index = 5
     message, reply = deliver_append(node, append(5, (1, 0), (1, NOOP)))
     assert reply == AppendReply(5, 3, True)
@@ -173,8 +170,7 @@ def test_compacted_committed_entries_count_as_matching() -> None:
     assert reply == AppendReply(5, 14, True)
 
 
-def test_conflict_at_commit_index_is_safety_violation() -> None:
-    node = FakeNode()
+def test_conflict_at_commit_index_is_safety_violation(node: FakeNode) -> None:
     node.engine.commit_index = 4
     with pytest.raises(SafetyViolation):
         node.guard.receive("a", append(5, (4, 3)), NOW)
@@ -182,8 +178,7 @@ def test_conflict_at_commit_index_is_safety_violation() -> None:
         node.guard.receive("a", append(5, (1, 0), (1, NOOP), (1, NOOP), (3, NOOP)), NOW)
 
 
-def test_follower_ignores_second_leader_in_same_term() -> None:
-    node = FakeNode()
+def test_follower_ignores_second_leader_in_same_term(node: FakeNode) -> None:
     node.guard.receive("a", append(5, (5, 1)), NOW)
     assert node.guard.receive("c", append(5, (5, 1)), NOW) == []
     assert node.guard.receive("c", ReadProbe(5, 1), NOW) == []
@@ -205,22 +200,19 @@ def test_leader_ignores_another_leader_in_same_term() -> None:
         append(5, (0, 0), (1, NOOP)),  # before the first entry
     ],
 )
-def test_malformed_append_is_dropped(message: AppendEntries) -> None:
-    node = FakeNode()
+def test_malformed_append_is_dropped(node: FakeNode, message: AppendEntries) -> None:
     assert node.guard.receive("a", message, NOW) == []
     assert node.guard.dropped["malformed"] == 1
 
 
 @pytest.mark.parametrize("kind", [0, 2, 3])
-def test_entry_of_pysyncobj_internal_kind_is_dropped(kind: int) -> None:
+def test_entry_of_pysyncobj_internal_kind_is_dropped(node: FakeNode, kind: int) -> None:
     """The engine would unpickle the payload of kinds 0, 2 and 3."""
-    node = FakeNode()
     assert node.guard.receive("a", append(5, (5, 1), (5, bytes([kind]) + b"x")), NOW) == []
     assert node.guard.dropped["malformed"] == 1
 
 
-def test_malformed_append_does_not_make_its_sender_the_leader() -> None:
-    node = FakeNode()
+def test_malformed_append_does_not_make_its_sender_the_leader(node: FakeNode) -> None:
     node.guard.receive("a", append(9, (5, 3), (2, NOOP)), NOW)
     assert node.guard.receive("c", append(6, (5, 1)), NOW) != []
 
@@ -484,8 +476,7 @@ def test_append_cannot_carry_pysyncobj_snapshot_fields() -> None:
 # --- reads ------------------------------------------------------------------------------------------------------------
 
 
-def test_probe_is_acknowledged_in_its_own_term() -> None:
-    node = FakeNode()
+def test_probe_is_acknowledged_in_its_own_term(node: FakeNode) -> None:
     assert node.guard.receive("a", ReadProbe(5, 3), NOW) == [Send("a", ReadAck(5, 3))]
     assert node.elections.sticks_to_leader(NOW)
 
@@ -505,8 +496,7 @@ def test_read_ack_counts_only_from_member_in_current_term() -> None:
     assert node.guard.dropped["stale_acknowledgement"] == 3
 
 
-def test_read_requests_and_replies_are_forwarded() -> None:
-    node = FakeNode()
+def test_read_requests_and_replies_are_forwarded(node: FakeNode) -> None:
     for message in (ReadRequest(5, 1), ReadReply(5, 1, 7)):
         assert node.guard.receive("a", message, NOW) == [HandleRead("a", message)]
 
@@ -614,35 +604,30 @@ def test_vote_is_denied_to_outdated_log() -> None:
     assert node.receive("a", RequestVote(6, 2, 3)) == [VoteReply(6)]
 
 
-def test_vote_request_is_ignored_while_leader_is_live() -> None:
-    node = FakeNode()
+def test_vote_request_is_ignored_while_leader_is_live(node: FakeNode) -> None:
     node.guard.receive("a", append(5, (5, 1)), NOW)
     assert node.guard.receive("c", RequestVote(9, 99, 5), NOW + 0.9 * ELECTION_MIN_S) == []
     assert node.guard.dropped["vote_refused_for_the_leader"] == 1
     assert len(node.guard.receive("c", RequestVote(9, 99, 5), NOW + 1.1 * ELECTION_MIN_S)) == 1
 
 
-def test_read_probe_triggers_leader_stickiness() -> None:
-    node = FakeNode()
+def test_read_probe_triggers_leader_stickiness(node: FakeNode) -> None:
     node.guard.receive("a", ReadProbe(5, 1), NOW)
     assert node.guard.receive("c", RequestVote(9, 99, 5), NOW) == []
 
 
-def test_leader_grants_no_vote() -> None:
-    node = FakeNode()
+def test_leader_grants_no_vote(node: FakeNode) -> None:
     node.engine.is_leader = True
     assert node.guard.receive("c", RequestVote(9, 99, 5), LATER) == []
 
 
-def test_node_that_has_just_started_grants_no_vote() -> None:
+def test_node_that_has_just_started_grants_no_vote(node: FakeNode) -> None:
     """It may have heard from a leader just before the restart."""
-    node = FakeNode()
     assert node.guard.receive("c", RequestVote(9, 99, 5), 0.9 * ELECTION_MIN_S) == []
     assert len(node.guard.receive("c", RequestVote(9, 99, 5), 1.1 * ELECTION_MIN_S)) == 1
 
 
-def test_transfer_vote_bypasses_leader_stickiness() -> None:
-    node = FakeNode()
+def test_transfer_vote_bypasses_leader_stickiness(node: FakeNode) -> None:
     node.guard.receive("a", append(5, (5, 1)), NOW)
     (deliver,) = node.guard.receive("c", RequestVote(6, 99, 5, transfer=True), NOW)
     assert isinstance(deliver, Deliver)
@@ -657,13 +642,11 @@ def test_stale_candidate_receives_term_notice() -> None:
 # --- pre-votes --------------------------------------------------------------------------------------------------------
 
 
-def test_no_pre_vote_is_sent_before_deadline() -> None:
-    node = FakeNode()
+def test_no_pre_vote_is_sent_before_deadline(node: FakeNode) -> None:
     assert node.guard.tick(node.elections.deadline - 0.001) == []
 
 
-def test_deadline_sends_pre_votes_without_incrementing_term() -> None:
-    node = FakeNode()
+def test_deadline_sends_pre_votes_without_incrementing_term(node: FakeNode) -> None:
     node.guard.members = configuration("abc", ["d"])
     deadline = node.elections.deadline
     actions = node.guard.tick(deadline)
@@ -671,9 +654,8 @@ def test_deadline_sends_pre_votes_without_incrementing_term() -> None:
     assert node.elections.deadline >= deadline + ELECTION_MIN_S
 
 
-def test_learner_does_not_campaign_but_asks_whether_it_was_removed() -> None:
+def test_learner_does_not_campaign_but_asks_whether_it_was_removed(node: FakeNode) -> None:
     """It may have been removed while it was unavailable."""
-    node = FakeNode()
     node.guard.members = configuration("acd", "b")
     sent = node.guard.tick(LATER)
     assert [(action.peer, type(action.message)) for action in sent if isinstance(action, Send)] == [
@@ -684,17 +666,15 @@ def test_learner_does_not_campaign_but_asks_whether_it_was_removed() -> None:
         assert node.guard.receive(peer, PreVoteReply(5, 6, True), LATER) == []
 
 
-def test_joining_node_sends_no_pre_votes() -> None:
-    node = FakeNode()
+def test_joining_node_sends_no_pre_votes(node: FakeNode) -> None:
     node.guard.members = configuration("acd")
     node.guard.was_member = False
     assert node.guard.tick(LATER) == []
     assert node.elections.deadline > LATER
 
 
-def test_node_with_pending_removal_sends_pre_votes_but_never_campaigns() -> None:
+def test_node_with_pending_removal_sends_pre_votes_but_never_campaigns(node: FakeNode) -> None:
     """The leader no longer replicates to it, so it has to ask whether the removal was committed."""
-    node = FakeNode()
     node.guard.members = configuration("acd")
     assert node.guard.tick(node.elections.deadline - 0.001) == []
     assert [action.peer for action in node.guard.tick(LATER) if isinstance(action, Send)] == ["a", "c", "d"]
@@ -704,14 +684,12 @@ def test_node_with_pending_removal_sends_pre_votes_but_never_campaigns() -> None
     assert node.guard.receive("d", PreVoteReply(5, 6, False, removed=True), LATER) == [Removed()]
 
 
-def test_leader_does_not_campaign() -> None:
-    node = FakeNode()
+def test_leader_does_not_campaign(node: FakeNode) -> None:
     node.engine.is_leader = True
     assert node.guard.tick(LATER) == []
 
 
-def test_sole_voter_campaigns_immediately() -> None:
-    node = FakeNode()
+def test_sole_voter_campaigns_immediately(node: FakeNode) -> None:
     node.guard.members = configuration("b", "c")
     assert node.guard.tick(0.0) == [Campaign()]
 
@@ -766,14 +744,12 @@ def reply_to(node: FakeNode, message: PreVote, now: float = LATER, peer: str = "
     return send.message
 
 
-def test_pre_vote_is_granted_and_changes_nothing() -> None:
-    node = FakeNode()
+def test_pre_vote_is_granted_and_changes_nothing(node: FakeNode) -> None:
     assert reply_to(node, PreVote(5, 6, 5, 1)) == PreVoteReply(5, 6, True)
     assert reply_to(node, PreVote(5, 6, 5, 1), peer="a").granted
 
 
-def test_pre_vote_is_denied_while_leader_is_live() -> None:
-    node = FakeNode()
+def test_pre_vote_is_denied_while_leader_is_live(node: FakeNode) -> None:
     node.guard.receive("a", append(5, (5, 1)), NOW)
     assert not reply_to(node, PreVote(5, 6, 5, 1), NOW).granted
     leader = FakeNode()
@@ -794,41 +770,35 @@ def test_stale_pre_vote_is_denied_with_current_term() -> None:
 # --- removed members --------------------------------------------------------------------------------------------------
 
 
-def test_pre_vote_reply_reports_removal() -> None:
-    node = FakeNode()
+def test_pre_vote_reply_reports_removal(node: FakeNode) -> None:
     node.guard.members = node.guard.applied_members = configuration("ab")
     assert reply_to(node, PreVote(5, 6, 4, 1)) == PreVoteReply(5, 6, False, removed=True)
     assert reply_to(node, PreVote(5, 6, 5, 1)) == PreVoteReply(5, 6, False, removed=True)
 
 
-def test_removal_is_not_reported_to_peer_ahead_of_applied_index() -> None:
+def test_removal_is_not_reported_to_peer_ahead_of_applied_index(node: FakeNode) -> None:
     """This node's log may end with a removal that is never committed."""
-    node = FakeNode()
     node.guard.members = node.guard.applied_members = configuration("ab")
     node.guard.last_applied = (1, 4)
     assert not reply_to(node, PreVote(5, 6, 5, 1)).removed
 
 
-def test_uncommitted_removal_is_not_reported() -> None:
-    node = FakeNode()
+def test_uncommitted_removal_is_not_reported(node: FakeNode) -> None:
     node.guard.members = configuration("ab")
     assert not reply_to(node, PreVote(5, 6, 4, 1)).removed
 
 
-def test_member_with_uncommitted_addition_is_not_reported_removed() -> None:
-    node = FakeNode()
+def test_member_with_uncommitted_addition_is_not_reported_removed(node: FakeNode) -> None:
     node.guard.applied_members = configuration("ab")
     assert not reply_to(node, PreVote(5, 6, 4, 1)).removed
 
 
-def test_unknown_peer_with_longer_log_is_not_reported_removed() -> None:
-    node = FakeNode()
+def test_unknown_peer_with_longer_log_is_not_reported_removed(node: FakeNode) -> None:
     node.guard.members = node.guard.applied_members = configuration("ab")
     assert reply_to(node, PreVote(5, 6, 9, 1)) == PreVoteReply(5, 6, True)
 
 
-def test_node_without_configuration_reports_no_removals() -> None:
-    node = FakeNode()
+def test_node_without_configuration_reports_no_removals(node: FakeNode) -> None:
     node.guard.members = node.guard.applied_members = Configuration()
     assert not reply_to(node, PreVote(5, 6, 4, 1)).removed
 
@@ -857,16 +827,14 @@ def test_removal_notice_stops_voter_that_has_applied_nothing() -> None:
     assert node.guard.receive("a", PreVoteReply(5, 6, False, removed=True), LATER) == [Removed()]
 
 
-def test_removal_notice_is_ignored_by_node_that_never_joined() -> None:
-    node = FakeNode()
+def test_removal_notice_is_ignored_by_node_that_never_joined(node: FakeNode) -> None:
     node.guard.members = configuration("acd", "b")
     assert node.guard.tick(LATER)
     node.guard.was_member = False
     assert node.guard.receive("a", PreVoteReply(5, 6, False, removed=True), LATER) == []
 
 
-def test_was_member_requires_matching_node_id() -> None:
-    node = FakeNode()
+def test_was_member_requires_matching_node_id(node: FakeNode) -> None:
     for node_id, is_member in (("id-b", True), ("another", False)):
         members = Configuration.of([Member("b", "b:1", "", node_id, True)])
         node.guard.set_applied_members(members.encode(), "id-b")
@@ -878,8 +846,7 @@ def test_was_member_requires_matching_node_id() -> None:
 # --- terms and leadership transfer ------------------------------------------------------------------------------------
 
 
-def test_term_notice_is_adopted_if_term_is_higher() -> None:
-    node = FakeNode()
+def test_term_notice_is_adopted_if_term_is_higher(node: FakeNode) -> None:
     assert node.guard.receive("c", TermNotice(9), NOW) == [AdoptTerm(9)]
     assert node.guard.receive("c", TermNotice(5), NOW) == []
 
@@ -907,30 +874,26 @@ def test_leader_without_quorum_steps_down_after_election_timeout() -> None:
     assert node.engine.leader == ""
 
 
-def test_transfer_starts_campaign_immediately() -> None:
-    node = FakeNode()
+def test_transfer_starts_campaign_immediately(node: FakeNode) -> None:
     node.guard.receive("a", append(5, (5, 1)), NOW)
     assert node.guard.receive("a", TimeoutNow(5), NOW) == [Campaign(transfer=True)]
     assert node.elections.transfer_term == 6
 
 
 @pytest.mark.parametrize(("peer", "term"), [("c", 5), ("a", 4), ("a", 6)])
-def test_only_current_leader_can_transfer_leadership(peer: str, term: int) -> None:
-    node = FakeNode()
+def test_only_current_leader_can_transfer_leadership(node: FakeNode, peer: str, term: int) -> None:
     node.guard.receive("a", append(5, (5, 1)), NOW)
     assert node.guard.receive(peer, TimeoutNow(term), NOW) == []
     assert node.guard.dropped["stale_transfer"] == 1
 
 
-def test_leader_of_earlier_term_cannot_transfer_leadership() -> None:
-    node = FakeNode()
+def test_leader_of_earlier_term_cannot_transfer_leadership(node: FakeNode) -> None:
     node.guard.receive("a", append(5, (5, 1)), NOW)
     node.engine.term = 6
     assert node.guard.receive("a", TimeoutNow(5), NOW) == []
 
 
-def test_learner_ignores_transfer() -> None:
-    node = FakeNode()
+def test_learner_ignores_transfer(node: FakeNode) -> None:
     node.guard.members = configuration("ac", "b")
     node.guard.receive("a", append(5, (5, 1)), NOW)
     assert node.guard.receive("a", TimeoutNow(5), NOW) == []

@@ -21,7 +21,7 @@ from kvstore.raft.wire.messages import (
     ReadRequest,
     TermNotice,
 )
-from tests.kvstore.raft.cluster import Cluster, ScriptedPeer, encode_image
+from tests.kvstore.raft.cluster import Cluster, ScriptedPeer, cluster_led_by, encode_image, three_node_cluster
 from tests.kvstore.raft.fixtures import ELECTION_MAX_S, ELECTION_MIN_S, Outcome, append, configuration, data
 
 
@@ -110,9 +110,7 @@ def test_installed_snapshot_is_acknowledged_and_survives_power_loss() -> None:
 
 
 def test_leader_rejects_snapshots() -> None:
-    cluster = Cluster()
-    cluster.start("a", "b", "c")
-    leader = cluster.make_leader("a")
+    cluster, leader = cluster_led_by("a")
     rejection = leader.snapshot_offered("b", Checkpoint(100, 9, b""))
     assert rejection is not None
     assert rejection.code == "unavailable"
@@ -194,9 +192,7 @@ def test_dead_leader_is_replaced_within_election_timeout() -> None:
 
 
 def test_higher_term_causes_election_without_data_loss() -> None:
-    cluster = Cluster()
-    cluster.start("a", "b", "c")
-    leader = cluster.make_leader("a")
+    cluster, leader = cluster_led_by("a")
     cluster.commit("x")
     leader._engine.adopt_term(leader.term + 5)
     leader._wake()
@@ -207,8 +203,7 @@ def test_higher_term_causes_election_without_data_loss() -> None:
 
 
 def test_leader_survives_partition_from_one_follower() -> None:
-    cluster = Cluster()
-    cluster.start("a", "b", "c")
+    cluster = three_node_cluster()
     cluster.make_leader("a")
     cluster.network.cut("a", "b")  # c can reach both, and keeps following a
     cluster.time.advance(10.0)
@@ -226,8 +221,7 @@ def test_node_without_leader_does_not_spin(voters: str, learners: str, monkeypat
 
 
 def test_idle_cluster_wakes_only_for_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = Cluster()
-    cluster.start("a", "b", "c")
+    cluster = three_node_cluster()
     cluster.elect()
     cluster.time.advance(2.0)
     # Each 100 ms heartbeat costs one send, two acknowledgements, and possibly a timer that fires slightly early.
@@ -251,8 +245,7 @@ def test_node_with_pending_removal_learns_that_it_committed() -> None:
 
 
 def test_joining_node_is_not_treated_as_removed() -> None:
-    cluster = Cluster()
-    cluster.start("a", "b", "c")
+    cluster = three_node_cluster()
     cluster.elect()
     (new_node,) = cluster.start("d")  # d is not yet in its own member list
     cluster.time.advance(5.0)

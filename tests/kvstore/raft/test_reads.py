@@ -70,8 +70,12 @@ class Node:
         return sent
 
 
-def test_read_is_served_once_quorum_acknowledges() -> None:
-    node = Node()
+@pytest.fixture
+def node() -> Node:
+    return Node()
+
+
+def test_read_is_served_once_quorum_acknowledges(node: Node) -> None:
     response = node.read()
     assert node.sent == []
     node.step()
@@ -81,8 +85,7 @@ def test_read_is_served_once_quorum_acknowledges() -> None:
     assert response.is_ok
 
 
-def test_only_voters_count() -> None:
-    node = Node()
+def test_only_voters_count(node: Node) -> None:
     response = node.read()
     node.step()
     node.ack("d", 1)
@@ -90,8 +93,7 @@ def test_only_voters_count() -> None:
     assert not response.is_done
 
 
-def test_one_voter_does_not_count_twice() -> None:
-    node = Node()
+def test_one_voter_does_not_count_twice(node: Node) -> None:
     node.reads.members = configuration("abcde")
     response = node.read()
     node.step()
@@ -102,8 +104,7 @@ def test_one_voter_does_not_count_twice() -> None:
     assert response.is_ok
 
 
-def test_round_does_not_serve_later_reads() -> None:
-    node = Node()
+def test_round_does_not_serve_later_reads(node: Node) -> None:
     early = node.read()
     node.step()
     late = node.read()
@@ -117,8 +118,7 @@ def test_round_does_not_serve_later_reads() -> None:
     assert late.is_ok
 
 
-def test_read_index_is_commit_index_at_start_of_round() -> None:
-    node = Node()
+def test_read_index_is_commit_index_at_start_of_round(node: Node) -> None:
     node.commit_index = 12
     response = node.read()
     node.step()
@@ -131,8 +131,7 @@ def test_read_index_is_commit_index_at_start_of_round() -> None:
     assert response.is_ok
 
 
-def test_round_requires_committed_entry_in_current_term() -> None:
-    node = Node()
+def test_round_requires_committed_entry_in_current_term(node: Node) -> None:
     node.commit_term = 4
     response = node.read()
     node.step()
@@ -143,8 +142,7 @@ def test_round_requires_committed_entry_in_current_term() -> None:
     assert response.is_ok
 
 
-def test_response_to_later_round_serves_earlier_ones() -> None:
-    node = Node()
+def test_response_to_later_round_serves_earlier_ones(node: Node) -> None:
     first = node.read()
     node.step()
     second = node.read()
@@ -154,16 +152,14 @@ def test_response_to_later_round_serves_earlier_ones() -> None:
     assert second.is_ok
 
 
-def test_response_to_round_that_was_never_sent_serves_no_read() -> None:
-    node = Node()
+def test_response_to_round_that_was_never_sent_serves_no_read(node: Node) -> None:
     response = node.read()
     node.ack("b", 9)
     node.step()
     assert not response.is_done
 
 
-def test_batch_of_reads_costs_one_round() -> None:
-    node = Node()
+def test_batch_of_reads_costs_one_round(node: Node) -> None:
     responses = [node.read() for _ in range(100)]
     node.step()
     assert len(node.sent) == 2
@@ -171,8 +167,7 @@ def test_batch_of_reads_costs_one_round() -> None:
     assert all(response.is_ok for response in responses)
 
 
-def test_rounds_in_flight_are_bounded() -> None:
-    node = Node()
+def test_rounds_in_flight_are_bounded(node: Node) -> None:
     for _ in range(ROUNDS_MAX):
         node.read()
         node.step()
@@ -186,8 +181,7 @@ def test_rounds_in_flight_are_bounded() -> None:
     assert late.is_ok
 
 
-def test_lost_probe_is_resent() -> None:
-    node = Node()
+def test_lost_probe_is_resent(node: Node) -> None:
     response = node.read()
     node.step()
     node.pop_sent()
@@ -203,8 +197,7 @@ def test_lost_probe_is_resent() -> None:
     assert node.reads.due is None
 
 
-def test_sole_voter_sends_no_probes() -> None:
-    node = Node()
+def test_sole_voter_sends_no_probes(node: Node) -> None:
     node.reads.members = configuration("a")
     response = node.read()
     node.step()
@@ -212,8 +205,7 @@ def test_sole_voter_sends_no_probes() -> None:
     assert node.sent == []
 
 
-def test_waiting_reads_fail_when_leadership_is_lost() -> None:
-    node = Node()
+def test_waiting_reads_fail_when_leadership_is_lost(node: Node) -> None:
     sent = node.read()
     node.step()
     unsent = node.read()
@@ -225,8 +217,7 @@ def test_waiting_reads_fail_when_leadership_is_lost() -> None:
     node.ack("b", 1)
 
 
-def test_confirmed_reads_are_still_served_after_leadership_is_lost() -> None:
-    node = Node()
+def test_confirmed_reads_are_still_served_after_leadership_is_lost(node: Node) -> None:
     node.commit_index = 12
     response = node.read()
     node.step()
@@ -321,8 +312,7 @@ def test_reads_at_follower_fail_when_its_leader_is_lost() -> None:
     assert isinstance(response.error, Unavailable)
 
 
-def test_follower_request_waits_for_next_round() -> None:
-    node = Node()
+def test_follower_request_waits_for_next_round(node: Node) -> None:
     node.read()
     node.step()
     node.reads.receive("c", ReadRequest(5, 7))
@@ -341,8 +331,7 @@ def test_follower_rejects_read_request() -> None:
     assert node.pop_sent() == [("c", ReadReply(5, 7, 0))]
 
 
-def test_deposed_leader_rejects_pending_follower_requests() -> None:
-    node = Node()
+def test_deposed_leader_rejects_pending_follower_requests(node: Node) -> None:
     node.reads.receive("c", ReadRequest(5, 7))
     node.reads.leadership_lost()
     assert node.pop_sent() == [("c", ReadReply(5, 7, 0))]
@@ -357,8 +346,7 @@ def test_read_requested_just_before_election_is_served() -> None:
     assert response.is_ok
 
 
-def test_fail_all_fails_reads_at_every_stage() -> None:
-    node = Node()
+def test_fail_all_fails_reads_at_every_stage(node: Node) -> None:
     node.commit_index = 12
     responses = [node.read()]
     node.step()

@@ -7,7 +7,7 @@ import pytest
 from kvstore.raft import flush
 from kvstore.raft.log import wal
 from kvstore.raft.node import RaftNode
-from tests.kvstore.raft.cluster import Cluster
+from tests.kvstore.raft.cluster import Cluster, three_node_cluster
 from tests.kvstore.raft.fixtures import ELECTION_MAX_S, Outcome
 from tests.support.fakes.network import run
 
@@ -22,14 +22,8 @@ def slow_down_disks(cluster: Cluster, sync_s: float) -> RaftNode:
     return leader
 
 
-def start_cluster() -> Cluster:
-    cluster = Cluster()
-    cluster.start("a", "b", "c")
-    return cluster
-
-
 def test_flushes_are_staggered_across_nodes() -> None:
-    cluster = start_cluster()
+    cluster = three_node_cluster()
     for name in "abc":
         cluster.machine(name).flush_every = 30
     for number in range(65):
@@ -40,7 +34,7 @@ def test_flushes_are_staggered_across_nodes() -> None:
 
 @pytest.mark.parametrize("sync_s", [0.2, 1.2 * ELECTION_MAX_S])
 def test_reads_do_not_wait_for_disks(sync_s: float) -> None:
-    cluster = start_cluster()
+    cluster = three_node_cluster()
     leader = slow_down_disks(cluster, sync_s)
     writes: list[Outcome] = []
     max_latency_s = 0.0
@@ -60,7 +54,7 @@ def test_reads_do_not_wait_for_disks(sync_s: float) -> None:
 
 def test_leader_survives_syncs_longer_than_election_timeout() -> None:
     """Acknowledgements wait for the disk, but the liveness reply to a heartbeat does not."""
-    cluster = start_cluster()
+    cluster = three_node_cluster()
     leader = slow_down_disks(cluster, 2.5 * ELECTION_MAX_S)
     term, writes = leader.term, []
     for number in range(200):
@@ -85,7 +79,7 @@ def test_sole_voter_does_not_spin_during_sync(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_state_machine_is_closed_if_disk_fails_during_stop(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = start_cluster()
+    cluster = three_node_cluster()
     follower = next(node for node in cluster.nodes.values() if node is not cluster.elect())
     cluster.time.advance(1.0)  # let the post-election flush finish
     closed: list[str] = []
@@ -97,7 +91,7 @@ def test_state_machine_is_closed_if_disk_fails_during_stop(monkeypatch: pytest.M
 
 
 def test_sync_uses_thread_during_flush_or_compaction(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = start_cluster()
+    cluster = three_node_cluster()
     leader = cluster.elect()
     cluster.time.advance(2.0)
     cluster.time.thread_s = 0.1
@@ -122,7 +116,7 @@ def test_sync_uses_thread_during_flush_or_compaction(monkeypatch: pytest.MonkeyP
 def test_long_log_is_dropped_in_batches_without_another_flush(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wal, "DROP_BATCH_MAX", 4)
     monkeypatch.setattr(flush, "LOG_TAIL_BYTES", 0)
-    cluster = start_cluster()
+    cluster = three_node_cluster()
     leader = cluster.elect()
     for number in range(20):
         cluster.commit(number)

@@ -70,6 +70,11 @@ def read(key: bytes, level: int = codec.ReadLevel.LINEARIZABLE, min_revision: in
     return codec.Read(8, level, min_revision, Raw(codec.encode_request(model.Range(key))))
 
 
+def failure_code(frame: codec.ServerFrame) -> str:
+    assert isinstance(frame, codec.Failure), frame
+    return frame.code
+
+
 def result_of(frame: codec.ServerFrame) -> model.Result:
     assert isinstance(frame, codec.Answer), frame
     return codec.decode_result(frame.result)
@@ -174,9 +179,7 @@ async def test_membership_requests_and_errors_pass_through(node_and_raft: tuple[
     raft.admin_error = Refused("two of three are down", code="would_lose_quorum")
     response = await send(node, codec.MemberRemove(9, "n2"))
     assert response == codec.Failure(9, "would_lose_quorum", "two of three are down")
-    response = await send(node, msgspec.structs.replace(add, cluster_id="other"))
-    assert isinstance(response, codec.Failure)
-    assert response.code == "wrong_cluster"
+    assert failure_code(await send(node, msgspec.structs.replace(add, cluster_id="other"))) == "wrong_cluster"
 
 
 async def test_new_member_must_support_cluster_version(
@@ -191,15 +194,11 @@ async def test_new_member_must_support_cluster_version(
     raft.calls.clear()
     raft.term = 2  # unapplied entries from the previous leader could raise the version
     for frame in (add, codec.MemberPromote(9, "n4")):
-        response = await send(node, frame)
-        assert isinstance(response, codec.Failure)
-        assert response.code == "membership_busy"
+        assert failure_code(await send(node, frame)) == "membership_busy"
     raft.term = 1
     monkeypatch.setattr(Maintenance, "is_raising_version", True)
     for frame in (add, codec.MemberPromote(9, "n4")):
-        response = await send(node, frame)
-        assert isinstance(response, codec.Failure)
-        assert response.code == "membership_busy"
+        assert failure_code(await send(node, frame)) == "membership_busy"
     assert raft.calls == []
     await send(node, codec.MemberRemove(9, "n4"))
     assert raft.calls == [("remove", "n4")]
@@ -261,9 +260,7 @@ async def test_stopping_node_is_live_but_not_ready(tmp_path: Path) -> None:
     await until(lambda: raft.proposed)
     stop_task = asyncio.create_task(node.stop())
     await until(lambda: raft.calls)  # the node is now waiting for that write
-    response = await send(node, read(b"k"))
-    assert isinstance(response, codec.Failure)
-    assert response.code == "shutting_down"
+    assert failure_code(await send(node, read(b"k"))) == "shutting_down"
     for path in ("/readyz", "/health"):
         text = await get(path)
         assert b" 503 " in text
@@ -278,9 +275,7 @@ async def test_stopped_node_rejects_requests(tmp_path: Path) -> None:
     await node.start()
     await node.stop()
     await node.stop()
-    response = await send(node, read(b"k"))
-    assert isinstance(response, codec.Failure)
-    assert response.code == "shutting_down"
+    assert failure_code(await send(node, read(b"k"))) == "shutting_down"
 
 
 async def test_invalid_options_fail_startup_and_release_resources(tmp_path: Path) -> None:
@@ -364,9 +359,7 @@ async def test_failure_to_write_meta_releases_resources(tmp_path: Path, monkeypa
     assert "META" in caught.value.message
     assert not raft.running
     assert node.listener is None
-    response = await send(node, read(b"k"))
-    assert isinstance(response, codec.Failure)
-    assert response.code == "unavailable"
+    assert failure_code(await send(node, read(b"k"))) == "unavailable"
     restarted = create_node(tmp_path, FakeRaft(), client_listen=address)  # the directory and address were released
     await restarted.start()
     await restarted.stop()
@@ -522,8 +515,12 @@ class ReadSetup:
         return PendingRead(request_id, model.Range(b"k"), self.responses, connection)  # type: ignore[arg-type]
 
 
-def test_reads_in_one_iteration_share_barrier() -> None:
-    setup = ReadSetup()
+@pytest.fixture
+def setup() -> ReadSetup:
+    return ReadSetup()
+
+
+def test_reads_in_one_iteration_share_barrier(setup: ReadSetup) -> None:
     for request_id in (1, 2, 3):
         setup.reads.linearizable(setup.pending_read(request_id))
     setup.world.run_pending()
@@ -544,16 +541,14 @@ def test_reads_in_one_iteration_share_barrier() -> None:
     assert setup.reads.waiting == 0
 
 
-def test_failed_barrier_fails_its_reads() -> None:
-    setup = ReadSetup()
+def test_failed_barrier_fails_its_reads(setup: ReadSetup) -> None:
     setup.reads.linearizable(setup.pending_read(1))
     setup.world.run_pending()
     setup.raft.confirm(Unavailable("no quorum", code="no_leader"))
     assert setup.responses.failure().code == "no_leader"
 
 
-def test_local_read_waits_for_min_revision_until_timeout() -> None:
-    setup = ReadSetup()
+def test_local_read_waits_for_min_revision_until_timeout(setup: ReadSetup) -> None:
     setup.raft.is_leader = False
     setup.reads.local(setup.pending_read(1), 0)
     setup.world.run_pending()
@@ -571,8 +566,7 @@ def test_local_read_waits_for_min_revision_until_timeout() -> None:
     assert setup.reads.waiting == 0
 
 
-def test_leader_below_min_revision_responds_after_barrier() -> None:
-    setup = ReadSetup()
+def test_leader_below_min_revision_responds_after_barrier(setup: ReadSetup) -> None:
     setup.reads.local(setup.pending_read(1), 2)
     setup.world.advance(2 * reads_module.CATCH_UP_TIMEOUT_S)
     assert setup.responses.ids == []
@@ -601,8 +595,7 @@ def test_reads_in_one_iteration_are_prefetched_together(monkeypatch: pytest.Monk
     assert setup.responses.ids == [1, 2, 3, 4, 5, 6]
 
 
-def test_burst_of_reads_is_served_in_slices() -> None:
-    setup = ReadSetup()
+def test_burst_of_reads_is_served_in_slices(setup: ReadSetup) -> None:
     count = 3 * reads_module.SLICE_READS
     for request_id in range(1, count + 1):
         setup.reads.linearizable(setup.pending_read(request_id))
@@ -613,9 +606,8 @@ def test_burst_of_reads_is_served_in_slices() -> None:
     assert setup.responses.ids == list(range(1, count + 1))
 
 
-def test_slow_reads_are_served_one_per_slice(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_reads_are_served_one_per_slice(setup: ReadSetup, monkeypatch: pytest.MonkeyPatch) -> None:
     """For example, a count has a small response but scans many records."""
-    setup = ReadSetup()
     read = setup.raft.machine.read
 
     def long_read(request: model.Read, log_time_ms: int = 0) -> bytes:
@@ -675,8 +667,7 @@ def test_too_many_waiting_reads_are_rejected(monkeypatch: pytest.MonkeyPatch) ->
     assert setup.responses.failure().code == "overloaded"
 
 
-def test_stop_responds_to_every_pending_read() -> None:
-    setup = ReadSetup()
+def test_stop_responds_to_every_pending_read(setup: ReadSetup) -> None:
     setup.reads.linearizable(setup.pending_read(1))
     setup.world.run_pending()
     setup.reads.linearizable(setup.pending_read(2))

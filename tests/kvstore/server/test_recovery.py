@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import threading
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -293,9 +292,7 @@ async def test_stop_cancels_recovery(steps: list[float]) -> None:
 
 async def test_stop_waits_for_reopen_in_progress() -> None:
     setup = Setup()
-    release: Callable[[], None]
     opened = asyncio.Event()
-    release = opened.set
 
     async def slow_reopen() -> None:
         await opened.wait()
@@ -307,6 +304,6 @@ async def test_stop_waits_for_reopen_in_progress() -> None:
     stop_task = asyncio.ensure_future(setup.recovery.stop())
     await asyncio.sleep(0)
     assert not stop_task.done()
-    release()
+    opened.set()
     await stop_task
     assert setup.reopen_count == 1

@@ -44,6 +44,7 @@ from kvstore.state.access.rights import Rights
 from kvstore.state.budget import LARGE_RECORD_BYTES
 from kvstore.state.storage import layout
 from kvstore.state.storage.layout import FORMAT, HEADER_BYTES, pack_header
+from tests.kvstore.state.model import error_code
 from tests.kvstore.state.node import StateNode
 
 KEYS = (b"a", b"b", b"c")
@@ -60,10 +61,6 @@ def populated_node(lease: int = 0) -> StateNode:
 
 def txn(*operations: Any) -> Txn:
     return Txn((), operations)
-
-
-def error_code(result: object) -> str:
-    return getattr(result, "code", "")
 
 
 def test_request_succeeds_at_limit_and_fails_one_above(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -334,8 +334,8 @@ def test_directory_in_use_by_same_process_is_rejected(tmp_path: Path) -> None:
 # --- stored data ------------------------------------------------------------------------------------------------------
 
 
-def reopen_with_value(node: Node, key: bytes, value: bytes | None) -> KvError:
-    """Overwrite a stored value, or delete it if `value` is `None`, and return the error raised on reopening."""
+def overwrite_stored(node: Node, key: bytes, value: bytes | None) -> None:
+    """Close the machine and overwrite a stored value, or delete it if `value` is `None`."""
     node.machine.close()
     storage = node.disk.open("state")
     batch = storage.batch()
@@ -346,6 +346,10 @@ def reopen_with_value(node: Node, key: bytes, value: bytes | None) -> KvError:
     storage.write(batch)
     storage.flush()
     storage.close()
+
+
+def reopen_with_value(node: Node, key: bytes, value: bytes | None) -> KvError:
+    overwrite_stored(node, key, value)
     with pytest.raises(StartupError) as caught:
         open_machine(node.disk.open, "state")
     return caught.value
@@ -389,13 +393,7 @@ def test_damaged_metadata_is_rejected(node: Node, key: bytes, value: bytes | Non
 
 def test_record_in_newer_format_is_rejected(node: Node) -> None:
     node.apply(Put(b"a", b"1"))
-    node.machine.close()
-    storage = node.disk.open("state")
-    batch = storage.batch()
-    batch.put(b"ka", layout.pack_header(layout.FORMAT + 1, 1, 1, 1, 0) + b"?")
-    storage.write(batch)
-    storage.flush()
-    storage.close()
+    overwrite_stored(node, b"ka", layout.pack_header(layout.FORMAT + 1, 1, 1, 1, 0) + b"?")
     node.machine = open_machine(node.disk.open, "state")
     with pytest.raises(StartupError) as caught:
         node.machine.read(Range(b"a"))

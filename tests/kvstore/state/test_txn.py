@@ -31,8 +31,7 @@ from kvstore.protocol.model import (
     TxnResult,
 )
 from kvstore.state import txn
-from kvstore.state.machine import DATA
-from tests.kvstore.state.model import encode_entry, error_code
+from tests.kvstore.state.model import error_code
 from tests.kvstore.state.node import StateNode
 
 
@@ -387,12 +386,7 @@ def test_single_record_always_fits_in_result(store: Store) -> None:
     store.execute(Put(key, bytes(VALUE_BYTES_MAX)))
     assert len(store.read(Range(b"", b"")).records) == 1
     assert len(store.read(Txn(success=(Range(b"", b""),))).results[0].records) == 1
-    encoded = store.machine.apply(
-        store.machine.applied_index + 1,
-        1,
-        DATA,
-        encode_entry(1, [Put(key, bytes(VALUE_BYTES_MAX), prev=True), Delete(key, prev=True)]),
-    )
+    encoded = store.apply_raw(Put(key, bytes(VALUE_BYTES_MAX), prev=True), Delete(key, prev=True), at_ms=1)
     assert all(RESULT_BYTES_MAX < len(result) < codec.FRAME_BYTES_MAX - 1024 for result in encoded)
 
 

@@ -21,7 +21,7 @@ from pysyncobj.tcp_connection import CONNECTION_STATE, TcpConnection
 from kvstore.protocol.errors import InternalError, OutcomeUnknown, StartupError
 from kvstore.raft.wire import messages
 from kvstore.raft.wire.messages import AppendReply, MalformedMessage
-from tests.kvstore.raft.cluster import Cluster, ScriptedPeer
+from tests.kvstore.raft.cluster import Cluster, ScriptedPeer, cluster_led_by, three_node_cluster
 from tests.kvstore.raft.fixtures import ELECTION_MIN_S, Outcome, append, data
 from tests.support.fakes.stock_engine import StockEngine
 
@@ -49,9 +49,7 @@ def test_fault_08_stock_stalls_permanently() -> None:
 
 
 def test_fault_08_ours_stops_only_the_node_whose_command_raises() -> None:
-    cluster = Cluster()
-    cluster.start("a", "b", "c")
-    leader = cluster.make_leader("a")
+    cluster, leader = cluster_led_by("a")
     cluster.machine("a").should_raise = lambda _index, payload: payload == b"poison"
     fatal_errors: list[Any] = []
     leader.on_fatal = fatal_errors.append
@@ -76,8 +74,7 @@ def test_fault_08_ours_stops_only_the_node_whose_command_raises() -> None:
 
 
 def test_fault_08_ours_reports_newer_entry_as_data_format_newer() -> None:
-    cluster = Cluster()
-    cluster.start("a", "b", "c")
+    cluster = three_node_cluster()
     cluster.make_leader("a")
 
     def apply(*_entry: object) -> None:
@@ -132,9 +129,7 @@ def test_fault_09_stock_serves_stale_read() -> None:
 
 
 def test_fault_09_ours_partitioned_leader_serves_no_reads() -> None:
-    cluster = Cluster()
-    cluster.start("a", "b", "c")
-    old_leader = cluster.make_leader("a")
+    cluster, old_leader = cluster_led_by("a")
     cluster.commit("old")
     cluster.isolate("a")
     # Keep sending reads until long after the old leader has stepped down.
@@ -158,9 +153,7 @@ def test_fault_09_ours_partitioned_leader_serves_no_reads() -> None:
 
 @pytest.mark.parametrize("reader", ["a", "b", "c"])
 def test_fault_09_ours_sees_every_acknowledged_write_at_every_node(reader: str) -> None:
-    cluster = Cluster()
-    cluster.start("a", "b", "c")
-    leader = cluster.make_leader("a")
+    cluster, leader = cluster_led_by("a")
     for number in range(20):
         write, read = cluster.propose(leader, number), Outcome()
         cluster.wait(write)

@@ -10,7 +10,7 @@ import pytest
 from pysyncobj.config import FAIL_REASON
 
 from kvstore.raft.wire.messages import PreVote, RequestVote, VoteReply
-from tests.kvstore.raft.cluster import Cluster
+from tests.kvstore.raft.cluster import cluster_led_by, three_node_cluster
 from tests.kvstore.raft.fixtures import ELECTION_MAX_S, LoneNode, ManualClock, Outcome
 from tests.support.fakes.stock_engine import StockEngine
 
@@ -42,8 +42,7 @@ def test_fault_12_stock_leader_is_deposed_by_rejoining_node(clock: ManualClock) 
 
 
 def test_fault_12_ours_keeps_its_leader_and_its_term() -> None:
-    cluster = Cluster()
-    cluster.start("a", "b", "c")
+    cluster = three_node_cluster()
     leader = cluster.elect()
     term = leader.term
     isolated_node = cluster.followers()[0]
@@ -107,9 +106,7 @@ def test_fault_19_stock_rejects_transfer_while_entry_is_in_flight() -> None:
 
 
 def test_fault_19_ours_transfers_leadership_under_load() -> None:
-    cluster = Cluster()
-    cluster.start("a", "b", "c")
-    leader = cluster.make_leader("a")
+    cluster, leader = cluster_led_by("a")
     responses: list[Outcome] = []
 
     def generate_load() -> None:
@@ -139,9 +136,7 @@ def test_fault_19_ours_transfers_leadership_under_load() -> None:
 
 
 def test_fault_19_ours_remains_leader_if_transfer_fails() -> None:
-    cluster = Cluster()
-    cluster.start("a", "b", "c")
-    leader = cluster.make_leader("a")
+    cluster, leader = cluster_led_by("a")
     cluster.network.cut("a", "b")
     cluster.propose(leader, "b does not hold this")
     transfer = Outcome()
@@ -167,9 +162,7 @@ def test_fault_19_stock_increments_term_right_after_stepping_down(clock: ManualC
 
 
 def test_fault_19_ours_keeps_term_after_stepping_down() -> None:
-    cluster = Cluster()
-    cluster.start("a", "b", "c")
-    leader = cluster.make_leader("a")
+    cluster, leader = cluster_led_by("a")
     term = leader.term
     cluster.isolate("a")
     cluster.until(lambda: not leader.is_leader)

@@ -23,7 +23,7 @@ from kvstore.raft.log.sync import VERY_SLOW_SYNC_S
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.node import APPLY_BATCH_INTERVAL_S
 from kvstore.raft.wire.messages import AppendEntries, AppendReply, ReadProbe, RequestVote, TermNotice, VoteReply
-from tests.kvstore.raft.cluster import Cluster, ScriptedPeer
+from tests.kvstore.raft.cluster import Cluster, ScriptedPeer, three_node_cluster
 from tests.kvstore.raft.fixtures import NOOP, LoneNode, acked_index, append, data
 from tests.support.fakes.files import FaultyFile, FaultyFiles, Stopped, keep_random
 from tests.support.fakes.stock_engine import NOOP as STOCK_NOOP
@@ -236,8 +236,7 @@ def test_fault_05_ours_never_commits_beyond_leader_commit_index() -> None:
 
 
 def test_fault_05_ours_resumes_from_state_that_is_ahead_of_log() -> None:
-    cluster = Cluster()
-    cluster.start("a", "b", "c")
+    cluster = three_node_cluster()
     cluster.commit(*range(10))
     node = cluster.nodes["b"]
     applied = node.machine.applied_index
@@ -339,7 +338,7 @@ def test_fault_16_ours_replies_once_entry_is_durable() -> None:
 
 
 def slow_down_disk(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make every sync take twice `VERY_SLOW_SYNC_S`, whether it runs on the event loop or in a thread."""
+    """Make every sync take twice `VERY_SLOW_SYNC_S`, and write until node a starts syncing in a thread."""
     real_sync = FaultyFile.sync
 
     def slow_sync(file: FaultyFile) -> None:
@@ -348,6 +347,9 @@ def slow_down_disk(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
 
     cluster.time.thread_s = 2 * VERY_SLOW_SYNC_S
     monkeypatch.setattr(FaultyFile, "sync", slow_sync)
+    for _ in range(2):  # a single slow sync might be due to CPU contention, so it takes two
+        cluster.propose(cluster.nodes["a"], "makes it slow")
+        cluster.time.advance(1.0)
 
 
 def test_fault_16_ours_waits_for_slow_disk(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -355,9 +357,6 @@ def test_fault_16_ours_waits_for_slow_disk(monkeypatch: pytest.MonkeyPatch) -> N
     (node,) = cluster.start("a")
     cluster.elect()
     slow_down_disk(cluster, monkeypatch)
-    for _ in range(2):  # a single slow sync might be due to CPU contention, so it takes two
-        cluster.propose(node, "makes it slow")
-        cluster.time.advance(1.0)
     wal = cluster.wal("a")
     response = cluster.propose(node, "x")
     cluster.until(lambda: wal.last_index > wal.durable_index)
@@ -374,9 +373,6 @@ def test_fault_16_ours_accepts_proposals_during_slow_sync(monkeypatch: pytest.Mo
     (node,) = cluster.start("a")
     cluster.elect()
     slow_down_disk(cluster, monkeypatch)
-    for _ in range(2):  # a single slow sync might be due to CPU contention, so it takes two
-        cluster.propose(node, "makes it slow")
-        cluster.time.advance(1.0)
     responses = [cluster.propose(node, 0)]
     cluster.until(lambda: node._sync.running)
     responses += [cluster.propose(node, number) for number in range(1, 4)]

@@ -10,7 +10,7 @@ from pysyncobj.node import Node, TCPNode
 
 from kvstore.protocol.model import Member
 from kvstore.raft.wire.messages import AppendReply, PreVote, PreVoteReply, RequestVote, VoteReply
-from tests.kvstore.raft.cluster import Cluster, ScriptedPeer
+from tests.kvstore.raft.cluster import Cluster, ScriptedPeer, cluster_led_by, three_node_cluster
 from tests.kvstore.raft.fixtures import NOOP, LoneNode, Outcome, append, configuration, data
 from tests.support.fakes.stock_engine import NOOP as STOCK_NOOP
 from tests.support.fakes.stock_engine import StockEngine, membership_change
@@ -33,8 +33,7 @@ def test_fault_07_stock_accepts_concurrent_membership_changes() -> None:
 
 
 def test_fault_07_ours_accepts_one_change_at_a_time() -> None:
-    cluster = Cluster()
-    cluster.start("a", "b", "c")
+    cluster = three_node_cluster()
     leader = cluster.elect()
     cluster.time.advance(1.0)  # wait for the node ids to be recorded
     responses = [Outcome(), Outcome(), Outcome()]
@@ -62,9 +61,7 @@ def test_fault_07_stock_leader_cannot_leave() -> None:
 
 
 def test_fault_07_ours_leader_transfers_leadership_and_leaves() -> None:
-    cluster = Cluster()
-    cluster.start("a", "b", "c")
-    old_leader = cluster.make_leader("a")
+    cluster, old_leader = cluster_led_by("a")
     cluster.time.advance(1.0)
     rejected, transfer, removal = Outcome(), Outcome(), Outcome()
     old_leader.remove("a", rejected)
@@ -151,8 +148,7 @@ def test_fault_17_ours_uses_newest_configuration_in_log() -> None:
 
 
 def test_fault_17_ours_reads_members_from_state_if_log_has_none() -> None:
-    cluster = Cluster()
-    cluster.start("a", "b", "c")
+    cluster = three_node_cluster()
     leader = cluster.elect()
     cluster.time.advance(1.0)
     added = Outcome()
@@ -210,8 +206,7 @@ def test_fault_18_ours_ignores_acks_from_non_members() -> None:
 
 
 def test_fault_18_ours_promotes_learner_under_its_own_name() -> None:
-    cluster = Cluster()
-    cluster.start("a", "b", "c")
+    cluster = three_node_cluster()
     leader = cluster.elect()
     cluster.time.advance(1.0)
     (new_node,) = cluster.start("d", members=configuration("abc", "d"))

@@ -18,7 +18,7 @@ from kvstore.protocol.errors import OutcomeUnknown
 from kvstore.raft.model.fsm import Checkpoint
 from kvstore.raft.wire.messages import AppendReply
 from kvstore.raft.wire.outbox import PEER_ITERATION_BYTES_MAX
-from tests.kvstore.raft.cluster import Cluster, ScriptedPeer, encode_image
+from tests.kvstore.raft.cluster import Cluster, ScriptedPeer, cluster_led_by, encode_image, three_node_cluster
 from tests.kvstore.raft.fixtures import NOOP, LoneNode, Outcome, acked_index, append, configuration, data
 from tests.support.fakes.stock_engine import NOOP as STOCK_NOOP
 from tests.support.fakes.stock_engine import StockEngine
@@ -188,9 +188,7 @@ def test_fault_20_stock_forgets_callbacks_below_installed_snapshot(tmp_path: Pat
 
 
 def test_fault_20_ours_fails_pending_proposals_on_losing_leadership() -> None:
-    cluster = Cluster()
-    cluster.start("a", "b", "c")
-    leader = cluster.make_leader("a")
+    cluster, leader = cluster_led_by("a")
     cluster.isolate("a")
     responses = [cluster.propose(leader, number) for number in range(3)]
     cluster.until(lambda: not leader.is_leader)
@@ -260,9 +258,7 @@ def test_fault_20_stock_queues_whole_log_for_lagging_peer() -> None:
 
 
 def test_fault_20_ours_limits_bytes_per_iteration_to_lagging_peer(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = Cluster()
-    cluster.start("a", "b", "c")
-    leader = cluster.make_leader("a")
+    cluster, leader = cluster_led_by("a")
     cluster.crash("c")
     size = 512 * 1024
     for _ in range(50):
@@ -294,9 +290,7 @@ def test_lagging_peer_catches_up_without_waiting_for_heartbeats(monkeypatch: pyt
     """If the quorum depends on this peer, nothing commits, so no new entry triggers the next append."""
     monkeypatch.setattr("kvstore.raft.engine.APPEND_BYTES_MAX", 4096)
     monkeypatch.setattr("kvstore.raft.wire.outbox.PEER_ITERATION_BYTES_MAX", 4096)
-    cluster = Cluster()
-    cluster.start("a", "b", "c")
-    leader = cluster.make_leader("a")
+    cluster, leader = cluster_led_by("a")
     cluster.crash("c")
     cluster.commit(*["x" * 2048] * 100)
     initial_match = leader.match_index("c")
@@ -337,8 +331,7 @@ def test_fault_20_ours_leaks_no_descriptors() -> None:
 
 def test_fault_20_ours_resolves_proposals_once_across_leader_changes() -> None:
     """`Outcome` fails if it is called a second time."""
-    cluster = Cluster()
-    cluster.start("a", "b", "c")
+    cluster = three_node_cluster()
     responses: list[Outcome] = []
     for name in ("a", "b", "c", "a"):
         leader = cluster.make_leader(name)

@@ -86,12 +86,15 @@ class Harness:
         index = self.wal.last_index + 1
         self.wal.append(data(index), index, 1)
 
+    def append_and_sync(self) -> None:
+        self.append()
+        self.sync.run()
+
     def become_slow(self) -> None:
         """Run two very slow syncs, which moves syncing to a thread. A single one might be due to CPU contention."""
         self.sync_s = 2 * VERY_SLOW_SYNC_S
         for _ in range(2):
-            self.append()
-            self.sync.run()
+            self.append_and_sync()
 
 
 @pytest.fixture
@@ -101,27 +104,23 @@ def harness(monkeypatch: pytest.MonkeyPatch) -> Harness:
 
 def test_fast_disk_is_synced_inline(harness: Harness) -> None:
     for _ in range(3):
-        harness.append()
-        harness.sync.run()
+        harness.append_and_sync()
         assert harness.wal.durable_index == harness.wal.last_index
     assert harness.thread_jobs == []
 
 
 def test_sync_uses_thread_while_disk_is_busy(harness: Harness) -> None:
     harness.is_disk_busy = True
-    harness.append()
-    harness.sync.run()
+    harness.append_and_sync()
     assert harness.wal.durable_index == 0
     harness.finish_thread()
     harness.is_disk_busy = False
-    harness.append()
-    harness.sync.run()
+    harness.append_and_sync()
     assert harness.wal.durable_index == 2
 
 
 def test_new_segment_is_written_in_thread(harness: Harness) -> None:
-    harness.append()
-    harness.sync.run()
+    harness.append_and_sync()
     harness.wal.append(bytes(SEGMENT_BYTES), 2, 1)
     harness.sync.run()
     assert len(harness.files.list_dir("/wal")) == 1
@@ -132,26 +131,21 @@ def test_new_segment_is_written_in_thread(harness: Harness) -> None:
 def test_sync_moves_to_thread_only_if_slow_syncs_are_frequent(harness: Harness) -> None:
     for _ in range(5):
         harness.sync_s = 2 * SLOW_SYNC_S
-        harness.append()
-        harness.sync.run()
+        harness.append_and_sync()
         harness.sync_s = 0.0
         for _ in range(SLOW_WEIGHT):
-            harness.append()
-            harness.sync.run()
+            harness.append_and_sync()
     assert harness.thread_jobs == []
     harness.sync_s = 2 * SLOW_SYNC_S
     for _ in range(SLOWNESS_MAX // SLOW_WEIGHT):
-        harness.append()
-        harness.sync.run()
+        harness.append_and_sync()
     assert harness.thread_jobs == []
-    harness.append()
-    harness.sync.run()
+    harness.append_and_sync()
     assert harness.sync.running
 
 
 def test_sync_is_skipped_if_nothing_changed(harness: Harness) -> None:
-    harness.append()
-    harness.sync.run()
+    harness.append_and_sync()
     count = harness.files.sync_count
     harness.sync.run()
     assert harness.files.sync_count == count
@@ -160,8 +154,7 @@ def test_sync_is_skipped_if_nothing_changed(harness: Harness) -> None:
 def test_sync_moves_to_thread_after_two_very_slow_syncs(harness: Harness) -> None:
     harness.become_slow()
     assert harness.thread_jobs == []
-    harness.append()
-    harness.sync.run()
+    harness.append_and_sync()
     assert len(harness.thread_jobs) == 1
     assert harness.wal.durable_index == 2
     harness.finish_thread()
@@ -172,10 +165,8 @@ def test_sync_moves_to_thread_after_two_very_slow_syncs(harness: Harness) -> Non
 
 def test_only_one_sync_runs_at_a_time_and_covers_only_earlier_entries(harness: Harness) -> None:
     harness.become_slow()
-    harness.append()
-    harness.sync.run()
-    harness.append()
-    harness.sync.run()
+    harness.append_and_sync()
+    harness.append_and_sync()
     assert len(harness.thread_jobs) == 1
     harness.finish_thread()
     assert harness.wal.durable_index == 3
@@ -187,16 +178,14 @@ def test_only_one_sync_runs_at_a_time_and_covers_only_earlier_entries(harness: H
 def test_cpu_wait_is_not_mistaken_for_slow_disk(harness: Harness) -> None:
     harness.sync_s, harness.cpu_delay_s = SLOW_SYNC_S / 2, 4 * VERY_SLOW_SYNC_S
     for _ in range(3 * SLOWNESS_MAX):
-        harness.append()
-        harness.sync.run()
+        harness.append_and_sync()
         assert harness.thread_jobs == []
 
 
 def test_slow_disk_is_detected_despite_cpu_contention(harness: Harness) -> None:
     harness.sync_s, harness.cpu_delay_s = 2 * SLOW_SYNC_S, 4 * VERY_SLOW_SYNC_S
     for _ in range(SLOWNESS_MAX // SLOW_WEIGHT + 1):
-        harness.append()
-        harness.sync.run()
+        harness.append_and_sync()
     assert harness.sync.running
 
 
@@ -204,19 +193,16 @@ def test_cpu_wait_does_not_keep_syncs_in_thread(harness: Harness) -> None:
     harness.become_slow()
     harness.sync_s, harness.cpu_delay_s = 0.0, 4 * VERY_SLOW_SYNC_S
     for _ in range(SLOWNESS_MAX):
-        harness.append()
-        harness.sync.run()
+        harness.append_and_sync()
         harness.finish_thread()
-    harness.append()
-    harness.sync.run()
+    harness.append_and_sync()
     assert harness.thread_jobs == []
 
 
 def test_fast_syncs_do_not_read_cpu_wait_time(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(harness, "cpu_wait_s", lambda: pytest.fail("unexpected call to cpu_wait_s()"))
     for _ in range(3):
-        harness.append()
-        harness.sync.run()
+        harness.append_and_sync()
 
 
 def test_system_clock_reports_cpu_wait_time() -> None:
@@ -244,11 +230,9 @@ def test_sync_returns_to_loop_when_disk_recovers(harness: Harness) -> None:
     harness.become_slow()
     harness.sync_s = 0.0
     for _ in range(SLOWNESS_MAX):
-        harness.append()
-        harness.sync.run()
+        harness.append_and_sync()
         harness.finish_thread()
-    harness.append()
-    harness.sync.run()
+    harness.append_and_sync()
     assert harness.thread_jobs == []
     assert harness.wal.durable_index == harness.wal.last_index
 
@@ -257,11 +241,9 @@ def test_occasional_slow_sync_keeps_syncs_in_thread(harness: Harness) -> None:
     harness.become_slow()
     for round_number in range(SLOWNESS_MAX):
         harness.sync_s = 2 * SLOW_SYNC_S if round_number == SLOWNESS_MAX - 1 else 0.0
-        harness.append()
-        harness.sync.run()
+        harness.append_and_sync()
         harness.finish_thread()
-    harness.append()
-    harness.sync.run()
+    harness.append_and_sync()
     assert harness.sync.running
 
 
@@ -275,8 +257,7 @@ def test_inline_sync_failure_raises(harness: Harness) -> None:
 
 def test_threaded_sync_failure_is_reported_and_keeps_durable_index(harness: Harness) -> None:
     harness.become_slow()
-    harness.append()
-    harness.sync.run()
+    harness.append_and_sync()
     harness.files.fail_sync()
     harness.finish_thread()
     assert len(harness.errors) == 1
@@ -290,8 +271,7 @@ def test_threaded_sync_failure_is_reported_and_keeps_durable_index(harness: Harn
 async def test_finish_waits_for_thread(harness: Harness) -> None:
     await harness.sync.finish()
     harness.become_slow()
-    harness.append()
-    harness.sync.run()
+    harness.append_and_sync()
     waiting = asyncio.ensure_future(harness.sync.finish())
     asyncio.get_running_loop().call_soon(harness.finish_thread)
     await waiting

@@ -13,6 +13,11 @@ from tests.support.fakes.files import FaultyFiles, Stopped, keep_everything
 DIRECTORY = "data/wal"
 
 
+@pytest.fixture
+def files() -> FaultyFiles:
+    return FaultyFiles()
+
+
 def open_wal(
     files: FaultyFiles, segment_bytes: int = 4096, node_id: str = "node-a", log: list[str] | None = None
 ) -> Wal:
@@ -33,6 +38,12 @@ def append_entries(wal: Wal, first: int, last: int, term: int = 1, size_bytes: i
         wal.append(f"{index}/{term}".encode().ljust(size_bytes, b"."), index, term)
 
 
+def append_and_sync_each(wal: Wal, first: int, last: int, term: int = 1, size_bytes: int = 20) -> None:
+    for index in range(first, last + 1):
+        append_entries(wal, index, index, term, size_bytes)
+        wal.sync()
+
+
 def segments(files: FaultyFiles) -> list[str]:
     return [name for name in files.list_dir(DIRECTORY) if name.endswith(".wal")]
 
@@ -40,8 +51,7 @@ def segments(files: FaultyFiles) -> list[str]:
 # --- content ----------------------------------------------------------------------------------------------------------
 
 
-def test_new_log_is_empty_and_keeps_its_node_id() -> None:
-    files = FaultyFiles()
+def test_new_log_is_empty_and_keeps_its_node_id(files: FaultyFiles) -> None:
     wal = open_wal(files)
     assert (wal.first_index, wal.last_index, wal.last_term, wal.durable_index) == (0, 0, 0, 0)
     assert (wal.term, wal.voted_for, wal.entries, wal.size_bytes) == (0, None, [], 0)
@@ -50,8 +60,7 @@ def test_new_log_is_empty_and_keeps_its_node_id() -> None:
     assert reopen(files).node_id == "node-a"
 
 
-def test_entries_term_and_vote_survive_power_loss() -> None:
-    files = FaultyFiles()
+def test_entries_term_and_vote_survive_power_loss(files: FaultyFiles) -> None:
     wal = open_wal(files)
     wal.set_term(3, "n2")
     append_entries(wal, 1, 5, term=3)
@@ -68,8 +77,7 @@ def test_entries_term_and_vote_survive_power_loss() -> None:
     assert (reopen(files).term, reopen(files).voted_for) == (4, None)
 
 
-def test_unsynced_entries_survive_kill_but_not_power_loss() -> None:
-    files = FaultyFiles()
+def test_unsynced_entries_survive_kill_but_not_power_loss(files: FaultyFiles) -> None:
     wal = open_wal(files)
     append_entries(wal, 1, 3)
     wal.sync()
@@ -118,8 +126,7 @@ def test_sync_advances_durable_index() -> None:
     assert (wal.durable_index, wal.synced_position) == (3, wal.position)
 
 
-def test_truncation_lowers_durable_index() -> None:
-    files = FaultyFiles()
+def test_truncation_lowers_durable_index(files: FaultyFiles) -> None:
     wal = open_wal(files)
     append_entries(wal, 1, 9)
     wal.sync()
@@ -135,8 +142,7 @@ def test_truncation_lowers_durable_index() -> None:
     assert wal.position == wal.synced_position
 
 
-def test_appends_are_accepted_during_sync() -> None:
-    files = FaultyFiles()
+def test_appends_are_accepted_during_sync(files: FaultyFiles) -> None:
     wal = open_wal(files)
     append_entries(wal, 1, 3)
     work = wal.start_sync()
@@ -180,8 +186,7 @@ def test_reset_during_sync_clears_durable_index() -> None:
     assert wal.durable_index == 40
 
 
-def test_sync_costs_one_write_and_one_fsync() -> None:
-    files = FaultyFiles()
+def test_sync_costs_one_write_and_one_fsync(files: FaultyFiles) -> None:
     wal = open_wal(files)
     syncs, operations = files.sync_count, files.operation_count
     append_entries(wal, 1, 50)
@@ -198,8 +203,7 @@ def test_sync_costs_one_write_and_one_fsync() -> None:
 # --- segments ---------------------------------------------------------------------------------------------------------
 
 
-def test_segment_rollover_needs_no_extra_sync() -> None:
-    files = FaultyFiles()
+def test_segment_rollover_needs_no_extra_sync(files: FaultyFiles) -> None:
     wal = open_wal(files, segment_bytes=600)
     wal.set_term(1, "n1")
     for index in range(1, 41):
@@ -216,25 +220,19 @@ def test_segment_rollover_needs_no_extra_sync() -> None:
     assert reopen(files, segment_bytes=600).last_index == 60
 
 
-def test_oversized_batch_gets_its_own_segment() -> None:
-    files = FaultyFiles()
+def test_oversized_batch_gets_its_own_segment(files: FaultyFiles) -> None:
     wal = open_wal(files, segment_bytes=600)
-    for index in range(1, 5):
-        append_entries(wal, index, index, size_bytes=2000)
-        wal.sync()
+    append_and_sync_each(wal, 1, 4, size_bytes=2000)
     assert len(segments(files)) == 4
     assert all(files.size(f"{DIRECTORY}/{name}") < 2200 for name in segments(files))
     entries = list(wal.entries)
     assert reopen(files, segment_bytes=600).entries == entries
 
 
-def test_removing_segments_keeps_term_and_vote() -> None:
-    files = FaultyFiles()
+def test_removing_segments_keeps_term_and_vote(files: FaultyFiles) -> None:
     wal = open_wal(files, segment_bytes=600)
     wal.set_term(7, "n2")
-    for index in range(1, 41):
-        append_entries(wal, index, index, term=7)
-        wal.sync()
+    append_and_sync_each(wal, 1, 40, term=7)
     before = segments(files)
     wal.drop_before(35, 0)
     assert (wal.first_index, wal.last_index, wal.size_bytes) == (35, 40, 6 * 20)
@@ -249,14 +247,11 @@ def test_removing_segments_keeps_term_and_vote() -> None:
     assert reopen(files, segment_bytes=600).last_index == 42
 
 
-def test_segments_are_removed_in_thread_if_available() -> None:
-    files = FaultyFiles()
+def test_segments_are_removed_in_thread_if_available(files: FaultyFiles) -> None:
     files.make_dirs("data")
     thread_jobs: list[Callable[[], None]] = []
     wal = Wal.open(files, DIRECTORY, node_id="n", segment_bytes=300, in_thread=thread_jobs.append)
-    for index in range(1, 20):
-        append_entries(wal, index, index)
-        wal.sync()
+    append_and_sync_each(wal, 1, 19)
     before = segments(files)
     wal.drop_before(19, 0)
     wal.sync()
@@ -270,9 +265,7 @@ def test_drop_before_keeps_entries_from_given_index() -> None:
     for index in range(2, 40):
         files = FaultyFiles()
         wal = open_wal(files, segment_bytes=300)
-        for step in range(1, 40):
-            append_entries(wal, step, step)
-            wal.sync()
+        append_and_sync_each(wal, 1, 39)
         wal.drop_before(index, 0)
         wal.sync()
         wal = reopen(files, segment_bytes=300)
@@ -296,8 +289,7 @@ def test_drop_before_retains_tail_for_lagging_peers() -> None:
     assert (wal.first_index, wal.last_index, wal.size_bytes) == (100, 100, 10)  # the last entry always stays
 
 
-def test_log_emptied_by_truncation_stays_empty_after_opening() -> None:
-    files = FaultyFiles()
+def test_log_emptied_by_truncation_stays_empty_after_opening(files: FaultyFiles) -> None:
     wal = open_wal(files)
     append_entries(wal, 1, 20)
     wal.drop_before(10, 0)
@@ -311,12 +303,9 @@ def test_log_emptied_by_truncation_stays_empty_after_opening() -> None:
     assert reopen(files).first_index == 30
 
 
-def test_reset_leaves_single_entry() -> None:
-    files = FaultyFiles()
+def test_reset_leaves_single_entry(files: FaultyFiles) -> None:
     wal = open_wal(files, segment_bytes=600)
-    for index in range(1, 30):
-        append_entries(wal, index, index)
-        wal.sync()
+    append_and_sync_each(wal, 1, 29)
     wal.reset(500, 9)
     assert (wal.entries, wal.first_index, wal.last_term, wal.size_bytes) == ([(b"\x01", 500, 9)], 500, 9, 1)
     assert wal.durable_index == 0
@@ -330,8 +319,7 @@ def test_reset_leaves_single_entry() -> None:
     assert reopen(files, segment_bytes=600).entries == entries
 
 
-def test_reset_to_later_term_records_that_term_without_vote() -> None:
-    files = FaultyFiles()
+def test_reset_to_later_term_records_that_term_without_vote(files: FaultyFiles) -> None:
     wal = open_wal(files)
     wal.set_term(3, "b")
     wal.reset(10, 2)
@@ -342,8 +330,7 @@ def test_reset_to_later_term_records_that_term_without_vote() -> None:
     assert reopen(files).term == 5
 
 
-def test_unfinished_segment_is_deleted() -> None:
-    files = FaultyFiles()
+def test_unfinished_segment_is_deleted(files: FaultyFiles) -> None:
     wal = open_wal(files)
     append_entries(wal, 1, 3)
     wal.sync()
@@ -353,8 +340,7 @@ def test_unfinished_segment_is_deleted() -> None:
     assert not files.exists(f"{DIRECTORY}/next.tmp")
 
 
-def test_open_syncs_directory_entry_of_last_segment() -> None:
-    files = FaultyFiles()
+def test_open_syncs_directory_entry_of_last_segment(files: FaultyFiles) -> None:
     wal = open_wal(files, segment_bytes=300)
     append_entries(wal, 1, 2)
     wal.sync()
@@ -369,12 +355,9 @@ def test_open_syncs_directory_entry_of_last_segment() -> None:
     assert reopen(files, segment_bytes=300).last_index == 6
 
 
-def test_open_completes_interrupted_segment_removal() -> None:
-    files = FaultyFiles()
+def test_open_completes_interrupted_segment_removal(files: FaultyFiles) -> None:
     wal = open_wal(files, segment_bytes=600)
-    for index in range(1, 41):
-        append_entries(wal, index, index)
-        wal.sync()
+    append_and_sync_each(wal, 1, 40)
     before_drop = files.image()
     wal.drop_before(40, 0)
     wal.sync()
@@ -428,8 +411,7 @@ def test_no_log_is_created_on_full_disk() -> None:
     assert open_wal(files).entries == []
 
 
-def test_failed_sync_is_not_retried() -> None:
-    files = FaultyFiles()
+def test_failed_sync_is_not_retried(files: FaultyFiles) -> None:
     wal = open_wal(files)
     append_entries(wal, 1, 3)
     wal.sync()
@@ -447,8 +429,7 @@ def test_failed_sync_is_not_retried() -> None:
     assert reopen(files).last_index >= 3
 
 
-def test_open_rewrites_last_batch_after_failed_sync() -> None:
-    files = FaultyFiles()
+def test_open_rewrites_last_batch_after_failed_sync(files: FaultyFiles) -> None:
     wal = open_wal(files, segment_bytes=1 << 16)
     append_entries(wal, 1, 3)
     wal.sync()
@@ -463,8 +444,7 @@ def test_open_rewrites_last_batch_after_failed_sync() -> None:
     assert reopen(files, segment_bytes=1 << 16).last_index == 200
 
 
-def test_threaded_sync_failure_marks_log_as_failed() -> None:
-    files = FaultyFiles()
+def test_threaded_sync_failure_marks_log_as_failed(files: FaultyFiles) -> None:
     wal = open_wal(files)
     append_entries(wal, 1, 3)
     work = wal.start_sync()
@@ -478,8 +458,7 @@ def test_threaded_sync_failure_marks_log_as_failed() -> None:
         wal.sync()
 
 
-def test_failed_segment_creation_keeps_synced_entries() -> None:
-    files = FaultyFiles()
+def test_failed_segment_creation_keeps_synced_entries(files: FaultyFiles) -> None:
     wal = open_wal(files, segment_bytes=600)
     append_entries(wal, 1, 8)
     wal.sync()
@@ -492,12 +471,11 @@ def test_failed_segment_creation_keeps_synced_entries() -> None:
     assert reopen(files, segment_bytes=600).last_index == 8
 
 
-def test_failed_segment_removal_fails_log_but_keeps_entries(monkeypatch: pytest.MonkeyPatch) -> None:
-    files = FaultyFiles()
+def test_failed_segment_removal_fails_log_but_keeps_entries(
+    files: FaultyFiles, monkeypatch: pytest.MonkeyPatch
+) -> None:
     wal = open_wal(files, segment_bytes=300)
-    for index in range(1, 20):
-        append_entries(wal, index, index)
-        wal.sync()
+    append_and_sync_each(wal, 1, 19)
     wal.drop_before(19, 0)
     before = segments(files)
 
@@ -526,12 +504,9 @@ def test_newer_format_is_rejected_with_its_version() -> None:
     assert caught.value.code == "data_format_newer"
 
 
-def test_missing_segment_is_reported_as_damage() -> None:
-    files = FaultyFiles()
+def test_missing_segment_is_reported_as_damage(files: FaultyFiles) -> None:
     wal = open_wal(files, segment_bytes=600)
-    for index in range(1, 41):
-        append_entries(wal, index, index)
-        wal.sync()
+    append_and_sync_each(wal, 1, 40)
     wal.close()
     image = files.image()
     for missing in sorted(image)[:-1]:
@@ -546,9 +521,7 @@ def test_segment_from_another_log_is_reported_as_damage() -> None:
     for node_id in ("node-a", "node-b"):
         files = FaultyFiles()
         wal = open_wal(files, segment_bytes=600, node_id=node_id)
-        for index in range(1, 21):
-            append_entries(wal, index, index)
-            wal.sync()
+        append_and_sync_each(wal, 1, 20)
         images.append(files.image())
     first = min(images[0])
     with pytest.raises(StartupError, match="does not continue") as caught:
@@ -556,8 +529,7 @@ def test_segment_from_another_log_is_reported_as_damage() -> None:
     assert caught.value.code == "wal_damaged"
 
 
-def test_unreadable_segment_is_reported_as_damage(monkeypatch: pytest.MonkeyPatch) -> None:
-    files = FaultyFiles()
+def test_unreadable_segment_is_reported_as_damage(files: FaultyFiles, monkeypatch: pytest.MonkeyPatch) -> None:
     open_wal(files).close()
 
     def fail(path: str) -> bytes:
@@ -572,8 +544,7 @@ def test_unreadable_segment_is_reported_as_damage(monkeypatch: pytest.MonkeyPatc
 # --- closing ----------------------------------------------------------------------------------------------------------
 
 
-def test_closing_makes_everything_durable() -> None:
-    files = FaultyFiles()
+def test_closing_makes_everything_durable(files: FaultyFiles) -> None:
     wal = open_wal(files)
     append_entries(wal, 1, 3)
     wal.close()

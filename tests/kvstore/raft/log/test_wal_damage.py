@@ -83,15 +83,19 @@ def end_of_records(image: dict[str, bytes], path: str) -> int:
 # --- torn writes ------------------------------------------------------------------------------------------------------
 
 
-def unsynced_last_batch(segment_bytes: int) -> FaultyFiles:
-    files = FaultyFiles()
-    wal = write_log(files, segment_bytes)
-    add_last_batch(wal)
+def write_without_sync(wal: Wal, files: FaultyFiles) -> None:
     work = wal.start_sync()
     assert work is not None
     files.stop_after = files.operation_count + 1  # after the write, before the sync
     with pytest.raises(Stopped):
         work()
+
+
+def unsynced_last_batch(segment_bytes: int) -> FaultyFiles:
+    files = FaultyFiles()
+    wal = write_log(files, segment_bytes)
+    add_last_batch(wal)
+    write_without_sync(wal, files)
     return files
 
 
@@ -142,11 +146,7 @@ def test_log_recovers_whichever_unsynced_sectors_survive(seed: int) -> None:
     wal = write_log(files, segment_bytes=1 << 14)
     for index in range(SYNCED_INDEX + 1, LAST_INDEX + 1):
         wal.append(*entry(index, 2, 700))
-    work = wal.start_sync()
-    assert work is not None
-    files.stop_after = files.operation_count + 1
-    with pytest.raises(Stopped):
-        work()
+    write_without_sync(wal, files)
     files.crash(keep_random(files.rng))
     wal = open_wal(files, segment_bytes=1 << 14)
     assert SYNCED_INDEX <= wal.last_index <= LAST_INDEX
@@ -170,11 +170,7 @@ def test_stale_records_after_torn_tail_never_reappear() -> None:
     sizes = [100_000, second_bytes, 1000, 1000]
     for index, size_bytes in enumerate(sizes, 1):
         wal.append(*entry(index, 1, size_bytes))
-    work = wal.start_sync()
-    assert work is not None
-    files.stop_after = files.operation_count + 1
-    with pytest.raises(Stopped):
-        work()
+    write_without_sync(wal, files)
 
     def lose_second_entry(path: str, offset: int, old: bytes, new: bytes) -> bytes:
         return old if 110_000 < offset < 200_000 else new

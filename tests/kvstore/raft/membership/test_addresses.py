@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from kvstore.raft.model.members import Configuration
-from tests.kvstore.raft.cluster import Cluster
+from tests.kvstore.raft.cluster import Cluster, three_node_cluster
 
 OLD_ADDRESSES = {name: f"{name}:1" for name in "abc"}
 NEW_ADDRESSES = {name: f"{name}:2" for name in "abc"}
@@ -17,8 +17,7 @@ SWAPPED_ADDRESSES = {"a": "b:1", "b": "c:1", "c": "a:1"}
 
 def start_cluster() -> Cluster:
     """Start a, b and c at their old addresses, and wait until their node ids are recorded."""
-    cluster = Cluster()
-    cluster.start("a", "b", "c")
+    cluster = three_node_cluster()
     cluster.elect()
     cluster.until(lambda: all(member.node_id for node in cluster.nodes.values() for member in node.members))
     cluster.commit("before")

@@ -22,7 +22,7 @@ from kvstore.raft.wire.connection import HANDSHAKE_BYTES_MAX, Hello
 from kvstore.raft.wire.messages import AppendEntries, Message, PreVoteReply, ReadProbe, RequestVote, TermNotice
 from kvstore.raft.wire.transport import Identity, Purpose, Transport
 from tests.kvstore.raft.cluster import Cluster, ScriptedPeer
-from tests.kvstore.raft.fixtures import NOOP, configuration, data
+from tests.kvstore.raft.fixtures import NOOP, NullPeerHandler, configuration, data
 from tests.kvstore.raft.membership.test_membership import add_learner, has_caught_up, promote, remove, start_cluster
 from tests.support.fakes.network import run
 
@@ -30,7 +30,7 @@ HUGE_LOG_POSITION = (1 << 61, 1 << 61)
 ATTACKER_KEY = proofs.NodeKey(bytes(32))
 
 
-class Attacker:
+class Attacker(NullPeerHandler):
     """Connects to `victim` from the host `evil`, signs with `key`, and records everything that it receives."""
 
     def __init__(self, cluster: Cluster, victim: str, identity: Identity, key: proofs.NodeKey) -> None:
@@ -57,16 +57,6 @@ class Attacker:
             self.transport.send(self.victim, messages.encode(message))
         self.cluster.time.advance(0.2)
         self.transport.stop()
-
-    def accept(self, identity: Identity) -> None:
-        return None
-
-    check_peer = accept
-
-    def peer_up(self, name: str) -> None:
-        return
-
-    peer_down = peer_drained = peer_up
 
     def received(self, name: str, body: bytes) -> None:
         self.inbox.append(body)

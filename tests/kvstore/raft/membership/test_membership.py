@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from kvstore.protocol.model import Member
 from kvstore.raft.node import RaftNode
-from tests.kvstore.raft.cluster import Cluster
+from tests.kvstore.raft.cluster import Cluster, cluster_led_by
 from tests.kvstore.raft.fixtures import Outcome, configuration
 
 
 def start_cluster() -> tuple[Cluster, RaftNode]:
     """Start a, b and c with a as the leader, and wait until their node ids are recorded."""
-    cluster = Cluster()
-    cluster.start("a", "b", "c")
-    leader = cluster.make_leader("a")
+    cluster, leader = cluster_led_by("a")
     cluster.until(lambda: all(member.node_id for node in cluster.nodes.values() for member in node.members))
     cluster.commit(*range(30))
     return cluster, leader

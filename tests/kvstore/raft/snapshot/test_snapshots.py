@@ -11,14 +11,12 @@ from kvstore.raft.log.record_format import decode_payload
 from kvstore.raft.model.fsm import Checkpoint
 from kvstore.raft.node import RaftNode
 from kvstore.raft.replicas import LOG_MARGIN_BYTES, SNAPSHOT_BACKOFF_S
-from tests.kvstore.raft.cluster import Cluster
+from tests.kvstore.raft.cluster import Cluster, cluster_led_by
 
 
 def cluster_with_lagging_node() -> tuple[Cluster, RaftNode, RaftNode]:
     """Return the cluster, its leader a, and node c, which has just restarted and needs a snapshot."""
-    cluster = Cluster()
-    cluster.start("a", "b", "c")
-    leader = cluster.make_leader("a")
+    cluster, leader = cluster_led_by("a")
     cluster.crash_and_compact_others("c")
     (node,) = cluster.start("c")
     return cluster, leader, node
@@ -96,9 +94,7 @@ def cluster_with_slow_link(monkeypatch: pytest.MonkeyPatch, write_ratio: float) 
     monkeypatch.setattr("kvstore.raft.flush.LOG_TAIL_BYTES", 0)
     monkeypatch.setattr("kvstore.raft.replicas.LOG_MARGIN_BYTES", 10_000)
     monkeypatch.setattr("kvstore.raft.log.wal.MEMORY_BYTES_MAX", 10_000)
-    cluster = Cluster()
-    cluster.start("a", "b", "c")
-    leader = cluster.make_leader("a")
+    cluster, leader = cluster_led_by("a")
     cluster.commit("x" * 200_000)
     cluster.crash_and_compact_others("c")
     cluster.machine("a").flush_every = 2

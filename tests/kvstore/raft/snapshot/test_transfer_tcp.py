@@ -15,11 +15,12 @@ from kvstore.raft.model.fsm import Checkpoint
 from kvstore.raft.snapshot.snapshots import Snapshots, StateDirectory
 from kvstore.raft.wire.transport import Identity, Transport
 from kvstore.system.env import Environment, LoopScheduler, SystemClock, SystemFiles, TcpNetwork
+from tests.kvstore.raft.fixtures import NullPeerHandler
 from tests.kvstore.raft.snapshot.world import MIB, FileMachine, sample_files
 from tests.support.patience import until
 
 
-class Node:
+class Node(NullPeerHandler):
     def __init__(self, env: Environment, name: str, data: Path, state: dict[str, bytes]) -> None:
         self.name = name
         self.data = data / name
@@ -30,22 +31,8 @@ class Node:
         self.transport = Transport(env, Identity("c", name, f"id-{name}"), "127.0.0.1:0", self, LibraryLog())
         self.snapshots = Snapshots(env, self.machine, self.directory, self.transport, self, LibraryLog())
 
-    def accept(self, identity: Identity) -> tuple[str, str] | None:
-        return None
-
-    check_peer = accept
-
     def peer_up(self, name: str) -> None:
         self.connected_peers.add(name)
-
-    def peer_down(self, name: str) -> None:
-        pass
-
-    def peer_drained(self, name: str) -> None:
-        pass
-
-    def received(self, name: str, body: bytes) -> None:
-        pass
 
     def snapshot_offered(self, peer: str, checkpoint: Checkpoint) -> KvError | None:
         return None

@@ -14,6 +14,7 @@ from kvstore.raft.model.fsm import Checkpoint, EntryKind
 from kvstore.raft.snapshot.snapshots import Snapshots, StateDirectory
 from kvstore.raft.wire.transport import Identity, Transport
 from kvstore.system.env import Environment, Files
+from tests.kvstore.raft.fixtures import NullPeerHandler
 from tests.support.fakes.files import FaultyFiles
 from tests.support.fakes.network import FakeNetwork, VirtualTime, run
 
@@ -83,7 +84,7 @@ class FileMachine:
         pass
 
 
-class Node:
+class Node(NullPeerHandler):
     def __init__(self, world: World, name: str, state: dict[str, bytes], index: int, bytes_per_s: int) -> None:
         self.name = name
         self.time = world.time
@@ -107,26 +108,8 @@ class Node:
         )
         run(self.transport.start())
 
-    # --- called by the transport --------------------------------------------------------------------------------------
-
-    def accept(self, identity: Identity) -> tuple[str, str] | None:
-        return None
-
-    check_peer = accept
-
-    def peer_up(self, name: str) -> None:
-        pass
-
-    def peer_down(self, name: str) -> None:
-        pass
-
-    def peer_drained(self, name: str) -> None:
-        pass
-
     def received(self, name: str, body: bytes) -> None:
         self.bodies.append((self.time.now_s, body))
-
-    # --- called by the snapshots --------------------------------------------------------------------------------------
 
     def snapshot_offered(self, peer: str, checkpoint: Checkpoint) -> KvError | None:
         self.offers.append((peer, checkpoint))
@@ -150,8 +133,6 @@ class Node:
             self.deferred_installs.append(install)
         else:
             install()
-
-    # --- for the tests ------------------------------------------------------------------------------------------------
 
     def send(self, peer: str) -> None:
         self.results.pop(peer, None)

@@ -2,6 +2,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from kvstore.raft.wire import messages
 from kvstore.raft.wire.messages import AppendEntries, AppendReply, Message, ReadProbe, TermNotice, VoteReply
 from kvstore.raft.wire.outbox import PEER_ITERATION_BYTES_MAX, Outbox
@@ -25,6 +27,11 @@ class FakeWire:
         return [(peer, messages.decode(body)) for peer, body in self.bodies]
 
 
+@pytest.fixture
+def wire() -> FakeWire:
+    return FakeWire()
+
+
 def engine_append(previous: int, *entries: bytes, commit: int = 1, term: int = 3) -> dict[str, Any]:
     """Return an append in pysyncobj's format."""
     return {
@@ -37,8 +44,7 @@ def engine_append(previous: int, *entries: bytes, commit: int = 1, term: int = 3
     }
 
 
-def test_message_is_held_until_its_log_position_is_synced() -> None:
-    wire = FakeWire()
+def test_message_is_held_until_its_log_position_is_synced(wire: FakeWire) -> None:
     wire.outbox.add("a", AppendReply(3, 5, True), 100)
     wire.outbox.add("a", TermNotice(3), 0)
     wire.outbox.send_ready(99)
@@ -49,8 +55,7 @@ def test_message_is_held_until_its_log_position_is_synced() -> None:
     assert len(wire.outbox) == 0
 
 
-def test_messages_to_one_peer_keep_their_order() -> None:
-    wire = FakeWire()
+def test_messages_to_one_peer_keep_their_order(wire: FakeWire) -> None:
     for number in range(5):
         wire.outbox.add("a", AppendReply(3, number, True), number)
     wire.outbox.send_ready(2)
@@ -58,8 +63,7 @@ def test_messages_to_one_peer_keep_their_order() -> None:
     assert [message for _, message in wire.messages] == [AppendReply(3, number, True) for number in range(5)]
 
 
-def test_engine_append_is_converted_to_wire_format() -> None:
-    wire = FakeWire()
+def test_engine_append_is_converted_to_wire_format(wire: FakeWire) -> None:
     assert wire.outbox.add_append("a", engine_append(7, data("x"), data("y"), commit=6), 0)
     wire.outbox.send_ready(0)
     assert wire.messages == [("a", AppendEntries(3, 6, 7, 2, ((3, data("x")), (3, data("y")))))]
@@ -77,16 +81,14 @@ def test_append_with_entries_supersedes_heartbeat() -> None:
         assert message.entries
 
 
-def test_appends_to_other_peers_do_not_replace_heartbeat() -> None:
-    wire = FakeWire()
+def test_appends_to_other_peers_do_not_replace_heartbeat(wire: FakeWire) -> None:
     wire.outbox.add_append("a", engine_append(7, data("x")), 0)
     wire.outbox.add_append("b", engine_append(8), 0)
     wire.outbox.send_ready(0)
     assert [peer for peer, _ in wire.messages] == ["a", "b"]
 
 
-def test_append_to_several_peers_is_encoded_once() -> None:
-    wire = FakeWire()
+def test_append_to_several_peers_is_encoded_once(wire: FakeWire) -> None:
     for peer in "abc":
         wire.outbox.add_append(peer, engine_append(7, data("x")), 0)
     wire.outbox.send_ready(0)
@@ -94,8 +96,7 @@ def test_append_to_several_peers_is_encoded_once() -> None:
     assert all(body is first for body in others)
 
 
-def test_different_appends_are_encoded_separately() -> None:
-    wire = FakeWire()
+def test_different_appends_are_encoded_separately(wire: FakeWire) -> None:
     wire.outbox.add_append("a", engine_append(7, data("x")), 0)
     wire.outbox.add_append("b", engine_append(8, data("y")), 0)
     wire.outbox.add_append("c", engine_append(8, data("y"), commit=2), 0)
@@ -103,8 +104,7 @@ def test_different_appends_are_encoded_separately() -> None:
     assert len({body for _, body in wire.bodies}) == 3
 
 
-def test_bytes_per_peer_per_iteration_are_bounded() -> None:
-    wire = FakeWire()
+def test_bytes_per_peer_per_iteration_are_bounded(wire: FakeWire) -> None:
     large_entry = bytes(PEER_ITERATION_BYTES_MAX // 2)
     assert wire.outbox.add_append("a", engine_append(7, large_entry), 0)
     assert not wire.outbox.add_append("a", engine_append(8, large_entry), 0)
@@ -115,8 +115,7 @@ def test_bytes_per_peer_per_iteration_are_bounded() -> None:
     assert wire.outbox.add_append("a", engine_append(9, large_entry), 0)
 
 
-def test_first_unsent_index_is_reported_if_peer_queue_is_full() -> None:
-    wire = FakeWire()
+def test_first_unsent_index_is_reported_if_peer_queue_is_full(wire: FakeWire) -> None:
     wire.full_peers.add("a")
     wire.outbox.add_append("a", engine_append(7, data("x")), 0)
     wire.outbox.add_append("a", engine_append(8, data("y")), 0)
@@ -126,8 +125,7 @@ def test_first_unsent_index_is_reported_if_peer_queue_is_full() -> None:
     assert len(wire.outbox) == 0
 
 
-def test_full_queue_drops_ready_append_but_not_held_one() -> None:
-    wire = FakeWire()
+def test_full_queue_drops_ready_append_but_not_held_one(wire: FakeWire) -> None:
     wire.full_peers.add("a")
     wire.outbox.add_append("a", engine_append(7, data("x")), 0)
     wire.outbox.add_append("a", engine_append(8, data("y")), 50)
@@ -137,16 +135,14 @@ def test_full_queue_drops_ready_append_but_not_held_one() -> None:
     assert [message.prev_index for _, message in wire.messages if isinstance(message, AppendEntries)] == [8]
 
 
-def test_reply_is_dropped_if_peer_queue_is_full() -> None:
-    wire = FakeWire()
+def test_reply_is_dropped_if_peer_queue_is_full(wire: FakeWire) -> None:
     wire.full_peers.add("a")
     wire.outbox.add("a", AppendReply(3, 5, True), 0)
     assert wire.outbox.send_ready(0) == {}
     assert len(wire.outbox) == 0
 
 
-def test_messages_from_earlier_term_are_dropped() -> None:
-    wire = FakeWire()
+def test_messages_from_earlier_term_are_dropped(wire: FakeWire) -> None:
     wire.outbox.add("a", AppendReply(3, 5, True), 100)
     wire.outbox.add("a", VoteReply(4), 100)
     wire.outbox.add_append("a", engine_append(7, data("x"), term=3), 100)
@@ -156,8 +152,7 @@ def test_messages_from_earlier_term_are_dropped() -> None:
     assert wire.messages == [("a", VoteReply(4)), ("a", ReadProbe(4, 1))]
 
 
-def test_clear_discards_all_messages() -> None:
-    wire = FakeWire()
+def test_clear_discards_all_messages(wire: FakeWire) -> None:
     wire.outbox.add("a", VoteReply(4), 0)
     wire.outbox.add_append("a", engine_append(7), 0)
     wire.outbox.clear()

@@ -13,13 +13,12 @@ from kvstore.raft.wire.transport import STARTUP_GRACE_S, Identity, Transport
 from kvstore.system.env import Environment, SystemFiles
 from kvstore.system.tls.transport import Tls
 from tests.kvstore.raft import cluster as raft_cluster
+from tests.kvstore.raft.fixtures import NullPeerHandler
 from tests.support.fakes.network import FakeNetwork, VirtualTime, run
 from tests.support.fakes.pki import Pki
 
 
-class Node:
-    """A transport whose handler accepts every identity."""
-
+class Node(NullPeerHandler):
     def __init__(self, cluster: Cluster, name: str, tls: Tls | None) -> None:
         self.name = name
         self.connected_peers: set[str] = set()
@@ -32,18 +31,11 @@ class Node:
         run(self.transport.start())
         self.transport.set_peers({other: f"{other}:1" for other in cluster.names if other != name})
 
-    def accept(self, identity: Identity) -> tuple[str, str] | None:
-        return None
-
-    check_peer = accept
-
     def peer_up(self, name: str) -> None:
         self.connected_peers.add(name)
 
     def peer_down(self, name: str) -> None:
         self.connected_peers.discard(name)
-
-    def peer_drained(self, name: str) -> None: ...
 
     def received(self, name: str, body: bytes) -> None:
         self.inbox.append((name, body))

@@ -16,10 +16,11 @@ from kvstore.protocol.errors import StartupError
 from kvstore.raft.wire.transport import HANDSHAKE_GRACE_S, Identity, Transport
 from kvstore.system.dialling import AddressInfo, Dialler
 from kvstore.system.env import Environment, LoopScheduler, SystemClock, SystemFiles, TcpNetwork
+from tests.kvstore.raft.fixtures import NullPeerHandler
 from tests.support.patience import PATIENCE_S, until
 
 
-class Node:
+class Node(NullPeerHandler):
     def __init__(self, env: Environment, name: str, address: str = "127.0.0.1:0") -> None:
         self.name = name
         self.up_events: list[str] = []
@@ -27,11 +28,6 @@ class Node:
         self.drain_count = 0
         self.bodies: list[bytes] = []
         self.transport = Transport(env, Identity("c", name, f"id-{name}"), address, self, LibraryLog())
-
-    def accept(self, identity: Identity) -> tuple[str, str] | None:
-        return None
-
-    check_peer = accept
 
     def peer_up(self, name: str) -> None:
         self.up_events.append(name)

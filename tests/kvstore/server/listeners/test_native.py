@@ -114,12 +114,16 @@ class Setup:
         return dict(self.listener.stats().invalid_input)
 
 
+@pytest.fixture
+def setup() -> Setup:
+    return Setup()
+
+
 def write(request_id: int, value: bytes = b"v") -> codec.Write:
     return codec.Write(request_id, 1, request_id, 1, Raw(codec.encode_request(model.Put(b"k", value))))
 
 
-def test_pipelined_requests_may_complete_out_of_order() -> None:
-    setup = Setup()
+def test_pipelined_requests_may_complete_out_of_order(setup: Setup) -> None:
     caller = setup.connect()
     caller.send(write(1), write(2), write(3))
     setup.world.advance(0.1)
@@ -132,8 +136,7 @@ def test_pipelined_requests_may_complete_out_of_order() -> None:
     assert caller.read_count == 1, "responses from one iteration should share a write"
 
 
-def test_frames_may_arrive_byte_by_byte() -> None:
-    setup = Setup()
+def test_frames_may_arrive_byte_by_byte(setup: Setup) -> None:
     caller = setup.connect()
     for byte in codec.encode_frame(write(5)):
         caller.transport.write(bytes([byte]))
@@ -155,8 +158,7 @@ def test_frames_may_arrive_byte_by_byte() -> None:
         (codec.encode_frame(codec.Hello(1, 2, "theirs")), "wrong_cluster"),
     ],
 )
-def test_junk_closes_its_connection_and_no_other(data: bytes, code: str) -> None:
-    setup = Setup()
+def test_junk_closes_its_connection_and_no_other(setup: Setup, data: bytes, code: str) -> None:
     good, bad = setup.connect(), setup.connect(send_hello=False)
     bad.transport.write(data)
     setup.world.advance(0.1)
@@ -172,8 +174,7 @@ def test_junk_closes_its_connection_and_no_other(data: bytes, code: str) -> None
     assert setup.listener.stats().connections == 1
 
 
-def test_hello_during_startup_is_not_counted_as_invalid() -> None:
-    setup = Setup()
+def test_hello_during_startup_is_not_counted_as_invalid(setup: Setup) -> None:
     setup.node.is_starting = True
     early = setup.connect(send_hello=False)
     early.send(codec.Hello(1, codec.PROTOCOL_VERSION))
@@ -184,8 +185,7 @@ def test_hello_during_startup_is_not_counted_as_invalid() -> None:
 
 
 @pytest.mark.parametrize("frame", [codec.Hello(2, 2), write(0), write(-3)])
-def test_duplicate_hello_or_non_positive_id_is_malformed(frame: codec.ClientFrame) -> None:
-    setup = Setup()
+def test_duplicate_hello_or_non_positive_id_is_malformed(setup: Setup, frame: codec.ClientFrame) -> None:
     caller = setup.connect()
     caller.send(frame)
     setup.world.advance(0.1)
@@ -193,8 +193,7 @@ def test_duplicate_hello_or_non_positive_id_is_malformed(frame: codec.ClientFram
     assert caller.is_closed
 
 
-def test_only_requests_before_junk_are_handled() -> None:
-    setup = Setup()
+def test_only_requests_before_junk_are_handled(setup: Setup) -> None:
     caller = setup.connect()
     caller.transport.write(codec.encode_frame(write(1)) + b"\x00\x00\x00\x02\xc1\xc1" + codec.encode_frame(write(2)))
     setup.world.advance(0.1)
@@ -204,8 +203,7 @@ def test_only_requests_before_junk_are_handled() -> None:
     assert caller.is_closed
 
 
-def test_junk_connections_are_counted_and_logging_is_rate_limited() -> None:
-    setup = Setup()
+def test_junk_connections_are_counted_and_logging_is_rate_limited(setup: Setup) -> None:
     for _ in range(300):
         setup.connect(send_hello=False).transport.write(b"\x7f\xff\xff\xff")
         setup.world.advance(0.01)
@@ -217,8 +215,7 @@ def test_junk_connections_are_counted_and_logging_is_rate_limited() -> None:
     assert lines[0]["code"] == "frame_too_large"
 
 
-def test_connection_without_hello_times_out() -> None:
-    setup = Setup()
+def test_connection_without_hello_times_out(setup: Setup) -> None:
     caller = setup.connect(send_hello=False)
     setup.world.advance(native.HELLO_TIMEOUT_S - 1)
     assert not caller.is_closed
@@ -227,15 +224,13 @@ def test_connection_without_hello_times_out() -> None:
     assert setup.invalid_input() == {"malformed_frame": 1}
 
 
-def test_idle_connection_stays_open() -> None:
-    setup = Setup()
+def test_idle_connection_stays_open(setup: Setup) -> None:
     caller = setup.connect()
     setup.world.advance(3600)
     assert not caller.is_closed
 
 
-def test_reading_pauses_at_in_flight_request_limit() -> None:
-    setup = Setup()
+def test_reading_pauses_at_in_flight_request_limit(setup: Setup) -> None:
     caller = setup.connect()
     total = 3 * native.IN_FLIGHT_MAX
     for request_id in range(1, total + 1):
@@ -445,8 +440,7 @@ def test_stopping_listener_rejects_throttled_requests() -> None:
     assert closed == [True]
 
 
-def test_reading_pauses_at_in_flight_byte_limit() -> None:
-    setup = Setup()
+def test_reading_pauses_at_in_flight_byte_limit(setup: Setup) -> None:
     caller = setup.connect()
     for request_id in range(1, 31):
         caller.send(write(request_id, b"x" * 1_000_000))
@@ -464,8 +458,7 @@ def test_reading_pauses_at_in_flight_byte_limit() -> None:
     assert handled_ids[:30] == list(range(1, 31))
 
 
-def test_backpressure_pauses_all_connections() -> None:
-    setup = Setup()
+def test_backpressure_pauses_all_connections(setup: Setup) -> None:
     first, second = setup.connect(), setup.connect()
     setup.listener.set_backpressure(True)
     first.send(write(1))
@@ -480,8 +473,7 @@ def test_backpressure_pauses_all_connections() -> None:
 LARGE_RESULT = Raw(codec.encode_result(model.RangeResult(1, (model.Record(b"k", b"x" * 900_000, 1, 1, 1),), 1)))
 
 
-def test_postponed_work_runs_once_congestion_clears() -> None:
-    setup = Setup()
+def test_postponed_work_runs_once_congestion_clears(setup: Setup) -> None:
     caller = setup.connect()
     caller.send(*(write(request_id) for request_id in range(1, 5)))
     setup.world.advance(0.1)
@@ -502,8 +494,7 @@ def test_postponed_work_runs_once_congestion_clears() -> None:
     assert not connection.congested
 
 
-def test_watch_streams_frames_and_credits_do_not_count_as_in_flight() -> None:
-    setup = Setup()
+def test_watch_streams_frames_and_credits_do_not_count_as_in_flight(setup: Setup) -> None:
     caller = setup.connect()
     caller.send(codec.Watch(1, b"k", None, 0, False, True, True, False, 1 << 20))
     setup.world.advance(0.1)
@@ -524,8 +515,7 @@ def test_watch_streams_frames_and_credits_do_not_count_as_in_flight() -> None:
     assert setup.node.closed_connections == [connection]
 
 
-def test_client_with_too_much_unread_data_is_disconnected() -> None:
-    setup = Setup()
+def test_client_with_too_much_unread_data_is_disconnected(setup: Setup) -> None:
     caller = setup.connect()
     other = setup.connect(host="other")
     caller.send(*(write(request_id) for request_id in range(1, 61)))
@@ -541,8 +531,7 @@ def test_client_with_too_much_unread_data_is_disconnected() -> None:
     assert not other.is_closed
 
 
-def test_client_that_stops_reading_is_disconnected_after_timeout() -> None:
-    setup = Setup()
+def test_client_that_stops_reading_is_disconnected_after_timeout(setup: Setup) -> None:
     caller = setup.connect()
     caller.send(write(1), write(2), write(3))
     setup.world.advance(0.1)
@@ -555,8 +544,7 @@ def test_client_that_stops_reading_is_disconnected_after_timeout() -> None:
     assert setup.listener.stats().closed_slow == 1
 
 
-def test_aborted_connection_is_cleaned_up() -> None:
-    setup = Setup()
+def test_aborted_connection_is_cleaned_up(setup: Setup) -> None:
     caller = setup.connect()
     caller.send(write(1))
     setup.world.advance(0.1)
@@ -593,8 +581,7 @@ def test_connections_without_hello_are_evicted_at_limit(monkeypatch: pytest.Monk
     assert setup.listener.stats().connections == 3
 
 
-def test_close_flushes_responses_before_disconnecting() -> None:
-    setup = Setup()
+def test_close_flushes_responses_before_disconnecting(setup: Setup) -> None:
     caller, idle = setup.connect(), setup.connect()
     caller.send(write(1))
     setup.world.advance(0.1)
@@ -612,8 +599,7 @@ def test_close_flushes_responses_before_disconnecting() -> None:
     assert closed == [True]
 
 
-def test_close_times_out_if_client_does_not_read() -> None:
-    setup = Setup()
+def test_close_times_out_if_client_does_not_read(setup: Setup) -> None:
     caller = setup.connect()
     caller.send(write(1), write(2))
     setup.world.advance(0.1)
@@ -629,8 +615,7 @@ def test_close_times_out_if_client_does_not_read() -> None:
     assert closed == [True]
 
 
-def test_status_request_during_authentication_is_deferred() -> None:
-    setup = Setup()
+def test_status_request_during_authentication_is_deferred(setup: Setup) -> None:
     replies: list[Reply] = []
     setup.listener.handle = lambda frame, reply, connection=None: replies.append(reply)
     caller = setup.connect(send_hello=False)
@@ -644,8 +629,7 @@ def test_status_request_during_authentication_is_deferred() -> None:
     assert (len(replies), caller.is_closed) == (2, False)
 
 
-def test_thousands_of_frames_in_one_read_take_several_iterations(monkeypatch: pytest.MonkeyPatch) -> None:
-    setup = Setup()
+def test_thousands_of_frames_in_one_read_take_several_iterations(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
     callers = [setup.connect() for _ in range(3)]
     request_counts: list[int] = []
     next_iteration = setup.listener._next_iteration

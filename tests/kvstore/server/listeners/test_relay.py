@@ -382,22 +382,27 @@ def test_junk_from_another_node_ends_only_its_stream(cluster: Cluster) -> None:
     cluster.run(cluster.client("n2").put(b"a", b"1"))
 
 
+def peak_relayed_writes(cluster: Cluster, kv: Client, node: ServerNode, value: bytes) -> int:
+    """Send 20 concurrent writes, and return the largest number that `node` was relaying at one time."""
+
+    async def write_all() -> None:
+        await asyncio.gather(*(kv.put(b"%d" % number, value) for number in range(20)))
+
+    peak = 0
+    task = cluster.loop.create_task(write_all())
+    while not task.done():
+        cluster.time.advance(0.001)
+        peak = max(peak, node.queue_lengths()["relayed"])
+    task.result()
+    return peak
+
+
 def test_unanswered_requests_are_bounded_and_idle_streams_close(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(relay_module, "IN_FLIGHT_MAX", 3)
     kv, node = cluster.client("n2"), cluster.nodes["n2"]
-    peak_in_flight = 0
-
-    async def write_all() -> None:
-        await asyncio.gather(*(kv.put(b"%d" % number, b"") for number in range(20)))
-
-    task = cluster.loop.create_task(write_all())
-    while not task.done():
-        cluster.time.advance(0.001)
-        peak_in_flight = max(peak_in_flight, node.queue_lengths()["relayed"])
-    task.result()
-    assert peak_in_flight == 3
+    assert peak_relayed_writes(cluster, kv, node, b"") == 3
     assert node.listener is not None
     assert node.listener.responses["relayed", "overloaded"] > 0
     assert node._relay._upstreams
@@ -412,14 +417,4 @@ def test_access_key_is_limited_to_its_share_of_stream(cluster: Cluster, monkeypa
     cluster.run(ops.access_change(model.ANYBODY, write=[b""], admin=False))
     monkeypatch.setattr(relay_module, "IN_FLIGHT_BYTES_MAX", 16_500)
     kv, node = cluster.client("n2"), cluster.nodes["n2"]
-    peak_in_flight = 0
-
-    async def write_all() -> None:
-        await asyncio.gather(*(kv.put(b"%d" % number, bytes(1000)) for number in range(20)))
-
-    task = cluster.loop.create_task(write_all())
-    while not task.done():
-        cluster.time.advance(0.001)
-        peak_in_flight = max(peak_in_flight, node.queue_lengths()["relayed"])
-    task.result()
-    assert peak_in_flight == 7
+    assert peak_relayed_writes(cluster, kv, node, bytes(1000)) == 7

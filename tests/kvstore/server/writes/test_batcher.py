@@ -78,8 +78,12 @@ class Setup:
         return [len(codec.decode_batch(payload).items) for payload, _ in self.raft.proposed]
 
 
-def test_requests_in_one_iteration_share_entry() -> None:
-    setup = Setup()
+@pytest.fixture
+def setup() -> Setup:
+    return Setup()
+
+
+def test_requests_in_one_iteration_share_entry(setup: Setup) -> None:
     setup.submit(*range(1, 6))
     assert setup.raft.proposed == []
     setup.world.run_pending()
@@ -92,8 +96,7 @@ def test_requests_in_one_iteration_share_entry() -> None:
     assert (setup.batcher.waiting, setup.batcher.in_flight) == (0, 0)
 
 
-def test_requests_queue_up_while_four_entries_are_in_flight() -> None:
-    setup = Setup()
+def test_requests_queue_up_while_four_entries_are_in_flight(setup: Setup) -> None:
     for request_id in range(1, 20):
         setup.submit(request_id)
         setup.world.run_pending()
@@ -106,8 +109,7 @@ def test_requests_queue_up_while_four_entries_are_in_flight() -> None:
     assert setup.responses.ids == list(range(1, 20))
 
 
-def test_entry_size_is_bounded_and_oversized_request_gets_own_entry() -> None:
-    setup = Setup()
+def test_entry_size_is_bounded_and_oversized_request_gets_own_entry(setup: Setup) -> None:
     half = b"x" * (batcher_module.ENTRY_BYTES_MAX // 2 - 1000)
     values = [half, half, half, b"x" * (batcher_module.ENTRY_BYTES_MAX + 1), b"small"]
     for position, value in enumerate(values):
@@ -157,16 +159,14 @@ def test_access_key_is_limited_to_one_entry_in_flight_after_slow_entry() -> None
     assert setup.entry_sizes() == [1, 1]
 
 
-def test_entry_holds_bounded_number_of_requests() -> None:
-    setup = Setup()
+def test_entry_holds_bounded_number_of_requests(setup: Setup) -> None:
     count = batcher_module.ENTRY_OPERATIONS_MAX + 3
     setup.submit(*range(1, count + 1))
     setup.world.run_pending()
     assert setup.entry_sizes() == [batcher_module.ENTRY_OPERATIONS_MAX, 3]
 
 
-def test_transaction_operations_count_towards_entry_limit() -> None:
-    setup = Setup()
+def test_transaction_operations_count_towards_entry_limit(setup: Setup) -> None:
     third = model.Txn(success=(model.Put(b"k", b"v"),) * (batcher_module.ENTRY_OPERATIONS_MAX // 3))
     for request_id, caller in enumerate([7, 7, 7, 8, 8], 1):
         setup.batcher.submit(*write(request_id, third), setup.responses, account=caller)
@@ -174,8 +174,7 @@ def test_transaction_operations_count_towards_entry_limit() -> None:
     assert setup.entry_sizes() == [2, 2, 1]
 
 
-def test_decoded_batch_cache_is_bounded_and_cleared_on_completion() -> None:
-    setup = Setup()
+def test_decoded_batch_cache_is_bounded_and_cleared_on_completion(setup: Setup) -> None:
     setup.batcher.submit(*put(1), setup.responses, actor=7, account=7)
     setup.submit(2)
     setup.world.run_pending()
@@ -190,16 +189,14 @@ def test_decoded_batch_cache_is_bounded_and_cleared_on_completion() -> None:
     assert not setup.proposed
 
 
-def test_cached_batch_is_not_used_for_entry_from_another_leader() -> None:
-    setup = Setup()
+def test_cached_batch_is_not_used_for_entry_from_another_leader(setup: Setup) -> None:
     setup.submit(1)
     setup.world.run_pending()
     other = setup.raft.proposed[0][0].replace(b"key1", b"key2")
     assert setup.proposed.decode(1, memoryview(other))[0] == codec.decode_batch(other)
 
 
-def test_backpressure_follows_high_and_low_watermarks() -> None:
-    setup = Setup()
+def test_backpressure_follows_high_and_low_watermarks(setup: Setup) -> None:
     for request_id in range(1, 5):  # reach the limit of entries in flight
         setup.submit(request_id)
         setup.world.run_pending()
@@ -217,8 +214,7 @@ def test_backpressure_follows_high_and_low_watermarks() -> None:
     assert setup.batcher.waiting == 8
 
 
-def test_requests_beyond_hard_limit_are_rejected_as_overloaded() -> None:
-    setup = Setup()
+def test_requests_beyond_hard_limit_are_rejected_as_overloaded(setup: Setup) -> None:
     large = b"x" * (batcher_module.ENTRY_BYTES_MAX - 1000)
     for request_id in range(1, 70):
         setup.batcher.submit(*put(request_id, b"k", large), setup.responses)
@@ -232,8 +228,7 @@ def test_requests_beyond_hard_limit_are_rejected_as_overloaded() -> None:
     assert sorted(setup.responses.ids) == list(range(1, 70)), "each request should get exactly one response"
 
 
-def test_losing_leadership_rejects_only_waiting_requests() -> None:
-    setup = Setup()
+def test_losing_leadership_rejects_only_waiting_requests(setup: Setup) -> None:
     for request_id in range(1, 5):
         setup.submit(request_id)
         setup.world.run_pending()
@@ -261,8 +256,7 @@ def test_requests_wait_while_leader_briefly_cannot_propose() -> None:
     assert setup.responses.result() == model.PutResult(2)
 
 
-def test_requests_time_out_if_leader_cannot_propose() -> None:
-    setup = Setup()
+def test_requests_time_out_if_leader_cannot_propose(setup: Setup) -> None:
     setup.raft.accepting = False
     setup.submit(1)
     setup.world.advance(4.0)
@@ -270,8 +264,7 @@ def test_requests_time_out_if_leader_cannot_propose() -> None:
     assert setup.batcher.waiting == 0
 
 
-def test_rejected_proposal_fails_all_its_requests() -> None:
-    setup = Setup()
+def test_rejected_proposal_fails_all_its_requests(setup: Setup) -> None:
     setup.submit(1, 2, 3)
     setup.world.run_pending()
     _, done = setup.raft.proposed.pop()
@@ -281,8 +274,7 @@ def test_rejected_proposal_fails_all_its_requests() -> None:
     ] * 3
 
 
-def test_stop_rejects_waiting_requests_and_completes_those_in_flight() -> None:
-    setup = Setup()
+def test_stop_rejects_waiting_requests_and_completes_those_in_flight(setup: Setup) -> None:
     for request_id in range(1, 6):
         setup.submit(request_id)
         setup.world.run_pending()
@@ -300,8 +292,7 @@ def test_stop_rejects_waiting_requests_and_completes_those_in_flight() -> None:
 # --- log time ---------------------------------------------------------------------------------------------------------
 
 
-def test_log_time_follows_wall_clock_under_steady_pipelined_load() -> None:
-    setup = Setup()
+def test_log_time_follows_wall_clock_under_steady_pipelined_load(setup: Setup) -> None:
     start = setup.world.wall_ms()
     for request_id in range(1, 2001):  # always three entries in flight; each is applied 3 ms after its stamp
         setup.submit(request_id)
@@ -322,9 +313,8 @@ def test_forward_clock_jump_speeds_up_log_time_by_at_most_one_percent() -> None:
     assert first + 10_000 <= clock.stamp() <= first + 10_100
 
 
-def test_writes_wait_until_log_time_is_known() -> None:
+def test_writes_wait_until_log_time_is_known(setup: Setup) -> None:
     """Otherwise the leader's first entry would be stamped too early, and its session would expire immediately."""
-    setup = Setup()
     setup.log_clock.discard_own_stamps()
     setup.submit(1)
     setup.world.advance(0.02)
@@ -426,8 +416,7 @@ def start_maintenance(setup: Setup, followers: BackupFollowers | None = None) ->
     return maintenance, log
 
 
-def test_leader_proposes_one_expiry_and_one_compaction_at_a_time() -> None:
-    setup = Setup()
+def test_leader_proposes_one_expiry_and_one_compaction_at_a_time(setup: Setup) -> None:
     maintenance, log = start_maintenance(setup)
     setup.raft.machine.expiry_from_ms = 1
     setup.raft.machine.compaction = 42
@@ -444,8 +433,7 @@ def test_leader_proposes_one_expiry_and_one_compaction_at_a_time() -> None:
     assert log.events == []
 
 
-def test_automatic_compaction_waits_for_backup_follower() -> None:
-    setup = Setup()
+def test_automatic_compaction_waits_for_backup_follower(setup: Setup) -> None:
     followers = BackupFollowers(setup.env.clock, lambda: setup.raft.machine)
     maintenance, _ = start_maintenance(setup, followers)
     setup.raft.machine.compaction = setup.raft.machine.revision = 42
@@ -456,8 +444,7 @@ def test_automatic_compaction_waits_for_backup_follower() -> None:
     maintenance.stop()
 
 
-def test_lease_expiry_continues_until_none_are_due() -> None:
-    setup = Setup()
+def test_lease_expiry_continues_until_none_are_due(setup: Setup) -> None:
     setup.raft.auto_complete = True
     maintenance, _ = start_maintenance(setup)
     setup.raft.machine.leases_due = 3
@@ -468,8 +455,7 @@ def test_lease_expiry_continues_until_none_are_due() -> None:
     maintenance.stop()
 
 
-def test_follower_does_no_maintenance_and_failed_task_is_logged() -> None:
-    setup = Setup()
+def test_follower_does_no_maintenance_and_failed_task_is_logged(setup: Setup) -> None:
     maintenance, log = start_maintenance(setup)
     setup.raft.machine.compaction = 42
     setup.raft.accepting = setup.raft.is_leader = False
@@ -485,8 +471,7 @@ def test_follower_does_no_maintenance_and_failed_task_is_logged() -> None:
     maintenance.stop()
 
 
-def test_leader_raises_version_once_all_members_support_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    setup = Setup()
+def test_leader_raises_version_once_all_members_support_it(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(versions, "VERSION", 3)
     monkeypatch.setattr(FakeMachine, "version", 2)
     monkeypatch.setattr(FakeStatus, "common_version", 0)

@@ -70,6 +70,11 @@ class AccessNode(StateNode):
         return "" if denial is None else error_code(decode_results([denial])[0])
 
 
+@pytest.fixture
+def node() -> AccessNode:
+    return AccessNode()
+
+
 def test_revoking_access_schedules_flush() -> None:
     """Otherwise a crash would undo the revocation until the node catches up. Adding another key needs no flush."""
     node = AccessNode(is_open=True)
@@ -116,8 +121,7 @@ def test_first_key_must_be_admin_and_takes_effect_immediately() -> None:
         (Txn((Compare(b"user/1", Target.VERSION, Relation.EQUAL, 0),)), "may not read b'user/1'"),
     ],
 )
-def test_denial_names_missing_permission_and_changes_nothing(request_: Any, message: str) -> None:
-    node = AccessNode()
+def test_denial_names_missing_permission_and_changes_nothing(node: AccessNode, request_: Any, message: str) -> None:
     before = node.machine.digest()
     denial = node.send(request_, node.shop)
     assert denial.code == "access_denied"
@@ -148,47 +152,41 @@ def test_range_may_span_adjacent_prefixes(
     assert [allowed.contains(*range_) for range_ in uncovered] == [False] * len(uncovered)
 
 
-def test_listing_access_keys_requires_full_read_access() -> None:
-    node = AccessNode()
+def test_listing_access_keys_requires_full_read_access(node: AccessNode) -> None:
     denial = node.machine.authorize_read(ListAccess(), node.shop)
     assert denial is not None
     assert decode_results([denial])[0].message == "the access key 'shop' may not read all keys"
 
 
-def test_admin_key_can_read_and_write_everything() -> None:
-    node = AccessNode()
+def test_admin_key_can_read_and_write_everything(node: AccessNode) -> None:
     permissions = node.machine.access.rights(node.ops)
     assert permissions is not None
     permissions.check_read(b"", b"")  # called directly for digests and watches
     permissions.check_write(b"", b"")
 
 
-def test_transaction_requires_permissions_for_both_branches() -> None:
-    node = AccessNode()
+def test_transaction_requires_permissions_for_both_branches(node: AccessNode) -> None:
     allowed, forbidden = Put(b"order/1", b""), Put(b"mail/1", b"")
     denial = node.send(Txn(success=(allowed,), failure=(allowed, allowed, Txn(failure=(forbidden,)))), node.shop)
     assert (denial.code, denial.operation) == ("access_denied", (2, 0))
     assert error_code(node.send(Txn(success=(allowed,)), node.shop)) == ""
 
 
-def test_write_only_key_cannot_observe_existing_values() -> None:
-    node = AccessNode()
+def test_write_only_key_cannot_observe_existing_values(node: AccessNode) -> None:
     node.send(SetAccess("shop", False, read=()), node.ops)
     requests = (Put(b"order/1", b"", prev=True), Add(b"order/1", 1), Delete(b"order/1"), Range(b"order/1"))
     assert [error_code(node.send(request, node.shop)) for request in requests] == ["access_denied"] * 4
     assert error_code(node.send(Put(b"order/1", b""), node.shop)) == ""
 
 
-def test_permission_change_applies_within_same_entry() -> None:
-    node = AccessNode()
+def test_permission_change_applies_within_same_entry(node: AccessNode) -> None:
     put = Call(Put(b"order/1", b""), actor=node.shop)
     revoke, grant = SetAccess("shop", False, write=()), SetAccess("shop", False, write=(b"o",))
     results = node.apply(put, Call(revoke, actor=node.ops), put, Call(grant, actor=node.ops), put)
     assert [error_code(result) for result in results] == ["", "", "access_denied", "", ""]
 
 
-def test_removed_key_is_rejected_and_its_number_is_not_reused() -> None:
-    node = AccessNode()
+def test_removed_key_is_rejected_and_its_number_is_not_reused(node: AccessNode) -> None:
     assert error_code(node.send(RemoveAccess("shop"), node.ops)) == ""
     assert error_code(node.send(Put(b"order/1", b""), node.shop)) == "unauthenticated"
     node.restart()
@@ -197,8 +195,7 @@ def test_removed_key_is_rejected_and_its_number_is_not_reused() -> None:
     assert error_code(node.send(Put(b"order/1", b""), node.shop)) == "unauthenticated"
 
 
-def test_key_can_be_created_without_secret() -> None:
-    node = AccessNode()
+def test_key_can_be_created_without_secret(node: AccessNode) -> None:
     assert error_code(node.send(SetAccess("users", True, read=(b"user/",)), node.ops)) == ""
     assert node.machine.access.authenticate("users", "") is None
     number = node.machine.access.by_name["users"].number
@@ -206,8 +203,7 @@ def test_key_can_be_created_without_secret() -> None:
     assert error_code(node.send(AddSecret("users", hash_secret(SECRET), 5_000), node.ops)) == "invalid_request"
 
 
-def test_last_admin_key_cannot_be_removed_or_demoted() -> None:
-    node = AccessNode()
+def test_last_admin_key_cannot_be_removed_or_demoted(node: AccessNode) -> None:
     for request in (RemoveAccess("ops"), SetAccess("ops", False, admin=False)):
         assert error_code(node.send(request, node.ops)) == "admin_key_needed"
     node.send(SetAccess("boss", admin=True, **NEW_KEY_ARGS), node.ops)
@@ -226,8 +222,7 @@ def test_anonymous_clients_can_be_granted_permissions() -> None:
     assert node.read_error(Range(b"public/1"), NOBODY) == ""
 
 
-def test_both_secrets_are_valid_during_rotation() -> None:
-    node = AccessNode()
+def test_both_secrets_are_valid_during_rotation(node: AccessNode) -> None:
     rotate = AddSecret("shop", hash_secret(OTHER_SECRET), 5_000)
     assert error_code(node.send(rotate, node.ops)) == ""
     assert error_code(node.send(rotate, node.ops)) == "access_key_rotating"
@@ -244,8 +239,7 @@ def test_both_secrets_are_valid_during_rotation() -> None:
     assert error_code(node.send(EndSecret("shop", new_actor), node.ops)) == "invalid_request"
 
 
-def test_ending_new_secret_cancels_rotation() -> None:
-    node = AccessNode()
+def test_ending_new_secret_cancels_rotation(node: AccessNode) -> None:
     node.send(AddSecret("shop", hash_secret(OTHER_SECRET), 5_000), node.ops)
     assert error_code(node.send(EndSecret("shop", node.actor("shop", OTHER_SECRET)), node.ops)) == ""
     assert node.machine.access.authenticate("shop", OTHER_SECRET) is None
@@ -253,8 +247,7 @@ def test_ending_new_secret_cancels_rotation() -> None:
     assert error_code(node.send(Put(b"order/1", b""), node.shop)) == ""
 
 
-def test_invalid_access_changes_have_specific_error_codes(monkeypatch: pytest.MonkeyPatch) -> None:
-    node = AccessNode()
+def test_invalid_access_changes_have_specific_error_codes(node: AccessNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(model, "ACCESS_KEYS_MAX", 3)
     changes = (
         SetAccess("shop", **NEW_KEY_ARGS),
@@ -266,8 +259,7 @@ def test_invalid_access_changes_have_specific_error_codes(monkeypatch: pytest.Mo
     assert codes == ["access_key_exists", "too_many_access_keys", "access_key_unknown", "access_key_unknown"]
 
 
-def test_session_belongs_to_key_that_opened_it() -> None:
-    node = AccessNode()
+def test_session_belongs_to_key_that_opened_it(node: AccessNode) -> None:
     session = node.send(OpenSession(), node.shop).session
     put = Put(b"order/1", b"1")
     response = node.send(put, node.shop, session, 1)
@@ -278,8 +270,7 @@ def test_session_belongs_to_key_that_opened_it() -> None:
     assert error_code(node.send(CloseSession(), node.shop, session)) == ""
 
 
-def test_retry_gets_cached_denial_after_permission_is_granted() -> None:
-    node = AccessNode()
+def test_retry_gets_cached_denial_after_permission_is_granted(node: AccessNode) -> None:
     session = node.send(OpenSession(), node.shop).session
     put = Put(b"mail/1", b"")
     assert error_code(node.send(put, node.shop, session, 1)) == "access_denied"
@@ -288,8 +279,7 @@ def test_retry_gets_cached_denial_after_permission_is_granted() -> None:
     assert error_code(node.send(put, node.shop, session, 2)) == ""
 
 
-def test_lease_is_hidden_from_other_non_admin_keys() -> None:
-    node = AccessNode()
+def test_lease_is_hidden_from_other_non_admin_keys(node: AccessNode) -> None:
     assert error_code(node.send(GrantLease(5_000, 7), node.shop)) == ""
     assert error_code(node.send(Put(b"order/1", b"", 7), node.shop)) == ""
     node.restart()
@@ -305,8 +295,7 @@ def test_lease_is_hidden_from_other_non_admin_keys() -> None:
     assert error_code(node.send(Put(b"order/1", b"2", 7), node.mail)) == "lease_not_found"
 
 
-def test_listing_lease_keys_requires_read_access_to_them() -> None:
-    node = AccessNode()
+def test_listing_lease_keys_requires_read_access_to_them(node: AccessNode) -> None:
     node.send(GrantLease(5_000, 7), node.shop)
     node.send(Put(b"order/1", b"", 7), node.shop)
     assert node.read_error(DescribeLease(7, keys=True), node.shop) == ""
@@ -321,8 +310,7 @@ def test_listing_lease_keys_requires_read_access_to_them() -> None:
     ]
 
 
-def test_renewing_lease_requires_write_access_to_its_keys() -> None:
-    node = AccessNode()
+def test_renewing_lease_requires_write_access_to_its_keys(node: AccessNode) -> None:
     node.send(GrantLease(5_000, 7), node.shop)
     node.send(Put(b"order/lock", b"", 7), node.shop)
     assert error_code(node.send(KeepLease(7), node.shop)) == ""
@@ -331,8 +319,7 @@ def test_renewing_lease_requires_write_access_to_its_keys() -> None:
     assert error_code(node.send(KeepLease(7), node.ops)) == ""
 
 
-def test_revoking_lease_requires_write_access_to_its_keys() -> None:
-    node = AccessNode()
+def test_revoking_lease_requires_write_access_to_its_keys(node: AccessNode) -> None:
     node.send(GrantLease(5_000, 7), node.shop)
     for key in (b"order/2", b"order/1"):
         node.send(Put(key, b"", 7), node.shop)
@@ -343,8 +330,7 @@ def test_revoking_lease_requires_write_access_to_its_keys() -> None:
     assert node.send(model.ExpireLeases(), NODE).count == 1, "expiry must not depend on the owner's permissions"
 
 
-def test_access_key_list_is_paginated(monkeypatch: pytest.MonkeyPatch) -> None:
-    node = AccessNode()
+def test_access_key_list_is_paginated(node: AccessNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(model, "RESULT_BYTES_MAX", 100)
     names, more = [""], True
     while more:

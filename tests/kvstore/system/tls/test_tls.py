@@ -92,6 +92,13 @@ class World:
         return end, errors
 
 
+def connect_pair(pki: Pki) -> tuple[World, Endpoint, Endpoint]:
+    world = World(pki.tls("n1"))
+    client, _ = world.dial(pki.tls("n2"))
+    (server,) = world.accepted
+    return world, client, server
+
+
 def test_both_ends_see_the_peer_certificate(pki: Pki) -> None:
     world = World(pki.tls("n1"))
     client, errors = world.dial(pki.tls("n2"))
@@ -103,9 +110,7 @@ def test_both_ends_see_the_peer_certificate(pki: Pki) -> None:
 
 
 def test_data_arrives_intact_and_is_encrypted_on_the_wire(pki: Pki) -> None:
-    world = World(pki.tls("n1"))
-    client, _ = world.dial(pki.tls("n2"))
-    (server,) = world.accepted
+    world, client, server = connect_pair(pki)
     packets: list[bytes] = []
 
     def capture(source: str, target: str, data: bytes) -> bytes:
@@ -125,9 +130,7 @@ def test_data_arrives_intact_and_is_encrypted_on_the_wire(pki: Pki) -> None:
 
 def test_paused_reader_applies_backpressure_to_the_writer(pki: Pki) -> None:
     """The write buffer size must include all unsent bytes, because the limits for slow readers depend on it."""
-    world = World(pki.tls("n1"))
-    client, _ = world.dial(pki.tls("n2"))
-    (server,) = world.accepted
+    world, client, server = connect_pair(pki)
     client.stream.set_write_buffer_limits(high=1000)
     server.stream.pause_reading()
     size = 2 * world.network.window_bytes
@@ -147,9 +150,7 @@ def test_paused_reader_applies_backpressure_to_the_writer(pki: Pki) -> None:
 
 @pytest.mark.parametrize("method", ["close", "abort"])
 def test_close_and_abort_are_seen_by_both_ends(pki: Pki, method: str) -> None:
-    world = World(pki.tls("n1"))
-    client, _ = world.dial(pki.tls("n2"))
-    (server,) = world.accepted
+    world, client, server = connect_pair(pki)
     client.stream.write(b"last")
     getattr(client.stream, method)()
     client.stream.write(b"too late")
@@ -161,9 +162,7 @@ def test_close_and_abort_are_seen_by_both_ends(pki: Pki, method: str) -> None:
 
 
 def test_connection_can_be_handed_to_another_protocol(pki: Pki) -> None:
-    world = World(pki.tls("n1"))
-    client, _ = world.dial(pki.tls("n2"))
-    (first,) = world.accepted
+    world, client, first = connect_pair(pki)
     stream, second = first.stream, Endpoint()
     assert stream.get_protocol() is first
     assert stream.is_reading()
@@ -384,9 +383,7 @@ def test_closing_a_listener_aborts_pending_handshakes(pki: Pki) -> None:
 
 
 def test_tampered_data_closes_the_connection(pki: Pki) -> None:
-    world = World(pki.tls("n1"))
-    client, _ = world.dial(pki.tls("n2"))
-    (server,) = world.accepted
+    world, client, server = connect_pair(pki)
     world.network.corrupt = lambda source, target, data: data[:-1] + bytes([data[-1] ^ 1])
     client.stream.write(b"hello")
     world.time.advance(1)
