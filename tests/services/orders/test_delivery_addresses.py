@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 import kvstore
 from kvstore.unstable import Job
@@ -33,12 +34,6 @@ def order_path(order: dict[str, Any]) -> str:
 
 def parcel(quantity: int = 2, sku: str = "cup") -> dict[str, Any]:
     return {"lines": [{"sku": sku, "quantity": quantity}], "carrier": "Post", "tracking": "P"}
-
-
-async def place_paid_order(paid_shop: PaidShop, lines: dict[str, int] | None = None, **fields: Any) -> dict[str, Any]:
-    order = await paid_shop.place_order(lines, **fields)
-    await paid_shop.pay(order)
-    return await paid_shop.wait_for_order(order, payment_status="paid")
 
 
 async def stored_order(paid_shop: PaidShop, order: dict[str, Any]) -> Order:
@@ -77,7 +72,7 @@ async def run_erasure(paid_shop: PaidShop, by_ms: int | None = None, user_id: in
 
 
 async def test_order_cannot_ship_until_it_has_an_address(paid_shop: PaidShop) -> None:
-    order = await place_paid_order(paid_shop, ship_to=None)
+    order = await paid_shop.place_paid_order(ship_to=None)
     path = order_path(order)
     before = await stored_order(paid_shop, order)
     stock = await paid_shop.stock_levels("cup")
@@ -113,7 +108,7 @@ async def test_openapi_document_lists_no_delivery_address(paid_shop: PaidShop) -
 
 
 async def test_missing_address_can_be_added_to_partly_shipped_order(paid_shop: PaidShop) -> None:
-    order = await place_paid_order(paid_shop)
+    order = await paid_shop.place_paid_order()
     path = order_path(order)
     await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments", parcel(1))
     await paid_shop.shop.store.delete(address_key(order["id"]))
@@ -135,7 +130,7 @@ async def test_address_cannot_be_added_to_cancelled_order(paid_shop: PaidShop) -
 
 
 async def test_erasure_keeps_address_until_order_is_delivered(paid_shop: PaidShop) -> None:
-    order = await place_paid_order(paid_shop, {"cup": 2, "pot": 1})
+    order = await paid_shop.place_paid_order({"cup": 2, "pot": 1})
     path = order_path(order)
     by_ms = await run_erasure(paid_shop)
     assert (await stored_order(paid_shop, order)).forget_by_ms == by_ms
@@ -161,7 +156,7 @@ async def test_erasure_keeps_address_until_order_is_delivered(paid_shop: PaidSho
 
 
 async def test_retained_address_is_deleted_when_order_is_cancelled(paid_shop: PaidShop) -> None:
-    order = await place_paid_order(paid_shop)
+    order = await paid_shop.place_paid_order()
     await run_erasure(paid_shop)
     assert await has_address(paid_shop, order)
     await paid_shop.stop_workers()
@@ -174,7 +169,7 @@ async def test_retained_address_is_deleted_when_order_is_cancelled(paid_shop: Pa
 
 
 async def test_retained_address_is_deleted_when_last_open_line_is_cancelled(paid_shop: PaidShop) -> None:
-    order = await place_paid_order(paid_shop, {"cup": 2, "pot": 1})
+    order = await paid_shop.place_paid_order({"cup": 2, "pot": 1})
     path = order_path(order)
     await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments", parcel())
     await run_erasure(paid_shop)
@@ -188,7 +183,7 @@ async def test_retained_address_is_deleted_when_last_open_line_is_cancelled(paid
 
 
 async def test_erasure_deletes_addresses_of_closed_orders_immediately(paid_shop: PaidShop) -> None:
-    delivered, cancelled = await place_paid_order(paid_shop), await paid_shop.place_order()
+    delivered, cancelled = await paid_shop.place_paid_order(), await paid_shop.place_order()
     await paid_shop.post_ok(paid_shop.staff, f"{order_path(delivered)}/shipments", parcel())
     await paid_shop.post_ok(paid_shop.staff, f"{order_path(delivered)}/shipments/1/deliver")
     await paid_shop.post_ok(paid_shop.buyer, f"{order_path(cancelled)}/cancel", {"reason": "no"})
@@ -217,22 +212,15 @@ async def test_retained_address_is_deleted_when_order_expires(store: kvstore.Cli
         await paid_shop.shop.stock(paid_shop.staff, "cup", 10)
         order = await paid_shop.place_order()
         record = await stored_order(paid_shop, order)
-        marked = encode(Order(**{**_fields(record), "forget_by_ms": now_ms() + HOUR_MS}))
+        marked = encode(replace(record, forget_by_ms=now_ms() + HOUR_MS))
         await store.put(order_key(order["id"]), marked)
-        worker = paid_shop.start_worker()
-        try:
-            await paid_shop.wait_for_order(order, state="expired")
-        finally:
-            worker.cancel()
+        paid_shop.start_workers(1)
+        await paid_shop.wait_for_order(order, state="expired")
         assert not await has_address(paid_shop, order)
 
 
-def _fields(order: Order) -> dict[str, Any]:
-    return {name: getattr(order, name) for name in order.__struct_fields__}
-
-
 async def test_erasure_deadline_deletes_address_and_flags_open_order(paid_shop: PaidShop) -> None:
-    order = await place_paid_order(paid_shop, {"cup": 2, "pot": 1})
+    order = await paid_shop.place_paid_order({"cup": 2, "pot": 1})
     path = order_path(order)
     await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments", parcel(1))
     await run_erasure(paid_shop)
@@ -255,7 +243,7 @@ async def test_erasure_deadline_deletes_address_and_flags_open_order(paid_shop: 
 
 
 async def test_staff_can_correct_a_retained_address(paid_shop: PaidShop) -> None:
-    order = await place_paid_order(paid_shop)
+    order = await paid_shop.place_paid_order()
     await run_erasure(paid_shop)
     await paid_shop.post_ok(paid_shop.staff, f"{order_path(order)}/ship-to", {**ADDRESS, "line1": "2 Street"})
     await paid_shop.post_ok(paid_shop.staff, f"{order_path(order)}/shipments", parcel())
@@ -304,7 +292,7 @@ async def test_erasure_returns_its_deadlines_and_schedules_the_job(store: kvstor
     async with PaidShop(store, tmp_path, with_users=True) as paid_shop:
         await paid_shop.shop.stock(paid_shop.staff, "cup", 10)
         paid_shop.buyer = await paid_shop.shop.register()
-        order = await place_paid_order(paid_shop)
+        order = await paid_shop.place_paid_order()
         response = await paid_shop.shop.users.post(
             "/v1/users/me/erasure", json={"password": PASSWORD}, headers=paid_shop.buyer.account_headers
         )

@@ -13,14 +13,14 @@ from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from tests.services.orders.invoices.test_invoices import run_job
-from tests.services.orders.test_delivery_addresses import has_address, order_path, parcel, place_paid_order, run_erasure
+from tests.services.orders.test_delivery_addresses import has_address, order_path, parcel, run_erasure
 from tests.support.shop.paid_shop import PaidShop
 
 
 async def test_old_parcel_completes_its_order_and_lets_erasure_finish(
     paid_shop: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store, order = paid_shop.shop.store, await place_paid_order(paid_shop, {"cup": 2})
+    store, order = paid_shop.shop.store, await paid_shop.place_paid_order({"cup": 2})
     path = f"{order_path(order)}/shipments"
     for _ in range(2):
         await paid_shop.post_ok(paid_shop.staff, path, parcel(1))

@@ -5,14 +5,16 @@ from __future__ import annotations
 import asyncio
 import time
 from typing import Any
+from urllib.parse import parse_qsl
 
 from services.orders.privacy.erasure import FORGET_CUSTOMER_JOB
 from services.shared.events.signatures import new_secret, sign
 from services.shared.store.owners import Service
 from services.shared.work import jobs
+from tests.services.orders.staff.test_order_search import Search
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
-from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import problem
 
 
@@ -27,9 +29,7 @@ async def test_forged_webhook_is_rejected(paid_shop: PaidShop) -> None:
 
 
 async def test_subresources_of_another_users_order_return_404(paid_shop: PaidShop) -> None:
-    order = await paid_shop.place_order()
-    await paid_shop.pay(order)
-    await paid_shop.wait_for_order(order, payment_status="paid")
+    order = await paid_shop.place_paid_order()
     eve = await paid_shop.shop.customer()
     path = f"/v1/orders/{order['id']}"
     for suffix in ("", "/payments", "/payments/1", "/refunds", "/refunds/1", "/shipments", "/returns", "/events",
@@ -46,10 +46,9 @@ async def test_subresources_of_another_users_order_return_404(paid_shop: PaidSho
 
 
 async def test_erasure_keeps_orders_but_deletes_addresses_and_carts(paid_shop: PaidShop) -> None:
-    address = {"name": "Ada", "line1": "1 Street", "postal_code": "12345", "city": "Town", "country": "DE"}
-    body = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": address}
+    body = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": ADDRESS}
     order = await paid_shop.post_ok(paid_shop.buyer, "/v1/orders", body)
-    invalid_body = {**body, "ship_to": {**address, "country": "XX"}}
+    invalid_body = {**body, "ship_to": {**ADDRESS, "country": "XX"}}
     error = await problem(await paid_shop.post(paid_shop.buyer, "/v1/orders", invalid_body), 422, "invalid_body")
     assert error["errors"][0]["pointer"] == "/ship_to/country"
     cart = await paid_shop.post_ok(paid_shop.buyer, "/v1/carts")
@@ -138,26 +137,19 @@ async def test_orders_can_be_filtered_by_state_number_user_and_attention(paid_sh
     newest_first = [order["id"] for order in reversed([*orders, other])]
 
     async def search(query: str, caller: Any = None) -> list[int]:
-        ids: list[int] = []
-        cursor = ""
-        while True:
-            page = await paid_shop.get(f"/v1/orders?limit=2{query}{cursor}", caller or paid_shop.staff)
-            ids += [order["id"] for order in page["data"]]
-            if not page["has_more"]:
-                return ids
-            cursor = f"&starting_after={page['next_cursor']}"
+        return await Search(paid_shop.shop, caller or paid_shop.staff)(limit=2, **dict(parse_qsl(query)))
 
     assert await search("") == newest_first
     assert await search("", paid_shop.buyer) == newest_first[1:]
-    assert await search("&state=cancelled") == [orders[1]["id"]]
-    assert await search("&state=cancelled", paid_shop.buyer) == [orders[1]["id"]]
-    assert await search("&state=pending_payment", eve) == [other["id"]]
-    assert await search(f"&user_id={eve.id}") == [other["id"]]
-    assert await search(f"&number={orders[2]['number'].lower()}") == [orders[2]["id"]]
-    assert await search(f"&number={orders[2]['number']}", eve) == []
-    assert await search("&number=nonsense") == []
-    assert await search("&needs_attention=true") == []
-    assert await search(f"&needs_attention=false&state=pending_payment&user_id={paid_shop.buyer.id}") == [
+    assert await search("state=cancelled") == [orders[1]["id"]]
+    assert await search("state=cancelled", paid_shop.buyer) == [orders[1]["id"]]
+    assert await search("state=pending_payment", eve) == [other["id"]]
+    assert await search(f"user_id={eve.id}") == [other["id"]]
+    assert await search(f"number={orders[2]['number'].lower()}") == [orders[2]["id"]]
+    assert await search(f"number={orders[2]['number']}", eve) == []
+    assert await search("number=nonsense") == []
+    assert await search("needs_attention=true") == []
+    assert await search(f"needs_attention=false&state=pending_payment&user_id={paid_shop.buyer.id}") == [
         order["id"] for order in reversed(orders) if order is not orders[1]
     ]
     for query in (f"?user_id={eve.id}", "?needs_attention=true"):
@@ -170,21 +162,20 @@ async def test_address_can_be_changed_until_order_is_shipped(paid_shop: PaidShop
     order = await paid_shop.place_order({"cup": 2}, ship_to=None)
     path = f"/v1/orders/{order['id']}"
     await problem(await paid_shop.shop.orders.get(f"{path}/ship-to", headers=paid_shop.buyer.headers), 404, "not_found")
-    address = {"name": "Ada", "line1": "1 Street", "postal_code": "12345", "city": "Town", "country": "DE"}
     await problem(
-        await paid_shop.post(paid_shop.buyer, f"{path}/ship-to", {**address, "country": "XX"}), 422, "invalid_body"
+        await paid_shop.post(paid_shop.buyer, f"{path}/ship-to", {**ADDRESS, "country": "XX"}), 422, "invalid_body"
     )
     eve = await paid_shop.shop.customer()
-    await problem(await paid_shop.post(eve, f"{path}/ship-to", address), 404, "not_found")
-    saved_address = await paid_shop.post_ok(paid_shop.buyer, f"{path}/ship-to", address)
+    await problem(await paid_shop.post(eve, f"{path}/ship-to", ADDRESS), 404, "not_found")
+    saved_address = await paid_shop.post_ok(paid_shop.buyer, f"{path}/ship-to", ADDRESS)
     assert (await paid_shop.get(f"{path}/ship-to")) == saved_address
     assert saved_address["line1"] == "1 Street"
     await paid_shop.pay(order)
     await paid_shop.wait_for_order(order, payment_status="paid")
-    await paid_shop.post_ok(paid_shop.staff, f"{path}/ship-to", {**address, "line1": "2 Street"})
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/ship-to", {**ADDRESS, "line1": "2 Street"})
     shipping = {"lines": [{"sku": "cup", "quantity": 1}], "carrier": "Post", "tracking": "P"}
     await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments", shipping)
-    await problem(await paid_shop.post(paid_shop.buyer, f"{path}/ship-to", address), 409, "order_state")
+    await problem(await paid_shop.post(paid_shop.buyer, f"{path}/ship-to", ADDRESS), 409, "order_state")
 
     events = (await paid_shop.get(f"{path}/events?limit=100", paid_shop.staff))["data"]
     actors = [(event["type"], event["actor"]) for event in events]

@@ -27,6 +27,13 @@ async def shop(store: kvstore.Client) -> AsyncIterator[Shop]:
         yield shop
 
 
+@pytest.fixture
+async def ada(shop: Shop) -> Person:
+    """Stock five cups, and return a customer."""
+    await shop.stock(await shop.staff(), "cup", 5)
+    return await shop.customer()
+
+
 async def orders_in_store(shop: Shop) -> list[dict[str, Any]]:
     page = await shop.store.range(prefix=b"orders/order/")
     return [json.loads(record.value) for record in page.records]
@@ -270,9 +277,7 @@ async def test_order_with_payment_takes_one_store_round_trip(shop: Shop, monkeyp
     assert calls == ["txn"]
 
 
-async def test_lines_with_the_same_sku_are_summed(shop: Shop) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
-    await shop.stock(staff, "cup", 5)
+async def test_lines_with_the_same_sku_are_summed(shop: Shop, ada: Person) -> None:
     lines = [{"sku": "cup", "quantity": 3}, {"sku": "cup", "quantity": 3}]
     response = await shop.orders.post("/v1/orders", json={"lines": lines}, headers=ada.command_headers())
     body = await problem(response, 409, "insufficient_stock")
@@ -312,9 +317,7 @@ async def test_order_for_out_of_stock_product_is_rejected(shop: Shop) -> None:
     await problem(await shop.order(ada, {"cup": 1}), 409, "insufficient_stock")
 
 
-async def test_order_error_lists_every_unknown_product(shop: Shop) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
-    await shop.stock(staff, "cup", 5)
+async def test_order_error_lists_every_unknown_product(shop: Shop, ada: Person) -> None:
     body = await problem(await shop.order(ada, {"cap": 1, "cup": 1, "top": 1}), 422, "unknown_product")
     assert [error["pointer"] for error in body["errors"]] == ["/lines/0/sku", "/lines/2/sku"]
     await assert_nothing_ordered(shop, "cup", 5)
@@ -353,9 +356,9 @@ async def test_order_with_oversized_total_is_rejected(shop: Shop) -> None:
     await assert_nothing_ordered(shop, "sun", 1_000_000)
 
 
-async def test_order_id_collision_is_retried_with_a_new_id(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
-    await shop.stock(staff, "cup", 5)
+async def test_order_id_collision_is_retried_with_a_new_id(
+    shop: Shop, ada: Person, monkeypatch: pytest.MonkeyPatch
+) -> None:
     first = (await (await shop.order(ada, {"cup": 1})).json())["id"]
     original_next = IdGenerator.next
     colliding_ids = iter([first, first])
@@ -383,9 +386,7 @@ async def test_order_id_collision_is_retried_with_a_new_id(shop: Shop, monkeypat
         ({"lines": [{"sku": "cup", "quantity": 1}], "total": 0}, "/total"),
     ],
 )
-async def test_invalid_order_body_is_rejected(shop: Shop, body: dict[str, Any], pointer: str) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
-    await shop.stock(staff, "cup", 5)
+async def test_invalid_order_body_is_rejected(shop: Shop, ada: Person, body: dict[str, Any], pointer: str) -> None:
     details = await problem(
         await shop.orders.post("/v1/orders", json=body, headers=ada.command_headers()), 422, "invalid_body"
     )
@@ -424,9 +425,7 @@ async def test_compressed_body_is_rejected(shop: Shop) -> None:
 # --- idempotency ------------------------------------------------------------------------------------------------------
 
 
-async def test_order_requires_a_valid_idempotency_key(shop: Shop) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
-    await shop.stock(staff, "cup", 5)
+async def test_order_requires_a_valid_idempotency_key(shop: Shop, ada: Person) -> None:
     body = {"lines": [{"sku": "cup", "quantity": 1}]}
     response = await shop.orders.post("/v1/orders", json=body, headers=ada.headers)
     await problem(response, 400, "idempotency_key_required")
@@ -436,9 +435,7 @@ async def test_order_requires_a_valid_idempotency_key(shop: Shop) -> None:
     await assert_nothing_ordered(shop, "cup", 5)
 
 
-async def test_repeated_order_request_replays_the_stored_response(shop: Shop) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
-    await shop.stock(staff, "cup", 5)
+async def test_repeated_order_request_replays_the_stored_response(shop: Shop, ada: Person) -> None:
     first = await shop.order(ada, {"cup": 1}, "k")
     replay = await shop.order(ada, {"cup": 1}, "k")
     assert (first.status, replay.status) == (201, 201)
@@ -452,9 +449,7 @@ async def test_repeated_order_request_replays_the_stored_response(shop: Shop) ->
     assert await shop.on_hand("cup") == 4
 
 
-async def test_key_reused_with_different_body_is_rejected(shop: Shop) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
-    await shop.stock(staff, "cup", 5)
+async def test_key_reused_with_different_body_is_rejected(shop: Shop, ada: Person) -> None:
     assert (await shop.order(ada, {"cup": 1}, "k")).status == 201
     await problem(await shop.order(ada, {"cup": 2}, "k"), 422, "idempotency_key_reused")
     # Key reuse takes precedence over other errors.
@@ -463,9 +458,7 @@ async def test_key_reused_with_different_body_is_rejected(shop: Shop) -> None:
     assert await shop.on_hand("cup") == 4
 
 
-async def test_idempotency_ignores_json_whitespace_and_field_order(shop: Shop) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
-    await shop.stock(staff, "cup", 5)
+async def test_idempotency_ignores_json_whitespace_and_field_order(shop: Shop, ada: Person) -> None:
     headers = {**ada.command_headers("k"), "Content-Type": "application/json"}
     encodings = (b'{"lines":[{"sku":"cup","quantity":1}]}', b' {"lines": [{"quantity": 1, "sku": "cup"}]}\n')
     responses = [await shop.orders.post("/v1/orders", data=raw, headers=headers) for raw in encodings]
@@ -523,9 +516,9 @@ async def test_rejection_is_replayed_even_if_request_would_now_succeed(shop: Sho
 # --- store failures ---------------------------------------------------------------------------------------------------
 
 
-async def test_unavailable_store_returns_retryable_503(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
-    await shop.stock(staff, "cup", 5)
+async def test_unavailable_store_returns_retryable_503(
+    shop: Shop, ada: Person, monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert (await shop.order(ada, {"cup": 1})).status == 201
 
     async def fail(*args: Any, **kwargs: Any) -> Any:
@@ -541,9 +534,7 @@ async def test_unavailable_store_returns_retryable_503(shop: Shop, monkeypatch: 
     assert (await shop.orders.get("/livez")).status == 200
 
 
-async def test_retry_resolves_an_unknown_outcome(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
-    await shop.stock(staff, "cup", 5)
+async def test_retry_resolves_an_unknown_outcome(shop: Shop, ada: Person, monkeypatch: pytest.MonkeyPatch) -> None:
     assert (await shop.order(ada, {"cup": 1})).status == 201
     txn = shop.orders_store.txn
 
@@ -563,9 +554,9 @@ async def test_retry_resolves_an_unknown_outcome(shop: Shop, monkeypatch: pytest
     assert [await shop.on_hand("cup"), await shop.reserved("cup")] == [3, 2]
 
 
-async def test_unexpected_error_returns_500_without_details(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
-    await shop.stock(staff, "cup", 5)
+async def test_unexpected_error_returns_500_without_details(
+    shop: Shop, ada: Person, monkeypatch: pytest.MonkeyPatch
+) -> None:
     await shop.store.put(b"orders/units/cup/on_hand", b"many")
     response = await shop.order(ada, {"cup": 1})
     error = await problem(response, 500, "internal")

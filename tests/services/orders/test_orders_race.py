@@ -15,14 +15,14 @@ from typing import Any, Final
 import pytest
 
 import kvstore
-from services.admin.audit.run import Report, audit
+from services.admin.audit.run import audit
 from services.orders.rules import payment_rules
 from services.shared.store.owners import Service
 from services.shared.work import jobs as work_jobs
+from tests.services.admin.test_audit import format_violations
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
-from tests.support.shop.psp import API_KEY
 
 SEED: Final = 1
 ACTOR_COUNT: Final = 8
@@ -165,13 +165,6 @@ def _likely_commands(order: dict[str, Any]) -> list[str]:
     return ["ship", "change address"]
 
 
-def format_violations(report: Report) -> str:
-    return "\n".join(
-        f"{violation.code} at {violation.key}: {violation.expected} / {violation.found}"
-        for violation in report.violations
-    )
-
-
 async def test_concurrent_commands_leave_the_store_consistent(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -228,25 +221,17 @@ async def _race(store: kvstore.Client, paid_shop: PaidShop, workload: Workload) 
 
 async def _drain_jobs(store: kvstore.Client, paid_shop: PaidShop) -> None:
     """Stop injecting provider failures, and wait until no jobs remain."""
-
-    async def control_sandbox(method: str, path: str) -> None:
-        headers = {"Authorization": f"Bearer {API_KEY}"}
-        async with paid_shop.session.request(
-            method, paid_shop.psp.make_url(path), json={}, headers=headers
-        ) as response:
-            assert response.status == 200, await response.text()
-
     remaining: list[bytes] = []
 
     async def is_drained() -> bool:
-        await control_sandbox("POST", "/control/settle")
+        await paid_shop.control_sandbox("settle")
         remaining[:] = [
             record.key
             async for record in store.scan(prefix=work_jobs.queue_of(Service.ORDERS).jobs_prefix, keys_only=True)
         ]
         return not remaining
 
-    await control_sandbox("PUT", "/control/failures")
+    await paid_shop.control_sandbox("failures", {}, "PUT")
     try:
         await until(is_drained, PATIENCE_S, "all jobs to finish", poll_s=0.1)
     except AssertionError as error:

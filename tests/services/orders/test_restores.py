@@ -24,14 +24,7 @@ from services.shared.store.ids import now_ms, parse_timestamp
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.work import jobs
-from tests.services.orders.fulfilment.test_holds import (
-    SALE,
-    assert_held,
-    attention_codes,
-    guest_order,
-    ids_to_pack,
-    place_paid_order,
-)
+from tests.services.orders.fulfilment.test_holds import SALE, assert_held, guest_order, ids_to_pack, place_paid_order
 from tests.services.test_between_services import restore_backup
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
@@ -76,10 +69,7 @@ async def test_nothing_ships_or_expires_until_an_admin_confirms_the_restore(tmp_
     by_transfer: dict[str, Any] = SALE | {"payment": {"provider": "bank_transfer"}}
     async with embedded_store(tmp_path / "store") as store, PaidShop(store, tmp_path, all_methods=True) as paid_shop:
         await paid_shop.shop.stock(paid_shop.staff, "cup", 100)
-        shipped, unshipped = (
-            await place_paid_order(paid_shop, paid_shop.buyer),
-            await place_paid_order(paid_shop, paid_shop.buyer),
-        )
+        shipped, unshipped = [await place_paid_order(paid_shop, paid_shop.buyer) for _ in range(2)]
         transfer = await paid_shop.post_ok(paid_shop.buyer, "/v1/orders?wait=10", by_transfer)
         assert not (await paid_shop.get("/v1/restore", paid_shop.staff))["is_open"]
         await store.backup(tmp_path / "first")
@@ -97,11 +87,9 @@ async def test_nothing_ships_or_expires_until_an_admin_confirms_the_restore(tmp_
         await paid_shop.shop.store.backup(tmp_path / "second")  # the first restore is still unconfirmed
 
     async with restored_shop(tmp_path / "second") as paid_shop:
-        store, admin, shipments_path = (
-            paid_shop.shop.store,
-            await paid_shop.shop.admin(),
-            f"/v1/orders/{shipped['id']}/shipments",
-        )
+        store = paid_shop.shop.store
+        admin = await paid_shop.shop.admin()
+        shipments_path = f"/v1/orders/{shipped['id']}/shipments"
         assert (await paid_shop.get("/v1/restore", admin))["orders"]["since"] == first_restore["orders"]["since"]
         assert (await paid_shop.get(f"/v1/packing-slips?orders={shipped['id']}", admin))[0]["lines"] == []
         await problem(await paid_shop.post(admin, shipments_path, {}), 409, "order_held")
@@ -313,7 +301,7 @@ async def test_mistyped_email_revived_by_restore_receives_no_link(
             await paid_shop.shop.wait_for_user_events()
             await until(no_job_is_due, PATIENCE_S, "the replayed corrections", poll_s=0.02)
             assert [
-                await attention_codes(paid_shop, placed["order"]) for placed in (reverted_order, corrected_order)
+                await paid_shop.attention_codes(placed["order"]) for placed in (reverted_order, corrected_order)
             ] == [
                 ["email_correction_lost"],
                 [],
@@ -326,7 +314,7 @@ async def test_mistyped_email_revived_by_restore_receives_no_link(
             while (email := await outbox.next("order-new-link")).to != "right@example.com":
                 assert email.to == "kept@example.com"
             assert ("order-shipped", "typo@example.com") not in [(email.kind, email.to) for email in outbox.mails]
-            assert await attention_codes(paid_shop, reverted_order["order"]) == []
+            assert await paid_shop.attention_codes(reverted_order["order"]) == []
             await paid_shop.stop_workers()
             assert (await audit(store)).violations == []
 

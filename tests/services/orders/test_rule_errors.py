@@ -34,6 +34,10 @@ def error_code(rules: OrderRules, decide: Callable[[Draft], object]) -> str:
     return ""
 
 
+def pay(draft: Draft) -> None:
+    payment_rules.pay(draft, CARD, "tok", CaptureMode.AUTOMATIC)
+
+
 def test_cancel_lines_cannot_cancel_all_remaining_lines(rules: OrderRules) -> None:
     rules.set_up([1, 1], [3, 4], CaptureMode.AUTOMATIC, 2)
     both = (CUP, LineItem("pot", 1))
@@ -46,23 +50,18 @@ def test_payment_attempts_are_limited(rules: OrderRules) -> None:
     """`OrderRules` lowers the limit to three attempts."""
     rules.set_up([1], [3], CaptureMode.AUTOMATIC, 0)
     for _ in range(3):
-        assert error_code(rules, lambda draft: payment_rules.pay(draft, CARD, "tok", CaptureMode.AUTOMATIC)) == ""
+        assert error_code(rules, pay) == ""
         rules.run_due_job(0, "declined", 0, lost=False, twice=False)
-    assert (
-        error_code(rules, lambda draft: payment_rules.pay(draft, CARD, "tok", CaptureMode.AUTOMATIC))
-        == "too_many_payments"
-    )
+    assert error_code(rules, pay) == "too_many_payments"
 
 
 def test_order_can_only_be_paid_before_it_expires(rules: OrderRules) -> None:
     rules.set_up([1], [3], CaptureMode.AUTOMATIC, 0)
     expires_ms = rules.order.expires_ms
     rules.now_ms = expires_ms
-    assert (
-        error_code(rules, lambda draft: payment_rules.pay(draft, CARD, "tok", CaptureMode.AUTOMATIC)) == "order_state"
-    )
+    assert error_code(rules, pay) == "order_state"
     rules.now_ms = expires_ms - 1
-    assert error_code(rules, lambda draft: payment_rules.pay(draft, CARD, "tok", CaptureMode.AUTOMATIC)) == ""
+    assert error_code(rules, pay) == ""
 
 
 def test_refunds_are_limited_in_number_and_amount(rules: OrderRules) -> None:

@@ -14,9 +14,7 @@ CUP = [{"sku": "cup", "quantity": 1}]
 
 
 async def _paid_order_path(paid_shop: PaidShop, cups: int) -> str:
-    order = await paid_shop.place_order({"cup": cups})
-    await paid_shop.pay(order)
-    await paid_shop.wait_for_order(order, payment_status="paid")
+    order = await paid_shop.place_paid_order({"cup": cups})
     return f"/v1/orders/{order['id']}"
 
 

@@ -20,6 +20,7 @@ import kvstore
 from demo.sandbox import failures
 from demo.sandbox.adapter import CARD, PAGE, QR_CODE, SandboxProvider
 from demo.sandbox.process import sandbox
+from services.admin.audit.run import audit
 from services.orders.app import Settings
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.jobs import OrderJobs
@@ -179,6 +180,10 @@ class PaidShop:
         result: dict[str, Any] = await response.json()
         return result
 
+    async def put_ok(self, person: Person, path: str, body: dict[str, Any]) -> None:
+        response = await self.shop.orders.put(path, json=body, headers=person.headers)
+        assert response.ok, await response.text()
+
     async def get(self, path: str, person: Person | None = None) -> Any:
         response = await self.shop.orders.get(path, headers=(person or self.buyer).headers)
         assert response.status == 200, await response.text()
@@ -196,6 +201,22 @@ class PaidShop:
         """Pay for an order as its buyer, or as staff if capture is manual."""
         payer = self.staff if fields.get("capture") == "manual" else self.buyer
         return await self.post_ok(payer, f"/v1/orders/{order['id']}/payments", {"token": token, **fields})
+
+    async def place_paid_order(
+        self, lines: dict[str, int] | None = None, ship_to: dict[str, str] | None = ADDRESS, token: str = "tok_ok"
+    ) -> dict[str, Any]:
+        order = await self.place_order(lines, ship_to)
+        await self.pay(order, token)
+        return await self.wait_for_order(order, payment_status="paid")
+
+    async def start_bank_challenge(self, order: dict[str, Any]) -> dict[str, Any]:
+        await self.pay(order, "tok_requires_action")
+        return await self.wait_for_payment(order, "requires_action")
+
+    async def answer_bank_challenge(self, payment: dict[str, Any], decision: str = "approve") -> None:
+        form = {"decision": decision}
+        async with self.session.post(payment["action_url"], data=form, allow_redirects=False) as response:
+            assert response.status < 400, await response.text()
 
     async def wait_for_order(self, order: dict[str, Any], **expected: Any) -> dict[str, Any]:
         current: dict[str, Any] = {}
@@ -241,6 +262,18 @@ class PaidShop:
         page = await self.get(f"/v1/orders/{order['id']}/events?limit=100")
         return [event["type"] for event in reversed(page["data"])]
 
+    async def attention_codes(self, order: dict[str, Any]) -> list[str]:
+        return list((await self.get(f"/v1/orders/{order['id']}/details", self.staff))["attention_codes"])
+
+    async def assert_audit_clean(self) -> None:
+        report = await audit(self._store, self.books)
+        assert report.is_clean, report.violations
+
+    async def control_sandbox(self, action: str, body: dict[str, Any] | None = None, method: str = "POST") -> None:
+        url, headers = self.psp.make_url(f"/control/{action}"), {"Authorization": f"Bearer {API_KEY}"}
+        async with self.session.request(method, url, json=body, headers=headers) as response:
+            assert response.status == 200, await response.text()
+
     async def fail_refund(self) -> None:
         """Wait for a refund to reach the provider, then make it fail. There must be only one."""
 
@@ -249,9 +282,7 @@ class PaidShop:
 
         await until(has_refund, PATIENCE_S, "a refund at the provider", poll_s=0.02)
         (refund,) = await self.books.refunds()
-        url = self.psp.make_url(f"/control/refunds/{refund.id}/fail")
-        async with self.session.post(url, headers={"Authorization": f"Bearer {API_KEY}"}) as response:
-            assert response.ok, await response.text()
+        await self.control_sandbox(f"refunds/{refund.id}/fail")
 
     async def charges(self) -> list[Any]:
         return [entry.charge for entry in await self.books.charges()]

@@ -73,11 +73,9 @@ async def test_count_includes_unshipped_units_and_is_atomic(paid_shop: PaidShop)
 
 
 async def test_count_neither_overwrites_nor_repeats_a_concurrent_change(paid_shop: PaidShop) -> None:
-    order_path, unpaid_order, cup = (
-        await sell(paid_shop, 3),
-        await paid_shop.place_order({"cup": 2}),
-        [{"sku": "cup", "quantity": 1}],
-    )
+    order_path = await sell(paid_shop, 3)
+    unpaid_order = await paid_shop.place_order({"cup": 2})
+    cup = [{"sku": "cup", "quantity": 1}]
 
     async def process_return() -> None:
         await paid_shop.post_ok(paid_shop.buyer, f"{order_path}/returns", {"lines": cup, "reason": "too small"})

@@ -49,12 +49,10 @@ async def test_item_name_labels_yes_or_no_options(store: kvstore.Client, tmp_pat
 
 async def test_special_character_skus_differing_in_case_are_distinct(store: kvstore.Client, tmp_path: Path) -> None:
     async with PaidShop(store, tmp_path) as paid_shop:
-        client, staff, buyer, skus = (
-            paid_shop.shop.orders,
-            paid_shop.staff,
-            paid_shop.buyer,
-            (SPECIAL_CHARACTER_SKU, SPECIAL_CHARACTER_SKU.upper(), "a"),
-        )
+        client = paid_shop.shop.orders
+        staff = paid_shop.staff
+        buyer = paid_shop.buyer
+        skus = (SPECIAL_CHARACTER_SKU, SPECIAL_CHARACTER_SKU.upper(), "a")
         product = await paid_shop.post_ok(staff, PRODUCTS, hoodie(*skus))
         cart = await paid_shop.post_ok(buyer, "/v1/carts")
         for units, sku in enumerate(skus, 1):

@@ -45,7 +45,7 @@ async def paid_shop(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[Paid
 
 async def set_budget(paid_shop: PaidShop, **fields: int) -> None:
     body, admin = asdict(Budget(**fields)), await paid_shop.shop.admin()
-    assert (await paid_shop.shop.orders.put("/v1/shop/unpaid-budget", json=body, headers=admin.headers)).ok
+    await paid_shop.put_ok(admin, "/v1/shop/unpaid-budget", body)
 
 
 async def submit_order(
@@ -208,10 +208,8 @@ async def test_late_payment_for_an_unreserved_order_is_recorded(paid_shop: PaidS
 
 
 async def test_unreserved_cash_on_delivery_can_be_reduced_and_ships_once_accepted(paid_shop: PaidShop) -> None:
-    path, mug = (
-        f"/v1/orders/{(await sold_out_order(paid_shop, CASH))['id']}",
-        {"lines": [{"sku": "mug", "quantity": 1}]},
-    )
+    path = f"/v1/orders/{(await sold_out_order(paid_shop, CASH))['id']}"
+    mug = {"lines": [{"sku": "mug", "quantity": 1}]}
     await problem(await paid_shop.post(paid_shop.staff, f"{path}/shipments", mug), 409, "order_held")
     await problem(await paid_shop.post(paid_shop.staff, f"{path}/payments/1/mark-paid", RECEIPT), 409, "order_state")
     await configure_eu_shop(paid_shop)
@@ -226,11 +224,7 @@ async def test_unreserved_cash_on_delivery_can_be_reduced_and_ships_once_accepte
 
 async def test_accepting_cash_on_delivery_redeems_the_coupon(paid_shop: PaidShop) -> None:
     await paid_shop.shop.stock(paid_shop.staff, "mug", 100, price=100)
-    assert (
-        await paid_shop.shop.orders.put(
-            "/v1/coupons/ONE", json={"percent": 10, "limit": 1}, headers=paid_shop.staff.headers
-        )
-    ).ok
+    await paid_shop.put_ok(paid_shop.staff, "/v1/coupons/ONE", {"percent": 10, "limit": 1})
     first, second = [await place_order(paid_shop, {"mug": 30}, CASH, coupon="ONE") for _ in range(2)]
     await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{first['id']}/release")
     await problem(
@@ -320,10 +314,7 @@ async def test_changing_the_payment_method_updates_the_reservation(paid_shop: Pa
 async def test_unreserved_order_redeems_its_coupon_once_paid(paid_shop: PaidShop) -> None:
     await paid_shop.shop.stock(paid_shop.staff, "mug", 100, price=100)
     admin = await paid_shop.shop.admin()
-    response = await paid_shop.shop.orders.put(
-        "/v1/coupons/ONE", json={"percent": 10, "limit": 1}, headers=admin.headers
-    )
-    assert response.ok, await response.text()
+    await paid_shop.put_ok(admin, "/v1/coupons/ONE", {"percent": 10, "limit": 1})
     first, second, third = [await place_order(paid_shop, {"mug": 30}, TRANSFER, coupon="ONE") for _ in range(3)]
     assert (await paid_shop.get("/v1/coupons/ONE", admin))["used"] == 0
     states = [(await mark_paid(paid_shop, transfer, if_sold_out="refund"))["state"] for transfer in (first, second)]
@@ -389,8 +380,6 @@ async def test_only_an_admin_can_set_the_budget(paid_shop: PaidShop) -> None:
 async def test_unreserved_orders_count_towards_the_customer_limit(paid_shop: PaidShop) -> None:
     await paid_shop.shop.stock(paid_shop.staff, "mug", 20, price=100)
     limited_product = {"name": "Mug", "price": 100, "currency": "EUR", "customer_limit": 8}
-    assert (
-        await paid_shop.shop.orders.put("/v1/products/mug", json=limited_product, headers=paid_shop.staff.headers)
-    ).ok
+    await paid_shop.put_ok(paid_shop.staff, "/v1/products/mug", limited_product)
     assert (await place_order(paid_shop, {"mug": 8}, TRANSFER))["is_unreserved"]
     await problem(await submit_order(paid_shop, paid_shop.buyer, {"mug": 8}, TRANSFER), 409, "unpaid_limit")

@@ -33,10 +33,11 @@ async def shop(store: kvstore.Client) -> AsyncIterator[Shop]:
         yield shop
 
 
-async def create_cart(shop: Shop, person: Person) -> str:
+async def create_cart(shop: Shop, person: Person, **lines: int) -> str:
     """Create a cart and return its URL path."""
     response = await shop.orders.post("/v1/carts", headers=person.command_headers())
     assert response.status == 201, await response.text()
+    await fill_cart(shop, person, response.headers["Location"], **lines)
     return response.headers["Location"]
 
 
@@ -261,8 +262,7 @@ async def test_lines_per_cart_are_limited(shop: Shop) -> None:
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 5)
     await shop.stock(staff, "one-more", 5)
-    path = await create_cart(shop, ada)
-    await fill_cart(shop, ada, path, cup=1)
+    path = await create_cart(shop, ada, cup=1)
     stored = await read_cart(shop.store, ada.id, int(path.rpartition("/")[2]))
     lines = (*stored.cart.lines, *(CartLine(f"s{number}", 1) for number in range(LINES_MAX - 1)))
     full_cart = Cart(stored.cart.id, ada.id, CartState.ACTIVE, 2, lines, 1, 1, currency="EUR")
@@ -350,8 +350,7 @@ async def test_own_carts_are_listed_newest_first(shop: Shop) -> None:
 async def test_an_ordered_cart_cannot_be_changed(shop: Shop) -> None:
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 9)
-    path = await create_cart(shop, ada)
-    await fill_cart(shop, ada, path, cup=2)
+    path = await create_cart(shop, ada, cup=2)
     order_id = await place_order(shop, ada, path)
     cart = await get_cart(shop, ada, path)
     assert (cart["state"], cart["order_id"], cart["version"], cart["can_be_ordered"]) == ("ordered", order_id, 3, False)
@@ -369,8 +368,7 @@ async def test_an_ordered_cart_cannot_be_changed(shop: Shop) -> None:
 async def test_concurrent_checkouts_of_a_cart_create_one_order(shop: Shop) -> None:
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 9)
-    path = await create_cart(shop, ada)
-    await fill_cart(shop, ada, path, cup=2)
+    path = await create_cart(shop, ada, cup=2)
     async with Shop(shop.store, with_users=False) as other_process:
         responses = await asyncio.gather(*(check_out(shop if n % 2 else other_process, ada, path) for n in range(6)))
     assert sorted(response.status for response in responses) == [201] + [409] * 5
@@ -382,8 +380,7 @@ async def test_order_matches_a_cart_that_is_edited_during_checkout(shop: Shop, f
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 100)
     for _ in range(5):
-        path = await create_cart(shop, ada)
-        await fill_cart(shop, ada, path, cup=1)
+        path = await create_cart(shop, ada, cup=1)
         requests = [check_out(shop, ada, path), put_line(shop, ada, path, "cup", 2)]
         responses = await asyncio.gather(*(requests if first == "order" else reversed(requests)))
         order_response, edit_response = responses if first == "order" else reversed(responses)

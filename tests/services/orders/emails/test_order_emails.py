@@ -76,7 +76,7 @@ async def test_pickup_emails_give_the_location_instead_of_delivery_details(
             "details": "Gate 7",
         }
         tables = {"home": home, "shipping_rates": [rate]}
-        assert (await paid_shop.shop.orders.put("/v1/price-tables", json=tables, headers=paid_shop.staff.headers)).ok
+        await paid_shop.put_ok(paid_shop.staff, "/v1/price-tables", tables)
         (option,) = (await paid_shop.post_ok(paid_shop.buyer, "/v1/quote", {"lines": lines}))["shipping_options"]
         order = (await place_guest_order(paid_shop, payment=CARD, shipping_method=option["id"]))["order"]
         assert "Local pickup\nReady for pickup: 2 business days\nGate 7" in (await outbox.next("order-paid")).text

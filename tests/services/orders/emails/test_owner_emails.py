@@ -60,10 +60,7 @@ async def test_owner_is_notified_of_orders_returns_and_holds(
 
 async def test_summary_omits_orders_that_staff_have_since_handled(paid_shop: PaidShop) -> None:
     await paid_shop.shop.stock(paid_shop.staff, "cup", 100)
-    shipped, waiting = (
-        await place_paid_order(paid_shop, paid_shop.buyer),
-        await place_paid_order(paid_shop, paid_shop.buyer),
-    )
+    shipped, waiting = [await place_paid_order(paid_shop, paid_shop.buyer) for _ in range(2)]
     await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{shipped['id']}/shipments", {})
     news = {"ship": {"count": 12, "ids": [shipped["id"], waiting["id"]]}, "held": {"count": 1, "ids": [waiting["id"]]}}
     job = decode_job(jobs.put(Service.ORDERS, jobs.EMAIL_JOB, "1", news=news, alarms=[]).value)

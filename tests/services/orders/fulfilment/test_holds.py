@@ -25,7 +25,6 @@ from tests.support.fakes.fake_stripe import RETURN_URL, fake_stripe, signed_webh
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
-from tests.support.shop.psp import API_KEY
 from tests.support.shop.shop import Person, problem
 
 SALE: dict[str, Any] = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": ADDRESS, "payment": {"token": "tok_ok"}}
@@ -42,10 +41,6 @@ async def guest_order(paid_shop: PaidShop, email: str) -> dict[str, Any]:
     return dict(await response.json())
 
 
-async def attention_codes(paid_shop: PaidShop, order: dict[str, Any]) -> list[str]:
-    return list((await paid_shop.get(f"/v1/orders/{order['id']}/details", paid_shop.staff))["attention_codes"])
-
-
 async def ids_to_pack(paid_shop: PaidShop) -> list[int]:
     page = await paid_shop.get("/v1/staff-orders?waits_for=shipment&oldest_first=true", paid_shop.staff)
     assert page["counts"]["shipment"] == len(page["data"])
@@ -56,7 +51,7 @@ async def assert_held(paid_shop: PaidShop, order: dict[str, Any], reason: str) -
     """Wait for the hold, then assert that the order cannot be packed or shipped."""
 
     async def has_reason() -> bool:
-        return await attention_codes(paid_shop, order) == [reason]
+        return await paid_shop.attention_codes(order) == [reason]
 
     await until(has_reason, PATIENCE_S, f"a hold for {reason}", poll_s=0.02)
     assert order["id"] not in await ids_to_pack(paid_shop)
@@ -71,7 +66,7 @@ async def test_address_change_puts_a_released_order_back_on_hold(paid_shop: Paid
     order, store = await place_paid_order(paid_shop, paid_shop.buyer), paid_shop.shop.store
     path = f"/v1/orders/{order['id']}"
     await paid_shop.post_ok(paid_shop.buyer, f"{path}/ship-to", ADDRESS | {"name": "Bob"})
-    assert await attention_codes(paid_shop, order) == []
+    assert await paid_shop.attention_codes(order) == []
     await paid_shop.post_ok(paid_shop.staff, f"{path}/hold")
     for name in ("Eve", "Mallory"):
         await paid_shop.post_ok(paid_shop.staff, f"{path}/release")
@@ -117,9 +112,7 @@ async def test_hold_ends_only_when_released_by_staff_other_than_the_buyer(paid_s
     [entry] = (await paid_shop.get("/v1/audit?action=release_order", await paid_shop.shop.admin()))["data"]
     assert "held_by_staff" in str(entry)
 
-    url = paid_shop.psp.make_url(f"/control/charges/{(await paid_shop.charges())[-1].id}/fraud-warning")
-    async with paid_shop.session.post(url, headers={"Authorization": f"Bearer {API_KEY}"}) as response:
-        assert response.status == 200
+    await paid_shop.control_sandbox(f"charges/{(await paid_shop.charges())[-1].id}/fraud-warning")
     await assert_held(paid_shop, other, "fraud_warning")
     for part in ("/overview", "/events"):
         customer_view = str(await paid_shop.get(f"/v1/orders/{other['id']}{part}"))
@@ -186,11 +179,9 @@ async def test_blocking_a_customer_holds_all_orders_from_their_mailbox(
         await paid_shop.shop.stock(paid_shop.staff, "cup", 100)
         thief, admin = await paid_shop.shop.register(), await paid_shop.shop.admin()
         alias = thief.email.upper().replace("@", "+2@")
-        earlier, own, unrelated = (
-            await order_as_guest(alias),
-            await place_paid_order(paid_shop, thief),
-            await order_as_guest("ada@example.com"),
-        )
+        earlier = await order_as_guest(alias)
+        own = await place_paid_order(paid_shop, thief)
+        unrelated = await order_as_guest("ada@example.com")
         await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{own['id']}/shipments", {})
         await change_block("PUT", {"reason": "stolen cards"})
         await assert_held(paid_shop, earlier, "customer_blocked")
@@ -213,7 +204,7 @@ async def test_blocking_a_customer_holds_all_orders_from_their_mailbox(
         await assert_held(paid_shop, unrelated, "customer_blocked")
         await assert_held(paid_shop, await order_as_guest("Ada@example.com"), "customer_blocked")
         await paid_shop.post_ok(admin, f"/v1/orders/{unrelated['id']}/unblock-email")
-        assert await attention_codes(paid_shop, await order_as_guest("ada@example.com")) == []
+        assert await paid_shop.attention_codes(await order_as_guest("ada@example.com")) == []
         await paid_shop.stop_workers()
         assert (await audit(store)).violations == []
 

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from tests.services.orders.test_delivery_addresses import parcel
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import problem
 
@@ -16,9 +17,7 @@ def line_items(quantity: int, sku: str = "cup") -> list[dict[str, Any]]:
 
 
 async def shipped_order(paid_shop: PaidShop, quantity: int = 2) -> tuple[dict[str, Any], str]:
-    order = await paid_shop.place_order({"cup": quantity})
-    await paid_shop.pay(order)
-    await paid_shop.wait_for_order(order, payment_status="paid")
+    order = await paid_shop.place_paid_order({"cup": quantity})
     path = f"/v1/orders/{order['id']}"
     await ship(paid_shop, path, quantity)
     return order, path
@@ -26,10 +25,6 @@ async def shipped_order(paid_shop: PaidShop, quantity: int = 2) -> tuple[dict[st
 
 async def ship(paid_shop: PaidShop, path: str, quantity: int) -> dict[str, Any]:
     return await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments", parcel(quantity))
-
-
-def parcel(quantity: int) -> dict[str, Any]:
-    return {"lines": line_items(quantity), "carrier": "Post", "tracking": "P"}
 
 
 async def test_lost_parcel_can_be_reshipped(paid_shop: PaidShop) -> None:
@@ -202,9 +197,7 @@ async def test_a_free_sample_is_shipped_even_if_the_paid_line_is_cancelled(paid_
 
 
 async def test_order_can_be_shipped_after_a_full_goodwill_refund(paid_shop: PaidShop) -> None:
-    order = await paid_shop.place_order({"cup": 2})
-    await paid_shop.pay(order)
-    await paid_shop.wait_for_order(order, payment_status="paid")
+    order = await paid_shop.place_paid_order({"cup": 2})
     path = f"/v1/orders/{order['id']}"
     await paid_shop.post_ok(paid_shop.staff, f"{path}/refunds", {"reason": "we are sorry", "amount": order["total"]})
     await paid_shop.wait_for_order(order, payment_status="refunded")

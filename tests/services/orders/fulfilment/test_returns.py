@@ -6,18 +6,13 @@ from typing import Any
 
 import pytest
 
+from tests.services.orders.fulfilment.test_parcels import line_items
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import problem
 
 
-def line_items(quantity: int, sku: str = "cup") -> list[dict[str, Any]]:
-    return [{"sku": sku, "quantity": quantity}]
-
-
 async def delivered_order(paid_shop: PaidShop, lines: dict[str, int]) -> tuple[dict[str, Any], str]:
-    order = await paid_shop.place_order(lines)
-    await paid_shop.pay(order)
-    await paid_shop.wait_for_order(order, payment_status="paid")
+    order = await paid_shop.place_paid_order(lines)
     path = f"/v1/orders/{order['id']}"
     goods = [line for sku, quantity in lines.items() for line in line_items(quantity, sku)]
     await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments", {"lines": goods, "carrier": "Post", "tracking": "P"})

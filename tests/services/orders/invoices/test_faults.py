@@ -80,11 +80,9 @@ async def test_invoice_can_be_reissued_with_a_corrected_name(
 
 
 async def test_failed_document_blocks_only_its_own_order(paid_shop: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
-    store, faulty_id, healthy_id = (
-        paid_shop.shop.store,
-        await record_sale(paid_shop),
-        await record_sale(paid_shop, "ch_2"),
-    )
+    store = paid_shop.shop.store
+    faulty_id = await record_sale(paid_shop)
+    healthy_id = await record_sale(paid_shop, "ch_2")
 
     def buggy_build(cause: Cause, *args: Any) -> Any:
         assert (cause.order_id, cause.place) != (faulty_id, 1)

@@ -52,17 +52,12 @@ CUPS = [{"sku": "cup", "quantity": 2}]
 ALL_TIME = "issued_from=2000-01-01T00:00:00Z&issued_to=2999-01-01T00:00:00Z"
 
 
-async def put_as_admin(paid_shop: PaidShop, path: str, body: dict[str, Any]) -> None:
-    response = await paid_shop.shop.orders.put(path, json=body, headers=(await paid_shop.shop.admin()).headers)
-    assert response.ok, await response.text()
-
-
 @pytest.fixture
 async def paid_shop(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]:
     async with PaidShop(store, tmp_path, workers=0, all_methods=True) as paid_shop:
         await paid_shop.shop.stock(paid_shop.staff, "cup", 1000, price=1190)
-        await put_as_admin(paid_shop, "/v1/price-tables", TABLES)
-        await put_as_admin(paid_shop, "/v1/invoicing", INVOICING)
+        await paid_shop.put_ok(await paid_shop.shop.admin(), "/v1/price-tables", TABLES)
+        await paid_shop.put_ok(await paid_shop.shop.admin(), "/v1/invoicing", INVOICING)
         yield paid_shop
 
 
@@ -154,7 +149,9 @@ async def test_invoice_and_credit_note_sum_to_the_providers_balance(paid_shop: P
     assert ">381</ram:TypeCode>" in xml
     assert ">11.90</ram:GrandTotalAmount>" in xml
 
-    await put_as_admin(paid_shop, "/v1/invoicing", {**INVOICING, "vat_id": "DE999999999", "is_on": False})
+    await paid_shop.put_ok(
+        await paid_shop.shop.admin(), "/v1/invoicing", {**INVOICING, "vat_id": "DE999999999", "is_on": False}
+    )
     assert await paid_shop.get(f"{path}/documents/1") == invoice
     other_customer = await paid_shop.shop.customer()
     for suffix in ("", "/1", "/1/xml"):

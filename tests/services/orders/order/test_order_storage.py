@@ -73,9 +73,7 @@ async def test_completed_order_stays_within_its_storage_budget(paid_shop: PaidSh
     """Check the size that docs/store/performance.md quotes, excluding records that expire."""
 
     async def complete_order_and_measure() -> int:
-        order = await paid_shop.place_order({"cup": 2})
-        await paid_shop.pay(order)
-        await paid_shop.wait_for_order(order, payment_status="paid")
+        order = await paid_shop.place_paid_order({"cup": 2})
         await paid_shop.post_ok(
             paid_shop.staff, f"/v1/orders/{order['id']}/shipments", CUPS | {"carrier": "Post", "tracking": "1"}
         )

@@ -9,7 +9,6 @@ import aiohttp
 import pytest
 
 from demo.sandbox.adapter import SandboxProvider
-from services.admin.audit.run import audit
 from services.orders.providers.provider import ProviderRefused, Result, Void
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
@@ -26,25 +25,12 @@ async def _assert_paid_once(paid_shop: PaidShop, order: dict[str, Any]) -> None:
 
     await until(holds_are_released, PATIENCE_S, "all holds to be released", poll_s=0.02)
     assert sum(charge.captured for charge in await paid_shop.charges()) == 2500
-    report = await audit(paid_shop.shop.store, paid_shop.books)
-    assert report.is_clean, report.violations
-
-
-async def _start_bank_challenge(paid_shop: PaidShop, order: dict[str, Any]) -> dict[str, Any]:
-    await paid_shop.pay(order, "tok_requires_action")
-    return await paid_shop.wait_for_payment(order, "requires_action")
-
-
-async def _approve(paid_shop: PaidShop, payment: dict[str, Any]) -> None:
-    async with paid_shop.session.post(
-        payment["action_url"], data={"decision": "approve"}, allow_redirects=False
-    ) as response:
-        assert response.status < 400, await response.text()
+    await paid_shop.assert_audit_clean()
 
 
 async def test_another_card_can_be_used_after_abandoning_bank_challenge(paid_shop: PaidShop) -> None:
     order = await paid_shop.place_order()
-    await _start_bank_challenge(paid_shop, order)
+    await paid_shop.start_bank_challenge(order)
     second = await paid_shop.pay(order)
     assert (second["attempt"], second["state"]) == (2, "created")
     await _assert_paid_once(paid_shop, order)
@@ -53,7 +39,7 @@ async def test_another_card_can_be_used_after_abandoning_bank_challenge(paid_sho
 
 async def test_last_of_several_cards_is_charged(paid_shop: PaidShop) -> None:
     order = await paid_shop.place_order()
-    await _start_bank_challenge(paid_shop, order)
+    await paid_shop.start_bank_challenge(order)
     for token in ("tok_requires_action", "tok_ok"):
         await paid_shop.pay(order, token)
     await _assert_paid_once(paid_shop, order)
@@ -78,34 +64,33 @@ async def test_double_submission_charges_once(paid_shop: PaidShop) -> None:
     await paid_shop.pay(order)
     duplicate = await paid_shop.post(paid_shop.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"})
     await problem(duplicate, 409, "payment_in_progress")
-    paid_shop._worker_tasks = [paid_shop.start_worker()]
+    paid_shop.start_workers(1)
     await _assert_paid_once(paid_shop, order)
 
 
 async def test_bank_approval_racing_with_another_card_charges_once(paid_shop: PaidShop) -> None:
     for _ in range(5):
         order = await paid_shop.place_order({"cup": 1})
-        payment = await _start_bank_challenge(paid_shop, order)
+        payment = await paid_shop.start_bank_challenge(order)
         response, _ = await asyncio.gather(
             paid_shop.post(paid_shop.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"}),
-            _approve(paid_shop, payment),
+            paid_shop.answer_bank_challenge(payment),
         )
         assert response.status in (201, 409), await response.text()
         await paid_shop.wait_for_order(order, state="confirmed", payment_status="paid", captured=1250, refunded=0)
     assert sum(charge.captured for charge in await paid_shop.charges()) == 5 * 1250
-    report = await audit(paid_shop.shop.store, paid_shop.books)
-    assert report.is_clean, report.violations
+    await paid_shop.assert_audit_clean()
 
 
 async def test_second_card_is_not_charged_if_first_was_captured(paid_shop: PaidShop) -> None:
     order = await paid_shop.place_order()
-    payment = await _start_bank_challenge(paid_shop, order)
+    payment = await paid_shop.start_bank_challenge(order)
     await paid_shop.stop_workers()
-    await _approve(paid_shop, payment)
+    await paid_shop.answer_bank_challenge(payment)
     (charge,) = await paid_shop.charges()
     assert charge.captured == 2500
     await paid_shop.pay(order)
-    paid_shop._worker_tasks = [paid_shop.start_worker()]
+    paid_shop.start_workers(1)
     await _assert_paid_once(paid_shop, order)
     first, second = await paid_shop.get(f"/v1/orders/{order['id']}/payments")
     assert (first["state"], second["state"], second["failure"]) == ("captured", "failed", "withdrawn")
@@ -125,9 +110,9 @@ async def test_second_card_waits_until_first_payment_is_resolved(paid_shop: Paid
     await paid_shop.stop_workers()
     async with aiohttp.ClientSession() as session:
         paid_shop.provider = _VoidRejectingProvider(session, str(paid_shop.psp.make_url("")), API_KEY, [WEBHOOK_SECRET])
-        paid_shop._worker_tasks = [paid_shop.start_worker()]
+        paid_shop.start_workers(1)
         order = await paid_shop.place_order()
-        payment = await _start_bank_challenge(paid_shop, order)
+        payment = await paid_shop.start_bank_challenge(order)
         await paid_shop.pay(order)
 
         async def has_dead_letter() -> bool:
@@ -137,7 +122,7 @@ async def test_second_card_waits_until_first_payment_is_resolved(paid_shop: Paid
         (job,) = (await paid_shop.get("/v1/parked-jobs", paid_shop.staff))["data"]
         assert (job["code"], job["subject"]) == ("void_refused", f"{order['id']}-1")
         assert (await paid_shop.get(f"/v1/orders/{order['id']}/payments/2"))["state"] == "created"
-        await _approve(paid_shop, payment)
+        await paid_shop.answer_bank_challenge(payment)
         await paid_shop.post_ok(paid_shop.staff, f"/v1/parked-jobs/payment/{order['id']}-1/retry")
         await _assert_paid_once(paid_shop, order)
         await paid_shop.stop_workers()
@@ -145,7 +130,7 @@ async def test_second_card_waits_until_first_payment_is_resolved(paid_shop: Paid
 
 async def test_cancelling_an_order_also_ends_its_queued_payment(paid_shop: PaidShop) -> None:
     order = await paid_shop.place_order()
-    await _start_bank_challenge(paid_shop, order)
+    await paid_shop.start_bank_challenge(order)
     await paid_shop.pay(order)
     await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "changed my mind"})
     await paid_shop.wait_for_order(order, state="cancelled")

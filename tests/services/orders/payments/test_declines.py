@@ -19,10 +19,8 @@ from tests.support.shop.paid_shop import PaidShop
 PENDING_PAYMENT = Payment(
     1, 1, 7, PaymentState.AUTHORISING, 100, "EUR", "tok", CaptureMode.AUTOMATIC, "key", 0, 0, "sandbox"
 )
-FAILED_PAYMENT, CAPTURED_PAYMENT = (
-    replace(PENDING_PAYMENT, state=PaymentState.FAILED),
-    replace(PENDING_PAYMENT, state=PaymentState.CAPTURED, authorised=100),
-)
+FAILED_PAYMENT = replace(PENDING_PAYMENT, state=PaymentState.FAILED)
+CAPTURED_PAYMENT = replace(PENDING_PAYMENT, state=PaymentState.CAPTURED, authorised=100)
 DECLINE_KEY = record_decline(FAILED_PAYMENT)[1].key
 _revisions = itertools.count(1)
 

@@ -11,7 +11,6 @@ import kvstore
 from demo.sandbox.adapter import SandboxProvider
 from demo.sandbox.webhooks import Webhooks
 from kvstore import unstable
-from services.admin.audit.run import audit
 from services.orders.payments import reconciliation_rounds
 from services.orders.providers.provider import DeclineCode, Declined, Lookup, Result, Succeeded
 from services.shared.store.owners import Service
@@ -23,6 +22,7 @@ from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET
 from tests.support.shop.shop import problem
 
+QUEUE = jobs.queue_of(Service.ORDERS)
 SHIPMENT = {"lines": [{"sku": "cup", "quantity": 2}], "carrier": "Post", "tracking": "P"}
 
 
@@ -39,15 +39,9 @@ async def _act_at_provider(
 
 async def _wait_for_attention(paid_shop: PaidShop, order: dict[str, Any], code: str) -> None:
     async def is_flagged() -> bool:
-        details = await paid_shop.get(f"/v1/orders/{order['id']}/details", paid_shop.staff)
-        return code in details["attention_codes"]
+        return code in await paid_shop.attention_codes(order)
 
     await until(is_flagged, PATIENCE_S, f"attention code {code}", poll_s=0.02)
-
-
-async def _assert_audit_clean(paid_shop: PaidShop) -> None:
-    report = await audit(paid_shop.shop.store, paid_shop.books)
-    assert report.is_clean, report.violations
 
 
 async def _paid_order(paid_shop: PaidShop, token: str = "tok_ok", **options: str) -> dict[str, Any]:
@@ -65,7 +59,7 @@ async def test_refund_at_provider_is_recorded_and_puts_order_on_hold(paid_shop: 
     await problem(await paid_shop.post(paid_shop.staff, f"{path}/shipments", SHIPMENT), 409, "order_held")
     (refund,) = await paid_shop.get(f"{path}/refunds")
     assert (refund["state"], refund["amount"], refund["origin"]) == ("succeeded", amount, "provider")
-    await _assert_audit_clean(paid_shop)
+    await paid_shop.assert_audit_clean()
     await paid_shop.post_ok(paid_shop.staff, f"{path}/release")
     response = await paid_shop.post(paid_shop.staff, f"{path}/shipments", SHIPMENT)
     assert response.status == (409 if amount == 2500 else 201), await response.text()
@@ -87,7 +81,7 @@ async def test_refund_that_fails_after_succeeding_is_owed_again(
     await _wait_for_attention(paid_shop, order, "refund_failed")
     overview = await paid_shop.get(f"{path}/overview")
     assert (overview["order"]["refunded"], overview["balance"]["owed"]) == (0, 2500)
-    await _assert_audit_clean(paid_shop)
+    await paid_shop.assert_audit_clean()
     await paid_shop.post_ok(paid_shop.staff, f"{path}/grants/1/pay", {"via": "provider"})
     await problem(
         await paid_shop.post(paid_shop.staff, f"{path}/grants/1/pay", {"via": "outside", "note": "cash"}),
@@ -95,7 +89,7 @@ async def test_refund_that_fails_after_succeeding_is_owed_again(
         "order_state",
     )
     await paid_shop.wait_for_order(order, refunded=2500)
-    await _assert_audit_clean(paid_shop)
+    await paid_shop.assert_audit_clean()
 
 
 async def test_order_refunded_at_provider_can_be_cancelled(paid_shop: PaidShop) -> None:
@@ -106,7 +100,7 @@ async def test_order_refunded_at_provider_can_be_cancelled(paid_shop: PaidShop) 
     await paid_shop.wait_for_order(order, state="cancelled", refunded=2500)
     (charge,) = await paid_shop.charges()
     assert charge.refunded == 2500
-    await _assert_audit_clean(paid_shop)
+    await paid_shop.assert_audit_clean()
 
 
 @pytest.mark.parametrize("amount", [2500, 700])
@@ -116,12 +110,12 @@ async def test_refund_at_provider_counts_towards_cancellation_refund(paid_shop: 
     await paid_shop.stop_workers()
     await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
     await _act_at_provider(paid_shop, "refunds", {"amount": amount, "currency": "EUR"})
-    paid_shop._worker_tasks = [paid_shop.start_worker()]
+    paid_shop.start_workers(1)
     if amount < 2500:  # the provider rejected the full refund, so staff retry for the remainder
         await _wait_for_attention(paid_shop, order, "refunded_at_provider")
         await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{order['id']}/grants/1/pay", {"via": "provider"})
     await paid_shop.wait_for_order(order, state="cancelled", refunded=2500)
-    await _assert_audit_clean(paid_shop)
+    await paid_shop.assert_audit_clean()
 
 
 @pytest.mark.parametrize("is_won", [True, False])
@@ -131,7 +125,7 @@ async def test_chargeback_and_its_outcome_are_recorded(paid_shop: PaidShop, is_w
     await _act_at_provider(paid_shop, "chargeback", api="control")
     await _wait_for_attention(paid_shop, order, "charged_back")
     await problem(await paid_shop.post(paid_shop.staff, f"{path}/shipments", SHIPMENT), 409, "order_held")
-    await _assert_audit_clean(paid_shop)
+    await paid_shop.assert_audit_clean()
     await _act_at_provider(paid_shop, "chargeback/end", {"won": is_won}, api="control")
     if is_won:
         await _wait_for_attention(paid_shop, order, "dispute_won")
@@ -143,7 +137,7 @@ async def test_chargeback_and_its_outcome_are_recorded(paid_shop: PaidShop, is_w
         await problem(await paid_shop.post(paid_shop.staff, f"{path}/shipments", SHIPMENT), 409, "not_paid")
         await paid_shop.post_ok(paid_shop.staff, f"{path}/cancel", {"reason": "charged back"})
         await paid_shop.wait_for_order(order, state="cancelled")
-    await _assert_audit_clean(paid_shop)
+    await paid_shop.assert_audit_clean()
 
 
 async def test_chargeback_won_after_cancellation_is_refunded_to_customer(paid_shop: PaidShop) -> None:
@@ -157,7 +151,7 @@ async def test_chargeback_won_after_cancellation_is_refunded_to_customer(paid_sh
     await paid_shop.wait_for_order(order, refunded=2500)
     (charge,) = await paid_shop.charges()
     assert (charge.refunded, charge.charged_back) == (2500, 0)
-    await _assert_audit_clean(paid_shop)
+    await paid_shop.assert_audit_clean()
 
 
 async def test_auditor_accepts_chargeback_after_refund_by_transfer(paid_shop: PaidShop) -> None:
@@ -169,10 +163,10 @@ async def test_auditor_accepts_chargeback_after_refund_by_transfer(paid_shop: Pa
     await paid_shop.wait_for_order(order, state="cancelled")
     await _act_at_provider(paid_shop, "chargeback", api="control")
     await _wait_for_attention(paid_shop, order, "given_twice")
-    await _assert_audit_clean(paid_shop)
+    await paid_shop.assert_audit_clean()
     await _act_at_provider(paid_shop, "chargeback/end", {"won": True}, api="control")
     await _wait_for_attention(paid_shop, order, "dispute_won")
-    await _assert_audit_clean(paid_shop)
+    await paid_shop.assert_audit_clean()
 
 
 async def test_full_chargeback_after_refund_is_flagged_as_double_repayment(paid_shop: PaidShop) -> None:
@@ -183,18 +177,18 @@ async def test_full_chargeback_after_refund_is_flagged_as_double_repayment(paid_
     await _act_at_provider(paid_shop, "chargeback", {"amount": 2500}, api="control")
     await _wait_for_attention(paid_shop, order, "given_twice")
     await paid_shop.wait_for_order(order, refunded=700)
-    await _assert_audit_clean(paid_shop)
+    await paid_shop.assert_audit_clean()
     await _act_at_provider(paid_shop, "chargeback/end", {"won": True}, api="control")
     await _wait_for_attention(paid_shop, order, "dispute_won")
     await paid_shop.wait_for_order(order, refunded=700)
-    await _assert_audit_clean(paid_shop)
+    await paid_shop.assert_audit_clean()
 
 
 async def test_capture_at_provider_is_recorded(paid_shop: PaidShop) -> None:
     order = await _paid_order(paid_shop, capture="manual")
     await _act_at_provider(paid_shop, "captures", {"amount": 1000, "currency": "EUR"})
     await paid_shop.wait_for_order(order, payment_status="partially_paid", captured=1000)
-    await _assert_audit_clean(paid_shop)
+    await paid_shop.assert_audit_clean()
 
 
 @pytest.mark.parametrize("scenario", ["lapse", "void", "capture of what has lapsed"])
@@ -209,19 +203,19 @@ async def test_customer_can_pay_again_after_hold_is_lost(paid_shop: PaidShop, sc
         await paid_shop.stop_workers()
         await _act_at_provider(paid_shop, "lapse", api="control")
         await paid_shop.post_ok(paid_shop.staff, f"{path}/payments/1/capture", {})
-        paid_shop._worker_tasks = [paid_shop.start_worker()]
+        paid_shop.start_workers(1)
     reopened = await paid_shop.wait_for_order(order, state="pending_payment", payment_status="none")
     assert reopened["expires_at"] > order["created_at"]
     await _wait_for_attention(paid_shop, order, "hold_lost")
     assert await paid_shop.stock_levels("cup") == (8, 2, 0)
     first = await paid_shop.get(f"{path}/payments/1")
     assert (first["state"], first["failure"]) == ("voided", "hold_lost")
-    await _assert_audit_clean(paid_shop)
+    await paid_shop.assert_audit_clean()
     await paid_shop.pay(order)
     await paid_shop.wait_for_order(order, state="confirmed", payment_status="paid")
     assert await paid_shop.stock_levels("cup") == (8, 0, 2)
     await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments", SHIPMENT)
-    await _assert_audit_clean(paid_shop)
+    await paid_shop.assert_audit_clean()
 
 
 class _DecliningProvider(SandboxProvider):
@@ -238,7 +232,7 @@ async def test_hold_reported_as_declined_is_treated_as_lost(paid_shop: PaidShop)
     await paid_shop.stop_workers()
     url = str(paid_shop.psp.make_url(""))
     paid_shop.provider = _DecliningProvider(paid_shop.session, url, API_KEY, [WEBHOOK_SECRET], timeout_s=PATIENCE_S)
-    paid_shop._worker_tasks = [paid_shop.start_worker()]
+    paid_shop.start_workers(1)
     order = await _paid_order(paid_shop, capture="manual")
     await _act_at_provider(paid_shop, "lapse", api="control")
     await paid_shop.wait_for_order(order, state="pending_payment")
@@ -257,7 +251,7 @@ async def test_new_payment_excludes_cancelled_lines(paid_shop: PaidShop) -> None
     second = await paid_shop.pay(order)
     assert second["amount"] == 2500
     await paid_shop.wait_for_order(order, state="confirmed", payment_status="paid", captured=2500)
-    await _assert_audit_clean(paid_shop)
+    await paid_shop.assert_audit_clean()
 
 
 async def test_order_expires_if_not_paid_again_after_hold_is_lost(
@@ -268,7 +262,7 @@ async def test_order_expires_if_not_paid_again_after_hold_is_lost(
     await _act_at_provider(paid_shop, "lapse", api="control")
     await paid_shop.wait_for_order(order, state="expired")
     assert await paid_shop.stock_levels("cup") == (10, 0, 0)
-    await _assert_audit_clean(paid_shop)
+    await paid_shop.assert_audit_clean()
 
 
 async def test_reconciliation_finds_changes_without_webhooks(
@@ -294,16 +288,11 @@ async def test_reconciliation_finds_changes_without_webhooks(
         for number, order in enumerate(orders):
             await paid_shop.wait_for_order(order, refunded=100 + number)
         await paid_shop.stop_workers()
-        keys = [
-            record.key
-            async for record in store.scan(
-                jobs.queue_of(Service.ORDERS).jobs_prefix, kvstore.prefix_end(jobs.queue_of(Service.ORDERS).jobs_prefix)
-            )
-        ]
+        keys = [record.key async for record in store.scan(prefix=QUEUE.jobs_prefix)]
         assert sum(reconciliation_rounds.RECONCILE_JOB.encode() in key for key in keys) == len(
             reconciliation_rounds.ROUNDS
         )
-        await _assert_audit_clean(paid_shop)
+        await paid_shop.assert_audit_clean()
 
 
 async def test_reconciliation_finds_chargeback_on_cancelled_order(
@@ -319,7 +308,7 @@ async def test_reconciliation_finds_chargeback_on_cancelled_order(
         await _act_at_provider(paid_shop, "chargeback", {"amount": 2500}, api="control")
         await reconciliation_rounds.ensure_reconciliation_jobs(store)
         await _wait_for_attention(paid_shop, order, "given_twice")
-        await _assert_audit_clean(paid_shop)
+        await paid_shop.assert_audit_clean()
 
 
 async def test_reconciliation_skips_orders_past_the_chargeback_window(
@@ -338,7 +327,7 @@ async def test_reconciliation_skips_orders_past_the_chargeback_window(
         record = await store.get(job_put(job).key)
         assert record is not None
         await reconciliation_rounds.reconcile_page(store, create_job_run(store, Service.ORDERS, record))
-        (remaining,) = (await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
+        (remaining,) = (await store.range(prefix=QUEUE.jobs_prefix)).records
         assert decode_job(remaining.value).kind == reconciliation_rounds.RECONCILE_JOB
 
 
@@ -348,23 +337,19 @@ async def test_failed_lookup_is_retried_unless_it_is_periodic(paid_shop: PaidSho
     order = await _paid_order(paid_shop)
     await paid_shop.stop_workers()
     store, subject = paid_shop.shop.store, f"{order['id']}-1"
-    for record in (await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records:
-        await store.delete(record.key)
+    await store.delete_prefix(QUEUE.jobs_prefix)
     job_write = jobs.put(Service.ORDERS, "payment", subject, once=True, is_regular=is_regular)
     await store.txn(success=[job_write])
     # Nothing listens on port 1.
     paid_shop.provider = SandboxProvider(paid_shop.session, "http://127.0.0.1:1", API_KEY, [WEBHOOK_SECRET])
-    paid_shop._worker_tasks = [paid_shop.start_worker()]
+    paid_shop.start_workers(1)
 
     async def is_job_done() -> bool:
         return await store.get(job_write.key) is None
 
     await until(is_job_done, PATIENCE_S, "the job to finish", poll_s=0.02)
     await paid_shop.stop_workers()
-    remaining = [
-        decode_job(record.value).kind
-        for record in (await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
-    ]
+    remaining = [decode_job(record.value).kind for record in (await store.range(prefix=QUEUE.jobs_prefix)).records]
     assert remaining == ([] if is_regular else ["payment"])
 
 
@@ -377,17 +362,16 @@ async def test_repeated_requests_during_provider_outage_leave_one_job(
     order = await _paid_order(paid_shop)
     await paid_shop.stop_workers()
     store = paid_shop.shop.store
-    for record in (await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records:
-        await store.delete(record.key)
+    await store.delete_prefix(QUEUE.jobs_prefix)
     # Nothing listens on port 1.
     paid_shop.provider = SandboxProvider(paid_shop.session, "http://127.0.0.1:1", API_KEY, [WEBHOOK_SECRET])
-    paid_shop._worker_tasks = [paid_shop.start_worker()]
+    paid_shop.start_workers(1)
 
     async def is_job_done() -> bool:
-        return await store.get(jobs.queue_of(Service.ORDERS).key("payment", f"{order['id']}-1", 0)) is None
+        return await store.get(QUEUE.key("payment", f"{order['id']}-1", 0)) is None
 
     for _ in range(3):
         await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/payments/1/complete")
         await until(is_job_done, PATIENCE_S, "the job to finish", poll_s=0.02)
     await paid_shop.stop_workers()
-    assert len((await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records) == 1
+    assert len((await store.range(prefix=QUEUE.jobs_prefix)).records) == 1

@@ -11,7 +11,6 @@ from demo.sandbox.webhooks import Webhooks
 from services.orders.providers.provider import Capture, Refund
 from tests.support.fakes.fake_stripe import RETURN_URL, fake_stripe
 from tests.support.shop.paid_shop import PaidShop
-from tests.support.shop.psp import API_KEY
 
 
 @pytest.fixture(autouse=True)
@@ -43,11 +42,7 @@ async def test_refund_lost_in_restore_is_neither_misattributed_nor_repeated(
         await provider.refund(Refund(key=f"{order['id']}:1:refund", amount=300, currency="EUR", charge=charge))
         if forgets_keys:
             fake.keys.clear()
-            headers = {"Authorization": f"Bearer {API_KEY}"}
-            async with paid_shop.session.post(
-                paid_shop.psp.make_url("/control/forget-keys"), headers=headers
-            ) as response:
-                assert response.ok
+            await paid_shop.control_sandbox("forget-keys")
 
         await paid_shop.post_ok(paid_shop.staff, f"{path}/refunds", {"amount": amount, "reason": "after the restore"})
         paid_shop.start_workers(1)

@@ -34,10 +34,7 @@ async def paid_shop(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[Paid
 
 
 async def set_coupon(paid_shop: PaidShop, limit: int) -> None:
-    response = await paid_shop.shop.orders.put(
-        "/v1/coupons/TEN", json={"percent": 10, "limit": limit}, headers=paid_shop.staff.headers
-    )
-    assert response.ok, await response.text()
+    await paid_shop.put_ok(paid_shop.staff, "/v1/coupons/TEN", {"percent": 10, "limit": limit})
 
 
 async def coupon_uses(paid_shop: PaidShop) -> int:
@@ -69,7 +66,7 @@ async def accept(paid_shop: PaidShop, order: Body) -> ClientResponse:
 @pytest.mark.parametrize("ending", ["expired", "staff"])
 async def test_accepting_late_transfer_confirms_the_order(paid_shop: PaidShop, ending: str) -> None:
     admin = await paid_shop.shop.admin()
-    assert (await paid_shop.shop.orders.put("/v1/invoicing", json=INVOICING, headers=admin.headers)).ok
+    await paid_shop.put_ok(admin, "/v1/invoicing", INVOICING)
     order = await ended_order(paid_shop, ending, coupon="TEN")
     assert await coupon_uses(paid_shop) == 0
     actions = (await paid_shop.get(path(order, "/overview"), paid_shop.staff))["actions"]

@@ -11,7 +11,6 @@ import msgspec
 
 import kvstore
 from demo.sandbox.adapter import CARD, SandboxProvider
-from services.admin.audit.run import audit
 from services.orders.order.order_store import OrderStore
 from services.orders.payments import long_polling
 from services.orders.providers.provider import Ability, Authorise, Capture, Refund
@@ -36,11 +35,6 @@ async def wait_for_payment(paid_shop: PaidShop, order: dict[str, Any], attempt: 
     return await paid_shop.get(f"/v1/orders/{order['id']}/payments/{attempt}?wait={long_polling.WAIT_MAX_S}")
 
 
-async def assert_audit_clean(paid_shop: PaidShop) -> None:
-    report = await audit(paid_shop.shop.store, paid_shop.books)
-    assert report.is_clean, report.violations
-
-
 async def test_sale_is_idempotent_and_needs_one_provider_call_and_no_read(paid_shop: PaidShop) -> None:
     await paid_shop.stop_workers()
     paid_shop.start_patient_worker()
@@ -63,7 +57,7 @@ async def test_sale_is_idempotent_and_needs_one_provider_call_and_no_read(paid_s
     log = await EVENT_LOG.read(paid_shop.shop.store, "", 100)
     assert [event.type for event in log.events if event.subject.startswith("orders/")] == ["order.placed", *history[1:]]
     assert await paid_shop.stock_levels("cup") == (8, 0, 2)
-    await assert_audit_clean(paid_shop)
+    await paid_shop.assert_audit_clean()
 
 
 async def test_sale_transactions_have_the_documented_size(paid_shop: PaidShop) -> None:
@@ -99,7 +93,7 @@ async def test_stock_shows_as_reserved_while_card_payment_is_in_flight(paid_shop
     async def check_stock(*figures: int) -> str:
         response = await paid_shop.shop.orders.get("/v1/products/cup/stock", headers=paid_shop.staff.headers)
         assert tuple((await response.json()).values()) == ("cup", *figures)
-        await assert_audit_clean(paid_shop)
+        await paid_shop.assert_audit_clean()
         return response.headers["ETag"]
 
     await paid_shop.stop_workers()
@@ -193,7 +187,7 @@ async def test_expiry_job_is_created_if_order_is_not_paid_immediately(paid_shop:
         assert (await wait_for_payment(paid_shop, order))["state"] == state
         keys = [record.key async for record in paid_shop.shop.store.scan(prefix=b"orders/job/")]
         assert sum(key.endswith(b"/expire/%d" % order["id"]) for key in keys) == 1
-    await assert_audit_clean(paid_shop)
+    await paid_shop.assert_audit_clean()
 
 
 async def test_charge_request_arriving_after_cancellation_has_no_effect(paid_shop: PaidShop) -> None:
@@ -211,7 +205,7 @@ async def test_charge_request_arriving_after_cancellation_has_no_effect(paid_sho
         Authorise(key=key, amount=2500, currency="EUR", token="tok_ok", reference=reference, capture=True)
     )
     assert [(charge.captured, charge.refunded) for charge in await paid_shop.charges()] == [(2500, 2500)]
-    await assert_audit_clean(paid_shop)
+    await paid_shop.assert_audit_clean()
 
 
 async def test_webhook_queues_a_job_only_if_it_may_carry_new_information(paid_shop: PaidShop) -> None:

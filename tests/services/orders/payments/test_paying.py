@@ -15,7 +15,6 @@ from demo.sandbox import rules as sandbox_rules
 from demo.sandbox.adapter import SandboxProvider
 from demo.sandbox.records import ChargeStatus
 from kvstore import unstable
-from services.admin.audit.run import audit
 from services.orders.order.order_store import OrderStore
 from services.orders.providers.provider import Capture, Operation, ProviderRefused, request_key
 from services.orders.records.orders import attention_key
@@ -23,12 +22,19 @@ from services.orders.rules import payment_rules
 from services.shared.store.ids import timestamp
 from services.shared.store.owners import Service
 from services.shared.work import jobs
+from tests.services.orders.payments.test_external_changes import QUEUE, _act_at_provider
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.job_runs import decode_job
 from tests.support.shop.paid_shop import PaidShop
-from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET
+from tests.support.shop.psp import WEBHOOK_SECRET
 from tests.support.shop.shop import problem
+
+
+async def authorised_order(paid_shop: PaidShop) -> dict[str, Any]:
+    order = await paid_shop.place_order()
+    await paid_shop.pay(order, capture="manual")
+    return await paid_shop.wait_for_order(order, state="confirmed", payment_status="authorised")
 
 
 async def test_order_is_paid_shipped_delivered_and_completed(paid_shop: PaidShop) -> None:
@@ -66,9 +72,7 @@ async def test_order_is_paid_shipped_delivered_and_completed(paid_shop: PaidShop
 
 
 async def test_goodwill_refund_and_return_refund_add_up(paid_shop: PaidShop) -> None:
-    order = await paid_shop.place_order({"cup": 2})
-    await paid_shop.pay(order)
-    await paid_shop.wait_for_order(order, payment_status="paid")
+    order = await paid_shop.place_paid_order({"cup": 2})
     path = f"/v1/orders/{order['id']}"
     lines = [{"sku": "cup", "quantity": 2}]
     await problem(
@@ -104,9 +108,7 @@ async def test_goodwill_refund_and_return_refund_add_up(paid_shop: PaidShop) -> 
 
 
 async def test_refunded_unit_is_not_refunded_again_when_returned(paid_shop: PaidShop) -> None:
-    order = await paid_shop.place_order({"cup": 2})
-    await paid_shop.pay(order)
-    await paid_shop.wait_for_order(order, payment_status="paid")
+    order = await paid_shop.place_paid_order({"cup": 2})
     path = f"/v1/orders/{order['id']}"
     lines = [{"sku": "cup", "quantity": 2}]
     await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments", {"lines": lines, "carrier": "Post", "tracking": "P"})
@@ -157,10 +159,7 @@ async def test_bank_challenge_determines_payment_outcome(paid_shop: PaidShop, de
     order = await paid_shop.place_order()
     await paid_shop.pay(order, "tok_requires_action", return_url="https://shop.example/back")
     payment = await paid_shop.wait_for_payment(order, "requires_action")
-    async with paid_shop.session.post(
-        payment["action_url"], data={"decision": decision}, allow_redirects=False
-    ) as response:
-        assert response.status < 400, await response.text()
+    await paid_shop.answer_bank_challenge(payment, decision)
     if decision == "approve":
         await paid_shop.wait_for_order(order, state="confirmed", payment_status="paid")
     else:
@@ -171,20 +170,14 @@ async def test_returning_from_bank_confirms_order_without_a_webhook(store: kvsto
     async with PaidShop(store, tmp_path, webhooks=False) as paid_shop:
         await paid_shop.shop.stock(paid_shop.staff, "cup", 10)
         order = await paid_shop.place_order()
-        await paid_shop.pay(order, "tok_requires_action")
-        payment = await paid_shop.wait_for_payment(order, "requires_action")
-        async with paid_shop.session.post(
-            payment["action_url"], data={"decision": "approve"}, allow_redirects=False
-        ) as response:
-            assert response.status < 400
+        payment = await paid_shop.start_bank_challenge(order)
+        await paid_shop.answer_bank_challenge(payment)
         await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/payments/1/complete")
         await paid_shop.wait_for_order(order, state="confirmed")
 
 
 async def test_capture_always_covers_the_full_amount_due(paid_shop: PaidShop) -> None:
-    order = await paid_shop.place_order({"cup": 2})
-    await paid_shop.pay(order, capture="manual")
-    await paid_shop.wait_for_order(order, state="confirmed", payment_status="authorised")
+    order = await authorised_order(paid_shop)
     path = f"/v1/orders/{order['id']}"
     shipping = {"lines": [{"sku": "cup", "quantity": 1}], "carrier": "Post", "tracking": "P"}
     await problem(await paid_shop.post(paid_shop.staff, f"{path}/shipments", shipping), 409, "not_paid")
@@ -209,9 +202,7 @@ async def test_only_staff_can_choose_manual_capture(paid_shop: PaidShop) -> None
 
 @pytest.mark.parametrize("status", [401, 403])
 async def test_payment_and_refund_stay_pending_while_api_key_is_invalid(paid_shop: PaidShop, status: int) -> None:
-    order = await paid_shop.place_order()
-    await paid_shop.pay(order)
-    await paid_shop.wait_for_order(order, payment_status="paid")
+    order = await paid_shop.place_paid_order()
     await paid_shop.stop_workers()
     original_provider, request_count = paid_shop.provider, 0
 
@@ -228,7 +219,7 @@ async def test_payment_and_refund_stay_pending_while_api_key_is_invalid(paid_sho
         paid_shop.provider = SandboxProvider(
             paid_shop.session, str(server.make_url("")), "sk_wrong", [WEBHOOK_SECRET], timeout_s=0.5
         )
-        paid_shop._worker_tasks = [paid_shop.start_worker()]
+        paid_shop.start_workers(1)
         await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{order['id']}/refunds", {"reason": "late", "amount": 10})
         other = await paid_shop.place_order({"cup": 1})
         await paid_shop.pay(other)
@@ -241,7 +232,7 @@ async def test_payment_and_refund_stay_pending_while_api_key_is_invalid(paid_sho
         assert (await paid_shop.get(f"/v1/orders/{other['id']}/payments/1"))["failure"] is None
         await paid_shop.stop_workers()
     paid_shop.provider = original_provider
-    paid_shop._worker_tasks = [paid_shop.start_worker()]
+    paid_shop.start_workers(1)
     await paid_shop.wait_for_order(order, refunded=10)
     await paid_shop.wait_for_order(other, payment_status="paid")
 
@@ -289,9 +280,7 @@ async def test_cancelling_during_payment_leaves_nothing_charged_or_held(paid_sho
 
 
 async def test_only_unshipped_lines_can_be_cancelled(paid_shop: PaidShop) -> None:
-    order = await paid_shop.place_order({"cup": 2, "pot": 2})
-    await paid_shop.pay(order)
-    await paid_shop.wait_for_order(order, payment_status="paid")
+    order = await paid_shop.place_paid_order({"cup": 2, "pot": 2})
     path = f"/v1/orders/{order['id']}"
     shipping = {"lines": [{"sku": "cup", "quantity": 2}], "carrier": "Post", "tracking": "P"}
     await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments", shipping)
@@ -305,9 +294,7 @@ async def test_only_unshipped_lines_can_be_cancelled(paid_shop: PaidShop) -> Non
 
 
 async def test_failed_refund_flags_order_for_attention(paid_shop: PaidShop) -> None:
-    order = await paid_shop.place_order()
-    await paid_shop.pay(order, "tok_refund_fails")
-    await paid_shop.wait_for_order(order, payment_status="paid")
+    order = await paid_shop.place_paid_order(token="tok_refund_fails")
     await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{order['id']}/refunds", {"amount": 100, "reason": "late"})
 
     async def flagged_order_ids() -> list[int]:
@@ -329,10 +316,8 @@ async def test_failed_refund_flags_order_for_attention(paid_shop: PaidShop) -> N
 
 
 async def test_cancellation_completes_once_staff_settle_the_failed_refund(paid_shop: PaidShop) -> None:
-    order = await paid_shop.place_order()
+    order = await paid_shop.place_paid_order(token="tok_refund_fails")
     path = f"/v1/orders/{order['id']}"
-    await paid_shop.pay(order, "tok_refund_fails")
-    await paid_shop.wait_for_order(order, payment_status="paid")
     settlement = {"via": "outside", "note": "by transfer"}
     await problem(await paid_shop.post(paid_shop.staff, f"{path}/grants/1/pay", settlement), 404, "not_found")
     await paid_shop.post_ok(paid_shop.buyer, f"{path}/cancel", {"reason": "no"})
@@ -351,15 +336,12 @@ async def test_cancellation_completes_once_staff_settle_the_failed_refund(paid_s
     assert (cancelled["state"], cancelled["payment_status"], cancelled["refunded"]) == ("cancelled", "refunded", 2500)
     assert await paid_shop.stock_levels("cup") == (10, 0, 0)
     await problem(await paid_shop.post(paid_shop.staff, f"{path}/grants/1/pay", settlement), 409, "order_state")
-    report = await audit(paid_shop.shop.store, paid_shop.books)
-    assert report.is_clean, report.violations
+    await paid_shop.assert_audit_clean()
 
 
 async def test_failed_refund_is_retried_rather_than_granted_again(paid_shop: PaidShop) -> None:
-    order = await paid_shop.place_order()
+    order = await paid_shop.place_paid_order(token="tok_refund_fails")
     path, goodwill = f"/v1/orders/{order['id']}", {"reason": "goodwill", "amount": 1000}
-    await paid_shop.pay(order, "tok_refund_fails")
-    await paid_shop.wait_for_order(order, payment_status="paid")
 
     async def is_open() -> bool:
         return bool((await paid_shop.get(f"{path}/grants/1"))["state"] == "open")
@@ -395,8 +377,7 @@ async def test_order_expires_if_bank_challenge_is_abandoned(store: kvstore.Clien
     async with PaidShop(store, tmp_path) as paid_shop:
         await paid_shop.shop.stock(paid_shop.staff, "cup", 10)
         order = await paid_shop.place_order()
-        await paid_shop.pay(order, "tok_requires_action")
-        await paid_shop.wait_for_payment(order, "requires_action")
+        await paid_shop.start_bank_challenge(order)
         await paid_shop.expire_payment_deadline(order)
         await paid_shop.wait_for_order(order, state="expired")
         assert await paid_shop.stock_levels("cup") == (10, 0, 0)
@@ -410,13 +391,9 @@ async def test_payment_approved_before_deadline_counts_even_if_detected_late(
     async with PaidShop(store, tmp_path, webhooks=False) as paid_shop:
         await paid_shop.shop.stock(paid_shop.staff, "cup", 10)
         order = await paid_shop.place_order()
-        await paid_shop.pay(order, "tok_requires_action")
-        payment = await paid_shop.wait_for_payment(order, "requires_action")
+        payment = await paid_shop.start_bank_challenge(order)
         await paid_shop.stop_workers()
-        async with paid_shop.session.post(
-            payment["action_url"], data={"decision": "approve"}, allow_redirects=False
-        ) as response:
-            assert response.status < 400
+        await paid_shop.answer_bank_challenge(payment)
         assert (await paid_shop.get(f"/v1/orders/{order['id']}"))["state"] == "pending_payment"
         await paid_shop.expire_payment_deadline(order)
         paid_shop.start_workers(1)
@@ -433,17 +410,16 @@ async def test_early_expiry_job_does_not_expire_the_order(paid_shop: PaidShop) -
 
     await until(is_job_done, PATIENCE_S, "the job to finish", poll_s=0.02)
     assert (await paid_shop.get(f"/v1/orders/{order['id']}"))["state"] == "pending_payment"
-    (remaining,) = (await paid_shop.shop.store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
+    (remaining,) = (await paid_shop.shop.store.range(prefix=QUEUE.jobs_prefix)).records
     assert timestamp(decode_job(remaining.value).due_ms) == order["expires_at"]
 
 
 async def test_repeated_complete_requests_leave_one_job(paid_shop: PaidShop) -> None:
     order = await paid_shop.place_order()
-    await paid_shop.pay(order, "tok_requires_action")
-    await paid_shop.wait_for_payment(order, "requires_action")
+    await paid_shop.start_bank_challenge(order)
 
     async def payment_jobs() -> list[unstable.Job]:
-        records = (await paid_shop.shop.store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
+        records = (await paid_shop.shop.store.range(prefix=QUEUE.jobs_prefix)).records
         return [job for job in (decode_job(record.value) for record in records) if job.kind == "payment"]
 
     async def no_immediate_jobs() -> bool:
@@ -502,7 +478,7 @@ async def test_free_order_is_confirmed_immediately(paid_shop: PaidShop) -> None:
 async def test_staff_can_list_and_retry_dead_lettered_jobs(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(jobs.queue_of(Service.ORDERS), "attempts_max", 2)
+    monkeypatch.setattr(QUEUE, "attempts_max", 2)
     async with PaidShop(store, tmp_path, rates={"reset_before": 1.0}) as paid_shop:
         await paid_shop.shop.stock(paid_shop.staff, "cup", 10)
         order = await paid_shop.place_order()
@@ -512,21 +488,13 @@ async def test_staff_can_list_and_retry_dead_lettered_jobs(
             entries: list[dict[str, Any]] = (await paid_shop.get("/v1/parked-jobs", paid_shop.staff))["data"]
             return entries
 
-        async def has_dead_letter() -> bool:
-            return bool(await dead_letters())
-
-        await until(has_dead_letter, PATIENCE_S, "a dead-lettered job", poll_s=0.05)
+        await until(dead_letters, PATIENCE_S, "a dead-lettered job", poll_s=0.05)
         (job,) = await dead_letters()
         assert (job["kind"], job["subject"], job["code"]) == ("payment", f"{order['id']}-1", "provider_unknown")
         await problem(
             await paid_shop.shop.orders.get("/v1/parked-jobs", headers=paid_shop.buyer.headers), 403, "forbidden"
         )
-        async with paid_shop.session.put(
-            paid_shop.psp.make_url("/control/failures"),
-            json={"rates": {}},
-            headers={"Authorization": f"Bearer {API_KEY}"},
-        ) as response:
-            assert response.status == 200, await response.text()
+        await paid_shop.control_sandbox("failures", {"rates": {}}, "PUT")
         await paid_shop.post_ok(paid_shop.staff, f"/v1/parked-jobs/payment/{order['id']}-1/retry")
         await paid_shop.wait_for_order(order, state="confirmed", payment_status="paid")
         assert await dead_letters() == []
@@ -537,7 +505,7 @@ async def test_staff_can_list_and_retry_dead_lettered_jobs(
 async def test_order_with_dead_lettered_job_is_flagged_and_can_be_cancelled(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(jobs.queue_of(Service.ORDERS), "attempts_max", 2)
+    monkeypatch.setattr(QUEUE, "attempts_max", 2)
     async with PaidShop(store, tmp_path, rates={"reset_before": 1.0}) as paid_shop:
         await paid_shop.shop.stock(paid_shop.staff, "cup", 10)
         order = await paid_shop.place_order()
@@ -545,37 +513,21 @@ async def test_order_with_dead_lettered_job_is_flagged_and_can_be_cancelled(
         name = f"payment/{order['id']}-1".encode()
 
         async def has_dead_letter() -> bool:
-            return await store.get(jobs.queue_of(Service.ORDERS).parked_prefix + name) is not None
+            return await store.get(QUEUE.parked_prefix + name) is not None
 
         await until(has_dead_letter, PATIENCE_S, "a dead-lettered job", poll_s=0.02)
         details = await paid_shop.get(f"/v1/orders/{order['id']}/details", paid_shop.staff)
         assert details["needs_attention"] == "provider_unknown"
-        job, attention = (
-            await store.get(jobs.queue_of(Service.ORDERS).parked_prefix + name),
-            await store.get(attention_key(order["id"])),
-        )
+        job = await store.get(QUEUE.parked_prefix + name)
+        attention = await store.get(attention_key(order["id"]))
         assert job is not None
         assert attention is not None
         assert job.mod_revision == attention.mod_revision  # one transaction wrote both
-        async with paid_shop.session.put(
-            paid_shop.psp.make_url("/control/failures"),
-            json={"rates": {}},
-            headers={"Authorization": f"Bearer {API_KEY}"},
-        ) as response:
-            assert response.status == 200, await response.text()
+        await paid_shop.control_sandbox("failures", {"rates": {}}, "PUT")
         await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "it takes too long"})
         await paid_shop.wait_for_order(order, state="cancelled")
         assert await paid_shop.stock_levels("cup") == (10, 0, 0)
         assert not await has_dead_letter()
-
-
-async def _act_at_provider(paid_shop: PaidShop, action: str, body: dict[str, Any] | None = None) -> None:
-    """Perform `action` on the latest charge directly at the provider, bypassing the shop."""
-    charge = (await paid_shop.charges())[-1]
-    headers = {"Authorization": f"Bearer {API_KEY}", "Idempotency-Key": f"by-hand-{action}-{charge.id}"}
-    url = paid_shop.psp.make_url(f"/v1/charges/{charge.id}/{action}")
-    async with paid_shop.session.post(url, json=body or {}, headers=headers) as response:
-        assert response.status == 201, await response.text()
 
 
 @pytest.mark.parametrize("action", ["void", "captures"])
@@ -586,12 +538,8 @@ async def test_void_or_capture_at_provider_before_our_request_is_honoured(
         await paid_shop.shop.stock(paid_shop.staff, "cup", 10, price=1250)
         paid_shop.capture_separately()
         order = await paid_shop.place_order()
-        await paid_shop.pay(order, "tok_requires_action")
-        payment = await paid_shop.wait_for_payment(order, "requires_action")
-        async with paid_shop.session.post(
-            payment["action_url"], data={"decision": "approve"}, allow_redirects=False
-        ) as response:
-            assert response.status < 400
+        payment = await paid_shop.start_bank_challenge(order)
+        await paid_shop.answer_bank_challenge(payment)
         await _act_at_provider(paid_shop, action, {"amount": 2500, "currency": "EUR"} if action == "captures" else None)
         await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/payments/1/complete")
         if action == "captures":
@@ -602,41 +550,33 @@ async def test_void_or_capture_at_provider_before_our_request_is_honoured(
             assert (await paid_shop.wait_for_payment(order, "failed"))["failure"] == "voided"
             await paid_shop.pay(order)
             await paid_shop.wait_for_order(order, state="confirmed", payment_status="paid")
-        report = await audit(store, paid_shop.books)
-        assert report.is_clean, report.violations
+        await paid_shop.assert_audit_clean()
 
 
 async def test_external_capture_satisfies_our_capture_request(paid_shop: PaidShop) -> None:
-    order = await paid_shop.place_order()
-    await paid_shop.pay(order, capture="manual")
-    await paid_shop.wait_for_order(order, state="confirmed", payment_status="authorised")
+    order = await authorised_order(paid_shop)
     await paid_shop.stop_workers()  # or a worker might detect it before staff request the capture
     await _act_at_provider(paid_shop, "captures", {"amount": 2500, "currency": "EUR"})
     await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{order['id']}/payments/1/capture", {})
-    paid_shop._worker_tasks = [paid_shop.start_worker()]
+    paid_shop.start_workers(1)
     await paid_shop.wait_for_order(order, payment_status="paid", captured=2500)
     assert (await paid_shop.get(f"/v1/orders/{order['id']}/details", paid_shop.staff))["needs_attention"] is None
 
 
 @pytest.mark.parametrize("amount", [100, 2500])
 async def test_external_capture_is_refunded_on_cancellation(paid_shop: PaidShop, amount: int) -> None:
-    order = await paid_shop.place_order()
-    await paid_shop.pay(order, capture="manual")
-    await paid_shop.wait_for_order(order, state="confirmed", payment_status="authorised")
+    order = await authorised_order(paid_shop)
     await _act_at_provider(paid_shop, "captures", {"amount": amount, "currency": "EUR"})
     await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
     await paid_shop.wait_for_order(order, state="cancelled", captured=amount, refunded=amount)
     (charge,) = await paid_shop.charges()
     assert (charge.captured, charge.refunded) == (amount, amount)
     assert await paid_shop.stock_levels("cup") == (10, 0, 0)
-    report = await audit(paid_shop.shop.store, paid_shop.books)
-    assert report.is_clean, report.violations
+    await paid_shop.assert_audit_clean()
 
 
 async def test_order_with_rejected_capture_is_flagged_and_can_be_cancelled(paid_shop: PaidShop) -> None:
-    order = await paid_shop.place_order()
-    await paid_shop.pay(order, capture="manual")
-    await paid_shop.wait_for_order(order, state="confirmed", payment_status="authorised")
+    order = await authorised_order(paid_shop)
     path = f"/v1/orders/{order['id']}"
     (charge,) = await paid_shop.charges()
     # Use up the shop's idempotency key, so that the provider rejects its capture but keeps the hold.
@@ -659,9 +599,7 @@ async def test_order_with_rejected_capture_is_flagged_and_can_be_cancelled(paid_
 @pytest.mark.parametrize("has_queued_capture", [False, True])
 async def test_payment_partially_captured_by_1_0_0_can_continue(paid_shop: PaidShop, has_queued_capture: bool) -> None:
     """With `has_queued_capture`, version 1.0.0 also left a job for a second partial capture."""
-    order = await paid_shop.place_order({"cup": 2})
-    await paid_shop.pay(order, capture="manual")
-    await paid_shop.wait_for_order(order, state="confirmed")
+    order = await authorised_order(paid_shop)
     orders, path = OrderStore(paid_shop.shop.store), f"/v1/orders/{order['id']}"
 
     async def capture_partially() -> None:
@@ -688,5 +626,4 @@ async def test_payment_partially_captured_by_1_0_0_can_continue(paid_shop: PaidS
     await paid_shop.post_ok(
         paid_shop.staff, f"{path}/shipments", {"lines": [{"sku": "cup", "quantity": 1}], "carrier": "Post"}
     )
-    report = await audit(paid_shop.shop.store, paid_shop.books)
-    assert report.is_clean, report.violations
+    await paid_shop.assert_audit_clean()

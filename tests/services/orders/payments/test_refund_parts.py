@@ -9,6 +9,7 @@ from functools import partial
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from msgspec.structs import asdict
 
 from services.contracts.orders import CaptureMode, LineItem, RefundLine
 from services.contracts.prices import PriceMode, Taxed, line_amount, sum_by_rate
@@ -33,9 +34,7 @@ def paid_order(
     """Yield an `OrderRules` with a paid order and a raised limit on the number of grants."""
     priced = calculate(items, mode, Discount("SALE" if percent else "", percent), lambda _: shipping)
     lines = tuple(
-        OrderLine(
-            sku, sku, item.quantity, line.unit_price, line.total, discount=line.discount, rate=line.rate, tax=line.tax
-        )
+        OrderLine(sku, sku, item.quantity, **asdict(line))
         for sku, item, line in zip(SKUS, items, priced.lines, strict=False)
     )
     rules = OrderRules()

@@ -171,9 +171,7 @@ async def test_refund_to_credit_pays_for_next_order_despite_lost_responses(
 
     monkeypatch.setattr(StoreCredit, "_send", drop_first_response)
     await paid_shop.shop.stock(paid_shop.staff, "cup", 10, price=1000)
-    first = await paid_shop.place_order({"cup": 3})
-    await paid_shop.pay(first)
-    await paid_shop.wait_for_payment(first, "captured")
+    first = await buy(paid_shop, 3)
     await paid_shop.post_ok(
         paid_shop.staff, f"/v1/orders/{first['id']}/refunds", {"reason": "x", "amount": 2500, "to_credit": True}
     )
@@ -192,7 +190,7 @@ async def test_refund_to_credit_pays_for_next_order_despite_lost_responses(
     for order in (first, second):
         await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "x"})
         await paid_shop.wait_for_order(order, state="cancelled")
-        assert not (await paid_shop.get(f"/v1/orders/{order['id']}/details", paid_shop.staff))["attention_codes"]
+        assert not await paid_shop.attention_codes(order)
     assert await balance(paid_shop) == [(2500, 0)]
     assert [charge.refunded for charge in await paid_shop.charges()] == [500]
     assert await violations(paid_shop) == {}
@@ -211,9 +209,7 @@ async def test_refund_over_daily_credit_limit_fails_but_remains_owed(paid_shop: 
     await paid_shop.shop.stock(paid_shop.staff, "cup", 10, price=1000)
     order = await buy(paid_shop, 1)
     await refund(paid_shop, order, 1000, to_credit=True)
-    assert (await paid_shop.get(f"/v1/orders/{order['id']}/details", paid_shop.staff))["attention_codes"] == [
-        "refund_failed"
-    ]
+    assert await paid_shop.attention_codes(order) == ["refund_failed"]
     metrics = paid_shop.shop.users.app[METRICS].registry
     assert metrics.get_sample_value("store_credit_stopped_total", {"reason": "daily_limit"}) == 1
     await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{order['id']}/grants/1/pay", {"via": "provider"})
@@ -254,10 +250,8 @@ async def test_credit_is_reconciled_after_either_store_is_restored(paid_shop: Pa
     await paid_shop.stop_workers()
 
     async with embedded_store(await restore_backup(tmp_path / "users")) as old_users:
-        ledger, spend = (
-            CreditLedger(old_users, now_ms),
-            CreditRequest("1:1:authorise", CreditOperation.HOLD, 301, "EUR", user_id),
-        )
+        ledger = CreditLedger(old_users, now_ms)
+        spend = CreditRequest("1:1:authorise", CreditOperation.HOLD, 301, "EUR", user_id)
         with pytest.raises(LedgerClosed):
             await ledger.execute(spend)
         assert await reconciled_balance(orders_store, old_users) == (300, 0)

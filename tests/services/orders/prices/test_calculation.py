@@ -12,6 +12,7 @@ from pathlib import Path
 from random import Random
 
 import pytest
+from msgspec.structs import asdict
 
 from services.contracts.prices import (
     PERCENT,
@@ -41,10 +42,7 @@ def run_calculation(inputs: Json) -> tuple[PriceResult, list[OrderLine]]:
     discount, is_export = Discount(**inputs.get("coupon", {})), inputs.get("tax_free", False)
     priced = calculate(items, PriceMode(inputs["prices"]), discount, lambda _: inputs.get("shipping", 0), "", is_export)
     return priced, [
-        OrderLine(
-            "", "", item.quantity, line.unit_price, line.total, discount=line.discount, rate=line.rate, tax=line.tax
-        )
-        for item, line in zip(items, priced.lines, strict=True)
+        OrderLine("", "", item.quantity, **asdict(line)) for item, line in zip(items, priced.lines, strict=True)
     ]
 
 

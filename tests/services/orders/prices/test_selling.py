@@ -211,10 +211,8 @@ def test_current_tax_rate_and_cheapest_eligible_shipping_apply() -> None:
     taxes = (rate(16000, timestamp(2000)), rate(19000), rate(21000, timestamp(3000)))
     row = partial(ShippingRate, ("DE",), "EUR")
     shipping = (row(900), row(400, 200), row(0, None, 5000), ShippingRate(("DE",), "USD", 1))
-    tables, cup = (
-        Tables(PriceTables(PriceMode.NET, "DE", taxes, (), shipping), 1),
-        Item("c", 1, "", 1000, "EUR", weight_g=100),
-    )
+    tables = Tables(PriceTables(PriceMode.NET, "DE", taxes, (), shipping), 1)
+    cup = Item("c", 1, "", 1000, "EUR", weight_g=100)
     assert [tables.price([(cup, 1)], "", NO_DISCOUNT, at_ms).lines[0].rate for at_ms in (1999, 2000, 3000)] == [
         19000,
         16000,

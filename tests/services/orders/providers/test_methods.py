@@ -51,15 +51,9 @@ async def start_payment(paid_shop: PaidShop, provider: str, state: str = "requir
     return order, await paid_shop.wait_for_payment(order, state)
 
 
-async def control_sandbox(paid_shop: PaidShop, action: str) -> None:
-    url, headers = paid_shop.psp.make_url(f"/control/{action}"), {"Authorization": f"Bearer {API_KEY}"}
-    async with paid_shop.session.post(url, headers=headers) as response:
-        assert response.status == 200, await response.text()
-
-
 async def wait_for_attention(paid_shop: PaidShop, order: Body, *codes: str) -> None:
     async def codes_match() -> bool:
-        return tuple((await paid_shop.get(path(order, "/details"), paid_shop.staff))["attention_codes"]) == codes
+        return tuple(await paid_shop.attention_codes(order)) == codes
 
     await until(codes_match, PATIENCE_S, f"attention codes {codes}", poll_s=0.02)
 
@@ -101,14 +95,14 @@ async def test_payment_after_expiry_is_refunded_and_flagged(
     order, _ = await start_payment(paid_shop, "sandbox_qr")
     await paid_shop.expire_payment_deadline(order)
     await paid_shop.wait_for_order(order, state="expired")
-    await control_sandbox(paid_shop, f"charges/{(await paid_shop.charges())[0].id}/pay-late")
+    await paid_shop.control_sandbox(f"charges/{(await paid_shop.charges())[0].id}/pay-late")
     await paid_shop.wait_for_order(order, state="expired", captured=TOTAL, refunded=TOTAL)
     await wait_for_attention(paid_shop, order, "late_capture")
     assert await paid_shop.stock_levels("cup") == (100, 0, 0)
     # The refund fails later, and its webhook is lost.
     monkeypatch.setattr(Webhooks, "deliver", lambda *_: None)
     monkeypatch.setattr(reconciliation_rounds, "PAGE_DELAY_MS", 10)
-    await control_sandbox(paid_shop, f"refunds/{(await paid_shop.books.refunds(''))[0].id}/fail")
+    await paid_shop.control_sandbox(f"refunds/{(await paid_shop.books.refunds(''))[0].id}/fail")
     await reconciliation_rounds.ensure_reconciliation_jobs(store)
     await wait_for_attention(paid_shop, order, "late_capture", "refund_failed")
 
@@ -118,7 +112,7 @@ async def test_late_payment_for_paid_order_is_flagged(paid_shop: PaidShop, store
     await paid_shop.pay(order)
     await paid_shop.wait_for_order(order, state="confirmed")
     late_charge = (await paid_shop.charges())[0].id
-    await control_sandbox(paid_shop, f"charges/{late_charge}/pay-late")
+    await paid_shop.control_sandbox(f"charges/{late_charge}/pay-late")
     await wait_for_attention(paid_shop, order, "paid_twice")
     assert [violation.code for violation in (await audit(store, paid_shop.books)).violations] == ["charge_amounts"]
     headers = {"Authorization": f"Bearer {API_KEY}", "Idempotency-Key": "desk"}
@@ -130,7 +124,7 @@ async def test_late_payment_is_refunded_once_its_replacement_is_cancelled(paid_s
     order, _ = await start_payment(paid_shop, "sandbox_qr")
     await paid_shop.post_ok(paid_shop.buyer, path(order, "/payments"), {"provider": "bank_transfer"})
     await paid_shop.wait_for_payment(order, "voided")
-    await control_sandbox(paid_shop, f"charges/{(await paid_shop.charges())[0].id}/pay-late")
+    await paid_shop.control_sandbox(f"charges/{(await paid_shop.charges())[0].id}/pay-late")
     await wait_for_attention(paid_shop, order, "paid_twice")
     await paid_shop.post_ok(paid_shop.buyer, path(order, "/cancel"), {"reason": "x"})
     await paid_shop.wait_for_order(order, state="cancelled", captured=TOTAL, refunded=TOTAL)
@@ -323,9 +317,7 @@ async def test_staff_can_write_off_cash_on_delivery(paid_shop: PaidShop) -> None
 
 async def test_transfers_reserve_at_most_half_of_coupon_uses(paid_shop: PaidShop) -> None:
     coupon = "/v1/coupons/TWO"
-    assert (
-        await paid_shop.shop.orders.put(coupon, json={"percent": 10, "limit": 2}, headers=paid_shop.staff.headers)
-    ).ok
+    await paid_shop.put_ok(paid_shop.staff, coupon, {"percent": 10, "limit": 2})
     cups = {"lines": [{"sku": "cup", "quantity": 2}], "coupon": "TWO"}
     transfer = {**cups, "payment": {"provider": "bank_transfer"}}
     unpaid = await paid_shop.post_ok(paid_shop.buyer, "/v1/orders", transfer)
@@ -384,7 +376,7 @@ async def test_request_sent_by_crashed_worker_is_not_resent_after_key_expiry(
     }[operation]
     await getattr(provider, operation)(request)
     before = await paid_shop.charges()
-    await control_sandbox(paid_shop, "forget-keys")
+    await paid_shop.control_sandbox("forget-keys")
     monkeypatch.setattr(payment_jobs, "now_ms", lambda: now_ms() + CARD.keys_kept_ms)
     monkeypatch.setattr(provider, operation, None)  # resending would dead-letter the job
     paid_shop.start_patient_worker()
@@ -406,7 +398,7 @@ async def test_auditor_detects_refund_resent_with_an_expired_key(store: kvstore.
         await paid_shop.post_ok(paid_shop.staff, path(order, "/refunds"), {"amount": 300, "reason": "x"})
         await paid_shop.wait_for_order(order, refunded=300)
         await paid_shop.stop_workers()
-        await control_sandbox(paid_shop, "forget-keys")
+        await paid_shop.control_sandbox("forget-keys")
         charge = (await paid_shop.charges())[0].id
         await paid_shop.books.refund(Refund(key=f"{order['id']}:1:refund", amount=300, currency="EUR", charge=charge))
         assert "charge_twice" in {violation.code for violation in (await audit(store, paid_shop.books)).violations}
@@ -418,9 +410,7 @@ async def test_transfer_counts_towards_unpaid_limit_while_it_reserves_stock(
     units = 10
     await paid_shop.shop.stock(paid_shop.staff, "vase", 20 * units, price=1000)
     limited_product = {"name": "A vase", "price": 1000, "currency": "EUR", "customer_limit": units}
-    assert (
-        await paid_shop.shop.orders.put("/v1/products/vase", json=limited_product, headers=paid_shop.staff.headers)
-    ).ok
+    await paid_shop.put_ok(paid_shop.staff, "/v1/products/vase", limited_product)
     order = await paid_shop.place_order({"vase": units})
     await paid_shop.post_ok(paid_shop.buyer, path(order, "/payments"), {"provider": "bank_transfer"})
     await paid_shop.wait_for_payment(order, "requires_action")

@@ -82,44 +82,48 @@ def test_charge_with_inconsistent_amounts_is_rejected() -> None:
 # --- the adapter against the sandbox ----------------------------------------------------------------------------------
 
 
-async def test_payment_is_authorised_captured_and_refunded(tmp_path: Path) -> None:
+@pytest.fixture
+async def psp(tmp_path: Path) -> AsyncIterator[Psp]:
     async with Psp(tmp_path) as psp:
-        provider: Provider = psp.provider
-        payment = payment_request(amount=1000)
-        assert await provider.find(Lookup(payment.key)) is None
-        authorised = await provider.authorise(payment)
-        assert isinstance(authorised, Succeeded)
-        charge = authorised.charge
-        assert charge == Charge(charge.id, "EUR", 1000, 0, 0)
-        capture = Capture(key=operation_key(payment, Operation.CAPTURE), charge=charge.id, amount=600, currency="EUR")
-        assert await provider.capture(capture) == Succeeded(Charge(charge.id, "EUR", 1000, 600, 0))
-        for number, total_refunded in ((1, 300), (2, 600)):
-            refund = Refund(
-                key=operation_key(payment, Operation.REFUND, number), charge=charge.id, amount=300, currency="EUR"
-            )
-            refunded = await provider.refund(refund)
-            assert refunded == Succeeded(Charge(charge.id, "EUR", 1000, 600, total_refunded), f"re_{number:010d}", 300)
-            assert await provider.find(Lookup(refund.key)) == refunded
-        # A lookup returns the current state, even for the first request's key.
-        assert await provider.find(Lookup(payment.key)) == Succeeded(Charge(charge.id, "EUR", 1000, 600, 600))
+        yield psp
 
 
-async def test_voided_charge_cannot_be_captured(tmp_path: Path) -> None:
-    async with Psp(tmp_path) as psp:
-        payment = payment_request()
-        charge = await psp.authorise(payment)
-        void = Void(key=operation_key(payment, Operation.VOID), charge=charge.id)
-        voided = Succeeded(msgspec.structs.replace(charge, is_voided=True))
-        assert await psp.provider.void(void) == voided
-        assert await psp.provider.find(Lookup(void.key)) == voided
-        assert await psp.provider.find(Lookup(payment.key)) == voided
-        with pytest.raises(ProviderRefused) as caught:
-            await psp.provider.capture(
-                Capture(key=operation_key(payment, Operation.CAPTURE), charge=charge.id, amount=1, currency="EUR")
-            )
-        assert caught.value.code == "charge_state"
-        assert not caught.value.is_retryable
-        assert await psp.provider.find(Lookup(operation_key(payment, Operation.CAPTURE))) is None
+async def test_payment_is_authorised_captured_and_refunded(psp: Psp) -> None:
+    provider: Provider = psp.provider
+    payment = payment_request(amount=1000)
+    assert await provider.find(Lookup(payment.key)) is None
+    authorised = await provider.authorise(payment)
+    assert isinstance(authorised, Succeeded)
+    charge = authorised.charge
+    assert charge == Charge(charge.id, "EUR", 1000, 0, 0)
+    capture = Capture(key=operation_key(payment, Operation.CAPTURE), charge=charge.id, amount=600, currency="EUR")
+    assert await provider.capture(capture) == Succeeded(Charge(charge.id, "EUR", 1000, 600, 0))
+    for number, total_refunded in ((1, 300), (2, 600)):
+        refund = Refund(
+            key=operation_key(payment, Operation.REFUND, number), charge=charge.id, amount=300, currency="EUR"
+        )
+        refunded = await provider.refund(refund)
+        assert refunded == Succeeded(Charge(charge.id, "EUR", 1000, 600, total_refunded), f"re_{number:010d}", 300)
+        assert await provider.find(Lookup(refund.key)) == refunded
+    # A lookup returns the current state, even for the first request's key.
+    assert await provider.find(Lookup(payment.key)) == Succeeded(Charge(charge.id, "EUR", 1000, 600, 600))
+
+
+async def test_voided_charge_cannot_be_captured(psp: Psp) -> None:
+    payment = payment_request()
+    charge = await psp.authorise(payment)
+    void = Void(key=operation_key(payment, Operation.VOID), charge=charge.id)
+    voided = Succeeded(msgspec.structs.replace(charge, is_voided=True))
+    assert await psp.provider.void(void) == voided
+    assert await psp.provider.find(Lookup(void.key)) == voided
+    assert await psp.provider.find(Lookup(payment.key)) == voided
+    with pytest.raises(ProviderRefused) as caught:
+        await psp.provider.capture(
+            Capture(key=operation_key(payment, Operation.CAPTURE), charge=charge.id, amount=1, currency="EUR")
+        )
+    assert caught.value.code == "charge_state"
+    assert not caught.value.is_retryable
+    assert await psp.provider.find(Lookup(operation_key(payment, Operation.CAPTURE))) is None
 
 
 @pytest.mark.parametrize(
@@ -132,13 +136,12 @@ async def test_voided_charge_cannot_be_captured(tmp_path: Path) -> None:
         ("tok_of_nobody", DeclineCode.INVALID_TOKEN),
     ],
 )
-async def test_declined_payment_reports_its_decline_code(tmp_path: Path, token: str, code: DeclineCode) -> None:
-    async with Psp(tmp_path) as psp:
-        payment = payment_request(token)
-        result = await psp.provider.authorise(payment)
-        assert isinstance(result, Declined)
-        assert result.code is code
-        assert await psp.provider.find(Lookup(payment.key)) == result
+async def test_declined_payment_reports_its_decline_code(psp: Psp, token: str, code: DeclineCode) -> None:
+    payment = payment_request(token)
+    result = await psp.provider.authorise(payment)
+    assert isinstance(result, Declined)
+    assert result.code is code
+    assert await psp.provider.find(Lookup(payment.key)) == result
 
 
 async def test_pending_payments_and_refunds_settle_later(tmp_path: Path) -> None:
@@ -169,35 +172,33 @@ async def test_pending_payments_and_refunds_settle_later(tmp_path: Path) -> None
         assert [entry.charge.refunded for entry in books] == [0, 0, 1000, 0]
 
 
-async def test_payment_requiring_action_follows_the_first_decision(tmp_path: Path) -> None:
-    async with Psp(tmp_path) as psp:
-        for decision, result_type in (("approve", Succeeded), ("refuse", Declined)):
-            payment = payment_request("tok_requires_action")
-            result = await psp.provider.authorise(payment)
-            assert isinstance(result, RequiresAction)
-            async with psp.session.get(result.url) as page:
-                assert "Approve" in await page.text()
-            assert await psp.provider.find(Lookup(payment.key)) == result
-            for _ in range(2):  # a double click
-                async with psp.session.post(result.url, data={"decision": decision}) as response:
-                    assert response.status == 200
-            assert isinstance(await psp.provider.find(Lookup(payment.key)), result_type)
-            url = result.url
-        async with psp.session.post(url, data={"decision": "approve"}) as response:
-            assert "declined" in await response.text()  # too late to approve
-
-
-async def test_voided_payment_cannot_be_approved_by_customer(tmp_path: Path) -> None:
-    async with Psp(tmp_path) as psp:
+async def test_payment_requiring_action_follows_the_first_decision(psp: Psp) -> None:
+    for decision, result_type in (("approve", Succeeded), ("refuse", Declined)):
         payment = payment_request("tok_requires_action")
         result = await psp.provider.authorise(payment)
         assert isinstance(result, RequiresAction)
-        await psp.provider.void(Void(key=operation_key(payment, Operation.VOID), charge=result.charge_id))
-        async with psp.session.post(result.url, data={"decision": "approve"}) as response:
-            assert "voided" in await response.text()
-        outcome = await psp.provider.find(Lookup(payment.key))
-        assert isinstance(outcome, Declined)
-        assert outcome.code is DeclineCode.VOIDED
+        async with psp.session.get(result.url) as page:
+            assert "Approve" in await page.text()
+        assert await psp.provider.find(Lookup(payment.key)) == result
+        for _ in range(2):  # a double click
+            async with psp.session.post(result.url, data={"decision": decision}) as response:
+                assert response.status == 200
+        assert isinstance(await psp.provider.find(Lookup(payment.key)), result_type)
+        url = result.url
+    async with psp.session.post(url, data={"decision": "approve"}) as response:
+        assert "declined" in await response.text()  # too late to approve
+
+
+async def test_voided_payment_cannot_be_approved_by_customer(psp: Psp) -> None:
+    payment = payment_request("tok_requires_action")
+    result = await psp.provider.authorise(payment)
+    assert isinstance(result, RequiresAction)
+    await psp.provider.void(Void(key=operation_key(payment, Operation.VOID), charge=result.charge_id))
+    async with psp.session.post(result.url, data={"decision": "approve"}) as response:
+        assert "voided" in await response.text()
+    outcome = await psp.provider.find(Lookup(payment.key))
+    assert isinstance(outcome, Declined)
+    assert outcome.code is DeclineCode.VOIDED
 
 
 async def test_charge_listing_is_paginated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -217,23 +218,22 @@ async def test_charge_listing_is_paginated(tmp_path: Path, monkeypatch: pytest.M
         assert await books.refunds() == []
 
 
-async def test_sandbox_webhooks_are_verified_and_parsed(tmp_path: Path) -> None:
-    async with Psp(tmp_path) as psp:
-        payment = payment_request()
-        charge = await psp.authorise(payment)
-        await psp.merchant.wait_for_deliveries(1)
-        headers, body = psp.merchant.deliveries[0]
-        signed_at_s = int(headers["webhook-timestamp"])
-        (event,) = (await psp.provider.verify(headers, body, signed_at_s)).events
-        assert event is not None
-        assert (event.kind, event.key, event.charge_id) == ("charge.authorised", payment.key, charge.id)
-        with pytest.raises(InvalidWebhook, match="signature_expired"):
-            await psp.provider.verify(headers, body, signed_at_s + TOLERANCE_S + 1)
-        with pytest.raises(InvalidWebhook, match="signature_wrong"):
-            await psp.provider.verify(headers, body.replace(charge.id.encode(), b"ch_0000000009"), signed_at_s)
-        other = SandboxProvider(psp.session, psp.url, "", [SECRET])
-        with pytest.raises(InvalidWebhook, match="signature_wrong"):
-            await other.verify(headers, body, signed_at_s)
+async def test_sandbox_webhooks_are_verified_and_parsed(psp: Psp) -> None:
+    payment = payment_request()
+    charge = await psp.authorise(payment)
+    await psp.merchant.wait_for_deliveries(1)
+    headers, body = psp.merchant.deliveries[0]
+    signed_at_s = int(headers["webhook-timestamp"])
+    (event,) = (await psp.provider.verify(headers, body, signed_at_s)).events
+    assert event is not None
+    assert (event.kind, event.key, event.charge_id) == ("charge.authorised", payment.key, charge.id)
+    with pytest.raises(InvalidWebhook, match="signature_expired"):
+        await psp.provider.verify(headers, body, signed_at_s + TOLERANCE_S + 1)
+    with pytest.raises(InvalidWebhook, match="signature_wrong"):
+        await psp.provider.verify(headers, body.replace(charge.id.encode(), b"ch_0000000009"), signed_at_s)
+    other = SandboxProvider(psp.session, psp.url, "", [SECRET])
+    with pytest.raises(InvalidWebhook, match="signature_wrong"):
+        await other.verify(headers, body, signed_at_s)
 
 
 def signature_headers(body: bytes) -> CIMultiDict[str]:
@@ -257,17 +257,16 @@ async def test_signed_but_malformed_webhooks_are_rejected() -> None:
 # --- rejections and inconclusive responses ----------------------------------------------------------------------------
 
 
-async def test_invalid_api_key_rejects_requests_and_leaves_lookups_unknown(tmp_path: Path) -> None:
-    async with Psp(tmp_path) as psp:
-        unauthorised = psp.connect(api_key="sk_other")
-        payment = payment_request()
-        with pytest.raises(ProviderRefused) as rejected:
-            await unauthorised.authorise(payment)
-        assert rejected.value.code == "unauthorised"
-        with pytest.raises(ProviderUnknown) as unknown:
-            await unauthorised.find(Lookup(payment.key))
-        assert unknown.value.code == "lookup_failed"
-        assert await psp.provider.find(Lookup(payment.key)) is None
+async def test_invalid_api_key_rejects_requests_and_leaves_lookups_unknown(psp: Psp) -> None:
+    unauthorised = psp.connect(api_key="sk_other")
+    payment = payment_request()
+    with pytest.raises(ProviderRefused) as rejected:
+        await unauthorised.authorise(payment)
+    assert rejected.value.code == "unauthorised"
+    with pytest.raises(ProviderUnknown) as unknown:
+        await unauthorised.find(Lookup(payment.key))
+    assert unknown.value.code == "lookup_failed"
+    assert await psp.provider.find(Lookup(payment.key)) is None
 
 
 @asynccontextmanager

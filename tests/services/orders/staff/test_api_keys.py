@@ -200,10 +200,8 @@ async def test_erasing_an_admin_disables_their_keys_without_a_role_change(shop: 
 
 
 async def test_write_only_key_cannot_read_personal_data(paid_shop: PaidShop) -> None:
-    admin, path = (
-        await paid_shop.shop.admin(),
-        f"/v1/orders/{(await place_paid_order(paid_shop, paid_shop.buyer))['id']}",
-    )
+    admin = await paid_shop.shop.admin()
+    path = f"/v1/orders/{(await place_paid_order(paid_shop, paid_shop.buyer))['id']}"
     key = await new_key(paid_shop.shop, admin, Scope.SHIP_ORDERS, Scope.WRITE_STOCK)
     await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments", {"carrier": "Ada's neighbour", "tracking": "Ada-1"})
     assert "Ada" not in str(await paid_shop.post_ok(key, f"{path}/shipments/1/deliver"))

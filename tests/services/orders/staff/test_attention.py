@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from urllib.parse import parse_qsl
 
 import pytest
 
@@ -12,6 +13,7 @@ from services.contracts.states import OrderState
 from services.orders.order.order_store import OrderStore
 from services.orders.records.orders import Order, attention_key, order_key
 from services.orders.rules.draft import ATTENTION_CODES_MAX, Draft, FullOrder
+from tests.services.orders.staff.test_order_search import Search
 from tests.support.shop.shop import Person, Shop, problem
 
 
@@ -95,15 +97,7 @@ async def test_staff_can_view_search_and_clear_attention_codes(shop: Shop) -> No
         return body["needs_attention"], body["attention_codes"]
 
     async def search(query: str) -> list[int]:
-        ids: list[int] = []
-        cursor = ""
-        while True:
-            response = await shop.orders.get(f"/v1/orders?limit=1&{query}{cursor}", headers=staff.headers)
-            page = await response.json()
-            ids += [order["id"] for order in page["data"]]
-            if not page["has_more"]:
-                return ids
-            cursor = f"&starting_after={page['next_cursor']}"
+        return await Search(shop, staff)(limit=1, **dict(parse_qsl(query)))
 
     async def clear_codes(suffix: str, key: str | None = None) -> int:
         response = await shop.orders.post(

@@ -28,7 +28,7 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.work import jobs
 from tests.services.orders.invoices.test_invoices import run_job
-from tests.services.orders.test_delivery_addresses import order_path, parcel, place_paid_order, run_erasure
+from tests.services.orders.test_delivery_addresses import order_path, parcel, run_erasure
 from tests.services.test_between_services import restore_backup
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import problem
@@ -97,7 +97,7 @@ async def test_erasure_clears_the_index_even_if_an_order_is_damaged(store: kvsto
 
 
 async def test_a_refunded_order_leaves_the_packing_list(paid_shop: PaidShop) -> None:
-    refunded, goodwill = await place_paid_order(paid_shop), await place_paid_order(paid_shop)
+    refunded, goodwill = await paid_shop.place_paid_order(), await paid_shop.place_paid_order()
     await paid_shop.post_ok(paid_shop.staff, f"{order_path(refunded)}/refunds", {"reason": "sold out"})
     await paid_shop.post_ok(paid_shop.staff, f"{order_path(goodwill)}/refunds", {"reason": "late", "amount": 100})
     await problem(
@@ -190,7 +190,7 @@ async def test_searches_are_audited_and_erasure_removes_personal_terms(paid_shop
 
 
 async def test_receiving_a_return_marks_its_shipment_as_delivered(paid_shop: PaidShop) -> None:
-    order = await place_paid_order(paid_shop, {"cup": 3})
+    order = await paid_shop.place_paid_order({"cup": 3})
     path = order_path(order)
     for _ in range(3):
         await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments", parcel(1))

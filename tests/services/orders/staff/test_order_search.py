@@ -23,6 +23,14 @@ def to_ms(text: str) -> int:
     return at_ms
 
 
+def order_writes(order: Order) -> list[kvstore.Operation]:
+    return [
+        kvstore.Put(order_key(order.id), encode(order)),
+        kvstore.Put(user_order_key(order.user_id, order.id, order.created_ms), b""),
+        kvstore.Put(order_state_key(order.state, order.id), b""),
+    ]
+
+
 async def store_orders(store: kvstore.Client, user_id: int, timestamps_ms: list[int], sku: str = "cup") -> list[int]:
     """Store a minimal searchable order for each timestamp, and return the ids."""
     ids: list[int] = []
@@ -34,11 +42,7 @@ async def store_orders(store: kvstore.Client, user_id: int, timestamps_ms: list[
             order = Order(
                 order_id, order_number(order_id), user_id, state, "EUR", (OrderLine(sku, sku, 1, 5, 5),), 5, created_ms
             )
-            puts += [
-                kvstore.Put(order_key(order_id), encode(order)),
-                kvstore.Put(user_order_key(user_id, order_id, created_ms), b""),
-                kvstore.Put(order_state_key(state, order_id), b""),
-            ]
+            puts += order_writes(order)
             ids.append(order_id)
         await store.txn(success=puts)
     return ids
@@ -80,13 +84,7 @@ async def test_period_includes_its_start_and_excludes_its_end(shop: Shop) -> Non
     eve_orders = await store_orders(shop.store, 8, [noon - DAY_MS, noon + 2])
     boundary_id = first_id(noon) - 1  # generated one millisecond earlier
     order = Order(boundary_id, order_number(boundary_id), 7, OrderState.EXPIRED, "EUR", (), 5, noon)
-    await shop.store.txn(
-        success=[
-            kvstore.Put(order_key(boundary_id), encode(order)),
-            kvstore.Put(user_order_key(7, boundary_id, noon), b""),
-            kvstore.Put(order_state_key(OrderState.EXPIRED, boundary_id), b""),
-        ]
-    )
+    await shop.store.txn(success=order_writes(order))
     search = Search(shop, staff)
     newest_first = [
         ada_orders[3],
@@ -125,13 +123,7 @@ async def test_search_uses_created_at_rather_than_the_time_in_the_id(shop: Shop,
     noon = to_ms(NOON)
     order_id, state = first_id(noon + skew_ms), OrderState.CONFIRMED
     order = Order(order_id, order_number(order_id), 7, state, "EUR", (), 5, noon)
-    await shop.store.txn(
-        success=[
-            kvstore.Put(order_key(order_id), encode(order)),
-            kvstore.Put(user_order_key(7, order_id, noon), b""),
-            kvstore.Put(order_state_key(state, order_id), b""),
-        ]
-    )
+    await shop.store.txn(success=order_writes(order))
     search = Search(shop, await shop.staff())
     for filters in ({}, {"user_id": 7}):
         for start, end, ids in ((-1, 0, []), (0, 1, [order_id]), (1, 2, [])):

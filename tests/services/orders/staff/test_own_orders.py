@@ -38,10 +38,6 @@ async def place_order(paid_shop: PaidShop, buyer: Person, provider: str = "bank_
     return order
 
 
-async def attention_codes(paid_shop: PaidShop, order: Body) -> list[str]:
-    return list((await paid_shop.get(path(order, "/details"), paid_shop.staff))["attention_codes"])
-
-
 async def assert_needs_colleague(paid_shop: PaidShop, order: Body, action: str, body: Body | None = None) -> None:
     await problem(await paid_shop.post(paid_shop.buyer, path(order, action), body), 403, "forbidden")
     await paid_shop.post_ok(paid_shop.staff, path(order, action), body)
@@ -69,7 +65,7 @@ async def test_staff_cannot_make_financial_decisions_on_their_own_order(paid_sho
     await assert_needs_colleague(
         paid_shop, order, "/returns/1/receive", {"note": "x", "restocked": CUP, "refund_amount": 0}
     )
-    assert "own_order" not in await attention_codes(paid_shop, order)
+    assert "own_order" not in await paid_shop.attention_codes(order)
 
     order = await place_order(paid_shop, thief)
     await paid_shop.expire_payment_deadline(order)
@@ -82,20 +78,18 @@ async def test_shipping_own_order_is_flagged_and_writing_it_off_is_denied(paid_s
     order = await place_order(paid_shop, thief, "cash_on_delivery")
     await paid_shop.post_ok(thief, path(order, "/shipments"), PARCEL)
     await paid_shop.post_ok(thief, path(order, "/shipments/1/deliver"))
-    assert await attention_codes(paid_shop, order) == ["own_order"]
+    assert await paid_shop.attention_codes(order) == ["own_order"]
     await problem(await paid_shop.post(thief, path(order, "/attended")), 403, "forbidden")
     await assert_needs_colleague(paid_shop, order, "/write-off", {"reason": "x"})
 
 
 async def test_staff_who_order_with_a_coupon_are_flagged(paid_shop: PaidShop) -> None:
-    assert (
-        await paid_shop.shop.orders.put("/v1/coupons/ALL", json={"percent": 100}, headers=paid_shop.staff.headers)
-    ).ok
+    await paid_shop.put_ok(paid_shop.staff, "/v1/coupons/ALL", {"percent": 100})
     paid_shop.buyer = await paid_shop.shop.staff()
     order = await paid_shop.post_ok(
         paid_shop.buyer, "/v1/orders", {"lines": [{"sku": "cup", "quantity": 1}], "coupon": "ALL"}
     )
-    assert await attention_codes(paid_shop, order) == ["own_order"]
+    assert await paid_shop.attention_codes(order) == ["own_order"]
     await assert_needs_colleague(paid_shop, order, "/attended")
 
 
@@ -105,7 +99,7 @@ async def test_staff_can_cancel_their_own_order_like_any_customer(paid_shop: Pai
     await problem(await paid_shop.post(paid_shop.buyer, path(order, "/cancel"), write_off), 403, "forbidden")
     await paid_shop.post_ok(paid_shop.buyer, path(order, "/cancel"), {"reason": "x"})
     await paid_shop.wait_for_order(order, state="cancelled", refunded=TOTAL)
-    assert not await attention_codes(paid_shop, order)
+    assert not await paid_shop.attention_codes(order)
 
 
 async def test_order_with_a_staff_members_email_counts_as_their_own(paid_shop: PaidShop) -> None:
@@ -131,9 +125,9 @@ async def test_admin_decision_on_their_own_order_is_flagged(paid_shop: PaidShop)
     admin = await paid_shop.shop.register(Role.ADMIN)
     order = await place_order(paid_shop, admin)
     await paid_shop.post_ok(admin, path(order, "/payments/1/mark-paid"), RECEIPT)
-    assert await attention_codes(paid_shop, order) == ["own_order"]
+    assert await paid_shop.attention_codes(order) == ["own_order"]
     await paid_shop.post_ok(admin, path(order, "/attended"))
-    assert not await attention_codes(paid_shop, order)
+    assert not await paid_shop.attention_codes(order)
     entries = (await paid_shop.get(f"/v1/audit?about=orders/{order['id']}", admin))["data"]
     assert {entry["action"] for entry in entries if entry["after"].get("own_order")} == {"mark_paid", "attend_order"}
     assert not (await audit(paid_shop.shop.store)).violations

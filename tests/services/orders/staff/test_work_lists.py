@@ -7,14 +7,11 @@ from typing import Any
 from services.orders.records.orders import OPEN_RETURNS
 from services.orders.staff.search import CANDIDATES_MAX, WaitsFor
 from services.shared.store.ids import now_ms
+from tests.services.orders.fulfilment.test_parcels import line_items
 from tests.services.orders.staff.test_order_search import Search, assert_query_rejected, store_orders
-from tests.services.orders.test_delivery_addresses import order_path, parcel, place_paid_order
+from tests.services.orders.test_delivery_addresses import order_path, parcel
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Shop, problem
-
-
-def cups(quantity: int) -> list[dict[str, Any]]:
-    return [{"sku": "cup", "quantity": quantity}]
 
 
 async def lists_containing(paid_shop: PaidShop, order: dict[str, Any], **filters: Any) -> set[str]:
@@ -23,10 +20,12 @@ async def lists_containing(paid_shop: PaidShop, order: dict[str, Any], **filters
 
 
 async def order_with_return(paid_shop: PaidShop) -> dict[str, Any]:
-    order = await place_paid_order(paid_shop, {"cup": 3})
+    order = await paid_shop.place_paid_order({"cup": 3})
     await paid_shop.post_ok(paid_shop.staff, f"{order_path(order)}/shipments", parcel(3))
     await paid_shop.post_ok(paid_shop.staff, f"{order_path(order)}/shipments/1/deliver")
-    await paid_shop.post_ok(paid_shop.buyer, f"{order_path(order)}/returns", {"lines": cups(2), "reason": "too blue"})
+    await paid_shop.post_ok(
+        paid_shop.buyer, f"{order_path(order)}/returns", {"lines": line_items(2), "reason": "too blue"}
+    )
     return order
 
 
@@ -55,11 +54,11 @@ async def test_order_moves_between_work_lists_until_delivered(paid_shop: PaidSho
 async def test_open_returns_are_listed_whichever_index_is_searched(paid_shop: PaidShop) -> None:
     order = await order_with_return(paid_shop)
     for action, body, lists in (
-        ("", {"lines": cups(1), "reason": "also"}, {"return_decision"}),
+        ("", {"lines": line_items(1), "reason": "also"}, {"return_decision"}),
         ("/2/approve", {"note": "yes"}, {"return_decision", "return_goods"}),
         ("/2/close", {"note": "never came"}, {"return_decision"}),  # the first return is still open
         ("/1/approve", {"note": "yes"}, {"return_goods"}),
-        ("/1/receive", {"note": "one", "received": cups(1)}, {"return_goods"}),
+        ("/1/receive", {"note": "one", "received": line_items(1)}, {"return_goods"}),
         ("/1/receive", {"note": "the other"}, set()),
     ):
         await paid_shop.post_ok(paid_shop.staff, f"{order_path(order)}/returns{action}", body)

@@ -9,7 +9,6 @@ from services.pages.staff import bulk_shipping
 from services.pages.staff.bulk_shipping import read_parcels
 from services.pages.visitor.backend import Refusal
 from services.shared.store.ids import order_number
-from tests.services.orders.test_delivery_addresses import place_paid_order
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import Visitor
 from tests.support.shop.paid_shop import ADDRESS
@@ -47,7 +46,7 @@ async def upload(staff: Visitor, rows: list[str]) -> list[str]:
 @pytest.mark.slow
 async def test_bad_rows_are_reported_and_nothing_ships_twice(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
     paid_shop, staff = pages.paid_shop, await pages.staff()
-    late, held, partial, racing = [await place_paid_order(paid_shop, {"cup": 2}, ship_to=ADDRESS) for _ in range(4)]
+    late, held, partial, racing = [await paid_shop.place_paid_order({"cup": 2}, ship_to=ADDRESS) for _ in range(4)]
     await (await staff.open("/staff/packing")).wait_for_text(racing["number"])
     export, cancellation = await asyncio.gather(
         paid_shop.shop.orders.get("/v1/shipping-export", headers=paid_shop.staff.headers),

@@ -4,14 +4,13 @@ from services.orders.records.restores import RESTORE_KEY, LostInterval, Restore
 from services.shared.auth.tokens import Role
 from services.shared.store.ids import now_ms
 from services.shared.store.records import encode
-from tests.services.orders.test_delivery_addresses import place_paid_order
 from tests.services.pages.conftest import Pages
 from tests.support.shop.paid_shop import ADDRESS
 
 
 async def test_staff_can_ship_from_packing_list_and_correct_tracking_number(pages: Pages) -> None:
     paid_shop, staff = pages.paid_shop, await pages.staff()
-    old, new = [await place_paid_order(paid_shop, ship_to={**ADDRESS, "name": name}) for name in ("Zoë Quill", "张伟")]
+    old, new = [await paid_shop.place_paid_order(ship_to={**ADDRESS, "name": name}) for name in ("Zoë Quill", "张伟")]
     unpaid = await paid_shop.place_order()
     await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{unpaid['id']}/payments", {"provider": "bank_transfer"})
     await staff.wait_for_text(unpaid["number"], "#list-transfer")
@@ -52,7 +51,7 @@ async def test_split_shipment_slips_say_to_pay_cash_only_once(pages: Pages) -> N
 
 async def test_admin_reviews_unshipped_orders_after_restore(pages: Pages) -> None:
     admin = await pages.staff(Role.ADMIN)
-    shipped, uncertain, unshipped = [await place_paid_order(pages.paid_shop, ship_to=ADDRESS) for _ in range(3)]
+    shipped, uncertain, unshipped = [await pages.paid_shop.place_paid_order(ship_to=ADDRESS) for _ in range(3)]
     lost = LostInterval(now_ms() - 3_600_000, now_ms() + 1)
     await pages.store.put(RESTORE_KEY, encode(Restore(orders=lost, orders_ms=lost.until_ms)))
     for path in ("/staff", "/staff/packing", "/staff/restore"):

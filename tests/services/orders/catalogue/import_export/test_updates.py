@@ -97,10 +97,8 @@ async def test_importing_any_subset_of_an_export_changes_nothing(seeded_store: k
         assert await snapshot(seeded_store) == before, file
 
         # After adding a barcode column, each accepted row changes its barcode and nothing else.
-        column, rejected_rows = (
-            "Barcode" if key == "SKU" else "Variant Barcode",
-            {remark.row for remark in report.remarks if remark.is_refusal},
-        )
+        column = "Barcode" if key == "SKU" else "Variant Barcode"
+        rejected_rows = {remark.row for remark in report.remarks if remark.is_refusal}
         sku_by_row = {
             number: sku
             for number, row in enumerate(subset, 2)
