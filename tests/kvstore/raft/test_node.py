@@ -110,7 +110,7 @@ def test_installed_snapshot_is_acknowledged_and_survives_power_loss() -> None:
 
 
 def test_leader_rejects_snapshots() -> None:
-    cluster, leader = cluster_led_by("a")
+    _, leader = cluster_led_by("a")
     rejection = leader.snapshot_offered("b", Checkpoint(100, 9, b""))
     assert rejection is not None
     assert rejection.code == "unavailable"
