@@ -295,9 +295,7 @@ def test_read_that_needs_the_time_appends_only_the_time_to_the_log(cluster: Slow
     _, before = cluster.nodes["n1"].proposal_counts()
     calls = [cluster.loop.create_task(_run_as_write(reader, commands(b"TIME"))) for _ in range(100)]
     cluster.until(lambda: all(call.done() and call.result() for call in calls))
-    assert cluster.nodes["n1"].proposal_counts()[1] - before < 20, (
-        "reads should share the proposals that record the time"
-    )
+    assert cluster.nodes["n1"].proposal_counts()[1] - before < 20, "concurrent TIME commands should share proposals"
 
 
 # --- the gateway ------------------------------------------------------------------------------------------------------

@@ -231,7 +231,7 @@ async def test_node_serves_other_requests_during_long_work(tmp_path: Path) -> No
             request = RunCommands(ROOT, (block("SINTERCARD 50" + " s" * 50), *[block("DEL none")] * writes))
             long_request = kv.run_commands(request, writes=writes, timeout=PATIENCE_S)
             while writes and not node.machine.is_applying:
-                assert not long_request.done(), "the entry was applied without a pause"
+                assert not long_request.done(), "the entry was applied without yielding to the event loop"
                 await asyncio.sleep(0)
             for _ in range(3):
                 await kv.get(b"a", level="local")

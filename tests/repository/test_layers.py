@@ -247,7 +247,7 @@ def test_only_the_engine_uses_pysyncobj() -> None:
             assert top_package(module) != "pysyncobj", (
                 f"{relative_path(path)} imports {module}; only raft/engine.py may import it"
             )
-        assert "_SyncObj__" not in path.read_text(), f"{relative_path(path)} touches a private name of pysyncobj"
+        assert "_SyncObj__" not in path.read_text(), f"{relative_path(path)} accesses a private pysyncobj attribute"
 
 
 def test_nothing_is_pickled() -> None:

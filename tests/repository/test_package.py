@@ -118,7 +118,7 @@ def test_pinned_versions_support_debian_12_python() -> None:
         if package_names([dist.name]) <= set(pinned)
         and DEBIAN_12_PYTHON not in SpecifierSet(required := dist.metadata.get("Requires-Python", ""))
     ]
-    assert not incompatible, "choose older versions in constraints.txt"
+    assert not incompatible, "constraints.txt must pin versions that support Debian 12's Python"
 
 
 def test_every_declared_dependency_is_pinned() -> None:

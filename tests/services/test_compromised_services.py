@@ -229,7 +229,9 @@ async def test_access_key_cannot_alter_or_delete_its_audit_log(pages: Pages, pro
     owner, attacker = OWNERS[program], as_program(pages.store, program)
     assert owner is not None
     log = await scan_records(attacker, audit_prefix(owner))
-    assert len({record.key.split(b"/")[2] for record in log}) == 2, "expected entries and one index"
+    assert len({record.key.split(b"/")[2] for record in log}) == 2, (
+        "the audit log should consist of its entries and one index"
+    )
     short_lease, long_lease = [
         (await attacker.grant_lease(ttl_s)).lease for ttl_s in (RETENTION_S - 60, RETENTION_S + 3600)
     ]

@@ -219,7 +219,7 @@ async def test_restored_user_service_is_unavailable_until_migrated(store: kvstor
             async def block_has_arrived() -> bool:
                 return bool((await restored_store.range(prefix=b"orders/blocked")).records)
 
-            await until(block_has_arrived, PATIENCE_S, "the block to reach the order service")
+            await until(block_has_arrived, PATIENCE_S, "the order service to record the blocked user")
 
 
 async def test_migration_deletes_collected_links_but_keeps_other_emails(store: kvstore.Client) -> None:

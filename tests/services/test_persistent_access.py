@@ -144,7 +144,7 @@ async def test_1_0_0_subscription_is_suspended_when_any_admin_leaves(shop: Shop,
     resumed, other_admin = await api.rotate(admin, same_url), await shop.register(Role.ADMIN)
     assert (await set_role(shop, admin, other_admin.id, "staff")).status == 200
     await shop.wait_for_user_events()
-    assert await api.statuses(resumed) == [401], "should be suspended again, because its URL has no known author"
+    assert await api.statuses(resumed) == [401], "expected another suspension, since it is unknown who set the URL"
 
 
 async def test_demoted_admin_stops_receiving_owner_emails(shop: Shop) -> None:

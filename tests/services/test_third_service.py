@@ -75,13 +75,13 @@ async def test_two_instances_keep_balances_and_traces_through_kills(
         async with asyncio.TaskGroup() as tasks:
             for quantity, customer in customers.items():
                 tasks.create_task(buy_and_redeem(quantity, customer))
-            await until(partial(has_rewarded, 4), PATIENCE_S, "points before the kills")
+            await until(partial(has_rewarded, 4), PATIENCE_S, "the first orders to earn points")
             cluster.kill(await cluster.leader())
-            await until(partial(has_rewarded, 12), PATIENCE_S, "points under the new leader")
+            await until(partial(has_rewarded, 12), PATIENCE_S, "more orders to earn points after failover")
             instances[0].check()
             instances[0].kill()
-            assert not await has_rewarded(3 * ORDERS_PER_CUSTOMER), "the kills must interrupt the work"
-        await until(partial(has_rewarded, 3 * ORDERS_PER_CUSTOMER), PATIENCE_S, "all points")
+            assert not await has_rewarded(3 * ORDERS_PER_CUSTOMER), "the work finished before the instance was killed"
+        await until(partial(has_rewarded, 3 * ORDERS_PER_CUSTOMER), PATIENCE_S, "all orders to earn points")
         for quantity, customer in customers.items():
             assert await balances.get(customer.id) == ORDERS_PER_CUSTOMER * (10 * quantity - 3)
 

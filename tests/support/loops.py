@@ -29,7 +29,7 @@ class CheckedLoop(uvloop.Loop):
         for listener in leaked:
             listener.close()
         super().close()
-        assert not leaked, f"the test has left {len(leaked)} listeners open"
+        assert not leaked, f"the test left {len(leaked)} listeners open"
 
 
 class IdleClockLoop(asyncio.SelectorEventLoop):

@@ -74,12 +74,12 @@ class _Watchdog:
     @pytest.hookimpl(wrapper=True, tryfirst=True)
     def pytest_sessionfinish(self) -> Generator[None]:
         """Limit the teardown of the fixtures that remain after an interruption."""
-        with self._time_limit("The end of the session", TEARDOWN_TIME_LIMIT_S):
+        with self._time_limit("Session teardown", TEARDOWN_TIME_LIMIT_S):
             return (yield)
 
     def pytest_unconfigure(self) -> None:
         """Limit interpreter exit. The hook runs before Python joins any threads that tests have leaked."""
-        threading._register_atexit(self._arm, "The end of the process", TEARDOWN_TIME_LIMIT_S)  # type: ignore[attr-defined]
+        threading._register_atexit(self._arm, "Interpreter shutdown", TEARDOWN_TIME_LIMIT_S)  # type: ignore[attr-defined]
 
     @contextmanager
     def _time_limit(self, phase: str, limit_s: float) -> Generator[None]:

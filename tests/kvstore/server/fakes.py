@@ -196,7 +196,7 @@ class FakeRaft:
 
     def propose(self, payload: bytes, done: Callable[[Any, KvError | None], None]) -> None:
         if not self.accepting:
-            done(None, Unavailable("not now", code="not_leader"))
+            done(None, Unavailable("injected failure", code="not_leader"))
             return
         self.proposed.append((payload, done))
         if self.auto_complete:

@@ -375,7 +375,7 @@ async def test_directory_with_foreign_files_is_left_unchanged(tmp_path: Path, fi
         await create_node(tmp_path, raft).start()
     assert caught.value.code == "data_dir_not_empty"
     assert not raft.started
-    assert sorted(path.parent.iterdir()) == [path], "not even a lock file should be created"
+    assert sorted(path.parent.iterdir()) == [path], "no files should be created, including the lock file"
 
 
 async def test_startup_tolerates_leftover_files_and_lost_found(tmp_path: Path) -> None:

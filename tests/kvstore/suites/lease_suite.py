@@ -55,7 +55,7 @@ class LeaseSuite(ClientSuite):
         async def is_gone() -> bool:
             return await kv.get(prefix + b"a") is None
 
-        await until(is_gone, TTL_S + EXPIRY_SLACK_S, "the records are gone")
+        await until(is_gone, TTL_S + EXPIRY_SLACK_S, "the records to be deleted")
         assert loop.time() - started_at >= TTL_S / 1.01
         async with assert_rejected("lease_not_found"):
             await kv.lease_status(lease)

@@ -177,7 +177,7 @@ class LockSuite(ClientSuite):
     async def test_failure_to_release_lock_is_logged_not_raised(
         self, kv: Client, prefix: bytes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
     ) -> None:
-        for failure in (Unavailable("gone", code="timeout"), OutcomeUnknown("who knows")):
+        for failure in (Unavailable("gone", code="timeout"), OutcomeUnknown("injected failure")):
 
             async def fail_to_revoke(
                 lease: int, *, timeout: float | None = None, failure: KvError = failure

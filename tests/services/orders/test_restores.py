@@ -148,7 +148,7 @@ async def test_refund_is_not_paid_twice_if_restore_loses_its_retry(tmp_path: Pat
                 (refund["number"], refund["state"]) for refund in await paid_shop.get(refunds_path, paid_shop.staff)
             ]
 
-        await until(has_state, PATIENCE_S, f"a refund that has {state}", poll_s=0.02)
+        await until(has_state, PATIENCE_S, f"a refund in state {state}", poll_s=0.02)
 
     async with embedded_store(tmp_path / "store") as store, PaidShop(store, tmp_path, all_methods=True) as paid_shop:
         await paid_shop.shop.stock(paid_shop.staff, "cup", 100)

@@ -68,11 +68,15 @@ def read_verified(data: bytes, revision: int, digest: bytes) -> Backup:
     assert end is not None
     if (header.revision, end.digest) != (revision, digest):
         raise Inconsistent(
-            "backup_damaged", f"revision or digest mismatch: the backup is at {header.revision}, reported {revision}"
+            "backup_damaged",
+            f"revision or digest mismatch: backup revision {header.revision}, reported revision {revision}",
         )
     for record in records:
         if not 0 < record.create_revision <= record.mod_revision <= revision:
-            raise Inconsistent("backup_holds_later", f"the backup at revision {revision} contains {record}")
+            raise Inconsistent(
+                "backup_holds_later",
+                f"the backup at revision {revision} contains a record with invalid revisions: {record}",
+            )
         if record.lease and record.lease not in leases:
             raise Inconsistent("backup_lease", f"the backup is missing the lease of {record}")
     return Backup(revision, tuple(records), frozenset(leases), digest)

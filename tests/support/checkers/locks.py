@@ -276,11 +276,13 @@ def _check_exclusion(holders: Sequence[Entry], observations: Sequence[Entry], va
         until = valid_until[holder.result.token]
         for other in holders:
             if other.result.token > holder.result.token and other.returned_at_s < until:
-                message = f"the lock was acquired while another client was guaranteed it until {until:.4f} s"
+                message = f"the lock was acquired while another holder's lease was valid until {until:.4f} s"
                 raise Inconsistent("lock_held_twice", f"{message}:\n{format_entries([holder, other])}")
         for entry in observations:
             if holder.returned < entry.called and entry.returned_at_s < until:
                 queue = entry.result.queue
                 if not queue or queue[0].create_revision != holder.result.token:
-                    message = f"token {holder.result.token} lost the lock despite a guarantee until {until:.4f} s"
+                    message = (
+                        f"token {holder.result.token} lost the lock although its lease was valid until {until:.4f} s"
+                    )
                     raise Inconsistent("lock_lost_early", f"{message}:\n{format_entries([holder, entry])}")

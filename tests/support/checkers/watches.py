@@ -60,7 +60,9 @@ def check_watches(entries: Iterable[Entry], segments: Sequence[Segment]) -> None
                 value = _value(event)
                 if value is None:
                     if event.key not in deletes:
-                        raise Inconsistent("watch_invents", f"{segment}: no change explains the deletion {event}")
+                        raise Inconsistent(
+                            "watch_invents", f"{segment}: delete event without a matching operation: {event}"
+                        )
                     continue
                 writer = writers.get((event.key, value))
                 if writer is None or writer.is_failed or (writer.is_ok and writer.revision != revision):
@@ -86,7 +88,8 @@ def _check_agreement(segments: Sequence[Segment], seen_per_segment: Sequence[dic
         for revision, events in all_events.items():
             if segment.first <= revision < segment.next and _key_values(seen.get(revision, ())) != _key_values(events):
                 raise Inconsistent(
-                    "watches_disagree", f"{segment} has {seen.get(revision)} at {revision}, but another has {events}"
+                    "watches_disagree",
+                    f"{segment} saw {seen.get(revision)} at revision {revision}, but another watch saw {events}",
                 )
 
 

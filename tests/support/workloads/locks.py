@@ -134,7 +134,7 @@ class LockWorkload:
             except TimeoutError:
                 await self._observe(kv, -1, lock)
                 last = self.history.entries[-1]
-                self._violation = Inconsistent("lock_stays", f"{lock} cannot be acquired at the end: {last}")
+                self._violation = Inconsistent("lock_stays", f"timed out acquiring {lock} in the final check: {last}")
 
     async def _run_final_rounds(self, kv: Client, lock: str, rng: Random) -> None:
         for _ in range(FINAL_ROUNDS):

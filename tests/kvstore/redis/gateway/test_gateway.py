@@ -153,7 +153,7 @@ async def test_elements_popped_for_a_disconnected_client_are_put_back(tmp_path: 
                 async def is_restored() -> bool:
                     return await redis.run(*read_all) == before
 
-                await until(is_restored, PATIENCE_S, f"the elements are back after {pop}")
+                await until(is_restored, PATIENCE_S, f"the elements to be restored after {pop}")
 
 
 def command(text: str) -> Command:
@@ -278,7 +278,7 @@ async def test_expired_keys_are_deleted_in_the_background(tmp_path: Path) -> Non
         async def is_empty() -> bool:
             return (await store.range(prefix=b"redis/", count_only=True)).count == 0
 
-        await until(is_empty, PATIENCE_S, "all records are deleted")
+        await until(is_empty, PATIENCE_S, "all records to be deleted")
 
 
 async def test_unauthenticated_client_can_only_log_in(tmp_path: Path) -> None:
@@ -327,4 +327,4 @@ async def _until_blocked(server: Gateway, count: int) -> None:
     async def are_blocked() -> bool:
         return sum(connection.cancel_wait is not None for connection in server.connections.by_id.values()) == count
 
-    await until(are_blocked, PATIENCE_S, f"{count} clients are blocked", poll_s=0.005)
+    await until(are_blocked, PATIENCE_S, f"{count} blocked clients", poll_s=0.005)

@@ -211,7 +211,7 @@ def test_junk_connections_are_counted_and_logging_is_rate_limited(setup: Setup) 
     lines = [fields for _, event, fields in setup.log.events if event == "connection_refused"]
     assert len(lines) <= 1 + 300 * 0.11 / LOG_INTERVAL_S
     suppressed = lines[-1]["suppressed"]
-    assert suppressed > 50, "the line should report the number of suppressed lines"
+    assert suppressed > 50, "the log should report how many messages were suppressed"
     assert lines[0]["code"] == "frame_too_large"
 
 

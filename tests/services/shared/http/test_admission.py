@@ -118,7 +118,7 @@ async def test_retry_delay_is_half_the_estimated_wait(process: FakeProcess, monk
     assert [(await rejection(arrived_s)).ahead for arrived_s in (5, 5, 20)] == [5, 5, 20], (
         "a retry must not count twice"
     )
-    assert 15 <= (await rejection(20, units=1)).retry_s <= 28, "expected a retry soon after the sell-out in 10 s"
+    assert 15 <= (await rejection(20, units=1)).retry_s <= 28, "the retry should be due soon after stock runs out"
     later_s = time.time() + 100 + 2 * PATIENCE_S
     monkeypatch.setattr(time, "time", lambda: later_s)
     assert (await rejection(30)).ahead == 0, "clients that never retry must be forgotten"

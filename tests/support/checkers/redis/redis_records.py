@@ -39,7 +39,7 @@ def check_records(records: Mapping[bytes, bytes], root: bytes) -> None:
         body = decode_record(value).body
         if isinstance(body, LargeTable):
             if body.id in expected:
-                raise Inconsistent("redis_records", f"the members of {key!r} also belong to another key")
+                raise Inconsistent("redis_records", f"{key!r} shares its table id with another key")
             expected[body.id] = body.count
             if body.counts is not None:
                 expected[body.id] += _check_counts(records, members_prefix(root, body.id), body.counts)
@@ -62,7 +62,9 @@ def _check_counts(records: Mapping[bytes, bytes], prefix: bytes, header: IndexHe
     def walk(node: Node, rank: int, count: int) -> Iterator[Node]:
         yield node
         if sum(node.counts) != count:
-            raise Inconsistent("redis_records", f"a node of {prefix!r} counts {sum(node.counts)} of {count} names")
+            raise Inconsistent(
+                "redis_records", f"an index node of {prefix!r} has a count of {sum(node.counts)}, expected {count}"
+            )
         for index, start in enumerate(node.starts):
             if bisect_left(names, node.common + start if index else start) != rank:
                 raise Inconsistent("redis_records", f"the index of {prefix!r} is wrong at rank {rank}")

@@ -105,4 +105,7 @@ def _check_ledger(read: Entry, initial: Mapping[str, int], transfers: Mapping[st
                 )
     if expected != dict(statement.balances):
         balances = " ".join(f"{account}={amount}" for account, amount in sorted(expected.items()))
-        raise Inconsistent("balances_and_ledger", f"the ledger implies {balances}:\n{format_entries([read])}")
+        raise Inconsistent(
+            "balances_and_ledger",
+            f"the balances do not match the ledger, expected {balances}:\n{format_entries([read])}",
+        )

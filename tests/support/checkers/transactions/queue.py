@@ -71,9 +71,7 @@ def check_queue(entries: Sequence[Entry]) -> None:
             continue
         other = takers.setdefault(take.result, take)
         if other is not take:
-            raise Inconsistent(
-                "taken_twice", f"{take.result} was handed to two takers:\n{format_entries([other, take])}"
-            )
+            raise Inconsistent("taken_twice", f"{take.result} was dequeued twice:\n{format_entries([other, take])}")
         put = puts.get(take.result)
         if put is None or put.is_failed or put.called > take.returned:
             evidence = [take, *([put] if put else [])]

@@ -73,7 +73,7 @@ def _check_sums(issues: Sequence[Entry], initial: int, delta: int) -> None:
         other = by_sum.setdefault(entry.result, entry)
         if other is not entry:
             raise Inconsistent(
-                "number_given_twice", f"two additions got the same sum:\n{format_entries([other, entry])}"
+                "number_given_twice", f"two additions returned the same value:\n{format_entries([other, entry])}"
             )
         if not 1 <= (entry.result - initial) * delta <= attempts * delta * delta:
             raise Inconsistent(
@@ -89,7 +89,7 @@ def _check_sums(issues: Sequence[Entry], initial: int, delta: int) -> None:
             if latest_addition is not None and (entry.result - latest_addition.result) * delta < 0:
                 raise Inconsistent(
                     "number_given_twice",
-                    f"the later addition got the earlier sum:\n{format_entries([latest_addition, entry])}",
+                    f"sequential additions returned out-of-order values:\n{format_entries([latest_addition, entry])}",
                 )
         elif latest_addition is None or (entry.result - latest_addition.result) * delta > 0:
             latest_addition = entry

@@ -35,7 +35,9 @@ class DictStore:
                     continue
                 case kvstore.Add(key=key, delta=delta, min=minimum):
                     number = self.number(key) + delta
-                    assert minimum is None or number >= minimum, f"{key.decode()} would be {number}"
+                    assert minimum is None or number >= minimum, (
+                        f"{key.decode()} would fall to {number}, below its minimum"
+                    )
                     new = b"%d" % number
                 case kvstore.Append(prefix=prefix, value=value):
                     key, new = unstable.append_key(prefix, self.revision + 1), value

@@ -110,7 +110,7 @@ def test_script_keeps_a_quarter_of_its_rate_against_four_writers(world: World, c
     for gateway in (primary, primary, other, other):
         world.repeat_commands("push", gateway, PUSH)
     assert world.time_iterations("pop", 15) < 4 * uncontended_s
-    assert world.done["push"] >= 4 * 10, "the writers must not starve either"
+    assert world.done["push"] >= 4 * 10, "the writers must not be starved"
 
 
 def test_gateways_share_a_key_fairly_and_still_batch(world: World) -> None:
