@@ -126,7 +126,7 @@ class Ledger:
         self.acknowledged += 1
         entry = self._counters[counter]
         if total in entry.acknowledged:
-            self._violations.append(f"two additions to {counter!r} both returned {total}")
+            self._violations.append(f"two increments of {counter!r} both returned {total}")
         entry.acknowledged.add(total)
         entry.max_total = max(entry.max_total, total)
 

@@ -61,5 +61,5 @@ def test_partial_or_skipped_run_does_not_replace_failure(root: Path) -> None:
     assert verify(root, [FLAKY._replace(needs=("no-such-program",))], Overrides()) == NOT_RUN
     result, tested_commit, _, _, seed, _, failed_runs = report_rows(root)[0]
     assert (result, seed, failed_runs) == ("**failed**: exit code 1", "7", "**1** of 3")
-    assert tested_commit.endswith(" with changes")
-    assert [row[0] for row in report_rows(root)[1:]] == ["**failed**: exit code 1", "a partial run passed"]
+    assert tested_commit.endswith(" (modified)")
+    assert [row[0] for row in report_rows(root)[1:]] == ["**failed**: exit code 1", "passed (partial run)"]

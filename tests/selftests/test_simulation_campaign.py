@@ -151,11 +151,11 @@ def test_full_campaign_that_meets_every_floor_passes() -> None:
 @pytest.mark.parametrize(
     ("overrides", "label"),
     [
-        ({"virtual_s": 59.9}, "virtual seconds in each seed"),
-        ({"client_operations": 499}, "client operations in each seed"),
+        ({"virtual_s": 59.9}, "virtual seconds per seed"),
+        ({"client_operations": 499}, "client operations per seed"),
         ({"acknowledged": 449}, "percent of operations acknowledged"),
         ({"led_s": 35.9}, "percent of the fault phase with a leader"),
-        ({"faults": Counter(kill=9, delay=9, reset=9, partition=0)}, "kinds of fault in each seed"),
+        ({"faults": Counter(kill=9, delay=9, reset=9, partition=0)}, "kinds of fault per seed"),
         ({"elections": 4}, "elections per 1,000 seeds"),
         ({"crashes": 2}, "crashes per 1,000 seeds"),
         ({"snapshot_installs": 0}, "snapshot installs per 1,000 seeds"),
@@ -175,7 +175,7 @@ def test_one_seed_below_minimum_misses_the_floor() -> None:
     outcome.counts.client_operations = 499
     summary.record(outcome)
     (missed,) = [floor for floor in summary.floors() if not floor.is_met]
-    assert (missed.what, missed.seed) == ("client operations in each seed", 77)
+    assert (missed.what, missed.seed) == ("client operations per seed", 77)
 
 
 def test_docs_list_exactly_the_existing_faults() -> None:

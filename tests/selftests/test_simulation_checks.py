@@ -513,7 +513,7 @@ def test_detects_applying_uncommitted_entry() -> None:
     machine, wal = cluster.nodes["b"].machine, cluster.wal("b")
     payload, index, term = wal.entries[-1]
     machine.apply(index, term, EntryKind.DATA, memoryview(payload)[1:])
-    with expect_violation("state machine safety", "nothing is committed"):
+    with expect_violation("state machine safety", "that index is not committed"):
         cluster.run_checks()
 
 

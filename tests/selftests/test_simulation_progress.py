@@ -79,7 +79,7 @@ async def roll_back(world: World, _leader: Machine, follower: Machine, _other: M
     log = world.nemesis._crash_and_read_log(follower)
     assert lost_tails.has_same_vote(log, copy)
     follower.files.roll_back(copy)
-    world.nemesis._record_tail_loss(log, "the disk is rolled back")
+    world.nemesis._record_tail_loss(log, "disk rolled back")
     follower.boot()
 
 
@@ -114,7 +114,7 @@ def test_unexplained_repair_is_a_false_alarm(simulate: Simulate) -> None:
 
     outcome = simulate(script, 2.0)
     assert outcome.rule == "false alarm"
-    assert "the checksum of" in outcome.violation
+    assert "checksum mismatch in" in outcome.violation
 
 
 def test_repair_switches_to_another_voter_when_sender_dies(simulate: Simulate, monkeypatch: pytest.MonkeyPatch) -> None:

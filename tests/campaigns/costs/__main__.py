@@ -36,7 +36,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.campaigns.costs", description=__doc__)
     parser.add_argument("names", nargs="*", help="commands or request types, such as SORT or Txn (default: all)")
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--minutes", type=float, default=10, help="search duration; every name is tried at least once")
+    parser.add_argument("--minutes", type=float, default=10, help="search duration; each command runs at least once")
     parser.add_argument("--scale", type=float, default=1, help="scale factor for data sizes and the work limit")
     parser.add_argument("--slack", type=float, default=1, help="multiplier for the time limits, for busy machines")
     options = parser.parse_args()

@@ -76,7 +76,7 @@ class Trial:
                         f"advice: nodes are still down after {self._outcome}: {self._states}"
                     )
                 if self._in_state("alarmed"):
-                    return "serves with an alarm"
+                    return "alarm raised"
                 await self._check_service()
                 await cluster.converged(self._patience_s)
                 return self._outcome
@@ -155,7 +155,9 @@ class Trial:
                 assert isinstance(result, model.RangeResult), f"wrong value: {name} returns {result}"
                 records = self._history[max(revision for revision in self._history if revision <= result.revision)]
                 expected = {key: value for key, value in records.items() if key.startswith(group)}
-                assert _values(result) == expected, f"wrong value: {name}, {group!r}, revision {result.revision}"
+                assert _values(result) == expected, (
+                    f"wrong value: {name} returned unexpected records for {group!r} at revision {result.revision}"
+                )
                 groups_served += 1
         return groups_served == len(GROUPS)
 

@@ -141,13 +141,13 @@ class Drill(Campaign[Options]):
             del requests[path]
         fetches_max = len(shop.service_hosts) * (1 + int((monotonic() - started_at) / FETCH_EVERY_S))
         if requests.pop(JWKS_PATH, 0) > fetches_max or requests:
-            self.add_violation("placing orders makes requests to the user service", str(dict(requests) or JWKS_PATH))
+            self.add_violation("checkout called the user service", str(dict(requests) or JWKS_PATH))
         await shop.stop_users()  # otherwise its polling would be counted
         before = await shop.requests_to_u1()
         await buyers.wait_for_orders(_SAMPLE_ORDER_COUNT)
         cluster_requests = await shop.requests_to_u1() - before
         if cluster_requests:
-            self.add_violation("placing orders makes requests to the user cluster", str(dict(cluster_requests)))
+            self.add_violation("checkout accessed the user cluster", str(dict(cluster_requests)))
         self.log(
             f"{2 * _SAMPLE_ORDER_COUNT} orders: {requests.total()} requests to the user service, "
             f"{cluster_requests.total()} to its cluster"
@@ -189,7 +189,7 @@ class Drill(Campaign[Options]):
         for name, stream in reassemble_streams(read_frames(self.path / "wires.pcap")).items():
             (streams / name).write_bytes(stream)
             if name.startswith("tcp") and stream and not is_tls(stream):
-                self.add_violation("a connection without TLS", name)
+                self.add_violation("unencrypted connection", name)
         self._search("in network traffic", [streams], CANARY)
 
     def _check_files(self, backups: dict[Service, Path]) -> None:

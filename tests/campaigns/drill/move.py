@@ -134,7 +134,7 @@ class Move:
         for server in self._servers:
             await self._check_order(server, customer, order)
             async with self._session.get(f"http://{server.address}:{PAGES_PORT}/static/own.css") as response:
-                assert await response.text() == _OVERLAY_CONTENT, f"{server.name} lacks the overlay"
+                assert await response.text() == _OVERLAY_CONTENT, f"the overlay is missing on {server.name}"
 
             async def lists_erasure(path: Path = server.path / "var/lib/shop/users/erased-accounts") -> bool:
                 return path.exists() and str(erased_customer.account.user_id) in path.read_text()
@@ -195,7 +195,7 @@ class Move:
         await _buy(customer)
         for server in survivors:
             await self._check_order(server, customer, order)
-        self._log("lost the leader's machine: the other two stayed healthy and take orders")
+        self._log("lost the leader's machine: the other two are healthy and still accept orders")
 
     async def _check_audit_and_backup(self) -> None:
         await self._run_on_workstation("python -m services audit")

@@ -170,13 +170,13 @@ def kill_each_unit(machine: Machine, visitors: Visitors) -> None:
         started_at = time.monotonic()
         machine.run(f"sudo systemctl kill --signal=KILL --kill-whom=main {unit}")
         visitors.buy_when_open()
-        log(f"kill -9 of {unit}: selling again after {(elapsed_s := time.monotonic() - started_at):.1f} s")
+        log(f"kill -9 of {unit}: recovered in {(elapsed_s := time.monotonic() - started_at):.1f} s")
         assert elapsed_s <= 10
         block_until(lambda unit=unit: "=1" in machine.run(f"systemctl show -p NRestarts {unit}"))
     machine.cut_power()
     machine.boot()
     visitors.buy_when_open()
-    log("selling again after a reboot")
+    log("the shop recovered after a reboot")
 
 
 def upgrade(machine: Machine, visitors: Visitors) -> None:

@@ -15,7 +15,7 @@ _VALID_JOURNAL = "ready \nadded 0\nran 1\nran 0\nadded 1\n"
         (_VALID_JOURNAL, []),
         (_VALID_JOURNAL + "ran 1\n", ["1 jobs ran more than once, such as [1]"]),
         (_VALID_JOURNAL + "error job 1 failed\n", ["1 errors, such as ['job 1 failed']"]),
-        (_VALID_JOURNAL.replace("ran 0\n", ""), ["1 jobs were added and did not run, such as [0]"]),
+        (_VALID_JOURNAL.replace("ran 0\n", ""), ["1 jobs were added but never ran, such as [0]"]),
         (_VALID_JOURNAL.replace("added 1\n", ""), ["1 jobs were not added, such as [1]"]),
     ],
 )

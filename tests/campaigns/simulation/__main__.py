@@ -21,7 +21,7 @@ from tests.campaigns.simulation.report.shrink import shrink
 from tests.campaigns.simulation.report.terminal import Display, highlight_line, print_outcome, print_summary
 
 EPILOG = """
-Exits with 0 on success, 1 on a violation or if a full campaign misses a coverage floor, and 130 if interrupted.
+Exits with 0 on success, 1 on a violation or if a full campaign has too little coverage, and 130 if interrupted.
 docs/develop/testing.md explains the output, and docs/develop/simulation.md how to add a fault or a check."""
 
 

@@ -124,7 +124,7 @@ def reports(report: dict[str, Any]) -> list[dict[str, Any]]:
 def test_campaign_finds_no_violation(report: dict[str, Any]) -> None:
     assert not (violations := format_violations([report])), violations
     assert report["total"]["runs"] == len(RUNS)
-    seed_floors = {floor["what"]: floor for floor in report["floors"] if "each seed" in floor["what"]}
+    seed_floors = {floor["what"]: floor for floor in report["floors"] if "per seed" in floor["what"]}
     assert len(seed_floors) == 3
     assert all(floor["value"] >= floor["least"] for floor in seed_floors.values()), seed_floors
 

@@ -109,10 +109,10 @@ GROUPS: Final = {
         Campaign("options", "python -m tests.cluster.commands.edge_values", 7),
         Campaign(
             "one-machine", f"{_RUN}.one_machine", 20,
-            needs=("debootstrap", "systemd-nspawn", "slirp4netns", "chromium"), skip_reason="it needs root",
+            needs=("debootstrap", "systemd-nspawn", "slirp4netns", "chromium"), skip_reason="requires root",
         ),
         Campaign(
-            "containers", f"{_RUN}.containers", 20, skip_reason="it needs root and cgroup v1",
+            "containers", f"{_RUN}.containers", 20, skip_reason="requires root and cgroup v1",
             needs=("mmdebstrap", "micromamba", "slirp4netns", "chromium", "age-keygen", "jq", "openssl"),
         ),
     ),

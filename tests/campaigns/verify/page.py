@@ -73,13 +73,13 @@ def _significance(run: Run) -> int:
 
 
 def _cells(run: Run, unit: str) -> list[str]:
-    result = {"failed": "**failed**", "passed": "passed" if run.is_full else "a partial run passed"}
+    result = {"failed": "**failed**", "passed": "passed" if run.is_full else "passed (partial run)"}
     # The options themselves stay in the history, because they may contain a private path.
     size = ["" if run.size is None else f"{run.size:,.15g} {unit}".strip(), "with options" if run.options else ""]
     return [
         f"`{run.campaign}`",
         ": ".join(filter(None, (result.get(run.result, run.result), run.reason))),
-        run.commit + " with changes" * run.is_modified,
+        run.commit + " (modified)" * run.is_modified,
         f"{run.date:%Y-%m-%d %H:%M}",
         ", ".join(filter(None, size)),
         "" if run.seed is None else str(run.seed),

@@ -52,7 +52,7 @@ def verify(root: Path, campaigns: Sequence[Campaign], overrides: Overrides) -> i
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
-                print(title, "not run: another `make verify` is running it", flush=True)
+                print(title, "not run: already running in another `make verify`", flush=True)
                 result: Result = "not run"
             else:
                 result = _run(root, campaign, overrides, title, show_output=len(campaigns) == 1).result
@@ -121,7 +121,7 @@ def _install_and_run(
         with (root / STATE_DIR / "install.lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             if _execute(root, campaign.install, log, _TIME_LIMIT_S, show_output) != 0:
-                return "not run", "its packages could not be installed"
+                return "not run", "dependencies could not be installed"
     exit_code = _execute(root, command, log, limit_s, show_output)
     if exit_code == 0:
         return "passed", ""

@@ -31,7 +31,7 @@ class Load:
         while not self._stop.is_set():
             count = (await self._kv.add(b"%d" % writer, 1, timeout=PATIENCE_S)).value
             self.acknowledged[writer] += 1
-            assert count == self.acknowledged[writer], "an addition was lost or applied twice"
+            assert count == self.acknowledged[writer], "an increment was lost or applied twice"
             now = self._loop.time()
             self.longest_stall_s = max(self.longest_stall_s, now - self._last_response_at)
             self._last_response_at = now

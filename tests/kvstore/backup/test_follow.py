@@ -62,7 +62,7 @@ class Site:
             async def is_caught_up() -> bool:
                 return await follower.poll() and follower._pending_base is None
 
-            await until(is_caught_up, PATIENCE_S, "the follower has caught up", 0)
+            await until(is_caught_up, PATIENCE_S, "the follower to catch up", 0)
 
     def reader(self) -> DirectoryReader:
         return DirectoryReader(str(self.backups), None, ())

@@ -132,7 +132,9 @@ async def test_pages_are_limited_by_size(cluster: FakeClient) -> None:
     expected = PagedHash()
     for record in cluster.replicas["n1"].revisions[-1].values():
         expected.add(record)
-    assert {replica.digest for replica in result.replicas} == {expected.digest()}, "the digest must match a backup's"
+    assert {replica.digest for replica in result.replicas} == {expected.digest()}, (
+        "the digest must match the backup digest"
+    )
 
 
 @pytest.mark.parametrize("value", [b"x" * 200, b"", b"x" * 3000])

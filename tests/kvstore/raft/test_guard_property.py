@@ -221,7 +221,7 @@ class World:
                 continue
             self.event_counts["legal loss"] += 1
             assert entry not in self.committed, "lost a committed entry"
-            assert message.term > term, "lost an acknowledged entry without a later leader"
+            assert message.term > term, "lost an acknowledged entry without a term change"
             leader_log = self.leader_logs[message.term]
             assert len(leader_log) < index or leader_log[index - 1] != entry, "lost an entry that the leader has"
         if prefix_length < len(before):

@@ -49,7 +49,7 @@ class Journal:
     def faults(self) -> list[str]:
         kinds = {
             "jobs were not added": sorted(set(range(self.jobs)) - self.added),
-            "jobs were added and did not run": sorted(self.added - self.runs.keys()),
+            "jobs were added but never ran": sorted(self.added - self.runs.keys()),
             "jobs ran more than once": sorted(number for number, runs in self.runs.items() if runs > 1),
             "errors": self.errors,
         }

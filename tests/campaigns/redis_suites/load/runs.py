@@ -153,7 +153,7 @@ async def run_load_test(queue: Queue, jobs: int, kill_every_s: float, log: LogFu
     kill_summary = f"the leader was killed {killer.count} times"
     if outcome.faults:
         return False, "\n".join([*outcome.faults, kill_summary])
-    return True, f"{jobs:,} jobs ran once each in {outcome.seconds:.1f} s; {kill_summary}"
+    return True, f"{jobs:,} jobs ran exactly once in {outcome.seconds:.1f} s; {kill_summary}"
 
 
 async def compare_with_redis(jobs: int, rounds: int, log: LogFunction) -> tuple[bool, str]:
@@ -172,7 +172,7 @@ async def compare_with_redis(jobs: int, rounds: int, log: LogFunction) -> tuple[
             return False, "\n".join(faults)
         log(f"{jobs:,} jobs took {gateway_outcome.seconds:.1f} s on kvstore and {redis_outcome.seconds:.1f} s on Redis")
         ratios.append(gateway_outcome.seconds / max(redis_outcome.seconds, _POLL_INTERVAL_S))
-    return True, f"{median(ratios):.1f} times as long as on Redis"
+    return True, f"run time relative to Redis: {median(ratios):.1f}x (median)"
 
 
 @asynccontextmanager

@@ -248,7 +248,9 @@ class ConductMonitor:
         last_sent = self._actual_sent_indexes.pop(peer, last_index)
         if sent_term == term and not min(last_sent, last_index) < first_index <= last_index + 1:
             problem = (
-                "they cannot have been lost" if first_index <= last_index else "the gap was rejected or never sent"
+                "the earlier copies cannot have been lost"
+                if first_index <= last_index
+                else "the skipped entries were rejected or never sent"
             )
             message = (
                 f"{self._monitor.name} sends entries starting at {first_index} to {peer} in term {term}, "

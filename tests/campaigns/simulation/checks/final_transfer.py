@@ -114,7 +114,7 @@ async def _transfer_to_lagging_node(world: World, name: str) -> None:
 
 
 async def _replace_while_node_is_down(world: World, absent: str, replaced: str) -> None:
-    world.story.log("final", "replacement while another node is down", name=absent, replaced=replaced)
+    world.story.log("final", "replace a node while another is down", name=absent, replaced=replaced)
     absent_machine = world.machines[absent]
     await _wait_until_reachable(world, set(world.machines))
     absent_machine.kill()

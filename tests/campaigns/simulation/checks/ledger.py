@@ -146,16 +146,16 @@ class Ledger:
             raise InvariantViolation("commit safety", f"{message} {self.commit}", index)
         if self.committed[index] != term:
             message = (
-                f"{node_name} regards its entry {index} of term {term} as committed, but the committed one is of term"
+                f"{node_name} regards its entry {index} of term {term} as committed, but the committed entry has term"
             )
             raise InvariantViolation("commit safety", f"{message} {self.committed[index]}", index)
 
     def check_applied(self, node_name: str, index: int, term: int) -> None:
         if index and not self.is_committed(index, term):
             detail = (
-                f"the committed one is of term {self.committed[index]}"
+                f"the committed entry has term {self.committed[index]}"
                 if index <= self.commit
-                else "nothing is committed there"
+                else "that index is not committed"
             )
             message = f"the state of {node_name} contains entry {index} of term {term}, but {detail}"
             raise InvariantViolation("state machine safety", message, index)

@@ -291,10 +291,10 @@ class ProcessMonitor:
             )
         if wal.term_at(index) == term and wal.last_index > index:
             message = (
-                f"{self.name} drops entries {index + 1} to {wal.last_index} for a snapshot "
-                f"of entry {index}, which its log"
+                f"{self.name} drops entries {index + 1} to {wal.last_index} to install a snapshot "
+                f"at entry {index}, which its log"
             )
-            raise InvariantViolation("no needless truncation", f"{message} holds", index, wal.last_index)
+            raise InvariantViolation("no needless truncation", f"{message} already contains", index, wal.last_index)
         self.ledger.check_applied(self.name, index, term)
 
     def _forget_changes(self, index: int) -> None:
@@ -500,9 +500,7 @@ class ProcessMonitor:
             and index >= leader.wal.first_index
             and leader.wal.term_at(index) != disk_term
         ):
-            message = (
-                f"{self.name} acknowledges entry {index}, which is of term {disk_term} on its disk, but its leader"
-            )
+            message = f"{self.name} acknowledges entry {index}, which has term {disk_term} on disk, but its leader"
             raise InvariantViolation(
                 "acknowledged is proven", f"{message} {leader.name} has term {leader.wal.term_at(index)}", index
             )
@@ -515,9 +513,7 @@ class ProcessMonitor:
             return  # another leader sent these entries while the vote was being synced
         theirs, ours = (requester.wal.last_term, requester.wal.last_index), (self.wal.last_term, self.wal.last_index)
         if theirs < ours:
-            message = (
-                f"{self.name} (last term and index {ours}) votes in term {term} for {candidate}, which ends at {theirs}"
-            )
+            message = f"{self.name} (last term and index {ours}) votes in term {term} for {candidate}, whose log ends at {theirs}"
             raise InvariantViolation("leader completeness", message, ours[1])
 
     # --- state --------------------------------------------------------------------------------------------------------

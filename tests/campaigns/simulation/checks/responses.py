@@ -68,7 +68,7 @@ class ExactlyOnceCheck:
             self._acked_below[session] = max(acked_below, seq + 1)
         elif seq < acked_below:
             message = (
-                f"entry {index} executes request {seq} of session {session} again, though all "
+                f"entry {index} executes request {seq} of session {session} again, although all requests "
                 f"below {acked_below} are acknowledged"
             )
             raise InvariantViolation("exactly once", f"{message}: {short_repr(response)}", index)

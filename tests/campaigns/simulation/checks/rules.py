@@ -43,7 +43,7 @@ RULES = {
         "entries with the same index and term have the same payload and predecessors on every node; each is created "
         "once, by the leader of its term"
     ),
-    "leader append-only": "a leader removes nothing from its log",
+    "leader append-only": "a leader never truncates its log",
     "leader completeness": (
         "a leader holds all committed entries; a node never votes for a candidate whose log is behind its own"
     ),
@@ -63,13 +63,13 @@ RULES = {
     "replicas equal": (
         "an entry has the same results on every node; after the same entry, all nodes have the same state"
     ),
-    "exactly once": "a request of a session executes once; a retry gets the same response",
-    "log time": "log time never decreases, and runs at most 2 % ahead of real time, whatever the clocks say",
+    "exactly once": "each request in a session executes once; a retry gets the same response",
+    "log time": "log time never decreases, and runs at most 2 % ahead of real time, regardless of clock errors",
     "redis time": (
         "Redis time never decreases; with at most one wrong clock, it is not ahead of real time, and lags by no more "
         "than its stated uncertainty"
     ),
-    "responses": "a request gets the result of its own entry; a definitively rejected request is never executed",
+    "responses": "each response matches its request; a definitively rejected request is never executed",
     "linearizable reads": "a read sees everything that was acknowledged before it started",
     "configuration": (
         "a node and its engine use the latest configuration in its log; changes happen one at a time, and add or "
@@ -79,7 +79,7 @@ RULES = {
         "all initial members get the same cluster id; a node with an empty disk never gets it, and bootstraps a new "
         "cluster only if all initial members are empty; nodes of different clusters never connect"
     ),
-    "node stopped": "a node leaves consensus only because of an injected fault, or because it was removed",
+    "node stopped": "a node stops only because of an injected fault, or because it was removed",
     "whole at the end": "after healing, every member has applied the same entries, including all acknowledged ones",
     **conduct.RULES,
 }

@@ -191,7 +191,7 @@ class Operator:
             except KvError as error:
                 if error.code == "member_unknown":
                     break
-                self._world.story.log("operator", "not removed", name=name, code=error.code)
+                self._world.story.log("operator", "removal failed", name=name, code=error.code)
                 if error.code == "cannot_remove_leader":
                     await self._ignore_rejection(self.client.transfer_leader(""))
                 elif error.code == "would_lose_quorum":

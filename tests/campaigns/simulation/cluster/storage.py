@@ -146,7 +146,7 @@ class FileStorage(BaseMemoryStorage):
     def verify(self, is_cancelled: Callable[[], bool] = lambda: False) -> None:
         self._check("verifying")
         if damaged := self.damaged_files():
-            self.damage = self.damage or f"the checksum of {damaged[0]} is wrong"
+            self.damage = self.damage or f"checksum mismatch in {damaged[0]}"
             raise StorageFailed(errno.EIO, self.damage)
 
     def close(self) -> None:
@@ -197,7 +197,7 @@ class FileStorage(BaseMemoryStorage):
             if content.number != expected:
                 raise _damage_error(path, f"{expected}.part is missing")
             if remaining and content.remaining != remaining - 1:
-                raise _damage_error(path, f"{expected}.part does not continue the preceding copy")
+                raise _damage_error(path, f"{expected}.part is out of sequence")
             remaining = content.remaining
             self._map.apply(content.steps)
         if remaining:
@@ -220,7 +220,7 @@ class FileStorage(BaseMemoryStorage):
         body = raw[_CHECKSUM_BYTES:]
         is_latent = self._read_only and raw.startswith(_checksum(b""))  # inherited by a checkpoint
         if not body.startswith(_MAGIC) or not (is_latent or _has_valid_checksum(raw)):
-            raise _damage_error(self._path, f"the checksum of {number}.part is wrong")
+            raise _damage_error(self._path, f"checksum mismatch in {number}.part")
         try:
             content = _decode(body[len(_MAGIC) :])
         except (msgspec.DecodeError, UnicodeDecodeError) as error:

@@ -474,7 +474,7 @@ class Nemesis:
 
     def _duplicate(self) -> None:
         source, target = self._pick_pair()
-        self._log("reset with duplicates", source=source, target=target)
+        self._log("connection reset with redelivery", source=source, target=target)
         self.world.network.break_streams(source, target)
         for sender, receiver in ((source, target), (target, source)):
             for body in self._saved_messages.get((sender, receiver), []):
@@ -550,7 +550,7 @@ class Nemesis:
         operations = self.rng.randrange(operations_max)
         self._crash_causes[victim.name] = kind
         victim.stops_by_power_loss = self.rng.random() < 0.6
-        self._log("will stop in a file operation", name=victim.name, operations=operations)
+        self._log("will crash during a file operation", name=victim.name, operations=operations)
         victim.files.stop_after = victim.files.operation_count + operations
 
     def on_file_operation_crash(self, machine: Machine) -> None:
@@ -720,7 +720,7 @@ class Nemesis:
             return
         stall = Stall(world.time.now_s + duration_s, sync_s, path, kind)
         self._log(
-            "disk stalls", name=victim.name, for_s=f"{duration_s:.1f}", sync_s=sync_s, path=path, gradual=is_gradual
+            "disk stalled", name=victim.name, for_s=f"{duration_s:.1f}", sync_s=sync_s, path=path, gradual=is_gradual
         )
         self._armed_faults.add((victim, kind))
         victim.stall = stall._replace(sync_s=ONSET_SYNC_S)
@@ -745,7 +745,7 @@ class Nemesis:
         victim = self._pick_victim()
         if victim is None:
             return False
-        self._log("the next sync fails", name=victim.name)
+        self._log("next sync will fail", name=victim.name)
         self._armed_faults.add((victim, "failing sync"))
         victim.files.fail_sync()
         return False
@@ -756,7 +756,7 @@ class Nemesis:
         if victim is None or victim.files.capacity_bytes is not None:
             return False
         free_bytes = self.rng.choice([0, 200, 5_000, 40_000])
-        self._log("disk fills", name=victim.name, free_bytes=free_bytes)
+        self._log("limiting disk space", name=victim.name, free_bytes=free_bytes)
         self._armed_faults.add((victim, "full disk"))
         self._fill(victim, free_bytes, self.world.time.now_s + DISK_FULL_MAX_S)
         return False
@@ -797,7 +797,7 @@ class Nemesis:
             return False
         victim.kill()
         location = self._flip_random_bit(victim)
-        self._log("a bit flips", name=victim.name, location=location or "nowhere")
+        self._log("bit flipped", name=victim.name, location=location or "nowhere")
         if location.startswith(f"{STATE_DIR}/"):
             self._expect_repair(victim)
         elif location:
@@ -813,7 +813,7 @@ class Nemesis:
             return False
         location = victim.storage.corrupt(self.rng, self.rng.choice([0.0, 0.0, 0.01, 0.3]))
         if location:
-            self._log("a bit flips while the node runs", name=victim.name, location=location)
+            self._log("bit flipped on a running node", name=victim.name, location=location)
             self._expect_repair(victim)
         return bool(location)
 
@@ -854,7 +854,7 @@ class Nemesis:
             victim.files.flip(path, offset, bit)
             return False
         victim.damaged_segment, victim.is_damage_redundant = path, is_redundant
-        self._log("a bit flips in the log", name=victim.name, path=path, index=index, redundant=is_redundant)
+        self._log("bit flipped in the log", name=victim.name, path=path, index=index, redundant=is_redundant)
         if rng.random() < 0.5:
             self.world.ambush("rewriting", lambda machine: self._arm_crash(machine, REWRITE_OPERATIONS, ""))
         if is_redundant and rng.random() < 0.5:
@@ -870,7 +870,7 @@ class Nemesis:
         if not offsets:
             return False
         victim.files.flip(path, self.rng.choice(offsets), self.rng.randrange(8))
-        self._record_tail_loss(log, "the last batch is corrupt")
+        self._record_tail_loss(log, "last batch corrupted")
         return True
 
     def _disk_rollback(self) -> bool:
@@ -889,7 +889,7 @@ class Nemesis:
                 return
             if lost_tails.has_same_vote(log, copy):
                 victim.files.roll_back(copy)
-                self._record_tail_loss(log, "the disk is rolled back")
+                self._record_tail_loss(log, "disk rolled back")
                 self._count_fault("disk rollback")
 
         self.world.call_later(self._random_duration_s(), roll_back)
@@ -924,7 +924,7 @@ class Nemesis:
             return False
         path, offsets = self._crash_and_read_log(victim).trailing_entries_range()
         size_bytes = self.rng.randrange(min(offsets.stop + offsets.stop // 4, victim.files.size(path)))
-        self._log("a segment is truncated", name=victim.name, path=path, size_bytes=size_bytes)
+        self._log("segment truncated", name=victim.name, path=path, size_bytes=size_bytes)
         victim.files.truncate_durably(path, size_bytes)
         self._expect_startup_failure(victim)
         return True
@@ -942,7 +942,7 @@ class Nemesis:
         if len(paths) < 2 or paths[-1] not in files._durable or mark not in files.read(paths[-2]):
             return False
         victim.kill()
-        self._log("a segment is lost", name=victim.name, path=paths[-1])
+        self._log("segment deleted", name=victim.name, path=paths[-1])
         files._durable[paths[-2]].mark_synced()
         files.crash()
         files.remove_durably(paths[-1:])
@@ -1034,7 +1034,7 @@ class Nemesis:
         victim = self._pick_victim()
         if victim is None or not self._can_lose_disk(victim):
             return False
-        self._log("the disk is lost", name=victim.name)
+        self._log("disk lost", name=victim.name)
         victim.kill()
         victim.wipe()
         if self.rng.random() < 0.5:
@@ -1073,7 +1073,7 @@ class Nemesis:
         """Temporarily add jitter and duplicates to all peer links, and isolate the leader to force an election."""
         world, until_s = self.world, self.world.time.now_s + ECHO_DURATION_S
         self._echo_until_s = until_s
-        self._log("messages arrive twice", until_s=f"{until_s:.2f}")
+        self._log("duplicating messages", until_s=f"{until_s:.2f}")
         names = list(world.machines)
         for source in names:
             for target in names:
@@ -1408,11 +1408,11 @@ class Nemesis:
             return
         machine.stops_by_power_loss = self.rng.random() < 0.6
         self._crash_causes[machine.name] = "stop in its start"
-        self._log("will stop during startup", name=machine.name, operations=operations)
+        self._log("will crash during startup", name=machine.name, operations=operations)
         machine.files.stop_after = machine.files.operation_count + operations
 
     def _stop_in_an_install(self) -> bool:
-        self._log("ambush set", trigger="installing a snapshot", action="stop inside")
+        self._log("ambush set", trigger="installing a snapshot", action="crash")
         kind = "stop in an install"
         self.world.ambush("installing a snapshot", lambda machine: self._arm_crash(machine, INSTALL_OPERATIONS, kind))
         return False
@@ -1428,7 +1428,7 @@ class Nemesis:
                 machine.files.on_renamed = None
                 if self.world.is_over:
                     return
-                self._log("stops after a rename", name=machine.name, path=path)
+                self._log("crashing after a rename", name=machine.name, path=path)
                 self._count_fault("stop behind a rename")
                 machine.stops_by_power_loss = False
                 machine.files.stop_after = machine.files.operation_count
@@ -1488,7 +1488,7 @@ class Nemesis:
         sizes = [info.size_bytes for info in transfer.offer.files]
         number = self.rng.choices(range(len(sizes)), sizes)[0]
         path, offset = f"{transfer.path}/{transfer.offer.files[number].name}", self.rng.randrange(sizes[number])
-        self._log("a bit flips in a received snapshot", name=machine.name, path=path, offset=offset)
+        self._log("bit flipped in a received snapshot", name=machine.name, path=path, offset=offset)
         file = machine.files.open(path)
         (byte,) = file.read_at(offset, 1)
         file.write_at(offset, [bytes([byte ^ 1 << self.rng.randrange(8)])])
@@ -1502,7 +1502,7 @@ class Nemesis:
         victim = self._pick_victim()
         if victim is None or not self._can_lose_disk(victim):
             return False
-        self._log("the disk is lost", name=victim.name)
+        self._log("disk lost", name=victim.name)
         victim.kill()
         victim.wipe()
         victim.expected_failures.add("node_identity_changed")
@@ -1552,7 +1552,7 @@ class Nemesis:
             try:
                 await client.member_remove(name)
             except KvError as error:
-                world.story.log("operator", "ghost not removed", name=name, code=error.code)
+                world.story.log("operator", "failed to remove a fake learner", name=name, code=error.code)
 
     def _needless_snapshot(self) -> bool:
         leader = self.world.leader()
@@ -1614,7 +1614,7 @@ class Nemesis:
 
     def restore_disk(self, machine: Machine) -> None:
         if machine.empty_disk_node is not None:
-            self._log("the real disk returns", name=machine.name)
+            self._log("original disk restored", name=machine.name)
             machine.switch_off()
         self._boot_later(machine, 0.0)
 

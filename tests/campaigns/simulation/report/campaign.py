@@ -121,9 +121,9 @@ class Summary(Struct, kw_only=True):
         """Return each floor with its measured value. Totals are scaled to a thousand seeds."""
         total, runs = self.total, max(1, self.runs)
         floors = [
-            Floor("virtual seconds in each seed", self.virtual_s.value, SEED_VIRTUAL_S_MIN, self.virtual_s.seed),
-            Floor("client operations in each seed", self.operations.value, SEED_OPERATIONS_MIN, self.operations.seed),
-            Floor("kinds of fault in each seed", self.kinds.value, SEED_FAULT_KINDS_MIN, self.kinds.seed),
+            Floor("virtual seconds per seed", self.virtual_s.value, SEED_VIRTUAL_S_MIN, self.virtual_s.seed),
+            Floor("client operations per seed", self.operations.value, SEED_OPERATIONS_MIN, self.operations.seed),
+            Floor("kinds of fault per seed", self.kinds.value, SEED_FAULT_KINDS_MIN, self.kinds.seed),
         ]
         for name, minimum in PER_THOUSAND_MIN.items():
             per_thousand = getattr(total, name) * 1000 / runs

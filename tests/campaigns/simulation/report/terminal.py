@@ -30,9 +30,9 @@ ROWS = (
     ("elections", "elections"),
     ("crashes", "crashes"),
     ("snapshot_installs", "snapshot installs"),
-    ("repairs", "repairs of a damaged state"),
-    ("online_repairs", "replacement states received while serving"),
-    ("rewrites", "rewrites of a damaged log"),
+    ("repairs", "state repairs"),
+    ("online_repairs", "online state repairs"),
+    ("rewrites", "damaged logs rewritten"),
     ("resends", "resends of lost entries"),
     ("scrubs", "scrubs"),
     ("membership_changes", "membership changes"),
@@ -134,11 +134,11 @@ def print_summary(console: Console, summary: Summary) -> None:
     if summary.violations:
         print_violation_table(console, summary)
     else:
-        console.print(f"[green]no violation[/green] in {_pluralise(summary.runs, 'run')}", highlight=False)
+        console.print(f"[green]no violations[/green] in {_pluralise(summary.runs, 'run')}", highlight=False)
 
 
 def print_faults(console: Console, counts: Counts, summary: Summary | None = None) -> None:
-    table = _table("fault", "count", *(["in runs"] if summary else []))
+    table = _table("fault", "count", *(["runs affected"] if summary else []))
     for kind, count in sorted(counts.faults.items(), key=lambda item: (-item[1], item[0])):
         table.add_row(kind, f"{count:,}", *([f"{summary.runs_with_fault[kind]:,}"] if summary else []))
     console.print(table)
@@ -194,7 +194,7 @@ def print_outcome(console: Console, outcome: Outcome, seconds: float) -> None:
         console.print()
         print_violation(console, outcome, with_story=True)
     else:
-        console.print("[green]no violation[/green]")
+        console.print("[green]no violations[/green]")
 
 
 _LINE = re.compile(r"(?P<time> *[\d.]+)  (?P<source>\S+) +(?P<message>.*?)(?P<fields>  \w+=.*)?$", re.DOTALL)

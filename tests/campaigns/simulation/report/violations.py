@@ -98,7 +98,7 @@ def format_report(
             "",
             f"active faults: {'; '.join(active_faults) or 'none'}",
             "",
-            f"the last of {story.count:,} events",
+            f"most recent events ({story.count:,} in total)",
             *_indent(event.line() for event in _last_events(story, [state.name for state in states])),
         )
     )

@@ -45,7 +45,7 @@ async def wait_for_counts(queue: TypedQueue[Any], *counts: int) -> None:
     async def condition() -> bool:
         return await queue.counts() == counts
 
-    await until(condition, PATIENCE_S, f"the counts {counts}", poll_s=0.005)
+    await until(condition, PATIENCE_S, f"the job counts to reach {counts}", poll_s=0.005)
 
 
 async def get_text(store: kvstore.Client, key: str) -> str | None:

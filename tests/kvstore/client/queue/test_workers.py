@@ -57,7 +57,7 @@ async def wait_for_shares(store: kvstore.Client, *shares: int) -> None:
             shares
         )
 
-    await until(condition, PATIENCE_S, f"workers own {shares} partitions", poll_s=0.005)
+    await until(condition, PATIENCE_S, f"the workers to own {shares} partitions", poll_s=0.005)
 
 
 def record_requests(store: kvstore.Client) -> list[Any]:
