@@ -177,7 +177,7 @@ class Drill(Campaign[Options]):
             if await buyers.can_sign_in(users_url, customer) != should_exist:
                 self.add_violation(
                     "wrong accounts after a restore",
-                    f"the account of {customer.name} {'is missing' if should_exist else 'was not erased again'}",
+                    f"the account of {customer.name} {'is missing' if should_exist else 'exists despite being erased'}",
                 )
         self.log("the restore recovered the accounts, except the erased one")
 

@@ -225,7 +225,7 @@ async def test_hung_cleanup_is_abandoned_after_grace_without_spinning(
         await yield_to_loop(3)
         spinning.append(scope._cancel_handle is not None)  # anyio's callback that repeats the cancellation
         await may_fail.wait()
-        raise kvstore.Unavailable("the disk to hang")
+        raise kvstore.Unavailable("the disk hangs")
 
     monkeypatch.setattr(kv, "revoke_lease", hang)
     monkeypatch.setattr(GRACE_PERIOD_TARGET, 0.05)
@@ -234,5 +234,5 @@ async def test_hung_cleanup_is_abandoned_after_grace_without_spinning(
             scope.cancel()
     assert scope.cancelled_caught
     may_fail.set()
-    await until(lambda: "the disk to hang" in caplog.text)
+    await until(lambda: "the disk hangs" in caplog.text)
     assert spinning == [False]

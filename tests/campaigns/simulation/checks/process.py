@@ -513,7 +513,10 @@ class ProcessMonitor:
             return  # another leader sent these entries while the vote was being synced
         theirs, ours = (requester.wal.last_term, requester.wal.last_index), (self.wal.last_term, self.wal.last_index)
         if theirs < ours:
-            message = f"{self.name} (last term and index {ours}) votes in term {term} for {candidate}, whose log ends at {theirs}"
+            message = (
+                f"{self.name} (last term and index {ours}) votes in term {term} for {candidate}, "
+                f"whose log ends at {theirs}"
+            )
             raise InvariantViolation("leader completeness", message, ours[1])
 
     # --- state --------------------------------------------------------------------------------------------------------
