@@ -151,7 +151,7 @@ def main(arguments: list[str]) -> int:
     status = pytest.main(["-q", "-m", "", "-p", "no:xdist", "-p", "no:cacheprovider", *files], plugins=[budget])
     for reason, skipped in {
         f"{options.seconds:g} s budget exhausted": list(budget.skipped),
-        "too far from the change": distant,
+        "only indirectly affected": distant,
         "slow": slow,
     }.items():
         if skipped:

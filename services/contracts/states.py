@@ -77,7 +77,7 @@ ORDER: Final = StateMachine(
     Transition(
         None, _OE.PLACE, _O.PENDING_PAYMENT,
         "products and cart are unchanged, stock is sufficient",
-        "stock moves from on hand to reserved, unless the order is unreserved; prices are fixed; the cart is ordered; "
+        "stock moves from on hand to reserved, unless the order is unreserved; prices are fixed; the cart is checked out; "
         "the expiry job or the accompanying payment is created",
     ),
     Transition(
@@ -201,7 +201,7 @@ PAYMENT: Final = StateMachine(
     Transition(_P.AUTHORISED, _PE.CAPTURE, _P.CAPTURING, "the order is confirmed", "the amount owed is captured"),
     Transition(
         _P.PARTIALLY_CAPTURED, _PE.CAPTURE, _P.CAPTURING,
-        "version 1.0.0 captured only part of it, or more is captured at the provider",
+        "it was partially captured by version 1.0.0, or a further capture is made at the provider",
     ),
     Transition(
         _P.CAPTURING, _PE.CAPTURE_PART, _P.PARTIALLY_CAPTURED,
@@ -225,7 +225,7 @@ PAYMENT: Final = StateMachine(
         _P.AUTHORISED, _PE.LAPSE, _P.VOIDED, "the provider no longer holds the amount", "the customer may pay again",
     ),
     Transition(_P.CAPTURING, _PE.LAPSE, _P.VOIDED, "as above, and nothing was captured", "as above"),
-    Transition(_P.VOIDING, _PE.FINISH_VOID, _P.VOIDED, "", "a cancelling order may be settled"),
+    Transition(_P.VOIDING, _PE.FINISH_VOID, _P.VOIDED, "", "a pending cancellation may complete"),
     Transition(
         _P.VOIDING, _PE.CAPTURE_ALL, _P.CAPTURED, "it was captured before the void arrived",
         "the order is paid if it still awaits payment; otherwise the money is refunded",
@@ -324,15 +324,15 @@ REFUND: Final = StateMachine(
         "it was not issued by the shop, and the money was returned",
         "the order needs attention",
     ),
-    Transition(RefundState.PENDING, RefundEvent.FAIL, RefundState.FAILED, "", "its grant is opened"),
+    Transition(RefundState.PENDING, RefundEvent.FAIL, RefundState.FAILED, "", "its grant is left open for staff to pay"),
     Transition(
         RefundState.SUCCEEDED, RefundEvent.FAIL, RefundState.FAILED,
-        "the shop issued it, and the customer's bank later returned the money", "its grant is opened",
+        "the shop issued it, and the customer's bank later returned the money", "its grant is left open for staff to pay",
     ),
     Transition(None, RefundEvent.SETTLE_OUTSIDE, RefundState.SETTLED_OUTSIDE, "staff paid a grant externally"),
     Transition(
         RefundState.SETTLED_OUTSIDE, RefundEvent.FAIL, RefundState.FAILED,
-        "staff report that the money bounced", "its grant is opened",
+        "staff report that the money bounced", "its grant is left open for staff to pay",
     ),
 )  # fmt: skip
 

@@ -166,9 +166,9 @@ MIGRATIONS: Final = Migrations(
         1, "convert chargebacks to disputes (now part of 9)", b"orders/refund/", lambda _: False, old_refunds.to_grant
     ),
     # This prefix covers the jobs in `orders/mail/` and the links in `orders/mailbox/`.
-    Migration(2, "delete collected links and their jobs", b"orders/mail", _is_link_digest, _delete),
-    Migration(3, "delete the dead letters of collected links", b"orders/parked/", _is_link_digest, _delete),
-    Migration(4, "count total instead of allocated stock", STOCK, _is_old_stock, _convert_stock),
+    Migration(2, "delete order link digests and their jobs", b"orders/mail", _is_link_digest, _delete),
+    Migration(3, "delete dead-lettered order link digests", b"orders/parked/", _is_link_digest, _delete),
+    Migration(4, "convert allocated stock counters to totals", STOCK, _is_old_stock, _convert_stock),
     Migration(5, "convert reservation kinds", b"orders/order/", _has_old_reservation, _convert_reservation),
     Migration(6, "delete the old counts of unpaid orders", b"orders/budget/count/", lambda _: True, _delete),
     Migration(7, "mark released orders", EVENTS, _is_attended_event, _mark_released),

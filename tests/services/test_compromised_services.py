@@ -155,7 +155,7 @@ async def test_stolen_secrets_do_not_grant_account_access(pages: Pages, program:
 
     # Try to decrypt the accounts in a backup with the order service's master key.
     [keys] = await scan_records(pages.store, shop_keys_key(Service.USERS))
-    with pytest.raises(kvstore.StartupError, match="needs the master key"):
+    with pytest.raises(kvstore.StartupError, match="encrypted with master key"):
         await load_master_key(Service.ORDERS, create=False).unwrap(decode_shop_keys(keys.value).wrapped)
 
 

@@ -378,7 +378,7 @@ class OrderEndpoints:
         Staff must send `If-Match` to cancel someone else's order. Doing so also releases its coupon.
         """
         if body.written_off and not call.caller.is_staff:
-            raise Problem("forbidden", "Only staff may write goods off")
+            raise Problem("forbidden", "Only staff may write off goods")
         is_in_doubt = not call.caller.is_staff and (await read_restore(self._store)).is_in_doubt(id)
 
         def cancel(draft: Draft) -> Response | None:

@@ -295,7 +295,7 @@ class PaymentEndpoints:
         code = await confirmation_code(self._personal, (await self._orders.read_for(call.caller, id)).order)
         is_valid = hmac.compare_digest(body.code.encode(), code.encode())
         if not (is_valid or call.caller.is_staff or is_own_mailbox(call.caller, await read_ship_to(self._store, id))):
-            raise unusable_value("/code", "invalid_value", "Open the link in the email about this order")
+            raise unusable_value("/code", "invalid_value", "Invalid code: use the link in the order email")
         return await self._orders.change(call.command, call.caller, id, payment_rules.verify_email)
 
     @get("/v1/orders/{id}/payments", {200: list[PaymentBody]}, access=Access.SIGNED_IN)

@@ -269,7 +269,7 @@ def validate_tables(body: PriceTablesInput) -> PriceTables:
 
 def validate_coupon(code: str, body: CouponInput) -> StoredCoupon:
     if bool(body.percent) is bool(body.amount):
-        raise field_problem("/percent", "percent_or_amount", "Send either a percent or an amount")
+        raise field_problem("/percent", "percent_or_amount", "Specify exactly one of percent and amount")
     if body.currency is not None:
         _check_currency(body.currency, "/currency")
     elif body.amount or body.goods_min:

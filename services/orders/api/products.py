@@ -304,7 +304,7 @@ class SkuApi:
 
     async def _to_product_input(self, call: Call, sku: str, body: SkuInput, before: Product | None) -> ProductInput:
         if before is not None and before.options:
-            raise Problem("product_has_options", f"Change it at /v1/catalogue/products/{before.id}")
+            raise Problem("product_has_options", f"Update this product through /v1/catalogue/products/{before.id}")
         categories = await _product_categories(self._catalogue, before) if before else ()
         category_ids = tuple(category.id for category in categories)
         if not body.category.strip():

@@ -165,4 +165,4 @@ def _encode_webp(image: Image.Image, bytes_max: int) -> bytes:
         image.save(file, "WEBP", quality=quality, method=_WEBP_EFFORT)
         if file.tell() <= bytes_max:
             return file.getvalue()
-    raise Problem("invalid_picture", "The image has too much fine detail to be stored. Make it smaller")
+    raise Problem("invalid_picture", "The image is too large even after compression. Reduce its dimensions")

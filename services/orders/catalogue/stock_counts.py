@@ -85,7 +85,7 @@ class StockCounts:
                     raise field_problem(f"/counts/{index}/sku", "unknown_product", detail, problem="unknown_product")
                 on_hand, total = (int(counter.value) if counter else 0 for counter in counters[:2])
                 if count.expected not in (None, total):
-                    detail = f"The shop now expects {total} units of {sku} on the shelf: count them again"
+                    detail = f"The recorded stock of {sku} has changed to {total}: count it again"
                     raise field_problem(f"/counts/{index}/expected", "stock_changed", detail, problem="stock_changed")
                 if count.expected is not None:
                     compare.append(kvstore.unchanged(total_key(sku), revision_of(counters[1])))

@@ -59,7 +59,9 @@ class CustomerLimits:
                 held.update({line.sku: line.quantity for line in order.lines})
         for line in new_order.lines:
             if line.sku in limits and line.quantity > (remaining := limits[line.sku] - held[line.sku]):
-                detail = f"Unpaid orders are limited to {limits[line.sku]} of {line.sku}, and you have {held[line.sku]}"
+                detail = (
+                    f"Your unpaid orders contain {held[line.sku]} of {line.sku}, and the limit is {limits[line.sku]}"
+                )
                 advice = f"order at most {remaining}" if remaining > 0 else "pay for those first"
                 raise Problem("unpaid_limit", f"{detail}: {advice}")
         if recent_orders.more:

@@ -163,7 +163,7 @@ class _Payment:
         result = await self.send()
         if isinstance(result, RequiresAction):
             await self._rig.pay(result)
-        charge = _expect_type(Succeeded, await self.final_result(result), "a payment that succeeds").charge
+        charge = _expect_type(Succeeded, await self.final_result(result), "a successful payment").charge
         self.charge = charge.id
         return charge
 
@@ -175,11 +175,11 @@ class _Payment:
         self, send: Callable[..., Awaitable[Result]], request: Capture | Void | Refund
     ) -> Succeeded:
         return _expect_type(
-            Succeeded, await self.final_result(await send(request), request.key), f"success of {request.key}"
+            Succeeded, await self.final_result(await send(request), request.key), f"{request.key} to succeed"
         )
 
     async def expect_charge(self, **amounts: int) -> None:
-        charge = _expect_type(Succeeded, await self.find(), "the charge from `find`").charge
+        charge = _expect_type(Succeeded, await self.find(), "`find` to return the charge").charge
         _expect(all(getattr(charge, name) == value for name, value in amounts.items()), f"{amounts}", charge)
 
     async def expect_no_funds_held(self) -> None:
@@ -231,7 +231,7 @@ async def first_response_matches_the_flow(rig: Rig) -> str | None:
         _expect(bool(getattr(action, field) and action.charge_id), f"`{field}` and `charge_id`", action)
     elif flow is PaymentFlow.ON_DELIVERY:
         charge = _expect_type(Succeeded, result, "an authorisation for cash on delivery").charge
-        _expect((charge.authorised, charge.captured) == (rig.amount, 0), "the amount authorised, none captured", charge)
+        _expect((charge.authorised, charge.captured) == (rig.amount, 0), "a full, uncaptured authorisation", charge)
     else:
         _expect(isinstance(result, Succeeded | Pending), "a payment without customer action", result)
     return None
@@ -240,11 +240,13 @@ async def first_response_matches_the_flow(rig: Rig) -> str | None:
 @_check
 async def unsent_request_is_not_found(rig: Rig) -> str | None:
     payment = _Payment(rig)
-    _expect((result := await payment.find()) is None, "None for a payment", result)
+    _expect((result := await payment.find()) is None, "None for an unknown payment", result)
     if not _skip_reason(rig):
         await payment.pay()
-        _expect((result := await payment.find(payment.key(Operation.REFUND))) is None, "None for a refund", result)
-        _expect((result := await payment.find(payment.key(Operation.VOID))) is None, "None for a void", result)
+        _expect(
+            (result := await payment.find(payment.key(Operation.REFUND))) is None, "None for an unknown refund", result
+        )
+        _expect((result := await payment.find(payment.key(Operation.VOID))) is None, "None for an unknown void", result)
     return None
 
 
@@ -263,12 +265,12 @@ async def payment_captures_the_full_amount(rig: Rig) -> str | None:
 @_check
 async def duplicate_request_has_no_effect(rig: Rig) -> str | None:
     if not rig.provider.method.keys_kept_ms:
-        return "the provider declares no idempotency keys"
+        return "the provider does not support idempotency keys"
     payment = _Payment(rig)
     await payment.send()
     first = payment.charge
     await payment.send()
-    _expect(payment.charge == first, f"the charge {first} again", payment.charge)
+    _expect(payment.charge == first, f"the retry to return charge {first}", payment.charge)
     if not _skip_reason(rig):
         await (payment := _Payment(rig)).pay()
         refund = payment.refund(rig.amount // 4)
@@ -288,7 +290,7 @@ async def request_is_found_after_a_lost_response(rig: Rig) -> str | None:
     await paid_payment.pay()
     refunds = [paid_payment.refund(rig.amount // 4, number) for number in (1, 2)]
     ids = [(await paid_payment.expect_success(rig.provider.refund, request)).refund for request in refunds]
-    _expect(len(set(ids) - {""}) == len(ids), "an id for each refund", ids)
+    _expect(len(set(ids) - {""}) == len(ids), "a unique id for each refund", ids)
     await rig.forget_keys()
     charge, lost_payment.charge = lost_payment.charge, ""
     result = await lost_payment.find()
@@ -340,7 +342,7 @@ async def late_refund_failure_is_reported(rig: Rig) -> str | None:
     if not await rig.fail_refund(refund_id):
         return "the rig cannot make a refund fail"
     for known_id in ("", refund_id):
-        _expect_type(Declined, await payment.find(refund.key, known_id), "a failed refund from `find`")
+        _expect_type(Declined, await payment.find(refund.key, known_id), "`find` to report the failed refund")
     await payment.expect_charge(captured=rig.amount, refunded=0)
     if isinstance(rig.provider, Changes):  # with an event feed, closed orders are not polled
         keys, after = set[str](), ""
@@ -375,7 +377,7 @@ async def authorisation_can_be_captured_later(rig: Rig) -> str | None:
     await _expect_rejection(rig.provider.capture(payment.capture(rig.amount + 1)), "rejection of an excessive capture")
     await payment.expect_success(rig.provider.capture, payment.capture(part, 2))
     await rig.forget_keys()
-    _expect_type(Succeeded, await payment.find(payment.key(Operation.CAPTURE, 2)), "the capture from `find`")
+    _expect_type(Succeeded, await payment.find(payment.key(Operation.CAPTURE, 2)), "`find` to return the capture")
     await payment.expect_charge(authorised=rig.amount, captured=part, is_voided=False)
     return None
 
@@ -396,8 +398,8 @@ async def voided_authorisation_cannot_be_captured(rig: Rig) -> str | None:
 async def payment_awaiting_the_customer_can_be_voided(rig: Rig) -> str | None:
     payment = _Payment(rig)
     if not isinstance(await payment.send(), RequiresAction):
-        return "the payment does not wait for the customer"
-    _expect_type(RequiresAction, await payment.find(), "the action from `find`")
+        return "the payment requires no customer action"
+    _expect_type(RequiresAction, await payment.find(), "`find` to return the required action")
     await payment.expect_success(rig.provider.void, payment.void())
     if not _skip_reason(rig):
         await payment.expect_no_funds_held()
@@ -432,7 +434,7 @@ async def refunds_cannot_exceed_the_captured_amount(rig: Rig) -> str | None:
     payment, part = _Payment(rig), rig.amount // 4
     if _skip_reason(rig):
         await payment.send()
-        _expect_type(Pending, await rig.provider.refund(payment.refund(part)), "a refund that waits for staff")
+        _expect_type(Pending, await rig.provider.refund(payment.refund(part)), "a pending manual refund")
         return None
     await payment.pay()
     await payment.expect_success(rig.provider.refund, payment.refund(part))

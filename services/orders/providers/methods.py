@@ -81,7 +81,9 @@ class PaymentMethods:
             detail = f"A payment with {method.name} {'takes no' if token else 'needs a'} token"
             raise unusable_value(f"{pointer}/token", "invalid_value", detail)
         if capture is CaptureMode.MANUAL and (method.flow.is_manual or Ability.CAPTURE_LATER not in method.abilities):
-            raise unusable_value(f"{pointer}/capture", "invalid_value", f"{method.name} cannot capture later")
+            raise unusable_value(
+                f"{pointer}/capture", "invalid_value", f"{method.name} does not support manual capture"
+            )
         if method.needs_return_url and not return_url:
             detail = f"A payment with {method.name} requires a return URL"
             raise unusable_value(f"{pointer}/return_url", "invalid_value", detail)

@@ -132,7 +132,7 @@ def open_bank_transfer(_: aiohttp.ClientSession) -> BankTransfer:
     if not 0 < len(instructions) <= _INSTRUCTIONS_CHARS_MAX:
         raise CannotServe(
             "invalid_setting",
-            f"Set BANK_TRANSFER_INSTRUCTIONS to your bank account, in at most {_INSTRUCTIONS_CHARS_MAX} characters",
+            f"Set BANK_TRANSFER_INSTRUCTIONS to your bank details (at most {_INSTRUCTIONS_CHARS_MAX} characters)",
         )
     days = _int_from_env("BANK_TRANSFER_DAYS", TRANSFER_DAYS, _TRANSFER_DAYS_MAX)
     return BankTransfer(instructions, days, _int_from_env("BANK_TRANSFER_MAX", AMOUNT_MAX, AMOUNT_MAX))

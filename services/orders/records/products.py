@@ -41,11 +41,13 @@ TaxClass = Annotated[
     Meta(
         max_length=32,
         pattern=r"\A[a-z0-9]+(-[a-z0-9]+)*\Z",
-        description="A name chosen by the shop. The tax table defines a rate for each country and class.",
+        description="A shop-defined tax class. The tax table defines a rate for each country and class.",
         examples=["standard", "reduced"],
     ),
 ]
-Currency = Annotated[str, Meta(pattern=r"\A[A-Z]{3}\Z", description="ISO 4217, three letters.", examples=["EUR"])]
+Currency = Annotated[
+    str, Meta(pattern=r"\A[A-Z]{3}\Z", description="Three-letter currency code (ISO 4217).", examples=["EUR"])
+]
 Price = Annotated[int, Meta(ge=0, le=PRICE_MAX)]
 
 PRODUCTS: Final = b"orders/product/"

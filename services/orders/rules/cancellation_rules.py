@@ -34,7 +34,7 @@ def write_off(draft: Draft, reason: str) -> None:
     """
     order = draft.order
     if not order.is_due_on_delivery or all(line.delivered == line.returned for line in order.lines):
-        raise Problem("order_state", "Only delivered goods with unpaid cash on delivery can be written off")
+        raise Problem("order_state", "Only an unpaid cash-on-delivery order with delivered goods can be written off")
     if any(line.shipped > line.delivered or line.returning for line in order.lines):
         raise Problem("order_state", "Goods are still in transit: complete all shipments and returns first")
     draft.set(is_written_off=True)

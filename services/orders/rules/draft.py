@@ -456,7 +456,9 @@ class Draft:
         if not (self.order.is_invoiced and self.order.captured >= max(1, self.order.owed)):
             raise Problem("order_state", "An invoice can be reissued only if the order is paid in full")
         if self.order.forget_by_ms:
-            raise Problem("customer_erased", "A new name cannot be stored because the customer's data has been erased")
+            raise Problem(
+                "customer_erased", "The invoice cannot be reissued because the customer's data has been erased"
+            )
         if self.order.edition >= REISSUES_MAX:
             raise Problem(
                 "too_many_reissues",

@@ -199,7 +199,7 @@ def _abandon_pending_payments(draft: Draft, method: Method, token: str) -> None:
             continue
         if payment.state in _PROCESSING_STATES and not payment.is_unwanted:
             raise Problem(
-                "payment_in_progress", f"Payment {payment.attempt} is already charging this card: please wait"
+                "payment_in_progress", f"Payment {payment.attempt} with this card is already in progress: please wait"
             )
     if live is not None and live.state not in _REPLACEABLE_STATES:
         raise Problem("payment_in_progress", f"Payment {live.attempt} is being refunded: please wait")
@@ -257,7 +257,7 @@ def mark_paid(
     if amount is not None and amount != due:
         advice = "send {} back" if amount > due else "wait for the missing {}"
         advice = advice.format(format_amount(abs(amount - due), payment.currency))
-        detail = f"The amount due is {format_amount(due, payment.currency)}: {advice}, then record the amount due"
+        detail = f"The amount due is {format_amount(due, payment.currency)}: {advice}, then enter that exact amount"
         raise field_problem("/amount", "amount_not_due", detail, problem="amount_not_due")
     if draft.is_sold_out and if_sold_out == "reject":
         raise Problem("insufficient_stock", "The stock or coupon has run out: set if_sold_out to wait or refund")

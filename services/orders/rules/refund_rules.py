@@ -76,7 +76,7 @@ def refund(
     order, totals, purpose = draft.order, grant_totals(draft), NO_PURPOSE
     if order.outstanding and not in_addition:
         owed = format_amount(order.outstanding, order.currency)
-        raise Problem("refund_outstanding", f"The shop still owes {owed}: pay that grant, or send in_addition")
+        raise Problem("refund_outstanding", f"A refund of {owed} is outstanding: pay it first, or set in_addition")
     if order.captured < order.owed and (lines or shipping or order.state is OrderState.CONFIRMED):
         # The tax cannot be determined until it is known which goods were paid for.
         raise Problem("order_state", "The order is not paid in full: cancel the unpaid items or the whole order")
@@ -162,7 +162,7 @@ def resolve_refund_amount(draft: Draft, due: Purpose, chosen: int | None, *, nee
         return chosen
     if needs_decision:
         price = format_amount(due.amount, draft.order.currency)
-        detail = f"An earlier refund may cover these units: specify refund_amount ({price} if it does not)"
+        detail = f"An earlier refund may cover these units: specify refund_amount (the full amount is {price})"
         raise field_problem("/refund_amount", "missing", detail, problem="refund_amount_required")
     return min(due.amount, grant_totals(draft).ungranted)
 
@@ -310,7 +310,7 @@ def pay_out(draft: Draft, number: int, via: Payout, note: str = "") -> Refund:
     if order.refunds >= REFUNDS_MAX:
         raise Problem("too_many_refunds", f"An order may have at most {REFUNDS_MAX} payouts: withdraw the grant")
     if grant.outstanding > order.refundable:
-        raise Problem("order_state", "The customer's bank holds this money: wait until the dispute is decided")
+        raise Problem("order_state", "This amount is disputed: wait until the dispute is decided")
     if via is Payout.PROVIDER and draft.payments[order.live_payment].flow.is_manual:
         raise Problem("payment_method_unavailable", "This payment has no provider: send the money yourself")
     if via is Payout.STORE_CREDIT and is_guest(order.user_id):

@@ -69,7 +69,7 @@ class Templates:
             except Exception as error:  # an expression in a template may raise anything
                 kinds_by_error[str(error)] = kind
         self.overlay.errors += [
-            f"emails/{kind}.txt, or a file that it uses: {reason}" for reason, kind in kinds_by_error.items()
+            f"emails/{kind}.txt (or a template it uses): {reason}" for reason, kind in kinds_by_error.items()
         ]
 
     def language_of(self, preferred: str, kind: str = "") -> str:

@@ -249,7 +249,7 @@ class Gate:
             self._backlog_s, self._backlog_until_s = now_s - front_arrival_s, time.monotonic() + BACKLOG_TTL_S
         if now_s - self._logged_at_s > _LOG_EVERY_S:
             self._logged_at_s = now_s
-            log.warning("the queue is active", stage=stage)
+            log.warning("overloaded; queueing requests", stage=stage)
         ahead, rate = queue.ahead_of(waiter.arrived_s, now_s) + bisect_left(waiters, waiter), queue.rate(now_s)
         # A full pool would reject it again.
         is_next = ahead < _FRONT_OF_QUEUE_MAX and len(pool.waiters) < self._waiting_max

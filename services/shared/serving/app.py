@@ -254,7 +254,7 @@ class Health:
     async def handle_public(self, request: web.Request) -> web.Response:
         problem = self._shutdown_problem() or await self._cached_problem(request) or self._shutdown_problem()
         if problem is not None:
-            raise Problem(problem.code, "Send requests to another process", headers=problem.headers)
+            raise Problem(problem.code, "This process is not ready to serve requests", headers=problem.headers)
         return json_response(b'{"status":"ok"}')
 
     async def _cached_problem(self, request: web.Request) -> Problem | None:

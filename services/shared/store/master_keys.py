@@ -72,7 +72,7 @@ class SecretMasterKey:
         except KeyError:
             available = ", ".join(key_name.hex() for key_name in self._keys)
             reason = (
-                f"the personal data needs the master key {name.hex()}, but {MASTER_KEY[self._service]} contains "
+                f"personal data is encrypted with master key {name.hex()}, but {MASTER_KEY[self._service]} contains "
                 f"{available}"
             )
         except DecryptionError:
@@ -82,7 +82,7 @@ class SecretMasterKey:
 
 def _master_key_error(service: Service, reason: str) -> kvstore.StartupError:
     path = secret_file(MASTER_KEY[service])
-    advice = f"copy the master key from a working machine or from your safe copy to {path}"
+    advice = f"copy the master key from a working machine or from your key backup to {path}"
     return kvstore.StartupError(f"{reason}: {advice}", code="wrong_master_key")
 
 
@@ -109,7 +109,7 @@ def load_master_key(service: Service, *, create: bool) -> MasterKey:
     name, function = MASTER_KEY[service], read_env(KEY_SERVICE[service])
     if not function:
         if not (create or has_master_key(service)):
-            raise _master_key_error(service, f"the personal data needs its master key, but {name} is missing")
+            raise _master_key_error(service, f"cannot decrypt personal data because {name} is missing")
         return SecretMasterKey(service, load_secret(name))
     try:
         return cast(MasterKey, pkgutil.resolve_name(function)())

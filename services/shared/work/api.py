@@ -90,7 +90,7 @@ class WorkEndpoints:
             record = await self._store.get(queue.parked_key(kind, subject))
             change = queue.unpark(record) if record is not None else None
             if change is None:
-                raise Problem("not_found", "The parked job does not exist, or this version cannot read it")
+                raise Problem("not_found", "The dead-lettered job does not exist, or this version cannot read it")
             parked, compare, success = change
             return Attempt(Response(200, encode(_parked_body(parked))), compare, success)
 

@@ -36,11 +36,11 @@ class WorkMetrics:
         )
         self._running = Gauge("jobs_running", "Job attempts in progress.", registry=registry)
         self._lag = Gauge(
-            "jobs_lag_seconds", "How overdue the oldest due job is, or 0 if none is due.", registry=registry
+            "jobs_lag_seconds", "Time since the oldest waiting job became due, or 0 if none is due.", registry=registry
         )
         self._lost_leases = Counter(
             "worker_leases_lost",
-            "Times the worker lost its lease, and with it its share of the jobs.",
+            "Number of times the worker lost its lease and its assigned jobs.",
             registry=registry,
         )
         # Initialise to 0, or alerts would miss the first increment.

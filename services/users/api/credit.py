@@ -98,7 +98,7 @@ class CreditApi:
             outcome = await self._ledger.execute(request)
         except LedgerClosed:
             self.rejections.labels(_CLOSED).inc()
-            detail = "Store credit is closed after a restore: run `python -m services reconcile-credit --apply`"
+            detail = "Store credit is suspended after a restore: run `python -m services reconcile-credit --apply`"
             raise Problem("store_unavailable", detail) from None
         if outcome.refusal is CreditRefusal.DAILY_LIMIT:
             self.rejections.labels(outcome.refusal).inc()

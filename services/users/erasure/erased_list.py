@@ -124,7 +124,7 @@ class ErasedList:
             if line.corrected is not None:
                 await self._erasure.record_contact_changes([], [line.corrected])
         if undone_entries:
-            log.warning("repeated erasures that a restore had undone", erasures=len(undone_entries))
+            log.warning("reapplied erasures after a restore", erasures=len(undone_entries))
         if was_restored or (not codec.are_locked and time.monotonic() > self._unlock_at_s):
             await codec.unlock()
             self._unlock_at_s = time.monotonic() + _UNLOCK_INTERVAL_S

@@ -117,7 +117,7 @@ def _check_leftover(file: Path) -> None:
 def _check_digest(digest: bytes, summary: Any, source: str) -> None:
     if digest.hex() != summary["digest"]:
         raise Inconsistent(
-            "backup_differs", f"the backup is {summary}, but {source} has digest {digest.hex()} at that revision"
+            "backup_differs", f"the backup reports {summary}, but {source} has digest {digest.hex()} at that revision"
         )
 
 

@@ -77,7 +77,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     only: Annotated[str, option("select faults and events by comma-separated substrings, such as 'put back,key'")] = ""
     without: Annotated[
         Literal["", "proof", "waiting", "removals", "owners"],
-        option("disable a protection, so that the campaign must fail: proof, waiting, removals or owners"),
+        option("disable a safeguard to check that the campaign fails: proof, waiting, removals or owners"),
     ] = ""
     plan: Annotated[int, option("print this many scheduled faults and exit")] = 0
     workers: int = 2

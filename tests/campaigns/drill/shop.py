@@ -464,7 +464,7 @@ class Deployment:
         self._start_node(machine, "r1", "serve", port=USERS_CLIENT_PORT)
         shutil.copy(erased_list, machine.path)
         users = self._start_users(machine, self.store_url("users", machine, cluster=Service.USERS), "")
-        await until(lambda: _has_logged(users, "repeated erasures"), PATIENCE_S, "the erasure to be reapplied")
+        await until(lambda: _has_logged(users, "reapplied erasures"), PATIENCE_S, "the erasure to be reapplied")
         return f"https://{machine.address}:{USERS_PORT}"
 
     # --- inspection ---------------------------------------------------------------------------------------------------

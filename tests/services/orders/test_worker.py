@@ -42,7 +42,7 @@ async def test_worker_never_creates_master_key_and_exits_if_missing_or_wrong(
 
     monkeypatch.setenv(MASTER_KEY[Service.ORDERS], "the-key-of-the-order-service-itself")
     await PersonalData(store, Service.ORDERS).poll()
-    for key, message in (("", "ORDERS_MASTER_KEY is missing"), ("another" * 5, "needs the master key")):
+    for key, message in (("", "ORDERS_MASTER_KEY is missing"), ("another" * 5, "encrypted with master key")):
         monkeypatch.setenv(MASTER_KEY[Service.ORDERS], key)
         with pytest.raises(kvstore.StartupError, match=message):
             await start_worker(store)

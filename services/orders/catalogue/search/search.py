@@ -85,7 +85,7 @@ SearchText = Annotated[
 ]
 InStock = Annotated[bool, Meta(description="If true, list only available products. If false, only sold-out ones.")]
 IsActive = Annotated[bool, Meta(description="For staff. Customers see only active products.")]
-AllowPartial = Annotated[bool, Meta(description="Accept an incomplete list from a process that has just started.")]
+AllowPartial = Annotated[bool, Meta(description="Allow partial results while the search index is loading.")]
 IncludeSimilar = Annotated[bool, Meta(description="If few products match `q`, append the most similar ones.")]
 SoldOutLast = Annotated[
     bool,

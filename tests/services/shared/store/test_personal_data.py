@@ -136,7 +136,7 @@ async def test_wrong_or_missing_master_key_prevents_startup(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv(MASTER_KEY[Service.USERS], KNOWN_KEY)
     personal_data(store, Service.USERS).__init__(store, Service.USERS)  # type: ignore[misc]  # as in a new process
-    for cause in ("needs the master key", "is missing"):
+    for cause in ("encrypted with master key", "is missing"):
         with pytest.raises(
             kvstore.StartupError, match=f"{cause}.*to {tmp_path}/data/secrets/{MASTER_KEY[Service.USERS]}"
         ):
