@@ -30,13 +30,17 @@ _DEFAULT_VARIABLES: Final = {
 }
 
 stores_option: Final = click.option(
-    "--stores", envvar="STORES", type=click.IntRange(1, 2), default=1, help="1: a shared cluster. 2: one per service."
+    "--stores",
+    envvar="STORES",
+    type=click.IntRange(1, 2),
+    default=1,
+    help="Number of clusters: 1 (shared) or 2 (one per service).",
 )
 
 
 @click.command(context_settings={"allow_interspersed_args": False})
 @stores_option
-@click.option("--if-two-stores", is_flag=True, help="With one store, stay idle instead of running the command.")
+@click.option("--if-two-stores", is_flag=True, help="Run the command only if --stores is 2; otherwise stay idle.")
 @click.argument("command", nargs=-1, required=True)
 def launch(stores: int, if_two_stores: bool, command: tuple[str, ...]) -> None:
     """Prepare ./data for the demo, and replace this process with COMMAND."""

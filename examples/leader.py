@@ -46,7 +46,7 @@ async def lead(kv: kvstore.Client, name: str) -> None:
 async def print_leaders(kv: kvstore.Client) -> None:
     """Print the current leader and every change of leader."""
     async for leader in kv.election("clock").observe():
-        print(f"{leader.text} leads" if leader is not None else "nobody leads", flush=True)
+        print(f"{leader.text} leads" if leader is not None else "no leader", flush=True)
 
 
 if __name__ == "__main__":

@@ -48,7 +48,7 @@ def ship(order_id: int, version: str) -> None:
             except HTTPError as error:
                 if error.code not in (409, 412):
                     raise
-                print(f"left {slip['order']['number']} for later: {json.load(error)['detail']}", file=sys.stderr)
+                print(f"skipped {slip['order']['number']}: {json.load(error)['detail']}", file=sys.stderr)
 
 
 def ship_all() -> None:

@@ -71,15 +71,18 @@ class _Store:
         """Return why another client cannot share this store, or an empty string if it can."""
         if self.loop.is_closed():
             return (
-                "its event loop was closed before the store, so only a new process can open it. Next time, await "
-                "`kv.close()` first"
+                "its event loop was closed while it was still open. Restart the process, and always await "
+                "`kv.close()` before closing the loop"
             )
         if self.loop is not asyncio.get_running_loop():
             return "it runs on another event loop, or with a blocking client. Use that client, or close it first"
         if self.running is not None and self.lock_inode != _lock_inode(self.path):
             return "the directory has been deleted or replaced. Close all its clients, or restart the process"
         if quota_bytes != self.quota_bytes:
-            return f"it has quota_bytes={self.quota_bytes}. Pass the same value, or close all its clients first"
+            return (
+                f"it was opened with quota_bytes={self.quota_bytes}. Pass the same value, or close all its clients "
+                "first"
+            )
         return ""
 
     async def release(self, client: EmbeddedClient) -> None:

@@ -102,9 +102,9 @@ class LargeShop(ShopWithStorefront):
         orders.start()
         started_at, cpu_before_s = time.monotonic(), self._cpu_s()
         for name, url in (
-            ("the home page works", f"http://127.0.0.1:{self.port}/"),
-            ("lists are complete", f"http://127.0.0.1:{self._setup.port}/v1/products"),
-            ("the search is complete", f"http://127.0.0.1:{self._setup.port}/readyz"),
+            ("home page available", f"http://127.0.0.1:{self.port}/"),
+            ("product lists ready", f"http://127.0.0.1:{self._setup.port}/v1/products"),
+            ("search index ready", f"http://127.0.0.1:{self._setup.port}/readyz"),
         ):
             await until(partial(is_available, url), _TIMEOUT_S, name, poll_s=0.1)
             rows.append((name, f"{time.monotonic() - started_at:.1f}", f"{self._cpu_s() - cpu_before_s:.1f}"))

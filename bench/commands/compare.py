@@ -72,7 +72,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--workloads", type=subset_of(_WORKLOADS), default=",".join(_DEFAULT_WORKLOADS),
         help=f"any of {','.join(_WORKLOADS)} (default: %(default)s)",
     )  # fmt: skip
-    add("--peers", type=subset_of(_PEERS), default=",".join(_PEERS), help="also measure %(default)s, or none")
+    add(
+        "--peers",
+        type=subset_of(_PEERS),
+        default=",".join(_PEERS),
+        help="other systems to measure, or none (default: %(default)s)",
+    )
     add("--rounds", type=between(1, 100), default=3, help="rounds per system (default: %(default)s)")
     add("--window", type=between(1, 60), default=3, help="seconds per measurement (default: %(default)s)")
     add("--scratch", type=absolute_path, help="data directory, on the disk to measure (default: temporary)")

@@ -54,9 +54,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         _DEFAULT_SCENARIOS,
         "comma-separated scenarios, such as ample:5,ample:10:120s,scarce:900people, or none",
     )
-    add("--capacity", between(0, 10_000, float), 0, "purchases per second; 0 measures it in each round")
-    add("--window", between(0.5, 600, float), 15, "seconds for which the capacity is measured")
-    add("--arrivals", between(0.5, 600, float), 60, "seconds for which visitors arrive")
+    add("--capacity", between(0, 10_000, float), 0, "the shop's capacity in purchases per second, or 0 to measure it")
+    add("--window", between(0.5, 600, float), 15, "duration of the capacity measurement, in seconds")
+    add("--arrivals", between(0.5, 600, float), 60, "duration of the arrival phase, in seconds")
     add("--drain", between(0, 3600, float), 60, "seconds after the last arrival until queued visitors leave")
     add(
         "--patience", between(0.5, 3600, float), 600, "seconds a buyer waits for the checkout, and for the confirmation"
@@ -123,7 +123,7 @@ def run(options: argparse.Namespace, console: Console) -> int:
         plots.crowds(plotted).savefig(options.plot)
         log(f"\nplot saved to {options.plot}")
     if not all(result.is_clean for result in crowd_report.results):
-        raise BenchError("an audit failed. See the progress output above for its findings")
+        raise BenchError("an audit failed. See the output above for details")
     return 0
 
 

@@ -63,7 +63,7 @@ def cpu_time(measurements: Sequence[Measurement]) -> Figure:
 def crowds(results: Sequence[Result]) -> Figure:
     """Draw one panel for each main figure, with a bar for the median of each scenario and system."""
     figure = Figure((_WIDTH_INCHES + 2, 7), layout="constrained")
-    figure.suptitle("Crowds at multiples of the capacity: bars are medians, and dots are rounds")
+    figure.suptitle("Behaviour under overload (bars: medians; dots: individual rounds)")
     scenarios = list(dict.fromkeys(result.scenario for result in results))
     systems = list(dict.fromkeys(result.system for result in results))
     names = (

@@ -52,7 +52,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         type=between(0, 10**7),
         default=0,
         metavar="SALES",
-        help="age the shop first by running this many sales",
+        help="run this many sales before measuring, to simulate an aged shop",
     )
     add(
         "--retention", type=between(0, 3600), default=0, metavar="SECONDS",
@@ -88,7 +88,7 @@ def build_variants(options: argparse.Namespace, sales: int = 0) -> list[Variant]
     baseline = Run(warmup_s=min(Run().warmup_s, options.window), window_s=options.window, sales=sales)
     baseline = replace(baseline, is_priced=not options.bare, has_documents=not options.bare)
     requested_changes = {
-        f"provider of {options.provider_ms} ms": {"provider_ms": options.provider_ms},
+        f"{options.provider_ms} ms provider latency": {"provider_ms": options.provider_ms},
         f"{options.workers} workers": {"workers": options.workers},
         "two requests": {"two_requests": options.two_requests},
         "polling": {"polls": options.poll},

@@ -129,7 +129,7 @@ def format_curve(curve: Curve, points: dict[int, list[Measurement]], share: floa
             yield "no throttled process used its full quota, so the bottleneck was elsewhere"
 
     names = ["per second", "**speed-up**", "p50 ms", "p99 ms", *(f"{role}: quota used" for role in throttled_roles)]
-    names += [*(f"{role}: cores" for role in other_roles), f"whole machine: cores, out of {cores}"]
+    names += [*(f"{role}: cores" for role in other_roles), f"total cores used (of {cores})"]
     table = markdown.table(("", *map(str, points)), zip(names, *map(column, points), strict=True))
     limits = f"Limited to {share:g} of a core each: {', '.join(throttled_roles)}. No other process was limited."
     warning_lines = [

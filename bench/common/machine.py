@@ -42,7 +42,7 @@ def tree_cpu_seconds(pid: int) -> float:
             return cpu_seconds([pid, *children(pid)])
         except (FileNotFoundError, ProcessLookupError):
             continue
-    raise BenchError(f"process {pid} has exited, or its children exit too often to be measured")
+    raise BenchError(f"cannot measure process {pid}: it has exited, or its child processes keep exiting")
 
 
 def children(pid: int) -> list[int]:

@@ -125,7 +125,7 @@ def _create_middleware(books: Books, api_key: Reloadable[str]) -> Middleware:
             if not request.path.startswith(_PUBLIC_PATHS):
                 header = request.headers.get("Authorization", "").encode("utf-8", "surrogateescape")
                 if not hmac.compare_digest(header, f"Bearer {current_value(api_key)}".encode()):
-                    raise Refusal(401, "unauthorised", "Send Authorization: Bearer with the API key")
+                    raise Refusal(401, "unauthorised", "Missing or invalid API key; send it as a Bearer token")
             try:
                 return await handler(request)
             finally:

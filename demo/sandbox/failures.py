@@ -67,7 +67,7 @@ class Settings(Struct, frozen=True, forbid_unknown_fields=True):
     def __post_init__(self) -> None:
         for kinds in (REQUEST_FAILURES, WEBHOOK_FAILURES):
             if sum(self.rates.get(kind, 0.0) for kind in kinds) > 1.0 + 1e-9:
-                raise ValueError("request and webhook failure rates must each add up to 1 at most")
+                raise ValueError("request and webhook failure rates must each sum to at most 1")
 
 
 class Plan(Struct, frozen=True):

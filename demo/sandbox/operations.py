@@ -105,7 +105,7 @@ class Operations:
             return await self._faults.fail(request, failure, settings.hold_ms)
         operation = self._books.find(key)
         if operation is None:
-            raise Refusal(404, "not_found", "No operation has this key")
+            raise Refusal(404, "not_found", "No operation found for this key")
         charge, refund = self._books.charges.get(operation.charge), self._books.refunds.get(operation.refund)
         body = charge_body(charge, self.actions_url(request)) if charge is not None else None
         return json_response(encode(OperationBody(key, operation.kind, operation.http_status, body, refund)))

@@ -266,7 +266,7 @@ def reconcile(sale: Sale, orders: Sequence[Any], acknowledged: dict[int, int], b
     elif unknown := stored_quantities.keys() - acknowledged.keys():
         failure = f"{len(unknown)} orders were never acknowledged to a buyer"
     elif sold != deducted or sale.left < 0:
-        failure = f"the orders have {sold} units, but the stock went from {sale.units} to {sale.left}"
+        failure = f"{sold} units were ordered, but the stock went from {sale.units} to {sale.left}"
     oversold = max(0, sold - min(deducted, sale.units))
     return replace(
         sale, state="failed" if failure else "done", sold=sold, paid=paid, oversold=oversold, failure=failure

@@ -28,7 +28,7 @@ _EXIT_INTERRUPTED = 130  # conventional exit code after SIGINT
 @click.option("--units", type=click.IntRange(1, 10_000), default=500, show_default=True)
 @click.option(
     "--seconds", type=click.FloatRange(0, 300), default=12.0, show_default=True,
-    help="Seconds it takes the buyers to order the whole stock.",
+    help="Target time to sell out, in seconds.",
 )  # fmt: skip
 @click.option("--crowd-url", default="", help="Storefront URL. If set, it is flooded with visitors for a minute first.")
 @click.option("--with-parent", is_flag=True, hidden=True)

@@ -122,7 +122,7 @@ class OrderLifecycle:
                         return seen
         except TimeoutError:
             pass
-        message = f"no {event_type} event within {_EVENT_TIMEOUT_S:g} s, only {', '.join(seen)}"
+        message = f"no {event_type} event within {_EVENT_TIMEOUT_S:g} s; received only {', '.join(seen)}"
         raise DemoFailed(f"{message}. Are the sandbox provider and a worker running?")
 
     async def _expect_order(self, **expected: Any) -> dict[str, Any]:

@@ -240,7 +240,7 @@ class _Scenario:
             after = await fetch_stock(staff, SKU)
             if after != {**before, "on_hand": before["on_hand"] - 3, "reserved": before["reserved"] + 3}:
                 raise DemoFailed(f"unexpected stock after ordering three cups: was {before}, now {after}")
-            step.detail = f"{after['on_hand']} on hand, {after['reserved']} reserved: two orders with three cups"
+            step.detail = f"{after['on_hand']} on hand, {after['reserved']} reserved: three cups across two orders"
         await OrderLifecycle(report, customer, staff, SKU, PRICE).run()
         if pages_url:
             with report.step("load test products") as step:

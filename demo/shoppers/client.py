@@ -149,7 +149,7 @@ class ServiceClient:
         kind = PROBLEMS.get(code) if isinstance(code, str) else None
         if kind is None or kind.status != status or response.content_type != PROBLEM_TYPE:
             self._tally.record(endpoint, f"unknown_{status}", _elapsed_ms(started_at))
-            self._fail(f"{endpoint} ({path}) returned {status} without a known problem: {_excerpt(raw)}")
+            self._fail(f"{endpoint} ({path}) returned {status} with an unrecognised error body: {_excerpt(raw)}")
         assert isinstance(code, str)
         self._tally.record(endpoint, code, _elapsed_ms(started_at))
         if status == 503 or status == 429:
@@ -157,7 +157,7 @@ class ServiceClient:
                 self._fail(f"{endpoint} ({path}) returned {code} without Retry-After: {_excerpt(raw)}")
             return None
         if code not in allowed:
-            self._fail(f"{endpoint} ({path}) returned {code}, which is not expected here: {_excerpt(raw)}")
+            self._fail(f"{endpoint} ({path}) returned unexpected error {code}: {_excerpt(raw)}")
         raise Refused(code, body)
 
     async def stream(self, template: str, *parts: object, token: str, after: int) -> AsyncGenerator[StreamEvent, None]:

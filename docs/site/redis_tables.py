@@ -83,7 +83,7 @@ def limits() -> str:
         "(../develop/bounded-work.md). Most large writes reach this limit first: see below",
         "records written and deleted": f"{BLOCK_RECORDS_MAX:,} records. Each member of a large key is one record, "
         "or two in a sorted set. A time to live adds another",
-        "the size of its records": f"{SCANNED_BYTES_MAX >> 20} MiB read, {REPLACED_BYTES_MAX >> 20} MiB "
+        "total size of the records accessed": f"{SCANNED_BYTES_MAX >> 20} MiB read, {REPLACED_BYTES_MAX >> 20} MiB "
         "replaced or deleted, and about 50 MiB created and replaced in total",
         "a script argument": f"{ARGUMENT_BYTES_MAX >> 20} MiB",
         "a reply": f"{REPLY_BYTES_MAX >> 20} MiB",

@@ -107,7 +107,7 @@ class RestoredAccess:
         for name in take_keys:
             if name not in self._latest_keys:
                 message = (
-                    f"access key {name!r} does not exist at the end of the backup. Keys that you can add: "
+                    f"access key {name!r} does not exist at the end of the backup. Available keys: "
                     f"{', '.join(self.later_keys) or 'none'}"
                 )
                 raise Refused(message, code="access_key_unknown")
@@ -115,7 +115,8 @@ class RestoredAccess:
         for name in ignore_later:
             if name not in self.changed_keys:
                 message = (
-                    f"{name!r} has no later change to ignore. Choose from: {', '.join(self.changed_keys) or 'none'}"
+                    f"{name!r} has no changes to ignore after the restore point. Choose from: "
+                    f"{', '.join(self.changed_keys) or 'none'}"
                 )
                 raise Refused(message, code="access_key_unknown")
             _set_or_remove(self._restored_keys, name, self._keys_at_restore_point.get(name))

@@ -218,4 +218,6 @@ class Replay:
 
 
 def _gap_error(revision: int) -> Refused:
-    return Refused(f"the changes after revision {revision} are missing; restore an earlier one", code="backup_damaged")
+    return Refused(
+        f"the changes after revision {revision} are missing; choose an earlier restore point", code="backup_damaged"
+    )

@@ -479,7 +479,7 @@ class DirectoryReader:
             str(number) for number, other in numbered_chains if other.is_lost and other.segment < base.segment
         ]:
             replay.warnings.append(
-                "this state is from after a rollback of the cluster's disks, which may have reinstated removed "
+                "the cluster's disks were rolled back before this restore point, which may have reinstated removed "
                 f"access keys. The lost changes are in chain {' and '.join(lost_chains)}; `kvstore backup --check` "
                 "lists all chains"
             )
@@ -592,7 +592,7 @@ class DirectoryReader:
     def _describe_spans(self) -> str:
         if len(self.spans) > 1:
             return "; and ".join(f"{span} (chain {number})" for number, span in enumerate(self.spans, 1))
-        return str(self.spans[0]) if self.spans else "nothing yet: wait until the follower has written a base"
+        return str(self.spans[0]) if self.spans else "nothing yet: wait for the first base backup to finish"
 
     def _damage_error(self, name: str, problem: str) -> Refused:
         return Refused(

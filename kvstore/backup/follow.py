@@ -176,7 +176,7 @@ class Follower:
         """Quarantine backups that are not signed with our keys, unless they belong to another cluster."""
         await self._fetch_page(_METADATA_ONLY)
         subdirectory = await _run_in_thread(self._writer.quarantine)
-        reason = f"the earlier backups are not signed with the follower's keys, and were moved to {subdirectory}"
+        reason = f"the earlier backups are not signed with the current write keys, and were moved to {subdirectory}"
         self._log.error("starting a new base backup", why=reason)
         self._writer.manifest.problem, self._needs_chain = reason, True
 

@@ -93,7 +93,7 @@ def _check_destination(path: str | os.PathLike[str], overwrite: bool) -> str:
     if os.path.exists(destination):
         if not os.path.isfile(destination):
             raise FileExistsError(
-                errno.EEXIST, "cannot overwrite something that is not a file: choose another name", destination
+                errno.EEXIST, "the path exists and is not a regular file: choose another name", destination
             )
         if not overwrite:
             raise FileExistsError(

@@ -68,8 +68,8 @@ def permission_options(command: F) -> F:
             "retention_s",
             type=Number(1, LEASE_TTL_MS_MAX // 1000),
             metavar="SECONDS",
-            help="With --append: allow leases that have at least this much time left. By default, leases are not "
-            "allowed.",
+            help="With --append: the minimum remaining TTL of a lease attached to a new record. By default, "
+            "leases are not allowed.",
         ),
         prefix_option(
             "--append", help="Allow creating these records, but not changing or deleting them. Overrides --write."
@@ -191,7 +191,7 @@ async def _confirm_secret(
             async with kvstore.connect(url, timeout_s=connection.timeout_s) as client:
                 await client.status()
         except KvError:
-            echo(f"the secret may still become valid; if so, use this URL: {cluster.url(credentials)}", err=True)
+            echo(f"the change may still take effect; if it does, use this URL: {cluster.url(credentials)}", err=True)
         else:
             return
         raise
@@ -335,7 +335,7 @@ def _key_row(key: AccessKey, encoding: str) -> tuple[str, ...]:
         return " ".join(format_key(prefix, encoding) for prefix in prefixes) or "nothing"
 
     if expiry_ms := max((secret.until_ms for secret in key.secrets), default=0):
-        credentials = f"2, the old one until {time.strftime('%Y-%m-%d %H:%M', time.localtime(expiry_ms / 1000))}"
+        credentials = f"2, old one valid until {time.strftime('%Y-%m-%d %H:%M', time.localtime(expiry_ms / 1000))}"
     elif key.secrets:
         credentials = str(len(key.secrets))
     else:

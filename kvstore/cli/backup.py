@@ -125,7 +125,9 @@ unauthenticated_option = click.option(
 )
 @click.option("--print-write-key", is_flag=True, help="Print the write key for the age private key in FILE.")
 @click.option("--recipient", "recipients", multiple=True, help="Fail unless there is a write key for this public key.")
-@click.option("--labels", is_flag=True, help="With --follow: record the latest label piped to stdin in the manifest.")
+@click.option(
+    "--labels", is_flag=True, help="With --follow: read labels from stdin, and save the latest in the manifest."
+)
 @output_option
 @connection_options
 def backup(
@@ -349,11 +351,11 @@ def _handle_os_errors(action: str, advice: str = "") -> Iterator[None]:
     "ignored",
     multiple=True,
     metavar="NAME",
-    help="For a directory: restore this access key or certificate as it was at the restored time. May be repeated.",
+    help="For a directory: restore this access key or certificate as it was at the restore point. May be repeated.",
 )
 @click.option(
     "--name",
-    help="The node that the directory is for. Without it, the directory is for `kvstore.open_embedded`.",
+    help="The name of the node to restore. Omit it to restore an embedded store (`kvstore.open_embedded`).",
 )
 @click.option(
     "--data-dir",
@@ -425,7 +427,7 @@ def restore(
 
     if name is None:
         if peers is not None:
-            raise click.UsageError("--peers requires --name, which selects the node that the directory is for")
+            raise click.UsageError("--peers requires --name, to identify the node being restored")
         name = EMBEDDED_NODE
     members = parse_peers(peers) if peers is not None else (Member(name, "", "", "", True),)
     is_directory = file != "-" and os.path.isdir(file)
@@ -509,13 +511,14 @@ def _print_restore_warnings(restored: RestoreResult) -> None:
             err=True,
         )
     for key, change in restored.changed_keys.items():
-        echo(f"{key}: {change} later; this change also applies to the restored store", err=True)
+        echo(f"{key}: {change} after the restore point; this change also applies to the restored store", err=True)
     if restored.changed_keys:
         echo("if a change was wrong, undo it with --ignore-later NAME. Never do that for a stolen key", err=True)
     if restored.later_keys:
         echo(
-            "warning: these access keys were created or extended after the restore point, and those changes were not "
-            f"restored: {', '.join(restored.later_keys)}. If you trust one, restore again with --take-key NAME",
+            "warning: these access keys were created or given more permissions after the restore point, and those "
+            f"changes were not restored: {', '.join(restored.later_keys)}. If you trust one, restore again with "
+            "--take-key NAME",
             err=True,
         )
     if restored.lacks_admin:
@@ -650,7 +653,7 @@ def _format_value(value: object) -> str:
 
 @click.command()
 @click.argument("data_dir", type=AbsolutePath(exists=True, file_okay=False))
-@click.option("--name", required=True, help="The node's name, as a check that this is the right directory.")
+@click.option("--name", required=True, help="The node's name. Must match the data directory.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @click.option("--replay", is_flag=True, help="Also apply the log now, and print each entry before applying it.")
 @click.option(
@@ -691,7 +694,8 @@ def recover(data_dir: str, name: str, yes: bool, replay: bool, skipped: tuple[in
 
     if not yes:
         warning = (
-            f"{name} will become the only member of a new cluster. Acknowledged writes that it lacks will be lost."
+            f"{name} will become the only member of a new cluster. Acknowledged writes that were not replicated to it "
+            "will be lost."
         )
         echo("", prefix=click.style(warning, fg="red", bold=True), err=True)
         echo(f"To continue, type the name of the node, {name}:", err=True)

@@ -180,7 +180,7 @@ async def _unavailable_reason(client: Client, nodes: Responses) -> str:
     if failed_voters and 2 * len(failed_voters) >= len(voters):  # the quorum probe is a read, so it misses failed disks
         return f"writes are rejected: the disk has failed on {', '.join(failed_voters)}"
     # The cluster keeps serving under other alarms. Failing a health check for them would turn a risk into an outage.
-    return "writes that need space are rejected (alarm: quota)" if "quota" in _alarms(nodes) else ""
+    return "the store is full, so writes that add data are rejected (alarm: quota)" if "quota" in _alarms(nodes) else ""
 
 
 def _summarize_members(nodes: Responses) -> str:

@@ -30,7 +30,9 @@ from kvstore.system.descriptors import raise_limit
     type=AbsolutePath(exists=True, dir_okay=False),
     help="Serve TLS with this PEM certificate. See `kvstore certs server`.",
 )
-@click.option("--key", type=AbsolutePath(), help="Its private key. Default: the same name, ending in .key.")
+@click.option(
+    "--key", type=AbsolutePath(), help="The TLS private key. Default: the certificate's path with a .key extension."
+)
 @click.option(
     "--allow-host",
     "hosts",
@@ -41,8 +43,8 @@ from kvstore.system.descriptors import raise_limit
 @click.option(
     "--share-certificate",
     is_flag=True,
-    help="Visitors without an access key use the client certificate in --endpoints. RISK: every user of this machine "
-    "gets its permissions.",
+    help="Let visitors without an access key use the client certificate in --endpoints. RISK: every user of this "
+    "machine gets its permissions.",
 )
 @click.option("--insecure", is_flag=True, help="Send visitors' secrets to nodes on other machines, even without TLS.")
 def console(

@@ -37,9 +37,11 @@ from kvstore.system.tls.https import accept_tls
     type=AbsolutePath(exists=True, dir_okay=False),
     help="Serve TLS with this PEM certificate. See `kvstore certs server`.",
 )
-@click.option("--key", type=AbsolutePath(), help="Its private key. Default: the same name, ending in .key.")
+@click.option(
+    "--key", type=AbsolutePath(), help="The TLS private key. Default: the certificate's path with a .key extension."
+)
 @click.option("--auth", "needs_auth", is_flag=True, help="Require an access key from local clients too.")
-@click.option("--http-listen", metavar="HOST:PORT", help="Serve /livez, /readyz and /metrics here, without TLS.")
+@click.option("--http-listen", metavar="HOST:PORT", help="The address for /livez, /readyz and /metrics (plain HTTP).")
 @click.pass_context
 def redis(
     context: click.Context,

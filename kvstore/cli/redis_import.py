@@ -154,7 +154,7 @@ def _handle_redis_errors(transfers: list[Transfer]) -> Iterator[None]:
                 "omit that address from the command line."
             )
         if copied := sum(transfer.copied.total() for transfer in transfers):
-            text += f" Before that, {copied:,} keys were copied"
+            text += f" ({copied:,} keys were copied before the error)"
         is_unavailable = isinstance(error, (redis.ConnectionError, redis.TimeoutError))
         error_class = (
             _Unavailable

@@ -14,7 +14,7 @@ SNAPSHOT_FAILED = "snapshot_failed"
 ADVICE = {
     DISK_STALLED: "its disk is very slow or unresponsive; check the disk",
     STATE_DAMAGED: "it has found damaged files. After the repair, check its disk and delete state/damaged-*; if that "
-    "directory does not exist, do not restart it, and see its log",
+    "directory does not exist, check the node's log and do not restart the node",
     REPLICAS_DIFFER: "the replicas have different records; `kvstore verify` shows which node to replace",
     FOLLOWER_STALLED: "it is not acknowledging new entries; check that it is running, is reachable and has a working "
     "disk",

@@ -57,7 +57,9 @@ def combine(first: Add, second: Add) -> Add:
     high2 = INT64_MAX if second.max is None else second.max
     low, high = max(low1 + second.delta, low2), min(high1 + second.delta, high2)
     if low > high:
-        raise Refused("no sum is within the bounds of both additions", code="out_of_range", key=first.key)
+        raise Refused(
+            "the two additions to this key have incompatible min and max bounds", code="out_of_range", key=first.key
+        )
     if not INT64_MIN <= delta <= INT64_MAX:
         raise Refused("the combined delta of the two additions does not fit in 64 bits", code="overflow")
     return Add(first.key, delta, low if low > INT64_MIN else None, high if high < INT64_MAX else None)

@@ -111,7 +111,7 @@ def test_redis_measures_the_gateway_and_redis(tmp_path: Path) -> None:
 
 def test_catalogue_measures_a_restart_and_each_page(tmp_path: Path) -> None:
     output = run_bench(tmp_path, "catalogue --products 10 --idle 0.5")
-    assert all(row in output for row in ("| the home page works", "| /staff/export", "| all")), output
+    assert all(row in output for row in ("| home page available", "| /staff/export", "| all")), output
 
 
 def test_micro_times_a_function(tmp_path: Path) -> None:

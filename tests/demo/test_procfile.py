@@ -62,7 +62,7 @@ def test_honcho_sells_with_new_and_existing_data(tmp_path: Path) -> None:
     with isolated_shell(tmp_path) as shell:
         for reserved in (3, 6):  # each run leaves unpaid orders for three cups
             log = run_scenario(shell, "KVSTORE_URL=other:1 honcho start", output)
-            assert f"on hand, {reserved} reserved: two orders" in log
+            assert f"on hand, {reserved} reserved: three cups across two orders" in log
             run(shell, "kill $pid; wait", output)
     assert not (tmp_path / "data/users-store").exists()
 

@@ -74,7 +74,7 @@ async def test_expected_problem_is_not_counted_as_an_error() -> None:
             await client.send("POST", "/v1/orders", allowed=("insufficient_stock",))
         assert caught.value.code == "insufficient_stock"
         assert tally.error_count == 0
-        with pytest.raises(UnexpectedResponse, match="not expected here"):
+        with pytest.raises(UnexpectedResponse, match="returned unexpected error"):
             await client.send("POST", "/v1/orders")
         assert tally.error_count == 1
 
@@ -83,12 +83,12 @@ async def test_expected_problem_is_not_counted_as_an_error() -> None:
     ("response", "message"),
     [
         (lambda: problem("internal"), "internal"),
-        (lambda: web.Response(status=500, text="oops"), "without a known problem"),
-        (lambda: web.Response(status=502), "without a known problem"),
-        (lambda: web.Response(status=503), "without a known problem"),
-        (lambda: web.json_response({"code": "none_of_ours"}, status=409), "without a known problem"),
-        (lambda: web.json_response({"code": "not_found"}, status=404), "without a known problem"),  # not problem+json
-        (lambda: web.Response(status=302, headers={"Location": "/x/"}), "without a known problem"),
+        (lambda: web.Response(status=500, text="oops"), "unrecognised error body"),
+        (lambda: web.Response(status=502), "unrecognised error body"),
+        (lambda: web.Response(status=503), "unrecognised error body"),
+        (lambda: web.json_response({"code": "none_of_ours"}, status=409), "unrecognised error body"),
+        (lambda: web.json_response({"code": "not_found"}, status=404), "unrecognised error body"),  # not problem+json
+        (lambda: web.Response(status=302, headers={"Location": "/x/"}), "unrecognised error body"),
     ],
 )
 async def test_unexpected_response_is_an_error(response: Callable[[], web.Response], message: str) -> None:

@@ -134,7 +134,7 @@ async def audit(database: PostgresServer, books: Books, sales: int) -> str:
     rows = database.sql(*(f"--command={query}" for query in (*_AUDIT_QUERIES.values(), _PAID_ORDERS_SQL))).splitlines()
     for description, count in zip(_AUDIT_QUERIES, rows, strict=False):
         if int(count):
-            raise BenchError(f"the peer has {description}: {count}")
+            raise BenchError(f"the peer failed its audit: found {count} {description}")
     paid_orders = rows[len(_AUDIT_QUERIES) :]
     if len(paid_orders) != sales:
         raise BenchError(f"the buyers saw {sales} paid orders, but the peer recorded {len(paid_orders)}")

@@ -48,7 +48,9 @@ from kvstore.system.tls.x509 import BACKDATE_PERIOD_S, OWN_CA_PREFIX, infer_purp
 F = TypeVar("F", bound=Callable[..., Any])
 
 _CA_NAME = "ca"
-_RENEW_CA_ADVICE = "renew it with `kvstore certs init` or where it was issued, and copy ca.pem to every node and client"
+_RENEW_CA_ADVICE = (
+    "renew it with `kvstore certs init` or the tool that issued it, and copy ca.pem to every node and client"
+)
 COLUMNS = ("file", "type", "name", "valid until", "days", "limited by", "addresses")
 _SERVER_AUTH, _CLIENT_AUTH = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH
 _SECOND = timedelta(seconds=1)
@@ -289,7 +291,7 @@ def init(days: int, directory: str) -> None:
         )
     if (path / "ca.pem").exists() and not _may_overwrite_ca(path / "ca.pem"):
         raise StartupError(
-            f"{path}/ca.pem was not created by this command: renew it where it was issued, or choose an empty "
+            f"{path}/ca.pem was not created by this command: renew it with the tool that issued it, or choose an empty "
             "directory for a new CA; nothing was changed",
             code="certificate_unusable",
         )
@@ -318,7 +320,7 @@ def node(name: str, addresses: tuple[str, ...], days: int, directory: str) -> No
     NAME is the node's name, as in `kvstore serve --name`. Only that node should have the private key.
     """
     if not _create_or_renew(Path(directory), name, "node", addresses, days):
-        echo("without --address, only clients on the same machine accept this node", err=True)
+        echo("without --address, only clients on the same machine will accept this certificate", err=True)
     echo(
         f"next, copy {name}.pem, {name}.key and ca.pem to the machine that runs {name}, and start the node with "
         "--certs DIR. A running node reloads the files automatically",
@@ -356,7 +358,7 @@ def server(name: str, addresses: tuple[str, ...], days: int, directory: str) -> 
     impersonate one.
     """
     if not _create_or_renew(Path(directory), name, "server", addresses, days):
-        echo(f"without --address, only clients that connect to the host {name} accept this server", err=True)
+        echo(f"without --address, only clients that connect to the host {name} will accept this certificate", err=True)
     echo(f"next, copy {name}.pem and {name}.key to the server, and start it with --certificate {name}.pem", err=True)
 
 
@@ -406,7 +408,7 @@ def show(directory: str, output: str) -> None:
 @click.argument("name")
 @click.option("--older", is_flag=True, help="Keep the certificate NAME.pem in --certs, and revoke all earlier ones.")
 @click.option("--undo", is_flag=True, help="Make all revoked certificates with this name valid again.")
-@click.option("--force", is_flag=True, help="Also revoke a certificate that a member may still use.")
+@click.option("--force", is_flag=True, help="Revoke even if a member may still be using the certificate.")
 @directory_option
 @output_option
 @connection_options

@@ -76,7 +76,7 @@ def watch(
     for --timeout seconds, it exits with code 3. With --output json, each change is one line of JSON.
     """
     if no_puts and no_deletes:
-        raise click.UsageError("--no-puts and --no-deletes together leave nothing to watch")
+        raise click.UsageError("--no-puts and --no-deletes are mutually exclusive")
     start, stop = parse_range(key, end, prefix, encoding)
 
     async def follow(client: Client) -> None:

@@ -49,7 +49,7 @@ _PR_SET_PDEATHSIG = 1
     "--wait",
     type=Number(0.0),
     metavar="SECONDS",
-    help="Give up after this long, or after one attempt if 0. By default, wait until the lock is free.",
+    help="How long to wait for the lock. Use 0 to try only once. By default, wait indefinitely.",
 )
 @connection_options
 def lock(name: str, command: tuple[str, ...], ttl: float, wait: float | None, connection: Connection) -> int:

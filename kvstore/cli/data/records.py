@@ -42,7 +42,8 @@ level_option = click.option(
     type=click.Choice(["linearizable", "local"]),
     default="linearizable",
     show_default=True,
-    help="linearizable sees every acknowledged write. local asks a single node, which may be a little behind.",
+    help="Read consistency: 'linearizable' sees every acknowledged write; 'local' reads from one node and may be "
+    "stale.",
 )
 revision_option = click.option(
     "--revision", type=Integer(0), default=0, help="Read the store as it was at this revision."
@@ -144,8 +145,8 @@ _INT64 = Integer(model.INT64_MIN, model.INT64_MAX)
 @click.command(cls=DataCommand)
 @click.argument("key")
 @click.argument("delta", type=_INT64)
-@click.option("--min", "lowest", type=_INT64, help="Fail if the sum would be below this.")
-@click.option("--max", "highest", type=_INT64, help="Fail if the sum would be above this.")
+@click.option("--min", "lowest", type=_INT64, help="Fail if the result would be less than this value.")
+@click.option("--max", "highest", type=_INT64, help="Fail if the result would be greater than this value.")
 @encoding_option
 @output_option
 @connection_options
@@ -170,7 +171,7 @@ def add(
 @click.argument("key")
 @click.argument("end", required=False)
 @click.option("--prefix", is_flag=True, help="Delete every key that starts with KEY.")
-@click.option("--paged", is_flag=True, help="Delete page by page, without a limit.")
+@click.option("--paged", is_flag=True, help="Delete in batches. Not atomic, but has no size limit.")
 @encoding_option
 @output_option
 @connection_options
@@ -232,7 +233,7 @@ async def delete_paged(client: Client, start: bytes, end: bytes | None) -> model
 @click.option("--prefix", is_flag=True, help="List every key that starts with KEY.")
 @click.option("--after", type=BYTES, metavar="KEY", help="Continue after this key (with --reverse: before it).")
 @click.option("--limit", type=Integer(0), default=0, help="List at most this many keys.")
-@click.option("--keys-only", is_flag=True, help="Print only the keys, one on each line.")
+@click.option("--keys-only", is_flag=True, help="Print only the keys, one per line.")
 @click.option("--count-only", is_flag=True, help="Print only the number of keys.")
 @click.option("--reverse", is_flag=True, help="List in descending order.")
 @level_option

@@ -65,7 +65,7 @@ log_level_option = click.option(
     type=click.Choice(LEVELS),
     default="info",
     show_default=True,
-    help="Write log lines of this level and above.",
+    help="The minimum log level.",
 )
 
 
@@ -83,26 +83,35 @@ def node_options(command: F) -> F:
             type=AbsolutePath(file_okay=False),
             help="The directory for the node's data. It is created if it is missing.",
         ),
-        click.option("--listen", "peer_listen", metavar="HOST:PORT", default="", help="Listen here for other nodes."),
-        click.option("--client-listen", metavar="HOST:PORT", default="", help="Listen here for clients."),
+        click.option(
+            "--listen",
+            "peer_listen",
+            metavar="HOST:PORT",
+            default="",
+            help="The address to listen on for peer traffic.",
+        ),
+        click.option(
+            "--client-listen", metavar="HOST:PORT", default="", help="The address to listen on for client traffic."
+        ),
         click.option(
             "--http-listen",
             metavar="HOST:PORT",
             default="",
-            help="Serve health checks and metrics here. Without it, they are not served.",
+            help="The address for health checks and metrics. Disabled by default.",
         ),
         click.option(
             "--advertise",
             "peer_advertise",
             metavar="HOST:PORT",
             default="",
-            help="The address that other nodes connect to, if not --listen. Required if that is 0.0.0.0 or [::].",
+            help="The address that other nodes connect to. Defaults to --listen; required if that is 0.0.0.0 or [::].",
         ),
         click.option(
             "--client-advertise",
             metavar="HOST:PORT",
             default="",
-            help="The address that clients connect to, if not --client-listen. Required if that is 0.0.0.0 or [::].",
+            help="The address that clients connect to. Defaults to --client-listen; required if that is 0.0.0.0 "
+            "or [::].",
         ),
         click.option(
             "--certs",
@@ -170,10 +179,12 @@ def node_options(command: F) -> F:
             type=click.Choice(FORMATS),
             default="auto",
             show_default=True,
-            help="auto: console on a terminal, otherwise json.",
+            help="The log format. 'auto' selects console on a terminal, and json otherwise.",
         ),
         log_level_option,
-        click.option("--with-parent", "parent_pipe", is_flag=True, hidden=True, help="Stop when standard input ends."),
+        click.option(
+            "--with-parent", "parent_pipe", is_flag=True, hidden=True, help="Stop when standard input is closed."
+        ),
     ]
 
     @functools.wraps(command)
@@ -267,7 +278,7 @@ def _load_admin_key(path: str) -> SetAccess:
 @click.option(
     "--peers",
     metavar="NAME=PEER[/CLIENT],…",
-    help="All nodes of a new cluster, with their addresses for other nodes and for clients. Use the same value on all "
+    help="All nodes of a new cluster, with their peer and client addresses. Use the same value on all "
     "nodes. After the first start, it is needed only if all nodes have moved to new addresses.",
 )
 @token_option
@@ -291,8 +302,9 @@ def _load_admin_key(path: str) -> SetAccess:
     "key_file",
     type=AbsolutePath(exists=True, dir_okay=False),
     metavar="FILE",
-    help="Start a new cluster with this access key, so that it never serves a client without one. FILE contains one "
-    "line, NAME:SECRET. Use the same file on all nodes. Ignored if the cluster already has access keys.",
+    help="Start a new cluster with this access key, so that authentication is required from the start. FILE "
+    "contains one line, NAME:SECRET. Use the same file on all nodes. Ignored if the cluster already has "
+    "access keys.",
 )
 def serve(
     options: ServerOptions,
@@ -392,14 +404,14 @@ def join(options: ServerOptions, log: Log, parent_pipe: bool, learner: bool, con
     type=Number(0, 3600),
     default=None,
     metavar="SECONDS",
-    help="Restart a dead node after this long. Without it, a dead node stays dead.",
+    help="Restart a node this long after it exits. By default, nodes are not restarted.",
 )
 @click.option(
     "--admin-key",
     "key_file",
     type=AbsolutePath(exists=True, dir_okay=False),
     metavar="FILE",
-    help="Serve only clients with an access key, starting with this one. FILE contains one line, NAME:SECRET.",
+    help="Require authentication, and create this initial access key. FILE contains one line, NAME:SECRET.",
 )
 @log_level_option
 def dev(

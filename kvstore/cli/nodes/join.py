@@ -75,7 +75,7 @@ def _connect(endpoints: str, timeout_s: float, options: ServerOptions, cluster_i
 def _check_can_join(options: ServerOptions, status: NodeStatus) -> None:
     """Raise `KvError` if the cluster would reject this node, before its data directory is permanently claimed."""
     if status.members and not any(member.peer_address for member in status.members):
-        raise Refused("a node can join only with the URL of an admin key: nothing was changed", code="access_denied")
+        raise Refused("joining requires an admin key in the cluster URL; nothing was changed", code="access_denied")
     meta = read_meta_if_exists(SystemFiles(), options.data_dir)
     if meta is None and _find_member(status.members, options.name) is not None:
         raise StartupError(

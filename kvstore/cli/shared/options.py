@@ -69,8 +69,8 @@ class DataCommand(click.Command):
                 continue
             if data and arg in ctx.help_option_names:
                 raise click.UsageError(
-                    f"{arg} comes after an argument, so nothing was done. If it is data, write -- before the first "
-                    f"argument. For help, type: {ctx.command_path} {arg}",
+                    f"{arg} is ambiguous after an argument, so nothing was done. To pass it literally, put -- before "
+                    f"the first argument. For help, run: {ctx.command_path} {arg}",
                     ctx,
                 )
             options.append(arg)
@@ -78,7 +78,7 @@ class DataCommand(click.Command):
             takes_value = isinstance(option, click.Option) and not option.is_flag and not option.count
             if takes_value and arg == name:
                 if not rest:
-                    advice = "; if it is data, write -- before the first argument" if data else ""
+                    advice = "; to pass it literally, put -- before the first argument" if data else ""
                     raise click.BadOptionUsage(arg, f"Option {arg} requires a value{advice}.", ctx)
                 options.append(rest.popleft())
         return super().parse_args(ctx, [*options, "--", *data, *rest])
@@ -117,9 +117,9 @@ class Number(click.ParamType[float]):
         except ValueError:
             self.fail(f"{value!r} is not a valid {self.name}", param, ctx)
         if self._minimum is not None and not number >= self._minimum:  # negated in order to reject NaN
-            self.fail(f"{number} is too small; the smallest value is {self._minimum}", param, ctx)
+            self.fail(f"{number} is too small; the minimum is {self._minimum}", param, ctx)
         if self._maximum is not None and number > self._maximum:
-            self.fail(f"{number} is too large; the largest value is {self._maximum}", param, ctx)
+            self.fail(f"{number} is too large; the maximum is {self._maximum}", param, ctx)
         return number
 
 
@@ -142,7 +142,7 @@ class AbsolutePath(click.Path):
     def convert(self, value: str | os.PathLike[str], param: click.Parameter | None, ctx: click.Context | None) -> str:
         if value == "-":
             if not self.allow_dash:
-                self.fail("this cannot be standard input or output; for a file with this name, write ./-", param, ctx)
+                self.fail("standard input and output are not supported here; for a file named '-', use ./-", param, ctx)
             return "-"
         try:
             path = absolute_path(value)

@@ -52,8 +52,7 @@ async def member_status(
         raise Refused(f"cannot query {member.name}: {error}") from None
     if status.name != member.name:
         raise Refused(
-            f"another node, {status.name}, responds at {member.client_address}, the registered address of "
-            f"{member.name}",
+            f"expected {member.name} at {member.client_address}, but found another node, {status.name}",
             code="wrong_node",
         )
     if member.node_id and status.node_id and status.node_id != member.node_id:

@@ -105,7 +105,9 @@ class Layout(Generic[T]):
 
     def encode_append(self, prefix: ItemKey, value: T) -> tuple[bytes, bytes]:
         if Position in map(type, _as_tuple(prefix)):
-            raise ValueError("a Position must be the last part of a key: in a prefix, use its revision and its number")
+            raise ValueError(
+                "a Position must be the last part of a key: in a prefix, pass its revision and number as separate parts"
+            )
         full_prefix = self.full_prefix(prefix)
         return full_prefix, self.values.encode(full_prefix, value)
 

@@ -362,7 +362,10 @@ class Worker:
         self._log_job(logging.ERROR, "job dead-lettered", job, code=code, detail=detail)
         record = ParkedJob(job, code, detail[:_DETAIL_CHARS_MAX], queue.clock_ms(), run.unread)
         put_dead_letter = Put(queue.parked_key(job.kind, job.subject), jobs.encode(record))
-        attempts_max, reason = queue.attempts_max + _DEAD_LETTER_TRIES_MAX, "a condition failed on every try"
+        attempts_max, reason = (
+            queue.attempts_max + _DEAD_LETTER_TRIES_MAX,
+            "the transaction's condition failed on every attempt",
+        )
         for _ in range(_DEAD_LETTER_TRIES_MAX):
             compare, hook_writes = await self._call_dead_letter_hook(job, code)
             try:
@@ -376,7 +379,7 @@ class Worker:
         if run.unread is None and job.attempt + 1 < attempts_max:
             self._log_job(logging.WARNING, "cannot dead-letter the job; retrying later", job, code=code, why=reason)
             return await self._postpone(run, code)
-        self._log_job(logging.ERROR, "job dead-lettered without related writes", job, code=code, why=reason)
+        self._log_job(logging.ERROR, "job dead-lettered without its hook's writes", job, code=code, why=reason)
         await run._end((), [put_dead_letter])
         return AttemptOutcome.PARKED
 

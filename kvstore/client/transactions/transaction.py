@@ -236,7 +236,7 @@ class Transaction(AsyncOnlyContext):
                 continue
             check_int(name, number)
             if not INT64_MIN <= number <= INT64_MAX:
-                raise Refused(f"{name} of Add does not fit into 64 bits", code="invalid_request")
+                raise Refused(f"{name} must fit in a signed 64-bit integer", code="invalid_request")
         operation = Add(key, delta, min, max)
         previous = self._writes.get(key)
         if isinstance(previous, Put):

@@ -210,7 +210,7 @@ class Link:
         if key.current_secret == sent_secret:
             self._secret_timer.start(POLL_INTERVAL_S, self._poll_secret, key, sent_secret)
         else:
-            self.close("the access key has a new secret")
+            self.close("the access key's secret was rotated")
 
     def on_failed(self, reason: str, code: str = "") -> None:
         if code:

@@ -83,4 +83,4 @@ def create_client_tls(cluster: Cluster) -> ClientTls | None:
 
 
 def _log_reload_failure(error: KvError) -> None:
-    _log.error("%s. In the meantime, this client uses the old certificate", error)
+    _log.error("%s. Continuing with the old certificate", error)

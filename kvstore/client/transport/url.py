@@ -177,7 +177,7 @@ def _read_key(path: str, name: str) -> tuple[str, str]:
 
 
 def _log_reload_failure(error: KvError) -> None:
-    logging.getLogger("kvstore").error("%s. In the meantime, this client uses the old secret", error)
+    logging.getLogger("kvstore").error("%s. Continuing with the old secret", error)
 
 
 def _parse_query(query: str) -> dict[str, str]:

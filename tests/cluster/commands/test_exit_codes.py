@@ -103,4 +103,4 @@ def test_broken_pipe_does_not_hide_failure(
 
 def test_dash_is_rejected_as_data_directory(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["dev", "--data-dir", "-"]) == 2
-    assert "write ./-" in capsys.readouterr().err
+    assert "use ./-" in capsys.readouterr().err

@@ -59,7 +59,7 @@ async def test_access_key_lifecycle(
         shell.use(line)
         await shell("access", "rotate", "shop")
         assert "[access_key_rotating]" in await shell("access", "rotate", "shop", code=1)
-        assert "the old one until" in await shell("access", "list")
+        assert "old one valid until" in await shell("access", "list")
         await shell("access", "rotate", "shop", "--undo")
         shell.use(shop_key["url"])
         await shell("get", "order/1")

@@ -352,7 +352,7 @@ def test_init_does_not_replace_the_ca_of_another_pki(fresh_pki: Pki, capsys: pyt
     for suffix in ("pem", "key"):
         shutil.copy(fresh_pki.path / f"issuing.{suffix}", fresh_pki.path / f"ca.{suffix}")
     assert run(["certs", "init", "--certs", str(fresh_pki.path)]) != 0
-    assert "renew it where it was issued" in capsys.readouterr().err
+    assert "renew it with the tool that issued it" in capsys.readouterr().err
     assert (fresh_pki.path / "ca.pem").read_text() == (fresh_pki.path / "issuing.pem").read_text()
 
 
