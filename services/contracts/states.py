@@ -77,7 +77,7 @@ ORDER: Final = StateMachine(
     Transition(
         None, _OE.PLACE, _O.PENDING_PAYMENT,
         "products and cart are unchanged, stock is sufficient",
-        "stock moves from on hand to reserved, unless the order is unreserved; prices are fixed; the cart is checked out; "
+        "stock moves from on hand to reserved, unless the order is unreserved; prices are fixed; the cart is closed; "
         "the expiry job or the accompanying payment is created",
     ),
     Transition(
@@ -324,15 +324,15 @@ REFUND: Final = StateMachine(
         "it was not issued by the shop, and the money was returned",
         "the order needs attention",
     ),
-    Transition(RefundState.PENDING, RefundEvent.FAIL, RefundState.FAILED, "", "its grant is left open for staff to pay"),
+    Transition(RefundState.PENDING, RefundEvent.FAIL, RefundState.FAILED, "", "staff must settle its grant"),
     Transition(
         RefundState.SUCCEEDED, RefundEvent.FAIL, RefundState.FAILED,
-        "the shop issued it, and the customer's bank later returned the money", "its grant is left open for staff to pay",
+        "the shop issued it, and the customer's bank later returned the money", "staff must settle its grant",
     ),
     Transition(None, RefundEvent.SETTLE_OUTSIDE, RefundState.SETTLED_OUTSIDE, "staff paid a grant externally"),
     Transition(
         RefundState.SETTLED_OUTSIDE, RefundEvent.FAIL, RefundState.FAILED,
-        "staff report that the money bounced", "its grant is left open for staff to pay",
+        "staff report that the money bounced", "staff must settle its grant",
     ),
 )  # fmt: skip
 

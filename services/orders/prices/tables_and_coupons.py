@@ -134,7 +134,7 @@ class Tables:
                 return option, options
         if options:
             raise _method_unavailable()
-        detail = f"No shipping rate to {country} applies to this order ({weight_g} g, {format_amount(goods_total, currency)})"
+        detail = f"No shipping rate to {country} fits this order ({weight_g} g, {format_amount(goods_total, currency)})"
         raise _country_problem("no_shipping_rate", f"{detail}: change the order, or contact the shop")
 
 

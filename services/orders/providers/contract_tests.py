@@ -270,7 +270,7 @@ async def duplicate_request_has_no_effect(rig: Rig) -> str | None:
     await payment.send()
     first = payment.charge
     await payment.send()
-    _expect(payment.charge == first, f"the retry to return charge {first}", payment.charge)
+    _expect(payment.charge == first, f"the charge {first} to be reused", payment.charge)
     if not _skip_reason(rig):
         await (payment := _Payment(rig)).pay()
         refund = payment.refund(rig.amount // 4)

@@ -78,7 +78,7 @@ class PaymentMethods:
             )
         method = provider.method
         if bool(token) is not (method.flow is PaymentFlow.TOKEN):
-            detail = f"A payment with {method.name} {'takes no' if token else 'needs a'} token"
+            detail = f"A payment with {method.name} {'does not accept a' if token else 'requires a'} token"
             raise unusable_value(f"{pointer}/token", "invalid_value", detail)
         if capture is CaptureMode.MANUAL and (method.flow.is_manual or Ability.CAPTURE_LATER not in method.abilities):
             raise unusable_value(

@@ -301,7 +301,7 @@ def _undo_loss(draft: Draft, shipment: Shipment) -> None:
     changed_lines = []
     for line, quantity in _match_lines(draft, shipment.goods):
         if draft.order.state is not OrderState.CONFIRMED or line.unheld < quantity:
-            detail = f"{line.sku} has since been reshipped or cancelled: if the parcel comes back, mark it as returned to sender"
+            detail = f"{line.sku} was reshipped or cancelled: if this parcel comes back, mark it as returned to sender"
             raise Problem("order_state", detail)
         shipped, missed = line.shipped + quantity, max(0, line.missed - quantity)
         changed_lines.append(replace(line, shipped=shipped, unheld=line.unheld - quantity, missed=missed))
