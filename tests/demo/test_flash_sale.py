@@ -39,7 +39,7 @@ async def test_sale_sells_exactly_its_stock(store: kvstore.Client, tmp_path: Pat
     [
         ({1: 7, 2: 7}, 0, 4, 0, ""),
         ({1: 7, 2: 7, 3: 8}, -2, 6, 2, "the stock went from 4 to -2"),
-        ({1: 7, 2: 7, 3: 8}, 0, 6, 2, "the orders have 6 units"),
+        ({1: 7, 2: 7, 3: 8}, 0, 6, 2, "6 units were ordered"),
         ({1: 7, 2: 7, 3: 7}, 0, 6, 2, "never acknowledged to a buyer"),
         ({1: 7}, 0, 2, 0, "are missing"),
     ],

@@ -278,7 +278,8 @@ def test_help_flag_that_could_be_data_is_a_usage_error(command: list[str], capsy
 def test_value_that_looks_like_an_option_suggests_double_dash(value: str, capsys: pytest.CaptureFixture[str]) -> None:
     """Regression test: the message used to be "'--' is not a valid float range"."""
     assert run(["put", "k", value]) == 2
-    assert f"Option {value} requires a value; if it is data, write --" in " ".join(capsys.readouterr().err.split())
+    error = " ".join(capsys.readouterr().err.split())
+    assert f"Option {value} requires a value; to pass it literally, put --" in error
 
 
 def test_lock_reports_that_it_requires_unix(

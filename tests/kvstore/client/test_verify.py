@@ -218,7 +218,8 @@ async def test_different_node_at_member_address_is_reported(replica: Replica) ->
     error = result.replicas[2].error
     assert error is not None
     assert error.code == "wrong_node"
-    assert "another node, n1, responds at n3" in error.message
+    assert error.message.startswith("expected n3 at n3")
+    assert error.message.endswith("but found another node, n1")
     assert not result.agree
 
 
