@@ -96,7 +96,7 @@ def check_read(request: model.Read, size_bytes: int) -> None:
                 code="invalid_request",
             )
         if not 0 < request.limit_bytes <= model.DIGEST_BYTES_MAX:
-            raise Refused(f"limit_bytes of a digest must be from 1 to {model.DIGEST_BYTES_MAX}", code="invalid_request")
+            raise Refused(f"a digest's limit_bytes must be from 1 to {model.DIGEST_BYTES_MAX}", code="invalid_request")
         return
     if isinstance(request, model.CountSizes):
         _check_range(request.start, request.end, ())
@@ -232,9 +232,11 @@ def _check_commands(request: RunCommands) -> None:
         )
     for block in request.blocks:
         if not (0 <= block.database < model.DATABASE_COUNT and all(block.commands)):
-            raise Refused(f"a block requires non-empty commands and a database from 0 to {model.DATABASE_COUNT - 1}")
+            raise Refused(
+                f"commands must not be empty, and the database number must be from 0 to {model.DATABASE_COUNT - 1}"
+            )
         if block.protocol not in (2, 3) or not 0 <= block.at_ms <= INT64_MAX or block.seed < 0:
-            raise Refused("a block requires protocol 2 or 3, and a non-negative at_ms and seed")
+            raise Refused("protocol must be 2 or 3, and at_ms and seed must not be negative")
         if block.watched and not all(0 <= watched.database < model.DATABASE_COUNT for watched in block.watched):
             raise Refused(f"the database number must be from 0 to {model.DATABASE_COUNT - 1}")
 
@@ -357,9 +359,9 @@ def _check_add(add: Add, path: tuple[int, ...]) -> None:
     _check_key(add.key, path)
     for name, number in (("delta", add.delta), ("min", add.min), ("max", add.max)):
         if number is not None and not INT64_MIN <= number <= INT64_MAX:
-            raise Refused(f"{name} of Add must be a signed 64-bit integer", code="invalid_request", operation=path)
+            raise Refused(f"Add.{name} must be a signed 64-bit integer", code="invalid_request", operation=path)
     if add.min is not None and add.max is not None and add.min > add.max:
-        raise Refused("min of Add must not exceed its max", code="invalid_request", operation=path)
+        raise Refused("Add.min must not exceed Add.max", code="invalid_request", operation=path)
 
 
 def _check_compare(compare: Compare, path: tuple[int, ...]) -> None:

@@ -148,7 +148,9 @@ def append_position(key: bytes) -> Position:
     """
     match = POSITION_PATTERN.fullmatch(key[-APPEND_SUFFIX_BYTES:])
     if match is None:
-        raise ValueError(f"an appended key must end like {append_key(b'', 42)!r}, not {key[-APPEND_SUFFIX_BYTES:]!r}")
+        raise ValueError(
+            f"an appended key must have a suffix such as {append_key(b'', 42)!r}, not {key[-APPEND_SUFFIX_BYTES:]!r}"
+        )
     return Position(int(match[1]), int(match[2]))
 
 

@@ -25,9 +25,9 @@ from kvstore.system.shortage import exhausted_resource, is_io_error
 # The backoff after an I/O error. Each attempt flushes the state, and may read all of it.
 BACKOFF_MIN_S, BACKOFF_MAX_S = 1.0, 300.0
 _ADVICE = (
-    "An intact voter repairs it automatically; start one, or promote an intact learner. Until then, disk usage "
-    "grows, and the node may not survive a restart. If no node is intact, try `kvstore backup` now. Then stop the "
-    "node, move its directory aside, and restore the latest backup"
+    "The state is repaired automatically from a healthy voter: start one, or promote a healthy learner. Until then, "
+    "disk usage grows, and the node may not survive a restart. If no node is healthy, try `kvstore backup` now. Then "
+    "stop the node, move its directory aside, and restore the latest backup"
 )
 
 

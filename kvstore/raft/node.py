@@ -495,7 +495,7 @@ class RaftNode:
     def check_peer(self, identity: Identity) -> tuple[str, str] | None:
         rejection = self._roster.check_peer(identity)
         if rejection is None and self._members.get(identity.name) is None and not self._roster.has_seen(identity.name):
-            return "member_unknown", "too many non-members have connected"
+            return "member_unknown", "too many connections from non-members"
         return rejection
 
     def _identity_for(self, peer: str) -> Identity:
@@ -569,7 +569,7 @@ class RaftNode:
             self._fail(StartupError(f"{error}: install a newer kvstore on this node", code="data_format_newer"))
         except Exception as error:
             # A `SafetyViolation` or a bug. The node's state may be inconsistent, so it must stop.
-            self._fail(InternalError(f"this node is stopping because consensus reached an impossible state: {error!r}"))
+            self._fail(InternalError(f"this node is stopping because a Raft invariant was violated: {error!r}"))
         else:
             if self._are_identities_stale and self._engine.is_leader:
                 self._are_identities_stale = not self._changes.record_identities(self._roster.seen)
@@ -1048,7 +1048,7 @@ class RaftNode:
         """Leave consensus, so that the others can elect a new leader. Local reads remain available."""
         if self._failure is not None:
             return
-        self._log.error("node is leaving consensus", code=failure.code, reason=failure.message)
+        self._log.error("raft stopped after a failure", code=failure.code, reason=failure.message)
         was_leader, self._failure = self._engine.is_leader, failure
         self._proposals.fail_all(failure.message)
         self._reads.fail_all()

@@ -661,9 +661,7 @@ class ServerNode:
         elif self._is_catching_up() or (
             isinstance(frame, (codec.MemberAdd, codec.MemberPromote)) and self._maintenance.is_raising_version
         ):
-            reason = (
-                "the leader must first apply entries that may change the cluster's version or access keys; try again"
-            )
+            reason = "the leader is still applying pending log entries; try again"
             done(Unavailable(reason, code="membership_busy"))
         elif permissions is None or not permissions.is_admin:
             reply(
@@ -880,7 +878,7 @@ class ServerNode:
                     "insecure_listener",
                     address=address,
                     of=kind,
-                    message="anyone who can reach this address can read and change everything",
+                    message="anyone who can reach this address has full read and write access",
                 )
             elif options.certificates is None:
                 raise StartupError(

@@ -334,7 +334,8 @@ def replay(
         data_indexes = {index for payload, index, _ in wal.entries if payload[0] == EntryKind.DATA}
         if invalid := sorted(set(skipped) - data_indexes):
             raise Refused(
-                f"the log has no entry {invalid[0]} with requests; run the command again with a different index"
+                f"entry {invalid[0]} is not in the log, or is not a data entry; run the command again with a "
+                "different index"
             )
         for payload, index, term in wal.entries[machine.applied_index + 1 - wal.first_index :]:
             progress(index, index in skipped)

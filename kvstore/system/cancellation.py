@@ -64,5 +64,5 @@ async def clean_up(work: Awaitable[object]) -> None:
 
 def _log_failure(task: asyncio.Task[object]) -> None:
     if task.cancelled() or task.exception():
-        reason = "it took too long" if task.cancelled() else task.exception()
-        logging.getLogger("kvstore").warning("a clean-up after a cancellation did not finish: %s", reason)
+        reason = "timed out" if task.cancelled() else task.exception()
+        logging.getLogger("kvstore").warning("clean-up failed after cancellation: %s", reason)

@@ -134,7 +134,7 @@ class Dialler:
 
     def _start_lookup(self, host: str, port: int) -> asyncio.Future[Sequence[AddressInfo] | OSError]:
         if len(self._lookups) >= LOOKUPS_MAX:
-            raise OSError(errno.EAGAIN, f"{LOOKUPS_MAX} names are already being resolved; try again")
+            raise OSError(errno.EAGAIN, f"{LOOKUPS_MAX} DNS lookups are already in progress; try again")
         lookup: asyncio.Future[Sequence[AddressInfo] | OSError] = self._loop.create_future()
 
         def resolve() -> None:

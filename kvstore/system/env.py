@@ -360,7 +360,7 @@ class TcpNetwork:
             else:
                 port = servers[0].sockets[0].getsockname()[1]  # reuse an assigned port for the other addresses
         if not servers:
-            raise bind_error or OSError(errno.EADDRNOTAVAIL, f"{host} has no address")
+            raise bind_error or OSError(errno.EADDRNOTAVAIL, f"no address found for {host}")
         for server in servers:
             for sock in server.sockets:
                 enable_keepalive(sock)

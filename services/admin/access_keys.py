@@ -77,7 +77,7 @@ async def _update_permissions(store: kvstore.Client, key: unstable.AccessKey, *,
     if is_log_unprotected and (drop_old or not key.admin):
         changes.append("may now only append to the audit log")
     if unneeded:
-        changes.append(f"may no longer {unneeded}" if drop_old else f"may still {unneeded}, until you use --drop-old")
+        changes.append(f"may no longer {unneeded}" if drop_old else f"may still {unneeded} (use --drop-old to revoke)")
     return "; ".join(changes) or "is up to date"
 
 

@@ -141,7 +141,7 @@ def check_provider(provider: str, card: str, declined_card: str, **options: Any)
 @click.option("--drop-old", is_flag=True, help="Revoke permissions that only older versions needed.")
 @click.option(
     "--service", type=click.Choice(["users", "orders"]),
-    help="Create only the keys needed on a cluster that is dedicated to this service.",
+    help="Create only the keys for this service's cluster, if each service has its own.",
 )  # fmt: skip
 def access(
     endpoints: str, programs: tuple[str, ...], service: str | None, directory: Path | None, drop_old: bool

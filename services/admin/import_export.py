@@ -135,7 +135,10 @@ def _print_summary(report: Report, is_dry_run: bool, as_json: bool) -> None:
     if is_dry_run:
         print("This was a dry run. Nothing was changed, and no images were downloaded.")
     elif counts.rows_done < counts.rows:
-        print("The import was interrupted, but no product is incomplete. Run it again: it will not create duplicates.")
+        print(
+            "The import was interrupted. No product was left incomplete, and you can run it again without creating "
+            "duplicates."
+        )
 
 
 async def run_export(endpoints: str, path: Path, images: Path | None) -> None:

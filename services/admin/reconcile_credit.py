@@ -46,7 +46,11 @@ async def run_reconciliation(endpoints: str, users_endpoints: str, *, apply: boo
         await USER_MIGRATIONS.check(users_store)
         async for line in reconcile_credit(orders_store, users_store, apply=apply):
             click.echo(line)
-    click.echo("Store credit is reconciled and unlocked." if apply else "Nothing was changed: add --apply.")
+    click.echo(
+        "Store credit is reconciled and unlocked."
+        if apply
+        else "Nothing was changed. Run again with --apply to make these changes."
+    )
 
 
 async def reconcile_credit(

@@ -156,9 +156,7 @@ async def test_every_write_reports_a_full_disk_until_space_is_freed(
         new_client = Client(("embedded",), connector=EmbeddedConnector(store._embedded_connector.node))
         async with new_client:
             for kv in (store, new_client, store, new_client):
-                with pytest.raises(
-                    Unavailable, match=r"No space left.*Free some, and it will resume automatically"
-                ) as caught:
+                with pytest.raises(Unavailable, match=r"No space left.*It will resume automatically") as caught:
                     await kv.put(b"a", b"3", timeout=0.3)
                 assert caught.value.code == "storage_failed"
             assert value_of(await new_client.get(b"a", level="local")) == b"1"

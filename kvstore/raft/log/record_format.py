@@ -207,7 +207,7 @@ def read_records(
     used_bytes = _used_bytes(data)
     if position < synced_until:
         if used_bytes <= offset:
-            reason = f"the records end here, {synced_until - position} bytes before the end of the synced part"
+            reason = f"{synced_until - position} bytes of synced records are missing"
         raise SegmentDamaged(offset, reason)
     if used_bytes <= offset:
         return records, Tail(offset, position, batch_start, 0)

@@ -39,8 +39,8 @@ class StorageFailure(Unavailable):
         self.required_bytes = HEADROOM_BYTES if isinstance(error, OSError) and error.errno in DISK_FULL_ERRNOS else 0
         if self.missing_resource:
             message = (
-                f"this node is out of {self.missing_resource} and cannot accept writes: {error}. Free some, and it "
-                "will resume automatically"
+                f"this node is out of {self.missing_resource} and cannot accept writes: {error}. It will resume "
+                "automatically once enough is available"
             )
         else:
             message = (

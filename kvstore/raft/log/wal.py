@@ -457,7 +457,7 @@ class Wal:
         """Raise `StartupError(state_damaged)` if there is a gap between the state's `applied_index` and the log."""
         if self.first_index > max(1, applied_index):
             raise StartupError(
-                f"the state next to {self._directory} ends at entry {applied_index}, but the log starts at "
+                f"the state ends at entry {applied_index}, but the log in {self._directory} starts at "
                 f"{self.first_index}: the entries in between are missing. If the state was moved, put it back",
                 code="state_damaged",
             )
@@ -641,7 +641,7 @@ class Wal:
         if expected != (header.node_id, header.term, header.voted_for) or (
             self.entries and (self.last_index, self.last_term) != (header.last_index, header.last_term)
         ):
-            raise _damage_error(segment.path, 0, "the segment does not continue the previous one")
+            raise _damage_error(segment.path, 0, "the segment is not contiguous with the previous one")
         for record in loaded.records:
             if not self._replay_record(record):
                 offset = loaded.body_start + record.position - segment.start_position

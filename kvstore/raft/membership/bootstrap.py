@@ -133,7 +133,7 @@ class Bootstrap:
             )
         if self._conflicts.get(name) != conflict:
             self._conflicts[name] = conflict
-            self._log.error("no cluster", code="wrong_cluster", message=conflict)
+            self._log.error("cannot form a cluster", code="wrong_cluster", message=conflict)
 
     def accept(self, identity: Identity) -> tuple[str, str] | None:
         rejection = self.check_peer(identity)
@@ -180,7 +180,7 @@ class Bootstrap:
 
     def _remind(self) -> None:
         self._reminder.start(6 * _REMINDER_DELAY_S, self._remind)
-        self._log.warning("no cluster yet", message=self.waiting_reason)
+        self._log.warning("waiting for the cluster to form", message=self.waiting_reason)
 
 
 class _BootstrapTransport(Transport):

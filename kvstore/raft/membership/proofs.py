@@ -78,9 +78,9 @@ def check_key(files: Files, path: str, credential: Credential | None) -> None:
 
 def _lost_key_error(path: str) -> LostKey:
     return LostKey(
-        f"{path} is damaged, or is not the key with which this node became a member: restore the original file, or "
-        "replace this node (`kvstore leave`, then `kvstore join` with a new directory). If a majority of the nodes "
-        "is lost, move the file aside and run `kvstore recover`",
+        f"{path} is damaged, or does not match this node's registered key: restore the original file, or replace this "
+        "node (`kvstore leave`, then `kvstore join` with a new directory). If a majority of the nodes is lost, move "
+        "the file aside and run `kvstore recover`",
         code="state_damaged",
     )
 

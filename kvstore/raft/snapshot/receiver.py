@@ -395,7 +395,9 @@ class SnapshotReceiver:
         if transfer.state is _State.FINISHED:
             return
         if error is None and checkpoint != transfer.offer.checkpoint:
-            error = InternalError("the snapshot does not match its offer", code="state_damaged")
+            error = InternalError(
+                "the received snapshot differs from the one that the sender announced", code="state_damaged"
+            )
         if error is not None:
             self._fail(transfer, error)
             return

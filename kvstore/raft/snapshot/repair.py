@@ -76,7 +76,7 @@ class SnapshotRequester:
         """Return why the snapshot cannot replace the damaged state, or None."""
         has_other_sender = self._receiver.is_active and peer != self._sender  # two would keep replacing each other
         if has_other_sender or checkpoint.index < min_index:
-            return Refused("this node cannot use this snapshot for its repair", code="snapshot_declined")
+            return Refused("the snapshot cannot be used to repair this node", code="snapshot_declined")
         if peer not in self._roster.voters:
             return Refused(f"{peer} is not a known voter, so it cannot send a snapshot", code="not_voter")
         self._sender = peer
@@ -194,7 +194,7 @@ class Repair:
 
     def snapshot_offered(self, peer: str, checkpoint: Checkpoint) -> KvError | None:
         if self._repaired.done():
-            return Refused("this node's repair has ended", code="snapshot_declined")
+            return Refused("this node is no longer being repaired", code="snapshot_declined")
         rejection = self._requests.check_offer(peer, checkpoint, self._first_index)
         return rejection or messages.check_snapshot_position(checkpoint, 0, self._env.clock.wall_ms())
 

@@ -178,7 +178,9 @@ class SnapshotSender:
         if self._state is _State.ENDED:
             self._refetch_count += 1
             if self._refetch_count > REFETCHES_MAX:
-                self._finish(InternalError(f"{self._peer} found the same snapshot damaged {self._refetch_count} times"))
+                self._finish(
+                    InternalError(f"{self._peer} reported the same snapshot as damaged {self._refetch_count} times")
+                )
                 return
         received_bytes = sum(want.positions)
         if received_bytes > self._confirmed_bytes:

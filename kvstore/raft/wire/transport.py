@@ -402,7 +402,7 @@ class Transport:
         connection.receive = self._handler.received
         if connection.dialled:
             link = self._links[peer]
-            assert link.connection is connection, "a dropped link's connection must not open"
+            assert link.connection is connection, "a connection opened after its link was removed"
             link.delay_s = RECONNECT_DELAY_MIN_S
             self._handler.peer_up(peer)
 

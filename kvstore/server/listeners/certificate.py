@@ -68,7 +68,9 @@ class NodeCertificate:
             )
         elif expires_in_s <= 0:
             self._log.error(
-                "certificate_expired", file=self._files.certificate, message=f"peers and clients reject it: {advice}"
+                "certificate_expired",
+                file=self._files.certificate,
+                message=f"peers and clients will reject this node: {advice}",
             )
         elif expires_in_s < EXPIRY_WARNING_S:
             self._log.warning(

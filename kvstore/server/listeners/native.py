@@ -738,7 +738,7 @@ class _Connection(asyncio.Protocol):
         if self._send_paused and now - self._progress_at > WRITE_TIMEOUT_S:
             self._close_slow(f"read nothing for {WRITE_TIMEOUT_S:g} s with {unread} bytes pending")
         elif not self._authenticated and now - self._progress_at > HELLO_TIMEOUT_S:
-            self._reject(Refused(f"no Hello within {HELLO_TIMEOUT_S:g} s", code=_MALFORMED_FRAME))
+            self._reject(Refused(f"no Hello message received within {HELLO_TIMEOUT_S:g} s", code=_MALFORMED_FRAME))
 
     def finish(self) -> None:
         """Close the connection after sending the buffered responses."""

@@ -193,7 +193,7 @@ class Relay:
             self._handle(request.frame, reply, _RemoteClient(self, request.actor))
             self._time_shares.charge_receiving(account, started_at)
         else:
-            reply(self.failure(request.frame.id, fair_share_error("this node's time")))
+            reply(self.failure(request.frame.id, fair_share_error("this node's processing time")))
 
     def _is_authentic(self, request: _Request, stream: Connection) -> bool:
         """Return whether the client identity claimed by the request can be trusted (see the module docstring)."""

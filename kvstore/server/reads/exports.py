@@ -51,7 +51,9 @@ class Exports:
             for other in self._cursors.values():
                 usage.add(other.caller, int(other.export.is_open))
             if not usage.allows(EXPORTS_MAX, caller):
-                raise Unavailable(f"{usage.total} backups are being read from this node; try again", code="overloaded")
+                raise Unavailable(
+                    f"{usage.total} backups are already in progress on this node; try again", code="overloaded"
+                )
             for old_id in closed_ids[:-EXPORTS_MAX]:
                 del self._cursors[old_id]
             # Ids are random so that a client cannot accidentally continue an export from before a restart.

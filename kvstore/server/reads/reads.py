@@ -341,7 +341,7 @@ class Reads:
             self._usage.add(read.caller)
             return False
         overloaded = Unavailable(f"{PENDING_READS_MAX} reads are already waiting; try again", code="overloaded")
-        self._reject([read], overloaded if read.caller == ADMINS else fair_share_error("waiting reads"))
+        self._reject([read], overloaded if read.caller == ADMINS else fair_share_error("pending reads"))
         return True
 
     def _reject(self, reads: list[PendingRead], error: KvError) -> None:

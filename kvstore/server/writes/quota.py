@@ -63,7 +63,8 @@ class Quota:
                 "quota_alarm",
                 size_bytes=size_bytes,
                 quota_bytes=self._quota_bytes,
-                message="new permanent records are rejected; delete and compact, or raise --quota",
+                message="rejecting new permanent records; delete unneeded records and run `kvstore compact`, or "
+                "raise --quota",
             )
 
     def check(self, mutation: model.Mutation) -> None:

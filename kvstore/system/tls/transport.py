@@ -151,7 +151,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         self._deadline.start(
             HANDSHAKE_TIMEOUT_S,
             self.reject,
-            Unavailable(f"no TLS handshake in {HANDSHAKE_TIMEOUT_S:g} s", code="timeout"),
+            Unavailable(f"TLS handshake timed out after {HANDSHAKE_TIMEOUT_S:g} s", code="timeout"),
         )
         if not self._is_acceptor:
             self._do_handshake()
@@ -492,7 +492,7 @@ _VERIFY_ERRORS = {
     ),
     26: (
         "certificate_wrong_purpose",
-        "is not meant for this use: nodes need one from `kvstore certs node`, clients one from `kvstore certs client`",
+        "has the wrong key usage: use `kvstore certs node` for nodes, and `kvstore certs client` for clients",
     ),
 }
 _NAME_MISMATCHES = (62, 64)  # host name, IP address
@@ -505,8 +505,8 @@ _ALERT_ERRORS = {
     ),
     "UNKNOWN_CA": (
         "certificate_untrusted",
-        "has no valid chain to a CA that it trusts: compare the ca.pem of both sides, and put intermediate CAs after "
-        "the certificate",
+        "is not signed by a trusted CA: compare the ca.pem of both sides, and put intermediate CAs after the "
+        "certificate",
     ),
     "BAD_CERTIFICATE": (
         "certificate_refused",
@@ -514,7 +514,7 @@ _ALERT_ERRORS = {
     ),
     "UNSUPPORTED_CERTIFICATE": (
         "certificate_wrong_purpose",
-        "is not meant for this use: nodes need one from `kvstore certs node`, clients one from `kvstore certs client`",
+        "has the wrong key usage: use `kvstore certs node` for nodes, and `kvstore certs client` for clients",
     ),
 }
 
@@ -537,8 +537,8 @@ def handshake_error(error: ssl.SSLError, files: CertificateFiles, host: str | No
             )
         if error.verify_code in _NO_CHAIN_CODES:
             fallback = (
-                f"has no chain to a CA in {files.ca} ({error.verify_message}): use the matching ca.pem, or append the "
-                "intermediate CAs to the certificate file"
+                f"is not signed by a CA in {files.ca} ({error.verify_message}): use the matching ca.pem, or append "
+                "the intermediate CAs to the certificate file"
             )
         else:
             fallback = f"or one of its CAs was rejected ({error.verify_message}): have it reissued"

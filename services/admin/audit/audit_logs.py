@@ -23,7 +23,7 @@ from services.shared.store.audit_log import (
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 
-ENTRY_REMOVED: Final = declare("audit_entry_removed", "Every audit log entry that an index refers to exists.")
+ENTRY_REMOVED: Final = declare("audit_entry_removed", "Audit log indexes refer only to existing entries.")
 ENTRY_CHANGED: Final = declare(
     "audit_entry_changed",
     "Audit log entries are never rewritten, and keep their original network address unless the account was erased.",

@@ -43,7 +43,7 @@ SIGN_OUT_LOST: Final = declare(
     "flight.",
 )
 ERASED_ACCOUNT_EXISTS: Final = declare(
-    "erased_account_exists", "Accounts that the order service has marked as erased no longer exist."
+    "erased_account_exists", "Every account marked as erased in the order service has been deleted."
 )
 ORDER_AFTER_ERASURE: Final = declare(
     "erased_customer_orders", "No order was placed after the order service learned of its customer's erasure."

@@ -32,10 +32,10 @@ from services.orders.records.products import (
 )
 
 PRODUCT_ITEM: Final = declare(
-    "product_item", "Each SKU belongs to one product, and is sold at the price and on the terms that the product shows."
+    "product_item", "Each SKU belongs to one product, and its price and terms of sale match that product."
 )
 PRODUCT_HANDLE: Final = declare("product_handle", "Every product's handle is indexed, and resolves to that product.")
-PRODUCT_IMAGE: Final = declare("product_picture", "The stored image files are exactly those that products refer to.")
+PRODUCT_IMAGE: Final = declare("product_picture", "No product image file is missing or orphaned.")
 CATEGORY_TREE: Final = declare(
     "category_tree", "Every category has a path to the root, and siblings have distinct names."
 )

@@ -32,7 +32,7 @@ UNRECORDED_ROLE: Final = declare(
     "unrecorded_role", "The audit log records every role change and every new staff account."
 )
 FORGED_ROLE: Final = declare(
-    "forged_role", "The order service has accepted no staff action from a user who was never staff."
+    "forged_role", "Every staff action in the order service was taken by a current or former staff member."
 )
 ADMIN_REQUIRED: Final = declare(
     "admins_decision",

@@ -30,12 +30,8 @@ from services.orders.records.settings import (
 )
 from services.orders.staff.api_keys import API_KEYS, decode_api_key
 
-SHOP_LOGO: Final = declare(
-    "shop_logo", "The stored logo and banner files are exactly those that the settings refer to."
-)
-EMAIL_CURSOR: Final = declare(
-    "email_cursor", "The email cursor is neither ahead of the event log nor behind its retained events."
-)
+SHOP_LOGO: Final = declare("shop_logo", "No logo or banner file is missing or orphaned.")
+EMAIL_CURSOR: Final = declare("email_cursor", "The email cursor is within the retained range of the event log.")
 
 
 async def check_shop(view: View) -> None:

@@ -111,7 +111,9 @@ def check_paths(settings: Mapping[str, str]) -> None:
     """Raise `kvstore.StartupError` if a path in the settings would make the backups useless."""
     make_private_directory(Path("overlay"))
     if Path(settings.get("SHOP_OVERLAY") or "overlay").resolve() != Path("overlay").resolve():
-        raise kvstore.StartupError("only the overlay/ directory is backed up: use it, and remove SHOP_OVERLAY")
+        raise kvstore.StartupError(
+            "only the overlay/ directory is backed up: move your files there, and unset SHOP_OVERLAY"
+        )
     if (backups := settings.get("BACKUP_DIRECTORY")) and Path(backups).resolve().is_relative_to(Path.cwd()):
         raise kvstore.StartupError("BACKUP_DIRECTORY must be outside the shop directory, or both could be lost")
 
@@ -151,7 +153,8 @@ def prepare_backups(directory: Path, target: str) -> None:
             click.echo("Warning: the backups are on the same disk as the shop. Set BACKUP_DIRECTORY to another disk.")
     for old_directory in replaced_directories(Path.cwd()):
         click.echo(
-            f"Delete {old_directory} once you have checked the restore. Erasures do not apply to its personal data."
+            f"Delete {old_directory} once you have checked the restore. It contains personal data that account "
+            "erasure will not remove."
         )
 
 

@@ -203,7 +203,9 @@ class Backup:
         if checker.returncode and "[backup_incomplete]" not in result:
             raise kvstore.StartupError(result, code="backup_damaged")
         if not times or int(times[0]) < newest_ms:
-            raise kvstore.StartupError(f"the newest archive in {generation} is missing or old", code="backup_damaged")
+            raise kvstore.StartupError(
+                f"the newest archive in {generation} is missing or out of date", code="backup_damaged"
+            )
         log.info("backups verified", result=result)
 
     def expire(self, current: Path) -> None:
@@ -251,7 +253,7 @@ def require_disk(target: Path, default_target: Path) -> None:
         if target.is_relative_to(point) and mount in point.parents:
             message = f"no disk is mounted at {point}: mount it, or change BACKUP_DIRECTORY"
             raise kvstore.StartupError(
-                f"{message}. To retire it, remove it from {_FSTAB} and {mount_list}, and restart"
+                f"{message}. If the disk is no longer in use, remove it from {_FSTAB} and {mount_list}, and restart"
             )
     if str(mount) not in known_mounts:
         with suppress(OSError):  # a full system disk must not stop the backups

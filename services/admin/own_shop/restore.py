@@ -63,9 +63,15 @@ _TRIAL_SETTINGS = r"SHOP_(LANGUAGE|TIME_ZONE)|BANK_TRANSFER_INSTRUCTIONS|(USERS|
 @click.option("--from", "source", type=Path, required=True, help="The backup directory, or a .base file in it.")
 @click.option("--keys", "keys_file", type=Path, required=True, help=f"Your copy of the {KEYS_FILE} file.")
 @click.option(
-    "--at", type=click.DateTime(["%Y-%m-%dT%H:%M:%S%z"]), help="A point in time, such as 2030-01-31T13:00:00Z."
+    "--at",
+    type=click.DateTime(["%Y-%m-%dT%H:%M:%S%z"]),
+    help="Restore to this point in time, such as 2030-01-31T13:00:00Z.",
 )
-@click.option("--revision", type=int, help="For a damaged backup, the revision given in the error message.")
+@click.option(
+    "--revision",
+    type=int,
+    help="Restore up to this revision. If a backup is damaged, the error message says which to use.",
+)
 @click.option(
     "--allow-unauthenticated", is_flag=True, help="Skip signature verification, for backups of 2.0.0 or earlier."
 )
@@ -248,7 +254,8 @@ def _select_restore_point(generations: list[Generation], at: datetime | None, re
             time.strftime("%FT%TZ", time.gmtime(generation.last_ms // 1000)) for generation in generations
         )
         message = (
-            f"backups are dated in the future, so the newest is ambiguous. Specify one of these times: {end_times}"
+            "cannot determine the newest backup, because some are dated in the future. Specify one of these times: "
+            f"{end_times}"
         )
         raise kvstore.StartupError(message, code="backup_time_unclear")
     # If no generation covers that time, `kvstore restore` reports the range that the nearest one does cover.

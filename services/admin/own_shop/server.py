@@ -117,7 +117,7 @@ main.command_class = Command
 @_my_shop_option
 @click.option("--host", help="The shop's public host name, such as lamps.example.")
 @click.option("--email", default="", help="The first admin's email address. Required only for a new shop.")
-@click.option("--backups", help="A directory on another disk or machine. '' keeps the backups on this disk.")
+@click.option("--backups", help="The backup directory, on another disk or machine. Pass '' to use the shop's own disk.")
 def install(my_shop: Path, host: str | None, email: str, backups: str | None) -> None:
     """Install the shop, or restart it with changed settings. Prompts for missing values."""
     shop_dir = SERVER_DIR

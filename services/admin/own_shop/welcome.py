@@ -68,7 +68,10 @@ async def _wait_for(description: str, attempt: Callable[[], Awaitable[object]]) 
             await attempt()
         except (kvstore.KvError, aiohttp.ClientError, TimeoutError) as error:
             if time.monotonic() > deadline_s:
-                sys.exit(f"Waited {_READY_TIMEOUT_S:g} s for {description}: {error}. See data/logs in your shop.")
+                sys.exit(
+                    f"Timed out after {_READY_TIMEOUT_S:g} s waiting for {description}: {error}. See data/logs in "
+                    "your shop."
+                )
             await asyncio.sleep(_POLL_INTERVAL_S)
         else:
             return

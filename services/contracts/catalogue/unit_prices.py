@@ -20,8 +20,9 @@ NetQuantity = Annotated[
     str,
     Meta(
         pattern=rf"\A(([1-9][0-9]{{0,6}}(\.[0-9]{{0,3}}[1-9])?|0\.[0-9]{{0,3}}[1-9]) ({'|'.join(UNITS)}))?\Z",
-        description=f"The contents of one unit, for the price per kg, litre or metre: a number without trailing zeros "
-        f"after the point, a space, and one of {', '.join(UNITS)}. Empty for goods that are sold by the piece.",
+        description="The net quantity, used to calculate the price per kg, litre or metre. Format: a number without "
+        f"trailing decimal zeros, a space, and one of {', '.join(UNITS)}. Empty for goods that are sold "
+        "by the piece.",
         examples=["750 ml"],
     ),
 ]

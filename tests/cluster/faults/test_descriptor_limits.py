@@ -32,7 +32,7 @@ async def test_idle_connections_do_not_exhaust_descriptors(tmp_path: Path) -> No
                         cluster.kill(follower)
                         cluster.start(follower)
             await cluster.converged()
-        assert not any("is leaving consensus" in node.log() for node in cluster.nodes.values())
+        assert not any("raft stopped after a failure" in node.log() for node in cluster.nodes.values())
 
 
 async def test_node_recovers_from_descriptor_exhaustion(tmp_path: Path) -> None:
@@ -50,7 +50,7 @@ async def test_node_recovers_from_descriptor_exhaustion(tmp_path: Path) -> None:
                 total += 1
                 assert (await client.add(b"n", 1)).value == total
                 await client.put(b"k", bytes(10_000))
-                return "is leaving consensus" in node.log()
+                return "raft stopped after a failure" in node.log()
 
             await until(has_left_consensus, PATIENCE_S, "the node to run out of descriptors")
             assert "Too many open files" in node.log()

@@ -30,7 +30,7 @@ async def test_cluster_recovers_after_skipping_fatal_entry(tmp_path: Path) -> No
         assert code == -signal.SIGKILL
         index = err.split()[-1]
         code, _, err = await run_command(*recover, "--skip-entry", "999", main=BUGGY_MAIN)
-        assert (code, "no entry 999" in err) == (1, True)
+        assert (code, "entry 999 is not in the log" in err) == (1, True)
         code, _, err = await run_command(*recover, "--skip-entry", index, main=BUGGY_MAIN)
         assert (code, f"skipping entry {index}" in err) == (0, True)
 

@@ -524,14 +524,14 @@ async def test_lost_state_is_reported_as_damaged(tmp_path: Path, lost: tuple[str
     for part in lost:
         subprocess.run(["rm", "-r", store / part], check=True)
     before = contents(store)
-    with pytest.raises(StartupError, match="ends at entry 0, but the log starts at 10000000077") as caught:
+    with pytest.raises(StartupError, match=r"ends at entry 0, but the log in .* starts at 10000000077") as caught:
         offline.recover(SystemFiles(), SystemRandomSource(), RocksStorage, str(store), EMBEDDED_NODE)
     assert caught.value.code == "state_damaged"
-    with pytest.raises(StartupError, match="ends at entry 0, but the log starts at 10000000077") as caught:
+    with pytest.raises(StartupError, match=r"ends at entry 0, but the log in .* starts at 10000000077") as caught:
         offline.inspect(SystemFiles(), RocksStorage, str(store))
     assert caught.value.code == "state_damaged"
     assert contents(store) == before
-    with pytest.raises(StartupError, match="ends at entry 0, but the log starts at 10000000077"):
+    with pytest.raises(StartupError, match=r"ends at entry 0, but the log in .* starts at 10000000077"):
         await kvstore.open_embedded(store).__aenter__()
 
 

@@ -87,7 +87,7 @@ async def test_key_keeps_old_permissions_until_they_are_dropped(tmp_path: Path) 
         async with kvstore.connect(f"kvstore://{cluster.address}?secret_file={secrets_dir / 'orders'}") as orders:
             [message] = await provision_access_keys(url, ["orders"])
             assert message.startswith("orders  may now read orders/ ")
-            assert message.endswith("may still read old/ and write old/, until you use --drop-old")
+            assert message.endswith("may still read old/ and write old/ (use --drop-old to revoke)")
             assert await rejection_code(orders.delete_prefix(b"orders/audit/")) == "access_denied"
             await orders.put(b"old/1", b"")
             await orders.put(b"orders/cart/1", b"")

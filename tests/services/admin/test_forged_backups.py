@@ -44,7 +44,7 @@ async def test_only_the_newest_archive_is_restored(machine: Machine) -> None:
     planted_archive = machine.generation / "files-2999-01-01.zip.age"
     planted_archive.write_bytes(older_archive)
     assert "is not the newest archive" in machine.restore(code=1)
-    with pytest.raises(kvstore.StartupError, match="missing or old"):
+    with pytest.raises(kvstore.StartupError, match="missing or out of date"):
         await machine.backup.check(machine.generation)
     planted_archive.write_bytes(
         machine.keys.pack(machine.shop_dir, [machine.shop_dir / SETTINGS], now_ms() - 2 * 86_400_000)

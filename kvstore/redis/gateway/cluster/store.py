@@ -78,8 +78,8 @@ LOCAL_ACCOUNT = "*"
 LOADING, NOAUTH = b"-LOADING ", b"-NOAUTH "
 NOT_RUN = b"-ERR not run; retry only this command: "
 _TIMEOUT_MESSAGE = (
-    f"timed out after {TIMEOUT_S} s in the gateway while earlier work was running; if this happens often, send "
-    "smaller batches"
+    f"timed out after {TIMEOUT_S} s in the gateway, waiting for earlier commands; if this happens often, send smaller "
+    "batches"
 )
 INTERNAL_ERROR = encode_error("ERR internal error; see the gateway log for details")
 _OVERSIZED_CODES = ("request_too_large", "too_many_operations")

@@ -77,7 +77,7 @@ _READ_TIMEOUT_S, _READ_SANDBOX_TIMEOUT_S = 30.0, 9.0
 _MIRROR_BACKOFF_S = 1.0
 # A batch grows only if its scripts have this much time left, because one slow addition forces the others to rerun.
 _GROW_REMAINING_MIN_S = 3.5
-_TIMEOUT_ERROR = not_run_error("timed out waiting for other scripts, or because other clients kept changing its keys")
+_TIMEOUT_ERROR = not_run_error("timed out waiting for other scripts or retrying after write conflicts")
 
 _Source = Snapshot | WriteIntent | None
 """How a task reads the store: from a snapshot, or under an intent that may not be held. None for a `Check`."""

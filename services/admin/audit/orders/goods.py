@@ -83,9 +83,9 @@ def line_unheld(case: Case) -> Iterator[Difference]:
     for line in case.order.lines:
         is_cancelled = case.order.state in ("cancelling", "cancelled")
         if not 0 <= line.written_off <= line.cancelled + (line.unheld if is_cancelled else 0):
-            yield Difference(case.key, f"only cancelled units of {line.sku} written off", line.written_off)
+            yield Difference(case.key, f"write-offs of {line.sku} limited to cancelled units", line.written_off)
         if line.unheld > lost[line.sku] + (line.written_off if is_cancelled else 0):
-            yield Difference(case.key, f"at most {lost[line.sku]} of {line.sku} unheld", line.unheld)
+            yield Difference(case.key, f"at most {lost[line.sku]} of {line.sku} without allocated stock", line.unheld)
 
 
 @ORDER_CHECKS("shipment_restocked")

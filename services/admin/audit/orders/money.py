@@ -172,7 +172,9 @@ def order_disputes(case: Case) -> Iterator[Difference]:
     is_valid = min(disputes.open, disputes.lost) >= 0 and charged_back <= case.order.captured
     if not is_valid or (disputes.open + disputes.lost, disputes.won) != (charged_back, won):
         yield Difference(
-            case.key, f"{charged_back} open or lost, of {case.order.captured}, and {won} won", str(disputes)
+            case.key,
+            f"{charged_back} in open or lost disputes (at most {case.order.captured}), and {won} in won disputes",
+            str(disputes),
         )
 
 

@@ -54,7 +54,9 @@ def grant_payouts(case: Case) -> Iterator[Difference]:
     for refund in case.refunds:
         if refund.grant not in (numbers if refund.origin == "shop" else {0}):
             yield Difference(
-                case.part_key("refund", refund.number), "a grant if and only if the shop issued it", refund.grant
+                case.part_key("refund", refund.number),
+                "a grant for a refund issued by the shop, and none otherwise",
+                refund.grant,
             )
         paid[refund.grant] += refund.amount * counts_as_refunded(refund)
     for grant in case.grants:
@@ -181,7 +183,9 @@ def grant_goods(case: Case) -> Iterator[Difference]:
         yield Difference(case.key, f"at most {paid} granted for shipping", shipping)
     for line in order.lines:
         if not 0 <= line.uncharged <= min(cancelled_amount(line), order.total - order.captured):
-            yield Difference(case.key, f"only cancelled units of {line.sku} uncharged", line.uncharged)
+            yield Difference(
+                case.key, f"an uncharged amount no greater than the cancelled value of {line.sku}", line.uncharged
+            )
 
 
 @ORDER_CHECKS("refunded_shipped")

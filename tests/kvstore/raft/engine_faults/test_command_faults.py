@@ -61,7 +61,7 @@ def test_fault_08_ours_stops_only_the_node_whose_command_raises() -> None:
     assert fatal_errors == [leader.failure]
     index = cluster.machine("a").applied_index + 1
     assert f"entry {index} " in leader.failure.message
-    (line,) = [fields for event, fields in cluster.logs["a"].lines if event == "node is leaving consensus"]
+    (line,) = [fields for event, fields in cluster.logs["a"].lines if event == "raft stopped after a failure"]
     assert f"entry {index} " in line["reason"]
     # The node stopped before applying the entry, so its state has not diverged. The other nodes continue.
     cluster.until(lambda: cluster.leader is not None)

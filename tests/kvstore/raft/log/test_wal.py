@@ -524,7 +524,7 @@ def test_segment_from_another_log_is_reported_as_damage() -> None:
         append_and_sync_each(wal, 1, 20)
         images.append(files.image())
     first = min(images[0])
-    with pytest.raises(StartupError, match="does not continue") as caught:
+    with pytest.raises(StartupError, match="is not contiguous") as caught:
         open_wal(FaultyFiles.from_image(images[0] | {first: images[1][first]}), segment_bytes=600)
     assert caught.value.code == "wal_damaged"
 

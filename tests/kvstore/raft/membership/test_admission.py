@@ -274,7 +274,7 @@ def test_node_does_not_start_without_its_key(is_damaged: bool) -> None:
         cluster.disk("b").replace("/data/KEY", b"short")
     else:
         cluster.disk("b").remove("/data/KEY")
-    with pytest.raises(StartupError, match="/data/KEY is damaged, or is not the key"):
+    with pytest.raises(StartupError, match="/data/KEY is damaged, or does not match"):
         cluster.start("b")
 
 

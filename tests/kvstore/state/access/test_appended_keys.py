@@ -31,7 +31,7 @@ def test_key_contains_revision_and_index_within_transaction() -> None:
 
 @pytest.mark.parametrize("key", [b"", b"log/42", FIRST_KEY + b"\n", FIRST_KEY[5:], FIRST_KEY.replace(b"01-", b"+1-")])
 def test_append_position_rejects_other_keys(key: bytes) -> None:
-    with pytest.raises(ValueError, match="must end like"):
+    with pytest.raises(ValueError, match="must have a suffix"):
         append_position(key)
 
 
