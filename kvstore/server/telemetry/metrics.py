@@ -114,7 +114,7 @@ class NodeCollector:
         ):
             yield _gauge(f"kvstore_{name}", f"The {name.replace('_', ' ')} of this node.", value)
         lags = [((peer.name,), max(0, status.last_index - peer.match_index)) for peer in status.peers]
-        yield _labelled("kvstore_peer_lag_entries", "Replication lag of each peer, in log entries. Leader only.", ("peer",),
+        yield _labelled("kvstore_peer_lag_entries", "Replication lag in entries, by peer. Leader only.", ("peer",),
                         lags if status.role == "leader" else [])  # fmt: skip
         yield _labelled("kvstore_peer_connected", "1 if this node is connected to the peer.", ("peer",),
                         [((peer.name,), peer.connected) for peer in status.peers])  # fmt: skip
@@ -132,7 +132,7 @@ class NodeCollector:
         by_key = node.time_by_key().items()
         yield _labelled("kvstore_key_busy_seconds", "Processing time used by an access key.", ("key",),
                         [((key,), used_s) for key, (used_s, _) in by_key], CounterMetricFamily)  # fmt: skip
-        yield _labelled("kvstore_key_held_seconds", "Time that an access key spent throttled for exceeding its fair share.", ("key",),
+        yield _labelled("kvstore_key_held_seconds", "Time spent throttled, by access key.", ("key",),
                         [((key,), waited_s) for key, (_, waited_s) in by_key], CounterMetricFamily)  # fmt: skip
         watches, lagging = node.watch_counts()
         yield _gauge("kvstore_watches", "Watches on this node.", watches)
