@@ -59,7 +59,7 @@ def create_app(
     api.add(MyAccountApi(service), tag="Your account")
     api.add(SessionsApi(service), tag="Sessions")
     api.add(SecondFactorApi(service), tag="Second factor")
-    api.add(RecoveryApi(service), tag="Account recovery")
+    api.add(RecoveryApi(service), tag="Recovery by email")
     api.add(credit := CreditApi(service, settings.credit_secrets), tag="Store credit")
     api.add(AdminApi(service, settings.orders_secrets), tag="Administration")
     api.add(AuditEndpoints(store, Service.USERS, service.audit), tag="Administration")
