@@ -60,7 +60,9 @@ def test_leader_with_hung_disk_must_step_down(simulate: Simulate) -> None:
     outcome = simulate(hang_leader_disk, WRITE_TIMEOUT_S + 2.0)
     assert outcome.violation == ""
     assert outcome.counts.judged_degraded_s > WRITE_TIMEOUT_S
-    assert simulate(hang_leader_disk, WRITE_TIMEOUT_S + 2.0, "stalled_leader_stays").rule == "writes during faults"
+    assert (
+        simulate(hang_leader_disk, WRITE_TIMEOUT_S + 2.0, "no_step_down_on_disk_stall").rule == "writes during faults"
+    )
 
 
 def test_writes_are_not_required_without_a_connected_majority(simulate: Simulate) -> None:

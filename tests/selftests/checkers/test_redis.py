@@ -226,13 +226,13 @@ async def test_redis_workloads_pass_on_the_embedded_store(tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     "name",
     [
-        "watched_keys_may_change",
-        "watched_keys_may_come_and_go",
-        "scripts_get_other_random_numbers",
-        "scripts_run_at_another_time",
-        "keys_that_expire_sooner_are_forgotten",
-        "ids_of_members_are_used_twice",
-        "waiting_clients_miss_a_change",
+        "ignore_watched_key_changes",
+        "watch_misses_create_then_delete",
+        "replay_ignores_seed",
+        "replay_ignores_timestamp",
+        "cleanup_ignores_shortened_ttl",
+        "member_ids_are_reused",
+        "blocked_client_misses_wakeup",
     ][: length(short=1, long=None)],
 )
 async def test_redis_workloads_detect_mutant(tmp_path: Path, name: str) -> None:

@@ -12,14 +12,14 @@ mutant = catalogue.mutant
 
 
 @mutant("X17a")
-def writes_need_no_right(patches: Patches) -> None:
+def skip_write_authorisation(patches: Patches) -> None:
     """Writes are executed regardless of the access key's permissions."""
     patches.rewrite(Machine, "_apply_batch", ("if not is_allowed and", "if False and"))
     patches.rewrite(Machine, "authorize_write", ("_authorize(rights, request)", "None"))
 
 
 @mutant("X17b", aim="changing rights")
-def reads_are_judged_when_they_come(patches: Patches) -> None:
+def authorise_reads_on_arrival(patches: Patches) -> None:
     """A read is authorised on arrival, against access keys that may be stale."""
     patches.rewrite(
         Reads,
@@ -38,12 +38,12 @@ def reads_are_judged_when_they_come(patches: Patches) -> None:
 
 
 @mutant("X17c", aim="changing rights")
-def watches_outlive_their_right(patches: Patches) -> None:
+def watch_survives_revocation(patches: Patches) -> None:
     """A watch continues after its access key loses permission."""
     patches.rewrite(ServerNode, "_access_changed", ("self._watches.access_changed()", "pass"))
 
 
 @mutant("X17h", aim="changing rights")
-def admitted_writes_keep_their_right(patches: Patches) -> None:
+def skip_permission_recheck(patches: Patches) -> None:
     """The leader executes an admitted write even if its access key has since lost permission."""
     patches.rewrite(Machine, "_apply_batch", ("rights is allowed_by", "allowed_by is not None"))

@@ -18,24 +18,24 @@ def admissions_are_not_checked(patches: Patches) -> None:
 
 
 @mutant("G12b", aim="intruders")
-def old_admissions_count(patches: Patches) -> None:
+def accept_stale_admission(patches: Patches) -> None:
     """A removed member can reconnect with its old admission."""
     patches.rewrite(proofs, "is_admitted", ("if admission.number <= trusted.number:", "if False:"))
 
 
 @mutant("G12c", aim="intruders")
-def name_and_id_are_enough(patches: Patches) -> None:
+def skip_peer_key_check(patches: Patches) -> None:
     """A member's name and node id are enough to impersonate it."""
     patches.rewrite(Roster, "check_peer", ("if credential is None or (", "if True or ("))
 
 
 @mutant("G12d", aim="intruders")
-def learners_may_lead(patches: Patches) -> None:
+def accept_learner_as_leader(patches: Patches) -> None:
     """A node accepts appends and vote requests from a learner."""
     patches.rewrite(Roster, "may_send", ("return isinstance(message, _LEARNER_MESSAGES) or", "return True or"))
 
 
 @mutant("G13a", aim="intruders")
-def any_term_is_adopted(patches: Patches) -> None:
+def no_term_jump_limit(patches: Patches) -> None:
     """A node adopts any term that a voter reports, however high."""
     patches.replace(messages, "term_max", lambda _wall_ms: messages.NUMBER_MAX)

@@ -14,7 +14,7 @@ mutant = catalogue.mutant
 
 
 @mutant("D30a", aim="empty disks")
-def cluster_id_without_a_random_half(patches: Patches) -> None:
+def deterministic_cluster_id(patches: Patches) -> None:
     """The cluster id is derived from the settings alone."""
     patches.rewrite(bootstrap, "derive_cluster_id", (", *sorted(node_ids)", ""), imported_by=(node,))
 
@@ -34,13 +34,13 @@ def majority_bootstraps_a_cluster(patches: Patches) -> None:
 
 
 @mutant("D30c", aim="empty disks")
-def wiped_initial_member_takes_the_id(patches: Patches) -> None:
+def wiped_member_adopts_cluster_id(patches: Patches) -> None:
     """An initial member that has lost its disk adopts its peers' cluster id."""
     patches.rewrite(Bootstrap, "on_cluster_mismatch", ("self._own.node_id in founders and ", ""))
 
 
 @mutant("D30d", aim="bootstraps")
-def late_initial_member_stays_out(patches: Patches) -> None:
+def late_member_never_joins(patches: Patches) -> None:
     """An initial member that missed the bootstrap never learns the cluster id."""
     patches.rewrite(Bootstrap, "on_cluster_mismatch", ("founders = identity.founders", "founders = ()"))
 

@@ -18,13 +18,13 @@ mutant = catalogue.mutant
 
 
 @mutant("X1")
-def repeated_requests_run_again(patches: Patches) -> None:
+def no_request_deduplication(patches: Patches) -> None:
     """The state machine does not check whether it has already applied a request."""
     patches.rewrite(Sessions, "admit", ("response = session.responses.get(seq)", "response = None"))
 
 
 @mutant("X2")
-def stale_requests_run(patches: Patches) -> None:
+def execute_stale_requests(patches: Patches) -> None:
     """A delayed request is executed even though its client has abandoned and acknowledged it."""
     patches.rewrite(
         Sessions,
@@ -37,14 +37,14 @@ def stale_requests_run(patches: Patches) -> None:
 
 
 @mutant("X3")
-def responses_are_lost_at_a_restart(patches: Patches) -> None:
+def restart_drops_cached_responses(patches: Patches) -> None:
     """A restart restores sessions without their cached responses."""
     patches.rewrite(Sessions, "load", ("session.responses = dict(record.answers)", "session.responses = {}"))
     patches.rewrite(Sessions, "_replay", ("if isinstance(response, bytes):", "if False:"))
 
 
 @mutant("X4", aim="expiring sessions")
-def expired_session_is_replaced_under_way(patches: Patches) -> None:
+def retry_in_new_session(patches: Patches) -> None:
     """When its session expires, a client retries a write with an unknown outcome in a new session."""
     patches.rewrite(
         WriteCall,
@@ -54,7 +54,7 @@ def expired_session_is_replaced_under_way(patches: Patches) -> None:
 
 
 @mutant("X7")
-def retry_takes_a_new_number(patches: Patches) -> None:
+def retry_with_new_sequence_number(patches: Patches) -> None:
     """A client retries a write with a new sequence number."""
 
     def on_outcome_unknown(self: WriteCall) -> None:
@@ -67,13 +67,13 @@ def retry_takes_a_new_number(patches: Patches) -> None:
 
 
 @mutant("X8", aim="lost connections")
-def lost_connection_leaves_no_doubt(patches: Patches) -> None:
+def disconnect_reported_as_rejection(patches: Patches) -> None:
     """After losing its connection, a client reports that a write was definitely not executed."""
     patches.rewrite(Call, "on_lost", ("self.outcome_unknown = True", "self.outcome_unknown = False"))
 
 
 @mutant("X13", aim="silent nodes")
-def own_probe_is_a_sign_of_life(patches: Patches) -> None:
+def send_buffer_growth_resets_timeout(patches: Patches) -> None:
     """A client mistakes growth of its own send buffer for a sign that the node is alive."""
     patches.rewrite(
         ClientProtocol,
@@ -83,7 +83,7 @@ def own_probe_is_a_sign_of_life(patches: Patches) -> None:
 
 
 @mutant("X5a")
-def log_time_goes_back(patches: Patches) -> None:
+def non_monotonic_log_time(patches: Patches) -> None:
     """Log time follows the last entry's timestamp, even if that moves it backwards."""
     patches.rewrite(
         Machine,
@@ -93,7 +93,7 @@ def log_time_goes_back(patches: Patches) -> None:
 
 
 @mutant("X5b")
-def stamp_is_the_wall_clock(patches: Patches) -> None:
+def unclamped_entry_timestamps(patches: Patches) -> None:
     """A leader stamps entries with its wall clock, however far ahead that is."""
     patches.rewrite(
         LogClock,
@@ -103,7 +103,7 @@ def stamp_is_the_wall_clock(patches: Patches) -> None:
 
 
 @mutant("X5c", aim="writes after a power loss")
-def first_stamp_before_the_log_is_replayed(patches: Patches) -> None:
+def timestamp_before_log_replay(patches: Patches) -> None:
     """A leader whose state has no log time uses its wall clock without first replaying its log."""
     patches.replace(LogClock, "is_known", property(lambda _self: True))
     patches.rewrite(LogClock, "_limit_ms", ("return wall_ms if self._is_empty else 0.0", "return wall_ms"))
@@ -118,13 +118,13 @@ def log_time_jumps_after_a_pause(patches: Patches) -> None:
 
 
 @mutant("X10a")
-def keys_read_are_not_compared(patches: Patches) -> None:
+def skip_read_key_validation(patches: Patches) -> None:
     """A commit does not validate the keys that the transaction read."""
     patches.rewrite(Transaction, "_try_commit", ("in self._point_reads.items()]", "in ()]"))
 
 
 @mutant("X10b")
-def phantoms(patches: Patches) -> None:
+def allow_phantom_reads(patches: Patches) -> None:
     """A commit does not validate the number of records in the ranges that the transaction read."""
     patches.rewrite(
         Transaction,
@@ -142,7 +142,7 @@ def bounds_are_ignored(patches: Patches) -> None:
 
 
 @mutant("X11b")
-def refused_transaction_happens_in_part(patches: Patches) -> None:
+def no_rollback_on_rejection(patches: Patches) -> None:
     """When an operation is rejected, the transaction's earlier writes still take effect."""
     patches.rewrite(
         txn,

@@ -16,7 +16,7 @@ mutant = catalogue.mutant
 
 
 @mutant("G5a", aim="votes that come twice")
-def votes_count_as_often_as_they_come(patches: Patches) -> None:
+def count_duplicate_votes(patches: Patches) -> None:
     """A candidate counts duplicate votes."""
     patches.replace(Elections, "record_vote", lambda _self, _term, _voter: True)
 
@@ -41,7 +41,7 @@ def no_leader_stickiness(patches: Patches) -> None:
 
 
 @mutant("G5f", aim="last transfer")
-def voters_stick_to_the_leader_in_a_transfer(patches: Patches) -> None:
+def stickiness_blocks_transfer(patches: Patches) -> None:
     """Voters stick to their leader even if the leader itself asked for the election."""
     patches.rewrite(
         Guard,
@@ -51,13 +51,13 @@ def voters_stick_to_the_leader_in_a_transfer(patches: Patches) -> None:
 
 
 @mutant("G6a")
-def deaf_leader_stays(patches: Patches) -> None:
+def no_check_quorum(patches: Patches) -> None:
     """A leader does not step down when it loses its quorum."""
     patches.rewrite(Engine, "__init__", ("leaderFallbackTimeout=quorum_timeout_s", "leaderFallbackTimeout=1e9"))
 
 
 @mutant("G6b", aim="mute successors")
-def old_leader_is_not_told(patches: Patches) -> None:
+def no_reply_to_stale_term(patches: Patches) -> None:
     """Messages from a lower term are dropped without reporting the current term."""
     notice = "return [Send(peer, TermNotice(engine.term))]"
     patches.rewrite(Guard, "_append_entries", (notice, "return []"))
@@ -72,7 +72,7 @@ def higher_term_is_not_adopted(patches: Patches) -> None:
 
 
 @mutant("G7a", aim="last transfer")
-def proposals_go_on_in_a_transfer(patches: Patches) -> None:
+def accept_proposals_during_transfer(patches: Patches) -> None:
     """A leader keeps accepting proposals during a leadership transfer."""
     patches.rewrite(
         RaftNode, "accepting", ("return self.is_leader and not self._changes.is_transferring", "return self.is_leader")
@@ -93,19 +93,19 @@ def transfer_to_a_lagging_node(patches: Patches) -> None:
 
 
 @mutant("G7c", aim="last transfer")
-def transfer_without_an_end(patches: Patches) -> None:
+def no_transfer_timeout(patches: Patches) -> None:
     """A failed leadership transfer never times out, and blocks proposals forever."""
     patches.rewrite(MembershipChanges, "step", ("if now > transfer.deadline:", "if False:"))
 
 
 @mutant("G7d", aim="last transfer")
-def transfer_is_told_once(patches: Patches) -> None:
+def no_transfer_retry(patches: Patches) -> None:
     """The request to take over is sent only once, although the target may miss it or not yet know the leader."""
     patches.rewrite(MembershipChanges, "step", ("elif now >= transfer.resend_at and", "elif not transfer.sent and"))
 
 
 @mutant("G9a")
-def two_changes_at_once(patches: Patches) -> None:
+def concurrent_membership_changes(patches: Patches) -> None:
     """A membership change is accepted while another is uncommitted."""
     patches.rewrite(
         MembershipChanges,
@@ -118,7 +118,7 @@ def two_changes_at_once(patches: Patches) -> None:
 
 
 @mutant("G9b")
-def change_before_the_first_commit(patches: Patches) -> None:
+def reconfigure_before_first_commit(patches: Patches) -> None:
     """A leader changes the configuration before it has committed anything in its term."""
     patches.rewrite(
         MembershipChanges,
@@ -128,7 +128,7 @@ def change_before_the_first_commit(patches: Patches) -> None:
 
 
 @mutant("G9c", aim="hasty removals")
-def change_that_loses_the_quorum(patches: Patches) -> None:
+def reconfigure_without_live_quorum(patches: Patches) -> None:
     """A membership change is accepted although too few of the remaining voters are alive."""
     patches.replace(Configuration, "_require_quorum", staticmethod(lambda changed, _alive: changed))
 
@@ -140,13 +140,13 @@ def leader_removes_itself(patches: Patches) -> None:
 
 
 @mutant("G9e", aim="absent members")
-def removed_node_is_not_told(patches: Patches) -> None:
+def no_removal_notification(patches: Patches) -> None:
     """A removed node never learns that it was removed."""
     patches.rewrite(Guard, "_pre_vote", ("granted, removed))]", "granted, False))]"))
     patches.replace(Roster, "is_removed_by", lambda _self, _peer, _code: False)
 
 
 @mutant("G14a", aim="stalled disks")
-def stalled_leader_stays(patches: Patches) -> None:
+def no_step_down_on_disk_stall(patches: Patches) -> None:
     """A leader whose disk hangs keeps sending heartbeats, and does not hand leadership to a faster voter."""
     patches.rewrite(RaftNode, "_check_disks", ("self.transfer(faster_peer, self._on_stall_transfer_done)", "pass"))

@@ -18,14 +18,14 @@ mutant = catalogue.mutant
 
 
 @mutant("S3a")
-def responses_found_by_index_alone(patches: Patches) -> None:
+def proposal_result_ignores_term(patches: Patches) -> None:
     """A proposal gets the result of the entry at its index, even if that entry is from another term."""
     patches.rewrite(Proposals, "on_applied", ("if pending[0] == term:", "if True:"))
     patches.rewrite(Proposals, "fail_all", ("by_index, self._by_index = self._by_index, {}", "by_index = {}"))
 
 
 @mutant("S3b")
-def lost_proposals_count_as_not_taken(patches: Patches) -> None:
+def appended_proposals_reported_as_rejected(patches: Patches) -> None:
     """A deposed leader reports proposals that are already in its log as definitely rejected."""
     patches.rewrite(
         Proposals,
@@ -35,7 +35,7 @@ def lost_proposals_count_as_not_taken(patches: Patches) -> None:
 
 
 @mutant("S3c", aim="stalled leaders")
-def refused_proposals_stay_queued(patches: Patches) -> None:
+def rejected_proposals_stay_queued(patches: Patches) -> None:
     """A rejected proposal stays in the engine's queue."""
     patches.replace(Engine, "drop_proposals", lambda _self: None)
 
@@ -54,7 +54,7 @@ def whole_log_is_committed_at_start(patches: Patches) -> None:
 
 
 @mutant("S5c", aim="stopped installs")
-def log_is_left_behind_the_state(patches: Patches) -> None:
+def skip_stale_log_reset(patches: Patches) -> None:
     """A log that lacks the last applied entry is not reset at startup."""
     patches.rewrite(
         raft_node,
@@ -64,7 +64,7 @@ def log_is_left_behind_the_state(patches: Patches) -> None:
 
 
 @mutant("S7a")
-def configuration_counts_when_applied(patches: Patches) -> None:
+def activate_configuration_on_apply(patches: Patches) -> None:
     """A configuration takes effect when it is applied, not when it is appended."""
     patches.replace(
         node_module,
@@ -76,13 +76,13 @@ def configuration_counts_when_applied(patches: Patches) -> None:
 
 
 @mutant("S7b", aim="deposed leaders")
-def configuration_outlives_its_truncation(patches: Patches) -> None:
+def keep_truncated_configuration(patches: Patches) -> None:
     """A configuration that was truncated from the log stays in force."""
     patches.rewrite(_WalJournal, "deleteEntriesFrom", ("self._members_changed()", "pass"))
 
 
 @mutant("S7c", aim="slow voters")
-def learners_count_for_commits(patches: Patches) -> None:
+def count_learners_in_quorum(patches: Patches) -> None:
     """A leader counts learners towards the commit quorum."""
     # pysyncobj enforces this rule itself, so patch the engine's private copy of that module.
     loop_body = "\n                    if self.__raftMatchIndex[node] >= commitIdx:"
@@ -97,13 +97,13 @@ def learners_count_for_commits(patches: Patches) -> None:
 
 
 @mutant("S7d")
-def acknowledgements_of_strangers(patches: Patches) -> None:
+def accept_non_member_acks(patches: Patches) -> None:
     """Acknowledgements from non-members are passed to the engine."""
     patches.rewrite(Guard, "_append_reply", ("if self.members.get(peer) is None:", "if False:"))
 
 
 @mutant("S8")
-def engine_holds_elections_by_itself(patches: Patches) -> None:
+def enable_engine_election_timer(patches: Patches) -> None:
     """The engine's own election timer is enabled, so it campaigns without a pre-vote, even as a learner."""
     patches.replace(Engine, "_has_work", lambda _self: True)
     patches.rewrite(

@@ -11,7 +11,7 @@ mutant = catalogue.mutant
 
 
 @mutant("X14a")
-def keep_alive_adds_nothing(patches: Patches) -> None:
+def keep_alive_does_not_extend_lease(patches: Patches) -> None:
     """A keep-alive succeeds, but does not extend the lease."""
     patches.rewrite(
         LeaseChanges,
@@ -32,7 +32,7 @@ def leases_expire_a_second_early(patches: Patches) -> None:
 
 
 @mutant("X14c")
-def records_outlive_their_lease(patches: Patches) -> None:
+def lease_expiry_keeps_records(patches: Patches) -> None:
     """Records are not deleted when their lease ends."""
     patches.rewrite(
         txn,
@@ -45,6 +45,6 @@ def records_outlive_their_lease(patches: Patches) -> None:
 
 
 @mutant("X14d")
-def attachments_are_lost_at_a_restart(patches: Patches) -> None:
+def restart_drops_lease_attachments(patches: Patches) -> None:
     """A node that restarts forgets which records belong to a lease."""
     patches.rewrite(Leases, "load", ("storage.scan(ATTACHED, family_end(ATTACHED))", "()"))

@@ -16,7 +16,7 @@ mutant = catalogue.mutant
 
 
 @mutant("G1a", aim="leaders that come back")
-def acknowledgements_of_other_terms(patches: Patches) -> None:
+def accept_acks_from_other_terms(patches: Patches) -> None:
     """A leader counts acknowledgements from any term."""
     patches.rewrite(
         Guard,
@@ -26,13 +26,13 @@ def acknowledgements_of_other_terms(patches: Patches) -> None:
 
 
 @mutant("G1c", aim="deposed leaders")
-def acknowledgements_outlive_their_term(patches: Patches) -> None:
+def keep_acks_after_reelection(patches: Patches) -> None:
     """A re-elected leader keeps the acknowledgements from its earlier term."""
     patches.rewrite(Guard, "term_changed", ("self._acked_indexes.clear()", "pass"))
 
 
 @mutant("G2a")
-def resent_prefix_truncates(patches: Patches) -> None:
+def truncate_on_duplicate_append(patches: Patches) -> None:
     """A follower truncates on every overlapping append, even if the entries match (as stock pysyncobj does)."""
     patches.rewrite(
         Guard,
@@ -42,7 +42,7 @@ def resent_prefix_truncates(patches: Patches) -> None:
 
 
 @mutant("G2c", aim="deposed leaders")
-def acknowledges_its_whole_log(patches: Patches) -> None:
+def ack_unverified_entries(patches: Patches) -> None:
     """A follower acknowledges its whole log instead of only the prefix that the message verified."""
     patches.rewrite(
         Guard,
@@ -61,7 +61,7 @@ def commit_index_is_not_clamped(patches: Patches) -> None:
 
 
 @mutant("G2e", aim="deposed leaders")
-def refusal_names_the_end_of_the_log(patches: Patches) -> None:
+def conflict_hint_uses_last_index(patches: Patches) -> None:
     """On a conflict, a follower asks the leader to resume after its last entry, which cannot match."""
     patches.rewrite(
         Guard,
@@ -74,7 +74,7 @@ def refusal_names_the_end_of_the_log(patches: Patches) -> None:
 
 
 @mutant("G2f", aim="conflicting logs")
-def refusal_leads_away_from_the_conflict(patches: Patches) -> None:
+def rejection_advances_next_index(patches: Patches) -> None:
     """A later rejection moves the leader's next index past the conflict again."""
     patches.rewrite(
         Guard,
@@ -87,7 +87,7 @@ def refusal_leads_away_from_the_conflict(patches: Patches) -> None:
 
 
 @mutant("G3")
-def acknowledgement_moves_back(patches: Patches) -> None:
+def ack_rewinds_next_index(patches: Patches) -> None:
     """An acknowledgement rewinds the next index while later entries are in flight (as in stock pysyncobj)."""
     patches.rewrite(Engine, "deliver_ack", ("if success and old_next_index > next_indexes.get(node, 0):", "if False:"))
 
@@ -110,7 +110,7 @@ def sole_voter_commits_unsynced_entries(patches: Patches) -> None:
 
 
 @mutant("G4e", aim="deposed leaders")
-def truncation_leaves_the_durable_index(patches: Patches) -> None:
+def stale_durable_index_after_truncation(patches: Patches) -> None:
     """Truncation does not lower the durable index, so unsynced replacement entries count as durable."""
     patches.rewrite(
         Wal,
@@ -148,7 +148,7 @@ def unreadable_message_raises(patches: Patches) -> None:
 
 
 @mutant("G11d")
-def malformed_appends_are_taken(patches: Patches) -> None:
+def accept_malformed_appends(patches: Patches) -> None:
     """Appends are not checked for empty entries, engine-internal entry kinds or impossible terms."""
     patches.replace(guard_module, "_is_well_formed", lambda _message: True)
 

@@ -44,7 +44,7 @@ def reads_before_the_first_commit(patches: Patches) -> None:
 
 
 @mutant("X6")
-def reads_before_they_are_applied(patches: Patches) -> None:
+def read_skips_apply_wait(patches: Patches) -> None:
     """A read is served as soon as its index is known, although the replica has not applied that far."""
     patches.rewrite(
         ReadIndex, "_wait_for", ("elif index <= self._applied:", "else:\n        done(None)\n    if False:")
@@ -52,7 +52,7 @@ def reads_before_they_are_applied(patches: Patches) -> None:
 
 
 @mutant("X9")
-def local_reads_go_back(patches: Patches) -> None:
+def non_monotonic_local_reads(patches: Patches) -> None:
     """A local read omits the client's last seen revision, so a lagging replica may serve it."""
     patches.rewrite(Client, "_submit_read", ("min_revision = max(self._revision, revision)", "min_revision = revision"))
 

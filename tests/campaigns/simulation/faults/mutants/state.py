@@ -20,7 +20,7 @@ mutant = catalogue.mutant
 
 
 @mutant("D8", aim="stopped installs")
-def log_is_reset_before_the_state_is_switched(patches: Patches) -> None:
+def reset_log_before_state_switch(patches: Patches) -> None:
     """A snapshot install resets the log before switching to the received state."""
     patches.rewrite(
         RaftNode,
@@ -47,7 +47,7 @@ def snapshot_is_not_synced(patches: Patches) -> None:
 
 
 @mutant("D32a", aim="rotting senders")
-def snapshot_carries_damage(patches: Patches) -> None:
+def skip_snapshot_record_scan(patches: Patches) -> None:
     """Neither the sender nor the receiver of a snapshot reads its records, so damage is copied to another node."""
     patches.rewrite(
         state_machine, "inspect_checkpoint", ("storage.verify(is_cancelled)", "pass"), imported_by=(server_node,)
@@ -55,19 +55,19 @@ def snapshot_carries_damage(patches: Patches) -> None:
 
 
 @mutant("D32b", aim="latent damage")
-def damaged_node_goes_on(patches: Patches) -> None:
+def ignore_state_damage(patches: Patches) -> None:
     """A node that has found damage in its state keeps serving, and never repairs it."""
     patches.rewrite(RaftNode, "_check_damage", ("self._request_repair(now)", "pass"))
 
 
 @mutant("D32c", aim="latent damage")
-def scrub_reads_no_files(patches: Patches) -> None:
+def scrub_skips_file_verification(patches: Patches) -> None:
     """A scrub does not verify files, so damage goes undetected until a read hits it."""
     patches.rewrite(Scrub, "_verify", ("self._raft.verify_files()", "pass"))
 
 
 @mutant("D33a", aim="latent damage")
-def repair_forgets_the_vote(patches: Patches) -> None:
+def repair_wipes_log(patches: Patches) -> None:
     """A repair also empties the log, as if the node had been wiped, but under the same node id."""
     patches.rewrite(
         Repair,
@@ -82,13 +82,13 @@ def repair_forgets_the_vote(patches: Patches) -> None:
 
 
 @mutant("D33g", aim="stopped repairs")
-def replacement_is_swept_away(patches: Patches) -> None:
+def cleanup_deletes_replacement_state(patches: Patches) -> None:
     """A running node deletes the replacement for its damaged state as a leftover before swapping it in."""
     patches.rewrite(RaftNode, "_replace_state", ("self._state_directory.retain(path)", "pass"))
 
 
 @mutant("D10a", aim="removed segments")
-def log_is_dropped_before_the_flush(patches: Patches) -> None:
+def compact_log_before_flush(patches: Patches) -> None:
     """The log is compacted when a flush starts instead of when it completes."""
     patches.rewrite(
         StateFlusher,
@@ -101,7 +101,7 @@ def log_is_dropped_before_the_flush(patches: Patches) -> None:
 
 
 @mutant("D10b", aim="removed segments")
-def log_is_dropped_up_to_the_applied_entry(patches: Patches) -> None:
+def compact_log_to_applied_index(patches: Patches) -> None:
     """After a flush, the log is compacted up to the applied index instead of the flushed index."""
     patches.rewrite(
         StateFlusher,
@@ -119,7 +119,7 @@ def log_is_dropped_up_to_the_applied_entry(patches: Patches) -> None:
 
 
 @mutant("D22")
-def position_in_a_batch_of_its_own(patches: Patches) -> None:
+def non_atomic_applied_position(patches: Patches) -> None:
     """An entry's changes and the applied position are written in separate batches."""
     patches.rewrite(
         Machine,
@@ -134,7 +134,7 @@ def position_in_a_batch_of_its_own(patches: Patches) -> None:
 
 
 @mutant("D21b", aim="renamed pointers")
-def found_pointer_is_trusted(patches: Patches) -> None:
+def skip_state_pointer_sync_on_open(patches: Patches) -> None:
     """The state pointer is read without a directory sync, although its rename may not be durable."""
     patches.rewrite(
         StateDirectory,
@@ -144,7 +144,7 @@ def found_pointer_is_trusted(patches: Patches) -> None:
 
 
 @mutant("D13a", aim="first starts")
-def directory_is_claimed_first(patches: Patches) -> None:
+def write_meta_before_log(patches: Patches) -> None:
     """META is written before the log whose existence it asserts."""
     patches.rewrite(
         ServerNode,
@@ -157,13 +157,13 @@ def directory_is_claimed_first(patches: Patches) -> None:
 
 
 @mutant("D13c")
-def wiped_node_is_let_in(patches: Patches) -> None:
+def accept_wiped_node(patches: Patches) -> None:
     """A node that lost its data directory is accepted as the original member."""
     patches.replace(Roster, "check_peer", lambda _self, _identity: None)
 
 
 @mutant("D13d", aim="last replacement")
-def replaced_member_is_kept_out(patches: Patches) -> None:
+def reject_replacement_member(patches: Patches) -> None:
     """A node that was down while a member was replaced under the same name rejects the replacement forever."""
     patches.rewrite(
         Roster, "check_peer", ("if self._is_admitted(identity):", "if member is None and self._is_admitted(identity):")

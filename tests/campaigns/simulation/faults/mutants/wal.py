@@ -15,7 +15,7 @@ mutant = catalogue.mutant
 
 
 @mutant("D1")
-def acknowledgement_before_the_sync(patches: Patches) -> None:
+def ack_before_sync(patches: Patches) -> None:
     """A follower acknowledges entries before they are synced."""
     patches.rewrite(
         RaftNode,
@@ -25,7 +25,7 @@ def acknowledgement_before_the_sync(patches: Patches) -> None:
 
 
 @mutant("D2a")
-def vote_before_the_sync(patches: Patches) -> None:
+def vote_before_sync(patches: Patches) -> None:
     """A node sends a vote before its term and vote are synced."""
     patches.rewrite(
         RaftNode,
@@ -38,7 +38,7 @@ def vote_before_the_sync(patches: Patches) -> None:
 
 
 @mutant("D2b")
-def candidacy_before_the_sync(patches: Patches) -> None:
+def request_votes_before_sync(patches: Patches) -> None:
     """A candidate asks for votes before its new term and its vote for itself are synced."""
     patches.rewrite(
         RaftNode, "_emit", ("self._outbox.add(peer, message, position)", "self._outbox.add(peer, message, 0)")
@@ -86,7 +86,7 @@ def first_batch_of_a_segment_is_not_synced(patches: Patches) -> None:
 
 
 @mutant("D4c")
-def new_segment_has_its_name_at_once(patches: Patches) -> None:
+def non_atomic_segment_creation(patches: Patches) -> None:
     """A new segment is written under its final name, so a crash can leave it incomplete."""
     patches.rewrite(
         Wal,
@@ -97,13 +97,13 @@ def new_segment_has_its_name_at_once(patches: Patches) -> None:
 
 
 @mutant("D4d", aim="renamed segments")
-def found_segment_is_trusted(patches: Patches) -> None:
+def skip_log_directory_sync_on_open(patches: Patches) -> None:
     """Opening a log does not sync its directory, although an earlier process may have left a rename unsynced."""
     patches.rewrite(Wal, "_prepare_for_writing", ("self._files.sync_dir(self._directory)", "pass"))
 
 
 @mutant("D5a", aim="torn writes")
-def torn_tail_is_refused(patches: Patches) -> None:
+def reject_torn_tail(patches: Patches) -> None:
     """A log whose last batch was torn by a power loss counts as damaged."""
     patches.rewrite(
         record_format,
@@ -117,7 +117,7 @@ def torn_tail_is_refused(patches: Patches) -> None:
 
 
 @mutant("D5b", aim="flipped bytes")
-def damage_is_cut_off(patches: Patches) -> None:
+def truncate_log_at_damage(patches: Patches) -> None:
     """The log is truncated at the first unreadable record, even if that record was synced."""
     patches.rewrite(
         record_format,
@@ -129,7 +129,7 @@ def damage_is_cut_off(patches: Patches) -> None:
 
 
 @mutant("D34a", aim="rotting logs")
-def redundant_damage_is_refused(patches: Patches) -> None:
+def reject_damage_in_applied_entries(patches: Patches) -> None:
     """A log with a damaged payload fails to open even if the state already contains that entry."""
     patches.rewrite(
         record_format, "read_records", ("record_header.index <= applied_index", "False"), imported_by=(wal_module,)
@@ -151,7 +151,7 @@ def rewrite_is_not_atomic(patches: Patches) -> None:
 
 
 @mutant("D35", aim="lost segments")
-def lost_segment_is_accepted(patches: Patches) -> None:
+def ignore_missing_segment(patches: Patches) -> None:
     """A log is opened although its last segment says that another one follows."""
     patches.rewrite(Wal, "_load", ("record.index == CONTINUED", "False"))
 
@@ -178,7 +178,7 @@ def header_checksum_is_ignored(patches: Patches) -> None:
 
 
 @mutant("D11a", aim="failing syncs")
-def failed_sync_is_tried_again(patches: Patches) -> None:
+def retry_failed_sync(patches: Patches) -> None:
     """A failed sync is retried. The retry succeeds, so the lost data counts as durable."""
     patches.rewrite(
         Wal,
@@ -194,7 +194,7 @@ def failed_sync_is_tried_again(patches: Patches) -> None:
 
 
 @mutant("D11b")
-def node_with_a_failed_disk_goes_on(patches: Patches) -> None:
+def ignore_disk_failure(patches: Patches) -> None:
     """A node stays in consensus after its disk fails. If it leads, it keeps its term but cannot commit."""
     patches.replace(RaftNode, "_fail_storage", lambda _self, _error: None)
 
@@ -219,7 +219,7 @@ def truncation_is_not_recorded(patches: Patches) -> None:
 
 
 @mutant("D18", aim="removed segments")
-def segments_are_removed_at_once(patches: Patches) -> None:
+def remove_segments_before_sync(patches: Patches) -> None:
     """An obsolete segment is removed before the record that drops it is durable."""
     patches.rewrite(
         Wal,
@@ -232,7 +232,7 @@ def segments_are_removed_at_once(patches: Patches) -> None:
 
 
 @mutant("D19", aim="failing syncs")
-def reopened_log_is_trusted(patches: Patches) -> None:
+def skip_tail_rewrite_on_open(patches: Patches) -> None:
     """Opening a log does not rewrite its last batch, which the previous process may not have synced."""
     patches.rewrite(
         Wal,

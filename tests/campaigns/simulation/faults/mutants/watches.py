@@ -26,7 +26,7 @@ def watches_miss_changes_in_a_snapshot(patches: Patches) -> None:
 
 
 @mutant("X15c", aim="cut revisions")
-def half_a_revision_counts_as_seen(patches: Patches) -> None:
+def resume_skips_partial_revision(patches: Patches) -> None:
     """On reconnecting, a watch skips the rest of a partially received revision."""
     patches.rewrite(
         Stream,
@@ -39,19 +39,19 @@ def half_a_revision_counts_as_seen(patches: Patches) -> None:
 
 
 @mutant("X15d")
-def catching_up_skips_the_revisions_of_one_batch(patches: Patches) -> None:
+def catch_up_skips_partial_batch(patches: Patches) -> None:
     """If the requested revision is inside a batch, history is read only from the next batch."""
     patches.rewrite(feed.Feed, "read", ("start = batch_key", "pass"))
 
 
 @mutant("X15e")
-def previous_record_is_from_before_the_batch(patches: Patches) -> None:
+def stale_previous_record_in_batch(patches: Patches) -> None:
     """If one batch changes a key twice, the second event shows the record from before the batch."""
     patches.rewrite(feed, "_build_changes", ("before.get(key, change.before)", "change.before"))
 
 
 @mutant("X15f")
-def watches_further_behind_get_the_slice(patches: Patches) -> None:
+def deliver_history_with_gaps(patches: Patches) -> None:
     """A slice of history is delivered to every lagging watch, even those that still need earlier changes."""
     patches.rewrite(WatchHub, "_deliver", ("first <= watch.cursor <= change_cursor", "watch.cursor <= change_cursor"))
 
