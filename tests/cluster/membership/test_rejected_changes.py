@@ -62,7 +62,7 @@ async def test_rejected_join_changes_nothing(cluster: Cluster, tmp_path: Path) -
             2,
             "--client-advertise: other machines cannot connect to '[::1'",
         ),
-        ("n4", new_dir, public_listen, 2, "there is no --advertise: other machines cannot connect to '0.0.0.0:"),
+        ("n4", new_dir, public_listen, 2, "--advertise is not set): other machines cannot connect to '0.0.0.0:"),
         ("n4", new_dir, ("--listen", "127.0.0.1:0", "--client-listen", client), 2, "a port from 1 to 65535"),
         ("n4", new_dir, ("--listen", peer, "--client-listen", n1.client_address), 1, "invalid_request"),
         ("../n4", new_dir, listen, 1, "invalid_request"),
