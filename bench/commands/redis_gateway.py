@@ -52,7 +52,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--rounds", type=int, default=3, help="rounds per system (default: %(default)s)")
     parser.add_argument("--window", type=float, default=3.0, help="seconds per measurement (default: %(default)s)")
     parser.add_argument("--connections", type=int, default=256, help="total connections (default: %(default)s)")
-    parser.add_argument("--tests", default=",".join(_COMMANDS), help="as for redis-benchmark -t (default: %(default)s)")
+    parser.add_argument(
+        "--tests",
+        default=",".join(_COMMANDS),
+        help="comma-separated tests, named as in redis-benchmark -t (default: %(default)s)",
+    )
 
 
 def run(options: argparse.Namespace, console: Console) -> int:

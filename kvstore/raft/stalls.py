@@ -23,8 +23,8 @@ from kvstore.raft.log.sync import VERY_SLOW_SYNC_S
 # A sync counts as stalled after this long; a busy disk can take a few hundred milliseconds. Including the leadership
 # transfer, writes then resume within two seconds.
 SYNC_STALL_S = 1.0
-# A leader whose syncs exceed `VERY_SLOW_SYNC_S` steps down once a voter has been much faster for `SLOW_PERIOD_MIN_S`.
-# Each sync contributes at most `SAMPLE_MAX_S` to that period, so it takes several.
+# A leader whose syncs exceed `VERY_SLOW_SYNC_S` steps down only after a voter has been much faster for at least
+# `SLOW_PERIOD_MIN_S`. Each sync contributes at most `SAMPLE_MAX_S` to that period, so it takes several.
 SLOW_PERIOD_MIN_S, SAMPLE_MAX_S = 3.0, 0.4
 # A disk counts as slow for this long without new evidence. The alert fires after one minute.
 SLOW_DISK_TTL_S = 300.0

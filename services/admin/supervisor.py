@@ -93,7 +93,7 @@ def process_environment(variables: Mapping[str, str]) -> dict[str, str]:
     """Return the environment for a process of a local shop, which must never connect to another store."""
     environment = {**variables, "PYTHONUNBUFFERED": "1"}
     for name in ("KVSTORE_URL", "KVSTORE_ENDPOINTS", "KVSTORE_USERS_URL", "KVSTORE_CLUSTER_FILE"):
-        environment.pop(name, None)  # these are meant for other programs
+        environment.pop(name, None)  # inherited values could point to another cluster
     return environment
 
 

@@ -53,8 +53,8 @@ def main(
       KVSTORE_URL           the cluster that the local clock is checked against
       KVSTORE_CLUSTER_FILE  a file that records its cluster id
       PAGES_SECRET          encrypts the cookies. Default: a new file in data/secrets
-      SHOP_LANGUAGE         the default language, such as de, the same for all processes. Default: en
-      SHOP_TIME_ZONE        such as Europe/Berlin, the same for all processes. Default: UTC
+      SHOP_LANGUAGE         the default language, e.g. de. Must match across processes. Default: en
+      SHOP_TIME_ZONE        the time zone, e.g. Europe/Berlin. Must match across processes. Default: UTC
 
     Start both services with --trusted-proxy and the address of this machine. Otherwise they treat all visitors as one
     client.

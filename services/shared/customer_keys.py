@@ -59,8 +59,8 @@ async def keep_unlocked(
 ) -> None:
     """Unlock the keys after every restore, rewrapping them with the current master key. Runs until cancelled.
 
-    Only for services without per-customer keys, which have no erasures to reapply first. `on_restore` is called before
-    unlocking, because the locked keys may be the only evidence of the restore.
+    Do not use with per-customer keys: erasures must be reapplied before those are unlocked. `on_restore` is called
+    before unlocking, because the locked keys may be the only evidence of the restore.
     """
     codec = personal_data(store, service)
     while True:

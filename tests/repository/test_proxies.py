@@ -34,7 +34,7 @@ only_nginx = pytest.mark.parametrize("harness", ["nginx"], indirect=True)
 class ProxyHarness:
     """A proxy and a fake storefront that echoes the request body.
 
-    Query parameters trigger other behaviour, and are echoed as response headers.
+    The query parameters `block`, `crash` and `size` control the response. All parameters are echoed as headers.
     """
 
     def __init__(self, name: str, directory: Path, stack: AsyncExitStack) -> None:
@@ -44,7 +44,7 @@ class ProxyHarness:
         self.unblocked = asyncio.Event()
 
     async def start_proxy(self, **changes: dict[str, str]) -> None:
-        """Start the proxy, after replacing the patterns that `changes` lists under its name."""
+        """Start the proxy. `changes` maps a proxy name to regex substitutions for its config."""
         config, program = self.directory / "config", require_program(self.name, self.name)
         if self.name == "caddy":
             text = proxy.adapt_caddyfile(proxy.CADDYFILE.read_text(), {"pages": self._pages_port})

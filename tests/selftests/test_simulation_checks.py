@@ -439,7 +439,7 @@ def test_detects_match_index_beyond_peer_log() -> None:
 
 
 def test_detects_truncation_missing_from_disk(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without the truncation record, later entries do not continue the log on disk."""
+    """Without the truncation record, the indexes on disk are not consecutive."""
     monkeypatch.setattr(Wal, "truncate_from", lambda self, index: self._truncate(index - self.first_index))
     cluster = cluster_with_uncommitted("four", "five")
     with expect_violation("nothing durable is lost", "cannot be read"):
@@ -801,8 +801,8 @@ def test_detects_change_of_two_voters() -> None:
 
 def test_detects_unexpected_node_failure() -> None:
     cluster = start_cluster()
-    cluster.nodes["b"]._fail(InternalError("two and two made five"))
-    with expect_violation("node stopped", "two and two"):
+    cluster.nodes["b"]._fail(InternalError("injected failure"))
+    with expect_violation("node stopped", "injected failure"):
         cluster.run_checks()
 
 

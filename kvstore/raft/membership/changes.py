@@ -1,12 +1,12 @@
 """Membership changes and leadership transfer.
 
-**Membership.** The leader makes one change at a time, and only after committing an entry in its own term. This avoids
-fault 7, and the bug in single-server changes that Ongaro announced in 2015. A leader must transfer leadership before it
-can be removed.
+**Membership.** The leader makes one change at a time, and only after committing an entry in its own term. This avoids a
+pysyncobj bug (fault 7 in docs/develop/raft.md), and the bug in single-server changes that Ongaro announced in 2015. A
+leader must transfer leadership before it can be removed.
 
 **Leadership transfer** (Ongaro's thesis, 3.10). The leader stops accepting proposals, waits for the target to catch up,
-and sends it `TimeoutNow`. If the target does not take over in time, the transfer is aborted. The engine's own transfer
-cannot start while an entry is in flight, so it never succeeds under load (fault 19).
+and sends it `TimeoutNow`. If the target does not take over in time, the transfer is aborted. pysyncobj's transfer
+cannot start while an entry is in flight, so it never succeeds under load (fault 19 in the same list).
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class MembershipChanges:
     """Carries out membership changes and leadership transfers.
 
     The node keeps `members`, the current configuration, up to date. `contact_timeout_s` is how long a new leader needs
-    to hear from every live member. `certify` adds keys and admissions to a new configuration.
+    to hear from every live member. `certify` adds keys and signed membership certificates to a new configuration.
     """
 
     def __init__(

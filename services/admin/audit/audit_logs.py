@@ -1,7 +1,7 @@
 """Detects audit log entries that have been deleted or modified.
 
 The services' access keys cannot tamper with the log, but an admin key can, as can any client of a store without access
-keys. An entry, its origin and its index entries are written and expire together, so the absence of one is evident from
+keys. An entry, its origin and its index entries share a transaction and a TTL, so a missing one can be detected from
 the others. If all of them are deleted, only `recorded_changes.py` has a chance of detecting it.
 """
 

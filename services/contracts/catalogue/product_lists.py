@@ -71,7 +71,7 @@ class ProductList(Struct, frozen=True):
 
     - `count`: the total across all pages. Null when filtering by `in_stock`, and for partial results.
     - `categories`: a menu in tree order, containing the top-level categories and the children of the selected category
-      and its ancestors. Other categories without matches are omitted.
+      and its ancestors, at most 200 per parent. Other categories without matches are omitted.
     - `is_approximate`: true if nothing matches the search terms exactly, so the results match similar words.
     - `similar_count`: how many of the `count` products have `is_similar` set.
     """

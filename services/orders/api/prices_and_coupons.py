@@ -46,8 +46,8 @@ from services.shared.store.ids import TimestampInput, parse_timestamp, timestamp
 from services.shared.store.owners import Service
 from services.shared.store.records import encode, revision_of
 
-# Twice what the 27 EU countries need for five tax classes, including past rates. The tables are also limited in bytes,
-# because every process reindexes them after a change.
+# Room for the current and past rates of five tax classes in 27 EU countries, doubled for headroom. The tables are also
+# limited in bytes, because every process reindexes them after a change.
 ROWS_MAX: Final = 500
 _AUDITED_ROWS_MAX: Final = 10  # per table, because an audit entry is limited to a few kilobytes
 _TIMESTAMP_MAX_MS: Final = 32_503_680_000_000  # the year 3000

@@ -6,7 +6,7 @@ Guests have no account, and are identified in two ways:
   because IP addresses are harder to obtain than email addresses. Several guests may share it, and it grants no access.
 - **A signed token per order**, which contains the order id and `user_id` and grants access to that order only. Tokens
   are stateless, so they can be regenerated for emails. They also contain the counter `withdrawn_links`, which staff
-  increase to revoke earlier tokens. Because a restore may lose a revocation, it revokes the tokens of all restored
+  increase to revoke earlier tokens. Restoring a backup may lose revocations, so it revokes the tokens of all restored
   orders. The first use of such a token triggers an email with a new one.
 """
 

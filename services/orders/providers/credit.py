@@ -118,7 +118,7 @@ class StoreCredit:
         result = _to_result(request.key, response)
         if result is None:
             raise ProviderRefused(
-                response.refusal or "refused", f"The user service refused to {request.operation} credit"
+                response.refusal or "refused", f"The user service rejected the {request.operation} request"
             )
         return result
 

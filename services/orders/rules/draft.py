@@ -15,7 +15,7 @@ On behalf of every rule, a draft:
 - writes the order record even if only a part changed, which serialises all updates to an order;
 - updates tracked stock with atomic `Add`, so orders for one product neither conflict nor oversell (`records/stock.py`);
 - adds each state change to the order's history, unless it can be derived (`first_events`);
-- publishes these events, other visible changes and stock changes to the outbox (`public_events.py`);
+- publishes order and stock events to the outbox (`public_events.py`);
 - maintains the state, attention and open-return indexes;
 - schedules expiry if the order is still unpaid after its initial payment;
 - notifies the customer and the shop of outcomes and required actions (`notifications.py`);
@@ -140,8 +140,10 @@ _CANCELLATION_EVENTS: Final = ("order.cancelling", "order.lines_cancelled")
 class FullOrder(Struct, frozen=True):
     """A snapshot of an order and its parts at one revision. Parts are keyed by number.
 
-    `address` is the encoded `ShipTo`, if it was read. The last two fields apply only to an order that
-    `is_waiting_unreserved`: whether its stock or coupon has run out, and the coupon's current limit.
+    `address` is the encoded `ShipTo`, if it was read. Two fields apply only if the order `is_waiting_unreserved`:
+
+    - `is_sold_out`: whether its stock or coupon has run out.
+    - `coupon_max`: the coupon's current limit.
     """
 
     order: Order
@@ -374,8 +376,8 @@ class Draft:
     def _update_live_payment(self, payment: Payment) -> None:
         """Update `live_payment` after a change to `payment`.
 
-        When the live payment fails or is voided, send the queued payment unless the deadline has passed. If none takes
-        over, reconcile any late payments that it had blocked.
+        When the live payment fails or is voided, send the queued payment unless the deadline has passed. If no payment
+        is then live, reconcile the late payments that the old one blocked.
         """
         live = self.order.live_payment
         if payment.flow is PaymentFlow.ON_DELIVERY and live == payment.attempt:
@@ -472,7 +474,8 @@ class Draft:
     def forget_contact(self) -> None:
         """Erase the addresses, email, free text, metadata and payment details.
 
-        While a chargeback is possible, the first three are retained as a `Proof`. Every later update calls this again.
+        While a chargeback is possible, the addresses, email and free text are kept as dispute evidence (`Proof`). Every
+        later update calls this again.
         """
         order = self.order
         if self.has_address:
@@ -692,7 +695,7 @@ class Draft:
 
 
 def _index_writes(before: Order, order: Order, *, clear_in_flight: bool) -> list[kvstore.Operation]:
-    """Return the updates to the state and attention indexes, and the report of a corrected email address."""
+    """Return the updates to the state and attention indexes, and a marker if the email address changed."""
     writes: list[kvstore.Operation] = []
     if order.state is not before.state:
         writes.append(kvstore.Delete(order_state_key(before.state, order.id)))
@@ -782,8 +785,8 @@ def settle(draft: Draft) -> None:
     order, payment = draft.order, draft.live_payment
     is_captured = payment is not None and payment.state in CAPTURED_STATES
     if order.state is OrderState.PENDING_PAYMENT and (payment is None or is_captured):
-        # The expiry job does nothing during a payment, so schedule it again. If money was captured but the order is
-        # still unpaid, the amount was too small and is refunded.
+        # The expiry job does nothing during a payment, so schedule it again. A captured payment on an unpaid order is
+        # an underpayment, which will be refunded.
         draft.schedule(EXPIRY_JOB, str(order.id), at_ms=order.expires_ms)
     if order.needs_attention and not (order.is_in_progress and any(line.open for line in order.lines)):
         draft.clear_flags(HoldReason.LOST_AFTER_REFUND)

@@ -83,7 +83,7 @@ class AuthenticatedUser(StoredUser, frozen=True):
     """An account whose password has been verified.
 
     `pair_counter` counts failed attempts on this account from this IP address. Delete it in the transaction that the
-    password authorises. `increments` are this attempt's increments of the other counters. `Credentials.confirm` undoes
+    password authorises. `increments` lists what this attempt added to the other counters. `Credentials.confirm` undoes
     them itself, but callers of `Credentials.check` must do so.
     """
 

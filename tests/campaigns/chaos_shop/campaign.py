@@ -263,7 +263,7 @@ class ShopChaos(Campaign[Options]):
     async def _run_kills(
         self, shop: Shop, provider: ProviderControl, kills: Iterator[Kill], lock: asyncio.Lock, duration_s: float
     ) -> None:
-        """Run one lane's kills, and leave all its processes running. Raises `Violation`.
+        """Run one kill schedule, restarting each killed process. Raises `Violation`.
 
         Restarts are slow on a busy machine, so this runs past `duration_s` if there are too few kills or orders.
         """
@@ -397,7 +397,7 @@ class ShopChaos(Campaign[Options]):
             self.stats.kinds = await count_scenarios(store, simulation.tally.outcomes) | {
                 "an order is put on hold": len(late_events.holds),
                 **restore_counts,
-                "a late payment pays an order twice": len(late_events.refunded_duplicates),
+                "a late payment causes a double charge": len(late_events.refunded_duplicates),
                 **{failure: stripe.counts[failure] for failure in STRIPE_RATES},
                 "an email arrives": len(mail_server.mails),
                 "an email is sent while the mail server is down": mail_server.aborted_deliveries,
@@ -424,7 +424,7 @@ class ShopChaos(Campaign[Options]):
             await until(all_delivered, IDLE_TIMEOUT_S, "all emails to arrive", poll_s=1.0)
         self.log(f"{expected - len(lost)} of {expected} order emails arrived")
         if lost:
-            self.add_violation("emails were lost", f"{len(lost)}, such as {lost[:_EXAMPLES_MAX]}")
+            self.add_violation("emails were lost", f"{len(lost)} lost, including {lost[:_EXAMPLES_MAX]}")
 
     async def _heal(self, provider: ProviderControl) -> None:
         try:

@@ -1,7 +1,7 @@
 """The seeded schedule of kills.
 
-Kills run in two independent lanes, one for store nodes and one for services, so a service may start while its cluster
-has no leader. Within a lane, kills do not overlap.
+Kills run on two separate schedules, one for store nodes and one for services, so a service may start while its cluster
+has no leader. Within a schedule, kills do not overlap.
 """
 
 from __future__ import annotations

@@ -313,7 +313,7 @@ def test_short_commands_cannot_exhaust_memory_or_cpu_time(node: Node, command: s
 
 
 def test_restricted_access_key_cannot_forge_redis_records(node: Node) -> None:
-    """A copy of another key's record would give it access to that key's members."""
+    """By copying another Redis key's record, the client could read that key's members."""
     prefixes = (b"redis/0/user:", b"own/")
     node.restrict_access(read=prefixes, write=prefixes)
     put = Put(b"redis/0/user:1", b"made up")

@@ -90,7 +90,7 @@ class Machine:
                 yield store
 
     async def wait_for_backup(self) -> str:
-        """Wait until the backup covers a whole-second timestamp after all changes so far, and return it."""
+        """Wait until all changes are backed up. Return a timestamp for `--at`."""
         await until(lambda: is_restorable(self.generation))
         second = now_ms() // 1000 + 1
         await until(lambda: Generation.read(self.generation).last_ms > second * 1000)

@@ -74,7 +74,7 @@ class Run(Struct, array_like=True, tag=1):
     """A task that runs `parts` in sequence on one copy. The outcome is `Done`, `Stale` or `Failed`.
 
     - `may_use_mirror`: records may come from the sandbox's mirror (`mirror.py`).
-    - `may_grow`: when using the mirror, the sandbox requests `MoreParts` each time it runs out.
+    - `may_grow`: when using the mirror, the sandbox may request `MoreParts` when it runs out.
     - `is_snapshot`: all reads come from a single snapshot.
     """
 

@@ -152,7 +152,7 @@ async def test_closed_connections_hold_slots_until_their_commands_finish(tmp_pat
         assert (connections.slots.total, connections.memory.total, connections.anonymous_memory.total) == (1, 0, 0)
 
 
-@pytest.mark.parametrize("is_close_seen", [True, False], ids=["closed", "the close is behind unread commands"])
+@pytest.mark.parametrize("is_close_seen", [True, False], ids=["closed", "close not yet detected"])
 @pytest.mark.parametrize("count", [1, 200])
 async def test_shutdown_runs_pending_commands_of_closed_connections(
     tmp_path: Path, is_close_seen: bool, count: int

@@ -135,7 +135,7 @@ async def test_index_catches_up_after_its_watch_fails(store: kvstore.Client, mon
 
     async def failing_follow(_: ProductSearch) -> None:
         await is_written.wait()
-        raise kvstore.Refused("the changes are forgotten", code="revision_compacted")
+        raise kvstore.Refused("the revision has been compacted", code="revision_compacted")
 
     monkeypatch.setattr(search, "_RETRY_DELAY_S", 0)
     async with start_search(store) as searcher:

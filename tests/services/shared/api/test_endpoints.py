@@ -93,7 +93,7 @@ class Things:
     @get("/undeclared", {200: ThingBody})
     async def undeclared(self, call: Call) -> web.Response:
         """Raise an undeclared problem"""
-        raise Problem("email_taken", "as if")
+        raise Problem("email_taken", "Email already taken")
 
 
 def _respond(text: str) -> web.Response:

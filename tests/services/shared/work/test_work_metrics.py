@@ -196,7 +196,7 @@ async def test_lag_measures_the_oldest_due_job(store: kvstore.Client) -> None:
         release.clear()
         await store.txn(success=[jobs.queue_of(Service.ORDERS).write(unstable.Job("kind", "old", due_ms, due_ms))])
         await patience.until(lambda: started_count == 3)
-    # An overdue job still counts after the lease has ended, although the worker no longer sees it.
+    # The lag metric still includes the overdue job after the worker's lease has ended.
     assert harness.value("jobs_lag_seconds") >= 60.0
 
 
