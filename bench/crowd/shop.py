@@ -135,7 +135,7 @@ class ShopBehindProxy(OurShop):
         # Pin this process first so that the proxy inherits the affinity: Caddy chooses its thread count at start-up.
         machine.pin([os.getpid(), *(pid for pids in self.pids().values() for pid in pids)], cores[-self._cores :])
         if self._proxy_name == "nginx":
-            proxy_context = nginx.running(setup.directory, self.port, upstreams)
+            proxy_context = nginx.run_nginx(setup.directory, self.port, upstreams)
         else:
             go_settings = dict(re.findall(r"\b(GO[A-Z]+)=(\S+)", _CADDY_UNIT.read_text()))
             proxy_context = proxy.running(setup.directory, self.port, upstreams, go_settings)

@@ -156,8 +156,8 @@ class Acquirer:
         self._commit(Change(charge, event=self._build_event(f"charge.{charge.status}", charge.key, charge)))
         return charge
 
-    def lapse(self, charge_id: str) -> Charge:
-        return self._commit_and_notify("charge.expired", rules.lapse(self._books.charge(charge_id)))
+    def expire_authorisation(self, charge_id: str) -> Charge:
+        return self._commit_and_notify("charge.expired", rules.expire_authorisation(self._books.charge(charge_id)))
 
     def pay_late(self, charge_id: str) -> Charge:
         """Simulate money arriving for a charge that was already voided. Raises `Refusal`."""

@@ -104,7 +104,7 @@ def create_app(
             web.post("/control/forget-keys", control.forget_keys),
             web.post("/control/charges/{charge}/pay-late", control.pay_late),
             web.post("/control/refunds/{refund}/fail", control.fail_refund),
-            web.post("/control/charges/{charge}/lapse", control.lapse),
+            web.post("/control/charges/{charge}/lapse", control.expire_authorisation),
             web.post("/control/charges/{charge}/fraud-warning", control.warn_of_fraud),
             web.post("/control/charges/{charge}/chargeback", control.charge_back),
             web.post("/control/charges/{charge}/chargeback/end", control.end_chargebacks),

@@ -107,8 +107,8 @@ class ControlEndpoints:
     async def forget_keys(self, request: web.Request) -> web.Response:
         return json_response(encode({"forgotten": self._books.forget_keys()}))
 
-    async def lapse(self, request: web.Request) -> web.Response:
-        return self._charge_response(request, self._acquirer.lapse(request.match_info["charge"]))
+    async def expire_authorisation(self, request: web.Request) -> web.Response:
+        return self._charge_response(request, self._acquirer.expire_authorisation(request.match_info["charge"]))
 
     async def pay_late(self, request: web.Request) -> web.Response:
         return self._charge_response(request, self._acquirer.pay_late(request.match_info["charge"]))

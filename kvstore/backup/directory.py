@@ -53,7 +53,7 @@ from kvstore.protocol.errors import Refused, StartupError
 from kvstore.protocol.model import BackupResult, Commit, Fingerprint
 from kvstore.system.env import SystemFiles
 from kvstore.system.files import disk
-from kvstore.system.files.private import NotRegularFile, open_real_directory, regular_file_opener
+from kvstore.system.files.private import NotRegularFile, open_directory_nofollow, regular_file_opener
 
 _Step = TypeVar("_Step", Step, AccessStep)
 
@@ -208,7 +208,7 @@ class DirectoryWriter:
         self._encrypt = encrypter(keys) if keys else bytes
         with ExitStack() as stack:
             try:
-                self.dir_fd = open_real_directory(path)
+                self.dir_fd = open_directory_nofollow(path)
             except NotADirectoryError:
                 message = (
                     f"a component of {path} is a symbolic link or a file. If you trust it, use {os.path.realpath(path)}"

@@ -151,12 +151,12 @@ def create_app(
     limit: Limit | None = None,
     *,
     site: Site,
-    open_extension: ExtensionFactory | None = None,
+    extension_factory: ExtensionFactory | None = None,
     file_cache: Path | None = None,
 ) -> web.Application:
     """Create the application. Only extensions use `store`, so it need not be reachable at startup."""
     pages = [page for module in _PAGE_MODULES for page in module.PAGES]
-    extension = open_extension(store, site) if open_extension is not None else None
+    extension = extension_factory(store, site) if extension_factory is not None else None
     if extension is not None:
         site = replace(site, overlay=Overlay(extension.overlay, *site.overlay.folders), test_cards=extension.test_cards)
         pages += extension.pages

@@ -68,5 +68,7 @@ def main(
         raise click.UsageError(
             "--extension is for local testing only. It requires --host 127.0.0.1 and a single worker"
         )
-    open_extension = load_function(extension) if extension else None
-    serve("pages", partial(create_app, site=site, open_extension=open_extension, file_cache=file_cache), **options)
+    extension_factory = load_function(extension) if extension else None
+    serve(
+        "pages", partial(create_app, site=site, extension_factory=extension_factory, file_cache=file_cache), **options
+    )

@@ -16,7 +16,7 @@ To write one, subclass `Campaign` and call `sys.exit(Storm.parse(Options).main()
                     await cluster.converged()
 
 The base class provides the command line, a working directory, progress output, the report and the exit code. Ctrl-C and
-SIGTERM cancel `play`, so start each process in an `async with` that kills it.
+SIGTERM cancel `execute`, so start each process in an `async with` that kills it.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ class Campaign(ABC, Generic[OptionsT]):
         self.command = ""
         self.violations: list[Violation] = []
         self.started_at = time.monotonic()
-        """The time from which `now` counts. `play` may reset it once its processes are ready."""
+        """The time from which `now` counts. `execute` may reset it once its processes are ready."""
         self._start_date = datetime.now(UTC).strftime("%Y-%m-%d %H:%M UTC")
         self._log_lines: list[str] = []
         self._console = Console(highlight=False, markup=False, emoji=False, soft_wrap=True)
@@ -95,7 +95,7 @@ class Campaign(ABC, Generic[OptionsT]):
     # --- hooks for subclasses -----------------------------------------------------------------------------------------
 
     @abstractmethod
-    async def play(self) -> None:
+    async def execute(self) -> None:
         """Start the processes, inject faults and verify. Any exception ends the campaign with a violation."""
 
     def status(self) -> str:
@@ -103,7 +103,7 @@ class Campaign(ABC, Generic[OptionsT]):
         return ""
 
     def promises(self) -> list[Promise]:
-        """Return the pass criteria, even if `play` ended early. The campaign fails unless all are met."""
+        """Return the pass criteria, even if `execute` ended early. The campaign fails unless all are met."""
         return []
 
     def statistics(self) -> object:
@@ -159,11 +159,11 @@ class Campaign(ABC, Generic[OptionsT]):
         return campaign
 
     async def run(self) -> None:
-        """Run `play` with `path` emptied, collecting violations in `violations` instead of raising them."""
+        """Run `execute` with `path` emptied, collecting violations in `violations` instead of raising them."""
         shutil.rmtree(self.path, ignore_errors=True)
         self.path.mkdir(parents=True)
         with chdir(working_directory()), self.collecting("the campaign was aborted"):
-            await self.play()
+            await self.execute()
 
     @property
     def passed(self) -> bool:

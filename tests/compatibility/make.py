@@ -43,7 +43,7 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import ROOT, until
 from tests.support.shop.busy_shop import run_scenarios
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
-from tests.support.shop.programs import with_programs
+from tests.support.shop.programs import service_clients
 from tests.support.shop.psp import API_KEY
 from tests.support.shop.shop import PASSWORD, Outbox, Person, sync_erased_list
 from tests.support.stores import embedded_store
@@ -86,7 +86,7 @@ async def _populate(directory: Path, keys: dict[str, str]) -> Manifest:
     await _write_signed_backups(directory)
     async with (
         embedded_store(directory / "store") as store,
-        with_programs(store),
+        service_clients(store),
         PaidShop(store, directory, with_users=True, all_methods=True, with_credit=True, mailer=Outbox()) as paid_shop,
     ):
         await ensure_reconciliation_jobs(store)

@@ -152,7 +152,7 @@ async def test_forms_survive_a_restart_but_are_never_sent_twice(harness: ProxyHa
     assert "SECRET" not in logs
 
 
-async def test_full_newcomer_lane_does_not_block_other_requests(harness: ProxyHarness) -> None:
+async def test_new_visitor_limit_does_not_block_other_requests(harness: ProxyHarness) -> None:
     caddy = {f"lane {LANE_SIZE} 2s": f"lane {LANE_SIZE} 400ms", "duration 10s": "duration 300ms"}
     await harness.start(caddy=caddy, nginx={"delay 3s": "delay 100ms"})
     crowd = [asyncio.create_task(harness.send("/?block=1")) for _ in range(LANE_SIZE + 1)]

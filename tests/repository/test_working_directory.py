@@ -36,7 +36,7 @@ async def test_campaigns_and_subprocesses_run_outside_the_checkout(
     directories: list[str] = []
 
     class RecordingCampaign(Campaign[msgspec.Struct]):
-        async def play(self) -> None:
+        async def execute(self) -> None:
             directories.append(str(Path.cwd()))
 
     monkeypatch.chdir(ROOT)  # as under `make`

@@ -24,7 +24,7 @@ class Options(msgspec.Struct, frozen=True):
 class FakeCampaign(Campaign[Options]):
     title = "An invented campaign"
 
-    async def play(self) -> None:
+    async def execute(self) -> None:
         if self.options.end == "found":
             self.add_violation("a rule", "it is broken")
         await run_concurrently(self._work(), background=[self._watch()])

@@ -625,7 +625,7 @@ class RequestRunner:
 
     def __init__(self) -> None:
         self.machine = open_machine(MemoryDisk().open, "state")
-        self.responses = ExactlyOnceCheck()
+        self.exactly_once_check = ExactlyOnceCheck()
         self.index = 0
         self.now_ms = 1_000
 
@@ -634,7 +634,7 @@ class RequestRunner:
         item = codec.RawBatchItem(session, seq, acked_below, Raw(codec.encode_request(request)))
         payload = codec.encode_batch(self.now_ms, [item], versions.VERSION)
         results = self.machine.apply(self.index, 1, EntryKind.DATA, payload)
-        self.responses.on_applied(self.index, payload, results)
+        self.exactly_once_check.on_applied(self.index, payload, results)
         return codec.decode_result(results[0])
 
     def open(self) -> int:
@@ -659,7 +659,7 @@ def test_duplicate_stale_and_expired_requests_are_not_violations() -> None:
     assert expired.code == "session_expired"
 
 
-def test_overloaded_request_may_still_acknowledge_earlier_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_acks_apply_despite_overload_rejection(monkeypatch: pytest.MonkeyPatch) -> None:
     requests = RequestRunner()
     session, put = requests.open(), model.Put(b"key", b"value")
     requests.apply(session, 1, 1, put)

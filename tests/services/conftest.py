@@ -13,7 +13,7 @@ import kvstore
 from tests.campaigns.security.effort import get_effort
 from tests.support.rig.cluster import Cluster
 from tests.support.shop.paid_shop import PaidShop
-from tests.support.shop.programs import with_programs
+from tests.support.shop.programs import service_clients
 from tests.support.shop.shop import Person, Shop
 from tests.support.stores import embedded_store
 
@@ -46,7 +46,7 @@ async def store(target_cluster: Cluster | None, tmp_path: Path, cheap_hashes: No
             await client.delete(b"", b"")
             yield client
         return
-    async with embedded_store(tmp_path / "store") as client, with_programs(client):
+    async with embedded_store(tmp_path / "store") as client, service_clients(client):
         yield client
 
 
@@ -71,7 +71,7 @@ async def quiet_shop(store: kvstore.Client) -> AsyncIterator[Shop]:
 
 @pytest.fixture
 async def second_store(tmp_path: Path) -> AsyncIterator[kvstore.Client]:
-    async with embedded_store(tmp_path / "second-store") as client, with_programs(client):
+    async with embedded_store(tmp_path / "second-store") as client, service_clients(client):
         yield client
 
 

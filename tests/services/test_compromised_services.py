@@ -37,7 +37,7 @@ from services.users.email_jobs import EMAIL_JOB_KIND, RESET
 from tests.services.pages.conftest import SECRET, Pages
 from tests.support.environment import SECRETS
 from tests.support.shop.paid_shop import PaidShop
-from tests.support.shop.programs import as_program
+from tests.support.shop.programs import client_for
 from tests.support.shop.shop import Person, Shop
 
 OWNERS = {"users": Service.USERS, "orders": Service.ORDERS, "worker": Service.ORDERS, "pages": None}
@@ -101,7 +101,7 @@ async def test_access_key_cannot_touch_records_of_other_services(pages: Pages) -
     )
     one_of_each_kind = {tuple(record.key.split(b"/")[:2]): record for record in records}.values()
     for program, owner in OWNERS.items():
-        attacker = as_program(store, program)
+        attacker = client_for(store, program)
         for record in one_of_each_kind:
             if owner is not None and record.key.startswith(owner.prefix):
                 continue
@@ -118,7 +118,7 @@ async def test_access_key_cannot_touch_records_of_other_services(pages: Pages) -
 
 @pytest.mark.parametrize("program", ["orders", "worker", "pages"])
 async def test_stolen_secrets_do_not_grant_account_access(pages: Pages, program: str) -> None:
-    shop, attacker = pages.paid_shop.shop, as_program(pages.store, program)
+    shop, attacker = pages.paid_shop.shop, client_for(pages.store, program)
     admin, rogue_key = await shop.register(Role.ADMIN), SigningKey.new()
     expected = "allowed" if OWNERS[program] else "access_denied"
 
@@ -226,7 +226,7 @@ async def test_forged_cookie_does_not_grant_account_access(pages: Pages) -> None
 @pytest.mark.parametrize("program", ["users", "orders", "worker"])
 async def test_access_key_cannot_alter_or_delete_its_audit_log(pages: Pages, program: str) -> None:
     await pages.paid_shop.shop.register()
-    owner, attacker = OWNERS[program], as_program(pages.store, program)
+    owner, attacker = OWNERS[program], client_for(pages.store, program)
     assert owner is not None
     log = await scan_records(attacker, audit_prefix(owner))
     assert len({record.key.split(b"/")[2] for record in log}) == 2, (

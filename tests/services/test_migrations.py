@@ -18,7 +18,7 @@ from services.orders.order.order_store import OrderStore
 from services.orders.records.alerts import Alarm, recent_alerts
 from services.orders.records.orders import decode_order, order_key, part_key
 from services.orders.rules import fulfilment_rules, refund_rules
-from services.orders.rules.draft import PAYMENT_JOB, Draft, payment_subject
+from services.orders.rules.draft import PAYMENT_JOB, Draft, job_subject
 from services.shared.store import migrations
 from services.shared.store.migrations import Conversion, Migration, Migrations, Position
 from services.shared.store.owners import Service
@@ -35,7 +35,7 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.old_releases import charge_back_as_in_1_0_0, strip_grants
 from tests.support.shop.paid_shop import PaidShop
-from tests.support.shop.programs import as_program
+from tests.support.shop.programs import client_for
 from tests.support.shop.shop import Shop, problem
 from tests.support.stores import embedded_store
 
@@ -69,7 +69,7 @@ async def test_concurrent_processes_convert_each_record_once(
     await put_zeros(store, 2500)
     with patch.object(migrations, "log") as log:
         await asyncio.gather(
-            *(build_migrations().run(as_program(store, name)) for name in ("orders", "worker", "worker"))
+            *(build_migrations().run(client_for(store, name)) for name in ("orders", "worker", "worker"))
         )
     assert await distinct_values(store) == {b"1"}
     progress = {(call.args[0], call.kwargs["records"]) for call in log.info.call_args_list}
@@ -227,7 +227,7 @@ async def test_migration_deletes_collected_links_but_keeps_other_emails(store: k
     obsolete = [b"orders/mailbox/ab/collected/7", b"orders/parked/order-mail/order-links-cd"]
     retained = [jobs.put(Service.ORDERS, jobs.EMAIL_JOB, "order-paid-7"), kvstore.Put(b"orders/mailbox/ab/20000", b"")]
     await store.txn(success=[links, *retained, *(kvstore.Put(key, b"") for key in obsolete)])
-    await MIGRATIONS.run(as_program(store, "worker"))
+    await MIGRATIONS.run(client_for(store, "worker"))
     remaining = {record.key async for record in store.scan(prefix=b"orders/")}
     assert remaining == {MIGRATIONS.position_key, *(put.key for put in retained)}
 
@@ -253,7 +253,7 @@ async def test_chargebacks_become_one_dispute_with_correct_amounts(paid_shop: Pa
     store, order = paid_shop.shop.store, await create_legacy_chargebacks(paid_shop)
     for _ in range(2):
         await store.delete(MIGRATIONS.position_key)
-        await asyncio.gather(*(MIGRATIONS.run(as_program(store, name)) for name in ("orders", "worker")))
+        await asyncio.gather(*(MIGRATIONS.run(client_for(store, name)) for name in ("orders", "worker")))
         assert await read_amounts(store, order) == (0, 2000, 500)
         assert (await audit(store, paid_shop.books)).violations == []
     paid_shop.start_patient_worker()
@@ -267,12 +267,12 @@ async def test_damaged_order_is_skipped_then_converted_once_repaired(paid_shop: 
     payment = await store.get(part_key("payment", order["id"], 1))
     assert payment is not None
     await store.put(payment.key, b"{")
-    await MIGRATIONS.run(as_program(store, "worker"))
+    await MIGRATIONS.run(client_for(store, "worker"))
     await MIGRATIONS.check(store)
     assert Alarm.DAMAGED_RECORD in await recent_alerts(store)
     await store.put(payment.key, payment.value)
     paid_shop.start_patient_worker()  # sees the unmigrated order, and must not count the dispute twice
-    poll = jobs.put(Service.ORDERS, PAYMENT_JOB, payment_subject(order["id"], 1), once=True)
+    poll = jobs.put(Service.ORDERS, PAYMENT_JOB, job_subject(order["id"], 1), once=True)
 
     async def has_polled() -> bool:
         return await store.get(poll.key) is None

@@ -49,7 +49,7 @@ class BandwidthLimiter:
         self._bytes_per_s = bytes_per_s
         self._available_at = 0.0
 
-    def wait_s(self) -> float:
+    def delay_s(self) -> float:
         return max(0.0, self._available_at - self._env.clock.monotonic())
 
     def consume(self, size_bytes: int) -> None:
@@ -61,7 +61,7 @@ class _State(Enum):
     OPENING = "opening"
     OFFERED = "offered"
     STREAMING = "streaming"
-    ENDED = "ended"
+    AWAITING_DONE = "ended"
     BACKING_OFF = "backing off"
     FINISHED = "finished"
 
@@ -160,7 +160,7 @@ class SnapshotSender:
         except KvError as error:
             self._finish(error)
             return
-        if isinstance(message, Want) and self._state in (_State.OFFERED, _State.ENDED):
+        if isinstance(message, Want) and self._state in (_State.OFFERED, _State.AWAITING_DONE):
             self._want_received(message)
         elif isinstance(message, Done) and self._state is not _State.OPENING:
             # The peer may reject the snapshot at any point, because messages can cross in flight.
@@ -175,7 +175,7 @@ class SnapshotSender:
         ):
             self._finish(InternalError(f"{self._peer} requested offsets that do not match the snapshot"))
             return
-        if self._state is _State.ENDED:
+        if self._state is _State.AWAITING_DONE:
             self._refetch_count += 1
             if self._refetch_count > REFETCHES_MAX:
                 self._finish(
@@ -203,13 +203,13 @@ class SnapshotSender:
         assert self._attempt.connection is not None
         if not self._attempt.connection.has_room:
             return  # `drained` calls this again
-        wait_s = self._limiter.wait_s()
-        if wait_s > 0:
-            self._enter(_State.STREAMING, wait_s)
+        delay_s = self._limiter.delay_s()
+        if delay_s > 0:
+            self._enter(_State.STREAMING, delay_s)
             return
         blocks = self._next_blocks()
         if not blocks:
-            self._enter(_State.ENDED, DONE_TIMEOUT_S)
+            self._enter(_State.AWAITING_DONE, DONE_TIMEOUT_S)
             self._send(End())
             return
         # Charge the limiter before reading, so that concurrent snapshots see this block too.

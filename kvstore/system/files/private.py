@@ -46,7 +46,7 @@ def regular_file_opener(path: str, flags: int, dir_fd: int | None = None) -> int
     raise NotRegularFile(errno.EINVAL, "symbolic links and special files are not allowed here", path)
 
 
-def open_real_directory(path: str) -> int:
+def open_directory_nofollow(path: str) -> int:
     """Open a directory, creating it and its parents if necessary, and return its descriptor.
 
     Raises OSError, specifically `NotADirectoryError` if any path component is a symbolic link.

@@ -161,7 +161,7 @@ async def _run(
     checked |= await check_event_delivery(view, users, delivery, jobs)
     checked["accounts with credit"] = await check_ledger(users)
     await check_encrypted(views)
-    checked["jobs due"], checked["jobs parked"] = len(jobs.due), len(jobs.parked)
+    checked["jobs due"], checked["jobs parked"] = len(jobs.due), len(jobs.dead_lettered)
     skipped_count = 0
     for names, provider in {provider.method.names_on_books: provider for provider in all_books}.items():
         expected_charges = [payment for name in names for payment in order_pass.expected_charges[name]]

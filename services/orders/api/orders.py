@@ -41,7 +41,7 @@ from services.orders.checkout.placement import GuestOrderInput, OrderInput, Orde
 from services.orders.fulfilment.blocked_customers import block_keys
 from services.orders.invoices.buyers import preserve_buyer
 from services.orders.invoices.issuing import read_summaries
-from services.orders.order.contacts import guest_number, network_number, read_ship_to, signed_token
+from services.orders.order.contacts import guest_id, guest_id_for_ip, read_ship_to, signed_token
 from services.orders.order.order_store import OrderStore, may_see, order_not_found
 from services.orders.payments.long_polling import PaymentResults
 from services.orders.prices.pricing import Shopper
@@ -206,9 +206,9 @@ class OrderEndpoints:
         coupons with a per-customer limit.
         """
         email = body.require_contact().email
-        user_id = await network_number(self._personal, client_address(call.request))
+        user_id = await guest_id_for_ip(self._personal, client_address(call.request))
         # Fall back to the mailbox for a loopback address, which may be a proxy shared by all guests.
-        user_id = user_id or await guest_number(self._personal, mailbox_key(email))
+        user_id = user_id or await guest_id(self._personal, mailbox_key(email))
         call.charge_write(user_id, Role.CUSTOMER)
         response = await self._place(call, user_id, body, query.wait)
         if response.status != 201:
@@ -223,7 +223,7 @@ class OrderEndpoints:
         has_card = flow is not None and flow.takes_cards
         # Parsing the IP address is expensive, so skip it unless a limit needs it.
         address = client_address(call.request) if has_card or body.coupon is not UNSET else ""
-        buyer = Shopper(user_id, address, await network_number(self._personal, address) if has_card else 0)
+        buyer = Shopper(user_id, address, await guest_id_for_ip(self._personal, address) if has_card else 0)
         place = partial(self._placement.place, call.command, buyer, body, call.caller_if_any)
         if payment is UNSET:
             return await place()

@@ -40,7 +40,7 @@ from services.contracts.orders import (
 from services.contracts.states import AWAITING_PROVIDER
 from services.orders.checkout.unpaid_budget import reservation_for, reservation_limits
 from services.orders.fulfilment.blocked_customers import is_customer_blocked
-from services.orders.order.contacts import confirmation_code, is_own_mailbox, network_number, read_ship_to
+from services.orders.order.contacts import confirmation_code, guest_id_for_ip, read_ship_to, uses_verified_email
 from services.orders.order.order_store import OrderStore, may_see
 from services.orders.payments.inbox import Inbox
 from services.orders.payments.long_polling import WAIT_MAX_S, PaymentResults
@@ -52,7 +52,7 @@ from services.orders.records.products import Currency
 from services.orders.records.unpaid_counts import ReservationLimitExceeded
 from services.orders.rules import payment_rules, refund_rules
 from services.orders.rules.bodies import part_body, redact_part
-from services.orders.rules.draft import PAYMENT_JOB, Draft, payment_subject
+from services.orders.rules.draft import PAYMENT_JOB, Draft, job_subject
 from services.shared.api.endpoints import Access, Call, Condition, Query, get, post
 from services.shared.api.etags import etag, etag_response, is_not_modified
 from services.shared.http.bodies import RequestBody, Text
@@ -238,9 +238,9 @@ class PaymentEndpoints:
         reservation = reservation_for(flow)
         is_long_reservation = reservation is Reservation.LONG
         is_email_verified = is_long_reservation and (
-            call.caller.is_staff or is_own_mailbox(call.caller, await read_ship_to(self._store, id))
+            call.caller.is_staff or uses_verified_email(call.caller, await read_ship_to(self._store, id))
         )
-        network = await network_number(self._personal, client_address(call.request)) if has_card else 0
+        network = await guest_id_for_ip(self._personal, client_address(call.request)) if has_card else 0
 
         def pay(draft: Draft, limits: Mapping[bytes, int] | UnsetType | None) -> Payment:
             body.check_allowed(call.caller)
@@ -294,7 +294,9 @@ class PaymentEndpoints:
         """
         code = await confirmation_code(self._personal, (await self._orders.read_for(call.caller, id)).order)
         is_valid = hmac.compare_digest(body.code.encode(), code.encode())
-        if not (is_valid or call.caller.is_staff or is_own_mailbox(call.caller, await read_ship_to(self._store, id))):
+        if not (
+            is_valid or call.caller.is_staff or uses_verified_email(call.caller, await read_ship_to(self._store, id))
+        ):
             raise unusable_value("/code", "invalid_value", "Invalid code: use the link in the order email")
         return await self._orders.change(call.command, call.caller, id, payment_rules.verify_email)
 
@@ -335,7 +337,7 @@ class PaymentEndpoints:
         """
 
         def schedule_poll(draft: Draft) -> Payment:
-            draft.schedule(PAYMENT_JOB, payment_subject(id, attempt), once=True)
+            draft.schedule(PAYMENT_JOB, job_subject(id, attempt), once=True)
             return draft.find(Payment, attempt)
 
         return await self._orders.change(call.command, call.caller, id, schedule_poll)

@@ -153,19 +153,19 @@ class ShopApi:
         store: kvstore.Client,
         shop_cache: ShopCache,
         methods: PaymentMethods,
-        survey: ShopSurvey,
+        sellability_check: ShopSurvey,
         mailer: Mailer | None,
         templates: Templates,
-        eu_duties: Callable[[], Awaitable[EuDuties | None]],
+        read_eu_obligations: Callable[[], Awaitable[EuDuties | None]],
     ) -> None:
-        self._eu_duties = eu_duties
+        self._read_eu_obligations = read_eu_obligations
         self._store = store
         self._shop_cache = shop_cache
         self._methods = methods
-        self._survey = survey
+        self._sellability_check = sellability_check
         self._mailer = mailer
         self._templates = templates
-        self._route = mailer.route if isinstance(mailer, SmtpMailer) else ""
+        self._smtp_route = mailer.route if isinstance(mailer, SmtpMailer) else ""
         self._audit = AuditLog(store, Service.ORDERS)
         self._resize_lock = asyncio.Lock()  # resizing one image can take several hundred MB
 
@@ -262,7 +262,7 @@ class ShopApi:
         # Write the audit entry first, because that fails if the caller is no longer an admin.
         await self._audit.update(call.staff, TEST_EMAIL_KEY, lambda _: (Change(target="shop/test-mail"), []))
         failure = (await self._send_test_email(recipient, body.language))[:_FAILURE_CHARS_MAX]
-        result = StoredTestEmail(self._route, now_ms(), failure)
+        result = StoredTestEmail(self._smtp_route, now_ms(), failure)
         await self._store.put(TEST_EMAIL_KEY, encode(result))
         return json_response(encode(_test_email_body(result)))
 
@@ -315,7 +315,7 @@ class ShopApi:
         (identity, tables_record, invoicing, test_record), (texts,), survey = await asyncio.gather(
             self._store.get_many((IDENTITY_KEY, TABLES_KEY, SETTINGS_KEY, TEST_EMAIL_KEY)),
             read_ranges(self._store, [kvstore.Range(TEXTS, kvstore.prefix_end(TEXTS), keys_only=True)]),
-            self._survey.read(self._can_pay),
+            self._sellability_check.read(self._can_pay),
         )
         tables = decode_tables(tables_record.value) if tables_record else StoredTables()
         invoices = decode_settings(invoicing.value) if invoicing else None
@@ -330,15 +330,15 @@ class ShopApi:
             writes_invoices=invoices is not None and invoices.is_on,
             providers=tuple(providers),
             test_providers=tuple(name for name, provider in providers.items() if provider.method.is_test),
-            mail=MailDelivery.SMTP if self._route else MailDelivery.FILES if self._mailer else MailDelivery.OFF,
-            test_mail=_test_email_body(last_test) if last_test and last_test.route == self._route else None,
+            mail=MailDelivery.SMTP if self._smtp_route else MailDelivery.FILES if self._mailer else MailDelivery.OFF,
+            test_mail=_test_email_body(last_test) if last_test and last_test.route == self._smtp_route else None,
             has_owner_email=await self._store.get(OWNER_KEY) is not None,
             shop_url=self._templates.shop_url,
             texts=tuple(
                 name for name in TextName if any(record.key.startswith(texts_prefix(name)) for record in texts)
             ),
             survey=survey,
-            eu=await self._eu_duties(),
+            eu=await self._read_eu_obligations(),
         )
         return json_response(encode(body))
 

@@ -57,7 +57,7 @@ from services.orders.checkout.carts import (
 from services.orders.checkout.customer_limit import CustomerLimits
 from services.orders.checkout.unpaid_budget import reservation_for, reservation_limits
 from services.orders.fulfilment.blocked_customers import block_keys
-from services.orders.order.contacts import is_own_mailbox
+from services.orders.order.contacts import uses_verified_email
 from services.orders.prices.pricing import Code, MethodId, Pricing, Shopper
 from services.orders.prices.tables_and_coupons import Terms, coupon_exhausted
 from services.orders.providers.methods import PaymentMethods
@@ -224,7 +224,7 @@ class OrderPlacement:
         if body.cart_id is UNSET and body.cart_version is not UNSET:
             raise field_problem("/cart_version", "invalid_value", "cart_version requires cart_id")
         contact_details = _build_ship_to(body)
-        is_verified = not self._has_emails or is_own_mailbox(caller, contact_details)
+        is_verified = not self._has_emails or uses_verified_email(caller, contact_details)
         is_first_attempt, try_reserving, user_id = True, True, buyer.user_id
         terms = await self._pricing.terms(body.coupon or "", buyer, may_be_stale=True)
         products: list[StoredItem] = []

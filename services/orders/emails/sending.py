@@ -35,7 +35,7 @@ from services.orders.emails.follower import BATCH_SIZE
 from services.orders.emails.owner import summary_values
 from services.orders.emails.seller import LegalInfoCache
 from services.orders.emails.template_values import OWNER_SUMMARY, email_values
-from services.orders.order.contacts import confirmation_code, link_number, signed_token
+from services.orders.order.contacts import confirmation_code, min_token_version, signed_token
 from services.orders.order.order_store import OrderStore
 from services.orders.records.orders import Order, ShipTo, address_key, decode_order, first_events, order_key
 from services.orders.records.public_events import DueEmail
@@ -151,7 +151,7 @@ class OrderEmails:
                     Service.ORDERS, job.kind, job.subject, due_ms=now_ms() + RESTORE_RETRY_DELAY_MS, **job.arguments
                 )
             ]
-        order = replace(order, withdrawn_links=link_number(order, restore))
+        order = replace(order, withdrawn_links=min_token_version(order, restore))
         snapshot = None if kind in _ORDER_ONLY_EMAILS else await self._orders.read(order_id)
         snapshot = snapshot or build_full_order(order, record.mod_revision, {}, address.value)
         notice = Notice(kind, job.arguments["number"], job.arguments.get("detail", ""))

@@ -47,58 +47,58 @@ async def read_ship_to(store: kvstore.Client, order_id: int) -> ShipTo | None:
 
 async def read_contacts(store: kvstore.Client, order_ids: Sequence[int]) -> dict[int, ContactBody]:
     """Return contacts by order id, in input order, skipping any that are missing or damaged."""
-    personal = personal_data(store, Service.ORDERS)
+    codec = personal_data(store, Service.ORDERS)
     contacts = {}
     for order_id, record in zip(order_ids, await store.get_many(map(address_key, order_ids)), strict=True):
         try:
             if record is not None:
-                contacts[order_id] = contact_body(order_id, await personal.decode(ShipTo, record.value))
+                contacts[order_id] = contact_body(order_id, await codec.decode(ShipTo, record.value))
         except DECODE_ERRORS:
             await report_damage(store, address_key(order_id))
     return contacts
 
 
-def is_own_mailbox(caller: Caller | None, contact: ShipTo | None) -> bool:
+def uses_verified_email(caller: Caller | None, contact: ShipTo | None) -> bool:
     """Return whether the caller's email address is verified and the contact does not specify a different one."""
     if caller is None or not caller.is_email_verified:
         return False
     return contact is None or not contact.email or caller.has_mailbox(base_address(contact.email))
 
 
-async def confirmation_code(personal: PersonalData, order: Order) -> str:
+async def confirmation_code(codec: PersonalData, order: Order) -> str:
     """Return the code that verifies an order's email address. It must only ever be sent by email."""
     suffix = f" {order.email_changed_ms}" if order.email_changed_ms else ""
-    return await personal.pseudonym(f"order confirmation {order.id}{suffix}")
+    return await codec.pseudonym(f"order confirmation {order.id}{suffix}")
 
 
-async def network_number(personal: PersonalData, address: str) -> int:
+async def guest_id_for_ip(codec: PersonalData, address: str) -> int:
     """Return the guest id used to rate-limit an IP address, or 0 for a local address.
 
     About 256 IPv4 addresses map to each id, so even the shop cannot recover the address.
     """
     network = address_bucket(address)
-    return 0 if network is None else await guest_number(personal, network)
+    return 0 if network is None else await guest_id(codec, network)
 
 
-async def guest_number(personal: PersonalData, name: str) -> int:
-    return GUEST_IDS[int(await personal.pseudonym(f"guest {name}"), 16) % len(GUEST_IDS)]
+async def guest_id(codec: PersonalData, name: str) -> int:
+    return GUEST_IDS[int(await codec.pseudonym(f"guest {name}"), 16) % len(GUEST_IDS)]
 
 
-async def signed_token(personal: PersonalData, order_id: int, user_id: int, withdrawn_links: int = 0) -> str:
+async def signed_token(codec: PersonalData, order_id: int, user_id: int, token_version: int = 0) -> str:
     """Return a URL-safe access token for a guest order."""
     assert user_id in GUEST_IDS, "expected a guest id: an order link must not bypass account sign-in"
-    payload = f"{GUEST_TOKEN_PREFIX}{order_id}-{user_id}-{withdrawn_links}"
-    return f"{payload}-{await personal.pseudonym(f'order link {payload}')}"
+    payload = f"{GUEST_TOKEN_PREFIX}{order_id}-{user_id}-{token_version}"
+    return f"{payload}-{await codec.pseudonym(f'order link {payload}')}"
 
 
-def link_number(order: Order, restore: Restore) -> int:
+def min_token_version(order: Order, restore: Restore) -> int:
     """Return the lowest `withdrawn_links` accepted in a token for this order."""
     return max(order.withdrawn_links, restore.orders_ms if restore.has_restored(order.id) else 0)
 
 
 def _replace_link(restore: Restore, draft: Draft) -> None:
     """Record that a restore revoked the order's link, which triggers an email with a new one."""
-    draft.set(withdrawn_links=link_number(draft.order, restore))
+    draft.set(withdrawn_links=min_token_version(draft.order, restore))
 
 
 async def verify_guest(
@@ -109,10 +109,10 @@ async def verify_guest(
     `apply` is `OrderStore.apply`. Raises `Problem`: `invalid_token`, `token_expired`.
     """
     match = _TOKEN.fullmatch(token)
-    order_id, user_id, withdrawn_links = map(int, match.groups()) if match else (0, 0, 0)
-    personal = personal_data(store, Service.ORDERS)
+    order_id, user_id, token_version = map(int, match.groups()) if match else (0, 0, 0)
+    codec = personal_data(store, Service.ORDERS)
     if user_id not in GUEST_IDS or not hmac.compare_digest(
-        token, await signed_token(personal, order_id, user_id, withdrawn_links)
+        token, await signed_token(codec, order_id, user_id, token_version)
     ):
         raise token_problem("invalid_token", "Invalid order token: check that the link is complete")
     # The signature is checked first, so that forged tokens put no load on the store.
@@ -122,8 +122,8 @@ async def verify_guest(
     if restore_read.is_from_backup(record_of(restore_read)):
         restore = await read_restore(store)
     order = decode_order(order_read.records[0].value) if order_read.records else None
-    if order is not None and (min_link_number := link_number(order, restore)) > withdrawn_links:
-        if min_link_number > order.withdrawn_links:
+    if order is not None and (min_version := min_token_version(order, restore)) > token_version:
+        if min_version > order.withdrawn_links:
             with suppress(kvstore.Again):  # on contention, the next use of the link retries
                 await apply(order_id, partial(_replace_link, restore))
         raise token_problem(
@@ -131,4 +131,4 @@ async def verify_guest(
         )
     if order_id < first_id(now_ms() - GUEST_TOKEN_TTL_MS):
         raise token_problem("token_expired", "This order link has expired: contact the shop")
-    return Caller(user_id, Role.CUSTOMER, link_number=withdrawn_links), order_id
+    return Caller(user_id, Role.CUSTOMER, link_number=token_version), order_id

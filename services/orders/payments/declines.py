@@ -61,7 +61,7 @@ log = structlog.get_logger("services.orders")
 class DeclineCounter:
     """Counts declined cards, without doing any I/O.
 
-    Declines are counted per *sender*: a user id, or the `network_number` of an IP address. Network numbers are negated
+    Declines are counted per *sender*: a user id, or the `guest_id_for_ip` of an IP address. Network numbers are negated
     to keep them apart from guests' user ids, which are network numbers too.
     """
 

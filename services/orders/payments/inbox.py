@@ -11,7 +11,7 @@ from services.orders.payments.unknown_payments import UNKNOWN_PAYMENT_JOB
 from services.orders.providers.provider import News, Operation, WebhookEvent, parts_of_key, payment_key
 from services.orders.records.damage import decode_intact, report_damage
 from services.orders.records.orders import InboxMark, decode_payment, decode_refund, inbox_key, order_key, part_key
-from services.orders.rules.draft import PAYMENT_JOB, REFUND_JOB, payment_subject
+from services.orders.rules.draft import PAYMENT_JOB, REFUND_JOB, job_subject
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
@@ -42,9 +42,9 @@ class Inbox:
         marker, record = await self._store.get_many(
             (key, part_key("refund" if is_refund else "payment", order_id, number))
         )
-        kind, subject, is_stored = PAYMENT_JOB, payment_subject(order_id, attempt), False
+        kind, subject, is_stored = PAYMENT_JOB, job_subject(order_id, attempt), False
         for refund in await decode_intact(self._store, [record] if is_refund else [], decode_refund):
-            kind, subject, state = REFUND_JOB, payment_subject(order_id, number), refund.state
+            kind, subject, state = REFUND_JOB, job_subject(order_id, number), refund.state
             may_be_reversed = state is RefundState.SUCCEEDED and event.news is not News.ANSWER
             is_stored = state is not RefundState.PENDING and not may_be_reversed
         for payment in await decode_intact(self._store, [] if is_refund else [record], decode_payment):

@@ -23,7 +23,7 @@ from services.contracts.states import OrderState
 from services.orders.fulfilment.old_parcels import OLD_PARCELS_JOB, may_have_old_parcels
 from services.orders.records.damage import decode_intact
 from services.orders.records.orders import STATE_INDEX, decode_order, order_key
-from services.orders.rules.draft import PAYMENT_JOB, payment_subject
+from services.orders.rules.draft import PAYMENT_JOB, job_subject
 from services.shared.store.ids import ID_MAX, now_ms
 from services.shared.store.owners import Service
 from services.shared.work import jobs
@@ -75,7 +75,7 @@ async def reconcile_page(store: kvstore.Client, run: JobRun) -> None:
     ]
     # With `is_regular`, a poll is dropped if the provider is unavailable, so that retries do not pile up.
     order_jobs = [
-        jobs.put(Service.ORDERS, PAYMENT_JOB, payment_subject(order.id, order.live_payment), once=True, is_regular=True)
+        jobs.put(Service.ORDERS, PAYMENT_JOB, job_subject(order.id, order.live_payment), once=True, is_regular=True)
         for order in recent_orders
         if order.live_payment
     ]

@@ -35,7 +35,7 @@ from services.orders.records.alerts import raise_alert
 from services.orders.records.damage import decode_intact
 from services.orders.records.orders import decode_payment, part_key
 from services.orders.records.restores import LIST_PAYMENTS_JOB, RESTORE_KEY, read_stored_restore
-from services.orders.rules.draft import PAYMENT_JOB, payment_subject
+from services.orders.rules.draft import PAYMENT_JOB, job_subject
 from services.shared.api.paging import Page, PageQuery, read_page
 from services.shared.store.ids import first_id, order_number
 from services.shared.store.owners import Service
@@ -136,7 +136,7 @@ class UnknownPayments:
                 await raise_alert(self._store, Alarm.UNKNOWN_PAYMENT)
             for payment in await decode_intact(self._store, [record], decode_payment):
                 if payment.refunded != charge.refunded + charge.charged_back:
-                    write = jobs.put(Service.ORDERS, PAYMENT_JOB, payment_subject(order_id, attempt), once=True)
+                    write = jobs.put(Service.ORDERS, PAYMENT_JOB, job_subject(order_id, attempt), once=True)
             writes[order_id, attempt] = write
         return list(writes.values())
 

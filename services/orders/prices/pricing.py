@@ -59,7 +59,7 @@ class Shopper(NamedTuple):
     """The client requesting a price.
 
     `user_id` is 0 for a guest who is only browsing. `address` is the IP address, if known, and `network` is its
-    `network_number`, set for card payments.
+    `guest_id_for_ip`, set for card payments.
     """
 
     user_id: int

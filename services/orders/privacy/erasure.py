@@ -95,9 +95,9 @@ def forget(draft: Draft, by_ms: int, *, deadline_passed: bool) -> None:
     """Set the order's erasure deadline, and erase its contact if it is no longer needed or the deadline has passed."""
     if not 0 < draft.order.forget_by_ms <= by_ms:
         draft.set(forget_by_ms=by_ms)
-    if deadline_passed and draft.needs_contact and draft.has_address:
+    if deadline_passed and draft.must_keep_contact_details and draft.has_address:
         draft.flag_for_review(ADDRESS_ERASED)
-    if deadline_passed or not draft.needs_contact:
+    if deadline_passed or not draft.must_keep_contact_details:
         draft.forget_contact()
 
 
@@ -107,7 +107,7 @@ def forget_guest(draft: Draft) -> None:
         raise Problem("order_state", "This order belongs to an account: erase the account instead")
     if draft.order.state not in _CLOSED_STATES:
         raise Problem("order_state", "The address is still needed: cancel the order, or wait until it is delivered")
-    if draft.needs_contact:
+    if draft.must_keep_contact_details:
         raise Problem("order_state", "A refund is still due: wait until it has been processed")
     if draft.order.is_invoiced and draft.has_address:
         draft.schedule(FORGET_BUYER, str(draft.order.id))

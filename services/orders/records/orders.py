@@ -421,7 +421,7 @@ class Payment(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `requested_ms`: when that key was stored, or 0 for the authorisation, which uses `created_ms`.
     - `expires_ms`: the payment deadline sent to the provider, or 0 for the `token` flow.
     - `reference`: the evidence that staff entered when marking it as paid, such as a bank statement number.
-    - `network`: the `network_number` of the IP address that submitted the card, or 0 (`declines.py`).
+    - `network`: the `guest_id_for_ip` of the IP address that submitted the card, or 0 (`declines.py`).
     - `charge`: the provider's charge id.
     - `captures`, `capture_amount`: the number of capture requests, and the amount of the latest.
     - `is_unwanted`: to be voided or refunded, because the order ended or the customer switched cards. If it is captured

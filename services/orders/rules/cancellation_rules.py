@@ -10,7 +10,7 @@ from services.contracts.prices import prorate_units
 from services.contracts.states import CAPTURED_STATES, OrderEvent, OrderState, PaymentState
 from services.orders.records.orders import StockHeld
 from services.orders.rules import payment_rules, refund_rules
-from services.orders.rules.draft import EXPIRY_JOB, PAYMENT_JOB, Draft, payment_subject, settle
+from services.orders.rules.draft import EXPIRY_JOB, PAYMENT_JOB, Draft, job_subject, settle
 from services.orders.rules.fulfilment_rules import resolve_lines
 from services.shared.problems import Problem
 
@@ -137,7 +137,7 @@ def expire(draft: Draft) -> None:
         payment_rules.abandon(draft, queued)
     payment = draft.live_payment
     if payment is not None and payment.state is PaymentState.REQUIRES_ACTION:
-        draft.schedule(PAYMENT_JOB, payment_subject(order.id, payment.attempt), once=True)
+        draft.schedule(PAYMENT_JOB, job_subject(order.id, payment.attempt), once=True)
     if draft.live_payment is None or draft.live_payment.state in CAPTURED_STATES:
         draft.hold_stock_as(StockHeld.NONE)
         draft.advance(OrderEvent.EXPIRE)

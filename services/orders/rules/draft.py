@@ -236,7 +236,7 @@ def _first_payment_job(order: Order, size_bytes: int, payment: Payment, *, has_a
     """
     has_copy = size_bytes <= _SNAPSHOT_BYTES_MAX and not order.text_key  # a dead letter must not keep an erased key
     copy: dict[str, Any] = {_SNAPSHOT_ARGUMENT: _JobSnapshot(order, payment, has_address)} if has_copy else {}
-    return jobs.put(Service.ORDERS, PAYMENT_JOB, payment_subject(order.id, 1), due_ms=payment.created_ms, **copy)
+    return jobs.put(Service.ORDERS, PAYMENT_JOB, job_subject(order.id, 1), due_ms=payment.created_ms, **copy)
 
 
 class Draft:
@@ -272,7 +272,7 @@ class Draft:
         return next((payment for payment in self.payments.values() if payment.state is PaymentState.CREATED), None)
 
     @property
-    def needs_contact(self) -> bool:
+    def must_keep_contact_details(self) -> bool:
         """Whether the address must be kept despite an erasure, because goods or money may still be due."""
         return self.order.is_in_progress or (self.has_address and self.order.owes_refund)
 
@@ -368,10 +368,10 @@ class Draft:
             self._writes |= {prune.start: prune, entry.key: entry}
 
     def _index_returns(self) -> None:
-        waits = {return_.waits_for for return_ in self.returns.values()}
-        for wait in ReturnWait:
-            key = open_return_key(wait, self.order.id)
-            self._writes[key] = kvstore.Put(key, b"") if wait in waits else kvstore.Delete(key)
+        awaited_steps = {return_.waits_for for return_ in self.returns.values()}
+        for step in ReturnWait:
+            key = open_return_key(step, self.order.id)
+            self._writes[key] = kvstore.Put(key, b"") if step in awaited_steps else kvstore.Delete(key)
 
     def _update_live_payment(self, payment: Payment) -> None:
         """Update `live_payment` after a change to `payment`.
@@ -392,11 +392,11 @@ class Draft:
                 self.move(queued, PaymentEvent.WITHDRAW, failure=WITHDRAWN)
             elif queued is not None:
                 self.move(queued, PaymentEvent.SEND)
-                self.schedule(PAYMENT_JOB, payment_subject(self.order.id, queued.attempt))
+                self.schedule(PAYMENT_JOB, job_subject(self.order.id, queued.attempt))
             if self.order.needs_attention and not self.order.live_payment:  # a blocked late payment sets `paid_twice`
                 for other in self.payments.values():
                     if other.flow.may_arrive_late and other.attempt != payment.attempt:
-                        self.schedule(PAYMENT_JOB, payment_subject(self.order.id, other.attempt), once=True)
+                        self.schedule(PAYMENT_JOB, job_subject(self.order.id, other.attempt), once=True)
 
     def add_event(self, type_: str, **data: Any) -> None:
         if self._shop_key is not None:
@@ -589,7 +589,7 @@ class Draft:
             return []
         if self.before.order.is_unmigrated:  # the migration skipped it as damaged, or it was just restored
             raise Problem("contended", "This order's refunds have not been migrated yet: try again in a minute")
-        if self.order.forget_by_ms and not self.needs_contact:
+        if self.order.forget_by_ms and not self.must_keep_contact_details:
             self.forget_contact()
         order, before = self._next_record(), self.before.order
         stock = {sku: changes for sku, changes in sorted(self._stock.items()) if any(changes)}
@@ -655,8 +655,10 @@ class Draft:
             extra["cancelled"] = tuple(line.cancelled for line in lines)
             extra["uncharged"] = tuple(line.uncharged for line in lines)
         return [
-            kvstore.Append(PENDING_DOCUMENTS, encode(replace(cause, place=position, **extra)))
-            for position, cause in enumerate(required_documents(self.before, self), self.before.order.documents + 1)
+            kvstore.Append(PENDING_DOCUMENTS, encode(replace(document_request, place=position, **extra)))
+            for position, document_request in enumerate(
+                required_documents(self.before, self), self.before.order.documents + 1
+            )
         ]
 
     def _double_refund_delta(self) -> int:
@@ -763,7 +765,7 @@ def new_order_writes(
     return writes
 
 
-def payment_subject(order_id: int, attempt: int) -> str:
+def job_subject(order_id: int, attempt: int) -> str:
     """Return the job subject for a payment attempt or a refund number."""
     return f"{order_id}-{attempt}"
 
@@ -774,7 +776,7 @@ def reconcile_soon(draft: Draft, attempt: int) -> None:
     This is needed after each refund: a pending refund can mask an external one, and a failure may mean that the charge
     was already refunded externally.
     """
-    draft.schedule(PAYMENT_JOB, payment_subject(draft.order.id, attempt), once=True)
+    draft.schedule(PAYMENT_JOB, job_subject(draft.order.id, attempt), once=True)
 
 
 def settle(draft: Draft) -> None:

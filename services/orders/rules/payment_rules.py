@@ -49,7 +49,7 @@ from services.orders.rules.draft import (
     PAYMENT_JOB,
     WITHDRAWN,
     Draft,
-    payment_subject,
+    job_subject,
     reconcile_soon,
     settle,
 )
@@ -309,7 +309,7 @@ def abandon(draft: Draft, payment: Payment) -> None:
         _void(draft, payment, is_unwanted=True)
     elif payment.state in IN_FLIGHT_STATES:
         if payment.state is PaymentState.AUTHORISING:
-            draft.unschedule(PAYMENT_JOB, payment_subject(payment.order_id, payment.attempt), payment.created_ms)
+            draft.unschedule(PAYMENT_JOB, job_subject(payment.order_id, payment.attempt), payment.created_ms)
         _send(draft, payment, is_unwanted=True)
     else:
         grant_cancelled(draft, grant_totals(draft).all_remaining(is_cancelled=True), payment.captured)
@@ -396,7 +396,7 @@ def wait_for_customer(draft: Draft, attempt: int, polled_ms: int = 0) -> None:
         if payment.flow.is_manual:  # no provider to poll
             poll_ms = order.expires_ms
         draft.put(payment, poll_ms=poll_ms)
-        draft.schedule(PAYMENT_JOB, payment_subject(order.id, attempt), at_ms=poll_ms)
+        draft.schedule(PAYMENT_JOB, job_subject(order.id, attempt), at_ms=poll_ms)
 
 
 def on_authorised(draft: Draft, attempt: int, charge: Charge) -> None:
@@ -576,7 +576,7 @@ def on_voided(draft: Draft, attempt: int, charge: str = "") -> None:
         payment, PaymentEvent.FINISH_VOID, **_EMPTY_ACTION_FIELDS, charge=payment.charge and (charge or payment.charge)
     )
     if payment.charge and payment.flow.may_arrive_late and not payment.flow.is_manual:
-        draft.schedule(PAYMENT_JOB, payment_subject(payment.order_id, attempt), at_ms=draft.now_ms + LATE_POLL_DELAY_MS)
+        draft.schedule(PAYMENT_JOB, job_subject(payment.order_id, attempt), at_ms=draft.now_ms + LATE_POLL_DELAY_MS)
     draft.set(authorised=0)
     settle(draft)
 
@@ -588,7 +588,7 @@ def _void(draft: Draft, payment: Payment, **changes: Any) -> None:
 
 def _send(draft: Draft, payment: Payment, **changes: Any) -> Payment:
     """Update a payment and schedule the job that sends its next request."""
-    draft.schedule(PAYMENT_JOB, payment_subject(payment.order_id, payment.attempt))
+    draft.schedule(PAYMENT_JOB, job_subject(payment.order_id, payment.attempt))
     if "request_key" in changes:
         changes["requested_ms"] = draft.now_ms
     return draft.put(payment, **changes)

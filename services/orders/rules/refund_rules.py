@@ -29,7 +29,7 @@ from services.contracts.orders import LINES_MAX, SOLD_OUT, GrantOrigin, HoldReas
 from services.contracts.states import GRANT, REFUND, GrantEvent, GrantState, OrderState, RefundEvent, RefundState
 from services.orders.providers.provider import DeclineCode, Operation, request_key
 from services.orders.records.orders import Grant, Order, Refund
-from services.orders.rules.draft import REFUND_JOB, Draft, payment_subject, reconcile_soon, settle
+from services.orders.rules.draft import REFUND_JOB, Draft, job_subject, reconcile_soon, settle
 from services.orders.rules.refund_parts import NO_PURPOSE, GrantTotals, Purpose
 from services.shared.problems import Problem, field_problem
 
@@ -328,7 +328,7 @@ def _pay(draft: Draft, grant: Grant, event: RefundEvent, **fields: Any) -> Refun
     payout = add_refund(draft, event, grant.outstanding, grant.reason, grant=grant.number, **fields)
     if payout.state is RefundState.PENDING:
         draft.set(refunds_pending=draft.order.refunds_pending + payout.amount)
-        draft.schedule(REFUND_JOB, payment_subject(payout.order_id, payout.number))
+        draft.schedule(REFUND_JOB, job_subject(payout.order_id, payout.number))
     _update_grant(draft, grant, paid_out=grant.paid_out + payout.amount)
     return payout
 

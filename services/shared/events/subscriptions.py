@@ -202,10 +202,10 @@ class Subscriptions:
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
             existing = await self._store.range(key_range.start, key_range.end, keys_only=True)
             _check_capacity(existing)
-            grant = self._grant(command)
-            draft = Subscription(self._ids.next(), data.name, data.url or "", data.types, grant.at_ms, "", "")
+            authorised_by = self._authorised_by(command)
+            draft = Subscription(self._ids.next(), data.name, data.url or "", data.types, authorised_by.at_ms, "", "")
             subscription, credentials = _with_new_secrets(
-                replace(draft, url_grant=grant if data.url else None, secret_grant=grant)
+                replace(draft, url_grant=authorised_by if data.url else None, secret_grant=authorised_by)
             )
             keys = SubscriberKeys(self._service, subscription.id)
             has_room = kvstore.Compare(
@@ -258,7 +258,7 @@ class Subscriptions:
         self._validate(data)
         fields = {name: value for name in data.__struct_fields__ if (value := getattr(data, name)) is not UNSET}
         if data.url:
-            fields["url_grant"] = self._grant(command)
+            fields["url_grant"] = self._authorised_by(command)
 
         async def attempt(stored: _StoredSubscription) -> Attempt:
             before, after = stored.subscription, replace(stored.subscription, **fields)
@@ -281,7 +281,7 @@ class Subscriptions:
                 old = replace(old, old_secret=old.secret, old_token_hash=old.token_hash, old_until_ms=until_ms)
             else:
                 old = replace(old, old_secret="", old_token_hash="", old_until_ms=0)
-            old = replace(old, old_secret_grant=old.secret_grant, secret_grant=self._grant(command))
+            old = replace(old, old_secret_grant=old.secret_grant, secret_grant=self._authorised_by(command))
             new, credentials = _with_new_secrets(old)
             put, change = await self._put(new), Change(after={"overlap_s": overlap_s})
             return Attempt(
@@ -382,7 +382,7 @@ class Subscriptions:
         key = SubscriberKeys(self._service, subscription.id).subscription
         return kvstore.Put(key, await self._personal_data.encode(subscription, SHOP))
 
-    def _grant(self, command: IdempotentRequest) -> Grant:
+    def _authorised_by(self, command: IdempotentRequest) -> Grant:
         assert command.staff is not None
         return Grant(command.staff.user_id, self._delivery.clock_ms())
 

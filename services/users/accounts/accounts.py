@@ -31,7 +31,7 @@ from services.users.authentication.credentials import (
     AuthenticatedUser,
     Credentials,
     decode_stored_user,
-    known_addresses_puts,
+    known_address_writes,
     read_user,
     snapshot_reads,
     write_user,
@@ -198,11 +198,11 @@ class Accounts:
             success: list[kvstore.Operation] = [
                 *prepared.operations,
                 *(increment.undo_put(now) for increment in increments),
-                *await known_addresses_puts(self._store, user_id, snapshot.addresses, origin),
+                *await known_address_writes(self._store, user_id, snapshot.addresses, origin),
                 *await self._audit.puts(Action.SIGNED_IN, origin, user_id, details),
             ]
-            if authenticated.pair_counter is not None:
-                success.append(kvstore.Delete(authenticated.pair_counter.key))
+            if authenticated.account_ip_counter is not None:
+                success.append(kvstore.Delete(authenticated.account_ip_counter.key))
             if new_hash:
                 rehashed = msgspec.structs.replace(stored.user, password_hash=new_hash)
                 value = await personal_data(self._store, Service.USERS).encode(rehashed, user_id)

@@ -188,8 +188,8 @@ class Administration:
     ) -> None:
         """Require the admin's session to be valid in `txn`. This also proves that the password is unchanged."""
         await check_session(txn, admin.user_id, admin.session_id)
-        if authenticated.pair_counter is not None:
-            txn.delete(authenticated.pair_counter.key)
+        if authenticated.account_ip_counter is not None:
+            txn.delete(authenticated.account_ip_counter.key)
 
     async def _write_audit_entry(
         self,

@@ -82,13 +82,13 @@ class AccountSnapshot(Struct, frozen=True):
 class AuthenticatedUser(StoredUser, frozen=True):
     """An account whose password has been verified.
 
-    `pair_counter` counts failed attempts on this account from this IP address. Delete it in the transaction that the
+    `account_ip_counter` counts failed attempts on this account from this IP address. Delete it in the transaction that the
     password authorises. `increments` lists what this attempt added to the other counters. `Credentials.confirm` undoes
     them itself, but callers of `Credentials.check` must do so.
     """
 
     snapshot: AccountSnapshot
-    pair_counter: AttemptCounter | None = None
+    account_ip_counter: AttemptCounter | None = None
     increments: tuple[Increment, ...] = ()
 
 
@@ -151,8 +151,8 @@ class Credentials:
         """
         if current.user.password_hash != authenticated.user.password_hash:
             return False
-        if authenticated.pair_counter is not None:
-            txn.delete(authenticated.pair_counter.key)
+        if authenticated.account_ip_counter is not None:
+            txn.delete(authenticated.account_ip_counter.key)
         return True
 
     async def undo_increments(self, authenticated: AuthenticatedUser) -> None:
@@ -171,9 +171,13 @@ class Credentials:
 def _authenticated_user(
     stored: StoredUser, snapshot: AccountSnapshot, increments: list[Increment]
 ) -> AuthenticatedUser:
-    pairs = [increment.counter for increment in increments if increment.counter.rule is SIGN_INS_PER_ACCOUNT_IP]
+    account_ip_counters = [
+        increment.counter for increment in increments if increment.counter.rule is SIGN_INS_PER_ACCOUNT_IP
+    ]
     others = tuple(increment for increment in increments if increment.counter.rule is not SIGN_INS_PER_ACCOUNT_IP)
-    return AuthenticatedUser(stored.user, stored.revision, snapshot, pairs[0] if pairs else None, others)
+    return AuthenticatedUser(
+        stored.user, stored.revision, snapshot, account_ip_counters[0] if account_ip_counters else None, others
+    )
 
 
 def snapshot_reads(user_id: int) -> list[kvstore.Range]:
@@ -219,10 +223,10 @@ async def remember_address(store: kvstore.Client, txn: kvstore.Transaction, user
         if record is not None
         else ()
     )
-    write(txn, await known_addresses_puts(store, user_id, known_addresses, origin))
+    write(txn, await known_address_writes(store, user_id, known_addresses, origin))
 
 
-async def known_addresses_puts(
+async def known_address_writes(
     store: kvstore.Client, user_id: int, known_addresses: tuple[str, ...], origin: Origin
 ) -> list[kvstore.Put]:
     """Return the write, if one is needed, that puts the request's IP address at the front of `known_addresses`."""

@@ -121,7 +121,7 @@ class Chaos(Campaign[Options]):
         """The longest gap between acknowledged writes while no fault was active."""
         self._fault: Fault | None = None
 
-    async def play(self) -> None:
+    async def execute(self) -> None:
         options = self.options
         main = options.main or NODE_MODULES[options.limits]
         command, environment = CLI_MODULE, {}

@@ -157,7 +157,7 @@ class ShopChaos(Campaign[Options]):
     def processes_killed(self) -> int:
         return sum(self.stats.kills.values())
 
-    async def play(self) -> None:
+    async def execute(self) -> None:
         options = self.options
         async with (
             aiohttp.ClientSession() as session,
@@ -231,13 +231,13 @@ class ShopChaos(Campaign[Options]):
         )
         self.log(f"starting {options.shoppers} shoppers and fault injection")
         duration_s = 60 * options.minutes
-        lanes = (
+        kill_schedules = (
             kill_schedule(options.seed, SERVICE_ROUND, options.service_pause_s),
             kill_schedule(options.seed, STORE_ROUND, options.store_pause_s),
         )
         faults = [
             self._run_kills(shop, provider, kills, lock, duration_s)
-            for kills, lock in zip(lanes, self._lane_locks, strict=True)
+            for kills, lock in zip(kill_schedules, self._lane_locks, strict=True)
         ]
         faults.append(self._email_outage(world.mails, duration_s))
         if options.has_outages:

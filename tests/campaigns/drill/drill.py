@@ -46,11 +46,11 @@ class Drill(Campaign[Options]):
         super().__init__(options, out)
         self._scanner = LeakScanner()
 
-    async def play(self) -> None:
+    async def execute(self) -> None:
         if self.options.part != "move":
             await self._run_shop()
         if has_namespaces():
-            await Move(self.path / "move", self.log).play()
+            await Move(self.path / "move", self.log).execute()
         else:
             self.log("skipping the move to three machines: without namespaces, they would share 127.0.0.1")
 

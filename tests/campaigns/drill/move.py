@@ -48,7 +48,7 @@ class Move:
         self._export_command = ""  # the command that sets KVSTORE_URL on the workstation
         (self._health_path,) = re.findall(r"load balancer request `(.*?)`", DEPLOY_GUIDE.read_text())
 
-    async def play(self) -> None:
+    async def execute(self) -> None:
         hosts = ",".join(server.address for server in self._servers)
         # Route orders by the storefront's health check, because browsers order through the storefront.
         routes = (f"{USERS_PORT}/{USERS_PORT}={hosts}", f"{ORDERS_PORT}/{PAGES_PORT}={hosts}")

@@ -41,7 +41,7 @@ from services.users.records import Session, encode, session_key
 from services.users.service import Settings, create_staff
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
-from tests.support.shop.programs import as_program, with_programs
+from tests.support.shop.programs import client_for, service_clients
 from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET, psp_options
 from tests.support.stores import embedded_store
 
@@ -76,7 +76,7 @@ class FuzzedShop:
             stack.enter_context(patch.object(access_tokens, "TOKEN_TTL_S", int(self._token_ttl_s)))
             stack.enter_context(patch.object(access_tokens, "RECENT_SIGN_IN_S", int(self._token_ttl_s)))
             store = await stack.enter_async_context(embedded_store(self.path / "store"))
-            await stack.enter_async_context(with_programs(store))
+            await stack.enter_async_context(service_clients(store))
             # Reserve the port now, because the provider needs the webhook URL before the service starts.
             listener = stack.enter_context(get_unused_port_socket("127.0.0.1"))
             webhooks = f"http://127.0.0.1:{listener.getsockname()[1]}/v1/webhooks/sandbox"
@@ -91,17 +91,17 @@ class FuzzedShop:
             await self._serve(
                 stack,
                 "users",
-                create_users(as_program(store, "users"), settings=users_settings),
+                create_users(client_for(store, "users"), settings=users_settings),
                 get_unused_port_socket("127.0.0.1"),
             )
             orders_settings = OrdersSettings(users_url=self.url("users"), providers=[open_provider])
             await self._serve(
-                stack, "orders", create_orders(as_program(store, "orders"), settings=orders_settings), listener
+                stack, "orders", create_orders(client_for(store, "orders"), settings=orders_settings), listener
             )
             session = await stack.enter_async_context(aiohttp.ClientSession())
             self._store = store
             self._provider = SandboxProvider(session, str(psp.make_url("")), API_KEY, [WEBHOOK_SECRET], timeout_s=10.0)
-            worker_store = as_program(store, "worker")
+            worker_store = client_for(store, "worker")
             jobs = OrderJobs(worker_store, open_provider(session))
             worker_task = asyncio.create_task(
                 Worker(worker_store, queue_of(Service.ORDERS), jobs.handlers, on_dead_letter=jobs.on_dead_letter).run()

@@ -40,7 +40,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
 class Hardships(Campaign[Options]):
     title = "Four common operational failures"
 
-    async def play(self) -> None:
+    async def execute(self) -> None:
         hold_s, count = self.options.hold, self.options.connections
         async with Testbed(self.path) as shop:
             for description, inject in (

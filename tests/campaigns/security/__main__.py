@@ -30,9 +30,9 @@ FUZZ_TESTS: Final = "campaigns/security/test_ports.py"
 class Reporter:
     """A pytest plugin that groups tests by attack, and prints a verdict after each attack's last test."""
 
-    def __init__(self, selected: Iterable[Attack], effort: Effort) -> None:
+    def __init__(self, selected: Iterable[Attack], run_options: Effort) -> None:
         self._attacks = list(selected)
-        self._effort = effort
+        self._effort = run_options
         self._remaining: Counter[str] = Counter()
         self._attack_by_test: dict[str, Attack] = {}
         self._notes: defaultdict[str, list[str]] = defaultdict(list)

@@ -397,7 +397,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "requests": ("campaigns/security/test_ports.py::test_malformed_requests_do_not_crash_or_diverge_nodes",),
     "messages": ("campaigns/security/test_ports.py::test_malformed_peer_messages_are_decoded_or_rejected",),
     "handshakes": ("campaigns/security/test_ports.py::test_tampered_tls_handshake_never_delivers_forged_data",),
-    "certificates": ("campaigns/security/test_ports.py::test_damaged_certificate_loads_or_is_named_in_the_error",),
+    "certificates": ("campaigns/security/test_ports.py::test_corrupt_certificate_error_includes_path",),
     "urls": ("campaigns/security/test_ports.py::test_malformed_url_never_leaks_its_secret",),
     "hostile-input": ("services/pages/test_hostile_input.py",),
 }

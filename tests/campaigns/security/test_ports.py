@@ -167,7 +167,7 @@ def test_tampered_tls_handshake_never_delivers_forged_data(pki: Pki, cases: Case
         assert honest_client.stream is not None
 
 
-def test_damaged_certificate_loads_or_is_named_in_the_error(pki: Pki, tmp_path: Path, cases: Cases) -> None:
+def test_corrupt_certificate_error_includes_path(pki: Pki, tmp_path: Path, cases: Cases) -> None:
     names = ("ca.pem", "n1.pem", "n1.key")
     files = CertificateFiles(*(str(tmp_path / name) for name in names))
     for rng in cases(25):

@@ -140,7 +140,7 @@ def test_ttl_set_by_a_script_counts_from_its_commit(node: Node) -> None:
     assert node.run(block("GET a", "GET b", "GET c")) == [b"_\r\n_\r\n$1\r\n1\r\n"]
 
 
-def test_idle_log_records_the_time_while_redis_commands_are_used(node: Node) -> None:
+def test_redis_reads_trigger_log_time_updates(node: Node) -> None:
     """A restarted node would otherwise revive keys that expired while the log was idle."""
     node.run(block("SET a 1 PX 10"))
     late_ms = node.now_ms + LOG_TIME_INTERVAL_MS

@@ -293,7 +293,7 @@ def test_restore_without_keys_explains_how_to_pass_them(machine: Machine) -> Non
     assert "KEYS=FILE" in machine.restore("--keys", str(machine.path / "missing"), code=1)
 
 
-def test_server_restore_clears_backup_directory_hidden_from_its_unit(
+def test_server_restore_unsets_backup_dir_inaccessible_to_systemd(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     machine.write("settings.env", "BACKUP_DIRECTORY=/home/ada/copy\nSHOP_URL=https://lamps.example")

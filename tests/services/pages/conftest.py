@@ -27,7 +27,7 @@ from tests.services.conftest import cheap_hashes, store, target_cluster
 from tests.services.pages.visitor import ADDRESS, Visitor
 from tests.support.patience import PATIENCE_S
 from tests.support.shop.paid_shop import PaidShop
-from tests.support.shop.programs import as_program
+from tests.support.shop.programs import client_for
 from tests.support.shop.shop import PASSWORD
 
 __all__ = ["cheap_hashes", "store", "target_cluster"]
@@ -45,7 +45,7 @@ class Pages:
 
     async def serve(
         self,
-        open_extension: Any = None,
+        extension_factory: Any = None,
         store: kvstore.Client | None = None,
         limit: Limit | None = None,
         **settings: Any,
@@ -61,8 +61,8 @@ class Pages:
         }
         file_cache = settings.pop("file_cache", None)
         site = Site(**{"secret": SECRET, "zone": UTC, "test_cards": TEST_CARDS, **urls, **settings})
-        store = store or as_program(self.store, "pages")
-        app = create_app(store, None, limit, site=site, open_extension=open_extension, file_cache=file_cache)
+        store = store or client_for(self.store, "pages")
+        app = create_app(store, None, limit, site=site, extension_factory=extension_factory, file_cache=file_cache)
         app[PROXIES] = Proxies(["127.0.0.1"])
         self.server = await self._stack.enter_async_context(TestServer(app))
 

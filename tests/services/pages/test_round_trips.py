@@ -12,7 +12,7 @@ from services.orders.records.invoices import SUMMARIES
 from services.pages.visitor.backend import Service
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS
-from tests.support.shop.programs import as_program
+from tests.support.shop.programs import client_for
 from tests.support.shop.round_trips import round_trips
 
 # "product" includes the related products, which are usually cached. "add" includes loading the cart afterwards. "order"
@@ -39,7 +39,7 @@ async def test_purchase_stays_within_round_trip_limits(pages: Pages, buyer: str)
     await paid_shop.post_ok(paid_shop.staff, "/v1/products/mug/stock", {"delta": 10, "reason": "received"})
     visitor = await (pages.guest() if buyer == "guest" else pages.customer())
     form = {**ADDRESS, "country": "DE", "postal_code": "10115", "email": "ada@example.com", "way": "sandbox:tok_ok"}
-    clients = [as_program(pages.store, name) for name in ("users", "orders", "worker")]
+    clients = [client_for(pages.store, name) for name in ("users", "orders", "worker")]
     min_trips: dict[str, int] = {}
 
     async def measure(step: str, work: Awaitable[object]) -> None:

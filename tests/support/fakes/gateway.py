@@ -37,8 +37,8 @@ class InProcessSandbox:
 
     is_open = True
 
-    def __init__(self, seconds_max: float = _SCRIPT_TIME_LIMIT_S) -> None:
-        self._scripts = ScriptEngine(time_limit_s=seconds_max)
+    def __init__(self, time_limit_s: float = _SCRIPT_TIME_LIMIT_S) -> None:
+        self._engine = ScriptEngine(time_limit_s=time_limit_s)
         self._hints = Hints()
         self._mirror = Mirror()
 
@@ -47,7 +47,7 @@ class InProcessSandbox:
     async def run(self, task: Task, answer: QueryHandler, limit_s: float) -> Outcome:
         runner = greenlet(execute_task)
         try:
-            report: Outcome | Query = runner.switch(task, self._scripts, self._hints, self._mirror, getcurrent().switch)
+            report: Outcome | Query = runner.switch(task, self._engine, self._hints, self._mirror, getcurrent().switch)
             while isinstance(report, Query):
                 report = runner.switch(await answer(report))
             return report
@@ -99,7 +99,7 @@ class RedisClient(asyncio.Transport):
         self._connection.data_received(b"".join(map(_encode, commands)))
         return [await reply for reply in replies]
 
-    async def pushed(self) -> Any:
+    async def next_push(self) -> Any:
         self._pending_replies.append(message := asyncio.get_running_loop().create_future())
         return await message
 

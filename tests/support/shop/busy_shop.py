@@ -15,7 +15,7 @@ from services.orders.providers.provider import Capture, ChargeEntry, RefundEntry
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop
-from tests.support.shop.programs import with_programs
+from tests.support.shop.programs import service_clients
 from tests.support.shop.shop import UNLIMITED_BUDGET
 from tests.support.stores import embedded_store
 
@@ -61,7 +61,7 @@ def take_snapshot() -> Snapshot:
         with tempfile.TemporaryDirectory() as path:
             async with (
                 embedded_store(f"{path}/store") as store,
-                with_programs(store),
+                service_clients(store),
                 PaidShop(store, Path(path)) as paid_shop,
             ):
                 await store.txn(success=[UNLIMITED_BUDGET])

@@ -38,7 +38,7 @@ from services.shared.work.jobs import queue_of
 from services.shared.work.worker import Worker
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
-from tests.support.shop.programs import as_program
+from tests.support.shop.programs import client_for
 from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET, psp_options
 from tests.support.shop.shop import CREDIT_SECRETS, Person, Shop
 
@@ -143,7 +143,7 @@ class PaidShop:
         self.provider.method = msgspec.structs.replace(CARD, abilities=abilities)
 
     def start_worker(self, seed: int = 0) -> asyncio.Task[None]:
-        store = as_program(self._store, "worker")
+        store = client_for(self._store, "worker")
         order_jobs = OrderJobs(store, self.provider, *(factory(self.session) for factory in self._extra_providers))
         self.worker = Worker(
             store,

@@ -23,8 +23,8 @@ _clients: WeakKeyDictionary[kvstore.Client, dict[str, kvstore.Client]] = WeakKey
 
 
 @asynccontextmanager
-async def with_programs(store: kvstore.Client) -> AsyncIterator[kvstore.Client]:
-    """Create an access key and a client for each program. Use `as_program` to retrieve a client."""
+async def service_clients(store: kvstore.Client) -> AsyncIterator[kvstore.Client]:
+    """Create an access key and a client for each program. Use `client_for` to retrieve a client."""
     clients = {name: _client(cast(EmbeddedClient, store), name) for name in _PROGRAMS}
     await asyncio.gather(  # batched into one log entry
         store.access_add("admin", admin=True),
@@ -37,7 +37,7 @@ async def with_programs(store: kvstore.Client) -> AsyncIterator[kvstore.Client]:
         await asyncio.gather(*(client.close() for client in clients.values()))
 
 
-def as_program(store: kvstore.Client, name: str) -> kvstore.Client:
+def client_for(store: kvstore.Client, name: str) -> kvstore.Client:
     """Return the named program's client, or `store` itself if it has no access keys."""
     return _clients[store][name] if store in _clients else store
 

@@ -51,7 +51,7 @@ from services.users.orders_service import ORDERS, orders_subscriber
 from services.users.records import EVENTS, Session, session_key
 from services.users.service import Settings, UserService
 from tests.support.patience import PATIENCE_S
-from tests.support.shop.programs import as_program
+from tests.support.shop.programs import client_for
 
 PASSWORD = "correct horse battery staple"
 _EVENTS_SECRET = new_secret()
@@ -155,7 +155,7 @@ class Shop:
         `notifies_orders=False`, it sends no events to the order service.
         """
         self.store, self.accounts_store = store, accounts_store or store
-        self.users_store, self.orders_store = as_program(self.accounts_store, "users"), as_program(store, "orders")
+        self.users_store, self.orders_store = client_for(self.accounts_store, "users"), client_for(store, "orders")
         self._with_users = with_users
         self._key: SigningKey | None = None
         self.clock, self.outbox = Clock(), Outbox()

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from services.admin.audit.findings import Difference, Findings, declare
-from services.admin.audit.orders.order_case import ORDER_CHECKS, Case
+from services.admin.audit.orders.order_case import ORDER_CHECKS, OrderRecords
 from services.admin.audit.view import View
 from services.contracts.orders import is_guest
 from services.orders.records.unpaid_counts import COUNTS
@@ -25,7 +25,7 @@ _HOUR_MS: Final = 3_600_000
 
 
 @ORDER_CHECKS("guest_order")
-def guest_order(case: Case) -> Iterator[Difference]:
+def guest_order(case: OrderRecords) -> Iterator[Difference]:
     """A guest order keeps its contact details until it ends or is erased. It never uses a stored cart, a coupon with a
     per-customer limit, cash on delivery or store credit."""
     order = case.order
@@ -37,7 +37,9 @@ def guest_order(case: Case) -> Iterator[Difference]:
         yield Difference(case.key, "no cart and no coupon_limit", f"{order.cart_id} and {order.coupon_limit}")
     for payment in case.payments:
         if payment.flow in ("account", "on_delivery"):
-            yield Difference(case.part_key("payment", payment.attempt), "a payment method open to guests", payment.flow)
+            yield Difference(
+                case.child_key("payment", payment.attempt), "a payment method open to guests", payment.flow
+            )
 
 
 class UnpaidCounts:
@@ -46,7 +48,7 @@ class UnpaidCounts:
     def __init__(self) -> None:
         self._counts: Counter[bytes] = Counter()
 
-    def add(self, case: Case) -> None:
+    def add(self, case: OrderRecords) -> None:
         order = case.order
         if order.reservation != "long":
             return
@@ -74,7 +76,7 @@ class CardTestingDetector:
         self._findings = findings
         self._decline_counts: Counter[tuple[int, int]] = Counter()
 
-    def add(self, case: Case) -> None:
+    def add(self, case: OrderRecords) -> None:
         for payment in case.payments:
             if payment.flow not in ("token", "redirect") or not self._threshold:
                 continue

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from services.admin.audit.findings import Difference
-from services.admin.audit.orders.order_case import ORDER_CHECKS, Case, is_cancelled_unpaid
+from services.admin.audit.orders.order_case import ORDER_CHECKS, OrderRecords, is_cancelled_unpaid
 from services.contracts.orders import LineItem
 from services.orders.records.orders import Shipment
 
@@ -32,7 +32,7 @@ def sum_quantities(line_groups: Iterable[Iterable[LineItem]]) -> Counter[str]:
     return total
 
 
-def _compare_lines(case: Case, field: str, expected: Counter[str]) -> Iterator[Difference]:
+def _compare_lines(case: OrderRecords, field: str, expected: Counter[str]) -> Iterator[Difference]:
     actual = Counter({line.sku: getattr(line, field) for line in case.order.lines})
     for sku in sorted(actual.keys() | expected.keys()):
         if actual[sku] != expected[sku]:
@@ -46,7 +46,7 @@ def _contents(shipments: list[Shipment]) -> Counter[str]:
 
 
 @ORDER_CHECKS("line_bounds")
-def line_bounds(case: Case) -> Iterator[Difference]:
+def line_bounds(case: OrderRecords) -> Iterator[Difference]:
     """On each line, returned ≤ delivered ≤ shipped ≤ quantity − cancelled − unheld, and returning + returned ≤ shipped.
     No quantity is negative."""
     for line in case.order.lines:
@@ -63,7 +63,7 @@ def line_bounds(case: Case) -> Iterator[Difference]:
 
 
 @ORDER_CHECKS("line_shipped")
-def line_shipped(case: Case) -> Iterator[Difference]:
+def line_shipped(case: OrderRecords) -> Iterator[Difference]:
     """A line's shipped quantity is the sum of its shipments, excluding missing units and shipments that were lost or
     returned to the sender. Only confirmed and completed orders have shipped units, except for cash-on-delivery orders
     that were fully returned or written off."""
@@ -74,7 +74,7 @@ def line_shipped(case: Case) -> Iterator[Difference]:
 
 
 @ORDER_CHECKS("line_unheld")
-def line_unheld(case: Case) -> Iterator[Difference]:
+def line_unheld(case: OrderRecords) -> Iterator[Difference]:
     """A line's units without reserved stock (`unheld`) do not exceed those that were lost in transit, returned to the
     sender, or written off with a cancelled order. Only cancelled units are written off."""
     lost = sum_quantities(
@@ -89,13 +89,13 @@ def line_unheld(case: Case) -> Iterator[Difference]:
 
 
 @ORDER_CHECKS("shipment_restocked")
-def shipment_restocked(case: Case) -> Iterator[Difference]:
+def shipment_restocked(case: OrderRecords) -> Iterator[Difference]:
     """A shipment's missing and restocked units do not exceed its contents. Only shipments that were returned to the
     sender are restocked."""
     for shipment in case.shipments:
         if not sum_quantities([shipment.missing]) <= sum_quantities([shipment.lines]):
             yield Difference(
-                case.part_key("shipment", shipment.number), f"at most {shipment.lines} missing", shipment.missing
+                case.child_key("shipment", shipment.number), f"at most {shipment.lines} missing", shipment.missing
             )
         returned = (
             _contents([shipment]) + sum_quantities([shipment.replacements])
@@ -104,18 +104,18 @@ def shipment_restocked(case: Case) -> Iterator[Difference]:
         )
         restocked = sum_quantities([shipment.restocked])
         if not restocked <= returned:
-            yield Difference(case.part_key("shipment", shipment.number), f"at most {dict(returned)}", dict(restocked))
+            yield Difference(case.child_key("shipment", shipment.number), f"at most {dict(returned)}", dict(restocked))
 
 
 @ORDER_CHECKS("line_delivered")
-def line_delivered(case: Case) -> Iterator[Difference]:
+def line_delivered(case: OrderRecords) -> Iterator[Difference]:
     """A line's delivered quantity is the sum of its delivered shipments, excluding missing units."""
     delivered = [shipment for shipment in case.shipments if shipment.state == "delivered"]
     yield from _compare_lines(case, "delivered", _contents(delivered))
 
 
 @ORDER_CHECKS("line_returns")
-def line_returns(case: Case) -> Iterator[Difference]:
+def line_returns(case: OrderRecords) -> Iterator[Difference]:
     """A line's `returned` counts the units received in returns, and `returning` those still due from open returns."""
     received = sum_quantities(return_.received for return_ in case.returns)
     yield from _compare_lines(case, "returned", received)
@@ -128,7 +128,7 @@ def line_returns(case: Case) -> Iterator[Difference]:
 
 
 @ORDER_CHECKS("line_cancelled")
-def line_cancelled(case: Case) -> Iterator[Difference]:
+def line_cancelled(case: OrderRecords) -> Iterator[Difference]:
     """A line's cancelled quantity is the sum of the quantities in the `order.lines_cancelled` events."""
     cancelled: Counter[str] = Counter()
     for event in case.events:
@@ -139,17 +139,17 @@ def line_cancelled(case: Case) -> Iterator[Difference]:
 
 
 @ORDER_CHECKS("return_restocked")
-def return_restocked(case: Case) -> Iterator[Difference]:
+def return_restocked(case: OrderRecords) -> Iterator[Difference]:
     """A return restocks no more units than were received."""
     for return_ in case.returns:
         received = sum_quantities([return_.received])
         restocked = sum_quantities([return_.restocked])
         if not restocked <= received:
-            yield Difference(case.part_key("return", return_.number), f"at most {dict(received)}", dict(restocked))
+            yield Difference(case.child_key("return", return_.number), f"at most {dict(received)}", dict(restocked))
 
 
 @ORDER_CHECKS("return_received")
-def return_received(case: Case) -> Iterator[Difference]:
+def return_received(case: OrderRecords) -> Iterator[Difference]:
     """A return's received units match its state: all of them if received, some if partially received, fewer than all if
     closed, and otherwise none."""
     for return_ in case.returns:
@@ -161,11 +161,11 @@ def return_received(case: Case) -> Iterator[Difference]:
         }.get(return_.state, not received)
         if not is_consistent:
             expected = f"quantities consistent with a return of {dict(requested)} that is {return_.state}"
-            yield Difference(case.part_key("return", return_.number), expected, dict(received))
+            yield Difference(case.child_key("return", return_.number), expected, dict(received))
 
 
 @ORDER_CHECKS("order_complete")
-def order_complete(case: Case) -> Iterator[Difference]:
+def order_complete(case: OrderRecords) -> Iterator[Difference]:
     """In a completed order, all goods are delivered or cancelled."""
     for line in case.order.lines:
         if case.order.state == "completed" and line.delivered + line.cancelled != line.quantity:
@@ -173,7 +173,7 @@ def order_complete(case: Case) -> Iterator[Difference]:
 
 
 @ORDER_CHECKS("held_stock")
-def held_stock(case: Case) -> Iterator[Difference]:
+def held_stock(case: OrderRecords) -> Iterator[Difference]:
     """An order's stock is reserved, allocated or released, as its state requires. An unreserved order holds no stock,
     and can be confirmed only while it is a cash-on-delivery order awaiting acceptance."""
     expected = STOCK_STATES[case.order.state]

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from services.admin.audit.findings import Difference
-from services.admin.audit.orders.order_case import ORDER_CHECKS, Case
+from services.admin.audit.orders.order_case import ORDER_CHECKS, OrderRecords
 
 Transitions = Mapping[str, tuple[str, ...]]  # state -> next states; "" maps to the initial states
 
@@ -89,7 +89,7 @@ def _is_valid_sequence(states: list[str], transitions: Transitions) -> bool:
 
 
 @ORDER_CHECKS("event_numbers")
-def event_numbers(case: Case) -> Iterator[Difference]:
+def event_numbers(case: OrderRecords) -> Iterator[Difference]:
     """An order's events are numbered consecutively from 1 to its event count."""
     numbers = [event.seq for event in case.events]
     if numbers != list(range(1, case.order.events + 1)):
@@ -98,7 +98,7 @@ def event_numbers(case: Case) -> Iterator[Difference]:
 
 
 @ORDER_CHECKS("order_history")
-def order_history(case: Case) -> Iterator[Difference]:
+def order_history(case: OrderRecords) -> Iterator[Difference]:
     """An order's events form a valid sequence of states that ends in its current state."""
     states = [
         event.type.removeprefix("order.")
@@ -113,7 +113,7 @@ def order_history(case: Case) -> Iterator[Difference]:
 
 
 @ORDER_CHECKS("part_history")
-def part_history(case: Case) -> Iterator[Difference]:
+def part_history(case: OrderRecords) -> Iterator[Difference]:
     """The events of each payment, grant, refund, shipment and return form a valid sequence of states that ends in its
     current state. A migrated grant has no events from before the migration."""
     migrated = {("grant", grant.number) for grant in case.grants if grant.is_migrated}
@@ -131,13 +131,15 @@ def part_history(case: Case) -> Iterator[Difference]:
             transitions = {**transitions, "": (states[0],)}
         if not _is_valid_sequence(states, transitions) or states[-1:] != [state]:
             expected = f"a valid sequence of states that ends in {state}"
-            yield Difference(case.part_key(kind, number), expected, " → ".join(states) or "no events")
+            yield Difference(case.child_key(kind, number), expected, " → ".join(states) or "no events")
     for (kind, number), states in histories.items():
-        yield Difference(case.part_key(kind, number), f"no events, because there is no such {kind}", " → ".join(states))
+        yield Difference(
+            case.child_key(kind, number), f"no events, because there is no such {kind}", " → ".join(states)
+        )
 
 
 @ORDER_CHECKS("part_numbers")
-def part_numbers(case: Case) -> Iterator[Difference]:
+def part_numbers(case: OrderRecords) -> Iterator[Difference]:
     """An order's payments are numbered consecutively from 1 to its payment count. The same applies to grants, refunds,
     shipments and returns."""
     order = case.order
@@ -152,7 +154,7 @@ def part_numbers(case: Case) -> Iterator[Difference]:
             yield Difference(case.key, f"{kind}s 1 to {count}", numbers)
 
 
-def _part_states(case: Case) -> Iterator[tuple[str, int, str]]:
+def _part_states(case: OrderRecords) -> Iterator[tuple[str, int, str]]:
     for payment in case.payments:
         yield "payment", payment.attempt, payment.state
     for grant in case.grants:

@@ -11,7 +11,7 @@ from msgspec.structs import astuple
 import kvstore
 from services.admin.audit.findings import Difference, declare
 from services.admin.audit.orders.money import MANUAL_FLOWS, counts_as_refunded
-from services.admin.audit.orders.order_case import Case, DurableJobs
+from services.admin.audit.orders.order_case import DurableJobs, OrderRecords
 from services.admin.audit.view import SCAN_PAGE_SIZE, View, batched
 from services.contracts.invoices import Document, Summary, is_series_start
 from services.contracts.prices import Taxed
@@ -81,7 +81,7 @@ class DocumentPass:
             if not self._jobs.has(FAILED_JOB, subject):
                 self._view.findings.add(MISSING_JOB, record.key, f"a job {FAILED_JOB}/{subject}", "none")
 
-    def add(self, case: Case, records: Sequence[kvstore.Record]) -> None:
+    def add(self, case: OrderRecords, records: Sequence[kvstore.Record]) -> None:
         view, order = self._view, case.order
         self._document_count += len(records)
         documents = [document for record in records if (document := view.decode(decode_document, record)) is not None]
@@ -133,7 +133,9 @@ class DocumentPass:
         return count
 
 
-def check_documents(case: Case, documents: Sequence[Document], pending: Sequence[Cause]) -> Iterator[Difference]:
+def check_documents(
+    case: OrderRecords, documents: Sequence[Document], pending: Sequence[Cause]
+) -> Iterator[Difference]:
     order = case.order
     if (count := len(documents) + len(pending)) != order.documents or (count and not order.is_invoiced):
         yield Difference(case.key, f"{order.documents if order.is_invoiced else 0} documents", count)
@@ -166,7 +168,7 @@ def _as_cause(summary: Summary) -> Cause:
     return Cause(summary.kind, summary.order_id, summary.total, summary.provider, summary.charge, summary.refund)
 
 
-def _compare_totals(case: Case, documents: Sequence[Cause]) -> Iterator[Difference]:
+def _compare_totals(case: OrderRecords, documents: Sequence[Cause]) -> Iterator[Difference]:
     """Compare the totals of an order's issued and pending documents with its payments, grants and disputes."""
     order, refunds = case.order, list(filter(counts_as_refunded, case.refunds))
     expected = Counter(

@@ -14,7 +14,7 @@ import msgspec
 from kvstore import unstable
 from services.admin.audit.findings import Difference, declare
 from services.admin.audit.orders.money import is_queued
-from services.admin.audit.orders.order_case import ORDER_CHECKS, Case, DurableJobs
+from services.admin.audit.orders.order_case import ORDER_CHECKS, DurableJobs, OrderRecords
 from services.admin.audit.view import View
 from services.orders.jobs import DEAD_LETTER_REASONS
 from services.orders.payments.lost_webhooks import CHANGES_JOB
@@ -40,7 +40,7 @@ JOB_KEY: Final = declare("job_key", "The key of each durable job matches its kin
 
 
 @ORDER_CHECKS("forgotten_expiry")
-def missing_expiry_job(case: Case) -> Iterator[Difference]:
+def missing_expiry_job(case: OrderRecords) -> Iterator[Difference]:
     """An unpaid order has an expiry job, unless it is waiting for stock or for the result of a payment. In the latter
     case, the payment's job expires the order."""
     if case.order.state != "pending_payment" or any(payment.state in UNDECIDED_STATES for payment in case.payments):
@@ -50,27 +50,27 @@ def missing_expiry_job(case: Case) -> Iterator[Difference]:
 
 
 @ORDER_CHECKS("forgotten_payment")
-def missing_payment_job(case: Case) -> Iterator[Difference]:
+def missing_payment_job(case: OrderRecords) -> Iterator[Difference]:
     """Every unfinished payment has a job, unless it is queued behind another payment or is waiting for stock."""
     for payment in case.payments:
         if is_queued(case, payment) or (case.order.waits_for_stock and payment.state == "requires_action"):
             continue
         subject = f"{case.order.id}-{payment.attempt}"
         if payment.state in UNFINISHED_STATES and not case.jobs.has("payment", subject):
-            yield Difference(case.part_key("payment", payment.attempt), f"a job payment/{subject}", "none")
+            yield Difference(case.child_key("payment", payment.attempt), f"a job payment/{subject}", "none")
 
 
 @ORDER_CHECKS("forgotten_refund")
-def missing_refund_job(case: Case) -> Iterator[Difference]:
+def missing_refund_job(case: OrderRecords) -> Iterator[Difference]:
     """Every pending refund has a job."""
     for refund in case.refunds:
         subject = f"{case.order.id}-{refund.number}"
         if refund.state == "pending" and not case.jobs.has("refund", subject):
-            yield Difference(case.part_key("refund", refund.number), f"a job refund/{subject}", "none")
+            yield Difference(case.child_key("refund", refund.number), f"a job refund/{subject}", "none")
 
 
 @ORDER_CHECKS("forgotten_cancellation")
-def stalled_cancellation(case: Case) -> Iterator[Difference]:
+def stalled_cancellation(case: OrderRecords) -> Iterator[Difference]:
     """An order that is being cancelled has an unfinished payment or refund, or an open grant for staff to pay."""
     order = case.order
     if order.state != "cancelling":

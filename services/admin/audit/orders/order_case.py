@@ -1,4 +1,4 @@
-"""`Case`, the input to the order checks: one order with all its related records."""
+"""`OrderRecords`, the input to the order checks: one order with all its related records."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ class DurableJobs(Struct, frozen=True):
     """
 
     due: frozenset[str]
-    parked: frozenset[str]
+    dead_lettered: frozenset[str]
 
     def has(self, kind: str, subject: str) -> bool:
         name = f"{kind}/{subject}"
-        return name in self.due or name in self.parked
+        return name in self.due or name in self.dead_lettered
 
 
-class Case(Struct, frozen=True):
+class OrderRecords(Struct, frozen=True):
     """An order, its child records in key order, and the other records that must be consistent with it.
 
-    - `attention`: its entry in the index of orders that need attention, if any.
+    - `attention_entry`: its entry in the index of orders that need attention, if any.
     - `cart`: the cart that it was placed from, if any.
     - `open_returns`: its keys in the index of open returns.
     - `state_index_value`: the value of its entry in the state index.
@@ -44,20 +44,20 @@ class Case(Struct, frozen=True):
     jobs: DurableJobs
     in_state_index: bool
     in_user_index: bool
-    attention: str | None
+    attention_entry: str | None
     cart: Cart | None
     has_address: bool
     open_returns: frozenset[bytes]
-    has_proof: bool = False
+    has_dispute_evidence: bool = False
     state_index_value: bytes = b""
     grants: tuple[Grant, ...] = ()
 
-    def part_key(self, kind: str, number: int) -> bytes:
+    def child_key(self, kind: str, number: int) -> bytes:
         """Return the key of a child record, such as payment 2."""
         return b"orders/%b/%d/%06d" % (kind.encode(), self.order.id, number)
 
 
-def is_cancelled_unpaid(case: Case) -> bool:
+def is_cancelled_unpaid(case: OrderRecords) -> bool:
     """Return whether a cash-on-delivery order was cancelled after a full return, or written off after delivery."""
     order = case.order
     is_cash = any(payment.flow == "on_delivery" for payment in case.payments)
@@ -72,4 +72,4 @@ def cancelled_amount(line: OrderLine) -> int:
     return (2 * line.total * line.cancelled + line.quantity) // (2 * line.quantity or 1)
 
 
-ORDER_CHECKS: Final = Checks[Case]()
+ORDER_CHECKS: Final = Checks[OrderRecords]()

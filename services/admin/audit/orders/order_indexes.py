@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from services.admin.audit.findings import Difference
-from services.admin.audit.orders.order_case import ORDER_CHECKS, Case
+from services.admin.audit.orders.order_case import ORDER_CHECKS, OrderRecords
 from services.admin.audit.view import KEYS_PER_READ, View, batched
 from services.orders.records.orders import Order, decode_order
 
@@ -83,7 +83,7 @@ def _multiply(left: int, right: int) -> int:
 
 
 @ORDER_CHECKS("order_number")
-def order_number(case: Case) -> Iterator[Difference]:
+def order_number(case: OrderRecords) -> Iterator[Difference]:
     """Each order number is derived from the order's id, and is therefore unique."""
     expected = expected_order_number(case.order.id)
     if case.order.number != expected:
@@ -91,29 +91,29 @@ def order_number(case: Case) -> Iterator[Difference]:
 
 
 @ORDER_CHECKS("state_index")
-def state_index(case: Case) -> Iterator[Difference]:
+def state_index(case: OrderRecords) -> Iterator[Difference]:
     """The state index lists each order under its state, and contains nothing else."""
     if not case.in_state_index:
         yield Difference(state_index_key(case.order), "an entry", "none")
 
 
 @ORDER_CHECKS("user_index")
-def user_index(case: Case) -> Iterator[Difference]:
+def user_index(case: OrderRecords) -> Iterator[Difference]:
     """The user index lists each order under its user, and contains nothing else."""
     if not case.in_user_index:
         yield Difference(user_index_key(case.order), "an entry", "none")
 
 
 @ORDER_CHECKS("attention_index")
-def attention_index(case: Case) -> Iterator[Difference]:
+def attention_index(case: OrderRecords) -> Iterator[Difference]:
     """The attention index lists exactly the orders that need attention, with their reasons."""
     expected = case.order.needs_attention or None
-    if case.attention != expected:
-        yield Difference(attention_index_key(case.order), expected or "no entry", case.attention or "no entry")
+    if case.attention_entry != expected:
+        yield Difference(attention_index_key(case.order), expected or "no entry", case.attention_entry or "no entry")
 
 
 @ORDER_CHECKS("return_index")
-def return_index(case: Case) -> Iterator[Difference]:
+def return_index(case: OrderRecords) -> Iterator[Difference]:
     """The open returns index lists exactly the orders with a return that awaits a decision or the goods."""
     for key, states in return_index_keys(case.order).items():
         is_expected = any(return_.state in states for return_ in case.returns)

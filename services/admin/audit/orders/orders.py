@@ -22,7 +22,7 @@ from services.admin.audit.orders import (  # noqa: F401  # imported to register 
 )
 from services.admin.audit.orders.customers import CardTestingDetector, UnpaidCounts
 from services.admin.audit.orders.invoices import DocumentPass
-from services.admin.audit.orders.order_case import ORDER_CHECKS, Case, DurableJobs
+from services.admin.audit.orders.order_case import ORDER_CHECKS, DurableJobs, OrderRecords
 from services.admin.audit.orders.order_indexes import (
     attention_index_key,
     return_index_keys,
@@ -142,7 +142,7 @@ class OrderPass:
         for index, (key, order, parts) in enumerate(orders):
             reasons, cart, entry = attention[index], carts[index], state_entries[index]
             parts["event"][:0] = first_events(order)
-            case = Case(
+            case = OrderRecords(
                 key=key,
                 order=order,
                 payments=tuple(parts["payment"]),
@@ -158,14 +158,14 @@ class OrderPass:
                 attention=reasons.value.decode(errors="replace") if reasons is not None else None,
                 cart=view.decode(decode_cart, cart) if cart is not None and order.cart_id else None,
                 has_address=order.id in ids_with_address,
-                has_proof=proofs[index] is not None,
+                has_dispute_evidence=proofs[index] is not None,
                 open_returns=open_returns.intersection(return_index_keys(order)),
             )
             ORDER_CHECKS.run(case, view.findings)
             self.documents.add(case, parts["document"])
             self._accumulate(case)
 
-    def _accumulate(self, case: Case) -> None:
+    def _accumulate(self, case: OrderRecords) -> None:
         self.expected_stock.add(case)
         self.coupon_uses.add(case)
         self.unpaid_counts.add(case)

@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from services.admin.audit.findings import Difference, declare
-from services.admin.audit.orders.order_case import ORDER_CHECKS, Case
+from services.admin.audit.orders.order_case import ORDER_CHECKS, OrderRecords
 from services.admin.audit.view import RECORD_KEY, View
 from services.orders.records.prices import decode_coupon, decode_tables
 
@@ -38,7 +38,7 @@ def _apportion(amount: int, weights: Sequence[int]) -> list[int]:
 
 
 @ORDER_CHECKS("order_total")
-def order_total(case: Case) -> Iterator[Difference]:
+def order_total(case: OrderRecords) -> Iterator[Difference]:
     """An order has exactly one line per product. Its discounts, taxes, shipping costs and totals follow from its unit
     prices and tax rates, as specified in docs/shop/prices.md."""
     quote, lines = case.order.quote, case.order.lines
@@ -56,7 +56,7 @@ def order_total(case: Case) -> Iterator[Difference]:
     yield from _recalculate_totals(case, subtotals)
 
 
-def _recalculate_totals(case: Case, subtotals: list[int]) -> Iterator[Difference]:
+def _recalculate_totals(case: OrderRecords, subtotals: list[int]) -> Iterator[Difference]:
     order, quote, lines = case.order, case.order.quote, case.order.lines
     discounts = _apportion(quote.discount, subtotals)
     discounted = [amount - discount for amount, discount in zip(subtotals, discounts, strict=True)]
@@ -111,7 +111,7 @@ class CouponUses:
         self.counts: Counter[str] = Counter()
         self.limits: Counter[str] = Counter()
 
-    def add(self, case: Case) -> None:
+    def add(self, case: OrderRecords) -> None:
         order = case.order
         if code := order.quote.coupon:
             uses_coupon = order.state != "expired" and (order.state != "cancelled" or _keeps_coupon(case))
@@ -123,7 +123,7 @@ class CouponUses:
                 self.limits[name] = max(self.limits[name], order.coupon_limit)
 
 
-def _keeps_coupon(case: Case) -> bool:
+def _keeps_coupon(case: OrderRecords) -> bool:
     """Return whether the customer cancelled the order after paying. Payments after the cancellation do not count."""
     earlier_events = dropwhile(lambda event: event.type != "order.cancelled", reversed(case.events))
     was_paid = any(event.type in ("payment.captured", "payment.partially_captured") for event in earlier_events)

@@ -7,11 +7,11 @@ from collections.abc import Iterator
 
 from services.admin.audit.findings import Difference
 from services.admin.audit.orders.money import counts_as_refunded
-from services.admin.audit.orders.order_case import ORDER_CHECKS, Case, cancelled_amount
+from services.admin.audit.orders.order_case import ORDER_CHECKS, OrderRecords, cancelled_amount
 from services.orders.records.orders import EventRecord, Grant
 
 
-def _active_grants(case: Case) -> list[Grant]:
+def _active_grants(case: OrderRecords) -> list[Grant]:
     return [grant for grant in case.grants if grant.state != "withdrawn"]
 
 
@@ -19,7 +19,7 @@ def _outstanding(grant: Grant) -> int:
     return grant.amount - grant.paid_out - grant.set_off
 
 
-def _events_without_retries(case: Case) -> Iterator[EventRecord]:
+def _events_without_retries(case: OrderRecords) -> Iterator[EventRecord]:
     """Yield the order's events, skipping re-approvals of a grant after a failed refund."""
     approved: set[int] = set()
     for event in case.events:
@@ -31,7 +31,7 @@ def _events_without_retries(case: Case) -> Iterator[EventRecord]:
 
 
 @ORDER_CHECKS("grant_balance")
-def grant_balance(case: Case) -> Iterator[Difference]:
+def grant_balance(case: OrderRecords) -> Iterator[Difference]:
     """An order's grants do not exceed what the customer paid, and equal the sum of the amounts paid out, offset and
     outstanding."""
     order, grants = case.order, _active_grants(case)
@@ -46,7 +46,7 @@ def grant_balance(case: Case) -> Iterator[Difference]:
 
 
 @ORDER_CHECKS("grant_payouts")
-def grant_payouts(case: Case) -> Iterator[Difference]:
+def grant_payouts(case: OrderRecords) -> Iterator[Difference]:
     """Every refund issued by the shop pays a grant. A grant's paid-out amount is the sum of its refunds, excluding
     failed ones. No grant is overpaid, and a withdrawn grant is not paid at all."""
     paid: Counter[int] = Counter()
@@ -54,7 +54,7 @@ def grant_payouts(case: Case) -> Iterator[Difference]:
     for refund in case.refunds:
         if refund.grant not in (numbers if refund.origin == "shop" else {0}):
             yield Difference(
-                case.part_key("refund", refund.number),
+                case.child_key("refund", refund.number),
                 "a grant for a refund issued by the shop, and none otherwise",
                 refund.grant,
             )
@@ -64,11 +64,11 @@ def grant_payouts(case: Case) -> Iterator[Difference]:
         if grant.paid_out != paid[grant.number] or not 0 <= grant.set_off <= limit - grant.paid_out:
             expected = f"{paid[grant.number]} paid out, and at most {limit} settled"
             actual = f"{grant.paid_out} paid out, {grant.set_off} offset"
-            yield Difference(case.part_key("grant", grant.number), expected, actual)
+            yield Difference(case.child_key("grant", grant.number), expected, actual)
 
 
 @ORDER_CHECKS("grant_set_off")
-def grant_set_off(case: Case) -> Iterator[Difference]:
+def grant_set_off(case: OrderRecords) -> Iterator[Difference]:
     """Lost disputes and refunds issued in the provider's dashboard are offset against outstanding grants. Dashboard
     refunds are offset first. If they exceed the grants, provisional grants cover the difference."""
     dashboard_refunds = sum(
@@ -84,13 +84,13 @@ def grant_set_off(case: Case) -> Iterator[Difference]:
 
 
 @ORDER_CHECKS("forgotten_grant")
-def grant_state(case: Case) -> Iterator[Difference]:
+def grant_state(case: OrderRecords) -> Iterator[Difference]:
     """A grant is settled if and only if the customer has received the full amount. Otherwise it has a pending refund,
     is waiting for an open dispute, or is open and flagged for staff to pay."""
     grants_being_paid = {refund.grant for refund in case.refunds if refund.state == "pending"}
     is_flagged = not {"refund_failed", "refund_by_hand"}.isdisjoint(case.order.needs_attention.split())
     for grant in _active_grants(case):
-        key, outstanding = case.part_key("grant", grant.number), _outstanding(grant)
+        key, outstanding = case.child_key("grant", grant.number), _outstanding(grant)
         expected = ["approved" if grant.number in grants_being_paid else "settled"]
         if outstanding:
             expected = ["open", "approved"] if case.order.disputes.open else ["open"]
@@ -101,7 +101,7 @@ def grant_state(case: Case) -> Iterator[Difference]:
 
 
 @ORDER_CHECKS("grant_missing")
-def grant_missing(case: Case) -> Iterator[Difference]:
+def grant_missing(case: OrderRecords) -> Iterator[Difference]:
     """Grants, including withdrawn ones, cover the whole captured amount of a cancelled or expired order. A return and
     its grant refer to each other."""
     order, grants = case.order, [grant for grant in case.grants if grant.origin != "provider"]
@@ -112,12 +112,12 @@ def grant_missing(case: Case) -> Iterator[Difference]:
     for return_ in case.returns:
         if return_.grant_number and return_by_grant.get(return_.grant_number) != return_.number:
             yield Difference(
-                case.part_key("return", return_.number), "a grant for this return", f"grant {return_.grant_number}"
+                case.child_key("return", return_.number), "a grant for this return", f"grant {return_.grant_number}"
             )
 
 
 @ORDER_CHECKS("grant_too_small")
-def grant_too_small(case: Case) -> Iterator[Difference]:
+def grant_too_small(case: OrderRecords) -> Iterator[Difference]:
     """Grants cover the price of cancelled and returned goods, plus shipping if the customer keeps nothing, unless no
     money is left, staff applied a deduction, or the order is flagged for attention."""
     order, grants = case.order, [grant for grant in _active_grants(case) if grant.origin != "provider"]
@@ -140,10 +140,10 @@ def grant_too_small(case: Case) -> Iterator[Difference]:
 
 
 @ORDER_CHECKS("grant_split")
-def grant_split(case: Case) -> Iterator[Difference]:
+def grant_split(case: OrderRecords) -> Iterator[Difference]:
     """A grant's tax breakdown adds up to its amount, and its line and shipping amounts do not exceed it."""
     for grant in case.grants:
-        key = case.part_key("grant", grant.number)
+        key = case.child_key("grant", grant.number)
         is_valid = all(min(part.net, part.tax) >= 0 and part.net + part.tax == part.gross for part in grant.by_rate)
         if not is_valid or sum(part.gross for part in grant.by_rate) != grant.amount:
             yield Difference(key, f"net and tax that add up to {grant.amount}", str(grant.by_rate))
@@ -153,7 +153,7 @@ def grant_split(case: Case) -> Iterator[Difference]:
 
 
 @ORDER_CHECKS("grant_tax")
-def grant_tax(case: Case) -> Iterator[Difference]:
+def grant_tax(case: OrderRecords) -> Iterator[Difference]:
     """At each tax rate, an order's grants do not exceed the quoted net amount and tax. A full refund therefore returns
     exactly the tax that was charged."""
     remaining: Counter[tuple[str, int]] = Counter()
@@ -168,7 +168,7 @@ def grant_tax(case: Case) -> Iterator[Difference]:
 
 
 @ORDER_CHECKS("grant_goods")
-def grant_goods(case: Case) -> Iterator[Difference]:
+def grant_goods(case: OrderRecords) -> Iterator[Difference]:
     """Grants for a line or for shipping do not exceed what was paid for it. Only cancelled units may be uncharged."""
     order, grants = case.order, _active_grants(case)
     remaining = Counter({line.sku: line.total - line.uncharged for line in order.lines})
@@ -189,7 +189,7 @@ def grant_goods(case: Case) -> Iterator[Difference]:
 
 
 @ORDER_CHECKS("refunded_shipped")
-def shipped_after_refund(case: Case) -> Iterator[Difference]:
+def shipped_after_refund(case: OrderRecords) -> Iterator[Difference]:
     """A line is never shipped after being fully refunded."""
     grants = {grant.number: grant for grant in _active_grants(case) if not grant.is_migrated}
     shipments = {shipment.number: shipment for shipment in case.shipments}
@@ -204,11 +204,11 @@ def shipped_after_refund(case: Case) -> Iterator[Difference]:
                     refunded_skus.add(line.sku)
         elif event.type == "shipment.shipped" and number in shipments:
             for sku in sorted(refunded_skus.intersection(line.sku for line in shipments[number].lines)):
-                yield Difference(case.part_key("shipment", number), f"no shipment of refunded {sku}", "a shipment")
+                yield Difference(case.child_key("shipment", number), f"no shipment of refunded {sku}", "a shipment")
 
 
 @ORDER_CHECKS("refunded_missed")
-def refunded_lost_units(case: Case) -> Iterator[Difference]:
+def refunded_lost_units(case: OrderRecords) -> Iterator[Difference]:
     """Until a line's lost units are reshipped or cancelled, staff may refund its units only by refunding the whole
     order. This prevents a lost unit from being refunded twice."""
     grants = {grant.number: grant for grant in case.grants if grant.origin != "provider"}
@@ -236,4 +236,4 @@ def refunded_lost_units(case: Case) -> Iterator[Difference]:
                 for line in grant.lines:
                     if line.quantity and not line.is_cancelled and missing[line.sku]:
                         expected = f"no refund of {line.sku} while {missing[line.sku]} units are missing"
-                        yield Difference(case.part_key("grant", number), expected, line.quantity)
+                        yield Difference(case.child_key("grant", number), expected, line.quantity)

@@ -10,7 +10,7 @@ import msgspec
 from msgspec import Struct
 
 from services.admin.audit.findings import Difference, declare
-from services.admin.audit.orders.order_case import ORDER_CHECKS, Case
+from services.admin.audit.orders.order_case import ORDER_CHECKS, OrderRecords
 from services.admin.audit.view import KEYS_PER_READ, RECORD_KEY, View, batched
 from services.contracts.carts import CartState
 from services.contracts.orders import is_guest
@@ -65,7 +65,7 @@ async def check_responses(view: View) -> int:
     return response_count
 
 
-def _has_released_cart(case: Case) -> bool:
+def _has_released_cart(case: OrderRecords) -> bool:
     """Return whether the order has ever expired or been cancelled, even if a late transfer has since reopened it."""
     return case.order.state in ABORTED_ORDER_STATES or any(
         event.type in ("order.expired", "order.cancelled") for event in case.events
@@ -73,7 +73,7 @@ def _has_released_cart(case: Case) -> bool:
 
 
 @ORDER_CHECKS("ordered_cart")
-def ordered_cart(case: Case) -> Iterator[Difference]:
+def ordered_cart(case: OrderRecords) -> Iterator[Difference]:
     """An order and its cart refer to each other and belong to the same user. The cart can be reused once the order has
     expired or been cancelled."""
     cart, order = case.cart, case.order
@@ -84,7 +84,7 @@ def ordered_cart(case: Case) -> Iterator[Difference]:
 
 
 @ORDER_CHECKS("cart_lines")
-def cart_lines(case: Case) -> Iterator[Difference]:
+def cart_lines(case: OrderRecords) -> Iterator[Difference]:
     """An order contains the same products and quantities as the cart that it was placed from."""
     if case.cart is not None and (case.cart.order_id == case.order.id or not _has_released_cart(case)):
         expected = {line.sku: line.quantity for line in case.cart.lines}

@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from services.admin.audit.findings import Checks, Difference, declare
 from services.admin.audit.orders.goods import sum_quantities
-from services.admin.audit.orders.order_case import ORDER_CHECKS, Case
+from services.admin.audit.orders.order_case import ORDER_CHECKS, OrderRecords
 from services.admin.audit.orders.order_indexes import state_index_key
 from services.admin.audit.view import RECORD_KEY, View
 from services.orders.records.products import STOCK, UNITS, decode_adjustment, item_key, on_hand_key, unescape_sku
@@ -25,14 +25,14 @@ PRODUCT_CHECKS: Final = Checks["ProductStock"]()
 STOCK_KEY: Final = declare("stock_key", "A product's stock records consist only of counters and adjustments.")
 
 
-def _is_in_flight(case: Case) -> bool:
+def _is_in_flight(case: OrderRecords) -> bool:
     """Return whether an order was placed with an immediate payment, and has had no further events."""
     is_immediate = case.order.with_payment and case.order.reservation == "paying"
     return is_immediate and [event.type for event in case.events[1:]] == ["payment.authorising"]
 
 
 @ORDER_CHECKS("stock_in_flight")
-def stock_in_flight(case: Case) -> Iterator[Difference]:
+def stock_in_flight(case: OrderRecords) -> Iterator[Difference]:
     """The state index lists an order's units if and only if its immediate payment is still awaiting a result."""
     units = {line.sku: line.quantity for line in case.order.lines if line.is_counted and _is_in_flight(case)}
     expected = msgspec.json.encode(units) if units else b""
@@ -50,7 +50,7 @@ class ExpectedStock:
         self.shipped: Counter[str] = Counter()
         self.restocked: Counter[str] = Counter()
 
-    def add(self, case: Case) -> None:
+    def add(self, case: OrderRecords) -> None:
         """Add an order's quantities, ignoring lines whose stock was not tracked when the order was placed."""
         untracked = {line.sku for line in case.order.lines if not line.is_counted}
         unpaid = self.in_flight if _is_in_flight(case) else self.reserved

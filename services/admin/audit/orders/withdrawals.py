@@ -6,11 +6,11 @@ from collections.abc import Iterator
 
 from services.admin.audit.findings import Difference
 from services.admin.audit.orders.goods import sum_quantities
-from services.admin.audit.orders.order_case import ORDER_CHECKS, Case
+from services.admin.audit.orders.order_case import ORDER_CHECKS, OrderRecords
 
 
 @ORDER_CHECKS("withdrawal_history")
-def withdrawal_history(case: Case) -> Iterator[Difference]:
+def withdrawal_history(case: OrderRecords) -> Iterator[Difference]:
     """Each withdrawal has one event for its receipt, and another once it is applied or closed."""
     states = [withdrawal.state.value for withdrawal in case.order.withdrawals]
     counts = {"received": len(states), "decided": states.count("applied") + states.count("closed")}
@@ -20,7 +20,7 @@ def withdrawal_history(case: Case) -> Iterator[Difference]:
 
 
 @ORDER_CHECKS("withdrawal_applied")
-def withdrawal_applied(case: Case) -> Iterator[Difference]:
+def withdrawal_applied(case: OrderRecords) -> Iterator[Difference]:
     """The units of an applied withdrawal were cancelled or shipped, unless the whole order has ended."""
     if any(event.type in ("order.cancelling", "order.expired") for event in case.events):
         return

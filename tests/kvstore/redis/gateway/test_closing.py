@@ -50,13 +50,13 @@ async def gateway_and_client(path: Path) -> AsyncIterator[tuple[Gateway, Any]]:
         yield server, redis
 
 
-async def send_and_close(server: Gateway, data: bytes, *, resets: bool = False) -> None:
+async def send_and_close(server: Gateway, data: bytes, *, send_rst: bool = False) -> None:
     """Send `data` and close before the gateway accepts, then wait until it has released the connection."""
     connections = server.connections
     count, accepted = len(connections.by_id), connections.accepted_count
     with socket.create_connection(split_address(server.address)) as sock:
         sock.sendall(data)
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", resets, 0))
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", send_rst, 0))
     await until(lambda: connections.accepted_count > accepted and len(connections.by_id) == count)
 
 
@@ -74,9 +74,9 @@ async def send_and_close(server: Gateway, data: bytes, *, resets: bool = False) 
     ],
     ids=["no replies", "replies", "transactions", "scripts", "quit", "protocol error", "half a command"],
 )
-async def test_received_commands_run_after_disconnect(tmp_path: Path, commands: bytes, resets: bool) -> None:
+async def test_received_commands_run_after_disconnect(tmp_path: Path, commands: bytes, send_rst: bool) -> None:
     async with gateway_and_client(tmp_path) as (server, redis):
-        await send_and_close(server, commands, resets=resets)
+        await send_and_close(server, commands, send_rst=send_rst)
         assert await redis.get("n") == "200"
 
 
@@ -157,11 +157,11 @@ async def test_closed_connections_hold_slots_until_their_commands_finish(tmp_pat
 async def test_shutdown_runs_pending_commands_of_closed_connections(
     tmp_path: Path, is_close_seen: bool, count: int
 ) -> None:
-    async with secured_gateway(tmp_path) as (server, ops):
+    async with secured_gateway(tmp_path) as (server, admin_client):
         conn = await log_in(server, "first")
         conn.send(INCR * count)
         if is_close_seen:
             conn._connection.connection_lost(None)
         await server.stop()
-        with InProcessGateway(ops, Random(1)).connected() as redis:
+        with InProcessGateway(admin_client, Random(1)).connected() as redis:
             assert await redis.run((b"GET", b"n")) == [b"%d" % count]

@@ -218,7 +218,7 @@ async def test_publish_does_not_overtake_earlier_subscriptions(tmp_path: Path) -
                 publishing = asyncio.create_task(publisher.run((b"PUBLISH", b"c", b"hello")))
                 for _ in range(3):  # gives a premature PUBLISH time to complete
                     await store.put(b"later", b"")
-                message = asyncio.create_task(subscriber.pushed())
+                message = asyncio.create_task(subscriber.next_push())
                 may_read.set()
                 assert await publishing == [1]
                 await subscribing

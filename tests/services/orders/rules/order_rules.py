@@ -29,7 +29,7 @@ from demo.sandbox.adapter import CARD
 from kvstore.unstable import Job
 from services.admin.audit.findings import Findings
 from services.admin.audit.orders import orders as _order_checks  # noqa: F401 (registers the checks)
-from services.admin.audit.orders.order_case import ORDER_CHECKS, Case, DurableJobs
+from services.admin.audit.orders.order_case import ORDER_CHECKS, DurableJobs, OrderRecords
 from services.admin.audit.orders.order_indexes import attention_index_key, expected_order_number, state_index_key
 from services.admin.audit.orders.stock import PRODUCT_CHECKS, ExpectedStock, ProductStock
 from services.contracts.orders import CaptureMode, LineItem, Payout, RefundLine
@@ -712,13 +712,13 @@ class OrderRules(RuleBasedStateMachine):
             if payment.state == "voided":
                 assert account.state in ("voided", "declined", "lapsed")
 
-    def audit_case(self) -> Case:
+    def audit_case(self) -> OrderRecords:
         full_order = self.full_order()
         order = full_order.order
         states = [record.key for record in self.store.prefixed(b"orders/order-state/")]
         assert len(states) == 1
         attention = self.store.records.get(attention_index_key(order))
-        return Case(
+        return OrderRecords(
             key=b"orders/order/12",
             order=order,
             payments=tuple(full_order.payments.values()),
@@ -741,7 +741,7 @@ class OrderRules(RuleBasedStateMachine):
             open_returns=frozenset(record.key for record in self.store.prefixed(b"orders/open-return/")),
         )
 
-    def stocks(self, case: Case) -> list[ProductStock]:
+    def stocks(self, case: OrderRecords) -> list[ProductStock]:
         expected = ExpectedStock()
         expected.add(case)
         stocks = []

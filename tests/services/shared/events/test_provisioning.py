@@ -22,7 +22,7 @@ from tests.services.test_persistent_access import URL
 from tests.services.test_persistent_access import Subscriptions as SubscriptionApi
 from tests.support.shop.event_history import assert_has_type
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
-from tests.support.shop.programs import as_program
+from tests.support.shop.programs import client_for
 from tests.support.shop.shop import Person, Shop
 from tests.support.stores import embedded_store
 
@@ -35,7 +35,7 @@ async def provision(
     name: str = "Books",
     rotate: bool = False,
 ) -> str:
-    store = as_program(store, service)
+    store = client_for(store, service)
     return await Subscriptions(store, Delivery(store, EventLog(service)), ()).provision(name, (), token, rotate=rotate)
 
 

@@ -97,9 +97,9 @@ def test_replies_convert_to_the_same_lua_values_as_in_redis(engines: EnginePair,
         engines.run(script, [protocol], command.encode().split())
 
 
-def run(scripts: ScriptEngine, code: str, *args: bytes, is_read_only: bool = False) -> Reply:
+def run(engine: ScriptEngine, code: str, *args: bytes, is_read_only: bool = False) -> Reply:
     """Run a script whose commands all return `v`."""
-    return scripts.run(code.encode(), [], args, lambda command: b"v", is_read_only)
+    return engine.run(code.encode(), [], args, lambda command: b"v", is_read_only)
 
 
 def error_text(reply: Reply) -> str:

@@ -14,7 +14,7 @@ from services.orders.catalogue.import_export.importer import Importer, Report, o
 from services.orders.records.products import PRODUCTS, Product, decode_product
 from services.shared.events.sending import Networks
 from services.shared.store.ids import now_ms
-from tests.support.shop.programs import as_program
+from tests.support.shop.programs import client_for
 
 SHOPIFY = """\
 Handle,Title,Body (HTML),Vendor,Type,Tags,Published,Option1 Name,Option1 Value,Variant SKU,Variant Grams,Variant Inventory Tracker,Variant Inventory Qty,Variant Price,Variant Compare At Price,Variant Barcode,Image Src,Gift Card,SEO Title
@@ -53,7 +53,7 @@ async def run_import(
     file = await open_file(io.BytesIO(content.encode() if isinstance(content, str) else content), "EUR", started_ms)
     async with image_sources(directory, allowed_networks) as sources:
         with closing(file):
-            importer = Importer(as_program(store, "orders"), sources, None, started_ms, is_dry_run=is_dry_run)
+            importer = Importer(client_for(store, "orders"), sources, None, started_ms, is_dry_run=is_dry_run)
             async for batch in importer.batches(file):
                 report = report.with_batch(batch)
     return report

@@ -19,7 +19,7 @@ from services.shared.store.owners import Service
 from services.shared.work.jobs import queue_of
 from tests.services.orders.catalogue.import_export.files import read_products
 from tests.support.shop.job_runs import create_job_run, decode_job
-from tests.support.shop.programs import as_program
+from tests.support.shop.programs import client_for
 from tests.support.shop.shop import Person, Shop, problem
 
 FILE = "SKU,Name,Regular price,Stock\n" + "".join(f"s{index},P{index},1,5\n" for index in range(5)) + "bad,Bad,=x,5\n"
@@ -41,7 +41,7 @@ async def latest_import(shop: Shop, person: Person) -> Any:
 
 async def run_import_jobs(store: kvstore.Client) -> None:
     """Run the queued import jobs in a new worker."""
-    worker = as_program(store, "worker")
+    worker = client_for(store, "worker")
     for record in (await store.range(prefix=queue_of(Service.ORDERS).jobs_prefix)).records:
         if decode_job(record.value).kind == IMPORT_JOB:
             await OrderJobs(worker).handlers[IMPORT_JOB](create_job_run(worker, Service.ORDERS, record))
