@@ -110,12 +110,12 @@ def tls_cluster(
     request: pytest.FixtureRequest, pki: Pki, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Cluster]:
     """Yield a running cluster that requires TLS. It has one node unless the security campaign asks for more."""
-    from tests.campaigns.security.effort import get_effort
+    from tests.campaigns.security.run_options import get_run_options
     from tests.support.rig.cluster import Cluster
 
     cluster = Cluster(
         tmp_path_factory.mktemp("cluster"),
-        get_effort(request.config).nodes or 1,
+        get_run_options(request.config).nodes or 1,
         arguments=("--certs", str(pki.path)),
         certificates=pki.files("shop"),
     )

@@ -56,8 +56,8 @@ def main(
       SHOP_LANGUAGE         the default language, e.g. de. Must match across processes. Default: en
       SHOP_TIME_ZONE        the time zone, e.g. Europe/Berlin. Must match across processes. Default: UTC
 
-    Start both services with --trusted-proxy and the address of this machine. Otherwise they treat all visitors as one
-    client.
+    Start the user and order services with --trusted-proxy set to this machine's address. Otherwise they treat all
+    visitors as one client.
     """
     from services.pages.app import create_app, load_site
 

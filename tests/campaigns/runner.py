@@ -61,7 +61,7 @@ class Violation(Exception):
         self.message = message
 
 
-class Promise(msgspec.Struct, frozen=True):
+class Criterion(msgspec.Struct, frozen=True):
     """A pass criterion of a campaign, with the measured value and whether it was met."""
 
     text: str
@@ -102,7 +102,7 @@ class Campaign(ABC, Generic[OptionsT]):
         """Return the status line. This is called from another thread, so it must not modify state."""
         return ""
 
-    def promises(self) -> list[Promise]:
+    def pass_criteria(self) -> list[Criterion]:
         """Return the pass criteria, even if `execute` ended early. The campaign fails unless all are met."""
         return []
 
@@ -167,7 +167,7 @@ class Campaign(ABC, Generic[OptionsT]):
 
     @property
     def passed(self) -> bool:
-        return not self.violations and all(promise.kept for promise in self.promises())
+        return not self.violations and all(criterion.kept for criterion in self.pass_criteria())
 
     def main(self) -> int:
         """Run the campaign and write its report. Return 0 on success, 1 on failure, or 130 if interrupted.
@@ -183,8 +183,8 @@ class Campaign(ABC, Generic[OptionsT]):
         except asyncio.CancelledError:
             console.print("interrupted: no report")
             return 130
-        for promise in self.promises():
-            console.print(f"{'kept' if promise.kept else 'NOT KEPT'}: {promise.text}: {promise.measured}")
+        for criterion in self.pass_criteria():
+            console.print(f"{'kept' if criterion.kept else 'NOT KEPT'}: {criterion.text}: {criterion.measured}")
         for violation in self.violations:
             console.print(f"VIOLATION {violation}", style="bold red")
         self.write_report()
@@ -207,8 +207,10 @@ class Campaign(ABC, Generic[OptionsT]):
         )
 
     def _verdict(self) -> str:
-        missed = sum(not promise.kept for promise in self.promises())
-        return "PASSED." if self.passed else f"FAILED: {len(self.violations)} violations, {missed} broken promises."
+        missed = sum(not criterion.kept for criterion in self.pass_criteria())
+        return (
+            "PASSED." if self.passed else f"FAILED: {len(self.violations)} violations, {missed} broken pass_criteria."
+        )
 
     def markdown(self) -> str:
         lines = [f"# {self.title}", "", f"**{self._verdict()}** {self._start_date}; {_describe_machine()}.", ""]
@@ -216,9 +218,10 @@ class Campaign(ABC, Generic[OptionsT]):
         for violation in self.violations:
             lines += ["```", str(violation), "```", ""]
         if rows := [
-            (promise.text, promise.measured, "yes" if promise.kept else "**no**") for promise in self.promises()
+            (criterion.text, criterion.measured, "yes" if criterion.kept else "**no**")
+            for criterion in self.pass_criteria()
         ]:
-            lines += table("Promises", "promise | measured | kept", rows)
+            lines += table("Promises", "criterion | measured | kept", rows)
         return "\n".join([*lines, *self.details(), ""])
 
     def write_report(self) -> None:
@@ -228,7 +231,7 @@ class Campaign(ABC, Generic[OptionsT]):
             "started": self._start_date,
             "machine": _describe_machine(),
             "violations": list(map(str, self.violations)),
-            "promises": self.promises(),
+            "pass_criteria": self.pass_criteria(),
             "statistics": self.statistics(),
         }
         (self.out / "report.json").write_bytes(msgspec.json.format(msgspec.json.encode(report), indent=1))

@@ -12,7 +12,7 @@ from typing import Annotated, Literal
 import msgspec
 import pytest
 
-from tests.campaigns.runner import Campaign, Promise, option, run_concurrently
+from tests.campaigns.runner import Campaign, Criterion, option, run_concurrently
 
 pytestmark = pytest.mark.slow
 
@@ -43,8 +43,8 @@ class FakeCampaign(Campaign[Options]):
             signal.raise_signal(signal.SIGTERM)
         await asyncio.Event().wait()
 
-    def promises(self) -> list[Promise]:
-        return [Promise("enough", "3", self.options.end != "missed")]
+    def pass_criteria(self) -> list[Criterion]:
+        return [Criterion("enough", "3", self.options.end != "missed")]
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import pytest
 from argon2 import PasswordHasher
 
 import kvstore
-from tests.campaigns.security.effort import get_effort
+from tests.campaigns.security.run_options import get_run_options
 from tests.support.rig.cluster import Cluster
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.programs import service_clients
@@ -21,7 +21,7 @@ from tests.support.stores import embedded_store
 @pytest.fixture
 def target_cluster(request: pytest.FixtureRequest) -> Cluster | None:
     """Return the cluster under attack by `python -m tests.campaigns.security`, or None in a normal run."""
-    return request.getfixturevalue("tls_cluster") if get_effort(request.config).nodes else None
+    return request.getfixturevalue("tls_cluster") if get_run_options(request.config).nodes else None
 
 
 @pytest.fixture(autouse=True)

@@ -127,7 +127,7 @@ def _chargebacks_to_disputes(draft: Draft) -> None:
     for refund in list(draft.refunds.values()):
         if refund.origin is RefundOrigin.CHARGEBACK and refund.state is RefundState.SUCCEEDED:
             reverse(draft, refund, "now_a_dispute")
-            draft.move(draft.grants[refund.number], GrantEvent.WITHDRAW, set_off=0)
+            draft.transition_part(draft.grants[refund.number], GrantEvent.WITHDRAW, set_off=0)
             charged_back += refund.amount
     if charged_back:
         set_disputes(draft, charged_back, 0)
@@ -138,7 +138,7 @@ def _migrate_pending(draft: Draft, pending: Refund) -> None:
     """Approve a pending refund's grant. A refund that was only waiting for staff is replaced by an open grant."""
     grant = draft.grants[pending.number]
     if draft.payments[pending.attempt].flow.is_manual and not pending.to_credit:
-        draft.move(pending, RefundEvent.FAIL, failure=MIGRATED_TO_GRANT)
+        draft.transition_part(pending, RefundEvent.FAIL, failure=MIGRATED_TO_GRANT)
         refund_rules.adjust_refunded(draft, pending.attempt, -pending.amount)
         draft.set(refunds_pending=draft.order.refunds_pending - pending.amount)
         draft.put(grant, state=GrantState.OPEN)
@@ -205,5 +205,5 @@ def _grant_unpaid(draft: Draft) -> None:
     if amount > 0:
         grant = refund_rules.add_grant(draft, GrantOrigin.CANCELLATION, amount, refund_rules.REASON_CANCELLED, purpose)
         if not is_paused:
-            draft.move(grant, GrantEvent.OPEN)
+            draft.transition_part(grant, GrantEvent.OPEN)
             draft.flag_for_review(refund_rules.REFUND_BY_HAND)

@@ -234,7 +234,8 @@ def _first_payment_job(order: Order, size_bytes: int, payment: Payment, *, has_a
 
     The embedded snapshot contains no personal data, because the address is stored separately.
     """
-    has_copy = size_bytes <= _SNAPSHOT_BYTES_MAX and not order.text_key  # a dead letter must not keep an erased key
+    # Never copy the text key: a dead-lettered job could outlive an erasure.
+    has_copy = size_bytes <= _SNAPSHOT_BYTES_MAX and not order.text_key
     copy: dict[str, Any] = {_SNAPSHOT_ARGUMENT: _JobSnapshot(order, payment, has_address)} if has_copy else {}
     return jobs.put(Service.ORDERS, PAYMENT_JOB, job_subject(order.id, 1), due_ms=payment.created_ms, **copy)
 
@@ -329,7 +330,7 @@ class Draft:
             raise Problem("not_found", f"The order has no such {kind.machine.noun}")
         return part
 
-    def move(self, part: P, event: StrEnum, **changes: Any) -> P:
+    def transition_part(self, part: P, event: StrEnum, **changes: Any) -> P:
         """Transition a part and update its fields. Raises `Problem` `order_state`."""
         return self.put(part, state=part.machine.next(part.state, event), **changes)
 
@@ -389,9 +390,9 @@ class Draft:
             self.set(live_payment=0)
             queued = self.queued_payment
             if queued is not None and self.now_ms >= self.order.expires_ms:
-                self.move(queued, PaymentEvent.WITHDRAW, failure=WITHDRAWN)
+                self.transition_part(queued, PaymentEvent.WITHDRAW, failure=WITHDRAWN)
             elif queued is not None:
-                self.move(queued, PaymentEvent.SEND)
+                self.transition_part(queued, PaymentEvent.SEND)
                 self.schedule(PAYMENT_JOB, job_subject(self.order.id, queued.attempt))
             if self.order.needs_attention and not self.order.live_payment:  # a blocked late payment sets `paid_twice`
                 for other in self.payments.values():

@@ -213,7 +213,7 @@ def _missing_address_advice(draft: Draft) -> str:
 def deliver(draft: Draft, number: int) -> Shipment:
     """Mark a parcel as delivered, even if it was recorded as lost. Raises `Problem`: `not_found`, `order_state`."""
     before = draft.find(Shipment, number)
-    shipment = draft.move(before, ShipmentEvent.DELIVER, reason=before.reason if before.missing else "")
+    shipment = draft.transition_part(before, ShipmentEvent.DELIVER, reason=before.reason if before.missing else "")
     if before.state is ShipmentState.LOST:
         _undo_loss(draft, shipment)
     arrived = _match_lines(draft, shipment.goods)
@@ -327,12 +327,12 @@ def request_return(draft: Draft, items: tuple[LineItem, ...], reason: str) -> Re
 
 def approve_return(draft: Draft, number: int, note: str) -> Return:
     """Approve a requested return. Raises `Problem`: `not_found`, `order_state`."""
-    return draft.move(draft.find(Return, number), ReturnEvent.APPROVE, note=note)
+    return draft.transition_part(draft.find(Return, number), ReturnEvent.APPROVE, note=note)
 
 
 def reject_return(draft: Draft, number: int, note: str) -> Return:
     """Reject a requested return. Raises `Problem`: `not_found`, `order_state`."""
-    rejected = draft.move(draft.find(Return, number), ReturnEvent.REJECT, note=note)
+    rejected = draft.transition_part(draft.find(Return, number), ReturnEvent.REJECT, note=note)
     _remove_from_return(draft, rejected.lines)
     return rejected
 
@@ -342,7 +342,7 @@ def close_return(draft: Draft, number: int, note: str) -> Return:
 
     Raises `Problem`: `not_found`, `order_state`.
     """
-    closed = draft.move(draft.find(Return, number), ReturnEvent.CLOSE, note=note)
+    closed = draft.transition_part(draft.find(Return, number), ReturnEvent.CLOSE, note=note)
     _remove_from_return(draft, closed.awaited_lines)
     return closed
 

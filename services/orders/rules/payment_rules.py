@@ -270,7 +270,7 @@ def mark_paid(
         on_late_payment(draft, attempt, charge)
     else:
         if payment.state is PaymentState.AUTHORISED:
-            draft.move(payment, PaymentEvent.CAPTURE, capture_amount=due)
+            draft.transition_part(payment, PaymentEvent.CAPTURE, capture_amount=due)
         on_captured(draft, attempt, charge)
     return draft.put(draft.payments[attempt], reference=reference)
 
@@ -304,7 +304,7 @@ def abandon(draft: Draft, payment: Payment) -> None:
     may carry a stale snapshot from which a worker would still charge the card.
     """
     if payment.state is PaymentState.CREATED:
-        draft.move(payment, PaymentEvent.WITHDRAW, failure=WITHDRAWN)
+        draft.transition_part(payment, PaymentEvent.WITHDRAW, failure=WITHDRAWN)
     elif payment.state in (PaymentState.REQUIRES_ACTION, PaymentState.AUTHORISED):
         _void(draft, payment, is_unwanted=True)
     elif payment.state in IN_FLIGHT_STATES:
@@ -361,13 +361,13 @@ def on_no_response(draft: Draft, attempt: int) -> None:
     """Record that the outcome of the authorisation is unknown: the provider gave no usable response."""
     payment = draft.find(Payment, attempt)
     if payment.state is PaymentState.AUTHORISING:
-        draft.move(payment, PaymentEvent.GET_NO_ANSWER)
+        draft.transition_part(payment, PaymentEvent.GET_NO_ANSWER)
 
 
 def on_action_required(draft: Draft, attempt: int, action: RequiresAction) -> None:
     """Record that the customer has to act: on the provider's page, with a QR code, or by following instructions."""
     payment = draft.find(Payment, attempt)
-    draft.move(
+    draft.transition_part(
         payment,
         PaymentEvent.REQUIRE_ACTION,
         charge=action.charge_id,
@@ -417,7 +417,7 @@ def on_authorised(draft: Draft, attempt: int, charge: Charge) -> None:
     payment = draft.find(Payment, attempt)
     if charge.is_risky:
         draft.hold(HoldReason.PAYMENT_RISKY)
-    payment = draft.move(
+    payment = draft.transition_part(
         payment, PaymentEvent.AUTHORISE, charge=charge.id, authorised=charge.authorised, **_EMPTY_ACTION_FIELDS
     )
     order = draft.order
@@ -428,7 +428,7 @@ def on_authorised(draft: Draft, attempt: int, charge: Charge) -> None:
         confirm(draft)
         is_wanted = draft.order.state is OrderState.CONFIRMED
     if charge.captured:
-        draft.move(payment, PaymentEvent.CAPTURE, capture_amount=charge.captured)
+        draft.transition_part(payment, PaymentEvent.CAPTURE, capture_amount=charge.captured)
         on_captured(draft, attempt, charge)
     elif not is_wanted:
         abandon(draft, payment)
@@ -459,7 +459,9 @@ def on_declined(draft: Draft, attempt: int, code: str, detail: str, charge: str 
     """Record that the provider declined the payment. This is final."""
     payment = draft.find(Payment, attempt)
     charge = charge or payment.charge
-    draft.move(payment, PaymentEvent.DECLINE, failure=code, detail=detail, **_EMPTY_ACTION_FIELDS, charge=charge)
+    draft.transition_part(
+        payment, PaymentEvent.DECLINE, failure=code, detail=detail, **_EMPTY_ACTION_FIELDS, charge=charge
+    )
     settle(draft)
 
 
@@ -476,7 +478,7 @@ def on_captured(draft: Draft, attempt: int, charge: Charge) -> None:
     event = PaymentEvent.CAPTURE_ALL if is_full_capture else PaymentEvent.CAPTURE_PART
     draft.set(authorised=charge.authorised, captured=draft.order.captured + newly_captured)
     _reduce_uncharged(draft)
-    payment = draft.move(
+    payment = draft.transition_part(
         payment, event, charge=charge.id, authorised=charge.authorised, captured=charge.captured, **_EMPTY_ACTION_FIELDS
     )
     if draft.order.state is OrderState.PENDING_PAYMENT and charge.captured >= draft.order.owed:
@@ -519,7 +521,9 @@ def on_late_payment(draft: Draft, attempt: int, charge: Charge) -> None:
         draft.flag_for_review(PAID_TWICE)
         return
     draft.clear_flags(PAID_TWICE)
-    draft.move(draft.find(Payment, attempt), PaymentEvent.ARRIVE_LATE, capture_amount=charge.captured, failure="")
+    draft.transition_part(
+        draft.find(Payment, attempt), PaymentEvent.ARRIVE_LATE, capture_amount=charge.captured, failure=""
+    )
     if charge.refunded or charge.charged_back:
         reconcile_soon(draft, attempt)
     on_captured(draft, attempt, charge)
@@ -538,7 +542,7 @@ def on_capture_rejected(draft: Draft, attempt: int, charge: Charge | None = None
         on_authorisation_lost(draft, attempt)
         return
     event = PaymentEvent.CAPTURE_PART if payment.captured else PaymentEvent.REFUSE
-    payment = draft.move(payment, event, capture_amount=0)
+    payment = draft.transition_part(payment, event, capture_amount=0)
     order = draft.order
     if order.state not in (OrderState.CONFIRMED, OrderState.COMPLETED):
         abandon(draft, payment)
@@ -556,7 +560,7 @@ def on_authorisation_lost(draft: Draft, attempt: int) -> None:
     can have shipped yet, because shipping requires a capture.
     """
     payment = draft.find(Payment, attempt)
-    draft.move(payment, PaymentEvent.LAPSE, capture_amount=0, failure=HOLD_LOST)
+    draft.transition_part(payment, PaymentEvent.LAPSE, capture_amount=0, failure=HOLD_LOST)
     draft.set(authorised=0)
     if draft.order.state is OrderState.CONFIRMED and draft.order.owed:
         draft.hold_stock_as(StockHeld.RESERVED)
@@ -572,7 +576,7 @@ def on_voided(draft: Draft, attempt: int, charge: str = "") -> None:
     `charge` is the provider's charge id, which may have changed if the customer paid on the provider's page.
     """
     payment = draft.find(Payment, attempt)
-    draft.move(
+    draft.transition_part(
         payment, PaymentEvent.FINISH_VOID, **_EMPTY_ACTION_FIELDS, charge=payment.charge and (charge or payment.charge)
     )
     if payment.charge and payment.flow.may_arrive_late and not payment.flow.is_manual:

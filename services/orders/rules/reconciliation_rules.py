@@ -39,7 +39,7 @@ def reconcile(draft: Draft, attempt: int, charge: Charge) -> None:
         payment_rules.on_authorisation_lost(draft, attempt)
         return
     if charge.captured > payment.captured and PAYMENT.allows(payment.state, PaymentEvent.CAPTURE):
-        draft.move(payment, PaymentEvent.CAPTURE, capture_amount=charge.captured - payment.captured)
+        draft.transition_part(payment, PaymentEvent.CAPTURE, capture_amount=charge.captured - payment.captured)
         payment_rules.on_captured(draft, attempt, charge)
     shop_refunds = [
         refund for refund in _charge_refunds(draft.refunds.values(), attempt) if refund.origin is RefundOrigin.SHOP
@@ -141,5 +141,5 @@ def _record_double_refund(draft: Draft, attempt: int, charge: Charge) -> None:
 
 
 def reverse(draft: Draft, refund: Refund, failure: str) -> None:
-    draft.move(refund, RefundEvent.REVERSE, failure=failure)
+    draft.transition_part(refund, RefundEvent.REVERSE, failure=failure)
     refund_rules.adjust_refunded(draft, refund.attempt, -refund.amount)

@@ -212,7 +212,7 @@ def withdraw_grant(draft: Draft, number: int, note: str) -> Grant:
     A partly settled grant is replaced by one for the settled amount. Raises `Problem`: `not_found`, `order_state`.
     """
     grant = _find_outstanding(draft, number)
-    withdrawn = draft.move(grant, GrantEvent.WITHDRAW, note=note, paid_out=0, set_off=0)
+    withdrawn = draft.transition_part(grant, GrantEvent.WITHDRAW, note=note, paid_out=0, set_off=0)
     if grant.origin is GrantOrigin.STAFF:  # earlier deductions may have relied on it
         draft.set_lines(replace(line, deducted=0) for line in draft.order.lines)
         draft.set(shipping_deducted=0)
@@ -235,7 +235,7 @@ def rebalance(draft: Draft) -> None:
     apply_offsets(draft)
     for grant in [grant for grant in draft.grants.values() if grant.state is GrantState.APPROVED and grant.outstanding]:
         if draft.payments[draft.order.live_payment].flow.is_manual:
-            draft.move(grant, GrantEvent.OPEN)
+            draft.transition_part(grant, GrantEvent.OPEN)
             draft.flag_for_review(REFUND_BY_HAND)
         elif not draft.order.has_open_dispute:
             _pay(draft, grant, RefundEvent.REQUEST)
@@ -266,7 +266,7 @@ def apply_offsets(draft: Draft) -> None:
     from_dashboard = max(0, surplus - draft.order.disputes.lost)
     if from_dashboard < sum(grant.amount for grant in _provisional_grants(draft)):
         for grant in _provisional_grants(draft):
-            draft.move(grant, GrantEvent.WITHDRAW, set_off=0)
+            draft.transition_part(grant, GrantEvent.WITHDRAW, set_off=0)
     if uncovered := from_dashboard - sum(grant.amount for grant in _provisional_grants(draft)):
         add_grant(
             draft, GrantOrigin.PROVIDER, uncovered, HoldReason.REFUNDED_AT_PROVIDER.value, NO_PURPOSE, set_off=uncovered
@@ -295,7 +295,7 @@ def _update_grant(draft: Draft, before: Grant, **changes: int) -> Grant:
             payout.grant == after.number and payout.state is RefundState.PENDING for payout in draft.refunds.values()
         )
         event = GrantEvent.APPROVE if is_paying else GrantEvent.SETTLE
-    return draft.move(after, event) if event and GRANT.allows(after.state, event) else draft.put(after)
+    return draft.transition_part(after, event) if event and GRANT.allows(after.state, event) else draft.put(after)
 
 
 # --- payouts ----------------------------------------------------------------------------------------------------------
@@ -352,7 +352,7 @@ def adjust_refunded(draft: Draft, attempt: int, amount: int) -> None:
 
 
 def refund_succeeded(draft: Draft, number: int, provider_id: str) -> None:
-    payout = draft.move(draft.find(Refund, number), RefundEvent.SUCCEED, provider_id=provider_id)
+    payout = draft.transition_part(draft.find(Refund, number), RefundEvent.SUCCEED, provider_id=provider_id)
     draft.set(refunds_pending=draft.order.refunds_pending - payout.amount)
     _update_grant(draft, draft.grants[payout.grant])
     hold_if_refunded_twice(draft)
@@ -363,7 +363,7 @@ def refund_succeeded(draft: Draft, number: int, provider_id: str) -> None:
 def refund_failed(draft: Draft, number: int, code: str) -> None:
     """Record a failed refund and reopen its grant. This can happen days after the provider reported success."""
     before = draft.find(Refund, number)
-    draft.move(before, RefundEvent.FAIL, failure=code)
+    draft.transition_part(before, RefundEvent.FAIL, failure=code)
     adjust_refunded(draft, before.attempt, -before.amount)
     if before.state is RefundState.PENDING:
         draft.set(refunds_pending=draft.order.refunds_pending - before.amount)

@@ -245,7 +245,7 @@ class SubscriptionEndpoints:
 
         Events are listed oldest first, until they are replayed or expire from the log.
         """
-        return json_response(encode(await self._subscriptions.given_up(id, query)))
+        return json_response(encode(await self._subscriptions.list_dead_letters(id, query)))
 
     @post("/v1/subscriptions/{id}/given-up/{event}/replay", {202: SubscriptionBody}, **_ADMIN_COMMAND)
     async def replay_given_up_event(self, call: Call, id: Id, event: EventId) -> Response:
@@ -253,4 +253,4 @@ class SubscriptionEndpoints:
 
         Delivery is retried for another three days.
         """
-        return await self._subscriptions.replay_given_up(call.command, id, event)
+        return await self._subscriptions.replay_dead_letter(call.command, id, event)

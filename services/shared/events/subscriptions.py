@@ -1,8 +1,8 @@
 """Event subscriptions for third-party services, created by an admin or by the `subscribe` command.
 
 A subscription has two credentials, each shown only once. The *token* grants read access to events, and is stored as a
-hash. The *secret* signs webhooks, and is stored encrypted. If the admin who saw them or chose the URL loses the role,
-the subscription is suspended until they are rotated.
+hash. The *secret* signs webhooks, and is stored encrypted. If the admin who received them or set the URL is demoted,
+the subscription is suspended until its credentials are rotated.
 
 Every change is audited. Audit entries record only the URL's host, because some receivers put a password in the path.
 """
@@ -188,7 +188,7 @@ class Subscriptions:
             [await self._body(sub, decode_progress(record.value)) for sub, record in pairs if record]
         )
 
-    async def given_up(self, subscription_id: int, query: PageQuery) -> Page[GivenUpBody]:
+    async def list_dead_letters(self, subscription_id: int, query: PageQuery) -> Page[GivenUpBody]:
         """Return a page of dead-lettered events, oldest first."""
         page = await read_page(self._store, (await self._load(subscription_id)).keys.given_up, query)
         return page.with_items(body_of(GivenUpBody, decode_undelivered(record.value)) for record in page.data)
@@ -319,7 +319,7 @@ class Subscriptions:
 
         return await self._run(command, subscription_id, attempt)
 
-    async def replay_given_up(self, command: IdempotentRequest, subscription_id: int, event_id: str) -> Response:
+    async def replay_dead_letter(self, command: IdempotentRequest, subscription_id: int, event_id: str) -> Response:
         """Requeue a dead-lettered event with a fresh retry period."""
 
         async def attempt(stored: _StoredSubscription) -> Attempt:

@@ -208,7 +208,7 @@ class Accounts:
                 value = await personal_data(self._store, Service.USERS).encode(rehashed, user_id)
                 success.append(kvstore.Put(user_key(user_id), value))
             result = await self._store.txn(
-                compare=[*snapshot.unchanged(user_id), *(increment.unchanged for increment in increments)],
+                compare=[*snapshot.preconditions(user_id), *(increment.unchanged for increment in increments)],
                 success=success,
                 failure=[*snapshot_reads(user_id), *(kvstore.Range(increment.counter.key) for increment in increments)],
             )

@@ -67,7 +67,7 @@ class AccountSnapshot(Struct, frozen=True):
         )
         return cls(stored, addresses, revision_of(addresses_record), results[2])
 
-    def unchanged(self, user_id: int) -> list[kvstore.Compare]:
+    def preconditions(self, user_id: int) -> list[kvstore.Compare]:
         start = sessions_prefix(user_id)
         end, count, next_revision = kvstore.prefix_end(start), len(self.sessions.records), self.sessions.revision + 1
         return [

@@ -30,7 +30,7 @@ from tests.campaigns.chaos.report import PLOT_FILENAME, Statistics, compute_stat
 from tests.campaigns.chaos.schedule import ROUND, PlannedFault, filter_names, only_leader_kills, schedule
 from tests.campaigns.runner import (
     Campaign,
-    Promise,
+    Criterion,
     Violation,
     checking,
     format_duration,
@@ -301,25 +301,25 @@ class Chaos(Campaign[Options]):
             f"{self.leader_kills} leader kills  worst gap {gap_s:.2f} s ({kind}){self._active_fault_suffix()}"
         )
 
-    def promises(self) -> list[Promise]:
+    def pass_criteria(self) -> list[Criterion]:
         comparison = f"digest `{self.digest[:16]}…` on all nodes" if self.digest else "not compared"
         results = evaluate_availability(self.spans, self.options) if self._plan is None else []
         if self._plan is None and self.options.minutes >= FULL_COVERAGE_MINUTES:
             missing = "; ".join(self._missing_kinds)
             results.append(
-                Promise("every kind of fault and event occurs", f"missing: {missing or 'none'}", not missing)
+                Criterion("every kind of fault and event occurs", f"missing: {missing or 'none'}", not missing)
             )
-            results.append(Promise(SCRUB_EVENT, f"{self.counts[SCRUB_EVENT]} times", self.counts[SCRUB_EVENT] > 0))
+            results.append(Criterion(SCRUB_EVENT, f"{self.counts[SCRUB_EVENT]} times", self.counts[SCRUB_EVENT] > 0))
         if self._plan is None and self.losses_s:
             text, lost_s = f"at most {DATA_LOSS_MAX_S:g} s of writes are lost if all nodes fail", max(self.losses_s)
-            results.append(Promise(text, f"{lost_s:.2f} s", lost_s <= DATA_LOSS_MAX_S))
+            results.append(Criterion(text, f"{lost_s:.2f} s", lost_s <= DATA_LOSS_MAX_S))
         return [
             *results,
             *(
-                Promise(f"`{name}` histories are consistent", f"{n} checked", True)
+                Criterion(f"`{name}` histories are consistent", f"{n} checked", True)
                 for name, n in sorted(self.checked_histories.items())
             ),
-            Promise("replicas equal at the end", comparison, bool(self.digest)),
+            Criterion("replicas equal at the end", comparison, bool(self.digest)),
         ]
 
     def statistics(self) -> Statistics:
@@ -347,21 +347,25 @@ KILLS_FOR_P95 = 20
 DISK_FAULT_OUTAGE_MAX_S = 5.0
 
 
-def evaluate_availability(spans: Sequence[FaultSpan], options: Options) -> list[Promise]:
+def evaluate_availability(spans: Sequence[FaultSpan], options: Options) -> list[Criterion]:
     kill_gaps = sorted(span.unavailable_s for span in spans if span.kind == KillLeader.kind)
     kills_min = int(LEADER_KILLS_PER_MINUTE * options.minutes)
     results = []
     if not options.only:
-        results.append(Promise(f"at least {kills_min} leader kills", str(len(kill_gaps)), len(kill_gaps) >= kills_min))
+        results.append(
+            Criterion(f"at least {kills_min} leader kills", str(len(kill_gaps)), len(kill_gaps) >= kills_min)
+        )
     if len(kill_gaps) >= KILLS_FOR_P95:
         p95_s = percentile(kill_gaps, 0.95)
         text = f"p95 unavailability after a leader kill is under {FAILOVER_P95_S:g} s"
-        results.append(Promise(text, f"{p95_s:.2f} s", p95_s < FAILOVER_P95_S))
+        results.append(Criterion(text, f"{p95_s:.2f} s", p95_s < FAILOVER_P95_S))
     if kill_gaps:
         text = f"unavailability after a leader kill is never over {FAILOVER_MAX_S:g} s"
-        results.append(Promise(text, f"longest {kill_gaps[-1]:.2f} s", kill_gaps[-1] <= FAILOVER_MAX_S))
+        results.append(Criterion(text, f"longest {kill_gaps[-1]:.2f} s", kill_gaps[-1] <= FAILOVER_MAX_S))
     disk_kinds = {entry.fault.kind for entry in ROUND if issubclass(entry.fault, DiskFault)}
     if gaps := [span.unavailable_s for span in spans if span.kind in disk_kinds]:
         text = f"writes resume within {DISK_FAULT_OUTAGE_MAX_S:g} s when a disk hangs or is damaged"
-        results.append(Promise(text, f"longest {max(gaps):.2f} s of {len(gaps)}", max(gaps) <= DISK_FAULT_OUTAGE_MAX_S))
+        results.append(
+            Criterion(text, f"longest {max(gaps):.2f} s of {len(gaps)}", max(gaps) <= DISK_FAULT_OUTAGE_MAX_S)
+        )
     return results

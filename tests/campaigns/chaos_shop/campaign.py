@@ -46,7 +46,7 @@ from tests.campaigns.chaos_shop.stripe_server import RATES as STRIPE_RATES
 from tests.campaigns.chaos_shop.stripe_server import FailingStripe
 from tests.campaigns.runner import (
     Campaign,
-    Promise,
+    Criterion,
     Violation,
     checking,
     format_duration,
@@ -100,12 +100,12 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     """The interval between restocks, chosen so that demand exceeds supply."""
     think_s: float = 6.0
     """A shopper's think time after viewing a product. On two cores, this leaves enough CPU for restarts."""
-    patience_s: float = 20.0
-    service_pause_s: float = 6.0
-    """The mean delay between service kills. `store_pause_s` is the same for store nodes."""
-    store_pause_s: float = 12.0
+    shopper_timeout_s: float = 20.0
+    service_kill_interval_s: float = 6.0
+    """The mean delay between service kills. `store_kill_interval_s` is the same for store nodes."""
+    store_kill_interval_s: float = 12.0
     pay_within_minutes: float = 0.75
-    orders_after: int = 50
+    final_order_count: int = 50
     """The number of orders that must be confirmed after the last fault."""
 
 
@@ -114,19 +114,19 @@ class Statistics(msgspec.Struct, kw_only=True):
 
     kills: dict[str, int] = {}
     outages: list[OutageResult] = []
-    ends_arrived: dict[str, int] = {}
-    ends_missing: int = 0
-    longest_arrival_s: float = 0.0
+    revocations_propagated: dict[str, int] = {}
+    revocations_pending: int = 0
+    max_propagation_s: float = 0.0
     failures: dict[str, int] = {}
-    kinds: dict[str, int] = {}
-    sums: dict[str, tuple[int, int]] = {}
-    parked: dict[str, int] = {}
-    quiet_after_s: float = 0.0
-    confirmed_after: int = 0
+    scenario_counts: dict[str, int] = {}
+    net_totals: dict[str, tuple[int, int]] = {}
+    dead_letters: dict[str, int] = {}
+    time_to_idle_s: float = 0.0
+    final_orders_confirmed: int = 0
     shoppers: ShoppersReport | None = None
     audit: Any = None
-    faults_lasted_s: float = 0.0
-    lasted_s: float = 0.0
+    fault_duration_s: float = 0.0
+    duration_s: float = 0.0
 
 
 class World(NamedTuple):
@@ -139,7 +139,7 @@ class World(NamedTuple):
     provider: ProviderControl
     stripe: FailingStripe
     late_events: LateEvents
-    mails: EmailServer
+    mail_server: EmailServer
 
 
 class ShopChaos(Campaign[Options]):
@@ -151,7 +151,7 @@ class ShopChaos(Campaign[Options]):
         self.simulation: Simulation | None = None
         self._kills_min = int(KILLS_PER_MINUTE * options.minutes)
         self._orders_min = int(ORDERS_PER_MINUTE * options.minutes)
-        self._lane_locks = (asyncio.Lock(), asyncio.Lock())  # an outage holds both
+        self._kill_schedule_locks = (asyncio.Lock(), asyncio.Lock())  # an outage holds both
 
     @property
     def processes_killed(self) -> int:
@@ -197,7 +197,7 @@ class ShopChaos(Campaign[Options]):
                     mail_server.rcpt_reply = lambda: SMTP_OK
                     await run_concurrently(self._run_final_checks(world), background=[departing_users.watch(store)])
                     await self._check_emails(store, mail_server)
-            self.stats.lasted_s = self.now()
+            self.stats.duration_s = self.now()
             self._check_processes(shop)
             if stripe.errors:
                 self.add_violation("the fake Stripe recorded errors", "\n".join(stripe.errors[:_EXAMPLES_MAX]))
@@ -216,7 +216,7 @@ class ShopChaos(Campaign[Options]):
             restock_s=options.restock_s,
             packers=4,
             think_s=options.think_s,
-            patience_s=options.patience_s,
+            patience_s=options.shopper_timeout_s,
         )
 
     # --- faults -------------------------------------------------------------------------------------------------------
@@ -232,14 +232,14 @@ class ShopChaos(Campaign[Options]):
         self.log(f"starting {options.shoppers} shoppers and fault injection")
         duration_s = 60 * options.minutes
         kill_schedules = (
-            kill_schedule(options.seed, SERVICE_ROUND, options.service_pause_s),
-            kill_schedule(options.seed, STORE_ROUND, options.store_pause_s),
+            kill_schedule(options.seed, SERVICE_ROUND, options.service_kill_interval_s),
+            kill_schedule(options.seed, STORE_ROUND, options.store_kill_interval_s),
         )
         faults = [
             self._run_kills(shop, provider, kills, lock, duration_s)
-            for kills, lock in zip(kill_schedules, self._lane_locks, strict=True)
+            for kills, lock in zip(kill_schedules, self._kill_schedule_locks, strict=True)
         ]
-        faults.append(self._email_outage(world.mails, duration_s))
+        faults.append(self._email_outage(world.mail_server, duration_s))
         if options.has_outages:
             faults.append(
                 self._run_outages(shop, lambda: _count_sales(simulation) + departing_users.counts, duration_s)
@@ -258,7 +258,7 @@ class ShopChaos(Campaign[Options]):
         )
         await provider.poll()
         self.stats.failures = provider.counts
-        self.stats.faults_lasted_s = self.now()
+        self.stats.fault_duration_s = self.now()
 
     async def _run_kills(
         self, shop: Shop, provider: ProviderControl, kills: Iterator[Kill], lock: asyncio.Lock, duration_s: float
@@ -276,7 +276,7 @@ class ShopChaos(Campaign[Options]):
             return deadline - self.now() if self.processes_killed >= self._kills_min else math.inf
 
         for kill in kills:
-            await asyncio.sleep(max(0.0, min(kill.pause_s, remaining_s())))
+            await asyncio.sleep(max(0.0, min(kill.delay_s, remaining_s())))
             async with lock:
                 if remaining_s() <= 0:
                     return
@@ -305,7 +305,7 @@ class ShopChaos(Campaign[Options]):
     async def _run_outages(self, shop: Shop, count_work: Callable[[], Counter[str]], duration_s: float) -> None:
         for outage, start_s, down_s in schedule(self.options.seed, duration_s):
             await asyncio.sleep(start_s - self.now())
-            async with self._lane_locks[0], self._lane_locks[1]:
+            async with self._kill_schedule_locks[0], self._kill_schedule_locks[1]:
                 with checking(f"a killed process did not restart (outage of {outage.name})"):
                     await self._run_outage(shop, outage, down_s, count_work)
 
@@ -350,8 +350,11 @@ class ShopChaos(Campaign[Options]):
         with suppress(AssertionError):  # reported in detail below
             await until(all_propagated, PROPAGATION_TIMEOUT_S, "all revocations to reach the order service")
         stats = self.stats
-        stats.ends_arrived, stats.ends_missing = dict(departing_users.propagated), len(departing_users.pending)
-        stats.longest_arrival_s = departing_users.longest_delay_s
+        stats.revocations_propagated, stats.revocations_pending = (
+            dict(departing_users.propagated),
+            len(departing_users.pending),
+        )
+        stats.max_propagation_s = departing_users.longest_delay_s
         if departing_users.pending:
             self.add_violation(
                 "user events did not reach the order service",
@@ -369,9 +372,11 @@ class ShopChaos(Campaign[Options]):
         async with shop.clusters[Service.USERS].client() as accounts_store:
             stores = {Service.USERS: accounts_store, Service.ORDERS: store}
             await self._wait_until_idle(stores, world)
-            self.stats.quiet_after_s = self.now() - healed_at
-            self.log(f"idle after {self.stats.quiet_after_s:.0f} s; placing {self.options.orders_after} more orders")
-            self.stats.confirmed_after = await self._place_final_orders(simulation)
+            self.stats.time_to_idle_s = self.now() - healed_at
+            self.log(
+                f"idle after {self.stats.time_to_idle_s:.0f} s; placing {self.options.final_order_count} more orders"
+            )
+            self.stats.final_orders_confirmed = await self._place_final_orders(simulation)
             self.log("running reconciliation early, to find payments whose webhooks were lost")
             with checking("reconciliation did not finish"):
                 await fast_forward_reconciliation(store, IDLE_TIMEOUT_S)
@@ -393,8 +398,8 @@ class ShopChaos(Campaign[Options]):
             ]
             if double_charged := await books.find_double_charges(all_books, late_events.refunded_duplicates):
                 self.add_violation("paid twice", f"orders {double_charged[:_EXAMPLES_MAX]}")
-            self.stats.sums = await books.net_totals(store, all_books)
-            self.stats.kinds = await count_scenarios(store, simulation.tally.outcomes) | {
+            self.stats.net_totals = await books.net_totals(store, all_books)
+            self.stats.scenario_counts = await count_scenarios(store, simulation.tally.outcomes) | {
                 "an order is put on hold": len(late_events.holds),
                 **restore_counts,
                 "a late payment causes a double charge": len(late_events.refunded_duplicates),
@@ -402,8 +407,8 @@ class ShopChaos(Campaign[Options]):
                 "an email arrives": len(mail_server.mails),
                 "an email is sent while the mail server is down": mail_server.aborted_deliveries,
             }
-            self.stats.parked = await _count_dead_letters(stores)
-        unknown_reasons = sorted(set(self.stats.parked) - set(DEAD_LETTER_REASONS))
+            self.stats.dead_letters = await _count_dead_letters(stores)
+        unknown_reasons = sorted(set(self.stats.dead_letters) - set(DEAD_LETTER_REASONS))
         if unknown_reasons:
             self.add_violation("unknown dead-letter reason", ", ".join(unknown_reasons))
         await self._check_revocations(departing_users)
@@ -454,10 +459,10 @@ class ShopChaos(Campaign[Options]):
         """Place and pay orders from each account in turn, and return how many were confirmed."""
         staff, skus = simulation.staff_account, simulation.skus
         for sku in skus:
-            body = {"delta": self.options.orders_after, "reason": "enough for all"}
+            body = {"delta": self.options.final_order_count, "reason": "enough for all"}
             await staff.command("/v1/products/{}/stock", sku, key=uuid.uuid4().hex, body=body)
         confirmed = await asyncio.gather(
-            *(self._place_final_order(simulation, number) for number in range(self.options.orders_after))
+            *(self._place_final_order(simulation, number) for number in range(self.options.final_order_count))
         )
         missing = confirmed.count(False)
         if missing:
@@ -530,16 +535,16 @@ class ShopChaos(Campaign[Options]):
         duration = format_duration(60 * self.options.minutes)
         return f"of {duration}  {orders} orders  {self.processes_killed} kills  {errors} errors"
 
-    def promises(self) -> list[Promise]:
+    def pass_criteria(self) -> list[Criterion]:
         minutes, stats = self.options.minutes, self.stats
         orders = stats.shoppers.orders_placed if stats.shoppers is not None else 0
         rarest_failure = min(stats.failures, key=lambda kind: stats.failures[kind], default="")
         rarest_count = stats.failures.get(rarest_failure, 0)
         orders_min, kills_min = self._orders_min, self._kills_min
         failures_min = int(FAILURES_PER_MINUTE * minutes)
-        final_orders_min = self.options.orders_after
+        final_orders_min = self.options.final_order_count
         violated_rules = {violation.rule for violation in self.violations}
-        dead_letters = ", ".join(f"{count} × {code}" for code, count in stats.parked.items()) or "none"
+        dead_letters = ", ".join(f"{count} × {code}" for code, count in stats.dead_letters.items()) or "none"
         visit_summary, is_error_free, audit_summary, is_clean = "not read back", False, "not audited", False
         if (shoppers := stats.shoppers) is not None:
             visit_summary = (
@@ -552,58 +557,60 @@ class ShopChaos(Campaign[Options]):
             )
             is_clean = bool(audit["is_clean"])
         revocations_min = max(1, int(REVOCATIONS_PER_MINUTE * minutes))
-        propagated = {kind: stats.ends_arrived.get(kind, 0) for kind in ("erasures", "ended sessions")}
-        uncovered = [kind for kind, count in stats.kinds.items() if not count]
-        coverage = f"{len(stats.kinds) - len(uncovered)} of {len(stats.kinds)}" + "".join(
+        propagated = {kind: stats.revocations_propagated.get(kind, 0) for kind in ("erasures", "ended sessions")}
+        uncovered = [kind for kind, count in stats.scenario_counts.items() if not count]
+        coverage = f"{len(stats.scenario_counts) - len(uncovered)} of {len(stats.scenario_counts)}" + "".join(
             f"; missing: {kind}" for kind in uncovered
         )
         return [
-            *(map(self._outage_promise, OUTAGES) if self.options.has_outages else ()),
-            Promise(
+            *(map(self._outage_criterion, OUTAGES) if self.options.has_outages else ()),
+            Criterion(
                 f"all erasures and sign-outs reach the order service, at least {revocations_min} of each",
                 f"{' and '.join(f'{count} {kind}' for kind, count in propagated.items())} within "
-                f"{stats.longest_arrival_s:.0f} s, {stats.ends_missing} missing",
-                min(propagated.values()) >= revocations_min and not stats.ends_missing,
+                f"{stats.max_propagation_s:.0f} s, {stats.revocations_pending} missing",
+                min(propagated.values()) >= revocations_min and not stats.revocations_pending,
             ),
-            Promise(f"at least {orders_min} orders", str(orders), orders >= orders_min),
-            Promise(f"at least {kills_min} kills", str(self.processes_killed), self.processes_killed >= kills_min),
-            Promise(
+            Criterion(f"at least {orders_min} orders", str(orders), orders >= orders_min),
+            Criterion(f"at least {kills_min} kills", str(self.processes_killed), self.processes_killed >= kills_min),
+            Criterion(
                 f"each provider failure occurs at least {failures_min} times",
                 f"{rarest_count} × {rarest_failure} (the rarest of {len(stats.failures)} failure types)",
                 rarest_count >= failures_min and bool(rarest_failure),
             ),
-            Promise(
+            Criterion(
                 f"{final_orders_min} orders confirmed after the last fault",
-                str(stats.confirmed_after),
-                stats.confirmed_after >= final_orders_min,
+                str(stats.final_orders_confirmed),
+                stats.final_orders_confirmed >= final_orders_min,
             ),
-            Promise("shoppers had no errors, and nothing acknowledged is lost", visit_summary, is_error_free),
-            Promise(
+            Criterion("shoppers had no errors, and nothing acknowledged is lost", visit_summary, is_error_free),
+            Criterion(
                 "dead letters have known reasons", dead_letters, "unknown dead-letter reason" not in violated_rules
             ),
-            Promise(
-                "idle after the last fault", f"{stats.quiet_after_s:.0f} s", "jobs are still due" not in violated_rules
+            Criterion(
+                "idle after the last fault", f"{stats.time_to_idle_s:.0f} s", "jobs are still due" not in violated_rules
             ),
-            Promise("the audit is clean", audit_summary, is_clean),
-            Promise("no order is paid twice", "according to the providers' books", "paid twice" not in violated_rules),
-            Promise(
+            Criterion("the audit is clean", audit_summary, is_clean),
+            Criterion(
+                "no order is paid twice", "according to the providers' books", "paid twice" not in violated_rules
+            ),
+            Criterion(
                 "the export's totals match each provider's books",
                 ", ".join(
                     f"{name}: {ours} cents exported, {theirs} at the provider"
-                    for name, (ours, theirs) in stats.sums.items()
+                    for name, (ours, theirs) in stats.net_totals.items()
                 ),
-                bool(stats.sums) and all(ours == theirs for ours, theirs in stats.sums.values()),
+                bool(stats.net_totals) and all(ours == theirs for ours, theirs in stats.net_totals.values()),
             ),
-            Promise(
+            Criterion(
                 f"every scenario occurs, if the campaign lasts at least {FULL_COVERAGE_MINUTES:g} minutes",
                 coverage,
-                bool(stats.kinds) and not (uncovered and minutes >= FULL_COVERAGE_MINUTES),
+                bool(stats.scenario_counts) and not (uncovered and minutes >= FULL_COVERAGE_MINUTES),
             ),
         ]
 
-    def _outage_promise(self, outage: Outage) -> Promise:
+    def _outage_criterion(self, outage: Outage) -> Criterion:
         results = [result for result in self.stats.outages if result.name == outage.name]
-        return Promise(
+        return Criterion(
             f"{'sales' if outage.service is Service.USERS else 'sign-ins'} continue while {outage.name} is down",
             "; ".join(map(str, results)) or "no outage",
             bool(results) and all(result.kept_working for result in results),
@@ -615,7 +622,7 @@ class ShopChaos(Campaign[Options]):
     def details(self) -> list[str]:
         stats = self.stats
         lines = table("Kills (SIGKILL), by process", "killed | processes", sorted(stats.kills.items()))
-        lines += table("Scenarios", "scenario | count", stats.kinds.items())
+        lines += table("Scenarios", "scenario | count", stats.scenario_counts.items())
         lines += table("Provider failures", "failure | count (lower bound)", stats.failures.items())
         if (shoppers := stats.shoppers) is not None:
             lines += table("Visits", "outcome | count", shoppers.outcomes.items())

@@ -49,13 +49,13 @@ class Kill(NamedTuple):
     """A scheduled kill. `rng` picks the victim if the target has several candidates."""
 
     target: Target
-    pause_s: float
+    delay_s: float
     down_s: float
     rng: Random
 
 
-def kill_schedule(seed: int, per_round: dict[Target, int], pause_s: float) -> Iterator[Kill]:
+def kill_schedule(seed: int, per_round: dict[Target, int], delay_s: float) -> Iterator[Kill]:
     rng = Random(f"{seed} {' '.join(target.name for target in per_round)}")
     for target in shuffled_rounds(rng, per_round):
-        down_s, delay_s = rng.uniform(*target.down_s), rng.uniform(0.5, 1.5) * pause_s
+        down_s, delay_s = rng.uniform(*target.down_s), rng.uniform(0.5, 1.5) * delay_s
         yield Kill(target, delay_s, down_s, Random(rng.getrandbits(32)))

@@ -19,7 +19,7 @@ from typing import Final
 import pytest
 
 from tests.campaigns.security.attacks import Attack, load_attacks
-from tests.campaigns.security.effort import EFFORT, Effort
+from tests.campaigns.security.run_options import RUN_OPTIONS, RunOptions
 from tests.support.imports import ROOT
 
 DEFAULT_NODE_COUNT: Final = 3
@@ -30,9 +30,9 @@ FUZZ_TESTS: Final = "campaigns/security/test_ports.py"
 class Reporter:
     """A pytest plugin that groups tests by attack, and prints a verdict after each attack's last test."""
 
-    def __init__(self, selected: Iterable[Attack], run_options: Effort) -> None:
+    def __init__(self, selected: Iterable[Attack], run_options: RunOptions) -> None:
         self._attacks = list(selected)
-        self._effort = run_options
+        self._run_options = run_options
         self._remaining: Counter[str] = Counter()
         self._attack_by_test: dict[str, Attack] = {}
         self._notes: defaultdict[str, list[str]] = defaultdict(list)
@@ -41,7 +41,7 @@ class Reporter:
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_configure(self, config: pytest.Config) -> None:
-        config.stash[EFFORT] = self._effort
+        config.stash[RUN_OPTIONS] = self._run_options
 
     @pytest.hookimpl(trylast=True)
     def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -100,7 +100,7 @@ def main(arguments: list[str]) -> int:
     tests = [test for attack in selected_attacks for test in attack.tests]
     fuzz_test_count = sum(test.startswith(FUZZ_TESTS) for test in tests)
     seconds = 60 * options.minutes / max(1, fuzz_test_count)
-    reporter = Reporter(selected_attacks, Effort(nodes=options.nodes, seed=options.seed, seconds=seconds))
+    reporter = Reporter(selected_attacks, RunOptions(nodes=options.nodes, seed=options.seed, seconds=seconds))
     quiet_options = ["-qq", "--no-header", "--no-summary", "--tb=short", "-p", "no:cacheprovider", "-p", "no:xdist"]
     quiet_options += ["-o", "console_output_style=classic"]
     timeout_s = 600 + int(seconds)

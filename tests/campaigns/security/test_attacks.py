@@ -6,7 +6,7 @@ from typing import Any, cast
 
 from tests.campaigns.security.__main__ import Reporter
 from tests.campaigns.security.attacks import TESTS, Attack, load_attacks
-from tests.campaigns.security.effort import Effort
+from tests.campaigns.security.run_options import RunOptions
 from tests.support.imports import ROOT
 
 
@@ -29,7 +29,7 @@ def test_failing_test_is_reported_as_a_successful_attack() -> None:
     good = Attack("good", "read a letter", "It is sealed", ("a.py::test_seal",))
     bad = Attack("bad", "open a listener", "It is locked", ("a.py::test_lock", "b.py"))
     untried = Attack("untried", "use a tool", "It is not here", ("c.py",))
-    reporter = Reporter([good, bad, untried], Effort())
+    reporter = Reporter([good, bad, untried], RunOptions())
     items = [
         SimpleNamespace(nodeid=f"tests/{test}")
         for test in ("b.py::test_key", "a.py::test_lock[1]", "a.py::test_lock[2]", "a.py::test_seal", "c.py::test_tool")

@@ -31,8 +31,8 @@ from kvstore.raft.wire import messages
 from kvstore.raft.wire.connection import Hello, Identity, Purpose
 from kvstore.system.tls.certificates import CertificateFiles, node_contexts
 from kvstore.system.tls.transport import HANDSHAKE_TIMEOUT_S
-from tests.campaigns.security.effort import get_effort
 from tests.campaigns.security.malformed import mutate, random_value
+from tests.campaigns.security.run_options import get_run_options
 from tests.kvstore.raft.wire import test_transport
 from tests.kvstore.system.tls import test_tls
 from tests.support.fakes.pki import Pki
@@ -53,7 +53,7 @@ def cases(request: pytest.FixtureRequest) -> Cases:
 
     def generate(minimum: int) -> Iterator[Random]:
         count = 0
-        for seed, rng in get_effort(request.config).cases(minimum):
+        for seed, rng in get_run_options(request.config).cases(minimum):
             count += 1
             print(f"case --seed {seed}")  # pytest shows it if the case fails
             started_at = time.process_time()

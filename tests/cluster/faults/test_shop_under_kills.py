@@ -13,8 +13,8 @@ from tests.campaigns.chaos_shop.outages import OUTAGES, schedule
 
 async def test_shop_is_consistent_after_kills_and_provider_failures(tmp_path: Path) -> None:
     options = Options(
-        minutes=0.15, shoppers=20, accounts=6, hot_products=5, think_s=0.2, patience_s=3.0, service_pause_s=1.5,
-        store_pause_s=2.0, pay_within_minutes=0.1, orders_after=6, seed=3, has_outages=False,
+        minutes=0.15, shoppers=20, accounts=6, hot_products=5, think_s=0.2, shopper_timeout_s=3.0, service_kill_interval_s=1.5,
+        store_kill_interval_s=2.0, pay_within_minutes=0.1, final_order_count=6, seed=3, has_outages=False,
     )  # fmt: skip
     campaign = ShopChaos(options, tmp_path)
     await campaign.run()
@@ -22,8 +22,8 @@ async def test_shop_is_consistent_after_kills_and_provider_failures(tmp_path: Pa
     stats = campaign.stats
     assert stats.shoppers is not None
     assert stats.shoppers.orders_read_back >= 20
-    assert stats.confirmed_after == 6
-    assert set(stats.ends_arrived) == {"erasures", "ended sessions"}
+    assert stats.final_orders_confirmed == 6
+    assert set(stats.revocations_propagated) == {"erasures", "ended sessions"}
     assert campaign.processes_killed >= 3
     assert stats.audit["is_clean"] is True
     assert stats.audit["checked"]["orders"] >= stats.shoppers.orders_placed

@@ -22,7 +22,7 @@ def leader_kills(*unavailable_s: float) -> list[FaultSpan]:
 
 def test_fast_recoveries_meet_all_targets() -> None:
     results = evaluate_availability(leader_kills(*[0.2] * 29, 1.4), Options(minutes=20))
-    assert [promise.kept for promise in results] == [True, True, True]
+    assert [criterion.kept for criterion in results] == [True, True, True]
 
 
 @pytest.mark.parametrize(
@@ -35,7 +35,7 @@ def test_fast_recoveries_meet_all_targets() -> None:
 )
 def test_slow_recoveries_or_too_few_kills_miss_a_target(unavailable_s: list[float], missed: str) -> None:
     results = evaluate_availability(leader_kills(*unavailable_s), Options(minutes=20))
-    (text,) = [promise.text for promise in results if not promise.kept]
+    (text,) = [criterion.text for criterion in results if not criterion.kept]
     assert missed in text
 
 
@@ -43,7 +43,7 @@ def test_slow_recoveries_or_too_few_kills_miss_a_target(unavailable_s: list[floa
 @pytest.mark.parametrize(("gap_s", "kept"), [(4.9, True), (5.1, False)])
 def test_writes_must_resume_within_five_seconds_of_a_disk_fault(fault: type[Fault], gap_s: float, kept: bool) -> None:
     span = FaultSpan(1, fault.kind, "n1", 0.0, 10.0, 11.0, gap_s, gap_s)
-    assert [promise.kept for promise in evaluate_availability([span], Options(only="disk"))] == [kept]
+    assert [criterion.kept for criterion in evaluate_availability([span], Options(only="disk"))] == [kept]
 
 
 def test_long_campaign_fails_on_missing_event_or_excessive_data_loss(tmp_path: Path) -> None:
@@ -52,7 +52,10 @@ def test_long_campaign_fails_on_missing_event_or_excessive_data_loss(tmp_path: P
     campaign.counts.update([*KINDS, SCRUB_EVENT])
     assert campaign.passed
     campaign.counts["compact"], campaign.losses_s = 0, [0.3, 2.1]
-    assert [promise.measured for promise in campaign.promises() if not promise.kept] == ["missing: compact", "2.10 s"]
+    assert [criterion.measured for criterion in campaign.pass_criteria() if not criterion.kept] == [
+        "missing: compact",
+        "2.10 s",
+    ]
     assert "| compact | 0 |" in campaign.markdown()
 
 

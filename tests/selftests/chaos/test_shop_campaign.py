@@ -26,7 +26,7 @@ pytestmark = pytest.mark.slow
 
 def shoppers_report(**changes: Any) -> ShoppersReport:
     fields: dict[str, Any] = {
-        "passed": True, "seed": 1, "lasted_s": 600.0, "visits": 3000, "orders_placed": 2000, "orders_read_back": 2000,
+        "passed": True, "seed": 1, "duration_s": 600.0, "visits": 3000, "orders_placed": 2000, "orders_read_back": 2000,
         "requests": 50_000, "outcomes": {"delivered": 1}, "problems": {}, "endpoints": [], "errors": 0, "stories": [],
     }  # fmt: skip
     return ShoppersReport(**{**fields, **changes})
@@ -44,10 +44,10 @@ def finished_campaign(**changes: Any) -> ShopChaos:
     """Return a passing campaign, with `changes` applied to its statistics."""
     campaign = ShopChaos(Options(), Path())
     fields: dict[str, Any] = {
-        "kills": {"a worker": 50}, "failures": dict.fromkeys(map(str, Failure), 20), "confirmed_after": 50,
-        "outages": outage_results(5), "ends_arrived": {"erasures": 100, "ended sessions": 100},
+        "kills": {"a worker": 50}, "failures": dict.fromkeys(map(str, Failure), 20), "final_orders_confirmed": 50,
+        "outages": outage_results(5), "revocations_propagated": {"erasures": 100, "ended sessions": 100},
         "shoppers": shoppers_report(), "audit": {"is_clean": True, "checks": 30, "checked": {"orders": 2000}},
-        "kinds": {"an invoice": 1}, "sums": {"stripe": (100, 100)},
+        "scenario_counts": {"an invoice": 1}, "net_totals": {"stripe": (100, 100)},
     }  # fmt: skip
     campaign.stats = Statistics(**{**fields, **changes})
     return campaign
@@ -56,7 +56,7 @@ def finished_campaign(**changes: Any) -> ShopChaos:
 def test_campaign_that_meets_all_targets_passes() -> None:
     campaign = finished_campaign()
     assert campaign.passed
-    assert all(promise.kept for promise in campaign.promises())
+    assert all(criterion.kept for criterion in campaign.pass_criteria())
     assert "PASSED" in campaign.markdown()
 
 
@@ -69,17 +69,17 @@ def test_campaign_that_meets_all_targets_passes() -> None:
         ({"failures": {}}, "each provider failure"),
         ({"outages": outage_results(4)}, "sign-ins continue while the orders cluster is down"),
         ({"outages": outage_results(5)[1:]}, "sales continue while the users service is down"),
-        ({"ends_missing": 1}, "all erasures and sign-outs reach"),
-        ({"ends_arrived": {"ended sessions": 100}}, "all erasures and sign-outs reach"),
-        ({"kinds": {"an invoice": 1, "a credit note": 0}}, "every scenario occurs"),
-        ({"sums": {"sandbox": (5, 5), "stripe": (100, 99)}}, "the export's totals"),
-        ({"confirmed_after": 49}, "50 orders confirmed"),
+        ({"revocations_pending": 1}, "all erasures and sign-outs reach"),
+        ({"revocations_propagated": {"ended sessions": 100}}, "all erasures and sign-outs reach"),
+        ({"scenario_counts": {"an invoice": 1, "a credit note": 0}}, "every scenario occurs"),
+        ({"net_totals": {"sandbox": (5, 5), "stripe": (100, 99)}}, "the export's totals"),
+        ({"final_orders_confirmed": 49}, "50 orders confirmed"),
     ],
 )
 def test_missed_target_fails_the_campaign_and_is_reported(changes: dict[str, Any], missed: str) -> None:
     campaign = finished_campaign(**changes)
     assert not campaign.passed
-    (text,) = [target.text for target in campaign.promises() if not target.kept]
+    (text,) = [target.text for target in campaign.pass_criteria() if not target.kept]
     assert missed in text
     assert "**no**" in campaign.markdown()
 
@@ -89,13 +89,13 @@ def test_violation_fails_the_campaign_and_its_target(rule: str) -> None:
     campaign = finished_campaign()
     campaign.add_violation(rule, "details")
     assert not campaign.passed
-    assert [promise.kept for promise in campaign.promises()].count(False) == 1
+    assert [criterion.kept for criterion in campaign.pass_criteria()].count(False) == 1
 
 
 def test_skipped_check_does_not_count_as_passed() -> None:
     campaign = finished_campaign(shoppers=None, audit=None)
     assert not campaign.passed
-    assert {"not read back", "not audited"} <= {promise.measured for promise in campaign.promises()}
+    assert {"not read back", "not audited"} <= {criterion.measured for criterion in campaign.pass_criteria()}
 
 
 async def test_due_and_failed_jobs_count_as_pending(tmp_path: Path) -> None:

@@ -26,7 +26,7 @@ from kvstore.system.env import system_environment
 from services.shared.auth.tokens import Role
 from services.shared.events.signatures import sign
 from services.shared.http.connections import BoundedRunner
-from tests.campaigns.security.effort import get_effort
+from tests.campaigns.security.run_options import get_run_options
 from tests.kvstore.server.fakes import RecordingLog
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import Visitor
@@ -239,7 +239,7 @@ async def test_no_request_causes_an_internal_error(
     candidates = await valid_requests(pages, node_port)
     ports = sorted({candidate.port for candidate in candidates})
     failures = []
-    for seed, rng in get_effort(request.config).cases(1000):
+    for seed, rng in get_run_options(request.config).cases(1000):
         port = rng.choice(ports)
         payload = rng.choice([candidate for candidate in candidates if candidate.port == port]).fuzz(rng)
         status = await send_raw(port, payload)

@@ -155,7 +155,7 @@ class OrderPass:
                 in_state_index=entry is not None,
                 state_index_value=entry.value if entry is not None else b"",
                 in_user_index=user_entries[index] is not None,
-                attention=reasons.value.decode(errors="replace") if reasons is not None else None,
+                attention_entry=reasons.value.decode(errors="replace") if reasons is not None else None,
                 cart=view.decode(decode_cart, cart) if cart is not None and order.cart_id else None,
                 has_address=order.id in ids_with_address,
                 has_dispute_evidence=proofs[index] is not None,

@@ -34,7 +34,7 @@ from tests.support.shop.shop import problem
 
 class Filter(Query, frozen=True):
     state: Annotated[str, Meta(pattern=r"\A[a-z]+\Z")] = "any"
-    least: Annotated[int, Meta(ge=0)] = 0
+    minimum: Annotated[int, Meta(ge=0)] = 0
 
 
 class Thing(RequestBody, frozen=True):
@@ -42,7 +42,7 @@ class Thing(RequestBody, frozen=True):
 
 
 class ThingBody(Struct, frozen=True):
-    said: str
+    message: str
 
 
 class Things:
@@ -58,7 +58,7 @@ class Things:
         With a filter.
         """
         caller = call.caller_if_any
-        return _respond(f"{id} {query.state} {query.least} {caller.user_id if caller else 'nobody'}")
+        return _respond(f"{id} {query.state} {query.minimum} {caller.user_id if caller else 'nobody'}")
 
     @get("/things", {200: Page[ThingBody]})
     async def list_things(self, call: Call, query: PageQuery) -> web.Response:
@@ -130,7 +130,7 @@ async def harness(store: kvstore.Client) -> AsyncIterator[ApiHarness]:
 
 async def read_message(response: Any) -> str:
     assert response.status == 200, await response.text()
-    return (await response.json())["said"]
+    return (await response.json())["message"]
 
 
 # --- request validation -----------------------------------------------------------------------------------------------
@@ -139,19 +139,19 @@ async def read_message(response: Any) -> str:
 async def test_path_and_query_parameters_are_validated(harness: ApiHarness) -> None:
     fetch = harness.client.get
     assert await read_message(await fetch("/things/7")) == "7 any 0 nobody"
-    assert await read_message(await fetch("/things/7?state=new&least=3")) == "7 new 3 nobody"
+    assert await read_message(await fetch("/things/7?state=new&minimum=3")) == "7 new 3 nobody"
     assert await read_message(await fetch("/things/7", headers=await harness.headers(Role.CUSTOMER))) == "7 any 0 7"
     for invalid_id in ("0", "07", "-1", "x", str(ID_MAX + 1), "7.0"):
         await problem(await fetch(f"/things/{invalid_id}"), 404, "not_found")
     for query, pointer in (
-        ("least=-1", "/least"),
-        ("least=x", "/least"),
+        ("minimum=-1", "/minimum"),
+        ("minimum=x", "/minimum"),
         ("state=New", "/state"),
         ("unknown=1", "/unknown"),
     ):
         body = await problem(await fetch(f"/things/7?{query}"), 400, "invalid_parameter")
         assert [(error["pointer"], error["in"]) for error in body["errors"]] == [(pointer, "query")]
-    await problem(await fetch("/things/7?least=1&least=2"), 400, "invalid_parameter")
+    await problem(await fetch("/things/7?minimum=1&minimum=2"), 400, "invalid_parameter")
     await problem(await fetch("/undeclared?x=1"), 400, "malformed_request")
 
 
@@ -223,7 +223,7 @@ async def test_pagination_returns_each_record_once(store: kvstore.Client) -> Non
         while True:
             response = await harness.client.get(f"/things?limit=20{after}")
             page = await response.json()
-            seen += [thing["said"] for thing in page["data"]]
+            seen += [thing["message"] for thing in page["data"]]
             sizes.append(len(page["data"]))
             assert page["has_more"] == (page["next_cursor"] is not None)
             if not page["has_more"]:
@@ -324,7 +324,7 @@ async def test_openapi_document_describes_parameters_and_responses(harness: ApiH
     assert {parameter["name"]: (parameter["in"], parameter["required"]) for parameter in read["parameters"]} == {
         "id": ("path", True),
         "state": ("query", False),
-        "least": ("query", False),
+        "minimum": ("query", False),
     }
     assert next(p for p in read["parameters"] if p["name"] == "state")["schema"]["pattern"] == "^[a-z]+$"
     create = document["paths"]["/things/{id}"]["post"]

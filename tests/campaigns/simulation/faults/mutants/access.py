@@ -1,4 +1,4 @@
-"""Mutants of access control (X17)."""
+"""Mutants of access control (rule X17 in docs/develop/raft.md)."""
 
 from __future__ import annotations
 

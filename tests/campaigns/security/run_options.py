@@ -11,7 +11,7 @@ import pytest
 from msgspec import Struct
 
 
-class Effort(Struct, frozen=True, kw_only=True):
+class RunOptions(Struct, frozen=True, kw_only=True):
     """How thoroughly to run the attacks.
 
     - `nodes`: the size of the live cluster, or 0 outside the campaign.
@@ -32,8 +32,8 @@ class Effort(Struct, frozen=True, kw_only=True):
             seed += 1
 
 
-EFFORT: Final = pytest.StashKey[Effort]()
+RUN_OPTIONS: Final = pytest.StashKey[RunOptions]()
 
 
-def get_effort(config: pytest.Config) -> Effort:
-    return config.stash.get(EFFORT, Effort())
+def get_run_options(config: pytest.Config) -> RunOptions:
+    return config.stash.get(RUN_OPTIONS, RunOptions())
