@@ -11,7 +11,7 @@ from services.pages.extension import Extension
 from services.pages.visitor.visit import Site, TestCard
 
 
-def extension_factory(store: kvstore.Client, site: Site) -> Extension:
+def open_extension(store: kvstore.Client, site: Site) -> Extension:
     return Extension(
         pages=(),
         overlay=Path(__file__).parent,  # contains no templates

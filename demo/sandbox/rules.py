@@ -86,7 +86,7 @@ def fail_refund(charge: Charge, refund: Refund) -> tuple[Charge, Refund]:
     return settle_refund(charge, structs.replace(refund, status=RefundStatus.PENDING), fails=True)
 
 
-def lapse(charge: Charge) -> Charge:
+def expire_authorisation(charge: Charge) -> Charge:
     if charge.status is not ChargeStatus.AUTHORISED:
         raise _wrong_state(charge, "expired")
     return _next_version(charge, status=ChargeStatus.EXPIRED)

@@ -208,9 +208,7 @@ class Campaign(ABC, Generic[OptionsT]):
 
     def _verdict(self) -> str:
         missed = sum(not criterion.kept for criterion in self.pass_criteria())
-        return (
-            "PASSED." if self.passed else f"FAILED: {len(self.violations)} violations, {missed} broken pass_criteria."
-        )
+        return "PASSED." if self.passed else f"FAILED: {len(self.violations)} violations, {missed} unmet criteria."
 
     def markdown(self) -> str:
         lines = [f"# {self.title}", "", f"**{self._verdict()}** {self._start_date}; {_describe_machine()}.", ""]
@@ -221,7 +219,7 @@ class Campaign(ABC, Generic[OptionsT]):
             (criterion.text, criterion.measured, "yes" if criterion.kept else "**no**")
             for criterion in self.pass_criteria()
         ]:
-            lines += table("Promises", "criterion | measured | kept", rows)
+            lines += table("Pass criteria", "criterion | measured | kept", rows)
         return "\n".join([*lines, *self.details(), ""])
 
     def write_report(self) -> None:

@@ -82,7 +82,7 @@ class AccountSnapshot(Struct, frozen=True):
 class AuthenticatedUser(StoredUser, frozen=True):
     """An account whose password has been verified.
 
-    `account_ip_counter` counts failed attempts on this account from this IP address. Delete it in the transaction that the
+    `account_ip_counter` counts failures on this account from this IP address. Delete it in the transaction that the
     password authorises. `increments` lists what this attempt added to the other counters. `Credentials.confirm` undoes
     them itself, but callers of `Credentials.check` must do so.
     """

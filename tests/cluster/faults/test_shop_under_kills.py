@@ -13,7 +13,8 @@ from tests.campaigns.chaos_shop.outages import OUTAGES, schedule
 
 async def test_shop_is_consistent_after_kills_and_provider_failures(tmp_path: Path) -> None:
     options = Options(
-        minutes=0.15, shoppers=20, accounts=6, hot_products=5, think_s=0.2, shopper_timeout_s=3.0, service_kill_interval_s=1.5,
+        minutes=0.15, shoppers=20, accounts=6, hot_products=5, think_s=0.2, shopper_timeout_s=3.0,
+        service_kill_interval_s=1.5,
         store_kill_interval_s=2.0, pay_within_minutes=0.1, final_order_count=6, seed=3, has_outages=False,
     )  # fmt: skip
     campaign = ShopChaos(options, tmp_path)

@@ -26,7 +26,7 @@ pytestmark = pytest.mark.slow
 
 def shoppers_report(**changes: Any) -> ShoppersReport:
     fields: dict[str, Any] = {
-        "passed": True, "seed": 1, "duration_s": 600.0, "visits": 3000, "orders_placed": 2000, "orders_read_back": 2000,
+        "passed": True, "seed": 1, "lasted_s": 600.0, "visits": 3000, "orders_placed": 2000, "orders_read_back": 2000,
         "requests": 50_000, "outcomes": {"delivered": 1}, "problems": {}, "endpoints": [], "errors": 0, "stories": [],
     }  # fmt: skip
     return ShoppersReport(**{**fields, **changes})

@@ -44,12 +44,12 @@ class InProcessSandbox:
 
     async def start(self) -> None: ...
 
-    async def run(self, task: Task, answer: QueryHandler, limit_s: float) -> Outcome:
+    async def run(self, task: Task, handle_query: QueryHandler, limit_s: float) -> Outcome:
         runner = greenlet(execute_task)
         try:
             report: Outcome | Query = runner.switch(task, self._engine, self._hints, self._mirror, getcurrent().switch)
             while isinstance(report, Query):
-                report = runner.switch(await answer(report))
+                report = runner.switch(await handle_query(report))
             return report
         finally:
             if not runner.dead:

@@ -128,12 +128,12 @@ class World:
         world = self
 
         class InterceptingSandbox(InProcessSandbox):
-            async def run(self, task: Task, answer: QueryHandler, limit_s: float) -> Outcome:
+            async def run(self, task: Task, handle_query: QueryHandler, limit_s: float) -> Outcome:
                 async def intercept(query: Query) -> bytes | MoreParts:
                     if query.kind == "more" and world._scheduled:
                         await world._scheduled.pop(0)()
                         await asyncio.sleep(0)  # let the commands arrive
-                    return await answer(query)
+                    return await handle_query(query)
 
                 outcome = await super().run(task, intercept, limit_s)
                 world.batch_sizes += [len(outcome.replies)] if isinstance(outcome, Done) else []

@@ -60,7 +60,7 @@ async def send_and_close(server: Gateway, data: bytes, *, send_rst: bool = False
     await until(lambda: connections.accepted_count > accepted and len(connections.by_id) == count)
 
 
-@pytest.mark.parametrize("resets", [False, True] if sys.platform == "linux" else [False])
+@pytest.mark.parametrize("send_rst", [False, True] if sys.platform == "linux" else [False])
 @pytest.mark.parametrize(
     "commands",
     [

@@ -34,8 +34,8 @@ class _StallingSandbox(InProcessSandbox):
         self._rng = rng
         self._probability = probability
 
-    async def run(self, task: Task, answer: QueryHandler, limit_s: float) -> Outcome:
-        outcome = await super().run(task, answer, limit_s)
+    async def run(self, task: Task, handle_query: QueryHandler, limit_s: float) -> Outcome:
+        outcome = await super().run(task, handle_query, limit_s)
         if self._rng.random() < self._probability:
             await asyncio.sleep(self._rng.choice(_STALL_DURATIONS_S))
         return outcome

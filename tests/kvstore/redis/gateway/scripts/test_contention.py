@@ -262,10 +262,10 @@ def test_contention_queue_lasts_as_long_as_the_contention(world: World, monkeypa
 
 def test_endless_script_briefly_delays_only_keys_it_may_write(world: World) -> None:
     class HangingSandbox(InProcessSandbox):
-        async def run(self, task: Task, answer: QueryHandler, limit_s: float) -> Outcome:
+        async def run(self, task: Task, handle_query: QueryHandler, limit_s: float) -> Outcome:
             if should_hang.is_set():
                 await asyncio.sleep(limit_s)
-            return await super().run(task, answer, limit_s)
+            return await super().run(task, handle_query, limit_s)
 
     should_hang, admin = asyncio.Event(), world.cluster.client(*NAMES)
     world.cluster.run(admin.access_add("ops", secret=SECRET, admin=True))
