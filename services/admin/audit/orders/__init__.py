@@ -1,1 +1,1 @@
-"""Checks for orders and their related records. Start with `orders.py`, which loads each order into a `Case`."""
+"""Checks for orders and their related records. Start with `orders.py`, which loads each order as `OrderRecords`."""
