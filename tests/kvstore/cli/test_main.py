@@ -61,7 +61,7 @@ def test_invalid_peers_are_rejected(text: str) -> None:
     [
         (("--listen", "0.0.0.0:1", "--client-listen", "127.0.0.1:2"), "--listen (used because --advertise is not set)"),
         (("--listen", "[::]:1", "--client-listen", "127.0.0.1:2"), "is a wildcard address"),
-        (("--listen", "127.0.0.1:1", "--client-listen", "127.0.0.1:0"), "there is no --client-advertise"),
+        (("--listen", "127.0.0.1:1", "--client-listen", "127.0.0.1:0"), "--client-advertise is not set"),
         (("--listen", "[::1:1", "--client-listen", "127.0.0.1:2"), "other machines cannot connect to '[::1:1'"),
         (
             ("--listen", "127.0.0.1:1", "--client-listen", "127.0.0.1:2", "--advertise", "nonsense"),
