@@ -12,7 +12,7 @@ from kvstore.state import machine
 from tests.campaigns.simulation.faults.mutants import Patches
 from tests.cluster.programs import small_limits
 
-_OBSERVE_ANCHOR = "previous, self._newest ="
+_OBSERVE_ANCHOR = "previous, self._latest_keys ="
 
 
 def _disable_rollback_detection(patches: Patches) -> None:
@@ -31,7 +31,10 @@ PROTECTIONS: dict[str, Callable[[Patches], None]] = {
     "removals": lambda patches: patches.rewrite(
         RestoredAccess,
         "observe",
-        (_OBSERVE_ANCHOR, f"if self._newest and not predates_restore(None):\n        return\n    {_OBSERVE_ANCHOR}"),
+        (
+            _OBSERVE_ANCHOR,
+            f"if self._latest_keys and not predates_restore(None):\n        return\n    {_OBSERVE_ANCHOR}",
+        ),
     ),
     # Restored leases belong to no access key.
     "owners": lambda patches: patches.rewrite(

@@ -734,10 +734,10 @@ class OrderRules(RuleBasedStateMachine):
             ),
             in_state_index=states == [state_index_key(order)],
             in_user_index=True,
-            attention=attention.value.decode() if attention is not None else None,
+            attention_entry=attention.value.decode() if attention is not None else None,
             cart=None,
             has_address=full_order.has_address,
-            has_proof=b"orders/order-proof/12" in self.store.records,
+            has_dispute_evidence=b"orders/order-proof/12" in self.store.records,
             open_returns=frozenset(record.key for record in self.store.prefixed(b"orders/open-return/")),
         )
 
