@@ -125,7 +125,7 @@ async def test_lost_parcel_that_arrives_after_reshipping_must_be_taken_back(paid
     await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments/1/lose", {"reason": "lost"})
     await ship(paid_shop, path, 2)
     error = await problem(await paid_shop.post(paid_shop.staff, f"{path}/shipments/1/deliver"), 409, "order_state")
-    assert "take" in error["detail"]
+    assert "returned to sender" in error["detail"]
     await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments/2/deliver")
     await paid_shop.wait_for_order(order, state="completed")
     await paid_shop.post_ok(
