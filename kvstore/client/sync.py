@@ -611,9 +611,9 @@ class SyncClient(Traceable):
 
 
 class _SyncWrapper(Generic[Wrapped]):
-    def __init__(self, thread: _ClientThread, wrapped: Wrapped) -> None:
+    def __init__(self, thread: _ClientThread, part: Wrapped) -> None:
         self._thread = thread
-        self._wrapped = wrapped
+        self._wrapped = part
         self._owner = thread.owner()  # keeps the client alive
 
     def _unwrap(self) -> tuple[_ClientThread, Wrapped]:
