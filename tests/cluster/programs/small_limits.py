@@ -11,7 +11,7 @@ from types import ModuleType
 from typing import Any, NoReturn
 
 from kvstore.cli import main as command
-from kvstore.raft import flush
+from kvstore.raft import flush, preflight
 from kvstore.raft import node as raft_node
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.snapshot import repair
@@ -36,6 +36,7 @@ def use_small_limits(log_tail_bytes: int = LOG_TAIL_BYTES) -> None:
     _patch(machine, "FLUSH_REQUESTS", FLUSH_REQUESTS)
     _patch(flush, "LOG_TAIL_BYTES", log_tail_bytes)
     _patch(raft_node, "Wal", SmallWal)
+    _patch(preflight, "Wal", SmallWal)
     _patch(repair, "Wal", SmallWal)
     _patch(sessions, "_DIRTY_ENTRIES_MAX", SESSION_DIRTY_ENTRIES)
     _patch(sessions, "_TRIM_INTERVAL_ENTRIES", SESSION_DIRTY_ENTRIES)
