@@ -133,9 +133,10 @@ def check_isolation(machine: Machine, visitors: Visitors) -> None:
         directory = f"/run/shop/files/{period}/pictures/key"
         machine.run(f"sudo -u shop-pages sh -c 'mkdir -p {directory} && ln -s {key} {directory}/small'")
     assert visitors.status("GET", "/pictures/key/small") >= 400
-    machine.run("sudo systemctl stop kvstore-shop-pages")
-    assert visitors.status("GET", "/?token=hush", "hush", Referer="/?token=hush") == 502
-    machine.run("sudo systemctl start kvstore-shop-pages")
+    machine.run("sudo systemctl stop kvstore-shop-pages kvstore-shop-users")
+    for path, status in (("/", 503), (f"{USERS}/v1/users/me", 502)):
+        assert visitors.status("GET", f"{path}?token=hush", "hush", Referer="/?token=hush") == status
+    machine.run("sudo systemctl start kvstore-shop-pages kvstore-shop-users")
     journal = machine.run("sudo journalctl --all")
     assert '"status":502' in journal
     keys = machine.run("sudo sh -c 'cat my-shop/data/secrets/* my-shop/data/access/*'").split()
