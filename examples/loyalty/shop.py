@@ -83,11 +83,14 @@ class Sessions:
     def __init__(self, kv: kvstore.Client, prefix: str, users_url: str) -> None:
         self.keys = jwt.PyJWKClient(f"{users_url}/.well-known/jwks.json", lifespan=60, timeout=5, cooldown_duration=1)
         self.revoked = kv.collection((prefix, "revoked"), bool)
+        self.cutoffs = kv.collection((prefix, "cutoffs"), int)
         self.current_until = 0.0
 
     async def on_event(self, txn: kvstore.Transaction, event: Event) -> None:
         if event["type"] == "session.ended":
             self.revoked.within(txn).put(event["data"]["session_id"], True, ttl=15 * 60)  # tokens last ten minutes
+        elif event["type"] == "session.all_ended":  # the shop was restored
+            self.cutoffs.within(txn).put("issued_ms", event["data"]["ended_ms"], ttl=15 * 60)
 
     def on_caught_up(self) -> None:
         self.current_until = time.monotonic() + 10
@@ -103,7 +106,8 @@ class Sessions:
         try:
             key = await asyncio.to_thread(self.keys.get_signing_key_from_jwt, token)
             claims = jwt.decode(token, key, ["EdDSA"], issuer="users", audience="services", leeway=5)
-            if await self.revoked.get(claims["sid"]):
+            cutoff_ms = await self.cutoffs.get("issued_ms")
+            if await self.revoked.get(claims["sid"]) or (cutoff_ms and claims["iat"] * 1000 < cutoff_ms):
                 raise jwt.InvalidTokenError("The session was revoked")
         except (jwt.PyJWTError, UnicodeError) as error:
             if is_transient(error):

@@ -106,6 +106,11 @@ async def test_invalid_and_revoked_tokens_are_rejected(loyalty: Loyalty, http: H
     assert (await http.get("/points")).status == 200
 
 
+async def test_tokens_from_before_a_restore_are_rejected(loyalty: Loyalty, http: Http) -> None:
+    await deliver(loyalty, "session.all_ended", {"ended_ms": 100_000})
+    assert [(await http.get("/points", headers=bearer(iat=iat))).status for iat in (99, 101)] == [401, 200]
+
+
 @pytest.mark.parametrize("body", [b'{"x":' + b"[" * 500_000, b'{"\xff":1}'], ids=["nested", "not UTF-8"])
 async def test_malformed_bodies_return_400(http: Http, body: bytes) -> None:
     assert (await http.post("/redemptions", data=body, headers={"Idempotency-Key": "a"})).status == 400
