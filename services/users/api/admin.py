@@ -179,7 +179,7 @@ class AdminApi:
             raise Problem("invalid_body", "The body is not a valid erasure report") from None
         await self._erasure.record_contact_changes(report.order_ids, report.corrections)
         if self._erased_list is not None:
-            await self._erased_list.add(contacts=report.order_ids)
+            await self._erased_list.add(contacts=report.order_ids, corrections=report.corrections)
         return web.Response(status=204)
 
     @get("/v1/erasures/{id}", {200: ErasureBody}, access=Access.ADMIN)

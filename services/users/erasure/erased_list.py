@@ -132,7 +132,14 @@ class ErasedList:
         if new_entries or file_entries is None:
             await asyncio.to_thread(self._append, sorted(new_entries, key=_sort_key))
 
-    async def add(self, *, users: Sequence[int] = (), orders: Sequence[int] = (), contacts: Sequence[int] = ()) -> None:
+    async def add(
+        self,
+        *,
+        users: Sequence[int] = (),
+        orders: Sequence[int] = (),
+        contacts: Sequence[int] = (),
+        corrections: Sequence[ContactCorrected] = (),
+    ) -> None:
         """Append erasures that are already committed to the store. If this fails, the next sync adds them.
 
         A missing file is not created, because after a restore it would be mistaken for the complete list.
@@ -140,6 +147,7 @@ class ErasedList:
         lines = [_Line(erased=user_id) for user_id in users]
         lines += [_Line(erased_order=order_id) for order_id in orders]
         lines += [_Line(erased_contact=order_id) for order_id in contacts]
+        lines += [_Line(corrected=correction) for correction in corrections]
         try:
             if self._path.exists():
                 await asyncio.to_thread(self._append, lines)
