@@ -110,7 +110,7 @@ AMBUSH_EVENTS = (
     "membership change",
     "installing a snapshot",
     "resetting the log",
-    "up",
+    "caught up",
 )
 # Messages saved per link for the `duplicate` fault.
 SAVED_MESSAGES_MAX = 12
