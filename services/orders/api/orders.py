@@ -482,7 +482,9 @@ class OrderEndpoints:
             draft.check_contact(old_value)
             contact_rules.correct_email(draft, new_value, is_blocked=is_blocked)
 
-        return await self._orders.change(call.command, call.caller, id, correct)
+        response = await self._orders.change(call.command, call.caller, id, correct)
+        await self._reports.send_pending(unreported_key(id) + b"/")
+        return response
 
     @post(
         "/v1/orders/{id}/metadata",

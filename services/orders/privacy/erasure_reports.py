@@ -26,8 +26,8 @@ from services.orders.records.orders import UNREPORTED_ERASURES
 from services.shared.events.signatures import sign
 from services.shared.store.records import encode
 
-REPORT_INTERVAL_S: Final = 10.0  # for retries and erasures by jobs; guest requests report immediately
-_TIMEOUT: Final = aiohttp.ClientTimeout(total=2.0)  # a guest is waiting; must be below the storefront's timeout
+REPORT_INTERVAL_S: Final = 10.0  # for retries and erasures by jobs; requests report immediately
+_TIMEOUT: Final = aiohttp.ClientTimeout(total=2.0)  # a user is waiting; must be below the storefront's timeout
 
 log = structlog.get_logger("services.orders")
 
@@ -43,12 +43,16 @@ class ErasureReports:
     async def run(self) -> None:
         while self._url:
             await asyncio.sleep(REPORT_INTERVAL_S)
-            try:
-                while records := (await self._store.range(prefix=UNREPORTED_ERASURES, limit=GUEST_ORDERS_MAX)).records:
-                    if not await self.send([record.key for record in records]):
-                        break
-            except kvstore.KvError as error:
-                log.warning("failed to read unreported erasures", code=error.code)
+            await self.send_pending(UNREPORTED_ERASURES)
+
+    async def send_pending(self, prefix: bytes) -> None:
+        """Send the reports whose keys start with `prefix`. Failures are logged, and `run` retries them."""
+        try:
+            while records := (await self._store.range(prefix=prefix, limit=GUEST_ORDERS_MAX)).records:
+                if not await self.send([record.key for record in records]):
+                    break
+        except kvstore.KvError as error:
+            log.warning("failed to read unreported erasures", code=error.code)
 
     async def send(self, keys: list[bytes]) -> bool:
         """Send the reports stored at `keys` and return whether that succeeded. `run` retries failures."""

@@ -15,7 +15,6 @@ import pytest
 from services.admin.audit.run import audit
 from services.orders.emails import sending
 from services.orders.payments.inbox import Inbox
-from services.orders.privacy import erasure_reports
 from services.orders.providers.provider import News, WebhookEvent
 from services.orders.records.orders import UNREPORTED_ERASURES
 from services.orders.records.restores import RESTORE_KEY, read_restore
@@ -47,7 +46,6 @@ async def restored_shop(backup: Path, outbox: Outbox | None = None) -> AsyncIter
 @pytest.fixture
 def short_delays(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sending, "RESTORE_RETRY_DELAY_MS", 300)
-    monkeypatch.setattr(erasure_reports, "REPORT_INTERVAL_S", 0.05)
 
 
 async def unknown_orders(paid_shop: PaidShop) -> list[int]:
@@ -273,9 +271,6 @@ async def test_cancelling_a_restored_paid_order_needs_staff_approval(tmp_path: P
 async def test_mistyped_email_revived_by_restore_receives_no_link(
     tmp_path: Path, cheap_hashes: None, short_delays: None
 ) -> None:
-    async def is_reported() -> bool:
-        return not (await store.range(prefix=UNREPORTED_ERASURES)).records
-
     async def no_job_is_due() -> bool:
         return not (await paid_shop.get("/v1/due-jobs", paid_shop.staff))["count"]
 
@@ -290,7 +285,7 @@ async def test_mistyped_email_revived_by_restore_receives_no_link(
         await paid_shop.post_ok(paid_shop.staff, f"{corrected_path}/email", {"email": "kept@example.com"})
         await store.backup(tmp_path / "backup")
         await paid_shop.post_ok(paid_shop.staff, f"{path}/email", {"email": "right@example.com"})
-        await until(is_reported, PATIENCE_S, "the email corrections to be reported", poll_s=0.02)
+        assert not (await store.range(prefix=UNREPORTED_ERASURES)).records
         await sync_erased_list(store, erasure_list)
 
     async with embedded_store(await restore_backup(tmp_path / "backup")) as store:
