@@ -1,4 +1,4 @@
-"""The `python -m demo` command line. Each command imports its implementation lazily."""
+"""The `python -m demo` command line. Most commands import their code lazily."""
 
 from __future__ import annotations
 

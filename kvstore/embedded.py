@@ -42,8 +42,7 @@ if TYPE_CHECKING:
     from kvstore.system.env import Files, LoopScheduler
 
 _ADDRESS = "embedded"
-# A single node has no peers to wait for, so use the shortest timings that the engine accepts. The election timeout must
-# exceed three heartbeats.
+# A single node has no peers to wait for, so use short timings. The election timeout must exceed three heartbeats.
 _HEARTBEAT_MS, _ELECTION_MIN_MS, _ELECTION_MAX_MS = 20, 70, 80
 # Matches paths that were probably not meant as directories: SQLite's `:memory:`, a URL or `host:port`.
 _NON_PATH_PATTERN = re.compile(r":memory:|\w+://.*|[^/]+:\d+")

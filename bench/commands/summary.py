@@ -90,7 +90,7 @@ def _measure(options: argparse.Namespace, console: Console) -> None:
 
 def _paragraphs(summary: Summary, out: Path) -> Iterator[str]:
     """Yield the report's paragraphs, and save its plots in `out`."""
-    from bench.commands import plots  # matplotlib is slow to import, and the other commands do not need it
+    from bench.commands import plots  # matplotlib is slow to import, and most commands do not need it
 
     merged = merge_rounds(summary.store.measurements)
     yield "# Benchmark report"

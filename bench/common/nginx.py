@@ -20,7 +20,7 @@ _TEMP_PATHS = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
 
 @contextmanager
 def run_nginx(directory: Path, port: int, upstreams: Mapping[str, int]) -> Iterator[Process]:
-    """Run nginx as a single process. See `proxy.run_nginx` for the arguments. Raises BenchError or ProcessError."""
+    """Run nginx as a single process. See `proxy.running` for the arguments. Raises BenchError or ProcessError."""
     site = (_CONFIG_DIRECTORY / "services.conf").read_text() + (_CONFIG_DIRECTORY / "shop.conf").read_text()
     changes = {
         **{rf"127\.0\.0\.1:{default}\b": f"127.0.0.1:{upstreams.get(name, 1)}" for name, default in _PORTS.items()},

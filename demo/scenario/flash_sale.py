@@ -44,8 +44,7 @@ PRODUCT: Final = {"name": "Flash sale: a limited mug", "price": 990, "currency":
 
 _QUANTITY_MAX: Final = 5  # per order, so 500 units make about 170 orders
 _DEMAND_FACTOR: Final = 1.2  # relative to stock, so that some buyers miss out
-# By default, an account's unpaid orders may reserve 10 units of a scarce product. With one account per 25 units, 40% of
-# the stock can await payment. More accounts would mean more password hashing in every sale.
+# More accounts would mean more password hashing in every sale.
 _UNITS_PER_ACCOUNT: Final = 25
 _ACCOUNTS_MAX: Final = 50
 _SIGN_IN_CONCURRENCY: Final = 4  # password hashing is CPU-bound, so more would only queue

@@ -1,7 +1,7 @@
 """Writes generated products and customers to the store in batched transactions.
 
-Records are built by the services' own functions (`product_write`, `account_puts`), and come with the usual index and
-audit log entries.
+Records are built by the services' own functions (`product_write`, `account_puts`), and come with the usual indexes.
+Accounts are also audited.
 
 Existing records are left unchanged. A product is written atomically with its stock, and an account with its addresses,
 so an interrupted run can be resumed. A second pass adds images to products that have none.
@@ -67,7 +67,7 @@ _TEXTS: Final = {
 }
 
 # A transaction allows 1,024 operations and compares. A product with nine variants needs at most 80, and an account with
-# three addresses needs 18.
+# three addresses about 30.
 _BATCH_SIZE: Final = 12
 _CONCURRENCY: Final = 4  # batches in flight, to keep the store busy while the next is prepared
 _ATTEMPTS_MAX: Final = 8  # an attempt fails only on a write conflict

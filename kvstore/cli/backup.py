@@ -548,8 +548,8 @@ def verify(output: str, connection: Connection) -> int:
       kvstore verify
 
     This compares the records of all members at one revision. A replica that differs from the majority is damaged.
-    Remove it with `kvstore leave`, empty its data directory, and add it again with `kvstore join`. If no majority
-    agrees, all replicas are reported as different; start more replicas and verify again. --timeout applies to each
+    Remove it with `kvstore leave`, empty its data directory, and add it again with `kvstore join`. If there is a
+    tie, all replicas are reported as different; start more replicas and verify again. --timeout applies to each
     page of records.
 
     \b

@@ -162,7 +162,7 @@ class Client(Traceable):
       once, or not at all, so retry it only if it is idempotent.
     - A key or prefix is bytes, text, or a tuple such as `("user", 1)`. A value is bytes or text. Returned records
       contain bytes: `record.parts` is the key as a tuple, and `record.text` is the value as text.
-    - An invalid argument raises `TypeError` or `ValueError` before anything is sent.
+    - A malformed argument raises `TypeError`, `ValueError` or `Refused`, and is not sent.
     - If a node fails, the client retries automatically. These retries never apply a write twice.
     - You can cancel it. A write that was already sent may still take effect.
     """
@@ -1210,7 +1210,7 @@ class Client(Traceable):
     async def access_list(self, *, timeout: float | None = None) -> tuple[AccessKey, ...]:
         """Return all access keys, sorted by name. If there are none, access control is disabled.
 
-        `timeout` applies to each page of a thousand keys.
+        `timeout` applies to each page of up to 1 MiB.
         """
         access_keys: list[AccessKey] = []
         more = True

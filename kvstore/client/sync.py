@@ -5,8 +5,8 @@ share one `SyncClient`, and with it the connections and request batching.
 
 The underlying asyncio client runs in a background thread, which starts on first use. A forked child, such as a worker
 of a pre-fork server, starts its own thread and session. Locks, leases, watches and transactions created before the fork
-stay with the parent: using one in the child raises `Unavailable` (`closed`), and leaving its block does nothing. The
-same applies after the client is closed.
+stay with the parent: using or committing one in the child raises `Unavailable` (`closed`), and its cleanup is skipped.
+The same applies after the client is closed.
 
 A client is closed when it is garbage collected. Its collections, queues, watches, locks and iterators keep it alive.
 """

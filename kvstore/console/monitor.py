@@ -37,7 +37,7 @@ _STALE_AFTER_S: Final = 2 * SAMPLE_INTERVAL_S  # allows for one late sample
 _RESPONSE_WAIT_S: Final = 0.3  # slower responses go into the next sample
 _STATUS_TIMEOUT_S: Final = 0.7  # enough for a busy node, yet detects a dead one within two samples
 _PROBE_TIMEOUT_S: Final = defaults.TIMEOUT_S  # the client default, so the plots show what applications see
-_UNUSED_LEASE_ID: Final = LEASE_ID_MAX  # generated lease ids count up from 1
+_UNUSED_LEASE_ID: Final = LEASE_ID_MAX  # generated lease ids are lower
 
 Role = Literal["leader", "follower", "candidate", "learner", "down"]
 # Any other role means that the node's disk has failed or that it was removed, and is shown as down.

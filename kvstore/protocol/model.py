@@ -739,8 +739,8 @@ Mutation = Union[
     NoteBackup,
     RunCommands,
 ]
-"""A request that may appear in a log entry. This includes `Range`, for transactions that both read and write, and for
-reads that a client wants ordered with its writes."""
+"""A request that may appear in a log entry. This includes `Range`, for transactions that both read and write. The
+leader serves a standalone `Range` as a read."""
 
 
 # --- results ---------------------------------------------------------------------------------------------------------

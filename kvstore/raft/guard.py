@@ -61,7 +61,7 @@ class SafetyViolation(Exception):
 
 
 class Send(Struct, frozen=True, gc=False):
-    """Send the message once the current contents of the log are durable."""
+    """Send the message once the state that it depends on is durable."""
 
     peer: str
     message: Message

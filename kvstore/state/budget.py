@@ -47,9 +47,8 @@ _SCAN_COST_US = 3
 BYTES_PER_US = 256
 # The work limit for a cheap request: ten times the cost of a typical transaction or command.
 _CHEAP_REQUEST_US_MAX = 500
-# Once an entry has changed this many records, its remaining requests must be retried. Writing an entry cannot pause,
-# and takes about 50 ms at this size plus one maximal transaction. Only commands can change more, and those changes are
-# written incrementally (`Storage.stage_large_batch`).
+# Once an entry has changed this many records, its remaining requests must be retried, because a storage write cannot
+# pause. One request can still change more, so large batches are written incrementally (`Storage.stage_large_batch`).
 CHANGES_PER_ENTRY_MAX = 16_384
 # For the same reason, a request must be retried if its entry would replace more than 125% of the per-request limit.
 _ENTRY_REPLACED_MAX, _ENTRY_REPLACED_BYTES_MAX = model.REPLACED_MAX * 5 // 4, model.REPLACED_BYTES_MAX * 5 // 4

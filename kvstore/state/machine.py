@@ -242,7 +242,7 @@ class Machine:
         """True while an entry is being applied. The in-memory sessions may already reflect part of it."""
         self.charged_work: list[tuple[int, int]] = []
         """The CPU time of the last entry by access key (`Access.account`), as pairs of (key, start in microseconds).
-        The last pair marks the end: in `[(7, 0), (9, 40), (0, 100)]`, key 7 has used 40 and key 9 has used 60.
+        The last of several pairs marks the end: in `[(7, 0), (9, 40), (0, 100)]`, key 7 used 40 and key 9 used 60.
         This is not replicated."""
         self._stamped_index = position.index
         self._scrub_at_ms = self._next_scrub_ms(position.log_time_ms) if position.log_time_ms else 0

@@ -1,7 +1,7 @@
 """`python -m services access`: provisions an access key for each program, as specified in `permissions.py`.
 
-The command is safe to run at any time. By default it only adds permissions to existing keys, so that the previous
-version keeps working during an upgrade. `drop_old` also revokes those that this version does not need.
+The command is safe to run at any time. By default it only adds permissions and protects the audit log, so that the
+previous version keeps working during an upgrade. `drop_old` also revokes the permissions that are no longer needed.
 """
 
 from __future__ import annotations

@@ -237,8 +237,8 @@ class SetupBody(Struct, frozen=True):
 
     - `has_shipping`: shipping rates exist, and cover every variant for sale.
     - `has_delivery_times`: shipping rates exist, and each specifies a delivery time.
-    - `has_tax`: every non-export country has a rate for every tax class on sale, or there are no rates and the seller's
-      details state an exemption.
+    - `has_tax`: every non-export destination has a rate for every tax class on sale, or there are no rates and the
+      seller's details state an exemption.
     - `providers`: the names of the payment methods. Those in `test_providers` let anyone order without real money.
     - `test_mail`: the latest test email sent with the current server and sender, or null.
     - `shop_url`: the base URL for links in emails.

@@ -85,7 +85,7 @@ def _is_attended_event(record: kvstore.Record) -> bool:
 async def _mark_released(store: kvstore.Client, record: kvstore.Record) -> Conversion:
     """Assume that an open order with an `order.attended` event was released from a hold.
 
-    Until 2.0.0, a release also emitted this event. At worst, a wrong guess causes one unnecessary hold. The order is
+    Up to 2.0.0, a release left only this event. At worst, a wrong guess causes one unnecessary hold. The order is
     edited as raw JSON, because its other fields may be in any earlier format.
     """
     stored = await store.get(order_key(decode_event(record.value).order_id))
@@ -128,7 +128,7 @@ def _has_grants_or_returns(record: kvstore.Record) -> bool:
 async def _review_refunds(store: kvstore.Client, record: kvstore.Record) -> Conversion:
     """Flag open orders that may be under-refunded, and accept the balance of closed ones.
 
-    Until 3.0.0, the shop guessed which units an earlier refund covered.
+    Up to 3.0.0, the shop guessed which units an earlier refund covered.
     """
     stored = await OrderStore(store).read(decode_order(record.value).id)
     assert stored is not None  # orders are never deleted
@@ -152,7 +152,7 @@ def _is_confirmed(record: kvstore.Record) -> bool:
 
 
 async def _mark_handover_unknown(store: kvstore.Client, record: kvstore.Record) -> Conversion:
-    """Mark an order as possibly handed over, because handovers were not recorded until 3.0.0.
+    """Mark an order as possibly handed over, because handovers were not recorded until 3.1.0.
 
     Setting `is_handed_over` instead would suggest that the order needs no packing.
     """

@@ -38,7 +38,7 @@ from kvstore.system.files.private import check_private, private_opener
 HOST = "127.0.0.1"
 CLIENT_PORT_OFFSET = defaults.CLIENT_PORT - defaults.PEER_PORT
 HTTP_PORT_OFFSET = 30
-# A clean shutdown takes at most 6 s: 2 s each to transfer leadership, drain and close.
+# A clean shutdown waits up to 2 s each to transfer leadership, drain and close.
 STOP_TIMEOUT_S = 8.0
 # Longer lines are split.
 _LINE_BYTES_MAX = 64 * 1024

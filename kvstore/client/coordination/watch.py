@@ -381,7 +381,7 @@ class Watch(AsyncOnlyContext):
         self._stream = stream
         self._marks = marks
         self._batch: deque[Event] = deque()
-        self._batch_revision = 0  # the revision of the last event in `_batch`
+        self._batch_revision = 0  # the last revision that `_batch` covers
         self._batch_bytes = 0
         self._next_revision = stream.first_revision
         self._is_closed = False
@@ -425,7 +425,7 @@ class Watch(AsyncOnlyContext):
         """The revision to continue from. Without `from_revision`, it is 0 until the watch is established.
 
         Store this number when you have handled all events so far. After a crash, `kv.watch(..., from_revision=number)`
-        resumes there without missing or repeating an event.
+        misses no event, and repeats only a partly read revision.
         """
         return self._next_revision or self._stream.first_revision
 

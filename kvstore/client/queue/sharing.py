@@ -152,7 +152,7 @@ class Member:
             claims = [
                 Txn((absent(keys[n]),), (Put(keys[n], b"", lease), Add(queue.owner_count_key(n), 1))) for n in to_claim
             ]
-            # The delete is a no-op, but a full store accepts only transactions that contain one.
+            # The delete is a no-op, but without it a full store would reject the claims.
             await store.txn(success=[Delete(prefix), *claims])
             return True
         self.is_balanced, self._unbalanced_since_ms = True, None

@@ -1,7 +1,7 @@
 """Retries conflicting transactions under a write intent. Gateways also use write intents for scripts.
 
 The first attempt is purely optimistic. After a conflict, the client sends the leader the failed commit's read and write
-sets, and waits for a *write intent* on them. Other writes to those keys block while the intent is held, so the next
+sets, and waits for a *write intent* on them. Other writes to the read set block while the intent is held, so the next
 attempt usually commits. See `server/writes/intents.py` for the rules and the conflicts that an intent cannot prevent.
 
 If an attempt fails despite an intent, the client also backs off for a random time. If it took longer than an intent can

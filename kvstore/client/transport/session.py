@@ -41,7 +41,7 @@ WINDOW = RESPONSES_MAX - KEEP_ALIVE_SLOTS
 IN_FLIGHT_BYTES_MAX = 32 * 1024 * 1024
 # Sixteen windows are more than a second's work, so a longer queue would only add latency.
 QUEUED_MAX = 16 * WINDOW
-# Sessions expire after 60 s of inactivity, which takes three lost renewals in a row. Shorter TTLs renew more often.
+# Sessions expire after 60 s of inactivity, which is three of these intervals. Shorter TTLs renew more often.
 RENEWAL_INTERVAL_S = 20.0
 # After an outage this long, the session and its cached response may have expired.
 LATE_RESULT_TIMEOUT_S = 60.0

@@ -36,7 +36,7 @@ from kvstore.system.timing.countdown import Countdown
 BUFFERED_BYTES_MAX = 4 * 1024 * 1024
 # Sync incrementally, because syncing a gigabyte at the end would stall any log on the same disk for seconds.
 SYNC_INTERVAL_BYTES = 2 * 1024 * 1024
-# How long a partial snapshot is kept. The sender stops trying to reconnect after about 20 s.
+# How long a partial snapshot is kept. The sender stops trying to reconnect after about 10 s.
 RESUME_TIMEOUT_S = 60.0
 # A node cannot install a snapshot during a flush or a threaded sync, and retrying is far cheaper than resending. After
 # 10 s, which is longer than a normal flush, the error is reported to the sender.

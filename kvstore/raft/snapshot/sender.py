@@ -5,7 +5,7 @@ Each state waits for an event:
     OPENING       a stream to the peer
     OFFERED       the peer's Want
     STREAMING     the next block from disk, room in the send queue, or the rate limiter
-    ENDED         the peer's Done, or another Want for files that arrived damaged
+    AWAITING_DONE the peer's Done, or another Want for files that arrived damaged
     BACKING_OFF   the next attempt
 
 An attempt ends if the stream closes or the peer times out, and the next one resumes where it left off. The sender gives
@@ -29,7 +29,7 @@ from kvstore.system.env import Environment
 from kvstore.system.timing.backoff import backoff_s
 from kvstore.system.timing.countdown import Countdown
 
-# With a backoff of 0.1, 0.2, 0.4 … 5 s, this allows about 20 s without progress, which is enough for a restart.
+# With a backoff of 0.1, 0.2, 0.4 … 5 s, this allows about 10 s without progress, which is enough for a restart.
 ATTEMPTS_MAX = 8
 BACKOFF_MIN_S, BACKOFF_MAX_S = 0.1, 5.0
 # Chunk checksums catch damage in transit, so a file that repeatedly fails verification is damaged on our disk.

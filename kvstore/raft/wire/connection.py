@@ -13,7 +13,7 @@ The layout of the magic, the version and REFUSE never changes, so incompatible v
 - An oversized, unknown or undecodable frame closes the connection without raising.
 - Timeouts are counted in ticks, one per second, rather than read from a clock. A process that was suspended sees
   one late tick, and so does not mistake its own pause for the peer's silence.
-- The owner is called only from the event loop, and never re-entrantly.
+- The owner is called only from the event loop, and re-entrantly only by `resume_reading`.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ from kvstore.redis.storage.view import View
 
 # In the worst case, every byte of a pattern is compared with every byte of a name. Charged through `View.spend`.
 _COMPARISONS_PER_STEP = 8192
-# Estimated costs. Neither compiling nor matching can be interrupted, so each must fit in one time slice. This limits a
+# Estimated costs. Neither compiling nor matching can be interrupted, so each must fit in `ATOMIC_US_MAX`. This limits a
 # pattern to about 6,000 bytes, or fewer if it is matched against a very long name.
 _COMPILE_US_PER_BYTE, _COMPARISONS_PER_US = 8, 1024
 

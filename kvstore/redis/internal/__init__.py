@@ -1,1 +1,1 @@
-"""Commands that only a gateway may send, for scripts, uploads, blocking and expiry. `expiry.py` is the simplest."""
+"""Commands that only a gateway sends, for scripts, uploads, blocking and expiry. `expiry.py` is the simplest."""

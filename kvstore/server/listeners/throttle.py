@@ -20,7 +20,7 @@ from kvstore.protocol import codec
 # Together with a full bucket, this absorbs a burst of three seconds' worth of requests. It is well below the client's
 # default timeout, so the client receives the error and retries.
 QUEUE_TIMEOUT_S = 2.0
-# Enough for three leases with the shortest TTL, plus the liveness probes that a client sends to a slow node about four
+# Enough for three leases with the shortest TTL, or the liveness probes that a client sends to a slow node about four
 # times a second (`client/transport/frames.py`).
 KEEP_ALIVES_PER_S = 10
 # The same as a connection's in-flight limit: about 30,000 small requests, including overhead. Our client never has that

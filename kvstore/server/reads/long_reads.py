@@ -114,7 +114,7 @@ class LongReads:
                 del self._queues[connection]
                 if queue:
                     self._queues[connection] = queue
-                if caller != ADMINS:  # a key with many connections gets no more slices than others
+                if caller != ADMINS:  # a key with many connections gets no more turns than others
                     self._queues = dict(sorted(self._queues.items(), key=lambda item: item[1][0].caller == caller))
             self._schedule()
 

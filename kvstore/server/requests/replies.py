@@ -32,7 +32,7 @@ class ClientConnection(Protocol):
     """The connection on which a request arrived."""
 
     actor: int
-    """The number of the client's access key (`state/access/keys.py`), or 0 if it is anonymous."""
+    """The client's actor number (`state/access/keys.py`), or 0 if it is anonymous."""
 
     @property
     def certificate(self) -> Certificate | None:

@@ -1,6 +1,6 @@
 """Makes paths absolute, so that they remain valid if the program changes its working directory.
 
-Every long-lived path, such as a data directory or backup, is made absolute where it enters: in `open_embedded` or a
+Every long-lived path, such as a data directory or backup, is made absolute where it enters: in the Python API or a
 command-line option. Lower layers rely on this.
 """
 

@@ -24,7 +24,7 @@ class Sort(StrEnum):
 
 
 class ProductSummary(Struct, frozen=True):
-    """A product in a list, summarising all its variants.
+    """A product in a list, summarising its active variants.
 
     - `sku`, `price`, `former_price` (0 if none), `prior_price`, `net_quantity`: taken from the cheapest variant.
     - `variants`: the number of variants.

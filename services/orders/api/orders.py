@@ -528,8 +528,8 @@ class OrderEndpoints:
     async def change_ship_to(self, call: Call, id: Id, body: AddressInput) -> Response:
         """Set the delivery address of an order
 
-        The address can be changed until something is shipped, or after a parcel is lost or returned to sender. If tax
-        and shipping were quoted for a country, the address must be in that country.
+        The address can be changed until something is shipped, or after a failed delivery. If `may_have_left` is true,
+        only staff can change it. It must be in the country, if any, for which tax and shipping were quoted.
         """
         address = asdict(validate_address(body))
         await self._retain_buyer(call, id)
@@ -621,8 +621,8 @@ class OrderEndpoints:
     async def attend_order(self, call: Call, id: Id) -> Response:
         """Clear an order's attention codes
 
-        This includes codes added since you read the order. A hold remains until the order is released, and
-        `refund_by_hand` until the refund is marked as paid. `refund_incomplete` and `paid_without_stock` must be
+        This includes codes added since you read the order. A hold remains until the order is released, and a reminder
+        about an open grant or withdrawal until that is resolved. `refund_incomplete` and `paid_without_stock` must be
         cleared individually.
         """
         return await self._orders.change(call.command, call.caller, id, dismiss_flags)

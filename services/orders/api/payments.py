@@ -97,8 +97,7 @@ class CaptureInput(RequestBody, frozen=True):
 
 class PaidInput(RequestBody, frozen=True):
     """A payment received by bank transfer or in cash. `amount` is in minor units. `reference` identifies the evidence,
-    such as a bank statement number. It is shown to the customer and never erased, so do not include names or account
-    numbers."""
+    such as a bank statement number. Customers see it only in their data export."""
 
     amount: Amount
     reference: Text

@@ -294,7 +294,7 @@ class ShopApi:
     async def put_budget(self, call: Call, body: BudgetInput) -> web.Response:
         """Set the budget for unpaid orders
 
-        It applies to new orders only.
+        Existing reservations remain.
         """
         new = Budget(**asdict(body))
 

@@ -204,7 +204,7 @@ class WithdrawalEndpoints:
         return await call.command.run(self._store, prepare)
 
     async def _needs_staff(self, call: Call, order_id: int) -> bool:
-        """Return whether the customer is a staff member, or a restore may have lost one of the order's shipments."""
+        """Return whether the caller is non-admin staff, or a restore may have lost one of the order's shipments."""
         return call.caller.role is Role.STAFF or (await read_restore(self._store)).is_in_doubt(order_id)
 
     async def _change(self, call: Call, order_id: int, rule: Callable[[Draft], Withdrawal]) -> Response:

@@ -8,7 +8,7 @@ in the 30 days before the reduction, regardless of `former_price`:
 - 100, then 80, then 100 for a week, then 90: it is 80, so nothing is crossed out.
 
 A price counts only while the variant is for sale. If the history is incomplete, for example after an import, staff must
-confirm the prior price. Every product write passes through `with_history`.
+confirm the prior price. Every price change passes through `with_history`.
 """
 
 from __future__ import annotations

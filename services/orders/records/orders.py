@@ -382,7 +382,7 @@ class ShipTo(PostalAddress, frozen=True, tag_field="v", tag=1):
     It is encrypted with the shop's key rather than the customer's, because an order in progress needs its address even
     after the account is erased.
 
-    `email` and `language` are empty if the order receives no emails. `bill_to` is None if the billing and delivery
+    `email` and `language` are empty if the order has no contact. `bill_to` is None if the billing and delivery
     addresses are the same. `note` is the buyer's note to the shop.
     """
 

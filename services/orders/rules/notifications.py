@@ -7,7 +7,7 @@ For example, choosing bank transfer adds a "payment due" notice, which triggers 
 that email is sent, the notice no longer applies and the email is dropped.
 
 Notices are appended to the event log in the same transaction as the update, so none is lost. Customer notices never
-depend on attention codes or holds, so no email reveals a suspicion of fraud.
+depend on holds, so no email reveals a suspicion of fraud.
 """
 
 from __future__ import annotations

@@ -45,7 +45,7 @@ _STOCK_SKUS_MAX: Final = 10_000  # about 3 MB; a flash sale involves only a few 
 _SETTINGS_CACHE_BYTES: Final = 64 * 2**20  # must be able to hold the largest category tree
 # Refresh an access token this long before it expires, so that it stays valid for all of a page's calls.
 _RENEWAL_MARGIN_S: Final = 60.0
-_PATH_SEGMENT: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")  # SKUs, ids and codes, but never `..`
+_PATH_SEGMENT: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")  # ids and codes, but never `..`
 _INTEGER: Final = re.compile(r"[+-]?[0-9]{1,16}")  # ids have 16 digits
 _ORDER_PATH: Final = re.compile(r"/v1/orders/([0-9]+)")
 _ORDER_TOKENS_MAX: Final = 5  # each takes 120 of the cookie's 4,096 bytes

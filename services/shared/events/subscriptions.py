@@ -50,7 +50,7 @@ from services.shared.store.records import body_of, encode, record_of, write
 from services.shared.store.sealing import DECODE_ERRORS
 from services.shared.work import jobs
 
-# Kept low, because each subscription reads the whole log and may occupy one of a worker's 32 slots.
+# Kept low, because each subscription reads the whole log and may occupy one of a worker's slots.
 SUBSCRIPTIONS_MAX: Final = 16
 OVERLAP_MAX_S: Final = 24 * 3600  # long enough to deploy the new secrets to a receiver
 TOKEN_PREFIX: Final = "kvsub_"  # noqa: S105  # not a secret

@@ -34,12 +34,12 @@ _MACOS_OPEN_MAX: Final = 10_240
 _RESERVE_DIVISOR: Final = 4
 # Browsers preconnect a few seconds early. Later requests are subject to the keep-alive timeout instead.
 HEADERS_TIMEOUT_S: Final = 20.0
-# Our paths are at most 200 characters. aiohttp's router takes 20 ms of CPU time on a path with 8,000 slashes.
+# Our paths are normally much shorter. aiohttp's router takes 20 ms of CPU time on a path with 8,000 slashes.
 PATH_CHARS_MAX: Final = 1_000
 _PARAMETERS_MAX: Final = 100  # even a cache hit parses its query, and thousands of parameters take milliseconds
-# Enough for the largest responses (about 800 KiB) at 14 KiB/s.
+# Enough for a large response (about 800 KiB) at 14 KiB/s.
 WRITE_TIMEOUT_S: Final = 60.0
-UNREAD_RESPONSES_MAX: Final = 256  # together they hold at most 200 MiB
+UNREAD_RESPONSES_MAX: Final = 256  # 200 MiB in total at that size
 
 # TLS handshakes may use an extra eighth of the connection limit.
 _HANDSHAKE_DIVISOR: Final = 8

@@ -21,10 +21,10 @@ from services.shared.http.responses import CONTEXT
 from services.shared.http.slow_clients import SlowClients
 from services.shared.problems import Problem
 
-# 1,024 orders fill four entries of the store's log. More would only add latency, so they are rejected early.
+# Enough orders to fill the store's write pipeline. More would only add latency, so they are rejected early.
 IN_FLIGHT_MAX: Final = 1024
-# Partially received bodies. Each holds up to 64 KiB, or 250 KiB for an order, so anonymous clients can tie up 64 MiB
-# and customers 250 MiB. A legitimate client needs a slot for just one round trip.
+# Partially received bodies. Most hold up to 64 KiB, but an order up to 500 KiB, so even guests can tie up 500 MiB.
+# A legitimate client needs a slot for just one round trip.
 PARTIAL_BODIES_MAX: Final = 1024
 BODY_TIMEOUT_S: Final = 10.0  # enough for 64 KiB on a bad connection
 

@@ -1,8 +1,8 @@
 """Request rate limits and daily storage quotas.
 
 Limits protect a single process and are tracked in its memory, because using the store would cost more than most
-requests. With several workers, a client may therefore get a multiple of the quota. Sign-ins are the exception, and
-share a throttle in the store (`services/users/throttle.py`).
+requests. With several workers, a client may therefore get a multiple of the quota. Sign-ins, registrations and
+emails are throttled in the store (`services/users/throttle.py`).
 
 The algorithm is GCRA, a leaky bucket that stores one timestamp per client: when its bucket will be empty.
 """

@@ -24,6 +24,6 @@ class Service(StrEnum):
 def use_reserve(service: Service) -> kvstore.Delete:
     """Return a no-op delete that lets a transaction use a full store's reserve.
 
-    Use only for revoking access, erasing data and migrations.
+    Use only for essential writes, such as revocations, erasures and migrations.
     """
     return kvstore.Delete(service.prefix + b"nothing")

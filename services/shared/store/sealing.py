@@ -11,8 +11,8 @@ AES-256-GCM. Services use `encode` and `decode` from `personal_data.py`, which m
 - `decode_redacted` needs no key, and leaves personal fields blank: empty, 0, or None if that is the default.
 - Once the owner's key is deleted, the personal fields are permanently blank.
 
-Random nonces limit each key to about four billion encryptions (NIST SP 800-38D). The shop key encrypts one record per
-order with an address, and customer keys far fewer.
+Random nonces limit each key to about four billion encryptions (NIST SP 800-38D). The shop key encrypts a few values per
+order, and customer keys far fewer.
 """
 
 from __future__ import annotations

@@ -35,7 +35,7 @@ from kvstore.redis.gateway.scripts.runs import EVAL_COMMANDS, Failed, MoreParts,
 from kvstore.redis.protocol.reply import REPLY_BYTES_MAX, encode_error
 from kvstore.shares import Caller, Usage
 
-# One access key can use four. An idle sandbox takes about 40 MiB.
+# A non-admin key can use four. An idle sandbox takes about 40 MiB.
 SANDBOXES_MAX = 8
 # Lua gets 64 MiB of this. The rest holds the copied records and three representations of the largest reply.
 _MEMORY_BYTES_MAX = 1024 * 1024 * 1024
