@@ -137,7 +137,7 @@ class Sessions:
 
     def __init__(self) -> None:
         self.by_id: dict[int, Session] = {}
-        self._by_owner: dict[int, dict[int, None]] = {}  # owner -> ordered set of session ids
+        self._by_owner: dict[int, dict[int, None]] = {}  # owner -> session ids; nearly in order, so cheap to sort
         self._counts, self._response_bytes = Usage(), Usage()  # by owner
         self.outcomes_from = 1  # index of the first `o` record needed on startup; updated by `prepare`
         self._deadlines = Deadlines(self._get_deadline)
@@ -224,11 +224,10 @@ class Sessions:
         return True
 
     def abandoned_ids(self, is_removed: Callable[[int], bool]) -> list[int]:
-        """Return up to `EXPIRED_PER_ENTRY_MAX` ids of sessions whose access key was removed, sorted by owner."""
+        """Return up to `EXPIRED_PER_ENTRY_MAX` ids of sessions whose access key was removed, by owner and id."""
         owners = sorted(filter(is_removed, self._by_owner))
-        return list(
-            islice((session_id for owner in owners for session_id in self._by_owner[owner]), EXPIRED_PER_ENTRY_MAX)
-        )
+        ids = (session_id for owner in owners for session_id in sorted(self._by_owner[owner]))
+        return list(islice(ids, EXPIRED_PER_ENTRY_MAX))
 
     def expire(self, abandoned: list[int]) -> int:
         """Remove `abandoned` and expired sessions, up to `EXPIRED_PER_ENTRY_MAX` in total, and return the count."""
@@ -302,7 +301,6 @@ class Sessions:
             snapshot_indexes[session_id] = record.index
         for key, encoded in storage.scan(OUTCOME + pack_u64(outcomes_from), family_end(OUTCOME)):
             sessions._replay(int.from_bytes(key[1:], "big"), layout.decode_outcome_record(encoded), snapshot_indexes)
-        sessions._by_owner = {owner: dict.fromkeys(sorted(ids)) for owner, ids in sessions._by_owner.items()}
         sessions._response_bytes = Usage()
         for session in sessions.by_id.values():
             sessions._response_bytes.add(session.owner, session.memory_bytes)

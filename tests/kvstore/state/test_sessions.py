@@ -39,6 +39,15 @@ def node() -> Node:
     return Node()
 
 
+def test_abandoned_sessions_expire_in_id_order_even_if_ids_wrap_around(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A restarted replica does not know the order in which they were opened."""
+    monkeypatch.setattr(sessions, "EXPIRED_PER_ENTRY_MAX", 1)
+    table = sessions.Sessions()
+    table.begin(1, 0)
+    ids = [table.open(low_bits, owner=7).id for low_bits in (0xFFFF, 0)]
+    assert table.abandoned_ids(lambda owner: True) == [min(ids)]
+
+
 def test_session_id_is_derived_from_log_position(node: Node) -> None:
     first, _, second = node.apply(OpenSession(), Put(b"a", b""), OpenSession())
     assert (first.session >> 16, first.ttl_ms) == (1, TTL_MS)
