@@ -678,6 +678,7 @@ class Client(Traceable):
         start, end = resolve_range(start, end, prefix)
         check_int("limit", limit)
         check_int("revision", revision)
+        reverse = reverse and not count_only  # the loop below counts forwards
         request = Range(start, end, limit, revision, bool(keys_only), bool(count_only), bool(reverse), SortBy(sort))
         read_level, route = _parse_level(level)
         result = expect(await self._read(request, read_level, revision, timeout, route), RangeResult)

@@ -149,3 +149,10 @@ def test_other_threads_may_write_during_transaction(tmp_path: Path) -> None:
     with kvstore.open_embedded(tmp_path, timeout_s=PATIENCE_S) as kv, ThreadPoolExecutor(1) as pool:
         kv.run_transaction(body)
         assert [record.key for record in kv.scan()] == [b"other"]
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+async def test_count_spans_several_requests(kv: kvstore.Client, monkeypatch: pytest.MonkeyPatch, reverse: bool) -> None:
+    await kv.txn(success=[kvstore.Put(f"counted/{number}", "") for number in range(6)])
+    monkeypatch.setattr(model, "SCANNED_MAX", 4)
+    assert (await kv.range(prefix="counted/", count_only=True, reverse=reverse)).count == 6
