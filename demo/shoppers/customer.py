@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import time
+import uuid
 from collections.abc import Sequence
 from contextlib import aclosing, suppress
 from random import Random
@@ -492,7 +493,7 @@ class Customer:
         return list(results)
 
     def _idempotency_key(self) -> str:
-        return f"{self._rng.getrandbits(128):032x}"
+        return uuid.uuid4().hex  # not seeded, because later runs reuse the account
 
     def _with_probability(self, probability: float) -> bool:
         return self._rng.random() < probability

@@ -7,6 +7,7 @@ staff handles a listed order at a time, but customers and workers may change it 
 from __future__ import annotations
 
 import asyncio
+import uuid
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -511,7 +512,7 @@ class Staff:
         allowed: tuple[str, ...] = _CONFLICT_CODES,
         if_match: str = "*",
     ) -> Any:
-        key = f"{self._rng.getrandbits(128):032x}"
+        key = uuid.uuid4().hex  # not seeded, because later runs reuse the account
         return (
             await self._account.command(template, *parts, key=key, body=body, allowed=allowed, if_match=if_match)
         ).body

@@ -8,6 +8,7 @@ from rich.console import Console
 
 from demo.shoppers.client import UnexpectedResponse
 from demo.shoppers.command import show_report
+from demo.shoppers.customer import Customer
 from demo.shoppers.staff import ReturnsDesk, Staff
 from demo.shoppers.tally import Tally
 
@@ -20,6 +21,15 @@ async def test_staff_search_miss_counts_as_an_error() -> None:
     with pytest.raises(UnexpectedResponse):
         await Staff(account, (), Mock(), tally, ReturnsDesk(), Random(1))._simulate_support_call()
     assert tally.error_messages == ["staff search did not find order 7"]
+
+
+async def test_runs_with_the_same_seed_use_different_idempotency_keys() -> None:
+    account = Mock(command=AsyncMock())
+    for _ in range(2):
+        customer = Customer(account, Mock(), Mock(), Mock(), Mock(), Tally(), ReturnsDesk(), Random(2))
+        await customer._command("/v1/orders", actor=account)
+        await Staff(account, (), Mock(), Tally(), ReturnsDesk(), Random(1))._command("/v1/orders/1/cancel")
+    assert len({call.kwargs["key"] for call in account.command.await_args_list}) == 4
 
 
 def test_report_prints_errors_without_markup(capsys: pytest.CaptureFixture[str]) -> None:
