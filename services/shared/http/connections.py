@@ -35,6 +35,7 @@ _RESERVE_DIVISOR: Final = 4
 # Browsers preconnect a few seconds early. Later requests are subject to the keep-alive timeout instead.
 HEADERS_TIMEOUT_S: Final = 20.0
 # Our paths are normally much shorter. aiohttp's router takes 20 ms of CPU time on a path with 8,000 slashes.
+# Counted after percent-decoding, as the router sees the path, so that the longest product handle fits in any script.
 PATH_CHARS_MAX: Final = 1_000
 _PARAMETERS_MAX: Final = 100  # even a cache hit parses its query, and thousands of parameters take milliseconds
 # Enough for a large response (about 800 KiB) at 14 KiB/s.
@@ -211,7 +212,7 @@ class Server(web.Server):
 
 
 def rejection_reason(request: web.BaseRequest) -> str:
-    if len(request.raw_path) > PATH_CHARS_MAX and len(request.rel_url.raw_path) > PATH_CHARS_MAX:
+    if len(request.raw_path) > PATH_CHARS_MAX and len(request.rel_url.path_safe) > PATH_CHARS_MAX:
         return f"The path must be at most {PATH_CHARS_MAX} characters"
     if request.raw_path.count("&") >= _PARAMETERS_MAX:
         return f"The query may have at most {_PARAMETERS_MAX} parameters"

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from yarl import URL
 
 from services.admin.audit.run import audit
+from services.contracts.catalogue.products import TEXT_CHARS_MAX, quote_segment
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.inputs import to_input
 from services.orders.catalogue.search import search
@@ -123,6 +124,13 @@ async def test_former_handles_redirect_to_the_product_in_one_hop(pages: Pages) -
         assert [await status_and_location(guest, f"/products/{handle}") for handle in ("a-cup", "b")] == expected
     assert await status_and_location(await pages.customer(), "/products/c?sku=cup") == "301 /products/a-cup?sku=cup"
     assert "product_handle" not in (await audit(pages.store)).counts
+
+
+@pytest.mark.parametrize("character", ["茶", "𠮷"])
+async def test_product_with_the_longest_handle_has_a_page(pages: Pages, character: str) -> None:
+    handle = character * TEXT_CHARS_MAX
+    await update_product(pages, "cup", handle=handle)
+    assert await status_and_location(await pages.guest(), f"/products/{quote_segment(handle)}") == "200"
 
 
 async def test_shopify_and_woocommerce_urls_are_redirected(pages: Pages) -> None:

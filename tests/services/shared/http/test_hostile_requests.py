@@ -46,6 +46,13 @@ async def test_pathological_content_type_is_rejected_quickly(text: bytes) -> Non
         assert time.process_time() - started_at < 0.25  # typically 2 ms; the email header parser took 1 s
 
 
+@pytest.mark.parametrize(("length", "status"), [(255, 404), (1000, 400)])
+async def test_path_limit_counts_decoded_characters(length: int, status: int) -> None:
+    async with service() as server:
+        client = await server.client()
+        assert await client.status(b"GET /" + b"%C3%A4" * length + b" HTTP/1.1\r\nHost: x\r\n\r\n") == status
+
+
 async def test_content_type_may_have_parameters() -> None:
     async with service() as server:
         client = await server.client()
