@@ -171,7 +171,7 @@ def create_app(
     api.add(OrderEndpoints(store, placement, orders, feed, results, methods, order_search, reports), tag="Orders")
     api.add(ExportEndpoints(store, orders), tag="Orders")
     api.add(PaymentEndpoints(store, orders, results, methods, pay_within_ms), tag="Payments and refunds")
-    api.add(FulfilmentEndpoints(store, orders), tag="Shipments and returns")
+    api.add(FulfilmentEndpoints(store, orders, methods), tag="Shipments and returns")
     api.add(InvoiceApi(store, orders), tag="Invoices")
     shop_cache, survey = ShopCache(partial(read_shop, store)), ShopSurvey(store, pricing, search.boundary_items)
     api.add(WithdrawalEndpoints(store, orders, shop_cache), tag="Shipments and returns")

@@ -16,6 +16,7 @@ from services.orders.api.payments import Number
 from services.orders.fulfilment.blocked_customers import block_keys, block_writes
 from services.orders.order.contacts import read_ship_to
 from services.orders.order.order_store import OrderStore
+from services.orders.providers.methods import PaymentMethods
 from services.orders.providers.provider import AMOUNT_MAX
 from services.orders.records.orders import Return, Shipment
 from services.orders.records.restores import read_restore
@@ -121,9 +122,10 @@ class ReceiptInput(RequestBody, frozen=True):
 
 
 class FulfilmentEndpoints:
-    def __init__(self, store: kvstore.Client, orders: OrderStore) -> None:
+    def __init__(self, store: kvstore.Client, orders: OrderStore, methods: PaymentMethods) -> None:
         self._store = store
         self._orders = orders
+        self._methods = methods
 
     @post(
         "/v1/orders/{id}/shipments",
@@ -452,9 +454,12 @@ class FulfilmentEndpoints:
         def receive(draft: Draft) -> Return:
             received = None if body.received is None else line_items(draft, body.received)
             restocked = line_items(draft, body.restocked)
-            return fulfilment_rules.receive_return(
+            refunds_before = draft.order.refunds
+            return_ = fulfilment_rules.receive_return(
                 draft, number, received, restocked, body.refund_amount, body.note or "", to_credit=body.to_credit
             )
+            self._methods.check_credit(is_needed=body.to_credit and draft.order.refunds > refunds_before)
+            return return_
 
         return await self._orders.change(call.command, call.caller, id, receive)
 

@@ -21,7 +21,6 @@ from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
 import kvstore
-from services.contracts import credit
 from services.contracts.catalogue.products import QUANTITY_MAX, Sku
 from services.contracts.order_inputs import PaymentInput
 from services.contracts.orders import (
@@ -436,15 +435,11 @@ class PaymentEndpoints:
         lines = [RefundLine(line.sku, line.quantity or 0, line.amount or 0) for line in body.lines or ()]
 
         def refund(draft: Draft) -> Grant:
-            self._check_credit(is_needed=body.to_credit)
+            self._methods.check_credit(is_needed=body.to_credit)
             options = {"to_credit": body.to_credit, "in_addition": body.in_addition}
             return refund_rules.refund(draft, body.amount, body.reason, lines, body.shipping or 0, **options)
 
         return await self._orders.change(call.command, call.caller, id, refund)
-
-    def _check_credit(self, *, is_needed: bool) -> None:
-        if is_needed and credit.PROVIDER not in self._methods.providers:
-            raise Problem("payment_method_unavailable", "Store credit is not enabled: refund the payment instead")
 
     @get("/v1/orders/{id}/grants/{number}", {200: GrantBody, 304: None}, access=Access.SIGNED_IN)
     async def read_grant(self, call: Call, id: Id, number: Number) -> web.Response:
@@ -470,7 +465,7 @@ class PaymentEndpoints:
         """
 
         def pay(draft: Draft) -> Refund:
-            self._check_credit(is_needed=body.via is Payout.STORE_CREDIT)
+            self._methods.check_credit(is_needed=body.via is Payout.STORE_CREDIT)
             return refund_rules.pay_out(draft, number, body.via, body.note or "")
 
         return await self._orders.change(call.command, call.caller, id, pay)

@@ -9,11 +9,12 @@ from typing import Final
 import aiohttp
 from aiohttp import web
 
+from services.contracts import credit
 from services.contracts.orders import CaptureMode, PaymentFlow, PaymentMethodBody
 from services.orders.providers.loading import ProviderFactory, by_name
 from services.orders.providers.provider import Ability, Method, Provider
 from services.shared.http.connections import create_connector
-from services.shared.problems import field_problem, unusable_value
+from services.shared.problems import Problem, field_problem, unusable_value
 
 _LOCALHOST: Final = re.compile(r"https?://(localhost|127\.0\.0\.1|\[::1\])(:[0-9]+)?")
 
@@ -63,6 +64,11 @@ class PaymentMethods:
         """Return the named provider's flow, or None if there is no such provider. An empty name selects the first."""
         provider = self.providers.get(name) if name else next(iter(self.providers.values()), None)
         return None if provider is None else provider.method.flow
+
+    def check_credit(self, *, is_needed: bool) -> None:
+        """Raise `Problem` `payment_method_unavailable` if a refund needs store credit and it is disabled."""
+        if is_needed and credit.PROVIDER not in self.providers:
+            raise Problem("payment_method_unavailable", "Store credit is not enabled: refund the payment instead")
 
     def select(self, name: str, token: str, capture: CaptureMode, return_url: str | None, pointer: str = "") -> Method:
         """Validate the payment options and return the named method. An empty name selects the first.

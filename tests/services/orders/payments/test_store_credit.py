@@ -276,3 +276,22 @@ async def test_revoking_credit_already_spent_leaves_a_negative_balance(paid_shop
     await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "x"})
     await paid_shop.wait_for_order(order, state="cancelled")
     assert await balance(paid_shop) == [(0, 0)]
+
+
+async def test_refund_to_credit_is_rejected_if_credit_is_disabled(store: kvstore.Client, tmp_path: Path) -> None:
+    async with PaidShop(store, tmp_path) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 2)
+        path, staff = f"/v1/orders/{(await paid_shop.place_paid_order())['id']}", paid_shop.staff
+        await paid_shop.post_ok(staff, f"{path}/shipments", {})
+        await paid_shop.post_ok(staff, f"{path}/returns", {"lines": [{"sku": "cup", "quantity": 1}], "reason": "x"})
+        await paid_shop.post_ok(staff, f"{path}/returns/1/approve", {"note": "x"})
+        commands: dict[str, dict[str, Any]] = {
+            "refunds": {"reason": "x", "amount": 1, "to_credit": True},
+            "grants/1/pay": {"via": "store_credit"},
+            "returns/1/receive": {"to_credit": True},
+        }
+        for command, body in commands.items():
+            await problem(await paid_shop.post(staff, f"{path}/{command}", body), 422, "payment_method_unavailable")
+        # The option has no effect if nothing is refunded.
+        await paid_shop.post_ok(staff, f"{path}/returns/1/receive", {"to_credit": True, "refund_amount": 0})
+        await paid_shop.assert_audit_clean()
