@@ -44,7 +44,7 @@ class OrderNotes:
             return encode(body_of(NoteBody, Note(order_id, number, text, user_id, created_ms)))
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
-            order, notes = await self._read(order_id, keys_only=True)
+            order, revision, notes = await self._read(order_id, keys_only=True)
             customer = order.user_id
             if order.forget_by_ms or await self._store.get(erased_key(Service.ORDERS, customer)) is not None:
                 raise Problem("customer_erased", "Notes cannot be added to an erased customer's orders")
@@ -57,8 +57,12 @@ class OrderNotes:
                 Response(
                     201, await render_body(note.number, note.created_ms), body_arguments=(note.number, note.created_ms)
                 ),
-                # Without the second comparison, a slow request could write its note after the erasure has run.
-                compare=[kvstore.absent(key), kvstore.absent(erased_key(Service.ORDERS, customer))],
+                compare=[
+                    kvstore.absent(key),
+                    # A slow request must not write its note after an erasure, which for a guest marks only the order.
+                    kvstore.absent(erased_key(Service.ORDERS, customer)),
+                    kvstore.unchanged(order_key(order_id), revision),
+                ],
                 success=[kvstore.Put(key, await self._personal_data.encode(note, SHOP)), event],
                 change=Change((customer,), after={"note": note.number}),
             )
@@ -70,18 +74,18 @@ class OrderNotes:
 
         Raises `Problem`: `not_found`, `invalid_token`.
         """
-        order, records = await self._read(order_id)
+        order, _, records = await self._read(order_id)
         notes = await self._personal_data.decode_all(Note, [record.value for record in records])
         if notes:
             await self._audit.record_view(staff, order.user_id)
         return [body_of(NoteBody, note) for note in notes]
 
-    async def _read(self, order_id: int, *, keys_only: bool = False) -> tuple[Order, tuple[kvstore.Record, ...]]:
+    async def _read(self, order_id: int, *, keys_only: bool = False) -> tuple[Order, int, tuple[kvstore.Record, ...]]:
         ranges = [kvstore.Range(order_key(order_id)), _notes_range(order_id, keys_only=keys_only)]
         order, notes = await read_ranges(self._store, ranges)
         if not order:
             raise order_not_found()
-        return decode_order(order[0].value), notes
+        return decode_order(order[0].value), order[0].mod_revision, notes
 
 
 async def forget_notes(store: kvstore.Client, order_ids: Sequence[int]) -> None:

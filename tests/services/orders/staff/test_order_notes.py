@@ -12,6 +12,7 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, PersonalData, erased_key, personal_data
 from tests.services.orders.test_delivery_addresses import order_path, run_erasure
 from tests.services.shared.store.test_audit_log import read_audit_log
+from tests.services.test_erased_orders import place_guest_order
 from tests.services.users.test_erasure import dump_store
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Shop, problem
@@ -101,4 +102,20 @@ async def test_note_is_rejected_if_the_customer_is_erased_concurrently(
     await problem(
         await paid_shop.post(paid_shop.staff, f"{order_path(order)}/notes", {"text": TEXT}), 409, "customer_erased"
     )
+    assert not (await paid_shop.shop.store.range(prefix=NOTES)).records
+
+
+async def test_note_is_rejected_if_a_guests_contact_is_erased_concurrently(
+    paid_shop: PaidShop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path, encode = await place_guest_order(paid_shop), PersonalData.encode
+    await paid_shop.post_ok(paid_shop.buyer, f"{path}/cancel", {})
+
+    async def erase_then_encode(self: PersonalData, record: Any, owner: int) -> bytes:
+        if isinstance(record, Note):
+            await paid_shop.post_ok(paid_shop.buyer, f"{path}/erase-contact")
+        return await encode(self, record, owner)
+
+    monkeypatch.setattr(PersonalData, "encode", erase_then_encode)
+    await problem(await paid_shop.post(paid_shop.staff, f"{path}/notes", {"text": TEXT}), 409, "customer_erased")
     assert not (await paid_shop.shop.store.range(prefix=NOTES)).records
