@@ -18,9 +18,9 @@ from services.shared.problems import Problem
 from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
-from services.shared.work.jobs import queue_of
+from services.shared.work.jobs import EMAIL_JOB, queue_of
 
-# Jobs scanned per page, including the expiry jobs of unpaid orders.
+# Jobs scanned per page and queue, including the expiry jobs of unpaid orders.
 _SCANNED_MAX: Final = 1000
 _DUE_JOBS_MAX: Final = 100  # enough to show that the workers are behind
 # A lookup is repeated only if a worker runs the job concurrently.
@@ -36,16 +36,18 @@ class WaitingJobsPage(Struct, frozen=True):
 
 async def list_waiting(store: kvstore.Client, service: Service, after: bytes, limit: int) -> WaitingJobsPage:
     """Return up to `limit` waiting jobs after the cursor `after`. A page may be empty even if more follow."""
-    queue = queue_of(service)
-    records, cursor = await queue.page(store, _horizon_ms(queue), _SCANNED_MAX, after)
-    jobs: list[Job] = []
-    for index, record in enumerate(records):
-        job = queue.read(record)
-        if job is not None and job.attempt:
-            jobs.append(job)
-            if len(jobs) == limit and index + 1 < len(records):
-                return WaitingJobsPage(jobs, queue.cursor_of(record))
-    return WaitingJobsPage(jobs, cursor)
+    jobs: dict[bytes, Job] = {}  # by cursor, which sorts by due time in every queue
+    page_ends: list[bytes] = []
+    for queue in {queue_of(service), queue_of(service, EMAIL_JOB)}:
+        records, cursor = await queue.page(store, _horizon_ms(queue), _SCANNED_MAX, after)
+        jobs |= {queue.cursor_of(record): job for record in records if (job := queue.read(record)) and job.attempt}
+        if cursor:
+            page_ends.append(cursor)
+    cursors = sorted(jobs)
+    if len(cursors) > limit:
+        page_ends.append(cursors[limit - 1])
+    last = min(page_ends, default=b"")  # ending any later would skip jobs
+    return WaitingJobsPage([jobs[cursor] for cursor in cursors if not last or cursor <= last], last)
 
 
 async def list_due(store: kvstore.Client, service: Service) -> tuple[list[Job], bool]:

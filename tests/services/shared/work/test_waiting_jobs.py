@@ -213,3 +213,18 @@ async def test_staff_can_retry_a_failed_payment_immediately(
         await paid_shop.post_ok(paid_shop.staff, RUN_PATH.format(job["kind"], job["subject"]))
         await paid_shop.wait_for_order(order, state="confirmed", payment_status="paid")
         assert (await paid_shop.get(LIST_PATH, paid_shop.staff))["data"] == []
+
+
+@pytest.mark.parametrize("scanned_max", [2, 1000])
+async def test_failed_order_emails_are_listed_among_other_jobs_by_due_time(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, scanned_max: int
+) -> None:
+    monkeypatch.setattr("services.shared.work.waiting._SCANNED_MAX", scanned_max)
+    staff = await shop.staff()
+    for kind, delays_s in {"payment": (200, 210, 220, 240), jobs.EMAIL_JOB: (230, 250, 260, 890)}.items():
+        for delay_s in delays_s:
+            job = msgspec.structs.replace(failed_job(str(delay_s), delay_s * 1000), kind=kind)
+            await shop.store.txn(success=[jobs.queue_of(Service.ORDERS, kind).write(job)])
+    for limit in (1, 3, 100):
+        pages = await subjects_by_page(shop, staff, limit)
+        assert [int(subject) for page in pages for subject in page] == [200, 210, 220, 230, 240, 250, 260, 890]
