@@ -3,7 +3,7 @@
 Stopping a gateway loses only its connections and cursors. The usual setup is one active gateway and one standby.
 Running several active gateways is safe, but their scripts contend with each other.
 
-Connections are closed when their access key is revoked or its secret expires.
+Connections are closed when their access key is revoked, its secret expires, or its admin status changes.
 
 Each access key gets a fair share of connections, memory, sandboxes and CPU time (`kvstore/shares.py`). Unauthenticated
 clients use separate small pools, divided by IP address.
@@ -142,14 +142,19 @@ class Gateway:
         return Connection(self.connections)
 
     async def _check_keys(self) -> None:
-        """Close connections whose access key was revoked, since they could otherwise still run local commands."""
+        """Close connections whose access key was revoked, since they could otherwise still run local commands.
+
+        A change of admin status also closes them, because their resources are charged to the wrong share.
+        """
         while True:
             await asyncio.sleep(_KEY_CHECK_INTERVAL_S)
             stores = self.connections.stores() - {self.backend.default_store}
             results = await asyncio.gather(*map(_is_revoked, stores))
             revoked = {store for store, is_revoked in zip(stores, results, strict=True) if is_revoked}
-            for connection in tuple(self.connections.by_id.values()) if revoked else ():
-                if connection.is_authenticated and connection.store in revoked:
+            for connection in tuple(self.connections.by_id.values()):
+                if connection.is_authenticated and (
+                    connection.store in revoked or connection.caller != connection.store.caller
+                ):
                     connection.abort()
 
     async def _clean_up(self) -> None:
@@ -193,7 +198,7 @@ class Gateway:
 
 async def _is_revoked(store: Store) -> bool:
     try:
-        await store.client.status(timeout=LOGIN_TIMEOUT_S)
+        await store.verify_key(LOGIN_TIMEOUT_S)
     except KvError as failure:
         return isinstance(failure, Refused)
     return False

@@ -145,6 +145,13 @@ class Store:
         self._reads = _Lane(self, writes=False)
         self._key_lanes: dict[bytes, _Lane] = {}  # by record key
 
+    async def verify_key(self, timeout_s: float) -> None:
+        """Update `caller` from the access key's current admin status. Raises `KvError`, or `Refused` if revoked."""
+        status = await self.client.status(timeout=timeout_s)
+        caller = ADMINS if status.node_id else self.account  # only admin keys can see node IDs
+        if caller != self.caller:
+            self.caller, self.counts = caller, None
+
     def run(
         self,
         block: Block,

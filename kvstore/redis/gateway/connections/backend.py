@@ -21,7 +21,7 @@ from kvstore.redis.gateway.scripts.runner import Runner
 from kvstore.redis.gateway.scripts.sandbox import Sandboxes
 from kvstore.redis.gateway.scripts.script_cache import ScriptCache
 from kvstore.redis.storage.database import REDIS_ROOT
-from kvstore.shares import ADMINS, TimeShares, Usage
+from kvstore.shares import TimeShares, Usage
 
 # Limit on cached cluster clients, each of which holds a few connections.
 _STORES_MAX = 1_000
@@ -99,7 +99,7 @@ class Backend:
         credentials = Credentials(name, secret)
         store = self._stores.get(credentials)
         if store is not None:
-            await store.client.status(timeout=LOGIN_TIMEOUT_S)  # raises if the access key has since been revoked
+            await store.verify_key(LOGIN_TIMEOUT_S)
             return store
         if credentials not in self._pending_logins:
             if not self._login_usage.allows(_LOGINS_MAX, host):
@@ -111,16 +111,16 @@ class Backend:
     async def _log_in(self, credentials: Credentials, host: str) -> Store:
         try:
             client = self._connect(credentials)
+            store = Store(client, REDIS_ROOT, self.rng, credentials.name, credentials.name)
             try:
-                status = await client.status(timeout=LOGIN_TIMEOUT_S)
+                await store.verify_key(LOGIN_TIMEOUT_S)
             except BaseException:
                 await client.close()
                 raise
             if len(self._stores) >= _STORES_MAX:
                 self._evict_store()
-            caller = ADMINS if status.node_id else credentials.name  # only admin keys can see node IDs
-            self._stores[credentials] = Store(client, REDIS_ROOT, self.rng, caller, credentials.name)
-            return self._stores[credentials]
+            self._stores[credentials] = store
+            return store
         finally:
             del self._pending_logins[credentials]
             self._login_usage.add(host, -1)

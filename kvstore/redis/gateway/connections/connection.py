@@ -209,6 +209,8 @@ class Connection(asyncio.Protocol):
         self._time_shares = connections.backend.time
         self.id: int = connections.next_id()
         self._store: Store | None = None
+        self.caller: Caller = ""
+        """The store's caller at login, to which this connection's slot and memory are charged."""
         self.user = ""
         self.name: bytes = b""
         self.database = 0
@@ -341,7 +343,7 @@ class Connection(asyncio.Protocol):
 
     def admit(self, store: Store, user: str) -> None:
         self._leave_pools()
-        self._store = store
+        self._store, self.caller = store, store.caller
         if not self._is_released:
             self._has_slot = True
             self.connections.slots.add(store.caller)
@@ -796,7 +798,7 @@ class Connection(asyncio.Protocol):
         """The memory pool that this connection uses, the pool's size, and the caller to charge."""
         if self._store is None:
             return self.connections.anonymous_memory, ANONYMOUS_BYTES_MAX, self.host
-        return self.connections.memory, MEMORY_BYTES_MAX, self._store.caller
+        return self.connections.memory, MEMORY_BYTES_MAX, self.caller
 
     def _update_memory_usage(self) -> None:
         """Update the connection's memory usage, and abort the connection if it has outgrown its share."""
@@ -891,7 +893,7 @@ class Connections:
 
     def has_slot(self, connection: Connection, store: Store) -> bool:
         """Return whether the access key of `store` has a slot for this connection."""
-        is_counted = connection.is_authenticated and connection.store.caller == store.caller
+        is_counted = connection.is_authenticated and connection.caller == store.caller
         return is_counted or self.slots.allows(allocate_shares(current_limit()).clients, store.caller)
 
     def _evict_anonymous(self) -> bool:

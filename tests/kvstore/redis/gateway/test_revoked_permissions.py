@@ -13,6 +13,7 @@ from kvstore import Client
 from kvstore.client.transport.url import Cluster, Credentials
 from kvstore.protocol.addresses import split_address
 from kvstore.redis.gateway.gateway import Gateway, connect_to
+from tests.kvstore.redis.gateway.test_shares import log_in, secured_gateway
 from tests.kvstore.server.access.test_access import ADMIN_KEY, SECRET, running_cluster
 from tests.support.patience import PATIENCE_S, until
 
@@ -84,3 +85,27 @@ async def test_idle_connection_is_closed_when_its_key_is_removed(
     async with gateway(tmp_path) as (server, ops), send_as(server, "shop", b"PING", b"+PONG\r\n") as idle:
         await ops.access_remove("shop")
         assert await read_next(idle) == b""
+
+
+async def test_demoted_key_loses_admin_status_at_login(tmp_path: Path) -> None:
+    async with secured_gateway(tmp_path) as (server, ops):
+        await ops.access_change("none", admin=True)
+        old = await log_in(server, "none")
+        assert await old.run("CONFIG", "RESETSTAT") == b"OK"
+        await ops.access_change("none", admin=False)
+        new = await log_in(server, "none")
+        for command in ("CONFIG RESETSTAT", "SCRIPT LOAD return", "FUNCTION DUMP"):
+            assert str(await new.run(*command.split())).startswith("NOPERM")
+        assert b"number_of_cached_scripts" not in await new.run("INFO")
+        old.close()
+        await until(lambda: server.connections.slots.total == 1)
+        assert server.connections.slots.largest() == "none"
+
+
+async def test_connection_is_closed_when_its_key_is_demoted(tmp_path: Path) -> None:
+    async with gateway(tmp_path) as (server, ops):
+        await ops.access_add("deputy", admin=True, secret=SECRET)
+        demoted, other = await log_in(server, "deputy"), await log_in(server, "ops")
+        await ops.access_change("deputy", admin=False)
+        await until(lambda: demoted.is_closed)
+        assert await other.run("CONFIG", "RESETSTAT") == b"OK"
