@@ -128,7 +128,12 @@ def _plan_transfers(source: _Address, target: _Address, *, overwrite: bool) -> l
     if source.open(0).run_id() == target.open(0).run_id():
         raise click.UsageError("the source and the target are the same server; specify the gateway with --to")
     transfers: list[tuple[Transfer, int]] = []
-    for number in range(DATABASE_COUNT) if source.database is None else (source.database,):
+    if source.database is None:
+        # INFO alone is not enough, because a gateway omits the databases that it cannot count.
+        numbers = sorted({*range(DATABASE_COUNT), *source.open(0).used_databases()})
+    else:
+        numbers = [source.database]
+    for number in numbers:
         server = source.open(number)
         try:
             size = server.execute_one(("DBSIZE",))

@@ -77,10 +77,12 @@ class Server:
             for reply in replies:
                 if isinstance(reply, redis.OutOfMemoryError):
                     raise reply
-                if isinstance(reply, redis.ResponseError) and str(reply).startswith("outcome unknown"):
+                if isinstance(reply, redis.ResponseError) and str(reply).startswith(("outcome unknown", "not run")):
                     raise redis.ConnectionError(str(reply))
         except redis.RedisError as error:
             error.add_note(self._address)
+            if str(error) == "DB index is out of range":  # SELECT failed on connecting, which fails every command
+                return [error] * len(commands)
             raise
         return replies
 
@@ -94,6 +96,10 @@ class Server:
         """Return the random id that the server generates on startup."""
         match = re.search(rb"run_id:(\w+)", self.execute_one(("INFO", "server")))
         return b"" if match is None else match[1]
+
+    def used_databases(self) -> list[int]:
+        """Return the numbers of the databases that contain keys, according to INFO."""
+        return [int(number) for number in re.findall(rb"\ndb(\d+):", self.execute_one(("INFO", "keyspace")))]
 
 
 class Key(Struct, frozen=True):
@@ -230,9 +236,7 @@ class Transfer:
                         *commands,
                         *_commit_commands(key, ttl_ms, overwrite=self._should_overwrite),
                     ]
-        replies = iter(self._target.execute_many(*chain.from_iterable(writes.values())))
-        for key, key_commands in writes.items():
-            self._record_result(key, [next(replies) for _ in key_commands])
+        self._write_keys(writes)
         return large_keys
 
     def _copy_large(self, key: Key) -> None:
@@ -252,15 +256,25 @@ class Transfer:
             self._target.execute_many(("DEL", staging_name))
             self._record_failure(key, error)
         else:
-            self._record_result(
-                key, self._target.execute_many(*_commit_commands(key, ttl_ms, overwrite=self._should_overwrite))
-            )
+            self._write_keys({key: _commit_commands(key, ttl_ms, overwrite=self._should_overwrite)})
+
+    def _write_keys(self, writes: dict[Key, list[Command]]) -> None:
+        """Run each key's commands. The last one makes the key visible, so it is sent only if the others succeeded."""
+        replies = iter(self._target.execute_many(*chain.from_iterable(commands[:-1] for commands in writes.values())))
+        results = {key: [next(replies) for _ in commands[:-1]] for key, commands in writes.items()}
+        ready_keys = [key for key in writes if not any(isinstance(reply, Exception) for reply in results[key])]
+        commits = [writes[key][-1] for key in ready_keys]
+        cleanups = [("DEL", key.staging_name) for key in writes if key.kind != "string"]
+        for key, reply in zip(ready_keys, self._target.execute_many(*commits, *cleanups), strict=False):
+            results[key].append(reply)
+        for key, key_replies in results.items():
+            self._record_result(key, key_replies)
 
     def _record_result(self, key: Key, replies: list[Any]) -> None:
         errors = [reply for reply in replies if isinstance(reply, Exception)]
         if not errors:
             # Only the reply to SET or RENAMENX shows whether the key already existed.
-            was_written = replies[0] if len(replies) == 1 else replies[-2]
+            was_written = replies[-1]
             counter = self.copied if was_written else self.skipped
             counter[key.kind] += 1
         elif str(errors[0]) != "no such key":  # "no such key" means it expired during the copy
@@ -277,10 +291,7 @@ def _first_page_command(key: Key) -> Command:
 
 
 def _commit_commands(key: Key, ttl_ms: int, *, overwrite: bool) -> list[Command]:
-    commands: list[Command] = [
-        ("RENAME" if overwrite else "RENAMENX", key.staging_name, key.name),
-        ("DEL", key.staging_name),
-    ]
+    commands: list[Command] = [("RENAME" if overwrite else "RENAMENX", key.staging_name, key.name)]
     if ttl_ms != -1:  # -1 means no expiry
         commands.insert(0, ("PEXPIRE", key.staging_name, ttl_ms))
     return commands

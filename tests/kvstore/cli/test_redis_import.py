@@ -234,3 +234,34 @@ def test_connection_error_names_the_unix_socket() -> None:
     with pytest.raises(redis.ConnectionError) as raised:
         Server("unix://:secret@/missing/redis.sock").execute_one(("PING",))
     assert raised.value.__notes__ == ["/missing/redis.sock"]
+
+
+@pytest.mark.parametrize("size", [3, LARGE_KEY_MEMBERS])
+@pytest.mark.parametrize(("error", "exit_code"), [("ERR not run; retry only this command", 0), ("ERR other", 1)])
+async def test_key_never_appears_without_its_ttl(
+    source: str, target: str, monkeypatch: pytest.MonkeyPatch, size: int, error: str, exit_code: int
+) -> None:
+    await asyncio.to_thread(Server(source).execute_many, ("RPUSH", "a", *range(size)), ("PEXPIRE", "a", 10**6))
+    execute_many = Server.execute_many
+    faults: dict[object, Command] = {"PEXPIRE": ("EVAL", "return redis.error_reply(ARGV[1])", 0, error)}
+
+    def fail_once(server: Server, *commands: Command) -> list[Any]:
+        return execute_many(server, *[faults.pop(command[0], command) for command in commands])
+
+    monkeypatch.setattr(Server, "execute_many", fail_once)
+    assert await run_import(source, "--to", target) == exit_code
+    assert not faults
+    expected = {} if exit_code else await asyncio.to_thread(dump_keys, Server(source))
+    assert await asyncio.to_thread(dump_keys, Server(target)) == expected
+
+
+async def test_keys_in_a_database_that_the_target_lacks_are_reported(
+    target: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with redis_server(tmp_path, "--databases", "32") as server:
+        for command in (b"SET a 1", b"SELECT 20", b"SET b 1", b"RPUSH c 1", b"XADD d * f 1"):
+            server.call(*command.split())
+        assert await run_import(f"unix://{tmp_path}/redis.sock", "--to", target, "--output", "json") == 1
+    failures = json.loads(capsys.readouterr().out)["failed"]
+    assert {failure["key"]: failure["database"] for failure in failures} == {"b": 20, "c": 20, "d": 20}
+    assert await asyncio.to_thread(Server(target).execute_one, ("KEYS", "*")) == [b"a"]

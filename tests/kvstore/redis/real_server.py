@@ -46,11 +46,11 @@ class Redis:
 
 
 @contextmanager
-def redis_server(directory: Path) -> Iterator[Redis]:
+def redis_server(directory: Path, *options: str) -> Iterator[Redis]:
     """Run a server on a Unix socket without persistence, and yield a connection to it."""
     path = directory / "redis.sock"
     command = [str(SERVER), "--port", "0", "--unixsocket", str(path), "--save", "", "--dir", str(directory)]
-    process = subprocess.Popen(command, stdout=subprocess.DEVNULL)
+    process = subprocess.Popen([*command, *options], stdout=subprocess.DEVNULL)
     try:
         block_until(lambda: _is_listening(path))
         connection = Redis(path)
