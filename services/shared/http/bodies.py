@@ -43,7 +43,7 @@ class RequestBody(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
     Default values are omitted when encoding, so adding a field does not change the fingerprints of older requests.
 
     `schema_extra` adds JSON Schema rules to the OpenAPI document; the handler must enforce them. Increase `bytes_max`
-    only for authenticated endpoints.
+    only for authenticated endpoints. Guest orders are the one exception (see `in_flight.PARTIAL_BODIES_MAX`).
     """
 
     bytes_max: ClassVar[int] = BODY_BYTES_MAX
