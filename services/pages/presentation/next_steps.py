@@ -158,7 +158,8 @@ def _step_message(view: OrderView, reader: Reader, pending: Turn) -> tuple[str, 
             due = next(grant.outstanding for grant in view.grants if grant.number == pending.number)
             return N_("A refund of %(amount)s is pending."), {"amount": reader.money(due, order.currency)}
         case Step.PROCESS_REFUND:
-            amount = reader.money(
-                next(refund.amount for refund in view.refunds if refund.number == pending.number), order.currency
-            )
+            refund = next(refund for refund in view.refunds if refund.number == pending.number)
+            amount = reader.money(refund.amount, order.currency)
+            if refund.to_credit:
+                return N_("%(amount)s is being refunded as store credit."), {"amount": amount}
             return N_("%(amount)s is being refunded to the original payment method."), {"amount": amount}

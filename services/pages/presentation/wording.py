@@ -224,6 +224,11 @@ PAYMENT_FAILURES: Final = {
     "expired_card": N_("The card has expired."),
     "hold_lost": N_("The payment authorisation has expired."),
 }
+# Payments from a balance involve no card or bank.
+_ACCOUNT_FAILURES: Final = {
+    "insufficient_credit": PAYMENT_FAILURES["insufficient_credit"],
+    "insufficient_funds": N_("Your credit does not cover the amount."),
+}
 PROVIDERS: Final = {
     "bank_transfer": N_("Bank transfer"),
     "cash_on_delivery": N_("Cash on delivery"),
@@ -468,9 +473,7 @@ def page_text(refusal: Refusal, names: Container[str]) -> str:
 
 
 def failure_text(flow: str, failure: str) -> str:
-    failures = (
-        {"insufficient_funds": N_("Your credit does not cover the amount.")} if flow == "account" else PAYMENT_FAILURES
-    )
+    failures = _ACCOUNT_FAILURES if flow == "account" else PAYMENT_FAILURES
     return failures.get(failure, N_("The payment failed."))
 
 
