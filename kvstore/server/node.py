@@ -981,7 +981,7 @@ class ServerNode:
             return StateDamaged(self.repair.damage)
         if self.bootstrap is not None:
             return Unavailable(self.bootstrap.waiting_reason)
-        # During startup, the listeners open shortly before the directory is claimed.
+        # On a joining node, the listeners open shortly before the directory is claimed.
         return starting_error() if not self._started or self._raft.failure is None else not_leader_error(self._raft)
 
     def _set_backpressure(self, enabled: bool) -> None:

@@ -140,7 +140,6 @@ def placed_body(order: Order, expires_ms: int) -> bytes:
         )
         for line in order.lines
     ]
-    # Pass some arguments by position, because CPython builds a dict for calls with more than 15 keywords.
     body = OrderBody(
         order.id,
         order.number,

@@ -384,7 +384,7 @@ def wait_for_customer(draft: Draft, attempt: int, polled_ms: int = 0) -> None:
     """Schedule the next poll of an unconfirmed payment, or abandon it if it is unwanted or past its deadline.
 
     Only one poll is scheduled at a time, even if webhooks trigger extra ones. `polled_ms` is the due time of the job
-    that just polled.
+    that just polled. A payment that is still wanted is not polled while its order waits for stock.
     """
     order, payment = draft.order, draft.find(Payment, attempt)
     if order.waits_for_stock and not payment.is_unwanted:

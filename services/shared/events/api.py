@@ -191,7 +191,7 @@ class SubscriptionEndpoints:
     async def create_subscription(self, call: Call, body: SubscriptionInput) -> Response:
         """Subscribe a third-party service to events
 
-        The token and secret are shown only in this response. Webhooks start with the next event.
+        The token and secret are shown only in this response and its replays. Webhooks start with the next event.
         """
         return await self._subscriptions.create(call.command, body)
 

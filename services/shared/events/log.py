@@ -37,7 +37,7 @@ from services.shared.store.owners import Service
 from services.shared.store.records import encode
 from services.shared.telemetry.tracing import sampled_traceparent
 
-# Longer than backups are kept (30 days), so that a restored subscriber can catch up.
+# Longer than backups may be kept (30 days), so that a restored subscriber can catch up.
 RETENTION_S: Final = 35 * 24 * 3600
 _RECORDS_SCANNED_MAX: Final = 500  # records per read, which take a few milliseconds of CPU time
 _EVENTS_SCANNED_MAX: Final = 2000  # events per read, because large orders have many per record
