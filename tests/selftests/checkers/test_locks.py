@@ -169,7 +169,9 @@ def test_detects_holder_missing_from_the_queue() -> None:
 
 
 def test_detects_lock_acquired_with_an_expired_lease() -> None:
-    assert_violates("lock_entered_lost", acquire(0, 5, valid_for_s=0.0))
+    held = Held(key(5), 5, 0.0, was_expired=True)
+    assert_violates("lock_entered_lost", with_timestamps(ok(0, 1, Acquire("l", 10.0), held)))
+    check_lock([acquire(0, 5, valid_for_s=0.0)])  # it expired just after the client's check
 
 
 class DisconnectedClient:

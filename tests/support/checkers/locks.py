@@ -11,7 +11,7 @@ such a read in its transaction. For each lock:
 - `lock_out_of_order`: when a client acquires the lock, no earlier request remains in the queue;
 - `lock_held_twice`: no client acquires the lock while another is guaranteed to hold it;
 - `lock_lost_early`: a client that is guaranteed to hold the lock is at the head of the queue;
-- `lock_entered_lost`: a newly acquired lock is guaranteed for a non-zero time.
+- `lock_entered_lost`: no client acquires the lock with a lease that has already expired.
 
 The last three rules depend on time. A client that reads `valid_for_s` is guaranteed the lock for that long, unless it
 releases the lock or another client revokes its lease. The history uses one clock for all clients, so the checker
@@ -61,6 +61,7 @@ class Held(Struct, frozen=True, gc=False):
     key: bytes
     token: int
     valid_for_s: float
+    was_expired: bool = False  # when the store's last response arrived
 
     def __str__(self) -> str:
         return f"token {self.token}, valid for at least {self.valid_for_s:.3f} s"
@@ -250,7 +251,7 @@ def _guaranteed_until(entries: Sequence[Entry], holders: Sequence[Entry]) -> dic
     token_by_key = {entry.result.key: entry.result.token for entry in holders}
     for entry in holders:
         token = entry.result.token
-        valid_until[token] = entry.returned_at_s + entry.result.valid_for_s
+        valid_until[token] = entry.returned_at_s + entry.result.valid_for_s if entry.result.valid_for_s else 0.0
     for entry in entries:
         match entry.operation:
             case FencedWrite(token=token) if entry.is_ok and entry.result.valid_for_s:
@@ -268,7 +269,7 @@ def _guaranteed_until(entries: Sequence[Entry], holders: Sequence[Entry]) -> dic
 
 def _check_exclusion(holders: Sequence[Entry], observations: Sequence[Entry], valid_until: dict[int, float]) -> None:
     for entry in holders:
-        if not entry.result.valid_for_s:
+        if entry.result.was_expired:
             raise Inconsistent(
                 "lock_entered_lost", f"the lock was acquired with an expired lease:\n{format_entries([entry])}"
             )

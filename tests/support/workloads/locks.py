@@ -71,6 +71,28 @@ class _LaggingClient:
         raise Unavailable("the request was not sent", code="timeout")
 
 
+class _LeaseObserver:
+    """A client that records whether the lease of `lock` had already expired when its last transaction returned.
+
+    Reading `Lock.lost` after the acquisition would be too late, because a lease may expire just after the lock's check.
+    """
+
+    lock: Lock
+    was_expired = False
+
+    def __init__(self, kv: Client) -> None:
+        self._kv = kv
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._kv, name)
+
+    async def txn(self, **options: Any) -> TxnResult:
+        result = await self._kv.txn(**options)
+        assert self.lock._lease is not None
+        self.was_expired = self.lock._lease.lost
+        return result
+
+
 class LockWorkload:
     name = "locks"
 
@@ -161,11 +183,12 @@ class LockWorkload:
 
         With `writes=-1`, write nothing and hold the lock until it is lost.
         """
-        lock = Client.lock(kv, self._full_name(name), ttl_s=ttl_s, wait_s=wait_s)
+        observer = _LeaseObserver(kv)
+        lock = observer.lock = Client.lock(cast(Client, observer), self._full_name(name), ttl_s=ttl_s, wait_s=wait_s)
         entry = self.history.begin(worker, Acquire(name, ttl_s))
         if await try_call(entry, lock.__aenter__()) is None:
             return False
-        entry.ok(Held(lock.key, lock.token, lock.valid_for_s))
+        entry.ok(Held(lock.key, lock.token, lock.valid_for_s, observer.was_expired))
         fence, key, token = lock.held, lock.key, lock.token
         try:
             for _ in range(writes):
