@@ -1,7 +1,9 @@
 """The cluster version, which determines the rules for applying log entries.
 
 Version 13 is release 2.0.0. Version 14 changes one error code (`state/leases.py`) and adds the repair and scrub
-messages. `server/upgrade.py` converts older data directories. A rolling upgrade works as follows:
+messages. Version 15 is release 3.2.0. `server/upgrade.py` converts older data directories.
+
+A rolling upgrade works as follows:
 
 - Each node announces its `VERSION` in the handshake, and supports every version from `OLDEST` to `VERSION`.
 - The cluster version is part of the state. A new or restored cluster starts at `OLDEST`. Once all members support a
@@ -12,8 +14,8 @@ messages. `server/upgrade.py` converts older data directories. A rolling upgrade
 
 Members can therefore be upgraded one at a time, in any order, and rolled back as long as one old member remains.
 
-To add a request type, increment `VERSION` and list the type in `SINCE`, for example `{model.Rename: 15}`. To change the
-behaviour of `apply`, increment `VERSION` and keep the old behaviour for entries with `entry.version < 15`. This
+To add a request type, increment `VERSION` and list the type in `SINCE`, for example `{model.Rename: 16}`. To change the
+behaviour of `apply`, increment `VERSION` and keep the old behaviour for entries with `entry.version < 16`. This
 includes rewording its error messages, because responses are stored in sessions and count towards size limits.
 """
 
@@ -22,7 +24,7 @@ from __future__ import annotations
 from kvstore.protocol import model
 from kvstore.protocol.errors import StartupError, Unavailable
 
-VERSION = 14
+VERSION = 15
 OLDEST = 13
 SINCE: dict[type, int] = {}
 """The minimum version of each request or operation type introduced after `OLDEST`."""
