@@ -33,6 +33,7 @@ from kvstore.cli.shared.text import as_json, binary_output, echo, print_json, pr
 from kvstore.client.admin.verify import ReplicaDigest
 from kvstore.client.admin.verify import verify as compare
 from kvstore.client.client import Client
+from kvstore.protocol.alarms import ADVICE, REPLICAS_DIFFER
 from kvstore.protocol.errors import Refused, StartupError
 from kvstore.protocol.limits import EMBEDDED_NODE
 from kvstore.protocol.model import BackupResult, Member
@@ -547,10 +548,10 @@ def verify(output: str, connection: Connection) -> int:
     \b
       kvstore verify
 
-    This compares the records of all members at one revision. A replica that differs from the majority is damaged.
-    Remove it with `kvstore leave`, empty its data directory, and add it again with `kvstore join`. If there is a
-    tie, all replicas are reported as different; start more replicas and verify again. --timeout applies to each
-    page of records.
+    This compares the records of all members at one revision, and reports the differences that the nodes have found
+    themselves. If a replica differs from the majority and does not repair itself, remove it with `kvstore leave`, move
+    its data directory away, and add it again with `kvstore join`. If there is a tie, all replicas are reported as
+    different; start any stopped members and verify again. --timeout applies to each page of records.
 
     \b
     Exit code 0: all members are the same.
@@ -569,6 +570,7 @@ def verify(output: str, connection: Connection) -> int:
                 "revision": result.revision,
                 "agree": result.agree,
                 "undecided": result.undecided,
+                "alarms": list(result.alarms),
                 "replicas": [_replica_json(replica) for replica in result.replicas],
             }
         )
@@ -580,6 +582,8 @@ def verify(output: str, connection: Connection) -> int:
         echo(f"{summary} at revision {result.revision}")
         if result.undecided:
             echo("the replicas are evenly split, so the damaged ones cannot be identified")
+        for alarm in result.alarms:
+            echo(f"alarm {alarm}: {ADVICE[REPLICAS_DIFFER]}")
     if result.agree:
         return 0
     return EXIT_DIFFERS if any(replica.differs for replica in result.replicas) else EXIT_NOT_COMPARED
@@ -607,7 +611,13 @@ def _replica_row(replica: ReplicaDigest) -> tuple[str, ...]:
         note = f"differs {since}{error}"
     else:
         return (member.name, member.client_address, "", "", f"{replica.status}{error}")
-    return (member.name, member.client_address, str(replica.count), replica.digest.hex(), note)
+    return (
+        member.name,
+        member.client_address,
+        str(replica.count) if replica.digest else "",
+        replica.digest.hex(),
+        note,
+    )
 
 
 @click.command()

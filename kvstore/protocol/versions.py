@@ -28,6 +28,8 @@ VERSION = 15
 OLDEST = 13
 SINCE: dict[type, int] = {}
 """The minimum version of each request or operation type introduced after `OLDEST`."""
+CHECKSUM_VERSION = 15
+"""The first version that computes and compares checksums of the state (`state/checksum.py`)."""
 
 
 def required_version(mutation: model.Mutation) -> int:

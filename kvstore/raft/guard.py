@@ -45,6 +45,7 @@ from kvstore.raft.wire.messages import (
     RequestVote,
     SnapshotRequest,
     StateDigest,
+    StateReport,
     TermNotice,
     TimeoutNow,
     VoteReply,
@@ -158,6 +159,7 @@ class Guard:
             ReadReply: self._read_message,
             SnapshotRequest: self._repair_message,
             StateDigest: self._repair_message,
+            StateReport: self._repair_message,
         }
 
     def set_members(self, members: Configuration) -> None:

@@ -29,7 +29,7 @@ from kvstore.protocol.errors import InternalError, KvError, Refused, StartupErro
 from kvstore.protocol.model import Member, PeerStatus
 from kvstore.raft import guard as actions
 from kvstore.raft.clocks import Bounds, Clocks
-from kvstore.raft.digests import Digests
+from kvstore.raft.divergence import DivergenceDetector
 from kvstore.raft.elections import Elections
 from kvstore.raft.engine import Engine
 from kvstore.raft.flush import StateFlusher, background_remover
@@ -50,8 +50,15 @@ from kvstore.raft.preflight import open_checked
 from kvstore.raft.proposals import ProposalCallback, Proposals
 from kvstore.raft.reads import ReadIndex
 from kvstore.raft.replicas import Replicas
-from kvstore.raft.snapshot.repair import REPAIRS_MAX, REQUEST_TIMEOUT_MIN_S, RETAINED_LOG_BYTES, SnapshotRequester
+from kvstore.raft.snapshot.repair import (
+    REPAIRS_MAX,
+    REQUEST_TIMEOUT_MIN_S,
+    RETAINED_LOG_BYTES,
+    SnapshotRequester,
+    recurrence_advice,
+)
 from kvstore.raft.snapshot.snapshots import Snapshots, StateDirectory
+from kvstore.raft.snapshot.state_directory import DIVERGED_NOTE
 from kvstore.raft.stalls import (
     FLUSH_STALL_S,
     SYNC_HANG_S,
@@ -139,6 +146,7 @@ class RaftNode:
         self._state_directory: StateDirectory
         self._snapshots: Snapshots
         self._integrity: IntegrityChecker
+        self._divergence: DivergenceDetector
         self._repair_requests: SnapshotRequester
         self._request_repair_at = -math.inf
         self._repair_min_index = 0  # minimum index of a replacement snapshot, or 0 if none is needed
@@ -147,9 +155,8 @@ class RaftNode:
         self._proposals = Proposals()
         self._clocks = Clocks(config.name)
         self._stalls = StallDetector()
-        self._check_at = -math.inf  # when to next check for stalls and damage
+        self._check_at = -math.inf  # when to next check for stalls, damage and divergence
         self._stall_tolerance = 1  # the multiple of the acceptable disk delay at which a leader steps down
-        self._digests = Digests()
         self._apply_slices = Slices()  # an expensive entry spans several iterations
         self._entry_s = self._paused_at = 0.0  # time spent on the current entry, and when it was suspended
         self._defer_apply_until = -math.inf  # a busy follower applies nothing before this time
@@ -207,6 +214,8 @@ class RaftNode:
         self._state_directory = StateDirectory(files, f"{self._data_dir}/state")
         has_damage_marker = files.exists(f"{self._data_dir}/state/DAMAGED")  # written by version 3.0.0
         self._state_directory.sweep()
+        if config.repairs_divergence and (reason := self._state_directory.read_note(DIVERGED_NOTE)):
+            raise StartupError(reason.decode(errors="replace"), code="state_damaged")  # the server starts a repair
         self._saved_members = saved = SavedMembers(files, self._data_dir)
         self.machine = self._open_machine(self._state_directory.current())
         on_error.callback(self.machine.close)
@@ -260,6 +269,9 @@ class RaftNode:
         send, wake = self._send_now, self._wake
         self._replicas = Replicas(
             engine, env, self._transport, self._snapshots, send, wake, self._log, heartbeat_s=heartbeat_s
+        )
+        self._divergence = DivergenceDetector(
+            self.machine, self._state_directory, self._roster, self._transport, self._log
         )
         self._last_term, self._is_leading = engine.term, False
         self._are_members_stale = True
@@ -385,18 +397,17 @@ class RaftNode:
         alarms = []
         if is_stalled:
             alarms.append(f"{DISK_STALLED}:{self.config.name}")
-        if self._digests.diverged_peers:
-            alarms.append(REPLICAS_DIFFER)
-        if self._has_damage_alarm():
+        directory = self._state_directory
+        if directory.has_damaged or directory.has_diverged:
+            with suppress(OSError):  # the alarms stay on
+                directory.quarantined()  # an operator clears them by deleting the quarantined files
+        suspects = self._divergence.suspects
+        if directory.has_diverged:
+            suspects.add(self.config.name)
+        alarms += [f"{REPLICAS_DIFFER}:{name}" for name in sorted(suspects)]
+        if self.machine.damage or self._wal.damage or directory.has_damaged:
             alarms.append(f"{STATE_DAMAGED}:{self.config.name}")
         return (*alarms, *self._replicas.alarms)
-
-    def _has_damage_alarm(self) -> bool:
-        """Return whether there is damage, or a record of repaired damage that no operator has deleted yet."""
-        if self._state_directory.has_quarantine:
-            with suppress(OSError):  # the alarm stays on
-                self._state_directory.quarantined()
-        return bool(self.machine.damage or self._wal.damage or self._state_directory.has_quarantine)
 
     def _role(self) -> str:
         if self._failure is not None:
@@ -449,17 +460,7 @@ class RaftNode:
 
     def compare_digest(self, index: int, digest: bytes) -> None:
         """Send the digest of the state at `index` to all peers, and raise an alarm if any of theirs differs."""
-        self._add_digest(None, StateDigest(0, index, digest))
-        for member in self.members:
-            self._send_digest(member.name)
-
-    def _send_digest(self, peer: str) -> None:
-        if self._digests.own is not None and self._roster.version_of(peer, "") >= messages.REPAIR_VERSION:
-            self._transport.send(peer, messages.encode(self._digests.own))
-
-    def _add_digest(self, peer: str | None, digest: StateDigest) -> None:
-        if differing := self._digests.add(peer, digest):
-            self._log.error("replicas differ", alarm=REPLICAS_DIFFER, peers=differing, index=digest.index)
+        self._divergence.on_scrubbed(index, digest)
 
     def verify_files(self) -> None:
         """Start reading all files in a thread. Damage raises an alarm, and is repaired if possible."""
@@ -511,7 +512,7 @@ class RaftNode:
         # knows its voters' clocks before they can elect it.
         self._send_clock(name, ClockReply(self._engine.term, _CONNECTED_ROUND, 0))
         self.poll_clocks()
-        self._send_digest(name)
+        self._divergence.peer_up(name)
         self._repair_requests.reset_backoff()
         self._replicas.peer_up(name)
         self._wake()
@@ -547,7 +548,7 @@ class RaftNode:
         try:
             if now >= self._check_at:
                 self._check_damage(now)
-                if not self._check_disks(now):
+                if not self._check_divergence(now) or not self._check_disks(now):
                     return
             if self._inbox:
                 self._receive_all(now)
@@ -611,6 +612,14 @@ class RaftNode:
         """Return the running flush's duration as a multiple of the acceptable duration."""
         return (now - self._flusher.started_at) / (FLUSH_STALL_S + SYNCS_PER_FLUSH * self._sync.last_s)
 
+    def _check_divergence(self, now: float) -> bool:
+        """Compare the state with the peers'. Return False if this node was outvoted, and has stopped for a repair."""
+        self._divergence.step(now, self._members)
+        if (reason := self._divergence.outvoted_reason) and self.config.repairs_divergence:
+            self._state_directory.write_note(DIVERGED_NOTE, reason.encode())
+            self._fail(StateDamaged(reason))
+        return self._failure is None
+
     def _check_damage(self, now: float) -> None:
         self._integrity.step(now, is_syncing=self._sync.running)
         if not self._integrity.needs_replacement:
@@ -623,8 +632,8 @@ class RaftNode:
         self._request_repair_at = now + REQUEST_TIMEOUT_MIN_S
         may_repair = self._state_directory.completed_repairs() < REPAIRS_MAX
         if not may_repair:
-            message = f"the damage recurs after {REPAIRS_MAX} repairs: replace the machine, or delete state/damaged-*"
-            self._limited_log.warning(message, "repair")
+            advice = recurrence_advice(self._state_directory)
+            self._limited_log.warning(f"the damage recurs after {REPAIRS_MAX} repairs", "repair", advice=advice)
         elif not self._is_sole_voter:
             self._repair_min_index = max(self._repair_min_index or self.machine.applied_index, self._wal.first_index)
         self._repair_requests.send(now, self._repair_min_index, wants_snapshot=may_repair)
@@ -632,6 +641,13 @@ class RaftNode:
             is_intact = f"{STATE_DAMAGED}:{peer}" not in self._replicas.alarms
             if self.accepting and is_intact and self.match_index(peer) >= self.committed:
                 self.transfer(peer, lambda _error: None)  # the next round tries again
+
+    def _on_snapshot_request(self, peer: str, min_index: int, now: float) -> None:
+        if peer not in self._divergence.suspects:  # an outvoted peer has intact files, and another alarm
+            self._replicas.report_damage(peer, now)
+        is_intact = not self.machine.damage and not self._divergence.outvoted_reason
+        if is_intact and self.machine.applied_index >= min_index:
+            self._replicas.repair(peer, now)
 
     def _lowest_needed(self, flushed_index: int) -> int:
         needed = self._replicas.lowest_needed(flushed_index)
@@ -692,10 +708,9 @@ class RaftNode:
                 self._reads.receive(action.peer, action.message)
             elif isinstance(action, actions.HandleRepair):
                 if isinstance(action.message, StateDigest):
-                    self._add_digest(action.peer, action.message)
+                    self._divergence.on_report(action.peer, action.message)
                 else:
-                    can_send = self.machine.applied_index >= action.message.min_index and not self.machine.damage
-                    self._replicas.repair(action.peer, now, send_snapshot=can_send)
+                    self._on_snapshot_request(action.peer, action.message.min_index, now)
             elif isinstance(action, actions.ForgetAcks):
                 self._replicas.on_entries_lost(action.peer)
             else:
@@ -859,6 +874,7 @@ class RaftNode:
                 return
             if not slices.is_paused:
                 applied = index
+                self._divergence.on_applied(machine.checksum)
                 self._proposals.on_applied(index, term, result)
             step_started_at, now = now, self._env.clock.monotonic()
             self._entry_s += now - step_started_at if now - step_started_at < STEP_S_MAX else STEP_S_MAX
@@ -894,7 +910,6 @@ class RaftNode:
         self._is_sole_voter = members.voters == {self.config.name}
         self._engine.set_members(members.voters, members.learners)
         self._replicas.set_members(members.voters | members.learners)
-        self._digests.set_members(members.voters | members.learners)
         for member in members.members:
             self._replicas.update_connected(member.name)  # it may have connected before it became a member
         self._guard.set_applied_members(self.machine.members, self.node_id)
@@ -979,10 +994,12 @@ class RaftNode:
             self._log.info("installing a snapshot", index=checkpoint.index, term=checkpoint.term, sender=peer)
             self._apply_slices.cancel()
             try:
+                self._keep_suspect_state(peer)
                 self.machine.restore(path)
                 self._state_directory.switch(path)
                 self._wal.reset(checkpoint.index, checkpoint.term)
                 self._wal.sync()
+                self._state_directory.quarantine_diverged()
             except (OSError, MemoryError) as error:
                 self._fail_storage(error)
                 finish(self._failure)
@@ -1004,6 +1021,12 @@ class RaftNode:
         finish(None)
         self._outbox.add(peer, AppendReply(self._engine.term, checkpoint.index + 1, True), self._wal.position)
         self._wake()
+
+    def _keep_suspect_state(self, sender: str) -> None:
+        """Prevent a snapshot from discarding a state that differs from a peer's, and the alarm with it."""
+        if self.config.name in self._divergence.suspects and self._state_directory.completed_repairs() < REPAIRS_MAX:
+            reason = f"the state of {self.config.name} differed from another replica's when {sender} sent a snapshot"
+            self._state_directory.write_note(DIVERGED_NOTE, reason.encode())
 
     def _replace_state(self, peer: str, checkpoint: Checkpoint, path: str, finish: Done) -> None:
         """Stop, so that the server reopens this node with the snapshot, which may be older than the damaged state."""

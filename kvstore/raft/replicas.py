@@ -181,10 +181,12 @@ class Replicas:
             if peer not in previous:
                 self._log.warning("peer is not making progress", peer=peer, alarm=FOLLOWER_STALLED)
 
-    def repair(self, peer: str, now: float, *, send_snapshot: bool) -> None:
-        """Raise an alarm for a peer with a damaged state, and optionally send it a snapshot. Also used by followers."""
+    def report_damage(self, peer: str, now: float) -> None:
         self._temporary_alarms.setdefault(peer, {})[STATE_DAMAGED] = now + DAMAGE_ALARM_TTL_S
-        if send_snapshot and peer not in self._receiving | self._repairing and now >= self._retry_at.get(peer, now):
+
+    def repair(self, peer: str, now: float) -> None:
+        """Send a snapshot to a peer that must replace its state. Also used by followers."""
+        if peer not in self._receiving | self._repairing and now >= self._retry_at.get(peer, now):
             self._log.info("peer needs a snapshot", peer=peer)
             self._repairing.add(peer)
             self._snapshots.send(peer, partial(self._on_repair_sent, peer))

@@ -51,6 +51,7 @@ def build_node(
             election_min_ms=options.election_min_ms,
             election_max_ms=options.election_max_ms,
             version=versions.VERSION,
+            repairs_divergence=options.on_divergence == "repair",
         )
         scrub_ms = math.ceil(options.scrub_interval_s * 1000)
         machine_factory = partial(open_machine, storage_factory, retention=options.retention, scrub_ms=scrub_ms)

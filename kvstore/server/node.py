@@ -15,7 +15,7 @@ for clients or peers has a timeout.
 
 After a storage failure, the node reopens its log and state (`recovery.py`) while keeping the directory locked and the
 listeners open. If the state is too damaged to open, or damage stops the node twice at the same entry, it rejects all
-requests until the state is repaired (`raft/snapshot/repair.py`).
+requests until the state is repaired (`raft/snapshot/repair.py`). So does an outvoted node (`raft/divergence.py`).
 """
 
 from __future__ import annotations
@@ -25,14 +25,13 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from itertools import pairwise
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Literal, cast
 
 import msgspec
 from msgspec import Struct
 
 from kvstore.protocol import codec, defaults, limits, model, versions
 from kvstore.protocol.addresses import is_loopback_address, listen_error
-from kvstore.protocol.alarms import STATE_DAMAGED
 from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
 from kvstore.raft.log.storage_failure import StateDamaged, StorageFailure, check_headroom, is_damage_confirmed
 from kvstore.raft.membership.bootstrap import Bootstrap, derive_cluster_id
@@ -106,6 +105,7 @@ class ServerOptions(Struct, frozen=True, kw_only=True):
     - `insecure`: also accept plaintext connections, and clients without a certificate.
     - `quota_bytes`, `client_rate`: 0 means unlimited.
     - `scrub_interval_s`: how often all data is read and compared with the other replicas. 0 disables scrubbing.
+    - `on_divergence`: what this node does when its state differs from the majority's (`raft/divergence.py`).
     - `admin_key`: the request that creates the first access key. If set, clients are rejected until a key exists.
     """
 
@@ -130,6 +130,7 @@ class ServerOptions(Struct, frozen=True, kw_only=True):
     client_rate: int = 0
     retention: Retention = Retention()
     scrub_interval_s: float = defaults.SCRUB_INTERVAL_S
+    on_divergence: Literal["repair", "alarm"] = "repair"
     version: str = ""
     admin_key: model.SetAccess | None = None
 
@@ -469,7 +470,7 @@ class ServerNode:
 
     def damage_alarms(self) -> tuple[str, ...]:
         """Return the alarms to report while the node is awaiting repair and `status` is unavailable."""
-        return (f"{STATE_DAMAGED}:{self.options.name}",) if self.repair is not None else ()
+        return (f"{self.repair.alarm}:{self.options.name}",) if self.repair is not None else ()
 
     def _send_status(self, frame: codec.StatusRequest, reply: Reply, actor: int) -> None:
         """Respond with the status, which clients need to find the leader. Only admins see peer addresses and ids."""

@@ -446,6 +446,13 @@ class LeaseChanges:
             self.changed[lease_id] = lease
         return lease
 
+    def effects(self) -> list[object]:
+        """Return the entry's changes, for `checksum.py`. The attached keys follow from the changed records."""
+        return [
+            lease_id if lease is None else (lease_id, lease.ttl_ms, lease.deadline_ms, lease.owner)
+            for lease_id, lease in paced(self.changed.items(), 1)
+        ]
+
     def prepare(self, batch: Batch) -> None:
         for lease_id, lease in self.changed.items():
             pace(2)

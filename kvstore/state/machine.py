@@ -74,6 +74,7 @@ from kvstore.state.access.keys import (
 from kvstore.state.access.rights import Rights
 from kvstore.state.backup_notes import BackupNotes
 from kvstore.state.budget import BYTES_PER_US, CHANGES_PER_ENTRY_MAX
+from kvstore.state.checksum import extend_checksum
 from kvstore.state.entries import ProposedEntries
 from kvstore.state.export import Export
 from kvstore.state.extension import Extension, ReadContext
@@ -309,6 +310,11 @@ class Machine:
         return self._members
 
     @property
+    def checksum(self) -> int:
+        """The checksum of the effects of all applied entries (`checksum.py`)."""
+        return self._position.checksum
+
+    @property
     def damage(self) -> str:
         return self._storage.damage
 
@@ -432,7 +438,7 @@ class Machine:
             respond(response)
         if len(self.charged_work) > 1:
             self.charged_work.append((0, view.budget.work.done_us + _REQUEST_TOTAL_COST_US * len(results)))
-        self._commit(index, term, log_time_ms, entry.clocks, view, None)
+        self._commit(index, term, log_time_ms, entry.clocks, view, None, results)
         self._stamped_index = index
         self._unflushed_requests += len(results)
         self._unflushed_bytes += 2 * len(payload)  # a value is written again when it becomes an old version
@@ -451,7 +457,7 @@ class Machine:
     def _apply_other(self, index: int, term: int, members: bytes | None) -> None:
         self._sessions.begin(index, self._position.log_time_ms)
         view = Overlay(self._records, self._leases, self._access, self._version)
-        self._commit(index, term, self._position.log_time_ms, None, view, members)
+        self._commit(index, term, self._position.log_time_ms, None, view, members, [])
         self._unflushed_requests += 1
 
     def _commit(
@@ -462,12 +468,14 @@ class Machine:
         clocks: codec.ClockStamp | None,
         view: Overlay,
         members: bytes | None,
+        responses: list[bytes],
     ) -> None:
         """Write all of an entry's changes in one batch, and only then make them visible to reads."""
         records, sessions = self._records, self._sessions
         batch = self._storage.batch()
         epochs, records_bytes = records.prepare(view, batch, log_time_ms)
-        command_state = self.extension.state_after(view, self._position, clocks, log_time_ms)
+        command_counts, command_time = self.extension.state_after(view, self._position, clocks, log_time_ms)
+        checksum = self._checksum_after(view, log_time_ms, command_time, responses)
         self._storage.stage_large_batch(batch)
         replaced_bytes = epochs[-1].size_bytes
         if epochs[-1].id == records.epochs[-1].id:
@@ -494,7 +502,9 @@ class Machine:
             sessions.outcomes_from,
             epochs[-1],
             records_bytes,
-            *command_state,
+            command_counts,
+            command_time,
+            checksum,
         )
         batch.put(M_POSITION, layout.encode(position))
         if epochs[-1].id != records.epochs[-1].id or epochs[0].id != records.epochs[0].id:
@@ -516,6 +526,23 @@ class Machine:
         self._backups = self._next_backups
         if members is not None:
             self._members = members
+
+    def _checksum_after(self, view: Overlay, log_time_ms: int, command_time: object, responses: list[bytes]) -> int:
+        """Return the checksum extended with the effects of the entry in `view`. May pause."""
+        if view.version < versions.CHECKSUM_VERSION:
+            return 0
+        effects: list[object] = [view.version, view.revision, view.compacted_revision, log_time_ms, command_time]
+        effects += responses
+        effects += view.events
+        effects += [change.record for change in view.changes.values()]
+        effects += self._sessions.effects()
+        if view.leases.changed:
+            effects += view.leases.effects()
+        if view.access is not self._access:
+            effects.append(view.access.digest())
+        if self._next_backups is not self._backups:
+            effects.append(self._next_backups)
+        return extend_checksum(self._position.checksum, effects)
 
     def _execute_other(self, view: Overlay, id_bits: int, item: codec.BatchItem) -> bytes:
         """Execute a session, lease, access or cluster request. `id_bits` supplies the low bits of any new id."""
@@ -825,6 +852,8 @@ class Machine:
         state.update(layout.encode((keys, last_number, self._sessions.owners(), self._leases.owners())))
         if position.command_time is not None:
             state.update(layout.encode(position.command_time))
+        if position.checksum:
+            state.update(layout.encode(position.checksum))
         revoked, changed_at = sorted(self._access.revoked.items()), sorted(self._access.changed_at.items())
         state.update(layout.encode((revoked, changed_at, self._access_change, self._records.checksum, self._backups)))
         for key, packed in self._records.scan(b"", b""):

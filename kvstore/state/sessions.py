@@ -242,6 +242,10 @@ class Sessions:
             count += 1
         return count
 
+    def effects(self) -> list[object]:
+        """Return the current entry's changes, for `checksum.py`."""
+        return [self._opened, self._owners, sorted(self._ended), *self._outcomes]
+
     def prepare(self, batch: Batch) -> None:
         index = self._index
         for session_id in self._ended:

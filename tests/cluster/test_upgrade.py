@@ -1,6 +1,6 @@
 """Rolling upgrades to a simulated next version (`programs/next_version.py`) and from real earlier releases.
 
-`make verify NAME=upgrade` checks out those releases and passes their paths in KVSTORE_2_0_0 and KVSTORE_3_0_0.
+`make verify NAME=upgrade` checks out those releases and passes their paths in variables such as KVSTORE_3_1_0.
 """
 
 from __future__ import annotations
@@ -27,7 +27,6 @@ NEXT_MAIN = "tests.cluster.programs.next_version"
 NEXT_VERSION = versions.VERSION + 1
 CHECKOUT_2_0_0 = os.environ.get("KVSTORE_2_0_0", "")
 CLUSTER_VERSION_2_0_0 = 13
-CHECKOUT_3_0_0 = os.environ.get("KVSTORE_3_0_0", "")
 SCRUB_INTERVAL_S = 1
 WRITER_COUNT = 4
 # Keeps the writers from saturating the CPU.
@@ -69,13 +68,14 @@ class ReleaseCluster(MixedCluster):
     """
 
     checkout = CHECKOUT_2_0_0
+    old_arguments: tuple[str, ...] = ()
 
     def start(self, name: str) -> None:
         main, arguments = "tests.cluster.programs.small_limits", self.serve_arguments(name)
         if name in self.upgraded:
             self.nodes[name].run(main, [*arguments, f"--scrub-interval={SCRUB_INTERVAL_S}"], {})
         else:
-            self.nodes[name].run(main, arguments, {}, Path(self.checkout))
+            self.nodes[name].run(main, [*arguments, *self.old_arguments], {}, Path(self.checkout))
 
     async def make_leader(self, kv: Client, name: str) -> None:
         async def try_transfer() -> bool:
@@ -228,10 +228,12 @@ async def test_rolling_upgrade_from_2_0_0_under_load(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not CHECKOUT_3_0_0, reason="run with `make verify NAME=upgrade`")
-async def test_rolling_upgrade_from_3_0_0_under_load(tmp_path: Path) -> None:
+@pytest.mark.skipif(not CHECKOUT_2_0_0, reason="run with `make verify NAME=upgrade`")
+@pytest.mark.parametrize("release", ["3_0_0", "3_1_0"])
+async def test_rolling_upgrade_from_version_3_under_load(tmp_path: Path, release: str) -> None:
     cluster = ReleaseCluster(tmp_path)
-    cluster.checkout = CHECKOUT_3_0_0
+    cluster.checkout = os.environ[f"KVSTORE_{release}"]
+    cluster.old_arguments = (f"--scrub-interval={SCRUB_INTERVAL_S}",)
     async with cluster, cluster.client() as kv:
         load = Load(kv)
         await cluster.restart_from_snapshot(kv, "n1", new=True, sender="n3")
@@ -239,11 +241,16 @@ async def test_rolling_upgrade_from_3_0_0_under_load(tmp_path: Path) -> None:
         await damage.flip()
         await damage.wait_for_repair()  # repaired from an old node
         await cluster.restart_from_snapshot(kv, "n3", new=False, sender="n1")
-        for name in ("n2", "n3"):
+        await cluster.restart_as("n1", new=False)
+        for name in cluster.nodes:
             await cluster.restart_as(name, new=True)
+        await wait_for_version(cluster, versions.VERSION)
+        # A state from a snapshot gets this note once its checksum has matched those of both peers.
+        await patience.until(lambda: any(cluster.nodes["n3"].data_dir.glob("state/state-*/COMPARED")))
         await load.stop()
         await load.check()
         await cluster.converged()
+        assert not any("malformed" in node.log() for node in cluster.nodes.values())
 
 
 async def test_older_version_cannot_join(tmp_path: Path) -> None:

@@ -166,6 +166,15 @@ def node_options(command: F) -> F:
             "on all nodes. 0: never.",
         ),
         click.option(
+            "--on-divergence",
+            type=click.Choice(["repair", "alarm"]),
+            default="repair",
+            show_default=True,
+            help="What this node does if its state differs from that of a majority of the voters. 'repair': stop "
+            "serving, keep the state for inspection, and fetch a copy from another voter. 'alarm': keep serving. "
+            "Both raise the alarm replicas_differ.",
+        ),
+        click.option(
             "--client-rate",
             type=Integer(0, 10_000_000),
             default=0,

@@ -8,13 +8,15 @@ from collections.abc import Callable
 from typing import Literal
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from kvstore.backup.take import Progress
 from kvstore.client.admin.members import member_status, newest_status
 from kvstore.client.client import Client
+from kvstore.protocol.alarms import REPLICAS_DIFFER
 from kvstore.protocol.digests import PagedHash
 from kvstore.protocol.errors import KvError
-from kvstore.protocol.model import Member, key_after
+from kvstore.protocol.model import Member, NodeStatus, key_after
 
 Status = Literal["same", "differs", "unreachable", "another node", "no client address"]
 
@@ -47,11 +49,14 @@ class VerifyResult(Struct, frozen=True):
 
     `undecided` means that the replicas differ and the most common contents are tied. The damaged replica cannot be
     identified in that case, so every compared replica is marked as different.
+
+    `alarms` contains the active `replicas_differ` alarms, including those for nodes that have been repaired.
     """
 
     revision: int
     replicas: tuple[ReplicaDigest, ...]
     undecided: bool = False
+    alarms: tuple[str, ...] = ()
 
     @property
     def agree(self) -> bool:
@@ -78,7 +83,8 @@ async def verify(client: Client, progress: Progress = lambda done, total: None) 
     """
     count_result = await client.range(prefix=b"", count_only=True)
     revision = count_result.revision
-    members = (await newest_status(client)).members
+    newest = await newest_status(client)
+    members = newest.members
     addressable_members = [member for member in members if member.client_address]
     total = count_result.count * len(addressable_members)
     done = 0
@@ -88,10 +94,31 @@ async def verify(client: Client, progress: Progress = lambda done, total: None) 
         done += count
         progress(done, total)
 
-    responses = await asyncio.gather(
-        *(_digest_replica(client, member, revision, on_page) for member in addressable_members)
-    )
-    pages_by_name = {member.name: response for member, response in zip(addressable_members, responses, strict=True)}
+    statuses: dict[str, NodeStatus] = {}
+    hashed_revisions = [revision]
+
+    async def digest_replica(member: Member) -> _Pages:
+        statuses[member.name] = await member_status(client, member)
+        try:
+            return await _digest_pages(client, member, revision, on_page=on_page)
+        except KvError:
+            status = statuses[member.name] = await member_status(client, member)
+            if status.applied_index < newest.applied_index or not status.revision < revision <= newest.revision:
+                raise
+        # It has applied the same entries without reaching the revision, so it has skipped a write.
+        hashed_revisions.append(status.revision)
+        return await _digest_pages(client, member, status.revision, on_page=on_page)
+
+    pages_by_name: dict[str, _Pages | KvError] = {}
+
+    async def fetch_pages(member: Member) -> None:
+        try:
+            pages_by_name[member.name] = await digest_replica(member)
+        except KvError as error:
+            pages_by_name[member.name] = error
+
+    await asyncio.gather(*map(fetch_pages, addressable_members))
+    last_revision = min(revision, min(hashed_revisions) + 1)  # all replicas can read the earlier revisions
     variants = Counter(pages for pages in pages_by_name.values() if not isinstance(pages, KvError)).most_common()
     undecided = len(variants) > 1 and variants[0][1] == variants[1][1]
 
@@ -106,23 +133,29 @@ async def verify(client: Client, progress: Progress = lambda done, total: None) 
             return ReplicaDigest(member, hasher.digest(), hasher.count)
         reference_pages = variants[1][0] if pages == variants[0][0] else variants[0][0]
         others = [other for other in addressable_members if pages_by_name[other.name] == reference_pages]
-        divergence = await _find_divergence(client, (member, pages), (others, reference_pages), revision)
+        divergence = await _find_divergence(client, (member, pages), (others, reference_pages), last_revision)
         error = divergence if isinstance(divergence, KvError) else None
         first_revision = 0 if isinstance(divergence, KvError) else divergence
         return ReplicaDigest(member, hasher.digest(), hasher.count, True, first_revision, error)
 
-    return VerifyResult(revision, tuple([await compare_replica(member) for member in members]), undecided)
+    replicas = tuple([await compare_replica(member) for member in members])
+    return _with_alarms(VerifyResult(revision, replicas, undecided), list(statuses.values()))
 
 
-async def _digest_replica(
-    client: Client, member: Member, revision: int, on_page: Callable[[int], None]
-) -> _Pages | KvError:
-    try:
-        await member_status(client, member)
-        # An empty store has no revision to hash.
-        return await _digest_pages(client, member, revision, on_page=on_page) if revision else ()
-    except KvError as error:
-        return error
+def _with_alarms(result: VerifyResult, statuses: list[NodeStatus]) -> VerifyResult:
+    """Add the nodes' own findings, which also cover sessions, leases, and nodes that have stopped serving."""
+    alarms = {alarm for status in statuses for alarm in status.alarms if alarm.startswith(REPLICAS_DIFFER)}
+    result = replace(result, alarms=tuple(sorted(alarms)))
+    if any(replica.differs for replica in result.replicas):
+        return result
+
+    def is_suspected(name: str) -> bool:
+        # A node's alarm about itself does not count, because it outlasts the repair.
+        return any(f"{REPLICAS_DIFFER}:{name}" in status.alarms for status in statuses if status.name != name)
+
+    replicas = tuple(replace(replica, differs=is_suspected(replica.member.name)) for replica in result.replicas)
+    outcomes = {replica.status for replica in replicas}
+    return replace(result, replicas=replicas, undecided="differs" in outcomes and "same" not in outcomes)
 
 
 async def _digest_pages(
@@ -133,6 +166,8 @@ async def _digest_pages(
     end: bytes = b"",
     on_page: Callable[[int], None] = lambda count: None,
 ) -> _Pages:
+    if not revision:  # an empty store has no revision to hash
+        return (_Page(start, b"", b"", 0),)
     pages: list[_Page] = []
     while True:
         page = await client.digest(start, end, revision=revision, address=member.client_address)

@@ -16,6 +16,7 @@ class RaftConfig(msgspec.Struct, frozen=True, kw_only=True):
     - `founders`: the node ids of the initial members, if this node was one (see `membership/bootstrap.py`).
     - `listen_address`: empty for a single-node cluster that accepts no peers.
     - `version`: the highest version that the state machine supports, which is advertised to peers.
+    - `repairs_divergence`: whether this node stops for a repair when it is outvoted (`divergence.py`).
     """
 
     name: str
@@ -29,6 +30,7 @@ class RaftConfig(msgspec.Struct, frozen=True, kw_only=True):
     election_min_ms: int = defaults.ELECTION_MIN_MS
     election_max_ms: int = defaults.ELECTION_MAX_MS
     version: int = 1
+    repairs_divergence: bool = True
 
 
 class RaftStatus(msgspec.Struct, frozen=True, kw_only=True):

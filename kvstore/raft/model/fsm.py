@@ -37,6 +37,10 @@ class StateMachine(Protocol):
         """The payload of the last applied MEMBERS entry; empty if none was applied yet."""
 
     @property
+    def checksum(self) -> int:
+        """A checksum of the effects of all applied entries, equal on correct replicas; 0 if not computed yet."""
+
+    @property
     def damage(self) -> str:
         """A description of a read failure since the files were last verified, or "" if there was none."""
 

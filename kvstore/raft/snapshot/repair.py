@@ -1,4 +1,4 @@
-"""Replaces a damaged state with a snapshot from another voter.
+"""Replaces a damaged or outvoted (`divergence.py`) state with a snapshot from another voter.
 
 A node that can still apply entries keeps serving while its `SnapshotRequester` asks for a snapshot. Any other node runs
 a `Repair` instead of consensus.
@@ -17,7 +17,7 @@ import asyncio
 import math
 from collections.abc import Callable
 
-from kvstore.protocol.alarms import damage_advice
+from kvstore.protocol.alarms import ADVICE, REPLICAS_DIFFER, STATE_DAMAGED, damage_advice
 from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.membership import proofs
@@ -120,16 +120,17 @@ class Repair:
                 f". If no node can apply entry {failed_entry}, `kvstore recover --skip-entry {failed_entry}` on a copy "
                 "of the directory keeps all other writes"
             )
+        self._directory = StateDirectory(files, f"{data_dir}/state")
+        self.alarm = STATE_DAMAGED
+        if config.repairs_divergence and self._directory.diverged_states():
+            self.alarm = REPLICAS_DIFFER
+            self._advice = "To serve this state although it differs, start the node with --on-divergence alarm"
+            log.error("this node was outvoted", alarm=self.alarm, reason=damage, advice=ADVICE[self.alarm])
         if not members.voters - {config.name} or not config.listen_address:
             raise _unrepairable_error(damage, self._advice)
         proofs.check_key(files, f"{data_dir}/KEY", members.credential(config.name, wal.node_id))
-        self._directory = StateDirectory(files, f"{data_dir}/state")
         if self._directory.completed_repairs() >= REPAIRS_MAX:
-            raise _unrepairable_error(
-                damage,
-                f"The damage recurs after {REPAIRS_MAX} repairs, so the disk or the memory is probably faulty. Replace "
-                f"the machine, or delete {data_dir}/state/damaged-* to allow another repair",
-            )
+            raise _unrepairable_error(damage, recurrence_advice(self._directory))
         key = proofs.NodeKey.open(files, env.rng, f"{data_dir}/KEY")
         self._roster = roster = Roster(own_identity(config, wal.node_id, key.public), config.members)
         roster.set_members(members, members_at, *committed_configuration(*sources))
@@ -238,6 +239,20 @@ class Repair:
 
     def received(self, name: str, body: bytes) -> None:
         """Drop the message: without a state, this node neither votes nor acknowledges entries."""
+
+
+def recurrence_advice(directory: StateDirectory) -> str:
+    """Return instructions for a node that has used up its repairs. Raises OSError."""
+    paths = " and ".join(directory.quarantined())
+    if directory.has_diverged:
+        return (
+            f"This node has already been repaired {REPAIRS_MAX} times, which suggests a bug or faulty memory. Move "
+            f'{paths} away to allow another repair, and see "When replicas differ" in docs/operate/operations.md'
+        )
+    return (
+        f"The damage recurs after {REPAIRS_MAX} repairs, so the disk or the memory is probably faulty. Replace the "
+        f"machine, or delete {paths} to allow another repair"
+    )
 
 
 def _unrepairable_error(damage: str, advice: str) -> StartupError:

@@ -6,6 +6,9 @@
     repair          receives a replacement while the state cannot be opened
     damaged-N       a quarantined state, which keeps the alarm active until an operator deletes it
     damaged-files   a record that another damaged file was rewritten, which also keeps the alarm active
+    diverged-N      a state that differed from other replicas, which keeps its alarm active until an operator deletes it
+
+A *note* is a small file inside a state's directory. It lasts as long as that state, and is not part of its snapshots.
 
 The `CURRENT` pointer is needed because a rename cannot replace a non-empty directory. Directories that are neither
 current nor quarantined are removed at startup, so a received snapshot takes effect only when `switch` returns.
@@ -23,6 +26,9 @@ from kvstore.system.env import Files
 
 _POINTER = "CURRENT"
 _MARKER, _REPAIR, _QUARANTINE = "DAMAGED", "repair", "damaged-"
+_DIVERGED_PREFIX = "diverged-"
+DIVERGED_NOTE = "DIVERGED"
+"""Says why a state must be replaced. A state with this note is quarantined instead of removed."""
 _INITIAL_STATE = "state-0"
 _STATE_NAME = re.compile(r"state-\d{1,15}")
 # The only files in a state whose creation was interrupted.
@@ -40,7 +46,9 @@ class StateDirectory:
         self._in_use: set[str] = set()
         self._next_number = 0
         self._retained_path = ""
-        self.has_quarantine = False  # as of the last call of `quarantined`
+        # As of the last call of `quarantined`:
+        self.has_damaged = False
+        self.has_diverged = False
 
     def current(self) -> str:
         """Return the path of the current state, durably creating the pointer if necessary.
@@ -65,6 +73,25 @@ class StateDirectory:
         """Return the path of the current state, or "" if it has not been created yet."""
         path = self.peek()
         return "" if all(map(_NON_DATA_FILE.fullmatch, self._files.list_dir(path))) else path
+
+    @property
+    def is_from_snapshot(self) -> bool:
+        return self._current != _INITIAL_STATE
+
+    def read_note(self, name: str) -> bytes:
+        """Return a note of the current state, or b"" if there is none. Raises as `current` does."""
+        path = f"{self.current()}/{name}"
+        return self._files.read(path) if self._files.exists(path) else b""
+
+    def write_note(self, name: str, content: bytes) -> None:
+        """Durably attach a note to the current state. Raises OSError."""
+        self._files.replace(f"{self.current()}/{name}", content)
+
+    def diverged_states(self) -> list[str]:
+        """Return the paths of the states that have a `DIVERGED_NOTE`, but are not quarantined yet."""
+        names = filter(_STATE_NAME.fullmatch, self._files.list_dir(self._directory))
+        paths = [f"{self._directory}/{name}" for name in names]
+        return [path for path in paths if self._files.exists(f"{path}/{DIVERGED_NOTE}")]
 
     def pointer(self) -> tuple[str, bytes]:
         """Return the pointer file's path and expected contents."""
@@ -126,6 +153,7 @@ class StateDirectory:
     def leftovers(self) -> list[str]:
         """Return the paths that are not current, reserved or quarantined."""
         protected = {self.current(), f"{self._directory}/{_POINTER}", *self.quarantined()} | self._in_use
+        protected.update(self.diverged_states())
         paths = [f"{self._directory}/{name}" for name in self._files.list_dir(self._directory)]
         return [path for path in paths if path not in protected]
 
@@ -139,24 +167,38 @@ class StateDirectory:
 
     def sweep(self) -> None:
         """Remove everything that a crash left behind. Call this at startup, before any path is reserved."""
+        self.quarantine_diverged()
         self.remove_leftovers(self.leftovers())
+
+    def quarantine_diverged(self) -> str:
+        """Quarantine a diverged state that has been replaced, and return its new path, or "". Raises OSError."""
+        quarantine = ""
+        for path in self.diverged_states():
+            if path != self.current():
+                quarantine = _first_unused(f"{self._directory}/{_DIVERGED_PREFIX}", self.quarantined())
+                self._files.rename(path, quarantine)
+                self.has_diverged = True
+        return quarantine
 
     def record_rewrite(self, damage: str) -> None:
         """Record durably that a damaged file outside the state is being rewritten. Raises OSError."""
-        self.has_quarantine, directory = True, f"{self._directory}/{_QUARANTINE}files"
+        self.has_damaged = True
+        directory = f"{self._directory}/{_QUARANTINE}files"
         self._files.make_dirs(directory)
         self._files.replace(f"{directory}/REWRITTEN", damage.encode())
         self._files.sync_dir(self._directory)
 
     def quarantined(self) -> list[str]:
-        """Return the paths of all quarantine directories: the damaged states, and the record of rewritten files."""
-        names = [name for name in self._files.list_dir(self._directory) if name.startswith(_QUARANTINE)]
-        self.has_quarantine = bool(names)
-        return [f"{self._directory}/{name}" for name in names]
+        """Return the paths of all quarantined states, and of the record of rewritten files."""
+        names = self._files.list_dir(self._directory)
+        self.has_damaged = any(name.startswith(_QUARANTINE) for name in names)
+        self.has_diverged = any(name.startswith(_DIVERGED_PREFIX) for name in names)
+        return [f"{self._directory}/{name}" for name in names if name.startswith((_QUARANTINE, _DIVERGED_PREFIX))]
 
     def completed_repairs(self) -> int:
         """Return the number of quarantined states, excluding any left by an interrupted repair."""
-        return sum(self._files.exists(f"{path}/{_MARKER}") for path in self.quarantined())
+        markers = (f"{path}/{name}" for path in self.quarantined() for name in (_MARKER, DIVERGED_NOTE))
+        return sum(map(self._files.exists, markers))
 
     def for_repair(self) -> StateDirectory:
         """Return an empty directory that can receive the replacement of a damaged state. Raises OSError."""
@@ -166,16 +208,20 @@ class StateDirectory:
         return repair_directory
 
     def replace_damaged(self, path: str, damage: str) -> str:
-        """Switch to the synced checkpoint in `path`, and return the damaged files' quarantine path. Raises OSError.
+        """Switch to the synced checkpoint in `path`, and return the old state's quarantine path. Raises OSError.
 
         The pointer is switched before the old files are moved, so a crash leaves either the old state or the new one.
         """
         files, directory = self._files, self._directory
         quarantine = _first_unused(f"{directory}/{_QUARANTINE}", self.quarantined())
         replacement = _first_unused("state-", files.list_dir(directory))
-        files.make_dirs(quarantine)
+        is_diverged = bool(self.diverged_states())
+        if not is_diverged:
+            files.make_dirs(quarantine)
         files.rename(path, f"{directory}/{replacement}")
         self.switch(f"{directory}/{replacement}")
+        if is_diverged:
+            return self.quarantine_diverged()
         for name in files.list_dir(directory):
             if name != replacement and _STATE_NAME.fullmatch(name):
                 files.rename(f"{directory}/{name}", f"{quarantine}/{name}")

@@ -13,6 +13,7 @@ from msgspec import Struct
 
 from kvstore.protocol.errors import Refused
 from kvstore.raft.model.fsm import Checkpoint
+from kvstore.raft.model.members import MEMBERS_MAX
 
 # The first version that supports `SnapshotRequest` and `StateDigest`.
 REPAIR_VERSION = 14
@@ -154,11 +155,21 @@ class SnapshotRequest(Struct, array_like=True, forbid_unknown_fields=True, froze
 
 
 class StateDigest(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=16):
-    """The digest of the sender's state at `index`. The term is ignored."""
+    """The digest of the sender's last scrub, at `index`. The term is ignored."""
 
     term: Number
     index: Number
     digest: Annotated[bytes, msgspec.Meta(max_length=64)]
+
+
+class StateReport(StateDigest, frozen=True, tag=17):
+    """Replaces `StateDigest` from `CHECKSUM_VERSION` on. See `divergence.py`.
+
+    `index` is 0 if there has been no scrub. `checksums` is keyed by log index.
+    """
+
+    checksums: Annotated[dict[Number, Number], msgspec.Meta(max_length=MEMBERS_MAX + 1)] = {}
+    is_confirmed: bool = False
 
 
 Message = Union[
@@ -178,6 +189,7 @@ Message = Union[
     ClockReply,
     SnapshotRequest,
     StateDigest,
+    StateReport,
 ]
 
 _encoder = msgspec.msgpack.Encoder()

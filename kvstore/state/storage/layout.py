@@ -138,8 +138,9 @@ class Position(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The state's position in the log, written with every entry.
 
     `outcomes_from` is the index of the first `o` record needed to rebuild the sessions. `records_bytes` is the total
-    size of the current keys and records, or -1 in a new or restored state that has not been counted yet. The last two
-    fields belong to the extension (`state/extension.py`), and are None until it sets them.
+    size of the current keys and records, or -1 in a new or restored state that has not been counted yet. The `command_`
+    fields belong to the extension (`state/extension.py`), and are None until it sets them. See `state/checksum.py` for
+    `checksum`.
     """
 
     format: int
@@ -154,6 +155,7 @@ class Position(msgspec.Struct, array_like=True, frozen=True, gc=False):
     records_bytes: int = -1
     command_counts: Any = None
     command_time: Any = None
+    checksum: int = 0
 
 
 # One log entry's events as (key, revision, content) triples, flattened for faster encoding. `content` is False for a

@@ -291,6 +291,7 @@ class Chaos(Campaign[Options]):
         await self._wait_until_healthy(cluster, "at the end")
         with checking("replicas are equal"):
             self.digest = await cluster.converged(CONVERGE_TIMEOUT_S)
+            cluster.check_never_diverged()
 
     def status(self) -> str:
         acknowledged = self.meter.acknowledged_at

@@ -6,6 +6,7 @@ Each failure message names the check that failed:
 - `lost file`: a failed startup changed a file, or a node that cannot read all records lost an intact table.
 - `outage`: one damaged node affects the others, read errors need an operator, or a possible repair does not happen.
 - `advice`: the advice is missing or wrong, or its commands fail.
+- `replicas differ`: a node has raised that alarm.
 - `lost write`: an acknowledged write is missing. Only a restore may lose any, and only if no node is intact.
 """
 
@@ -82,6 +83,7 @@ class Trial:
                 return self._outcome
         finally:
             await cluster.shut_down()
+            cluster.check_never_diverged()
 
     async def _inject(self) -> None:
         case, cluster = self._case, self._cluster

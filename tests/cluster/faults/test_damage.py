@@ -206,6 +206,7 @@ async def test_scrub_repairs_latent_damage_until_it_recurs_too_often(tmp_path: P
 
 async def test_diverged_replicas_raise_alarm_but_are_not_repaired(tmp_path: Path) -> None:
     async with Cluster(tmp_path, main=SMALL_LIMITS_MAIN, arguments=("--scrub-interval", "1")) as cluster:
+        cluster.expects_divergence = True
         await fill(cluster)
         cluster.stop("n3")
         with closing(RocksStorage(str(state_dir(cluster, "n3")))) as storage:
@@ -215,9 +216,13 @@ async def test_diverged_replicas_raise_alarm_but_are_not_repaired(tmp_path: Path
             storage.flush()
         cluster.start("n3")
         for name in cluster.nodes:
-            await wait_for_alarm(cluster, name, "replicas_differ")
-        _, output, _ = await run_command("health", "--endpoints", cluster.endpoints, "--output", "json")
-        assert json.loads(output)["alarms"] == ["replicas_differ"]
+            await wait_for_alarm(cluster, name, "replicas_differ:n3")
+
+        async def names_only_the_changed_node() -> bool:  # both sides are named until the third digest arrives
+            _, output, _ = await run_command("health", "--endpoints", cluster.endpoints, "--output", "json")
+            return json.loads(output)["alarms"] == ["replicas_differ:n3"]
+
+        await until(names_only_the_changed_node, PATIENCE_S, "health to name n3")
         assert not any(node.has_logged("repairing") for node in cluster.nodes.values())
 
 

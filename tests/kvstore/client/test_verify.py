@@ -37,6 +37,8 @@ class Replica:
     def __init__(self) -> None:
         self.revisions: list[dict[bytes, Record]] = [{}]
         self.compacted_revision = 0
+        self.applied_index = 100
+        self.alarms: tuple[str, ...] = ()
         self.responses_left = 1_000_000  # the node becomes unreachable at zero
 
     @property
@@ -79,7 +81,11 @@ class FakeClient:
         if address:
             self._check_alive(address)
         name, node_id = self.impostors.get(address, (address or "n1", ""))
-        return NodeStatus(name, "c", "leader", "n1", "n1", 1, 1, 1, 1, 1, 1, self.members, (), node_id=node_id)
+        replica = self.replicas[address or "n1"]
+        position = (1, 1, replica.applied_index, 1, 1, replica.revision)
+        return NodeStatus(
+            name, "c", "leader", "n1", "n1", *position, self.members, (), node_id=node_id, alarms=replica.alarms
+        )
 
     async def digest(self, start: bytes = b"", end: bytes = b"", *, revision: int, address: str) -> DigestResult:
         replica = self._consume_response(address)
@@ -123,6 +129,27 @@ def statuses(result: VerifyResult) -> dict[str, str]:
 
 def diverged_at(result: VerifyResult) -> dict[str, int]:
     return {replica.member.name: replica.differs_since for replica in result.replicas if replica.differs}
+
+
+@pytest.mark.parametrize("count", [0, 39])
+async def test_replica_that_skipped_writes_differs_unless_it_is_lagging(count: int) -> None:
+    cluster = FakeClient(new_replica(), new_replica(), new_replica(count))
+    assert diverged_at(await cluster.verify()) == {"n3": count + 1}
+    cluster.replicas["n3"].applied_index -= 1
+    assert statuses(await cluster.verify())["n3"] == "unreachable"
+
+
+async def test_leader_with_an_extra_write_differs() -> None:
+    assert diverged_at(await FakeClient(new_replica(41), new_replica(), new_replica()).verify()) == {"n1": 41}
+
+
+async def test_alarm_marks_replica_as_different_until_it_is_repaired(cluster: FakeClient) -> None:
+    cluster.replicas["n3"].alarms = ("replicas_differ:n3",)
+    result = await cluster.verify()
+    assert (result.agree, result.alarms) == (True, ("replicas_differ:n3",))
+    cluster.replicas["n1"].alarms = ("replicas_differ:n3",)
+    cluster.replicas["n3"].responses_left = 0
+    assert statuses(await cluster.verify()) == {"n1": "same", "n2": "same", "n3": "differs"}
 
 
 async def test_pages_are_limited_by_size(cluster: FakeClient) -> None:

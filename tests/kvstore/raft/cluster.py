@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import random
+import zlib
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, TypeVar
 
@@ -40,6 +41,7 @@ class _Image(msgspec.Struct, array_like=True):
     term: int
     members: bytes
     payloads: list[tuple[int, bytes]]
+    checksum: int = 0
 
 
 class PayloadList:
@@ -71,6 +73,10 @@ class PayloadList:
         return self._image.members
 
     @property
+    def checksum(self) -> int:
+        return self._image.checksum
+
+    @property
     def payloads(self) -> list[bytes]:
         return [payload for _, payload in self._image.payloads]
 
@@ -80,6 +86,7 @@ class PayloadList:
             raise ValueError("injected failure while applying the payload")
         image = self._image
         image.index, image.term = index, term
+        image.checksum = zlib.crc32(payload, image.checksum)
         if kind == EntryKind.DATA:
             image.payloads.append((index, bytes(payload)))
         elif kind == EntryKind.MEMBERS:
@@ -137,6 +144,7 @@ class Cluster:
     ) -> None:
         self.rng = random.Random(seed)
         self.version = 1
+        self.repairs_divergence = True
         self.time = VirtualTime(thread_s=thread_s)
         self.time.advance(1.0)
         self.network = FakeNetwork(self.time)
@@ -176,6 +184,7 @@ class Cluster:
                 election_min_ms=int(ELECTION_MIN_S * 1000),
                 election_max_ms=int(ELECTION_MAX_S * 1000),
                 version=self.version,
+                repairs_divergence=self.repairs_divergence,
             )
             self.logs[name] = LogRecorder()
             open_machine = self._opener(files)

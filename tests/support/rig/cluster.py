@@ -153,6 +153,7 @@ class Cluster:
             for number in range(nodes)
         }
         self._initial = tuple(self.nodes)
+        self.expects_divergence = False
         self.initialised: set[str] = set()  # nodes that know the cluster id and need no --peers
 
     async def __aenter__(self) -> Cluster:
@@ -172,6 +173,14 @@ class Cluster:
         if error is not None:
             self.show_logs()
         self.kill_all()
+        if error is None and not self.expects_divergence:
+            self.check_never_diverged()
+
+    def check_never_diverged(self) -> None:
+        """Fail if a node has ever reported a difference. After a repair, comparing the states would not reveal it."""
+        for node in self.nodes.values():
+            reports = [line for line in node.log().splitlines() if "replicas_differ" in line]
+            assert not reports, f"replicas differ: {reports[0]}"
 
     def kill_all(self) -> None:
         for node in self.nodes.values():

@@ -184,7 +184,7 @@ class FileStorage(BaseMemoryStorage):
             match = _PART.fullmatch(name)
             if match is not None:
                 numbers.append(int(match[1]))
-            elif name != "LOCK":
+            elif not name.isupper():  # like RocksDB, keep the lock file and the state's notes
                 leftovers.append(name)
         numbers.sort()
         if self._read_only and not numbers:
