@@ -79,7 +79,7 @@ _Keys = dict[bytes, None]
 
 
 class Lease(Struct, gc=False):
-    """A lease and its attached `keys`, in the order they were attached.
+    """A lease and its attached `keys`, whose order changes with a restart and must not affect results or counted work.
 
     `size_bytes` is the total size of the keys and their records. After a restart, it is -1 until it is first needed.
     """
@@ -323,7 +323,8 @@ class LeaseChanges:
         """
         lease = self.require(lease_id)
         if lease.size_bytes < 0:
-            lease = self._get_mutable(lease_id)
+            # Cache it in place, because `changed` must be the same on all replicas. If this is the committed lease, the
+            # entry has not changed its size yet.
             lease.size_bytes = sum(len(key) + len(get(key) or b"") for key in paced(self.attached_keys(lease_id), 5))
         return lease.size_bytes
 
@@ -394,7 +395,11 @@ class LeaseChanges:
         and `TooMuchWork`.
         """
         attached = dict.fromkeys(self.require_owned(lease_id).keys, True) | self.attached.get(lease_id, {})
-        for key in work.each(attached, 1):
+        keys = work.each(attached, 1)
+        if self.version >= 15:
+            # Charge for all keys first, because the position of a forbidden one differs between replicas.
+            keys = paced(list(keys), 1)
+        for key in keys:
             if attached[key] and not self.rights.may_write(key):
                 message = f"{self.rights.name} may not write all records of lease {lease_id}, so it cannot renew it"
                 raise Refused(message, code="access_denied")
