@@ -1,7 +1,8 @@
 """The cluster version, which determines the rules for applying log entries.
 
 Version 13 is release 2.0.0. Version 14 changes one error code (`state/leases.py`) and adds the repair and scrub
-messages. Version 15 is release 3.2.0. `server/upgrade.py` converts older data directories.
+messages. Version 15 (release 3.2.0) changes the work counted for a denied renewal (`state/leases.py`), and rejects more
+forged records in commands. `server/upgrade.py` converts older data directories.
 
 A rolling upgrade works as follows:
 

@@ -27,6 +27,7 @@ from kvstore.redis.protocol.numbers import parse_int
 from kvstore.redis.protocol.reply import Reply, ReplyTooLarge
 from kvstore.redis.storage import elements, scores
 from kvstore.redis.storage.database import Database, Key, KeyRecord, Kind, decode_record
+from kvstore.redis.storage.decoding import decode_int
 from kvstore.redis.storage.table import LargeTable, Table, members_prefix
 from kvstore.redis.storage.view import View
 
@@ -103,21 +104,21 @@ def _load_record(db: Database, name: bytes) -> tuple[bytes, KeyRecord] | tuple[N
 @command("_MEMBERS", 7)
 def members(db: Database, args: Args) -> Reply:
     name, revision, start, end, reverse, count = args
-    key = _key_at(db, name, int(revision))
+    key = _key_at(db, name, decode_int(revision))
     # Without an id, the prefix would match the members of every key.
     if key is None or not key.table.stored_id:
         return None
     prefix = members_prefix(db.shared.root, key.table.stored_id)
     member_records = db.shared.view.scan(prefix + start, prefix + end if end else prefix_end(prefix), reverse == b"1")
     page: list[Reply] = []
-    for record_key, value in islice(member_records, int(count)):
+    for record_key, value in islice(member_records, decode_int(count)):
         page += (record_key[len(prefix) :], value)
     return page
 
 
 @command("_MEMBERS_AT", -4)
 def members_at(db: Database, args: Args) -> Reply:
-    key = _key_at(db, args[0], int(args[1]))
+    key = _key_at(db, args[0], decode_int(args[1]))
     if key is None or not key.table.stored_id:
         return None
     prefix, view = members_prefix(db.shared.root, key.table.stored_id), db.shared.view
@@ -133,7 +134,7 @@ def members_at(db: Database, args: Args) -> Reply:
 @command("_ENDS", -3, KeySpec(2, -1))
 def ends(db: Database, args: Args) -> Reply:
     """Return one flat list per range: its start and end, followed by the key and value of each record."""
-    count, recorder = int(args[0]), _RecordingView(db.shared.view)
+    count, recorder = decode_int(args[0]), _RecordingView(db.shared.view)
     for name in args[1:]:
         _, stored = _load_record(db, name)
         if stored is None or not isinstance(stored.body, LargeTable) or stored.kind not in (Kind.LIST, Kind.SORTED_SET):
@@ -191,7 +192,7 @@ def _key_at(db: Database, name: bytes, revision: int) -> Key | None:
 @command("_KEYS", 3, NO_KEYS)
 def keys(db: Database, args: Args) -> Reply:
     page: list[Reply] = []
-    for key in islice(db.scan(args[0]), int(args[1])):
+    for key in islice(db.scan(args[0]), decode_int(args[1])):
         page += (key.name, db.record(key.name), db.shared.view.revision(db.prefix + key.name))
     return page
 

@@ -16,6 +16,7 @@ from kvstore.redis.commands.streams.stream_groups import parse_orphan
 from kvstore.redis.protocol.reply import Reply
 from kvstore.redis.storage.cuts import GARBAGE, Garbage, LinkKind, decode_garbage, encode_garbage
 from kvstore.redis.storage.database import EXPIRY, Database
+from kvstore.redis.storage.decoding import decode_int
 from kvstore.redis.storage.scores import parse_cut_name
 from kvstore.redis.storage.table import decode_member, members_prefix, record_suffix
 from kvstore.redis.storage.view import View
@@ -54,7 +55,7 @@ def expire(db: Database, args: Args) -> Reply:
     due_entries, _ = shared.take_batch((key for key, _ in shared.view.scan(start, end)), _EXPIRE_BATCH_MAX, size_of)
     for entry in due_entries:
         number, _, name = entry[len(start) + 8 :].partition(b"/")
-        shared.database(int(number)).check_expiry(name)
+        shared.database(decode_int(number)).check_expiry(name)
         if shared.view.get(entry) is not None:  # the key was deleted directly, bypassing Redis commands
             shared.view.delete(entry)
     return len(due_entries)

@@ -35,6 +35,7 @@ from kvstore.redis.protocol.errors import DAMAGED, RequestRefused
 from kvstore.redis.protocol.reply import ReplyTooLarge, encode_all
 from kvstore.redis.run import run_all
 from kvstore.redis.storage.database import REDIS_ROOT, SharedState, earliest_deadline
+from kvstore.redis.storage.decoding import IS_STRICT
 from kvstore.redis.storage.view import STEP_US, TimeNotCommitted
 from kvstore.redis.touched import touched_records
 from kvstore.state.access.rights import Rights
@@ -98,7 +99,11 @@ class Environment(Struct, frozen=True):
 
 
 def run_writes(view: Overlay, request: RunCommands, env: Environment) -> bytes:
-    return _run_blocks(view, request, view.leases.rights, env)
+    token = IS_STRICT.set(view.version >= 15)
+    try:
+        return _run_blocks(view, request, view.leases.rights, env)
+    finally:
+        IS_STRICT.reset(token)
 
 
 def run_reads(view: Overlay, request: RunCommands, rights: Rights, env: Environment) -> bytes:
@@ -167,7 +172,8 @@ def _run_blocks(view: Overlay, request: RunCommands, rights: Rights, env: Enviro
         except (OSError, MemoryError, KvError):
             raise  # a local machine or disk failure, which other replicas may not share
         except Exception:
-            # Any client with write access can corrupt these records, and that must not crash the nodes.
+            # Any client with write access can corrupt these records, and that must not crash the nodes. The reply is
+            # replicated, so the exception must not depend on the interpreter (`storage/decoding.py`).
             reply = _DAMAGED
         records.close()
         results.append(reply)

@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import math
-from decimal import Decimal, localcontext
+from decimal import ROUND_HALF_EVEN, Context, Decimal, localcontext
 
 from kvstore.protocol.model import INT64_MAX, INT64_MIN
 from kvstore.redis.protocol.errors import CommandError, not_a_float, not_an_integer
 
 # The maximum number of decimal places in the results of INCRBYFLOAT and HINCRBYFLOAT.
 _DECIMALS_MAX = 17
+# Independent of the process's own decimal context. Without traps, errors produce NaN or infinity instead of raising.
+_DECIMAL_CONTEXT = Context(prec=40, rounding=ROUND_HALF_EVEN, Emin=-999_999, Emax=999_999, clamp=0, traps=[])
+INTEGER_BYTES_MAX = len(str(INT64_MIN))
 
 
 def parse_int(text: bytes) -> int:
     """Parse a signed 64-bit integer. Raises `CommandError` unless it is in canonical form."""
+    if len(text) > INTEGER_BYTES_MAX:  # int() takes quadratic time if the interpreter's digit limit is disabled
+        raise not_an_integer()
     try:
         number = int(text)
     except ValueError:
@@ -55,9 +60,7 @@ def decimal_sum(text: bytes, increment: bytes) -> bytes:
     """Add two decimal strings, and format the sum as INCRBYFLOAT does. Raises `CommandError`."""
     for operand in (text, increment):
         parse_float(operand)
-    with localcontext() as context:
-        context.prec = 40
-        context.clear_traps()  # produce NaN or infinity instead of raising
+    with localcontext(_DECIMAL_CONTEXT):
         total = Decimal(text.decode()) + Decimal(increment.decode())
         if not total.is_finite() or abs(total) > Decimal("1e308"):
             raise CommandError("ERR increment would produce NaN or Infinity")

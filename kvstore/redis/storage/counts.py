@@ -30,6 +30,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from kvstore.protocol.keys import KEY_BYTES_MAX
+from kvstore.redis.storage.decoding import build_decoder
 from kvstore.redis.storage.view import View
 
 NODE = b"#"
@@ -57,7 +58,7 @@ Scan = Callable[[bytes, bytes], Iterator[tuple[bytes, bytes]]]
 _Name = Annotated[bytes, Meta(max_length=KEY_BYTES_MAX)]
 
 
-class Node(Struct, array_like=True, gc=False):
+class Node(Struct, array_like=True, forbid_unknown_fields=True, gc=False):
     """A B-tree node, with the start, size and node number of each child. `children` is empty if they are buckets.
 
     All starts but the first are stored without their `common` prefix. Most requests change only the counts, and leave
@@ -78,7 +79,7 @@ class Node(Struct, array_like=True, gc=False):
         return 0 if name < self.common else len(self.starts) - 1
 
 
-class IndexHeader(Struct, array_like=True, frozen=True, gc=False):
+class IndexHeader(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
     """The part of the index that is stored in the key's record.
 
     - `end`: the exclusive upper bound of the indexed names.
@@ -122,7 +123,7 @@ _Path = list[tuple[int, Node, int]]
 """The (node number, node, child index) at each level, starting at the root, whose number is 0."""
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(Node).decode
+_decode = build_decoder(Node)
 
 
 def new_index_header(end: bytes, count: int) -> IndexHeader:

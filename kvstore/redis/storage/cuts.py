@@ -32,6 +32,7 @@ from enum import IntEnum
 import msgspec
 from msgspec import Struct
 
+from kvstore.redis.storage.decoding import build_decoder
 from kvstore.redis.storage.view import View
 
 GARBAGE = b"*garbage/"
@@ -54,7 +55,7 @@ class LinkKind(IntEnum):
     """The group's copy of a consumer's pending entry (`stream_groups.py`)."""
 
 
-class Garbage(Struct, array_like=True, frozen=True, gc=False):
+class Garbage(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
     """A range for the sweep to delete: the records with `tag` and a name in `[start, end)`.
 
     An empty `end` means no upper bound. Linked records have the name prefix `links` and the tag `links_tag`.
@@ -68,7 +69,7 @@ class Garbage(Struct, array_like=True, frozen=True, gc=False):
     links_tag: bytes = b""
 
 
-class Parts(Struct, array_like=True, gc=False):
+class Parts(Struct, array_like=True, forbid_unknown_fields=True, gc=False):
     """A table's parts, as stored in the key's record. `number` is the last one assigned to a tag or `Garbage`."""
 
     starts: list[bytes]
@@ -77,7 +78,7 @@ class Parts(Struct, array_like=True, gc=False):
 
 
 encode_garbage = msgspec.msgpack.Encoder().encode
-decode_garbage = msgspec.msgpack.Decoder(Garbage).decode
+decode_garbage = build_decoder(Garbage)
 
 
 def strip_tag(tagged: bytes) -> bytes:

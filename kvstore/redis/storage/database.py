@@ -22,6 +22,7 @@ from kvstore.protocol.model import INT64_MAX, VALUE_BYTES_MAX, prefix_end
 from kvstore.redis.protocol.errors import CommandError, wrong_type
 from kvstore.redis.storage.counts import SplitBudget
 from kvstore.redis.storage.cuts import GARBAGE
+from kvstore.redis.storage.decoding import build_decoder
 from kvstore.redis.storage.table import SMALL_BYTES_MAX, LargeTable, Table
 from kvstore.redis.storage.view import TimeNotCommitted, View
 from kvstore.work import paced
@@ -41,8 +42,8 @@ _COPIED_BYTES_PER_US = 4096
 # A request retains its key names and messages in memory. Charging for them limits that to about 50 MiB.
 _RETAINED_BYTES_PER_US = 32
 _PACED_KEYS_MIN = 256
-# The cost of skipping a small table's members while decoding a record. Skipping a string takes constant time.
-_SKIPPED_BYTES_PER_US = 512
+# The cost of decoding a small table's members just to list its key. A string is covered by the cost of the scan.
+_LISTED_BYTES_PER_US = 512
 # The size limit for one deletion batch. It is small enough for one request to delete a batch from every database.
 _BATCH_BYTES = 1024 * 1024
 # The maximum encoding overhead of a message, excluding its channel and payload.
@@ -69,7 +70,7 @@ _STRING = Kind.STRING.value  # enum members are slow to look up and encode in Py
 _KINDS_ALLOWED_EMPTY = frozenset({Kind.STRING.value, Kind.STREAM.value})
 
 
-class KeyRecord(Struct, array_like=True, frozen=True, gc=False):
+class KeyRecord(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
     """The stored form of a key.
 
     - `body`: the string value, or the members.
@@ -89,16 +90,16 @@ class KeyRecord(Struct, array_like=True, frozen=True, gc=False):
 
 
 class _RecordHead(Struct, array_like=True, gc=False):
-    """The leading fields of `KeyRecord`, with the body left undecoded."""
+    """The part of a `KeyRecord` that must be valid for its key to be listed or watched, before cluster version 15."""
 
     kind: int
     body: msgspec.Raw
     deadline_ms: int = 0
 
 
-_decode_head = msgspec.msgpack.Decoder(_RecordHead).decode
+_decode_head = build_decoder(KeyRecord, _RecordHead)
 _encode = msgspec.msgpack.Encoder().encode
-decode_record = msgspec.msgpack.Decoder(KeyRecord).decode
+decode_record = build_decoder(KeyRecord)
 _EVENTS_SETTING = "notify-keyspace-events"
 _decode_settings = msgspec.msgpack.Decoder(dict[str, str]).decode
 
@@ -447,11 +448,11 @@ class Database:
                 raise TimeNotCommitted
 
     def names(self, start: bytes) -> Iterator[bytes]:
-        """Yield only the names of the keys that `scan` would yield, which is twice as fast."""
+        """Yield only the names of the keys that `scan` would yield, which is faster."""
         self.save()
         prefix, now_ms, spend = self.prefix, self.now_ms, self._work.spend
         for record_key, record in self.shared.view.scan(prefix + start, prefix_end(prefix)):
-            spend(1 + min(len(record), SMALL_BYTES_MAX) // _SKIPPED_BYTES_PER_US)
+            spend(1 + min(len(record), SMALL_BYTES_MAX) // _LISTED_BYTES_PER_US)
             name = record_key[len(prefix) :]
             if 0 < _decode_head(record).deadline_ms <= now_ms:
                 deadline_ms = self._decode_key(name, record).deadline_ms  # a time leap may have postponed it

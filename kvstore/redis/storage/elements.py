@@ -72,7 +72,8 @@ def pop(key: Key, *, is_left: bool) -> bytes:
     is_evenly_spaced = _is_evenly_spaced(key)
     name = _name(first if is_left else last)
     element = table.get(name)
-    assert element is not None, "the element at the end of the list is missing"
+    if element is None:  # not an assertion, because a replica that runs with `python -O` must fail too
+        raise ValueError("the list is damaged: the element at its end is missing")
     table.delete(name)
     if not is_evenly_spaced and table.count:
         end = _position(next(scan(key, reverse=not is_left))[0])

@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from itertools import islice, zip_longest
 
 from kvstore.redis.storage import stream_ids
+from kvstore.redis.storage.decoding import decode_int
 from kvstore.redis.storage.stream_ids import HIGHEST, LOWEST
 from kvstore.redis.storage.stream_records import Block, Stream
 
@@ -107,7 +108,7 @@ def _blocks_newest_first(stream: Stream) -> Iterator[tuple[Block, bytes, int]]:
 def _full_blocks(stream: Stream, last: bytes) -> Iterator[Block]:
     """Yield the blocks in the table that start at or before `last`, newest first."""
     members = stream.table.scan(BLOCKS + stream.entries.state.low + b"\0", BLOCKS + last + b"\0", reverse=True)
-    return (Block(name[len(BLOCKS) :], int(count)) for name, count in members)
+    return (Block(name[len(BLOCKS) :], decode_int(count)) for name, count in members)
 
 
 def _drop_blocks(stream: Stream, last: bytes) -> None:

@@ -28,6 +28,7 @@ from kvstore.protocol.model import RESULT_BYTES_MAX, prefix_end
 from kvstore.redis.storage import stream_ids
 from kvstore.redis.storage.cuts import LinkKind
 from kvstore.redis.storage.database import Database, Key, Kind, decode_record
+from kvstore.redis.storage.decoding import build_decoder
 from kvstore.redis.storage.stream_ids import HIGHEST, LOWEST
 from kvstore.redis.storage.table import Table
 
@@ -45,7 +46,7 @@ encode = msgspec.msgpack.Encoder().encode
 _decode_fields = msgspec.msgpack.Decoder(list[bytes]).decode
 
 
-class IdMapState(Struct, array_like=True, gc=False):
+class IdMapState(Struct, array_like=True, forbid_unknown_fields=True, gc=False):
     """The size and lower bound of an `IdMap`.
 
     - `low`: a lower bound on its ids.
@@ -136,14 +137,14 @@ class IdMap:
         return ((name[prefix_length:], value) for name, value in members)
 
 
-class Block(Struct, array_like=True, gc=False):
+class Block(Struct, array_like=True, forbid_unknown_fields=True, gc=False):
     """A run of `count` entries that starts at the id `first`. See `stream_blocks.py`."""
 
     first: bytes
     count: int
 
 
-class StreamState(Struct, array_like=True, gc=False):
+class StreamState(Struct, array_like=True, forbid_unknown_fields=True, gc=False):
     """The part of a stream that is stored in the key's own record.
 
     - `last_id`: the last id that XADD generated or XSETID set, which the next entry's id must exceed.
@@ -161,7 +162,7 @@ class StreamState(Struct, array_like=True, gc=False):
     block: Block | None = None
 
 
-_decode_state = msgspec.msgpack.Decoder(StreamState).decode
+_decode_state = build_decoder(StreamState)
 
 
 class Stream:

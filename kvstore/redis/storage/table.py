@@ -59,7 +59,7 @@ DICT_SLOTS_PER_US = 512
 """Iterating over a dict also visits the slots of its deleted entries."""
 
 
-class LargeTable(Struct, array_like=True, frozen=True, gc=False):
+class LargeTable(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
     """What the key's record stores for a table whose members have their own records.
 
     - `low`: a lower bound on the member records, which lets scans avoid the tombstones at the head of a queue.

@@ -5,13 +5,15 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from msgspec import msgpack
 
 from kvstore.protocol import codec, limits, model, versions
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import Block, CommandsResult, Put, RunCommands, SetAccess, WatchedKey
 from kvstore.redis.arguments.registry import COMMANDS
 from kvstore.redis.protocol import block_replies
-from kvstore.redis.storage.database import STRING_BYTES_MAX
+from kvstore.redis.protocol.errors import DAMAGED
+from kvstore.redis.storage.database import STRING_BYTES_MAX, Kind
 from kvstore.state.access.keys import NODE
 from kvstore.state.machine import LOG_TIME_INTERVAL_MS
 from tests.kvstore.state.model import Call
@@ -321,3 +323,19 @@ def test_restricted_access_key_cannot_forge_redis_records(node: Node) -> None:
         assert node.execute(request).code == "access_denied"
     node.apply(Put(b"own/1", b""), RunCommands(ROOT, (block("SET user:2 1"),)))
     assert node.machine.revision == 2
+
+
+@pytest.mark.parametrize(
+    ("record", "command", "old_reply"),
+    [
+        ((Kind.STRING, b"v", 0, 0, b"", 0, "unknown"), "STRLEN k", b":1\r\n"),
+        ((Kind.HASH, (b"id", 7, b"", (([b""], [7], [], b"", "unknown"), b""))), "HLEN k", b":7\r\n"),
+        ((Kind.STRING, None), "KEYS *", b"*1\r\n$1\r\nk\r\n"),
+        ((Kind.STRING, b"v"), "_KEYS k " + "0" * 21, b"*0\r\n"),
+    ],
+)
+def test_decoding_is_strict_only_from_version_15(node: Node, record: object, command: str, old_reply: bytes) -> None:
+    node.apply(model.RaiseVersion(14), Put(ROOT + b"0/k", msgpack.encode(record)))
+    assert node.run(block(command)) == [old_reply]
+    node.apply(model.RaiseVersion(15))
+    assert node.run(block(command)) == [block_replies.REFUSED + DAMAGED.encode()]

@@ -14,7 +14,6 @@ from heapq import merge
 from itertools import islice
 from operator import itemgetter
 
-import msgspec
 from msgspec import Struct, field
 
 from kvstore.protocol.model import INT64_MAX, prefix_end
@@ -25,6 +24,7 @@ from kvstore.redis.protocol.reply import NULL_ARRAY, Reply
 from kvstore.redis.storage import stream_blocks, stream_ids
 from kvstore.redis.storage.cuts import LinkKind
 from kvstore.redis.storage.database import Database, Key
+from kvstore.redis.storage.decoding import build_decoder
 from kvstore.redis.storage.stream_ids import HIGHEST, LOWEST
 from kvstore.redis.storage.stream_records import (
     ENTRIES,
@@ -44,7 +44,7 @@ UNKNOWN = -1
 _ORPHANS_MAX = 100
 
 
-class GroupState(Struct, array_like=True, gc=False):
+class GroupState(Struct, array_like=True, forbid_unknown_fields=True, gc=False):
     """The stored state of a group.
 
     - `last_id`: the id of the last delivered entry.
@@ -57,7 +57,7 @@ class GroupState(Struct, array_like=True, gc=False):
     pending: IdMapState = field(default_factory=IdMapState)
 
 
-class ConsumerState(Struct, array_like=True, gc=False):
+class ConsumerState(Struct, array_like=True, forbid_unknown_fields=True, gc=False):
     """The stored state of a consumer. `seen_ms` is when it last read or claimed entries."""
 
     number: bytes
@@ -65,7 +65,7 @@ class ConsumerState(Struct, array_like=True, gc=False):
     pending: IdMapState = field(default_factory=IdMapState)
 
 
-class Pending(Struct, array_like=True, gc=False):
+class Pending(Struct, array_like=True, forbid_unknown_fields=True, gc=False):
     """An entry that has been delivered but not yet acknowledged.
 
     `owner` is the consumer's number, which distinguishes it from a deleted consumer of the same name. It is empty in
@@ -81,9 +81,9 @@ class Pending(Struct, array_like=True, gc=False):
         return encode(self if self.owner else (self.consumer, self.delivered_ms, self.deliveries))
 
 
-_decode_group = msgspec.msgpack.Decoder(GroupState).decode
-_decode_consumer = msgspec.msgpack.Decoder(ConsumerState).decode
-_decode_pending = msgspec.msgpack.Decoder(Pending).decode
+_decode_group = build_decoder(GroupState)
+_decode_consumer = build_decoder(ConsumerState)
+_decode_pending = build_decoder(Pending)
 
 
 class Consumer:
