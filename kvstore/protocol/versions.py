@@ -1,8 +1,8 @@
 """The cluster version, which determines the rules for applying log entries.
 
 Version 13 is release 2.0.0. Version 14 changes one error code (`state/leases.py`) and adds the repair and scrub
-messages. Version 15 (release 3.2.0) changes the work counted for a denied renewal (`state/leases.py`), and rejects more
-forged records in commands. `server/upgrade.py` converts older data directories.
+messages. Version 15 (release 3.2.0) changes the work counted for a denied renewal (`state/leases.py`), rejects more
+forged records in commands, and adds the checksum. `server/upgrade.py` converts older data directories.
 
 A rolling upgrade works as follows:
 
@@ -17,7 +17,7 @@ Members can therefore be upgraded one at a time, in any order, and rolled back a
 
 To add a request type, increment `VERSION` and list the type in `SINCE`, for example `{model.Rename: 16}`. To change the
 behaviour of `apply`, increment `VERSION` and keep the old behaviour for entries with `entry.version < 16`. This
-includes rewording its error messages, because responses are stored in sessions and count towards size limits.
+includes rewording its error messages, because responses are stored in sessions and covered by the checksum.
 """
 
 from __future__ import annotations
