@@ -88,9 +88,8 @@ def test_only_listed_rules_have_no_mutant() -> None:
         "D27",  # D11b's mutant breaks it
         "D28",  # no simulated operator loses all access keys
         "D29",  # the fake disk replaces files atomically
-        "D36",
-        "D37a",
-        "D37b",  # opening the simulated storage destroys nothing
+        "D36",  # opening the simulated storage destroys nothing
+        "D37",  # simulated replicas must never differ
     }
 
 
