@@ -25,6 +25,7 @@ import msgspec
 
 from kvstore.protocol.alarms import REPLICAS_DIFFER
 from kvstore.protocol.versions import CHECKSUM_VERSION
+from kvstore.raft.flush import StateFlusher
 from kvstore.raft.membership.roster import Roster
 from kvstore.raft.model.fsm import StateMachine
 from kvstore.raft.model.members import Configuration
@@ -42,7 +43,7 @@ _FINDINGS_NOTE = "COMPARED"
 
 
 class _Difference(msgspec.Struct, frozen=True, order=True):
-    """A peer differed from this node at `index`. `suspects` names one of the two, or both."""
+    """A peer differed from this node at `index`. `suspects` are those of the two that no majority has cleared."""
 
     index: int
     suspects: tuple[str, ...]
@@ -68,10 +69,17 @@ class DivergenceDetector:
     """
 
     def __init__(
-        self, machine: StateMachine, directory: StateDirectory, roster: Roster, transport: Transport, log: Log
+        self,
+        machine: StateMachine,
+        directory: StateDirectory,
+        flusher: StateFlusher,
+        roster: Roster,
+        transport: Transport,
+        log: Log,
     ) -> None:
         self._name = roster.own.name
         self._directory = directory
+        self._flusher = flusher
         self._roster = roster
         self._transport = transport
         self._log = log
@@ -105,7 +113,7 @@ class DivergenceDetector:
 
     def on_report(self, peer: str, report: StateDigest) -> None:
         if not isinstance(report, StateReport):
-            report = StateReport(0, report.index, report.digest)
+            report = StateReport(0, report.index, report.digest, is_confirmed=True)  # an older release
         self._reports[peer] = report
         self._has_new_report = True
 
@@ -120,13 +128,14 @@ class DivergenceDetector:
             return
         self._has_new_report = False
         self._reports = {peer: report for peer, report in self._reports.items() if members.get(peer)}
-        findings = self._compare(members)
-        if findings != self._findings:
-            self._save(findings)
-            self._send_at = now  # an outvoted node must report before it stops
-        if now >= self._send_at:
+        previous = self._findings
+        self._findings = self._compare(members)
+        has_changed = self._findings != previous
+        if has_changed or now >= self._send_at:  # an outvoted node must report before it stops
             self._send_at = now + SEND_INTERVAL_S
             self._send(members)
+        if has_changed:
+            self._on_findings_changed(previous)
 
     def _own_report(self, indexes: Iterable[int]) -> StateReport:
         """Return this node's values, with its checksums at those of `indexes` that it has applied recently."""
@@ -152,10 +161,12 @@ class DivergenceDetector:
         voters = {name for name, report in reports.items() if report.is_confirmed and members.is_voter(name)}
         quorum = max(2, members.quorum)  # a sole voter is no more likely to be right than its learner
 
+        # Checksums do not reveal what only the scrub has found, so they may have confirmed a copy of that error.
+        scrub_suspects = {name for difference in self._findings.by_scrub.values() for name in difference.suspects}
         by_checksum = {peer: difference for peer, difference in self._findings.by_checksum.items() if members.get(peer)}
         for index, checksum in sorted(own.checksums.items()):
             checksums = {name: report.checksums[index] for name, report in reports.items() if index in report.checksums}
-            majority = _majority(checksums, voters, quorum)
+            majority = _majority(checksums, voters - scrub_suspects, quorum)
             self._update_differences(by_checksum, index, checksums, majority)
             for name in checksums:
                 if checksum and checksums[name] == checksum:
@@ -175,14 +186,18 @@ class DivergenceDetector:
     def _update_differences(
         self, differences: dict[str, _Difference], index: int, values: Mapping[str, object], majority: set[str]
     ) -> None:
+        """Suspect both sides of a new difference, and clear those that agree at its index or later."""
         for peer, value in values.items():
-            known = differences.get(peer)
-            if value == values[self._name]:
-                if known and index >= known.index:
-                    del differences[peer]
-            elif not known or majority:
-                suspects = tuple(sorted({self._name, peer} - majority))
-                differences[peer] = _Difference(known.index if known else index, suspects)
+            if value != values[self._name]:
+                differences.setdefault(peer, _Difference(index, (self._name, peer)))
+        for peer, difference in list(differences.items()):
+            if index < difference.index:
+                continue
+            if values.get(peer) == values[self._name]:
+                del differences[peer]
+            else:
+                suspects = tuple(name for name in difference.suspects if name not in majority)
+                differences[peer] = _Difference(difference.index, suspects)
 
     def _on_outvoted(self, index: int, majority: set[str]) -> None:
         agreed_index = max(self._agreed_indexes.get(name, 0) for name in majority)
@@ -191,11 +206,11 @@ class DivergenceDetector:
             f"(last agreed entry: {agreed_index or 'unknown'})"
         )
 
-    def _save(self, findings: _Findings) -> None:
-        self._directory.write_note(_FINDINGS_NOTE, msgspec.json.encode(findings))
-        new_differences = findings.differences - self._findings.differences
-        self._findings = findings
-        for peer, difference in sorted(new_differences):
+    def _on_findings_changed(self, previous: _Findings) -> None:
+        findings = self._findings
+        for peer, difference in sorted(findings.differences - previous.differences):
+            # Otherwise the replay after a crash could undo the difference, and with it acknowledged writes.
+            self._flusher.is_requested |= self._name in difference.suspects
             self._log.error(
                 "replicas differ",
                 alarm=REPLICAS_DIFFER,
@@ -204,6 +219,7 @@ class DivergenceDetector:
                 suspects=list(difference.suspects),
                 last_agreed_index=self._agreed_indexes.get(peer) if peer in findings.by_checksum else None,
             )
+        self._directory.write_note(_FINDINGS_NOTE, msgspec.json.encode(findings))
 
 
 def _majority(values: Mapping[str, object], voters: set[str], quorum: int) -> set[str]:

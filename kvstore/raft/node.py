@@ -214,8 +214,10 @@ class RaftNode:
         self._state_directory = StateDirectory(files, f"{self._data_dir}/state")
         has_damage_marker = files.exists(f"{self._data_dir}/state/DAMAGED")  # written by version 3.0.0
         self._state_directory.sweep()
-        if config.repairs_divergence and (reason := self._state_directory.read_note(DIVERGED_NOTE)):
-            raise StartupError(reason.decode(errors="replace"), code="state_damaged")  # the server starts a repair
+        if reason := self._state_directory.read_note(DIVERGED_NOTE):
+            if config.repairs_divergence:
+                raise StartupError(reason.decode(errors="replace"), code="state_damaged")  # the server starts a repair
+            files.remove(f"{self._state_directory.current()}/{DIVERGED_NOTE}")  # the operator has accepted this state
         self._saved_members = saved = SavedMembers(files, self._data_dir)
         self.machine = self._open_machine(self._state_directory.current())
         on_error.callback(self.machine.close)
@@ -271,7 +273,7 @@ class RaftNode:
             engine, env, self._transport, self._snapshots, send, wake, self._log, heartbeat_s=heartbeat_s
         )
         self._divergence = DivergenceDetector(
-            self.machine, self._state_directory, self._roster, self._transport, self._log
+            self.machine, self._state_directory, self._flusher, self._roster, self._transport, self._log
         )
         self._last_term, self._is_leading = engine.term, False
         self._are_members_stale = True
@@ -616,6 +618,7 @@ class RaftNode:
         """Compare the state with the peers'. Return False if this node was outvoted, and has stopped for a repair."""
         self._divergence.step(now, self._members)
         if (reason := self._divergence.outvoted_reason) and self.config.repairs_divergence:
+            self.machine.flush()  # after the note is written, no restart replays the log into this state
             self._state_directory.write_note(DIVERGED_NOTE, reason.encode())
             self._fail(StateDamaged(reason))
         return self._failure is None
@@ -994,7 +997,7 @@ class RaftNode:
             self._log.info("installing a snapshot", index=checkpoint.index, term=checkpoint.term, sender=peer)
             self._apply_slices.cancel()
             try:
-                self._keep_suspect_state(peer)
+                self._keep_disputed_state(peer)
                 self.machine.restore(path)
                 self._state_directory.switch(path)
                 self._wal.reset(checkpoint.index, checkpoint.term)
@@ -1022,9 +1025,10 @@ class RaftNode:
         self._outbox.add(peer, AppendReply(self._engine.term, checkpoint.index + 1, True), self._wal.position)
         self._wake()
 
-    def _keep_suspect_state(self, sender: str) -> None:
+    def _keep_disputed_state(self, sender: str) -> None:
         """Prevent a snapshot from discarding a state that differs from a peer's, and the alarm with it."""
-        if self.config.name in self._divergence.suspects and self._state_directory.completed_repairs() < REPAIRS_MAX:
+        is_disputed = bool({self.config.name, sender} & self._divergence.suspects)
+        if is_disputed and self._state_directory.completed_repairs() < REPAIRS_MAX:
             reason = f"the state of {self.config.name} differed from another replica's when {sender} sent a snapshot"
             self._state_directory.write_note(DIVERGED_NOTE, reason.encode())
 

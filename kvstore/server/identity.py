@@ -45,7 +45,9 @@ _FIRST_SEGMENT_BYTES = 4096
 _SEGMENT = re.compile(r"[0-9]+\.wal")
 _RAFT_FILE_PATTERNS = {
     "wal": re.compile(rf"{_SEGMENT.pattern}|next\.tmp"),
-    "state": re.compile(r"CURRENT(\.tmp)?|(state|checkpoint|damaged)-[0-9]+|damaged-files|DAMAGED|repair|room\.tmp"),
+    "state": re.compile(
+        r"CURRENT(\.tmp)?|(state|checkpoint|damaged|diverged)-[0-9]+|damaged-files|DAMAGED|repair|room\.tmp"
+    ),
 }
 
 

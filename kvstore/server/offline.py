@@ -25,7 +25,7 @@ from kvstore.raft.membership.bootstrap import bootstrap_hash, derive_cluster_id,
 from kvstore.raft.model.fsm import EntryKind
 from kvstore.raft.model.members import Configuration, newest_configuration
 from kvstore.raft.preflight import open_checked
-from kvstore.raft.snapshot.state_directory import StateDirectory
+from kvstore.raft.snapshot.state_directory import DIVERGED_NOTE, StateDirectory
 from kvstore.raft.wire.connection import NOT_BOOTSTRAPPED
 from kvstore.server.assembly import EXTENSION, open_machine, open_read_only
 from kvstore.server.identity import UNFINISHED_RESTORE_ID, DataDirectory, Meta, check_name, read_meta
@@ -364,6 +364,8 @@ def inspect(files: Files, open_storage: OpenStorage, data_dir: str, *, digest: b
                     machine.inspect(StateDirectory(files, f"{data_dir}/state").peek())
                 except StartupError as error:
                     state["damage"] = error.message
+                if reason := StateDirectory(files, f"{data_dir}/state").read_note(DIVERGED_NOTE):
+                    state["diverged"] = reason.decode(errors="replace")
             members, applied_at = _members_and_position(machine)
             configuration, _ = newest_configuration(wal.entries, members, applied_at, ())
             log = {

@@ -80,7 +80,7 @@ class StateDirectory:
 
     def read_note(self, name: str) -> bytes:
         """Return a note of the current state, or b"" if there is none. Raises as `current` does."""
-        path = f"{self.current()}/{name}"
+        path = f"{self.peek()}/{name}"
         return self._files.read(path) if self._files.exists(path) else b""
 
     def write_note(self, name: str, content: bytes) -> None:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import errno
+from unittest.mock import Mock
+
 import pytest
 
 from kvstore.protocol.errors import StartupError
@@ -46,7 +49,6 @@ def stopped(cluster: Cluster) -> str:
 def crash_after_flush(cluster: Cluster, names: str) -> None:
     for name in names:
         cluster.machine(name).flush()
-        cluster.disk(name).sync_dir("/data/state")
         cluster.crash(name)
 
 
@@ -114,13 +116,53 @@ def test_outvoted_node_restarts_with_its_state_only_in_alarm_mode() -> None:
     cluster = start_cluster()
     agreed_index = cluster.machine("c").applied_index
     diverge(cluster, c=1)
-    crash_after_flush(cluster, "c")
+    cluster.crash("c")
     with pytest.raises(StartupError, match=rf"a and b at entry \d+ \(last agreed entry: {agreed_index}\)"):
         cluster.start("c")
     cluster.repairs_divergence = False
     cluster.start("c")
     cluster.time.advance(DETECTION_S)
     assert (suspects(cluster), stopped(cluster)) == ("c", "")
+    assert not cluster.disk("c").exists(f"/data/state/state-0/{DIVERGED_NOTE}")
+
+
+def test_replay_after_a_crash_does_not_hide_a_difference() -> None:
+    cluster = start_cluster("ab")
+    diverge(cluster, a=1)
+    cluster.crash("a")
+    cluster.start("a")
+    cluster.commit("later")
+    cluster.time.advance(DETECTION_S)
+    assert suspects(cluster) == "ab"
+
+
+def test_later_majority_clears_the_correct_side() -> None:
+    cluster = start_cluster()
+    cluster.crash("b")
+    diverge(cluster, c=1)
+    cluster.commit("later")
+    crash_after_flush(cluster, "ac")
+    cluster.start("a", "b")
+    cluster.time.advance(2 * DETECTION_S)
+    assert suspects(cluster) == "c"
+
+
+def test_node_that_the_scrub_suspects_cannot_outvote_another() -> None:
+    cluster = start_cluster()
+    for name, node in cluster.nodes.items():
+        node.compare_digest(2, b"wrong" if name == "a" else b"right")
+    cluster.time.advance(DETECTION_S)
+    restart_from_snapshot(cluster, "b")
+    diverge(cluster, a=1, b=1)
+    assert (suspects(cluster), stopped(cluster)) == ("abc", "")
+    assert cluster.disk("b").exists("/data/state/diverged-1")
+
+
+def test_difference_is_reported_even_if_it_cannot_be_saved(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = start_cluster("ab")
+    monkeypatch.setattr(StateDirectory, "write_note", Mock(side_effect=OSError(errno.ENOSPC, "No space left")))
+    diverge(cluster, a=1)
+    assert suspects(cluster) == "ab"
 
 
 @pytest.mark.parametrize("found_by", ["checksum", "scrub"])
@@ -176,8 +218,6 @@ def test_copy_votes_once_all_voters_have_confirmed_it() -> None:
 def test_ordinary_snapshot_keeps_a_suspect_state_and_its_alarm() -> None:
     cluster = start_cluster(repairs=False)
     diverge(cluster, c=1)
-    cluster.machine("c").flush()
-    cluster.disk("c").sync_dir("/data/state")
     restart_from_snapshot(cluster, "c")
     assert suspects(cluster) == "c"
     assert cluster.disk("c").exists("/data/state/diverged-1/image")
