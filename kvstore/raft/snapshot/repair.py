@@ -111,14 +111,16 @@ class Repair:
             )
         elif not config.listen_address or (members_at != (0, 0) and len(members.members) == 1):
             self._advice = (
-                "Nothing was deleted, but this node has the only copy: restore a backup. First preserve the "
-                f'damaged directory with `mv {data_dir} {data_dir}.damaged`. See "Damaged data" in '
+                "Nothing was deleted, but this node has the only copy: restore a backup. Prefer the continuous backup "
+                "(`kvstore backup --follow`, which a shop on one machine runs), because it has the latest writes. "
+                f'First preserve the damaged directory with `mv {data_dir} {data_dir}.damaged`. See "Damaged data" in '
                 "docs/operate/operations.md"
             )
-        if failed_entry and self._first_index > 1:
+        elif failed_entry:
             self._advice += (
                 f". If no node can apply entry {failed_entry}, `kvstore recover --skip-entry {failed_entry}` on a copy "
-                "of the directory keeps all other writes"
+                "of the directory keeps all other writes. A skipped expiry recurs, so in that case restore the "
+                "continuous backup"
             )
         self._directory = StateDirectory(files, f"{data_dir}/state")
         self.alarm = STATE_DAMAGED

@@ -296,6 +296,25 @@ async def test_single_node_with_damaged_deleted_record_serves_with_alarm(tmp_pat
             assert cluster.stop("n1") == 0
 
 
+async def test_single_node_advises_continuous_backup_when_damaged_record_expires(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, 1, main=SMALL_LIMITS_MAIN) as cluster, cluster.client(timeout_s=PATIENCE_S) as client:
+        key = b"record 1 expiring"
+        lease = (await client.grant_lease(600)).lease
+        await client.put(key, value_for(key), lease=lease)
+        await fill(cluster)
+        cluster.stop("n1")
+        flip_bit(cluster, "n1", value_for(key))
+        cluster.start("n1")
+        # Revoking the lease deletes the record as its expiry would, without the wait.
+        revocation = asyncio.create_task(client.revoke_lease(lease))
+        node = cluster.nodes["n1"]
+        assert await asyncio.to_thread(node.reap) == EXIT_STARTUP_ERROR
+        revocation.cancel()
+        await asyncio.gather(revocation, return_exceptions=True)
+        assert "--skip-entry" not in node.log()
+        assert "continuous backup" in node.log()
+
+
 async def test_damaged_first_record_fails_only_requests_for_it(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1, main=SMALL_LIMITS_MAIN) as cluster, cluster.client(timeout_s=PATIENCE_S) as client:
         await client.txn(success=[kvstore.Put(b"a%d" % number, value_for(b"a%d" % number)) for number in range(9)])
