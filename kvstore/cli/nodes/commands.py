@@ -132,6 +132,8 @@ def node_options(command: F) -> F:
         click.option(
             "--quota",
             "quota_bytes",
+            envvar="KVSTORE_QUOTA",
+            show_envvar=True,
             type=Size(),
             default=f"{defaults.QUOTA_BYTES // 1024**3}GiB",
             show_default=True,

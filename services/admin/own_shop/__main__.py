@@ -34,6 +34,7 @@ from services.admin.own_shop.layout import (
     read_settings,
     replaced_directories,
 )
+from services.admin.own_shop.sizing import node_variables
 from services.admin.permissions import SHOP_BACKUP
 from services.admin.supervisor import supervise
 from services.contracts.email_addresses import email_or_none
@@ -103,6 +104,7 @@ def load_settings() -> dict[str, str]:
     sys.path.insert(0, os.getcwd())  # import custom providers from here, as the services do
     os.environ.update(read_settings(SETTINGS) | (_TRIAL_OVERRIDES if TRIAL_MARKER.exists() else {}))
     check_paths(os.environ)
+    node_variables(os.environ)  # raises if the quota is invalid
     os.environ["SHOP_OVERLAY"] = "overlay"
     return validate_environment()
 

@@ -49,6 +49,9 @@ _SETTINGS_TEMPLATE: Final = """\
 # Where to store backups: an existing directory on another disk or machine.
 #BACKUP_DIRECTORY='/mnt/other-disk/backups'
 
+# The maximum size of the database. The default is 16GiB. Its disk should be three times as large.
+#KVSTORE_QUOTA='32GiB'
+
 # Other sites that may call the API, such as a custom storefront, separated by spaces.
 #CORS_ORIGINS='https://app.lamps.example'
 

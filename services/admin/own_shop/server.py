@@ -56,7 +56,7 @@ from services.admin.own_shop.layout import (
     read_settings,
     set_setting,
 )
-from services.admin.own_shop.sizing import process_count
+from services.admin.own_shop.sizing import node_variables, process_count
 from services.admin.permissions import SHOP_BACKUP
 from services.contracts.email_addresses import email_or_none
 from services.orders.records.backups import read_backup
@@ -208,6 +208,7 @@ def _stage_and_validate() -> None:
     """Stage the overlay and the owner's modules, and validate them and the settings before any restart."""
     os.chdir(SERVER_DIR)
     check_paths(settings := read_settings(SETTINGS))
+    node_variables(settings)  # raises if the quota is invalid
     _remove(_STAGING_DIR)
     make_private_directory(_STAGING_DIR / "overlay")
     for name in overlay_files(Path("overlay")):
@@ -382,7 +383,7 @@ def _write_configuration(settings: dict[str, str]) -> None:
     for name, environment in files.items():
         key = SHOP_BACKUP if name == "backup" else name
         environment["KVSTORE_URL"] = f"kvstore://{key}:{access_key(_STORE.access, key)}@{_STORE.endpoints}"
-    files["node"] = {"KVSTORE_CLUSTER_TOKEN": TOKEN_FILE.read_text().strip()}
+    files["node"] = {"KVSTORE_CLUSTER_TOKEN": TOKEN_FILE.read_text().strip()} | node_variables(settings)
     # Normalise the networks, because Caddy accepts fewer notations than our validation does.
     proxies = " ".join(str(ip_network(cidr, strict=False)) for cidr in settings.get("SHOP_TRUSTED_PROXIES", "").split())
     files["caddy"] = {"SHOP_URL": settings["SHOP_URL"], "SHOP_TRUSTED_PROXIES": proxies}

@@ -1,9 +1,10 @@
-"""Chooses how many storefront and order service processes to run on a machine."""
+"""Chooses how many storefront and order service processes to run on a machine, and reads the store's quota."""
 
 from __future__ import annotations
 
 import math
 import os
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
@@ -31,6 +32,17 @@ def process_count(service: str, settings: Mapping[str, str]) -> int:
     if settings[name] not in map(str, range(1, WORKERS_MAX + 1)):
         raise kvstore.StartupError(f"{name} must be a number from 1 to {WORKERS_MAX}, or be left unset")
     return int(settings[name])
+
+
+def node_variables(settings: Mapping[str, str]) -> dict[str, str]:
+    """Return the settings that apply to the store's node. Raises `kvstore.StartupError` if one is invalid."""
+    quota = settings.get("KVSTORE_QUOTA")
+    if not quota:
+        return {}
+    # Require a unit, because the node would read '32' as 32 bytes and reject every order.
+    if not re.fullmatch("[0-9]{1,9}[MGT]iB", quota):
+        raise kvstore.StartupError("KVSTORE_QUOTA must be a size in MiB, GiB or TiB, such as '32GiB', or be left unset")
+    return {"KVSTORE_QUOTA": quota}
 
 
 def _usable_cores() -> int:

@@ -39,7 +39,8 @@ async def welcome(endpoints: str, email: str, marker_path: str, pages_url: str, 
     )
     async with aiohttp.ClientSession(raise_for_status=True, timeout=aiohttp.ClientTimeout(2.0)) as session:
         for url in (*service_urls, pages_url):
-            await _wait_for(url, partial(session.head, f"{url}/readyz"))
+            # A full store must not stop the start, because the back office tells the owner what to do about it.
+            await _wait_for(url, partial(session.head, f"{url}/readyz?exclude=writes"))
     if email:
         from services.orders.records.settings import StoredOwner, owner_write
         from services.shared.events.records import Grant

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 import signal
 from collections.abc import Iterator
@@ -17,10 +18,13 @@ from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
 import kvstore
 from demo.sandbox import PROVIDERS
 from services.admin.own_shop.__main__ import _build_commands, check_payments
-from services.admin.own_shop.layout import read_settings
+from services.admin.own_shop.layout import CLIENT_PORT_OFFSET, read_settings
+from services.shared.local_shop import LocalStore
+from services.shared.private_files import ADMIN
 from services.shared.serving.serve import CannotServe
 from tests.services.pages.journeys import Person
 from tests.services.pages.test_in_chromium import RUN_AXE
+from tests.services.shared.store.test_full_store import fill_store
 from tests.support.browser import CHROMIUM_ARGS, NO_CHROMIUM, WIDE, find_chromium
 from tests.support.fakes.mail_server import EmailServer
 from tests.support.patience import PATIENCE_S, block_until
@@ -122,6 +126,25 @@ def test_guide_leads_from_empty_shop_to_shipped_and_invoiced_order(tmp_path: Pat
         )
         assert "Test email from Tea & Linen" in [message["Subject"] for _, message in email_server.mails]
         assert list(accessibility_violations(open_page(browser, url), snapshots)) == []
+
+
+@pytest.mark.slow
+def test_shop_takes_its_quota_from_the_settings_and_starts_when_full(tmp_path: Path) -> None:
+    port = free_base_port()
+    store_port = free_base_port()
+    store = LocalStore(tmp_path / "my-shop/data", f"127.0.0.1:{store_port + CLIENT_PORT_OFFSET}")
+
+    async def fill() -> None:
+        async with kvstore.connect(store.url(ADMIN)) as client:
+            await fill_store(client)
+
+    (tmp_path / "my-shop").mkdir()
+    (tmp_path / "my-shop/settings.env").write_text("KVSTORE_QUOTA='2MiB'")
+    with own_shop(tmp_path, port, store_port):
+        asyncio.run(fill())
+    (tmp_path / "terminal.txt").unlink()
+    with own_shop(tmp_path, port, store_port) as output:
+        assert "/staff" in output
 
 
 def open_page(browser: Browser, url: str, **options: bool) -> Page:

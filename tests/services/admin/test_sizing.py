@@ -52,3 +52,11 @@ def test_explicit_process_counts_preserve_other_options() -> None:
 def test_invalid_process_count_is_rejected(value: str) -> None:
     with pytest.raises(kvstore.StartupError, match="PAGES_PROCESSES must be a number from 1 to 64"):
         service_options(PAGES_PROCESSES=value)
+
+
+def test_node_receives_only_a_valid_quota() -> None:
+    assert sizing.node_variables({"KVSTORE_QUOTA": "32GiB", "MAIL_URL": "secret"}) == {"KVSTORE_QUOTA": "32GiB"}
+    assert sizing.node_variables({}) == {}
+    for quota in ("32", "32GB"):
+        with pytest.raises(kvstore.StartupError, match="such as '32GiB'"):
+            sizing.node_variables({"KVSTORE_QUOTA": quota})
