@@ -34,7 +34,7 @@ from services.contracts.users import EnrolmentBody, SecondFactorBody
 from services.shared.auth.tokens import Caller, Role
 from services.shared.problems import Problem, field_problem
 from services.shared.store.audit_log import AuditLog, Origin
-from services.shared.store.owners import Service
+from services.shared.store.owners import Service, use_reserve
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import record_of, write
 from services.users.audit_log import Action
@@ -112,6 +112,7 @@ class SecondFactors:
                 if factor.wrong_codes % FAILURES_PER_WARNING == 0:
                     queue_email(txn, NOTICE_CODES, user.id)
             await self._write(txn, second_factor_key(user.id), factor, user.id)
+            write(txn, [use_reserve(Service.USERS)])  # the owner must be able to sign in to see that the store is full
             return factor.wrong_codes == 0
 
         if not await self._store.run_transaction(body):
