@@ -32,6 +32,7 @@ ADDRESS_DELETED: Final = "address.deleted"
 SESSION_ENDED: Final = "session.ended"
 ALL_SESSIONS_ENDED: Final = "session.all_ended"
 EMAIL_SURGE: Final = "email.surge"
+STORE_ALARM: Final = "store.alarm"
 
 ORDER_PLACED: Final = "order.placed"
 ORDER_CONFIRMED: Final = "order.confirmed"
@@ -41,7 +42,7 @@ PRODUCT_CREATED: Final = "product.created"
 PRODUCT_UPDATED: Final = "product.updated"
 
 INBOX_PATH: Final = "/v1/user-events"  # where the order service receives the user service's events
-ALL_ACCOUNTS: Final = "users"  # the subject of `session.all_ended` and `email.surge`
+ALL_ACCOUNTS: Final = "users"  # the subject of `session.all_ended`, `email.surge` and `store.alarm`
 
 _UnixMs = Annotated[int, Meta(ge=0, le=ID_MAX)]
 
@@ -123,6 +124,12 @@ class EmailSurge(Struct, frozen=True):
     count: int
 
 
+class StoreAlarm(Struct, frozen=True):
+    """The payload of `store.alarm`: the user service's store has an alarm of this `kind`, such as `quota`."""
+
+    kind: Annotated[str, Meta(max_length=200)]  # it becomes part of a key
+
+
 # The remaining payloads are defined only for the OpenAPI documents. Tests check that real events conform to them.
 _payload: Final = partial(defstruct, kw_only=True, module=__name__)
 _USER: Final = ("user_id", int)
@@ -160,6 +167,7 @@ USER_TYPES: Final = _by_type(
     ([CONTACT_ERASED], ContactErased),
     ([CONTACT_CORRECTED], ContactCorrected),
     ([EMAIL_SURGE], EmailSurge),
+    ([STORE_ALARM], StoreAlarm),
 )
 ORDER_TYPES: Final = _by_type(
     ([ORDER_PLACED], _payload("PlacedData", [*_ORDER, ("total", int), ("currency", str), _LINES])),

@@ -55,6 +55,7 @@ from services.orders.privacy.erasure_reports import ErasureReports
 from services.orders.privacy.export import ExportEndpoints
 from services.orders.providers.loading import ProviderFactory
 from services.orders.providers.methods import PaymentMethods
+from services.orders.records.alerts import put_store_alert
 from services.orders.records.backups import watch_backups
 from services.orders.records.public_events import EVENT_LOG
 from services.orders.records.restores import read_restore, watch_for_restores
@@ -65,6 +66,7 @@ from services.orders.staff.index import OrderIndex
 from services.orders.staff.notes import OrderNotes
 from services.orders.staff.search import OrderSearch
 from services.orders.user_events import UserEventEndpoints
+from services.shared.api.alarms_api import StoreAlarmEndpoints
 from services.shared.api.audit_api import AuditEndpoints
 from services.shared.api.endpoints import Api
 from services.shared.auth.public_keys import FetchedKeys
@@ -82,6 +84,7 @@ from services.shared.http.limits import Allowance, Limit
 from services.shared.http.streams import Streams
 from services.shared.serving.app import METRICS, create_api_app
 from services.shared.serving.background import background_task, migration_context
+from services.shared.store.alarms import watch_alarms
 from services.shared.store.audit_log import AuditLog
 from services.shared.store.idempotency import Idempotency
 from services.shared.store.owners import Service
@@ -187,6 +190,7 @@ def create_app(
     api.add(NoteEndpoints(OrderNotes(store)), tag="Work of staff")
     api.add(AuditEndpoints(store, Service.ORDERS, audit), tag="Work of staff")
     api.add(WorkEndpoints(store, Service.ORDERS), tag="Work of staff")
+    api.add(StoreAlarmEndpoints(store), tag="Work of staff")
     api.add(ApiKeyEndpoints(api_keys), tag="API keys")
     add_event_endpoints(api, store, delivery, ORDER_TYPES, tokens, streams)
     app = create_api_app(store, api, access_log)
@@ -197,6 +201,7 @@ def create_app(
     app.cleanup_ctx.append(partial(migration_context, store, MIGRATIONS))
     app.cleanup_ctx.append(background_task(partial(watch_for_restores, store)))
     app.cleanup_ctx.append(background_task(partial(watch_backups, store)))
+    app.cleanup_ctx.append(background_task(partial(watch_alarms, store, Service.ORDERS, put_store_alert)))
     app.cleanup_ctx.append(background_task(partial(keep_unlocked, store, Service.ORDERS, read_restore)))
     app.cleanup_ctx.append(background_task(keys.run))
     app.cleanup_ctx.append(background_task(reports.run))

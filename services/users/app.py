@@ -13,6 +13,7 @@ from aiohttp import web
 
 import kvstore
 from services.contracts.events import USER_TYPES
+from services.shared.api.alarms_api import StoreAlarmEndpoints
 from services.shared.api.audit_api import AuditEndpoints
 from services.shared.api.endpoints import Api
 from services.shared.customer_keys import check_keys_on_startup
@@ -23,6 +24,7 @@ from services.shared.http.limits import Limit
 from services.shared.http.streams import Streams
 from services.shared.serving.app import METRICS, create_api_app
 from services.shared.serving.background import background_task, migration_context
+from services.shared.store.alarms import watch_alarms
 from services.shared.store.idempotency import Idempotency
 from services.shared.store.owners import Service
 from services.shared.telemetry.logs import AccessLog
@@ -34,6 +36,7 @@ from services.users.api.credit import CreditApi
 from services.users.api.sessions import RecoveryApi, SecondFactorApi, SessionsApi
 from services.users.authentication.passwords import Passwords
 from services.users.migrations import MIGRATIONS
+from services.users.orders_service import store_alarm_event
 from services.users.service import Settings, UserService
 
 
@@ -64,6 +67,7 @@ def create_app(
     api.add(AdminApi(service, settings.orders_secrets), tag="Administration")
     api.add(AuditEndpoints(store, Service.USERS, service.audit), tag="Administration")
     api.add(WorkEndpoints(store, Service.USERS), tag="Administration")
+    api.add(StoreAlarmEndpoints(store), tag="Administration")
     add_event_endpoints(api, store, service.delivery, USER_TYPES, service.tokens, Streams())
     app = create_api_app(store, api, access_log)
     app[GATE] = Gate(SLOTS, app[METRICS].registry)
@@ -81,6 +85,7 @@ def create_app(
         # Starts immediately, because after a restore it unlocks the customer keys that migrations may need.
         app.cleanup_ctx.append(background_task(service.erased_list.run, start_immediately=True))
     app.cleanup_ctx.append(passwords_context)
+    app.cleanup_ctx.append(background_task(partial(watch_alarms, store, Service.USERS, store_alarm_event)))
     app.cleanup_ctx.append(background_task(service.worker.keep_running, drains_with=app))
     app.cleanup_ctx.append(background_task(partial(service.delivery.run, app[METRICS].registry), drains_with=app))
     return app

@@ -45,11 +45,17 @@ def orders_subscriber(url: str, secrets: Callable[[], Sequence[str]]) -> Subscri
             events.ACCOUNT_BLOCKED,
             events.ACCOUNT_UNBLOCKED,
             events.EMAIL_SURGE,
+            events.STORE_ALARM,
             *ERASURES,
         ),
         is_outdated=_is_outdated,
         prepare=with_mailbox,
     )
+
+
+def store_alarm_event(kind: str) -> kvstore.Append:
+    """Return the write that reports an alarm to the order service, which knows the owner's email address."""
+    return EVENTS.append((events.STORE_ALARM, events.ALL_ACCOUNTS, {"kind": kind}))
 
 
 def _is_outdated(event: Event) -> bool:

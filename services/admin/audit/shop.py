@@ -18,6 +18,7 @@ from services.orders.records.restores import RESTORE_KEY, decode_restore
 from services.orders.records.settings import (
     IDENTITY_KEY,
     LOGO_KEY,
+    STORE_ALERTS,
     TEXTS,
     TITLES,
     UNSENT_KEY,
@@ -50,6 +51,8 @@ async def check_shop(view: View) -> None:
     async for record in view.scan(TITLES):
         view.decode(decode_title, record)
     for record in filter(None, await view.get([alert_key(alarm) for alarm in Alarm])):
+        view.decode(decode_alert, record)
+    async for record in view.scan(STORE_ALERTS):
         view.decode(decode_alert, record)
     for record in filter(None, await view.get([BACKUP_KEY])):
         view.decode(decode_backup, record)

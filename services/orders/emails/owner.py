@@ -21,7 +21,7 @@ from services.contracts.orders import HoldReason, Step
 from services.contracts.shop import Alarm, OwnerMailKind
 from services.orders.emails.template_values import OWNER_SUMMARY, format_money
 from services.orders.order.order_store import OrderStore
-from services.orders.records.alerts import recent_alerts
+from services.orders.records.alerts import recent_alerts, recent_store_alerts
 from services.orders.records.damage import report_damage
 from services.orders.records.orders import order_key
 from services.orders.rules.notifications import CANCELLED, WITHDRAWAL, new_shop_notices
@@ -117,6 +117,7 @@ def _heading(notice: str) -> str:
 async def _raised_alerts(store: kvstore.Client) -> dict[str, int]:
     try:
         alert_times = {alarm.value: at_ms for alarm, at_ms in (await recent_alerts(store)).items()}
+        alert_times |= {f"store:{kind}": at_ms for kind, at_ms in (await recent_store_alerts(store)).items()}
     except DECODE_ERRORS:  # must not block customer emails; the auditor identifies the record
         alert_times = {Alarm.DAMAGED_RECORD.value: now_ms()}
     dead_letters = await store.range(prefix=jobs.queue_of(Service.ORDERS).parked_prefix, limit=1, keys_only=True)

@@ -7,6 +7,9 @@ The back office shows an alert for `ALERT_VISIBLE_MS`, and the owner is emailed 
 
 A new kind needs a message in `ALERTS` (`services/pages/presentation/wording.py`). The email uses a generic sentence
 unless the `owner-summary` template defines a specific one.
+
+The store's own alarms are not `Alarm` values, because their kinds are open-ended and the pages reject an unknown value.
+They are recorded only for the email. The back office reads them from the nodes, which works without a commit.
 """
 
 from __future__ import annotations
@@ -19,11 +22,13 @@ import structlog
 
 import kvstore
 from services.contracts.shop import Alarm
-from services.orders.records.settings import StoredAlert, alert_key, decode_alert
+from services.orders.records.settings import STORE_ALERTS, StoredAlert, alert_key, decode_alert
+from services.shared.store.alarms import BACKUP_ALARMS
 from services.shared.store.ids import now_ms
+from services.shared.store.owners import Service, use_reserve
 from services.shared.store.records import encode
 
-__all__ = ["Alarm", "put_alert", "raise_alert", "recent_alerts"]
+__all__ = ["Alarm", "put_alert", "put_store_alert", "raise_alert", "recent_alerts", "recent_store_alerts"]
 
 ALERT_VISIBLE_MS: Final = 3 * 24 * 3600_000  # long enough to span a weekend
 _COOLDOWN_S: Final = 60.0  # a flood of requests must not become a flood of writes
@@ -37,6 +42,13 @@ def put_alert(alarm: Alarm) -> kvstore.Put:
     return kvstore.Put(alert_key(alarm), encode(StoredAlert(now_ms())))
 
 
+def put_store_alert(kind: str) -> kvstore.Put:
+    """Return the write that alerts the owner to an alarm of either service's store."""
+    if kind in BACKUP_ALARMS:  # `backups.py` reports these too, and the owner needs only one email
+        return put_alert(Alarm.BACKUP_FAILED)
+    return kvstore.Put(STORE_ALERTS + kind.encode(), encode(StoredAlert(now_ms())))
+
+
 async def raise_alert(store: kvstore.Client, alarm: Alarm) -> None:
     """Record an alert, unless this process has done so within the last minute. Raises `KvError`."""
     raised_at = _last_raised_at.setdefault(store, {})
@@ -45,8 +57,7 @@ async def raise_alert(store: kvstore.Client, alarm: Alarm) -> None:
     raised_at[alarm] = time.monotonic()
     log.error("alarm", alarm=alarm.value)
     try:
-        alert = put_alert(alarm)
-        await store.put(alert.key, alert.value)
+        await store.txn(success=[put_alert(alarm), use_reserve(Service.ORDERS)])
     except BaseException:
         raised_at.pop(alarm, None)  # the next call tries again
         raise
@@ -57,3 +68,12 @@ async def recent_alerts(store: kvstore.Client) -> dict[Alarm, int]:
     records = zip(Alarm, await store.get_many(map(alert_key, Alarm)), strict=True)
     alert_times = {alarm: decode_alert(record.value).raised_ms for alarm, record in records if record is not None}
     return {alarm: at_ms for alarm, at_ms in alert_times.items() if now_ms() - at_ms < ALERT_VISIBLE_MS}
+
+
+async def recent_store_alerts(store: kvstore.Client) -> dict[str, int]:
+    """Return when each recent kind of store alarm was last reported, in milliseconds. Raises `KvError`."""
+    alert_times = {
+        record.key.removeprefix(STORE_ALERTS).decode(): decode_alert(record.value).raised_ms
+        async for record in store.scan(prefix=STORE_ALERTS)
+    }
+    return {kind: at_ms for kind, at_ms in alert_times.items() if now_ms() - at_ms < ALERT_VISIBLE_MS}

@@ -10,7 +10,7 @@
 | `test-mail` | `StoredTestEmail` |
 | `owner` | `StoredOwner`, present only if an email address is set |
 | `unsent` | `PendingDigest` (`emails/owner.py`), including the email cursor. If it is lost, old emails are resent |
-| `alarm/{kind}` | `StoredAlert` |
+| `alarm/{kind}`, `store-alarm/{kind}` | `StoredAlert` |
 | `backup` | `StoredBackup` (`backups.py`) |
 """
 
@@ -41,6 +41,7 @@ TITLES: Final = b"orders/shop/title/"
 TEST_EMAIL_KEY: Final = b"orders/shop/test-mail"
 OWNER_KEY: Final = b"orders/shop/owner"
 UNSENT_KEY: Final = b"orders/shop/unsent"
+STORE_ALERTS: Final = b"orders/shop/store-alarm/"
 
 
 class StoredShop(ShopBody, frozen=True, tag_field="v", tag=1):

@@ -13,6 +13,7 @@ from services.contracts.api_keys import API_KEY_IDS as API_KEY_IDS
 from services.contracts.orders import CLAIM_DAYS as CLAIM_DAYS
 from services.pages.visitor.backend import Refusal
 from services.shared.problems import FieldError
+from services.shared.store.alarms import BACKUP_ALARMS
 
 
 def N_(message: str) -> str:  # noqa: N802  # the conventional gettext name
@@ -194,6 +195,35 @@ ALERTS: Final = {
         "the back office."
     ),
     "restored": N_("The shop was restored from a backup. Changes made after that backup were lost."),
+}
+STORE_ALARMS: Final = {
+    "quota_nearly_used": N_(
+        "The database is nearly full. Check the free disk space, raise KVSTORE_QUOTA in settings.env, and restart the"
+        " shop."
+    ),
+    "quota": N_(
+        "The database is full, so orders are failing. Check the free disk space, raise KVSTORE_QUOTA in settings.env,"
+        " and restart the shop."
+    ),
+    "state_damaged": N_(
+        "The database has found damaged files. Check the disk today. If the shop runs on one machine, you probably "
+        "need to restore the latest backup."
+    ),
+    **dict.fromkeys(BACKUP_ALARMS, ALERTS["backup_failed"]),
+}
+OTHER_STORE_ALARM: Final = N_(
+    "The database has reported a problem. Check that its disk works and has free space, and read its log."
+)
+# Advice for staff, by error code, when the store's condition keeps them from signing in or reading the overview.
+OUTAGE_ADVICE: Final = {
+    "store_full": STORE_ALARMS["quota"],
+    **dict.fromkeys(
+        ("users_unavailable", "orders_unavailable"),
+        N_(
+            "A service or its database is not responding. If this continues, check the free disk space and read the "
+            "logs."
+        ),
+    ),
 }
 JOB_KINDS: Final = {
     "payment": N_("Send a payment to the provider"),
@@ -409,7 +439,8 @@ REFUSALS: Final = {
     "outcome_unknown": N_("The request timed out, but it may still have been processed."),
     "internal": N_("Something went wrong on our side. Please try again later."),
     **dict.fromkeys(("total_changed", "cart_changed", "product_changed"), _CART_CHANGED),
-    **dict.fromkeys(("store_full", "overloaded", "contended", "keys_unavailable", "search_not_ready"), _UNAVAILABLE),
+    "store_full": N_("The shop cannot accept orders or changes at the moment. Please try again later."),
+    **dict.fromkeys(("overloaded", "contended", "keys_unavailable", "search_not_ready"), _UNAVAILABLE),
     **dict.fromkeys(("provider_unavailable", "body_timeout"), _UNAVAILABLE),
     **dict.fromkeys(("rate_limited", "sign_in_throttled", "registration_throttled", "mail_throttled"), _THROTTLED),
 }

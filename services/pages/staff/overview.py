@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from services.contracts.orders import OrderListBody, StatisticsBody, WaitsFor
-from services.contracts.shop import AlarmBody, BackupBody, RestoreBody
+from services.contracts.shop import Alarm, AlarmBody, BackupBody, RestoreBody
 from services.pages.presentation.wording import N_, WORK_LISTS
 from services.pages.serving.rendering import View
 from services.pages.serving.routing import Access, Page
@@ -18,7 +18,9 @@ from services.pages.staff.setup import read_steps
 from services.pages.visitor.backend import Refusal, Service
 from services.pages.visitor.visit import Visit
 from services.shared.api import paging
+from services.shared.api.alarms_api import StoreAlarmsBody
 from services.shared.http.admission import GATE
+from services.shared.store.alarms import BACKUP_ALARMS
 from services.shared.work.api import DueJobsBody, ParkedJobBody, WaitingJobBody
 
 _ORDERS_PER_LIST: Final = 5  # each list links to the rest
@@ -67,6 +69,14 @@ async def _read_queues(visit: Visit) -> list[QueueStatus]:
     return [queue for queue in queues if queue is not None]
 
 
+async def _read_store_alarms(visit: Visit) -> set[str]:
+    """Return the alarms of both services' stores. A service of version 3.1.0 lacks the endpoint, and reports none."""
+    bodies = await asyncio.gather(
+        *(visit.optional(service, service.find("/v1/store-alarms", StoreAlarmsBody)) for service in visit.services)
+    )
+    return {alarm for body in bodies if body is not None for alarm in body.alarms}
+
+
 async def show_overview(visit: Visit) -> View:
     async def read_orders(**filters: str) -> OrderListBody:
         return await visit.orders.get("/v1/staff-orders", OrderListBody, limit=_ORDERS_PER_LIST, **filters)
@@ -80,14 +90,16 @@ async def show_overview(visit: Visit) -> View:
     reader = visit.reader
     day = date_parameter(visit, "day") or reader.now().date()
     period = {"placed_from": reader.midnight(day), "placed_to": reader.midnight(day, 1)}
-    (urgent, lists), statistics, queues, (_, steps), alerts, restore = await asyncio.gather(
+    (urgent, lists), statistics, queues, (_, steps), alerts, store_alarms = await asyncio.gather(
         read_work_lists(),
         visit.orders.get("/v1/order-statistics", StatisticsBody, interval_minutes=60, **period),
         _read_queues(visit),
         read_steps(visit),
         visit.orders.get("/v1/shop/alarms", list[AlarmBody]),
-        visit.orders.get("/v1/restore", RestoreBody),
+        _read_store_alarms(visit),
     )
+    if any(alert.alarm is Alarm.BACKUP_FAILED for alert in alerts):
+        store_alarms -= BACKUP_ALARMS  # they have the same message
     revenue: Counter[str] = Counter()
     for interval in statistics.intervals:
         revenue.update(interval.revenue)
@@ -95,10 +107,11 @@ async def show_overview(visit: Visit) -> View:
     return View(
         "staff/overview.html",
         alerts=alerts,
+        store_alarms=sorted(store_alarms),
         queued_at=datetime.fromtimestamp(last_overload_at, UTC).isoformat()
         if time.time() - last_overload_at < _OVERLOAD_NOTICE_TTL_S
         else "",
-        restore=restore,
+        restore=await visit.orders.get("/v1/restore", RestoreBody),
         backup=await visit.orders.get("/v1/shop/backup", BackupBody),
         urgent=urgent,
         lists=lists,

@@ -225,7 +225,7 @@ class Migrations:
             key, error_type = record.key.decode(errors="replace"), type(error).__name__
             log.error("a record cannot be migrated", migration=step.number, record=key, error=error_type)
         if self._report is not None:
-            with suppress(kvstore.Refused):  # a full store rejects the alert
+            with suppress(kvstore.Refused):  # the store rejects the alert once its reserve is used up
                 await self._report(store, record.key)
         return None
 

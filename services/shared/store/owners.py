@@ -24,6 +24,6 @@ class Service(StrEnum):
 def use_reserve(service: Service) -> kvstore.Delete:
     """Return a no-op delete that lets a transaction use a full store's reserve.
 
-    Use only for essential writes, such as revocations, erasures and migrations.
+    Use only for essential writes, such as revocations, erasures, migrations and alerts.
     """
     return kvstore.Delete(service.prefix + b"nothing")

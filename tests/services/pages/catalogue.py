@@ -39,12 +39,13 @@ _STAFF_CODES = """
     refund_outstanding no_such_product too_many_featured days_reversed pickup_abroad needs_responsible_person
     invalid_net_quantity
 """
-_STAFF_TABLES = "ROLES SERVICES WORK_LISTS ATTENTION OWNER_EMAILS ALERTS JOB_KINDS SCOPES"
+_STAFF_TABLES = "ROLES SERVICES WORK_LISTS ATTENTION OWNER_EMAILS ALERTS STORE_ALARMS OUTAGE_ADVICE JOB_KINDS SCOPES"
 _STAFF_WORDING = {
     *(text for table in _STAFF_TABLES.split() for text in getattr(wording, table).values()),
     *((wording.REFUSALS | wording._FIELD_ERRORS)[code] for code in _STAFF_CODES.split()),
     *(text for event, text in wording.ORDER_EVENTS.items() if event in wording.STAFF_ONLY_EVENTS),
     *(advice for _, advice in wording.LEGAL_TEXTS.values()),
+    wording.OTHER_STORE_ALARM,
 }
 # Owners may have copied the email templates of an earlier release, which must keep their translations.
 _RETIRED_MESSAGES = json.loads(Path(__file__).with_name("retired_messages.json").read_text(encoding="utf-8"))

@@ -1,0 +1,96 @@
+"""Reads and monitors the alarms of a service's store, with any access key.
+
+An alarm is a kind, optionally followed by a node, as in `state_damaged:n1`. Kinds are plain strings, because a newer
+store may add some. Each service checks its own store, because the services may use separate clusters.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+import structlog
+
+import kvstore
+from kvstore import unstable
+from services.shared.store.owners import Service, use_reserve
+
+QUOTA: Final = "quota"
+BACKUP_ALARMS: Final = frozenset({"backup_failed", "backup_late"})
+# The nodes do not raise these two, which are derived from their status.
+QUOTA_NEARLY_USED: Final = "quota_nearly_used"
+STORAGE_FAILED: Final = "storage_failed"
+
+_QUOTA_WARNING_RATIO: Final = 0.75  # as for `KvstoreQuotaSoon` in deploy/prometheus/alerts.yaml
+_NODE_TIMEOUT_S: Final = 1.0  # the overview waits two seconds, and a node that is down must not hide the others' alarms
+_CHECK_INTERVAL_S: Final = 30.0  # an alarm must persist for two checks, so that restarting a node sends no email
+_REPEAT_INTERVAL_S: Final = 3600.0  # enough for a daily reminder, while using little of a full store's reserve
+
+log = structlog.get_logger("services")
+
+
+def alarm_kind(alarm: str) -> str:
+    return alarm.partition(":")[0]
+
+
+async def read_alarms(store: kvstore.Client) -> set[str]:
+    """Return the alarms of all reachable nodes. This needs no leader. Raises `KvError` if no node responds."""
+    status = await store.status()
+    # Keep the first response, because a client behind a proxy may not reach any node at its advertised address.
+    alarms = _status_alarms(status).union(
+        *await asyncio.gather(
+            _skip_on_failure(_read_quota_warning(store, status)),
+            *(
+                _skip_on_failure(_read_node_alarms(store, member.client_address))
+                for member in status.members
+                if member.name != status.name
+            ),
+        )
+    )
+    return alarms - {QUOTA_NEARLY_USED} if QUOTA in alarms else alarms
+
+
+async def watch_alarms(store: kvstore.Client, service: Service, alert: Callable[[str], kvstore.Operation]) -> None:
+    """Commit `alert(kind)` for each kind of alarm that persists, and repeat it hourly. Runs until cancelled."""
+    previous_kinds: set[str] = set()
+    repeat_at: dict[str, float] = {}
+    while True:
+        await asyncio.sleep(_CHECK_INTERVAL_S)
+        try:
+            kinds = set(map(alarm_kind, await read_alarms(store)))
+            for kind in sorted(kinds & previous_kinds):
+                if time.monotonic() >= repeat_at.get(kind, -math.inf):
+                    log.error("store alarm", alarm=kind)
+                    await store.txn(success=[alert(kind), use_reserve(service)])
+                    repeat_at[kind] = time.monotonic() + _REPEAT_INTERVAL_S
+            previous_kinds = kinds
+        except kvstore.KvError as error:
+            log.warning("failed to report the store's alarms", code=error.code)
+
+
+def _status_alarms(status: unstable.NodeStatus) -> set[str]:
+    alarms = set(status.alarms)
+    if status.storage_error:
+        alarms.add(f"{STORAGE_FAILED}:{status.name}")
+    return alarms
+
+
+async def _read_node_alarms(store: kvstore.Client, address: str) -> set[str]:
+    return _status_alarms(await store.status(address, timeout=_NODE_TIMEOUT_S))
+
+
+async def _read_quota_warning(store: kvstore.Client, status: unstable.NodeStatus) -> set[str]:
+    quota_bytes = (await store.report(timeout=_NODE_TIMEOUT_S)).statistics["quota_bytes"]
+    return {QUOTA_NEARLY_USED} if quota_bytes and status.size_bytes >= quota_bytes * _QUOTA_WARNING_RATIO else set()
+
+
+async def _skip_on_failure(alarms: Awaitable[set[str]]) -> set[str]:
+    """Return no alarms if a node does not respond. If it is down, the leader raises `follower_stalled` for it."""
+    try:
+        return await alarms
+    except (kvstore.KvError, ValueError) as error:  # early versions did not validate the members' addresses
+        log.info("skipped a node while reading alarms", error=str(error))
+        return set()

@@ -1,0 +1,90 @@
+"""The back office shows the store's alarms, with a next step, for as long as they last."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncIterator
+from functools import partial
+from pathlib import Path
+
+import pyotp
+import pytest
+
+import kvstore
+from kvstore.raft.node import RaftNode
+from services.contracts.shop import Alarm
+from services.orders.records.alerts import raise_alert
+from services.shared.auth.tokens import Role
+from tests.services.pages.conftest import Pages
+from tests.services.shared.store.test_full_store import JUNK_PREFIX, QUOTA_BYTES, fill_store, free_space
+from tests.support.shop.programs import service_clients
+from tests.support.shop.shop import PASSWORD, Shop
+from tests.support.stores import embedded_store
+
+
+@pytest.fixture
+async def store(tmp_path: Path, cheap_hashes: None) -> AsyncIterator[kvstore.Client]:
+    async with embedded_store(tmp_path / "store", quota_bytes=QUOTA_BYTES) as client, service_clients(client):
+        yield client
+
+
+async def test_overview_reports_the_quota_until_there_is_room(pages: Pages) -> None:
+    staff = await pages.staff()
+    for name in (b"a", b"b", b"c", b"d"):
+        await pages.store.put(JUNK_PREFIX + name, bytes(QUOTA_BYTES // 5))
+    await staff.wait_for_text("The database is nearly full", "#attention")
+
+    await fill_store(pages.store)
+    staff = await (await pages.guest()).sign_in("staff-1@example.com")
+    await fill_store(pages.store, reserve=True)
+    attention = (await staff.open("/staff")).text("#attention")
+    assert "The database is full" in attention
+    assert attention.count("KVSTORE_QUOTA") == 1
+
+    await free_space(pages.store)
+    assert "database" not in (await staff.open("/staff")).text("#attention")
+
+
+async def test_only_staff_are_told_why_a_full_store_rejects_their_sign_in(pages: Pages) -> None:
+    staff = await (await pages.staff()).submit("sign-out")
+    guest = await pages.guest()
+    await fill_store(pages.store)
+    await fill_store(pages.store, reserve=True)
+    for visitor in (staff, guest):
+        await visitor.open("/sign-in")
+        await visitor.submit("sign-in", {"email": "staff-1@example.com", "password": PASSWORD}, 503)
+        assert "cannot accept orders or changes" in visitor.text()
+    assert "KVSTORE_QUOTA" in staff.text()
+    assert "KVSTORE_QUOTA" not in guest.text()
+
+
+async def test_overview_shows_known_and_unknown_alarms(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(RaftNode, "_alarms", lambda _: ("state_damaged:n1", "future_alarm:n2"))
+    attention = (await pages.staff()).text("#attention")
+    for text in ("restore the latest backup", "has reported a problem", "future_alarm:n2"):
+        assert attention.count(text) == 1
+
+
+async def test_full_store_records_the_shops_own_alerts(pages: Pages) -> None:
+    staff = await pages.staff()
+    await fill_store(pages.store)
+    await raise_alert(pages.store, Alarm.DISK_FULL)
+    assert "Free up some space" in (await staff.open("/staff")).text("#attention")
+
+
+async def test_owner_can_sign_in_with_a_second_factor_and_stay_signed_in_at_the_quota(store: kvstore.Client) -> None:
+    async with Shop(store) as shop:
+        owner = await shop.register(Role.ADMIN)
+        post = partial(shop.users.post, headers=owner.account_headers, raise_for_status=True)
+        enrolment = await (await post("/v1/users/me/second-factor", json={"password": PASSWORD})).json()
+        totp = pyotp.TOTP(enrolment["secret"])
+        await post("/v1/users/me/second-factor/confirmation", json={"code": totp.now()})
+        await fill_store(store)
+        for code in (totp.at(int(time.time()) + totp.interval), enrolment["recovery_codes"][0]):
+            response = await shop.users.post(
+                "/v1/sessions", json={"email": owner.email, "password": PASSWORD, "code": code}
+            )
+            assert response.ok, await response.text()
+        session = await response.json()
+        response = await shop.users.post("/v1/sessions/refresh", json={"refresh_token": session["refresh_token"]})
+        assert response.ok, await response.text()
