@@ -16,15 +16,26 @@ from google_crc32c import extend as crc32c
 from kvstore.state.storage.layout import encode
 from kvstore.work import pace
 
-# Encoding cannot pause, so a large entry is encoded in chunks. Most entries fit in one.
+# Encoding and joining cannot pause, so a large entry is processed in chunks. Most entries fit in one.
 _CHUNK_ITEMS = 4096
-_ENCODED_BYTES_PER_US = 512
+_JOINED_BYTES_MAX = 1024 * 1024
+_BYTES_PER_US = 512
 
 
-def extend_checksum(checksum: int, effects: Sequence[object]) -> int:
-    """Return `checksum` extended with one entry's `effects`, which must be encodable as MessagePack. May pause."""
+def extend_checksum(checksum: int, payloads: Sequence[bytes], effects: Sequence[object]) -> int:
+    """Return `checksum` extended with one entry. May pause.
+
+    `payloads` are its responses and records, which may be large. Its other `effects` must be encodable as MessagePack.
+    """
+    if sum(map(len, payloads)) <= _JOINED_BYTES_MAX:
+        payloads = [b"".join(payloads)]  # faster, with the same result
+    for payload in payloads:
+        checksum = _extend(checksum, payload)
     for start in range(0, len(effects), _CHUNK_ITEMS):
-        encoded = encode(effects[start : start + _CHUNK_ITEMS])
-        checksum = crc32c(checksum, encoded)
-        pace(len(encoded) // _ENCODED_BYTES_PER_US)
+        checksum = _extend(checksum, encode(effects[start : start + _CHUNK_ITEMS]))
     return checksum
+
+
+def _extend(checksum: int, data: bytes) -> int:
+    pace(1 + len(data) // _BYTES_PER_US)
+    return int(crc32c(checksum, data))

@@ -452,9 +452,11 @@ class LeaseChanges:
         return lease
 
     def effects(self) -> list[object]:
-        """Return the entry's changes, for `checksum.py`. The attached keys follow from the changed records."""
+        """Return the entry's changes, for `checksum.py`."""
         return [
-            lease_id if lease is None else (lease_id, lease.ttl_ms, lease.deadline_ms, lease.owner)
+            lease_id
+            if lease is None
+            else (lease_id, lease.ttl_ms, lease.deadline_ms, lease.owner, self.key_count(lease_id))
             for lease_id, lease in paced(self.changed.items(), 1)
         ]
 

@@ -474,8 +474,8 @@ class Machine:
         records, sessions = self._records, self._sessions
         batch = self._storage.batch()
         epochs, records_bytes = records.prepare(view, batch, log_time_ms)
-        command_counts, command_time = self.extension.state_after(view, self._position, clocks, log_time_ms)
-        checksum = self._checksum_after(view, log_time_ms, command_time, responses)
+        command_state = self.extension.state_after(view, self._position, clocks, log_time_ms)
+        checksum = self._checksum_after(view, responses, (log_time_ms, records_bytes, members, command_state))
         self._storage.stage_large_batch(batch)
         replaced_bytes = epochs[-1].size_bytes
         if epochs[-1].id == records.epochs[-1].id:
@@ -502,8 +502,7 @@ class Machine:
             sessions.outcomes_from,
             epochs[-1],
             records_bytes,
-            command_counts,
-            command_time,
+            *command_state,
             checksum,
         )
         batch.put(M_POSITION, layout.encode(position))
@@ -527,22 +526,20 @@ class Machine:
         if members is not None:
             self._members = members
 
-    def _checksum_after(self, view: Overlay, log_time_ms: int, command_time: object, responses: list[bytes]) -> int:
+    def _checksum_after(self, view: Overlay, responses: list[bytes], metadata: tuple[object, ...]) -> int:
         """Return the checksum extended with the effects of the entry in `view`. May pause."""
         if view.version < versions.CHECKSUM_VERSION:
             return 0
-        effects: list[object] = [view.version, view.revision, view.compacted_revision, log_time_ms, command_time]
-        effects += responses
-        effects += view.events
-        effects += [change.record for change in view.changes.values()]
+        records = [change.record for change in view.changes.values() if change.record is not None]
+        effects: list[object] = [metadata, view.version, view.revision, view.compacted_revision, *view.events]
         effects += self._sessions.effects()
         if view.leases.changed:
             effects += view.leases.effects()
         if view.access is not self._access:
-            effects.append(view.access.digest())
+            effects += view.access.effects(self._access)
         if self._next_backups is not self._backups:
             effects.append(self._next_backups)
-        return extend_checksum(self._position.checksum, effects)
+        return extend_checksum(self._position.checksum, responses + records, effects)
 
     def _execute_other(self, view: Overlay, id_bits: int, item: codec.BatchItem) -> bytes:
         """Execute a session, lease, access or cluster request. `id_bits` supplies the low bits of any new id."""

@@ -244,7 +244,12 @@ class Sessions:
 
     def effects(self) -> list[object]:
         """Return the current entry's changes, for `checksum.py`."""
-        return [self._opened, self._owners, sorted(self._ended), *self._outcomes]
+        used_ids: list[Any] = self._opened + self._outcomes[::4]
+        effects: list[object] = [sorted(self._ended)]
+        for session_id in dict.fromkeys(used_ids):
+            if session := self.by_id.get(session_id):
+                effects += (session_id, session.owner, session.last_ms, session.acked_below, session.size_bytes)
+        return effects
 
     def prepare(self, batch: Batch) -> None:
         index = self._index

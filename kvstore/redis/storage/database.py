@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from enum import IntEnum
 from itertools import islice
-from typing import TypeVar, cast
+from typing import Annotated, TypeVar, cast
 
 import msgspec
 from msgspec import Struct
@@ -23,7 +23,7 @@ from kvstore.redis.protocol.errors import CommandError, wrong_type
 from kvstore.redis.storage.counts import SplitBudget
 from kvstore.redis.storage.cuts import GARBAGE
 from kvstore.redis.storage.decoding import build_decoder
-from kvstore.redis.storage.table import SMALL_BYTES_MAX, LargeTable, Table
+from kvstore.redis.storage.table import SMALL_BYTES_MAX, SMALL_MEMBERS_MAX, LargeTable, Table
 from kvstore.redis.storage.view import TimeNotCommitted, View
 from kvstore.work import paced
 
@@ -89,6 +89,12 @@ class KeyRecord(Struct, array_like=True, forbid_unknown_fields=True, frozen=True
     leapt_ms: int | None = 0
 
 
+class _ListedRecord(KeyRecord, frozen=True):
+    """Rejects a forged table with more members than can be stored inline, which would cost more than is charged."""
+
+    body: bytes | Annotated[dict[bytes, bytes], msgspec.Meta(max_length=SMALL_MEMBERS_MAX)] | LargeTable
+
+
 class _RecordHead(Struct, array_like=True, gc=False):
     """The part of a `KeyRecord` that must be valid for its key to be listed or watched, before cluster version 15."""
 
@@ -97,7 +103,7 @@ class _RecordHead(Struct, array_like=True, gc=False):
     deadline_ms: int = 0
 
 
-_decode_head = build_decoder(KeyRecord, _RecordHead)
+_decode_head = build_decoder(_ListedRecord, _RecordHead)
 _encode = msgspec.msgpack.Encoder().encode
 decode_record = build_decoder(KeyRecord)
 _EVENTS_SETTING = "notify-keyspace-events"

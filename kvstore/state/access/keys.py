@@ -235,6 +235,11 @@ class Access:
         names = self.by_name.keys() | before.by_name.keys()
         return sorted(name for name in names if self.by_name.get(name) != before.by_name.get(name))
 
+    def effects(self, before: Access) -> list[object]:
+        """Return the changes since `before`, for `state/checksum.py`."""
+        keys = [self.by_name.get(name, name) for name in self.changed_since(before)]
+        return [self.last_number, *keys, *sorted(self.revoked.items() ^ before.revoked.items())]
+
     def may_revoke_permissions(self, before: Access) -> bool:
         """Return whether the changes since `before` go beyond adding keys to an already secured cluster."""
         is_changed = any(self.by_name.get(name) != key for name, key in before.by_name.items())

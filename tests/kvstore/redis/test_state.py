@@ -331,6 +331,7 @@ def test_restricted_access_key_cannot_forge_redis_records(node: Node) -> None:
         ((Kind.STRING, b"v", 0, 0, b"", 0, "unknown"), "STRLEN k", b":1\r\n"),
         ((Kind.HASH, (b"id", 7, b"", (([b""], [7], [], b"", "unknown"), b""))), "HLEN k", b":7\r\n"),
         ((Kind.STRING, None), "KEYS *", b"*1\r\n$1\r\nk\r\n"),
+        ((Kind.SET, {bytes([number]): b"" for number in range(129)}), "KEYS *", b"*1\r\n$1\r\nk\r\n"),
         ((Kind.STRING, b"v"), "_KEYS k " + "0" * 21, b"*0\r\n"),
     ],
 )

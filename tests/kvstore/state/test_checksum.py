@@ -1,15 +1,16 @@
 from __future__ import annotations
 
+import lzma
+from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec import msgpack
 
 from kvstore.protocol.model import (
-    Compact,
     Delete,
     GrantLease,
     NoteBackup,
-    OpenSession,
     Put,
     RaiseVersion,
     Range,
@@ -17,9 +18,11 @@ from kvstore.protocol.model import (
     RevokeLease,
 )
 from kvstore.protocol.versions import CHECKSUM_VERSION
+from kvstore.state.machine import DATA
 from tests.kvstore.state.node import StateNode
 
-MANY_PUTS = [Put(b"%d" % number, b"") for number in range(1000)]
+MANY_PUTS = [Put(b"%d" % number, b"") for number in range(1500)]
+LARGE_PUTS = [Put(b"%d" % number, bytes(600_000)) for number in range(2)]
 
 
 def checksum_after(*requests: Any, version: int = CHECKSUM_VERSION) -> int:
@@ -37,7 +40,8 @@ def checksum_after(*requests: Any, version: int = CHECKSUM_VERSION) -> int:
         pytest.param([Put(b"a", b"1")], [Put(b"a", b"2")], id="value"),
         pytest.param([Put(b"a", b"1")], [Put(b"b", b"1")], id="key"),
         pytest.param([Put(b"a", b"1"), Delete(b"a")], [Put(b"a", b"2"), Delete(b"a")], id="history"),
-        pytest.param([*MANY_PUTS, Put(b"a", b"1")], [*MANY_PUTS, Put(b"a", b"2")], id="large entry"),
+        pytest.param([*MANY_PUTS, Put(b"a", b"1")], [*MANY_PUTS, Put(b"b", b"1")], id="large entry"),
+        pytest.param([*LARGE_PUTS, Put(b"a", b"1")], [*LARGE_PUTS, Put(b"a", b"2")], id="large records"),
         pytest.param([Range(b"old")], [Range(b"missing")], id="response"),
         pytest.param([RevokeLease(7)], [RevokeLease(8)], id="lease"),
         pytest.param([RevokeCertificates("a", 1)], [RevokeCertificates("b", 1)], id="access"),
@@ -53,7 +57,12 @@ def test_checksum_is_zero_while_older_nodes_may_be_members() -> None:
 
 
 def test_checksum_of_a_cluster_version_never_changes() -> None:
-    """Otherwise, nodes would outvote each other during the next rolling upgrade."""
-    records = Put(b"a", b"1", 7), Put(b"a", b"2", 7), Delete(b"old"), Compact(1)
-    others = OpenSession(), RevokeLease(8), RevokeCertificates("a", 1), NoteBackup(1, 0, False)
-    assert checksum_after(*records, *others) == 1979923625
+    """Otherwise, nodes would outvote each other during the next rolling upgrade.
+
+    If this fails, make your change depend on a new cluster version. The log was recorded from `test_twin.Workload`.
+    """
+    log = Path(__file__).parents[2] / "compatibility/log-15.msgpack.xz"
+    machine = StateNode().machine
+    for index, payload in enumerate(msgpack.decode(lzma.decompress(log.read_bytes())), 1):
+        machine.apply(index, 1, DATA, payload)
+    assert machine.checksum == 2010678548
