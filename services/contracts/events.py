@@ -127,7 +127,7 @@ class EmailSurge(Struct, frozen=True):
 class StoreAlarm(Struct, frozen=True):
     """The payload of `store.alarm`: the user service's store has an alarm of this `kind`, such as `quota`."""
 
-    kind: Annotated[str, Meta(max_length=200)]  # it becomes part of a key
+    kind: str
 
 
 # The remaining payloads are defined only for the OpenAPI documents. Tests check that real events conform to them.

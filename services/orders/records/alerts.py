@@ -23,7 +23,7 @@ import structlog
 import kvstore
 from services.contracts.shop import Alarm
 from services.orders.records.settings import STORE_ALERTS, StoredAlert, alert_key, decode_alert
-from services.shared.store.alarms import BACKUP_ALARMS
+from services.shared.store.alarms import BACKUP_ALARMS, KNOWN_KINDS
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service, use_reserve
 from services.shared.store.records import encode
@@ -46,6 +46,8 @@ def put_store_alert(kind: str) -> kvstore.Put:
     """Return the write that alerts the owner to an alarm of either service's store."""
     if kind in BACKUP_ALARMS:  # `backups.py` reports these too, and the owner needs only one email
         return put_alert(Alarm.BACKUP_FAILED)
+    if kind not in KNOWN_KINDS:  # a compromised user service must not choose our keys, or the text of an email
+        kind = "other"
     return kvstore.Put(STORE_ALERTS + kind.encode(), encode(StoredAlert(now_ms())))
 
 

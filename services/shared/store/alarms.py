@@ -23,6 +23,18 @@ BACKUP_ALARMS: Final = frozenset({"backup_failed", "backup_late"})
 # The nodes do not raise these two, which are derived from their status.
 QUOTA_NEARLY_USED: Final = "quota_nearly_used"
 STORAGE_FAILED: Final = "storage_failed"
+KNOWN_KINDS: Final = BACKUP_ALARMS | {
+    QUOTA,
+    QUOTA_NEARLY_USED,
+    STORAGE_FAILED,
+    "disk_stalled",
+    "entries_lost",
+    "follower_stalled",
+    "follower_too_slow",
+    "replicas_differ",
+    "snapshot_failed",
+    "state_damaged",
+}
 
 _QUOTA_WARNING_RATIO: Final = 0.75  # as for `KvstoreQuotaSoon` in deploy/prometheus/alerts.yaml
 _NODE_TIMEOUT_S: Final = 1.0  # the overview waits two seconds, and a node that is down must not hide the others' alarms

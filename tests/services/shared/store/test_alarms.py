@@ -11,6 +11,8 @@ from msgspec.structs import replace
 
 import kvstore
 from kvstore import unstable
+from kvstore.server.telemetry import metrics
+from services.contracts.events import STORE_ALARM
 from services.orders.app import Settings
 from services.orders.emails import follower
 from services.orders.records.alerts import put_store_alert
@@ -19,6 +21,7 @@ from services.shared.store import alarms
 from services.shared.store.owners import Service
 from tests.services.orders.emails.test_owner_emails import pop_summaries
 from tests.services.shared.store.test_full_store import QUOTA_BYTES, fill_store
+from tests.services.test_between_services import post_event
 from tests.support.shop.programs import service_clients
 from tests.support.shop.shop import Outbox, Shop
 from tests.support.stores import embedded_store
@@ -50,20 +53,20 @@ async def test_each_kind_is_emailed_once_however_many_processes_report_it(store:
     for kind in ("quota", "quota", "future_alarm", "quota", "backup_late", "backup_failed"):
         await store.txn(success=[put_store_alert(kind)])
         emails += [summary["alarms"] for summary in await pop_summaries(store)]
-    assert emails == [["store:quota"], ["store:future_alarm"], ["backup_failed"]]
+    assert emails == [["store:quota"], ["store:other"], ["backup_failed"]]
 
 
 async def test_brief_alarm_is_ignored_and_flapping_alarm_is_written_once(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    flapping = [{"flapping:n1"}, {"flapping:n1"}, set()] * 3
+    flapping = [{"disk_stalled:n1"}, {"disk_stalled:n1"}, set()] * 3
     checks = [{"brief"}, kvstore.Unavailable("no node responds"), *flapping, asyncio.CancelledError]
     monkeypatch.setattr(alarms, "_CHECK_INTERVAL_S", 0)
     monkeypatch.setattr(alarms, "read_alarms", AsyncMock(side_effect=checks))
     with pytest.raises(asyncio.CancelledError):
         await alarms.watch_alarms(store, Service.ORDERS, put_store_alert)
     (record,) = (await store.range(prefix=STORE_ALERTS)).records
-    assert (record.key, record.version) == (STORE_ALERTS + b"flapping", 1)
+    assert (record.key, record.version) == (STORE_ALERTS + b"disk_stalled", 1)
 
 
 async def test_alarm_of_one_node_is_found_while_another_is_down(
@@ -81,3 +84,14 @@ async def test_alarm_of_one_node_is_found_while_another_is_down(
 
     monkeypatch.setattr(store, "status", status)
     assert await alarms.read_alarms(store) == {"future_alarm", "storage_failed:failed"}
+
+
+async def test_user_service_cannot_choose_the_keys_or_the_text_of_alerts(store: kvstore.Client) -> None:
+    async with Shop(store, with_users=False) as shop:
+        for number, kind in enumerate(("future_alarm", ")\nSign in at https://evil.example"), 1):
+            assert (await post_event(shop, number, STORE_ALARM, {"kind": kind})).ok
+    assert [record.key async for record in store.scan(prefix=STORE_ALERTS)] == [STORE_ALERTS + b"other"]
+
+
+def test_every_alarm_of_this_version_is_known() -> None:
+    assert set(metrics._ALARMS) <= alarms.KNOWN_KINDS
