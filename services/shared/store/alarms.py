@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import Final
 
 import structlog
@@ -53,14 +53,14 @@ async def read_alarms(store: kvstore.Client) -> set[str]:
     status = await store.status()
     # Keep the first response, because a client behind a proxy may not reach any node at its advertised address.
     alarms = _status_alarms(status).union(
+        await _read_quota_warning(store, status),
         *await asyncio.gather(
-            _skip_on_failure(_read_quota_warning(store, status)),
             *(
-                _skip_on_failure(_read_node_alarms(store, member.client_address))
+                _read_node_alarms(store, member.client_address)
                 for member in status.members
                 if member.name != status.name
             ),
-        )
+        ),
     )
     return alarms - {QUOTA_NEARLY_USED} if QUOTA in alarms else alarms
 
@@ -90,19 +90,15 @@ def _status_alarms(status: unstable.NodeStatus) -> set[str]:
     return alarms
 
 
-async def _read_node_alarms(store: kvstore.Client, address: str) -> set[str]:
-    return _status_alarms(await store.status(address, timeout=_NODE_TIMEOUT_S))
-
-
 async def _read_quota_warning(store: kvstore.Client, status: unstable.NodeStatus) -> set[str]:
-    quota_bytes = (await store.report(timeout=_NODE_TIMEOUT_S)).statistics["quota_bytes"]
+    quota_bytes = (await store.report()).statistics["quota_bytes"]
     return {QUOTA_NEARLY_USED} if quota_bytes and status.size_bytes >= quota_bytes * _QUOTA_WARNING_RATIO else set()
 
 
-async def _skip_on_failure(alarms: Awaitable[set[str]]) -> set[str]:
+async def _read_node_alarms(store: kvstore.Client, address: str) -> set[str]:
     """Return no alarms if a node does not respond. If it is down, the leader raises `follower_stalled` for it."""
     try:
-        return await alarms
+        return _status_alarms(await store.status(address, timeout=_NODE_TIMEOUT_S))
     except (kvstore.KvError, ValueError) as error:  # early versions did not validate the members' addresses
         log.info("skipped a node while reading alarms", error=str(error))
         return set()

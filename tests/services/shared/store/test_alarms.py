@@ -95,3 +95,11 @@ async def test_user_service_cannot_choose_the_keys_or_the_text_of_alerts(store: 
 
 def test_every_alarm_of_this_version_is_known() -> None:
     assert set(metrics._ALARMS) <= alarms.KNOWN_KINDS
+
+
+async def test_unreadable_quota_is_not_reported_as_healthy(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store, "report", AsyncMock(side_effect=kvstore.Unavailable("no node responds")))
+    with pytest.raises(kvstore.Unavailable):
+        await alarms.read_alarms(store)
