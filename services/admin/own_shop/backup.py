@@ -337,7 +337,9 @@ async def _report_status(store: kvstore.Client, status: StoredBackup) -> None:
     try:
         stored = await store.get(BACKUP_KEY)
         if stored is None or stored.value != encode(status):
-            await store.put(BACKUP_KEY, encode(status))
+            # Like `use_reserve`, but within the only prefix that our access key may write.
+            use_reserve = kvstore.Delete(BACKUP_KEY + b"/nothing")
+            await store.txn(success=[kvstore.Put(BACKUP_KEY, encode(status)), use_reserve])
     except kvstore.KvError as error:
         log.warning("failed to report the backup status", code=error.code)
 

@@ -45,6 +45,7 @@ from services.admin.own_shop.layout import (
     read_settings,
     replaced_directories,
 )
+from services.admin.permissions import SHOP_BACKUP
 from services.contracts.shop import Alarm
 from services.orders.records import backups
 from services.orders.records.alerts import recent_alerts
@@ -53,10 +54,13 @@ from services.orders.records.settings import alert_key
 from services.shared.events.sending import ALL_NETWORKS, is_internal_address_error, webhook_session
 from services.shared.store.ids import now_ms
 from services.shared.store.records import encode
+from tests.services.shared.store.test_full_store import QUOTA_BYTES, fill_store
 from tests.support.imports import ROOT
 from tests.support.patience import PATIENCE_S, until
 from tests.support.rig.cluster import free_base_port
 from tests.support.rig.process import Process, python
+from tests.support.shop import programs
+from tests.support.stores import embedded_store
 
 
 class Machine:
@@ -569,3 +573,12 @@ def test_restore_reports_special_file_in_backup(machine: Machine, create_file: C
     (store := machine.backup.generation("cluster") / "store").mkdir(parents=True)
     create_file(store / "1.base")
     assert "1.base is a link or a special file" in machine.restore(code=1)
+
+
+async def test_backup_failure_is_reported_at_the_quota(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(programs, "_PROGRAMS", (SHOP_BACKUP,))
+    async with embedded_store(tmp_path / "store", quota_bytes=QUOTA_BYTES) as store, programs.service_clients(store):
+        await fill_store(store)
+        for status in (StoredBackup(), StoredBackup(has_failed=True)):
+            await backup._report_status(programs.client_for(store, SHOP_BACKUP), status)
+            assert (await store.get(BACKUP_KEY)).value == encode(status)
