@@ -582,3 +582,8 @@ async def test_backup_failure_is_reported_at_the_quota(tmp_path: Path, monkeypat
         for status in (StoredBackup(), StoredBackup(has_failed=True)):
             await backup._report_status(programs.client_for(store, SHOP_BACKUP), status)
             assert (await store.get(BACKUP_KEY)).value == encode(status)
+
+
+def test_trial_keeps_the_quota_that_its_data_needs(tmp_path: Path) -> None:
+    restore._convert_to_trial(tmp_path, {"KVSTORE_QUOTA": "32GiB", "KVSTORE_URL": "secret"})
+    assert read_settings(tmp_path / SETTINGS) == {"KVSTORE_QUOTA": "32GiB"}
