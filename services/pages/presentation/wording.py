@@ -209,6 +209,10 @@ STORE_ALARMS: Final = {
         "The database has found damaged files. Check the disk today. If the shop runs on one machine, you probably "
         "need to restore the latest backup."
     ),
+    "replicas_differ": N_(
+        "The copies of the database differ or have differed, so recent orders or changes may be missing. Follow "
+        "“When replicas differ” in docs/operate/operations.md today."
+    ),
     **dict.fromkeys(BACKUP_ALARMS, ALERTS["backup_failed"]),
 }
 OTHER_STORE_ALARM: Final = N_(

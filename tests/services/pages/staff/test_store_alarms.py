@@ -59,9 +59,9 @@ async def test_only_staff_are_told_why_a_full_store_rejects_their_sign_in(pages:
 
 
 async def test_overview_shows_known_and_unknown_alarms(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(RaftNode, "_alarms", lambda _: ("state_damaged:n1", "future_alarm:n2"))
+    monkeypatch.setattr(RaftNode, "_alarms", lambda _: ("state_damaged:n1", "replicas_differ:n3", "future_alarm:n2"))
     attention = (await pages.staff()).text("#attention")
-    for text in ("restore the latest backup", "has reported a problem", "future_alarm:n2"):
+    for text in ("restore the latest backup", "may be missing", "has reported a problem", "future_alarm:n2"):
         assert attention.count(text) == 1
 
 
