@@ -11,6 +11,9 @@ after a takeover or a gap in the watch.
 **Kinds.** Each kind has its own slots and cursors, so a slow kind does not delay the others. However, reads scan all
 kinds in order of due time, so a job that needs a read waits until the scan reaches it.
 
+**Lanes.** Jobs with the same name run one after another in a single slot. Waiting jobs take no slots, because they
+cannot run yet and may already have been replaced. If too many are waiting, the lane rewinds the cursor when it ends.
+
 **No job starts twice.** A read skips records that the watch has yet to deliver, and jobs that ended while the read was
 in flight.
 """
@@ -42,6 +45,7 @@ _LOOKAHEAD_GROWTH: Final = 16
 # Jobs that fall due within this interval share one read, so a job may start up to this late.
 _READ_INTERVAL_MS: Final = 100
 _WATCH_UPTIME_MIN_MS: Final = 1000  # a watch that fails sooner does not count as a recovery
+_WAITING_KEYS_MAX: Final = 16  # per lane; bounds memory, and the reads wasted on jobs that have since been replaced
 _OTHER_KINDS: Final = b""
 _END: Final = b"\xff"  # sorts after all positions
 
@@ -49,12 +53,20 @@ _END: Final = b"\xff"  # sorts after all positions
 class _Lane:
     """The running job for one kind and subject, and the keys of the due jobs queued behind it."""
 
-    __slots__ = ("run", "task", "waiting")
+    __slots__ = ("overflow_position", "run", "task", "waiting")
     task: asyncio.Task[None]
 
     def __init__(self, run: JobRun) -> None:
         self.run = run
         self.waiting: dict[bytes, None] = {}
+        self.overflow_position = _END  # of the earliest job that did not fit in `waiting`
+
+    def enqueue(self, key: bytes, position: bytes) -> None:
+        """Queue a job. After an overflow no more keys are accepted, so that the lane ends and the rest are read."""
+        if len(self.waiting) < _WAITING_KEYS_MAX and self.overflow_position == _END:
+            self.waiting[key] = None
+        else:
+            self.overflow_position = min(self.overflow_position, position)
 
 
 class Partition:
@@ -101,7 +113,7 @@ class Dispatcher:
         # Reserve the last slots for reads, so that new jobs from the watch cannot starve a backlog.
         self._page_size = min(_PAGE_JOBS_MAX, max(1, concurrency // 4))
         self._read_threshold = concurrency - self._page_size
-        self._used_slots = dict.fromkeys((_OTHER_KINDS, *(kind.encode() for kind in kinds)), 0)  # running or waiting
+        self._used_slots = dict.fromkeys((_OTHER_KINDS, *(kind.encode() for kind in kinds)), 0)  # one per lane
         self._ended_during_read: set[tuple[bytes, int]] | None = None  # (key, revision)
         self._wakeup = asyncio.Event()
         self.partitions: dict[int, Partition] = {}
@@ -165,7 +177,7 @@ class Dispatcher:
         self._mark_cancelled(partition)
         partition.watch_task.cancel()
         if tasks := [lane.task for lane in partition.lanes.values()]:
-            await asyncio.sleep(0)  # a task cancelled before it starts would not free its slots
+            await asyncio.sleep(0)  # a task cancelled before it starts would not free its slot
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
@@ -275,16 +287,19 @@ class Dispatcher:
             if is_running or record.key in lane.waiting:
                 return
         if self._used_slots[kind] >= slots_max or not self._is_due(record, int(position[1]) - now_ms):
-            if position[0] < partition.cursors[kind]:
-                partition.cursors[kind] = position[0]
-                self._wakeup.set()
+            self._rewind(partition, kind, position[0])
+            return
+        if lane is not None:
+            lane.enqueue(record.key, position[0])
             return
         self._used_slots[kind] += 1
-        if lane is not None:
-            lane.waiting[record.key] = None
-            return
         lane = partition.lanes[position[2]] = _Lane(self._new_run(partition, record))
         lane.task = self._group.create_task(self._run_lane(partition, kind, position[2], lane))
+
+    def _rewind(self, partition: Partition, kind: bytes, position: bytes) -> None:
+        if position < partition.cursors[kind]:
+            partition.cursors[kind] = position
+            self._wakeup.set()
 
     def _is_due(self, record: Record, due_in_ms: int) -> bool:
         """Return whether a job is due, treating undelayed jobs as due even if the producer's clock is ahead."""
@@ -316,14 +331,14 @@ class Dispatcher:
                 while record is None and lane.waiting:
                     key = next(iter(lane.waiting))
                     del lane.waiting[key]
-                    self._release(kind, 1)
                     record = await self._reload(partition, key)
                 if record is None:
                     return
                 lane.run = self._new_run(partition, record)
         finally:
             del partition.lanes[job_name]
-            self._release(kind, 1 + len(lane.waiting))
+            self._rewind(partition, kind, lane.overflow_position)
+            self._release_slot(kind)
             self.writes_failing_since_ms = None
 
     async def _attempt_when_admitted(self, partition: Partition, run: JobRun) -> bool:
@@ -360,8 +375,7 @@ class Dispatcher:
                 return record if is_runnable else None
         return None
 
-    def _release(self, kind: bytes, slot_count: int) -> None:
-        used_before = self._used_slots[kind]
-        self._used_slots[kind] = used_before - slot_count
-        if used_before > self._read_threshold >= used_before - slot_count:
+    def _release_slot(self, kind: bytes) -> None:
+        self._used_slots[kind] -= 1
+        if self._used_slots[kind] == self._read_threshold:
             self._wakeup.set()

@@ -75,7 +75,7 @@ class Worker:
     - `handlers`: one per job kind. A handler calls `JobRun.finish`, or raises `Again` or `Park`. It must enforce its
       own timeout, because a hung handler holds its slot and partition until the worker stops.
     - `at_once`: the concurrency limit per kind, which also bounds the jobs kept in memory. A due job queued behind
-      another with the same subject counts towards it.
+      another with the same subject does not count towards it.
     - `lease_s`: how long this worker's jobs wait if it dies. A worker whose watches, reads or writes fail for this long
       hands over its partitions until it recovers.
     - `stop_s`: the grace period for running jobs at shutdown, in seconds. See `run`.

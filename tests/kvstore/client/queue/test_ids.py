@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import zlib
 from pathlib import Path
 from typing import Any
@@ -11,6 +12,7 @@ import pytest
 
 import kvstore
 from kvstore import Transaction, TypedJob
+from tests.kvstore.client.queue.helpers import wait_for_key_count, wait_until
 from tests.kvstore.client.queue.test_typed import run_typed_worker, wait_for_counts
 from tests.support.patience import PATIENCE_S
 
@@ -86,6 +88,38 @@ async def test_superseded_handler_has_no_effect(store: kvstore.Client, error: Ex
         await wait_for_counts(queue, 0, 0, 0)
     assert calls == [("old", False), ("new", True)]
     assert await values_under(store, "done/") == ["a new 0"]
+
+
+@pytest.mark.parametrize(("id_count", "replacements"), [(1, 12), (1, 40), (8, 2)])
+async def test_replacing_running_jobs_does_not_block_others(
+    store: kvstore.Client, id_count: int, replacements: int
+) -> None:
+    queue = store.queue(b"q/", str)
+    producer = store.queue(b"q/", str)
+    producer._queue.clock_ms = itertools.count(1).__next__  # gives every replacement its own key
+    ids = [f"busy-{number}" for number in range(id_count)]
+    started = []
+    resume = asyncio.Event()
+
+    async def handler(txn: Transaction, job: TypedJob[str]) -> None:
+        if job.id in ids:
+            started.append(job.id)
+            await resume.wait()
+        await record_value(txn, job)
+
+    async with run_typed_worker(queue, handler):
+        for id in ids:
+            await producer.replace(id, "old")
+        await wait_until(lambda: len(started) == id_count, "the handlers to start")
+        for number, id in itertools.product(range(1, replacements + 1), ids):
+            await producer.replace(id, str(number))
+        await producer.put("other")
+        await wait_for_key_count(store, b"done/", 1)
+        resume.set()
+        await wait_for_counts(queue, 0, 0, 0)
+    _, *results = await values_under(store, "done/")
+    assert sorted(results) == [f"{id} {replacements} 0" for id in ids]
+    assert sorted(started) == sorted(ids * 2)
 
 
 async def test_unusual_ids_do_not_collide(store: kvstore.Client) -> None:

@@ -152,6 +152,25 @@ async def test_jobs_with_same_name_run_sequentially_unless_cancelled(store: kvst
     assert steps == ["begin 1", "end", "begin 3", "end"]
 
 
+async def test_backlog_of_one_subject_does_not_block_others(store: kvstore.Client) -> None:
+    queue = unstable.Queue(QUEUE.prefix, partitions=1)  # the other job is then read last
+    other_started = asyncio.Event()
+    finished = []
+
+    async def handler(run: JobRun) -> None:
+        if run.job.subject == "other":
+            other_started.set()
+        await other_started.wait()
+        finished.append(run.job.due_ms)
+        await run.finish()
+
+    await store.txn(success=[queue.put("kind", "busy", due_ms=due_ms) for due_ms in range(50)])
+    await store.txn(success=[queue.put("kind", "other", due_ms=50)])
+    async with run_workers(unstable.Worker(store, queue, {"kind": handler}, at_once=4, stop_s=0)):
+        await wait_until_drained(store)
+    assert sorted(finished) == list(range(51))
+
+
 async def test_job_rewritten_while_running_runs_again(store: kvstore.Client) -> None:
     gated_handler = GatedHandler()
     async with worker_pool(store, kind=gated_handler):
