@@ -36,8 +36,8 @@ class Spans:
         _PROPAGATOR.inject(headers)
         return headers.get("traceparent", "")
 
-    async def process(self, queue: str, traceparent: str, attempt: Callable[[], Awaitable[tuple[str, str]]]) -> None:
-        """Run `attempt`, which returns its outcome and error code, in the job's trace or else in a new one."""
+    async def process(self, queue: str, traceparent: str, attempt: Callable[[], Awaitable[str]]) -> None:
+        """Run `attempt`, which returns its error code if it fails, in the job's trace or else in a new one."""
         attributes = {
             "messaging.system": "kvstore",
             "messaging.operation.name": "process",
@@ -46,8 +46,7 @@ class Spans:
         }
         parent = _PROPAGATOR.extract({"traceparent": traceparent}, context.Context())
         with _use_context(parent), self._span(f"process {queue}", trace.SpanKind.CONSUMER, attributes) as span:
-            _, code = await attempt()
-            if code:
+            if code := await attempt():
                 _mark_failed(span, code)
 
     @contextmanager

@@ -254,14 +254,21 @@ class Worker:
         if lease.lost:  # the process may have stalled, and another worker may now own the job
             return False
         job = run.job
+
+        async def attempt() -> str:
+            try:
+                _, code = await self.attempt(run)
+            except JobLost:
+                # Cancelling or replacing a job is routine, and not an error. A lost lease is logged separately.
+                self.log(logging.INFO, "job changed while it was running", kind=job.kind, subject=job.subject)
+                return ""
+            return code
+
         try:
             if spans := self._store._tracing.spans:
-                await spans.process(show_key(self._queue.prefix), job.traceparent, partial(self.attempt, run))
+                await spans.process(show_key(self._queue.prefix), job.traceparent, attempt)
             else:
-                await self.attempt(run)
-        except JobLost:
-            # This is routine when a job is enqueued again. A lost lease is logged separately.
-            self.log(logging.INFO, "job changed while it was running", kind=job.kind, subject=job.subject)
+                await attempt()
         except KvError as error:
             self.log(logging.WARNING, "job interrupted", kind=job.kind, subject=job.subject, code=error.code)
             if not isinstance(error, Refused) or error.code == "access_denied":  # other jobs would fail too

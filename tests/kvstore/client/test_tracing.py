@@ -16,6 +16,8 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from opentelemetry.trace import SpanKind, StatusCode
 
 import kvstore
+from tests.kvstore.client.queue.helpers import wait_until
+from tests.kvstore.client.queue.test_typed import run_typed_worker
 from tests.support.patience import PATIENCE_S
 
 JOB_SPAN = "process _queue/emails/"
@@ -127,6 +129,26 @@ async def test_each_attempt_continues_the_trace(traces: Traces, tmp_path: Path, 
     roots = {span.name for span in traces.finished() if span.parent is None}
     assert roots <= {"request", "Delete", "Range"}, "the worker's lease requests should not be traced"
     assert not any("secret" in span.to_json() for span in traces.finished())
+
+
+@pytest.mark.parametrize("action", ["replace", "cancel"])
+async def test_superseded_job_is_not_an_error(traces: Traces, kv: kvstore.Client, action: str) -> None:
+    kvstore.instrument(kv, traces.provider)
+    emails = kv.queue("emails", str)
+    started = asyncio.Event()
+    resume = asyncio.Event()
+
+    async def send(txn: kvstore.Transaction, job: kvstore.TypedJob[str]) -> None:
+        started.set()
+        await resume.wait()
+
+    await emails.put_if_absent("a", "old")
+    async with run_typed_worker(emails, send):
+        await asyncio.wait_for(started.wait(), PATIENCE_S)
+        assert await (emails.replace("a", "new") if action == "replace" else emails.cancel("a"))
+        resume.set()
+        await wait_until(lambda: any(span.name == JOB_SPAN for span in traces.finished()), "the job's span")
+    assert {span.status.status_code for span in traces.finished()} == {StatusCode.UNSET}
 
 
 def test_blocking_handler_continues_the_trace(traces: Traces, sync_kv: kvstore.SyncClient) -> None:
