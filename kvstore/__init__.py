@@ -248,7 +248,7 @@ def connect_sync(
         kv.put(("user", 1), "Ada")
         kv.close()
 
-    See `connect` for the arguments and errors.
+    See `connect` for the arguments and errors. Under gevent or eventlet, raises `StartupError` (`threads_patched`).
     """
 
     client = connect(

@@ -11,11 +11,12 @@ import atexit
 import concurrent.futures
 import logging
 import os
+import sys
 import threading
 from collections.abc import Callable
 
 from kvstore.client.checks.forks import register_for_forks
-from kvstore.protocol.errors import Unavailable
+from kvstore.protocol.errors import StartupError, Unavailable
 
 # How long to wait for garbage-collected clients to close, at exit or before opening a store. Closing usually takes
 # milliseconds, or a second if the cluster is unavailable. The margin allows for slow disks.
@@ -37,8 +38,10 @@ class LoopThread:
     def acquire(cls, directory: str) -> LoopThread:
         """Return the shared thread for the store in `directory`, or a new one if no directory is given.
 
-        Call `release` when done. Raises `Unavailable` if the system is out of threads or file descriptors.
+        Call `release` when done. Raises `Unavailable` if the system is out of threads or file descriptors, and
+        `StartupError` if threads are monkey-patched.
         """
+        check_native_threads()  # a pre-fork server may have patched them since the client was created
         with _registry_lock:
             thread = _threads_by_directory.get(directory) or cls(directory)
             thread._client_count += 1
@@ -122,6 +125,25 @@ class LoopThread:
 
     def _reset_after_fork(self) -> object:
         return self
+
+
+def check_native_threads() -> None:
+    """Raise `StartupError` if gevent or eventlet has replaced threads with greenlets.
+
+    asyncio tracks the running loop per OS thread, so a loop in one greenlet appears to be running in all of them.
+    Django then rejects every SQL query, and no second loop can start.
+    """
+    if (gevent := sys.modules.get("gevent.monkey")) and gevent.is_module_patched("threading"):
+        library = "gevent"
+    elif (eventlet := sys.modules.get("eventlet.patcher")) and eventlet.is_monkey_patched("thread"):
+        library = "eventlet"
+    else:
+        return
+    raise StartupError(
+        f"the blocking client needs native threads, but {library} has monkey-patched them: use threads or processes "
+        "instead, such as `gunicorn -k gthread --threads 16` or `celery worker --pool threads`",
+        code="threads_patched",
+    )
 
 
 async def cancel_tasks(tasks: Callable[[], set[asyncio.Task[object]]]) -> None:

@@ -40,7 +40,7 @@ from kvstore.client.collections.collection import (
 from kvstore.client.coordination.lease import Lease
 from kvstore.client.coordination.lock import LOCK_TTL_S, Election, Lock
 from kvstore.client.coordination.watch import Watch
-from kvstore.client.loop_thread import LoopThread, cancel_tasks
+from kvstore.client.loop_thread import LoopThread, cancel_tasks, check_native_threads
 from kvstore.client.queue.jobs import ATTEMPTS_MAX, JOB_BACKOFF_MAX_S, JOB_BACKOFF_MIN_S
 from kvstore.client.queue.sigterm import handling_sigterm
 from kvstore.client.queue.threads import HandlerThreads
@@ -360,6 +360,7 @@ class SyncClient(Traceable):
     """
 
     def __init__(self, make_client: Callable[[], Client], folder: str = "") -> None:
+        check_native_threads()
         self._make_client = make_client
         self._tracing = Tracing()
         self._directory = folder  # the real path of an embedded store

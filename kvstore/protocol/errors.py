@@ -142,7 +142,7 @@ class OutcomeUnknown(KvError):
 
 
 class StartupError(KvError):
-    """A node cannot start or join, or a client cannot use its certificate. Nothing was changed."""
+    """A node cannot start or join, or a client cannot use its certificate or native threads. Nothing was changed."""
 
     default_code = "startup_failed"
 
@@ -300,6 +300,7 @@ STARTUP_CODES = frozenset(
         "key_mismatch",  # the private key belongs to another certificate
         "not_installed",  # requires the `server` extra, or a Unix-only feature
         "engine_unsupported",  # `raft/engine.py` does not support the installed pysyncobj version
+        "threads_patched",  # the blocking client cannot run under gevent or eventlet
         "removed_from_cluster",
         "file_not_private",  # a file containing a secret is readable by other users
     }

@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, NoReturn
 
 import pytest
@@ -71,6 +72,28 @@ def test_failed_start_leaks_no_thread(make_client: Callable[[], Client], error: 
     with pytest.raises(error), kv:
         pass
     kv.close()
+
+
+@pytest.mark.parametrize(
+    ("module", "function", "target"),
+    [("gevent.monkey", "is_module_patched", "threading"), ("eventlet.patcher", "is_monkey_patched", "thread")],
+)
+def test_monkey_patched_threads_are_rejected(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, module: str, function: str, target: str
+) -> None:
+    patched: set[str] = set()
+    monkeypatch.setitem(sys.modules, module, SimpleNamespace(**{function: patched.__contains__}))
+    preloaded = kvstore.connect_sync(DEAD_ENDPOINTS[0])  # importing the library is harmless
+    patched.add(target)
+    calls: list[Callable[[], object]] = [
+        lambda: kvstore.connect_sync(DEAD_ENDPOINTS[0]),
+        lambda: kvstore.open_embedded_sync(tmp_path),
+        lambda: preloaded.get("a"),
+    ]
+    for call in calls:
+        with pytest.raises(StartupError, match=r"gthread.*threads_patched"):
+            call()
+    assert client_threads() == []
 
 
 def test_failed_close_still_stops_thread() -> None:
