@@ -481,13 +481,19 @@ class Client(Traceable):
 
         The client reads them in pages, and `timeout` applies to each page.
         """
-        after, more = 0, True
+        async with aclosing(self._lease_pages(timeout=timeout)) as pages:
+            async for leases in pages:
+                for lease in leases:
+                    yield lease
+
+    async def _lease_pages(self, *, timeout: float | None = None) -> AsyncGenerator[Sequence[int]]:
+        after = 0
+        more = True
         while more:
             request = ListLeases(after)
             response = await self._read(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY)
             page = expect(response, LeaseList)
-            for lease in page.leases:
-                yield lease
+            yield page.leases
             more = page.more
             after = page.leases[-1] if page.leases else after
 
@@ -744,6 +750,35 @@ class Client(Traceable):
 
         Raises `Refused` with the code `revision_compacted` if the scan takes longer than the store keeps old versions.
         """
+        pages = self._scan_pages(
+            start,
+            end,
+            prefix=prefix,
+            revision=revision,
+            keys_only=keys_only,
+            reverse=reverse,
+            page_records=page_records,
+            level=level,
+            timeout=timeout,
+        )
+        async with aclosing(pages):
+            async for records in pages:
+                for record in records:
+                    yield record
+
+    async def _scan_pages(
+        self,
+        start: Key | None = None,
+        end: Key | None = None,
+        *,
+        prefix: Key | None = None,
+        revision: int = 0,
+        keys_only: bool = False,
+        reverse: bool = False,
+        page_records: int = SCAN_PAGE_RECORDS,
+        level: Level = "linearizable",
+        timeout: float | None = None,
+    ) -> AsyncGenerator[Sequence[Record]]:
         start, end = resolve_range(start, end, prefix)
         if end is None:
             raise ValueError('this scan would read only one key: use `prefix=`, or pass an end ("" for no bound)')
@@ -756,8 +791,7 @@ class Client(Traceable):
         page = expect(await self._read(request, read_level, revision, timeout, route), RangeResult)
         async with aclosing(self._iter_pages(request, page, timeout)) as pages:
             async for page in pages:
-                for record in page.records:
-                    yield record
+                yield page.records
 
     async def page(
         self,

@@ -21,7 +21,8 @@ import re
 import sys
 import threading
 import weakref
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator, Sequence
+from contextlib import closing
 from queue import Empty, SimpleQueue
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, overload
@@ -33,6 +34,7 @@ from kvstore.client.collections.collection import (
     BaseCollection,
     Change,
     Collection,
+    Item,
     ItemKey,
     Layout,
     TransactionCollection,
@@ -66,7 +68,6 @@ if TYPE_CHECKING:  # bundled with type checkers
 P = ParamSpec("P")
 T = TypeVar("T")
 Default = TypeVar("Default")
-Item = TypeVar("Item")
 Wrapped = TypeVar("Wrapped")
 Wrapped_co = TypeVar("Wrapped_co", covariant=True)
 Func = TypeVar("Func", bound=Callable[..., Any])
@@ -108,6 +109,14 @@ class _ClientThread:
     def is_current(self) -> bool:
         return self._thread.is_current
 
+    def check_usable(self) -> None:
+        if self._pid != os.getpid():
+            raise Unavailable(
+                "this object was created before a fork, and only the parent process can use it", code="closed"
+            )
+        if self._stopping:
+            raise Unavailable("this client is closed", code="closed")
+
     def check_not_current(self) -> None:
         if self.is_current:
             raise RuntimeError(
@@ -144,11 +153,7 @@ class _ClientThread:
 
     def submit(self, work: Callable[[], Awaitable[T]]) -> SimpleQueue[asyncio.Task[T]]:
         """Start `work` on the loop, and return a queue that receives its task when it has finished."""
-        if self._pid != os.getpid():
-            raise Unavailable(
-                "this object was created before a fork, and only the parent process can use it", code="closed"
-            )
-
+        self.check_usable()  # before taking the lock, which another thread may have held during a fork
         result_queue: SimpleQueue[asyncio.Task[T]] = SimpleQueue()
 
         def on_done(task: asyncio.Task[T]) -> None:
@@ -157,8 +162,7 @@ class _ClientThread:
             result_queue.put(task)
 
         with self._submit_lock:
-            if self._stopping:
-                raise Unavailable("this client is closed", code="closed")
+            self.check_usable()
             # Create the coroutine on the loop's thread. In this thread, a signal could arrive before it is scheduled.
             self._loop.call_soon_threadsafe(lambda: self._create_task(work).add_done_callback(on_done))
         return result_queue
@@ -269,12 +273,33 @@ def _blocking(
 
 
 def _blocking_iterator(
-    method: Callable[Concatenate[Wrapped, P], AsyncIterator[Item]],
-) -> Callable[Concatenate[_SupportsUnwrap[Wrapped], P], Iterator[Item]]:
+    method: Callable[Concatenate[Wrapped, P], AsyncIterator[T]],
+) -> Callable[Concatenate[_SupportsUnwrap[Wrapped], P], Iterator[T]]:
     @_wraps(method)
-    def call(self: _SupportsUnwrap[Wrapped], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[Item]:
+    def call(self: _SupportsUnwrap[Wrapped], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
         thread, wrapped = self._unwrap()
         yield from _iterate(thread, method(wrapped, *args, **kwargs))
+
+    return _replace_return_type(call, "AsyncIterator", "Iterator")
+
+
+def _blocking_pages(
+    method: Callable[Concatenate[Client, P], AsyncIterator[T]],
+    read_pages: Callable[Concatenate[Client, P], AsyncIterator[Sequence[T]]],
+) -> Callable[Concatenate[SyncClient, P], Iterator[T]]:
+    """Return a blocking `method` that crosses threads once per page, because a crossing costs far more than an item.
+
+    `read_pages` takes the same arguments as `method`, and yields the same items in pages.
+    """
+
+    @_wraps(method)
+    def call(self: SyncClient, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
+        thread, client = self._unwrap()
+        with closing(_iterate(thread, read_pages(client, *args, **kwargs))) as pages:
+            for page in pages:
+                for item in page:
+                    thread.check_usable()
+                    yield item
 
     return _replace_return_type(call, "AsyncIterator", "Iterator")
 
@@ -287,10 +312,10 @@ def _replace_return_type(call: Callable[P, T], old: str, new: str) -> Callable[P
     return call
 
 
-def _iterate(thread: _ClientThread, items: AsyncIterator[Item]) -> Iterator[Item]:
+def _iterate(thread: _ClientThread, items: AsyncIterator[T]) -> Generator[T]:
     current_task: asyncio.Task[Any] | None = None
 
-    async def next_item() -> Item:
+    async def next_item() -> T:
         nonlocal current_task
         current_task = asyncio.current_task()
         return await anext(items)
@@ -412,14 +437,14 @@ class SyncClient(Traceable):
     get_many = _blocking(Client.get_many)
     page = _blocking(Client.page)
     range = _blocking(Client.range)
-    scan = _blocking_iterator(Client.scan)
+    scan = _blocking_pages(Client.scan, Client._scan_pages)
     digest = _blocking(Client.digest)
     backup = _blocking(Client.backup)
     grant_lease = _blocking(Client.grant_lease)
     keep_lease = _blocking(Client.keep_lease)
     revoke_lease = _blocking(Client.revoke_lease)
     lease_status = _blocking(Client.lease_status)
-    leases = _blocking_iterator(Client.leases)
+    leases = _blocking_pages(Client.leases, Client._lease_pages)
     status = _blocking(Client.status)
     member_add = _blocking(Client.member_add)
     member_promote = _blocking(Client.member_promote)
@@ -669,8 +694,6 @@ class SyncElection(_SyncWrapper[Election]):
 class SyncWatch(_SyncWrapper[Watch]):
     """A blocking `Watch`. `with` waits until the watch is established, and closes it on exit."""
 
-    revisions = _blocking_iterator(Watch.revisions)
-
     def __enter__(self) -> SyncWatch:
         self._thread.run(self._wrapped.__aenter__)
         return self
@@ -682,10 +705,23 @@ class SyncWatch(_SyncWrapper[Watch]):
         return self
 
     def __next__(self) -> Event:
-        try:
-            return self._thread.run(lambda: anext(self._wrapped))
-        except StopAsyncIteration:
-            raise StopIteration from None
+        watch = self._wrapped
+        while not watch._is_closed:
+            self._thread.check_usable()
+            if watch._batch:
+                return watch._take_event()
+            self._thread.run(watch._load_batch)
+        raise StopIteration
+
+    def revisions(self) -> Iterator[tuple[Event, ...]]:
+        """Iterate over tuples of events, one per transaction. See `Watch.revisions`."""
+        watch = self._wrapped
+        while not watch._is_closed:
+            self._thread.check_usable()
+            if watch._batch:
+                yield watch._take_revision()
+            elif self._thread.run(watch._load_batch):
+                yield ()
 
     @property
     def next_revision(self) -> int:
@@ -825,7 +861,9 @@ class SyncTypedQueue(Generic[T]):
     def dead_letters(self) -> Iterator[DeadLetter[T]]:
         """Yield the jobs that have failed permanently. See `TypedQueue.dead_letters`."""
         thread, queue = self._unwrap()
-        yield from _iterate(thread, queue.dead_letters())
+        thread.run(queue._upgrade)
+        for record in self._kv.scan(prefix=self._layout.queue.parked_prefix):
+            yield self._layout.decode_dead_letter(record)
 
     retry = _blocking(TypedQueue.retry)
     drop = _blocking(TypedQueue.drop)
@@ -857,7 +895,6 @@ class SyncCollection(BaseCollection[T]):
     delete = _blocking(Collection.delete)
     get_item = _blocking(Collection.get_item)
     get_many = _blocking(Collection.get_many)
-    scan = _blocking_iterator(Collection.scan)
     page = _blocking(Collection.page)
 
     if TYPE_CHECKING:
@@ -884,6 +921,23 @@ class SyncCollection(BaseCollection[T]):
         ) -> T | Default: ...
     else:
         get = _blocking(Collection.get)
+
+    def scan(
+        self,
+        *,
+        prefix: ItemKey = (),
+        start: ItemKey | None = None,
+        after: ItemKey | None = None,
+        end: ItemKey | None = None,
+        reverse: bool = False,
+        revision: int = 0,
+        level: Level = "linearizable",
+        timeout: float | None = None,
+    ) -> Iterator[Item[T]]:
+        """Iterate in key order over a snapshot of the items. See `Collection.scan`."""
+        low, high = self._layout.bounds(prefix, start, after, end)
+        for record in self._client.scan(low, high, revision=revision, reverse=reverse, level=level, timeout=timeout):
+            yield Item(self._layout, record)
 
     def watch(
         self,

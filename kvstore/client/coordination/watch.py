@@ -19,6 +19,7 @@ import asyncio
 import random
 from collections import deque
 from collections.abc import AsyncIterator, Callable
+from itertools import takewhile
 
 from msgspec import Struct
 
@@ -380,7 +381,7 @@ class Watch(AsyncOnlyContext):
     def __init__(self, stream: Stream, marks: bool) -> None:
         self._stream = stream
         self._marks = marks
-        self._batch: deque[Event] = deque()
+        self._batch: list[Event] = []  # unread events, with the next one last
         self._batch_revision = 0  # the last revision that `_batch` covers
         self._batch_bytes = 0
         self._next_revision = stream.first_revision
@@ -446,11 +447,8 @@ class Watch(AsyncOnlyContext):
             await self._load_batch()
         if self._is_closed:
             raise StopAsyncIteration
-        event = self._batch.popleft()
-        if self._batch:
-            self._next_revision = event.revision + (self._batch[0].revision > event.revision)
-        else:
-            self._finish_batch()
+        event = self._take_event()
+        self._credit_if_consumed()
         return event
 
     async def revisions(self) -> AsyncIterator[tuple[Event, ...]]:
@@ -459,23 +457,39 @@ class Watch(AsyncOnlyContext):
         With `marks`, an empty tuple reports that nothing has changed up to `next_revision`.
         """
         while not self._is_closed:
-            if not self._batch:
-                is_mark = await self._load_batch()
-                if is_mark and self._marks:
-                    yield ()
-                continue
-            revision = self._batch[0].revision
-            events = []
-            while self._batch and self._batch[0].revision == revision:
-                events.append(self._batch.popleft())
             if self._batch:
-                self._next_revision = revision + 1
-            else:
-                self._finish_batch()
-            yield tuple(events)
+                events = self._take_revision()
+                self._credit_if_consumed()
+                yield events
+            elif await self._load_batch():
+                yield ()
+
+    # `SyncWatch` crosses threads only to load a batch. It takes events in its caller's thread, so the next three
+    # methods must not change the stream.
+
+    def _take_event(self) -> Event:
+        event = self._batch.pop()
+        self._advance_position(event.revision)
+        return event
+
+    def _take_revision(self) -> tuple[Event, ...]:
+        revision = self._batch[-1].revision
+        events = tuple(takewhile(lambda event: event.revision == revision, reversed(self._batch)))
+        del self._batch[-len(events) :]  # in one step, so that Ctrl-C cannot leave part of a transaction
+        self._advance_position(revision)
+        return events
+
+    def _advance_position(self, taken_revision: int) -> None:
+        if self._batch:
+            self._next_revision = taken_revision + (self._batch[-1].revision > taken_revision)
+        else:
+            self._next_revision = max(self.next_revision, self._batch_revision + 1)
 
     async def _load_batch(self) -> bool:
-        """Load the next batch of events from the stream. Returns True if it is only a progress mark."""
+        """Load the next batch of events from the stream. Returns True if it is a progress mark to report."""
+        if self._batch:  # loaded by a blocking call that was interrupted
+            return False
+        self._credit_if_consumed()
         stream = self._stream
         while not stream.ready and not self._is_closed:
             if stream.error is not None:
@@ -484,12 +498,12 @@ class Watch(AsyncOnlyContext):
         if self._is_closed:
             return False
         events, self._batch_revision, self._batch_bytes = stream.ready.popleft()
-        self._batch.extend(events)
+        self._batch.extend(reversed(events))
         if not events:
-            self._finish_batch()
-        return not events
+            self._advance_position(self._batch_revision)
+        return self._marks and not events
 
-    def _finish_batch(self) -> None:
-        self._next_revision = max(self.next_revision, self._batch_revision + 1)
-        self._stream.mark_consumed(self._batch_bytes)
-        self._batch_bytes = 0
+    def _credit_if_consumed(self) -> None:
+        if self._batch_bytes and not self._batch:
+            self._stream.mark_consumed(self._batch_bytes)
+            self._batch_bytes = 0

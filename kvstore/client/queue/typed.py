@@ -150,6 +150,15 @@ class QueueLayout(Generic[T]):
     def decode_value(self, key: bytes, job: Job) -> T:
         return self._values.decode(Record(key, bytes(job.value), 0, 0, 0))
 
+    def decode_dead_letter(self, record: Record) -> DeadLetter[T]:
+        parked = self.queue.read_parked(record)
+        job = parked.job
+        try:
+            value = self.decode_value(record.key, job)
+        except RecordMismatch:
+            value = None
+        return DeadLetter(job.subject, value, bytes(job.value), parked.code, parked.detail, parked.parked_ms)
+
 
 class TypedQueue(Generic[T]):
     """A durable queue whose jobs are values of one type. `Client.queue` returns one.
@@ -312,15 +321,7 @@ class TypedQueue(Generic[T]):
         """Yield the jobs that have failed permanently, sorted by id. They are kept until `retry` or `drop`."""
         await self._upgrade()
         async for record in self._store.scan(prefix=self._queue.parked_prefix):
-            dead_letter = self._queue.read_parked(record)
-            job = dead_letter.job
-            try:
-                value = self._layout.decode_value(record.key, job)
-            except RecordMismatch:
-                value = None
-            yield DeadLetter(
-                job.subject, value, bytes(job.value), dead_letter.code, dead_letter.detail, dead_letter.parked_ms
-            )
+            yield self._layout.decode_dead_letter(record)
 
     async def retry(self, id: str) -> bool:
         """Requeue a dead letter and reset its attempt count. Return False if it does not exist or is damaged."""
