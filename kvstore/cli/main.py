@@ -44,7 +44,7 @@ Exit codes:
   3    unavailable: nothing changed; try again later
   4    outcome unknown: the change may have taken effect; check before you retry
   5    a node refused to start, or a package is missing
-  6    no such key
+  6    no such key or dead letter
   7    done, but the output could not be written
   70   a bug in kvstore
   130  interrupted"""
@@ -77,6 +77,7 @@ MODULES = {
     "data.history": ("watch", "compact"),
     "data.leases": ("lease",),
     "data.locks": ("lock",),
+    "data.queues": ("queue",),
     "certs.commands": ("certs",),
     "access": ("access",),
     "redis": ("redis",),

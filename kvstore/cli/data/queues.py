@@ -1,0 +1,158 @@
+"""The `kvstore queue` commands."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import click
+
+from kvstore import Client, DeadLetter, Key, TypedQueue, key_parts
+from kvstore.cli.data.records import EXIT_NOT_FOUND
+from kvstore.cli.shared.options import Connection, connection_options, output_option
+from kvstore.cli.shared.text import echo, format_bytes, is_output_lost, print_json, print_result, to_key, to_text
+
+ids_argument = click.argument("ids", metavar="ID...", nargs=-1, required=True)
+
+
+@click.group(name="queue")
+def group() -> None:
+    """Count jobs, and list, retry or drop dead letters.
+
+    \b
+      kvstore queue counts emails
+      kvstore queue dead-letters emails
+      kvstore queue retry emails welcome-7
+
+    A dead letter is a job that has failed permanently. Name a queue as your program does in `kv.queue`: with text, a
+    tuple such as '("emails", 7)', or bytes such as 'b"emails/"'. A queue that was never used appears empty.
+    """
+
+
+@group.command()
+@click.argument("name")
+@output_option
+@connection_options
+def counts(name: str, output: str, connection: Connection) -> None:
+    """Count the due, delayed and dead jobs of a queue.
+
+    \b
+      kvstore queue counts emails
+
+    Due jobs are running or waiting for a worker. Delayed jobs are scheduled for later, and include retries.
+    """
+    jobs = connection.call(lambda client: _open_queue(client, name).counts())
+    print_result(output, jobs._asdict(), f"{jobs.due} due, {jobs.delayed} delayed, {jobs.dead} dead")
+
+
+@group.command(name="dead-letters")
+@click.argument("name")
+@output_option
+@connection_options
+def dead_letters(name: str, output: str, connection: Connection) -> None:
+    """List the dead letters of a queue, sorted by id.
+
+    \b
+      kvstore queue dead-letters emails
+      kvstore queue dead-letters emails --output json
+
+    JSON output has one object per line, whose `value` is a string with the job's JSON exactly as it is stored.
+    """
+
+    async def print_letters(client: Client) -> None:
+        async for letter in _open_queue(client, name).dead_letters():
+            _print_letter(letter, output)
+            if is_output_lost():
+                return
+
+    connection.call(print_letters)
+
+
+@group.command()
+@click.argument("name")
+@ids_argument
+@output_option
+@connection_options
+def retry(name: str, ids: tuple[str, ...], output: str, connection: Connection) -> int:
+    """Requeue dead letters, and reset their attempt counts.
+
+    \b
+      kvstore queue retry emails welcome-7 welcome-8
+
+    Each id is handled separately and reported on its own line, so an error does not undo earlier ones. A missing or
+    damaged dead letter is skipped, and the exit code is then 6. Put -- before ids that may start with a dash.
+    """
+    return connection.call(lambda client: _apply_to_each(_open_queue(client, name).retry, ids, "requeued", output))
+
+
+@group.command()
+@click.argument("name")
+@ids_argument
+@output_option
+@connection_options
+def drop(name: str, ids: tuple[str, ...], output: str, connection: Connection) -> int:
+    """Delete dead letters permanently.
+
+    \b
+      kvstore queue drop emails welcome-7
+
+    Each id is handled separately, as with `retry`. If a dead letter is missing, the exit code is 6.
+    """
+    return connection.call(lambda client: _apply_to_each(_open_queue(client, name).drop, ids, "dropped", output))
+
+
+def _open_queue(client: Client, text: str) -> TypedQueue[Any]:
+    name: Key = text
+    try:
+        if text.startswith("("):
+            name = key_parts(to_key(text, "utf8"))
+        elif text.startswith(('b"', "b'")):
+            name = to_key(text, "utf8")
+        return client.queue(name, object)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="NAME") from None
+
+
+async def _apply_to_each(action: Callable[[str], Awaitable[bool]], ids: tuple[str, ...], verb: str, output: str) -> int:
+    """Call `action` with each id, print the results, and return the exit code."""
+    exit_code = 0
+    for id in ids:
+        is_done = await action(id)
+        if output == "json":
+            print_json({"id": id, verb: is_done}, compact=True)
+        elif is_done:
+            echo(f"{verb} {id}")
+        if not is_done:
+            echo(f"not {verb}: {id} is missing or damaged; check with `kvstore queue dead-letters`", err=True)
+            exit_code = EXIT_NOT_FOUND
+    return exit_code
+
+
+def _print_letter(letter: DeadLetter[Any], output: str) -> None:
+    if output == "json":
+        value, encoding = to_text(letter.json, "utf8")
+        document = {
+            "id": letter.id,
+            "failed_ms": letter.failed_ms,
+            "code": letter.code,
+            "detail": letter.detail,
+            "value": value,
+            "value_encoding": encoding,
+        }
+        print_json(document, compact=True)
+        return
+    echo(letter.id)
+    echo(f"  failed  {_format_failure_time(letter.failed_ms)}")
+    echo(f"  error   {letter.detail} [{letter.code}]")
+    echo(f"  value   {format_bytes(letter.json, 'utf8')}")
+
+
+def _format_failure_time(time_ms: int) -> str:
+    try:
+        return f"{datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=time_ms):%Y-%m-%d %H:%M:%S} UTC"
+    except OverflowError:  # one forged record must not hide the others
+        return f"{time_ms} ms since 1970"
+
+
+COMMANDS: tuple[click.Command, ...] = (group,)
