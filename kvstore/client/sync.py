@@ -694,6 +694,10 @@ class SyncElection(_SyncWrapper[Election]):
 class SyncWatch(_SyncWrapper[Watch]):
     """A blocking `Watch`. `with` waits until the watch is established, and closes it on exit."""
 
+    def __init__(self, thread: _ClientThread, part: Watch) -> None:
+        super().__init__(thread, part)
+        self._read_lock = threading.Lock()  # without it, threads that share the watch would lose or repeat events
+
     def __enter__(self) -> SyncWatch:
         self._thread.run(self._wrapped.__aenter__)
         return self
@@ -705,23 +709,29 @@ class SyncWatch(_SyncWrapper[Watch]):
         return self
 
     def __next__(self) -> Event:
-        watch = self._wrapped
-        while not watch._is_closed:
-            self._thread.check_usable()
-            if watch._batch:
-                return watch._take_event()
-            self._thread.run(watch._load_batch)
+        while not self._wrapped._is_closed:
+            if events := self._read(lambda watch: (watch._take_event(),)):
+                return events[0]
         raise StopIteration
 
     def revisions(self) -> Iterator[tuple[Event, ...]]:
         """Iterate over tuples of events, one per transaction. See `Watch.revisions`."""
+        while not self._wrapped._is_closed:
+            if (events := self._read(Watch._take_revision)) is not None:
+                yield events
+
+    def _read(self, take: Callable[[Watch], tuple[Event, ...]]) -> tuple[Event, ...] | None:
+        """Take events from the current batch. If it is empty, load the next, and return () for a mark or else None."""
+        # Check first, because a forked child or the loop's thread could wait for the lock forever.
+        self._thread.check_usable()
+        self._thread.check_not_current()
         watch = self._wrapped
-        while not watch._is_closed:
-            self._thread.check_usable()
+        if self._read_lock.locked():  # otherwise any waiter was interrupted, and is being cancelled
+            watch._stream.check_no_waiter()
+        with self._read_lock:
             if watch._batch:
-                yield watch._take_revision()
-            elif self._thread.run(watch._load_batch):
-                yield ()
+                return take(watch)
+            return () if self._thread.run(watch._load_batch) else None
 
     @property
     def next_revision(self) -> int:

@@ -110,13 +110,16 @@ class Stream:
         """Wait for events, progress, or the end of the stream."""
         if self.ready or self.error is not None:
             return
-        if self._waiter is not None:
-            raise RuntimeError("only one task at a time may read a watch; open a separate watch for each task")
+        self.check_no_waiter()
         self._waiter = self.loop.create_future()
         try:
             await self._waiter
         finally:
             self._waiter = None
+
+    def check_no_waiter(self) -> None:
+        if self._waiter is not None:
+            raise RuntimeError("only one task at a time may read a watch; open a separate watch for each task")
 
     def mark_consumed(self, size_bytes: int) -> None:
         if self.error is not None:

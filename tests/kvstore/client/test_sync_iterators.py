@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import sys
+import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from itertools import islice
 from pathlib import Path
@@ -15,7 +18,7 @@ import pytest
 import kvstore
 from kvstore import Client, Collection, Put, SyncClient, SyncCollection, Unavailable
 from kvstore.client.coordination.watch import WINDOW_BYTES
-from tests.support.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S, block_until
 
 COUNT = 50
 ITERATORS: dict[str, Callable[[SyncClient], Iterator[object]]] = {
@@ -73,6 +76,21 @@ def test_watch_position_covers_only_delivered_events(kv: SyncClient) -> None:
         assert watch.next_revision == second + 1
     assert list(watch) == []
     assert watch.next_revision == second + 1
+
+
+def test_threads_that_share_a_watch_get_each_revision_once(kv: SyncClient) -> None:
+    puts = [Put(f"k/{number}", "") for number in range(5)]
+    revisions = [kv.txn(success=puts).revision for _ in range(40)]
+
+    def read_ten() -> list[tuple[int, int]]:
+        sys.setprofile(lambda *_: time.sleep(0))  # lets another thread run at every call
+        return [(events[0].revision, len(events)) for events in islice(watch.revisions(), 10)]
+
+    with ThreadPoolExecutor(4) as pool, kv.watch(prefix="k/", from_revision=revisions[0]) as watch:
+        block_until(lambda: watch._wrapped._stream.next_revision > revisions[-1])  # only one reader may wait
+        readers = [pool.submit(read_ten) for _ in range(4)]
+        received = [result for reader in readers for result in reader.result(PATIENCE_S)]
+    assert sorted(received) == [(revision, len(puts)) for revision in revisions]
 
 
 def test_watch_reads_more_than_one_window(kv: SyncClient) -> None:
