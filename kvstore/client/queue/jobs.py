@@ -258,12 +258,15 @@ class Queue:
         return job if self.key(job.kind, job.subject, job.due_ms) == record.key else None
 
     def read_parked(self, record: Record) -> ParkedJob:
-        """Decode a dead letter. If that fails, return a placeholder with the code `unreadable`."""
+        """Decode a dead letter. If that fails or it does not match its key, return one with the code `unreadable`."""
+        kind, _, subject = record.key[len(self.parked_prefix) :].decode(errors="replace").partition("/")
+        placeholder = ParkedJob(Job(kind, subject, 0, 0), UNREADABLE, "The dead letter's record cannot be decoded", 0)
         try:
-            return _decode_parked(record.value)
+            dead_letter = _decode_parked(record.value)
         except _DECODE_ERRORS:
-            kind, _, subject = record.key[len(self.parked_prefix) :].decode(errors="replace").partition("/")
-            return ParkedJob(Job(kind, subject, 0, 0), UNREADABLE, "The dead letter's record cannot be decoded", 0)
+            return placeholder
+        matches_key = dead_letter.job.kind == kind and dead_letter.job.subject == subject
+        return dead_letter if kind and subject and matches_key else placeholder
 
     async def page(self, store: Store, until_ms: int, limit: int, after: bytes = b"") -> tuple[list[Record], bytes]:
         """Return up to `limit` records of jobs due by `until_ms`, earliest first, and a cursor.

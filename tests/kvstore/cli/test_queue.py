@@ -62,6 +62,17 @@ def test_missing_id_is_reported_and_skipped(kv: SyncClient, capfd: Capture, comm
     assert kv.queue("jobs", object).counts() == (due, 0, 0)
 
 
+@pytest.mark.parametrize(
+    ("id", "kind", "subject"), [("x", "job", ""), ("", "job", ""), ("x", "job", "y"), ("x/y", "job/x", "y")]
+)
+def test_misnamed_dead_letter_can_only_be_dropped(kv: SyncClient, id: str, kind: str, subject: str) -> None:
+    kv.put(f"_queue/jobs/parked/job/{id}", msgspec.json.encode(ParkedJob(Job(kind, subject, 1, 1), "internal", "", 1)))
+    (letter,) = kv.queue("jobs", object).dead_letters()
+    assert (letter.id, letter.code) == (id, "unreadable")
+    assert run(["queue", "retry", "jobs", id]) == 6
+    assert run(["queue", "drop", "jobs", id]) == 0
+
+
 @pytest.mark.parametrize(("output", "line_count"), [("table", 8), ("json", 2)])
 def test_hostile_dead_letters_are_printed_safely(kv: SyncClient, capfd: Capture, output: str, line_count: int) -> None:
     add_dead_letter(kv, "jobs", "\x1b[2J\n", "\u202e\x9b\n", 2**62)
