@@ -131,17 +131,18 @@ def check_native_threads() -> None:
     """Raise `StartupError` if gevent or eventlet has replaced threads with greenlets.
 
     asyncio tracks the running loop per OS thread, so a loop in one greenlet appears to be running in all of them.
-    Django then rejects every SQL query, and no second loop can start.
+    Django then rejects every SQL query, and no second loop can start. gevent's selectors are rejected too, because
+    they break a loop even in a native thread.
     """
-    if (gevent := sys.modules.get("gevent.monkey")) and gevent.is_module_patched("threading"):
+    if (gevent := sys.modules.get("gevent.monkey")) and any(map(gevent.is_module_patched, ("threading", "selectors"))):
         library = "gevent"
     elif (eventlet := sys.modules.get("eventlet.patcher")) and eventlet.is_monkey_patched("thread"):
         library = "eventlet"
     else:
         return
     raise StartupError(
-        f"the blocking client needs native threads, but {library} has monkey-patched them: use threads or processes "
-        "instead, such as `gunicorn -k gthread --threads 16` or `celery worker --pool threads`",
+        f"the blocking client needs native threads and selectors, but {library} has monkey-patched them: use threads "
+        "or processes instead, such as `gunicorn -k gthread --threads 16` or `celery worker --pool threads`",
         code="threads_patched",
     )
 

@@ -21,9 +21,9 @@ import re
 import sys
 import threading
 import weakref
+from _queue import Empty, SimpleQueue  # gevent replaces `queue.SimpleQueue` with one that other threads cannot wake
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator, Sequence
 from contextlib import closing
-from queue import Empty, SimpleQueue
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, overload
 

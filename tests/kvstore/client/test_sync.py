@@ -76,7 +76,11 @@ def test_failed_start_leaks_no_thread(make_client: Callable[[], Client], error: 
 
 @pytest.mark.parametrize(
     ("module", "function", "target"),
-    [("gevent.monkey", "is_module_patched", "threading"), ("eventlet.patcher", "is_monkey_patched", "thread")],
+    [
+        ("gevent.monkey", "is_module_patched", "threading"),
+        ("gevent.monkey", "is_module_patched", "selectors"),
+        ("eventlet.patcher", "is_monkey_patched", "thread"),
+    ],
 )
 def test_monkey_patched_threads_are_rejected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, module: str, function: str, target: str
@@ -94,6 +98,11 @@ def test_monkey_patched_threads_are_rejected(
         with pytest.raises(StartupError, match=r"gthread.*threads_patched"):
             call()
     assert client_threads() == []
+
+
+def test_monkey_patched_queue_is_not_used() -> None:
+    program = "import queue; queue.SimpleQueue = None; from kvstore.client import sync; sync.SimpleQueue()"
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=PATIENCE_S)
 
 
 def test_failed_close_still_stops_thread() -> None:
