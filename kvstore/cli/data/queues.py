@@ -27,6 +27,8 @@ def group() -> None:
 
     A dead letter is a job that has failed permanently. Name a queue as your program does in `kv.queue`: with text, a
     tuple such as '("emails", 7)', or bytes such as 'b"emails/"'. A queue that was never used appears empty.
+
+    These commands are only for queues from `kv.queue`. Retry the shop's dead letters in its back office.
     """
 
 
