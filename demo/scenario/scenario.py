@@ -42,6 +42,7 @@ from demo.shoppers.accounts import Account
 from demo.shoppers.client import Refused, RetryTimeout, ServiceClient, UnexpectedResponse
 from demo.shoppers.tally import Tally
 from services.admin.permissions import EXAMPLES_PREFIX, PROGRAMS_BY_SERVICE
+from services.admin.upgrades import approve_upgrades
 from services.shared.local_shop import EXAMPLES_KEY, LocalStore
 from services.shared.private_files import ADMIN
 from services.shared.store.owners import Service
@@ -135,6 +136,7 @@ async def _run_scenario(
     async with kvstore.connect(orders_store.url(ADMIN)) as store, aiohttp.ClientSession() as session:
         scenario = _Scenario(report, session, LocalCluster(store, data_dir), orders_store, users_store)
         await scenario.wait_until_ready(users_url, orders_url, *filter(None, [pages_url]))
+        await approve_upgrades(orders_store, users_store)
         if pages_url:
             report.print_markup(f"\n[bold]The storefront is up:  {escape(pages_url)}[/]    Adding demo data now.\n")
         return await scenario.run(users_url, orders_url, psp_url, pages_url)

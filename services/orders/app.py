@@ -69,6 +69,7 @@ from services.orders.user_events import UserEventEndpoints
 from services.shared.api.alarms_api import StoreAlarmEndpoints
 from services.shared.api.audit_api import AuditEndpoints
 from services.shared.api.endpoints import Api
+from services.shared.api.upgrade_api import UpgradeEndpoints
 from services.shared.auth.public_keys import FetchedKeys
 from services.shared.auth.tokens import Tokens
 from services.shared.customer_keys import check_keys_on_startup, keep_unlocked
@@ -191,6 +192,7 @@ def create_app(
     api.add(AuditEndpoints(store, Service.ORDERS, audit), tag="Work of staff")
     api.add(WorkEndpoints(store, Service.ORDERS), tag="Work of staff")
     api.add(StoreAlarmEndpoints(store), tag="Work of staff")
+    api.add(UpgradeEndpoints(store, MIGRATIONS), tag="Work of staff")
     api.add(ApiKeyEndpoints(api_keys), tag="API keys")
     add_event_endpoints(api, store, delivery, ORDER_TYPES, tokens, streams)
     app = create_api_app(store, api, access_log)

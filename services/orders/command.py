@@ -179,6 +179,20 @@ def worker(
     run_worker(endpoints, load_providers(providers or default_providers()), stop_seconds, listener)
 
 
+@main.command("finish-upgrade")
+@endpoints_option("orders")
+def finish_upgrade(endpoints: str) -> None:
+    """Enable this version's new features, and migrate the records while the service keeps running.
+
+    Run it once all of the shop's processes are upgraded. The service can then no longer be rolled back, and any older
+    process stops itself. If you interrupt the command, the service continues the work. Safe to repeat.
+    """
+    from services.orders.migrations import MIGRATIONS
+    from services.shared.finish_upgrade import finish_upgrade as finish
+
+    print_result(uvloop.run(finish(endpoints, MIGRATIONS)))
+
+
 @main.command("rotate-master-key")
 @endpoints_option("orders")
 def rotate_master_key(endpoints: str) -> None:

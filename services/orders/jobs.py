@@ -94,7 +94,7 @@ async def _check_correction(orders: OrderStore, run: unstable.JobRun) -> None:
 
 
 async def _run_import(store: kvstore.Client, imports: Imports, run: unstable.JobRun) -> None:
-    """Run an import, applying any pending migrations first.
+    """Run an import, applying any pending startup migrations first.
 
     Otherwise, just after restoring a 1.0.0 backup, the import would see no stock and add the file's quantities a second
     time.

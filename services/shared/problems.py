@@ -143,6 +143,7 @@ PROBLEMS: dict[str, ProblemKind] = {
     "no_webhooks": ProblemKind(409, "The subscription has no URL"),
     # the service and its store
     "internal": ProblemKind(500, "Internal server error"),
+    "upgrade_unfinished": ProblemKind(409, "The upgrade of the service is not finished"),
     "overloaded": ProblemKind(503, "The service is overloaded", retryable=True),
     "shutting_down": ProblemKind(503, "This process is shutting down", retryable=True),
     "store_unavailable": ProblemKind(503, "The store is temporarily unavailable", retryable=True),

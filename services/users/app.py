@@ -16,6 +16,7 @@ from services.contracts.events import USER_TYPES
 from services.shared.api.alarms_api import StoreAlarmEndpoints
 from services.shared.api.audit_api import AuditEndpoints
 from services.shared.api.endpoints import Api
+from services.shared.api.upgrade_api import UpgradeEndpoints
 from services.shared.customer_keys import check_keys_on_startup
 from services.shared.events.api import add_event_endpoints
 from services.shared.http.admission import GATE, Gate
@@ -68,6 +69,7 @@ def create_app(
     api.add(AuditEndpoints(store, Service.USERS, service.audit), tag="Administration")
     api.add(WorkEndpoints(store, Service.USERS), tag="Administration")
     api.add(StoreAlarmEndpoints(store), tag="Administration")
+    api.add(UpgradeEndpoints(store, MIGRATIONS), tag="Administration")
     add_event_endpoints(api, store, service.delivery, USER_TYPES, service.tokens, Streams())
     app = create_api_app(store, api, access_log)
     app[GATE] = Gate(SLOTS, app[METRICS].registry)

@@ -224,6 +224,20 @@ def rotate_keys(endpoints: str, drop_old: bool) -> None:
     print_result(f"All processes now sign tokens with key {uvloop.run(run_rotation())}.")
 
 
+@main.command("finish-upgrade")
+@endpoints_option("users", Service.USERS)
+def finish_upgrade(endpoints: str) -> None:
+    """Enable this version's new features, and migrate the records while the service keeps running.
+
+    Run it once all of the shop's processes are upgraded. The service can then no longer be rolled back, and any older
+    process stops itself. If you interrupt the command, the service continues the work. Safe to repeat.
+    """
+    from services.shared.finish_upgrade import finish_upgrade as finish
+    from services.users.migrations import MIGRATIONS
+
+    print_result(uvloop.run(finish(endpoints, MIGRATIONS)))
+
+
 @main.command("rotate-master-key")
 @endpoints_option("users", Service.USERS)
 def rotate_master_key(endpoints: str) -> None:

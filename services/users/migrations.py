@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 import kvstore
-from services.shared.store.migrations import Conversion, Migration, Migrations
+from services.shared.store.migrations import Conversion, Migration, Migrations, Release
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.users.public_events import block_event
@@ -23,7 +23,10 @@ async def _publish_block(store: kvstore.Client, record: kvstore.Record) -> Conve
     return Conversion([EVENTS.append(block_event(user, await codec.shop_key()))])
 
 
+RELEASE_3_2: Final = Release(Service.USERS, 2, "3.2.0")
+
 MIGRATIONS: Final = Migrations(
     Service.USERS,
     Migration(1, "publish the mailboxes of blocked accounts", USERS, _is_blocked, _publish_block),
+    RELEASE_3_2,
 )

@@ -430,6 +430,8 @@ def _watch_units(process: subprocess.Popen[bytes]) -> None:
         for unit in _UNITS:
             state = _run("systemctl", "show", "--property=ActiveState,NRestarts", unit)
             if set(state.split()) != {"ActiveState=active", "NRestarts=0"}:
+                process.terminate()  # it would otherwise finish the upgrade to a broken version
+                process.wait()
                 click.echo(_run("journalctl", "--output=cat", "--lines=15", f"--unit={unit}"))
                 raise click.ClickException(f"{unit} stopped (see its log above). Fix the problem, and install again")
     _wait(process)

@@ -18,6 +18,7 @@ import aiohttp
 import kvstore
 from services.admin.access_keys import DEFAULT_PROGRAMS, provision_access_keys
 from services.admin.permissions import SHOP_BACKUP
+from services.admin.upgrades import approve_upgrades
 from services.shared.auth.tokens import Role
 from services.shared.language import shop_language
 from services.shared.local_shop import MAIN_STORE, LocalStore
@@ -28,7 +29,7 @@ _POLL_INTERVAL_S: Final = 0.1
 
 
 async def welcome(endpoints: str, email: str, marker_path: str, pages_url: str, *service_urls: str) -> None:
-    """Set up the shop, and print its URL.
+    """Set up the shop, approve any upgrade once it is healthy, and print its URL.
 
     If `email` is given, create an admin account and send the owner's notifications to it. Then create the file
     `marker_path`, if given.
@@ -41,6 +42,7 @@ async def welcome(endpoints: str, email: str, marker_path: str, pages_url: str, 
         for url in (*service_urls, pages_url):
             # A full store must not stop the start, because the back office tells the owner what to do about it.
             await _wait_for(url, partial(session.head, f"{url}/readyz?exclude=writes"))
+    await approve_upgrades(store, store)
     if email:
         from services.orders.records.settings import StoredOwner, owner_write
         from services.shared.events.records import Grant

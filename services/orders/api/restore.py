@@ -15,6 +15,7 @@ from services.orders.payments.unknown_payments import unknown_payments
 from services.orders.records.damage import report_damage
 from services.orders.records.id_indexes import order_id_at, state_index_prefixes
 from services.orders.records.orders import decode_order, order_key
+from services.orders.records.releases import upgrade_order
 from services.orders.records.restores import RESTORE_KEY, Restore, read_restore, read_stored_restore
 from services.shared.api.endpoints import Access, Call, get, post
 from services.shared.api.paging import Page, PageQuery
@@ -73,6 +74,7 @@ class RestoreEndpoints:
 
         async def mark(key: bytes, txn: kvstore.Transaction) -> None:
             if (record := await txn.get(key)) and not (order := decode_order(record.value)).is_handover_unknown:
+                order = await upgrade_order(self._store, order)
                 txn.put(key, encode(replace(order, is_handover_unknown=True)))
 
         # Scan unpaid orders first, so that an order paid during the scan is not missed.

@@ -74,6 +74,7 @@ from services.orders.records.orders import (
 )
 from services.orders.records.prices import redeem_coupon
 from services.orders.records.products import Currency, Item, reserved_key
+from services.orders.records.releases import upgrade_order
 from services.orders.records.stock import alert_if_reserved
 from services.orders.records.texts import with_metadata
 from services.orders.records.unpaid_counts import ReservationLimitExceeded
@@ -273,6 +274,7 @@ class OrderPlacement:
             ship_to = b"" if contact_details is None else await self._personal.encode(contact_details, SHOP)
             if payment is not None and buyer.network:
                 payment = replace(payment, network=buyer.network)
+            order = await upgrade_order(self._store, order)
             # Keep plaintext metadata for the response, which saves a read. The response body is never stored.
             encrypted_order = (
                 with_metadata(await self._personal.shop_key(), order, order.metadata) if order.metadata else order

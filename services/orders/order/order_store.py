@@ -37,6 +37,7 @@ from services.orders.records.orders import (
 )
 from services.orders.records.prices import COUPON_USES, coupon_key, customer_uses_key, decode_coupon, uses_key
 from services.orders.records.products import decode_item, item_key, on_hand_key
+from services.orders.records.releases import upgrade_order
 from services.orders.records.stock import alert_if_reserved
 from services.orders.records.unpaid_counts import ReservationLimitExceeded
 from services.orders.rules import staff_permissions
@@ -86,7 +87,7 @@ class OrderStore:
         records, address, payment = (read.records for read in result.ranges)
         if not records:
             return None
-        order = decode_order(records[0].value)
+        order = await upgrade_order(self._store, decode_order(records[0].value))
         parts: dict[type[Part], Sequence[kvstore.Record]] = {Payment: payment}
         if prefixes := extra_part_prefixes(order):
             parts.update(zip(prefixes, await self._read_all(list(prefixes.values()), result.revision), strict=True))
@@ -206,6 +207,8 @@ class OrderStore:
         `write` commits the transaction and may extend it. `known` is a snapshot to use for the first attempt, which
         saves a read. `shop_key` is required to store free text. Raises `Again` after repeated conflicts.
         """
+        if known is not None:
+            known = replace(known, order=await upgrade_order(self._store, known.order))
         for _ in range(ATTEMPTS_MAX):
             snapshot, known = known or await self.read(order_id), None
             if snapshot is None:

@@ -444,6 +444,9 @@ REFUSALS: Final = {
     "internal": N_("Something went wrong on our side. Please try again later."),
     **dict.fromkeys(("total_changed", "cart_changed", "product_changed"), _CART_CHANGED),
     "store_full": N_("The shop cannot accept orders or changes at the moment. Please try again later."),
+    "upgrade_unfinished": N_(
+        "This feature is unavailable until the shop's upgrade is finished. Please try again later."
+    ),
     **dict.fromkeys(("overloaded", "contended", "keys_unavailable", "search_not_ready"), _UNAVAILABLE),
     **dict.fromkeys(("provider_unavailable", "body_timeout"), _UNAVAILABLE),
     **dict.fromkeys(("rate_limited", "sign_in_throttled", "registration_throttled", "mail_throttled"), _THROTTLED),

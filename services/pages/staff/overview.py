@@ -19,8 +19,10 @@ from services.pages.visitor.backend import Refusal, Service
 from services.pages.visitor.visit import Visit
 from services.shared.api import paging
 from services.shared.api.alarms_api import StoreAlarmsBody
+from services.shared.api.upgrade_api import UpgradeBody
 from services.shared.http.admission import GATE
 from services.shared.store.alarms import BACKUP_ALARMS
+from services.shared.store.migrations import UpgradeState
 from services.shared.work.api import DueJobsBody, ParkedJobBody, WaitingJobBody
 
 _ORDERS_PER_LIST: Final = 5  # each list links to the rest
@@ -77,6 +79,14 @@ async def _read_store_alarms(visit: Visit) -> set[str]:
     return {alarm for body in bodies if body is not None for alarm in body.alarms}
 
 
+async def _read_upgrades(visit: Visit) -> dict[str, UpgradeState]:
+    """Return each service's upgrade state by name. A service of version 3.1.0 lacks the endpoint, and is omitted."""
+    bodies = await asyncio.gather(
+        *(visit.optional(service, service.find("/v1/upgrade", UpgradeBody)) for service in visit.services)
+    )
+    return {service.name: body.state for service, body in zip(visit.services, bodies, strict=True) if body is not None}
+
+
 async def show_overview(visit: Visit) -> View:
     async def read_orders(**filters: str) -> OrderListBody:
         return await visit.orders.get("/v1/staff-orders", OrderListBody, limit=_ORDERS_PER_LIST, **filters)
@@ -90,13 +100,13 @@ async def show_overview(visit: Visit) -> View:
     reader = visit.reader
     day = date_parameter(visit, "day") or reader.now().date()
     period = {"placed_from": reader.midnight(day), "placed_to": reader.midnight(day, 1)}
-    (urgent, lists), statistics, queues, (_, steps), alerts, store_alarms = await asyncio.gather(
+    (urgent, lists), statistics, queues, (_, steps), alerts, (store_alarms, upgrades) = await asyncio.gather(
         read_work_lists(),
         visit.orders.get("/v1/order-statistics", StatisticsBody, interval_minutes=60, **period),
         _read_queues(visit),
         read_steps(visit),
         visit.orders.get("/v1/shop/alarms", list[AlarmBody]),
-        _read_store_alarms(visit),
+        asyncio.gather(_read_store_alarms(visit), _read_upgrades(visit)),
     )
     if any(alert.alarm is Alarm.BACKUP_FAILED for alert in alerts):
         store_alarms -= BACKUP_ALARMS  # they have the same message
@@ -108,6 +118,7 @@ async def show_overview(visit: Visit) -> View:
         "staff/overview.html",
         alerts=alerts,
         store_alarms=sorted(store_alarms),
+        upgrades=upgrades,
         queued_at=datetime.fromtimestamp(last_overload_at, UTC).isoformat()
         if time.time() - last_overload_at < _OVERLOAD_NOTICE_TTL_S
         else "",
