@@ -89,6 +89,16 @@ async def test_batch_of_large_records_fits_in_a_request(store: kvstore.Client) -
     assert await distinct_values(store) == {bytes(200_000)}
 
 
+async def test_conversions_that_change_nothing_share_one_commit(store: kvstore.Client) -> None:
+    async def keep(_: kvstore.Client, record: kvstore.Record) -> Conversion:
+        return Conversion([], [kvstore.unchanged(record.key, record.mod_revision)])
+
+    await put_zeros(store, 20)
+    revision = (await store.range(NUMBERS_PREFIX)).revision
+    await build_migrations(keep).run(store)
+    assert (await store.range(NUMBERS_PREFIX)).revision == revision + 1
+
+
 async def test_interrupted_migration_resumes(store: kvstore.Client) -> None:
     async def cancel_partway(store: kvstore.Client, record: kvstore.Record) -> Conversion:
         if record.key.endswith(b"00400"):

@@ -19,9 +19,13 @@ import kvstore
 from demo.sandbox import PROVIDERS
 from services.admin.own_shop.__main__ import _build_commands, check_payments
 from services.admin.own_shop.layout import CLIENT_PORT_OFFSET, read_settings
+from services.orders.migrations import MIGRATIONS
+from services.orders.records.releases import RELEASE_3_2
 from services.shared.local_shop import LocalStore
 from services.shared.private_files import ADMIN
 from services.shared.serving.serve import CannotServe
+from services.shared.store.migrations import Position, UpgradeState
+from services.shared.store.records import encode
 from tests.services.pages.journeys import Person
 from tests.services.pages.test_in_chromium import RUN_AXE
 from tests.services.shared.store.test_full_store import fill_store
@@ -129,14 +133,20 @@ def test_guide_leads_from_empty_shop_to_shipped_and_invoiced_order(tmp_path: Pat
 
 
 @pytest.mark.slow
-def test_shop_takes_its_quota_from_the_settings_and_starts_when_full(tmp_path: Path) -> None:
+def test_shop_takes_its_quota_from_the_settings_and_upgrades_when_full(tmp_path: Path) -> None:
     port = free_base_port()
     store_port = free_base_port()
     store = LocalStore(tmp_path / "my-shop/data", f"127.0.0.1:{store_port + CLIENT_PORT_OFFSET}")
 
     async def fill() -> None:
         async with kvstore.connect(store.url(ADMIN)) as client:
+            assert await MIGRATIONS.state(client) is UpgradeState.FINISHED
+            await client.put(MIGRATIONS.position_key, encode(Position(RELEASE_3_2.number - 1)))
             await fill_store(client)
+
+    async def upgrade_state() -> UpgradeState:
+        async with kvstore.connect(store.url(ADMIN)) as client:
+            return await MIGRATIONS.state(client)
 
     (tmp_path / "my-shop").mkdir()
     (tmp_path / "my-shop/settings.env").write_text("KVSTORE_QUOTA='2MiB'")
@@ -145,6 +155,7 @@ def test_shop_takes_its_quota_from_the_settings_and_starts_when_full(tmp_path: P
     (tmp_path / "terminal.txt").unlink()
     with own_shop(tmp_path, port, store_port) as output:
         assert "/staff" in output
+        assert asyncio.run(upgrade_state()) is not UpgradeState.UNFINISHED
 
 
 def open_page(browser: Browser, url: str, **options: bool) -> Page:

@@ -9,8 +9,11 @@ import pytest
 from services.pages.staff import audit, overview
 from services.shared.api import audit_api
 from services.shared.auth.tokens import Role
+from services.shared.store.migrations import Position
 from services.shared.store.owners import Service
+from services.shared.store.records import encode
 from services.shared.work import jobs
+from services.users.migrations import MIGRATIONS, RELEASE_3_2
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS
 from tests.support.shop.shop import PASSWORD
@@ -135,6 +138,17 @@ async def test_only_admins_can_change_an_account(pages: Pages) -> None:
     await customer.wait_for_text("Forgot your password?")
     await admin.submit("unblock")
     await admin.submit("end-sessions")
+
+
+async def test_overview_shows_unfinished_upgrade(pages: Pages) -> None:
+    staff = await pages.staff()
+    assert "The upgrade" not in (await staff.open("/staff")).text()
+    await pages.store.put(MIGRATIONS.position_key, encode(Position(RELEASE_3_2.number - 1)))
+    notice = (await staff.open("/staff")).text("#upgrade")
+    assert "services users finish-upgrade" in notice
+    assert "services orders" not in notice
+    await MIGRATIONS.approve(pages.store)
+    assert "in the background" in (await staff.open("/staff")).text("#upgrade")
 
 
 async def test_dead_lettered_jobs_of_both_services_can_be_retried(pages: Pages) -> None:

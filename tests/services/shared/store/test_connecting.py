@@ -36,6 +36,7 @@ async def test_restarted_service_rejects_a_different_cluster(tmp_path: Path, mon
     [
         ["audit"],
         ["users", "rotate-master-key"],
+        ["orders", "finish-upgrade"],
         ["rotate-keys", "--drop-old"],
         ["create-staff", "--role", "admin", "--email", "ada@shop.example"],
     ],

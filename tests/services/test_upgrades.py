@@ -1,0 +1,220 @@
+"""Finishing an upgrade: the fence, the gate for new writes, and background migrations."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from contextlib import AsyncExitStack
+from functools import partial
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+from msgspec.structs import replace
+
+import kvstore
+from services.admin.audit.run import audit
+from services.orders.migrations import MIGRATIONS
+from services.orders.order.order_store import OrderStore
+from services.orders.records import releases
+from services.orders.records.orders import decode_order
+from services.orders.records.releases import RELEASE_3_2, OrderMigration
+from services.shared.problems import Problem
+from services.shared.store import migrations
+from services.shared.store.migrations import Conversion, Migration, Migrations, Position, Release, UpgradeState
+from services.shared.store.owners import Service
+from services.shared.store.records import encode
+from services.users.migrations import MIGRATIONS as USER_MIGRATIONS
+from tests.services.test_migrations import NUMBERS_PREFIX, add_one, build_migrations, distinct_values, put_zeros
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.paid_shop import PaidShop
+
+RELEASE = Release(Service.ORDERS, 2, "3.2.0")
+POLL_S = 0.02
+
+
+@pytest.fixture(autouse=True)
+def poll_quickly(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(migrations, "POLL_INTERVAL_S", POLL_S)
+    monkeypatch.setattr(migrations, "GATE_CACHE_S", 0.0)
+
+
+def new_version(convert: Any = add_one, *later_steps: Migration | Release) -> Migrations:
+    """Return the successor of `build_migrations()`."""
+    background = Migration(3, "add one more", NUMBERS_PREFIX, lambda _: True, convert)
+    return Migrations(Service.ORDERS, *build_migrations().steps, RELEASE, background, *later_steps)
+
+
+async def put_old_shop(store: kvstore.Client, count: int = 3) -> None:
+    await put_zeros(store, count)
+    await store.put(MIGRATIONS.position_key, encode(Position(1)))
+
+
+async def finish(version: Migrations, store: kvstore.Client) -> int:
+    async with asyncio.timeout(PATIENCE_S):
+        return await version.finish(store, print)
+
+
+async def is_finished(version: Migrations, store: kvstore.Client) -> bool:
+    return await version.state(store) is UpgradeState.FINISHED
+
+
+@pytest.mark.parametrize("version", [MIGRATIONS, USER_MIGRATIONS], ids=["orders", "users"])
+async def test_new_shop_starts_finished(store: kvstore.Client, version: Migrations) -> None:
+    await RELEASE_3_2.require(store)
+    await version.run(store)
+    assert await is_finished(version, store)
+
+
+@pytest.mark.parametrize("version", [MIGRATIONS, USER_MIGRATIONS], ids=["orders", "users"])
+def test_every_release_after_3_1_0_is_a_step(version: Migrations) -> None:
+    assert kvstore.__version__ in {"3.1.0", *(step.version for step in version.steps if isinstance(step, Release))}
+
+
+async def test_startup_migrates_only_to_the_format_of_the_previous_release(store: kvstore.Client) -> None:
+    await put_zeros(store, 3)
+    version = new_version()
+    migrated = asyncio.Event()
+
+    async def has_polled() -> bool:
+        return advance.call_count > 5
+
+    with patch.object(version, "_advance", wraps=version._advance) as advance:
+        async with version.running(store, migrated):
+            await until(has_polled, PATIENCE_S, "several polls")
+            assert migrated.is_set()
+    assert await distinct_values(store) == {b"1"}
+    assert await version.state(store) is UpgradeState.UNFINISHED
+    await version.check(store)
+    await build_migrations().run(store)  # a rollback
+    with pytest.raises(Problem, match="orders finish-upgrade") as error:
+        await RELEASE.require(store)
+    assert (error.value.code, error.value.is_stored) == ("upgrade_unfinished", False)
+
+
+async def test_fence_stops_old_process_while_gate_is_closed(store: kvstore.Client) -> None:
+    await put_old_shop(store)
+    signals = asyncio.Queue[int]()
+    with patch("signal.raise_signal", signals.put_nowait):
+        async with build_migrations().running(store, asyncio.Event()), asyncio.timeout(PATIENCE_S):
+            await new_version().approve(store)
+            assert await signals.get() == signal.SIGTERM
+    assert not await RELEASE.is_enabled(store)
+    assert await new_version().state(store) is UpgradeState.FINISHING
+
+
+async def test_gate_and_scan_each_wait_three_polls(store: kvstore.Client) -> None:
+    gate_at_poll = []
+
+    async def write_old_record(delay_s: float) -> None:
+        if delay_s == POLL_S:
+            gate_at_poll.append(await RELEASE.is_enabled(store))
+            await store.put(NUMBERS_PREFIX, b"0")
+            await new_version().check(store)
+
+    await put_old_shop(store)
+    with patch.object(migrations, "asyncio", sleep=write_old_record):
+        await finish(new_version(), store)
+    assert gate_at_poll == [False] * 3 + [True] * 3
+    assert await distinct_values(store) == {b"1"}
+
+
+async def test_services_finish_two_releases_after_command_is_killed(store: kvstore.Client) -> None:
+    later = Migration(5, "add a third", NUMBERS_PREFIX, lambda _: True, add_one)
+    version = new_version(add_one, Release(Service.ORDERS, 4, "3.3.0"), later)
+    await put_old_shop(store, 300)
+    await version.approve(store)
+    async with AsyncExitStack() as processes:
+        for _ in range(3):
+            await processes.enter_async_context(version.running(store, asyncio.Event()))
+        await until(partial(is_finished, version, store), PATIENCE_S, "the upgrade to finish")
+    await finish(version, store)
+    assert await distinct_values(store) == {b"2"}
+
+
+async def test_approval_does_not_cover_a_later_release(store: kvstore.Client) -> None:
+    await put_old_shop(store)
+    version = new_version(add_one, Release(Service.ORDERS, 4, "3.3.0"))
+    async with version.running(store, asyncio.Event()):
+        await finish(new_version(), store)
+    assert await version.state(store) is UpgradeState.UNFINISHED
+
+
+async def test_second_process_works_only_when_first_stalls(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def poll(cursor: migrations._Cursor) -> int:
+        await version._refresh(store, cursor)
+        records = cursor.position.records
+        await version._advance(store, cursor)
+        return cursor.position.records - records
+
+    monkeypatch.setattr(migrations, "RECORDS_PER_PAGE", 1)
+    version = new_version()
+    await put_zeros(store, 10)
+    await store.put(version.position_key, encode(Position(2, NUMBERS_PREFIX)))
+    first = migrations._Cursor(page_size=1)
+    second = migrations._Cursor(page_size=1)
+    assert [await poll(cursor) for cursor in (first, first, second, first, second)] == [0, 1, 0, 1, 0]
+    assert [await poll(cursor) for cursor in (second, first, second)] == [1, 0, 1]
+
+
+async def test_busy_records_do_not_stall_migration(store: kvstore.Client) -> None:
+    async def change_previous_record(store: kvstore.Client, record: kvstore.Record) -> Conversion:
+        for previous in (await store.range(NUMBERS_PREFIX, record.key, reverse=True, limit=1)).records:
+            await store.put(previous.key, previous.value)
+        return await add_one(store, record)
+
+    await put_old_shop(store)
+    await finish(new_version(change_previous_record), store)
+    assert await distinct_values(store) == {b"1"}
+
+
+async def test_finish_counts_damaged_records_and_retries_them(store: kvstore.Client) -> None:
+    await put_old_shop(store)
+    await store.put(NUMBERS_PREFIX, b"damaged")
+    assert await finish(new_version(), store) == 1
+    await store.put(NUMBERS_PREFIX, b"0")
+    assert await finish(new_version(), store) == 0
+    assert await distinct_values(store) == {b"1"}
+
+
+async def test_restore_closes_gate_and_ends_command(store: kvstore.Client) -> None:
+    async def restore(store: kvstore.Client, record: kvstore.Record) -> Conversion:
+        await RELEASE.require(store)
+        await store.delete(RELEASE.approval_key)
+        await put_old_shop(store, 1)
+        return await add_one(store, record)
+
+    await put_old_shop(store, 1)
+    with pytest.raises(Problem, match="backup was restored"):
+        await finish(new_version(restore), store)
+    assert not await RELEASE.is_enabled(store)
+    assert await distinct_values(store) == {b"0"}
+
+
+async def test_orders_are_converted_when_placed_or_changed(
+    paid_shop: PaidShop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def converted_ids() -> set[int]:
+        orders = [decode_order(record.value) async for record in store.scan(prefix=b"orders/order/")]
+        return {order.id for order in orders if order.was_released}
+
+    store = paid_shop.shop.store
+    migration = OrderMigration(RELEASE_3_2.number + 1, "release", RELEASE_3_2, partial(replace, was_released=True))
+    monkeypatch.setattr(releases, "ORDER_MIGRATIONS", [migration])
+    await store.put(MIGRATIONS.position_key, encode(Position(RELEASE_3_2.number - 1)))
+    cancelled, flagged, _ = [(await paid_shop.place_order({"cup": 1}))["id"] for _ in range(3)]
+    snapshot = await OrderStore(store).read(flagged)
+    assert await converted_ids() == set()
+    assert (await audit(store)).violations == []
+
+    await finish(MIGRATIONS, store)
+    placed = (await paid_shop.place_order({"cup": 1}))["id"]
+    await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{cancelled}/cancel", {})
+    await OrderStore(store).apply(flagged, lambda draft: draft.flag_for_review("internal"), known=snapshot)
+    assert await converted_ids() == {cancelled, flagged, placed}
+    step = migration.as_step()
+    conversions = [await step.convert(store, record) async for record in store.scan(prefix=step.prefix)]
+    assert sum(len(conversion.writes) for conversion in conversions) == 1
