@@ -22,6 +22,7 @@ from services.contracts.catalogue.products import VariantBody
 from services.shared.colours import text_colour_for
 from services.shared.emails.rendering import SHOP_NAME
 from services.shared.http.connections import create_connector
+from services.shared.http.retries import retry_repeatable
 from services.shared.language import shop_language
 from services.shared.store.ids import Timestamp
 from services.shared.store.sealing import Personal
@@ -310,7 +311,9 @@ async def fetch_public(orders_url: str, path: str, body_type: type[T]) -> T | No
         async with (
             asyncio.timeout(_REQUEST_TIMEOUT_S),
             aiohttp.ClientSession(connector=create_connector(), raise_for_status=True) as session,
-            session.get(f"{orders_url.rstrip('/')}{path}", allow_redirects=False) as response,
+            session.get(
+                f"{orders_url.rstrip('/')}{path}", allow_redirects=False, middlewares=[retry_repeatable]
+            ) as response,
         ):
             if not 0 < (response.content_length or 0) <= _BODY_BYTES_MAX:
                 raise aiohttp.ClientPayloadError("Content-Length is missing or too large")

@@ -9,7 +9,6 @@ from functools import partial
 from pathlib import Path
 from urllib.parse import urlsplit
 
-import aiohttp
 from aiohttp import web
 from msgspec.structs import replace
 
@@ -59,7 +58,6 @@ from services.pages.staff import products as staff_products
 from services.pages.visitor.cookie import HEADER_BYTES_MAX
 from services.pages.visitor.visit import Backends, Site
 from services.shared.http.admission import GATE, Gate, Stage
-from services.shared.http.connections import create_connector
 from services.shared.http.limits import Limit
 from services.shared.overlay import NO_OVERLAY, Overlay
 from services.shared.private_files import reloading_secret
@@ -67,7 +65,6 @@ from services.shared.serving.app import HEALTH, METRICS, add_admitted_routes, cr
 from services.shared.serving.background import background_task
 from services.shared.serving.monitor import Monitor
 from services.shared.serving.serve import CannotServe, check_service_url, is_loopback
-from services.shared.telemetry import tracing
 from services.shared.telemetry.logs import AccessLog
 from services.shared.time_zone import shop_zone
 
@@ -171,13 +168,7 @@ def create_app(
     add_admitted_routes(app, routes, lambda request: app[GATE].enter(request, Stage.FILE, time.time()))
 
     async def lifespan(_: web.Application) -> AsyncIterator[None]:
-        # Requests and streams are limited elsewhere. A connection limit here would let streams starve page requests.
-        async with aiohttp.ClientSession(
-            connector=create_connector(limit=0),
-            cookie_jar=aiohttp.DummyCookieJar(),
-            middlewares=tracing.client_middlewares(),
-        ) as session:
-            backends.users.session = backends.orders.session = session
+        async with backends.users.connected(), backends.orders.connected():
             yield
             await backends.renewals.close()
         if extension is not None:

@@ -24,6 +24,7 @@ from services.contracts.events import ContactCorrected
 from services.contracts.users import ERASED_CONTACTS_PATH, GUEST_ORDERS_MAX, ErasedContacts
 from services.orders.records.orders import UNREPORTED_ERASURES
 from services.shared.events.signatures import sign
+from services.shared.http.retries import retry_repeatable
 from services.shared.store.records import encode
 
 REPORT_INTERVAL_S: Final = 10.0  # for retries and erasures by jobs; requests report immediately
@@ -64,7 +65,13 @@ class ErasureReports:
         headers = {"Content-Type": "application/json", **sign(self._secrets(), token_hex(16), body, time.time())}
         try:
             async with aiohttp.request(
-                "POST", self._url, data=body, headers=headers, timeout=_TIMEOUT, allow_redirects=False
+                "POST",
+                self._url,
+                data=body,
+                headers=headers,
+                timeout=_TIMEOUT,
+                allow_redirects=False,
+                middlewares=[retry_repeatable],
             ) as response:
                 if response.status != 204:
                     raise aiohttp.ClientError(f"the user service responded with {response.status}")

@@ -55,6 +55,7 @@ from services.orders.providers.provider import (
     payment_key,
 )
 from services.shared.events.signatures import BadSignature, configured_secrets, sign, verify
+from services.shared.http.retries import retry_repeatable
 from services.shared.local_shop import USERS_URL
 from services.shared.serving.serve import check_service_url
 from services.shared.store.ids import ID_MAX
@@ -129,7 +130,12 @@ class StoreCredit:
             headers["traceparent"] = traceparent
         try:
             async with self._session.post(
-                self._url, data=body, headers=headers, allow_redirects=False, timeout=aiohttp.ClientTimeout(_TIMEOUT_S)
+                self._url,
+                data=body,
+                headers=headers,
+                allow_redirects=False,
+                middlewares=[retry_repeatable],
+                timeout=aiohttp.ClientTimeout(_TIMEOUT_S),
             ) as response:
                 if response.status != 200 or not 0 < (response.content_length or 0) <= _RESPONSE_BYTES_MAX:
                     advice = f"check its --store-credit and {SECRET_VARIABLE}. After a restore, run reconcile-credit"

@@ -138,7 +138,9 @@ class WaitingRoom:
             async with self._stock_lock:
                 units = 1 if units == 0 else units
                 with suppress(Refusal):  # on failure, the visitor queues and retries soon
-                    quote = await visit.orders.send("POST", "/v1/quote", {"lines": [{"sku": sku, "quantity": 1}]})
+                    quote = await visit.orders.send(
+                        "POST", "/v1/quote", {"lines": [{"sku": sku, "quantity": 1}]}, is_repeatable=True
+                    )
                     units = quote.decoded(QuoteBody).lines[0].available
                 visit.stock[sku] = units, now_s
         elif units == 0 and now_s - fetched_at > _STOCK_TTL_S + WAIT_TIMEOUT_S:

@@ -198,7 +198,7 @@ async def _set_lines(
         key = visit.header_value("key") if "key" in visit.form else visit.new_key()
         cart = (await visit.orders.send("POST", "/v1/carts", headers={"Idempotency-Key": key})).decoded(CartBody)
     body = {"lines": _as_lines(quantities), "skip_refused": skip_refused}
-    cart = (await visit.orders.send("PATCH", f"/v1/carts/{cart.id}", body)).decoded(CartBody)
+    cart = (await visit.orders.send("PATCH", f"/v1/carts/{cart.id}", body, is_repeatable=True)).decoded(CartBody)
     _update_cart_count(visit, cart)
     return cart
 
@@ -218,8 +218,10 @@ async def _quote_guest_cart(visit: Visit, **terms: str) -> QuoteBody | None:
     if visit.user is None and units < visit.memory.cart_units:  # the browser dropped some of the cart cookies
         visit.flash(_ITEMS_UNAVAILABLE)
         visit.memory.cart_units = units
+    if not lines:
+        return None
     body = {"lines": lines, **{name: value for name, value in terms.items() if value}}
-    return (await visit.orders.send("POST", "/v1/quote", body)).decoded(QuoteBody) if lines else None
+    return (await visit.orders.send("POST", "/v1/quote", body, is_repeatable=True)).decoded(QuoteBody)
 
 
 def _as_lines(quantities: dict[str, int]) -> list[LineItem]:

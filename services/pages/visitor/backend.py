@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
-from contextlib import aclosing, contextmanager
+from contextlib import aclosing, asynccontextmanager, contextmanager
 from typing import Any, Final, Literal, TypeVar
 
 import aiohttp
@@ -20,9 +20,12 @@ import structlog
 from msgspec import Struct
 
 from services.shared.api.paging import Page
+from services.shared.http.connections import create_connector
 from services.shared.http.in_flight import IN_FLIGHT_MAX
+from services.shared.http.retries import retry_repeatable, retry_unsent
 from services.shared.problems import FieldError, Problem, ProblemBody
 from services.shared.serving.app import OUTAGE_GRACE_S
+from services.shared.telemetry import tracing
 
 T = TypeVar("T")
 ServiceName = Literal["users", "orders"]
@@ -86,15 +89,33 @@ class Reply(Struct, frozen=True):
         return msgspec.json.decode(self.body, type=body_type)
 
 
-class Backend:
-    """The connection to one service, shared by all visitors. Set `session` before the first call."""
+def _create_session(retry: aiohttp.ClientMiddlewareType, *, reuses_connections: bool) -> aiohttp.ClientSession:
+    # Requests and streams are limited elsewhere. A connection limit here would let streams starve page requests.
+    return aiohttp.ClientSession(
+        connector=create_connector(limit=0, reuses_connections=reuses_connections),
+        cookie_jar=aiohttp.DummyCookieJar(),
+        middlewares=[retry, *tracing.client_middlewares()],
+    )
 
-    session: aiohttp.ClientSession
+
+class Backend:
+    """The connection to one service, shared by all visitors. Make calls inside `connected`."""
+
+    session: aiohttp.ClientSession  # for requests that are safe to repeat
+    at_most_once_session: aiohttp.ClientSession  # for all others
 
     def __init__(self, name: ServiceName, url: str) -> None:
         self.name: ServiceName = name
         self.url = url
         self._calls: dict[object, int] = {}  # number of calls in flight per visit
+
+    @asynccontextmanager
+    async def connected(self) -> AsyncIterator[None]:
+        async with (
+            _create_session(retry_repeatable, reuses_connections=True) as self.session,
+            _create_session(retry_unsent, reuses_connections=False) as self.at_most_once_session,
+        ):
+            yield
 
     def unavailable_error(self) -> Refusal:
         return Refusal(f"{self.name}_unavailable", 503, is_transient=True)
@@ -103,7 +124,8 @@ class Backend:
         """Return the reason the service is not ready, or None. Its readiness probe already tolerates elections."""
         url, timeout = f"{self.url}/readyz?exclude=writes", aiohttp.ClientTimeout(total=OUTAGE_GRACE_S)
         try:
-            async with self.session.head(url, timeout=timeout, raise_for_status=True, middlewares=()):  # untraced
+            # Overriding the middlewares keeps probes out of the traces.
+            async with self.session.head(url, timeout=timeout, raise_for_status=True, middlewares=[retry_repeatable]):
                 return None
         except (aiohttp.ClientError, TimeoutError) as error:
             return Problem("store_unavailable", f"{self.name} is not ready: {str(error) or 'no response'}")
@@ -162,15 +184,22 @@ class Service:
         parameters: Parameters | None = None,
         headers: Mapping[str, str] | None = None,
         is_large: bool = False,
+        is_repeatable: bool = False,
     ) -> Reply:
-        """Send a request. `body` is encoded as JSON unless it is bytes. `is_large` extends the timeout."""
+        """Send a request. `body` is encoded as JSON unless it is bytes. `is_large` extends the timeout.
+
+        If the connection is lost, a GET or a request with an idempotency key is sent again. Set `is_repeatable` for
+        any other request that has the same effect and response when it arrives twice.
+        """
         all_headers = {**self._headers(path), **(headers or {})}
         if body is not None and not isinstance(body, bytes):
             body, all_headers["Content-Type"] = msgspec.json.encode(body), "application/json"
         query = {name: value for name, value in (parameters or {}).items() if value is not None and value != ""}
+        is_repeatable = is_repeatable or method == "GET" or "Idempotency-Key" in all_headers
+        session = self._backend.session if is_repeatable else self._backend.at_most_once_session
         try:
             with self._backend.track_call(self):
-                async with self._backend.session.request(
+                async with session.request(
                     method,
                     self._backend.url + path,
                     params=query,

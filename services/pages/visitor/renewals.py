@@ -60,6 +60,8 @@ class Renewals:
 async def _refresh(users: Service, refresh_token: str) -> SessionBody | Refusal:
     """Return the new tokens or the error. The error is not raised, because the task may never be awaited."""
     try:
-        return (await users.send("POST", "/v1/sessions/refresh", {"refresh_token": refresh_token})).decoded(SessionBody)
+        # For ten seconds, a repeat gets the same new token. Leaving it to the visitor's next page could be too late.
+        reply = await users.send("POST", "/v1/sessions/refresh", {"refresh_token": refresh_token}, is_repeatable=True)
+        return reply.decoded(SessionBody)
     except Refusal as refusal:
         return refusal

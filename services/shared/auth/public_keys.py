@@ -29,6 +29,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from msgspec import Meta, Struct
 
 import kvstore
+from services.shared.http.retries import retry_repeatable
 from services.shared.problems import Problem
 from services.shared.store.records import encode, record_of, revision_of
 
@@ -207,7 +208,9 @@ class FetchedKeys(PublicKeys):
 
     async def _fetch(self) -> KeySet | None:
         try:
-            async with aiohttp.request("GET", self._url, timeout=_FETCH_TIMEOUT, allow_redirects=False) as response:
+            async with aiohttp.request(
+                "GET", self._url, timeout=_FETCH_TIMEOUT, allow_redirects=False, middlewares=[retry_repeatable]
+            ) as response:
                 response.raise_for_status()
                 body = b""
                 while len(body) < _RESPONSE_BYTES_MAX and not response.content.at_eof():

@@ -42,6 +42,7 @@ from services.shared.events.rounds import (
     run_ordered_round,
 )
 from services.shared.events.sending import ALL_NETWORKS, Networks, send, webhook_session
+from services.shared.http.retries import retry_repeatable
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import use_reserve
 from services.shared.store.personal_data import personal_data
@@ -166,7 +167,7 @@ class Delivery:
             group.create_task(_repeat(partial(self._update_metrics, lag, attempts, set()), MEASURE_EVERY_S))
             async with (
                 webhook_session(self.allowed) as restricted_session,
-                webhook_session(ALL_NETWORKS) as internal_session,
+                webhook_session(ALL_NETWORKS, middlewares=[retry_repeatable]) as internal_session,
             ):
                 deliver = partial(self._deliver, restricted_session, internal_session, attempts)
                 handlers: dict[str, Handler] = {DELIVER_JOB: deliver, FORGET_SUBSCRIBER_JOB: self._purge_subscriber}

@@ -136,7 +136,10 @@ class _BoundedResponseHandler(ResponseHandler):
 
 @contextlib.asynccontextmanager
 async def webhook_session(
-    allowed: Networks, response_bytes_max: int = _RESPONSE_BYTES_MAX
+    allowed: Networks,
+    response_bytes_max: int = _RESPONSE_BYTES_MAX,
+    *,
+    middlewares: Sequence[aiohttp.ClientMiddlewareType] = (),
 ) -> AsyncIterator[aiohttp.ClientSession]:
     """Open an HTTP client that connects only to public addresses and `allowed` networks."""
 
@@ -157,7 +160,7 @@ async def webhook_session(
     connector._factory = protocol  # aiohttp has no option for this
     try:
         async with aiohttp.ClientSession(
-            connector=connector, cookie_jar=aiohttp.DummyCookieJar(), auto_decompress=False
+            connector=connector, cookie_jar=aiohttp.DummyCookieJar(), auto_decompress=False, middlewares=middlewares
         ) as session:
             yield session
     finally:

@@ -86,7 +86,7 @@ def enable_keep_alive(sock: Any) -> None:
                 sock.setsockopt(level, option, value)
 
 
-def create_connector(limit: int = 100) -> aiohttp.TCPConnector:
+def create_connector(limit: int = 100, *, reuses_connections: bool = True) -> aiohttp.TCPConnector:
     """Return an aiohttp connector with TCP keep-alive. A `limit` of 0 means unlimited connections."""
 
     def create_socket(address: Any) -> socket.socket:
@@ -95,7 +95,9 @@ def create_connector(limit: int = 100) -> aiohttp.TCPConnector:
         enable_keep_alive(sock)
         return sock
 
-    return aiohttp.TCPConnector(socket_factory=create_socket, limit=limit, ssl=aiohttp_ssl())
+    return aiohttp.TCPConnector(
+        socket_factory=create_socket, limit=limit, ssl=aiohttp_ssl(), force_close=not reuses_connections
+    )
 
 
 class Connection(RequestHandler):
