@@ -73,6 +73,7 @@ class Streams:
         try:
             first_event = b":\n\n" if visit.shown_event else await render_event()
             response = web.StreamResponse(headers={"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"})
+            response.force_close()  # announced now, so that no client reuses the connection after a failure
             add_headers(response, request)
             set_cookies(response)
             try:
@@ -82,7 +83,6 @@ class Streams:
                 await _stream_changes(request, response, render_event, changes)
             except (ConnectionError, TimeoutError, Refusal) as error:
                 log.info("stream ended", path=request.path, reason=str(error) or type(error).__name__)
-                response.force_close()
             return response
         finally:
             self._open_counts -= Counter([visitor])

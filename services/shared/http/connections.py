@@ -167,6 +167,11 @@ class Server(web.Server):
         self._open.add(connection)
         self._awaiting_request.add(connection, connection.abort)
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether any request is being handled."""
+        return len(self._open) > len(self._idle) + len(self._awaiting_request)
+
     def _evict_one(self) -> bool:
         if self._awaiting_request.evict_oldest():
             return True

@@ -77,6 +77,7 @@ class Streams:
 async def _serve(request: web.Request, frames: Frames, may_continue: AccessCheck) -> web.StreamResponse:
     first_frame = await anext(frames)
     response = web.StreamResponse(headers={"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"})
+    response.force_close()  # announced now, so that no client reuses the connection after a failure
     add_headers(response, request)
     try:
         await response.prepare(request)
@@ -86,7 +87,6 @@ async def _serve(request: web.Request, frames: Frames, may_continue: AccessCheck
     except (ConnectionError, TimeoutError, kvstore.KvError, Problem) as error:
         # If the error persists, the client sees it when it reconnects.
         log.info("stream ended", path=request.path, reason=type(error).__name__)
-        response.force_close()
     return response
 
 

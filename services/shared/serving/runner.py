@@ -1,7 +1,14 @@
-"""An aiohttp runner that returns problem responses for malformed requests, which never reach the middleware."""
+"""An aiohttp runner that drains its connections at shutdown, and returns problem responses for malformed requests.
+
+aiohttp alone stops reading at shutdown, and closes connections without notice. A client that has just sent a request
+cannot know whether it took effect, so a proxy answers a form with 502. This runner keeps serving open connections, and
+ends each with a `Connection: close` response. It closes the remaining ones once their clients have fallen silent.
+"""
 
 from __future__ import annotations
 
+import asyncio
+import time
 from typing import Final
 
 import structlog
@@ -12,6 +19,9 @@ from services.shared.http.responses import CONTEXT, RequestContext, add_headers,
 from services.shared.problems import Problem
 
 SHUTDOWN_GRACE_S: Final = 10.0  # for in-flight requests at shutdown; the store's timeout is 5 s
+# Silence that ends the draining. A busy client uses up its idle connections sooner, and a longer wait delays restarts.
+DRAIN_SILENCE_S: Final = 1.0
+_DRAIN_POLL_S: Final = 0.02  # adds little to a restart
 KEEPALIVE_TIMEOUT_S: Final = 75.0
 LINGER_TIMEOUT_S: Final = 2.0  # lets a client that is rejected mid-upload read the response
 
@@ -19,6 +29,15 @@ log = structlog.get_logger("services")
 
 
 class _Connection(Connection):
+    _server: _Server
+
+    async def finish_response(
+        self, request: web.BaseRequest, resp: web.StreamResponse, start_time: float | None
+    ) -> tuple[web.StreamResponse, bool]:
+        if self._server.is_draining and not resp.prepared:
+            resp.force_close()
+        return await super().finish_response(request, resp, start_time)
+
     def handle_error(
         self,
         request: web.BaseRequest,
@@ -38,6 +57,26 @@ class _Connection(Connection):
 
 
 class _Server(Server):
+    is_draining = False
+
+    def pre_shutdown(self) -> None:
+        self.is_draining = True
+
+    async def shutdown(self, timeout: float | None = None) -> None:
+        deadline_s = time.monotonic() + (timeout or SHUTDOWN_GRACE_S)
+        await self._drain(deadline_s)
+        super().pre_shutdown()
+        await super().shutdown(max(deadline_s - time.monotonic(), _DRAIN_POLL_S))  # 0 would disable the timeout
+
+    async def _drain(self, deadline_s: float) -> None:
+        """Wait until all connections are closed or silent, or until the monotonic time `deadline_s`."""
+        active_at_s = time.monotonic()
+        while self._open and time.monotonic() < min(active_at_s + DRAIN_SILENCE_S, deadline_s):
+            requests_before = self.requests_count
+            await asyncio.sleep(_DRAIN_POLL_S)
+            if self.is_busy or self.requests_count > requests_before:
+                active_at_s = time.monotonic()
+
     def connection(self) -> Connection:
         return _Connection(self, loop=self._loop, **self._kwargs)
 

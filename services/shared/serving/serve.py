@@ -2,7 +2,7 @@
 
 SIGTERM or SIGINT starts a graceful shutdown, and a second signal exits immediately:
 1. `/readyz` returns 503, and the socket stops accepting connections.
-2. In-flight requests have `SHUTDOWN_GRACE_S` to finish.
+2. Open connections are drained for up to `SHUTDOWN_GRACE_S` (`runner.py`).
 3. The service's components are closed, followed by the store client.
 
 Listening on a non-loopback address requires either a `certificate` or `insecure`.
