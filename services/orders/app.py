@@ -215,5 +215,6 @@ def create_app(
         emails = OrderEmails(store, settings.mailer, settings.templates, shop_cache)
         app.cleanup_ctx.append(background_task(emails.worker.keep_running, drains_with=app))
         app.cleanup_ctx.append(background_task(follower.run))
-    app.on_shutdown.extend((results.close, cards.close))
+    app.on_shutdown.append(results.close)
+    app.on_cleanup.append(cards.close)  # after the draining, because a request would restart its watch
     return app

@@ -296,7 +296,7 @@ _CART_CHANGED: Final = N_("Your cart or a price has changed. Please review the n
 _OUTDATED: Final = N_("This page was out of date. Please review it and try again.")
 REFUSALS: Final = {
     # Raised by the storefront
-    "users_unavailable": N_("Accounts are temporarily unavailable. You can still order as long as you are signed in."),
+    "users_unavailable": N_("Accounts are temporarily unavailable. You can still place an order."),
     "orders_unavailable": N_(
         "Products, carts and orders are temporarily unavailable. You can still sign in and manage your account."
     ),

@@ -20,6 +20,7 @@ browser reports it as same-origin.
 | the form is rejected | the page, with the input filled in |
 | the token is stale, but the form came from our page in this browser | the same; the action is not run |
 | the user must sign in again | the sign-in page, and then the same (`held_forms.py`) |
+| a buyer's token cannot be refreshed | an offer to continue as a guest, and then the same |
 | the shop is overloaded | the waiting page, which resubmits the form (`waiting_room.py`) |
 | a service is unavailable, or a rate limit is reached | a button that resubmits the form |
 | the page no longer contains the form, or cannot be rendered | the input as text to copy |
@@ -165,7 +166,7 @@ class Router:
             return self._room.render_page(Visit(request, self._site, self._backends, None), wait)
         except Exception as error:
             visit = Visit(request, self._site, self._backends, None)
-            return _error_response(visit, _to_refusal(error, visit))
+            return _error_response(page, visit, _to_refusal(error, visit))
 
     async def _serve_visitor(self, page: Page, request: web.Request) -> web.StreamResponse:
         is_secure = needs_secure(request, self._site.public_url)
@@ -207,7 +208,7 @@ class Router:
         except MustWait as wait:
             return self._room.render_page(visit, wait)
         except Exception as error:
-            response = _error_response(visit, _to_refusal(error, visit))
+            response = _error_response(page, visit, _to_refusal(error, visit))
         finally:
             reservation.close()
         self._room.leave(request, response)
@@ -479,7 +480,14 @@ def _to_refusal(error: Exception, visit: Visit) -> Refusal:
     return Refusal("internal", 500)
 
 
-def _error_response(visit: Visit, refusal: Refusal) -> web.Response:
+def _can_continue_as_guest(page: Page, visit: Visit, refusal: Refusal) -> bool:
+    """Return whether a purchase is blocked only because the user's expired token could not be refreshed."""
+    is_purchase = page.access is Access.ANYONE and page.stage in (Stage.CART, Stage.ORDER)
+    has_expired_token = visit.user is not None and not visit.has_token
+    return is_purchase and has_expired_token and refusal.code in ("users_unavailable", "outcome_unknown")
+
+
+def _error_response(page: Page, visit: Visit, refusal: Refusal) -> web.Response:
     if isinstance(refusal, Moved):
         return web.Response(status=refusal.status, headers={"Location": refusal.url})
     visit.refusal, visit.is_form_shown = None, False
@@ -497,6 +505,10 @@ def _error_response(visit: Visit, refusal: Refusal) -> web.Response:
     if refusal.code == "needs_second_factor":
         return redirect(SECOND_FACTOR_PAGE)
     visit.unavailable.clear()
+    if _can_continue_as_guest(page, visit, refusal):
+        sealed_form = seal_form(visit, for_guest=True) if visit.form else ""
+        view = View("shop/continue_as_guest.html", held=sealed_form, can_repeat=_can_resubmit(visit, refusal))
+        return view.response(visit, refusal.status)
     request_id = visit.request[CONTEXT].request_id
     view = View("failure.html", refusal=refusal, can_repeat=_can_resubmit(visit, refusal), request_id=request_id)
     return view.response(visit, refusal.status)

@@ -102,7 +102,7 @@ async def read_user_cart(visit: Visit, **terms: str) -> CartBody | None:
     if visit.user is None:
         return None
     cart = await _newest_cart(visit, terms)
-    _update_cart_count(visit, cart)
+    _remember_cart(visit, cart)
     if visit.memory.guest_cart:
         current = _quantities_by_sku(cart)
         merged = {sku: max(current.get(sku, 0), quantity) for sku, quantity in visit.memory.guest_cart.items()}
@@ -117,6 +117,17 @@ async def read_user_cart(visit: Visit, **terms: str) -> CartBody | None:
         if any(terms.values()):
             cart = await _newest_cart(visit, terms)
     return cart
+
+
+def adopt_cart_copy(visit: Visit) -> None:
+    """Move the browser's copy of the user's cart into the guest cart."""
+    memory = visit.memory
+    memory.guest_cart = memory.cart_copy | memory.guest_cart
+    memory.cart_copy = {}
+    units = sum(memory.guest_cart.values())
+    if units < memory.cart_units:  # the copy did not fit, or version 3.1.0 wrote the cookies
+        visit.flash(N_("Some items could not be copied from your account's cart. Please add them again."))
+    memory.cart_units = units
 
 
 async def show_cart(visit: Visit) -> View:
@@ -199,7 +210,7 @@ async def _set_lines(
         cart = (await visit.orders.send("POST", "/v1/carts", headers={"Idempotency-Key": key})).decoded(CartBody)
     body = {"lines": _as_lines(quantities), "skip_refused": skip_refused}
     cart = (await visit.orders.send("PATCH", f"/v1/carts/{cart.id}", body, is_repeatable=True)).decoded(CartBody)
-    _update_cart_count(visit, cart)
+    _remember_cart(visit, cart)
     return cart
 
 
@@ -232,8 +243,9 @@ def _quantities_by_sku(cart: CartBody | QuoteBody | None) -> dict[str, int]:
     return {line.sku: line.quantity for line in cart.lines} if cart is not None else {}
 
 
-def _update_cart_count(visit: Visit, cart: CartBody | None) -> None:
-    visit.memory.cart_units = sum(line.quantity for line in cart.lines) if cart is not None else 0
+def _remember_cart(visit: Visit, cart: CartBody | None) -> None:
+    visit.memory.cart_copy = _quantities_by_sku(cart)
+    visit.memory.cart_units = sum(visit.memory.cart_copy.values())
 
 
 PAGES: Final = [Page("/cart", show_cart, actions={"update": update}, stage=Stage.CART)]

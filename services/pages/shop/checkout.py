@@ -159,6 +159,7 @@ async def _place_order(visit: Visit, ship_to: dict[str, str]) -> str:
         cart = {name: visit.number(name) for name in ("cart_id", "cart_version")}
         reply = await order_and_wait(visit, "/v1/orders", body | cart)
         order = reply.decoded(OrderBody)
+        visit.memory.cart_copy = {}
         with suppress(Refusal):  # best effort; at worst, cancelling the order puts its items back in the cart
             await visit.command("/v1/carts")
     else:

@@ -11,7 +11,7 @@ from services.contracts.users import SessionBody
 from services.pages.presentation.wording import N_
 from services.pages.serving.rendering import View
 from services.pages.serving.routing import SECOND_FACTOR_PAGE, Page, redirect
-from services.pages.shop.cart import read_user_cart
+from services.pages.shop.cart import adopt_cart_copy, read_user_cart
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit, safe_local_url
 from services.shared.http.admission import Stage
@@ -63,8 +63,10 @@ async def register(visit: Visit) -> str | web.Response:
     return next_url
 
 
-async def sign_out(visit: Visit) -> str:
+async def sign_out(visit: Visit) -> str | web.Response:
     """Revoke the session. The browser's tokens are cleared even if the user service is unavailable."""
+    if visit.text("as_guest"):  # not a separate action, because version 3.1.0 may receive this form
+        return _continue_as_guest(visit)
     notice = N_("You have been signed out.")
     try:
         if visit.user is not None:
@@ -79,6 +81,16 @@ async def sign_out(visit: Visit) -> str:
     visit.clear_session()
     visit.flash(notice)
     return "/"
+
+
+def _continue_as_guest(visit: Visit) -> str | web.Response:
+    """Drop a session that cannot be refreshed, and keep the cart. If the outage is over, the user stays signed in."""
+    if visit.user is not None and not visit.has_token:
+        visit.set_user(None)
+        visit.memory.last_order = 0  # a guest cannot read it
+        adopt_cart_copy(visit)
+    next_url = safe_local_url(visit.parameter("next"), "/cart")
+    return web.Response(status=307, headers={"Location": next_url}) if visit.text("held") else next_url
 
 
 async def request_password_reset(visit: Visit) -> None:

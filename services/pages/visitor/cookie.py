@@ -10,6 +10,9 @@ attacker would also need a victim's cookie.
 A guest cart may not fit in one cookie, so it is spread over up to five more, in the format `cup:2|tray:1` with
 percent-encoded SKUs. They are not encrypted, because guests control their cart anyway. Lines are never split, so each
 cookie can be parsed on its own.
+
+The same cookies hold a copy of a signed-in user's cart, in the format `cup*2|tray*1`. Version 3.1.0 ignores such lines
+and drops them when it writes the cookies, so it never mistakes the copy for a guest cart that it should merge.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ from services.shared.serving.serve import is_loopback
 COOKIE_TTL_S: Final = 30 * 24 * 3600  # matches the lifetime of a refresh token
 _CART_COOKIE_BYTES: Final = 3900  # browsers allow 4,096 bytes per cookie, including its name and attributes
 _CART_COOKIES_MAX: Final = 5  # enough for a full cart with alphanumeric SKUs of up to 64 characters
-_CART_LINE: Final = re.compile(r"([A-Za-z0-9._~%-]+):([1-9][0-9]{0,6})")
+_CART_LINE: Final = re.compile(r"([A-Za-z0-9._~%-]+)([:*])([1-9][0-9]{0,6})")
 HEADER_BYTES_MAX: Final = 4096 * (1 + _CART_COOKIES_MAX)  # a browser sends all cookies in one header
 _SHOP_COOKIE: Final = re.compile(r'(?:^|;) ?((?:__Host-)?shop[-a-z0-9]*)="?([^";]*)')
 
@@ -70,6 +73,7 @@ class Memory(Struct):
       form.
     - `was_staff`: whether staff have signed in from this browser. Uploads from other browsers are never parsed.
     - `guest_cart`: quantities by SKU. After sign-in, the order service stores the cart.
+    - `cart_copy`: the user's cart as of the last time it was read, for continuing as a guest during an outage.
     - `cart_units`: the count on the cart link, as of the last time the cart was read.
     - `language`: empty unless the visitor has selected one.
     - `notice`: a flash message for the next page.
@@ -83,6 +87,7 @@ class Memory(Struct):
     user: UserSession | None = None
     was_staff: bool = False
     guest_cart: dict[str, int] = {}
+    cart_copy: dict[str, int] = {}
     cart_units: int = field(default=0, name="cart_pieces")  # the name used in existing cookies
     language: str = ""
     notice: str = ""
@@ -112,7 +117,8 @@ class Cookies:
         lines = "|".join(filter(None, values)).split("|", LINES_MAX)[:LINES_MAX]
         for match in filter(None, map(_CART_LINE.fullmatch, lines)):
             if re.fullmatch(SKU_PATTERN, sku := unquote(match[1])) and len(sku) <= SKU_CHARS_MAX:
-                memory.guest_cart[sku] = min(int(match[2]), QUANTITY_MAX)
+                cart = memory.guest_cart if match[2] == ":" else memory.cart_copy
+                cart[sku] = min(int(match[3]), QUANTITY_MAX)
         return memory
 
     def write(
@@ -123,9 +129,9 @@ class Cookies:
         They use `SameSite=Lax`, so that they are sent when a customer returns from the bank's site.
         """
         set_cookie = partial(response.set_cookie, httponly=True, samesite="Lax", secure=is_secure)
-        payload = msgspec.msgpack.encode(msgspec.structs.replace(memory, guest_cart={}))
+        payload = msgspec.msgpack.encode(msgspec.structs.replace(memory, guest_cart={}, cart_copy={}))
         set_cookie(_main_cookie_name(is_secure), cipher(self._secret).encrypt(payload).decode(), max_age=COOKIE_TTL_S)
-        values = _encode_cart(memory.guest_cart)
+        values = _encode_cart(memory.guest_cart) + _encode_cart(memory.cart_copy, "*")
         for index in range(_CART_COOKIES_MAX):
             name, value = _cart_cookie_name(index, is_secure), values[index] if index < len(values) else ""
             if value or name in existing:
@@ -167,10 +173,10 @@ def cart_fits(cart: dict[str, int]) -> bool:
     return len(_encode_cart(cart)) <= _CART_COOKIES_MAX
 
 
-def _encode_cart(cart: dict[str, int]) -> list[str]:
+def _encode_cart(cart: dict[str, int], separator: str = ":") -> list[str]:
     values: list[str] = []
     for sku, quantity in cart.items():
-        line = f"{quote_segment(sku)}:{quantity}"
+        line = f"{quote_segment(sku)}{separator}{quantity}"
         if values and len(values[-1]) + len(line) < _CART_COOKIE_BYTES:
             values[-1] += f"|{line}"
         else:

@@ -23,7 +23,7 @@ from services.shared.http.in_flight import release_slot
 
 _TTL_S: Final = 5.0  # longer than a double click, but shorter than the grace period of a used refresh token
 _FORMS_MAX: Final = 10_000  # about 15 MB; further forms are not deduplicated
-_CART_LINES_PER_FORM: Final = 10  # this many guest cart lines use as much memory as one form
+_CART_LINES_PER_FORM: Final = 10  # this many cart lines use as much memory as one form
 
 
 class _Result(NamedTuple):
@@ -36,7 +36,7 @@ class FormDeduplicator:
 
     def __init__(self) -> None:
         self._forms: dict[bytes, asyncio.Future[_Result | None]] = {}  # the result is None if the submission failed
-        self._total_weight = 0  # each form weighs 1, plus more for a guest cart
+        self._total_weight = 0  # each form weighs 1, plus more for a cart
 
     async def submit_once(self, visit: Visit, respond: Callable[[], Awaitable[web.Response]]) -> web.Response:
         """Call `respond`, or replay its redirect if an identical submission has just succeeded."""
@@ -47,7 +47,7 @@ class FormDeduplicator:
             if (result := await asyncio.shield(original)) is not None:
                 visit.memory = result.memory
                 return web.Response(status=303, headers={"Location": result.location})
-        weight = 1 + len(visit.memory.guest_cart) // _CART_LINES_PER_FORM
+        weight = 1 + (len(visit.memory.guest_cart) + len(visit.memory.cart_copy)) // _CART_LINES_PER_FORM
         # Large carts may use only half of the capacity, or an attacker could fill it with a few forms.
         if key in self._forms or self._total_weight >= (_FORMS_MAX if weight == 1 else _FORMS_MAX // 2):
             return await respond()

@@ -23,9 +23,11 @@ _TTL_S: Final = 7 * 24 * 3600  # the page may be left open over a long weekend
 _PURPOSE: Final = b"held form"  # domain separation from cookies, which use the same key
 
 
-def seal_form(visit: Visit) -> str:
-    """Encrypt the submitted form for the `held` field."""
+def seal_form(visit: Visit, *, for_guest: bool = False) -> str:
+    """Encrypt the submitted form for the `held` field. With `for_guest`, it is restored without a sign-in."""
     fields = {name: value for name, value in visit.form.items() if not visit.is_secret(name) and name != "form_token"}
+    if for_guest:
+        fields["author"] = f"{visit.memory.browser}:0"
     packed = zlib.compress(msgspec.json.encode((visit.request.path, fields)), 1)
     return cipher(visit.site.secret).encrypt(_PURPOSE + packed).decode()
 

@@ -238,6 +238,7 @@ class Visit:
         old = self.memory
         self.clear_session()
         self.memory.guest_cart, self.memory.cart_units = old.guest_cart, old.cart_units
+        self.memory.cart_copy = old.cart_copy
         self.store_tokens(session)
 
     def clear_session(self) -> None:

@@ -7,12 +7,15 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from types import SimpleNamespace
+from typing import Any
 
+import aiohttp
 import pytest
 
 import kvstore
 from services.pages.visitor import backend, visit
 from services.shared.auth.tokens import Role
+from services.shared.http import retries
 from services.shared.serving import monitor
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS, Visitor
@@ -65,6 +68,7 @@ class FaultyProxy:
 
 @pytest.fixture
 async def proxy(pages: Pages, service: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[FaultyProxy]:
+    monkeypatch.setattr(retries, "DELAYS_S", (0,))
     faulty_proxy = FaultyProxy(getattr(pages.paid_shop.shop, service).port, monkeypatch)
     async with await asyncio.start_server(faulty_proxy.accept, "127.0.0.1") as server:
         await pages.serve(**{f"{service}_url": f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"})
@@ -107,6 +111,64 @@ async def test_ordering_and_shipping_work_without_the_user_service(
         pages.paid_shop.shop.clock.ahead_s = 60
     proxy.set("works")
     assert "12 Bell Yard" in (await customer.open("/account/addresses")).text()
+
+
+@pytest.mark.parametrize("service", ["users"])
+async def test_customer_continues_as_a_guest_with_cart_and_address(
+    pages: Pages, proxy: FaultyProxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    customer = await (await pages.customer()).start_checkout("cup", 2)
+    proxy.set("dead")
+    set_clock_ahead(monkeypatch, 700)
+    await customer.submit("order", ADDRESS, status=503)
+    await customer.submit("resubmit", status=503)
+    await customer.submit("as-guest")
+    await customer.submit("order")
+    await customer.wait_for_text("Paid €25.00", "#sums")
+    assert "12 Bell Yard" in customer.text("#ship-to")
+
+
+@pytest.mark.parametrize("service", ["users"])
+async def test_guest_does_not_inherit_items_that_were_ordered(
+    pages: Pages, proxy: FaultyProxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    customer = await (await pages.customer()).buy({"pot": 1})
+    proxy.set("dead")
+    set_clock_ahead(monkeypatch, 700)
+    await (await customer.open("/products/cup")).submit("add", status=503)
+    await customer.submit("as-guest")
+    await customer.submit("add")
+    assert (await customer.open("/checkout")).text(".summary .total") == "Total €12.50"
+
+
+@pytest.mark.parametrize("service", ["users"])
+async def test_guest_is_told_if_the_cart_has_no_copy(
+    pages: Pages, proxy: FaultyProxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    customer = await (await pages.customer()).add_to_cart("cup")
+    customer.session.cookie_jar.clear(lambda cookie: "cart" in cookie.key)
+    proxy.set("dead")
+    set_clock_ahead(monkeypatch, 700)
+    await (await customer.open("/cart")).submit("as-guest")
+    assert "could not be copied" in customer.text()
+
+
+async def test_timeout_keeps_the_session(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    customer = await (await pages.customer()).add_to_cart("cup")
+    set_clock_ahead(monkeypatch, 700)
+    request = aiohttp.ClientSession.request
+
+    def time_out(session: aiohttp.ClientSession, method: str, url: str, **options: Any) -> Any:
+        if str(url).endswith("/refresh"):
+            raise TimeoutError
+        return request(session, method, url, **options)
+
+    with monkeypatch.context() as outage:
+        outage.setattr(aiohttp.ClientSession, "request", time_out)
+        await customer.open("/cart")
+    await customer.submit("as-guest")  # no longer necessary, because the user service is back
+    assert "A cup" in customer.text()
+    assert (await customer.open("/account")).url.path == "/account"
 
 
 @pytest.mark.parametrize(("service", "failure"), [("orders", "dead"), ("orders", "hangs")])
