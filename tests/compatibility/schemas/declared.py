@@ -1,0 +1,18 @@
+"""Schema changes since the last release, under the names that `test_schemas.py` reports. Emptied at each release."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from services.shared.store.migrations import Release
+
+# Written only once the gate is enabled. For example: "orders.records.orders.Order.gift_note": RELEASE_3_2
+GATED: Final[dict[str, Release]] = {}
+
+# Written immediately. Say what the last release does with each, and why that does no harm.
+HARMLESS: Final[dict[str, str]] = {
+    "event.store.alarm": "3.1.0 acknowledges and ignores unknown events. The owner gets no email, as before.",
+    "key.orders/shop/store-alarm/": "3.1.0 never reads these records, which only trigger an email to the owner.",
+    "key.*migration/approved/": "Only `finish-upgrade` writes it, in the commit that makes 3.1.0 stop itself.",
+    "pages.visitor.cookie.Memory.cart_copy": "3.1.0 drops this copy, and the next read of the cart restores it.",
+}
