@@ -393,10 +393,13 @@ class Visit:
         """Return the value for a form's hidden `key` or `seen` field.
 
         A form that is redisplayed without a definite response from the service keeps its old values. An earlier
-        submission may have taken effect, and a new idempotency key could, for example, pay a refund twice.
+        submission may have taken effect, and a new idempotency key could, for example, pay a refund twice. A rate
+        limit or an internal error is not definite, because it may be the response to a retry.
         """
         is_unresolved = self.refusal is not None and (
-            self.refusal.is_transient or self.refusal.code in _UNPROCESSED_FORM_CODES
+            self.refusal.is_transient
+            or self.refusal.status in (429, 500)
+            or self.refusal.code in _UNPROCESSED_FORM_CODES
         )
         return self.form.get(name, new_value) if is_unresolved and self.form.get("form") == form_id else new_value
 

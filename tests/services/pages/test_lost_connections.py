@@ -10,9 +10,12 @@ import pytest
 from aiohttp import web
 
 from services.contracts.shop import fetch_public
+from services.shared.api.endpoints import Call
 from services.shared.http import retries
+from services.shared.problems import Problem
 from tests.services.pages.conftest import Pages
 from tests.services.pages.test_outages import set_clock_ahead
+from tests.services.pages.visitor import ADDRESS
 from tests.support.shop.shop import PASSWORD
 
 
@@ -41,6 +44,24 @@ async def test_purchases_take_effect_once(pages: Pages, monkeypatch: pytest.Monk
     assert all(handled[route] > 1 for route in routes)
     staff = await (await pages.staff()).open("/staff/orders")
     assert len(staff.page.select("tbody tr")) == 2
+
+
+@pytest.mark.parametrize(("code", "status"), [("rate_limited", 429), ("internal", 500)])
+async def test_order_is_placed_once_if_its_retry_is_rejected(
+    pages: Pages, monkeypatch: pytest.MonkeyPatch, code: str, status: int
+) -> None:
+    guest = await (await pages.guest()).start_checkout("cup")
+    handled = lose_responses(monkeypatch, {"POST /v1/guest-orders": 1})
+
+    def reject_retry(*_: object) -> None:
+        if handled["POST /v1/guest-orders"] == 1:
+            raise Problem(code, "Try again later")
+
+    monkeypatch.setattr(Call, "charge_write", reject_retry)
+    await guest.submit("order", {**ADDRESS, "email": "guest@example.com"}, status=status)
+    await guest.submit("order")
+    staff = await (await pages.staff()).open("/staff/orders")
+    assert len(staff.page.select("tbody tr")) == 1
 
 
 async def test_lost_refresh_is_repeated_before_it_looks_like_theft(
