@@ -54,6 +54,8 @@ async def _read_user_details(visit: Visit) -> tuple[list[AddressBody] | None, Ac
 async def show_checkout(visit: Visit) -> View | web.Response:
     """Show the checkout form. If the user service is unavailable, the address must be entered manually."""
     countries, (saved, account) = await asyncio.gather(read_countries(visit), _read_user_details(visit))
+    if saved is None and not _is_new_address(visit):  # the selected address can no longer be offered as a choice
+        _show_as_new_address(visit, _shipping_address(visit))
     if not visit.memory.country:
         candidates = (
             address.country for address in saved or () if not countries.served or address.country in countries.served
@@ -109,6 +111,10 @@ def _shipping_address(visit: Visit) -> dict[str, str]:
         raise Refusal("malformed_request", 400) from None
 
 
+def _show_as_new_address(visit: Visit, address: dict[str, str]) -> None:
+    visit.form |= {name: address.get(name, "") for name in ADDRESS_FIELDS} | {"address": "new"}
+
+
 async def submit(visit: Visit) -> str | web.Response:
     """Place the order, or redisplay the form if the country, coupon or shipping method has changed."""
     ship_to = _shipping_address(visit)
@@ -131,7 +137,7 @@ async def submit(visit: Visit) -> str | web.Response:
     except Refusal as refusal:
         # A saved address may predate a validation rule. Copy it into the form so that the customer can correct it.
         if any(error.pointer.startswith("/ship_to/") for error in refusal.errors):
-            visit.form |= {name: ship_to.get(name, "") for name in ADDRESS_FIELDS} | {"address": "new"}
+            _show_as_new_address(visit, ship_to)
         raise
 
 

@@ -129,6 +129,20 @@ async def test_customer_continues_as_a_guest_with_cart_and_address(
 
 
 @pytest.mark.parametrize("service", ["users"])
+async def test_guest_keeps_the_selected_saved_address(
+    pages: Pages, proxy: FaultyProxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    customer = await (await pages.customer()).buy({"pot": 1})
+    await customer.start_checkout("cup")
+    proxy.set("dead")
+    set_clock_ahead(monkeypatch, 700)
+    await customer.submit("order", status=503)
+    await customer.submit("as-guest")
+    await customer.submit("order")
+    assert "12 Bell Yard" in customer.text("#ship-to")
+
+
+@pytest.mark.parametrize("service", ["users"])
 async def test_guest_does_not_inherit_items_that_were_ordered(
     pages: Pages, proxy: FaultyProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
