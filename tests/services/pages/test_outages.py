@@ -122,6 +122,7 @@ async def test_customer_continues_as_a_guest_with_cart_and_address(
     set_clock_ahead(monkeypatch, 700)
     await customer.submit("order", ADDRESS, status=503)
     await customer.submit("resubmit", status=503)
+    assert "charge you twice" in customer.text("#duplicate-order")
     await customer.submit("as-guest")
     await customer.submit("order")
     await customer.wait_for_text("Paid €25.00", "#sums")
