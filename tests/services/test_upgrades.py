@@ -6,6 +6,7 @@ import asyncio
 import signal
 from contextlib import AsyncExitStack
 from functools import partial
+from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
@@ -25,10 +26,13 @@ from services.shared.store.migrations import Conversion, Migration, Migrations, 
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
 from services.users.migrations import MIGRATIONS as USER_MIGRATIONS
+from tests.services.shared.store.test_full_store import JUNK_PREFIX, QUOTA_BYTES, free_space
 from tests.services.test_migrations import NUMBERS_PREFIX, add_one, build_migrations, distinct_values, put_zeros
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.programs import client_for
+from tests.support.stores import embedded_store
 
 RELEASE = Release(Service.ORDERS, 2, "3.2.0")
 POLL_S = 0.02
@@ -192,6 +196,19 @@ async def test_restore_closes_gate_and_ends_command(store: kvstore.Client) -> No
         await finish(new_version(restore), store)
     assert not await RELEASE.is_enabled(store)
     assert await distinct_values(store) == {b"0"}
+
+
+async def test_background_migration_pauses_before_store_is_full(tmp_path: Path) -> None:
+    async with embedded_store(tmp_path / "store", quota_bytes=QUOTA_BYTES) as store:
+        await put_old_shop(store)
+        while (size_bytes := (await store.status()).size_bytes) < QUOTA_BYTES * 0.9:
+            await store.put(b"%b%d" % (JUNK_PREFIX, size_bytes), bytes(100_000))
+        with pytest.raises(kvstore.QuotaExceeded, match="paused"):
+            await finish(new_version(), client_for(store, "worker"))
+        assert await distinct_values(store) == {b"0"}
+        await free_space(store)
+        await finish(new_version(), store)
+        assert await distinct_values(store) == {b"1"}
 
 
 async def test_orders_are_converted_when_placed_or_changed(

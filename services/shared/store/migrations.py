@@ -56,6 +56,7 @@ POLL_INTERVAL_S: Final = 10.0
 _GRACE_POLLS: Final = 3  # enough for another process to poll, and then to complete its requests and jobs
 _SKIPPED_RETRY_INTERVAL_S: Final = 3600.0  # every failed retry is logged
 _PAUSE_FACTOR: Final = 9  # a background migration works a tenth of the time, so it slows down when the shop is busy
+_QUOTA_RATIO_MAX: Final = 0.9  # a background migration leaves the rest of the quota, and the reserve, to the shop
 GATE_CACHE_S: Final = 1.0  # shorter than any restore, which may disable new writes again
 _LOG_EVERY_RECORDS: Final = 20_000
 _FENCED: Final = b"fenced"  # any non-empty `Position.after` is beyond the previous release's last step
@@ -338,6 +339,7 @@ class Migrations:
             return POLL_INTERVAL_S
         step = self.steps[cursor.position.done]
         if isinstance(step, Migration):
+            await _require_space(store)
             started_at_s = time.monotonic()
             await self._migrate_page(store, cursor)
             pause_s = _PAUSE_FACTOR * (time.monotonic() - started_at_s)
@@ -443,6 +445,16 @@ class Migrations:
             # A large batch of records that customers keep changing might never commit.
             cursor.page_size = max(cursor.page_size // 2, 1)
         return result.succeeded
+
+
+async def _require_space(store: kvstore.Client) -> None:
+    """Raise `kvstore.QuotaExceeded` if the store is nearly full, because each rewritten record adds to its history."""
+    quota_bytes = (await store.report()).statistics["quota_bytes"]
+    if quota_bytes and (await store.status()).size_bytes >= quota_bytes * _QUOTA_RATIO_MAX:
+        raise kvstore.QuotaExceeded(
+            f"the migration is paused while the store uses over {_QUOTA_RATIO_MAX:.0%} of its quota: raise the quota "
+            "or run `kvstore compact`, and the service will resume it"
+        )
 
 
 async def _first_needed(store: kvstore.Client, steps: Sequence[Migration | Release]) -> Migration | None:
