@@ -211,6 +211,15 @@ async def test_background_migration_pauses_before_store_is_full(tmp_path: Path) 
         assert await distinct_values(store) == {b"1"}
 
 
+async def test_shop_that_started_finished_recovers_from_damaged_position(store: kvstore.Client) -> None:
+    version = new_version()
+    await version.run(store)
+    await store.put(version.position_key, b"damaged")
+    async with version.running(store, asyncio.Event()):
+        assert await version.state(store) is not UpgradeState.UNFINISHED
+        await until(partial(is_finished, version, store), PATIENCE_S, "the position to recover")
+
+
 async def test_orders_are_converted_when_placed_or_changed(
     paid_shop: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -221,6 +230,7 @@ async def test_orders_are_converted_when_placed_or_changed(
     store = paid_shop.shop.store
     migration = OrderMigration(RELEASE_3_2.number + 1, "release", RELEASE_3_2, partial(replace, was_released=True))
     monkeypatch.setattr(releases, "ORDER_MIGRATIONS", [migration])
+    await store.delete(RELEASE_3_2.approval_key)
     await store.put(MIGRATIONS.position_key, encode(Position(RELEASE_3_2.number - 1)))
     cancelled, flagged, _ = [(await paid_shop.place_order({"cup": 1}))["id"] for _ in range(3)]
     snapshot = await OrderStore(store).read(flagged)

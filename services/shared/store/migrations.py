@@ -14,7 +14,7 @@ run while the service is open. For a release with the number 14:
 | key, under the service's prefix | value |
 |---|---|
 | `migration/position` | `Position`; absent in new stores and those from 1.0.0 |
-| `migration/approved/{version}` | empty; the operator has asked to finish the upgrade to this release |
+| `migration/approved/{version}` | empty; `finish-upgrade` was run for this release, or the shop started with it |
 | `migration/skipped/{number}/{key}` | empty; marks a record that could not be converted |
 
 1. Each batch commits together with a compare-and-set of the position, so every record is converted exactly once, even
@@ -233,8 +233,7 @@ class Migrations:
                 return
             if self.steps[position.done] is releases[0]:
                 position = Position(position.done, _FENCED)
-            approvals = _Batch([kvstore.Put(release.approval_key, b"") for release in releases])
-            if await self._commit(store, cursor, position, approvals):
+            if await self._commit(store, cursor, position, _approvals(releases)):
                 return
 
     async def finish(self, store: kvstore.Client, show_progress: Callable[[str], None]) -> int:
@@ -271,7 +270,8 @@ class Migrations:
         """Run pending startup migrations and retry skipped records. A new shop skips all steps."""
         cursor = await self._read_cursor(store)
         if cursor.revision == 0 and not await _first_needed(store, self.steps):
-            await self._commit(store, cursor, Position(len(self.steps)), _Batch())
+            approvals = _approvals(self._pending_releases(cursor.position))  # in case the position is ever damaged
+            await self._commit(store, cursor, Position(len(self.steps)), approvals)
             await self._refresh(store, cursor)
         while cursor.position.done < self._startup_steps:
             if not await self._migrate_page(store, cursor):
@@ -445,6 +445,10 @@ class Migrations:
             # A large batch of records that customers keep changing might never commit.
             cursor.page_size = max(cursor.page_size // 2, 1)
         return result.succeeded
+
+
+def _approvals(releases: Sequence[Release]) -> _Batch:
+    return _Batch([kvstore.Put(release.approval_key, b"") for release in releases])
 
 
 async def _require_space(store: kvstore.Client) -> None:

@@ -13,6 +13,6 @@ GATED: Final[dict[str, Release]] = {}
 HARMLESS: Final[dict[str, str]] = {
     "event.store.alarm": "3.1.0 acknowledges and ignores unknown events. The owner gets no email, as before.",
     "key.orders/shop/store-alarm/": "3.1.0 never reads these records, which only trigger an email to the owner.",
-    "key.*migration/approved/": "Only `finish-upgrade` writes it, in the commit that makes 3.1.0 stop itself.",
+    "key.*migration/approved/": "It is written only together with a position that makes 3.1.0 stop itself.",
     "pages.visitor.cookie.Memory.cart_copy": "3.1.0 drops this copy, and the next read of the cart restores it.",
 }

@@ -141,6 +141,7 @@ def test_shop_takes_its_quota_from_the_settings_and_upgrades_when_full(tmp_path:
     async def fill() -> None:
         async with kvstore.connect(store.url(ADMIN)) as client:
             assert await MIGRATIONS.state(client) is UpgradeState.FINISHED
+            await client.delete(RELEASE_3_2.approval_key)
             await client.put(MIGRATIONS.position_key, encode(Position(RELEASE_3_2.number - 1)))
             await fill_store(client)
 

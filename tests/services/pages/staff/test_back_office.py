@@ -143,6 +143,7 @@ async def test_only_admins_can_change_an_account(pages: Pages) -> None:
 async def test_overview_shows_unfinished_upgrade(pages: Pages) -> None:
     staff = await pages.staff()
     assert "The upgrade" not in (await staff.open("/staff")).text()
+    await pages.store.delete(RELEASE_3_2.approval_key)
     await pages.store.put(MIGRATIONS.position_key, encode(Position(RELEASE_3_2.number - 1)))
     notice = (await staff.open("/staff")).text("#upgrade")
     assert "services users finish-upgrade" in notice
