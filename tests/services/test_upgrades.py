@@ -220,6 +220,13 @@ async def test_shop_that_started_finished_recovers_from_damaged_position(store: 
         await until(partial(is_finished, version, store), PATIENCE_S, "the position to recover")
 
 
+async def test_finish_does_not_report_success_on_wrong_cluster(store: kvstore.Client) -> None:
+    await put_old_shop(store)
+    with pytest.raises(kvstore.StartupError, match="users service has not started"):
+        await finish(USER_MIGRATIONS, store)
+    assert await store.get(USER_MIGRATIONS.position_key) is None
+
+
 async def test_orders_are_converted_when_placed_or_changed(
     paid_shop: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -241,6 +241,10 @@ class Migrations:
 
         Return the number of damaged records that remain unconverted.
         """
+        if await store.get(self.position_key) is None:  # `run` would take the wrong cluster for a new shop
+            raise kvstore.StartupError(
+                f"the {self.service} service has not started on this store: check the store's URL, or start the service"
+            )
         await self.run(store)
         await self.approve(store)
         cursor = await self._read_cursor(store)
