@@ -131,7 +131,7 @@ def measure(system: SaleSystem, run: Run, demand: Demand, directory: Path, log: 
                 backlog = None
                 if run.has_documents and isinstance(system, SupportsDocuments):
                     backlog = await stack.enter_async_context(system.backlog())
-                return await _Load(setup, provider.port, run, demand, log, backlog).run(cpu_seconds)
+                return await Load(setup, provider.port, run, demand, log, backlog).run(cpu_seconds)
 
         try:
             measurement, sales = uvloop.run(load())
@@ -145,7 +145,7 @@ def measure(system: SaleSystem, run: Run, demand: Demand, directory: Path, log: 
         return measurement
 
 
-class _Load:
+class Load:
     def __init__(
         self,
         setup: Setup,
@@ -162,7 +162,7 @@ class _Load:
         self._provider = ConnectionPool(provider_port, 1)
         self._provider_auth = provider_auth(setup)
         orders: Iterator[Order] = itertools.islice(itertools.cycle(demand.orders), run.sales or None)
-        self._buyers = Buyers(
+        self.buyers = Buyers(
             self._shop,
             setup.ring,
             orders,
@@ -173,7 +173,7 @@ class _Load:
             has_contact=run.has_documents,
         )
         for order in demand.orders:  # sign the tokens before the measurement starts
-            self._buyers.authorization(order.customer)
+            self.buyers.authorization(order.customer)
         self._tasks: list[asyncio.Task[None]] = []
         self._failures: list[BaseException] = []
         self._webhooks = WebhookCounts(0)
@@ -201,7 +201,7 @@ class _Load:
         busy_s, elapsed_s, sales = (
             machine.busy_seconds() - busy_before,
             time.monotonic() - started_at,
-            self._buyers.paid_count,
+            self.buyers.paid_count,
         )
         if self._webhooks.delivered < sales:
             raise BenchError(f"the shop accepted only {self._webhooks.delivered:,} webhooks for {sales:,} sales")
@@ -209,13 +209,13 @@ class _Load:
         backlog_name = "webhooks and documents" if self._run.has_documents else "webhooks"
         self._log(
             f"{sales:,} sales in {elapsed_s:.1f} s on {sum(total_cpu.values()) / elapsed_s:.2f} cores; per sale, "
-            f"{self._buyers.read_count / sales:.2f} reads and {self._webhooks.delivered / sales:.2f} webhooks; "
+            f"{self.buyers.read_count / sales:.2f} reads and {self._webhooks.delivered / sales:.2f} webhooks; "
             f"retried: {', '.join(f'{count:,} ({reason})' for reason, count in retries.items()) or 'nothing'}; "
             f"buyers waited for {backlog_name} {self._paused_ticks / self._ticks:.0%} of the time"
         )
         operations, seconds, window_cpu = window or (sales, elapsed_s, total_cpu)
         cpu_s, sale_count = (window_cpu, operations) if self._run.retention_s else (total_cpu, sales)
-        latencies_s = sorted(self._buyers.latencies_s[-operations:])
+        latencies_s = sorted(self.buyers.latencies_s[-operations:])
         return Measurement(
             system="",
             workload=WORKLOAD,
@@ -231,13 +231,13 @@ class _Load:
 
     async def _buy(self) -> None:
         try:
-            await self._buyers.buy()
+            await self.buyers.buy()
         except Exception as error:  # `_monitor_until` raises the first one
             self._failures.append(error)
 
     async def _measure_window(self, cpu_seconds: Callable[[], dict[str, float]]) -> tuple[int, float, dict[str, float]]:
         """Warm up, measure the window, and stop new sales. Return (sales, seconds, CPU seconds by role)."""
-        run, buyers = self._run, self._buyers
+        run, buyers = self._run, self.buyers
         # All buyers start together, and take about two sales each to drift apart.
         warmup_end_s = time.monotonic() + run.warmup_s
         await self._monitor_until(lambda: time.monotonic() >= warmup_end_s and buyers.paid_count >= 2 * run.buyers)
@@ -267,12 +267,12 @@ class _Load:
             # Each sale in flight normally accounts for one webhook and three backlog items.
             if self._webhooks.waiting > self._run.buyers or self._backlog > 3 * self._run.buyers:
                 self._paused_ticks += 1
-                self._buyers.may_order.clear()
+                self.buyers.may_order.clear()
             else:
-                self._buyers.may_order.set()
+                self.buyers.may_order.set()
             if is_done():
                 return
-            now_s, paid = time.monotonic(), self._buyers.paid_count
+            now_s, paid = time.monotonic(), self.buyers.paid_count
             if progress != (paid, self._webhooks.delivered):
                 progress, last_progress_at = (paid, self._webhooks.delivered), now_s
             elif now_s > last_progress_at + _STALL_TIMEOUT_S:

@@ -41,14 +41,45 @@ async def restore_orders(shop: Shop, simulation: Simulation, provider: ProviderC
         admin, "/v1/products/{}/stock", sku, body={"delta": _LOST_ORDER_COUNT + 2, "reason": "for the restore"}
     )
     shipped_id, unshipped_id = await _place_paid_order(guest, sku), await _place_paid_order(customer, sku)
-    cluster = shop.clusters[Service.ORDERS]
-    await _run_kvstore("backup", str(file), "--endpoints", cluster.endpoints)
+    await back_up_orders(shop, file)
 
     await _command(admin, _ORDER_PATH + "/shipments", shipped_id, body={})
     await _command(admin, _ORDER_PATH + "/shipments/1/deliver", shipped_id)
     await _command(guest, _ORDER_PATH + "/erase-contact", shipped_id)
     lost_ids = {await _place_paid_order(customer, sku) for _ in range(_LOST_ORDER_COUNT)}
 
+    await restore_cluster(shop, file)
+
+    with suppress(Refused):
+        await _command(admin, _ORDER_PATH + "/shipments", unshipped_id, body={}, allowed=("order_held",))
+        raise Violation("an order was shipped before the restore was confirmed", str(unshipped_id))
+
+    async def is_erased() -> bool:
+        return (await _get(admin, _ORDER_PATH + "/details", shipped_id))["contact"] is None
+
+    with checking("the shop did not catch up after the restore"):
+        unknown_payments = await refund_lost_payments(admin, provider)
+        await until(is_erased, _TIMEOUT_S, "the guest to be erased again", poll_s=0.5)
+    if {payment["order_id"] for payment in unknown_payments} != lost_ids:
+        raise Violation(
+            "the unknown payments do not match the lost orders", f"got {unknown_payments}, expected {lost_ids}"
+        )
+    await _command(admin, _ORDER_PATH + "/shipments", shipped_id, body={"has_left": True})
+    await confirm_restore(admin)
+    await _command(admin, _ORDER_PATH + "/shipments", unshipped_id, body={})
+    return {
+        "an older backup is restored, and an admin confirms it": 1,
+        "a payment lost in the restore is listed and refunded": len(unknown_payments),
+    }
+
+
+async def back_up_orders(shop: Shop, file: Path) -> None:
+    await _run_kvstore("backup", str(file), "--endpoints", shop.clusters[Service.ORDERS].endpoints)
+
+
+async def restore_cluster(shop: Shop, file: Path) -> None:
+    """Replace the order service's cluster with a backup, and wait for a leader. Raises `Violation`."""
+    cluster = shop.clusters[Service.ORDERS]
     shop.kill(*node_names(Service.ORDERS))
     for name, node in cluster.nodes.items():
         shutil.rmtree(node.data_dir)
@@ -59,33 +90,26 @@ async def restore_orders(shop: Shop, simulation: Simulation, provider: ProviderC
     with checking("the restored cluster did not start"):
         await shop.start(*node_names(Service.ORDERS))
 
-    with suppress(Refused):
-        await _command(admin, _ORDER_PATH + "/shipments", unshipped_id, body={}, allowed=("order_held",))
-        raise Violation("an order was shipped before the restore was confirmed", str(unshipped_id))
+
+async def refund_lost_payments(admin: Account, provider: ProviderControl) -> list[Any]:
+    """Wait until the shop has listed the payments that it does not know, refund them, and return them."""
 
     async def is_listed() -> bool:
         return bool((await _get(admin, "/v1/restore"))["are_payments_listed"])
 
-    async def is_erased() -> bool:
-        return (await _get(admin, _ORDER_PATH + "/details", shipped_id))["contact"] is None
-
-    with checking("the shop did not catch up after the restore"):
-        await until(is_listed, _TIMEOUT_S, "the unknown payments to be listed", poll_s=0.5)
-        await until(is_erased, _TIMEOUT_S, "the guest to be erased again", poll_s=0.5)
-    unknown_payments = (await _get(admin, "/v1/unknown-payments"))["data"]
-    if {payment["order_id"] for payment in unknown_payments} != lost_ids:
-        raise Violation(
-            "the unknown payments do not match the lost orders", f"got {unknown_payments}, expected {lost_ids}"
-        )
-    for payment in unknown_payments:
+    await until(is_listed, _TIMEOUT_S, "the unknown payments to be listed", poll_s=0.5)
+    page = await _get(admin, "/v1/unknown-payments")
+    payments = list(page["data"])
+    while page["has_more"]:
+        page = await _get(admin, "/v1/unknown-payments?starting_after={}", page["next_cursor"])
+        payments += page["data"]
+    for payment in payments:
         await provider.refund_directly(payment["charge"])
-    await _command(admin, _ORDER_PATH + "/shipments", shipped_id, body={"has_left": True})
+    return payments
+
+
+async def confirm_restore(admin: Account) -> None:
     await _command(admin, "/v1/restore/confirm", body={"noticed_at": (await _get(admin, "/v1/restore"))["noticed_at"]})
-    await _command(admin, _ORDER_PATH + "/shipments", unshipped_id, body={})
-    return {
-        "an older backup is restored, and an admin confirms it": 1,
-        "a payment lost in the restore is listed and refunded": len(unknown_payments),
-    }
 
 
 async def _place_paid_order(buyer: Account, sku: str) -> int:
