@@ -187,6 +187,7 @@ class Load:
                 faults = msgspec.json.encode({"rates": {"slow": 1}, "slow_ms": self._run.provider_ms})
                 await self._provider.send(b"PUT /control/failures", self._provider_auth, faults)
             await self._shop.open()
+            earlier = await count_webhooks(self._provider, self._provider_auth)
             cpu_before, busy_before, started_at = cpu_seconds(), machine.busy_seconds(), time.monotonic()
             self._tasks = [asyncio.create_task(self._buy()) for _ in range(self._run.buyers)]
             try:
@@ -203,13 +204,14 @@ class Load:
             time.monotonic() - started_at,
             self.buyers.paid_count,
         )
-        if self._webhooks.delivered < sales:
-            raise BenchError(f"the shop accepted only {self._webhooks.delivered:,} webhooks for {sales:,} sales")
-        retries = self._shop.retries + Counter(webhook=self._webhooks.failed_attempts)
+        delivered = self._webhooks.delivered - earlier.delivered
+        if delivered < sales:
+            raise BenchError(f"the shop accepted only {delivered:,} webhooks for {sales:,} sales")
+        retries = self._shop.retries + Counter(webhook=self._webhooks.failed_attempts - earlier.failed_attempts)
         backlog_name = "webhooks and documents" if self._run.has_documents else "webhooks"
         self._log(
             f"{sales:,} sales in {elapsed_s:.1f} s on {sum(total_cpu.values()) / elapsed_s:.2f} cores; per sale, "
-            f"{self.buyers.read_count / sales:.2f} reads and {self._webhooks.delivered / sales:.2f} webhooks; "
+            f"{self.buyers.read_count / sales:.2f} reads and {delivered / sales:.2f} webhooks; "
             f"retried: {', '.join(f'{count:,} ({reason})' for reason, count in retries.items()) or 'nothing'}; "
             f"buyers waited for {backlog_name} {self._paused_ticks / self._ticks:.0%} of the time"
         )

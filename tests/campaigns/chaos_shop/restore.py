@@ -41,7 +41,7 @@ async def restore_orders(shop: Shop, simulation: Simulation, provider: ProviderC
         admin, "/v1/products/{}/stock", sku, body={"delta": _LOST_ORDER_COUNT + 2, "reason": "for the restore"}
     )
     shipped_id, unshipped_id = await _place_paid_order(guest, sku), await _place_paid_order(customer, sku)
-    await back_up_orders(shop, file)
+    await _run_kvstore("backup", str(file), "--endpoints", shop.clusters[Service.ORDERS].endpoints)
 
     await _command(admin, _ORDER_PATH + "/shipments", shipped_id, body={})
     await _command(admin, _ORDER_PATH + "/shipments/1/deliver", shipped_id)
@@ -71,10 +71,6 @@ async def restore_orders(shop: Shop, simulation: Simulation, provider: ProviderC
         "an older backup is restored, and an admin confirms it": 1,
         "a payment lost in the restore is listed and refunded": len(unknown_payments),
     }
-
-
-async def back_up_orders(shop: Shop, file: Path) -> None:
-    await _run_kvstore("backup", str(file), "--endpoints", shop.clusters[Service.ORDERS].endpoints)
 
 
 async def restore_cluster(shop: Shop, file: Path) -> None:
