@@ -58,11 +58,13 @@ GROUPS: Final = {
             " && echo 'Version: 1.0.0' > build/previous/1.0.0/kvstore-1.0.0.dist-info/METADATA"
             " && git archive 8a969bc6 kvstore tests | tar -x -C build/previous/2.0.0"
             " && git archive 654e01d6 kvstore tests | tar -x -C build/previous/3.0.0"
-            " && mkdir build/previous/3.1.0 && git archive 5de97221 kvstore tests | tar -x -C build/previous/3.1.0"
+            " && mkdir build/previous/3.1.0"
+            " && git archive 5de97221 kvstore services demo bench tests | tar -x -C build/previous/3.1.0"
             ' && export KVSTORE_3_0_0="$PWD/build/previous/3.0.0" KVSTORE_3_1_0="$PWD/build/previous/3.1.0"'
             ' && KVSTORE_PREVIOUS="$PWD/build/previous/1.0.0" KVSTORE_2_0_0="$PWD/build/previous/2.0.0"'
-            f" {_PYTEST} tests/cluster/test_earlier_release.py tests/cluster/test_upgrade.py",
-            4,
+            f" {_PYTEST} tests/cluster/test_earlier_release.py tests/cluster/test_upgrade.py"
+            f" && {_RUN}.upgrade --seed {{seed}}",
+            11,
         ),
         Campaign(
             "watches", f"WATCHES={{size}} {_PYTEST} tests/cluster/clients/test_many_watches.py", 2, 10_000, "watches"

@@ -1,0 +1,160 @@
+"""Guests, customers and staff who use the pages. Any error page ends the campaign, with one exception.
+
+The pages of 3.1.0 do not retry a call whose connection was closed. Those errors are counted, and the visitor resubmits
+the form or reloads the page.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+import itertools
+import uuid
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
+from typing import Final
+
+import kvstore
+from bench.sale.connections import Connection, client_address
+from bench.visit.browser import Browser
+from demo.shoppers.accounts import ADDRESS
+from services.admin.audit.orders.orders import ORDERS
+from services.orders.records.orders import decode_order
+from services.shared.emails.rendering import SHOP_URL
+from tests.campaigns.runner import run_concurrently
+from tests.campaigns.upgrade.deployment import PREVIOUS, Deployment
+from tests.support.patience import PATIENCE_S
+
+SKU: Final = "teapot"  # only these visitors buy it, which identifies their orders
+CHECKOUT: Final = "POST /checkout"
+_PUBLIC_PORT: Final = int(SHOP_URL.rpartition(":")[2])  # appears only in headers
+_GUESTS: Final = 2
+_PAUSE_S: Final = 0.5  # between purchases, which leaves enough of two cores for restarts
+_STAFF_PAGES: Final = ("/staff", "/staff/orders", "/staff/products", "/staff/customers", "/staff/jobs")
+_UNAVAILABLE_TEXT: Final = b"temporarily unavailable"  # also shown with status 200, if only part of a page is missing
+_LOST_CONNECTION_LOG: Final = b"a service is unavailable"
+
+
+class _MissingRetry(Exception):
+    """The pages of 3.1.0 showed an error because they lost a connection to a service."""
+
+
+class Visitor(Browser):
+    """A browser that sends each request to a random replica, so that cookies, forms and styles cross releases."""
+
+    def __init__(self, deployment: Deployment, number: int, missing_retries: Counter[str]) -> None:
+        self._address = client_address(number)
+        super().__init__(Connection(), _PUBLIC_PORT, self._address, {}, defaultdict(list))
+        self._deployment = deployment
+        self._missing_retries = missing_retries
+
+    async def open(self, kind: str, path: str, form: bytes | None = None) -> None:
+        self._cache.clear()  # fetch the stylesheet of every page
+        try:
+            await super().open(kind, path, form)
+        except _MissingRetry:
+            if b">Resubmit<" in self.page:
+                await self.press(kind, "Resubmit")
+            else:
+                await self.open(kind, self.path)
+
+    async def _request(self, path: str, accept: str, form: bytes | None) -> tuple[int, bytes, bytes]:
+        replica = self._deployment.choose_replica("pages")
+        release = replica.release
+        log_path = replica.process.log_path
+        log_offset = log_path.stat().st_size
+        self._connection = Connection(self._address)
+        with closing(self._connection):
+            await self._connection.open(replica.proxy_port)
+            status, head, body = await super()._request(path, accept, form)
+        page = gzip.decompress(body) if b"\r\ncontent-encoding: gzip" in head.lower() else body
+        is_unavailable = _UNAVAILABLE_TEXT in page
+        if status < 400 and not is_unavailable:
+            return status, head, body
+        self.path = path
+        self.page = page
+        if release == PREVIOUS and is_unavailable and _LOST_CONNECTION_LOG in log_path.read_bytes()[log_offset:]:
+            self._missing_retries[f"{'GET' if form is None else 'POST'} {path.partition('?')[0]}"] += 1
+            raise _MissingRetry
+        raise self._failure(f"showed an error with status {status} on {replica.name} of {release.name}")
+
+
+class Visitors:
+    """All visitors. `orders` has the page of each purchase, and `missing_retries` counts 3.1.0's errors by request."""
+
+    def __init__(self, deployment: Deployment) -> None:
+        self.orders: list[str] = []
+        self.missing_retries = Counter[str]()
+        self.is_open = False
+        self._deployment = deployment
+        self._numbers = itertools.count()
+
+    @asynccontextmanager
+    async def checking_orders(self, store: kvstore.Client) -> AsyncIterator[None]:
+        """Check that each purchase in the block creates exactly one order."""
+        self.orders.clear()
+        earlier = await _stored_purchases(store)
+        yield
+        created = await _stored_purchases(store) - earlier
+        assert self.orders, "nobody bought anything"
+        assert sorted(created) == sorted(self.orders), f"{len(self.orders)} purchases created {len(created)} orders"
+
+    def new_guest(self) -> Visitor:
+        return Visitor(self._deployment, next(self._numbers), self.missing_retries)
+
+    async def sign_in(self, email: str, password: str) -> Visitor:
+        visitor = self.new_guest()
+        await visitor.open("sign in", "/sign-in")
+        await visitor.press("sign in", "Sign in", {"email": email, "password": password})
+        return visitor
+
+    async def run(self, customers: list[Visitor], staff: Visitor) -> None:
+        """Buy and use the back office while `is_open` is set. Raises BenchError."""
+        guests = [self._buy_as_guests() for _ in range(_GUESTS)]
+        await run_concurrently(*guests, *map(self._buy_as_customer, customers), self._use_back_office(staff))
+
+    async def _buy_as_guests(self) -> None:
+        while self.is_open:
+            guest = self.new_guest()
+            await self.open_checkout(guest)
+            await self.pay(guest)
+            await asyncio.sleep(_PAUSE_S)
+
+    async def _buy_as_customer(self, customer: Visitor) -> None:
+        while self.is_open:
+            await customer.open("account", "/account")
+            assert customer.path == "/account", "a customer was signed out"
+            await self.open_checkout(customer)
+            await self.pay(customer)
+            await asyncio.sleep(_PAUSE_S)
+
+    async def _use_back_office(self, staff: Visitor) -> None:
+        while self.is_open:
+            for path in (*_STAFF_PAGES, *(f"/staff{order}" for order in self.orders[-1:])):
+                await staff.open("back office", path)
+                assert staff.path == path, f"staff were redirected from {path} to {staff.path}"
+            await asyncio.sleep(_PAUSE_S)
+
+    async def open_checkout(self, visitor: Visitor) -> None:
+        await visitor.open("search", f"/products?q={SKU}")
+        await visitor.open("product", f"/products/{SKU}")
+        await visitor.press("cart", "Add to cart")
+        await visitor.open("cart", "/cart")
+        await visitor.press("checkout", "Go to checkout", {"country": ADDRESS["country"]})
+
+    async def pay(self, visitor: Visitor) -> None:
+        """Submit the open checkout form, and wait until the order's page shows the payment."""
+        await visitor.press("pay", "Order and pay", {**ADDRESS, "email": f"{uuid.uuid4().hex}@example.com"})
+        async with asyncio.timeout(PATIENCE_S):
+            while b"<dt>Paid</dt>" not in visitor.page:
+                visitor.expect(b'role="alert"', is_shown=False)
+                await asyncio.sleep(_PAUSE_S)
+                await visitor.open("order", visitor.path)
+        self.orders.append(visitor.path.partition("?")[0])
+
+
+async def _stored_purchases(store: kvstore.Client) -> set[str]:
+    """Return the page of every order for `SKU` in the store."""
+    orders = [decode_order(record.value) async for record in store.scan(prefix=ORDERS)]
+    return {f"/orders/{order.id}" for order in orders if order.lines[0].sku.lower() == SKU}
