@@ -192,6 +192,7 @@ services:
     healthcheck:
       test: [CMD, curl, --fail, --silent, "http://localhost:8001/readyz?exclude=writes"]
       interval: 10s
+      start_period: 30s
   orders:
     <<: *service
     image: ${ORDERS_IMAGE:-kvstore}
@@ -233,6 +234,7 @@ services:
     healthcheck:
       test: [CMD, curl, --fail, --silent, "http://localhost:8004/readyz"]
       interval: 10s
+      start_period: 30s
   pages:
     <<: *service
     image: ${PAGES_IMAGE:-kvstore}
@@ -252,6 +254,7 @@ services:
     healthcheck:
       test: [CMD, curl, --fail, --silent, "http://localhost:8000/readyz?exclude=orders"]
       interval: 10s
+      start_period: 30s
 
   proxy:
     # Before 1.29.8, compressed HTTP/2 headers can exhaust the memory (CVE-2026-49975).

@@ -8,6 +8,9 @@ metadata:
   name: orders
 spec:
   replicas: 2
+  # Keep each old pod until its replacement is ready. By default, a quarter of them would stop first.
+  strategy:
+    rollingUpdate: {maxUnavailable: 0}
   selector:
     matchLabels: {app: orders}
   template:

@@ -7,6 +7,9 @@ metadata:
   name: worker
 spec:
   replicas: 2
+  # Keep each old pod until its replacement is ready. By default, a quarter of them would stop first.
+  strategy:
+    rollingUpdate: {maxUnavailable: 0}
   selector:
     matchLabels: {app: worker}
   template:
