@@ -1,134 +1,28 @@
 from __future__ import annotations
 
-import json
 import os
-import re
 import signal
 import sys
-import time
 from pathlib import Path
 from typing import Final
 
-from tests.campaigns.containers.hosts import CONTROLLERS, Terminal, docker, kubernetes, prepare
-from tests.campaigns.containers.visitors import PASSWORD, Visitors
-from tests.campaigns.drill.servers import DEPLOY_GUIDE, code_blocks
+import click
+
+from tests.campaigns.containers.hosts import CONTROLLERS, prepare
+from tests.campaigns.containers.install import install
+from tests.campaigns.containers.upgrade import upgrade_compose, upgrade_kubernetes
 from tests.campaigns.verify import NOT_RUN
 
-_SERVICES: Final = ("users", "orders", "worker", "pages")
-_INCREMENT_COMMAND: Final = (
-    "python -c \"import redis; print('count', redis.from_url('rediss://jobs:$SECRET@{}:6379',"
-    " ssl_ca_certs='/certs/ca.pem').incr('count'))\""
-)
+_SCENARIOS: Final = {"install": install, "upgrade-compose": upgrade_compose, "upgrade-kubernetes": upgrade_kubernetes}
 
 
-def log(text: str) -> None:
-    print(time.strftime("%T"), text, flush=True)
-
-
-def open_shop(terminal: Terminal, create_admin: str, visitors: Visitors, users_exec: str, mail_dir: str) -> None:
-    """Create the admin, pay for an order and check an email. `users_exec` runs a command in the user service."""
-    terminal.run(f"{create_admin.strip()} --password-stdin <<< {PASSWORD}")
-    visitors.pay_for_first_order(*code_blocks("The first order"))
-    visitors.check_internal_paths_are_hidden()
-    visitors.register()
-    visitors.request_password_reset()
-    terminal.run(f"eventually {users_exec} grep -r {visitors.url}/ {mail_dir}")
-    log(f"paid for an order at {visitors.url}; emails link to that address")
-
-
-def run_compose(terminal: Terminal) -> None:
-    start, create_admin, add_redis_key, upgrade = code_blocks("Containers")
-
-    def start_times(exclude: str = "") -> set[str]:
-        lines = terminal.run("docker inspect --format '{{.Name}} {{.State.StartedAt}}' $(dc ps --quiet)").splitlines()
-        return {line for line in lines if not line.startswith(f"/shop-{exclude}-")}
-
-    output = terminal.run(start)
-    assert not re.search(r"Pulling|pull access denied", output), output
-    assert set(terminal.run("docker inspect --format '{{.RestartCount}}' $(dc ps --all --quiet)").split()) == {"0"}
-    log("Compose started without pulling an image or crashing")
-    visitors = Visitors("localhost", 8443)
-    open_shop(terminal, create_admin, visitors, "dc exec users", "/data/mail")
-
-    terminal.run(f"SECRET=$({add_redis_key.strip()} --output json | jq -r .secret)")
-    for count, gateway in enumerate(("redis", "redis-standby"), 1):
-        assert f"count {count}" in terminal.run(f"dc run --rm access {_INCREMENT_COMMAND.format(gateway)}")
-    terminal.run("curl --fail --silent --insecure https://localhost:7400/")
-
-    changes = [(name, f"dc restart {name}") for name in (*_SERVICES, "n1")]
-    changes += [("worker", "dc up --detach --no-deps --scale worker=2 worker"), ("users", upgrade)]
-    with visitors.buying():
-        for name, command in changes:
-            all_start_times, other_start_times = start_times(), start_times(exclude=name)
-            terminal.run(command)
-            assert start_times() != all_start_times, command
-            assert start_times(exclude=name) == other_start_times, command
-    terminal.run("dc exec backup kvstore backup --check /data/store; dc down --volumes")
-    log(f"Compose: {len(visitors.orders)} orders during restarts, none lost, {len(visitors.failures)} retries")
-
-
-def run_kubernetes(terminal: Terminal) -> None:
-    def restart_counts(exclude: str = "") -> dict[str, int]:
-        items = json.loads(terminal.run(f"k get pods --selector 'app!={exclude}' --output json"))["items"]
-        return {pod["metadata"]["uid"]: pod["status"]["containerStatuses"][0]["restartCount"] for pod in items}
-
-    def roll_out(kind: str, name: str, command: str, replicas: int) -> None:
-        others = restart_counts(exclude=name)
-        terminal.run(f"""{command}
-            k rollout status {kind}/{name} --timeout 10m
-            is_settled() {{ test "$(k get pods --selector app={name} --output name | wc -l)" = {replicas}; }}
-            eventually is_settled
-            k wait --for condition=Ready pods --selector app={name} --timeout 5m""")
-        assert restart_counts(exclude=name) == others, command
-
-    terminal.run(*code_blocks("Start the store"))
-    terminal.run("openssl req -x509 -newkey rsa:2048 -nodes -keyout proxy.key -out proxy.pem -subj /CN=$DOMAIN")
-    start, create_admin = code_blocks("Start the shop")
-    terminal.run(start)
-    add_redis, switch = code_blocks("Redis gateways")
-    (secret,) = re.findall(r"jobs:(.*?)@", terminal.run(add_redis))
-    assert set(restart_counts().values()) == {0}
-    pods = json.loads(terminal.run("k get pods --output json"))["items"]
-    assert all(pod["spec"]["securityContext"]["runAsNonRoot"] for pod in pods)
-    requests = [pod["spec"]["containers"][0]["resources"]["requests"]["cpu"] for pod in pods]
-    cpus = sum(int(request[:-1]) if request.endswith("m") else 1000 * int(request) for request in requests) / 1000
-    assert f"{cpus} CPUs" in DEPLOY_GUIDE.read_text()
-    log(f"Kubernetes started {len(pods)} pods requesting {cpus} CPUs; none crashed")
-
-    visitors = Visitors("shop.example", 443)
-    terminal.run("in_users() { for pod in $(k get pods -l app=users -o name); do k exec $pod -- $@ && return; done; }")
-    open_shop(terminal, create_admin, visitors, "in_users", "/tmp/mail")
-    increment = f"SECRET={secret}; k exec deployment/console -- {_INCREMENT_COMMAND.format('redis')}"
-    assert "count 1" in terminal.run(increment)
-    terminal.run(f"{switch}k scale deployment/redis --replicas 0; k wait --for delete pods -l role=active --timeout 5m")
-    assert "count 2" in terminal.run(increment)
-
-    with visitors.buying():
-        for name in _SERVICES:
-            roll_out("deployment", name, f"k scale deployment/{name} --replicas 3", 3)
-            roll_out("deployment", name, f"k scale deployment/{name} --replicas 2", 2)
-            roll_out("deployment", name, f"k rollout restart deployment/{name}", 2)
-            log(f"scaled and restarted {name} without affecting other pods")
-        roll_out("statefulset", "kvstore", *code_blocks("Replace a lost disk"), 3)
-        assert "3 of 3" in terminal.run("kvstore health")
-        leader = terminal.run("kvstore status --output json | jq -r '.[0].status.leader'")
-        roll_out("statefulset", "kvstore", f"k delete pod {leader}", 3)
-        roll_out("statefulset", "kvstore", "k rollout restart statefulset/kvstore", 3)
-        log("the store survived a lost disk, a deleted leader and a rolling restart")
-    assert not visitors.failures, "\n".join(visitors.failures)
-    terminal.run("k exec backup-0 -- kvstore backup --check /data/store")
-    log(f"Kubernetes: {len(visitors.orders)} orders, none lost, no failed requests")
-
-
-def main() -> None:
-    prepare()
-    settings, build = code_blocks("Kubernetes")
-    with docker() as terminal:
-        run_compose(terminal)
-        terminal.run(settings + build.replace("docker push", "docker save --output /cache/run/images.tar pause:1"))
-    with kubernetes() as terminal:
-        terminal.run(settings)
-        run_kubernetes(terminal)
+@click.command()
+@click.argument("scenarios", nargs=-1, type=click.Choice(list(_SCENARIOS)))
+def main(scenarios: tuple[str, ...]) -> None:
+    """Run these scenarios, or all of them, each on new hosts."""
+    for name in scenarios or _SCENARIOS:
+        prepare()
+        _SCENARIOS[name]()
 
 
 if __name__ == "__main__":

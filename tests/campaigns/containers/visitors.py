@@ -72,30 +72,37 @@ class Visitors:
             assert time.monotonic() < deadline_s, self.failures[-1]
             time.sleep(0.5)
 
-    def pay_for_first_order(self, products_csv: str) -> None:
-        """Follow "The first order" from deploy.md in a browser."""
+    @contextmanager
+    def _browser_windows(self, count: int) -> Iterator[list[Person]]:
+        """Yield people who share no cookies."""
         expect.set_options(timeout=PATIENCE_S * 1000)
-        self.call("pages", "GET", "/readyz")
         options = ["--host-resolver-rules=MAP * 127.0.0.1"]
         with (
             sync_playwright() as driver,
             driver.chromium.launch(executable_path=find_chromium(), args=options) as browser,
         ):
-            owner, customer = (
-                Person(browser.new_page(base_url=self.url, locale="en-GB", ignore_https_errors=True)) for _ in range(2)
-            )
-            for person in (owner, customer):
-                person.page.set_default_timeout(PATIENCE_S * 1000)
+            pages = [
+                browser.new_page(base_url=self.url, locale="en-GB", ignore_https_errors=True) for _ in range(count)
+            ]
+            for page in pages:
+                page.set_default_timeout(PATIENCE_S * 1000)
+            yield [Person(page) for page in pages]
+
+    @contextmanager
+    def checking_out(self) -> Iterator[None]:
+        """Fill in a guest's checkout form before the block, and submit it afterwards."""
+        with self._browser_windows(1) as (guest,):
+            _fill_in_checkout(guest)
+            yield
+            _submit_checkout(guest)
+
+    def pay_for_first_order(self, products_csv: str) -> None:
+        """Follow "The first order" from deploy.md in a browser."""
+        self.call("pages", "GET", "/readyz")
+        with self._browser_windows(2) as (owner, customer):
             _open_shop(owner, products_csv)
-            customer.page.goto("/")
-            customer.press(re.compile("Cup"))
-            customer.press("Add to cart")
-            customer.press("Go to checkout")
-            customer.page.get_by_label("Country").first.select_option("DE")
-            address = {"Full name": "Ada", "Street": "Gartenweg 12", "Postal code": "10115", "City": "Berlin"}
-            customer.type({"Email": "ada@example.com", **address})
-            customer.press(re.compile("Order and pay"))
-            customer.wait_for_text("main", "IBAN DE00")
+            _fill_in_checkout(customer)
+            _submit_checkout(customer)
             owner.page.goto("/staff/orders")
             owner.page.locator("main a[href^='/staff/orders/']").first.click()
             form = owner.expand("Mark as paid")
@@ -151,6 +158,21 @@ class Visitors:
         assert len(set(self.orders)) == len(self.orders)
         for order in self.orders:
             self.call("orders", "GET", f"/v1/orders/{order}", token=self._token("access"))
+
+
+def _fill_in_checkout(customer: Person) -> None:
+    customer.page.goto("/")
+    customer.press(re.compile("Cup"))
+    customer.press("Add to cart")
+    customer.press("Go to checkout")
+    customer.page.get_by_label("Country").first.select_option("DE")
+    address = {"Full name": "Ada", "Street": "Gartenweg 12", "Postal code": "10115", "City": "Berlin"}
+    customer.type({"Email": f"ada-{secrets.token_hex(4)}@example.com", **address})
+
+
+def _submit_checkout(customer: Person) -> None:
+    customer.press(re.compile("Order and pay"))
+    customer.wait_for_text("main", "IBAN DE00")
 
 
 def _open_shop(owner: Person, products_csv: str) -> None:

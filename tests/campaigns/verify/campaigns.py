@@ -115,7 +115,7 @@ GROUPS: Final = {
             needs=("debootstrap", "systemd-nspawn", "slirp4netns", "chromium"), skip_reason="requires root",
         ),
         Campaign(
-            "containers", f"{_RUN}.containers", 20, skip_reason="requires root and cgroup v1",
+            "containers", f"{_RUN}.containers", 40, skip_reason="requires root and cgroup v1",
             needs=("mmdebstrap", "micromamba", "slirp4netns", "chromium", "age-keygen", "jq", "openssl"),
         ),
     ),
