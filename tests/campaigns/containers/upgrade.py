@@ -102,7 +102,7 @@ def upgrade_kubernetes() -> None:
     with kubernetes() as terminal:
         terminal.run(f"{settings}cd ../previous; export PYTHONPATH=$PWD")
         visitors = start_on_kubernetes(terminal)
-        terminal.run("kill $(jobs -p); wait")  # the port forwarding
+        terminal.run("kill $(pgrep --parent $!); wait")  # the port forwarding, which `k` runs in a subshell
         terminal.run("cp -a ca ../checkout; cd ../checkout; export PYTHONPATH=$PWD")
         _follow_procedure(terminal, visitors, blocks, lambda: _pod_images(terminal, *SERVICES), new_image)
         assert _pod_images(terminal, "kvstore", "backup", "console") == {new_image}
