@@ -1,6 +1,8 @@
 # Starts Docker on a host, and builds substitutes for the three images that normally come from a registry.
 echo "nameserver 10.0.2.3" > /etc/resolv.conf  # slirp4netns's resolver
 mount --mkdir -t tmpfs tmpfs /cache/docker/volumes  # on the shared disk, building images would stall the store
+# Each new container would add a link-local address to this host, which makes Chromium abort its requests.
+sysctl --ignore net.ipv6.conf.default.disable_ipv6=1
 daemon dockerd --data-root /cache/docker
 eventually docker info
 

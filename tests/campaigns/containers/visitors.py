@@ -94,6 +94,7 @@ class Visitors:
         with self._browser_windows(1) as (guest,):
             _fill_in_checkout(guest)
             yield
+            self.call("pages", "GET", "/readyz")  # Compose does not wait for the proxy
             _submit_checkout(guest)
 
     def pay_for_first_order(self, products_csv: str) -> None:
