@@ -20,6 +20,7 @@ from __future__ import annotations
 import math
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping
+from functools import partial
 
 import msgspec
 
@@ -80,6 +81,7 @@ class DivergenceDetector:
         self._name = roster.own.name
         self._directory = directory
         self._flusher = flusher
+        flusher.after_flush = None  # any unsaved findings are about the previous state
         self._roster = roster
         self._transport = transport
         self._log = log
@@ -123,7 +125,7 @@ class DivergenceDetector:
         self._send_at = -math.inf
 
     def step(self, now: float, members: Configuration) -> None:
-        """Compare any new reports, and send this node's report if it is due. Raises OSError."""
+        """Compare any new reports, and send this node's report if it is due."""
         if now < self._send_at and not self._has_new_report:
             return
         self._has_new_report = False
@@ -209,8 +211,6 @@ class DivergenceDetector:
     def _on_findings_changed(self, previous: _Findings) -> None:
         findings = self._findings
         for peer, difference in sorted(findings.differences - previous.differences):
-            # Otherwise the replay after a crash could undo the difference, and with it acknowledged writes.
-            self._flusher.is_requested |= self._name in difference.suspects
             self._log.error(
                 "replicas differ",
                 alarm=REPLICAS_DIFFER,
@@ -219,7 +219,9 @@ class DivergenceDetector:
                 suspects=list(difference.suspects),
                 last_agreed_index=self._agreed_indexes.get(peer) if peer in findings.by_checksum else None,
             )
-        self._directory.write_note(_FINDINGS_NOTE, msgspec.json.encode(findings))
+        # Without the flush, the replay after a crash could undo a difference, and with it acknowledged writes.
+        self._flusher.is_requested = True
+        self._flusher.after_flush = partial(self._directory.write_note, _FINDINGS_NOTE, msgspec.json.encode(findings))
 
 
 def _majority(values: Mapping[str, object], voters: set[str], quorum: int) -> set[str]:

@@ -59,6 +59,7 @@ class StateFlusher:
         "_saved_members",
         "_threshold_fraction",
         "_wal",
+        "after_flush",
         "is_requested",
         "running",
         "started_at",
@@ -85,6 +86,7 @@ class StateFlusher:
         self.running = False
         self.started_at = math.inf  # when the running flush started, in monotonic seconds
         self.is_requested = False  # set to flush before the threshold is reached
+        self.after_flush: Callable[[], None] | None = None  # runs once, in the thread of the next flush
 
     def step(self, machine: StateMachine) -> None:
         """Start a flush if one is due, and drop retained entries that peers no longer need."""
@@ -100,11 +102,16 @@ class StateFlusher:
             self.is_requested = False
             self.running, self.started_at = True, self._env.clock.monotonic()
             applied = Checkpoint(machine.applied_index, machine.applied_term, machine.members)
-            self._env.scheduler.run_in_thread(partial(self._flush, machine, applied), self._on_flush_done)
+            self._env.scheduler.run_in_thread(
+                partial(self._flush, machine, applied, self.after_flush), self._on_flush_done
+            )
+            self.after_flush = None
 
-    def _flush(self, machine: StateMachine, applied: Checkpoint) -> int:
+    def _flush(self, machine: StateMachine, applied: Checkpoint, after_flush: Callable[[], None] | None) -> int:
         index = machine.flush()
         self._saved_members.save(applied)
+        if after_flush is not None:
+            after_flush()
         return index
 
     def _on_flush_done(self, index: int, error: BaseException | None) -> None:

@@ -37,7 +37,7 @@ _NUMBERED_NAME = re.compile(r"(?:state|checkpoint)-(\d{1,15})")
 
 
 class StateDirectory:
-    """Allocates paths for states and checkpoints. Only `remove_leftovers` may be called outside the event loop."""
+    """Allocates paths for states and checkpoints. Only `remove_leftovers` and `write_note` may run in a thread."""
 
     def __init__(self, files: Files, directory: str) -> None:
         self._files = files

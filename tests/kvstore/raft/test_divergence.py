@@ -136,6 +136,21 @@ def test_replay_after_a_crash_does_not_hide_a_difference() -> None:
     assert suspects(cluster) == "ab"
 
 
+def test_findings_are_saved_in_a_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On the loop, a stalled disk would freeze the node."""
+    cluster = start_cluster("ab")
+    cluster.machine("a")._image.checksum ^= 1
+    cluster.commit("disputed")
+    pending_work = []
+    monkeypatch.setattr(cluster.time, "run_in_thread", lambda work, _done: pending_work.append(work))
+    cluster.time.advance(DETECTION_S)
+    assert suspects(cluster) == "ab"
+    assert not cluster.disk("a").exists("/data/state/state-0/COMPARED")
+    for work in pending_work:
+        work()
+    assert cluster.disk("a").exists("/data/state/state-0/COMPARED")
+
+
 def test_later_majority_clears_the_correct_side() -> None:
     cluster = start_cluster()
     cluster.crash("b")

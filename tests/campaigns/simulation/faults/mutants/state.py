@@ -107,8 +107,8 @@ def compact_log_to_applied_index(patches: Patches) -> None:
         StateFlusher,
         "step",
         (
-            "self._on_flush_done)",
-            "lambda index, error: self._on_flush_done(machine.applied_index, error))",
+            "self._on_flush_done",
+            "lambda index, error: self._on_flush_done(machine.applied_index, error)",
         ),
     )
     patches.rewrite(
