@@ -104,7 +104,7 @@ def find_invocations(text: str) -> Iterator[tuple[list[str], set[str]]]:
 def resolve_commands(words: list[str]) -> list[click.Command]:
     """Return the commands that `words` may invoke. A shell variable can stand for several."""
     group: click.Group = exit_codes.cli if words[0] == "kvstore" else services
-    names = {"$START": ["serve", "join"], "$start": ["serve", "join"]}
+    names = {"$START": ["serve", "join"], "$start": ["serve", "join"], "$name": ["orders", "users"]}
     commands = []
     for name in names.get(words[1], [words[1]]):
         command = group.get_command(click.Context(group), name)

@@ -26,6 +26,9 @@ def random_value(kind: inspect.Type, rng: Random, depth: int = 0) -> Any:
             return tuple(random_value(kind.item_type, rng, depth + 1) for _ in range(size))
         case inspect.TupleType():
             return tuple(random_value(item, rng, depth) for item in kind.item_types)
+        case inspect.DictType():
+            keys = [random_value(kind.key_type, rng, depth) for _ in range(rng.choice((0, 1, 5)))]
+            return {key: random_value(kind.value_type, rng, depth) for key in keys}
         case inspect.IntType():
             return rng.choice(NUMBERS) if rng.random() < 0.5 else rng.randrange(1, 100)
         case inspect.BytesType():

@@ -242,7 +242,8 @@ async def test_failed_startup_leaves_files_unchanged(tmp_path: Path) -> None:
             cluster.start("n1")
             assert await asyncio.to_thread(node.reap) == EXIT_STARTUP_ERROR
             assert read_files(node.data_dir) == before
-        assert f"restore a backup. First preserve the damaged directory with `mv {node.data_dir} " in node.log()
+        assert "the only copy: restore a backup" in node.log()
+        assert f"First preserve the damaged directory with `mv {node.data_dir} " in node.log()
 
 
 async def test_node_with_unknown_peers_does_not_assume_it_has_the_only_copy(tmp_path: Path) -> None:
