@@ -45,7 +45,8 @@ _LOOKAHEAD_GROWTH: Final = 16
 # Jobs that fall due within this interval share one read, so a job may start up to this late.
 _READ_INTERVAL_MS: Final = 100
 _WATCH_UPTIME_MIN_MS: Final = 1000  # a watch that fails sooner does not count as a recovery
-_WAITING_KEYS_MAX: Final = 16  # per lane; bounds memory, and the reads wasted on jobs that have since been replaced
+# Per lane. This bounds memory and the reads wasted on replaced jobs, but each overflow rescans the whole backlog.
+_WAITING_KEYS_MAX: Final = 1024
 _OTHER_KINDS: Final = b""
 _END: Final = b"\xff"  # sorts after all positions
 

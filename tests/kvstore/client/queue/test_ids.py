@@ -92,8 +92,9 @@ async def test_superseded_handler_has_no_effect(store: kvstore.Client, error: Ex
 
 @pytest.mark.parametrize(("id_count", "replacements"), [(1, 12), (1, 40), (8, 2)])
 async def test_replacing_running_jobs_does_not_block_others(
-    store: kvstore.Client, id_count: int, replacements: int
+    store: kvstore.Client, id_count: int, replacements: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("kvstore.client.queue.dispatch._WAITING_KEYS_MAX", 16)
     queue = store.queue(b"q/", str)
     producer = store.queue(b"q/", str)
     producer._queue.clock_ms = itertools.count(1).__next__  # gives every replacement its own key

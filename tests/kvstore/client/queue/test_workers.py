@@ -152,7 +152,10 @@ async def test_jobs_with_same_name_run_sequentially_unless_cancelled(store: kvst
     assert steps == ["begin 1", "end", "begin 3", "end"]
 
 
-async def test_backlog_of_one_subject_does_not_block_others(store: kvstore.Client) -> None:
+async def test_backlog_of_one_subject_does_not_block_others(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvstore.client.queue.dispatch._WAITING_KEYS_MAX", 16)
     queue = unstable.Queue(QUEUE.prefix, partitions=1)  # the other job is then read last
     other_started = asyncio.Event()
     finished = []
