@@ -19,6 +19,7 @@ from kvstore.client.transport.url import parse_cluster
 from kvstore.protocol import codec
 from tests.support.fakes.server import DelayedReplies, FakeCluster, FakeNode, fail
 from tests.support.patience import PATIENCE_S, until
+from tests.support.rig.cluster import free_ports
 
 pytestmark = pytest.mark.idle_clock
 
@@ -187,8 +188,8 @@ async def test_redirect_loop_backs_off(cluster: FakeCluster) -> None:
 
 
 async def test_call_raises_unavailable_if_all_nodes_are_down() -> None:
-    async with FakeCluster(2) as cluster:
-        endpoints = cluster.endpoints
+    # Not the ports of a stopped `FakeCluster`, which are ephemeral, so another test's node could get them.
+    endpoints = ",".join(f"127.0.0.1:{port}" for port in free_ports(2))
     async with kvstore.connect(endpoints, timeout_s=0.3) as kv:
         deadline_s = asyncio.get_running_loop().time() + 0.3
         with pytest.raises(Unavailable) as caught:
