@@ -130,8 +130,13 @@ def adopt_cart_copy(visit: Visit) -> None:
     memory.cart_units = units
 
 
+def has_blocked_cookies(visit: Visit) -> bool:
+    """Return whether the browser followed the redirect from `add` without the cookie that came with it."""
+    return bool(visit.parameter("first")) and not visit.has_cookie
+
+
 async def show_cart(visit: Visit) -> View:
-    if visit.parameter("first") and not visit.has_cookie:  # the browser rejected the cookie set by `add`
+    if has_blocked_cookies(visit):
         visit.refusal = Refusal("no_cookie", 403)
     cart, countries, unpaid = await asyncio.gather(read_cart(visit), read_countries(visit), unpaid_order(visit))
     return View(
@@ -140,18 +145,28 @@ async def show_cart(visit: Visit) -> View:
 
 
 async def add(visit: Visit) -> str:
-    """Add the form's variant to the cart. A guest cart is only validated when it is displayed."""
+    """Add the form's variant to the cart, and return the next URL. A guest cart is only validated when it is displayed.
+
+    "Buy now" (`then=checkout`) skips the cart page. If the variant is already in the cart, the larger quantity wins, so
+    that pressing the button again adds nothing.
+    """
+    is_buy_now = visit.text("then") == "checkout"
     sku, quantity = visit.text("sku"), visit.number("quantity")
     sku_path(sku)  # validates the SKU
     if quantity < 1:
         raise invalid_field("quantity", "invalid_value")
     cart = await read_user_cart(visit)
     current = _quantities_by_sku(cart) if visit.user is not None else visit.memory.guest_cart
-    await _set_lines(visit, cart, {sku: current.get(sku, 0) + quantity})
+    in_cart = current.get(sku, 0)
+    await _set_lines(visit, cart, {sku: max(in_cart, quantity) if is_buy_now else in_cart + quantity})
     if visit.memory.checkout_pass is not None:
         visit.memory.checkout_pass.goods = fingerprint({*current, sku})
-    visit.flash(N_("Added to your cart."))
-    return "/cart" if visit.has_cookie else "/cart?first=1"
+    if not is_buy_now:
+        visit.flash(N_("Added to your cart."))
+    elif in_cart > quantity or current.keys() - {sku}:
+        visit.flash(N_("Your order also includes the items that were already in your cart."))
+    path = "/checkout" if is_buy_now else "/cart"
+    return path if visit.has_cookie else f"{path}?first=1"
 
 
 async def reorder(visit: Visit) -> str:

@@ -23,7 +23,14 @@ from services.contracts.users import AccountBody, AddressBody
 from services.pages.presentation.wording import BILLING, N_
 from services.pages.serving.rendering import View
 from services.pages.serving.routing import Page, redirect
-from services.pages.shop.cart import apply_coupon, read_cart, read_countries, served_countries, show_cart
+from services.pages.shop.cart import (
+    apply_coupon,
+    has_blocked_cookies,
+    read_cart,
+    read_countries,
+    served_countries,
+    show_cart,
+)
 from services.pages.shop.paying import (
     order_and_wait,
     payment_options,
@@ -53,6 +60,8 @@ async def _read_user_details(visit: Visit) -> tuple[list[AddressBody] | None, Ac
 
 async def show_checkout(visit: Visit) -> View | web.Response:
     """Show the checkout form. If the user service is unavailable, the address must be entered manually."""
+    if has_blocked_cookies(visit):
+        return await show_cart(visit)
     countries, (saved, account) = await asyncio.gather(read_countries(visit), _read_user_details(visit))
     if saved is None and not _is_new_address(visit):  # the selected address can no longer be offered as a choice
         _show_as_new_address(visit, _shipping_address(visit))

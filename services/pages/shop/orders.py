@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from services.contracts.invoices import Invoicing
+from services.contracts.orders import Step
 from services.contracts.states import OrderState
 from services.pages.presentation.order_view import (
     cancel_order,
@@ -29,9 +30,16 @@ ID_PATTERN: Final = "{id:[0-9]+}"
 
 
 async def show_order(visit: Visit) -> View:
+    """Show an order, with live updates unless this is the confirmation of a paid one.
+
+    Nothing happens to that order until it ships, and a stream for every buyer slows down a sale. Later visits are live.
+    """
     view = await read_order(visit)
-    if view.order.id == visit.memory.last_order and view.order.state is not OrderState.PENDING_PAYMENT:
+    is_confirmation = view.order.id == visit.memory.last_order
+    if is_confirmation and view.order.state is not OrderState.PENDING_PAYMENT:
         visit.memory.last_order = 0
+    is_paid = view.order.captured == view.order.total
+    awaits_only_shipment = all(turn.step is Step.SHIP for turn in view.turns)
     is_closed = view.order.state in (OrderState.COMPLETED, OrderState.CANCELLED, OrderState.EXPIRED)
     may_erase = view.is_guest_order and view.has_documents and is_closed
     invoicing = await visit.orders.find("/v1/invoicing", Invoicing) if may_erase else None
@@ -40,7 +48,14 @@ async def show_order(visit: Visit) -> View:
         if view.action("pay")
         else []
     )
-    return View("shop/order.html", view=view, invoicing=invoicing, ways=options, qr_image=qr_image(view.payment))
+    return View(
+        "shop/order.html",
+        view=view,
+        invoicing=invoicing,
+        ways=options,
+        qr_image=qr_image(view.payment),
+        is_paid_confirmation=is_confirmation and is_paid and awaits_only_shipment,
+    )
 
 
 async def erase_contact(visit: Visit) -> None:

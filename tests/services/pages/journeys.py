@@ -58,8 +58,10 @@ class Person:
                 self.page.keyboard.press("ArrowDown")
 
     def wait_for_text(self, selector: str, text: str) -> None:
-        """Wait for `text` to appear. With JavaScript enabled, the page must update without a manual refresh."""
+        """Wait for `text` to appear. With JavaScript enabled, a live page must update without a manual refresh."""
         if self.has_script:
+            if self.page.locator(".stream-none").count() and not self.page.locator(".stream-lost").count():
+                self.press("Refresh")  # a paid confirmation is not live
             expect(self.page.locator(selector)).to_contain_text(text)
             return
 

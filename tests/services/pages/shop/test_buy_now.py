@@ -1,0 +1,57 @@
+"""The shortest purchase: "Buy now", the checkout, and a confirmation without a live stream."""
+
+from __future__ import annotations
+
+import aiohttp
+import pytest
+
+from demo.seed.prices import INVOICING
+from tests.services.pages.conftest import Pages
+from tests.services.pages.visitor import ADDRESS, Visitor
+
+
+async def buy_now(visitor: Visitor, sku: str, quantity: int = 1, status: int = 200) -> Visitor:
+    await visitor.open(f"/products/{sku}")
+    return await visitor.submit("add", {"quantity": quantity, "then": "checkout"}, status)
+
+
+@pytest.mark.parametrize("is_signed_in", [False, True])
+async def test_buy_now_neither_doubles_nor_loses_items(pages: Pages, is_signed_in: bool) -> None:
+    buyer = await (pages.customer() if is_signed_in else pages.guest())
+    steps = [("cup", 2, 2, False), ("cup", 2, 2, False), ("cup", 3, 3, False), ("cup", 1, 3, True), ("pot", 1, 4, True)]
+    for sku, quantity, units, has_notice in steps:
+        await buy_now(buyer, sku, quantity)
+        assert (buyer.url.path, buyer.text(".count")) == ("/checkout", str(units))
+        assert ("already in your cart" in buyer.text()) == has_notice
+
+
+async def test_buy_now_explains_blocked_cookies(pages: Pages) -> None:
+    async with aiohttp.ClientSession(cookie_jar=aiohttp.DummyCookieJar()) as session:
+        guest = await buy_now(Visitor(session, pages.server.make_url("/")), "cup", status=403)
+    assert "enable cookies" in guest.text()
+
+
+async def test_buy_now_leads_to_the_cart_if_the_product_has_just_sold_out(pages: Pages) -> None:
+    guest = await (await pages.guest()).open("/products/pot")
+    await (await pages.customer()).buy({"pot": 5})
+    await guest.submit("add", {"then": "checkout"})
+    assert guest.url.path == "/cart"
+    assert "Not enough stock" in guest.text()
+
+
+async def test_paid_confirmation_is_complete_without_a_stream(pages: Pages) -> None:
+    shop = pages.paid_shop.shop
+    await shop.orders.put("/v1/invoicing", json=INVOICING, headers=(await shop.admin()).headers)
+    customer = await buy_now(await pages.customer(), "cup")
+    await customer.submit("order", {**ADDRESS, "way": "sandbox:tok_ok"})
+    assert not customer.page.select(".stream-lost")
+    assert "Invoice" in customer.text("#documents a")
+    await customer.follow_link(".stream-none")
+    assert customer.page.select(".stream-lost")
+
+
+async def test_unpaid_confirmation_is_live(pages: Pages) -> None:
+    customer = await buy_now(await pages.customer(), "cup")
+    await customer.submit("order", {**ADDRESS, "way": "sandbox_page"})
+    await customer.open(customer.url.path.removesuffix("/to-bank"))
+    assert customer.page.select(".stream-lost")
