@@ -65,6 +65,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--provider", between(0, 60, float), 0, "seconds until the payment provider responds")
     add("--units", between(1, 100_000), 500, "units in stock in the `scarce` scenario")
     add("--bots", between(0, 10_000), 100, "late buyers with prepared carts in the `scarce` scenario")
+    add("--api-bots", between(0, 10_000), 20, "late guests who order through the API in the `scarce` scenario")
     add("--hammerers", between(0, 100), 20, "percentage of the visitors who keep reloading")
     add("--products", between(10, 99_999), 1000, "catalogue size")
     add("--page-processes", between(1, 64), 1, "storefront processes")
@@ -72,6 +73,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--rounds", between(1, 100), 1, "rounds per scenario")
     add("--plot", absolute_path, "build/bench/crowd.png", "file for the plot")
     parser.add_argument("--proxy", choices=PROXIES, default="caddy", help="reverse proxy (default: %(default)s)")
+    parser.add_argument("--tls", action="store_true", help="use TLS, with a full handshake for every connection")
+    parser.add_argument("--via-cart", action="store_true", help='buy through the cart page instead of with "Buy now"')
     parser.add_argument("--against", metavar="COMMIT", help="compare with this commit in alternating rounds")
     parser.add_argument("--scratch", type=absolute_path, help="directory for the data (default: temporary)")
     parser.add_argument("--json", type=Path, help="also write all results to this file")
@@ -94,7 +97,10 @@ def run(options: argparse.Namespace, console: Console) -> int:
         drain_s=options.drain,
         window_s=options.window,
         proxy=options.proxy,
+        has_tls=options.tls,
+        via_cart=options.via_cart,
         bots=options.bots,
+        api_bots=options.api_bots,
         hammerers_percent=options.hammerers,
     )
     with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as name:

@@ -1,4 +1,4 @@
-"""Runs nginx with the shipped configuration, adapted to local addresses and paths, and without TLS."""
+"""Runs nginx with the shipped configuration, adapted to local addresses and paths."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from pathlib import Path
 
 from bench.common.processes import require
 from bench.common.results import BenchError
+from kvstore.cli.certs.authority import issue, new_authority
 from tests.support.rig.cluster import ROOT
 from tests.support.rig.process import Process
 
@@ -19,14 +20,15 @@ _TEMP_PATHS = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
 
 
 @contextmanager
-def run_nginx(directory: Path, port: int, upstreams: Mapping[str, int]) -> Iterator[Process]:
+def run_nginx(directory: Path, port: int, upstreams: Mapping[str, int], *, has_tls: bool = False) -> Iterator[Process]:
     """Run nginx as a single process. See `proxy.running` for the arguments. Raises BenchError or ProcessError."""
     site = (_CONFIG_DIRECTORY / "services.conf").read_text() + (_CONFIG_DIRECTORY / "shop.conf").read_text()
     changes = {
         **{rf"127\.0\.0\.1:{default}\b": f"127.0.0.1:{upstreams.get(name, 1)}" for name, default in _PORTS.items()},
         r"server \{\s+listen 80 [^}]*\}": "",  # the redirect to https
-        r"(?m)^ *(listen \[::\]|ssl_).*": "",
-        r"listen 443 ssl( http2)?": f"listen 127.0.0.1:{port}",
+        r"(?m)^ *listen \[::\].*": "",
+        r"listen 443 ssl( http2)?": f"listen 127.0.0.1:{port}{' ssl' if has_tls else ''}",
+        r"/etc/nginx/certs": str(directory),
         r"/var/\w+/nginx": str(directory),
     }
     for pattern, replacement in changes.items():
@@ -34,6 +36,9 @@ def run_nginx(directory: Path, port: int, upstreams: Mapping[str, int]) -> Itera
         if not count:
             raise BenchError(f"{_CONFIG_DIRECTORY} no longer contains {pattern!r}. Update bench/common/nginx.py")
     site = site.replace("/etc/nginx/conf.d", str(_CONFIG_DIRECTORY))
+    pair = issue(new_authority(), "proxy", ["127.0.0.1"], is_server=True)
+    (directory / "proxy.pem").write_bytes(pair.certificate)
+    (directory / "proxy.key").write_bytes(pair.key)
     descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     paths = "".join(f"{name}_temp_path {name}_temp;\n" for name in _TEMP_PATHS)
     (directory / "nginx.conf").write_text(

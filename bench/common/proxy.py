@@ -1,4 +1,4 @@
-"""Runs Caddy with the shipped Caddyfile, adapted to local addresses and plain HTTP."""
+"""Runs Caddy with the shipped Caddyfile, adapted to local addresses."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def running(
     """Run Caddy on 127.0.0.1:`port` during the block, with its files in `directory`.
 
     `upstreams` maps "pages", "users" and "orders" to their ports. Requests for an omitted service fail. `environment`
-    sets additional Caddyfile variables. Raises BenchError or ProcessError.
+    sets Caddyfile variables, such as an https `SHOP_URL` for TLS. Raises BenchError or ProcessError.
     """
     config = directory / "Caddyfile"
     config.write_text(adapt_caddyfile(CADDYFILE.read_text(), upstreams))
@@ -31,7 +31,7 @@ def running(
     caddy = Process(
         directory / "caddy.log",
         [require("caddy", "caddy"), "run", "--config", str(config), "--adapter", "caddyfile"],
-        environment={**environment, **directories, "SHOP_URL": f"http://127.0.0.1:{port}"},
+        environment={"SHOP_URL": f"http://127.0.0.1:{port}", **environment, **directories},
     )
     with caddy:
         caddy.wait_for_port(port)
@@ -40,7 +40,10 @@ def running(
 
 def adapt_caddyfile(caddyfile: str, upstreams: Mapping[str, int]) -> str:
     """Rewrite the Caddyfile to use these ports and bind to loopback. Raises BenchError if expected text is missing."""
-    changes = {"admin off": "admin off\n\tdefault_bind 127.0.0.1", "/opt/kvstore": str(ROOT)}
+    changes = {
+        "admin off": "admin off\n\tdefault_bind 127.0.0.1\n\tauto_https disable_redirects",
+        "/opt/kvstore": str(ROOT),
+    }
     for name, (prefix, default_port) in _UPSTREAMS.items():
         # Fall back to a closed port, because the default one may belong to a real shop on this machine.
         changes[f"{prefix}{default_port}"] = f"{prefix}{upstreams.get(name, 1)}"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from bench.common.results import percentile
+from bench.crowd.api_bots import ApiBot
 from bench.crowd.visitors import COMPLETED, GAVE_UP, SOLD_OUT, Observations, Visitor
 
 GOODPUT, DRAIN_GOODPUT = "goodput while people arrive, %", "goodput while the queue drains, %"
@@ -13,7 +14,8 @@ FAIRNESS, QUEUED_BUYERS = "winners who arrived earliest, %", "buyers who saw a w
 LONGEST_WAIT = "longest wait for a confirmation, s"
 TIMELINE_STEP_S = 10
 _DRAIN_MIN_S = 5.0  # a shorter phase contains too few purchases for a meaningful rate
-_SOLD_OUT_NOTICE_TARGET_S = 25
+_SOLD_OUT_NOTICE_TARGET_S = 20
+_OPENING_S = 3  # in a large crowd, the order of arrival within the first seconds is mostly chance
 
 
 def goodput(
@@ -46,6 +48,7 @@ def outcome_figures(observations: Observations) -> dict[str, float]:
         "buyers who gave up": sum(buyer.outcome == GAVE_UP for buyer in buyers),
         UNCONFIRMED_CHARGES: 0,  # filled in from the provider's ledger at the end of the round
         P99_LATENCY: percentile(sorted(observations.latencies_s) or [0], 0.99),
+        "longest request for the checkout page, s": max(observations.checkout_latencies_s, default=0),
         QUEUED_BUYERS: sum(buyer.has_waited for buyer in buyers),
         "waiting pages for buyers": observations.responses["waiting"],
         "429s for buyers": observations.responses["limited"],
@@ -62,15 +65,18 @@ def outcome_figures(observations: Observations) -> dict[str, float]:
 
 
 def sellout_figures(buyers: Sequence[Visitor], bots: Sequence[Visitor], started_at: float) -> dict[str, float]:
-    """Summarise the sale of a scarce product. `buyers` includes the bots."""
-    sale_times = [buyer.ended_at for buyer in buyers if buyer.outcome == COMPLETED]
-    if not sale_times:
+    """Summarise the sale of a scarce product. `buyers` includes the bots and the API bots."""
+    winners = [buyer for buyer in buyers if buyer.outcome == COMPLETED]
+    if not winners:
         return {}
-    last_sale_at = max(sale_times)
+    last_sale_at = max(winner.ended_at for winner in winners)
+    early_winners = sum(winner.started_at - started_at <= _OPENING_S for winner in winners)
     figures = {
         "last sale, s": last_sale_at - started_at,
+        f"winners who arrived in the first {_OPENING_S} s, %": 100 * early_winners / len(winners),
+        "API bots' wins": sum(isinstance(winner, ApiBot) for winner in winners),
         "bots' wins": sum(bot.outcome == COMPLETED for bot in bots),
-        "bots' proportional share of the wins": len(sale_times) * len(bots) / len(buyers),
+        "bots' proportional share of the wins": len(winners) * len(bots) / len(buyers),
     }
     if losers := [buyer for buyer in buyers if buyer.outcome != COMPLETED]:
         waits_s = {loser: max(0, loser.ended_at - max(last_sale_at, loser.started_at)) for loser in losers}

@@ -14,7 +14,9 @@ import time
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import uvloop
@@ -23,6 +25,7 @@ from msgspec.structs import replace
 
 from bench.common import machine
 from bench.common.results import BenchError, percentile
+from bench.crowd.api_bots import ApiBot
 from bench.crowd.figures import TIMELINE_STEP_S, UNCONFIRMED_CHARGES, goodput, outcome_figures, sellout_figures
 from bench.crowd.shop import ShopBehindProxy
 from bench.crowd.visitors import COMPLETED, GAVE_UP, SOLD_OUT, Observations, Visitor, VisitorTiming
@@ -41,7 +44,7 @@ _WARMUP_BUYERS = 4  # per storefront process, so that each is likely to compile 
 _LAG_MAX_S = 0.1  # half the delay between an aggressive visitor's retries
 _OTHER_CORES_MAX = 0.25  # allows for the provider, the mail server and kernel networking
 
-_Visit = Callable[[Visitor], Coroutine[None, None, None]]
+_Visit = Callable[[Any], Coroutine[None, None, None]]  # takes the kind of `Visitor` that its group consists of
 
 
 class Scenario(Struct, frozen=True):
@@ -73,7 +76,10 @@ class Run(Struct, frozen=True, kw_only=True):
     page_processes: int
     cores: int
     proxy: str
+    has_tls: bool
+    via_cart: bool
     bots: int
+    api_bots: int
     hammerers_percent: int
 
 
@@ -98,7 +104,7 @@ class _Charges(Struct):
 
 
 def measure(run: Run, directory: Path, log: Callable[[str], None]) -> list[Result]:
-    shop = ShopBehindProxy(run.products, run.page_processes, run.proxy, run.cores)
+    shop = ShopBehindProxy(run.products, run.page_processes, run.proxy, run.cores, has_tls=run.has_tls)
     with sale.running(shop, sale.Run(has_documents=True), (), directory) as (setup, provider):
         try:
             machine.pin([provider.pid], os.sched_getaffinity(0))
@@ -136,6 +142,7 @@ class _Round:
         self._run, self._shop, self._pids = run, shop, shop.pids()
         self._provider, self._provider_auth, self._log = provider, auth_header, log
         self._catalogue = Catalogue(run.products)
+        self._new_visitor = partial(Visitor, shop.port, has_tls=run.has_tls, via_cart=run.via_cart)
 
     async def run(self) -> tuple[list[Result], int]:
         """Return the results and the total number of charges."""
@@ -164,7 +171,7 @@ class _Round:
         """Sell a few units of a new product, and return the path of its page."""
         path, observations = await self._shop.add_product("warm-up", STOCK), Observations()
         count, timing = _WARMUP_BUYERS * self._run.page_processes, VisitorTiming(0, 60, reading_s=0.2)
-        await asyncio.gather(*(Visitor(self._shop.port, timing, observations).buy(path) for _ in range(count)))
+        await asyncio.gather(*(self._new_visitor(timing, observations).buy(path) for _ in range(count)))
         await self._check_and_drain(observations)
         return path
 
@@ -181,7 +188,7 @@ class _Round:
 
         async def buy_in_loop() -> None:
             while time.monotonic() < window_end:
-                buyer = Visitor(self._shop.port, VisitorTiming(0, 60), observations, is_aggressive=True)
+                buyer = self._new_visitor(VisitorTiming(0, 60), observations, is_aggressive=True)
                 group.create_task(buyer.buy(path))
                 await buyer.has_ended.wait()  # the stream stays open while the next buyer starts
 
@@ -229,6 +236,10 @@ class _Round:
         # The bots arrive too late to win fairly, but early enough to win by jumping the queue.
         bot_delay_s = arrivals[min(2 * run.units, len(arrivals) - 1)]
         groups.append((iter(bots), [bot_delay_s + n / len(bots) for n in range(len(bots))], lambda bot: bot.buy(path)))
+        if scenario.kind == SCARCE:
+            api_arrivals = [bot_delay_s + number / run.api_bots for number in range(run.api_bots)]
+            api_bots = (ApiBot(self._shop.port, run.timing, buyers, has_tls=run.has_tls) for _ in api_arrivals)
+            groups.append((api_bots, api_arrivals, lambda bot: bot.order(sku, *self._shop.orders_api)))
         memory_mb: list[float] = []
         with self._measure_cpu() as (cpu_s, warnings):
             started_at = time.monotonic()
@@ -281,13 +292,11 @@ class _Round:
     def _visitors(self, observations: Observations) -> Iterator[Visitor]:
         percent = self._run.hammerers_percent
         for number in itertools.count(1):
-            yield Visitor(
-                self._shop.port, self._run.timing, observations, is_aggressive=number * percent % 100 < percent
-            )
+            yield self._new_visitor(self._run.timing, observations, is_aggressive=number * percent % 100 < percent)
 
     async def _prepare_bots(self, sku: str, path: str, observations: Observations) -> list[Visitor]:
         other_path, timing = await self._shop.add_product(f"decoy-{sku}", STOCK), replace(self._run.timing, typing_s=0)
-        bots = [Visitor(self._shop.port, timing, observations, is_aggressive=True) for _ in range(self._run.bots)]
+        bots = [self._new_visitor(timing, observations, is_aggressive=True) for _ in range(self._run.bots)]
         for bot in bots:
             await bot.prepare(other_path, path)
         observations.latencies_s.clear()

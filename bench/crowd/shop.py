@@ -6,6 +6,7 @@ import asyncio
 import os
 import re
 import secrets
+import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Mapping
@@ -46,11 +47,17 @@ class ShopBehindProxy(OurShop):
     The shop and the proxy are pinned to `cores` cores. Until `stop`, this process is pinned to any remaining ones.
     """
 
-    def __init__(self, products: int, page_processes: int, proxy_name: str, cores: int) -> None:
+    def __init__(self, products: int, page_processes: int, proxy_name: str, cores: int, *, has_tls: bool) -> None:
         super().__init__()
         self.port = 0
         self._products, self._page_processes = products, page_processes
         self._proxy_name, self._cores = proxy_name, cores
+        self._has_tls = has_tls
+
+    @property
+    def orders_api(self) -> tuple[str, str]:
+        """The host name and the path prefix at which the proxy serves the order API."""
+        return ("orders.localhost", "") if self._proxy_name == "nginx" else ("127.0.0.1", "/api/orders")
 
     def pids(self) -> dict[str, list[int]]:
         """Return the processes that would run on the shop's server, by role."""
@@ -116,11 +123,17 @@ class ShopBehindProxy(OurShop):
         setup, (self.port, pages_port, users_port) = self._setup, free_ports(3)
         asyncio.run(provision_access_keys(self._url(ADMIN), ("users", "pages"), setup.directory / "access"))
         asyncio.run(self._populate_catalogue())
-        setup.environment["SHOP_URL"] = url = f"http://127.0.0.1:{self.port}"
+        setup.environment["SHOP_URL"] = url = f"{'https' if self._has_tls else 'http'}://127.0.0.1:{self.port}"
+        files = self._cleanup.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm"))  # a tmpfs, as on a server
         users_option = f"--users-url=http://127.0.0.1:{users_port}"
         common_options = (*_DEPLOYMENT_OPTIONS, f"--orders-url=http://127.0.0.1:{setup.port}")
         shop = self._start_services(users_option, *_DEPLOYMENT_OPTIONS)
-        pages_options = (users_option, f"--public-url={url}", f"--workers={self._page_processes}")
+        pages_options = (
+            users_option,
+            f"--public-url={url}",
+            f"--workers={self._page_processes}",
+            f"--file-cache={files}",
+        )
         users = ServiceProcess("users", self._url("users"), setup.directory, *common_options, port=users_port)
         pages = ServiceProcess(
             "pages", self._url("pages"), setup.directory, *common_options, *pages_options, port=pages_port
@@ -135,10 +148,11 @@ class ShopBehindProxy(OurShop):
         # Pin this process first so that the proxy inherits the affinity: Caddy chooses its thread count at start-up.
         machine.pin([os.getpid(), *(pid for pids in self.pids().values() for pid in pids)], cores[-self._cores :])
         if self._proxy_name == "nginx":
-            proxy_context = nginx.run_nginx(setup.directory, self.port, upstreams)
+            proxy_context = nginx.run_nginx(setup.directory, self.port, upstreams, has_tls=self._has_tls)
         else:
             go_settings = dict(re.findall(r"\b(GO[A-Z]+)=(\S+)", _CADDY_UNIT.read_text()))
-            proxy_context = proxy.running(setup.directory, self.port, upstreams, go_settings)
+            environment = {**go_settings, "SHOP_URL": url, "SHOP_FILES": files}
+            proxy_context = proxy.running(setup.directory, self.port, upstreams, environment)
         self._roles["proxy"] = [self._cleanup.enter_context(proxy_context)]
         machine.pin([os.getpid(), self._roles["mail server"][0].pid], cores[: -self._cores] or cores)
 

@@ -9,6 +9,7 @@ import math
 import random
 import re
 import resource
+import ssl
 import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Mapping
@@ -45,6 +46,10 @@ _NO_STOCK = re.compile("|".join(map(re.escape, _NO_STOCK_TEXTS)).encode())
 _FORM_CONTROLS = re.compile(rb"<(?:/?form|input|select|/?textarea|option [^>]*selected)\b[^>]*>|<button\b[^>]*>[^<]*")
 # Addresses are not reused across scenarios, so the shop's rate limits treat each visitor as a new client.
 _source_addresses = map(client_address, itertools.count())
+# asyncio never resumes a session, so every connection costs the proxy a full handshake. Its certificate is a throwaway.
+_TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+_TLS.check_hostname = False
+_TLS.verify_mode = ssl.CERT_NONE
 
 
 class VisitorTiming(Struct, frozen=True):
@@ -57,7 +62,7 @@ class VisitorTiming(Struct, frozen=True):
 
     typing_s: float
     patience_s: float
-    reading_s: float = 3.0  # long enough for the invoice to appear on the page
+    reading_s: float = 3.0  # only matters if the page has a live stream
 
 
 class Observations:
@@ -66,6 +71,7 @@ class Observations:
     - `latencies_s`: excludes waiting pages and 429s. An abandoned request counts up to the time it was abandoned.
     - `responses`: counts waiting pages ("waiting"), 429s ("limited"), 5xx and resets ("error"), stream events
       ("streamed page", "stream failed"), and the generator's own failures ("no descriptor").
+    - `checkout_latencies_s`: the duration of each request for the checkout page, whatever its outcome.
     - `lags_s`: how late the generator woke from each sleep.
     - `closes_at`: the time at which visitors who have not reached the checkout leave.
     """
@@ -73,6 +79,7 @@ class Observations:
     def __init__(self) -> None:
         self.visitors: list[Visitor] = []
         self.latencies_s: list[float] = []
+        self.checkout_latencies_s: list[float] = []
         self.responses = Counter[str]()
         self.lags_s: list[float] = []
         self.closes_at = math.inf
@@ -99,10 +106,20 @@ class Visitor(Browser):
     _connection: StreamingConnection
 
     def __init__(
-        self, port: int, timing: VisitorTiming, observations: Observations, *, is_aggressive: bool = False
+        self,
+        port: int,
+        timing: VisitorTiming,
+        observations: Observations,
+        *,
+        is_aggressive: bool = False,
+        has_tls: bool = False,
+        via_cart: bool = False,
     ) -> None:
         source = next(_source_addresses)
-        super().__init__(StreamingConnection(source), port, source, {}, defaultdict(list))
+        super().__init__(StreamingConnection(source, _TLS if has_tls else None), port, source, {}, defaultdict(list))
+        if has_tls:
+            self._origin = f"https://127.0.0.1:{port}"
+        self._via_cart = via_cart
         self.is_aggressive, self.has_waited, self.outcome, self.order_id = is_aggressive, False, "", 0
         self.started_at = self.left_queue_at = self.ordered_at = self.ended_at = time.monotonic()
         self.has_ended = asyncio.Event()
@@ -180,8 +197,11 @@ class Visitor(Browser):
             async with asyncio.timeout(self._wait_timeout_s()):
                 if self.path != product_path:
                     await self.open("product", product_path)
-                await self.press("cart", "Add to cart")
-                await self.press("checkout", "Go to checkout")
+                if self._via_cart or b">Buy now<" not in self.page:
+                    await self.press("cart", "Add to cart")
+                    await self.press("checkout", "Go to checkout")
+                else:
+                    await self.press("checkout", "Buy now")
         finally:
             self.left_queue_at = time.monotonic()
         await self._sleep(self._timing.typing_s)
@@ -242,6 +262,14 @@ class Visitor(Browser):
         await self._observations.sleep_until(time.monotonic() + seconds)
 
     async def _request(self, path: str, accept: str, form: bytes | None) -> tuple[int, bytes, bytes]:
+        started_at = time.monotonic()
+        try:
+            return await self._request_with_retry(path, accept, form)
+        finally:
+            if form is None and path.startswith("/checkout"):
+                self._observations.checkout_latencies_s.append(time.monotonic() - started_at)
+
+    async def _request_with_retry(self, path: str, accept: str, form: bytes | None) -> tuple[int, bytes, bytes]:
         """Retry once if the proxy closes a reused connection, as browsers do."""
         if self._connection.transport is not None:
             try:

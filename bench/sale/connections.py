@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import ssl
 from collections import Counter
 from ipaddress import IPv4Address
 from typing import cast
@@ -74,7 +75,8 @@ class ConnectionPool:
 class Connection(asyncio.Protocol):
     """An unpipelined connection from the address `source`. Responses must be chunked or have a Content-Length."""
 
-    def __init__(self, source: str = "127.0.0.1") -> None:
+    def __init__(self, source: str = "127.0.0.1", tls: ssl.SSLContext | None = None) -> None:
+        self._tls = tls
         self._source = source
         self.transport: asyncio.Transport | None = None
         self._received = b""
@@ -83,7 +85,7 @@ class Connection(asyncio.Protocol):
     async def open(self, port: int) -> None:
         self._received = b""  # the previous connection may have closed mid-response
         await asyncio.get_running_loop().create_connection(
-            lambda: self, "127.0.0.1", port, local_addr=(self._source, 0)
+            lambda: self, "127.0.0.1", port, local_addr=(self._source, 0), ssl=self._tls
         )
 
     def send(self, request: bytes) -> asyncio.Future[tuple[int, bytes, bytes]]:

@@ -104,10 +104,12 @@ def test_sale_figures_when_a_bot_jumps_the_queue() -> None:
     assert round(figures.outcome_figures(observations)[figures.FAIRNESS]) == 67
     assert figures.sellout_figures(observations.visitors, observations.visitors[:1], 0) == {
         "last sale, s": 14,
+        "winners who arrived in the first 3 s, %": 200 / 3,
+        "API bots' wins": 0,
         "bots' wins": 1,
         "bots' proportional share of the wins": 0.6,
         "p99 of the losers' wait after it, s": 16,
-        "losers told within 25 s, %": 50,
+        "losers told within 20 s, %": 50,
         "losers never told": 1,
     }
 

@@ -28,7 +28,7 @@ _MINIMAL_OPTIONS = {
     "sale": "--buyers 4 --window 0.5",
     "visit": "--products 10 --visitors 4 --window 0.5",
     "crowd": "--scenarios scarce:5,sign-ins:1,crawler:1 --capacity 2 --arrivals 1 --typing 0 --patience 120 --units 3 "
-    "--products 10 --page-processes 2 --bots 1",
+    "--products 10 --page-processes 2 --bots 1 --api-bots 1 --tls",
     "scale-out": "--up-to 2 --share 0.5 --products 10 --bare --window 0.5",
     "compare": "HEAD --workloads put --peers none --window 1",
 }
@@ -97,7 +97,7 @@ def test_throughput_is_measured(results: Results, command: str) -> None:
 @needs("caddy")
 def test_crowd_counts_buyers_and_other_visitors(results: Results) -> None:
     scarce, *mixed_traffic = (result["figures"] for result in read_json(results("crowd"))["results"])
-    assert (scarce["buyers"], scarce["buyers confirmed"], scarce["buyers who gave up"]) == (11, 3, 0)
+    assert (scarce["buyers"], scarce["buyers confirmed"], scarce["buyers who gave up"]) == (12, 3, 0)
     assert scarce["**charged without confirmation**"] == 0
     assert [(figures["buyers confirmed"], figures["of these, served"]) for figures in mixed_traffic] == [(1, 2), (1, 2)]
     assert (results("crowd").parent / "build/bench/crowd.png").exists()
