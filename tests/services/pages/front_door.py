@@ -1,0 +1,147 @@
+"""The `door` fixture, which runs a test once behind each shipped proxy configuration.
+
+    async with door.flood([door.raw_request("GET /")] * 100 * SCALE):
+        await door.assert_guests_can_buy()
+
+Each client connects from its own loopback address. A flood shares the guests' event loop, so both slow down equally on
+a busy machine. Set `FLOOD_SCALE=10` to make every flood ten times as large.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import shutil
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import aiohttp
+import pytest
+from yarl import URL
+
+from bench.common import nginx, proxy
+from services.pages.visitor import cookie
+from services.shared.http.connections import raise_descriptor_limit
+from services.shared.http.limits import Limit
+from tests.services.pages.conftest import Pages
+from tests.services.pages.visitor import ADDRESS, Visitor
+from tests.support.rig.cluster import free_ports
+from tests.support.rig.process import Process
+
+SCALE = int(os.environ.get("FLOOD_SCALE", "1"))
+ATTACKER = "127.66.0.1"
+_FLOOD_TIMEOUT_S = 100  # leaves room for a busy machine
+_PROXY_BYTES_MAX = 256 * 2**20  # a quarter of a small server's memory
+_PROXIES = {"caddy": proxy.running, "nginx": nginx.run_nginx}
+
+
+class PatientVisitor(Visitor):
+    """A visitor who repeats a queued request after its Retry-After."""
+
+    async def request(self, method: str, url: URL, **options: object) -> Visitor:
+        await super().request(method, url, allow_redirects=False, **options)
+        assert self.headers is not None
+        while "Shop-Queue" in self.headers:
+            await asyncio.sleep(int(self.headers["Retry-After"]))
+            await super().request(method, url, allow_redirects=False, **options)
+        return await self.open(self.headers["Location"]) if "Location" in self.headers else self
+
+
+@dataclass
+class FrontDoor:
+    """The shop behind a proxy at `url`. `proxy.name` is "caddy" or "nginx"."""
+
+    pages: Pages
+    proxy: Process
+    url: URL
+    stack: AsyncExitStack
+
+    async def guest(self, source: str) -> Visitor:
+        """Return a visitor who connects from the loopback address `source`."""
+        connector = aiohttp.TCPConnector(local_addr=(source, 0))
+        session = aiohttp.ClientSession(connector=connector, cookie_jar=aiohttp.CookieJar(unsafe=True))
+        return PatientVisitor(await self.stack.enter_async_context(session), self.url)
+
+    def raw_request(self, target: str, *headers: str, body: bytes = b"") -> bytes:
+        lines = f"{target} HTTP/1.1", f"Host: {self.url.authority}", f"Content-Length: {len(body)}"
+        return "\r\n".join([*lines, *headers, "", ""]).encode() + body
+
+    @asynccontextmanager
+    async def flood(
+        self, requests: Sequence[bytes], url: URL | None = None, source: str = ATTACKER
+    ) -> AsyncIterator[None]:
+        """Send each request repeatedly on its own connection until the block exits. `url` bypasses the proxy."""
+        target = url or self.url
+        started = asyncio.Event()
+
+        async def repeat(request: bytes, connected: asyncio.Event) -> None:
+            while True:
+                reader, writer = await asyncio.open_connection(target.host, target.port, local_addr=(source, 0))
+                connected.set()
+                try:
+                    await started.wait()
+                    while True:
+                        writer.write(request)
+                        await _discard_response(reader)
+                except (ConnectionError, asyncio.IncompleteReadError):
+                    continue
+                finally:
+                    writer.transport.abort()
+
+        async with asyncio.timeout(_FLOOD_TIMEOUT_S), asyncio.TaskGroup() as group:
+            tasks = []
+            for request in requests:  # connect one at a time, or the listen backlog would overflow
+                tasks.append(group.create_task(repeat(request, connected := asyncio.Event())))
+                await connected.wait()
+            started.set()
+            yield
+            for task in tasks:
+                task.cancel()
+
+    async def buy(self, source: str) -> Visitor:
+        """Buy a cup as a guest from `source`, and return that guest once the confirmation shows the payment."""
+        guest = await (await self.guest(source)).start_checkout("a-cup")
+        await guest.submit("order", {**ADDRESS, "email": f"guest-{source}@example.com", "way": "sandbox:tok_ok"})
+        await guest.wait_for_text("Paid €12.50", "#sums")
+        return guest
+
+    async def assert_guests_can_buy(self) -> None:
+        """Check that eight guests complete a purchase, and that the proxy's memory has stayed bounded."""
+        async with asyncio.TaskGroup() as group:
+            for number in range(1, 9):
+                group.create_task(self.buy(f"127.1.0.{number}"))
+        assert self.proxy_peak_bytes() < _PROXY_BYTES_MAX
+
+    def proxy_peak_bytes(self) -> int:
+        status = Path(f"/proc/{self.proxy.pid}/status").read_text()
+        return int(re.findall(r"VmHWM:\s*(\d+) kB", status)[0]) * 1024
+
+
+async def _discard_response(reader: asyncio.StreamReader) -> None:
+    head = await reader.readuntil(b"\r\n\r\n")
+    if length := re.search(rb"Content-Length: (\d+)", head):
+        await reader.readexactly(int(length[1]))
+    else:
+        await reader.readuntil(b"0\r\n\r\n")  # the last chunk
+
+
+@pytest.fixture(params=_PROXIES)
+async def door(
+    request: pytest.FixtureRequest, pages: Pages, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[FrontDoor]:
+    if not (shutil.which(request.param) or shutil.which(request.param, path="/usr/sbin")):
+        pytest.skip(f"{request.param} is not installed")
+    raise_descriptor_limit()
+    monkeypatch.setattr(cookie, "_PROXY_HEADERS", ())  # otherwise cookies would need https
+    await pages.serve(limit=Limit("pages", 1200), has_cache=True)
+    shop = pages.paid_shop.shop
+    upstreams = {"pages": pages.server.port, "users": shop.users.port, "orders": shop.orders.port}
+    [port] = free_ports(1)
+    directory = tmp_path / "proxy"
+    directory.mkdir()
+    async with AsyncExitStack() as stack:
+        process = stack.enter_context(_PROXIES[request.param](directory, port, upstreams))
+        yield FrontDoor(pages, process, URL(f"http://127.0.0.1:{port}/"), stack)
