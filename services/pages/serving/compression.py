@@ -19,13 +19,14 @@ from typing import Final
 from aiohttp import web
 
 _ACCEPTS_GZIP: Final = re.compile(r"\bgzip\b(?!\s*;\s*q=0(\.0*)?\s*(,|$))", re.IGNORECASE)
+_HEADER_CHARS_MAX: Final = 200  # enough for every registered encoding
 _LEVEL: Final = 3  # every search is compressed separately, so higher levels are not worth their CPU time
 _GZIP_HEADER: Final = b"\x1f\x8b\x08\0\0\0\0\0\0\xff"  # RFC 1952: deflate, no file name, no timestamp
 _LAST_BLOCK: Final = b"\x03\0"  # RFC 1951: an empty block that ends the stream
 
 
 def accepts_gzip(request: web.Request) -> bool:
-    return _ACCEPTS_GZIP.search(request.headers.get("Accept-Encoding", "")) is not None
+    return _ACCEPTS_GZIP.search(request.headers.get("Accept-Encoding", "")[:_HEADER_CHARS_MAX]) is not None
 
 
 def may_compress_secrets(request: web.Request) -> bool:

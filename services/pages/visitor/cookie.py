@@ -31,7 +31,7 @@ from aiohttp import web
 from cryptography.fernet import Fernet, InvalidToken, MultiFernet
 from msgspec import Struct, field
 
-from services.contracts.catalogue.products import QUANTITY_MAX, SKU_CHARS_MAX, SKU_PATTERN, quote_segment
+from services.contracts.catalogue.products import QUANTITY_MAX, SKU_BYTES_MAX, SKU_CHARS_MAX, SKU_PATTERN, quote_segment
 from services.contracts.orders import LINES_MAX
 from services.pages.visitor.checkout_pass import CheckoutPass
 from services.shared.auth.tokens import Role
@@ -39,12 +39,16 @@ from services.shared.private_files import Reloadable, current_value
 from services.shared.serving.serve import is_loopback
 
 COOKIE_TTL_S: Final = 30 * 24 * 3600  # matches the lifetime of a refresh token
-_CART_COOKIE_BYTES: Final = 3900  # browsers allow 4,096 bytes per cookie, including its name and attributes
+_COOKIES_MAX: Final = 180  # browsers keep no more per domain
+_COOKIE_BYTES_MAX: Final = 4096  # browsers accept no larger cookie
+_CART_COOKIE_BYTES: Final = 3900  # leaves room for the name and the attributes
 _CART_COOKIES_MAX: Final = 5  # enough for a full cart with alphanumeric SKUs of up to 64 characters
-_CART_LINE: Final = re.compile(r"([A-Za-z0-9._~%-]+)([:*])([1-9][0-9]{0,6})")
-HEADER_BYTES_MAX: Final = 4096 * (1 + _CART_COOKIES_MAX)  # a browser sends all cookies in one header
-_SHOP_COOKIE: Final = re.compile(r'(?:^|;) ?((?:__Host-)?shop[-a-z0-9]*)="?([^";]*)')
+# Matches only valid escapes, because invalid ones are slow to decode.
+_CART_LINE: Final = re.compile(rf"((?:[A-Za-z0-9._~-]|%[0-9A-F]{{2}}){{1,{SKU_BYTES_MAX}}})([:*])([1-9][0-9]{{0,6}})")
+HEADER_BYTES_MAX: Final = _COOKIE_BYTES_MAX * (1 + _CART_COOKIES_MAX)  # a browser sends all cookies in one header
+_SHOP_COOKIE: Final = re.compile(r" ?((?:__Host-)?shop(?:-cart-[0-9])?)=")
 
+_HOST_CHARS_MAX: Final = 260  # the longest DNS name, with a port
 _HOST: Final = re.compile(r"(?:\[([^]]+)\]|([^:]+))(?::[0-9]+)?")
 _PROXY_HEADERS: Final = ("X-Forwarded-For", "X-Forwarded-Proto", "X-Forwarded-Host", "X-Real-IP", "Forwarded", "Via")
 
@@ -97,19 +101,27 @@ class Memory(Struct):
     order_tokens: dict[str, str] = {}
     checkout_pass: CheckoutPass | None = None
 
+    def copy(self) -> Memory:
+        """Return a deep copy, much faster than `copy.deepcopy`."""
+        return msgspec.msgpack.decode(msgspec.msgpack.encode(self), type=Memory)
+
 
 class Cookies:
     def __init__(self, secret: Reloadable[str]) -> None:
         self._secret = secret
 
     def read(self, request: web.Request, *, is_secure: bool) -> Memory | None:
-        """Decode the request's cookies. Return None if the main cookie is missing, expired or invalid."""
+        """Decode the main cookie, leaving the carts empty. Return None if it is missing, expired or invalid."""
         cookies = request_cookies(request)
         encrypted = cookies.get(_main_cookie_name(is_secure), "").encode(errors="replace")
         try:
-            memory = msgspec.msgpack.decode(cipher(self._secret).decrypt(encrypted, COOKIE_TTL_S), type=Memory)
+            return msgspec.msgpack.decode(cipher(self._secret).decrypt(encrypted, COOKIE_TTL_S), type=Memory)
         except (InvalidToken, msgspec.DecodeError):
             return None
+
+    def read_carts(self, request: web.Request, memory: Memory, *, is_secure: bool) -> None:
+        """Decode the cart cookies into `memory`. A full cart takes milliseconds, so admit the request first."""
+        cookies = request_cookies(request)
         values = (
             cookies.get(_cart_cookie_name(index, is_secure), "")[:_CART_COOKIE_BYTES]
             for index in range(_CART_COOKIES_MAX)
@@ -119,7 +131,6 @@ class Cookies:
             if re.fullmatch(SKU_PATTERN, sku := unquote(match[1])) and len(sku) <= SKU_CHARS_MAX:
                 cart = memory.guest_cart if match[2] == ":" else memory.cart_copy
                 cart[sku] = min(int(match[3]), QUANTITY_MAX)
-        return memory
 
     def write(
         self, response: web.StreamResponse, memory: Memory, *, is_secure: bool, existing: Container[str] = ()
@@ -161,7 +172,7 @@ def is_plain_http(request: web.Request) -> bool:
 
 
 def has_loopback_host(request: web.Request) -> bool:
-    match = _HOST.fullmatch(request.headers.get("Host", "").lower())
+    match = _HOST.fullmatch(request.headers.get("Host", "")[:_HOST_CHARS_MAX].lower())
     return match is not None and is_loopback(match[1] or match[2])
 
 
@@ -190,7 +201,12 @@ def request_cookies(request: web.Request) -> dict[str, str]:
     This avoids `request.cookies`, which creates an object per cookie: a malicious header with thousands of cookies
     would block the process for almost 100 ms.
     """
-    return dict(_SHOP_COOKIE.findall(request.headers.get("Cookie", "")))
+    pairs = request.headers.get("Cookie", "").split(";", _COOKIES_MAX)[:_COOKIES_MAX]
+    return {
+        match[1]: pair[match.end() : _COOKIE_BYTES_MAX].strip('"')
+        for pair in pairs
+        if (match := _SHOP_COOKIE.match(pair))
+    }
 
 
 def cipher(secret: Reloadable[str]) -> MultiFernet:

@@ -53,7 +53,7 @@ class Proxies:
         """Identify a request's client, following `X-Forwarded-For` through trusted proxies."""
         address = request.remote or ""
         is_trusted = self._trusts(address)
-        hops = ",".join(request.headers.getall(HEADER, ())).split(",")
+        hops = ",".join(request.headers.getall(HEADER, ())).rsplit(",", _HOPS_MAX)
         if hops == [""]:
             if is_trusted:
                 self._warn(f"the trusted proxy {address} sends no {HEADER}")
@@ -70,7 +70,7 @@ class Proxies:
             address = str(parsed)
             if not self._trusts(address):
                 break
-        marker = _STOREFRONT_MARKER.search(hops[0]) if len(hops) == 1 else None
+        marker = _STOREFRONT_MARKER.search(hops[0][-_ADDRESS_CHARS_MAX:]) if len(hops) == 1 else None
         return Client(address, True, int(marker[1]) if marker else None)
 
     def _trusts(self, address: str) -> bool:

@@ -67,6 +67,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/pages/test_waiting_room.py::test_rate_limit_counts_only_uncached_requests",
     ),
     "front-door-flood": ("services/pages/test_floods.py",),
+    "costly-cookies": ("services/pages/test_cookie_costs.py",),
     "skipped-admission": (
         "services/pages/test_admission_control.py",
         "services/pages/test_cache.py::test_requests_waiting_for_a_render_do_not_block_orders",

@@ -9,10 +9,24 @@ import pytest
 
 from services.pages.visitor.backend import Reply, Service
 from tests.services.pages.front_door import ATTACKER, SCALE, FrontDoor, door
-from tests.services.pages.visitor import ADDRESS
+from tests.services.pages.visitor import ADDRESS, Visitor
 
 __all__ = ["door"]
 pytestmark = pytest.mark.slow
+
+
+def cookie_header(visitor: Visitor) -> str:
+    return "Cookie: " + "; ".join(f"{morsel.key}={morsel.value}" for morsel in visitor.session.cookie_jar)
+
+
+async def test_guests_can_buy_during_flood_of_cache_hits_with_costly_cookies(door: FrontDoor) -> None:
+    session = cookie_header(await (await door.guest(ATTACKER)).open("/sign-in"))
+    carts = "".join(f"; shop-cart-{index}={'%' * 3890}:1" for index in range(5))
+    requests = [door.raw_request("GET /", session + carts)] * 8
+    requests.append(door.raw_request("GET /", session + ";shop-cart-0=" * 1500))
+    requests.append(door.raw_request("GET /", f"Cookie: shop=g{'A' * 20_000}"))
+    async with door.flood(requests * 10 * SCALE):
+        await door.assert_guests_can_buy()
 
 
 async def test_guests_can_buy_during_flood_of_anonymous_uploads(door: FrontDoor) -> None:

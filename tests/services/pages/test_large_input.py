@@ -31,7 +31,7 @@ async def test_large_headers_are_neither_forwarded_nor_fully_parsed(
 
     monkeypatch.delattr(web.BaseRequest, "cookies")  # would take almost 100 ms to parse the next header
     await other.request(
-        "GET", guest.url, headers={"Cookie": "a;" * 10_000 + f"not-shop=1; {shop_cookies}; shop-cart=2"}
+        "GET", guest.url, headers={"Cookie": "a;" * 170 + f"not-shop=1; {shop_cookies}; shop-cart=2" + ";a" * 10_000}
     )
     assert (other.status, other.text(".count")) == (200, "3")
 
