@@ -17,7 +17,7 @@ from aiohttp import web
 
 from services.contracts.addresses import COUNTRIES, PostalAddress
 from services.contracts.carts import CartBody, QuoteBody
-from services.contracts.orders import NOTE_CHARS_MAX, GuestOrderBody, OrderBody
+from services.contracts.orders import NOTE_CHARS_MAX, GuestOrderBody, OrderBody, PaymentStatus
 from services.contracts.states import OrderState
 from services.contracts.users import AccountBody, AddressBody
 from services.pages.presentation.wording import BILLING, N_
@@ -187,6 +187,8 @@ async def _place_order(visit: Visit, ship_to: dict[str, str]) -> str:
     memory.cart_units, memory.coupon, memory.last_order = sum(memory.guest_cart.values()), "", order.id
     memory.checkout_pass = None
     visit.flash(N_("Thank you! Your order has been placed."))
+    if (order.authorised or order.captured) and order.payment_status is not PaymentStatus.DUE_ON_DELIVERY:
+        memory.paid_order = order.id
     if _is_new_address(visit) and visit.text("save") and "Idempotent-Replayed" not in reply.headers:
         save_reply = None
         with suppress(Refusal):

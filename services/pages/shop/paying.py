@@ -140,6 +140,7 @@ async def _wait_for_result(
     """Return a payment once it has a result or `wait_s` has elapsed, or None if the request fails.
 
     With `is_returning`, the customer is back from the bank, so also wait for `requires_action` to change.
+    A successful payment is recorded in the cookie.
     """
     path, query = f"/v1/orders/{order_id}/payments/{attempt}", {"wait": wait_s}
     release_slot(visit.request)  # a slow provider must not keep other customers waiting
@@ -150,7 +151,11 @@ async def _wait_for_result(
                 "GET", path, parameters=query, headers={"If-None-Match": reply.headers["ETag"]}
             )
             reply = next_reply if next_reply.body else reply
-        return reply.decoded(PaymentBody)
+        payment = reply.decoded(PaymentBody)
+        has_succeeded = payment.state in (PaymentState.AUTHORISED, PaymentState.CAPTURING, PaymentState.CAPTURED)
+        if has_succeeded and payment.flow is not PaymentFlow.ON_DELIVERY:
+            visit.memory.paid_order = order_id
+        return payment
     return None
 
 

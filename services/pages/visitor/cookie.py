@@ -83,6 +83,7 @@ class Memory(Struct):
     - `notice`: a flash message for the next page.
     - `country`, `coupon`: used to price the cart. Empty until selected.
     - `last_order`: the id of this browser's latest order, or 0 once it is known to be paid or closed.
+    - `paid_order`: the id of the latest order that this browser paid for, or 0. It gives order pages priority.
     - `order_tokens`: the tokens of a guest's most recent orders, by order id.
     """
 
@@ -98,6 +99,7 @@ class Memory(Struct):
     country: str = ""
     coupon: str = ""
     last_order: int = 0
+    paid_order: int = 0
     order_tokens: dict[str, str] = {}
     checkout_pass: CheckoutPass | None = None
 

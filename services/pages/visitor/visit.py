@@ -119,6 +119,7 @@ class Visit:
         self.site = site
         self.has_cookie = memory is not None
         self.memory = memory = memory or Memory()
+        request[CONTEXT].paid_order = memory.paid_order
         self.is_anonymous = False
         """Whether a visitor without a cookie is viewing a shared page, in which case forms have no CSRF token."""
         self.is_shared = False

@@ -32,6 +32,7 @@ class RequestContext(Struct, gc=False):
     request_id: str
     client: Client | None = None  # set lazily by `client_addresses.py`
     caller_id: int | None = None  # the authenticated user, if any
+    paid_order: int = 0  # the id of an order that the client is known to have paid for
     limit_headers: dict[str, str] | None = None  # RateLimit headers for the response
     is_stream: bool = False
     release_slot: Callable[[], None] | None = None  # set while the request holds a slot (`admission.py`)

@@ -15,4 +15,5 @@ HARMLESS: Final[dict[str, str]] = {
     "key.orders/shop/store-alarm/": "3.1.0 never reads these records, which only trigger an email to the owner.",
     "key.*migration/approved/": "It is written only together with a position that makes 3.1.0 stop itself.",
     "pages.visitor.cookie.Memory.cart_copy": "3.1.0 drops this copy, and the next read of the cart restores it.",
+    "pages.visitor.cookie.Memory.paid_order": "3.1.0 drops it, which only lowers a page's priority during a flood.",
 }

@@ -11,12 +11,14 @@ from aiohttp.test_utils import TestClient, TestServer, make_mocked_request
 
 import kvstore
 from services.pages.serving import routing
-from services.shared.http.admission import Gate, Overloaded
+from services.shared.http.admission import Gate, Overloaded, Stage
 from services.shared.http.client_addresses import PROXIES, Proxies
 from services.shared.http.connections import rejection_reason
 from services.shared.http.limits import Limit
+from services.shared.http.responses import CONTEXT
 from services.users.app import create_app
 from tests.services.pages.conftest import Pages
+from tests.services.pages.visitor import ADDRESS
 
 
 async def test_uploads_are_parsed_only_for_staff_browsers(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -78,3 +80,20 @@ def test_query_with_too_many_parameters_is_rejected() -> None:
         False,
         True,
     ]
+
+
+@pytest.mark.parametrize("method", ["tok_ok", "declined", "transfer"])
+async def test_only_a_payment_gives_an_order_priority(
+    pages: Pages, monkeypatch: pytest.MonkeyPatch, method: str
+) -> None:
+    paid_orders = []
+
+    async def enter(gate: Gate, request: web.Request, stage: Stage, *arguments: Any) -> None:
+        if stage is Stage.CONFIRMATION:
+            paid_orders.append(request[CONTEXT].paid_order)
+
+    guest = await (await pages.guest()).start_checkout("cup")
+    monkeypatch.setattr(Gate, "enter", enter)
+    way = guest.page.select(f"[name=way][value*={method}]")[0]["value"]
+    await guest.submit("order", {**ADDRESS, "email": "ada@example.com", "way": way})
+    assert paid_orders[0] == (int(guest.url.name) if method == "tok_ok" else 0)

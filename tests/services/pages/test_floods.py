@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
+from uuid import uuid4
 
 import pytest
+from aiohttp import web
 
 from services.pages.visitor.backend import Reply, Service
+from services.pages.visitor.cookie import Cookies, Memory
+from tests.services.pages.conftest import SECRET
 from tests.services.pages.front_door import ATTACKER, SCALE, FrontDoor, door
 from tests.services.pages.visitor import ADDRESS, Visitor
 
@@ -61,16 +65,27 @@ async def test_guests_can_buy_during_flood_on_one_slow_page(door: FrontDoor, mon
 
 
 async def test_guests_can_buy_during_flood_of_unpaid_order_reloads(door: FrontDoor) -> None:
-    await door.pages.paid_shop.shop.stock(door.pages.paid_shop.staff, "vase", 1000)
-    requests = []
-    for number in range(60):
-        bot = await (await door.pages.guest()).start_checkout("vase")
-        method = bot.page.select("[name=way][value*=transfer]")[0]["value"]
-        await bot.submit("order", {**ADDRESS, "email": f"bot-{number}@example.com", "way": method})
-        cookies = "; ".join(f"{morsel.key}={morsel.value}" for morsel in bot.session.cookie_jar)
-        requests.append(door.raw_request(f"GET {bot.url.path}", f"Cookie: {cookies}"))
-    async with door.flood((requests * 2)[:100]):
+    shop = door.pages.paid_shop.shop
+    await shop.stock(door.pages.paid_shop.staff, "vase", 1000 * SCALE)
+
+    async def place_order(number: int) -> bytes:
+        """Order through the API, which is faster, and return a request for the order's page."""
+        body = {
+            "lines": [{"sku": "vase", "quantity": 1}],
+            "ship_to": ADDRESS,
+            "contact": {"email": f"bot-{number}@example.com"},
+        }
+        reply = await shop.orders.post("/v1/guest-orders", json=body, headers={"Idempotency-Key": str(uuid4())})
+        assert reply.status == 201, await reply.text()
+        placed = await reply.json()
+        order_id = str(placed["order"]["id"])
+        response = web.Response()
+        Cookies(SECRET).write(response, Memory(order_tokens={order_id: placed["token"]}), is_secure=False)
+        return door.raw_request(f"GET /orders/{order_id}", f"Cookie: shop={response.cookies['shop'].value}")
+
+    async with door.flood([await place_order(number) for number in range(700 * SCALE)]):
         await door.assert_guests_can_buy()
+        await door.buy(ATTACKER)  # a neighbour who shares the address
 
 
 async def test_guests_can_buy_during_flood_that_impersonates_the_storefront(door: FrontDoor) -> None:

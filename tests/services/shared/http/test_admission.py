@@ -42,13 +42,16 @@ class FakeProcess:
             await self.gate.enter(request := self.request(), stage, 0)
         return request
 
-    async def arrive(self, name: Any, stage: Stage, arrived_s: float = 0, address: str = "192.0.2.1") -> Any:
+    async def arrive(
+        self, name: Any, stage: Stage, arrived_s: float = 0, address: str = "192.0.2.1", paid_order: int = 0
+    ) -> Any:
         """Start a request, let it join the queue, and return its task."""
 
         async def serve() -> None:
-            await self.gate.enter(
-                request := self.request(address, f"/{name}" if isinstance(name, str) else "/"), stage, arrived_s
-            )
+            request = self.request(address, f"/{name}" if isinstance(name, str) else "/")
+            if paid_order:
+                request[CONTEXT].paid_order = paid_order
+            await self.gate.enter(request, stage, arrived_s)
             self.served.append(name)
             release_slot(request)
 
@@ -76,7 +79,7 @@ async def test_requests_are_admitted_by_stage_then_by_arrival(process: FakeProce
 async def test_flooding_address_is_deprioritised(process: FakeProcess) -> None:
     last = await process.fill()
     tasks = [await process.arrive("flood", Stage.CONFIRMATION) for _ in range(60)]
-    tasks.append(await process.arrive("neighbour", Stage.CONFIRMATION))
+    tasks.append(await process.arrive("neighbour", Stage.CONFIRMATION, paid_order=1))
     tasks.append(await process.arrive("buyer", Stage.NEW_CART, address="192.0.2.2"))
     release_slot(last)
     await asyncio.gather(*tasks)
@@ -94,13 +97,13 @@ async def test_searches_sign_ins_and_purchases_use_separate_pools(process: FakeP
     await asyncio.wait([crawler])
 
 
-async def test_orders_from_one_address_share_its_priority_budget(process: FakeProcess) -> None:
+async def test_unpaid_orders_from_one_address_share_its_priority_budget(process: FakeProcess) -> None:
     last = await process.fill()
-    tasks = [await process.arrive(f"order{number % 4}", Stage.CONFIRMATION) for number in range(100)]
+    tasks = [await process.arrive(f"order{number}", Stage.CONFIRMATION) for number in range(60)]
     tasks.append(await process.arrive("buyer", Stage.NEW_CART, address="192.0.2.2"))
     release_slot(last)
     await asyncio.gather(*tasks)
-    assert 70 <= process.served.index("buyer") < 100
+    assert 30 <= process.served.index("buyer") < 60
 
 
 async def test_retry_delay_is_half_the_estimated_wait(process: FakeProcess, monkeypatch: pytest.MonkeyPatch) -> None:
