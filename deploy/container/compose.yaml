@@ -206,6 +206,7 @@ services:
       SHOP_LANGUAGE: ${SHOP_LANGUAGE:-en}
       MAIL_URL: ${MAIL_URL:-}  # docs/shop/emails.md
       SHOP_URL: ${SHOP_URL:-https://localhost:8443}
+      ORDER_UNITS: ${ORDER_UNITS:-}  # the maximum quantity of one product in an order
       PAYMENT_PROVIDERS: bank_transfer store_credit
       BANK_TRANSFER_INSTRUCTIONS: ${BANK_TRANSFER_INSTRUCTIONS:-This shop has no bank account. Send no money.}
       STORE_CREDIT_URL: http://users:8001

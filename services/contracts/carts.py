@@ -52,6 +52,7 @@ class CartLineBody(Struct, frozen=True, omit_defaults=True):
     - `available`: the units that can be ordered, or null if stock is not tracked.
     - `picture`: the hash of the product's image, if any.
     - `product_id`: omitted if the product is not for sale.
+    - `max_quantity`: the limit per order. Omitted unless the problem is `too_many_pieces`.
 
     The problems `product_changed` and `mixed_currencies` mean that the product has changed since it was added. Add it
     again to accept the change, using a new cart if this one contains other products in the old currency.
@@ -69,6 +70,7 @@ class CartLineBody(Struct, frozen=True, omit_defaults=True):
     product_id: int = 0
     needs_shipping: bool = True
     net_quantity: str = ""
+    max_quantity: int = 0
 
 
 class QuoteBody(Struct, frozen=True):

@@ -74,10 +74,11 @@ def provider_options(command: F) -> F:
 )
 @click.option(
     "--order-units",
+    envvar="ORDER_UNITS",
     type=click.IntRange(1),
     default=Limits().order_units,
     show_default=True,
-    help="The maximum quantity of one product in an order.",
+    help="The maximum quantity of one product in an order. Can also be set with ORDER_UNITS.",
 )
 @click.option(
     "--declined-cards", type=click.IntRange(0), default=DECLINED_CARDS, show_default=True,

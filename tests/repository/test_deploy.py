@@ -201,7 +201,7 @@ def test_each_program_has_its_own_user_ports_and_secrets(name: str) -> None:
     assert f"User=shop-{name}\nEnvironmentFile=/etc/kvstore/{name}.env\n" in unit
     assert f"u shop-{name} " in (UNITS / "sysusers.conf").read_text()
     assert re.findall(r"SocketBindAllow=(\d+)", unit) == re.findall(r"-port (\d+)", unit)
-    non_secrets = {"KVSTORE_URL", "OPTIONS", *(["SHOP_URL"] if name == "orders" else [])}
+    non_secrets = {"KVSTORE_URL", "OPTIONS", *(["SHOP_URL", "ORDER_UNITS"] if name == "orders" else [])}
     assert set(re.findall(r"^(\w+)=", settings, re.M)) == non_secrets | SECRETS[name]
     assert re.findall(r"certificate=\S+/(\w+).pem", settings) == [name]
 

@@ -1,6 +1,6 @@
 # The order service. The `orders` Secret supplies its environment: KVSTORE_URL, ORDERS_MASTER_KEY, USERS_EVENTS_SECRET,
 # and BANK_TRANSFER_INSTRUCTIONS or another payment provider's settings (docs/shop/payments.md).
-# Add MAIL_URL to send order emails (docs/shop/emails.md).
+# Add MAIL_URL to send order emails (docs/shop/emails.md). ORDER_UNITS limits the quantity of a product in an order.
 # The `cluster` ConfigMap pins the store's cluster ID. Pods are stateless and would otherwise accept any cluster.
 apiVersion: apps/v1
 kind: Deployment

@@ -46,6 +46,9 @@ _SETTINGS_TEMPLATE: Final = """\
 #MAIL_URL='smtp://USER:PASSWORD@mail.example?from=Lamps <shop@lamps.example>'
 #SHOP_URL='http://127.0.0.1:8000'
 
+# The maximum quantity of one product in an order, so that a single unpaid order cannot reserve a large stock.
+ORDER_UNITS='20'
+
 # Where to store backups: an existing directory on another disk or machine.
 #BACKUP_DIRECTORY='/mnt/other-disk/backups'
 

@@ -147,6 +147,7 @@ def _line_body(line: CartLine, offer: _Offer | None, currency: str, limits: Limi
     product, available = offer
     total: int | None = line.quantity * product.price
     assert total is not None
+    max_quantity = limits.max_quantity(product.customer_limit)
     problem: LineProblem | None = None
     if product.currency != currency:
         total, problem = None, LineProblem.MIXED_CURRENCIES
@@ -154,7 +155,7 @@ def _line_body(line: CartLine, offer: _Offer | None, currency: str, limits: Limi
         total, problem = None, LineProblem.TOTAL_TOO_LARGE
     elif line.name and line.name != product.name:
         problem = LineProblem.PRODUCT_CHANGED
-    elif line.quantity > limits.max_quantity(product.customer_limit):
+    elif line.quantity > max_quantity:
         problem = LineProblem.TOO_MANY_PIECES
     elif available is not None and line.quantity > available:
         problem = LineProblem.INSUFFICIENT_STOCK
@@ -171,4 +172,5 @@ def _line_body(line: CartLine, offer: _Offer | None, currency: str, limits: Limi
         product.product_id,
         product.needs_shipping,
         product.net_quantity,
+        max_quantity if problem is LineProblem.TOO_MANY_PIECES else 0,
     )

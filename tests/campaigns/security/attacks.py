@@ -290,6 +290,10 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/orders/prices/test_selling.py::test_500_concurrent_buyers_redeem_exactly_100_coupons",
     ),
     "unpaid-stock": ("services/orders/checkout/test_budget.py",),
+    "one-large-order": (
+        "services/pages/shop/test_order_units.py",
+        "services/orders/checkout/test_customer_limit.py::test_order_and_customer_limits_are_enforced",
+    ),
     "unpaid-mails": (
         "services/orders/emails/test_email_budget.py::test_hourly_budget_limits_emails_but_not_receipts",
         "services/orders/emails/test_email_budget.py::test_an_unverified_mailbox_gets_few_emails_and_no_cash_on_delivery",

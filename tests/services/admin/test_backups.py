@@ -71,7 +71,7 @@ class Machine:
         self.url = f"127.0.0.1:{self.port + 10}"
         for name in (*MASTER_KEYS, ERASURES, "data/token"):
             self.write(name, "first\n")
-        read_settings(self.shop_dir / SETTINGS)
+        self.write(str(SETTINGS), "")
         ensure_keys(self.shop_dir)
         shutil.copy(self.shop_dir / KEYS_FILE, path)
         self.disk.mkdir()
