@@ -43,7 +43,12 @@ async def test_paid_confirmation_is_complete_without_a_stream(pages: Pages) -> N
     shop = pages.paid_shop.shop
     await shop.orders.put("/v1/invoicing", json=INVOICING, headers=(await shop.admin()).headers)
     customer = await buy_now(await pages.customer(), "cup")
-    await customer.submit("order", {**ADDRESS, "way": "sandbox:tok_ok"})
+    fields = customer.fields("order", {**ADDRESS, "way": "sandbox:tok_ok"})
+    async with customer.session.post(customer.url, data=fields, allow_redirects=False) as response:
+        path = response.headers["Location"]
+    staff = await (await pages.staff()).open(f"/staff{path}")
+    await staff.wait_for_text("being prepared for shipment")  # on a busy machine, the payment outlasts the checkout
+    await customer.open(path)
     assert not customer.page.select(".stream-lost")
     assert "Invoice" in customer.text("#documents a")
     await customer.follow_link(".stream-none")
