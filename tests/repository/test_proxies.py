@@ -1,7 +1,6 @@
 """Tests for the shipped Caddy and nginx configurations, in front of a fake storefront.
 
-A lane is a class of requests with its own limit on connections to the storefront. The tests adapt addresses and paths,
-disable TLS, and reduce delays and limits.
+The tests adapt addresses and paths, disable TLS, and reduce delays and limits.
 """
 
 from __future__ import annotations
@@ -25,9 +24,10 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import free_ports, until
 from tests.support.rig.process import Process
 
-LANE_SIZE = 2
-HOLD_DURATION_S = 0.3
+POOL_SIZE = 2
 BUSY_PAGE = (DEPLOY / "nginx/busy.html").read_text()
+QUEUE_FILES = {"/queue/now.json": 1, "/queue/wait.de.html": 600, "/queue/reloads.js": 600}  # path -> max-age
+only_caddy = pytest.mark.parametrize("harness", ["caddy"], indirect=True)
 only_nginx = pytest.mark.parametrize("harness", ["nginx"], indirect=True)
 
 
@@ -48,7 +48,7 @@ class ProxyHarness:
         config, program = self.directory / "config", require_program(self.name, self.name)
         if self.name == "caddy":
             text = proxy.adapt_caddyfile(proxy.CADDYFILE.read_text(), {"pages": self._pages_port})
-            patterns = {"lane 128": f"lane {LANE_SIZE}", "interval [12]s": "interval 50ms"}
+            patterns = {"service 256": f"service {POOL_SIZE}"}
             command = [program, "run", f"--config={config}", "--adapter=caddyfile"]
         else:
             text = "".join((DEPLOY / name).read_text() for name in ("nginx/services.conf", "nginx/shop.conf"))
@@ -60,7 +60,7 @@ class ProxyHarness:
                 "listen 80": f"listen 127.0.0.1:{free_ports(1)[0]}",
                 "listen 443 ssl http2": f"listen 127.0.0.1:{self.port}",
                 ":8000": f":{self._pages_port}",
-                "max_conns=128": f"max_conns={LANE_SIZE}",
+                "max_conns=256": f"max_conns={POOL_SIZE}",
             }
             command = [program, "-c", str(config), "-e", "stderr", "-g", "daemon off; master_process off;"]
         for pattern, replacement in (patterns | changes.get(self.name, {})).items():
@@ -68,6 +68,7 @@ class ProxyHarness:
             assert count, pattern
         config.write_text(text)
         variables = {"SHOP_URL": f"http://127.0.0.1:{self.port}", "HOME": str(self.directory)}
+        variables["SHOP_FILES"] = str(self.directory)
         self.process = self._stack.enter_context(Process(self.directory / "proxy.log", command, environment=variables))
         await asyncio.to_thread(self.process.wait_for_port, self.port)
 
@@ -82,8 +83,7 @@ class ProxyHarness:
         await self.start_proxy(**changes)
 
     async def _respond(self, request: web.BaseRequest) -> web.Response:
-        if request.raw_path != "/livez?quiet":
-            self.requests.append(request)
+        self.requests.append(request)
         body = await request.read() if request.method == "POST" else b""
         if "block" in request.query:
             await self.unblocked.wait()
@@ -91,6 +91,8 @@ class ProxyHarness:
             request.transport.abort()
         if "size" in request.query:
             body = bytes(int(request.query["size"]))
+        if request.path in QUEUE_FILES:
+            return web.Response(text="storefront", headers={"Cache-Control": "public, max-age=60", "Vary": "Cookie"})
         return web.Response(body=body, headers=request.query, content_type="text/html")
 
     async def send(self, path: str, form: str | None = None, **headers: str) -> tuple[int, str, Any]:
@@ -117,13 +119,11 @@ async def harness(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterat
         yield ProxyHarness(request.param, tmp_path, stack)
 
 
-async def assert_busy(harness: ProxyHarness, path: str, after_s: float, form: str | None) -> None:
-    started_at = time.monotonic()
+async def assert_busy(harness: ProxyHarness, path: str, form: str | None) -> None:
     status, text, headers = await harness.send(path, form)
     assert (status, text, headers["Content-Type"][:9]) == (503, BUSY_PAGE, "text/html")
     assert (headers["Shop-Queue"], headers["Retry-After"], headers["Cache-Control"]) == ("waiting", "5", "no-store")
     assert headers.get("Refresh") == (None if form else "5")
-    assert time.monotonic() - started_at > after_s * 0.9
 
 
 async def test_header_limit_just_fits_the_largest_cart(harness: ProxyHarness) -> None:
@@ -135,7 +135,7 @@ async def test_header_limit_just_fits_the_largest_cart(harness: ProxyHarness) ->
 async def test_forms_survive_a_restart_but_are_never_sent_twice(harness: ProxyHarness) -> None:
     await harness.start_proxy(nginx={"delay 3s": "delay 500ms"})
     forms = [
-        (path, f"{number}{{env.HOME}}" * 2000) for number, path in enumerate(["/checkout", "/products/a"] * LANE_SIZE)
+        (path, f"{number}{{env.HOME}}" * 2000) for number, path in enumerate(["/checkout", "/products/a"] * POOL_SIZE)
     ]
     tasks = []
     for path, form in forms:
@@ -152,50 +152,70 @@ async def test_forms_survive_a_restart_but_are_never_sent_twice(harness: ProxyHa
     assert "SECRET" not in logs
 
 
-async def test_new_visitor_limit_does_not_block_other_requests(harness: ProxyHarness) -> None:
-    caddy = {f"lane {LANE_SIZE} 2s": f"lane {LANE_SIZE} 400ms", "duration 10s": "duration 300ms"}
-    await harness.start(caddy=caddy, nginx={"delay 3s": "delay 100ms"})
-    crowd = [asyncio.create_task(harness.send("/?block=1")) for _ in range(LANE_SIZE + 1)]
-    await harness.wait_for_requests(LANE_SIZE)
-    if harness.name == "caddy":
-        await asyncio.to_thread(harness.process.wait_for_log, "HTTP request failed")
-    await asyncio.gather(*(assert_busy(harness, "/products/a", 0.3, form) for form in (None, "a=1")))
-    assert len(harness.requests) == LANE_SIZE
-    for cookie in ("queue=1", "a=1; __Host-shop=1"):
+async def test_busy_page_appears_while_the_storefront_is_down(harness: ProxyHarness) -> None:
+    await harness.start_proxy(caddy={"duration 10s": "duration 1ms"}, nginx={"delay 3s": "delay 1ms"})
+    paths = ["/products/a", "/checkout", "/queue/add?sku=a", "/queue/wait.de.html"]
+    await asyncio.gather(*(assert_busy(harness, path, form) for path in paths for form in (None, "a=1")))
+
+
+async def test_full_pool_delays_only_newcomers(harness: ProxyHarness) -> None:
+    await harness.start(nginx={"delay 3s": "delay 500ms"})
+    paths = ["/", "/products", "/products/a", "/pages/a"]
+    crowd = [asyncio.create_task(harness.send(f"{path}?block=1", Cookie="shop=1; noqueue=1")) for path in paths]
+    await harness.wait_for_requests(POOL_SIZE)
+    for cookie in ("queue=1", "a=1; queue=1"):
         assert (await harness.send("/products/a", Cookie=cookie))[0] == 200
-    for path in ("/cart", "/checkout", "/orders/1", "/staff", "/readyz"):
-        assert (await harness.send(path))[0] == 200
+    for path in ("/cart", "/checkout", "/orders/1", "/staff", "/readyz", "/queue/add"):
+        assert (await harness.send(path, **{"Shop-Proxy": "pool"}))[0] == 200
+    assert [request.headers.get("Shop-Proxy") for request in harness.requests] == ["pool"] * POOL_SIZE + [None] * 8
     harness.unblocked.set()
-    await asyncio.gather(*crowd)
+    assert [(await task)[0] for task in crowd] == [200] * len(paths)
 
 
-async def test_held_requests_and_slow_clients_occupy_no_lane(harness: ProxyHarness) -> None:
+async def test_slow_clients_stay_out_of_the_pool(harness: ProxyHarness) -> None:
     await harness.start(caddy={"grace_period 3s": "grace_period 1ms"})
-    for count, query in enumerate(["size=0&X-Accel-Redirect=@hold30", "size=12000000"] * LANE_SIZE, 1):
-        await harness.stall(f"GET /?{query}")
+    for count in range(1, POOL_SIZE + 1):
+        await harness.stall("GET /?size=12000000")
         await harness.wait_for_requests(count)
-    for _ in range(LANE_SIZE):
+    for _ in range(POOL_SIZE):
         await harness.stall("GET /", "Transfer-Encoding: chunked\r\n\r\n1")
-    for framing in ["Content-Length: 9", "Content-Length: 100000", "Transfer-Encoding: chunked"] * LANE_SIZE:
+    for framing in ["Content-Length: 9", "Content-Length: 100000", "Transfer-Encoding: chunked"] * POOL_SIZE:
         await harness.stall("POST /products/a", f"{framing}\r\n\r\n1")
     async with asyncio.timeout(10):
         assert [(await harness.send("/"))[0] for _ in range(3)] == [200] * 3
 
 
-async def test_proxy_holds_request_when_storefront_asks(harness: ProxyHarness) -> None:
-    delay = f"{HOLD_DURATION_S * 1000:.0f}ms"
-    await harness.start(caddy={r"\{args.0\}s": delay}, nginx={r"delay \d+s": f"delay {delay}"})
-    paths = [f"/cart?size=0&X-Accel-Redirect=@hold{seconds}" for seconds in (2, 4, 8, 16, 30)]
-    paths.append(paths[0].replace("cart", ""))
-    await asyncio.gather(
-        *(assert_busy(harness, path, HOLD_DURATION_S, form) for path in paths for form in (None, "a=1"))
-    )
-    assert [request.headers["Shop-Proxy"] for request in harness.requests] == ["holds"] * 2 * len(paths)
+@only_caddy
+async def test_queue_files_are_served_from_disk_if_present(harness: ProxyHarness) -> None:
+    await harness.start()
+    for path, max_age in QUEUE_FILES.items():
+        _, text, headers = await harness.send(path)
+        assert (text, headers.getall("Cache-Control")) == ("storefront", ["public, max-age=60"])
+        period = int(time.time()) // 100
+        for file in (harness.directory / f"{period}{path}", harness.directory / f"{period + 1}{path}"):
+            file.parent.mkdir(parents=True, exist_ok=True)
+            file.write_text("file")
+        _, text, headers = await harness.send(f"{path}?a=1", Cookie="queue=1", **{"If-None-Match": "*"})
+        assert (text, headers["Cache-Control"]) == ("file", f"public, max-age={max_age}")
+        assert headers["X-Content-Type-Options"] == "nosniff"
+        assert not {"Etag", "Last-Modified"} & set(headers)
+        if path != "/queue/now.json":
+            assert "worker-src 'self'" in headers["Content-Security-Policy"]
+            assert headers["Referrer-Policy"] == "same-origin"
+
+
+@only_nginx
+async def test_queue_files_are_cached_whatever_the_query_and_cookies(harness: ProxyHarness) -> None:
+    await harness.start()
+    for path in QUEUE_FILES:
+        for number in range(3):
+            assert (await harness.send(f"{path}?a={number}", Cookie=f"queue={number}"))[:2] == (200, "storefront")
+    assert [request.raw_path for request in harness.requests] == list(QUEUE_FILES)
 
 
 @only_nginx
 async def test_address_over_connection_limit_gets_busy_page(harness: ProxyHarness) -> None:
-    await harness.start(nginx={"lane_clients 64": "lane_clients 1", "delay 2s": "delay 200ms"})
+    await harness.start(nginx={"browsing_clients 64": "browsing_clients 1"})
     await harness.stall("GET /?block=1")
     await harness.wait_for_requests(1)
     assert ((await harness.send("/products/a", "a=1"))[0], len(harness.requests)) == (503, 1)
@@ -218,7 +238,7 @@ async def test_only_public_pages_are_cached_and_only_for_anonymous_visitors(harn
     assert await count_misses(f"/pictures/a/small{public}") == 4
 
 
-def test_compose_has_the_same_lanes_and_cache() -> None:
+def test_compose_has_the_same_pool_and_cache() -> None:
     def settings(directory: str) -> list[str]:
         return re.sub(r"#.*|[\d.]+:|/\S+", "", (DEPLOY / directory / "services.conf").read_text()).split()
 
