@@ -183,7 +183,7 @@ def _request_middleware(state: State, metrics: Metrics, access_log: AccessLog | 
         metrics.record_end(
             request.method, None if resource is None else resource.canonical, response.status, started_at_s
         )
-        if access_log is not None and request.raw_path != "/livez?quiet":  # Caddy polls twice a second
+        if access_log is not None:
             access_log.add(
                 request.method, request.path, response.status, started_at_s, request_id, context.caller_id, trace
             )

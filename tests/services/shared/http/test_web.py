@@ -200,7 +200,6 @@ async def test_access_log_has_one_line_per_request(store: kvstore.Client) -> Non
         await client.get("/order/7?token=secret", headers=headers)
         for _ in range(300):
             await client.get("/livez")
-        await client.get("/livez?quiet")  # not logged
     access_log.flush()
     lines = [json.loads(line) for line in stream.getvalue().splitlines()]
     assert len(lines) == 301
