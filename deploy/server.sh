@@ -19,7 +19,7 @@ build() {
     export DEBIAN_FRONTEND=noninteractive
     dpkg --configure --pending
     apt-get update -qq
-    apt-get install -qq --no-install-recommends caddy ca-certificates python3-venv tzdata
+    apt-get install -qq --no-install-recommends caddy ca-certificates nftables python3-venv tzdata
     for version in /opt/kvstore-20??????-??????; do
         readlink /opt/kvstore /opt/shop-* | grep -qx "$version" || rm -rf "$version"
     done

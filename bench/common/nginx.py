@@ -43,6 +43,7 @@ def run_nginx(directory: Path, port: int, upstreams: Mapping[str, int], *, has_t
     paths = "".join(f"{name}_temp_path {name}_temp;\n" for name in _TEMP_PATHS)
     (directory / "nginx.conf").write_text(
         "daemon off; master_process off; pid nginx.pid;\n"
+        "user root;\n"  # ignored for other users; in a user namespace, the default user cannot own files
         f"events {{ worker_connections {descriptors * 9 // 10}; }}\n"  # leave some descriptors for cached files
         f"http {{\naccess_log off;\n{paths}{site}}}\n"
     )

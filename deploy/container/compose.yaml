@@ -266,7 +266,13 @@ services:
       net.ipv4.ip_unprivileged_port_start: 0
     restart: unless-stopped
     read_only: true
-    tmpfs: ["/tmp:mode=1777"]
+    # Request bodies, unread responses and uploads cannot take space from each other, or from the cache in /tmp.
+    # Each has more than one address can fill.
+    tmpfs:
+      - /tmp:mode=1777
+      - /tmp/client_body:mode=1777,size=320m
+      - /tmp/proxy:mode=1777,size=512m
+      - /var/lib/nginx/uploads:mode=1777,size=640m
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
     # No dependency on the services, so that the proxy still serves the others when one is down.

@@ -6,7 +6,9 @@ The tests adapt addresses and paths, disable TLS, and reduce delays and limits.
 from __future__ import annotations
 
 import asyncio
+import io
 import re
+import sys
 import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
@@ -18,6 +20,8 @@ import pytest
 from aiohttp import web
 
 from bench.common import proxy
+from services.contracts.catalogue.imports import FILE_BYTES_MAX
+from services.orders.catalogue.inputs import ProductInput
 from services.pages.visitor.cookie import HEADER_BYTES_MAX
 from tests.repository.test_deploy import DEPLOY, require_program
 from tests.support.patience import PATIENCE_S
@@ -58,7 +62,7 @@ class ProxyHarness:
                 "/etc/nginx/conf.d": str(DEPLOY / "nginx"),
                 r"(listen \[|ssl_cert|worker_rlimit|worker_proc).*": "",
                 "listen 80": f"listen 127.0.0.1:{free_ports(1)[0]}",
-                "listen 443 ssl http2": f"listen 127.0.0.1:{self.port}",
+                "listen 443 ssl": f"listen 127.0.0.1:{self.port}",
                 ":8000": f":{self._pages_port}",
                 "max_conns=256": f"max_conns={POOL_SIZE}",
             }
@@ -84,7 +88,7 @@ class ProxyHarness:
 
     async def _respond(self, request: web.BaseRequest) -> web.Response:
         self.requests.append(request)
-        body = await request.read() if request.method == "POST" else b""
+        body = await request.content.read() if request.method == "POST" else b""
         if "block" in request.query:
             await self.unblocked.wait()
         if "crash" in request.query and request.transport:
@@ -97,14 +101,16 @@ class ProxyHarness:
 
     async def send(self, path: str, form: str | None = None, **headers: str) -> tuple[int, str, Any]:
         url = f"http://127.0.0.1:{self.port}{path}"
-        async with aiohttp.request("POST" if form else "GET", url, data=form, headers=headers) as response:
+        body = io.BytesIO(form.encode()) if form else None
+        async with aiohttp.request("POST" if form else "GET", url, data=body, headers=headers) as response:
             return response.status, await response.text(), response.headers
 
-    async def stall(self, line: str, rest: str = "\r\n") -> None:
-        """Start a request, and never read its response."""
-        _, writer = await asyncio.open_connection("127.0.0.1", self.port)
+    async def stall(self, line: str, rest: str = "\r\n", source: str = "127.0.0.1") -> asyncio.StreamReader:
+        """Start a request, and return its unread response."""
+        reader, writer = await asyncio.open_connection("127.0.0.1", self.port, local_addr=(source, 0))
         self._stack.callback(writer.close)  # also keeps the reader alive, without which asyncio would discard the data
         writer.write(f"{line} HTTP/1.1\r\nHost: 127.0.0.1\r\n{rest}".encode())
+        return reader
 
     async def wait_for_requests(self, count: int) -> None:
         async def have_arrived() -> bool:
@@ -236,6 +242,72 @@ async def test_only_public_pages_are_cached_and_only_for_anonymous_visitors(harn
     assert await count_misses(f"/products/a{public}", Authorization="Bearer a") == 4
     assert await count_misses("/products/a?Cache-Control=max-age=5") == 4
     assert await count_misses(f"/pictures/a/small{public}") == 4
+
+
+def test_http2_is_off_because_its_streams_would_evade_the_connection_limit() -> None:
+    assert re.findall("protocols (.*)", proxy.CADDYFILE.read_text()) == ["h1"]
+    assert "http2" not in (DEPLOY / "nginx/shop.conf").read_text()
+
+
+@only_caddy
+async def test_deadline_ends_unsent_bodies_but_not_slow_responses(harness: ProxyHarness) -> None:
+    await harness.start(caddy={"read_body 150s": "read_body 300ms"})
+    slow_response = asyncio.create_task(harness.send("/orders/1?block=1&size=1"))
+    await harness.wait_for_requests(1)
+    reader = await harness.stall("POST /checkout", "Content-Length: 9\r\n\r\n")
+    assert b"Connection: close" in await asyncio.wait_for(reader.read(), PATIENCE_S)
+    harness.unblocked.set()
+    assert (await slow_response)[:2] == (200, "\0")
+
+
+async def announce_body(harness: ProxyHarness, path: str, size: int | None, source: str = "127.0.0.1") -> int:
+    """Return the status of a request whose body is never sent: 100 if the proxy waits for it."""
+    framing = "Transfer-Encoding: chunked" if size is None else f"Content-Length: {size}"
+    reader = await harness.stall(f"POST {path}", f"{framing}\r\nExpect: 100-continue\r\n\r\n", source)
+    return int((await reader.readline()).split()[1])
+
+
+@only_nginx
+async def test_large_bodies_are_accepted_only_on_upload_paths(harness: ProxyHarness) -> None:
+    await harness.start(nginx={"uploading_clients 4": "uploading_clients 16"})
+    for path in ("/", "/checkout", "/queue/now.json", "/v1/orders", "/staff/../cart"):
+        assert await announce_body(harness, path, ProductInput.bytes_max) == 100
+        assert await announce_body(harness, path, ProductInput.bytes_max + 1) == 413
+    source = "".join(path.read_text() for path in DEPLOY.parent.glob("services/[ou]*/api/*.py"))
+    api_paths = re.findall(r'"(/v1/[^"]+)",[^@]*upload=Upload', source)
+    assert api_paths
+    for path in ("/staff/import", *api_paths):
+        assert await announce_body(harness, path, FILE_BYTES_MAX) == 100, path
+
+
+@only_nginx
+@pytest.mark.skipif(sys.platform != "linux", reason="needs several loopback addresses")
+async def test_stalled_uploads_are_limited_per_address_and_in_total(harness: ProxyHarness) -> None:
+    await harness.start()
+    for source in ("127.0.0.2", "127.0.0.3", "127.0.0.4", "127.0.0.5"):
+        assert (await harness.send("/staff/import", "x" * 10**6))[:2] == (200, "x" * 10**6)
+        statuses = [await announce_body(harness, "/staff/import", size, source) for size in [10**7, None] * 3]
+        assert statuses == [100] * 4 + [503] * 2
+    assert await announce_body(harness, "/staff/import", 10**7) == 503
+    assert (await harness.send("/staff/orders", "a=1"))[0] == 200
+
+
+@only_nginx
+async def test_upload_survives_a_restart(harness: ProxyHarness) -> None:
+    await harness.start_proxy(nginx={"delay 3s": "delay 500ms"})
+    file = "x" * 2**21
+    upload = asyncio.create_task(harness.send("/staff/import", file))
+    assert not (await asyncio.wait([upload], timeout=0.1))[0]
+    await harness.start_pages()
+    assert (await upload)[:2] == (200, file)
+
+
+@only_nginx
+async def test_requests_per_address_are_limited_on_every_path(harness: ProxyHarness) -> None:
+    await harness.start(nginx={" clients 256": " clients 1"})
+    assert await announce_body(harness, "/checkout", 9) == 100
+    for path in ("/cart", "/staff/import", "/v1/orders", "/queue/now.json"):
+        await assert_busy(harness, path, None)
 
 
 def test_compose_has_the_same_pool_and_cache() -> None:

@@ -62,6 +62,17 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "curious-redis-client": ("kvstore/redis/gateway/test_declared_permissions.py",),
     "filled-log": ("kvstore/server/writes/test_admission_control.py",),
+    "stalled-clients": (
+        "services/pages/test_stalled_clients.py",
+        "repository/test_proxies.py::test_slow_clients_stay_out_of_the_pool",
+        "repository/test_proxies.py::test_http2_is_off_because_its_streams_would_evade_the_connection_limit",
+        "repository/test_proxies.py::test_deadline_ends_unsent_bodies_but_not_slow_responses",
+        "repository/test_proxies.py::test_requests_per_address_are_limited_on_every_path",
+    ),
+    "stalled-uploads": (
+        "repository/test_proxies.py::test_large_bodies_are_accepted_only_on_upload_paths",
+        "repository/test_proxies.py::test_stalled_uploads_are_limited_per_address_and_in_total",
+    ),
     "crowding-out": (
         "services/shared/http/test_admission.py::test_flooding_address_is_deprioritised",
         "services/pages/test_waiting_room.py::test_rate_limit_counts_only_uncached_requests",

@@ -1,0 +1,34 @@
+#!/bin/sh
+# Limits each IPv4 address or IPv6 /64 to 256 connections to the proxy, which is enough for 40 browsers that load a page
+# at the same moment. This bounds the memory that one client can occupy. Other firewall rules are not affected.
+#
+#     limit-connections.sh [NETWORK ...]    # the networks are exempt, for example those of a CDN
+#     nft delete table inet shop_proxy      # removes the limit
+set -eu
+
+exemptions=
+for network in "$@"; do
+    case $network in
+        *:*) exemptions="$exemptions ip6 saddr $network return;" ;;
+        *) exemptions="$exemptions ip saddr $network return;" ;;
+    esac
+done
+
+# Adding the table first lets the deletion succeed on the first run. If a set is full, further addresses are not limited.
+nft --file - <<END
+add table inet shop_proxy
+delete table inet shop_proxy
+table inet shop_proxy {
+    set clients4 { type ipv4_addr; flags dynamic; size 262144; }
+    set clients6 { type ipv6_addr; flags dynamic; size 262144; }
+    chain new_connection {
+        $exemptions
+        add @clients4 { ip saddr ct count over 256 } reject with tcp reset
+        add @clients6 { ip6 saddr & ffff:ffff:ffff:ffff:: ct count over 256 } reject with tcp reset
+    }
+    chain input {
+        type filter hook input priority filter;
+        tcp dport { 80, 443 } ct state new jump new_connection
+    }
+}
+END
