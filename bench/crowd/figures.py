@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from bench.common.results import percentile
 from bench.crowd.api_bots import ApiBot
-from bench.crowd.visitors import COMPLETED, GAVE_UP, SOLD_OUT, Observations, Visitor
+from bench.crowd.visitors import COMPLETED, GAVE_UP, SOLD_OUT, TURNED_AWAY, Observations, Visitor
 
 GOODPUT, DRAIN_GOODPUT = "goodput while people arrive, %", "goodput while the queue drains, %"
 UNCONFIRMED_CHARGES, P99_LATENCY = "**charged without confirmation**", "p99 of admitted requests, s"
@@ -46,11 +46,13 @@ def outcome_figures(observations: Observations) -> dict[str, float]:
         "buyers": len(buyers),
         "buyers confirmed": len(winners),
         "buyers who gave up": sum(buyer.outcome == GAVE_UP for buyer in buyers),
+        "buyers turned away by a closed queue": sum(buyer.outcome == TURNED_AWAY for buyer in buyers),
         UNCONFIRMED_CHARGES: 0,  # filled in from the provider's ledger at the end of the round
         P99_LATENCY: percentile(sorted(observations.latencies_s) or [0], 0.99),
         "longest request for the checkout page, s": max(observations.checkout_latencies_s, default=0),
         QUEUED_BUYERS: sum(buyer.has_waited for buyer in buyers),
         "waiting pages for buyers": observations.responses["waiting"],
+        "polls and reloads": observations.responses["queue file"],
         "429s for buyers": observations.responses["limited"],
         "errors for buyers": observations.responses["error"],
         "streams that failed": observations.responses["stream failed"],
@@ -80,7 +82,7 @@ def sellout_figures(buyers: Sequence[Visitor], bots: Sequence[Visitor], started_
     }
     if losers := [buyer for buyer in buyers if buyer.outcome != COMPLETED]:
         waits_s = {loser: max(0, loser.ended_at - max(last_sale_at, loser.started_at)) for loser in losers}
-        notice_delays_s = [wait_s for loser, wait_s in waits_s.items() if loser.outcome == SOLD_OUT]
+        notice_delays_s = [wait_s for loser, wait_s in waits_s.items() if loser.outcome in (SOLD_OUT, TURNED_AWAY)]
         notified_in_time = sum(wait_s <= _SOLD_OUT_NOTICE_TARGET_S for wait_s in notice_delays_s)
         figures |= {
             "p99 of the losers' wait after it, s": percentile(sorted(waits_s.values()), 0.99),

@@ -28,7 +28,7 @@ from bench.common.results import BenchError, percentile
 from bench.crowd.api_bots import ApiBot
 from bench.crowd.figures import TIMELINE_STEP_S, UNCONFIRMED_CHARGES, goodput, outcome_figures, sellout_figures
 from bench.crowd.shop import ShopBehindProxy
-from bench.crowd.visitors import COMPLETED, GAVE_UP, SOLD_OUT, Observations, Visitor, VisitorTiming
+from bench.crowd.visitors import COMPLETED, GAVE_UP, SOLD_OUT, TURNED_AWAY, Observations, Visitor, VisitorTiming
 from bench.sale import measure as sale
 from bench.sale.connections import ConnectionPool
 from bench.sale.orders import STOCK
@@ -272,7 +272,9 @@ class _Round:
             figures["sign-ins or crawler requests"] = len(others.visitors)
             figures["of these, served"] = sum(visitor.outcome == COMPLETED for visitor in others.visitors)
         all_outcomes = (visitor.outcome for visitor in buyers.visitors + others.visitors)
-        if unexpected := [outcome for outcome in all_outcomes if outcome not in (COMPLETED, GAVE_UP, SOLD_OUT)]:
+        if unexpected := [
+            outcome for outcome in all_outcomes if outcome not in (COMPLETED, GAVE_UP, SOLD_OUT, TURNED_AWAY)
+        ]:
             warnings.append(f"{len(unexpected)} visitors reached an unexpected page, such as: {unexpected[0]}")
         if lag_s > _LAG_MAX_S:
             warnings.append(f"the generator fell behind by {lag_s:.2f} s at p99, so the load was too light")

@@ -16,9 +16,11 @@ from collections.abc import Awaitable, Mapping
 from contextlib import aclosing, closing, suppress
 from urllib.parse import urlencode
 
+import msgspec
 from msgspec import Struct
 
 from bench.common.results import BenchError
+from bench.crowd import queue_script
 from bench.crowd.stream import StreamingConnection
 from bench.sale.connections import client_address
 from bench.visit.browser import Browser
@@ -26,6 +28,7 @@ from bench.visit.visitors import PASSWORD, Catalogue, customer_email, search_wor
 from services.pages.presentation.wording import LINE_PROBLEMS, REFUSALS
 
 COMPLETED, GAVE_UP, SOLD_OUT = "completed", "gave up", "sold out"
+TURNED_AWAY = "turned away"
 _AGGRESSIVE_RETRY_DELAY_S = 0.2
 _RETRY_DELAY_S = 2.0  # time to read an error page and click its button
 _RELOAD_INTERVAL_S = 1.0  # for an order page without a live stream, while the payment is pending
@@ -38,7 +41,7 @@ _REDIRECTS_MAX = 5  # submitting a form takes one
 _ADDRESS = {"name": "Anna Weber", "line1": "Lindenstraße 1", "postal_code": "10115", "city": "Berlin"}
 _SORTS = ("", "name", "price", "newest")
 _RETRY_AFTER = re.compile(rb"\r\nretry-after: *(\d+)", re.IGNORECASE)
-_WAITING_HEADER = re.compile(rb"\r\nshop-queue: *waiting", re.IGNORECASE)
+_WAITING_HEADER = re.compile(rb"\r\nshop-queue:", re.IGNORECASE)
 _LOCATION = re.compile(rb"\r\nlocation: *([^\r]+)", re.IGNORECASE)
 _NO_STOCK_TEXTS = ('class="badge">Sold out<', LINE_PROBLEMS["insufficient_stock"], REFUSALS["insufficient_stock"])
 _NO_STOCK = re.compile("|".join(map(re.escape, _NO_STOCK_TEXTS)).encode())
@@ -97,8 +100,10 @@ class _VisitEnded(Exception):
 class Visitor(Browser):
     """A visitor whose browser loads no images. An aggressive visitor ("hammerer") ignores `Retry-After`.
 
-    After `buy`, `sign_in` or `crawl`, `outcome` is `COMPLETED`, `GAVE_UP`, `SOLD_OUT`, or a description of an
-    unexpected page. `has_ended` and `ended_at` are set as soon as the outcome is known. `order_id` is 0 unless a
+    After `buy`, `sign_in` or `crawl`, `outcome` is `COMPLETED`, `GAVE_UP`, `SOLD_OUT`, `TURNED_AWAY` by a closed
+    queue, or a description of an unexpected page.
+
+    `has_ended` and `ended_at` are set as soon as the outcome is known. `order_id` is 0 unless a
     confirmation was shown. `left_queue_at` is when a buyer reached the checkout or left, and `ordered_at` is when they
     submitted the order.
     """
@@ -120,6 +125,8 @@ class Visitor(Browser):
         if has_tls:
             self._origin = f"https://127.0.0.1:{port}"
         self._via_cart = via_cart
+        self._runs_scripts = True
+        self._turned_away_at = 0.0
         self.is_aggressive, self.has_waited, self.outcome, self.order_id = is_aggressive, False, "", 0
         self.started_at = self.left_queue_at = self.ordered_at = self.ended_at = time.monotonic()
         self.has_ended = asyncio.Event()
@@ -133,6 +140,7 @@ class Visitor(Browser):
             await self.open("product", other_path)
             await self.press("cart", "Add to cart")
             await self.open("product", product_path)
+        self._runs_scripts = False
 
     async def buy(self, product_path: str) -> None:
         self.started_at = time.monotonic()
@@ -152,15 +160,20 @@ class Visitor(Browser):
         """Get a page or post a form, and follow redirects. Retry each request until the shop serves it."""
         for _ in range(_REDIRECTS_MAX):
             status, head = await self._load(path, form)
-            while _is_unavailable(status):  # bounded by the caller's timeout
-                retry_after = _RETRY_AFTER.search(head)
-                await self._sleep(
-                    _AGGRESSIVE_RETRY_DELAY_S
-                    if self.is_aggressive
-                    else int(retry_after[1])
-                    if retry_after
-                    else _RETRY_DELAY_S
-                )
+            while _is_unavailable(status) or _WAITING_HEADER.search(head):  # bounded by the caller's timeout
+                place = queue_script.read_place(self.page) if _WAITING_HEADER.search(head) else None
+                if place is not None and place.state == "sold-out":
+                    raise _VisitEnded(SOLD_OUT)
+                if place is not None and self._runs_scripts:
+                    await self._wait_in_queue(place)
+                    if place.number:  # otherwise the queue has reopened, and the visitor repeats their click
+                        path = place.url
+                        form = None
+                elif self.is_aggressive:
+                    await self._sleep(_AGGRESSIVE_RETRY_DELAY_S)
+                else:
+                    retry_after = _RETRY_AFTER.search(head)
+                    await self._sleep(int(retry_after[1]) if retry_after else _RETRY_DELAY_S)
                 status, head = await self._load(path, form)
             if not (location := _LOCATION.search(head)):
                 break
@@ -169,6 +182,38 @@ class Visitor(Browser):
             raise _VisitEnded(SOLD_OUT)
         if status != 200:
             raise self._failure(f"returned status {status}")
+
+    async def _wait_in_queue(self, place: queue_script.Place) -> None:
+        """Poll as the page's script does, until the ticket is called or the closed queue reopens."""
+        self.page = b"-"  # saves memory, and later requests still count as same-origin
+        self._turned_away_at = 0.0 if place.number else time.monotonic()
+        due_at = time.monotonic() + place.delay
+        for path in queue_script.RELOAD_PATHS if self.is_aggressive else ():
+            await self._sleep(_AGGRESSIVE_RETRY_DELAY_S)
+            await self._fetch_queue_file(path)
+        while place.number or due_at < self._observations.closes_at:
+            await self._sleep(max(0, due_at - time.monotonic()))
+            delay_s = queue_script.ERROR_RETRY_S
+            if body := await self._fetch_queue_file(queue_script.STATUS_PATH):
+                status = msgspec.json.decode(body, type=queue_script.Status)
+                if status.stock.get(place.sku) == 0:
+                    raise _VisitEnded(SOLD_OUT)
+                if status.serving >= place.number if place.number else place.sku not in status.closed:
+                    self._turned_away_at = 0.0
+                    return
+                delay_s = status.poll_delay_s(place) if place.number else queue_script.RECHECK_S
+            due_at = time.monotonic() + delay_s
+        raise _VisitEnded(TURNED_AWAY)
+
+    async def _fetch_queue_file(self, path: str) -> bytes:
+        """Return the file, or an empty string after an error."""
+        try:
+            status, _, body = await self._request(path, "*/*", None)
+        except BenchError:
+            self._connection.close()
+            status = 502
+        self._observations.responses["queue file" if status == 200 else "error"] += 1
+        return body if status == 200 else b""
 
     async def press(self, kind: str, button: str, values: Mapping[str, str] = {}, page: bytes = b"") -> None:
         await super().press(kind, button, values, b"".join(_FORM_CONTROLS.findall(page or self.page)))
@@ -187,6 +232,9 @@ class Visitor(Browser):
     def _end(self, outcome: str) -> None:
         if not self.outcome:
             self.outcome, self.ended_at = outcome, time.monotonic()
+            if self._turned_away_at:  # what they learned then has remained true
+                self.outcome = TURNED_AWAY
+                self.ended_at = self._turned_away_at
             self.has_ended.set()
 
     def _wait_timeout_s(self) -> float:
@@ -290,7 +338,7 @@ class Visitor(Browser):
                     observations.responses["no descriptor"] += 1
                 self._connection.close()
                 status, head, body = 502, b"", b""
-            if _is_unavailable(status):
+            if _is_unavailable(status) or _WAITING_HEADER.search(head):
                 kind = "waiting" if _WAITING_HEADER.search(head) else "limited" if status == 429 else "error"
                 observations.responses[kind] += 1
                 self.has_waited |= kind == "waiting"

@@ -29,6 +29,7 @@ from services.orders.api.orders import OrderEndpoints
 from services.orders.api.payments import PaymentEndpoints, WebhookEndpoints
 from services.orders.api.prices_and_coupons import PriceApi
 from services.orders.api.products import CategoryApi, ProductApi, SearchApi, SkuApi
+from services.orders.api.queue import StoredQueue
 from services.orders.api.restore import RestoreEndpoints
 from services.orders.api.settings import ShopApi
 from services.orders.api.staff import BackOfficeEndpoints, NoteEndpoints
@@ -83,6 +84,7 @@ from services.shared.http.cors import allow_origins
 from services.shared.http.in_flight import STATE
 from services.shared.http.limits import Allowance, Limit
 from services.shared.http.streams import Streams
+from services.shared.queue.member import QUEUE, QueueMember
 from services.shared.serving.app import METRICS, create_api_app
 from services.shared.serving.background import background_task, migration_context
 from services.shared.store.alarms import watch_alarms
@@ -142,6 +144,8 @@ def create_app(
     tokens = Tokens(keys)
     api_keys = ApiKeys(store, tokens.ended)
     decrypt = partial(decrypt_strings, store)
+    stored_queue = StoredQueue(store, catalogue)
+    admission = OrderAdmission(stored_queue)
     api = Api(
         "Order service",
         "Products, stock, carts, orders, payments, shipments and returns.",
@@ -152,7 +156,7 @@ def create_app(
         partial(verify_guest, store, orders.apply),
         decrypt,
         api_keys.verify,
-        OrderAdmission(),
+        admission,
     )
     cards = CardLimit(store, settings.declined_cards)
     images, streams, results = Images(store, catalogue), Streams(), PaymentResults(store, cards)
@@ -173,6 +177,7 @@ def create_app(
     order_search = OrderSearch(store, audit, index)
     reports = ErasureReports(store, settings.users_url, settings.users_secrets)
     api.add(OrderEndpoints(store, placement, orders, feed, results, methods, order_search, reports), tag="Orders")
+    api.add(stored_queue, tag="Orders")
     api.add(ExportEndpoints(store, orders), tag="Orders")
     api.add(PaymentEndpoints(store, orders, results, methods, pay_within_ms), tag="Payments and refunds")
     api.add(FulfilmentEndpoints(store, orders, methods), tag="Shipments and returns")
@@ -198,6 +203,7 @@ def create_app(
     app = create_api_app(store, api, access_log)
     allow_origins(app, settings.cors_origins)
     app[GATE] = Gate(SLOTS, app[METRICS].registry)
+    app[QUEUE] = QueueMember(app[GATE], admission.exchange)
     app[STATE].warmed_up = search.ready
     app.cleanup_ctx.append(partial(check_keys_on_startup, store, Service.ORDERS))
     app.cleanup_ctx.append(partial(migration_context, store, MIGRATIONS))
@@ -209,6 +215,7 @@ def create_app(
     app.cleanup_ctx.append(background_task(reports.run))
     app.cleanup_ctx.append(background_task(index.run_cache_refresh))
     app.cleanup_ctx.append(background_task(search.run))
+    app.cleanup_ctx.append(background_task(app[QUEUE].run))
     app.cleanup_ctx.append(methods.running)
     app.cleanup_ctx.append(background_task(partial(delivery.run, app[METRICS].registry), drains_with=app))
     if settings.mailer is not None:

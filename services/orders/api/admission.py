@@ -1,7 +1,8 @@
 """Admission control for the API, with the same priorities as the storefront (`shared/http/admission.py`).
 
-Calls from the storefront are always admitted, because its visitors have already queued there. While the storefront has
-a backlog, an order sent directly to the API waits as long as a new visitor, so that it cannot jump the queue.
+Calls from the storefront are always admitted, because its visitors have already queued there. While they queue, an
+order sent directly to the API takes a ticket too. The process remembers it by the order's idempotency key, so a client
+only has to repeat its request.
 """
 
 from __future__ import annotations
@@ -9,25 +10,32 @@ from __future__ import annotations
 import time
 from typing import Final
 
+import structlog
 from aiohttp import web
-from cachetools import TLRUCache
+from cachetools import TTLCache
 
+import kvstore
+from services.orders.api.queue import StoredQueue
 from services.shared.api.endpoints import Endpoint
-from services.shared.http.admission import BACKLOG_TTL_S, GATE, RETRY_GRACE_S, Overloaded, Stage
+from services.shared.http.admission import GATE, Overloaded, Stage
 from services.shared.http.client_addresses import client_of
+from services.shared.http.responses import CONTEXT
+from services.shared.problems import Problem
+from services.shared.queue.counters import CALL_TTL_S
+from services.shared.queue.member import HOARDER_RETRY_S, QUEUE, Ticket
+from services.shared.queue.messages import QueueReport, QueueStatus
 
 SLOTS: Final = 128  # concurrent orders share the store's log entries, so fewer would lower the throughput
 _ORDER_PATHS: Final = ("/v1/orders", "/v1/guest-orders")
-_TRACKED_REJECTIONS_MAX: Final = 50_000  # about 15 MB. Beyond this, the oldest requests lose their position
+_TICKETS_MAX: Final = 50_000  # about 15 MB. Beyond this, the clients that retried longest ago lose their places
+
+log = structlog.get_logger("services")
 
 
 class OrderAdmission:
-    def __init__(self) -> None:
-        # Maps the hash of a rejected request's path and idempotency key to (first arrival time, retry interval).
-        self._arrivals: TLRUCache[int, tuple[float, int]] = TLRUCache(
-            _TRACKED_REJECTIONS_MAX, lambda _, position, now_s: now_s + position[1] + RETRY_GRACE_S
-        )
-        self._backlog_s = self._backlog_until_s = 0.0  # as reported by the storefront
+    def __init__(self, stored_queue: StoredQueue) -> None:
+        self._stored_queue = stored_queue
+        self._tickets: TTLCache[int, Ticket] = TTLCache(_TICKETS_MAX, CALL_TTL_S)
 
     def stage_of(self, endpoint: Endpoint) -> Stage:
         path, is_read = endpoint.path, endpoint.method == "GET"
@@ -42,19 +50,37 @@ class OrderAdmission:
         return Stage.SEARCH if path == "/v1/products" else Stage.PAGE
 
     async def enter(self, request: web.Request, stage: Stage) -> None:
-        """Wait for a slot. A retry with the same idempotency key keeps its position. Raises `Overloaded`."""
-        key, now_s = request.headers.get("Idempotency-Key"), time.time()
-        if (backlog_s := client_of(request).storefront_backlog_s) is not None:
-            if backlog_s:
-                self._backlog_s, self._backlog_until_s = backlog_s, now_s + BACKLOG_TTL_S
+        """Wait for a slot. Raises `Overloaded`."""
+        if client_of(request).is_storefront:
             return
-        arrived_at = self._arrivals.pop(request_hash := hash((request.path, key)), (now_s, 0))[0]
-        is_behind_queue = now_s < self._backlog_until_s and stage is Stage.ORDER and request.path in _ORDER_PATHS
+        if stage is Stage.ORDER and request.path in _ORDER_PATHS:
+            await request.app[QUEUE].refresh()
+            if request.app[QUEUE].is_queueing:
+                await self._take_turn(request)
+                return
+        await request.app[GATE].enter(request, stage, time.time())
+
+    async def _take_turn(self, request: web.Request) -> None:
+        queue = request.app[QUEUE]
+        # This is the scope of an idempotency key, so a ticket admits one order and its retries.
+        order_hash = hash((request[CONTEXT].caller_id, request.path, request.headers.get("Idempotency-Key")))
+        ticket = self._tickets.get(order_hash)
+        if ticket is None or not queue.is_valid(ticket):
+            if queue.is_hoarding(request):
+                raise Overloaded(HOARDER_RETRY_S, is_greedy=True)
+            ticket = queue.issue(request)
+        self._tickets[order_hash] = ticket
+        if not queue.is_called(ticket):
+            is_greedy = request.app[GATE].is_greedy(request, Stage.NEW_CART)
+            raise Overloaded(queue.retry_delay_s(ticket), is_greedy=is_greedy)
+        await queue.enter(request, ticket)
+
+    async def exchange(self, report: QueueReport) -> QueueStatus | None:
+        """Store this process's report, and return the status, or None after a transient error."""
         try:
-            if is_behind_queue and (remaining_s := arrived_at + self._backlog_s - now_s) > 0:
-                raise Overloaded(remaining_s, is_greedy=request.app[GATE].is_greedy(request, stage))
-            await request.app[GATE].enter(request, stage, arrived_at)
-        except Overloaded as error:
-            if key is not None and not error.is_greedy:
-                self._arrivals[request_hash] = arrived_at, error.retry_s
-            raise
+            counters = await self._stored_queue.apply(report, is_storefront=False)
+        except (kvstore.KvError, Problem) as error:
+            if report.issued:
+                log.warning("the queue is paused until the store responds", error=error.code)
+            return None
+        return counters.status(time.time(), {})

@@ -37,6 +37,7 @@ from services.contracts.orders import (
 from services.contracts.states import AWAITING_PROVIDER, OrderState
 from services.orders.api.event_stream import EventFeed
 from services.orders.api.payments import WaitQuery
+from services.orders.api.queue import ticket_claim
 from services.orders.checkout.placement import GuestOrderInput, OrderInput, OrderPlacement
 from services.orders.fulfilment.blocked_customers import block_keys
 from services.orders.invoices.buyers import preserve_buyer
@@ -96,6 +97,7 @@ from services.shared.store.records import body_of, encode, revision_of
 LineItems = Annotated[tuple[LineItemInput, ...], Meta(min_length=1, max_length=LINES_MAX)]
 _decode_body = Decoder(OrderBody).decode
 _PLACEMENT_PROBLEMS: Final = (
+    "ticket_used",
     "unknown_product", "product_unavailable", "insufficient_stock", "mixed_currencies", "total_too_large",
     "total_changed", "product_changed", "too_many_pieces", "unpaid_limit", "forbidden", "payment_method_unavailable",
     "amount_too_small", "too_many_declines", "payment_needs_account", "unusable_value",
@@ -218,6 +220,7 @@ class OrderEndpoints:
         return replace(response, body=encode(GuestOrderBody(order, token)))
 
     async def _place(self, call: Call, user_id: int, body: OrderInput, wait_s: int) -> Response:
+        call.command.single_use = ticket_claim(call.request)
         payment = body.payment
         flow = None if payment is UNSET else self._methods.get_flow(payment.provider)
         has_card = flow is not None and flow.takes_cards

@@ -444,6 +444,9 @@ REFUSALS: Final = {
     "internal": N_("Something went wrong on our side. Please try again later."),
     **dict.fromkeys(("total_changed", "cart_changed", "product_changed"), _CART_CHANGED),
     "store_full": N_("The shop cannot accept orders or changes at the moment. Please try again later."),
+    "ticket_used": N_(
+        "You have already placed an order with this place in the queue. To place another, submit this form again."
+    ),
     "upgrade_unfinished": N_(
         "This feature is unavailable until the shop's upgrade is finished. Please try again later."
     ),

@@ -34,7 +34,7 @@ _FILE_REGION_BYTES: Final = 128 * 2**20  # both image sizes for about 1,000 prod
 _FILE_TTL_S: Final = 180
 _STALE_TTL_S: Final = 30  # allows several attempts to render an expired page again, even on an overloaded machine
 # Browsers must not reuse the page, because the visitor may have a cart by the next request.
-_CDN_HEADERS: Final = {
+CDN_HEADERS: Final = {
     "Cache-Control": f"public, max-age=0, s-maxage={SHARED_TTL_S}",
     "Vary": "Cookie, Accept-Language, Accept-Encoding",
 }
@@ -67,7 +67,7 @@ class PageCache:
         """Return the page for a visitor without a cookie. A CDN may cache it."""
         response = (await self._get_html(show, parameters, request, "")).response(request)
         if self._site.has_cache:
-            response.headers.update(_CDN_HEADERS)
+            response.headers.update(CDN_HEADERS)
         return response
 
     async def personal_response(self, show: PageHandler, parameters: Sequence[str], visit: Visit) -> web.Response:

@@ -1,4 +1,4 @@
-"""Copy images and the stylesheet to a directory that the reverse proxy serves directly.
+"""Copy images, the stylesheet and the queue's files to a directory that the reverse proxy serves directly.
 
 `/pictures/abc/small` is stored as `DIRECTORY/PERIOD/pictures/abc/small`, where PERIOD is the Unix time without its last
 two digits. The proxy looks only in the current period (`deploy/one-machine/Caddyfile`), so every file expires within
@@ -17,12 +17,14 @@ import re
 import secrets
 import shutil
 import time
+from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 import structlog
 from aiohttp import web
-from aiohttp.typedefs import Handler, Middleware
+from aiohttp.typedefs import Handler
 
 PERIOD_S: Final = 100
 # Keep in sync with the Caddyfile. These paths contain a content hash, so the files are identical for all visitors.
@@ -31,28 +33,51 @@ _CACHEABLE_PATH: Final = re.compile(r"/(pictures/[A-Za-z0-9_-]{1,64}/(small|larg
 log = structlog.get_logger("services.pages")
 
 
-def file_cache_middleware(directory: Path) -> Middleware:
-    """Return the middleware that fills `directory`. Clear it first, in case the shop was restored from a backup."""
-    _delete_periods(directory, keep=())
-    failed_period = 0  # after an error, such as a full disk, writes are skipped for the rest of the period
+class ProxyFiles:
+    """Fills `directory`, after clearing it in case the shop was restored from a backup."""
+
+    def __init__(self, directory: Path) -> None:
+        _delete_periods(directory, keep=())
+        self._directory = directory
+        self._failed_period = 0  # after an error, such as a full disk, writes are skipped for the rest of the period
 
     @web.middleware
-    async def copy(request: web.Request, handler: Handler) -> web.StreamResponse:
-        nonlocal failed_period
-        response, path = await handler(request), request.rel_url.raw_path
+    async def middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Copy immutable responses."""
+        response = await handler(request)
+        path = request.rel_url.raw_path
         if not (_CACHEABLE_PATH.fullmatch(path) and "immutable" in response.headers.get("Cache-Control", "")):
             return response
-        period = int(time.time()) // PERIOD_S
-        if isinstance(response, web.Response) and isinstance(response.body, bytes) and period != failed_period:
+        if isinstance(response, web.Response) and isinstance(response.body, bytes):
             body = gzip.decompress(response.body) if "Content-Encoding" in response.headers else response.body
-            try:
-                await asyncio.to_thread(_write, directory, period, path[1:], body)
-            except OSError as error:
-                failed_period = period
-                log.warning("cannot write to the file cache; serving files directly", error=str(error))
+            await self.write({path: body})
         return response
 
-    return copy
+    async def write(self, files: Mapping[str, bytes]) -> None:
+        """Write files, given by URL path. If that fails, delete them, so that the proxy serves no outdated version."""
+        period = _current_period()
+
+        def write_all() -> None:
+            for path, content in files.items():
+                _write(self._directory, period, path[1:], content)
+
+        if period != self._failed_period:
+            try:
+                await asyncio.to_thread(write_all)
+            except OSError as error:
+                self._failed_period = period
+                log.warning("cannot write to the file cache; serving files directly", error=str(error))
+        if period == self._failed_period:
+            for path in files:
+                self.delete(path)
+
+    def delete(self, path: str) -> None:
+        with suppress(OSError):  # it is missing, or else expires with its period
+            (self._directory / str(_current_period()) / path[1:]).unlink()
+
+
+def _current_period() -> int:
+    return int(time.time()) // PERIOD_S
 
 
 def _write(directory: Path, period: int, name: str, content: bytes) -> None:

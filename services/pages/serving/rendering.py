@@ -34,7 +34,7 @@ from services.contracts.catalogue.unit_prices import unit_price_data
 from services.contracts.currencies import format_decimal
 from services.contracts.invoices import format_document_number
 from services.contracts.orders import OrderBody
-from services.contracts.shop import ShopCache
+from services.contracts.shop import ShopBody, ShopCache
 from services.pages.presentation import next_steps, plots, wording
 from services.pages.serving.compression import accepts_gzip, deflate_segment, gzip_encode, may_compress_secrets
 from services.pages.visitor.localization import Reader, language_name
@@ -53,14 +53,15 @@ _STYLE: Final = re.sub(
 _SOFT_BACKGROUNDS: Final = ("#eeeeea", "#262b29")  # light and dark `--soft`, where links have the least contrast
 
 
-def _load_script(name: str) -> str:
+def load_script(name: str) -> str:
     """Read a script and strip its comment lines and indentation, because it is inlined in pages."""
     lines = (line.strip() for line in (_STATIC / name).read_text(encoding="utf-8").splitlines())
     return "\n".join(line for line in lines if line and not line.startswith("//"))
 
 
-_PAGE_SCRIPT: Final = _load_script("page.js")
-_LIVE_SCRIPT: Final = _load_script("live.js")
+_PAGE_SCRIPT: Final = load_script("page.js")
+_LIVE_SCRIPT: Final = load_script("live.js")
+_QUEUE_SCRIPT: Final = load_script("queue.js")
 # Call submit() through the prototype, because a field named "submit" would shadow it.
 _RETRY_SCRIPT: Final = (
     "const f=document.forms[0];f.firstChild.hidden=false;f.lastElementChild.hidden=true;"
@@ -68,17 +69,18 @@ _RETRY_SCRIPT: Final = (
 )
 _SCRIPT_HASHES: Final = " ".join(
     f"'sha256-{base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()}'"
-    for script in (_PAGE_SCRIPT, _LIVE_SCRIPT, _RETRY_SCRIPT)
+    for script in (_PAGE_SCRIPT, _LIVE_SCRIPT, _QUEUE_SCRIPT, _RETRY_SCRIPT)
 )
-_HEADERS: Final = {
+HTML_HEADERS: Final = {
     "Content-Type": "text/html; charset=utf-8",
     "Content-Security-Policy": (
         f"default-src 'none'; script-src {_SCRIPT_HASHES}; style-src 'self'; img-src 'self' data:; "
-        "font-src 'self'; connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'"
+        "font-src 'self'; connect-src 'self'; worker-src 'self'; form-action 'self'; base-uri 'none'; "
+        "frame-ancestors 'none'"
     ),
     "Referrer-Policy": "same-origin",  # hides the order URL from the bank
 }
-_GZIP_HEADERS: Final = _HEADERS | {"Content-Encoding": "gzip"}
+_GZIP_HEADERS: Final = HTML_HEADERS | {"Content-Encoding": "gzip"}
 # Image URLs contain a content hash. A CDN still revalidates hourly, so that deleted images disappear.
 IMAGE_CACHE_CONTROL: Final = "public, max-age=31536000, s-maxage=3600, immutable"
 # Delimits the placeholders for personal fragments in a shared page. It cannot be forged, because it never leaves this
@@ -161,7 +163,7 @@ class View:
 
 
 def _html_response(body: bytes, is_gzip: bool, status: int = 200) -> web.Response:
-    return web.Response(body=body, status=status, headers=_GZIP_HEADERS if is_gzip else _HEADERS)
+    return web.Response(body=body, status=status, headers=_GZIP_HEADERS if is_gzip else HTML_HEADERS)
 
 
 def waiting_response(
@@ -174,6 +176,19 @@ def waiting_response(
     if not form:
         response.headers["Refresh"] = f"{retry_s}; url={visit.link()}"
     return response
+
+
+def render_queue_page(overlay: Overlay, shop: ShopBody, language: str, **values: Any) -> str:
+    """Render the queue's page. It repeats the scripts' hashes, because a proxy that serves it does not know them."""
+    values |= {
+        "shop": shop,
+        "language": language,
+        "style_path": _build_stylesheet(overlay, shop.colour).path,
+        "script_policy": f"script-src {_SCRIPT_HASHES}; worker-src 'self'",
+        "queue_script": Markup(_QUEUE_SCRIPT),  # noqa: S704  # our own file
+    }
+    templates = _templates(language, overlay)
+    return templates.render("queue.html", lambda jinja: jinja.get_template("queue.html").render(values))
 
 
 def _personal_fragment(visit: Visit, *call: str) -> Markup:

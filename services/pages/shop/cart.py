@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-import time
 from typing import Final
 
 from services.contracts.addresses import COUNTRIES
@@ -63,7 +62,6 @@ async def _priced_cart(visit: Visit) -> CartBody | QuoteBody | None:
         return await _priced_cart(visit)
     if cart is None or not cart.lines:
         return None
-    visit.stock.update((line.sku, (line.available, time.monotonic())) for line in cart.lines if line.product_id)
     if visit.memory.checkout_pass is not None:
         visit.memory.checkout_pass.record_priced_cart(cart)
     return cart

@@ -25,6 +25,8 @@ from services.pages.serving.routing import redirect
 from services.pages.visitor.backend import Refusal, Reply
 from services.pages.visitor.visit import Visit
 from services.shared.http.in_flight import release_slot
+from services.shared.queue.member import QUEUE
+from services.shared.queue.messages import TICKET_HEADER
 
 _RESULT_TIMEOUT_S: Final = 4  # a provider usually responds within two seconds
 _RELEASE_SLOT_AFTER_S: Final = 0.25  # a call that takes longer is assumed to be waiting for the provider
@@ -112,8 +114,17 @@ async def pay(visit: Visit) -> str:
 async def order_and_wait(visit: Visit, path: str, body: dict[str, object]) -> Reply:
     """Place an order, and wait a few seconds for the result of its payment in the same call. Raises `Refusal`."""
     timer = asyncio.get_running_loop().call_later(_RELEASE_SLOT_AFTER_S, release_slot, visit.request)
+    headers = {}
+    checkout_pass = visit.memory.checkout_pass
+    if checkout_pass is not None and visit.request.app[QUEUE].is_active:  # in quiet times, reusing a pass gains nothing
+        headers[TICKET_HEADER] = str(checkout_pass.arrived_s)
+        visit.used_ticket_id = checkout_pass.arrived_s
     try:
-        return await visit.command(f"{path}?wait={_RESULT_TIMEOUT_S}", body)
+        return await visit.command(f"{path}?wait={_RESULT_TIMEOUT_S}", body, extra_headers=headers)
+    except Refusal as refusal:
+        if refusal.code == "ticket_used":
+            visit.memory.checkout_pass = None
+        raise
     finally:
         timer.cancel()
 

@@ -21,6 +21,7 @@ from services.contracts.catalogue.product_lists import ProductList, ProductSumma
 from services.contracts.catalogue.products import TEXT_CHARS_MAX, CategoryBody, ProductBody, VariantBody, quote_segment
 from services.pages.serving.rendering import IMAGE_CACHE_CONTROL, View
 from services.pages.serving.routing import Moved, Page, redirect
+from services.pages.serving.waiting_room import QUEUED_ADD_PATH, queued_item
 from services.pages.shop import cart
 from services.pages.shop.paying import unpaid_order
 from services.pages.visitor.backend import Refusal
@@ -147,6 +148,17 @@ async def show_variant(visit: Visit) -> web.Response:
     return redirect(f"/products/{quote_segment(item.handle)}?{urlencode({'sku': item.sku})}")
 
 
+async def add_after_waiting(visit: Visit) -> web.Response:
+    """Add the item that the visitor queued for. If the URL is another visitor's or was used, show the product."""
+    visit.form = queued_item(visit)
+    if not visit.form:
+        return await show_variant(visit)
+    try:
+        return redirect(await cart.add(visit))
+    finally:
+        visit.form = {}  # an error page must offer to reload this URL, not to post to it
+
+
 async def serve_image(visit: Visit) -> web.Response:
     reply = await visit.orders.send("GET", f"/v1/pictures/{visit.path_param('hash')}/{visit.path_param('size')}")
     # Never forward the content type: a compromised order service could return HTML with a script.
@@ -161,6 +173,7 @@ PAGES: Final = [
         shared=("sku", "image"),
         stage=Stage.CART,
     ),
+    Page(QUEUED_ADD_PATH, add_after_waiting, stage=Stage.NEW_CART),
     Page("/variant", show_variant),
     Page("/pictures/{hash:[A-Za-z0-9_-]{1,64}}/{size:small|large}", serve_image, is_file=True),
 ]

@@ -1,7 +1,7 @@
 """Checkout passes, which give priority to carts that have already been through the queue.
 
 A pass is stored in the encrypted cookie. It covers the products that were in the cart and in stock just after
-admission. An order for anything else must queue again, as must a second order (`waiting_room.py`).
+admission. An order for anything else must queue again, as must a second order.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from typing import Final
 from msgspec import Struct
 
 from services.contracts.carts import CartBody, QuoteBody
+from services.shared.queue.messages import PASS_TTL_S
 
 _UNPRICED_PASS_TTL_S: Final = 20  # enough to follow the redirect to the cart
-PASS_TTL_S: Final = 900  # enough to sign in and type an address
 
 
 class CheckoutPass(Struct, array_like=True):

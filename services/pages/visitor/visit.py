@@ -13,7 +13,6 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from aiohttp import web
-from cachetools import LRUCache
 from msgspec import Struct
 from prometheus_client import CollectorRegistry, Counter
 from yarl import URL
@@ -28,7 +27,6 @@ from services.pages.visitor.cookie import Memory, UserSession, is_plain_http
 from services.pages.visitor.localization import Reader
 from services.pages.visitor.renewals import Renewals
 from services.shared.auth.tokens import Role
-from services.shared.http.admission import GATE
 from services.shared.http.client_addresses import HEADER as FORWARDED_FOR
 from services.shared.http.client_addresses import client_address, storefront_forwarded_for, user_agent
 from services.shared.http.responses import CONTEXT, REQUEST_ID_HEADER
@@ -41,7 +39,6 @@ T = TypeVar("T")
 OPTIONAL_TIMEOUT_S: Final = 2.0
 # How long listings and product pages are cached. Their prices and stock may be this stale; a cart's never are.
 SHARED_TTL_S: Final = 5
-_STOCK_SKUS_MAX: Final = 10_000  # about 3 MB; a flash sale involves only a few SKUs
 _SETTINGS_CACHE_BYTES: Final = 64 * 2**20  # must be able to hold the largest category tree
 # Refresh an access token this long before it expires, so that it stays valid for all of a page's calls.
 _RENEWAL_MARGIN_S: Final = 60.0
@@ -96,8 +93,6 @@ class Backends:
         self.users = Backend("users", site.users_url)
         self.orders = Backend("orders", site.orders_url)
         self.renewals = Renewals()
-        self.stock: LRUCache[str, tuple[int | None, float]] = LRUCache(_STOCK_SKUS_MAX)
-        """Maps each SKU to its last known available units and the monotonic time at which they were read."""
         self.known_shop = ShopCache(partial(fetch_shop, site.orders_url))
         self.top_categories: list[CategoryCount] = []
         self.page_ttl_s = SHARED_TTL_S if site.has_cache else 0
@@ -124,6 +119,7 @@ class Visit:
         """Whether a visitor without a cookie is viewing a shared page, in which case forms have no CSRF token."""
         self.is_shared = False
         self.has_issued_token = False
+        self.used_ticket_id = 0.0
         accept_language = request.headers.get("Accept-Language", "")
         self.reader = Reader(accept_language, memory.language, site.zone, site.overlay, request.path)
         self.form: dict[str, str] = {}
@@ -138,7 +134,6 @@ class Visit:
         """The services whose data is missing from the page. A banner reports them."""
         self.known_shop = backends.known_shop
         self.top_categories = backends.top_categories
-        self.stock = backends.stock
         self._renewals = backends.renewals
         self._settings = backends.settings
         self.is_stream = False
@@ -146,7 +141,7 @@ class Visit:
         """The id of the newest event that a live page reflects, or 0 if it is unknown."""
         headers = {"User-Agent": user_agent(request), str(REQUEST_ID_HEADER): request[CONTEXT].request_id}
         if address := client_address(request):
-            headers[FORWARDED_FOR] = storefront_forwarded_for(address, request.app[GATE].backlog_s)
+            headers[FORWARDED_FOR] = storefront_forwarded_for(address)
         self._users_headers, self._orders_headers = headers, dict(headers)
         self.users = Service(backends.users, lambda _: self._users_headers)
         self.orders = Service(backends.orders, self._headers_for_orders)
@@ -409,12 +404,14 @@ class Visit:
         """Return a new idempotency key."""
         return secrets.token_urlsafe(16)
 
-    async def command(self, path: str, body: Any = None, *, ignore_version: bool = False) -> Reply:
+    async def command(
+        self, path: str, body: Any = None, *, ignore_version: bool = False, extra_headers: Mapping[str, str] = {}
+    ) -> Reply:
         """POST a command to the order service with the form's idempotency key. Raises `Refusal`.
 
         If the form includes an order version, the command is conditional on it unless `ignore_version` is true.
         """
-        headers = {"Idempotency-Key": self.header_value("key")}
+        headers = {"Idempotency-Key": self.header_value("key"), **extra_headers}
         if "seen" in self.form and not ignore_version:
             headers["If-Match"] = self.header_value("seen")
         try:

@@ -6,10 +6,10 @@ address to evade rate limits. No proxy is therefore trusted, even on localhost, 
 Each proxy appends an address, so the client is the rightmost entry that is not a trusted proxy. For example, given
 `6.6.6.6, 203.0.113.9, 10.0.0.2` and the trusted proxy 10.0.0.2, the client is 203.0.113.9.
 
-The storefront also acts as a proxy. It appends `%pages=N` to the visitor's address to signal that it has already
-admitted the request, and that new customers are waiting N seconds. The marker is honoured only on a single-entry
-header, because an intermediate proxy would have appended another. A separate header would need a secret, because
-proxies would forward it.
+The storefront also acts as a proxy. It appends `%pages=0` to the visitor's address to signal that it has already
+admitted the request (only version 3.1.0 uses the number). The marker is honoured only on a single-entry header, because
+an intermediate proxy would have appended another. A separate header would need a secret, because proxies would forward
+it.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _IPV6_PREFIX_BITS: Final = 56
 # The prefix of IPv4 clients on IPv6-only networks (RFC 6052).
 _NAT64: Final = ipaddress.IPv6Network("64:ff9b::/96")
 _HOPS_MAX: Final = 16  # longer than any real proxy chain
-_STOREFRONT_MARKER: Final = re.compile(r"%pages=([0-9]{1,9})\Z")
+_STOREFRONT_MARKER: Final = re.compile(r"%pages=[0-9]{1,9}\Z")
 _WARNINGS_MAX: Final = 8  # bounded, because any client can trigger them
 _AGENT_CHARS_MAX: Final = 200  # browsers send about 120
 
@@ -71,7 +71,7 @@ class Proxies:
             if not self._trusts(address):
                 break
         marker = _STOREFRONT_MARKER.search(hops[0][-_ADDRESS_CHARS_MAX:]) if len(hops) == 1 else None
-        return Client(address, True, int(marker[1]) if marker else None)
+        return Client(address, True, marker is not None)
 
     def _trusts(self, address: str) -> bool:
         parsed = _parse(address)
@@ -98,9 +98,9 @@ def client_address(request: web.Request) -> str:
     return client_of(request).address
 
 
-def storefront_forwarded_for(address: str, backlog_s: float) -> str:
+def storefront_forwarded_for(address: str) -> str:
     """Return the `X-Forwarded-For` value that the storefront sends on behalf of a visitor."""
-    return f"{address}%pages={backlog_s:.0f}"
+    return f"{address}%pages=0"
 
 
 def address_bucket(address: str) -> str | None:
@@ -125,7 +125,7 @@ def rate_limit_key(request: web.Request, user_id: int | None = None) -> int | st
     indicates an operator's tool, or an undeclared proxy whose clients would all share one limit.
     """
     client = client_of(request)
-    if client.storefront_backlog_s is not None or (not client.is_forwarded and client.address in ("127.0.0.1", "::1")):
+    if client.is_storefront or (not client.is_forwarded and client.address in ("127.0.0.1", "::1")):
         return None
     return client_bucket(request) if user_id is None else user_id
 

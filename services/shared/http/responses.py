@@ -18,12 +18,12 @@ class Client(NamedTuple):
     """The sender of a request.
 
     `address` is empty if the socket has none. `is_forwarded` means that a trusted proxy supplied it.
-    `storefront_backlog_s` is set only if that proxy is the storefront.
+    `is_storefront` means that this proxy is the storefront.
     """
 
     address: str
     is_forwarded: bool = False
-    storefront_backlog_s: int | None = None
+    is_storefront: bool = False
 
 
 class RequestContext(Struct, gc=False):

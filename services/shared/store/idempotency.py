@@ -101,6 +101,13 @@ class Attempt(Struct, frozen=True):
     change: Change = NO_CHANGE
 
 
+class SingleUse(Struct, frozen=True):
+    """A record that only one successful command may write. Later commands fail with `problem`."""
+
+    put: kvstore.Put
+    problem: Problem
+
+
 Prepare = Callable[[Sequence[kvstore.RangeResult]], Awaitable[Attempt]]
 BuildBody = Callable[..., Awaitable[bytes]]
 
@@ -108,7 +115,17 @@ BuildBody = Callable[..., Awaitable[bytes]]
 class IdempotentRequest:
     """A command to execute at most once. `path` and `request_id` appear in stored problem responses."""
 
-    __slots__ = ("_audit", "_digest", "_path", "_personal_data", "_request_id", "check_match", "key", "staff")
+    __slots__ = (
+        "_audit",
+        "_digest",
+        "_path",
+        "_personal_data",
+        "_request_id",
+        "check_match",
+        "key",
+        "single_use",
+        "staff",
+    )
 
     def __init__(
         self,
@@ -122,6 +139,7 @@ class IdempotentRequest:
     ) -> None:
         self.key = key
         self.staff = staff
+        self.single_use: SingleUse | None = None
         self.check_match: Callable[[Sequence[str]], None] | None = None
         """Callback that validates `If-Match`, or None for an unconditional request. `prepare` must call it."""
         self._audit = audit
@@ -144,12 +162,18 @@ class IdempotentRequest:
         if staff is not None:
             guards += staff.session_guards
             reads += staff.revocation_reads
+        single_use = self.single_use
+        if single_use is not None:
+            guards.append(kvstore.absent(single_use.put.key))
+            reads.insert(1, kvstore.Range(single_use.put.key))
         for _ in range(_ATTEMPTS_MAX):
             try:
                 attempt = await prepare(results)
             except Problem as problem:
                 return await self._reject(store, problem, build_body)
             success = [*attempt.success, await self._put(attempt.response)]
+            if single_use is not None:
+                success.append(single_use.put)
             if staff is not None:
                 success += await self._audit.staff_puts(staff, attempt.change, attempt.response.location)
             try:
@@ -161,6 +185,8 @@ class IdempotentRequest:
             if result.succeeded:
                 return replace(attempt.response, revision=result.revision)
             stored, *others = result.ranges
+            if single_use is not None and others.pop(0).records and not stored.records:
+                return await self._reject(store, single_use.problem, build_body)
             results = others if staff is None else staff.check(others)
             if stored.records:
                 return await self._replay(stored.records[0], build_body)

@@ -23,5 +23,5 @@ class UserAdmission:
         return Stage.ACCOUNT if any("password" in field for field in fields) else Stage.PAGE
 
     async def enter(self, request: web.Request, stage: Stage) -> None:
-        if client_of(request).storefront_backlog_s is None:
+        if not client_of(request).is_storefront:
             await request.app[GATE].enter(request, stage, time.time())

@@ -86,13 +86,18 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/pages/test_admission_control.py",
         "services/pages/test_cache.py::test_requests_waiting_for_a_render_do_not_block_orders",
     ),
-    "false-pages": ("services/shared/http/test_admission.py::test_storefront_marker_is_ignored_behind_a_proxy",),
+    "false-pages": (
+        "services/shared/http/test_admission.py::test_storefront_marker_is_ignored_behind_a_proxy",
+        "services/pages/test_queue.py::test_only_the_storefront_may_report",
+    ),
     "many-locales": ("services/pages/test_reader.py::test_number_of_locales_clients_can_load_is_bounded",),
     "queue-jumping": (
-        "services/pages/test_waiting_room.py::test_forged_expired_used_or_stolen_ticket_gives_no_priority",
-        "services/pages/test_waiting_room.py::test_priority_covers_one_order_for_the_admitted_items",
-        "services/shared/http/test_admission.py::test_api_order_waits_as_long_as_a_new_storefront_visitor",
+        "services/pages/test_queue.py::test_forged_or_expired_ticket_goes_to_the_back",
+        "services/pages/test_waiting_room.py::test_priority_covers_only_the_admitted_items",
+        "services/pages/test_queue.py::test_api_orders_take_their_turn",
     ),
+    "ticket-reuse": ("services/pages/test_queue.py::test_copies_of_a_ticket_admit_one_order_across_processes",),
+    "ticket-hoarding": ("services/pages/test_queue.py::test_one_address_cannot_hoard_tickets_or_close_a_queue",),
     "waiting-form": (
         "services/pages/test_waiting_room.py::test_waiting_page_never_resubmits_passwords_or_cross_site_forms",
     ),

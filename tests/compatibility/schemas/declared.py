@@ -13,6 +13,9 @@ GATED: Final[dict[str, Release]] = {}
 HARMLESS: Final[dict[str, str]] = {
     "event.store.alarm": "3.1.0 acknowledges and ignores unknown events. The owner gets no email, as before.",
     "key.orders/shop/store-alarm/": "3.1.0 never reads these records, which only trigger an email to the owner.",
+    "key.orders/buyer-queue/counters": "3.1.0 has a waiting room of its own, and never reads these records.",
+    "key.orders/buyer-queue/used/": "3.1.0 has a waiting room of its own, and never reads these records.",
+    "shared.queue.counters.Counters": "It is stored only under orders/buyer-queue/.",
     "key.*migration/approved/": "It is written only together with a position that makes 3.1.0 stop itself.",
     "pages.visitor.cookie.Memory.cart_copy": "3.1.0 drops this copy, and the next read of the cart restores it.",
     "pages.visitor.cookie.Memory.paid_order": "3.1.0 drops it, which only lowers a page's priority during a flood.",

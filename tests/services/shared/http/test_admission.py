@@ -3,16 +3,16 @@ from __future__ import annotations
 import asyncio
 import time
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import make_mocked_request
 from prometheus_client import CollectorRegistry
 
-from services.orders.api.admission import OrderAdmission
 from services.shared.http import admission
 from services.shared.http.admission import GATE, Gate, Overloaded, Stage
-from services.shared.http.client_addresses import PROXIES, Proxies, rate_limit_key, storefront_forwarded_for
+from services.shared.http.client_addresses import PROXIES, Proxies, client_of, rate_limit_key, storefront_forwarded_for
 from services.shared.http.in_flight import STATE, State, release_slot
 from services.shared.http.responses import CONTEXT, RequestContext
 from tests.support.patience import PATIENCE_S
@@ -106,25 +106,14 @@ async def test_unpaid_orders_from_one_address_share_its_priority_budget(process:
     assert 30 <= process.served.index("buyer") < 60
 
 
-async def test_retry_delay_is_half_the_estimated_wait(process: FakeProcess, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admission, "_FRONT_OF_QUEUE_MAX", 0)
-    monkeypatch.setattr(admission, "_RATE_MIN", 0.1)
+async def test_retries_are_spaced_out_up_to_a_limit(process: FakeProcess, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(admission, "CALLED_BUYERS_MAX", 0)
+    monkeypatch.setattr(admission, "_RETRIES_PER_S", 0.125)
+    monkeypatch.setattr(admission, "time", Mock(time=time.time, monotonic=lambda: 0))
     await process.fill()
-
-    async def rejection(arrived_s: int, units: int | None = None) -> Overloaded:
-        with pytest.raises(Overloaded) as caught:
-            await process.gate.enter(process.request(f"192.0.2.{arrived_s}"), Stage.NEW_CART, arrived_s, units)
-        return caught.value
-
-    last = [await rejection(arrived_s) for arrived_s in range(21)][-1]
-    assert (last.ahead, last.wait_s, last.retry_s) == (20, 200, 100)
-    assert [(await rejection(arrived_s)).ahead for arrived_s in (5, 5, 20)] == [5, 5, 20], (
-        "a retry must not count twice"
-    )
-    assert 15 <= (await rejection(20, units=1)).retry_s <= 28, "the retry should be due soon after stock runs out"
-    later_s = time.time() + 100 + 2 * PATIENCE_S
-    monkeypatch.setattr(time, "time", lambda: later_s)
-    assert (await rejection(30)).ahead == 0, "clients that never retry must be forgotten"
+    for retry_s in (8, 16, 24, 30, 30):
+        with pytest.raises(Overloaded, match=f"in {retry_s} s"):
+            await process.gate.enter(process.request(), Stage.NEW_CART, 0)
 
 
 async def test_disconnected_client_neither_uses_nor_leaks_a_slot(process: FakeProcess) -> None:
@@ -143,38 +132,16 @@ async def test_disconnected_client_neither_uses_nor_leaks_a_slot(process: FakePr
     assert process.served == ["after"]
 
 
-async def test_api_order_waits_as_long_as_a_new_storefront_visitor(
-    process: FakeProcess, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    api, now_s = OrderAdmission(), time.time()
-
-    async def order(key: str, after_s: float, forwarded: str = "192.0.2.1") -> None:
-        monkeypatch.setattr(time, "time", lambda: now_s + after_s)
-        await api.enter(process.request(storefront_forwarded_for("192.0.2.9", 8)), Stage.NEW_CART)
-        await api.enter(process.request(forwarded, "/v1/guest-orders", **{"Idempotency-Key": key}), Stage.ORDER)
-
-    with pytest.raises(Overloaded, match="in 8 s"):
-        await order("first", 0)
-    with pytest.raises(Overloaded, match="in 8 s"):  # the proxy has appended the real address
-        await order("forged", 0, storefront_forwarded_for("192.0.2.9", 0) + ", 192.0.2.1")
-    await order("visitor", 0, storefront_forwarded_for("192.0.2.9", 0))
-    await order("first", 8)
-    for key in ("second", "first"):  # a position is used only once
-        with pytest.raises(Overloaded):
-            await order(key, 8)
-
-
 async def test_rate_limit_exempts_storefront_and_local_requests(process: FakeProcess) -> None:
     clients = [
         rate_limit_key(process.request(forwarded))
-        for forwarded in ("192.0.2.1", "127.0.0.1", storefront_forwarded_for("::1", 0), "")
+        for forwarded in ("192.0.2.1", "127.0.0.1", storefront_forwarded_for("::1"), "")
     ]
     assert clients == ["192.0.2.1", "127.0.0.1", None, None]
     assert rate_limit_key(process.request(), 7) == 7
 
 
 async def test_storefront_marker_is_ignored_behind_a_proxy(process: FakeProcess) -> None:
-    api, forged = OrderAdmission(), process.request(storefront_forwarded_for("192.0.2.9", 999) + ", 127.0.0.1")
-    await api.enter(forged, Stage.PAGE)
-    await api.enter(process.request(path="/v1/guest-orders"), Stage.ORDER)
+    forged = process.request(storefront_forwarded_for("192.0.2.9") + ", 127.0.0.1")
+    assert not client_of(forged).is_storefront
     assert rate_limit_key(forged) == "192.0.2.9"

@@ -1,0 +1,65 @@
+"""A storefront whose new carts must queue, and whose numbers are called by the test."""
+
+from __future__ import annotations
+
+import itertools
+import json
+from typing import Any
+
+import pytest
+
+from services.pages.serving import waiting_room
+from services.pages.visitor import cookie
+from services.shared.http.client_addresses import PROXIES, Proxies
+from services.shared.queue import counters, member
+from services.shared.queue.member import QUEUE, QueueMember
+from tests.services.pages.conftest import Pages
+from tests.services.pages.visitor import Visitor
+from tests.support.patience import until
+
+
+class ManualQueue:
+    def __init__(self, pages: Pages) -> None:
+        self.serving = 0
+        self._pages = pages
+        self._addresses = (f"192.0.2.{number}" for number in itertools.count(1))
+
+    @property
+    def member(self) -> QueueMember:
+        return self._pages.server.app[QUEUE]
+
+    async def arrive(self, sku: str = "cup", address: str = "", **headers: str) -> Visitor:
+        """Press "Buy now" as a new guest."""
+        guest = await self._pages.guest(**{"X-Forwarded-For": address or next(self._addresses)}, **headers)
+        return await buy_now(guest, sku)
+
+    async def reported(self, tickets: int) -> None:
+        await until(lambda: self.member.status.issued == tickets)
+
+    async def call(self, number: int) -> None:
+        self.serving = number
+        await until(lambda: self.member.status.serving == number)
+
+
+@pytest.fixture
+async def queue(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> ManualQueue:
+    manual = ManualQueue(pages)
+    monkeypatch.setattr(counters.Counters, "_call_numbers", lambda state, _: setattr(state, "serving", manual.serving))
+    monkeypatch.setattr(counters, "_CLOSING_TICKETS_MIN", 0)
+    monkeypatch.setattr(member, "TICK_S", 0.02)
+    monkeypatch.setattr(waiting_room, "SLOTS", 0)  # nobody enters without a ticket
+    monkeypatch.setattr(waiting_room, "WAIT_TIMEOUT_S", 0)
+    monkeypatch.setattr(cookie, "_PROXY_HEADERS", ())  # otherwise cookies would need https
+    monkeypatch.setattr(pages.paid_shop.shop.orders.app[PROXIES], "_networks", Proxies(["127.0.0.1"])._networks)
+    await pages.serve()
+    return manual
+
+
+async def buy_now(visitor: Visitor, sku: str = "cup") -> Visitor:
+    form = {"do": "add", "sku": sku, "quantity": "1", "then": "checkout"}
+    url = visitor.url.with_path("/products/a-cup")
+    return await visitor.request("POST", url, data=form, headers={"Sec-Fetch-Site": "same-origin"})
+
+
+def place_of(visitor: Visitor) -> Any:
+    return json.loads(str(visitor.page.select("main")[0]["data-place"]))
