@@ -19,6 +19,7 @@ from services.shared.queue.messages import REPORTS_PATH, QueueReport, QueueStatu
 
 _TIMEOUT: Final = aiohttp.ClientTimeout(total=10.0)  # longer than an election
 _HEADERS: Final = {FORWARDED_FOR: storefront_forwarded_for("::1"), "Content-Type": "application/json"}
+_UNSUPPORTED_STATUSES: Final = (403, 404, 429)  # only an untrusted storefront is rate-limited
 
 log = structlog.get_logger("services.pages")
 
@@ -55,7 +56,7 @@ class QueueReports:
             middlewares=(),  # the next report is the retry, and traces would be noise
         ) as response:
             body = await response.read()
-            if 400 <= response.status < 500:
+            if response.status in _UNSUPPORTED_STATUSES:
                 return self._count_locally(report)
             response.raise_for_status()
             return msgspec.json.decode(body, type=QueueStatus)

@@ -64,6 +64,16 @@ async def test_tickets_issued_during_an_outage_keep_their_order(pages: Pages, qu
     assert [*numbers, place_of(await queue.arrive())["number"]] == [2, 3, 4]
 
 
+async def test_report_that_times_out_does_not_open_the_queue(
+    queue: ManualQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ada = await queue.arrive()
+    await queue.reported(1)
+    monkeypatch.setattr(StoredQueue, "apply", Mock(side_effect=Problem("body_timeout", "too slow")))
+    await queue.member.report()
+    assert (await buy_now(ada)).status == 503
+
+
 async def test_copies_of_a_ticket_admit_one_order_across_processes(pages: Pages, queue: ManualQueue) -> None:
     bot = await queue.arrive()
     await queue.arrive()
