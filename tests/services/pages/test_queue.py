@@ -74,6 +74,17 @@ async def test_report_that_times_out_does_not_open_the_queue(
     assert (await buy_now(ada)).status == 503
 
 
+async def test_order_without_a_pass_waits_until_a_new_process_knows_the_queue(pages: Pages, queue: ManualQueue) -> None:
+    await queue.arrive()
+    await queue.reported(1)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(StoredQueue, "apply", Mock(side_effect=Problem("contended", "other processes")))
+        await pages.serve()
+        late = await (await queue.arrive()).submit("order", ORDER, status=503)
+    await queue.reported(1)
+    assert "position in the queue: 2" in (await resubmit(late)).text()
+
+
 async def test_copies_of_a_ticket_admit_one_order_across_processes(pages: Pages, queue: ManualQueue) -> None:
     bot = await queue.arrive()
     await queue.arrive()
