@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+import structlog
 from aiohttp import web
 from cachetools import LRUCache
 
@@ -29,6 +30,8 @@ TICK_S: Final = 0.5  # half of the shortest interval between a buyer's polls
 HOARDER_RETRY_S: Final = 5  # restores half of the fair share of an address
 _ADDRESSES_MAX: Final = 100_000  # about 20 MB. Beyond this, an address may count twice towards closing a queue
 _UNREPORTED_SKUS_MAX: Final = 1000  # SKUs come from forms, and accumulate during an outage
+
+log = structlog.get_logger("services")
 
 
 class Ticket(NamedTuple):
@@ -118,7 +121,10 @@ class QueueMember:
         while True:
             started_at_s = time.monotonic()
             self._is_needed.clear()
-            await self.report()
+            try:
+                await self.report()
+            except Exception:  # a bug; if this task died, no number would ever be called again
+                log.exception("queue report failed; retrying")
             self._is_fresh.set()
             await asyncio.sleep(started_at_s + TICK_S - time.monotonic())
             if self.is_known and not (self.is_active or self._is_needed.is_set()):

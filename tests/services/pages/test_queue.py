@@ -85,6 +85,15 @@ async def test_order_without_a_pass_waits_until_a_new_process_knows_the_queue(pa
     assert "position in the queue: 2" in (await resubmit(late)).text()
 
 
+async def test_reports_continue_after_an_unexpected_error(queue: ManualQueue) -> None:
+    await queue.arrive()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(member, "log", log := Mock())
+        patch.setattr(queue.member, "_exchange", Mock(side_effect=KeyError))
+        await until(lambda: log.exception.called)
+    await queue.call(1)
+
+
 async def test_copies_of_a_ticket_admit_one_order_across_processes(pages: Pages, queue: ManualQueue) -> None:
     bot = await queue.arrive()
     await queue.arrive()
