@@ -119,7 +119,7 @@ class Visit:
         """Whether a visitor without a cookie is viewing a shared page, in which case forms have no CSRF token."""
         self.is_shared = False
         self.has_issued_token = False
-        self.used_ticket_id = 0.0
+        self.used_ticket_id: float | None = None
         accept_language = request.headers.get("Accept-Language", "")
         self.reader = Reader(accept_language, memory.language, site.zone, site.overlay, request.path)
         self.form: dict[str, str] = {}

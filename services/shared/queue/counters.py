@@ -3,7 +3,7 @@
 Called buyers wait briefly for a slot (`shared/http/admission.py`), and that short wait controls the pace:
 
 1. The fewer buyers wait in the busiest process, the more numbers are called.
-2. While none wait, the pace grows exponentially. This skips people who have left, and finds a large shop's capacity.
+2. While hardly any wait, the pace grows exponentially. This skips people who have left, and finds a large shop's capacity.
 3. If more buyers answer than a process has room for, the counter moves back. They keep their numbers.
 """
 
@@ -18,6 +18,8 @@ from services.shared.queue.messages import FIRST_POLL_S, SKUS_MAX, QueueReport, 
 
 CALL_TTL_S: Final = 300  # how long a called ticket is valid; a hidden tab or a locked phone may answer minutes late
 _WAITING_TARGET: Final = CALLED_BUYERS_MAX // 2
+_BUSY_WAITING: Final = _WAITING_TARGET // 8  # fewer also wait in a shop with spare capacity
+_OVERLOAD_TTL_S: Final = 10.0  # a busy shop has lulls of a few seconds, during which its queues stay closed
 _ANSWER_S: Final = 2.0  # the time that a called buyer takes to arrive. Reacting faster would make the queue oscillate
 _BOOST_PER_S: Final = 2.5  # skips 50,000 abandoned tickets in ten seconds
 _IDLE_MAX_S: Final = 10.0  # limits the pace to about 70,000 numbers a second
@@ -54,12 +56,13 @@ class _Demand(NamedTuple):
 
 
 class Counters(Struct, tag_field="v", tag=1):
-    """The state of the queue. Times are Unix timestamps. `idle_s` grows while no buyer waits for a slot."""
+    """The state of the queue. Times are Unix timestamps. `idle_s` grows while hardly any buyers wait for a slot."""
 
     issued: int = 0
     serving: float = 0.0
     idle_s: float = 0.0
     called_at_s: float = 0.0
+    busy_at_s: float = 0.0
     storefront_at_s: float = 0.0
     loads: dict[int, _Load] = {}
     demand: dict[str, _Demand] = {}
@@ -75,6 +78,8 @@ class Counters(Struct, tag_field="v", tag=1):
         self._add_tickets(report)
         self.loads = {process: load for process, load in self.loads.items() if abs(now_s - load.at_s) < _REPORT_TTL_S}
         self.loads[report.process] = _Load(now_s, report.waiting)
+        if self._is_busy:
+            self.busy_at_s = now_s
         if is_storefront:
             self.storefront_at_s = now_s
         if report.overflow:
@@ -86,14 +91,16 @@ class Counters(Struct, tag_field="v", tag=1):
     def status(self, now_s: float, stock: dict[str, int]) -> QueueStatus:
         """Return the status, without `closed_pages`. `stock` contains the available units of `wanted_skus`."""
         # While the pace is still growing, people must check earlier than the current pace suggests.
-        boost = self._boost if self._waiting else self._boost**2
+        boost = self._boost if self._is_busy else self._boost**2
+        closed = [sku for sku, units in stock.items() if units and self._is_oversubscribed(sku, units)]
+        is_overloaded = now_s - self.busy_at_s < _OVERLOAD_TTL_S  # tickets alone must not close an idle shop
         return QueueStatus(
             issued=self.issued,
             serving=int(self.serving),
             expired=self._expired(now_s),
             speed=round(boost * _WAITING_TARGET / _ANSWER_S),
             stock=stock,
-            closed=[sku for sku, units in stock.items() if units and self._is_oversubscribed(sku, units)],
+            closed=closed if is_overloaded else [],
         )
 
     def wanted_skus(self, now_s: float) -> list[str]:
@@ -108,6 +115,10 @@ class Counters(Struct, tag_field="v", tag=1):
     @property
     def _waiting(self) -> int:
         return max((load.waiting for load in self.loads.values()), default=0)
+
+    @property
+    def _is_busy(self) -> bool:
+        return self._waiting >= _BUSY_WAITING
 
     @property
     def _boost(self) -> float:
@@ -126,7 +137,7 @@ class Counters(Struct, tag_field="v", tag=1):
         elif is_limited:
             self.idle_s = _ANSWER_S
         else:
-            self.idle_s += -elapsed_s if self._waiting else elapsed_s
+            self.idle_s += -elapsed_s if self._is_busy else elapsed_s
             self.idle_s = min(max(self.idle_s, 0), _IDLE_MAX_S)
 
     def _add_tickets(self, report: QueueReport) -> None:

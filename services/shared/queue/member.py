@@ -113,7 +113,7 @@ class QueueMember:
         try:
             await self._gate.enter(request, Stage.NEW_CART, ticket.arrived_s)
         except Overloaded as overload:
-            if not overload.is_greedy and self._gate.has_too_many_called_buyers:
+            if overload.is_overflow and not overload.is_greedy:
                 self._overflow = min(self._overflow or ticket.number, ticket.number)
             raise
 

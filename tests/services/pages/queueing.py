@@ -46,6 +46,7 @@ async def queue(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> ManualQueue:
     manual = ManualQueue(pages)
     monkeypatch.setattr(counters.Counters, "_call_numbers", lambda state, _: setattr(state, "serving", manual.serving))
     monkeypatch.setattr(counters, "_CLOSING_TICKETS_MIN", 0)
+    monkeypatch.setattr(counters, "_BUSY_WAITING", 0)
     monkeypatch.setattr(member, "TICK_S", 0.02)
     monkeypatch.setattr(waiting_room, "SLOTS", 0)  # nobody enters without a ticket
     monkeypatch.setattr(waiting_room, "WAIT_TIMEOUT_S", 0)

@@ -11,13 +11,15 @@ import pytest
 
 from services.orders.api.queue import COUNTERS_KEY, StoredQueue
 from services.pages.serving import proxy_files
+from services.pages.visitor import checkout_pass
+from services.shared.http import admission
 from services.shared.http.client_addresses import PROXIES
 from services.shared.problems import Problem
 from services.shared.queue import counters, member
 from services.shared.queue.member import QUEUE
 from tests.services.pages.conftest import Pages
 from tests.services.pages.queueing import ManualQueue, buy_now, place_of, queue
-from tests.services.pages.test_waiting_room import resubmit
+from tests.services.pages.test_waiting_room import overloaded, resubmit
 from tests.services.pages.visitor import ADDRESS, Visitor
 from tests.support.patience import until
 
@@ -51,6 +53,30 @@ async def test_place_survives_retries_signing_in_and_a_restart(pages: Pages, que
     await (await ada.open(url)).submit("order", {**ADDRESS, "way": "sandbox:tok_ok"})
     assert ada.url.path.startswith("/orders/")
     assert place_of(await buy_now(ada))["number"] == 5
+
+
+async def test_buyer_whose_pass_expires_before_the_checkout_keeps_their_turn(
+    queue: ManualQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(checkout_pass, "_UNPRICED_PASS_TTL_S", 0)
+    ada, _ = [await queue.arrive() for _ in range(2)]
+    await queue.call(1)
+    assert "order" in (await buy_now(ada)).forms()
+
+
+@pytest.mark.parametrize("limit", ["CALLED_BUYERS_MAX", "WAIT_TIMEOUT_S"])
+async def test_only_an_overflow_takes_a_call_back(
+    pages: Pages, queue: ManualQueue, monkeypatch: pytest.MonkeyPatch, limit: str
+) -> None:
+    ada, _ = [await queue.arrive() for _ in range(2)]
+    await queue.call(1)
+    monkeypatch.setattr(counters.Counters, "_call_numbers", Mock())
+    monkeypatch.setattr(admission, limit, 0)
+    with overloaded(pages):
+        assert place_of(await buy_now(ada))["number"] == 1
+    await queue.arrive()
+    await queue.reported(3)
+    assert queue.member.status.serving == (0 if limit == "CALLED_BUYERS_MAX" else 1)
 
 
 async def test_tickets_issued_during_an_outage_keep_their_order(pages: Pages, queue: ManualQueue) -> None:

@@ -30,7 +30,7 @@ def test_abandoned_crowd_is_skipped_without_skipping_the_next_one() -> None:
     queue = Timeline()
     queue.report(issued=50_000, waiting=BUSY)
     queue.report(10, waiting=BUSY)
-    queue.report(4)
+    queue.report(4, waiting=3)
     queue.report(7, issued=200)
     assert 50_000 <= queue.status().serving < 50_300
 
@@ -90,6 +90,13 @@ def test_queue_closes_by_the_tickets_for_each_sku_and_reopens() -> None:
     assert queue.status(cup=110).closed == []
     queue.report(1)
     assert queue.status(cup=100).closed == []
+
+
+def test_unused_tickets_do_not_close_a_shop_with_spare_capacity() -> None:
+    queue = Timeline()
+    queue.report(30, issued=500, wanted={"cup": 500}, waiting=3)
+    assert queue.status().issued > queue.status().serving + 1000
+    assert queue.status(cup=10).closed == []
 
 
 def test_record_stays_small_and_tracks_new_demand() -> None:
