@@ -145,8 +145,8 @@ async def show_cart(visit: Visit) -> View:
 async def add(visit: Visit) -> str:
     """Add the form's variant to the cart, and return the next URL. A guest cart is only validated when it is displayed.
 
-    "Buy now" (`then=checkout`) skips the cart page. If the variant is already in the cart, the larger quantity wins, so
-    that pressing the button again adds nothing.
+    "Buy now" (`then=checkout`) skips the cart page. If the variant is already in the cart, its quantity is replaced,
+    so that a visitor can go back and choose again.
     """
     is_buy_now = visit.text("then") == "checkout"
     sku, quantity = visit.text("sku"), visit.number("quantity")
@@ -155,13 +155,12 @@ async def add(visit: Visit) -> str:
         raise invalid_field("quantity", "invalid_value")
     cart = await read_user_cart(visit)
     current = _quantities_by_sku(cart) if visit.user is not None else visit.memory.guest_cart
-    in_cart = current.get(sku, 0)
-    await _set_lines(visit, cart, {sku: max(in_cart, quantity) if is_buy_now else in_cart + quantity})
+    await _set_lines(visit, cart, {sku: quantity if is_buy_now else current.get(sku, 0) + quantity})
     if visit.memory.checkout_pass is not None:
         visit.memory.checkout_pass.goods = fingerprint({*current, sku})
     if not is_buy_now:
         visit.flash(N_("Added to your cart."))
-    elif in_cart > quantity or current.keys() - {sku}:
+    elif current.keys() - {sku}:
         visit.flash(N_("Your order also includes the items that were already in your cart."))
     path = "/checkout" if is_buy_now else "/cart"
     return path if visit.has_cookie else f"{path}?first=1"

@@ -16,9 +16,9 @@ async def buy_now(visitor: Visitor, sku: str, quantity: int = 1, status: int = 2
 
 
 @pytest.mark.parametrize("is_signed_in", [False, True])
-async def test_buy_now_neither_doubles_nor_loses_items(pages: Pages, is_signed_in: bool) -> None:
+async def test_buy_now_replaces_the_quantity_and_keeps_other_items(pages: Pages, is_signed_in: bool) -> None:
     buyer = await (pages.customer() if is_signed_in else pages.guest())
-    steps = [("cup", 2, 2, False), ("cup", 2, 2, False), ("cup", 3, 3, False), ("cup", 1, 3, True), ("pot", 1, 4, True)]
+    steps = [("cup", 2, 2, False), ("cup", 3, 3, False), ("cup", 1, 1, False), ("pot", 1, 2, True)]
     for sku, quantity, units, has_notice in steps:
         await buy_now(buyer, sku, quantity)
         assert (buyer.url.path, buyer.text(".count")) == ("/checkout", str(units))
