@@ -69,7 +69,7 @@ class Entrance:
         if not (is_closed_page or _is_small_own_form(request)) or self._room.valid_ticket(request):
             return None
         memory = self._read_memory(request)
-        if memory is not None and memory.user is not None and memory.user.role is not Role.CUSTOMER:
+        if memory is not None and _may_skip_queue(memory):
             return None
         accept_language = request.headers.get("Accept-Language", "")
         language, _ = negotiate(accept_language, memory.language if memory else "", self._site.overlay.languages)
@@ -92,6 +92,11 @@ class Entrance:
         if "Cookie" not in request.headers:
             response.headers.update(CDN_HEADERS)
         return response
+
+
+def _may_skip_queue(memory: Memory) -> bool:
+    is_staff = memory.user is not None and memory.user.role is not Role.CUSTOMER
+    return is_staff or (memory.checkout_pass is not None and memory.checkout_pass.is_valid)
 
 
 def _is_small_own_form(request: web.Request) -> bool:

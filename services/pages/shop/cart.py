@@ -17,7 +17,6 @@ from services.pages.serving.rendering import View
 from services.pages.serving.routing import Page
 from services.pages.shop.paying import unpaid_order
 from services.pages.visitor.backend import Refusal, invalid_field
-from services.pages.visitor.checkout_pass import fingerprint
 from services.pages.visitor.cookie import cart_fits
 from services.pages.visitor.visit import Visit
 from services.shared.http.admission import Stage
@@ -157,7 +156,7 @@ async def add(visit: Visit) -> str:
     current = _quantities_by_sku(cart) if visit.user is not None else visit.memory.guest_cart
     await _set_lines(visit, cart, {sku: quantity if is_buy_now else current.get(sku, 0) + quantity})
     if visit.memory.checkout_pass is not None:
-        visit.memory.checkout_pass.goods = fingerprint({*current, sku})
+        visit.memory.checkout_pass.record_addition({*current, sku})
     if not is_buy_now:
         visit.flash(N_("Added to your cart."))
     elif current.keys() - {sku}:

@@ -44,9 +44,16 @@ class CheckoutPass(Struct, array_like=True):
         if self.goods == goods and isinstance(cart, CartBody):
             self.cart = f"{cart.id}:{cart.version}"
 
+    def record_addition(self, after: Iterable[str]) -> None:
+        if self.goods is None:  # an older pass must not grow, because a cart can be filled without queueing
+            self.goods = fingerprint(after)
+
     def record_removal(self, before: Iterable[str], after: Iterable[str]) -> None:
         if self.goods == fingerprint(before):
             self.goods = fingerprint(after)
+
+    def is_for_only(self, sku: str) -> bool:
+        return self.is_priced and self.goods == fingerprint([sku])
 
     def covers(self, form: Mapping[str, str]) -> bool:
         """Return whether the checkout form orders exactly the admitted products."""

@@ -79,6 +79,31 @@ async def test_only_an_overflow_takes_a_call_back(
     assert queue.member.status.serving == (0 if limit == "CALLED_BUYERS_MAX" else 1)
 
 
+@pytest.mark.parametrize("is_signed_in", [False, True])
+async def test_admitted_buyer_can_go_back_to_the_product(pages: Pages, queue: ManualQueue, is_signed_in: bool) -> None:
+    ada = await buy_now(await (pages.customer() if is_signed_in else pages.guest()), "pot")
+    for _ in range(18):
+        await queue.arrive("pot")
+    await queue.call(1)
+    await until(lambda: bool(queue.member.status.closed_pages))
+    await buy_now(ada, "pot")
+    await ada.open("/products/a-pot")
+    await ada.submit("add", {"quantity": 2, "then": "checkout"})
+    await ada.submit("order", {**ADDRESS, "way": "sandbox:tok_ok"} if is_signed_in else ORDER)
+    assert ada.url.path.startswith("/orders/")
+
+
+async def test_pass_does_not_extend_to_another_product(queue: ManualQueue) -> None:
+    bot, _ = [await queue.arrive() for _ in range(2)]
+    await queue.call(1)
+    await buy_now(bot)
+    assert place_of(await buy_now(bot, "pot"))["number"] == 3
+    bot.session.cookie_jar.update_cookies({"shop-cart-0": "pot:1"}, bot.url.with_path("/"))
+    await bot.open("/products/a-cup")
+    assert "A pot" in (await bot.submit("add", {"then": "checkout"})).text()
+    await bot.submit("order", ORDER, status=503)
+
+
 async def test_tickets_issued_during_an_outage_keep_their_order(pages: Pages, queue: ManualQueue) -> None:
     await queue.arrive()
     await queue.reported(1)
