@@ -17,7 +17,6 @@ import secrets
 import time
 import uuid
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from random import Random
 from typing import Any, Final
 
@@ -103,8 +102,7 @@ class FlashSale:
             if self._options.crowd_url:
                 self._update(state="crowded")
                 self._on_progress(self._sale)
-                with suppress(TimeoutError):
-                    await asyncio.wait_for(run_crowd(self._options.crowd_url, self._sku), _CROWD_DURATION_S)
+                await run_crowd(self._options.crowd_url, self._sku, _CROWD_DURATION_S)
             async with asyncio.TaskGroup() as group:
                 poll_task = group.create_task(self._poll_forever())
                 await self._sell()
