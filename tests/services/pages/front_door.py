@@ -4,15 +4,20 @@
         await door.assert_guests_can_buy()
 
 Each client connects from its own loopback address. A flood shares the guests' event loop, so both slow down equally on
-a busy machine. Set `FLOOD_SCALE=10` to make every flood ten times as large.
+a busy machine. At the default size, the shop must cope even without the shipped firewall rule. Larger floods run behind
+that rule, so they need a network namespace:
+
+    FLOOD_SCALE=10 unshare --map-root-user --net sh -c 'ip link set lo up; pytest tests/services/pages/test_floods.py'
 """
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
 import re
 import shutil
+import subprocess
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
@@ -28,6 +33,7 @@ from services.shared.http.connections import raise_descriptor_limit
 from services.shared.http.limits import Limit
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS, Visitor
+from tests.support.imports import ROOT
 from tests.support.rig.cluster import free_ports
 from tests.support.rig.process import Process
 
@@ -73,17 +79,27 @@ class FrontDoor:
     async def flood(
         self, requests: Sequence[bytes], url: URL | None = None, source: str = ATTACKER
     ) -> AsyncIterator[None]:
-        """Send each request repeatedly on its own connection until the block exits. `url` bypasses the proxy."""
+        """Repeat the requests until the block exits, on one connection each or as many as the firewall allows.
+
+        `url` bypasses the proxy.
+        """
         target = url or self.url
         started = asyncio.Event()
+        pending = itertools.cycle(requests)
 
-        async def repeat(request: bytes, connected: asyncio.Event) -> None:
+        async def repeat(attempted: asyncio.Event) -> None:
             while True:
-                reader, writer = await asyncio.open_connection(target.host, target.port, local_addr=(source, 0))
-                connected.set()
+                try:
+                    reader, writer = await asyncio.open_connection(target.host, target.port, local_addr=(source, 0))
+                except ConnectionRefusedError:  # by the firewall
+                    if attempted.is_set():
+                        continue
+                    return
+                finally:
+                    attempted.set()
                 try:
                     await started.wait()
-                    while True:
+                    for request in pending:
                         writer.write(request)
                         await _discard_response(reader)
                 except (ConnectionError, asyncio.IncompleteReadError):
@@ -93,9 +109,9 @@ class FrontDoor:
 
         async with asyncio.timeout(_FLOOD_TIMEOUT_S), asyncio.TaskGroup() as group:
             tasks = []
-            for request in requests:  # connect one at a time, or the listen backlog would overflow
-                tasks.append(group.create_task(repeat(request, connected := asyncio.Event())))
-                await connected.wait()
+            for _ in requests:  # connect one at a time, or the listen backlog would overflow
+                tasks.append(group.create_task(repeat(attempted := asyncio.Event())))
+                await attempted.wait()
             started.set()
             yield
             for task in tasks:
@@ -120,6 +136,12 @@ class FrontDoor:
         return int(re.findall(r"VmHWM:\s*(\d+) kB", status)[0]) * 1024
 
 
+def limit_connections(port: int | None, *exempt_networks: str) -> None:
+    assert not subprocess.check_output(["ip", "route"]), "this test changes the firewall; use a network namespace"
+    script = (ROOT / "deploy/limit-connections.sh").read_text().replace("80, 443", str(port))
+    subprocess.run(["sh", "-c", script, "sh", *exempt_networks], check=True)
+
+
 async def _discard_response(reader: asyncio.StreamReader) -> None:
     head = await reader.readuntil(b"\r\n\r\n")
     if length := re.search(rb"Content-Length: (\d+)", head):
@@ -140,6 +162,8 @@ async def door(
     shop = pages.paid_shop.shop
     upstreams = {"pages": pages.server.port, "users": shop.users.port, "orders": shop.orders.port}
     [port] = free_ports(1)
+    if SCALE > 1:
+        limit_connections(port)
     directory = tmp_path / "proxy"
     directory.mkdir()
     async with AsyncExitStack() as stack:

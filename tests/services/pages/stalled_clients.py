@@ -12,8 +12,7 @@ from contextlib import ExitStack, suppress
 
 import pytest
 
-from tests.services.pages.front_door import ATTACKER, SCALE, FrontDoor, door
-from tests.support.imports import ROOT
+from tests.services.pages.front_door import ATTACKER, SCALE, FrontDoor, door, limit_connections
 
 __all__ = ["door"]
 
@@ -30,12 +29,6 @@ _STALLED_REQUESTS = {
     "responses": [f"GET {path} {_HEADERS}\r\n" * 10 for path in ("/", "/api/orders/openapi.json")],
     "uploads": [f"POST /staff/import {_HEADERS}Content-Length: 60000000\r\n\r\n" + "x" * 10**6],
 }
-
-
-def limit_connections(port: int | None, *exempt_networks: str) -> None:
-    assert not subprocess.check_output(["ip", "route"]), "run test_stalled_clients.py, which isolates these tests"
-    script = (ROOT / "deploy/limit-connections.sh").read_text().replace("80, 443", str(port))
-    subprocess.run(["sh", "-c", script, "sh", *exempt_networks], check=True)
 
 
 @pytest.mark.parametrize("kind", _STALLED_REQUESTS)
