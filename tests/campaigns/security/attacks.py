@@ -96,8 +96,14 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/pages/test_waiting_room.py::test_priority_covers_only_the_admitted_items",
         "services/pages/test_queue.py::test_api_orders_take_their_turn",
     ),
-    "ticket-reuse": ("services/pages/test_queue.py::test_copies_of_a_ticket_admit_one_order_across_processes",),
-    "ticket-hoarding": ("services/pages/test_queue.py::test_one_address_cannot_hoard_tickets_or_close_a_queue",),
+    "ticket-reuse": (
+        "services/pages/test_queue.py::test_copies_of_a_ticket_admit_one_order_across_processes",
+        "services/pages/test_floods.py::test_guests_can_buy_during_ticket_reuse",
+    ),
+    "ticket-hoarding": (
+        "services/pages/test_queue.py::test_one_address_cannot_hoard_tickets_or_close_a_queue",
+        "services/pages/test_floods.py::test_guests_can_buy_during_ticket_hoarding",
+    ),
     "waiting-form": (
         "services/pages/test_waiting_room.py::test_waiting_page_never_resubmits_passwords_or_cross_site_forms",
     ),

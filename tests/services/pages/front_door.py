@@ -7,7 +7,7 @@ Each client connects from its own loopback address. A flood shares the guests' e
 a busy machine. At the default size, the shop must cope even without the shipped firewall rule. Larger floods run behind
 that rule, so they need a network namespace:
 
-    FLOOD_SCALE=10 unshare --map-root-user --net sh -c 'ip link set lo up; pytest tests/services/pages/test_floods.py'
+    FLOOD_SCALE=10 unshare --map-root-user --net sh -c 'ip link set lo up; pytest -m slow -k test_floods tests/services'
 """
 
 from __future__ import annotations

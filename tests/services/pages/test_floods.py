@@ -4,19 +4,33 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
+from urllib.parse import urlencode
 from uuid import uuid4
 
 import pytest
 from aiohttp import web
 
+from services.orders.api.queue import COUNTERS_KEY
+from services.pages.serving import waiting_room
 from services.pages.visitor.backend import Reply, Service
 from services.pages.visitor.cookie import Cookies, Memory
+from services.shared.queue.member import QUEUE, QueueMember
 from tests.services.pages.conftest import SECRET
 from tests.services.pages.front_door import ATTACKER, SCALE, FrontDoor, door
+from tests.services.pages.queueing import buy_now, place_of
 from tests.services.pages.visitor import ADDRESS, Visitor
+from tests.support.patience import until
 
 __all__ = ["door"]
 pytestmark = pytest.mark.slow
+SAME_ORIGIN = "Sec-Fetch-Site: same-origin"
+
+
+@pytest.fixture
+def running_queue(door: FrontDoor, monkeypatch: pytest.MonkeyPatch) -> QueueMember:
+    """Make every guest take a ticket. Numbers are called at the real pace."""
+    monkeypatch.setattr(waiting_room, "SLOTS", 0)
+    return door.pages.server.app[QUEUE]
 
 
 def cookie_header(visitor: Visitor) -> str:
@@ -98,3 +112,28 @@ async def test_guests_can_buy_during_flood_that_impersonates_the_storefront(door
         customer = await shop.customer()
         order = {"lines": [{"sku": "pot", "quantity": 1}]}
         assert (await shop.orders.post("/v1/orders", json=order, headers=customer.command_headers())).status == 201
+
+
+async def test_guests_can_buy_during_ticket_hoarding(door: FrontDoor, running_queue: QueueMember) -> None:
+    request = door.raw_request("POST /products/a-cup", SAME_ORIGIN, body=b"do=add&sku=cup&quantity=1")
+    async with door.flood([request] * 200 * SCALE):
+        await until(lambda: running_queue.status.issued > 30)  # three tickets for each cup
+        await door.assert_guests_can_buy()
+    assert await door.pages.store.get(COUNTERS_KEY) is not None, "the queue must run through the order service"
+
+
+async def test_guests_can_buy_during_ticket_reuse(door: FrontDoor, running_queue: QueueMember) -> None:
+    """Replay a ticket, and order with its copies. Three orders would leave too few cups for the guests."""
+    holder = await buy_now(Visitor((await door.guest(ATTACKER)).session, door.url))
+    url = place_of(holder)["url"]
+    requests = [door.raw_request(f"GET {url}", cookie_header(holder))]
+    for number in range(3):
+        clone = await door.guest(ATTACKER)
+        clone.session.cookie_jar.update_cookies(holder.session.cookie_jar.filter_cookies(door.url), door.url)
+        await clone.open(url)
+        form = clone.fields("order", {**ADDRESS, "email": f"bot-{number}@example.com", "way": "sandbox:tok_ok"})
+        requests.append(door.raw_request("POST /checkout", cookie_header(clone), body=urlencode(form).encode()))
+    async with door.flood(requests * 50 * SCALE):
+        await door.assert_guests_can_buy()
+    await running_queue.report()
+    assert running_queue.status.stock == {"cup": 1}, "of ten cups, the guests get eight and the ticket one"
