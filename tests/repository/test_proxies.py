@@ -23,6 +23,7 @@ from bench.common import proxy
 from services.contracts.catalogue.imports import FILE_BYTES_MAX
 from services.orders.catalogue.inputs import ProductInput
 from services.pages.visitor.cookie import HEADER_BYTES_MAX
+from services.shared.queue.messages import REPORTS_PATH
 from tests.repository.test_deploy import DEPLOY, require_program
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import free_ports, until
@@ -136,6 +137,13 @@ async def test_header_limit_just_fits_the_largest_cart(harness: ProxyHarness) ->
     await harness.start()
     assert (await harness.send("/cart", Cookie="x" * (HEADER_BYTES_MAX - len("Cookie: \r\n"))))[0] == 200
     assert (await harness.send("/cart", Cookie="x" * 40_000))[0] in (400, 431)
+
+
+async def test_queue_reports_are_internal(harness: ProxyHarness) -> None:
+    await harness.start()
+    prefix = "/api/orders" if harness.name == "caddy" else ""
+    for path in (REPORTS_PATH, f"/{REPORTS_PATH}?x"):
+        assert (await harness.send(prefix + path, "{}"))[0] == 404
 
 
 async def test_forms_survive_a_restart_but_are_never_sent_twice(harness: ProxyHarness) -> None:

@@ -19,8 +19,9 @@ spec:
     - host: orders.shop.example
       http:
         paths:
-          # The inbox is only for the user service, which does not go through the Ingress.
+          # Only the user service and the storefront call these, and they do not go through the Ingress.
           - {path: /v1/user-events, pathType: Prefix, backend: {service: {name: nowhere, port: {name: http}}}}
+          - {path: /v1/queue-reports, pathType: Prefix, backend: {service: {name: nowhere, port: {name: http}}}}
           - {path: /, pathType: Prefix, backend: {service: {name: orders, port: {name: http}}}}
 ---
 # The Ingress controller runs in the namespace `ingress`, and Prometheus in `monitoring`.
