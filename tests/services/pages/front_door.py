@@ -29,7 +29,7 @@ from yarl import URL
 
 from bench.common import nginx, proxy
 from services.pages.visitor import cookie
-from services.shared.http.connections import raise_descriptor_limit
+from services.shared.http.connections import BoundedRunner, raise_descriptor_limit
 from services.shared.http.limits import Limit
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS, Visitor
@@ -158,6 +158,7 @@ async def door(
         pytest.skip(f"{request.param} is not installed")
     raise_descriptor_limit()
     monkeypatch.setattr(cookie, "_PROXY_HEADERS", ())  # otherwise cookies would need https
+    monkeypatch.setattr("aiohttp.test_utils.AppRunner", BoundedRunner)  # applies the limits on paths and connections
     await pages.serve(limit=Limit("pages", 1200), has_cache=True)
     shop = pages.paid_shop.shop
     upstreams = {"pages": pages.server.port, "users": shop.users.port, "orders": shop.orders.port}
