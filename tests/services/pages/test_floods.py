@@ -97,10 +97,12 @@ async def test_guests_can_buy_during_flood_of_unpaid_order_reloads(door: FrontDo
         Cookies(SECRET).write(response, Memory(order_tokens={order_id: placed["token"]}), is_secure=False)
         return door.raw_request(f"GET /orders/{order_id}", f"Cookie: shop={response.cookies['shop'].value}")
 
-    async with door.flood([await place_order(number) for number in range(700 * SCALE)]):
+    requests = [await place_order(number) for number in range(700 * SCALE)]
+    # A neighbour who shares the address can buy only while the flood leaves some of its 256 connections free.
+    async with door.flood(requests[:200]):
+        await door.buy(ATTACKER)
+    async with door.flood(requests):
         await door.assert_guests_can_buy()
-        if SCALE == 1:  # the firewall would reject a neighbour who shares the address
-            await door.buy(ATTACKER)
 
 
 async def test_guests_can_buy_during_flood_that_impersonates_the_storefront(door: FrontDoor) -> None:
