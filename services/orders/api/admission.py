@@ -70,7 +70,7 @@ class OrderAdmission:
                 raise Overloaded(HOARDER_RETRY_S, is_greedy=True)
             ticket = queue.issue(request)
         self._tickets[order_hash] = ticket
-        if not queue.is_called(ticket):
+        if ticket.number > queue.status.ordering:
             is_greedy = request.app[GATE].is_greedy(request, Stage.NEW_CART)
             raise Overloaded(queue.retry_delay_s(ticket), is_greedy=is_greedy)
         await queue.enter(request, ticket)

@@ -19,6 +19,7 @@ from services.shared.http.client_addresses import client_of
 from services.shared.http.responses import json_response
 from services.shared.problems import Problem
 from services.shared.queue.counters import CALL_TTL_S, Counters
+from services.shared.queue.member import QUEUE
 from services.shared.queue.messages import PASS_TTL_S, REPORTS_PATH, SKUS_MAX, TICKET_HEADER, QueueReport, QueueStatus
 from services.shared.store.idempotency import SingleUse
 from services.shared.store.records import encode, record_of, revision_of
@@ -48,6 +49,8 @@ class StoredQueue:
             raise Problem("forbidden", "Only the storefront may report tickets. List its address in --trusted-proxy")
         counters, stock = await asyncio.gather(self.apply(body, is_storefront=True), self._read_stock())
         status = counters.status(time.time(), stock)
+        if status.issued > status.serving:  # without waiting for this process's own next report
+            call.request.app[QUEUE].start_queueing(status)
         return json_response(encode(replace(status, closed_pages=await self._closed_pages(status))))
 
     async def apply(self, report: QueueReport, *, is_storefront: bool) -> Counters:

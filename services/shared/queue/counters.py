@@ -17,12 +17,14 @@ from services.shared.http.admission import CALLED_BUYERS_MAX
 from services.shared.queue.messages import FIRST_POLL_S, SKUS_MAX, QueueReport, QueueStatus
 
 CALL_TTL_S: Final = 300  # how long a called ticket is valid; a hidden tab or a locked phone may answer minutes late
+_CHECKOUT_S: Final = 15  # a quick buyer's time from the call to the order, which an API client does not need
 _WAITING_TARGET: Final = CALLED_BUYERS_MAX // 2
 _BUSY_WAITING: Final = _WAITING_TARGET // 8  # fewer also wait in a shop with spare capacity
 _OVERLOAD_TTL_S: Final = 10.0  # a busy shop has lulls of a few seconds, during which its queues stay closed
 _ANSWER_S: Final = 2.0  # the time that a called buyer takes to arrive. Reacting faster would make the queue oscillate
-_BOOST_PER_S: Final = 2.5  # skips 50,000 abandoned tickets in ten seconds
-_IDLE_MAX_S: Final = 10.0  # limits the pace to about 70,000 numbers a second
+_PATIENCE_S: Final = 4.0  # before speeding up, because most of the load of called buyers comes with their orders
+_BOOST_PER_S: Final = 2.5  # skips 50,000 abandoned tickets in eight seconds
+_IDLE_MAX_S: Final = 12.0  # limits the pace to about 70,000 numbers a second
 _RECENT_BOOST_MAX: Final = 2  # per process, for tickets whose holders have not polled yet and would miss a faster call
 _STEP_MAX_S: Final = 1.0  # time without reports, such as an election, is not made up for
 _REPORT_TTL_S: Final = 3.0  # several reports
@@ -75,6 +77,8 @@ class Counters(Struct, tag_field="v", tag=1):
         """Add a report's tickets, and call the numbers that are due."""
         now_s = max(now_s, min(self.called_at_s, now_s + _REPORT_TTL_S))  # tolerate skew, but not a clock set back
         self._record_checkpoint(now_s)
+        if self.serving == self.issued and now_s - self.called_at_s > _REPORT_TTL_S:
+            self.called_at_s = now_s  # a new queue starts slowly, because many have just entered without a ticket
         self._add_tickets(report)
         self.loads = {process: load for process, load in self.loads.items() if abs(now_s - load.at_s) < _REPORT_TTL_S}
         self.loads[report.process] = _Load(now_s, report.waiting)
@@ -97,7 +101,8 @@ class Counters(Struct, tag_field="v", tag=1):
         return QueueStatus(
             issued=self.issued,
             serving=int(self.serving),
-            expired=self._expired(now_s),
+            ordering=self._called_before(now_s - _CHECKOUT_S),
+            expired=self._called_before(now_s - CALL_TTL_S),
             speed=round(boost * _WAITING_TARGET / _ANSWER_S),
             stock=stock,
             closed=closed if is_overloaded else [],
@@ -105,7 +110,7 @@ class Counters(Struct, tag_field="v", tag=1):
 
     def wanted_skus(self, now_s: float) -> list[str]:
         """Return the SKUs of the tickets that are still valid."""
-        expired = self._expired(now_s)
+        expired = self._called_before(now_s - CALL_TTL_S)
         return [sku for sku, demand in self.demand.items() if demand.last > expired]
 
     def _is_oversubscribed(self, sku: str, units: int) -> bool:
@@ -122,7 +127,7 @@ class Counters(Struct, tag_field="v", tag=1):
 
     @property
     def _boost(self) -> float:
-        return float(_BOOST_PER_S ** max(0, self.idle_s - _ANSWER_S))
+        return float(_BOOST_PER_S ** max(0, self.idle_s - _PATIENCE_S))
 
     def _call_numbers(self, now_s: float) -> None:
         elapsed_s = min(max(now_s - self.called_at_s, 0), _STEP_MAX_S)
@@ -135,7 +140,7 @@ class Counters(Struct, tag_field="v", tag=1):
         if self.serving == self.issued:
             self.idle_s = 0.0
         elif is_limited:
-            self.idle_s = _ANSWER_S
+            self.idle_s = _PATIENCE_S
         else:
             self.idle_s += -elapsed_s if self._is_busy else elapsed_s
             self.idle_s = min(max(self.idle_s, 0), _IDLE_MAX_S)
@@ -158,6 +163,6 @@ class Counters(Struct, tag_field="v", tag=1):
         if not self.checkpoints or now_s - self.checkpoints[-1].at_s >= _CHECKPOINT_S:
             self.checkpoints.append(_Checkpoint(int(now_s), self.issued, int(self.serving)))
 
-    def _expired(self, now_s: float) -> int:
-        recent = (point.serving for point in self.checkpoints if now_s - point.at_s < CALL_TTL_S)
+    def _called_before(self, time_s: float) -> int:
+        recent = (point.serving for point in self.checkpoints if point.at_s > time_s)
         return min((int(self.serving), *recent))

@@ -74,6 +74,12 @@ class QueueMember:
             with suppress(TimeoutError):  # the order service hangs, so nobody can buy out of turn
                 await asyncio.wait_for(self._is_fresh.wait(), WAIT_TIMEOUT_S)
 
+    def start_queueing(self, status: QueueStatus) -> None:
+        """Adopt a status in which people are waiting, unless that is already known."""
+        if not self.is_queueing:
+            self.status = status
+            self.is_queueing = True
+
     def is_valid(self, ticket: Ticket) -> bool:
         return ticket.number > self.status.expired
 

@@ -39,6 +39,7 @@ class QueueStatus(Struct, frozen=True, kw_only=True):
     """The "now serving" document.
 
     - `issued`, `serving`, `expired`: the highest numbers that have been issued, have been called, and have expired.
+    - `ordering`: the highest number whose holder has had time for the checkout. API orders wait for this one.
     - `speed`: an upper estimate of the numbers called per second.
     - `stock`: the available units of the SKUs that people are waiting for.
     - `closed`: the SKUs for which no more tickets are issued.
@@ -47,6 +48,7 @@ class QueueStatus(Struct, frozen=True, kw_only=True):
 
     issued: int = 0
     serving: int = 0
+    ordering: int = 0
     expired: int = 0
     speed: int = 1
     stock: dict[str, int] = {}

@@ -219,22 +219,22 @@ async def test_queue_closes_by_variant_and_reopens_when_stock_returns(pages: Pag
     assert place_of(await queue.arrive("S"))["state"] == "waiting"
 
 
-async def test_api_orders_take_their_turn(pages: Pages, queue: ManualQueue) -> None:
+async def test_api_orders_take_their_turn(pages: Pages, queue: ManualQueue, monkeypatch: pytest.MonkeyPatch) -> None:
     shop = pages.paid_shop.shop
     ada, ben = [await shop.customer() for _ in range(2)]
     await queue.arrive()
     await queue.reported(1)
     api_member = shop.orders.app[QUEUE]
-    await api_member.report()
     response = await shop.order(ada, {"cup": 1}, "key")
     assert (response.status, response.headers["Retry-After"]) == (503, "1")
     await queue.reported(2)
     assert (await shop.orders.post("/v1/guest-orders", json={}, headers={"Idempotency-Key": "g" * 16})).status == 503
     assert (await shop.order(pages.paid_shop.staff, {"cup": 1})).status == 201
     await queue.reported(3)
-    for number, status in ((1, 503), (2, 201), (2, 201)):
+    for number, checkout_s, status in ((1, 0, 503), (2, 3600, 503), (2, 0, 201), (2, 0, 201)):
+        monkeypatch.setattr(counters, "_CHECKOUT_S", checkout_s)
         await queue.call(number)
-        await until(lambda number=number: api_member.status.serving == number)
+        await api_member.report()
         assert (await shop.order(ada, {"cup": 1}, "key")).status == status
     assert (
         (await shop.order(ada, {"cup": 1}, "other")).status == (await shop.order(ben, {"cup": 1}, "key")).status == 503

@@ -30,7 +30,7 @@ def test_abandoned_crowd_is_skipped_without_skipping_the_next_one() -> None:
     queue = Timeline()
     queue.report(issued=50_000, waiting=BUSY)
     queue.report(10, waiting=BUSY)
-    queue.report(4, waiting=3)
+    queue.report(6, waiting=3)
     queue.report(7, issued=200)
     assert 50_000 <= queue.status().serving < 50_300
 
@@ -68,7 +68,7 @@ def test_queue_moves_after_the_clock_is_set_back() -> None:
 def test_overflow_takes_calls_back() -> None:
     queue = Timeline()
     queue.report(issued=5000)
-    queue.report(15)
+    queue.report(18)
     queue.report(overflow=300)
     assert (queue.status().serving, queue.status().expired) == (299, 0)
 
@@ -76,6 +76,7 @@ def test_overflow_takes_calls_back() -> None:
 def test_only_called_tickets_expire() -> None:
     queue = Timeline()
     queue.report(issued=5000)
+    queue.report()
     called = queue.status().serving
     queue.report(CALL_TTL_S - 5, waiting=BUSY)
     assert queue.status().expired == 0
