@@ -159,6 +159,7 @@ class _Round:
                 for number, scenario in enumerate(self._run.scenarios)
             }
             if baseline and crowds and not self._run.provider_s:  # shows how far the machine's speed has drifted
+                await self._warm_up()  # these buyers wait until the abandoned tickets have been skipped
                 rerun = await self._measure_capacity(path)
                 baseline[0].figures["capacity after the crowds"] = rerun.figures[_CAPACITY_LABEL]
             ledger, orders = await self._read_ledger(), await self._shop.orders()

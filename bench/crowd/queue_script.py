@@ -29,6 +29,7 @@ class Place(Struct):
 
 
 class Status(Struct):
+    issued: int
     serving: int
     speed: int
     stock: dict[str, int]

@@ -202,6 +202,8 @@ class Visitor(Browser):
                     self._turned_away_at = 0.0
                     return
                 delay_s = status.poll_delay_s(place) if place.number else queue_script.RECHECK_S
+                if status.issued < place.number:
+                    delay_s = min(delay_s, queue_script.ERROR_RETRY_S)
             due_at = time.monotonic() + delay_s
         raise _VisitEnded(TURNED_AWAY)
 

@@ -4,6 +4,7 @@ const data = document.querySelector("main").dataset;
 const place = data.place ? JSON.parse(data.place) : history.state;
 // People without a chance check rarely, because they are most of a large crowd.
 const RECHECK_S = 120;
+const RETRY_S = 5;
 
 // Keep in sync with QueueStatus.poll_delay_s.
 function pollDelay(status) {
@@ -36,10 +37,10 @@ async function poll() {
     const response = await fetch("/queue/now.json", { credentials: "omit", signal: AbortSignal.timeout?.(10000) });
     // The shop was rolled back to a version without this queue.
     if (response.status === 404) return location.replace(place.product);
-    if (!response.ok) return schedule(5);
+    if (!response.ok) return schedule(RETRY_S);
     status = await response.json();
   } catch {
-    return schedule(5);
+    return schedule(RETRY_S);
   }
   const isSoldOut = unitsLeft(status) === 0;
   if (isSoldOut || (!place.number && status.closed.includes(place.sku))) {
@@ -52,7 +53,8 @@ async function poll() {
   place.state = "waiting";
   place.position = place.number - status.serving;
   place.isScarce = place.position > unitsLeft(status);
-  schedule(pollDelay(status));
+  // A cache may return a document from before this ticket, whose speed no longer applies.
+  schedule(Math.min(pollDelay(status), status.issued < place.number ? RETRY_S : Infinity));
 }
 
 if (!place) {
