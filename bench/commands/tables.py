@@ -116,6 +116,7 @@ def _format_crowd(run: crowd.CrowdReport) -> str:
     rows = [
         (name, *(crowd.format_median(rounds, name) for rounds in columns.values()))
         for name in (GOODPUT, DRAIN_GOODPUT, FAIRNESS, UNCONFIRMED_CHARGES, LONGEST_WAIT)
+        if any(name in result.figures for result in run.results)
     ]
     caption = _wrap(f"From `{run.command}`, on {run.machine.cpu}. Medians of the rounds.")
     return f"{caption}\n\n{markdown.table(('buyers, as a multiple of capacity', *columns), rows)}"
