@@ -98,7 +98,7 @@ REASONS: Final[dict[RemarkCode, str]] = {
     "summary_kept": "The description is unchanged. To update the short description, include the long one too.",
     "no_tax_rate": "No rate is set up for this tax class.",
     "stock_kept": "The stock has since been changed by orders or staff, so it is not overwritten.",
-    "count_too_low": "The counted stock does not cover open orders. Enter the count on the product page.",
+    "count_too_low": "The counted stock does not cover all open orders. Restock the products or cancel orders.",
     "no_stock": "Stock is tracked, but the file has no stock column. New variants start as sold out.",
     "negative_stock": "Negative stock is set to 0.",
     "shared_stock": "Shared stock is divided among the variations.",

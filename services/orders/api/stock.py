@@ -12,7 +12,14 @@ from msgspec.structs import replace
 from services.contracts.catalogue.products import AdjustmentBody, AvailabilityBody, Sku
 from services.orders.api.products import is_from_staff
 from services.orders.catalogue.catalogue import Catalogue, StockLevel, product_not_found
-from services.orders.catalogue.stock_counts import UNITS_MAX, CountInput, CountsBody, StockCounts
+from services.orders.catalogue.stock_counts import (
+    COUNT_REASON,
+    COUNTS_MAX,
+    UNITS_MAX,
+    CountInput,
+    CountsBody,
+    StockCounts,
+)
 from services.shared.api.endpoints import Access, Call, Condition, Query, get, post
 from services.shared.api.etags import etag_response
 from services.shared.api.paging import Page, PageQuery
@@ -36,8 +43,8 @@ class AdjustmentInput(RequestBody, frozen=True):
 class CountsInput(RequestBody, frozen=True):
     """The result of a stock count. Each SKU may appear only once."""
 
-    counts: Annotated[list[CountInput], Meta(min_length=1, max_length=SKUS_MAX)]
-    reason: Text = "stock count"
+    counts: Annotated[list[CountInput], Meta(min_length=1, max_length=COUNTS_MAX)]
+    reason: Text = COUNT_REASON
 
 
 class StockQuery(Query, frozen=True):

@@ -31,6 +31,8 @@ from services.shared.store.ids import IdGenerator, now_ms
 from services.shared.store.records import encode, revision_of
 
 UNITS_MAX: Final = 1_000_000_000  # per count or adjustment; anything larger is a typo
+COUNTS_MAX: Final = 100  # each takes up to 8 of a transaction's 1,024 operations and comparisons
+COUNT_REASON: Final = "stock count"
 _KEY_FUNCS: Final = (item_key, on_hand_key, total_key, shrinkage_key)
 
 
@@ -61,6 +63,15 @@ class CountsBody(Struct, frozen=True):
     counts: list[CountBody]
 
 
+class CountWrite(Struct, frozen=True):
+    """The transaction that applies counts. `change` is its audit entry."""
+
+    results: list[CountBody]
+    compare: list[kvstore.Compare]
+    operations: list[kvstore.Operation]
+    change: Change
+
+
 class StockCounts:
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
@@ -75,37 +86,41 @@ class StockCounts:
         """
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
-            records = await self._store.get_many(key(count.sku) for count in counts for key in _KEY_FUNCS)
-            results, adjustments = [], []
-            compare: list[kvstore.Compare] = []
-            for index, count in enumerate(counts):
-                sku, (item, *counters) = count.sku, records[index * len(_KEY_FUNCS) : (index + 1) * len(_KEY_FUNCS)]
-                if item is None:
-                    detail = f"There is no product {sku}: correct or remove this SKU"
-                    raise field_problem(f"/counts/{index}/sku", "unknown_product", detail, problem="unknown_product")
-                on_hand, total = (int(counter.value) if counter else 0 for counter in counters[:2])
-                if count.expected not in (None, total):
-                    detail = f"The recorded stock of {sku} has changed to {total}: count it again"
-                    raise field_problem(f"/counts/{index}/expected", "stock_changed", detail, problem="stock_changed")
-                if count.expected is not None:
-                    compare.append(kvstore.unchanged(total_key(sku), revision_of(counters[1])))
-                if delta := count.on_shelf - total:
-                    adjustments.append(Adjustment(self._ids.next(), sku, delta, reason, user_id, now_ms()))
-                    compare.append(kvstore.absent(adjustment_key(sku, adjustments[-1].id)))
-                    compare.append(kvstore.unchanged(shrinkage_key(sku), revision_of(counters[2])))
-                results.append(CountBody(sku, delta, on_hand + delta))
-            writes = adjustment_operations(*adjustments, allow_negative=True) if adjustments else []
-            writes += (
-                kvstore.Add(shrinkage_key(adjustment.sku), max(0, -adjustment.delta)) for adjustment in adjustments
-            )
-            if any(result.on_hand < 0 for result in results):
-                writes.append(put_alert(Alarm.STOCK_SHORT))
-            else:  # if a concurrent sale causes a shortage, the retry raises the alert
-                compare += (_has_on_hand(adj.sku, -adj.delta) for adj in adjustments if adj.delta < 0)
-            change = Change(target="stock", after={"deltas": {adj.sku: adj.delta for adj in adjustments}})
-            return Attempt(Response(200, encode(CountsBody(results))), compare, writes, change=change)
+            write = await self.prepare(counts, reason, user_id)
+            response = Response(200, encode(CountsBody(write.results)))
+            return Attempt(response, write.compare, write.operations, change=write.change)
 
         return await command.run(self._store, prepare)
+
+    async def prepare(self, counts: Sequence[CountInput], reason: str, user_id: int) -> CountWrite:
+        """Build the transaction for up to `COUNTS_MAX` counts. Raises the same problems as `apply`."""
+        records = await self._store.get_many(key(count.sku) for count in counts for key in _KEY_FUNCS)
+        results, adjustments = [], []
+        compare: list[kvstore.Compare] = []
+        for index, count in enumerate(counts):
+            sku, (item, *counters) = count.sku, records[index * len(_KEY_FUNCS) : (index + 1) * len(_KEY_FUNCS)]
+            if item is None:
+                detail = f"There is no product {sku}: correct or remove this SKU"
+                raise field_problem(f"/counts/{index}/sku", "unknown_product", detail, problem="unknown_product")
+            on_hand, total = (int(counter.value) if counter else 0 for counter in counters[:2])
+            if count.expected not in (None, total):
+                detail = f"The recorded stock of {sku} has changed to {total}: count it again"
+                raise field_problem(f"/counts/{index}/expected", "stock_changed", detail, problem="stock_changed")
+            if count.expected is not None:
+                compare.append(kvstore.unchanged(total_key(sku), revision_of(counters[1])))
+            if delta := count.on_shelf - total:
+                adjustments.append(Adjustment(self._ids.next(), sku, delta, reason, user_id, now_ms()))
+                compare.append(kvstore.absent(adjustment_key(sku, adjustments[-1].id)))
+                compare.append(kvstore.unchanged(shrinkage_key(sku), revision_of(counters[2])))
+            results.append(CountBody(sku, delta, on_hand + delta))
+        writes = adjustment_operations(*adjustments, allow_negative=True) if adjustments else []
+        writes += (kvstore.Add(shrinkage_key(adjustment.sku), max(0, -adjustment.delta)) for adjustment in adjustments)
+        if any(result.on_hand < 0 for result in results):
+            writes.append(put_alert(Alarm.STOCK_SHORT))
+        else:  # if a concurrent sale causes a shortage, the retry raises the alert
+            compare += (_has_on_hand(adj.sku, -adj.delta) for adj in adjustments if adj.delta < 0)
+        change = Change(target="stock", after={"deltas": {adj.sku: adj.delta for adj in adjustments}})
+        return CountWrite(results, compare, writes, change)
 
 
 def _has_on_hand(sku: str, units: int) -> kvstore.Compare:

@@ -15,6 +15,7 @@ from msgspec import Struct, field
 from services.contracts.catalogue.imports import Remark, RemarkCode
 from services.contracts.catalogue.unit_prices import format_net_quantity
 from services.contracts.currencies import MINOR_DIGITS
+from services.orders.catalogue.stock_counts import UNITS_MAX
 
 GRAMS_PER_UNIT: Final = {
     "g": Decimal(1),
@@ -248,10 +249,24 @@ def parse_stock(entry: Entry, row: Row, column: str = "stock") -> int | None:
     """Return the row's stock, or None if the cell is empty. Raises `Refused`."""
     if not row[column]:
         return None
-    count = parse_number(_THOUSANDS.sub(r"\1\2", row[column]) if "," in row[column] else row[column])
+    count = _parse_quantity(row[column])
     if count < 0:
         entry.warn(row.number, "negative_stock", row[column])
     return max(int(count), 0)
+
+
+def parse_shelf_count(cell: str) -> int | None:
+    """Return the counted units, or None if the cell is empty. Raises `Refused` unless the form would accept them."""
+    if not cell:
+        return None
+    count = _parse_quantity(cell)
+    if count != int(count) or not 0 <= count <= UNITS_MAX:
+        raise Refused("invalid_number", cell)
+    return int(count)
+
+
+def _parse_quantity(cell: str) -> Decimal:
+    return parse_number(_THOUSANDS.sub(r"\1\2", cell) if "," in cell else cell)
 
 
 def parse_net_quantity(entry: Entry, row: Row, unit: str) -> dict[str, str]:

@@ -13,7 +13,7 @@ then added one at a time. An import can be killed at any point, and the next run
 
 **Stock.** A quantity is applied only if the stock is unchanged since the last import set it, or since the file was
 exported. For example, if the file says 10 and 3 units are sold after the first import, importing it again leaves the
-stock at 7.
+stock at 7. Shelf counts are applied after the product is written, by the same code as any other (`stock_counts.py`).
 """
 
 from __future__ import annotations
@@ -49,6 +49,7 @@ from services.orders.catalogue.import_export.merging import (
 from services.orders.catalogue.import_export.product_file import ProductFile, generate_sku
 from services.orders.catalogue.import_export.sheet import open_csv
 from services.orders.catalogue.inputs import Label, slugify, to_input
+from services.orders.catalogue.stock_counts import COUNT_REASON, COUNTS_MAX, CountInput, StockCounts
 from services.orders.catalogue.writes import ProductWrite, StoredProduct
 from services.orders.prices.pricing import Pricing
 from services.orders.prices.unsellable import Surveyor
@@ -80,7 +81,7 @@ _RENAME_CANDIDATES_MAX: Final = 8  # SKUs examined to find a renamed product; th
 _REMARKS_SHOWN_MAX: Final = 10  # per remark code in a `Report`
 _CHANGES_SHOWN_MAX: Final = 100  # a `Report` is rewritten after each batch, so it must stay small
 _STRIPPED_TAGS: Final = re.compile(r"<(script|iframe|object|embed|img|video)\b", re.IGNORECASE)
-_CONFLICT_CODES: Final = frozenset({"contended", "sku_taken", "handle_taken", "insufficient_stock"})
+_CONFLICT_CODES: Final = frozenset({"contended", "sku_taken", "handle_taken", "insufficient_stock", "stock_changed"})
 _REJECTIONS: Final[dict[str, RemarkCode]] = {
     "product_too_large": "too_large",
     "invalid_body": "invalid_value",
@@ -105,6 +106,19 @@ class _ProductResult(Struct, frozen=True):
     write: ProductWrite
     changes: list[FieldChange]
     stock: list[tuple[Item, int]]
+    shelf_counts: list[CountInput]
+
+
+class _StockChanges(Struct, frozen=True):
+    """The changes to a product's stock. `levels` maps each SKU to its old and new quantity on hand.
+
+    A changed SKU is either in `shelf_counts` or in `deltas`, which are written with the product under `guards`.
+    """
+
+    levels: dict[str, tuple[int, int]]
+    shelf_counts: list[CountInput]
+    deltas: dict[str, int]
+    guards: list[kvstore.Compare]
 
 
 class Report(Struct, frozen=True):
@@ -162,6 +176,7 @@ class Importer:
         self._store = store
         self._catalogue = Catalogue(store)
         self._images = Images(store, self._catalogue)
+        self._stock_counts = StockCounts(store)
         self._sources = sources
         self._staff = staff
         self._started_ms = started_ms
@@ -227,7 +242,7 @@ class Importer:
         has_new_images = await self._add_images(entry, result.merged, write.product.id)
         if not write.revision or (not write.operations and write.product.created_ms > self._started_ms):
             counts.created += 1
-        elif write.operations or has_new_images:
+        elif write.operations or result.shelf_counts or has_new_images:
             counts.updated += 1
         else:
             counts.unchanged += 1
@@ -246,6 +261,7 @@ class Importer:
                     result = await self._prepare(entry, before, taken_skus, category_ids)
                     if not self._is_dry_run:
                         await self._catalogue.commit(result.write, self._staff)
+                        await self._apply_shelf_counts(result)
                     return result
             except Problem as problem:
                 if problem.code in _REJECTIONS:
@@ -253,6 +269,18 @@ class Importer:
                 if problem.code not in _CONFLICT_CODES:
                     raise
         raise Refused("contended")
+
+    async def _apply_shelf_counts(self, result: _ProductResult) -> None:
+        user_id = self._staff.user_id if self._staff else 0
+        for start in range(0, len(result.shelf_counts), COUNTS_MAX):
+            shelf_counts = result.shelf_counts[start : start + COUNTS_MAX]
+            write = await self._stock_counts.prepare(shelf_counts, COUNT_REASON, user_id)
+            await self._catalogue.commit(
+                ProductWrite(
+                    result.write.product, result.write.revision, write.compare, write.operations, write.change
+                ),
+                self._staff,
+            )
 
     async def _prepare(
         self, entry: Entry, before: StoredProduct | None, taken_skus: set[str], category_ids: list[int] | None
@@ -270,32 +298,35 @@ class Importer:
             data = replace(data, handle=entry.handle)
         elif not entry.handle and data.name != before.product.name:
             entry.warn(entry.rows[0], "renamed", before.product.name)
-        stock, compare = await self._stock_changes(entry, product)
-        deltas = {sku: new - old for sku, (old, new) in stock.items() if new != old}
+        stock = await self._stock_changes(entry, product)
+        changed_skus = [sku for sku, (old, new) in stock.levels.items() if new != old]
         # Changing the quantity implies that stock should be tracked.
-        tracked_skus = {sku for sku in deltas if product.variants[sku].defaults.get("is_counted")}
+        tracked_skus = {sku for sku in changed_skus if product.variants[sku].defaults.get("is_counted")}
         variants = (
             replace(variant, is_counted=True) if variant.sku in tracked_skus else variant for variant in data.variants
         )
         data = replace(data, variants=tuple(variants))
-        # A later import may overwrite an imported quantity, but not a physical count.
-        reason = ADJUSTMENT_REASON if all(product.variants[sku].on_shelf is None for sku in deltas) else "stock count"
         write = await self._catalogue.prepare(
-            data, before, self._staff, stock=deltas, reason=reason, stock_guards=compare, is_imported=True
+            data,
+            before,
+            self._staff,
+            stock=stock.deltas,
+            reason=ADJUSTMENT_REASON,
+            stock_guards=stock.guards,
+            is_imported=True,
         )
         items = [
-            (build_item(write.product, variant), stock[variant.sku][1])
+            (build_item(write.product, variant), stock.levels[variant.sku][1])
             for variant in write.product.variants
-            if variant.sku in stock
+            if variant.sku in stock.levels
         ]
         if before is None:
             if not entry.handle:
                 write.operations.extend(_former_handles(write))
-            return _ProductResult(product, write, [], items)
+            return _ProductResult(product, write, [], items, stock.shelf_counts)
         paths = [body.path for body in (await self._catalogue.categories.tree()).bodies(before.product.category_ids)]
-        return _ProductResult(
-            product, write, field_changes(entry, product, (before.product, write.product), paths, stock), items
-        )
+        changes = field_changes(entry, product, (before.product, write.product), paths, stock.levels)
+        return _ProductResult(product, write, changes, items, stock.shelf_counts)
 
     @staticmethod
     def _sanitise_description(entry: Entry) -> None:
@@ -367,10 +398,8 @@ class Importer:
                 return product_id
         return 0
 
-    async def _stock_changes(
-        self, entry: Entry, product: MergedProduct
-    ) -> tuple[dict[str, tuple[int, int]], list[kvstore.Compare]]:
-        """Return each SKU's old and new stock, and comparisons that guard against concurrent changes."""
+    async def _stock_changes(self, entry: Entry, product: MergedProduct) -> _StockChanges:
+        """Return the file's changes to the stock, skipping outdated quantities and counts with a warning."""
         target = {sku: variant.stock for sku, variant in product.variants.items() if variant.stock is not None}
         levels = await self._store.get_many(map(on_hand_key, product.variants))
         records = dict(zip(product.variants, levels, strict=True))
@@ -398,16 +427,20 @@ class Importer:
             is_stale = not is_imported and record.mod_revision != variant.stock_revision
             if sku in counts:  # sales do not affect the shelf count
                 is_adjusted = any(0 < variant.stock_revision < adjustment.mod_revision for adjustment in adjustments)
-                is_stale = is_adjusted or variant.expected_on_shelf not in (None, totals[sku])
+                is_stale = is_adjusted or variant.expected_on_shelf not in (None, max(0, totals[sku]))
             if is_stale:
                 entry.warn(variant.row, "stock_kept", record.value.decode())
                 del target[sku]
             elif target[sku] < 0:
                 entry.warn(variant.row, "count_too_low", str(counts[sku]))
-                target[sku] = min(0, current[sku])
         changed_skus = [sku for sku, count in target.items() if count != current[sku]]
-        stock = {sku: (count, target.get(sku, count)) for sku, count in current.items()}
-        return stock, [kvstore.unchanged(on_hand_key(sku), revision_of(records[sku])) for sku in changed_skus]
+        deltas = {sku: target[sku] - current[sku] for sku in changed_skus if sku not in counts}
+        return _StockChanges(
+            levels={sku: (count, target.get(sku, count)) for sku, count in current.items()},
+            shelf_counts=[CountInput(sku, counts[sku], totals[sku]) for sku in changed_skus if sku in counts],
+            deltas=deltas,
+            guards=[kvstore.unchanged(on_hand_key(sku), revision_of(records[sku])) for sku in deltas],
+        )
 
     async def _add_images(self, entry: Entry, product: MergedProduct, product_id: int) -> bool:
         """Add the images that the product is missing, and return whether any were added."""

@@ -192,7 +192,7 @@ def _read_stock(entry: Entry, row: Row, variant: VariantEntry) -> None:
     Exports include a quantity even for untracked variants, so it implies tracking only if there is no tracker column.
     """
     variant.stock = entries.parse_stock(entry, row)
-    variant.on_shelf = entries.parse_stock(entry, row, "on_shelf")
+    variant.on_shelf = entries.parse_shelf_count(row["on_shelf"])
     variant.expected_on_shelf = entries.parse_stock(entry, row, "expected_on_shelf")
     variant.stock_revision = int(row["stock_revision"]) if re.fullmatch(r"[0-9]{1,18}", row["stock_revision"]) else 0
     if "tracker" in row.cells or row.cells.get("stock") == "":

@@ -13,7 +13,9 @@ from random import Random
 import pytest
 
 import kvstore
+from services.contracts.catalogue.products import VARIANTS_MAX
 from services.orders.catalogue.import_export.importer import Report
+from services.orders.records.alerts import Alarm, alert_key
 from services.orders.records.products import STOCK
 from tests.services.orders.catalogue.import_export.files import read_products, remark_codes, run_import
 from tests.services.orders.catalogue.import_export.test_importer import export_csv, png
@@ -192,7 +194,31 @@ async def test_shelf_count_includes_unshipped_units_and_applies_once(store: kvst
         # The export predates the shipment, although the shelf again holds 10 units.
         assert await import_count("11") == ["stock_kept"]
         assert await paid_shop.shop.on_hand("cup") == 9
+        for invalid in ("-1", "1.5", "4006381333931"):
+            assert await import_count(invalid) == ["invalid_number"]
 
-        row = {"SKU": "cup"}
-        assert await import_count("0") == ["count_too_low"]
+
+async def test_units_missing_from_a_count_are_not_sold_after_a_cancellation(
+    store: kvstore.Client, tmp_path: Path
+) -> None:
+    async with PaidShop(store, tmp_path) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 7)
+        order = await paid_shop.place_order({"cup": 2})
+        report = await run_import(store, "SKU,Counted on the shelf\ncup,0\n")
+        assert remark_codes(report) == {(2, "count_too_low")}
+        assert report.counts.updated == 1
+        await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/cancel", {})
         assert await paid_shop.shop.on_hand("cup") == 0
+        assert await store.get(alert_key(Alarm.STOCK_SHORT))
+
+
+async def test_largest_product_can_be_counted(store: kvstore.Client) -> None:
+    header = "Handle,Title,Option1 Value,Variant SKU,Variant Price,Counted on the shelf\n"
+    for units in (5, 3):
+        rows = "".join(f"tee,Tee,{size},tee-{size},1,{units}\n" for size in range(VARIANTS_MAX))
+        assert not (await run_import(store, header + rows)).remarks
+    assert [row["Variant Inventory Qty"] for row in await export_rows(store)] == ["3"] * VARIANTS_MAX
+
+
+async def export_rows(store: kvstore.Client) -> list[dict[str, str]]:
+    return list(csv.DictReader(io.StringIO((await export_csv(store)).lstrip("\ufeff"))))
