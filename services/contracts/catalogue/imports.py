@@ -113,7 +113,7 @@ REASONS: Final[dict[RemarkCode, str]] = {
     "no_place": "This value is not supported. The row is imported without it.",
     "description_cleaned": "Scripts, frames and images are removed from the description.",
     "damaged_text": "Some characters could not be read. Save the file as UTF-8 and import it again.",
-    "unread_columns": "These columns are not supported and are ignored.",
+    "unread_columns": "These columns are ignored, because they are not supported or the file is a stock count.",
     "picture_unreachable": "The image could not be downloaded. Import the file again to retry.",
     "picture_internal": "The image URL points to a private network, so it is not downloaded.",
     "picture_missing": "This is neither an image URL nor a file in the image directory.",

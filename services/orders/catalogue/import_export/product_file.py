@@ -2,6 +2,9 @@
 
 A product's rows may be far apart, so the whole file is loaded into a temporary SQLite database before anything is
 imported. This takes a few MB of memory regardless of file size.
+
+An export in which shelf counts have been filled in is a *stock count*. Only its counts are read, because its other
+cells would undo every edit made while staff were counting.
 """
 
 from __future__ import annotations
@@ -45,6 +48,8 @@ _CLEARABLE_COLUMNS: Final = _LONG_COLUMNS - {"pictures"} | {
     "tracker", "stock", "alt", "variant_picture", "net_amount", "safety_information",
 }  # fmt: skip
 _BOOLEAN_COLUMNS: Final = frozenset({"published", "is_active", "taxable", "needs_shipping", "gift_card"})
+_EXPORT_COLUMNS: Final = frozenset({"is_active", "stock_revision", "expected_on_shelf"})  # identify our own exports
+_COUNT_COLUMNS: Final = frozenset({"handle", "sku", "on_shelf", "expected_on_shelf", "stock_revision"})
 _EMPTY_VALUES: Final = frozenset({"", "0", "false", "FALSE"})
 _UNIT_START: Final = re.compile(r"[(（]")
 _END_OF_FILE: Final[list[str]] = []
@@ -163,6 +168,7 @@ class ProductFile:
         self.rows = 0
         self._currency, self._today = currency, today
         self._ignored_indexes: set[int] = set()
+        self._is_stock_count = False
         self._decimal_marks: set[str] = set()
         self._database = sqlite3.connect("", check_same_thread=False)
         rows = sheet.read_rows(file, self.encoding)
@@ -182,8 +188,11 @@ class ProductFile:
 
     @property
     def unread_columns(self) -> list[str]:
-        """The titles of unrecognised columns that contain data."""
-        return [self.header.cells[index][:_CELL_CHARS_MAX] for index in sorted(self._ignored_indexes)]
+        """The titles of unrecognised columns that contain data, and of those that a stock count ignores."""
+        indexes = set(self._ignored_indexes)
+        if self._is_stock_count:
+            indexes.update(index for index, name in self.header.columns.items() if name not in _COUNT_COLUMNS)
+        return [self.header.cells[index][:_CELL_CHARS_MAX] for index in sorted(indexes)]
 
     def has_handle(self, handle: str) -> bool:
         return bool(self._first_row("handle", handle.casefold()))
@@ -224,6 +233,8 @@ class ProductFile:
                 continue
             is_rectangular = len(cells) >= width and (is_rectangular or self.rows == 1)
             row = self._parse_row(number, cells[:width])
+            if row["on_shelf"] and not _EXPORT_COLUMNS.isdisjoint(row.columns):
+                self._is_stock_count = True
             self._decimal_marks.update(mark for name in _PRICE_COLUMNS for mark in decimal_marks(row[name]))
             if self.header.is_shopify:
                 if handle := shopify.parse_handle(row):
@@ -287,6 +298,9 @@ class ProductFile:
             entry = Entry([rows[0].number])
             entry.reject_all(Refused("broken_row"))
             return entry
+        if self._is_stock_count:
+            for row in rows:
+                row.cells = {name: cell for name, cell in row.cells.items() if name in _COUNT_COLUMNS}
         if self.header.is_shopify:
             entry = shopify.parse_entry(rows, self._currency)
             if not is_valid(entry.handle, Handle):  # "C Book" and "C++ Book" must get distinct handles

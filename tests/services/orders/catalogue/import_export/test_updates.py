@@ -173,9 +173,8 @@ async def test_change_to_a_long_value_shows_the_part_that_differs(store: kvstore
 
 async def test_shelf_count_includes_unshipped_units_and_applies_once(store: kvstore.Client, tmp_path: Path) -> None:
     async def import_count(units: str) -> list[str]:
-        return [
-            code for _, code in remark_codes(await run_import(store, to_csv([row | {"Counted on the shelf": units}])))
-        ]
+        report = await run_import(store, to_csv([row | {"Counted on the shelf": units}]))
+        return [code for _, code in remark_codes(report) if code != "unread_columns"]
 
     async with PaidShop(store, tmp_path) as paid_shop:
         await paid_shop.shop.stock(paid_shop.staff, "cup", 7)
@@ -222,3 +221,17 @@ async def test_largest_product_can_be_counted(store: kvstore.Client) -> None:
 
 async def export_rows(store: kvstore.Client) -> list[dict[str, str]]:
     return list(csv.DictReader(io.StringIO((await export_csv(store)).lstrip("\ufeff"))))
+
+
+async def test_counted_export_changes_only_stock(store: kvstore.Client) -> None:
+    await run_import(store, SHOPIFY)
+    rows = await export_rows(store)
+    await run_import(store, "Variant SKU,Variant Price,Variant Inventory Qty\ntee-rs,30,\ncourse-2,15,9\n")
+    products = await read_products(store)
+    next(row for row in rows if row["Variant SKU"] == "tee-rs")["Counted on the shelf"] = "6"
+
+    report = await run_import(store, to_csv(rows))
+
+    assert await read_products(store) == products
+    assert [(change.sku, change.field, change.new) for change in report.changes] == [("tee-rs", "stock", "6")]
+    assert remark_codes(report) == {(1, "unread_columns")}
