@@ -173,8 +173,8 @@ def access(
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @click.option("--dry-run", "is_dry_run", is_flag=True, help="Only report what would happen.")
 @click.option(
-    "--currency", default="", show_default="the shop's shipping or product currency, or EUR",
-    help="The currency of the prices, unless the file specifies one.",
+    "--currency", default="", show_default="the shop's shipping or product currency",
+    help="The currency of the prices, unless the file specifies one. A new shop has no default.",
 )  # fmt: skip
 @click.option(
     "--encoding",

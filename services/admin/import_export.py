@@ -44,21 +44,28 @@ async def run_import(
 ) -> Counts:
     """Import a file, printing warnings and rejected rows as they occur.
 
-    Raises `KvError`, `Problem` or `OSError` on failure, and `ValueError` for an unknown currency.
+    Raises `KvError`, `Problem` or `OSError` on failure, and `ValueError` for an unknown or missing currency.
     """
     report, started_ms, console = Report(), now_ms(), Console(stderr=True)
     columns = (TextColumn("rows"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
     async with kvstore.connect(endpoints) as store, image_sources(images, image_networks) as sources:
         await MIGRATIONS.check(store)
         currency = currency.upper() or await _default_currency(store)
-        if currency not in MINOR_DIGITS:
+        if currency and currency not in MINOR_DIGITS:
             raise ValueError(f"Unknown currency {currency}. Use a three-letter code, such as EUR")
         print(f"Reading {path} …", file=sys.stderr)
         with path.open("rb") as content:
             file = await open_file(content, currency, started_ms, encoding)
+        if not currency and "currency" not in file.header.titles:
+            file.close()
+            raise ValueError(
+                "Neither the shop nor the file has a currency. Choose one, for example with --currency USD"
+            )
+        currency_name = currency or "the file's currency"
         format_name = "Shopify" if file.header.is_shopify else "WooCommerce"
         print(
-            f"{path}: {file.rows} rows in {format_name} format, {file.encoding}, prices in {currency}", file=sys.stderr
+            f"{path}: {file.rows} rows in {format_name} format, {file.encoding}, prices in {currency_name}",
+            file=sys.stderr,
         )
         importer = Importer(store, sources, None, started_ms, is_dry_run=is_dry_run)
         bar = Progress(*columns, console=console, transient=True, redirect_stdout=sys.stdout.isatty())
@@ -83,12 +90,12 @@ async def run_import(
 
 
 async def _default_currency(store: kvstore.Client) -> str:
-    """Return the shop's shipping currency, falling back to its oldest product's currency and then to EUR."""
+    """Return the shop's shipping currency, falling back to its oldest product's currency and then to ""."""
     tables = await store.get(TABLES_KEY)
     if tables is not None and (rates := decode_tables(tables.value).shipping_rates):
         return rates[0].currency
     oldest = (await store.range(prefix=PRODUCTS, limit=1)).records
-    return decode_product(oldest[0].value).currency if oldest else "EUR"
+    return decode_product(oldest[0].value).currency if oldest else ""
 
 
 def _remarks_to_print(remarks: Sequence[Remark], report: Report) -> list[Remark]:

@@ -76,7 +76,7 @@ REASONS: Final[dict[RemarkCode, str]] = {
     "broken_row": "The row does not match the header. Check for missing quotes or a truncated file.",
     "invalid_number": "This is not a valid number.",
     "invalid_value": "This value is invalid. It may be too long or too large.",
-    "unknown_currency": "Unknown currency.",
+    "unknown_currency": "The currency is unknown or does not match the price. Import with the correct currency.",
     "other_currency": "All variants of a product must use the same currency, shown here.",
     "repeated_variant": "Another row has the same options.",
     "unknown_variant": "No matching variant was found. A new one requires a handle, a price and all options.",

@@ -14,7 +14,7 @@ from services.pages.presentation.wording import N_
 from services.pages.serving.rendering import View
 from services.pages.serving.routing import Access, Page
 from services.pages.staff.product import default_currency
-from services.pages.visitor.backend import Refusal
+from services.pages.visitor.backend import Refusal, invalid_field
 from services.pages.visitor.visit import Visit
 
 _REFRESH_INTERVAL_S: Final = 2
@@ -43,8 +43,8 @@ async def show_import(visit: Visit) -> View | web.Response:
         groups=groups,
         reasons=REASONS,
         fields=_FIELD_LABELS,
-        currency=latest.currency if latest else await default_currency(visit),
-        currencies=[(code, code) for code in sorted(MINOR_DIGITS)],
+        currency=latest.currency if latest else await default_currency(visit, fallback=""),
+        currencies=[(code, code) for code in ("", *sorted(MINOR_DIGITS))],
         bytes_max=FILE_BYTES_MAX,
     )
     if not is_running or visit.refusal is not None:
@@ -57,6 +57,8 @@ async def show_import(visit: Visit) -> View | web.Response:
 async def upload(visit: Visit) -> None:
     if not visit.uploads:
         raise Refusal("invalid_file")
+    if not visit.text("currency"):
+        raise invalid_field("currency", "required")
     parameters = {"currency": visit.text("currency"), "dry_run": "true" if visit.text("dry_run") else ""}
     headers = {"Content-Type": "text/csv"}
     [file, *_] = visit.uploads

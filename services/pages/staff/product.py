@@ -65,10 +65,10 @@ def _product_path(product_id: int | str) -> str:
     return f"/v1/catalogue/products/{product_id}"
 
 
-async def default_currency(visit: Visit) -> str:
+async def default_currency(visit: Visit, fallback: str = "EUR") -> str:
     """Return the currency of the existing products. New ones default to it, because a cart cannot mix currencies."""
     products = (await visit.orders.get("/v1/products", paging.Page[_ProductCurrency], limit=1)).data
-    return products[0].currency if products else "EUR"
+    return products[0].currency if products else fallback
 
 
 async def show_new_product(visit: Visit) -> View:

@@ -15,6 +15,7 @@ from msgspec import Struct, field
 from services.contracts.catalogue.imports import Remark, RemarkCode
 from services.contracts.catalogue.unit_prices import format_net_quantity
 from services.contracts.currencies import MINOR_DIGITS
+from services.orders.catalogue.import_export.currency_symbols import contradicts_currency
 from services.orders.catalogue.stock_counts import UNITS_MAX
 
 GRAMS_PER_UNIT: Final = {
@@ -240,6 +241,9 @@ def parse_price(entry: Entry, row: Row, column: str, currency: str) -> int:
     minor_units = parse_number(text or "0").scaleb(digits)
     if minor_units < 0:
         raise Refused("invalid_number", cell)
+    for labelled_cell in (cell, row["currency"]):
+        if contradicts_currency(labelled_cell, currency):
+            raise Refused("unknown_currency", f"{labelled_cell} ≠ {currency}")
     if minor_units != round_half_up(minor_units):
         entry.warn(row.number, "price_rounded", cell)
     return round_half_up(minor_units)

@@ -44,13 +44,14 @@ async def run_import(
     store: kvstore.Client,
     content: str | bytes,
     *,
+    currency: str = "EUR",
     directory: Path | None = None,
     allowed_networks: Networks = (),
     is_dry_run: bool = False,
 ) -> Report:
     """Import a file the way the CLI does."""
     report, started_ms = Report(), now_ms()
-    file = await open_file(io.BytesIO(content.encode() if isinstance(content, str) else content), "EUR", started_ms)
+    file = await open_file(io.BytesIO(content.encode() if isinstance(content, str) else content), currency, started_ms)
     async with image_sources(directory, allowed_networks) as sources:
         with closing(file):
             importer = Importer(client_for(store, "orders"), sources, None, started_ms, is_dry_run=is_dry_run)

@@ -1,0 +1,62 @@
+"""Detects a price whose symbol belongs to another currency, such as `￥128` in an import in euros."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from functools import cache
+from typing import Final
+
+from babel.numbers import get_currency_symbol
+
+from services.contracts.currencies import MINOR_DIGITS
+
+# Babel's English symbols, such as € and HK$, name one currency each. These are shared, or only used locally.
+_LOCAL_SYMBOLS: Final = {
+    "$": "ARS AUD BBD BMD BND BRL BSD BZD CAD CLP COP CUP CVE DOP FJD GYD HKD JMD KYD LRD MOP MXN NAD NIO NZD SBD SGD "
+    "SRD TOP TTD TWD USD UYU WST XCD",
+    "£": "EGP FKP GBP GIP LBP SHP SSP SYP",
+    "¥": "CNY JPY",
+    "元 圆 圓 块": "CNY HKD MOP SGD TWD",
+    "RMB 人民币": "CNY",
+    "港元 港币 港幣": "HKD",
+    "円 日元": "JPY",
+    "US$ 美元": "USD",
+    "Euro 欧元": "EUR",
+    "₩ 원": "KPW KRW",
+    "kr": "DKK ISK NOK SEK",
+    "Rs": "INR LKR MUR NPR PKR SCR",
+    "₽ руб": "BYN RUB",
+    "₴ грн": "UAH",
+    "₺ TL": "TRY",
+    "C$": "CAD NIO",
+    "S$": "SGD",
+    "lei": "MDL RON",
+    "zł": "PLN",
+    "Kč": "CZK",
+    "Ft": "HUF",
+    "RM": "MYR",
+    "Rp": "IDR",
+    "đ": "VND",
+    "฿": "THB",
+    "₦": "NGN",
+}
+_SYMBOL: Final = re.compile(r"[^\d\s.,'/-]+")
+
+
+def contradicts_currency(cell: str, currency: str) -> bool:
+    """Return whether a cell contains the code or a known symbol of another currency."""
+    known = _currencies_by_symbol()
+    for symbol in _SYMBOL.findall(unicodedata.normalize("NFKC", cell).upper()):
+        currencies = known.get(symbol) or known.get(symbol[-1])  # the unlisted AU$ is still a dollar
+        if currencies and currency not in currencies:
+            return True
+    return False
+
+
+@cache
+def _currencies_by_symbol() -> dict[str, list[str]]:
+    known = {symbol.upper(): [code] for code in MINOR_DIGITS for symbol in (code, get_currency_symbol(code, "en"))}
+    for symbols, codes in _LOCAL_SYMBOLS.items():
+        known |= dict.fromkeys(symbols.upper().split(), codes.split())
+    return known

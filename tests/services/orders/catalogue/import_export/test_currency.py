@@ -1,0 +1,24 @@
+"""An import never guesses the currency of its prices."""
+
+from __future__ import annotations
+
+import kvstore
+from tests.services.orders.catalogue.import_export.files import read_products, remark_codes, run_import
+
+
+async def test_price_in_another_currency_is_rejected(store: kvstore.Client) -> None:
+    for price, wrong, right in (
+        ("￥128", "EUR", "CNY"),
+        ("128元", "JPY", "TWD"),
+        ("$128", "EUR", "CAD"),
+        ("HK$128", "USD", "HKD"),
+        ("AU$128", "EUR", "AUD"),
+        ("128 usd", "CAD", "USD"),
+        ("128 kr.", "EUR", "DKK"),
+    ):
+        for header in ("Title,Variant Price", "Name,Regular price"):
+            file = f"{header}\nTea,{price}\n"
+            assert remark_codes(await run_import(store, file, currency=wrong)) == {(2, "unknown_currency")}
+            assert (await run_import(store, file, currency=right, is_dry_run=True)).counts.created == 1
+    await run_import(store, "Title,Variant Price,Currency\nTea,128,￥\nCup,€5,CNY\n")
+    assert not await read_products(store)
