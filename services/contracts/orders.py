@@ -595,6 +595,7 @@ class ActionBody(Struct, frozen=True, omit_defaults=True):
     - `amount`: the maximum amount, in minor units.
     - `shipping`: the maximum refundable shipping cost. A return refunds it together with the last unit.
     - `needs_amount`: true if staff must specify the `refund_amount`.
+    - `missing`: the units of `lines` that were lost or written off. They are cancelled first, and cannot be restocked.
     """
 
     name: OrderAction
@@ -603,6 +604,7 @@ class ActionBody(Struct, frozen=True, omit_defaults=True):
     amount: int = 0
     shipping: int = 0
     needs_amount: bool = False
+    missing: tuple[LineItem, ...] = ()
 
 
 class HoldReason(StrEnum):

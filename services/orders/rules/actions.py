@@ -229,7 +229,10 @@ def _fulfilment_actions(dry_run: _DryRun) -> Iterator[ActionBody]:
     if unshipped and dry_run.allows(cancellation_rules.cancel_lines, (LineItem(unshipped[0].sku, 1),), "", (), 0):
         needs_amount = dry_run.snapshot.has_lost_goods and any(map(dry_run.grant_totals.needs_decision, open_lines))
         shipping = dry_run.grant_totals.shipping_due() if needs_amount else 0
-        yield ActionBody(OrderAction.CANCEL_LINES, lines=unshipped, shipping=shipping, needs_amount=needs_amount)
+        missing = tuple(LineItem(line.sku, line.unheld) for line in open_lines if line.unheld)
+        yield ActionBody(
+            OrderAction.CANCEL_LINES, lines=unshipped, shipping=shipping, needs_amount=needs_amount, missing=missing
+        )
 
 
 def _shipment_and_return_actions(dry_run: _DryRun) -> Iterator[ActionBody]:

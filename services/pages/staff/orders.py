@@ -22,6 +22,7 @@ from services.contracts.orders import (
 from services.contracts.states import OrderState
 from services.contracts.users import AccountForStaffBody
 from services.pages.presentation.order_view import (
+    OrderView,
     cancel_order,
     change_address,
     order_changes,
@@ -143,6 +144,7 @@ async def show_order(visit: Visit) -> View:
         "staff/order.html",
         view=view,
         seen=view.version,
+        missing_units=_missing_units(view),
         notes=notes,
         customer=customer,
         titles={method.provider: method.title for method in methods},
@@ -266,9 +268,36 @@ async def mark_returned_to_sender(visit: Visit) -> None:
     visit.flash(N_("Shipment marked as returned to sender."))
 
 
+def _missing_units(view: OrderView) -> str:
+    """Return how many units of each cancellable line cannot be restocked, as in "0 2 0".
+
+    The form carries these, so that a resubmission sends the same request. A field per line would exceed its size limit.
+    """
+    action = view.action("cancel_lines")
+    if action is None:
+        return ""
+    missing = {line.sku: line.quantity for line in action.missing}
+    return " ".join(str(missing.get(line.sku, 0)) for line in action.lines)
+
+
+def _lines_to_restock(visit: Visit) -> list[dict[str, Any]]:
+    """Return the cancelled units that are neither damaged nor already missing. Raises `Refusal`."""
+    skus = [name.partition(":")[2] for name in visit.form if name.startswith("pieces:")]
+    missing_units = re.findall(r"[0-9]{1,16}", visit.text("missing"))
+    if len(missing_units) != len(skus):
+        raise Refusal("malformed_request", 400)
+    lines = []
+    for sku, missing in zip(skus, missing_units, strict=True):
+        undamaged = visit.number(f"pieces:{sku}", 0) - visit.number(f"written_off:{sku}", 0)
+        if undamaged < 0:
+            raise Refusal("too_many_damaged")
+        if undamaged > int(missing):
+            lines.append({"sku": sku, "quantity": undamaged - int(missing)})
+    return lines
+
+
 async def cancel_lines(visit: Visit) -> None:
-    restocked = visit.quantities("restocked", allow_empty=True)
-    body = {"lines": visit.quantities(), "restocked": restocked, "reason": visit.text("reason")}
+    body = {"lines": visit.quantities(), "restocked": _lines_to_restock(visit), "reason": visit.text("reason")}
     await visit.command(order_path(visit, "/cancel-lines"), body | _refund_amount(visit))
     visit.flash(N_("Items cancelled."))
 
@@ -353,7 +382,7 @@ _ACTIONS: Final[dict[str, Action]] = {
     "lose": mark_lost,
     "take-back": mark_returned_to_sender,
     "cancel": cancel_order,
-    "cancel-lines": cancel_lines,
+    "cancel-items": cancel_lines,  # not "cancel-lines", because 3.1.0 would accept the form and restock nothing
     "write-off": write_off,
     "reissue": reissue_invoice,
     "withdraw-link": revoke_link,

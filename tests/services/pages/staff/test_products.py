@@ -132,9 +132,7 @@ async def test_order_can_be_processed_after_its_sku_is_reassigned(pages: Pages) 
     order = f"/staff{customer.url.path}"
     await (await staff.open(editor)).submit("save", {"sku": "bowl", "is_counted": None, "is_active": None})
 
-    await (await staff.open(order)).submit(
-        "cancel-lines", {f"pieces:{sku}": 1, f"restocked:{sku}": 1, "reason": "one less"}
-    )
+    await (await staff.open(order)).submit("cancel-lines", {f"pieces:{sku}": 1, "reason": "one less"})
     await staff.submit("ship")
     await (await staff.open("/staff/new-product")).submit("save", {"name": "Dish", "sku": sku, "price": "99"})
     editor = staff.url.path
