@@ -767,6 +767,8 @@ class OrderPageBody(OverviewBody, frozen=True):
     - `documents`: the issued documents. `waiting_documents` counts those about to be issued.
     - `pictures`: image hashes by SKU.
     - `last_event`: send it as `Last-Event-ID` to stream subsequent changes.
+    - `strict_version`: like `version`, but a command also fails if the order has since expired or been handed over.
+      Null for customers, and until the upgrade to 3.2.0 is finished.
     """
 
     contact: ContactBody | None
@@ -775,6 +777,7 @@ class OrderPageBody(OverviewBody, frozen=True):
     waiting_documents: int
     pictures: dict[str, str]
     last_event: int = 0
+    strict_version: str | None = None
 
 
 class IntervalStatistics(Struct, frozen=True):

@@ -167,7 +167,7 @@ class OrderStore:
             snapshot = await self.read_for(caller, order_id)
             tracing.join(snapshot.order.trace)
             if command.check_match is not None:
-                command.check_match((etag(snapshot.revision), snapshot.order.version))
+                command.check_match((etag(snapshot.revision), snapshot.order.version, snapshot.order.strict_version))
             draft = Draft(snapshot, now_ms(), caller.user_id, await command.shop_key())
             result = rule(draft, *arguments, **options)
             is_flagged = False

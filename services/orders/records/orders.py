@@ -285,6 +285,15 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
         return f'"v{self.changes}"'
 
     @property
+    def strict_version(self) -> str:
+        """An `If-Match` value like `version`, which the handover and the end of the order also invalidate.
+
+        Both change what a command does, but `version` must survive the handover so that the warehouse can ship.
+        """
+        has_ended = self.state in (OrderState.CANCELLING, OrderState.CANCELLED, OrderState.EXPIRED)
+        return f'"v{self.changes}-{self.may_have_left:d}-{has_ended:d}"'
+
+    @property
     def awaits_initial_payment(self) -> bool:
         """Whether the order was placed with a payment and nothing has happened since.
 

@@ -143,7 +143,7 @@ async def show_order(visit: Visit) -> View:
     return View(
         "staff/order.html",
         view=view,
-        seen=view.version,
+        seen=view.strict_version or view.version,
         missing_units=_missing_units(view),
         notes=notes,
         customer=customer,

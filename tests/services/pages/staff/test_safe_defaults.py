@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from copy import copy
+
 from tests.services.pages.conftest import Pages
 from tests.services.pages.staff.test_refunds import open_paid_order
+from tests.services.pages.visitor import ADDRESS
 
 
 async def test_cancelled_items_are_restocked_unless_damaged_or_lost(pages: Pages) -> None:
@@ -24,3 +27,34 @@ async def test_cancelled_items_are_restocked_unless_damaged_or_lost(pages: Pages
     await staff.submit("lose-1", {"reason": "lost"})
     await staff.submit("cancel-lines", {"pieces:cup": 2, "reason": "too late"})
     assert await on_hand("cup") == before + 3
+
+
+async def test_forms_opened_before_the_handover_warn_first(pages: Pages) -> None:
+    _, staff = await open_paid_order(pages, cups=2)
+    assert "The warehouse may already" not in staff.text()
+    await copy(staff).follow_link("a[href*='/packing/slips']")
+    for form, values in (
+        ("cancel", {}),
+        ("cancel-lines", {"pieces:cup": "1", "reason": "unwanted"}),
+        ("refund", {"everything": "on", "reason": "unwanted"}),
+        ("address", ADDRESS),
+    ):
+        tab = await copy(staff).submit(form, values, 412)
+        assert "The warehouse may already" in tab.text(f"details[open] #{form}")
+    await staff.submit("ship", {"pieces:cup": 1})
+    await staff.submit("cancel-lines", {"pieces:cup": 1, "reason": "stopped"})
+
+
+async def test_marking_as_paid_just_after_expiry_warns_first(pages: Pages) -> None:
+    buyer = await (await pages.customer()).start_checkout("cup")
+    await buyer.submit("order", {**ADDRESS, "way": "bank_transfer"})
+    await buyer.wait_for_text("IBAN")
+    staff = await (await pages.staff()).open(f"/staff{buyer.url.path}")
+    await pages.paid_shop.expire_payment_deadline({"id": buyer.url.name})
+    await copy(staff).wait_for_text("Accept late payment")
+
+    await staff.submit("mark-paid-1", {"reference": "statement 9"}, 412)
+
+    assert "it must be refunded" in staff.text("details[open] #mark-paid-1")
+    await staff.submit("accept-late-1", {"reference": "statement 9"})
+    assert "ship" in staff.forms()
