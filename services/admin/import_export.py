@@ -58,9 +58,7 @@ async def run_import(
             file = await open_file(content, currency, started_ms, encoding)
         if not currency and "currency" not in file.header.titles:
             file.close()
-            raise ValueError(
-                "Neither the shop nor the file has a currency. Choose one, for example with --currency USD"
-            )
+            raise ValueError("Neither the shop nor the file has a currency. Choose one with --currency")
         currency_name = currency or "the file's currency"
         format_name = "Shopify" if file.header.is_shopify else "WooCommerce"
         print(

@@ -3,7 +3,8 @@ from __future__ import annotations
 import asyncio
 import io
 from collections.abc import AsyncIterator
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
+from pathlib import Path
 from zipfile import is_zipfile
 
 import aiohttp
@@ -15,6 +16,7 @@ from services.pages.staff import imports
 from tests.services.orders.catalogue.import_export.files import WOOCOMMERCE, run_import
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import Visitor
+from tests.support.shop.paid_shop import PaidShop
 
 
 async def upload(staff: Visitor, content: str | bytes, **extra_fields: str) -> None:
@@ -87,3 +89,15 @@ async def test_interrupted_export_never_looks_complete(pages: Pages, monkeypatch
     assert (received[:2], is_zipfile(io.BytesIO(received))) == (b"PK", False)
     monkeypatch.setattr(imports, "_CSV_PRODUCTS_MAX", 2)
     assert (await staff.open("/staff/export")).status == 503
+
+
+async def test_first_import_needs_a_chosen_currency(store: kvstore.Client, tmp_path: Path) -> None:
+    async with PaidShop(store, tmp_path, with_users=True) as paid_shop, AsyncExitStack() as stack:
+        pages = Pages(store, paid_shop, stack)
+        await pages.serve()
+        staff = await (await pages.staff()).open("/staff/import")
+        file = "Title,Variant Price\nTea,￥128\n"
+        await upload(staff, file)
+        assert staff.invalid_fields() == ["currency"]
+        await upload(staff, file, currency="CNY")
+        await staff.wait_for_text("1 new")

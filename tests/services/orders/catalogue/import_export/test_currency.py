@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+from pathlib import Path
+
+import pytest
+
 import kvstore
+from services.admin import import_export
 from tests.services.orders.catalogue.import_export.files import read_products, remark_codes, run_import
 
 
@@ -22,3 +28,21 @@ async def test_price_in_another_currency_is_rejected(store: kvstore.Client) -> N
             assert (await run_import(store, file, currency=right, is_dry_run=True)).counts.created == 1
     await run_import(store, "Title,Variant Price,Currency\nTea,128,￥\nCup,€5,CNY\n")
     assert not await read_products(store)
+
+
+async def test_command_needs_a_currency_for_a_new_shop(
+    store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def run_command(content: str) -> None:
+        path = tmp_path / "products.csv"
+        path.write_text(content)
+        await import_export.run_import(
+            "", path, currency="", encoding="", images=None, image_networks=(), is_dry_run=False, as_json=False
+        )
+
+    monkeypatch.setattr(kvstore, "connect", lambda _: nullcontext(store))
+    with pytest.raises(ValueError, match="--currency"):
+        await run_command("Title,Variant Price\nCup,5\n")
+    await run_command("Title,Variant Price,Currency\nTea,128,CNY\n")
+    await run_command("Title,Variant Price\nCup,5\n")
+    assert [product.currency for product in (await read_products(store)).values()] == ["CNY", "CNY"]

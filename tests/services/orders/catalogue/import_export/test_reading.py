@@ -17,7 +17,7 @@ from tests.services.orders.catalogue.import_export.files import SIMPLIFIED_CHINE
 
 
 def read(content: bytes) -> list[Entry]:
-    with closing(ProductFile(io.BytesIO(content), "EUR", "2026-06-01")) as file:
+    with closing(ProductFile(io.BytesIO(content), "CNY", "2026-06-01")) as file:
         return [entry for _, entry in file.entries()]
 
 
@@ -100,7 +100,7 @@ def test_each_remark_has_a_reason() -> None:
     ("other_price", "cell", "cents", "codes"),
     [
         ("9,90", "8,403", 840, ["price_rounded"]), ("9,90", "1.299", 129_900, []), ("9.90", "1,299", 129_900, []),
-        ("9", "1,299", 129_900, ["price_unclear"]), ("9", "Rs.500", 50_000, []), ("9", "S/.25", 2500, []),
+        ("9", "1,299", 129_900, ["price_unclear"]), ("9", "RMB.500", 50_000, []), ("9", "S/.25", 2500, []),
         ("9", "1.2万", None, ["invalid_number"]), ("9", "99¢", None, ["invalid_number"]),
     ],
 )  # fmt: skip
