@@ -20,6 +20,7 @@ from babel import Locale
 from msgspec import Meta, Struct
 
 from services.contracts.postal_codes import PostalCodeFormat, clean_postal_code
+from services.contracts.territories import find_territory
 from services.shared.http.bodies import Name, RequestBody
 from services.shared.problems import field_problem, unusable_value
 from services.shared.store.sealing import Personal
@@ -37,6 +38,7 @@ EU_COUNTRIES: Final = frozenset(
 # The characters that `Name` allows, or an empty string.
 _OPTIONAL_TEXT_PATTERN: Final = r"\A[^\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]*\Z"
 _OptionalText = Annotated[str, Meta(max_length=200, pattern=_OPTIONAL_TEXT_PATTERN)]
+_POSTAL_CODE_CHARS_MAX: Final = 20  # twice the longest code, to allow for prefixes and spaces
 # Countries with a short, stable list of regions. Elsewhere, spellings vary too much to validate.
 _FIXED_REGION_COUNTRIES: Final = frozenset({"US", "CA", "AU"})
 # Countries where the postal code determines the region. Many Australian codes cross state borders.
@@ -74,7 +76,8 @@ class AddressInput(RequestBody, frozen=True):
         str,
         Meta(
             pattern=r"\A[A-Z]{2}\Z",
-            description="Two-letter country code (ISO 3166-1).",
+            description="Two-letter country code (ISO 3166-1). A delivery address in a region that has its own code "
+            "is stored and priced with that code: US with the state PR becomes PR.",
             examples=["GB"],
             extra_json_schema={"enum": sorted(COUNTRIES)},
         ),
@@ -83,7 +86,7 @@ class AddressInput(RequestBody, frozen=True):
     postal_code: Annotated[
         str,
         Meta(
-            max_length=20,
+            max_length=_POSTAL_CODE_CHARS_MAX,
             pattern=_OPTIONAL_TEXT_PATTERN,
             description="Any common format is accepted. Required in countries whose postal service needs it.",
             examples=["WC2A 2JR"],
@@ -106,12 +109,17 @@ class AddressInput(RequestBody, frozen=True):
 def validate_address(address: AddressInput, pointer: str = "", *, is_for_invoice: bool = False) -> AddressInput:
     """Validate an address, and return its normalised form. Invoice addresses never require a phone number.
 
+    A delivery address gets the code of its `destination_country`, and must follow that country's rules.
+
     `pointer` is the address's JSON pointer in the request body, for error messages. Raises `Problem` (`invalid_body` or
     `unusable_value`).
     """
     if address.country not in COUNTRIES:
         raise field_problem(f"{pointer}/country", "invalid_value", "This is not an ISO 3166-1 country code")
-    country, rules = address.country, _country_rules(address.country)
+    if not is_for_invoice:
+        address = _with_destination_country(address, pointer)
+    country = address.country
+    rules = _country_rules(country)
     phone = address.phone and _normalise_phone(address.phone, country, f"{pointer}/phone")
     if country in PHONE_REQUIRED_COUNTRIES and not (phone or is_for_invoice):
         raise unusable_value(f"{pointer}/phone", "missing", f"A delivery address in {country} needs a phone number")
@@ -128,6 +136,38 @@ def validate_address(address: AddressInput, pointer: str = "", *, is_for_invoice
         detail = "This postal code belongs to another state or province: check both"
         raise unusable_value(f"{pointer}/postal_code", "other_region", detail)
     return msgspec.structs.replace(address, postal_code=code, phone=phone)
+
+
+def destination_country(address: AddressInput | PostalAddress) -> str:
+    """Return the country code that determines tax and shipping. The address does not have to be valid."""
+    if address.country not in COUNTRIES:
+        return address.country
+    territory = find_territory(address.country, _lenient_postal_code(address), address.region, address.city)
+    return territory or address.country
+
+
+def _with_destination_country(address: AddressInput, pointer: str) -> AddressInput:
+    """Return the address as it is written with its destination's own code. Raises `Problem` for an invalid phone."""
+    country = destination_country(address)
+    if country == address.country:
+        return address
+    # A number without a calling code may belong to either country.
+    phone_country = country if _is_valid_phone(address.phone, country) else address.country
+    return msgspec.structs.replace(
+        address,
+        country=country,
+        postal_code=_lenient_postal_code(address),
+        region=(address.region or address.city) if _country_rules(country).needs_region else "",
+        phone=_normalise_phone(address.phone, phone_country, f"{pointer}/phone"),
+    )
+
+
+def _lenient_postal_code(address: AddressInput | PostalAddress) -> str:
+    """Return the postal code in its official form, or as entered if it is invalid."""
+    code_format = _country_rules(address.country).codes
+    code = clean_postal_code(address.postal_code[:_POSTAL_CODE_CHARS_MAX])  # formatting takes quadratic time
+    official = code_format.canonical(code) if code_format and code else None
+    return official or address.postal_code
 
 
 def lacks_house_number(country: str, line1: str, line2: str) -> bool:
@@ -192,6 +232,13 @@ def _normalise_postal_code(text: str, country: str, pointer: str) -> str:
         )
         raise field_problem(pointer, "invalid_postal_code", f"A postal code {hint}")
     return code
+
+
+def _is_valid_phone(text: str, country: str) -> bool:
+    try:
+        return phonenumbers.is_valid_number(phonenumbers.parse(text, country))
+    except phonenumbers.NumberParseException:
+        return False
 
 
 def _normalise_phone(text: str, country: str, pointer: str) -> str:

@@ -30,8 +30,11 @@ _PREFIXES: Final = {
     "ME": "MNE", "MT": "M", "MX": "CP", "NO": "N", "OM": "PC", "PT": "P", "RS": "SRB", "RU": "RUS", "SE": "S",
     "SI": "SLO", "SM": "RSM", "US": "ZIP", "VA": "V",
 }  # fmt: skip
-# The library's Eircode pattern accepts any seven letters and digits, even "Dublin 4".
-_PATTERN_OVERRIDES: Final = {"IE": r"[A-Z]\d[\dW] ?[\dA-Z]{4}"}
+_PATTERN_OVERRIDES: Final = {
+    "IE": r"[A-Z]\d[\dW] ?[\dA-Z]{4}",  # the library accepts any seven letters and digits, even "Dublin 4"
+    "RE": r"97[478]\d{2}",  # the library lacks the CEDEX codes
+    "SJ": r"917\d|8099",  # the library accepts all of Norway, which is taxed differently
+}
 
 
 def clean_postal_code(text: str) -> str | None:

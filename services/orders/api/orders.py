@@ -12,7 +12,7 @@ from msgspec.json import Decoder
 from msgspec.structs import asdict, replace
 
 import kvstore
-from services.contracts.addresses import AddressInput, PostalAddress, validate_address
+from services.contracts.addresses import AddressInput, PostalAddress, destination_country, validate_address
 from services.contracts.carts import QuoteProblem
 from services.contracts.email_addresses import EMAIL_SCHEMA, base_address, clean_email, mailbox_key
 from services.contracts.metadata import Metadata
@@ -541,6 +541,8 @@ class OrderEndpoints:
         await self._retain_buyer(call, id)
         old_value, before = await self._read_contact(id)
         ship_to = ShipTo(**address) if before is None else replace(before, **address)
+        # Orders from before 3.2.0 may have been quoted for US, for example, although their destination is PR.
+        is_same_destination = before is not None and destination_country(before) == ship_to.country
         new_value, buyer = [
             await self._personal.encode(details, SHOP) for details in (ship_to, Buyer.from_ship_to(ship_to))
         ]
@@ -549,7 +551,7 @@ class OrderEndpoints:
             draft.check_contact(old_value)
             fulfilment_rules.change_address(draft, new_value, is_staff=call.caller.is_staff)
             draft.change_buyer(buyer)
-            if (country := draft.order.quote.country) not in ("", ship_to.country):
+            if (country := draft.order.quote.country) not in ("", ship_to.country) and not is_same_destination:
                 detail = f"Tax and shipping were calculated for {country}. To ship elsewhere, cancel and order again"
                 raise field_problem("/country", "country_fixed", detail, problem="country_fixed")
             return Response(200, b"{}")  # responses are stored for replay, so an address here would survive erasure

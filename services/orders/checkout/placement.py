@@ -36,7 +36,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import asdict, replace
 
 import kvstore
-from services.contracts.addresses import AddressInput, PostalAddress, validate_address
+from services.contracts.addresses import AddressInput, PostalAddress, destination_country, validate_address
 from services.contracts.catalogue.products import ITEM_NAME_CHARS_MAX
 from services.contracts.currencies import format_amount
 from services.contracts.email_addresses import EMAIL_BYTES_MAX, EMAIL_SCHEMA, clean_email
@@ -337,7 +337,7 @@ class OrderPlacement:
         if len(products) < len(skus):
             products = await self._load(skus, requested)
         _check_for_sale(products, requested)
-        country = "" if body.ship_to is UNSET else body.ship_to.country
+        country = "" if body.ship_to is UNSET else destination_country(body.ship_to)
         order = self._build_order(products, quantities, user_id, requested, terms, country, body.shipping_method or "")
         if order.quote.is_pickup and body.shipping_method is UNSET:
             detail = "These items are pickup only: send shipping_method if the customer agrees"

@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
-from services.contracts.addresses import COUNTRIES, PostalAddress
+from services.contracts.addresses import COUNTRIES, PostalAddress, destination_country
 from services.contracts.carts import CartBody, QuoteBody
 from services.contracts.orders import NOTE_CHARS_MAX, GuestOrderBody, OrderBody, PaymentStatus
 from services.contracts.states import OrderState
@@ -65,14 +65,16 @@ async def show_checkout(visit: Visit) -> View | web.Response:
     countries, (saved, account) = await asyncio.gather(read_countries(visit), _read_user_details(visit))
     if saved is None and not _is_new_address(visit):  # the selected address can no longer be offered as a choice
         _show_as_new_address(visit, _shipping_address(visit))
+    # An address saved before 3.2.0 may not have its destination's code.
+    saved = [msgspec.structs.replace(address, country=destination_country(address)) for address in saved or ()]
     if not visit.memory.country:
         candidates = (
-            address.country for address in saved or () if not countries.served or address.country in countries.served
+            address.country for address in saved if not countries.served or address.country in countries.served
         )
         visit.memory.country = next(candidates, "")
     cart = await read_cart(visit)
     served = served_countries(cart, countries)
-    addresses = [address for address in saved or () if not served or address.country in served]
+    addresses = [address for address in saved if not served or address.country in served]
     # The customer pressed Back on the bank's site.
     if cart is None and (unpaid := await unpaid_order(visit)) is not None:
         return redirect(f"/orders/{unpaid.id}")
@@ -127,7 +129,8 @@ def _show_as_new_address(visit: Visit, address: dict[str, str]) -> None:
 async def submit(visit: Visit) -> str | web.Response:
     """Place the order, or redisplay the form if the country, coupon or shipping method has changed."""
     ship_to = _shipping_address(visit)
-    if (country := ship_to.get("country", "")) in COUNTRIES:
+    country = destination_country(PostalAddress(**{name: ship_to.get(name, "") for name in ADDRESS_FIELDS}))
+    if country in COUNTRIES:
         visit.memory.country = country
     is_update = visit.text("then") == "update"
     coupon_changed = visit.text("coupon").upper() != visit.text("quoted_coupon")
