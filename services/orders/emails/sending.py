@@ -8,8 +8,7 @@ dead letters that staff can retry.
 If a process is killed, its unfinished work is repeated. This resends at most `DUPLICATES_MAX` emails, each with its
 original Message-ID.
 
-An email that exceeds the rate limit (`budget.py`) is deferred to the next hour, or dropped if its order has expired or
-been cancelled.
+An email that exceeds the rate limit is deferred. `budget.py` decides for how long, and when it is dropped instead.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ from kvstore import Again, Park, unstable
 from kvstore.unstable import JobRun
 from services.contracts.orders import is_guest
 from services.contracts.shop import ShopCache
-from services.orders.emails.budget import HOUR_MS, EmailBudget, is_rate_limited
+from services.orders.emails.budget import HOUR_MS, EmailBudget, hours_until_retry, is_rate_limited, is_useful_later
 from services.orders.emails.follower import BATCH_SIZE
 from services.orders.emails.owner import summary_values
 from services.orders.emails.seller import LegalInfoCache
@@ -155,7 +154,8 @@ class OrderEmails:
         snapshot = None if kind in _ORDER_ONLY_EMAILS else await self._orders.read(order_id)
         snapshot = snapshot or build_full_order(order, record.mod_revision, {}, address.value)
         notice = Notice(kind, job.arguments["number"], job.arguments.get("detail", ""))
-        is_obsolete = "waited" in job.arguments and is_rate_limited(snapshot, kind) and not order.is_unpaid
+        was_deferred = "waited" in job.arguments
+        is_obsolete = was_deferred and is_rate_limited(snapshot, kind) and not is_useful_later(order, kind)
         if is_obsolete or is_outdated(snapshot, notice):
             return []
         # Retries are exempt, or a mail server outage would exhaust the budget. Staff messages to a verified address are
@@ -163,10 +163,8 @@ class OrderEmails:
         is_exempt = (
             job.attempt or ("message" in job.arguments and order.is_proved) or not is_rate_limited(snapshot, kind)
         )
-        if not (is_exempt or await self._budget.take(order, contact.email)):
-            due_ms = (now_ms() // HOUR_MS + 1) * HOUR_MS
-            retry = jobs.put(Service.ORDERS, job.kind, job.subject, due_ms=due_ms, **{**job.arguments, "waited": True})
-            return [retry] if order.is_unpaid else []
+        if not (is_exempt or await self._budget.take(order, contact.email, was_deferred=was_deferred)):
+            return _defer(job, order) if is_useful_later(order, kind) else []
         await self._render_and_send(job, snapshot, notice, contact, await self._link(order))
         return []
 
@@ -229,6 +227,16 @@ def email_job(email: DueEmail) -> unstable.Job:
     if email.message is not None:
         arguments["message"] = email.message
     return unstable.Job(jobs.EMAIL_JOB, subject, now, now, arguments, traceparent=email.traceparent)
+
+
+def _defer(job: unstable.Job, order: Order) -> list[kvstore.Operation]:
+    """Return the write that retries a rate-limited email, or nothing if it has waited too long."""
+    hours = hours_until_retry(order, job.created_ms)
+    if hours is None:
+        log.warning("rate-limited email dropped", email_id=job.subject)
+        return []
+    due_ms = (now_ms() // HOUR_MS + hours) * HOUR_MS
+    return [_QUEUE.write(replace(job, due_ms=due_ms, arguments={**job.arguments, "waited": True}))]
 
 
 async def _finish_batch(run: JobRun, writes: list[kvstore.Operation]) -> None:

@@ -13,6 +13,9 @@ from services.contracts.shop import Alarm
 from services.orders.emails import budget, sending
 from services.orders.records.alerts import recent_alerts
 from services.orders.records.orders import Order
+from services.shared.store.ids import now_ms
+from services.shared.store.owners import Service
+from services.shared.work import jobs
 from tests.services.orders.checkout.test_budget import CARD, CASH, TRANSFER, set_budget, submit_order
 from tests.services.orders.emails.test_order_emails import (
     drain_emails,
@@ -20,6 +23,9 @@ from tests.services.orders.emails.test_order_emails import (
     verify_guest_email,
     wait_for_count,
 )
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.job_runs import decode_job
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Outbox, Person, problem
 
@@ -42,6 +48,30 @@ async def paid_shop(
 async def wait_for_alert(store: kvstore.Client) -> None:
     await wait_for_count(store, b"orders/shop/alarm/", 1)
     assert list(await recent_alerts(store)) == [Alarm.UNPAID_MAILS]
+
+
+async def place_free_orders(paid_shop: PaidShop, buyer: Person, count: int) -> None:
+    await paid_shop.shop.stock(paid_shop.staff, "sample", 100, price=0)
+    for _ in range(count):
+        assert (await submit_order(paid_shop, buyer, {"sample": 1}, None)).status == 201
+
+
+async def wait_for_deferred(store: kvstore.Client, count: int) -> None:
+    async def are_deferred() -> bool:
+        queued = [decode_job(record.value) async for record in store.scan(prefix=b"orders/mail/job/")]
+        return [job.due_ms > now_ms() for job in queued] == [True] * count
+
+    await until(are_deferred, PATIENCE_S, f"{count} deferred emails", poll_s=0.01)
+
+
+async def retry_deferred(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, hours_later: int) -> None:
+    """Advance the budget's clock, and make the deferred emails due."""
+    later_ms = now_ms() + hours_later * budget.HOUR_MS
+    monkeypatch.setattr(budget, "now_ms", lambda: later_ms)
+    queue = jobs.queue_of(Service.ORDERS, jobs.EMAIL_JOB)
+    for record in (await store.range(prefix=b"orders/mail/job/")).records:
+        _, compare, writes = queue.move(record, decode_job(record.value), now_ms())
+        await store.txn(compare, writes)
 
 
 async def test_hourly_budget_limits_emails_but_not_receipts(
@@ -72,13 +102,47 @@ async def test_deferred_email_is_dropped_if_its_order_has_ended(
     spam = await place_guest_order(paid_shop)
     await wait_for_alert(store)
 
-    async def allow_unless_unpaid(self: budget.EmailBudget, order: Order, email: str) -> bool:
+    async def allow_unless_unpaid(self: budget.EmailBudget, order: Order, email: str, **_: bool) -> bool:
         return not order.is_unpaid
 
     monkeypatch.setattr(budget.EmailBudget, "take", allow_unless_unpaid)
     await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{spam['order']['id']}/cancel", {"reason": "x"})
     await drain_emails(store)
     assert outbox.mails == []
+
+
+@pytest.mark.parametrize(
+    ("is_verified", "hours_later", "waiting"), [(True, 1, 1), (True, 1000, 1), (False, 1, 1), (False, 25, 0)]
+)
+async def test_confirmations_of_free_orders_wait_for_the_budget(
+    paid_shop: PaidShop,
+    outbox: Outbox,
+    store: kvstore.Client,
+    monkeypatch: pytest.MonkeyPatch,
+    is_verified: bool,
+    hours_later: int,
+    waiting: int,
+) -> None:
+    await set_budget(paid_shop, emails_per_hour=1)
+    await place_free_orders(paid_shop, await paid_shop.shop.customer(is_verified=is_verified), 3)
+    await outbox.next("order-received")
+    await wait_for_deferred(store, 2)
+    await retry_deferred(store, monkeypatch, hours_later)
+    await outbox.next("order-received")
+    await wait_for_deferred(store, waiting)
+    assert outbox.mails == []
+
+
+async def test_backlog_of_one_mailbox_leaves_budget_for_others(
+    paid_shop: PaidShop, outbox: Outbox, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(budget, "DEFERRED_EMAILS_PER_HOUR", 1)
+    await set_budget(paid_shop, emails_per_hour=2)
+    await place_free_orders(paid_shop, paid_shop.buyer, 4)
+    await wait_for_deferred(store, 2)
+    await retry_deferred(store, monkeypatch, 1)
+    await wait_for_deferred(store, 1)
+    assert len(outbox.mails) == 3
 
 
 async def test_bank_details_stay_available_when_spam_exhausts_the_budget(paid_shop: PaidShop, outbox: Outbox) -> None:

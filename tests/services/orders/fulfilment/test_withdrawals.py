@@ -250,7 +250,7 @@ async def test_withdrawal_without_the_order_link_is_recorded_but_not_applied(
     path = f"/v1/orders/{order['id']}"
     await outbox.next("order-paid")
 
-    async def deny_all(*_: object) -> bool:
+    async def deny_all(*_: object, was_deferred: bool) -> bool:
         return False
 
     monkeypatch.setattr(EmailBudget, "take", deny_all)
