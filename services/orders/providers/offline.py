@@ -45,20 +45,35 @@ from services.shared.serving.serve import CannotServe
 
 TRANSFER_DAYS: Final = 7  # up to three working days for the transfer, plus time for staff to record it
 _TRANSFER_DAYS_MAX: Final = 60  # limited because the stock stays reserved meanwhile
-# Cash-on-delivery orders ship unpaid, so their total is capped. The default cap is 500 major units, multiplied for
-# these currencies by a factor that makes it very roughly 500 euros.
-_CASH_FACTORS: Final = {
-    5: "AED BRL CNY DKK HKD ILS MYR PEN PLN QAR RON SAR",
-    10: "CZK GHS MAD MDL MXN NOK SEK ZAR",
-    50: "DOP EGP MKD MUR PHP THB TRY TWD UAH UYU",
-    100: "ALL BDT DZD ETB INR ISK JMD JPY KES NPR RSD RUB",
-    500: "AMD CRC HUF KZT LKR PKR XAF XOF",
-    1000: "ARS CLP IQD KRW MMK NGN RWF",
-    5000: "COP KHR MNT PYG TZS UGX",
-    20_000: "IDR LAK UZS VND",
+# Cash-on-delivery orders ship unpaid, so their total is capped. These defaults, in major units, were very roughly 500
+# euros in 2025. A test checks that every currency is listed.
+_CURRENCIES_BY_CASH_LIMIT: Final = {
+    15: "CLF",
+    200: "BHD KWD OMR",
+    500: "AUD BMD BSD CAD CHE CHF CHW EUR FKP GBP GIP JOD KYD NZD PAB SGD SHP USD USN XAD",
+    1000: "AWG AZN BAM BBD BND BZD FJD XCG",
+    1500: "BOV BYN GEL MXV TMT TND TOP WST XCD",
+    2500: "AED BRL CNY DKK HKD ILS LYD MYR PEN PGK PLN QAR RON SAR",
+    5000: "BOB COU GHS GTQ MAD MOP NOK SBD SEK SVC TJS TTD UYI",
+    10_000: "BWP CZK ERN LSL MDL MVR MXN NAD SCR SZL ZAR",
+    15_000: "CUP HNL SLE STN UYW ZMW ZWG",
+    25_000: "DOP EGP MKD MRU MUR NIO PHP SRD THB TRY TWD UAH UYU",
+    50_000: "AFN ALL BDT BTN CVE DZD ETB GMD HTG INR ISK JMD JPY KES KGS MZN NPR RSD RUB VUV XPF",
+    100_000: "DJF GYD LRD VED VES YER",
+    250_000: "AMD CRC HUF KMF KZT LKR PKR SOS XAF XOF",
+    500_000: "AOA ARS CLP IQD KPW KRW NGN RWF SDG",
+    1_000_000: "BIF CDF MMK MWK",
+    2_500_000: "COP KHR MGA MNT PYG SSP TZS UGX",
+    5_000_000: "GNF SYP",
+    10_000_000: "IDR LAK UZS VND",
+    50_000_000: "LBP",
+    250_000_000: "IRR",
 }
-_DEFAULT_CASH_LIMITS: Final = {code: 500 * 10**digits for code, digits in MINOR_DIGITS.items()} | {
-    code: 500 * factor * 10 ** MINOR_DIGITS[code] for factor, codes in _CASH_FACTORS.items() for code in codes.split()
+_DEFAULT_CASH_LIMITS: Final = {
+    code: limit * 10 ** MINOR_DIGITS[code]
+    for limit, codes in _CURRENCIES_BY_CASH_LIMIT.items()
+    for code in codes.split()
+    if code in MINOR_DIGITS  # a later edition of ISO 4217 may retire it
 }
 _INSTRUCTIONS_CHARS_MAX: Final = 1000  # the text is copied into every pending payment
 _DAY_MS: Final = 24 * 3_600_000

@@ -15,6 +15,7 @@ from msgspec.structs import asdict
 
 import kvstore
 from services.admin.audit.run import audit
+from services.contracts.currencies import MINOR_DIGITS
 from services.contracts.shop import Alarm, Budget
 from services.orders.checkout import placement
 from services.orders.migrations import MIGRATIONS
@@ -368,6 +369,8 @@ def test_default_payment_limits_scale_with_the_currency() -> None:
     assert 10**12 in BankTransfer("IBAN").method.amounts("VND")
     cash = CashOnDelivery().method
     assert [cash.amounts(code)[-1] for code in ("EUR", "INR", "VND")] == [500_00, 50_000_00, 10_000_000]
+    assert [cash.amounts(code)[-1] for code in ("HNL", "KWD", "GNF")] == [15_000_00, 200_000, 5_000_000]
+    assert set(cash.most) == set(MINOR_DIGITS)
 
 
 async def test_only_an_admin_can_set_the_budget(paid_shop: PaidShop) -> None:
