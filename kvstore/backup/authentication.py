@@ -15,10 +15,14 @@ import hmac
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import Final
 
 from msgspec import msgpack
 
 from kvstore.protocol.errors import Refused, StartupError
+
+# In a private key file, this line disables --allow-unauthenticated. It is a comment to age and to earlier releases.
+SIGNED_ONLY_LINE: Final = "# signed-backups-only"
 
 
 @dataclass(frozen=True)

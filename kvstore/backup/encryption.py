@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from io import BufferedReader
 from typing import Any, BinaryIO, Literal
 
-from kvstore.backup.authentication import WriteKey
+from kvstore.backup.authentication import SIGNED_ONLY_LINE, WriteKey
 from kvstore.protocol.errors import Refused, StartupError
 from kvstore.system.files.private import check_private
 from kvstore.system.installed import missing_dependency_error
@@ -30,15 +30,26 @@ class Identity:
         pyrage = _import_pyrage()
         check_private(path)
         with open(path, encoding="ascii", errors="replace") as file:
-            lines = [line.strip() for line in file if line.startswith("AGE-SECRET-KEY-")]
+            lines = [line.rstrip() for line in file]
         try:
-            keys = [pyrage.x25519.Identity.from_str(line) for line in lines]
+            keys = [pyrage.x25519.Identity.from_str(line) for line in lines if line.startswith("AGE-SECRET-KEY-")]
         except pyrage.IdentityError:
             keys = []
         if not keys:
             raise _key_error(f"{path} contains no age private key (a line starting with AGE-SECRET-KEY-)")
         self.path, self.keys = path, keys
         self.write_keys = [WriteKey.derive(str(key.to_public()), str(key)) for key in keys]
+        self._requires_signatures = SIGNED_ONLY_LINE in lines
+
+    def trusted_keys(self, *, allow_unauthenticated: bool) -> Sequence[WriteKey]:
+        """Return the keys that verify a backup, or none to skip that. Raises `Refused` if the file forbids skipping."""
+        if allow_unauthenticated and self._requires_signatures:
+            raise Refused(
+                f"--allow-unauthenticated is not allowed, because {self.path} says that its backups are signed. Run "
+                "the command without it. If the backup is then rejected, treat it as forged and use another copy",
+                code="backup_unauthenticated",
+            )
+        return () if allow_unauthenticated else self.write_keys
 
     def decrypt(self, message: bytes) -> bytes:
         """Decrypt a message from `encrypter`. Raises `StartupError` if no key matches."""

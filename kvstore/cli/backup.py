@@ -92,7 +92,7 @@ identity_option = click.option(
 unauthenticated_option = click.option(
     "--allow-unauthenticated",
     is_flag=True,
-    help="Skip signature verification, for an encrypted backup from 2.0.0 or earlier.",
+    help="Skip signature verification, for an encrypted backup from 2.0.0 or earlier. The key file can forbid this.",
 )
 
 
@@ -204,14 +204,11 @@ def backup(
         with _handle_os_errors(f"read {file}"):
             key = Identity(file).write_keys[0]  # a shop's second key must stay secret, even its public half
         echo(f"{key.recipient}:{key.secret}")
+    elif check and identity is not None:
+        private_keys = Identity(identity)
+        _check(file, private_keys, private_keys.trusted_keys(allow_unauthenticated=allow_unauthenticated), output)
     elif check:
-        private_keys = None if identity is None else Identity(identity)
-        _check(
-            file,
-            private_keys,
-            () if allow_unauthenticated else private_keys.write_keys if private_keys else keys,
-            output,
-        )
+        _check(file, None, () if allow_unauthenticated else keys, output)
     elif follow:
         _follow(file, keys, keep, base_every, labels, connection)
     else:
@@ -451,7 +448,7 @@ def restore(
         progress("records") as report,
     ):
         keys = None if identity is None else Identity(identity)
-        trusted = () if keys is None or allow_unauthenticated else keys.write_keys
+        trusted = () if keys is None else keys.trusted_keys(allow_unauthenticated=allow_unauthenticated)
         source: BinaryIO | Replay
         if is_directory:
             reader = DirectoryReader(file, keys, trusted)

@@ -5,7 +5,7 @@
         store/                  the output of `kvstore backup --follow`
         files-DATE.zip.age      the files outside the store, as of the end of that day
 
-The `backup-keys` file contains two private keys for the age encryption tool. It never changes, because all other
+The `backup-keys` file contains two private keys for the age encryption tool. They never change, because all other
 secrets are inside the backups. The first key encrypts the store, whose manifest reveals the public key. The second
 encrypts the files. Its public key is kept secret, so that an attacker with write access to the backups cannot plant
 settings or code.
@@ -49,6 +49,7 @@ _INCLUDE_PATTERNS: Final = (
     FIRST_ADMIN_MARKER,
     TOKEN_FILE,
 )
+_SIGNED_ONLY_LINE: Final = b"# signed-backups-only"  # see kvstore/backup/authentication.py
 _MANIFEST: Final = "store/MANIFEST"
 _ARCHIVE_BYTES_MAX: Final = 100 * 2**20  # the archive is built in memory, and rebuilt after every erasure
 _READ_BYTES_MAX: Final = 2 * _ARCHIVE_BYTES_MAX  # leaves room for zip and age headers
@@ -81,7 +82,7 @@ def read_untrusted(path: Path) -> bytes:
 
 
 def ensure_keys(shop_dir: Path) -> None:
-    """Create the shop's backup keys if they do not exist.
+    """Create the shop's backup keys if they do not exist, and record in their file that backups are signed.
 
     Raises `kvstore.StartupError` if keys that were in use are missing, because generating new ones would silently
     invalidate the owner's copy. May also raise OSError.
@@ -97,6 +98,9 @@ def ensure_keys(shop_dir: Path) -> None:
         replace_file(
             shop_dir / KEYS_FILE, f"# Keep a copy of these keys, separately from the backups.\n{keys}".encode()
         )
+    content = (shop_dir / KEYS_FILE).read_bytes()
+    if _SIGNED_ONLY_LINE not in content.splitlines():
+        replace_file(shop_dir / KEYS_FILE, _SIGNED_ONLY_LINE + b"\n" + content)
 
 
 class Keys:
@@ -110,6 +114,11 @@ class Keys:
             raise kvstore.StartupError(message, code="key_unusable") from None
         self.recipient = str(store_identity.to_public())
         self.shop = f"shop-{hashlib.sha256(self.recipient.encode()).hexdigest()[:12]}"
+
+    def are_marked_as_signing(self, path: Path) -> bool:
+        """Return whether `path` is a copy of these keys which says that backups are signed. Raises OSError."""
+        lines = path.read_bytes().splitlines() if path.exists() else []
+        return _SIGNED_ONLY_LINE in lines and str(self._files_identity).encode() in lines
 
     def pack(self, shop_dir: Path, files: list[Path], saved_ms: int = 0) -> bytes:
         """Return an encrypted archive of `files`. Raises OSError or `kvstore.StartupError`."""

@@ -75,7 +75,9 @@ _TRIAL_SETTINGS = (
     help="Restore up to this revision. If a backup is damaged, the error message says which to use.",
 )
 @click.option(
-    "--allow-unauthenticated", is_flag=True, help="Skip signature verification, for backups of 2.0.0 or earlier."
+    "--allow-unauthenticated",
+    is_flag=True,
+    help="Skip signature verification, for a shop last run by 2.0.0 or earlier.",
 )
 @click.option(
     "--allow-older-files", is_flag=True, help="Continue even if the newest settings, secrets and erasures are lost."
@@ -169,6 +171,7 @@ def _restore_to_staging(
     elif source != shop_dir / (settings.get("BACKUP_DIRECTORY") or local_backups(shop_dir)):
         set_setting(staging / SETTINGS, "BACKUP_DIRECTORY", str(source))
     if allow_unauthenticated:
+        _require_unsigned_shop(keys, keys_file, shop_dir, saved_ms)
         restore_args.append("--allow-unauthenticated")
     restore_info = _restore_store(restore_args, staging, store_port)
     if saved_ms < _min_archive_time_ms(restore_info) and not allow_older_files:
@@ -182,6 +185,21 @@ def _restore_to_staging(
     saved_at = time.strftime("%FT%TZ", time.gmtime(saved_ms // 1000)) if saved_ms else "an unknown time"
     click.echo(f"These backups end at {restore_info['backup_end']}, and their files were saved at {saved_at}.")
     click.echo("Check these dates: anyone with write access to the backups could have substituted an older copy.")
+
+
+def _require_unsigned_shop(keys: Keys, keys_file: Path, shop_dir: Path, saved_ms: int) -> None:
+    """Raise `kvstore.StartupError` if the shop is known to sign its backups.
+
+    The owner's copy of the keys may predate their mark, so the archive counts too: only releases that sign give it a
+    timestamp (`saved_ms`). An attacker can neither forge an archive nor omit it, because a restore needs one.
+    """
+    local_copies = [directory / KEYS_FILE for directory in (shop_dir, *replaced_directories(shop_dir))]
+    if saved_ms or any(map(keys.are_marked_as_signing, (keys_file, *local_copies))):
+        raise kvstore.StartupError(
+            "--allow-unauthenticated is not allowed, because this shop signs its backups. Restore without it. If the "
+            "backup is then rejected, treat it as forged and use another copy",
+            code="backup_unauthenticated",
+        )
 
 
 def _min_archive_time_ms(restore_info: dict[str, Any]) -> float:

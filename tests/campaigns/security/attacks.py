@@ -187,6 +187,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "kvstore/backup/test_authentication.py::test_unsigned_file_requires_allow_unauthenticated",
         "kvstore/backup/test_authentication.py::test_unsigned_directory_is_rejected_and_never_signed",
     ),
+    "downgraded-backup": ("services/admin/test_forged_backups.py::test_signing_shop_refuses_allow_unauthenticated",),
     "planted-backup": (
         "kvstore/backup/test_authentication.py::test_base_replaced_while_being_written_is_not_signed",
         "kvstore/backup/test_authentication.py::test_follower_does_not_write_through_symlinks",

@@ -12,9 +12,11 @@ import pyrage
 import pytest
 
 import kvstore
+from kvstore.backup.take import back_up_to_file
+from kvstore.cli.main import run
 from services.admin.own_shop import backup
-from services.admin.own_shop.archive import ERASURES, Generation, list_archives
-from services.admin.own_shop.layout import SETTINGS, replaced_directories
+from services.admin.own_shop.archive import ERASURES, Generation, ensure_keys, list_archives
+from services.admin.own_shop.layout import KEYS_FILE, SETTINGS, replaced_directories
 from services.shared.store.ids import now_ms
 from tests.services.admin.test_backups import Machine, machine, write_manifest
 from tests.support.forgery import Forger
@@ -32,6 +34,38 @@ async def test_forged_step_appended_to_backup_is_rejected(machine: Machine, capf
     assert replaced_directories(machine.shop_dir) == []
     with pytest.raises(kvstore.StartupError, match="backup_unauthenticated"):
         await machine.backup.check(machine.generation)
+
+
+async def test_signing_shop_refuses_allow_unauthenticated(
+    machine: Machine, store: kvstore.Client, capfd: pytest.CaptureFixture[str]
+) -> None:
+    async with machine.run():
+        await machine.wait_for_backup()
+    forged = max(machine.generation.glob("store/*.base"))
+    await back_up_to_file(store, forged, overwrite=True, progress=lambda *_: None)  # the attacker's own store
+    options = ("--from", str(forged), "--allow-unauthenticated", "--allow-older-files")
+    on_new_machine = (*options, "--directory", str(machine.path / "new"))
+    assert "signs its backups" in machine.restore(*options, code=1)
+
+    owners_copy = machine.path / KEYS_FILE
+    for command in (["backup", "--check"], ["restore", "--data-dir", str(machine.path / "restored")]):
+        assert run([*command, str(forged), "--identity", str(owners_copy), "--allow-unauthenticated"]) == 1
+        assert "its backups are signed" in capfd.readouterr().err
+
+    # Keys from 3.1.0 have no mark, but the archive has a timestamp.
+    owners_copy.write_text(owners_copy.read_text().replace("# signed-backups-only\n", ""))
+    assert "signs its backups" in machine.restore(*on_new_machine, code=1)
+
+    # The attacker replays an archive from 2.0.0, but the upgrade has marked the keys on the machine.
+    shutil.copy(owners_copy, machine.shop_dir)
+    ensure_keys(machine.shop_dir)
+    old_archive = machine.keys.pack(machine.shop_dir, [machine.shop_dir / SETTINGS])
+    list_archives(machine.generation)[0].write_bytes(old_archive)
+    assert "signs its backups" in machine.restore(*options, code=1)
+    assert replaced_directories(machine.shop_dir) == []
+
+    # With neither, it is indistinguishable from a shop of 2.0.0, which must stay restorable.
+    assert "Restored" in machine.restore(*on_new_machine)
 
 
 @pytest.mark.slow
