@@ -159,6 +159,8 @@ async def door(
     raise_descriptor_limit()
     monkeypatch.setattr(cookie, "_PROXY_HEADERS", ())  # otherwise cookies would need https
     monkeypatch.setattr("aiohttp.test_utils.AppRunner", BoundedRunner)  # applies the limits on paths and connections
+    await pages.paid_shop.stop_workers()
+    pages.paid_shop.start_patient_worker()  # unlike a real one, the provider shares the flooded event loop
     await pages.serve(limit=Limit("pages", 1200), has_cache=True)
     shop = pages.paid_shop.shop
     upstreams = {"pages": pages.server.port, "users": shop.users.port, "orders": shop.orders.port}
