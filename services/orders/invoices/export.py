@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import csv
-import io
 from collections.abc import Iterator
 from typing import Final
 
@@ -24,7 +22,7 @@ from services.orders.records.invoices import (
     summary_key,
 )
 from services.shared.problems import Problem, parameter_problem
-from services.shared.spreadsheets import escape_formulas
+from services.shared.spreadsheets import Number, encode_rows
 from services.shared.store.ids import order_number, parse_timestamp
 from services.shared.store.records import read_values
 
@@ -54,18 +52,18 @@ async def export(store: kvstore.Client, from_ms: int, to_ms: int) -> bytes:
     if count > DOCUMENTS_MAX:
         detail = f"The period contains {count} documents, but the limit is {DOCUMENTS_MAX}: choose a shorter one"
         raise parameter_problem("issued_to", "period_too_long", detail)
-    text = io.StringIO()
-    writer = csv.writer(text, quoting=csv.QUOTE_ALL)  # some readers would split unquoted cells at semicolons
-    writer.writerow(COLUMNS)
+    chunks = [encode_rows([COLUMNS])]
     while first < end:  # summaries are immutable, so pages need not share a revision
         page = (await store.range(summary_key(first), summary_key(end), limit=_PAGE_SIZE)).records
         assert page, "expected at least one more document in the period"
         for record in page:
             number = int(record.key.removeprefix(SUMMARIES))
             rows = [row for summary in await decode_intact(store, [record], decode_summary) for row in _rows(summary)]
-            writer.writerows(rows or [[format_document_number(number), "damaged", *[""] * (len(COLUMNS) - 2)]])
+            if not rows:
+                rows = [[format_document_number(number), "damaged", *[""] * (len(COLUMNS) - 2)]]
+            chunks.append(encode_rows(rows))
             first = number + 1
-    return text.getvalue().encode()
+    return b"".join(chunks)
 
 
 async def _first_number_at(store: kvstore.Client, at_ms: int, counter: Counter) -> int:
@@ -110,4 +108,4 @@ def _rows(summary: Summary) -> Iterator[list[str]]:
         amounts = (
             format_decimal(summary.kind.sign * part, summary.currency) for part in (taxed.net, taxed.tax, taxed.gross)
         )
-        yield [*map(escape_formulas, cells), format_rate(taxed.rate), *amounts]  # the charge id is untrusted
+        yield [*cells, format_rate(taxed.rate), *map(Number, amounts)]

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import csv
-import io
 import re
 from collections.abc import Sequence
 from typing import Final
@@ -18,7 +16,7 @@ from services.orders.records.restores import Restore
 from services.orders.rules import withdrawal_rules
 from services.orders.rules.actions import lines_to_pack
 from services.orders.rules.draft import FullOrder
-from services.shared.spreadsheets import escape_formulas
+from services.shared.spreadsheets import BYTE_ORDER_MARK, encode_rows
 from services.shared.store.ids import now_ms
 
 _ADDRESS_FIELDS: Final = ("name", "line1", "line2", "postal_code", "city", "district", "region", "country")
@@ -56,7 +54,7 @@ async def parcel_rows(store: kvstore.Client, orders: Sequence[FullOrder], restor
             format_decimal(order.owed, order.currency) if order.is_due_on_delivery else "",
             order.currency,
         ]
-        rows.append([escape_formulas(cell) for cell in row])
+        rows.append(row)
     return rows
 
 
@@ -76,7 +74,4 @@ def exportable_lines(full_order: FullOrder, at_ms: int, restore: Restore) -> lis
 
 
 def csv_file(rows: Sequence[Sequence[str]]) -> bytes:
-    """Encode rows as CSV with a byte order mark, without which Excel misreads UTF-8."""
-    text = io.StringIO()
-    csv.writer(text, quoting=csv.QUOTE_ALL).writerows([COLUMNS, *rows])
-    return text.getvalue().encode("utf-8-sig")
+    return BYTE_ORDER_MARK + encode_rows([COLUMNS, *rows])

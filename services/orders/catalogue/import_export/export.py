@@ -6,8 +6,6 @@ not a snapshot, although each product is complete.
 
 from __future__ import annotations
 
-import csv
-import io
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from itertools import zip_longest
 from typing import Final
@@ -19,7 +17,7 @@ from services.contracts.catalogue.unit_prices import UNITS
 from services.contracts.currencies import format_decimal
 from services.orders.catalogue.categories import Categories, Tree
 from services.orders.catalogue.import_export.entries import escape
-from services.orders.catalogue.import_export.sheet import escape_formula
+from services.orders.catalogue.import_export.sheet import to_cell
 from services.orders.catalogue.import_export.shopify import COLUMNS
 from services.orders.records.damage import decode_intact
 from services.orders.records.products import (
@@ -31,9 +29,9 @@ from services.orders.records.products import (
     on_hand_key,
     total_key,
 )
+from services.shared.spreadsheets import BYTE_ORDER_MARK, Text, encode_rows
 from services.shared.store.records import revision_of
 
-BYTE_ORDER_MARK: Final = "\ufeff".encode()
 _PAGE_SIZE: Final = 100  # bounds how long the export blocks other requests
 _READ_BATCH_SIZE: Final = 1000  # a transaction has at most 1,024 operations
 # `Published` is omitted because it overlaps with `Status`: editing only one of the two might have no effect.
@@ -82,18 +80,11 @@ def remark_lines(remarks: Iterable[Remark | FieldChange]) -> bytes:
 
 
 def _encode_rows(rows: Iterable[Iterable[object]]) -> bytes:
-    """Encode rows as CSV. Rows that contain a semicolon or tab are quoted, because some spreadsheets split on those."""
-    text = io.StringIO()
-    plain_writer, quoting_writer = csv.writer(text), csv.writer(text, quoting=csv.QUOTE_ALL)
-    for row in rows:
-        cells = [_format_cell(value) if value != "" else "" for value in row]
-        joined = "".join(cells)
-        (quoting_writer if ";" in joined or "\t" in joined else plain_writer).writerow(cells)
-    return text.getvalue().encode()
+    return encode_rows((map(_format_cell, row) for row in rows), quote_all=False)
 
 
 def _format_cell(value: object) -> str:
-    return f"'{value}" if isinstance(value, _Code) and value.isdecimal() else escape_formula(str(value))
+    return Text(value) if isinstance(value, _Code) and value.isdecimal() else to_cell(str(value))
 
 
 def _product_rows(

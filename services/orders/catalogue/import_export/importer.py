@@ -47,7 +47,6 @@ from services.orders.catalogue.import_export.merging import (
     with_images,
 )
 from services.orders.catalogue.import_export.product_file import ProductFile, generate_sku
-from services.orders.catalogue.import_export.sheet import open_csv
 from services.orders.catalogue.inputs import Label, slugify, to_input
 from services.orders.catalogue.stock_counts import COUNT_REASON, COUNTS_MAX, CountInput, StockCounts
 from services.orders.catalogue.writes import ProductWrite, StoredProduct
@@ -68,6 +67,7 @@ from services.orders.records.products import (
     total_key,
 )
 from services.shared.problems import Problem
+from services.shared.spreadsheets import open_csv
 from services.shared.store.audit_log import UPDATE_ATTEMPTS_MAX, StaffRequest
 from services.shared.store.ids import timestamp
 from services.shared.store.records import read_ranges, revision_of

@@ -33,6 +33,7 @@ from services.orders.catalogue.import_export.entries import (
     is_yes_or_no,
 )
 from services.orders.catalogue.inputs import Handle, slugify
+from services.shared import spreadsheets
 from services.shared.problems import Problem
 
 _FILE_ROWS_MAX: Final = 1_000_000  # about the row limit of a spreadsheet
@@ -147,9 +148,9 @@ def _match_positions(cells: list[str], known_columns: dict[int, str]) -> dict[in
 
 def check_header(file: BinaryIO) -> None:
     """Raise `Problem` `invalid_file` unless the file starts with a recognised header."""
-    with sheet.open_csv(file) as content:
+    with spreadsheets.open_csv(file) as content:
         start = io.BytesIO(content.read(_HEADER_BYTES_MAX))
-    rows = sheet.read_rows(start, sheet.detect_encoding(start))
+    rows = spreadsheets.read_rows(start, spreadsheets.detect_encoding(start))
     try:
         Header(next(rows, None))
     finally:
@@ -164,14 +165,14 @@ class ProductFile:
     """
 
     def __init__(self, file: BinaryIO, currency: str, today: str, encoding: str = "") -> None:
-        self.encoding = encoding or sheet.detect_encoding(file)
+        self.encoding = encoding or spreadsheets.detect_encoding(file)
         self.rows = 0
         self._currency, self._today = currency, today
         self._ignored_indexes: set[int] = set()
         self._is_stock_count = False
         self._decimal_marks: set[str] = set()
         self._database = sqlite3.connect("", check_same_thread=False)
-        rows = sheet.read_rows(file, self.encoding)
+        rows = spreadsheets.read_rows(file, self.encoding)
         try:
             self.header = Header(next(rows, None))
             self._database.executescript(_SCHEMA_SQL)
@@ -267,14 +268,12 @@ class ProductFile:
                 continue
             if cell.lower() == sheet.CLEAR and name in _CLEARABLE_COLUMNS:
                 row.cells[name] = ""
-            elif cell.lower() == sheet.CLEAR or (
-                name in _BOOLEAN_COLUMNS and not is_yes_or_no(sheet.unescape_formula(cell))
-            ):
+            elif cell.lower() == sheet.CLEAR or (name in _BOOLEAN_COLUMNS and not is_yes_or_no(sheet.from_cell(cell))):
                 row.cells["left_out"] = f"{row.columns[name]}: {cell}"
             elif name in _CODE_COLUMNS:
-                row.cells[name] = cell[1:] if cell[:1] == "'" else re.sub(r'\A="([^"]*)"\Z', r"\1", cell)
+                row.cells[name] = spreadsheets.unescape(re.sub(r'\A="([^"]*)"\Z', r"\1", cell), is_text=True)
             else:
-                row.cells[name] = sheet.unescape_formula(raw if name == "description" else cell)
+                row.cells[name] = sheet.from_cell(raw if name == "description" else cell)
         return row
 
     def _insert(self, row: Row, product: int, parent: str | None = None) -> None:

@@ -1,17 +1,21 @@
 from __future__ import annotations
 
+import csv
 import io
+import itertools
+import re
 from contextlib import closing
 from typing import get_args
 from zipfile import ZIP_BZIP2, ZIP_DEFLATED, ZipFile
 
 import pytest
 
-from services.contracts.catalogue.imports import REASONS, RemarkCode
+from services.contracts.catalogue.imports import REASONS, FieldChange, RemarkCode
 from services.orders.catalogue.import_export import entries, sheet, woocommerce
 from services.orders.catalogue.import_export.entries import Entry, Refused, Row
+from services.orders.catalogue.import_export.export import remark_lines
 from services.orders.catalogue.import_export.product_file import ProductFile, check_header
-from services.orders.catalogue.import_export.sheet import escape_formula, unescape_formula
+from services.shared import spreadsheets
 from services.shared.problems import Problem
 from tests.services.orders.catalogue.import_export.files import SIMPLIFIED_CHINESE, TRADITIONAL_CHINESE
 
@@ -81,8 +85,21 @@ def test_parse_price(cell: str, cents: int | None) -> None:
 
 @pytest.mark.parametrize("cell", ["=1+1", " @x", "-5", "+", "'", "'=1", "'12", "'Tis", "\tx"])
 def test_formula_escaping_round_trips(cell: str) -> None:
-    assert escape_formula(cell)[0] == "'"
-    assert unescape_formula(escape_formula(cell)) == cell
+    assert exported(cell)[0] == "'"
+    assert sheet.from_cell(exported(cell)) == cell
+
+
+def exported(cell: str) -> str:
+    content = remark_lines([FieldChange(row=2, product="cup", sku="", field="name", old="", new=cell)])
+    return next(csv.reader(io.StringIO(content.decode(), newline="")))[-1]
+
+
+def test_formulas_after_a_separator_are_escaped_reversibly() -> None:
+    assert exported("a;=1+1") == "a;'=1+1"
+    for chars in itertools.product("a1;\t\n '\"=", repeat=4):
+        cell = "".join(chars)
+        assert not re.search(r'(\A|[;\t\n])[\s"]*=', exported(cell))
+        assert sheet.from_cell(exported(cell)) == cell
 
 
 def test_non_product_files_are_rejected() -> None:
@@ -147,7 +164,7 @@ def build_zip(*names: str, rows: int = 1, method: int = ZIP_DEFLATED) -> bytes:
 
 
 def test_archive_must_contain_one_csv_file_within_the_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sheet, "_UNPACKED_BYTES_MAX", 1000)
+    monkeypatch.setattr(spreadsheets, "_UNPACKED_BYTES_MAX", 1000)
     check_header(io.BytesIO(valid_zip := build_zip("shop/Products.CSV", "__MACOSX/shop/._Products.CSV", "notes.txt")))
     for invalid_zip in (
         build_zip("xl/workbook.xml"),
@@ -163,7 +180,7 @@ def test_archive_must_contain_one_csv_file_within_the_size_limit(monkeypatch: py
 
 
 def test_row_length_limit_applies_to_multiline_rows(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sheet, "_ROW_CHARS_MAX", 100)
-    assert len([*sheet.read_rows(io.BytesIO(b"a,b\n" * 100), "utf-8")]) == 100
+    monkeypatch.setattr(spreadsheets, "_ROW_CHARS_MAX", 100)
+    assert len([*spreadsheets.read_rows(io.BytesIO(b"a,b\n" * 100), "utf-8")]) == 100
     with pytest.raises(Problem, match="Row 2 is too long"):
-        list(sheet.read_rows(io.BytesIO(b"a,b\n" + b'a,"\n",' * 100), "utf-8"))
+        list(spreadsheets.read_rows(io.BytesIO(b"a,b\n" + b'a,"\n",' * 100), "utf-8"))
