@@ -275,13 +275,28 @@ class WaitsFor(StrEnum):
     RETURN_GOODS = "return_goods"
 
 
+class ExportStatus(StrEnum):
+    """Whether an order's next parcel has been in a shipping export.
+
+    It is `unknown` after a restore, and for a handover that preceded `finish-upgrade` to 3.2.0.
+    """
+
+    NEW = "new"
+    EXPORTED = "exported"
+    UNKNOWN = "unknown"
+
+
 class ListedOrderBody(Struct, frozen=True):
-    """An order in a staff list. `contact` is null if absent or erased. `version` is the value for `If-Match`."""
+    """An order in a staff list. `contact` is null if absent or erased. `version` is the value for `If-Match`.
+
+    `export_status` applies to orders that wait for shipment, and is null if the shipping export excludes the order.
+    """
 
     order: OrderBody
     contact: ContactBody | None
     attention_codes: tuple[str, ...]
     version: str
+    export_status: ExportStatus | None = None
 
 
 class OrderListBody(Struct, frozen=True):
@@ -304,7 +319,7 @@ class PackingSlipBody(Struct, frozen=True):
     """A parcel's contents and address, with the customer's `note` and `language`.
 
     `lines` are the units ready to ship, and are empty if the order must not be shipped now. If everything has shipped,
-    `is_shipped` is true and `lines` repeats the latest shipment.
+    `is_shipped` is true and `lines` repeats the latest shipment. `is_replacement` marks a free replacement.
     """
 
     order: OrderBody
@@ -313,6 +328,7 @@ class PackingSlipBody(Struct, frozen=True):
     is_shipped: bool
     note: str | None = None
     language: str | None = None
+    is_replacement: bool = False
 
 
 class DeclineCode(StrEnum):

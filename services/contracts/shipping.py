@@ -12,6 +12,7 @@ from services.contracts.orders import PaymentMethodBody
 from services.contracts.price_tables import CountriesBody, ShippingRate
 
 EXPORT_ORDERS_MAX: Final = 1000  # each costs a read and a write, and the storefront times out after 55 s
+EXPORT_SELECTION_MAX: Final = 400  # their ids must fit in a request line of 8 KB
 NEXT_CURSOR_HEADER: Final = "Next-Cursor"  # response header, set if there are more orders to export
 # Keyed by the first word of the carrier's name, in lower case.
 _TRACKING_URLS: Final = {

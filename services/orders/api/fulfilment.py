@@ -19,6 +19,7 @@ from services.orders.order.order_store import OrderStore
 from services.orders.providers.methods import PaymentMethods
 from services.orders.providers.provider import AMOUNT_MAX
 from services.orders.records.orders import Return, Shipment
+from services.orders.records.releases import RELEASE_3_2
 from services.orders.records.restores import read_restore
 from services.orders.rules import fulfilment_rules
 from services.orders.rules.actions import lines_to_pack
@@ -172,11 +173,12 @@ class FulfilmentEndpoints:
         effect.
         """
         restore = await read_restore(self._store)
+        is_export = False if await RELEASE_3_2.is_enabled(self._store) else None
 
         def hand_over(draft: Draft) -> Response:
             if not (lines := lines_to_pack(draft.before, draft.now_ms, restore)):
                 raise Problem("order_state", "This order cannot be shipped at the moment: do not pack it")
-            fulfilment_rules.hand_over(draft)
+            fulfilment_rules.hand_over(draft, is_export=is_export)
             return Response(200, encode(HandoverBody(lines)))
 
         return await self._orders.change(call.command, call.caller, id, hand_over)

@@ -12,11 +12,12 @@ from msgspec.structs import replace
 
 import kvstore
 from services.contracts.orders import SLIPS_MAX, NoteBody, OrderListBody, PackingSlipBody, WaitsFor
-from services.contracts.shipping import EXPORT_ORDERS_MAX, NEXT_CURSOR_HEADER
+from services.contracts.shipping import EXPORT_ORDERS_MAX, EXPORT_SELECTION_MAX, NEXT_CURSOR_HEADER
 from services.orders.order.contacts import read_contacts
 from services.orders.order.order_store import OrderStore
 from services.orders.records.damage import report_damage
 from services.orders.records.orders import order_key
+from services.orders.records.releases import RELEASE_3_2
 from services.orders.records.restores import Restore, read_restore
 from services.orders.rules import fulfilment_rules
 from services.orders.rules.actions import build_packing_slip, lines_to_pack
@@ -30,7 +31,7 @@ from services.shared.api.uploads import Media
 from services.shared.auth.tokens import Scope
 from services.shared.http.bodies import LongText, RequestBody
 from services.shared.http.responses import json_response
-from services.shared.problems import Problem
+from services.shared.problems import Problem, parameter_problem
 from services.shared.store.audit_log import AuditLog
 from services.shared.store.idempotency import Response
 from services.shared.store.ids import Id, now_ms
@@ -46,20 +47,27 @@ class NoteInput(RequestBody, frozen=True):
     text: LongText
 
 
+def _order_ids(count_max: int) -> Meta:
+    return Meta(
+        max_length=17 * count_max,
+        pattern=rf"\A[0-9]{{1,16}}(,[0-9]{{1,16}}){{0,{count_max - 1}}}\Z",
+        description=f"A comma-separated list of at most {count_max} order ids.",
+        examples=["1,2"],
+    )
+
+
+def _parse_ids(text: str) -> list[int]:
+    return list(dict.fromkeys(map(int, text.split(","))))
+
+
 class SlipQuery(Query, frozen=True):
-    orders: Annotated[
-        str,
-        Meta(
-            max_length=17 * SLIPS_MAX,
-            pattern=rf"\A[0-9]{{1,16}}(,[0-9]{{1,16}}){{0,{SLIPS_MAX - 1}}}\Z",
-            description=f"A comma-separated list of at most {SLIPS_MAX} order ids.",
-            examples=["1,2"],
-        ),
-    ]
+    orders: Annotated[str, _order_ids(SLIPS_MAX)]
+    shipment: Annotated[int, Meta(ge=1, le=fulfilment_rules.SHIPMENTS_MAX)] | None = None
 
 
 class ShippingExportQuery(Query, frozen=True):
     starting_after: Cursor | None = None
+    orders: Annotated[str, _order_ids(EXPORT_SELECTION_MAX)] | None = None
 
 
 class BackOfficeEndpoints:
@@ -79,24 +87,41 @@ class BackOfficeEndpoints:
         """
         return json_response(encode(await self._search.with_contacts(query, call.staff)))
 
-    @get("/v1/packing-slips", {200: list[PackingSlipBody]}, access=Access.STAFF, scope=Scope.READ_ORDERS)
+    @get(
+        "/v1/packing-slips",
+        {200: list[PackingSlipBody]},
+        access=Access.STAFF,
+        scope=Scope.READ_ORDERS,
+        extra_scope=Scope.SHIP_ORDERS,
+    )
     async def list_packing_slips(self, call: Call, query: SlipQuery) -> web.Response:
         """Read the packing slips of several orders
 
         Slips are returned in the requested order, skipping unknown ids and damaged orders. Each order with units to
-        pack is recorded as handed over to the warehouse.
+        pack is recorded as handed over to the warehouse, except by `HEAD`. For the slip of an existing shipment, such
+        as a free replacement, send its number as `shipment`, which hands nothing over.
         """
-        ids = list(dict.fromkeys(map(int, query.orders.split(","))))
+        if call.request.method == "HEAD":
+            return web.Response(content_type="application/json")
+        ids = _parse_ids(query.orders)
         restore = await read_restore(self._store)
-        orders, contacts = await self._hand_over(ids, lines_to_pack, restore), await read_contacts(self._store, ids)
+        select_units = lines_to_pack if query.shipment is None else lambda *_: ()
+        orders = await self._hand_over(ids, select_units, restore, is_export=False)
+        contacts = await read_contacts(self._store, ids)
         await self._audit.record_view(call.staff, *{full_order.order.user_id for full_order in orders})
         slips = [
-            build_packing_slip(full_order, contacts.get(full_order.order.id), now_ms(), restore)
+            build_packing_slip(full_order, contacts.get(full_order.order.id), now_ms(), restore, query.shipment)
             for full_order in orders
         ]
         return json_response(encode(slips))
 
-    @get("/v1/shipping-export", {200: Media(_CSV)}, access=Access.STAFF, scope=Scope.READ_ORDERS)
+    @get(
+        "/v1/shipping-export",
+        {200: Media(_CSV)},
+        access=Access.STAFF,
+        scope=Scope.READ_ORDERS,
+        extra_scope=Scope.SHIP_ORDERS,
+    )
     async def export_orders_to_ship(self, call: Call, query: ShippingExportQuery) -> web.Response:
         """Export the orders to ship as CSV, with their addresses
 
@@ -104,8 +129,18 @@ class BackOfficeEndpoints:
         need attention or cannot currently be shipped. It covers at most 1,000 orders. If there are more, send the
         `Next-Cursor` response header as `starting_after`.
 
+        Orders are exported again until they ship. To avoid duplicate labels, send as `orders` only those whose
+        `export_status` in `GET /v1/staff-orders` is `new`.
+
         Exported orders are recorded as handed over to the warehouse, and their customers are listed in the audit log.
+        `HEAD` records nothing.
         """
+        if query.orders is not None and query.starting_after is not None:
+            raise parameter_problem("starting_after", "not_combinable", "Send either orders or starting_after")
+        if call.request.method == "HEAD":
+            return web.Response(content_type=_CSV, charset="utf-8")
+        if query.orders is not None:
+            return await self._export_selection(call, _parse_ids(query.orders))
         rows: list[list[str]] = []
         cursor, restore = query.starting_after, await read_restore(self._store)
         for _ in range(EXPORT_ORDERS_MAX // SLIPS_MAX):
@@ -115,22 +150,38 @@ class BackOfficeEndpoints:
             page = await self._search.with_contacts(page_query, call.staff)
             if not page.is_complete:
                 raise Problem("store_unavailable", "The order index is being built. Try again in a minute")
-            orders = await self._hand_over((entry.order.id for entry in page.data), exportable_lines, restore)
+            ids = [entry.order.id for entry in page.data]
+            orders = await self._hand_over(ids, exportable_lines, restore, is_export=True)
             rows += await parcel_rows(self._store, orders, restore)
             if (cursor := page.next_cursor) is None:
                 break
         headers = {NEXT_CURSOR_HEADER: cursor} if cursor else {}
         return web.Response(body=csv_file(rows), content_type=_CSV, charset="utf-8", headers=headers)
 
+    async def _export_selection(self, call: Call, ids: list[int]) -> web.Response:
+        rows: list[list[str]] = []
+        restore = await read_restore(self._store)
+        for offset in range(0, len(ids), SLIPS_MAX):
+            orders = await self._hand_over(ids[offset : offset + SLIPS_MAX], exportable_lines, restore, is_export=True)
+            await self._audit.record_view(call.staff, *{full_order.order.user_id for full_order in orders})
+            rows += await parcel_rows(self._store, orders, restore)
+        return web.Response(body=csv_file(rows), content_type=_CSV, charset="utf-8")
+
     async def _hand_over(
-        self, ids: Iterable[int], select_units: Callable[[FullOrder, int, Restore], object], restore: Restore
+        self,
+        ids: Iterable[int],
+        select_units: Callable[[FullOrder, int, Restore], object],
+        restore: Restore,
+        *,
+        is_export: bool,
     ) -> list[FullOrder]:
         """Hand over each order for which `select_units` returns any units, and return all readable orders."""
         orders: dict[int, FullOrder | None] = dict.fromkeys(ids)
+        records_exports = await RELEASE_3_2.is_enabled(self._store)
 
         def hand_over(draft: Draft) -> None:
             if select_units(draft.before, draft.now_ms, restore):
-                fulfilment_rules.hand_over(draft)
+                fulfilment_rules.hand_over(draft, is_export=is_export if records_exports else None)
             orders[draft.order.id] = replace(draft.before, order=draft.order)
 
         async def update_order(order_id: int) -> None:

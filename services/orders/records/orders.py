@@ -203,6 +203,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `is_unreserved`: it claims no stock or coupon until it is paid or accepted. Remains set if it ends first.
     - `is_handed_over`: the warehouse was instructed to ship the open units, so they may already have left.
     - `is_handover_unknown`: it was open during a restore or the upgrade from 3.0.0, so a handover may be unrecorded.
+    - `is_exported`: whether the handed-over parcel has been in a shipping export, or None if that was not recorded.
     - `needs_attention`: space-separated attention codes, oldest first, including hold reasons.
     - `was_released`: staff released a hold, so a new address or payment puts the order on hold again.
     - `is_cancelled_by_shop`: cancelled by the shop rather than the customer. Not recorded by 1.0.0.
@@ -272,6 +273,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     is_handover_unknown: bool = False
     email_changed_ms: int = 0
     is_email_wrong: bool = False
+    is_exported: bool | None = None
 
     @property
     def may_have_left(self) -> bool:

@@ -105,16 +105,20 @@ def lines_to_pack(snapshot: FullOrder, now_ms: int, restore: Restore) -> tuple[L
 
 
 def build_packing_slip(
-    snapshot: FullOrder, contact: ContactBody | None, now_ms: int, restore: Restore
+    snapshot: FullOrder, contact: ContactBody | None, now_ms: int, restore: Restore, number: int | None = None
 ) -> PackingSlipBody:
-    """Return the packing slip for the next parcel, or for the latest if everything has shipped."""
-    lines = lines_to_pack(snapshot, now_ms, restore)
-    is_shipped = not lines and bool(snapshot.shipments) and not any(line.open for line in snapshot.order.lines)
-    if is_shipped:
-        newest = snapshot.shipments[max(snapshot.shipments)]
-        lines = newest.lines or newest.replacements
+    """Return the packing slip for shipment `number`: by default the next one, or the latest if all have shipped."""
+    if number is None and not any(line.open for line in snapshot.order.lines):
+        number = max(snapshot.shipments, default=None)
+    shipment = snapshot.shipments.get(number) if number else None
+    if shipment is not None:
+        lines = shipment.lines or shipment.replacements
+    else:
+        lines = () if number else lines_to_pack(snapshot, now_ms, restore)
+    is_shipped = shipment is not None
+    is_replacement = shipment is not None and bool(shipment.replacements)
     ship_to, note, language = (contact.ship_to, contact.note, contact.language) if contact else (None, None, None)
-    return PackingSlipBody(build_order_body(snapshot.order), ship_to, lines, is_shipped, note, language)
+    return PackingSlipBody(build_order_body(snapshot.order), ship_to, lines, is_shipped, note, language, is_replacement)
 
 
 class _DryRun:

@@ -103,6 +103,7 @@ def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str,
     draft.set_lines(changed_lines)
     number = order.shipments + 1
     draft.set(shipments=number, is_handed_over=order.is_handed_over and any(line.open for line in draft.order.lines))
+    _require_new_label(draft)
     now_ms = draft.now_ms
     return draft.put(Shipment(order.id, number, state, items, carrier, tracking, now_ms, now_ms))
 
@@ -119,11 +120,21 @@ def _check_dispatch(draft: Draft, *, has_left: bool = False) -> None:
         raise Problem("no_delivery_address", _missing_address_advice(draft))
 
 
-def hand_over(draft: Draft) -> None:
-    """Record that the warehouse has been told to ship the order. The caller checks that it can be shipped."""
+def hand_over(draft: Draft, *, is_export: bool | None = None) -> None:
+    """Record that the warehouse has been told to ship the order. The caller checks that it can be shipped.
+
+    `is_export` says whether the shipping export told it. It must be None until `RELEASE_3_2` is enabled.
+    """
+    if is_export != draft.order.is_exported and (is_export or not draft.order.may_have_left):
+        draft.set(is_exported=is_export)
     if not draft.order.is_handed_over:
         draft.set(is_handed_over=True)
         draft.add_event("order.handed_over")
+
+
+def _require_new_label(draft: Draft) -> None:
+    if draft.order.is_exported:
+        draft.set(is_exported=False)
 
 
 def send_replacement(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str) -> Shipment:
@@ -198,6 +209,7 @@ def change_address(draft: Draft, ship_to: bytes, *, is_staff: bool = True) -> No
     if _erasure_deadline_passed(draft):
         raise Problem("order_state", _missing_address_advice(draft))
     draft.change_address(ship_to)
+    _require_new_label(draft)
 
 
 def _erasure_deadline_passed(draft: Draft) -> bool:

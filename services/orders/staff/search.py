@@ -42,6 +42,7 @@ from services.orders.records.orders import (
 from services.orders.records.restores import read_restore
 from services.orders.rules.bodies import build_order_body
 from services.orders.staff.index import OrderIndex, Snapshot
+from services.orders.staff.shipping_export import export_status
 from services.shared.api.paging import Page, PageQuery, encode_cursor, key_after_cursor, parse_time_parameter
 from services.shared.auth.tokens import Caller
 from services.shared.problems import Problem, parameter_problem
@@ -234,7 +235,13 @@ class OrderSearch:
         if customers or query.q is not None:
             await self._audit.record_view(staff, *customers)
         order_bodies = [
-            ListedOrderBody(build_order_body(order), contacts.get(order.id), order.attention_codes, order.version)
+            ListedOrderBody(
+                build_order_body(order),
+                contacts.get(order.id),
+                order.attention_codes,
+                order.version,
+                export_status(order),
+            )
             for order in page.data
         ]
         counts = index.counts()

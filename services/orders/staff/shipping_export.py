@@ -8,9 +8,10 @@ from typing import Final
 
 import kvstore
 from services.contracts.currencies import format_decimal
-from services.contracts.orders import LineItem
+from services.contracts.orders import ExportStatus, LineItem
 from services.orders.order.contacts import read_contacts
 from services.orders.records.damage import decode_intact
+from services.orders.records.orders import Order
 from services.orders.records.products import decode_item, item_key
 from services.orders.records.restores import Restore
 from services.orders.rules import withdrawal_rules
@@ -58,16 +59,31 @@ async def parcel_rows(store: kvstore.Client, orders: Sequence[FullOrder], restor
     return rows
 
 
-def exportable_lines(full_order: FullOrder, at_ms: int, restore: Restore) -> list[LineItem]:
-    """Return the units to export. Unconfirmed withdrawals are ignored, because anyone can submit one."""
-    if full_order.order.quote.is_pickup or set(full_order.order.attention_codes) - {
-        withdrawal_rules.PENDING_WITHDRAWAL
-    }:
-        return []
+def export_status(order: Order) -> ExportStatus | None:
+    """Return whether the order's next parcel has been exported, or None if the export excludes the order."""
+    if _is_excluded(order):
+        return None
+    if not order.may_have_left:
+        return ExportStatus.NEW
+    if order.is_exported:
+        return ExportStatus.EXPORTED
+    return ExportStatus.UNKNOWN if order.is_exported is None or order.is_handover_unknown else ExportStatus.NEW
+
+
+def _is_excluded(order: Order) -> bool:
+    # Unconfirmed withdrawals are ignored, because anyone can submit one.
+    if order.quote.is_pickup or set(order.attention_codes) - {withdrawal_rules.PENDING_WITHDRAWAL}:
+        return True
+    goods = [line for line in order.lines if line.needs_shipping]
     # The cash collected for an earlier parcel is not recorded, so the amount due for this one is unknown.
-    if full_order.order.is_due_on_delivery and any(
-        line.shipped and line.needs_shipping for line in full_order.order.lines
-    ):
+    if order.is_due_on_delivery and any(line.shipped for line in goods):
+        return True
+    return not any(line.open for line in goods)
+
+
+def exportable_lines(full_order: FullOrder, at_ms: int, restore: Restore) -> list[LineItem]:
+    """Return the units to export."""
+    if _is_excluded(full_order.order):
         return []
     shippable_skus = {line.sku for line in full_order.order.lines if line.needs_shipping}
     return [line for line in lines_to_pack(full_order, at_ms, restore) if line.sku in shippable_skus]

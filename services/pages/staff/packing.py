@@ -6,13 +6,14 @@ from typing import Final
 
 from aiohttp import web
 from markupsafe import Markup
+from msgspec.structs import replace
 
-from services.contracts.orders import SLIPS_MAX, OrderListBody, PackingSlipBody
-from services.contracts.shipping import EXPORT_ORDERS_MAX, NEXT_CURSOR_HEADER
+from services.contracts.orders import SLIPS_MAX, ListedOrderBody, OrderListBody, PackingSlipBody
+from services.contracts.shipping import EXPORT_SELECTION_MAX
 from services.contracts.shop import RestoreBody
 from services.pages.presentation.wording import N_
 from services.pages.serving.rendering import View
-from services.pages.serving.routing import Access, Page
+from services.pages.serving.routing import Access, Page, is_deliberate
 from services.pages.staff.bulk_shipping import FILE_BYTES_MAX, Parcel, read_parcels, ship_parcels
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.localization import Reader
@@ -22,20 +23,48 @@ from services.shared.store.ids import parse_order_number
 _ORDERS_PER_PAGE: Final = 25
 
 
+async def _orders_to_ship(visit: Visit, limit: int, after: str) -> OrderListBody:
+    return await visit.orders.get(
+        "/v1/staff-orders", OrderListBody, waits_for="shipment", oldest_first="true", limit=limit, starting_after=after
+    )
+
+
 async def show_packing(visit: Visit) -> View:
-    after = visit.parameter("starting_after")
-    page = await visit.orders.get(
-        "/v1/staff-orders", OrderListBody, waits_for="shipment", oldest_first="true", limit=_ORDERS_PER_PAGE,
-        starting_after=after,
-    )  # fmt: skip
+    page = await _orders_to_ship(visit, _ORDERS_PER_PAGE, visit.parameter("starting_after"))
     restore = await visit.orders.get("/v1/restore", RestoreBody)
-    return View("staff/packing.html", page=page, restore=restore, export_max=EXPORT_ORDERS_MAX)
+    return View("staff/packing.html", page=page, restore=restore)
+
+
+async def _orders_to_export(visit: Visit) -> OrderListBody:
+    entries: list[ListedOrderBody] = []
+    after = visit.parameter("starting_after")
+    for _ in range(EXPORT_SELECTION_MAX // SLIPS_MAX):
+        page = await _orders_to_ship(visit, SLIPS_MAX, after)
+        entries += [entry for entry in page.data if entry.export_status and entry.contact]
+        if page.next_cursor is None:
+            break
+        after = page.next_cursor
+    return replace(page, data=entries)
+
+
+async def show_export(visit: Visit) -> View:
+    """List the orders to export. The packing list's checkboxes also ship orders, so they cannot be preselected."""
+    return View("staff/shipping_export.html", page=await _orders_to_export(visit))
 
 
 async def export(visit: Visit) -> web.Response:
-    reply = await visit.orders.send("GET", "/v1/shipping-export", is_large=True)
-    name = "oldest-orders-to-ship" if NEXT_CURSOR_HEADER in reply.headers else "orders-to-ship"
-    headers = {"Content-Disposition": f'attachment; filename="{name}-{visit.reader.now():%Y-%m-%d}.csv"'}
+    """Download the selected orders. Each checkbox's value is the export status that staff saw.
+
+    The page stays open after a download, so its selection may include orders that have since been exported.
+    """
+    ids = visit.selected_values("order")
+    if not ids:
+        raise Refusal("nothing_selected")
+    statuses = {str(entry.order.id): entry.export_status for entry in (await _orders_to_export(visit)).data}
+    if any(statuses.get(order_id) != visit.text(f"order:{order_id}") for order_id in ids):
+        raise Refusal("export_changed", 409)
+    reply = await visit.orders.send("GET", "/v1/shipping-export", parameters={"orders": ",".join(ids)}, is_large=True)
+    headers = {"Content-Disposition": f'attachment; filename="orders-to-ship-{visit.reader.now():%Y-%m-%d-%H%M}.csv"'}
     return web.Response(body=reply.body, content_type="text/csv", charset="utf-8", headers=headers)
 
 
@@ -64,9 +93,12 @@ async def process_selection(visit: Visit) -> web.Response | str:
 
 
 async def show_slips(visit: Visit) -> View:
+    if not is_deliberate(visit):  # fetching the slips records the handover
+        return View("staff/open_slips.html", url=str(visit.request.rel_url))
+    shipment = visit.parameter("shipment")
     ids = ",".join(visit.request.query.getall("order", [])[: SLIPS_MAX + 1])
     try:
-        slips = await visit.orders.get("/v1/packing-slips", list[PackingSlipBody], orders=ids)
+        slips = await visit.orders.get("/v1/packing-slips", list[PackingSlipBody], orders=ids, shipment=shipment)
     except Refusal as refusal:
         if refusal.code != "invalid_parameter":
             raise
@@ -90,8 +122,9 @@ PAGES: Final = [
         "/staff/packing",
         show_packing,
         Access.STAFF,
-        {"ship": ship_order, "export": export, "import": import_tracking, "selected": process_selection},
+        {"ship": ship_order, "import": import_tracking, "selected": process_selection},
         upload_bytes_max=FILE_BYTES_MAX,
     ),
+    Page("/staff/packing/export", show_export, Access.STAFF, {"export": export}),
     Page("/staff/packing/slips", show_slips, Access.STAFF),
 ]

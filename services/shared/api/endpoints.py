@@ -89,6 +89,7 @@ class Endpoint(Struct, frozen=True, kw_only=True):
     """An endpoint declaration.
 
     - `scope`: API keys with this scope may call the endpoint as staff. If None, API keys confer no permissions.
+    - `extra_scope`: API keys need this scope in addition to `scope`.
     - `grants_access`: the request creates access that outlives the session, such as an API key. In case the session was
       stolen, the admin must have signed in recently. This applies to retries too, because the stored response may
       contain a secret. The rejection is not stored, so the same idempotency key works after signing in again.
@@ -107,6 +108,7 @@ class Endpoint(Struct, frozen=True, kw_only=True):
     handler: Handler
     access: Access = Access.ANYONE
     scope: Scope | None = None
+    extra_scope: Scope | None = None
     grants_access: bool = False
     reads_token: bool = True
     checks_token: bool = False
@@ -135,6 +137,14 @@ class Endpoint(Struct, frozen=True, kw_only=True):
         assert not self.creates or self.condition is not Condition.NONE, f"{path} must support `If-Match: *`"
         assert self.upload is None or self.access in _ALLOWED_ROLES, f"{path}: uploads must be restricted to staff"
         assert self.upload is None or not self.idempotent, f"{path}: uploads cannot be idempotent commands"
+
+    @property
+    def scopes(self) -> list[Scope]:
+        """The scopes that an API key needs. Empty if the endpoint accepts no keys."""
+        return [scope for scope in (self.scope, self.extra_scope) if scope is not None]
+
+    def accepts_key(self, key: Caller) -> bool:
+        return self.scope is not None and all(scope in key.scopes for scope in self.scopes)
 
     @property
     def creates(self) -> bool:
@@ -448,9 +458,10 @@ class Api:
         return None
 
     def _authorise(self, call: Call, endpoint: Endpoint) -> None:
-        if call._caller is not None and call._caller.api_key and endpoint.scope not in call._caller.scopes:
+        if call._caller is not None and call._caller.api_key and not endpoint.accepts_key(call._caller):
             if endpoint.access is not Access.ANYONE or endpoint.checks_token:
-                requirement = f"an API key with the scope {endpoint.scope}" if endpoint.scope else "a signed-in user"
+                scopes = " and ".join(f"the scope {scope}" for scope in endpoint.scopes)
+                requirement = f"an API key with {scopes}" if scopes else "a signed-in user"
                 raise Problem("forbidden", f"This endpoint requires {requirement}")
             call._caller = None  # treat the request as anonymous
         roles = _ALLOWED_ROLES.get(endpoint.access)

@@ -200,8 +200,9 @@ def _operation(bound: BoundEndpoint, api: Api, schemas: _Schemas) -> dict[str, A
     if endpoint.grants_access:
         access_note += f" The sign-in must be at most {RECENT_SIGN_IN_S} seconds old."
     if endpoint.scope is not None and api.accepts_api_keys:
-        operation["security"].append({"apiKey": [endpoint.scope.value]})
-        access_note = f"{access_note} Scope for API keys: `{endpoint.scope}`.".lstrip()
+        operation["security"].append({"apiKey": [scope.value for scope in endpoint.scopes]})
+        scopes = " and ".join(f"`{scope}`" for scope in endpoint.scopes)
+        access_note = f"{access_note} Scope for API keys: {scopes}.".lstrip()
     text = "\n\n".join(part for part in (" ".join(description.split()), access_note) if part)
     if text:
         operation["description"] = text

@@ -273,6 +273,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/orders/staff/test_api_keys.py::test_each_scope_allows_only_its_documented_operations",
         "services/orders/staff/test_api_keys.py::test_warehouse_example_can_ship_but_not_refund",
     ),
+    "writing-read": ("services/pages/staff/test_packing.py::test_reading_records_no_handover",),
     "revoked-api-key": (
         "services/orders/staff/test_api_keys.py::test_revocation_stops_in_flight_requests_in_another_process",
     ),

@@ -230,7 +230,7 @@ def test_staff_ship_20_orders_with_one_file(shop: RunningShop) -> None:
         journeys.place_order(guest)
     guest.wait_for_text("#state", "Confirmed")
 
-    page.goto("/staff/packing")
+    page.goto("/staff/packing/export")
     with page.expect_download() as download:
         page.get_by_role("button", name="Export addresses as CSV").click()
     exported = csv.DictReader(download.value.path().read_text("utf-8-sig").splitlines())

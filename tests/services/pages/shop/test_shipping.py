@@ -76,13 +76,13 @@ async def test_carrier_export_contains_only_shippable_orders(pages: Pages, monke
     order = await place_paid_order(express, name="=1+1", line1="Weg 1;@SUM(A1)", phone="+49 30 123456")
     assert order["quote"]["shipping_method"] == {"name": "Express", "days_min": 1, "days_max": 1}
     assert order["quote"]["shipping_surcharge"] == 800
-    staff = await (await pages.staff()).open("/staff/packing")
+    staff = await (await pages.staff()).open("/staff/packing/export")
     await staff.wait_for_text(order["number"])
     audit_count = (await pages.store.range(prefix=entries_prefix(Service.ORDERS), count_only=True)).count
     (row,) = csv.DictReader(io.StringIO((await staff.submit("export")).html.removeprefix("\ufeff")))
     assert (row["order"], row["name"], row["line1"]) == (order["number"], "'=1+1", "Weg 1;'@SUM(A1)")
     assert (row["phone"][:4], row["shipping_method"]) == ("0049", "Express")
-    assert (await pages.store.range(prefix=entries_prefix(Service.ORDERS), count_only=True)).count == audit_count + 1
+    assert (await pages.store.range(prefix=entries_prefix(Service.ORDERS), count_only=True)).count == audit_count + 2
     assert (await paid_shop.shop.orders.get("/v1/shipping-export", headers=paid_shop.buyer.headers)).status == 403
 
     monkeypatch.setattr("services.orders.api.staff.SLIPS_MAX", 1)
@@ -109,7 +109,7 @@ async def test_carrier_export_contains_only_shippable_orders(pages: Pages, monke
     order = await paid_shop.wait_for_order(
         await paid_shop.post_ok(paid_shop.buyer, "/v1/orders", body), state="confirmed"
     )
-    await (await staff.open("/staff/packing")).wait_for_text(order["number"])
+    await (await staff.open("/staff/packing/export")).wait_for_text(order["number"])
     assert '"29.90","EUR"' in (await staff.submit("export")).html
     await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{order['id']}/shipments", {"lines": lines})
     response = await paid_shop.shop.orders.get("/v1/shipping-export", headers=paid_shop.staff.headers)

@@ -1,10 +1,19 @@
 from __future__ import annotations
 
+import pytest
+
+from services.admin.audit.run import audit
+from services.orders.migrations import MIGRATIONS
+from services.orders.records.orders import order_key
+from services.orders.records.releases import RELEASE_3_2
 from services.orders.records.restores import RESTORE_KEY, LostInterval, Restore
-from services.shared.auth.tokens import Role
+from services.shared.auth.tokens import Role, Scope
+from services.shared.store import migrations
 from services.shared.store.ids import now_ms
 from services.shared.store.records import encode
+from tests.services.orders.staff.test_api_keys import new_key
 from tests.services.pages.conftest import Pages
+from tests.services.pages.visitor import Visitor
 from tests.support.shop.paid_shop import ADDRESS
 
 
@@ -62,3 +71,98 @@ async def test_admin_reviews_unshipped_orders_after_restore(pages: Pages) -> Non
     assert admin.text("#to-pack a") == unshipped["number"]
     await (await admin.open(f"/staff/orders/{uncertain['id']}")).submit("release")
     assert "ship" in admin.forms()
+
+
+async def preselected_ids(staff: Visitor) -> list[int]:
+    fields = (await staff.open("/staff/packing/export")).fields("export")
+    return [int(name.removeprefix("order:")) for name in fields if name.startswith("order:")]
+
+
+async def test_export_preselects_orders_that_need_a_label(pages: Pages) -> None:
+    paid_shop, staff = pages.paid_shop, await pages.staff()
+    first, second = [await paid_shop.place_paid_order({"cup": 2}, ship_to=ADDRESS) for _ in range(2)]
+    await (await staff.open("/staff/packing")).wait_for_text(second["number"])
+    await staff.follow_link("#slips")
+    assert await preselected_ids(staff) == [first["id"], second["id"]]
+    stale_form = staff.fields("export")
+    await staff.submit("export", {f"order:{second['id']}": None})
+    assert [order["number"] in staff.html for order in (first, second)] == [True, False]
+
+    assert (await staff.request("POST", staff.url, data=stale_form)).status == 409
+    assert "Exported" in staff.text(f"#order-{first['id']}")
+    await staff.submit("export")
+    assert [order["number"] in staff.html for order in (first, second)] == [False, True]
+    await (await staff.open("/staff/packing")).follow_link("#slips")
+    assert await preselected_ids(staff) == []
+    await (await staff.follow_link("#export a", "Select all")).submit("export")
+    assert first["number"] in staff.html
+
+    one_cup = {"lines": [{"sku": "cup", "quantity": 1}]}
+    await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{first['id']}/shipments", one_cup)
+    await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{second['id']}/ship-to", {**ADDRESS, "name": "Neighbour"})
+    assert await preselected_ids(staff) == [first["id"], second["id"]]
+    await paid_shop.stop_workers()
+    assert (await audit(pages.store)).violations == []
+
+
+async def test_export_during_an_upgrade_is_not_repeated(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(migrations, "GATE_CACHE_S", 0.0)
+    RELEASE_3_2._cache.clear()
+    await pages.store.delete(RELEASE_3_2.approval_key)
+    await pages.store.put(MIGRATIONS.position_key, encode(migrations.Position(RELEASE_3_2.number - 1)))
+    staff = await pages.staff()
+    order = await pages.paid_shop.place_paid_order(ship_to=ADDRESS)
+    await (await staff.open("/staff/packing/export")).wait_for_text(order["number"])
+    assert order["number"] in (await staff.submit("export")).html
+    record = await pages.store.get(order_key(order["id"]))
+    assert record is not None
+    assert b"is_handed_over" in record.value
+    assert b"is_exported" not in record.value
+    assert await preselected_ids(staff) == []
+
+    await pages.store.put(MIGRATIONS.position_key, encode(migrations.Position(RELEASE_3_2.number)))
+    await staff.open(f"/staff/packing/slips?order={order['id']}")
+    assert await preselected_ids(staff) == []
+    assert "May have been exported" in staff.text()
+
+
+async def test_replacement_has_its_own_slip_and_collects_no_cash(pages: Pages) -> None:
+    paid_shop, staff = pages.paid_shop, await pages.staff()
+    body = {"lines": [{"sku": "cup", "quantity": 3}], "ship_to": ADDRESS, "payment": {"provider": "cash_on_delivery"}}
+    order = await paid_shop.post_ok(paid_shop.buyer, "/v1/orders", body)
+    await paid_shop.wait_for_order(order, state="confirmed")
+    path = f"/v1/orders/{order['id']}"
+    one_cup = {"lines": [{"sku": "cup", "quantity": 1}]}
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments", one_cup)
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments/1/deliver")
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/replacements", one_cup)
+    await (await staff.open(f"/staff/orders/{order['id']}")).follow_link("#shipment-2 a", "Packing slip")
+    assert staff.text("tbody .number") == "1"
+    assert "Free replacement" in staff.text()
+    assert "already shipped" not in staff.text()
+    assert "€" not in staff.text()
+    assert not (await paid_shop.get(path, paid_shop.buyer))["is_handed_over"]
+
+
+async def test_reading_records_no_handover(pages: Pages) -> None:
+    paid_shop, staff = pages.paid_shop, await pages.staff()
+    shop = paid_shop.shop
+    order = await paid_shop.place_paid_order(ship_to=ADDRESS)
+    await (await staff.open("/staff/packing")).wait_for_text(order["number"])
+    read_only_key = await new_key(shop, await shop.admin(), Scope.READ_ORDERS)
+    for path in (f"/v1/packing-slips?orders={order['id']}", "/v1/shipping-export"):
+        assert (await shop.orders.get(path, headers=read_only_key.headers)).status == 403
+        assert (await shop.orders.head(path, headers=paid_shop.staff.headers)).status == 200
+    url = staff.url.with_path("/staff/packing/slips").with_query(order=order["id"])
+    await staff.request("HEAD", url)
+    for headers in (
+        {"Sec-Fetch-Site": "cross-site"},
+        {"Sec-Fetch-Site": "same-site"},
+        {"Sec-Fetch-Site": "none", "Sec-Purpose": "prefetch"},
+        {"Referer": f"{url.origin()}.evil.example/"},
+    ):
+        assert (await staff.request("GET", url, headers=headers)).text("#open-slips"), staff.text()
+    assert not (await paid_shop.get(f"/v1/orders/{order['id']}", paid_shop.buyer))["is_handed_over"]
+
+    assert order["number"] in (await staff.follow_link("#open-slips")).text(".sheet")
+    assert (await paid_shop.get(f"/v1/orders/{order['id']}", paid_shop.buyer))["is_handed_over"]
