@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+import msgspec
 from aiohttp import web
 from markupsafe import Markup
 from msgspec.structs import replace
@@ -14,7 +15,8 @@ from services.contracts.shop import RestoreBody
 from services.pages.presentation.wording import N_
 from services.pages.serving.rendering import View
 from services.pages.serving.routing import Access, Page, is_deliberate
-from services.pages.staff.bulk_shipping import FILE_BYTES_MAX, Parcel, read_parcels, ship_parcels
+from services.pages.staff.bulk_shipping import Parcel, group_by_order, ship_orders
+from services.pages.staff.tracking_file import FILE_BYTES_MAX, TrackingFile
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.localization import Reader
 from services.pages.visitor.visit import Visit
@@ -78,17 +80,44 @@ async def ship_order(visit: Visit) -> None:
 
 
 async def import_tracking(visit: Visit) -> web.Response:
-    return await ship_parcels(visit, read_parcels(b"".join(visit.uploads[:1]), visit.text("carrier")))
+    """Ship the orders in an uploaded file, or ask for its columns if they are not recognised."""
+    file = TrackingFile(b"".join(visit.uploads[:1]))
+    carrier = visit.text("carrier")
+    if file.tracking_column is None or (file.may_hide_carrier and not carrier):
+        return View("staff/tracking_columns.html", file=file).response(visit)
+    return await ship_orders(visit, group_by_order(file.labels(file.tracking_column, file.carrier_column, carrier)))
+
+
+async def import_chosen_columns(visit: Visit) -> web.Response:
+    file = TrackingFile.from_field(visit.text("content"))
+    columns = {str(column): column for column in range(len(file.titles))}
+    tracking_column = columns.get(visit.text("tracking_column"))
+    carrier_column = columns.get(visit.text("carrier_column"))
+    if tracking_column is None or tracking_column == carrier_column:
+        return View("staff/tracking_columns.html", file=file).response(visit)
+    return await ship_orders(visit, group_by_order(file.labels(tracking_column, carrier_column, visit.text("carrier"))))
+
+
+async def ship_chosen_labels(visit: Visit) -> web.Response:
+    """Ship the parcels that staff chose in an import's report."""
+    choices = [value for name, value in visit.form.items() if name.startswith("parcel:") and value]
+    if not choices:
+        raise Refusal("nothing_selected")
+    try:
+        parcels = [msgspec.json.decode(choice, type=Parcel) for choice in choices]
+    except msgspec.DecodeError:
+        raise Refusal("malformed_request", 400) from None
+    return await ship_orders(visit, parcels)
 
 
 async def process_selection(visit: Visit) -> web.Response | str:
     """Ship the selected orders, or show their packing slips. Each checkbox's value is its order's version."""
     ids = {name: parse_order_number(name.removeprefix("order:")) for name in visit.form if name.startswith("order:")}
-    parcels = [Parcel("", order_id, version=visit.header_value(name)) for name, order_id in ids.items() if order_id]
+    parcels = [Parcel(order_id, visit.header_value(name)) for name, order_id in ids.items() if order_id]
     if not parcels:
         raise Refusal("nothing_selected")
     if visit.text("then") == "ship":
-        return await ship_parcels(visit, parcels)
+        return await ship_orders(visit, parcels)
     return "/staff/packing/slips?" + "&".join(f"order={parcel.order_id}" for parcel in parcels)
 
 
@@ -122,7 +151,13 @@ PAGES: Final = [
         "/staff/packing",
         show_packing,
         Access.STAFF,
-        {"ship": ship_order, "import": import_tracking, "selected": process_selection},
+        {
+            "ship": ship_order,
+            "import": import_tracking,
+            "columns": import_chosen_columns,
+            "labels": ship_chosen_labels,
+            "selected": process_selection,
+        },
         upload_bytes_max=FILE_BYTES_MAX,
     ),
     Page("/staff/packing/export", show_export, Access.STAFF, {"export": export}),

@@ -6,7 +6,7 @@ import aiohttp
 import pytest
 
 from services.pages.staff import bulk_shipping
-from services.pages.staff.bulk_shipping import read_parcels
+from services.pages.staff.tracking_file import TrackingFile
 from services.pages.visitor.backend import Refusal
 from services.shared.store.ids import order_number
 from tests.services.pages.conftest import Pages
@@ -21,32 +21,93 @@ from tests.support.shop.paid_shop import ADDRESS
         ('sep=;\nReference;Tracking #\n{};="0034"', "utf-8-sig"),
         ("Return Tracking Number\tPackage Tracking Number\tRef\n9\t'0034\t{}", "utf-16"),
         ("备注,快递单号\n订单{},0034\t", "gbk"),
+        ('Labels,,\nRef,Address,Tracking\n{},"Street 1\nTown",0034', "utf-8"),
     ],
 )
 def test_carrier_and_spreadsheet_formats_are_parsed(text: str, encoding: str) -> None:
-    [parcel] = read_parcels(text.format(order_number(7)).encode(encoding), "DHL")
+    file = TrackingFile(text.format(order_number(7)).encode(encoding))
+    assert file.tracking_column is not None
+    [parcel] = file.labels(file.tracking_column, file.carrier_column, "DHL")
     assert (parcel.order_id, parcel.carrier, parcel.tracking) == (7, "DHL", "0034")
 
 
 def test_unusable_files_are_rejected() -> None:
-    for content in (b"", b"PK\3\4\0\xff", b"order\n1", b'tracking\n"1', b"tracking" + b"\n1" * 1001):
+    for content in (
+        b"",
+        b"PK\3\4\0\xff",
+        b"order\n1",
+        b'tracking\n"1',
+        b"tracking" + f"\n{order_number(7)}".encode() * 1001,
+    ):
         with pytest.raises(Refusal, match="invalid_tracking_file"):
-            read_parcels(content, "")
+            TrackingFile(content)
 
 
-async def upload(staff: Visitor, rows: list[str]) -> list[str]:
+@pytest.mark.parametrize("encoding", ["gbk", "utf-8"])
+@pytest.mark.parametrize("carrier", ["韵达快递", "圆通", "中通", "申通", "顺丰", "极兔", "京东", "德邦", "邮政EMS"])
+def test_chinese_carrier_is_decoded_under_english_headers(carrier: str, encoding: str) -> None:
+    file = TrackingFile(f"order,tracking,carrier\n{order_number(7)},1,{carrier}".encode(encoding))
+    assert file.labels(1, 2, "")[0].carrier == carrier
+
+
+@pytest.mark.parametrize("later_name", ["Cy", '"Cy, Jr."'])
+@pytest.mark.parametrize("name", ['"Bo', "Bo, Jr.", '"Bo""'])
+def test_stray_character_affects_only_its_row(name: str, later_name: str) -> None:
+    rows = [f"{order_number(index)},{cell},T{index}" for index, cell in enumerate(["Al", name, later_name], 1)]
+    labels = TrackingFile("\n".join(["order,name,tracking", *rows]).encode()).labels(2, None, "")
+    assert [(label.order_id, label.tracking) for label in labels] == [(1, "T1"), (2, ""), (3, "T3")]
+
+
+async def upload(staff: Visitor, rows: list[str], header: str = "order,tracking") -> list[str]:
     """Import the rows, and return the report's entries."""
     form = aiohttp.FormData((await staff.open("/staff/packing")).fields("import"))
-    form.add_field("file", "\n".join(["order,tracking", *rows]).encode(), filename="parcels.csv")
+    form.add_field("file", "\n".join([header, *rows]).encode(), filename="parcels.csv")
     await staff.request("POST", staff.url, data=form)
     assert staff.status == 200, staff.text()
     return [entry.get_text() for entry in staff.page.select("#skipped li")]
 
 
+async def test_staff_choose_among_labels_and_a_file_never_ships_twice(pages: Pages) -> None:
+    paid_shop, staff = pages.paid_shop, await pages.staff()
+    order = await paid_shop.place_paid_order(ship_to=ADDRESS)
+    path = f"/v1/orders/{order['id']}"
+    rows = [f"{order['number']},{tracking}" for tracking in ("VOID", "USED")]
+
+    async def choose_last_label() -> None:
+        choice = staff.page.select("#skipped [type=radio]")[-1]
+        fields = staff.fields("labels", {str(choice["name"]): choice["value"]})
+        for expected in ("1 of 1", "0 of 1"):
+            assert expected in (await staff.request("POST", staff.url, data=fields)).text("#shipped")
+
+    assert "several labels" in (await upload(staff, rows))[0]
+    await choose_last_label()
+    assert "Edit tracking" in (await upload(staff, rows))[0]
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments/1/tracking", {"tracking": "EDITED"})
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments/1/lose", {"reason": "lost"})
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/hand-over")
+    for file in (rows, rows[1:], [f"{order['number']},NEW"]):
+        assert "already has a shipment" in (await upload(staff, file))[0]
+    await choose_last_label()
+    shipments = (await paid_shop.get(f"{path}/overview", paid_shop.staff))["shipments"]
+    assert [shipment["tracking"] for shipment in shipments] == ["EDITED", "NEW"]
+
+
+async def test_staff_choose_unrecognised_columns(pages: Pages) -> None:
+    staff = await pages.staff()
+    for header in ("ref,tracking,carrier_name", "订单,面单,物流公司", "ref,master tracking,tracking", ""):
+        order = await pages.paid_shop.place_paid_order({"cup": 1}, ship_to=ADDRESS)
+        await upload(staff, [f"{order['number']},0034,韵达"], header)
+        await staff.submit("columns", {"tracking_column": 2, "carrier_column": 2})
+        await staff.submit("columns", {"tracking_column": 1})
+        assert "韵达 · 0034" in (await staff.open(f"/staff/orders/{order['id']}")).text("#shipment-1")
+
+
 @pytest.mark.slow
 async def test_bad_rows_are_reported_and_nothing_ships_twice(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
     paid_shop, staff = pages.paid_shop, await pages.staff()
-    late, held, partial, racing = [await paid_shop.place_paid_order({"cup": 2}, ship_to=ADDRESS) for _ in range(4)]
+    late, held, partial, overlong, racing = [
+        await paid_shop.place_paid_order({"cup": 2}, ship_to=ADDRESS) for _ in range(5)
+    ]
     await (await staff.open("/staff/packing")).wait_for_text(racing["number"])
     export, cancellation = await asyncio.gather(
         paid_shop.shop.orders.get("/v1/shipping-export", headers=paid_shop.staff.headers),
@@ -60,10 +121,10 @@ async def test_bad_rows_are_reported_and_nothing_ships_twice(pages: Pages, monke
         paid_shop.staff, f"/v1/orders/{partial['id']}/shipments", {"lines": [{"sku": "cup", "quantity": 1}]}
     )
     reasons = {
-        f"{late['number']},3.40434E+17": "invalid",
+        f"{racing['number']},3.40434E+17": "invalid",
         f"{order_number(7)},A": "invalid",
         f"{held['number']},B": "on hold",
-        f"{held['number']},{'B' * 999}": "invalid",
+        f"{overlong['number']},{'B' * 999}": "invalid",
         f"{partial['number']},C": "already has a shipment",
     }
     rows = [*reasons, f"{late['number']},D"]

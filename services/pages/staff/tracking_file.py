@@ -1,0 +1,151 @@
+"""Reads a carrier's CSV file of tracking numbers.
+
+Order numbers are recognised in any column by their check digit. The other columns are recognised by their headers, or
+else chosen by staff.
+"""
+
+from __future__ import annotations
+
+import base64
+import io
+import re
+import zlib
+from contextlib import closing
+from itertools import islice, takewhile
+from typing import Final, NamedTuple
+
+from services.contracts.shipping import EXPORT_ORDERS_MAX
+from services.pages.visitor.backend import Refusal
+from services.shared.problems import Problem
+from services.shared.spreadsheets import detect_encoding, read_rows
+from services.shared.store.ids import parse_order_number
+
+FILE_BYTES_MAX: Final = 2**20  # 1 KB for each row of the largest export
+_ROWS_MAX: Final = EXPORT_ORDERS_MAX + 1  # including the header
+_ORDER_NUMBER: Final = r"(?i)(?<![0-9a-z])[0-9a-z]{4}-[0-9a-z]{4}-[0-9a-z]{4}(?![0-9a-z])"
+_TRACKING_COLUMN: Final = (
+    r"(package|master)?tracking(number|no|nr|code|id)?|(parcel|waybill)(number|no)"
+    r"|(sendungs|paket|tracking)(nummer|nr)|(运|快递|物流)单号"
+)
+_CARRIER_COLUMN: Final = r"carrier|trackingcompany|versanddienstleister|快递公司"
+_DAMAGED_CELL: Final = r'\A[\d.,]+E\+\d+\Z|[\ufffd"\r\n]'  # Excel rounds long numbers, as in 3.4E+17
+
+
+class Label(NamedTuple):
+    """A shipping label in the file. `tracking` is empty if the row is unusable."""
+
+    row: int
+    order_id: int | None
+    carrier: str = ""
+    tracking: str = ""
+
+
+class _Row(NamedTuple):
+    number: int
+    cells: list[str]
+
+    @property
+    def order_ids(self) -> set[int]:
+        return _order_ids(" ".join(self.cells))
+
+    @property
+    def has_swallowed_rows(self) -> bool:
+        """Whether a quoted cell spans the lines of several labels, rather than those of an address."""
+        lines = " ".join(self.cells).splitlines()
+        spans_order = any(len(cell.splitlines()) > 1 and _order_ids(cell) for cell in self.cells)
+        return spans_order and sum(bool(_order_ids(line)) for line in lines) > 1
+
+    def cell(self, column: int | None) -> str:
+        return self.cells[column].strip(" \t\r\n='\"") if column is not None and column < len(self.cells) else ""
+
+
+class TrackingFile:
+    """A parsed file. Raises `Refusal` with the code `invalid_tracking_file`.
+
+    `tracking_column` and `carrier_column` are indexes, or None unless exactly one header matches.
+    """
+
+    def __init__(self, content: bytes) -> None:
+        self._content = content
+        rows = _read(content, is_multiline=True)
+        preamble = list(takewhile(lambda row: not row.order_ids, rows))
+        if len(preamble) == len(rows) or len(rows) > _ROWS_MAX:
+            raise Refusal("invalid_tracking_file")
+        # A title may precede the header, and some files have no header.
+        blank_header = _Row(0, [""] * len(rows[0].cells))
+        header = max(preamble, key=lambda row: sum(map(bool, row.cells)), default=blank_header)
+        self.titles = header.cells
+        self._rows = [row for row in rows if row.number > header.number]
+        self.tracking_column = self._find_column(_TRACKING_COLUMN)
+        self.carrier_column = self._find_column(_CARRIER_COLUMN)
+
+    def to_field(self) -> str:
+        """Encode the file for a hidden field, because a browser cannot resubmit an upload from another page."""
+        return base64.urlsafe_b64encode(zlib.compress(self._content)).decode()
+
+    @classmethod
+    def from_field(cls, value: str) -> TrackingFile:
+        decompressor = zlib.decompressobj()
+        try:
+            content = decompressor.decompress(base64.urlsafe_b64decode(value), FILE_BYTES_MAX + 1)
+        except (ValueError, zlib.error):
+            raise Refusal("invalid_tracking_file") from None
+        if not decompressor.eof:
+            raise Refusal("invalid_tracking_file")
+        return cls(content)
+
+    @property
+    def may_hide_carrier(self) -> bool:
+        """Whether no carrier column is recognised, although there is more than the order and the tracking number."""
+        return self.carrier_column is None and len(self.titles) > 2
+
+    @property
+    def column_options(self) -> list[tuple[str, str]]:
+        """Each column's index, and its title with an example from the fullest row."""
+        row = max(self._rows, key=lambda row: sum(map(bool, row.cells)))
+        return [(str(column), f"{title or column + 1}: {row.cell(column)}") for column, title in enumerate(self.titles)]
+
+    def labels(self, tracking_column: int, carrier_column: int | None, default_carrier: str) -> list[Label]:
+        """Return a label for each row. A row that names several orders gives each an unusable one."""
+        labels = []
+        for row in self._rows:
+            ids = sorted(row.order_ids)
+            tracking = row.cell(tracking_column)
+            carrier = row.cell(carrier_column) or default_carrier
+            is_damaged = self._is_misaligned(row) or any(re.search(_DAMAGED_CELL, cell) for cell in (tracking, carrier))
+            if len(ids) == 1 and not is_damaged and not _order_ids(tracking):
+                labels.append(Label(row.number, ids[0], carrier, tracking))
+            else:
+                labels += [Label(row.number, order_id) for order_id in ids] or [Label(row.number, None)]
+        return labels
+
+    def _is_misaligned(self, row: _Row) -> bool:
+        """Return whether a stray separator or quotation mark may have moved cells to other columns."""
+        width = len(self.titles)
+        return any(row.cells[width:]) or (len(row.cells) < width and '"' in "".join(row.cells))
+
+    def _find_column(self, pattern: str) -> int | None:
+        names = [re.sub(r"[\W_]", "", title).casefold() for title in self.titles]
+        matches = [column for column, name in enumerate(names) if re.fullmatch(pattern, name)]
+        return matches[0] if len(matches) == 1 else None
+
+
+def _order_ids(text: str) -> set[int]:
+    return {order_id for number in re.findall(_ORDER_NUMBER, text) if (order_id := parse_order_number(number))}
+
+
+def _read(content: bytes, *, is_multiline: bool) -> list[_Row]:
+    """Return up to `_ROWS_MAX + 1` non-empty rows. After a stray quotation mark, reread the file line by line."""
+    file = io.BytesIO(content)
+    rows = []
+    try:
+        with closing(read_rows(file, detect_encoding(file), is_multiline=is_multiline)) as reader:
+            numbered = ((number, cells) for number, cells in enumerate(reader, 1) if cells is None or any(cells))
+            for number, cells in islice(numbered, _ROWS_MAX + 1):
+                row = _Row(number, cells or [])
+                if is_multiline and (cells is None or row.has_swallowed_rows):
+                    return _read(content, is_multiline=False)
+                rows.append(row)
+    except Problem as problem:
+        raise Refusal("invalid_tracking_file") from problem
+    return rows
