@@ -117,7 +117,7 @@ PROBLEMS: dict[str, ProblemKind] = {
     "too_many_declines": ProblemKind(429, "Too many cards were declined", retryable=True),
     "email_not_verified": ProblemKind(403, "This payment method requires a verified email"),
     "payment_needs_account": ProblemKind(403, "This payment method requires an account"),
-    "refund_amount_required": ProblemKind(409, "An earlier refund may cover these units"),
+    "refund_amount_required": ProblemKind(409, "An earlier refund or replacement may cover these units"),
     "refund_outstanding": ProblemKind(409, "An earlier refund for this order is still outstanding"),
     "too_many_pages": ProblemKind(409, "The shop has too many pages"),
     "too_many_refunds": ProblemKind(409, "The order has too many refunds"),

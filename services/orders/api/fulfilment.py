@@ -109,7 +109,7 @@ class ReceiptInput(RequestBody, frozen=True):
     - `received`: the units that have just arrived, by default all that are expected. The rest can be received later.
     - `restocked`: the received units that can be resold. The rest are scrapped.
     - `refund_amount`: defaults to the price of the units, and may be 0. Required if staff have already issued a refund
-      for these products.
+      or a replacement for these products, or if shipping would be refunded while the customer may hold a replacement.
     - `to_credit`: refund as store credit.
     """
 
@@ -194,7 +194,8 @@ class FulfilmentEndpoints:
     async def send_replacement(self, call: Call, id: Id, body: ReplacementInput) -> Response:
         """Send a free replacement for delivered units
 
-        The units are taken from the stock on hand. The order's lines, amounts and invoice are unchanged.
+        The units are taken from the stock on hand. The order's lines, amounts and invoice are unchanged. Units that
+        were refunded in full cannot be replaced.
         """
         restore = await read_restore(self._store)
 

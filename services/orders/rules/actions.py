@@ -29,7 +29,14 @@ from services.contracts.orders import (
 from services.contracts.states import OrderState
 from services.orders.providers.provider import Ability, Method
 from services.orders.records.restores import Restore
-from services.orders.rules import cancellation_rules, fulfilment_rules, payment_rules, refund_rules, staff_permissions
+from services.orders.rules import (
+    cancellation_rules,
+    fulfilment_rules,
+    payment_rules,
+    refund_rules,
+    replacements,
+    staff_permissions,
+)
 from services.orders.rules.bodies import build_order_body, payment_body, redact_part, withdrawal_body
 from services.orders.rules.draft import Draft, FullOrder
 from services.orders.rules.next_steps import pending_steps
@@ -87,7 +94,7 @@ def build_overview(
         withdrawals=[
             withdrawal_body(withdrawal, snapshot.order, is_staff=is_staff) for withdrawal in snapshot.order.withdrawals
         ],
-        withdrawable=withdrawable(snapshot.order),
+        withdrawable=withdrawable(snapshot),
     )
 
 
@@ -219,19 +226,20 @@ def _fulfilment_actions(dry_run: _DryRun) -> Iterator[ActionBody]:
     unshipped = tuple(LineItem(line.sku, line.open) for line in open_lines)
     if shippable_lines := _shippable_lines(dry_run):
         yield ActionBody(OrderAction.SHIP, lines=shippable_lines)
-    delivered = tuple(LineItem(line.sku, line.delivered) for line in lines if line.delivered)
+    replaceable = tuple(LineItem(sku, count) for sku, count in dry_run.grant_totals.replaceable_units().items())
     if (
-        delivered
+        replaceable
         and not dry_run.restore.is_open
-        and dry_run.allows(fulfilment_rules.send_replacement, delivered, "", "")
+        and dry_run.allows(fulfilment_rules.send_replacement, replaceable, "", "")
     ):
-        yield ActionBody(OrderAction.SEND_REPLACEMENT, lines=delivered)
+        yield ActionBody(OrderAction.SEND_REPLACEMENT, lines=replaceable)
     if dry_run.allows(fulfilment_rules.release):
         yield ActionBody(OrderAction.RELEASE)
     elif unshipped and not dry_run.snapshot.order.holds and dry_run.allows(fulfilment_rules.hold_manually):
         yield ActionBody(OrderAction.HOLD)
     if unshipped and dry_run.allows(cancellation_rules.cancel_lines, (LineItem(unshipped[0].sku, 1),), "", (), 0):
         needs_amount = dry_run.snapshot.has_lost_goods and any(map(dry_run.grant_totals.needs_decision, open_lines))
+        needs_amount |= replacements.is_shipping_in_doubt(dry_run.snapshot, dry_run.grant_totals, unshipped)
         shipping = dry_run.grant_totals.shipping_due() if needs_amount else 0
         missing = tuple(LineItem(line.sku, line.unheld) for line in open_lines if line.unheld)
         yield ActionBody(
@@ -258,6 +266,7 @@ def _shipment_and_return_actions(dry_run: _DryRun) -> Iterator[ActionBody]:
         if dry_run.allows(fulfilment_rules.receive_return, number, return_.awaited_lines[:1], (), 0, ""):
             totals, skus = dry_run.grant_totals, {item.sku for item in return_.awaited_lines}
             needs_amount = any(totals.needs_decision(line) for line in dry_run.snapshot.order.lines if line.sku in skus)
+            needs_amount |= replacements.return_needs_amount(dry_run.snapshot, totals, return_.awaited_lines)
             yield ActionBody(
                 OrderAction.RECEIVE_RETURN, number, return_.awaited_lines, 0, totals.shipping_due(), needs_amount
             )

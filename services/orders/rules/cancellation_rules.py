@@ -9,7 +9,7 @@ from services.contracts.orders import HoldReason, LineItem
 from services.contracts.prices import prorate_units
 from services.contracts.states import CAPTURED_STATES, OrderEvent, OrderState, PaymentState
 from services.orders.records.orders import StockHeld
-from services.orders.rules import payment_rules, refund_rules
+from services.orders.rules import payment_rules, refund_rules, replacements
 from services.orders.rules.draft import EXPIRY_JOB, PAYMENT_JOB, Draft, job_subject, settle
 from services.orders.rules.fulfilment_rules import resolve_lines
 from services.shared.problems import Problem
@@ -24,6 +24,8 @@ def cancel(draft: Draft, reason: str, written_off: tuple[LineItem, ...] = ()) ->
     is_unpaid = draft.order.is_due_on_delivery
     if any(line.shipped > (line.returned if is_unpaid else 0) for line in draft.order.lines):
         raise Problem("order_state", "Part of the order has shipped: cancel the remaining lines, or request a return")
+    if replacements.has_returned_replaced_goods(draft):
+        raise Problem("order_state", "A replacement was sent: staff must mark the order as paid, or write it off")
     _cancel_order(draft, reason, written_off)
 
 
@@ -33,7 +35,8 @@ def write_off(draft: Draft, reason: str) -> None:
     The customer keeps the delivered goods, and unshipped goods are restocked. Raises `Problem` `order_state`.
     """
     order = draft.order
-    if not order.is_due_on_delivery or all(line.delivered == line.returned for line in order.lines):
+    keeps_goods = any(line.delivered > line.returned for line in order.lines) or replacements.replaced_skus(draft)
+    if not (order.is_due_on_delivery and keeps_goods):
         raise Problem("order_state", "Only an unpaid cash-on-delivery order with delivered goods can be written off")
     if any(line.shipped > line.delivered or line.returning for line in order.lines):
         raise Problem("order_state", "Goods are still in transit: complete all shipments and returns first")
@@ -90,6 +93,8 @@ def cancel_lines(
     to_restock = resolve_lines(draft, restocked, lambda line: held.get(line.sku, 0), "can be restocked", "restocked")
     sellable = held if draft.order.is_unreserved else {line.sku: quantity for line, quantity in to_restock}
     totals = refund_rules.grant_totals(draft)
+    needs_decision = draft.before.has_lost_goods and any(totals.needs_decision(line) for line, _ in goods)
+    needs_decision |= replacements.is_shipping_in_doubt(draft, totals, items)
     for line, quantity in goods:
         unheld = quantity - held[line.sku]
         draft.take_from_stock(line.sku, held[line.sku])
@@ -112,7 +117,6 @@ def cancel_lines(
     draft.set(is_handed_over=draft.order.is_handed_over and any(line.open for line in draft.order.lines))
     draft.add_event("order.lines_cancelled", lines=[msgspec.to_builtins(item) for item in items], reason=reason)
     due = refund_rules.grant_totals(draft).due_since(totals)
-    needs_decision = draft.before.has_lost_goods and any(totals.needs_decision(line) for line, _ in goods)
     amount = refund_rules.resolve_refund_amount(draft, due, refund_amount, needs_decision=needs_decision)
     if amount > totals.ungranted or (amount and any(line.open for line in changed_lines)):
         refund_rules.check_grant(draft, amount)

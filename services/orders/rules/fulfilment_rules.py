@@ -20,6 +20,7 @@ from services.contracts.states import (
     ShipmentState,
 )
 from services.orders.records.orders import OrderLine, Return, Shipment, StockHeld
+from services.orders.rules import replacements
 from services.orders.rules.draft import Draft, settle
 from services.orders.rules.refund_rules import (
     add_grant,
@@ -41,6 +42,7 @@ OPEN_RETURNS_MAX: Final = 5
 # twice, and the largest return leaves only 90 KB free in its transaction.
 _DELIVERED_BYTES_MAX: Final = 32 * 1024
 PICKUP_WITHDRAWN: Final = "pickup_withdrawn"  # an attention code
+_REPLACEMENT_FAILED: Final = "replacement_failed"  # an attention code
 
 
 def resolve_lines(
@@ -144,7 +146,9 @@ def send_replacement(draft: Draft, items: tuple[LineItem, ...], carrier: str, tr
     if order.state not in (OrderState.CONFIRMED, OrderState.COMPLETED):
         raise Problem("order_state", f"An order that is {order.state} is not eligible for replacements")
     _check_dispatch(draft)
-    for line, quantity in resolve_lines(draft, items, lambda line: line.delivered, "were delivered"):
+    replaceable = grant_totals(draft).replaceable_units()
+    goods = resolve_lines(draft, items, lambda line: replaceable[line.sku], "were delivered and not refunded")
+    for line, quantity in goods:
         draft.take_replacement_stock(line.sku, quantity)
     number, state = order.shipments + 1, SHIPMENT.next(None, ShipmentEvent.SHIP)
     draft.set(shipments=number)
@@ -226,7 +230,9 @@ def deliver(draft: Draft, number: int) -> Shipment:
     """Mark a parcel as delivered, even if it was recorded as lost. Raises `Problem`: `not_found`, `order_state`."""
     before = draft.find(Shipment, number)
     shipment = draft.transition_part(before, ShipmentEvent.DELIVER, reason=before.reason if before.missing else "")
-    if before.state is ShipmentState.LOST:
+    if before.state is ShipmentState.LOST and shipment.replacements:
+        _recover_replacement(draft, shipment)
+    elif before.state is ShipmentState.LOST:
         _undo_loss(draft, shipment)
     arrived = _match_lines(draft, shipment.goods)
     draft.set_lines(replace(line, delivered=line.delivered + quantity) for line, quantity in arrived)
@@ -283,7 +289,7 @@ def _fail_shipment(draft: Draft, shipment: Shipment, event: ShipmentEvent) -> Sh
         detail = "This shipment was already delivered: refund missing items, or use a return for items sent back"
         raise Problem("order_state", detail)
     if shipment.replacements and shipment.state is ShipmentState.SHIPPED:  # staff get no other reminder
-        draft.flag_for_review("replacement_failed")
+        draft.flag_for_review(_REPLACEMENT_FAILED)
     return SHIPMENT.next(shipment.state, event)
 
 
@@ -318,6 +324,17 @@ def _undo_loss(draft: Draft, shipment: Shipment) -> None:
         shipped, missed = line.shipped + quantity, max(0, line.missed - quantity)
         changed_lines.append(replace(line, shipped=shipped, unheld=line.unheld - quantity, missed=missed))
     draft.set_lines(changed_lines)
+
+
+def _recover_replacement(draft: Draft, shipment: Shipment) -> None:
+    """Clear the reminder about a lost replacement. Raises `Problem` `order_state` if it was refunded instead."""
+    replaceable = grant_totals(draft).replaceable_units()
+    for item in shipment.replacements:
+        if item.quantity > replaceable[item.sku]:
+            detail = f"{item.sku} was refunded: if this parcel comes back, mark it as returned to sender"
+            raise Problem("order_state", detail)
+    if not any(parcel.replacements and parcel.has_failed for parcel in draft.shipments.values()):
+        draft.clear_flags(_REPLACEMENT_FAILED)
 
 
 def request_return(draft: Draft, items: tuple[LineItem, ...], reason: str) -> Return:
@@ -400,13 +417,16 @@ def receive_return(
         draft.restock(line.sku, quantity)
     _infer_deliveries(draft, received)
     before = grant_totals(draft)
-    _remove_from_return(draft, received, are_returned=True)
-    due, grant_number = grant_totals(draft).due_since(before), return_.grant_number
     needs_decision = any(before.needs_decision(line) for line, _ in _match_lines(draft, received))
+    needs_decision |= replacements.return_needs_amount(draft, before, received)
+    _remove_from_return(draft, received, are_returned=True)
+    due = grant_totals(draft).due_since(before, replacements.replaced_skus(draft))
+    grant_number = return_.grant_number
     if amount := resolve_refund_amount(draft, due, refund_amount, needs_decision=needs_decision):
         check_grant(draft, amount)
         grant = add_grant(draft, GrantOrigin.RETURN, amount, f"return {number}", due, return_number=number)
         grant_number = pay_new_grant(draft, grant.number, to_credit=to_credit).number
+    _flag_withdrawn_exchanges(draft)
     if state is return_.state:  # every parcel needs an event, even without a state change
         draft.add_event(f"return.{state}", number=number)
     return draft.put(
@@ -417,6 +437,14 @@ def receive_return(
         restocked=merge_lines(return_.restocked, restocked),
         grant_number=grant_number,
     )
+
+
+def _flag_withdrawn_exchanges(draft: Draft) -> None:
+    """Flag the order if units were just received as an exchange, although the customer has withdrawn from them."""
+    withdrawn = draft.order.withdrawn_units
+    lines = zip(draft.before.order.lines, draft.order.lines, strict=True)
+    skus = {line.sku for previous, line in lines if withdrawn[line.sku] and line.deducted > previous.deducted}
+    replacements.cancel_deductions(draft, skus)
 
 
 def _infer_deliveries(draft: Draft, received: tuple[LineItem, ...]) -> None:

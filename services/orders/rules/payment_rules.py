@@ -44,6 +44,7 @@ from services.orders.providers.provider import (
     request_key,
 )
 from services.orders.records.orders import PAID_WITHOUT_STOCK, Order, Payment, Reservation, StockHeld
+from services.orders.rules import replacements
 from services.orders.rules.draft import (
     EXPIRY_JOB,
     PAYMENT_JOB,
@@ -489,6 +490,8 @@ def on_captured(draft: Draft, attempt: int, charge: Charge) -> None:
         abandon(draft, payment)
     elif draft.order.captured < draft.order.owed:
         draft.flag_for_review(PARTLY_PAID)
+    elif replacements.has_returned_replaced_goods(draft):  # staff choose the refund
+        flag_if_underpaid(draft)
     elif any(line.cancelled or line.returned for line in draft.order.lines):  # before this capture
         unpaid = grant_totals(draft).unpaid()
         grant_cancelled(draft, unpaid, min(unpaid.amount, newly_captured))

@@ -16,7 +16,7 @@ Amounts are in minor units and include tax.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
 from msgspec import Struct
@@ -108,6 +108,21 @@ class GrantTotals:
         )
         return 0 if is_reversed or is_fully_granted or is_refunded else line.open
 
+    def replaceable_units(self) -> Counter[str]:
+        """Return the delivered units that were not refunded in full, by SKU."""
+        lines = {line.sku: line for line in self._order.lines}
+        unrefunded = Counter({sku: line.shipped for sku, line in lines.items()})
+        for grant in self._grants:
+            for part in grant.lines:
+                unit_price = lines[part.sku].total // lines[part.sku].quantity
+                if unit_price and not part.is_cancelled:
+                    unrefunded[part.sku] -= min(part.quantity, part.amount // unit_price)
+        is_order_refunded = self._order.captured and not self.ungranted
+        for sku, line in lines.items():
+            if line.total and (is_order_refunded or not self.remaining(line)):
+                unrefunded[sku] = 0
+        return unrefunded & Counter({sku: line.delivered for sku, line in lines.items()})
+
     def all_remaining(self, *, is_cancelled: bool) -> Purpose:
         lines = []
         for line in self._order.lines:
@@ -116,7 +131,7 @@ class GrantTotals:
                 lines.append(RefundLine(line.sku, count, remaining, is_cancelled))
         return Purpose(tuple(lines), self.shipping_left)
 
-    def due_since(self, before: GrantTotals) -> Purpose:
+    def due_since(self, before: GrantTotals, replaced_skus: Collection[str] = ()) -> Purpose:
         """Return the refund due for units cancelled or returned since `before`."""
         lines = []
         for previous, line in zip(before._order.lines, self._order.lines, strict=True):
@@ -124,8 +139,8 @@ class GrantTotals:
             if price > 0:
                 quantity = line.cancelled_or_returned - previous.cancelled_or_returned
                 lines.append(RefundLine(line.sku, quantity, price, line.cancelled > previous.cancelled))
-        # A reduced refund cuts previously refunded lines first.
-        lines.sort(key=lambda line: self.manual_amounts[line.sku])
+        # A reduced refund cuts replaced and previously refunded lines first.
+        lines.sort(key=lambda line: (line.sku in replaced_skus, self.manual_amounts[line.sku]))
         return Purpose(tuple(lines), self.shipping_due() if self._no_units_remain else 0)
 
     def shortfall(self, line: OrderLine) -> int:

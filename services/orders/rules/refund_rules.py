@@ -162,7 +162,7 @@ def resolve_refund_amount(draft: Draft, due: Purpose, chosen: int | None, *, nee
         return chosen
     if needs_decision:
         price = format_amount(due.amount, draft.order.currency)
-        detail = f"An earlier refund may cover these units: specify refund_amount (the full amount is {price})"
+        detail = f"A refund or replacement may cover these units: specify refund_amount (the full amount is {price})"
         raise field_problem("/refund_amount", "missing", detail, problem="refund_amount_required")
     return min(due.amount, grant_totals(draft).ungranted)
 

@@ -8,6 +8,7 @@ refunded. A return is approved for the other, which is refunded on arrival along
    the withdrawal period may have ended, the order is with the warehouse, or a cancellation or return rule rejects it.
 3. A withdrawal submitted without the order link or a sign-in could come from anyone. It has no effect, not even a hold,
    until the customer confirms it or staff apply it.
+4. A unit that was exchanged for a replacement gets no second return. The order is flagged instead (`replacements.py`).
 """
 
 from __future__ import annotations
@@ -19,9 +20,9 @@ from msgspec.structs import replace
 from services.contracts.orders import LINES_MAX, HoldReason, LineItem
 from services.contracts.states import OrderState, ReturnState
 from services.contracts.withdrawals import WithdrawalSource, WithdrawalState
-from services.orders.records.orders import Order, Withdrawal
-from services.orders.rules import cancellation_rules, fulfilment_rules
-from services.orders.rules.draft import Draft
+from services.orders.records.orders import Withdrawal
+from services.orders.rules import cancellation_rules, fulfilment_rules, replacements
+from services.orders.rules.draft import Draft, FullOrder
 from services.orders.rules.fulfilment_rules import PICKUP_WITHDRAWN
 from services.shared.problems import Problem, field_problem
 
@@ -33,9 +34,13 @@ _WITHDRAWAL_PERIOD_MS: Final = 14 * 24 * 3600_000  # the legal minimum, counted 
 _ACTIVE_STATES: Final = (OrderState.PENDING_PAYMENT, OrderState.CONFIRMED, OrderState.COMPLETED)
 
 
-def withdrawable(order: Order) -> tuple[LineItem, ...]:
+def withdrawable(snapshot: FullOrder | Draft) -> tuple[LineItem, ...]:
+    order = snapshot.order
+    exchanged = replacements.exchanged_units(snapshot)
     lines = order.lines if order.state in _ACTIVE_STATES else ()
-    return tuple(LineItem(line.sku, count) for line in lines if (count := line.open + line.returnable))
+    return tuple(
+        LineItem(line.sku, count) for line in lines if (count := line.open + line.returnable + exchanged[line.sku])
+    )
 
 
 def declare(draft: Draft, name: str, items: tuple[LineItem, ...], *, needs_staff: bool, reason: str = "") -> Withdrawal:
@@ -47,7 +52,7 @@ def declare(draft: Draft, name: str, items: tuple[LineItem, ...], *, needs_staff
     source, quantities = WithdrawalSource.CUSTOMER, _quantities(draft, items)
     previous = [withdrawal for withdrawal in draft.order.withdrawals if withdrawal.source is source]
     if not items and (earlier := next((old for old in reversed(previous) if not old.quantities), None)):
-        is_settled = earlier.state is WithdrawalState.APPLIED and not withdrawable(draft.order)
+        is_settled = earlier.state is WithdrawalState.APPLIED and not withdrawable(draft)
         if earlier.state is WithdrawalState.OPEN or is_settled or len(previous) >= _LIMITS[source]:
             return earlier
     _check_units(draft, items)
@@ -102,7 +107,10 @@ def _quantities(draft: Draft, items: tuple[LineItem, ...]) -> tuple[int, ...]:
 
 
 def _check_units(draft: Draft, items: tuple[LineItem, ...]) -> None:
-    fulfilment_rules.resolve_lines(draft, items, lambda line: line.open + line.returnable, "can be withdrawn")
+    exchanged = replacements.exchanged_units(draft)
+    fulfilment_rules.resolve_lines(
+        draft, items, lambda line: line.open + line.returnable + exchanged[line.sku], "can be withdrawn"
+    )
 
 
 def _check_limit(draft: Draft, source: WithdrawalSource) -> None:
@@ -163,6 +171,8 @@ def _cancel_and_return(draft: Draft, withdrawal: Withdrawal) -> None:
     line_count = len(unshipped) + len(to_return) + sum(len(return_.lines) for return_ in requested)
     if line_count > LINES_MAX:  # must fit in one transaction
         raise Problem("order_state", "Too many lines for one update: cancel unshipped units and approve returns first")
+    beyond_returns = {line.sku for line, count in withdrawn if count > line.open + line.returnable}
+    replacements.cancel_deductions(draft, beyond_returns)
     for return_ in requested:
         fulfilment_rules.approve_return(draft, return_.number, "")
     if unshipped:

@@ -5,6 +5,7 @@ The order service reports which actions are allowed, so the storefront contains 
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import AsyncGenerator
 
 import msgspec
@@ -26,7 +27,7 @@ from services.contracts.orders import (
     is_guest,
 )
 from services.contracts.shipping import tracking_link
-from services.contracts.states import AWAITING_PROVIDER, OrderState, PaymentState
+from services.contracts.states import AWAITING_PROVIDER, OrderState, PaymentState, ShipmentState
 from services.pages.presentation.wording import N_, STAFF_ONLY_EVENTS
 from services.pages.visitor.visit import Visit
 
@@ -57,6 +58,19 @@ class OrderView(OrderPageBody, frozen=True, kw_only=True):
     @property
     def holds(self) -> list[str]:
         return [code for code in self.attention_codes if code in set(HoldReason)]
+
+    @property
+    def faulty_units(self) -> Counter[str]:
+        """The units that were replaced and have not come back, by SKU. A return does not restock them by default."""
+        arrived: Counter[str] = Counter()
+        failed: Counter[str] = Counter()
+        for parcel in self.shipments:
+            units = Counter({item.sku: item.quantity for item in parcel.replacements})
+            if parcel.state in (ShipmentState.LOST, ShipmentState.RETURNED_TO_SENDER):
+                failed |= units  # not summed, because a later parcel usually repeats a failed one
+            else:
+                arrived += units
+        return (arrived | failed) - Counter({line.sku: line.returned for line in self.order.lines})
 
     def name_of(self, sku: str) -> str:
         return self.names.get(sku, sku)

@@ -416,7 +416,9 @@ REFUSALS: Final = {
     "total_too_large": LINE_PROBLEMS["total_too_large"],
     "cart_empty": N_("Your cart is empty."),
     "too_many_carts": N_("You have too many open carts. Please check out with one of them first."),
-    "refund_amount_required": N_("An earlier refund may cover these items. Enter the amount to refund now."),
+    "refund_amount_required": N_(
+        "An earlier refund or replacement may cover these items. Enter the amount to refund now."
+    ),
     "invalid_tracking_file": N_("Upload a CSV file with order numbers, tracking numbers and at most 1,000 rows."),
     "export_changed": N_("Some of these orders have since been exported or changed. Check the updated selection."),
     "nothing_selected": N_("Select at least one order."),

@@ -1,11 +1,13 @@
 """A reference model of what the shop owes on one paid order, and a state machine that checks the rules against it.
 
 The model follows the documentation and shares no code with the shop. It derives everything, including which commands
-are rejected, from a list of debts and a list of payouts.
+are rejected, from a list of debts and a list of payouts. Replacements are the exception: the shop may reject what it
+finds ambiguous, and `CustomerGoods` judges the outcome of everything that it accepts.
 """
 
 from __future__ import annotations
 
+import math
 import sys
 from collections import Counter
 from dataclasses import dataclass, field
@@ -22,7 +24,9 @@ from services.orders.records.restores import Restore
 from services.orders.rules import cancellation_rules, fulfilment_rules, payment_rules, refund_rules, withdrawal_rules
 from services.orders.rules.actions import lines_to_pack
 from services.orders.rules.fulfilment_rules import SHIPMENTS_MAX
+from services.orders.rules.refund_parts import GrantTotals
 from services.shared.problems import Problem
+from tests.services.orders.rules.customer_goods import CustomerGoods
 from tests.services.orders.rules.sale import Sale
 
 SHIPPING: Final = "shipping"
@@ -62,6 +66,8 @@ class Model:
     by_transfer: bool
     cancelled: Counter[str] = field(default_factory=Counter)
     returned: Counter[str] = field(default_factory=Counter)
+    replaced: set[str] = field(default_factory=set)
+    withdrawn: set[str] = field(default_factory=set)
     waived: Counter[str] = field(default_factory=Counter)  # amounts waived by staff, keyed like `prices`
     debts: list[Debt] = field(default_factory=list)
     payouts: list[Transfer] = field(default_factory=list)
@@ -144,6 +150,17 @@ class Model:
             waives_all = name != SHIPPING and remainder == self.refundable(name)
             self.waived[name] += max(remainder, self.uncovered(name) if waives_all else 0)
 
+    def is_shipping_ambiguous(self, count: int) -> bool:
+        """Return whether removing `count` more units leaves the customer with nothing but possible replacements."""
+        is_last = (self.ordered - self.cancelled - self.returned).total() == count
+        return is_last and any(self.returned[sku] for sku in self.replaced)
+
+    def reopen_exchange(self, sku: str) -> None:
+        """Undo what staff waived for a replaced product if the customer has withdrawn from it."""
+        if sku in self.replaced & self.withdrawn and self.refundable(sku) and self.ungranted:
+            self.waived[sku] = 0
+            self.waived[SHIPPING] = 0
+
     def with_shipping(self, sku: str, amount: int) -> dict[str, int]:
         keeps_nothing = self.cancelled + self.returned == self.ordered
         return {sku: max(0, amount), SHIPPING: self.refundable(SHIPPING) * keeps_nothing}
@@ -208,6 +225,7 @@ class RefundStateMachine(RuleBasedStateMachine):
 
     sale: Sale
     model: Model
+    goods: CustomerGoods
 
     @initialize(
         prices=st.just((10_000, 2000)) | st.tuples(st.integers(5, 9999), st.integers(500, 9999)),
@@ -231,6 +249,7 @@ class RefundStateMachine(RuleBasedStateMachine):
         totals = {line.sku: line.total for line in order.lines}
         totals[SHIPPING] = order.total - sum(totals.values())
         self.model = Model(totals, units, units & Counter(dict(zip(RATES, delivered, strict=True))), by_transfer)
+        self.goods = CustomerGoods(working=self.model.delivered.copy())
         if self.model.delivered:
             self.sale.deliver(**self.model.delivered)
 
@@ -245,6 +264,27 @@ class RefundStateMachine(RuleBasedStateMachine):
                 debt.set_off for debt in model.valid_debts
             )
             assert sale.balance == Balance(model.paid, granted, paid_out + provisional, pending, owed, model.unassigned)
+            if not model.is_cancelled:
+                self.withdraw_and_send_everything_back()
+
+    def withdraw_and_send_everything_back(self) -> None:
+        """End the sequence with a full withdrawal. Staff pay for the working units in its return, if there is one."""
+        sale = self.sale
+        goods = self.goods
+        returns_before = sale.full_order.order.returns
+        sale.apply(withdrawal_rules.declare, "Ada", (), needs_staff=False)
+        if sale.full_order.order.has_open_withdrawal:
+            sale.apply(withdrawal_rules.apply, len(sale.full_order.order.withdrawals), ())
+        if return_ := sale.full_order.returns.get(returns_before + 1):
+            goods.chosen_returns.add(return_.number)
+            for item in return_.lines:
+                working = max(0, item.quantity - goods.broken[item.sku])
+                price = math.ceil(Fraction(self.model.prices[item.sku] * working, self.model.ordered[item.sku]))
+                amount = min(price, GrantTotals(sale.full_order.order, sale.full_order.grants.values()).ungranted)
+                sale.apply(fulfilment_rules.receive_return, return_.number, (item,), (), amount, "")
+        goods.given_up = self.model.ordered.copy()
+        goods.check(sale.full_order)
+        sale.audit()
 
     # --- grants -------------------------------------------------------------------------------------------------------
 
@@ -295,14 +335,17 @@ class RefundStateMachine(RuleBasedStateMachine):
         model = self.model
         after = model.cancelled + Counter({sku: count})
         is_allowed = after + model.delivered <= model.ordered and after != model.ordered and not model.is_cancelled
-        assert self.sale.accepts(cancellation_rules.cancel_lines, (LineItem(sku, count),), "gone") == is_allowed
-        if is_allowed:
+        is_accepted = self.sale.accepts(cancellation_rules.cancel_lines, (LineItem(sku, count),), "gone")
+        assert is_accepted == is_allowed or (is_allowed and model.is_shipping_ambiguous(count))
+        if is_accepted:
+            self.goods.given_up[sku] += count
             model.grant(model.remove_units(model.cancelled, sku, count))
 
     @precondition(lambda self: not self.model.delivered and not self.model.is_cancelled)
     @rule()
     def cancel_order(self) -> None:
         self.sale.apply(cancellation_rules.cancel, "too slow")
+        self.goods.given_up = self.model.ordered.copy()
         self.model.is_cancelled = True
         self.model.grant_everything()
 
@@ -318,14 +361,21 @@ class RefundStateMachine(RuleBasedStateMachine):
         try:
             self.sale.receive(sku, count, agreed, to_credit=credit and not model.disputed)
         except Problem as problem:
+            if agreed is None and (sku in model.replaced or model.is_shipping_ambiguous(count)):
+                error = "refund_amount_required"
             if problem.code != error:
                 raise
             return
         assert error is None
         due = model.remove_units(model.returned, sku, count)
         debt = model.grant(due, agreed, **{sku: count if due[sku] else 0})
+        self.goods.send_back(sku, count, is_decided=agreed is not None)
         if agreed is not None:
+            self.goods.chosen_returns.add(self.sale.full_order.order.returns)
+            waived_before = model.waived[sku]
             model.waive(Counter(due), debt.itemised)
+            if model.waived[sku] > waived_before:
+                model.reopen_exchange(sku)
         self.record_grant(debt, credit=credit, is_manual=False)
 
     @precondition(lambda self: self.model.shortfall)
@@ -333,21 +383,49 @@ class RefundStateMachine(RuleBasedStateMachine):
     def accept_shortfall(self) -> None:
         self.sale.apply(payment_rules.dismiss_flags, "refund_incomplete")
         self.model.waive(self.model.shortfall, Counter())
+        self.goods.accept_refunds()
 
     @precondition(lambda self: self.model.delivered)
-    @rule(sku=skus, count=counts)
-    def send_replacement(self, sku: str, count: int) -> None:
-        """Send a replacement, which creates no debt or document and therefore leaves the model unchanged."""
+    @rule(sku=skus, count=counts, is_lost=st.booleans())
+    def send_replacement(self, sku: str, count: int, is_lost: bool) -> None:
+        """Send a replacement, which creates no debt or document. The shop may reject it after a refund."""
         order = self.sale.full_order.order
         is_allowed = count <= self.model.delivered[sku] and not order.holds and order.shipments < SHIPMENTS_MAX
-        assert self.sale.accepts(fulfilment_rules.send_replacement, (LineItem(sku, count),), "", "") == is_allowed
+        is_refunded = self.model.refundable(sku) < self.model.prices[sku] or not self.model.ungranted
+        is_accepted = self.sale.accepts(fulfilment_rules.send_replacement, (LineItem(sku, count),), "", "")
+        assert is_accepted == is_allowed or (is_allowed and is_refunded)
         assert self.sale.full_order.order.lines == order.lines
+        if not is_accepted:
+            return
+        self.model.replaced.add(sku)
+        if is_lost:
+            self.sale.apply(fulfilment_rules.mark_lost, order.shipments + 1, None, "stolen")
+            assert "replacement_failed" in self.sale.full_order.order.attention_codes
+        else:
+            self.goods.receive_replacement(sku, count)
+
+    @precondition(lambda self: self.model.delivered - self.model.returned)
+    @rule(agreed=st.sampled_from([0, None]))
+    def exchange(self, agreed: int | None) -> None:
+        """Replace a unit and receive the broken one, which separate steps would rarely combine."""
+        sku = next(iter(self.model.delivered - self.model.returned))
+        self.send_replacement(sku, 1, is_lost=False)
+        self.receive_return(0, 1, agreed, credit=False)
+
+    @precondition(lambda self: any(parcel.has_failed for parcel in self.sale.full_order.shipments.values()))
+    @rule()
+    def find_lost_replacement(self) -> None:
+        parcel = next(parcel for parcel in self.sale.full_order.shipments.values() if parcel.has_failed)
+        if self.sale.accepts(fulfilment_rules.deliver, parcel.number):
+            (item,) = parcel.replacements
+            self.goods.receive_replacement(item.sku, item.quantity)
 
     @precondition(
         lambda self: (
             len(self.sale.full_order.order.withdrawals) < 5 and lines_to_pack(self.sale.full_order, 1, Restore())
         )
     )
+    @precondition(lambda self: not self.model.is_shipping_ambiguous(1))
     @rule(is_dispatched=st.booleans())
     def withdraw_after_handover(self, is_dispatched: bool) -> None:
         model, sale, packed = self.model, self.sale, lines_to_pack(self.sale.full_order, 1, Restore())[0]
@@ -357,6 +435,10 @@ class RefundStateMachine(RuleBasedStateMachine):
         if is_dispatched:
             sale.deliver(**{packed.sku: packed.quantity})
             model.delivered[packed.sku] += packed.quantity
+            self.goods.working[packed.sku] += packed.quantity
+        else:
+            self.goods.given_up[packed.sku] += 1
+        model.withdrawn.add(packed.sku)
         sale.apply(withdrawal_rules.apply, len(sale.full_order.order.withdrawals), ())
         if is_dispatched:
             sale.apply(fulfilment_rules.close_return, sale.full_order.order.returns, "it never arrived")
@@ -376,6 +458,8 @@ class RefundStateMachine(RuleBasedStateMachine):
         debt = self.model.unpaid_debts[pick % len(self.model.unpaid_debts)]
         self.sale.apply(refund_rules.withdraw_grant, self.grant_number(debt), "a mistake")
         self.model.withdraw(debt)
+        if not debt.is_manual:
+            self.goods.accept_refunds()
 
     # --- payouts ------------------------------------------------------------------------------------------------------
 
@@ -447,6 +531,7 @@ class RefundStateMachine(RuleBasedStateMachine):
 
     @invariant()
     def compare(self) -> None:
+        self.goods.check(self.sale.full_order)
         self.model.pay_automatically()
         self.compare_money()
         self.compare_documents()

@@ -3,6 +3,7 @@ from __future__ import annotations
 from services.admin.audit.run import audit
 from tests.services.orders.catalogue.import_export.files import run_import
 from tests.services.orders.emails.test_order_emails import place_guest_order
+from tests.services.orders.fulfilment.test_withdrawals import configure_eu_shop
 from tests.services.pages.conftest import Pages
 
 
@@ -35,6 +36,29 @@ async def test_staff_can_record_transfer_count_stock_and_send_replacement(pages:
     await staff.submit("take-back-3", {"reason": "nobody at home"})
     assert "attend-replacement_failed" in staff.forms()
     assert (await on_hand("cup"), staff.text("#sums")) == (1, totals)
+    assert (await audit(pages.store)).violations == []
+
+
+async def test_staff_see_replacement_when_goods_come_back(pages: Pages) -> None:
+    shop = pages.paid_shop
+    order = await shop.place_order({"cup": 1})
+    await shop.pay(order)
+    await shop.wait_for_order(order, payment_status="paid")
+    staff = await (await pages.staff()).open(f"/staff/orders/{order['id']}")
+    await staff.submit("ship")
+    await staff.submit("deliver-1")
+    await staff.submit("replace", {"pieces:cup": 1})
+    await staff.submit("return", {"pieces:cup": 1})
+    await staff.submit("approve-1", {"note": "send it"})
+    assert "Free replacement" in staff.text("#return-1")
+    assert staff.page.select("#return-1 [name=refund_amount][required]")
+    assert not staff.page.select("#return-1 [name='restocked:cup'][value='1']")
+    await staff.submit("receive-1", {"refund_amount": "0"})
+
+    await configure_eu_shop(shop)
+    await shop.post_ok(shop.buyer, f"/v1/orders/{order['id']}/withdrawals", {"name": "Ada"})
+    await staff.open(f"/staff/orders/{order['id']}")
+    assert "may hold a replacement" in staff.text("#attention-refund_incomplete")
     assert (await audit(pages.store)).violations == []
 
 
