@@ -602,6 +602,16 @@ async def withdrawn_units_still_shippable(shop: DamagedShop) -> str:
     return await shop.set(shop.order("placed"), withdrawals=_withdrawal("applied"))
 
 
+@damage("withdrawal_replaced")
+async def withdrawal_ignores_replacement(shop: DamagedShop) -> str:
+    order = await shop.read(shop.order("returned"))
+    await shop.set(shop.part("shipment", "returned"), replacements=[{"sku": order["lines"][0]["sku"], "quantity": 1}])
+    await shop.set_line("returned", returned=1, deducted=1)
+    await shop.delete_all(f"orders/grant/{order['id']}/")
+    await shop.set(shop.part("order-event", "returned", order["events"]), type="order.withdrawal_received")
+    return await shop.set(shop.order("returned"), withdrawals=_withdrawal("applied"))
+
+
 @damage("order_history")
 async def state_change_without_event(shop: DamagedShop) -> str:
     return await shop.set(shop.order("placed"), state="confirmed")

@@ -1,4 +1,4 @@
-"""Checks that no customer withdrawal is lost, and that an applied withdrawal leaves nothing to ship."""
+"""Checks that no customer withdrawal is lost, and that an applied withdrawal has taken effect."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from services.admin.audit.findings import Difference
 from services.admin.audit.orders.goods import sum_quantities
 from services.admin.audit.orders.order_case import ORDER_CHECKS, OrderRecords
+from services.orders.records.orders import EventRecord
 
 
 @ORDER_CHECKS("withdrawal_history")
@@ -30,3 +31,43 @@ def withdrawal_applied(case: OrderRecords) -> Iterator[Difference]:
         for line, count in zip(case.order.lines, counts, strict=False):
             if withdrawal.state == "applied" and (handled := line.cancelled + shipped[line.sku]) < count:
                 yield Difference(case.key, f"{count} of {line.sku} cancelled or shipped", handled)
+
+
+@ORDER_CHECKS("withdrawal_replaced")
+def withdrawal_replaced(case: OrderRecords) -> Iterator[Difference]:
+    """If a customer withdraws from a whole line after a unit was replaced instead of refunded, the line is refunded,
+    the order needs attention, or staff have since decided on it."""
+    order = case.order
+    replaced = sum_quantities(shipment.replacements for shipment in case.shipments)
+    grants = [grant for grant in case.grants if grant.state != "withdrawn" and grant.origin != "provider"]
+    if not replaced or order.needs_attention or sum(grant.amount for grant in grants) >= order.captured:
+        return
+    receipts = [event for event in case.events if event.type == "order.withdrawal_received"]
+    for withdrawal, receipt in zip(order.withdrawals, receipts, strict=False):
+        if withdrawal.state != "applied":
+            continue
+        later_events = [event for event in case.events if event.seq > receipt.seq]
+        counts = withdrawal.quantities or [line.quantity for line in order.lines]
+        for line, count in zip(order.lines, counts, strict=False):
+            if count < line.quantity or not (replaced[line.sku] and line.deducted):
+                continue
+            granted = sum(part.amount for grant in grants for part in grant.lines if part.sku == line.sku)
+            due = line.total * (line.returned + line.cancelled) // (line.quantity or 1) - line.uncharged
+            if (
+                line.returned
+                and granted < due
+                and not any(_is_decision(case, event, line.sku) for event in later_events)
+            ):
+                yield Difference(case.key, f"{due} granted for the replaced {line.sku}, or attention", granted)
+
+
+def _is_decision(case: OrderRecords, event: EventRecord, sku: str) -> bool:
+    """Return whether an event may record a staff decision on what the customer gets for `sku`."""
+    number = event.data.get("number")
+    if event.type in ("return.received", "return.partially_received"):
+        return sku in sum_quantities(return_.received for return_ in case.returns if return_.number == number)
+    if event.type == "shipment.shipped":
+        return sku in sum_quantities(parcel.replacements for parcel in case.shipments if parcel.number == number)
+    if event.type == "grant.approved":
+        return any(grant.number == number and grant.origin == "staff" for grant in case.grants)
+    return event.type in ("order.attended", "grant.withdrawn")
