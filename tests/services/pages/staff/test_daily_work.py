@@ -1,6 +1,11 @@
 from __future__ import annotations
 
+from unittest.mock import AsyncMock
+
+import pytest
+
 from services.admin.audit.run import audit
+from services.contracts.shop import BackupBody
 from tests.services.orders.catalogue.import_export.files import run_import
 from tests.services.orders.emails.test_order_emails import place_guest_order
 from tests.services.orders.fulfilment.test_withdrawals import configure_eu_shop
@@ -68,3 +73,17 @@ async def test_untaxed_products_are_listed_by_import_and_setup_page(pages: Pages
     assert [sorted(obstacle.skus) for obstacle in obstacles if obstacle.code == "untaxed"] == [["a", "c"]]
     staff = await (await pages.staff()).open("/staff/setup")
     assert [link.text for link in staff.page.select("#survey small a")] == ["a", "c"]
+
+
+async def test_overview_shows_backups_last_unless_they_fail(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    await pages.guest_with_paid_order("ada@example.com")
+    staff = await (await pages.staff()).open("/staff")
+    work = ["next-steps", "list-shipment", "statistics"]
+    for backup, expected in (
+        (BackupBody(1, has_failed=False, is_on_same_disk=False), ["attention", *work, "backups"]),
+        (BackupBody(1, has_failed=True, is_on_same_disk=False), ["attention", "backups", *work]),
+        (BackupBody(None, has_failed=False, is_on_same_disk=False), ["attention", "backups", *work]),
+    ):
+        monkeypatch.setattr("services.orders.api.settings.read_backup", AsyncMock(return_value=(backup, set())))
+        await staff.wait_for_text("Orders to ship")
+        assert [section["id"] for section in staff.page.select("main section")] == expected
