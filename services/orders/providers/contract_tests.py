@@ -401,7 +401,9 @@ async def payment_awaiting_the_customer_can_be_voided(rig: Rig) -> str | None:
         return "the payment requires no customer action"
     _expect_type(RequiresAction, await payment.find(), "`find` to return the required action")
     await payment.expect_success(rig.provider.void, payment.void())
-    if not _skip_reason(rig):
+    # A provider that has no record of an unscanned code has no record of its void either.
+    is_unrecorded = await payment.find() == RequiresAction(payment.charge)
+    if not (_skip_reason(rig) or is_unrecorded):
         await payment.expect_no_funds_held()
     return None
 

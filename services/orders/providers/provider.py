@@ -25,6 +25,10 @@ Rules for callers:
 later. To be certain, either retry the request and use its response, or void it if the provider has
 `Ability.VOID_UNSEEN`.
 
+Some providers have no record of a payment until the customer acts, such as Alipay before its QR code is scanned. Once
+`authorise` has returned `RequiresAction`, `find` must return `RequiresAction` for such a payment, because None would
+leave its outcome unknown and keep the order from expiring.
+
 Amounts are integers in minor units, such as cents. See docs/shop/payments.md for how to write an adapter.
 """
 
@@ -321,7 +325,7 @@ class Declined(Struct, frozen=True, tag_field="status", tag="declined"):
 
 
 class RequiresAction(Struct, frozen=True, tag_field="status", tag="requires_action"):
-    """The customer must act first. At least one of these fields is set:
+    """The customer must act first. Except in the result of a lookup with a `charge`, one or more of these is set:
 
     - `url`: a page to open, such as a hosted checkout or 3-D Secure.
     - `qr`: the content of a QR code to scan.
@@ -453,6 +457,9 @@ class Provider(Protocol):
 
     async def find(self, lookup: Lookup, *, traceparent: str | None = None) -> Result | None:
         """Return a request's current result, or None if the provider rejected it or has not acted on it.
+
+        For an authorisation with a `lookup.charge` that the provider has no record of yet, return
+        `RequiresAction(lookup.charge)` instead of None.
 
         The result must not come from a cache or search index, and must be correct even after the idempotency key has
         expired.
