@@ -209,6 +209,7 @@ services:
       ORDER_UNITS: ${ORDER_UNITS:-}  # the maximum quantity of one product in an order
       PAYMENT_PROVIDERS: bank_transfer store_credit
       BANK_TRANSFER_INSTRUCTIONS: ${BANK_TRANSFER_INSTRUCTIONS:-This shop has no bank account. Send no money.}
+      BANK_TRANSFER_IMAGE: ${BANK_TRANSFER_IMAGE:-}  # docs/shop/payments.md
       STORE_CREDIT_URL: http://users:8001
     networks:
       default: {ipv4_address: 172.30.74.4}
@@ -245,6 +246,7 @@ services:
       - pages:/data
     environment:
       KVSTORE_URL: kvstore://n1:7421,n2:7421,n3:7421?ca=/certs/ca.pem&certificate=/certs/pages.pem
+      BANK_TRANSFER_IMAGE: ${BANK_TRANSFER_IMAGE:-}  # docs/shop/payments.md
       SHOP_RATE_LIMIT: ${SHOP_RATE_LIMIT:-}
       SHOP_LANGUAGE: ${SHOP_LANGUAGE:-en}
     networks:

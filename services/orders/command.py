@@ -115,6 +115,7 @@ def main(
       SHOP_TIME_ZONE               such as Europe/Berlin, the same for all processes. Default: UTC
       PAYMENT_PROVIDERS            space-separated alternative to --provider
       BANK_TRANSFER_INSTRUCTIONS   your bank account, as shown to customers
+      BANK_TRANSFER_IMAGE          as for the storefront. If set, emails link to the QR code
     """
     from services.orders.app import Settings, create_app
     from services.orders.emails.template_values import EXAMPLES

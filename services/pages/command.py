@@ -53,6 +53,7 @@ def main(
       KVSTORE_URL           the cluster that the local clock is checked against
       KVSTORE_CLUSTER_FILE  a file that records its cluster id
       PAGES_SECRET          encrypts the cookies. Default: a new file in data/secrets
+      BANK_TRANSFER_IMAGE   a payment QR code: the name of a file in the overlay's static/
       SHOP_LANGUAGE         the default language, e.g. de. Must match across processes. Default: en
       SHOP_TIME_ZONE        the time zone, e.g. Europe/Berlin. Must match across processes. Default: UTC
 

@@ -42,9 +42,11 @@ from services.orders.providers.loading import BUILT_IN, load_providers
 from services.shared.http.client_addresses import Proxies
 from services.shared.http.cors import parse_origin
 from services.shared.local_shop import MAIN_STORE, LocalStore
+from services.shared.overlay import Overlay
 from services.shared.private_files import ADMIN, access_key, make_private_directory, private_opener
 from services.shared.serving.serve import CannotServe, is_loopback
 from services.shared.time_zone import shop_zone
+from services.shared.transfer_image import transfer_image_url
 
 _WELCOME_PROCESS: Final = "welcome"
 # These override both the settings file and the environment. SHOP_IS_TRIAL disables webhooks (services/shared/events).
@@ -123,6 +125,7 @@ def check_paths(settings: Mapping[str, str]) -> None:
 def validate_environment() -> dict[str, str]:
     """Validate the environment and the overlay, and return a copy of the environment. This runs the owner's code."""
     validate_overlay(Path("overlay"))
+    transfer_image_url(Overlay(Path("overlay")))  # raises if the image is unusable
     shop_zone()  # raises if the time zone is unknown
     variables = dict(os.environ)
     for origin in variables.get("CORS_ORIGINS", "").split():

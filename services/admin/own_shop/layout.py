@@ -42,6 +42,9 @@ _SETTINGS_TEMPLATE: Final = """\
 #STRIPE_API_KEY='sk_live_...'
 #STRIPE_WEBHOOK_SECRETS='whsec_...'
 
+# A payment QR code to show with BANK_TRANSFER_INSTRUCTIONS: the name of a PNG or JPEG file in overlay/static.
+#BANK_TRANSFER_IMAGE='pay.png'
+
 # The mail server and the shop's public URL. Both are required to email customers.
 #MAIL_URL='smtp://USER:PASSWORD@mail.example?from=Lamps <shop@lamps.example>'
 #SHOP_URL='http://127.0.0.1:8000'

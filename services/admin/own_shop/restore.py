@@ -57,7 +57,8 @@ _CLOCK_SKEW_S = 60  # the same tolerance as `kvstore restore`
 _WATCH_DURATION_S = 3.0  # the follower of a running shop replaces its manifest about once a second
 # A trial keeps only these settings, because any other may be a credential.
 _TRIAL_SETTINGS = (
-    r"SHOP_(LANGUAGE|TIME_ZONE)|BANK_TRANSFER_INSTRUCTIONS|KVSTORE_QUOTA|(USERS|ORDERS)_(MASTER_KEY|KEY_SERVICE)"
+    r"SHOP_(LANGUAGE|TIME_ZONE)|BANK_TRANSFER_(INSTRUCTIONS|IMAGE)|KVSTORE_QUOTA"
+    r"|(USERS|ORDERS)_(MASTER_KEY|KEY_SERVICE)"
 )
 
 

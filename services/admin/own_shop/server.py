@@ -95,6 +95,7 @@ _RECIPIENTS: Final = {
     ("STORE_CREDIT_",): ("users", "orders", "worker"),
     ("USERS_",): ("users",),
     ("PAGES_",): ("pages",),
+    ("BANK_TRANSFER_IMAGE",): ("orders", "pages"),
     ("SHOP_", "OTEL_", "TRACES_", "SSL_"): _SERVICES,
     ("",): ("orders", "worker"),
 }

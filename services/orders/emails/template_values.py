@@ -23,6 +23,7 @@ from services.orders.rules.bodies import withdrawal_body
 from services.orders.rules.draft import FullOrder
 from services.orders.rules.notifications import CONFIRMATIONS, Notice, OrderEmail
 from services.shared.time_zone import shop_zone
+from services.shared.transfer_image import transfer_image_name
 
 OWNER_SUMMARY: Final = "owner-summary"
 TEST_EMAIL: Final = "test"
@@ -60,6 +61,7 @@ EXAMPLES: Final[dict[str, dict[str, Any]]] = {
     },
     OrderEmail.PAYMENT_DUE: {
         **_CONFIRMATION, "instructions": "IBAN DE00 1234", "pay_by": _PAY_BY, "is_unreserved": True,
+        "has_qr_code": True,
     },
     OrderEmail.PAY_AGAIN: {**_ORDER, "pay_by": _PAY_BY},
     OrderEmail.PAID: {**_CONFIRMATION, "document_link": _DOCUMENT},
@@ -168,7 +170,9 @@ def email_values(
             values["is_unreserved"] = order.is_unreserved
             values["needs_confirmation"] = False  # still used by templates written for 2.0.0
         case OrderEmail.PAYMENT_DUE:
-            values["instructions"] = full_order.payments[number].instructions
+            transfer = full_order.payments[number]
+            values["instructions"] = transfer.instructions
+            values["has_qr_code"] = transfer.provider == "bank_transfer" and bool(transfer_image_name())
             values["is_unreserved"] = order.is_unreserved
         case OrderEmail.SHIPPED:
             parcel = full_order.shipments[number]

@@ -54,6 +54,7 @@ async def show_order(visit: Visit) -> View:
         invoicing=invoicing,
         ways=options,
         qr_image=qr_image(view.payment),
+        transfer_image_url=visit.site.transfer_image_url,
         is_paid_confirmation=is_confirmation and is_paid and awaits_only_shipment,
     )
 

@@ -69,6 +69,7 @@ class Site(Struct, frozen=True, kw_only=True):
     - `zone`: the shop's time zone.
     - `console_url`: the URL of `kvstore console`, shown to staff as a link. May be empty.
     - `overlay`: the owner's templates, styles and translations.
+    - `transfer_image_url`: the image shown with the bank transfer instructions. May be empty.
     - `test_cards`: the cards that the checkout offers for each test provider.
     - `has_cache`: if false, every page is rendered from fresh data. Images are still cached.
     """
@@ -80,6 +81,7 @@ class Site(Struct, frozen=True, kw_only=True):
     zone: tzinfo = UTC
     console_url: str = ""
     overlay: Overlay = NO_OVERLAY
+    transfer_image_url: str = ""
     test_cards: Mapping[str, Sequence[TestCard]] = {}
     has_cache: bool = True
 

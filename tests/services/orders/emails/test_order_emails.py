@@ -234,3 +234,15 @@ async def test_email_job_queued_by_1_0_0_is_processed(store: kvstore.Client, tmp
             success=[QUEUE.put(EMAIL_JOB, "old", {"order": order_id, "mail": "order-received", "number": 0})]
         )
         await outbox.next("order-received")
+
+
+async def test_payment_instructions_link_to_the_qr_code(
+    store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("BANK_TRANSFER_IMAGE", "pay.png")
+    outbox = Outbox()
+    async with PaidShop(store, tmp_path, mailer=outbox, all_methods=True) as paid_shop:
+        await paid_shop.shop.stock(paid_shop.staff, "cup", 2)
+        order = (await place_guest_order(paid_shop, payment={"provider": "bank_transfer"}))["order"]
+        email = await outbox.next("order-payment-due")
+        assert f"Pay by QR code:\nhttp://127.0.0.1:8000/orders/{order['id']}?" in email.text
