@@ -39,6 +39,13 @@ _CLEANER: Final = nh3.Cleaner(
     ),
     url_schemes={"http", "https", "mailto", "tel"},
 )
+# In order of preference: a lazily loaded image has only a placeholder in `src`.
+_IMAGE_SOURCE_ATTRIBUTES: Final = ("data-src", "data-lazy-src", "data-lazyload", "data-ks-lazyload", "src")
+_IMAGE_CLEANER: Final = nh3.Cleaner(
+    tags={"img"}, attributes={"*": set(), "img": set(_IMAGE_SOURCE_ATTRIBUTES)}, url_schemes={"http", "https"}
+)
+_IMAGE_TAG: Final = re.compile(r'<img((?: [a-z-]+="[^"]*")*)>')
+_ATTRIBUTE: Final = re.compile(r' ([a-z-]+)="([^"]*)"')
 _START_TAG: Final = re.compile("<[A-Za-z]")
 # An HTML parser reopens unclosed formatting tags in every paragraph. It reopens at most three identical tags, but there
 # is no limit if their attributes differ, so 2,500 tags could expand to millions. To prevent that, the attributes are
@@ -59,9 +66,28 @@ def is_html(text: str) -> bool:
 
 def clean_html(text: str, pointer: str = "/description") -> str:
     """Remove disallowed HTML, preserving line breaks. Raises `Problem` (`invalid_body`) if there are too many tags."""
+    return _clean(_CLEANER, text, pointer)
+
+
+def embedded_images(text: str) -> list[str]:
+    """Return the URL or file name of each image that `clean_html` removes, and raise the same `Problem`.
+
+    An image without a usable source, such as inline data, yields an empty string.
+    """
+    if "<img" not in text.lower():
+        return []
+    sources = []
+    for tag in _IMAGE_TAG.finditer(_clean(_IMAGE_CLEANER, text, "/description")):
+        attributes = dict(_ATTRIBUTE.findall(tag[1]))
+        source = next(filter(None, map(attributes.get, _IMAGE_SOURCE_ATTRIBUTES)), "")
+        sources.append(html.unescape(source).strip())
+    return sources
+
+
+def _clean(cleaner: nh3.Cleaner, text: str, pointer: str) -> str:
     if len(_START_TAG.findall(text)) > _TAGS_MAX:
         raise field_problem(pointer, "invalid_value", f"The text may contain at most {_TAGS_MAX} HTML tags")
-    return _UNPRINTABLE.sub("", _CLEANER.clean(_FORMATTING_TAG.sub(r"<\1><span", text))).strip()
+    return _UNPRINTABLE.sub("", cleaner.clean(_FORMATTING_TAG.sub(r"<\1><span", text))).strip()
 
 
 def with_line_breaks(safe_html: str) -> str:

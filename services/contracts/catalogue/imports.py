@@ -111,7 +111,7 @@ REASONS: Final[dict[RemarkCode, str]] = {
     "no_downloads": "Downloadable files are not imported. You will need to send them to customers yourself.",
     "value_left_out": "This value is invalid. The row is imported without it.",
     "no_place": "This value is not supported. The row is imported without it.",
-    "description_cleaned": "Scripts, frames and images are removed from the description.",
+    "description_cleaned": "Scripts, frames, and images that cannot be moved to the gallery are removed.",
     "damaged_text": "Some characters could not be read. Save the file as UTF-8 and import it again.",
     "unread_columns": "These columns are ignored, because they are not supported or the file is a stock count.",
     "picture_unreachable": "The image could not be downloaded. Import the file again to retry.",

@@ -11,6 +11,7 @@ from urllib.parse import urlencode
 from aiohttp import web
 from msgspec import Struct
 
+from services.contracts.catalogue.descriptions import embedded_images
 from services.contracts.catalogue.products import IMAGE_BYTES_MAX, AdjustmentBody, ProductBody, VariantBody
 from services.contracts.currencies import MINOR_DIGITS
 from services.contracts.prices import STANDARD_CLASS
@@ -167,6 +168,8 @@ async def save(visit: Visit) -> str:
     visit.flash(N_("Product created.") if is_new else N_("Your changes have been saved."))
     if any(not row.variant.is_counted for row in adjusted_rows):
         visit.flash(N_("Saved. The quantity does not limit sales until you turn on “Track quantity”."))
+    if embedded_images(visit.text("description")):
+        visit.extend_flash(N_("Images were removed from the description. Upload them as product images instead."))
     try:
         for row in new_rows:
             await _adjust_stock(visit, row, stock_key)

@@ -10,6 +10,7 @@ from anyascii import anyascii
 
 from services.contracts import credit
 from services.contracts.catalogue.compliance import EuDuties
+from services.contracts.catalogue.descriptions import embedded_images, is_html
 from services.contracts.shop import (
     NAME_CHARS_MAX,
     PAGE_NAME_PATTERN,
@@ -158,6 +159,8 @@ async def save_text(visit: Visit) -> str:
     method, body = ("PUT", {"text": text, "title": visit.text("title") or None}) if text else ("DELETE", None)
     await visit.orders.send(method, _text_path(visit), body, headers=headers)
     visit.flash(N_("Your changes have been saved."))
+    if is_html(text) and embedded_images(text):
+        visit.extend_flash(N_("Images were removed from the text, because pages cannot contain them."))
     return "/staff/setup"
 
 

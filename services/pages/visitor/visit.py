@@ -297,6 +297,10 @@ class Visit:
         """Show a message at the top of the next page."""
         self.memory.notice = self.reader.text(message, **values)
 
+    def extend_flash(self, message: str) -> None:
+        """Append a sentence to the message set by `flash`."""
+        self.memory.notice += f" {self.reader.text(message)}"
+
     # --- URL ----------------------------------------------------------------------------------------------------------
 
     @property

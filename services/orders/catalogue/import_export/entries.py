@@ -109,6 +109,7 @@ class Entry(Struct):
     - `options`: option names, possibly blank. `option_indexes` gives their positions if the format numbers them.
     - `categories`: paths of category names.
     - `pictures`: maps each URL or file name to its row number.
+    - `description_images`: the same for images in the description, which go to the end of the gallery.
     - `sole_text`: set if the file gives only one of WooCommerce's summary and description.
     - `missing_parent`: the parent reference of a variation whose parent is not in the file.
     """
@@ -125,6 +126,7 @@ class Entry(Struct):
     missing_parent: str | None = None
     categories: list[tuple[str, ...]] | None = None
     pictures: dict[str, int] = field(default_factory=dict)
+    description_images: dict[str, int] = field(default_factory=dict)
     alt_texts: dict[str, str] = field(default_factory=dict)
     variants: list[VariantEntry] = field(default_factory=list)
     remarks: list[Remark] = field(default_factory=list)

@@ -28,7 +28,7 @@ from msgspec import Struct, field
 from msgspec.structs import astuple, replace
 
 import kvstore
-from services.contracts.catalogue.descriptions import clean_html
+from services.contracts.catalogue.descriptions import clean_html, embedded_images
 from services.contracts.catalogue.imports import VALUE_CHARS_MAX, Counts, FieldChange, Remark, RemarkCode
 from services.contracts.catalogue.obstacles import Survey
 from services.contracts.catalogue.products import PRODUCT_CATEGORIES_MAX, SKU_CHARS_MAX
@@ -80,7 +80,7 @@ _SKUS_READ_MAX: Final = 1000  # per product, to fit in one request
 _RENAME_CANDIDATES_MAX: Final = 8  # SKUs examined to find a renamed product; they usually all belong to one
 _REMARKS_SHOWN_MAX: Final = 10  # per remark code in a `Report`
 _CHANGES_SHOWN_MAX: Final = 100  # a `Report` is rewritten after each batch, so it must stay small
-_STRIPPED_TAGS: Final = re.compile(r"<(script|iframe|object|embed|img|video)\b", re.IGNORECASE)
+_STRIPPED_TAGS: Final = re.compile(r"<(script|iframe|object|embed|video)\b", re.IGNORECASE)
 _CONFLICT_CODES: Final = frozenset({"contended", "sku_taken", "handle_taken", "insufficient_stock", "stock_changed"})
 _REJECTIONS: Final[dict[str, RemarkCode]] = {
     "product_too_large": "too_large",
@@ -292,6 +292,7 @@ class Importer:
             if entry.fields or entry.pictures or category_ids is not None:
                 entry.warn(entry.rows[0], "no_place", name or ", ".join(map(str, entry.fields.values())))
             entry.fields, entry.pictures, category_ids = {}, {}, None
+            entry.description_images = {}
         product = merge_entry(entry, before.product if before else None, taken_skus, category_ids)
         data = with_images(entry, product, known_images(entry, product.data))
         if before is None:
@@ -330,15 +331,22 @@ class Importer:
 
     @staticmethod
     def _sanitise_description(entry: Entry) -> None:
-        """Sanitise the description before its length is validated."""
-        if text := entry.fields.get("description"):
-            try:
-                entry.fields["description"] = clean_html(text)
-            except Problem:
-                entry.warn(entry.rows[0], "value_left_out", entry.fields.pop("description"))
-            else:
-                if match := _STRIPPED_TAGS.search(text):
-                    entry.warn(entry.rows[0], "description_cleaned", f"{match[0]}>")
+        """Sanitise the description before its length is validated, and move its images to the gallery."""
+        text = entry.fields.get("description")
+        if not text:
+            return
+        row = entry.rows[0]
+        try:
+            entry.fields["description"] = clean_html(text)
+        except Problem:
+            entry.warn(row, "value_left_out", entry.fields.pop("description"))
+            return
+        if match := _STRIPPED_TAGS.search(text):
+            entry.warn(row, "description_cleaned", f"{match[0]}>")
+        sources = embedded_images(text)
+        entry.description_images = {source: row for source in sources if source}
+        if set(sources).difference(image_rows(entry)):
+            entry.warn(row, "description_cleaned", "<img>")
 
     async def _category_ids(self, entry: Entry) -> list[int] | None:
         """Return the ids of an entry's categories, creating any that are missing."""

@@ -319,7 +319,10 @@ def image_rows(entry: Entry) -> dict[str, int]:
     variant_images = {
         row.picture: row.row for row in entry.variants if row.picture and row.picture not in entry.pictures
     }
-    return dict(list((entry.pictures | variant_images).items())[:IMAGES_MAX])
+    rows = entry.pictures | variant_images
+    for source, row_number in entry.description_images.items():
+        rows.setdefault(source, row_number)
+    return dict(list(rows.items())[:IMAGES_MAX])
 
 
 def stored_source(source: str) -> str:
@@ -341,7 +344,9 @@ def with_images(entry: Entry, product: MergedProduct, hashes: Mapping[str, str])
     Images that the file does not list keep their positions. `hashes` maps sources to the product's existing images.
     """
     images = {picture.hash: picture for picture in product.data.pictures or ()}
-    listed_hashes = dict.fromkeys(hashes[source] for source in entry.pictures if source in hashes)
+    # A description alone does not reorder the gallery.
+    listed_sources = [*entry.pictures, *entry.description_images] if entry.pictures else []
+    listed_hashes = dict.fromkeys(hashes[source] for source in listed_sources if source in hashes)
     for source, alt in reversed(entry.alt_texts.items()):
         if source in hashes:
             images[hashes[source]] = replace(images[hashes[source]], alt=alt)

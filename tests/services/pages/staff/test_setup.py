@@ -158,3 +158,13 @@ async def test_sample_of_large_catalogue_includes_outliers(pages: Pages, monkeyp
         "z1": "too_heavy", "z2": "standard_rate", "z3": "no_shipping_currency", "z4": "below_least_price",
     }  # fmt: skip
     assert "based on a sample" in (await (await pages.staff()).open("/staff/setup")).text("#survey")
+
+
+async def test_editors_warn_when_they_remove_an_image(pages: Pages) -> None:
+    admin = await pages.staff(Role.ADMIN)
+    await (await admin.open("/staff/new-product")).submit("save", {"sku": "tee", "name": "Tee", "price": "15"})
+    for path, field in ((admin.url.path, "description"), ("/staff/setup/terms/en", "text")):
+        await (await admin.open(path)).submit("save", {field: "<p>Sizes<img src=sizes.png></p>"})
+        assert "saved. Images were removed" in admin.text("#notice")
+        await (await admin.open(path)).submit("save")
+        assert admin.text("#notice") == "Your changes have been saved."

@@ -14,7 +14,7 @@ from PIL import Image
 
 import kvstore
 from services.contracts.catalogue.imports import Counts
-from services.contracts.catalogue.products import IMAGE_BYTES_MAX, VARIANTS_MAX
+from services.contracts.catalogue.products import IMAGE_BYTES_MAX, IMAGES_MAX, VARIANTS_MAX
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.import_export.export import export
 from services.orders.catalogue.import_export.image_sources import file_name
@@ -317,3 +317,33 @@ async def test_report_does_not_truncate_column_names(store: kvstore.Client) -> N
 async def test_zero_price_is_reported_in_a_russian_file(store: kvstore.Client) -> None:
     report = await run_import(store, "Артикул,Имя,Базовая цена\ncup,Cup,0\nmug,Mug,5\n")
     assert (report.counts.created, remark_codes(report)) == (2, {(2, "free")})
+
+
+async def test_description_images_follow_the_gallery(store: kvstore.Client, tmp_path: Path) -> None:
+    description = (
+        "<p>Sizes<IMG alt='a>b' SRC='//cdn.example/red.png?a=1&amp;b=2'><img src=spacer.gif data-src=blue.png>"
+        "<img src=green.png><!-- <img src=old.png> --></p>"
+    )
+    file = f'Handle,Title,Variant SKU,Variant Price,Image Src,Body (HTML)\ntee,Tee,tee,1,green.png,"{description}"\n'
+    for colour in ("red", "blue"):
+        (tmp_path / f"{colour}.png").write_bytes(png(colour))
+    assert remark_codes(await run_import(store, file, directory=tmp_path)) == {(2, "picture_missing")}
+    (tmp_path / "green.png").write_bytes(png("green"))  # the main image comes first even if it arrives last
+    assert not (await run_import(store, file, directory=tmp_path)).remarks
+    tee = (await read_products(store))["tee"]
+    assert tee.description == "<p>Sizes</p>"
+    assert [image.source for image in tee.pictures] == ["green.png", "//cdn.example/red.png?a=1&b=2", "blue.png"]
+    for update in (file, f'Handle,Body (HTML)\ntee,"{description}"\n'):
+        assert (await run_import(store, update, directory=tmp_path)).counts.unchanged == 1
+
+
+async def test_description_images_that_cannot_be_moved_are_reported(store: kvstore.Client) -> None:
+    full_gallery = "".join(f"<img src=//cdn.example/{number}.png>" for number in range(IMAGES_MAX))
+    file = (
+        "SKU,Name,Regular price,Images,Description\n"
+        f"a,Fits,1,,{full_gallery}\n"
+        f"b,Too many,1,https://cdn.example/main.png,{full_gallery}\n"
+        'c,Inline,1,,"<img src=data:image/png;base64,AAAA>"\n'
+    )
+    report = await run_import(store, file, is_dry_run=True)
+    assert remark_codes(report) == {(3, "description_cleaned"), (4, "description_cleaned")}
